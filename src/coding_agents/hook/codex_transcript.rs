@@ -99,11 +99,58 @@ pub(super) fn session_began_in_terminal(input: &HookInput<'_>) -> Option<bool> {
     struct SessionOrigin {
         originator: String,
     }
+    Some(read_session_metadata::<SessionOrigin>(&codex_transcript_path(input)?)?.originator == "codex-tui")
+}
+
+/// Returns the main agent's turn in which a `/review` runs, if the hook comes from one.
+pub(super) fn outer_turn_of_review(input: &HookInput<'_>) -> Option<String> {
+    #[derive(Deserialize)]
+    struct ThreadOrigin {
+        source: ThreadSource,
+    }
+    #[derive(Deserialize)]
+    struct ThreadSource {
+        subagent: String,
+    }
+    #[derive(Deserialize)]
+    struct NestedTurn {
+        root_turn_id: String,
+    }
+
+    let path = codex_transcript_path(input)?;
+    if read_session_metadata::<ThreadOrigin>(&path)?.source.subagent != "review" {
+        return None;
+    }
+    Some(read_last_payload::<NestedTurn>(&path, TURN_BYTES_MAX / 16, "event_msg", "task_started")?.root_turn_id)
+}
+
+/// Returns the verdict of the review in `turn`, once that has completed without an error.
+pub(super) fn read_review_verdict(path: &str, turn: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    struct ReviewEnd {
+        turn_id: String,
+        last_agent_message: Option<String>,
+        error: Option<serde::de::IgnoredAny>,
+    }
+    #[derive(Deserialize)]
+    struct ReviewOutput {
+        overall_explanation: String,
+    }
+
+    let end: ReviewEnd = read_last_payload(path, TAIL_BYTES, "event_msg", "task_complete")?;
+    if end.turn_id != turn || end.error.is_some() {
+        return None;
+    }
+
+    let message = end.last_agent_message.unwrap_or_default();
+    let output = simd_json::from_slice::<ReviewOutput>(&mut message.clone().into_bytes());
+    Some(output.map_or(message, |output| output.overall_explanation))
+}
+
+fn read_session_metadata<T: DeserializeOwned>(path: &str) -> Option<T> {
     let mut line = Vec::new();
-    BufReader::new(open_regular_file(&codex_transcript_path(input)?)?.take(FIRST_RECORD_BYTES_MAX))
-        .read_until(b'\n', &mut line)
-        .ok()?;
-    Some(parse_payload::<SessionOrigin>(&line, "session_meta")?.originator == "codex-tui")
+    BufReader::new(open_regular_file(path)?.take(FIRST_RECORD_BYTES_MAX)).read_until(b'\n', &mut line).ok()?;
+    parse_payload(&line, "session_meta")
 }
 
 /// A variant of one of Codex's enums. Only a variant without fields is written as its name.
@@ -114,7 +161,7 @@ enum NameOrDetails {
     Details(serde::de::IgnoredAny),
 }
 
-fn parse_payload<T: DeserializeOwned>(line: &[u8], kind: &str) -> Option<T> {
+pub(super) fn parse_payload<T: DeserializeOwned>(line: &[u8], kind: &str) -> Option<T> {
     let record: TranscriptRecord<T> = simd_json::from_slice(&mut line.to_vec()).ok()?;
     (record.kind == kind).then_some(record.payload)
 }

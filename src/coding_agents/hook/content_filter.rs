@@ -52,6 +52,11 @@ impl ContentPolicy {
         Self { events: level, questions: level, redactor, token: Some(token.into()) }
     }
 
+    /// Returns the values that are masked wherever they appear.
+    pub(super) fn known_secrets(&self) -> &[String] {
+        &self.redactor.secrets
+    }
+
     /// Returns the filter for events other than questions and their answers.
     pub(super) fn event_filter(&self) -> ContentFilter<'_> {
         ContentFilter { level: self.events, policy: self }

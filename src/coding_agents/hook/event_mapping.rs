@@ -318,6 +318,16 @@ pub(super) fn forwarded_message_event(policy: &ContentPolicy) -> DraftEvent {
     DraftEvent::new("progress.status", policy.event_filter(), r#"{"phase":"user_message"}"#.to_owned())
 }
 
+/// Returns the event for a turn that the user has begun with a `slash_command` and its `argument`.
+pub(super) fn slash_command_event(slash_command: &str, argument: &str, filter: ContentFilter<'_>) -> DraftEvent {
+    let prompt = filter.filter_text(argument).map(|argument| format!("{slash_command} {argument}"));
+
+    let mut data = ObjectWriter::default();
+    data.string("trigger", "user");
+    data.optional("prompt", prompt.as_deref());
+    DraftEvent::new("run.started", filter, finish_json(data))
+}
+
 /// Copies members of a hook's input into an event's payload. Missing members are left out.
 struct PayloadWriter<'a> {
     input: &'a HookInput<'a>,

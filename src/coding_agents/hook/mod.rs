@@ -21,6 +21,7 @@ mod answer_wait;
 mod backlog;
 mod backlog_delivery;
 mod claude_transcript;
+mod codex_activity;
 mod codex_cancel;
 mod codex_daemon;
 mod codex_input;
@@ -50,6 +51,7 @@ mod terminal_question;
 mod time_limits;
 mod token_probe;
 mod transcript;
+mod transcript_consent;
 mod user_presence;
 mod watchdog;
 
@@ -73,7 +75,7 @@ use backlog::{EventBacklog, event_session};
 use backlog_delivery::BacklogDelivery;
 use codex_subagent::SubagentWait;
 use content_filter::ContentPolicy;
-use event_mapping::HookInput;
+use event_mapping::{DraftEvent, HookInput};
 use monitor_socket::SendRequest;
 use process::SessionProcesses;
 use question_routing::QuestionRoute;
@@ -131,7 +133,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let needs_person = !codex_transcript::is_decided_by_auto_reviewer(&input);
     let question = needs_person.then(|| terminal_question::question_from_hook(&input, &policy)).flatten();
     // A tool that asks a question is a tool call too.
-    let mut event = if question.is_none() || matches!(input.name.as_str(), "PreToolUse" | "PostToolUse") {
+    let event = if question.is_none() || matches!(input.name.as_str(), "PreToolUse" | "PostToolUse") {
         event_mapping::map_hook_to_event(&input, &policy)
     } else {
         None
@@ -151,22 +153,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
         session.repair_backlog(policy.event_filter());
     }
 
-    if let Some(event) = &mut event {
-        session.mark_unread_message(event);
-    }
-    if session.take_forwarded_message(&input) {
-        event = Some(event_mapping::forwarded_message_event(&policy));
-    } else {
-        session.close_obsolete_questions(&input);
-    }
-
-    session.start_unprompted_run(&input, policy.event_filter());
-    if matches!(input.name.as_str(), "UserPromptSubmit" | "SessionEnd") {
-        session.end_failed_runs(policy.event_filter());
-    }
-    if let Some(event) = event {
-        session.record_hook_event(&input, event);
-    }
+    record_hook(&mut session, command, &input, event, &policy);
     start_background_processes(command, config, &input, &files, &mut session, processes);
 
     let is_question = question.is_some();
@@ -240,6 +227,45 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     send_events(&saved)
 }
 
+/// Adds a hook's `event`, and the events for what has happened without a hook since the previous one.
+fn record_hook(
+    session: &mut LockedSession<'_>,
+    command: &HookCommand,
+    input: &HookInput<'_>,
+    event: Option<DraftEvent>,
+    policy: &ContentPolicy,
+) {
+    session.end_finished_review(policy.event_filter(), true);
+    let mut event = session.begin_review(input, policy.event_filter()).or(event);
+
+    // A goal's first turn begins before this hook, but its run must follow `session.started`.
+    let is_session_start = input.name == "SessionStart";
+    if !is_session_start {
+        session.follow_transcript(input, command, policy);
+    }
+
+    if let Some(event) = &mut event {
+        session.mark_unread_message(event);
+    }
+    if session.take_forwarded_message(input) {
+        event = Some(event_mapping::forwarded_message_event(policy));
+    } else {
+        session.close_obsolete_questions(input);
+    }
+
+    session.start_unprompted_run(input, policy.event_filter());
+    if matches!(input.name.as_str(), "UserPromptSubmit" | "SessionEnd") {
+        session.end_failed_runs(policy.event_filter());
+    }
+    if let Some(event) = event {
+        session.record_hook_event(input, event);
+    }
+
+    if is_session_start {
+        session.follow_transcript(input, command, policy);
+    }
+}
+
 /// Starts the monitor for these `processes`, and the listener while a turn can be cancelled. A failure must not keep
 /// the hook's event from being published.
 fn start_background_processes(
@@ -258,6 +284,7 @@ fn start_background_processes(
     }
 
     if command.allows_cancel {
+        session.track_goal_turn();
         session.track_turn(input);
         if session.active_turns().next().is_some()
             && let Err(error) = answer_listener::start(files, &input.session)

@@ -5,7 +5,7 @@
 //! sessions that have lost both their agent and their monitor.
 //!
 //! While a question is open, the monitor also reports the user's input in the terminal. With
-//! `--send-in-background`, it sends the hooks' events.
+//! `--send-in-background`, it sends the hooks' events. It follows Codex's transcript between hooks.
 
 use std::fs::File;
 use std::io::{self, PipeReader};
@@ -20,7 +20,7 @@ use super::monitor_credentials::{self, RenewingLink};
 use super::process::{AgentProcess, SessionProcesses};
 use super::session::{LockedSession, SavedEvents, SessionFiles};
 use super::user_presence::AgentTerminals;
-use super::{HookResult, codex_subagent, monitor_socket, send_backlog_and_own_events, watchdog};
+use super::{HookResult, answer_listener, codex_subagent, monitor_socket, send_backlog_and_own_events, watchdog};
 use crate::client::print_notice;
 use crate::ops::config::{Config, HookCommand};
 use crate::ops::platform::is_linux;
@@ -38,7 +38,7 @@ pub(super) fn processes_to_monitor(input: &HookInput<'_>, is_question: bool) -> 
 /// Starts the session's monitor unless it is running. The caller holds the session's lock.
 pub(super) fn start(command: &HookCommand, config: &Config, files: &SessionFiles) -> io::Result<()> {
     let Some(lock) = files.try_acquire_monitor_lock()? else { return Ok(()) };
-    let mut monitor = watchdog::background_command(&format!("--monitor={}", files.session))?;
+    let mut monitor = watchdog::background_command(&format!("{}{}", watchdog::MONITOR_FLAG, files.session))?;
 
     if command.sends_in_background {
         match monitor_socket::bind(files, &monitor_credentials::digest(command, config)) {
@@ -126,9 +126,11 @@ fn watch_until_session_ends<'a>(
 
     let mut was_gone = false;
     let mut presence_watch = None;
+    let mut transcript_length = 0;
     loop {
         thread::sleep(interval);
         let mut session = files.lock(false)?;
+        follow_codex(&mut session, &mut transcript_length, command, files, policy);
         session.end_failed_runs(policy.event_filter());
         session.end_run_interrupted_at_question(policy.event_filter());
         session.end_turns_by_transcript();
@@ -147,6 +149,26 @@ fn watch_until_session_ends<'a>(
         if session.monitored_processes().is_none() {
             return Ok(session);
         }
+    }
+}
+
+/// Reports what Codex has done without a hook. A monitor with outdated settings leaves the text to the next hook.
+fn follow_codex(
+    session: &mut LockedSession<'_>,
+    transcript_length: &mut u64,
+    command: &HookCommand,
+    files: &SessionFiles,
+    policy: &ContentPolicy,
+) {
+    let is_current = session.has_settings_of_latest_hook(command, policy);
+    session.end_finished_review(policy.event_filter(), is_current);
+    if !is_current {
+        return;
+    }
+
+    session.publish_overdue_activity(transcript_length, policy.event_filter());
+    if command.allows_cancel && session.track_goal_turn() {
+        let _left_to_the_next_hook = answer_listener::start(files, &files.session);
     }
 }
 

@@ -10,6 +10,9 @@ use std::{env, io, thread};
 
 use crate::client::print_notice;
 
+/// The start of the argument that makes a process a session's monitor.
+pub(super) const MONITOR_FLAG: &str = "--monitor=";
+
 /// Explains a failure and exits with the status that lets the agent continue.
 pub(super) fn log_and_exit(reason: &str) -> ! {
     print_notice(&format!("hook: {reason}"));
@@ -21,13 +24,17 @@ pub(super) fn log_and_exit(reason: &str) -> ! {
 /// The new process must not hold the pipes that the agent reads to their end, and must survive when the agent kills
 /// this hook's process group.
 pub(super) fn respawn_self_in_background(argument: &str, input: Stdio) -> io::Result<()> {
-    background_command(argument)?.stdin(input).spawn().map(drop)
+    let mut child = background_command(argument)?.stdin(input).spawn()?;
+    // A monitor outlives its children, which would remain as zombies.
+    let _reaped_at_exit = thread::Builder::new().spawn(move || child.wait());
+    Ok(())
 }
 
 /// Returns the command that [`respawn_self_in_background`] starts, without its input.
 pub(super) fn background_command(argument: &str) -> io::Result<Command> {
     let mut command = Command::new(env::current_exe()?);
-    command.args(env::args_os().skip(1)).arg(argument);
+    let inherited = env::args_os().skip(1).filter(|own| !own.to_string_lossy().starts_with(MONITOR_FLAG));
+    command.args(inherited).arg(argument);
     command.stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
     Ok(command)
 }

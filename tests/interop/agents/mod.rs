@@ -344,7 +344,7 @@ impl TerminalAgent {
     }
 
     /// Returns everything that the agent has written to its terminal.
-    fn terminal_output(&self) -> String {
+    pub fn terminal_output(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.home.0.join("screen")).unwrap()).into_owned()
     }
 

@@ -133,8 +133,27 @@ fn a_waiting_subagent_of_the_real_codex_can_be_cancelled_after_the_main_turn() {
     });
 }
 
+#[test]
+#[ignore = "needs Codex and network namespaces"]
+fn a_cancel_that_the_real_codexs_frozen_daemon_ignores_reports_its_failure_and_can_be_repeated() {
+    run_in_network_namespace(|| {
+        let (mut codex, _model, daemon) = start_codex_with_daemon("", allow_cancel);
+        let turn = codex.next_event_of_type(CANCELLABLE);
+
+        daemon.send_signal("-STOP");
+        let accepted = send_cancel(&codex, &turn["session"], turn["run"].as_str());
+        let failure = codex.next_event_of_type("error.raised");
+        assert_eq!((&failure["run"], &failure["cause"]), (&turn["run"], &accepted["cause"]));
+        assert_eq!(failure["data"]["code"], "cancel-failed");
+
+        daemon.send_signal("-CONT");
+        let accepted = send_cancel(&codex, &turn["session"], turn["run"].as_str());
+        expect_cancelled(&mut codex, &turn, &accepted);
+    });
+}
+
 /// Runs the manual's command, and returns the acknowledgement.
-fn send_cancel(codex: &TerminalAgent, session: &Value, run: Option<&str>) -> Value {
+pub(super) fn send_cancel(codex: &TerminalAgent, session: &Value, run: Option<&str>) -> Value {
     let mut send = codex.home.aep_relay_command(&["send", session.as_str().unwrap(), "cancel", "--json"]);
     send.arg(format!("--url=http://{}", codex.relay.address())).args(run.map(|run| format!("--run={run}")));
     let output = send.env("AEP_TOKEN", TOKEN).output().unwrap();
@@ -143,7 +162,7 @@ fn send_cancel(codex: &TerminalAgent, session: &Value, run: Option<&str>) -> Val
 
 /// Expects the run of `event` to be the next one that is cancelled, by the command that was `accepted`.
 #[track_caller]
-fn expect_cancelled(codex: &mut TerminalAgent, event: &Value, accepted: &Value) {
+pub(super) fn expect_cancelled(codex: &mut TerminalAgent, event: &Value, accepted: &Value) {
     assert_eq!(accepted["type"], "control.accepted");
     let cancelled = codex.next_event_of_type("run.cancelled");
     assert_eq!((&cancelled["run"], &cancelled["cause"]), (&event["run"], &accepted["cause"]));

@@ -321,10 +321,16 @@ pub(super) struct RunningDaemon(PathBuf);
 
 impl Drop for RunningDaemon {
     fn drop(&mut self) {
+        self.send_signal("-KILL");
+    }
+}
+
+impl RunningDaemon {
+    pub(super) fn send_signal(&self, signal: &str) {
         for file in ["daemon-updater.pid", "daemon.pid"] {
             let record = fs::read(self.0.join(file)).unwrap_or_default();
             if let Some(pid) = serde_json::from_slice::<Value>(&record).unwrap_or_default()["pid"].as_u64() {
-                let _ = Command::new("kill").args(["-KILL", &pid.to_string()]).status();
+                let _ = Command::new("kill").args([signal, &pid.to_string()]).status();
             }
         }
     }

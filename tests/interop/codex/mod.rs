@@ -11,6 +11,7 @@ mod messages;
 mod notify;
 mod setup;
 mod single_sign_on_servers;
+mod slash_commands;
 mod team_approval;
 mod terminal;
 

@@ -218,6 +218,6 @@ pub(super) fn create_file_reply(file: &str) -> ModelReply {
     tool_call_reply("exec_command", file, &arguments)
 }
 
-fn usage_limit_reply() -> ModelReply {
+pub(super) fn usage_limit_reply() -> ModelReply {
     ModelReply { status: "429 Too Many Requests", body: json!({"error": {"type": "usage_limit_reached"}}).to_string() }
 }

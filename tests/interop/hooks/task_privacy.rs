@@ -1,5 +1,6 @@
 //! The task reaches only a relay that hides it from consumers of metadata.
 
+use super::codex_transcript::{Transcript, commentary, goal, turn_start};
 use super::faulty_proxy::Proxy;
 use super::*;
 use crate::tool::Program;
@@ -44,6 +45,18 @@ fn a_metadata_consumer_of_the_reference_relay_sees_no_prompt() {
         start_hook(input, "--wait=0s").wait_for_stdout_and_stderr();
     }
 
+    let transcript = Transcript::new(&home);
+    for (name, records) in [
+        ("SessionStart", vec![goal("PRIVATE goal", 1), turn_start("t", "goal")]),
+        ("Stop", vec![commentary("t", "PRIVATE commentary")]),
+    ] {
+        transcript.append(&records);
+        let mut input = transcript.hook_input(name, "t");
+        input["session_id"] = "codex".into();
+        let mut hook = command(&["hook", "codex", "--capture=redacted", PATIENT]);
+        HookProcess::start(&mut hook, &input.to_string()).wait_for_stdout_and_stderr();
+    }
+
     // This question travels on a WebSocket.
     let mut waiting = start_hook(permission_request_input("PRIVATE too"), "--wait=50s");
     let read = |capture: &str| program::expect_success(&mut command(&["tail", "--no-follow", capture]));
@@ -54,6 +67,7 @@ fn a_metadata_consumer_of_the_reference_relay_sees_no_prompt() {
 
     assert!(lowered.contains(r#""kind":"permission""#), "without its schemas, the reference drops all data: {lowered}");
     assert!(["run.finished", "run.failed", "expires_at"].iter().all(|part| lowered.contains(part)), "{lowered}");
+    assert!(["PRIVATE goal", "PRIVATE commentary"].iter().all(|text| read("--capture=redacted").contains(text)));
     assert!(!lowered.contains("PRIVATE"), "{lowered}");
 }
 

@@ -7,7 +7,10 @@
 //! `questions.rs` opens and closes the questions, `tool_calls.rs` links them to tool calls, `presence.rs` reports the
 //! user's reaction to them, and `termination.rs` ends runs and sessions. `obsolete_questions.rs` finds the questions
 //! that an agent no longer asks, `prompts.rs` remembers the task, and `turns.rs` the turns that can be cancelled.
+//! `codex_progress.rs` and `codex_review.rs` report what Codex does without a hook.
 
+mod codex_progress;
+mod codex_review;
 mod obsolete_questions;
 mod presence;
 mod prompts;
@@ -36,6 +39,8 @@ use crate::client::{event_builder, print_notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::wire::json::ObjectWriter;
+use codex_progress::TranscriptCursor;
+use codex_review::CodexReview;
 use prompts::SessionTask;
 pub(super) use questions::{AnswerChannel, OpenQuestion, QuestionEnd, QuestionStage};
 use termination::MonitoredSession;
@@ -189,6 +194,10 @@ struct HookState {
     /// The source and id of recent cancel commands, each with its acknowledgement.
     #[serde(default)]
     cancel_acks: Vec<([String; 2], String)>,
+    cursor: Option<TranscriptCursor>,
+    review: Option<CodexReview>,
+    /// The digest of the settings with which Codex's latest hook ran.
+    settings: Option<String>,
 }
 
 /// A run that has not ended.
@@ -319,7 +328,10 @@ impl LockedSession<'_> {
     }
 
     fn current_run(&self, input: &HookInput<'_>) -> Option<String> {
-        input.turn_id().or_else(|| self.main_run())
+        match (input.turn_id(), &self.state.review) {
+            (Some(turn), Some(review)) if turn == review.outer_turn => Some(review.run.clone()),
+            (turn, _) => turn.or_else(|| self.main_run()),
+        }
     }
 
     /// Returns the id of the main agent's open run.
@@ -341,8 +353,13 @@ impl LockedSession<'_> {
         }
     }
 
-    fn start_main_run(&mut self, input: &HookInput<'_>, mut started: DraftEvent) {
+    fn start_main_run(&mut self, input: &HookInput<'_>, started: DraftEvent) {
         let id = input.turn_id().unwrap_or_else(|| Uuid::now_v7().to_string());
+        self.open_main_run(id, input.text_member("transcript_path"), started);
+    }
+
+    fn open_main_run(&mut self, id: String, transcript: Option<String>, mut started: DraftEvent) {
+        self.state.review.take_if(|review| review.run != id);
         // Further input for a running turn repeats its id.
         if self.state.run.take_if(|run| run.id == id).is_none() {
             self.update_task(&started);
@@ -351,7 +368,8 @@ impl LockedSession<'_> {
         self.cancel_run("user", &started.capture);
 
         started.run = Some(id.clone());
-        self.state.run = Some(OpenRun::new(input, id, self.emit_event(&started).0));
+        let (event, _) = self.emit_event(&started);
+        self.state.run = Some(OpenRun { id, event, subagent: String::new(), transcript });
     }
 
     /// Adds a hook's event, linked to its run and to the event that it completes.

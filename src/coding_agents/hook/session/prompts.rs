@@ -12,6 +12,8 @@ use crate::wire::json::{quoted, value_at};
 const TASK_BYTES_MAX: usize = 200;
 /// A shorter prompt, such as "yes, go on", continues the previous task.
 const NEW_TASK_BYTES_MIN: usize = 30;
+/// A prompt that starts with one of these states a task, however short it is.
+const TASK_COMMANDS: [&str; 2] = ["/goal ", "/review"];
 /// Forwarded messages that are remembered until Codex reports them. The oldest is forgotten first.
 const FORWARDED_MESSAGES_MAX: usize = 64;
 
@@ -42,8 +44,9 @@ impl LockedSession<'_> {
 
         let prompt = value_at(&started.data, 0).and_then(|data| read_display_text_member(data, "prompt"));
         let mut excerpt = prompt.unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ");
+        let is_command = TASK_COMMANDS.iter().any(|command| excerpt.starts_with(command));
         // Agents submit their own messages in tags, such as `<task-notification>`.
-        let continues_task = excerpt.len() < NEW_TASK_BYTES_MIN || excerpt.starts_with('<');
+        let continues_task = (excerpt.len() < NEW_TASK_BYTES_MIN && !is_command) || excerpt.starts_with('<');
         if excerpt.is_empty() || (continues_task && self.state.task.is_some()) {
             return;
         }

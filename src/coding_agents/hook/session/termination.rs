@@ -70,6 +70,7 @@ impl LockedSession<'_> {
         self.state.calls.clear();
         self.state.turns.clear();
         self.state.task = None;
+        self.state.cursor = None;
         self.state.questions.iter_mut().for_each(|open| open.has_moved = false);
         self.state.monitored = None;
     }
@@ -128,7 +129,7 @@ impl LockedSession<'_> {
         }
     }
 
-    fn end_run(&mut self, run: OpenRun, kind: &str, data: String, capture: &str) {
+    pub(super) fn end_run(&mut self, run: OpenRun, kind: &str, data: String, capture: &str) {
         let kind = kind.to_owned();
         let capture = capture.to_owned();
         self.emit_run_end(DraftEvent { kind, capture, run: Some(run.id), subject: None, cause: Some(run.event), data });

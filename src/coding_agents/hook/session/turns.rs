@@ -1,7 +1,6 @@
 //! The turns in Codex's daemon that `control.cancel` can stop.
 //!
-//! These are not the open runs: the turn of a goal or of a subagent can begin without a prompt, and so without a
-//! `run.started`.
+//! These are not the open runs: a subagent's turn can begin without a prompt, and so without a `run.started`.
 
 use std::path::Path;
 
@@ -58,7 +57,22 @@ impl LockedSession<'_> {
             return;
         }
 
-        let subagent = input.subagent_id();
+        self.add_turn(id, input.subagent_id(), codex_transcript::codex_transcript_path(input));
+    }
+
+    /// Remembers a goal's turn that so far only the transcript shows. Returns whether there is such a turn.
+    pub(crate) fn track_goal_turn(&mut self) -> bool {
+        let Some(run) = self.goal_run() else { return false };
+        if self.daemon_socket().is_none() || self.state.turns.iter().any(|turn| turn.id == run.id) {
+            return false;
+        }
+
+        self.add_turn(run.id.clone(), String::new(), run.transcript.clone());
+        self.is_changed = true;
+        true
+    }
+
+    fn add_turn(&mut self, id: String, subagent: String, transcript: Option<String>) {
         let turns = &mut self.state.turns;
         turns.retain(|turn| {
             let is_needed = turn.is_running || turn.subagent.is_empty();
@@ -72,7 +86,6 @@ impl LockedSession<'_> {
         // A subagent's first hook can come after its parent was cancelled.
         let cancelled_by = parent.and_then(|parent| parent.cancelled_by.clone());
         let parent = parent.map(|parent| parent.id.clone());
-        let transcript = codex_transcript::codex_transcript_path(input);
         let awaits_stop = cancelled_by.is_some();
         turns.push(DaemonTurn { id, subagent, parent, transcript, is_running: true, cancelled_by, awaits_stop });
     }

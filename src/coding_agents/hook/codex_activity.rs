@@ -1,0 +1,110 @@
+//! Parses the records that Codex has appended to its transcript: goals, the limits of turns, and the agent's messages.
+//!
+//! Only `event_msg` records count, which are what the terminal shows. The other records hold the model's context, with
+//! its inherited history and the summaries of compactions.
+
+use memchr::{memchr_iter, memmem};
+use serde::Deserialize;
+
+use super::codex_transcript::parse_payload;
+use super::transcript::read_tail;
+
+/// If more than this is unread, the older records are skipped.
+const UNREAD_BYTES_MAX: u64 = 2 << 20;
+/// A line is parsed only if it contains one of these.
+const MARKERS: [&str; 4] = [r#""thread_goal_updated""#, r#""task_"#, r#""turn_aborted""#, r#""AgentMessage""#];
+/// A goal that is older than its first turn by more seconds than this was not the command that began that turn.
+const GOAL_START_SECONDS_MAX: u64 = 30;
+
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum CodexActivity {
+    ThreadGoalUpdated { goal: CodexGoal },
+    TaskStarted(TurnStart),
+    TaskComplete { turn_id: String },
+    TurnAborted { turn_id: String },
+    ItemCompleted { turn_id: String, item: CompletedItem },
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct CodexGoal {
+    pub(super) objective: String,
+    pub(super) status: String,
+    /// In Unix seconds. It identifies the goal across pauses and edits.
+    pub(super) created_at: u64,
+    updated_at: u64,
+}
+
+impl CodexGoal {
+    pub(super) const fn is_new(&self) -> bool {
+        self.created_at == self.updated_at
+    }
+
+    pub(super) const fn was_set_for(&self, turn: &TurnStart) -> bool {
+        turn.started_at.abs_diff(self.created_at) <= GOAL_START_SECONDS_MAX
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct TurnStart {
+    pub(super) turn_id: String,
+    #[serde(default)]
+    started_at: u64,
+    turn_attribution: Option<TurnAttribution>,
+}
+
+#[derive(Deserialize)]
+struct TurnAttribution {
+    turn_trigger: Option<String>,
+}
+
+impl TurnStart {
+    pub(super) fn is_for_goal(&self) -> bool {
+        self.turn_attribution.as_ref().is_some_and(|origin| origin.turn_trigger.as_deref() == Some("goal"))
+    }
+}
+
+/// Any other item, such as reasoning, does not parse.
+#[derive(Deserialize)]
+#[serde(tag = "type")]
+pub(super) enum CompletedItem {
+    AgentMessage(AgentMessage),
+}
+
+#[derive(Deserialize)]
+pub(super) struct AgentMessage {
+    content: Vec<MessagePart>,
+    /// `commentary` or `final_answer`. Not every model provides it.
+    pub(super) phase: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct MessagePart {
+    #[serde(default)]
+    text: String,
+}
+
+impl AgentMessage {
+    pub(super) fn text(&self) -> String {
+        self.content.iter().map(|part| part.text.as_str()).collect()
+    }
+}
+
+/// Returns the activity in the complete lines after `offset`, and the offset of their end. Returns `None` if the file
+/// is unreadable or shorter than `offset`.
+pub(super) fn read_activity(path: &str, offset: u64) -> Option<(Vec<CodexActivity>, u64)> {
+    let (start, bytes) = read_tail(path, offset, UNREAD_BYTES_MAX)?;
+    let markers = MARKERS.map(memmem::Finder::new);
+
+    let mut activity = Vec::new();
+    let mut line_start = 0;
+    for line_end in memchr_iter(b'\n', &bytes) {
+        let line = &bytes[line_start..line_end];
+        if markers.iter().any(|marker| marker.find(line).is_some()) {
+            activity.extend(parse_payload::<CodexActivity>(line, "event_msg"));
+        }
+        line_start = line_end + 1;
+    }
+    Some((activity, start + line_start as u64))
+}

@@ -1,0 +1,242 @@
+//! Publishes what only Codex's transcript shows: the turns of a `/goal`, and commentary.
+//!
+//! The hooks and the monitor share one cursor under the session's lock, so each record is published once. The cursor
+//! begins at the transcript's end, and again whenever a session is resumed or its flags change.
+
+use std::fs;
+
+use serde::{Deserialize, Serialize};
+
+use super::{LockedSession, OpenRun};
+use crate::coding_agents::hook::codex_activity::{
+    AgentMessage, CodexActivity, CodexGoal, CompletedItem, read_activity,
+};
+use crate::coding_agents::hook::codex_transcript::codex_transcript_path;
+use crate::coding_agents::hook::content_filter::{ContentFilter, ContentPolicy};
+use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json, slash_command_event};
+use crate::coding_agents::hook::transcript_consent::{content_flags_digest, settings_digest};
+use crate::ops::config::HookCommand;
+use crate::wire::json::ObjectWriter;
+
+/// Stands for a goal whose text is older than the cursor.
+const EARLIER_GOAL: &str = "(set earlier)";
+/// Messages that are published from one read, because masking them holds the session's lock. Older ones are skipped.
+const MESSAGES_MAX: usize = 8;
+
+/// How far the main agent's transcript has been read, and what waits for a later record.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct TranscriptCursor {
+    path: String,
+    offset: u64,
+    /// The [`content_flags_digest`] of the hook that created the cursor.
+    flags: String,
+    /// The creation time of the latest goal whose text may be published.
+    known_goal: Option<u64>,
+    /// The `run.started` for a goal whose turn has not begun.
+    goal_start: Option<DraftEvent>,
+    /// The latest turn that a goal has begun.
+    goal_turn: Option<String>,
+    /// The event for a message without a phase, which is commentary if a tool call follows.
+    unconfirmed: Option<DraftEvent>,
+}
+
+impl TranscriptCursor {
+    fn apply_goal(&mut self, goal: &CodexGoal, filter: ContentFilter<'_>) {
+        if goal.is_new() {
+            self.known_goal = Some(goal.created_at);
+        }
+
+        let objective = if self.known_goal == Some(goal.created_at) { &goal.objective } else { EARLIER_GOAL };
+        self.goal_start = (goal.status == "active").then(|| slash_command_event("/goal", objective, filter));
+    }
+}
+
+impl LockedSession<'_> {
+    /// Adds the events for the records that precede a hook of Codex's main agent.
+    pub(crate) fn follow_transcript(&mut self, input: &HookInput<'_>, command: &HookCommand, policy: &ContentPolicy) {
+        let Some(path) = codex_transcript_path(input) else { return };
+        let filter = policy.event_filter();
+        let flags = content_flags_digest(command);
+        let begins_session = input.name == "SessionStart" && !input.is_compaction();
+
+        self.state.settings = Some(settings_digest(command, policy));
+        self.state.cursor.take_if(|cursor| begins_session || cursor.flags != flags);
+        // An event before a question would take a request of its own. The call's `PreToolUse` has just read them all.
+        if !input.subagent_id().is_empty() || input.name == "PermissionRequest" || self.is_hook_of_review(input) {
+            return;
+        }
+
+        self.state.cursor.take_if(|cursor| cursor.path != path);
+        self.publish_new_activity(filter);
+        if self.state.cursor.is_none() && input.name != "SessionEnd" {
+            let cursor = TranscriptCursor { path, flags, ..TranscriptCursor::default() };
+            self.begin_at_end(cursor, input, begins_session, filter);
+        }
+
+        if matches!(input.name.as_str(), "PreToolUse" | "Stop" | "Interrupt")
+            && let Some(message) = self.state.cursor.as_mut().and_then(|cursor| cursor.unconfirmed.take())
+            && input.name == "PreToolUse"
+            && message.run == input.turn_id()
+        {
+            self.emit_event(&message);
+        }
+    }
+
+    /// Returns whether this process masks text as the latest hook did, and Codex's settings have not changed since.
+    pub(crate) fn has_settings_of_latest_hook(&self, command: &HookCommand, policy: &ContentPolicy) -> bool {
+        self.state.settings.as_ref().is_some_and(|settings| *settings == settings_digest(command, policy))
+    }
+
+    /// Adds the events for new records, if no hook has read up to the transcript's `previous_length`, which it updates.
+    /// A hook usually follows a record at once, and would have to wait while the monitor sends.
+    pub(crate) fn publish_overdue_activity(&mut self, previous_length: &mut u64, filter: ContentFilter<'_>) {
+        let Some(cursor) = &self.state.cursor else { return };
+        let is_overdue = cursor.offset < *previous_length;
+        *previous_length = fs::metadata(&cursor.path).map_or(0, |file| file.len());
+
+        if is_overdue {
+            self.publish_new_activity(filter);
+        }
+    }
+
+    /// Returns the open run, if a goal has begun it.
+    pub(super) fn goal_run(&self) -> Option<&OpenRun> {
+        let turn = self.state.cursor.as_ref()?.goal_turn.as_ref()?;
+        self.state.run.as_ref().filter(|run| run.id == *turn)
+    }
+
+    /// Skips the transcript's records, but starts the run of a goal's turn that is in progress.
+    fn begin_at_end(
+        &mut self,
+        mut cursor: TranscriptCursor,
+        input: &HookInput<'_>,
+        begins_session: bool,
+        filter: ContentFilter<'_>,
+    ) {
+        let Some((mut activity, end)) = read_activity(&cursor.path, 0) else { return };
+        cursor.offset = end;
+        activity.retain(|record| !matches!(record, CodexActivity::ItemCompleted { .. }));
+
+        if let [earlier @ .., CodexActivity::TaskStarted(turn)] = activity.as_slice()
+            && turn.is_for_goal()
+            && input.turn_id().is_none_or(|id| id == turn.turn_id)
+        {
+            match earlier.last() {
+                // Codex runs `SessionStart` only after the command that begins the first turn.
+                Some(CodexActivity::ThreadGoalUpdated { goal }) if begins_session && goal.was_set_for(turn) => {
+                    cursor.apply_goal(goal, filter);
+                }
+                _ => cursor.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter)),
+            }
+            self.start_goal_run(&mut cursor, &turn.turn_id, filter);
+        }
+        self.state.cursor = Some(cursor);
+    }
+
+    /// Adds the events for the records after the cursor. Removes the cursor if its transcript is gone or has shrunk.
+    fn publish_new_activity(&mut self, filter: ContentFilter<'_>) {
+        let Some(mut cursor) = self.state.cursor.take() else { return };
+        let Some((mut activity, end)) = read_activity(&cursor.path, cursor.offset) else { return };
+        self.is_changed |= end != cursor.offset;
+        cursor.offset = end;
+
+        let is_goal = |record: &CodexActivity| matches!(record, CodexActivity::ThreadGoalUpdated { .. });
+        if take_unobserved_turns(&mut activity).iter().any(is_goal) {
+            cursor.known_goal = None;
+            cursor.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter));
+        }
+        remove_excess_messages(&mut activity);
+
+        for record in &activity {
+            match record {
+                CodexActivity::ThreadGoalUpdated { goal } => cursor.apply_goal(goal, filter),
+                CodexActivity::TaskStarted(turn) if turn.is_for_goal() => {
+                    self.start_goal_run(&mut cursor, &turn.turn_id, filter);
+                }
+                CodexActivity::TaskStarted(_) => {}
+                CodexActivity::TaskComplete { turn_id } => self.end_turn(&cursor, turn_id, "run.finished", filter),
+                CodexActivity::TurnAborted { turn_id } => self.end_turn(&cursor, turn_id, "run.cancelled", filter),
+                CodexActivity::ItemCompleted { turn_id, item: CompletedItem::AgentMessage(message) } => {
+                    self.publish_commentary(&mut cursor, turn_id, message, filter);
+                }
+            }
+        }
+
+        // A goal that is set during a turn is further input for that turn.
+        if activity.iter().any(is_goal)
+            && let Some(run) = self.main_run().filter(|_| self.state.review.is_none())
+            && let Some(started) = cursor.goal_start.take()
+        {
+            self.update_task(&started);
+            self.open_main_run(run, Some(cursor.path.clone()), started);
+        }
+        self.state.cursor = Some(cursor);
+    }
+
+    fn start_goal_run(&mut self, cursor: &mut TranscriptCursor, turn: &str, filter: ContentFilter<'_>) {
+        let continued = || DraftEvent::new("run.started", filter, r#"{"trigger":"agent"}"#.to_owned());
+        let started = cursor.goal_start.take().unwrap_or_else(continued);
+        cursor.goal_turn = Some(turn.to_owned());
+
+        if self.main_run().as_deref() != Some(turn) {
+            self.open_main_run(turn.to_owned(), Some(cursor.path.clone()), started);
+        }
+    }
+
+    /// Ends the run of a turn that has failed. A goal's run that no hook has ended gets an event of this `kind`.
+    fn end_turn(&mut self, cursor: &TranscriptCursor, turn: &str, kind: &str, filter: ContentFilter<'_>) {
+        self.end_failed_runs(filter);
+
+        if cursor.goal_turn.as_deref() == Some(turn)
+            && let Some(run) = self.take_open_run(turn)
+        {
+            self.end_run(run, kind, "{}".to_owned(), filter.level.as_str());
+        }
+    }
+
+    fn publish_commentary(
+        &mut self,
+        cursor: &mut TranscriptCursor,
+        turn: &str,
+        message: &AgentMessage,
+        filter: ContentFilter<'_>,
+    ) {
+        cursor.unconfirmed = None;
+        if self.main_run().as_deref() != Some(turn) || !matches!(message.phase.as_deref(), None | Some("commentary")) {
+            return;
+        }
+        let Some(text) = filter.filter_text(&message.text()).filter(|text| !text.trim().is_empty()) else { return };
+
+        let mut data = ObjectWriter::default();
+        data.string("phase", "commentary");
+        data.string("message", &text);
+        let mut event = DraftEvent::new("progress.status", filter, finish_json(data));
+        event.run = Some(turn.to_owned());
+
+        if message.phase.is_some() {
+            self.emit_event(&event);
+        } else {
+            cursor.unconfirmed = Some(event);
+        }
+    }
+}
+
+/// Removes and returns the records up to the end of the last turn that has passed unread before another began. The
+/// hooks may have been disabled during such a turn.
+fn take_unobserved_turns(activity: &mut Vec<CodexActivity>) -> Vec<CodexActivity> {
+    let is_start = |record: &CodexActivity| matches!(record, CodexActivity::TaskStarted(_));
+    let is_end = |record: &CodexActivity| {
+        matches!(record, CodexActivity::TaskComplete { .. } | CodexActivity::TurnAborted { .. })
+    };
+
+    let earlier = &activity[..activity.iter().rposition(is_start).unwrap_or(0)];
+    let Some(start) = earlier.iter().rposition(is_start) else { return Vec::new() };
+    let end = earlier.iter().rposition(is_end).unwrap_or(0);
+    activity.drain(..=start.max(end)).collect()
+}
+
+fn remove_excess_messages(activity: &mut Vec<CodexActivity>) {
+    let is_message = |record: &CodexActivity| matches!(record, CodexActivity::ItemCompleted { .. });
+    let excess = activity.iter().filter(|record| is_message(record)).count().saturating_sub(MESSAGES_MAX);
+    activity.extract_if(.., |record| is_message(record)).take(excess).for_each(drop);
+}

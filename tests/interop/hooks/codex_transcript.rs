@@ -1,0 +1,211 @@
+//! Goals and commentary from Codex's transcript: what is published once, and what stays private.
+
+use super::simulated_agent::{AgentInput, SimulatedAgent};
+use super::*;
+
+const REDACTED: &[&str] = &["--capture=redacted"];
+const EARLIER_GOAL: &str = "/goal (set earlier)";
+
+pub(super) struct Transcript(PathBuf);
+
+impl Transcript {
+    pub(super) fn new(home: &TempHome) -> Self {
+        let path = home.0.join("transcript");
+        fs::write(&path, "").unwrap();
+        Self(path)
+    }
+
+    pub(super) fn append(&self, lines: &[String]) {
+        fs::File::options().append(true).open(&self.0).unwrap().write_all(lines.concat().as_bytes()).unwrap();
+    }
+
+    pub(super) fn hook_input(&self, name: &str, turn: &str) -> Value {
+        let turn = (name != "SessionStart").then_some(turn);
+        hook_input(name, json!({"turn_id": turn, "transcript_path": self.0}))
+    }
+}
+
+fn record(payload: &Value) -> String {
+    format!("{}\n", json!({"type": "event_msg", "payload": payload}))
+}
+
+/// Returns the record of a goal that was created at second 1.
+pub(super) fn goal(objective: &str, updated_at: u64) -> String {
+    let goal = json!({"objective": objective, "status": "active", "createdAt": 1, "updatedAt": updated_at});
+    record(&json!({"type": "thread_goal_updated", "goal": goal}))
+}
+
+pub(super) fn turn_start(turn: &str, trigger: &str) -> String {
+    let attribution = json!({"turn_trigger": trigger});
+    record(&json!({"type": "task_started", "turn_id": turn, "started_at": 2, "turn_attribution": attribution}))
+}
+
+fn turn_end(turn: &str) -> String {
+    record(&json!({"type": "task_complete", "turn_id": turn}))
+}
+
+fn item(turn: &str, kind: &str, phase: Option<&str>, text: &str) -> String {
+    let item = json!({"type": kind, "phase": phase, "content": [{"type": "Text", "text": text}]});
+    record(&json!({"type": "item_completed", "turn_id": turn, "item": item}))
+}
+
+pub(super) fn commentary(turn: &str, text: &str) -> String {
+    item(turn, "AgentMessage", Some("commentary"), text)
+}
+
+fn start_fixture() -> (HookFixture, Transcript) {
+    let setup = HookFixture::new("codex");
+    let transcript = Transcript::new(&setup.home);
+    (setup, transcript)
+}
+
+/// Returns the published prompts and status messages.
+fn published_texts(setup: &HookFixture) -> Vec<String> {
+    let text = |event: &Value| Some(event["data"]["prompt"].as_str().or(event["data"]["message"].as_str())?.to_owned());
+    setup.published_events().iter().filter_map(text).collect()
+}
+
+#[test]
+fn goals_and_commentary_are_masked_like_prompts_and_final_messages() {
+    const TEXT: &str = "PRIVATE ann@example.com API_KEY=abcdefgh12345 sesame-token";
+
+    for flags in [REDACTED, &["--capture=redacted", "--keep-pii"], &["--capture=full"]] {
+        let (setup, transcript) = start_fixture();
+        transcript.append(&[goal(TEXT, 1), turn_start("t", "goal")]);
+        setup.run_hook(&transcript.hook_input("SessionStart", ""), flags);
+        transcript.append(&[commentary("t", TEXT)]);
+        let mut stop = transcript.hook_input("Stop", "t");
+        stop["last_assistant_message"] = TEXT.into();
+        setup.run_hook(&stop, flags);
+
+        assert_eq!(setup.event_types(), ["session.started", "run.started", "progress.status", "run.finished"]);
+        let summary = setup.published_events()[3]["data"]["summary"].as_str().unwrap().to_owned();
+        assert_ne!(summary, TEXT);
+        assert_eq!(published_texts(&setup), [format!("/goal {summary}"), summary]);
+
+        let lowered = setup.relay.get("/history?session=s&capture=metadata").json().to_string();
+        assert!(lowered.contains("commentary") && !lowered.contains("PRIVATE"), "{lowered}");
+    }
+}
+
+#[test]
+fn below_redacted_neither_the_backlog_nor_the_state_holds_a_goal_or_commentary() {
+    for flags in [&[][..], &["--capture=none"]] {
+        let (mut setup, transcript) = start_fixture();
+        setup.relay.kill();
+        setup.start_hook(&transcript.hook_input("SessionStart", ""), flags).wait_for_stdout_and_stderr();
+        transcript.append(&[goal("PRIVATE", 1), turn_start("t", "goal"), commentary("t", "PRIVATE")]);
+        transcript.append(&[item("t", "AgentMessage", None, "PRIVATE")]);
+        setup.start_hook(&transcript.hook_input("PostToolUse", "t"), flags).wait_for_stdout_and_stderr();
+
+        let states = fs::read_dir(setup.home.0.join(".local/state/aep-relay/hooks")).unwrap();
+        let files = states.map(|file| file.unwrap().path()).chain(setup.backlog_path());
+        let stored: String = files.map(|path| fs::read_to_string(path).unwrap()).collect();
+        assert!(stored.contains("run.started") && !stored.contains("PRIVATE"), "{stored}");
+    }
+}
+
+#[test]
+fn text_from_before_the_hooks_or_their_flags_or_a_resume_stays_private() {
+    for (earlier_flags, first_hook) in [
+        (None, "SessionStart"),
+        (None, "PreToolUse"),
+        (Some(&[][..]), "PreToolUse"),
+        (Some(REDACTED), "SessionStart"),
+        // The hooks were disabled for a turn.
+        (Some(REDACTED), "PreToolUse"),
+    ] {
+        let (setup, transcript) = start_fixture();
+        if let Some(flags) = earlier_flags {
+            setup.run_hook(&transcript.hook_input("SessionStart", ""), flags);
+        }
+        transcript.append(&[goal("PRIVATE", 1), turn_start("old", "goal"), commentary("old", "PRIVATE")]);
+        transcript.append(&[turn_end("old"), goal("PRIVATE", 2), turn_start("t", "goal")]);
+        setup.run_hook(&transcript.hook_input(first_hook, "t"), REDACTED);
+
+        transcript.append(&[commentary("t", "New")]);
+        setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+        assert_eq!(published_texts(&setup), [EARLIER_GOAL, "New"], "{earlier_flags:?} {first_hook}");
+    }
+}
+
+#[test]
+fn raising_the_capture_level_during_a_turn_publishes_only_later_commentary() {
+    let (setup, transcript) = start_fixture();
+    setup.run_hook(&transcript.hook_input("UserPromptSubmit", "t"), &[]);
+
+    for text in ["PRIVATE", "New"] {
+        transcript.append(&[commentary("t", text)]);
+        setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+    }
+    assert_eq!(published_texts(&setup), ["New"]);
+}
+
+#[test]
+fn parallel_hooks_publish_commentary_once_and_no_other_item() {
+    let (setup, transcript) = start_fixture();
+    setup.run_hook(&transcript.hook_input("UserPromptSubmit", "t"), REDACTED);
+
+    let mut first_half = commentary("t", "Third");
+    let second_half = first_half.split_off(40);
+    transcript.append(&[
+        commentary("t", "Beyond the read limit"),
+        "x".repeat(3 << 20) + "\n",
+        item("t", "Reasoning", Some("commentary"), "AgentMessage"),
+        item("t", "AgentMessage", Some("final_answer"), "Final"),
+        commentary("other", "Of another turn"),
+        commentary("t", "First"),
+        item("t", "AgentMessage", None, "Second"),
+        first_half,
+    ]);
+    let hooks = [(); 6].map(|()| setup.start_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED));
+    hooks.into_iter().for_each(|hook| assert_eq!(hook.wait_for_stdout_and_stderr(), ["", ""]));
+
+    transcript.append(&[second_half, item("t", "AgentMessage", None, "Final")]);
+    setup.run_hook(&transcript.hook_input("Stop", "t"), REDACTED);
+    assert_eq!(published_texts(&setup), ["First", "Second", "Third"]);
+}
+
+#[test]
+fn a_goal_that_is_set_during_a_turn_replaces_the_task_in_a_state_without_a_cursor() {
+    let (setup, transcript) = start_fixture();
+    setup.run_hook(&hook_input("UserPromptSubmit", json!({"turn_id": "t", "prompt": "Fix the typo"})), REDACTED);
+
+    // Release 0.7.0 wrote none of these members.
+    let mut files = fs::read_dir(setup.home.0.join(".local/state/aep-relay/hooks")).unwrap().flatten();
+    let path = files.find(|file| file.path().extension().is_some_and(|name| name == "json")).unwrap().path();
+    let mut state: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    state.as_object_mut().unwrap().retain(|name, _| !["cursor", "review", "settings"].contains(&name.as_str()));
+    fs::write(path, state.to_string()).unwrap();
+
+    setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+    transcript.append(&[goal("Move all users", 1)]);
+    setup.run_hook(&transcript.hook_input("Stop", "t"), REDACTED);
+
+    let finished = setup.published_events().pop().unwrap();
+    assert_eq!((&finished["seq"], &finished["data"]["summary.task"]), (&3.into(), &"/goal Move all users".into()));
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn the_monitor_publishes_commentary_only_until_the_flags_or_codexs_settings_change() {
+    for changed_file in [None, Some("hooks.json"), Some("config.toml")] {
+        let (setup, transcript) = start_fixture();
+        let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+        agent.start_hook(&transcript.hook_input("UserPromptSubmit", "t"), REDACTED[0]).wait_for_output();
+        transcript.append(&[commentary("t", "Working")]);
+        wait_until("the commentary is published", || published_texts(&setup) == ["Working"]);
+
+        fs::create_dir(setup.home.0.join(".codex")).unwrap();
+        match changed_file {
+            Some(name) => fs::write(setup.home.0.join(".codex").join(name), "").unwrap(),
+            None => agent.run_hook(&transcript.hook_input("PreToolUse", "t")),
+        }
+        transcript.append(&[commentary("t", "PRIVATE"), goal("PRIVATE", 1)]);
+
+        // The monitor needs as many checks to end the session as to publish a record.
+        drop(agent);
+        wait_until("the session has ended", || setup.event_types().iter().any(|kind| kind == "session.ended"));
+        assert_eq!(published_texts(&setup), ["Working"]);
+    }
+}
