@@ -235,11 +235,12 @@ fn record_hook(
     event: Option<DraftEvent>,
     policy: &ContentPolicy,
 ) {
-    session.end_finished_review(policy.event_filter(), true);
+    let is_session_start = input.name == "SessionStart";
+    let may_publish_verdict = !is_session_start && session.has_settings_of_latest_hook(command, policy);
+    session.end_finished_review(policy.event_filter(), may_publish_verdict);
     let mut event = session.begin_review(input, policy.event_filter()).or(event);
 
     // A goal's first turn begins before this hook, but its run must follow `session.started`.
-    let is_session_start = input.name == "SessionStart";
     if !is_session_start {
         session.follow_transcript(input, command, policy);
     }

@@ -130,6 +130,41 @@ fn text_from_before_the_hooks_or_their_flags_or_a_resume_stays_private() {
 }
 
 #[test]
+fn a_last_turn_with_disabled_hooks_stays_private_when_the_session_ends() {
+    let (setup, transcript) = start_fixture();
+    setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+
+    transcript.append(&[goal("PRIVATE", 1), turn_start("t", "goal"), commentary("t", "PRIVATE"), turn_end("t")]);
+    fs::create_dir(setup.home.0.join(".codex")).unwrap();
+    fs::write(setup.home.0.join(".codex/config.toml"), "").unwrap();
+
+    setup.run_hook(&transcript.hook_input("SessionEnd", ""), REDACTED);
+    assert_eq!(setup.event_types(), ["session.started", "session.ended"]);
+}
+
+#[test]
+fn the_verdict_of_a_review_from_before_other_flags_or_a_resume_stays_private() {
+    for (earlier_flags, next_hook, summary) in
+        [(REDACTED, "SessionEnd", Some("Verdict")), (&[], "SessionEnd", None), (REDACTED, "SessionStart", None)]
+    {
+        let (setup, transcript) = start_fixture();
+        transcript.append(&[
+            format!("{}\n", json!({"type": "session_meta", "payload": {"source": {"subagent": "review"}}})),
+            record(&json!({"type": "task_started", "turn_id": "t", "root_turn_id": "outer"})),
+        ]);
+        setup.run_hook(&transcript.hook_input("UserPromptSubmit", "t"), earlier_flags);
+
+        let end = json!({"type": "task_complete", "turn_id": "t", "last_agent_message": "Verdict"});
+        transcript.append(&[record(&end)]);
+        setup.run_hook(&transcript.hook_input(next_hook, ""), REDACTED);
+
+        let finished = &setup.published_events()[1];
+        assert_eq!(finished["type"], "run.finished");
+        assert_eq!(finished["data"]["summary"].as_str(), summary, "{earlier_flags:?} {next_hook}");
+    }
+}
+
+#[test]
 fn raising_the_capture_level_during_a_turn_publishes_only_later_commentary() {
     let (setup, transcript) = start_fixture();
     setup.run_hook(&transcript.hook_input("UserPromptSubmit", "t"), &[]);

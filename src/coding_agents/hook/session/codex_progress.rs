@@ -58,9 +58,11 @@ impl LockedSession<'_> {
         let filter = policy.event_filter();
         let flags = content_flags_digest(command);
         let begins_session = input.name == "SessionStart" && !input.is_compaction();
+        // The hooks may have been disabled during the last turn, and no later turn shows that it has passed unread.
+        let may_end_unobserved = input.name == "SessionEnd" && !self.has_settings_of_latest_hook(command, policy);
 
         self.state.settings = Some(settings_digest(command, policy));
-        self.state.cursor.take_if(|cursor| begins_session || cursor.flags != flags);
+        self.state.cursor.take_if(|cursor| begins_session || may_end_unobserved || cursor.flags != flags);
         // An event before a question would take a request of its own. The call's `PreToolUse` has just read them all.
         if !input.subagent_id().is_empty() || input.name == "PermissionRequest" || self.is_hook_of_review(input) {
             return;
