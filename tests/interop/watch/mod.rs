@@ -1,6 +1,8 @@
 //! Tests the watch page in a browser.
 
 mod client;
+#[cfg(feature = "client")]
+mod current_run;
 mod deep_links;
 #[cfg(feature = "client")]
 mod demo;
@@ -13,6 +15,8 @@ mod many_sessions;
 #[allow(dead_code, reason = "the cluster suite uses the rest")]
 #[path = "../../cluster/nats.rs"]
 mod nats;
+#[cfg(feature = "client")]
+mod navigation;
 mod nonconforming_events;
 mod open_questions;
 #[cfg(feature = "client")]
@@ -27,6 +31,8 @@ mod session_summary;
 mod silent_sessions;
 mod slow_links;
 mod stored_history;
+#[cfg(feature = "client")]
+mod tasks;
 mod terminal_questions;
 
 use std::time::SystemTime;

@@ -16,15 +16,15 @@ const TASK: &str = "The login test fails since we upgraded Django. Find out why,
 const MESSAGE: &str = "The test failed because change_password() saved the raw password instead of its hash.\n\n\
                        - accounts/views.py now calls set_password().\n- All 214 tests pass.\n\n\
                        Shall I also add a migration that rehashes the affected accounts?";
-const CANCELS: &str = r#"{"control":{"accepts":["control.cancel","control.attention.respond"]}}"#;
+pub(super) const CANCELS: &str = r#"{"control":{"accepts":["control.cancel","control.attention.respond"]}}"#;
 
 /// Returns an event of a run of Codex in the session `s`.
-fn run_event(seq: u64, kind: &str, run: &str, data: &Value) -> String {
+pub(super) fn run_event(seq: u64, kind: &str, run: &str, data: &Value) -> String {
     let event = question_asked_now("s", seq).agent("codex").kind(kind).string_field("run", run);
     event.string_field("capture", "redacted").data(&data.to_string()).build()
 }
 
-fn open_on_phone(relay: &Relay, link: &str) -> Page {
+pub(super) fn open_on_phone(relay: &Relay, link: &str) -> Page {
     let mut page = Page::open(&Chromium::find_executable(), relay, "about:blank");
     page.resize(390, 664);
     page.navigate_to(&format!("http://{}/#{link}", relay.address()));
@@ -33,7 +33,7 @@ fn open_on_phone(relay: &Relay, link: &str) -> Page {
 
 /// Checks that all of an element is visible without scrolling.
 #[track_caller]
-fn assert_on_first_screen(page: &mut Page, selector: &str) {
+pub(super) fn assert_on_first_screen(page: &mut Page, selector: &str) {
     let is_whole = page.evaluate_js(&format!(
         "((one) => one.checkVisibility() && scrollY === 0 && one.getBoundingClientRect().bottom <= innerHeight
            && one.scrollHeight <= one.clientHeight && one.scrollWidth <= one.clientWidth)

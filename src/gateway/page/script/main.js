@@ -1,9 +1,9 @@
 // @ts-check
 // Starts the watch page, connects its buttons and fields, and draws it.
 import { fetchWhole, randomId } from "../client.js";
+import { addListEntry, addSessionEntry, followAddress, parametersOf, replaceAddress } from "./base/address.js";
 import { pacing, redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
-import { quotedTask } from "./base/hooks.js";
 import { base, isNarrowed, state } from "./base/state.js";
 import { EventList, ROWS_MAX } from "./events/list.js";
 import { Search } from "./events/search.js";
@@ -29,7 +29,7 @@ const NAMED_EVENTS = 50;
 
 const follower = new Follower(new Notifier(openQuestion), { showQuestions, onTokenRefused: () => enter(state.token) });
 const { roster } = follower;
-const inbox = new Inbox(follower, selectSession);
+const inbox = new Inbox(follower, navigateTo);
 const eventList = new EventList();
 /** The smoothed number of events per second, with the time and the count of its last update. */
 const pulse = { rate: 0, at: performance.now(), arrivals: 0 };
@@ -50,7 +50,7 @@ function draw() {
   follower.showDelay();
   follower.announce();
   follower.listOlder();
-  const listed = sessions.draw(!!follower.older, selectSession);
+  const listed = sessions.draw(!!follower.older, navigateTo);
   const session = view && sessions.byName.get(view.name);
   // The session can move the cards, so it is drawn before the inbox checks their places.
   view?.draw(session, eventList);
@@ -84,9 +84,9 @@ function loadShown(listed) {
     const session = name !== undefined && sessions.byName.get(name);
     if (session) loader.loadName(session);
   }
-  for (const { session: name, event } of inbox.open.keys()) {
+  for (const { session: name } of inbox.open.keys()) {
     const session = sessions.byName.get(name);
-    if (session && event && !quotedTask(event)) loader.runs.load(session);
+    if (session?.position && !session.task.isKnownAt(session.position)) loader.loadTask(session);
   }
   loader.loadVisible(listed);
   loader.loadSilent();
@@ -146,7 +146,7 @@ function tick() {
 
 /** Selects a session, and shows one of its questions first. @param {string} session @param {string} id */
 function openQuestion(session, id) {
-  if (state.view?.name !== session) selectSession(session);
+  if (state.view?.name !== session) navigateTo(session);
   inbox.linked = { session, id, isRead: follower.isListed };
   saveAddress();
   draw();
@@ -160,12 +160,36 @@ function onViewLoad(events) {
   eventList.refresh();
 }
 
-/** Selects a session. Without a name, or with that of the selected session, shows all sessions. @param {string} [name] */
+/** Opens the session that the user chose. Without a name, or with that of the selected session, returns to the list. @param {string} [name] */
+function navigateTo(name) {
+  const isOpening = name !== undefined && name !== state.view?.name;
+  if (isOpening) addSessionEntry();
+  else addListEntry();
+
+  selectAndFocus(isOpening ? name : undefined);
+}
+
+/** Selects a session and focuses its title. Without a name, focuses the row of the session that closes. @param {string} [name] */
+function selectAndFocus(name) {
+  const previous = state.view && follower.sessions.byName.get(state.view.name);
+  selectSession(name);
+
+  const button = previous?.row?.querySelector("button");
+  if (state.view) $("line-title").focus();
+  else (button?.isConnected ? button : $("side-title")).focus();
+}
+
+/** Shows the session and the question that an address names. @param {URLSearchParams} parameters */
+function showAddress(parameters) {
+  selectAndFocus(parameters.get("session") ?? undefined);
+  if (state.view && parameters.has("question")) openQuestion(state.view.name, parameters.get("question") ?? "");
+}
+
+/** Selects a session, or shows all sessions. @param {string} [name] */
 function selectSession(name) {
-  const previous = state.view;
-  previous?.close();
+  state.view?.close();
   inbox.linked = undefined;
-  const isShown = name !== undefined && name !== previous?.name;
+  const isShown = name !== undefined;
   state.view = isShown ? new SessionView(roster, name, onViewLoad) : undefined;
   if (follower.isListed) state.view?.reload(follower.isSplit);
   $("watch").classList.toggle("selected", isShown);
@@ -179,14 +203,14 @@ function selectSession(name) {
   draw();
 }
 
-/** Keeps what the page shows in the address, so that a reload shows the same. No request carries that part. */
+/** Keeps what the page shows in the address, so that a reload shows the same. */
 function saveAddress() {
   const parameters = new URLSearchParams();
   if (field("query").value.trim()) parameters.set("filter", field("query").value.trim());
   if (state.until) parameters.set("until", state.until);
   if (state.view) parameters.set("session", state.view.name);
   if (inbox.linked) parameters.set("question", inbox.linked.id);
-  history.replaceState(null, "", `#${parameters}`);
+  replaceAddress(parameters);
 }
 
 function applyFilter() {
@@ -202,10 +226,7 @@ function applyFilter() {
   // The field has whole seconds, and no time zone. Unless it was changed, the time from a link stays exact.
   const ms = Date.parse(field("until").value);
   if (!until || ms !== Date.parse(fieldTime(until))) state.until = Number.isNaN(ms) ? undefined : new Date(ms + 999).toISOString();
-  if (view && state.until !== until) {
-    selectSession();
-    selectSession(view.name);
-  }
+  if (view && state.until !== until) selectSession(view.name);
   saveAddress();
   follower.clear();
   eventList.reset();
@@ -239,6 +260,7 @@ async function enter(candidate) {
   }
   state.token = accepted ?? "";
   if (accepted !== null && field("remember").checked) rememberToken(state.token);
+  const wasHidden = $("watch").hidden;
   $("login").hidden = accepted !== null;
   $("watch").hidden = $("notify").hidden = accepted === null;
   $("logout").hidden = !state.token;
@@ -249,6 +271,7 @@ async function enter(candidate) {
     $("token").focus();
     return;
   }
+  if (wasHidden && state.view) $("line-title").focus({ preventScroll: true });
   const url = base === "http://127.0.0.1:8787/" ? "" : ` --url ${quoted(base.replace(/\/$/, ""))}`;
   $("install").textContent = `aep-relay hook install codex --capture redacted --wait-while-away${url}`;
   $("tokenless").hidden = state.hasCommands;
@@ -306,7 +329,7 @@ const ACTIONS = {
     eventList.showMore();
   },
   pause: () => eventList.togglePause(),
-  shut: () => selectSession(),
+  shut: () => navigateTo(),
   tidy() {
     inbox.hideClosed();
     // The button is about to disappear.
@@ -346,12 +369,11 @@ window.onpointerup = window.onpointercancel = () => {
 };
 // A card says whether its buttons cover the rest of its request, and sessions are read as they come into view.
 window.addEventListener("scroll", () => (inbox.open.size || follower.loader) && redraw(), true);
-// Pasting a link that differs only after the # does not load the page by itself.
-window.onhashchange = () => location.reload();
+followAddress(showAddress);
 pacing.onFrame = draw;
 setInterval(tick, 1000);
 
-const linked = new URLSearchParams(location.hash.slice(1));
+const linked = parametersOf(location.href);
 field("query").value = linked.get("filter") ?? "";
 const linkedMs = Date.parse(linked.get("until") ?? "");
 if (!Number.isNaN(linkedMs)) {
@@ -361,6 +383,5 @@ if (!Number.isNaN(linkedMs)) {
 setUnfolded(linked.has("filter") || linked.has("until"));
 if (linked.has("token") && linked.get("remember") === "1") field("remember").checked = true;
 // Selecting rewrites the address, which removes a token from the address bar.
-selectSession(linked.get("session") ?? undefined);
-if (state.view && linked.has("question")) openQuestion(state.view.name, linked.get("question") ?? "");
+showAddress(linked);
 enter(linked.get("token") ?? savedToken());

@@ -14,12 +14,6 @@ export const TASK_MEMBERS = new Map([
   ["run.failed", "error.message.task"],
 ]);
 
-/** A shorter prompt, such as "go on", continues the task instead of replacing it. Hooks apply the same rule. */
-const TASK_BYTES = 30;
-
-/** Returns whether a prompt is long enough to state a new task. @param {string} prompt */
-export const statesTask = (prompt) => prompt.length >= TASK_BYTES || new TextEncoder().encode(prompt).length >= TASK_BYTES;
-
 /** Returns the excerpt of the user's prompt that an event carries, or "". @param {AepEvent} event */
 export function quotedTask({ type, data }) {
   const name = TASK_MEMBERS.get(type);

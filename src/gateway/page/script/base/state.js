@@ -39,3 +39,11 @@ export const isNarrowed = () => !!(state.filter || state.until);
 
 /** Orders two positions in a session. @param {Position} a @param {Position} b */
 export const comparePositions = (a, b) => a.epoch - b.epoch || (a.seq ?? 0) - (b.seq ?? 0);
+
+/**
+ * Returns the later of two events or positions.
+ * @template {Position} T
+ * @param {T | undefined} known
+ * @param {T} other
+ */
+export const laterOf = (known, other) => (known && comparePositions(known, other) > 0 ? known : other);

@@ -300,8 +300,7 @@ export class QuestionCard {
 
   /** Shows what the session is working on, unless its name already says so. */
   showTask() {
-    const { event, run } = this.question;
-    const task = (event && quotedTask(event)) || (this.session?.taskOf(run) ?? "");
+    const task = this.session?.task.text ?? "";
     setText(this.task, task === this.sessionLink.textContent ? "" : task);
     this.task.title = this.task.textContent ?? "";
   }

@@ -2,10 +2,15 @@
 // Reads the names and states of the sessions that the page shows or searches. It never opens or closes a question.
 import { redraw } from "../base/frames.js";
 import { eventsOf, isFilterable, isFinal } from "../base/history.js";
+import { HOOK_AGENTS } from "../base/hooks.js";
+import { comparePositions } from "../base/state.js";
 import { RUN_END_TYPES, SUBAGENT_TYPES } from "../base/types.js";
 import { parseEvent } from "../shared/event.js";
 import { MARKS } from "./activity.js";
+import { Conversation, lacksContent } from "./conversation.js";
+import { promptIn, quoteIn } from "./task.js";
 /** @import { PageQuery, RelayClient } from "../../client.js" */
+/** @import { AepEvent } from "../shared/event.js" */
 /** @import { Session, SessionList } from "./sessions.js" */
 
 /** Maximum sessions per request. After eight sessions without a match, a cluster would search its whole stream. */
@@ -16,12 +21,19 @@ const BATCH_CHARS = 3000;
 const LOADS = 2;
 /** Milliseconds before a failed request is repeated. */
 const LOAD_RETRY = 2000;
+/** Starts and ends of runs in the first request for one session's task. */
+const TASK_EVENTS = 16;
 
 /** @param {Session} session */
 const urlLength = ({ name }) => String(new URLSearchParams({ "": JSON.stringify(name) })).length + 2;
 
 /** Returns whether a filter can list a session among others. @param {Session} session */
 const isBatchable = (session) => isFilterable(session.name) && urlLength(session) <= BATCH_CHARS;
+
+/** Throws an error again, unless repeating its request is pointless. @param {unknown} error */
+function ignoreFinal(error) {
+  if (!isFinal(error)) throw error;
+}
 
 /** Reads one part of what the page shows about sessions, once for each session. */
 class PartLoader {
@@ -35,7 +47,7 @@ class PartLoader {
   /** Whether the latest request has failed. */
   isFailing = false;
 
-  /** @param {(sessions: Session[]) => Promise<void>} read @param {AbortSignal} signal @param {() => void} onLoad */
+  /** @param {(sessions: Session[]) => Promise<unknown>} read @param {AbortSignal} signal @param {() => void} onLoad */
   constructor(read, signal, onLoad) {
     this.read = read;
     this.signal = signal;
@@ -45,6 +57,11 @@ class PartLoader {
   /** Treats a session as read. @param {Session} session */
   skip(session) {
     this.done.add(session);
+  }
+
+  /** Treats a session as not read. @param {Session} session */
+  invalidate(session) {
+    this.done.delete(session);
   }
 
   /** Reads a session unless that has been done. Returns whether it has. @param {Session} session @param {keyof BATCH} [purpose] */
@@ -96,25 +113,34 @@ class PartLoader {
 }
 
 export class SessionLoader {
+  /** The sessions whose latest run does not quote the task, until their latest prompt is read. @type {WeakSet<Session>} */
+  unquoted = new WeakSet();
+  /** The sessions whose task does not follow from their first and latest prompts. @type {WeakSet<Session>} */
+  unclear = new WeakSet();
+
   /** @param {RelayClient} client @param {SessionList} sessions @param {AbortSignal} signal @param {() => void} onLoad */
   constructor(client, sessions, signal, onLoad) {
     this.client = client;
     this.sessions = sessions;
     this.signal = signal;
-    const part = (/** @type {(batch: Session[]) => Promise<void>} */ read) => new PartLoader(read, signal, onLoad);
+    const part = (/** @type {(batch: Session[]) => Promise<unknown>} */ read) => new PartLoader(read, signal, onLoad);
     /** The first and the latest event. */
     this.bounds = part((batch) => this.readEnds(batch, {}, "none"));
     /** The label and the directory. */
     this.names = part((batch) => this.readEnds(batch, { type: "session.started" }));
     /** The first prompt, and how the latest run began or ended. */
-    this.runs = part((batch) => this.readEnds(batch, { type: ["run.started", ...RUN_END_TYPES] }));
+    this.runs = part((batch) => this.readRuns(batch));
+    /** The latest prompt, unless a hook has quoted the task. */
+    this.prompts = part((batch) => this.readPrompts(batch));
+    /** The runs back to the task. Few sessions need this part. */
+    this.tasks = part((batch) => this.readTasks(batch));
     /** The recent runs and subagents, which can overlap. */
     this.activities = part((batch) => this.readActivities(batch));
     this.parts = [this.bounds, this.names, this.runs, this.activities];
   }
 
   get isBusy() {
-    return this.parts.some(({ running }) => running);
+    return [...this.parts, this.prompts, this.tasks].some(({ running }) => running);
   }
 
   /** Reads nothing of a session, because the page has followed it from its first event. @param {Session} session */
@@ -129,21 +155,37 @@ export class SessionLoader {
 
   /** Reads a session's name. Returns whether there is no reason to wait for it any longer. @param {Session} session */
   loadName(session) {
-    const isRead = !!session.label || (this.names.load(session) && (!!session.givenName || this.runs.load(session)));
-    return isRead || this.names.isFailing || this.runs.isFailing;
+    const isRead = !!session.label || (this.names.load(session) && (!!session.directory || this.loadTask(session)));
+    return isRead || [this.names, this.runs, this.prompts, this.tasks].some(({ isFailing }) => isFailing);
+  }
+
+  /** @param {Session} session */
+  lacksTask(session) {
+    return this.unquoted.has(session) || this.unclear.has(session) || session.task.isInDoubt;
+  }
+
+  /** Reads a session's task. Returns whether it is known. @param {Session} session @param {keyof BATCH} [purpose] */
+  loadTask(session, purpose) {
+    if (!this.runs.load(session, purpose)) return false;
+    if (!this.lacksTask(session)) return true;
+
+    const part = this.unquoted.has(session) ? this.prompts : this.tasks;
+    part.invalidate(session);
+    return part.load(session, purpose);
   }
 
   /** Reads all that a session's row shows. @param {Session} session */
   loadRow(session) {
     this.names.load(session);
-    this.runs.load(session);
+    this.loadTask(session);
     if (this.bounds.load(session) && !session.questions.open.length) this.activities.load(session);
   }
 
   /** Reads the sessions whose rows are on the screen, or less than a screen below it. @param {Session[]} listed */
   loadVisible(listed) {
     for (const session of listed) {
-      const box = this.parts.some(({ done }) => !done.has(session)) && session.row?.getBoundingClientRect();
+      const isUnread = this.lacksTask(session) || this.parts.some(({ done }) => !done.has(session));
+      const box = isUnread && session.row?.getBoundingClientRect();
       if (box && box.bottom > 0 && box.top < 2 * innerHeight) this.loadRow(session);
     }
   }
@@ -157,20 +199,78 @@ export class SessionLoader {
   loadForSearch() {
     const sessions = [...this.sessions.byName.values()].sort((a, b) => b.lastMs - a.lastMs);
     for (const part of [this.names, this.runs]) for (const session of sessions) part.load(session, "searched");
+
+    // The remaining tasks take more requests, which must not delay the names.
+    if (!this.names.running && !this.runs.running) for (const session of sessions) this.loadTask(session, "searched");
   }
 
-  /** Reads the first and the latest matching event of each session. @param {Session[]} batch @param {Record<string, unknown>} filter @param {"none"} [capture] */
+  /** Reads and returns the first and the latest matching event of each session. @param {Session[]} batch @param {Record<string, unknown>} filter @param {"none"} [capture] */
   async readEnds(batch, filter, capture) {
     const { client, signal } = this;
     const names = new Map(batch.filter(isBatchable).map((session) => [session.name, session]));
+    /** Leaves out the sessions that a filter cannot name. @type {{session: Session, first: AepEvent, latest: AepEvent}[]} */
+    const ends = [];
     /** @type {string | null | undefined} */
     let before;
     while (names.size && before !== null) {
       const page = await client.sessions({ filter: { ...filter, session: [...names.keys()] }, capture, before, signal });
-      for (const { session, first, latest } of page.sessions) for (const event of [first, latest]) names.get(session)?.apply(parseEvent("", event));
+      for (const entry of page.sessions) {
+        const session = names.get(entry.session);
+        if (session) ends.push({ session, first: parseEvent("", entry.first), latest: parseEvent("", entry.latest) });
+      }
       before = page.next;
     }
+
+    for (const { session, first, latest } of ends) for (const event of [first, latest]) session.apply(event);
     for (const session of batch.filter((one) => !isBatchable(one))) await this.readRecent(session, { filter, capture });
+    return ends;
+  }
+
+  /** @param {Session[]} batch */
+  async readRuns(batch) {
+    for (const { session, first, latest } of await this.readEnds(batch, { type: ["run.started", ...RUN_END_TYPES] })) {
+      const isKnown = !comparePositions(first, latest) || session.task.isKnownAt(latest);
+      if (!isKnown && ![first, latest].every(lacksContent)) this.unquoted.add(session);
+    }
+
+    for (const session of batch) if (!isBatchable(session)) this.unclear.add(session);
+  }
+
+  /** @param {Session[]} batch */
+  async readPrompts(batch) {
+    await this.findUnclear(batch).catch(ignoreFinal);
+    for (const session of batch) this.unquoted.delete(session);
+  }
+
+  /** Reads the latest prompts of many sessions at once, and notes those whose task may be earlier. @param {Session[]} batch */
+  async findUnclear(batch) {
+    // With `session.started`, nearly every session has a match, which spares a cluster the search of its stream.
+    const spawns = await this.readEnds(batch, { type: ["session.started", "delegation.subagent.started"] }, "none");
+    const mayDelegate = new Set(spawns.filter(({ first, latest }) => comparePositions(first, latest)).map(({ session }) => session));
+
+    for (const { session, first, latest } of await this.readEnds(batch, { type: "run.started" })) {
+      const isLatestTheTask = promptIn(latest)?.statesTask && !mayDelegate.has(session) && !session.task.spawn;
+      const hasPrompts = comparePositions(first, latest) && (session.task.first || HOOK_AGENTS.includes(latest.agent));
+      if (hasPrompts && !isLatestTheTask) this.unclear.add(session);
+    }
+  }
+
+  /** Reads one session after another, which leaves the browser connections for questions. @param {Session[]} batch */
+  async readTasks(batch) {
+    for (const session of batch) if (this.lacksTask(session)) await this.readTask(session);
+  }
+
+  /** Finds a session's task as its summary does. @param {Session} session */
+  async readTask(session) {
+    const { position } = session;
+    const conversation = new Conversation();
+    const hasQuote = () => conversation.events.some((event) => event.data.summary && quoteIn(event));
+    await conversation.read(this.client, session.name, { limit: TASK_EVENTS, signal: this.signal }, hasQuote).catch(ignoreFinal);
+
+    for (const event of conversation.events) session.task.apply(event);
+    if (position) session.task.settle(conversation.summarize().task, position);
+    this.unclear.delete(session);
+    redraw();
   }
 
   /** @param {Session[]} batch */

@@ -1,7 +1,6 @@
 // @ts-check
 // The sessions: what the page knows about each, and their list.
 import { arrange } from "../base/frames.js";
-import { statesTask } from "../base/hooks.js";
 import { SESSIONS, STALE_MS, comparePositions, isNarrowed, relayNow, state } from "../base/state.js";
 import { Search } from "../events/search.js";
 import { Questions } from "../questions/questions.js";
@@ -10,6 +9,7 @@ import { asText } from "../shared/event.js";
 import { oneLine } from "../shared/text.js";
 import { count, localTime, shortId, shortTime, span } from "../shared/words.js";
 import { Activity } from "./activity.js";
+import { TaskCandidates } from "./task.js";
 /** @import { Roster } from "../base/channel.js" */
 /** @import { Position } from "../base/state.js" */
 /** @import { AepEvent } from "../shared/event.js" */
@@ -44,10 +44,7 @@ export class Session {
   machine = "";
   label = "";
   directory = "";
-  /** The first prompt. @type {Position & {text: string} | undefined} */
-  prompt;
-  /** @type {Position & {text: string, run?: string} | undefined} */
-  latestPrompt;
+  task = new TaskCandidates();
   work = new Activity();
   /** The highest position among the events that the page has seen. @type {Position | undefined} */
   position;
@@ -83,18 +80,8 @@ export class Session {
       this.label = text(data.label) || this.label;
       this.directory = text(data.cwd) || this.directory;
     }
-    if (type === "run.started" && text(data.prompt)) {
-      const prompt = { epoch, seq, run: event.run, text: text(data.prompt).replace(/\s+/g, " ") };
-      if (!this.prompt || comparePositions(event, this.prompt) < 0) this.prompt = prompt;
-      if (!this.latestPrompt || comparePositions(event, this.latestPrompt) > 0) this.latestPrompt = prompt;
-    }
+    this.task.apply(event);
     this.work.apply(event);
-  }
-
-  /** Returns a run's prompt if it is the latest and states a task, or else the session's first prompt, or "". @param {string | undefined} run */
-  taskOf(run) {
-    const latest = this.latestPrompt;
-    return latest && latest.run === run && statesTask(latest.text) ? latest.text : (this.prompt?.text ?? "");
   }
 
   get shortName() {
@@ -103,7 +90,9 @@ export class Session {
 
   /** The name that the session's events suggest, or "". */
   get givenName() {
-    return this.label || (this.directory.split(/[/\\]/).findLast(Boolean) ?? this.directory) || (this.prompt?.text ?? "");
+    // A session whose prompts were all evicted shows its id, and the quoted task beside that.
+    const task = this.task.first ? this.task.text : "";
+    return this.label || (this.directory.split(/[/\\]/).findLast(Boolean) ?? this.directory) || task;
   }
 
   get title() {
@@ -141,7 +130,12 @@ export class Session {
 
   /** Everything that identifies the session, one item per line. */
   get description() {
-    return [this.name, this.label, this.directory, this.prompt?.text, this.agent, this.machine].filter(Boolean).join("\n");
+    return [this.name, this.label, this.directory, this.task.text, this.agent, this.machine].filter(Boolean).join("\n");
+  }
+
+  /** What a search examines. Users also remember a session by how it began. */
+  get searchText() {
+    return [this.description, this.task.first?.excerpt, this.status].join("\n");
   }
 
   /** Updates and returns the session's row in the list. @param {(name: string) => void} onSelect */
@@ -160,7 +154,8 @@ export class Session {
     button.title = [...description.split("\n").map(oneLine), hasTime ? `Last event: ${localTime(lastMs)}` : ""].join("\n");
     // Sessions in one directory have the same title, so the other lines tell them apart.
     const since = hasTime && `since ${shortTime(this.firstMs)}`;
-    const prompt = this.prompt && this.prompt.text !== title ? [cell("prompt", this.prompt.text)] : [];
+    const task = this.task.text;
+    const prompt = task && task !== title ? [cell("prompt", task)] : [];
     const parts = this.givenName ? [agent, machine, !prompt.length && this.shortName] : [title === name && agent, machine, since];
     const detail = parts.filter((part) => part && part !== title).join(" · ");
     button.replaceChildren(cell("name", title), cell("age dim", age), ...prompt, cell("dim", detail), cell("activity", status));
@@ -232,7 +227,7 @@ export class SessionList {
     const all = [...this.byName.values()].filter(({ isDoctor }) => !isDoctor);
     const listed = all
       .filter((session) => !isNarrowed() || session.matchMs !== undefined || session.isWaiting)
-      .filter((session) => this.search.findsText(`${session.description}\n${session.status}`))
+      .filter((session) => !this.search.words.length || this.search.findsText(session.searchText))
       .map((session) => {
         if (state.until) return { session, rank: 0, ms: session.matchMs ?? 0 };
         const rank = LIST_ORDER.indexOf(session.activity);

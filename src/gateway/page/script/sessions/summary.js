@@ -1,6 +1,5 @@
 // @ts-check
 // Shows the selected session's task and its agent's latest message as plain text.
-import { comparePositions } from "../base/state.js";
 import { $, setText } from "../shared/elements.js";
 import { CONTROLS, symbolOf } from "../shared/text.js";
 import { shortTime } from "../shared/words.js";
@@ -30,10 +29,9 @@ function drawQuotation(id, quotation, remarks) {
   $(id).scrollTop = 0;
 }
 
-/** @param {Conversation} conversation @param {string} error Why the events are not loaded, or "". */
-export function drawSummary(conversation, error) {
-  const { task, followUp, message, run } = conversation.summarize();
-  const isEarlier = message && run && comparePositions(message.event, run.start) < 0;
+/** @param {ReturnType<Conversation["summarize"]>} summary @param {string} error Why the events are not loaded, or "". */
+export function drawSummary({ task, followUp, message, run }, error) {
+  const isEarlier = !!message?.isEarlier;
   const isFailure = message?.event.type === "run.failed";
   // An excerpt of the task comes from a later event, which has a different time.
   const taskTime = task?.event.type === "run.started" && shortTime(task.event.ms);
@@ -41,6 +39,8 @@ export function drawSummary(conversation, error) {
   drawQuotation("task", task, [taskTime, run?.end?.type === "run.cancelled" && "cancelled"]);
   setText($("follow-up"), followUp ? `Latest prompt: ${followUp.text}` : "");
   drawQuotation("message", message, [message && shortTime(message.event.ms), isFailure && "failed", isEarlier && "from an earlier run"]);
+  setText($("message-title"), isEarlier ? "Earlier message" : "Latest message");
+  $("message").classList.toggle("earlier", isEarlier);
   $("message").classList.toggle("failure", isFailure);
 
   const isWithheld = !task && run && lacksContent(run.start);

@@ -49,7 +49,7 @@ export class SessionView {
     this.client = roster.client;
     this.name = name;
     this.onLoad = onLoad;
-    this.controls = new SessionControls(new Channel(roster, name));
+    this.controls = new SessionControls(new Channel(roster, name), this.conversation);
   }
 
   close() {
@@ -88,8 +88,12 @@ export class SessionView {
         for (const event of events) this.conversation.apply(event);
         this.onLoad(events);
 
-        // In a long run, the task precedes the newest page. If this fails, both are read again.
-        if (this.before === undefined && page.next) await this.conversation.read(this.client, this.name, signal);
+        // In a long run, the task and the message precede the newest page. If this fails, all are read again.
+        if (this.before === undefined && page.next) {
+          const query = { until: state.until, signal };
+          await this.conversation.read(this.client, this.name, query);
+          await this.conversation.readStatuses(this.client, this.name, query);
+        }
         [this.before, this.isEvicted, this.error] = [page.next, page.evicted, ""];
         if (page.damaged) this.isDamaged = true;
       } while (isAll && this.canLoad);
@@ -166,6 +170,19 @@ export class SessionView {
     return newest.state === "open" ? newest.first.run : anyRun;
   }
 
+  /** Draws the summary, and gives the list and the cards its task. @param {Session | undefined} session */
+  showSummary(session) {
+    const current = state.until ? undefined : session;
+    // The relay keeps an open question, with its quote of the task, after it has evicted the session's events.
+    for (const { event } of current?.questions.open ?? []) if (event) this.conversation.apply(event);
+
+    const summary = this.conversation.summarize();
+    drawSummary(summary, this.error);
+
+    const newest = this.conversation.events.at(-1);
+    if (newest && this.before !== undefined) current?.task.settle(summary.task, newest);
+  }
+
   /** @param {Session | undefined} session @param {EventList} list */
   draw(session, { search, limit }) {
     const events = this.store.sorted().flatMap(({ event }) => event ?? []);
@@ -173,12 +190,12 @@ export class SessionView {
     else this.timeline.update(events, session?.epoch ?? 0, !!session?.isSilent);
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.");
     const { spans } = this.timeline;
-    if (this.hasLoaded) drawSummary(this.conversation, this.error);
+    if (this.hasLoaded) this.showSummary(session);
     else $("summary").hidden = true;
 
     // Neither a view of the past nor one that is still loading knows which run is in progress.
     if (state.until || !this.hasLoaded) $("toolbar").hidden = true;
-    else this.controls.draw(this.runToCancel(events, session?.epoch ?? 0), session?.agent);
+    else this.controls.draw(this.runToCancel(events, session?.epoch ?? 0), session);
 
     const title = session?.title ?? this.name;
     const failed = spans.filter((one) => one.state === "failed").length;
