@@ -110,6 +110,28 @@ fn every_place_shows_the_current_task_live_after_a_reload_and_from_stored_histor
 
 #[test]
 #[ignore = "needs Chromium"]
+fn a_card_never_shows_the_task_of_a_later_run() {
+    let relay = Relay::start_default();
+    let mut page = open_on_phone(&relay, "");
+    page.wait_for_text("#first", "Nothing has been published yet");
+
+    for (name, task, steps) in [
+        ("quoted", GOAL, vec![start("b", GOAL), ask("b", Some(GOAL)), start("c", TASK)]),
+        ("replaced", "", vec![start("b", GOAL), ask("b", None), start("c", TASK)]),
+        ("parallel", "", vec![start("b", GOAL), start("c", TASK), ask("b", None)]),
+    ] {
+        publish_session(&relay, name, steps);
+        let card = format!(".question[aria-label^='{name}:']");
+        page.wait_for_text(&card, "drop table");
+        page.wait_for_text(&format!("[data-session={name}] .prompt"), TASK);
+
+        let shown = page.evaluate_js(&format!("document.querySelector(`{card} .task`).textContent"));
+        assert_eq!(shown, task, "{name}");
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
 fn a_search_finds_the_tasks_of_unlisted_sessions_without_a_request_for_each() {
     let relay = Relay::start_default();
     for number in 0..250 {

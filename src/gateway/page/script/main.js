@@ -4,6 +4,7 @@ import { fetchWhole, randomId } from "../client.js";
 import { addListEntry, addSessionEntry, followAddress, parametersOf, replaceAddress } from "./base/address.js";
 import { pacing, redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
+import { quotedTask } from "./base/hooks.js";
 import { base, isNarrowed, state } from "./base/state.js";
 import { EventList, ROWS_MAX } from "./events/list.js";
 import { Search } from "./events/search.js";
@@ -84,9 +85,9 @@ function loadShown(listed) {
     const session = name !== undefined && sessions.byName.get(name);
     if (session) loader.loadName(session);
   }
-  for (const { session: name } of inbox.open.keys()) {
+  for (const { session: name, event } of inbox.open.keys()) {
     const session = sessions.byName.get(name);
-    if (session?.position && !session.task.isKnownAt(session.position)) loader.loadTask(session);
+    if (session && event && !quotedTask(event)) loader.loadTask(session);
   }
   loader.loadVisible(listed);
   loader.loadSilent();

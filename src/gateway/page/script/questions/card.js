@@ -298,9 +298,10 @@ export class QuestionCard {
     else setText(this.sessionLink, branch && name.endsWith(branch) ? name.slice(0, -branch.length) : name);
   }
 
-  /** Shows what the session is working on, unless its name already says so. */
+  /** Shows the task for which the agent asked, unless the session's name already says so. */
   showTask() {
-    const task = this.session?.task.text ?? "";
+    const { question } = this;
+    const task = (question.event && quotedTask(question.event)) || (this.session?.task.textFor(question) ?? "");
     setText(this.task, task === this.sessionLink.textContent ? "" : task);
     this.task.title = this.task.textContent ?? "";
   }

@@ -15,20 +15,20 @@ const EXCERPT_CHARS = 300;
 /** Maximum characters of a prompt that are examined for its excerpt. */
 const EXAMINED_CHARS = 4000;
 
-/** @typedef {Position & {excerpt: string, statesTask: boolean}} TaskText A prompt, or a hook's quote of one. */
+/** @typedef {Position & {run?: string, excerpt: string, statesTask: boolean}} TaskText A prompt, or a hook's quote of one. */
 
 /** Returns the start of a text, on one line. @param {string} text */
 const excerptOf = (text) => text.slice(0, EXAMINED_CHARS).replace(/\s+/g, " ").trim().slice(0, EXCERPT_CHARS);
 
 /** Returns the prompt with which an event starts a run. @param {AepEvent} event @returns {TaskText | undefined} */
-export function promptIn({ type, agent, data, epoch, seq }) {
+export function promptIn({ type, agent, data, epoch, seq, run }) {
   const excerpt = type === "run.started" && excerptOf(asText(data.prompt) ?? "");
   if (!excerpt) return undefined;
 
   const isLong = excerpt.length >= TASK_BYTES || new TextEncoder().encode(excerpt).length >= TASK_BYTES;
   // Coding agents submit their own messages in tags, such as `<task-notification>`.
   const isFromAgent = HOOK_AGENTS.includes(agent) && excerpt.startsWith("<");
-  return { epoch, seq, excerpt, statesTask: TASK_COMMAND.test(excerpt) || (isLong && !isFromAgent) };
+  return { epoch, seq, run, excerpt, statesTask: TASK_COMMAND.test(excerpt) || (isLong && !isFromAgent) };
 }
 
 /** Returns the task that a hook quotes in an event. @param {AepEvent} event @returns {TaskText | undefined} */
@@ -64,6 +64,8 @@ export class TaskCandidates {
   doubtful;
   /** The latest quote. @type {TaskText | undefined} */
   quote;
+  /** The start of the latest run. @type {Position | undefined} */
+  start;
   /** The start of the latest subagent. @type {Position & {run?: string} | undefined} */
   spawn;
   /** Up to here, the task is known from the session's consecutive runs. @type {Position | undefined} */
@@ -72,6 +74,7 @@ export class TaskCandidates {
   /** @param {AepEvent} event */
   apply(event) {
     const { type, epoch, seq, run } = event;
+    if (type === "run.started") this.start = laterOf(this.start, { epoch, seq });
     if (type === "delegation.subagent.started") this.addSpawn({ epoch, seq, run });
 
     const quote = quoteIn(event);
@@ -111,7 +114,7 @@ export class TaskCandidates {
     if (!task?.statesTask || (this.stating && comparePositions(this.stating, this.settled) > 0)) return;
 
     // The copy leaves out the event, which can be large.
-    this.stating = { epoch: task.epoch, seq: task.seq, excerpt: task.excerpt, statesTask: true };
+    this.stating = { epoch: task.epoch, seq: task.seq, run: task.run, excerpt: task.excerpt, statesTask: true };
   }
 
   /** Returns whether no event up to this position can change the task. @param {Position} position */
@@ -124,9 +127,26 @@ export class TaskCandidates {
     return !!this.doubtful && !this.isKnownAt(this.doubtful);
   }
 
+  get current() {
+    const prompts = [this.first, this.stating].flatMap((prompt) => prompt ?? []);
+    return chooseTask(prompts, this.quote);
+  }
+
   /** The start of the task, or "". */
   get text() {
-    const prompts = [this.first, this.stating].flatMap((prompt) => prompt ?? []);
-    return chooseTask(prompts, this.quote)?.excerpt ?? "";
+    return this.current?.excerpt ?? "";
+  }
+
+  /** Returns the start of a question's task, or "" if a later run has replaced it. @param {Position & {run?: string}} question */
+  textFor(question) {
+    const { current, first, start, spawn } = this;
+    const { run } = question;
+    const own = run === undefined ? undefined : [current, first].find((prompt) => prompt?.run === run);
+    if (own) return own.excerpt;
+    if (!current || current.excerpt === first?.excerpt) return this.text;
+
+    // If the latest run has stated the task, a question of another run belongs to an earlier task, or to a subagent.
+    const isOfEarlierRun = run !== undefined && !spawn && start && !comparePositions(start, current);
+    return isOfEarlierRun || comparePositions(current, question) > 0 ? "" : current.excerpt;
   }
 }
