@@ -134,8 +134,12 @@ fn a_card_never_shows_the_task_of_a_later_run() {
 #[ignore = "needs Chromium"]
 fn a_search_finds_the_tasks_of_unlisted_sessions_without_a_request_for_each() {
     let relay = Relay::start_default();
-    for number in 0..250 {
-        let steps = vec![start("b", &format!("{TASK} of shop{number}.")), finish("b")];
+    for number in 0..400 {
+        let mut steps = vec![start("b", &format!("{TASK} of shop{number}.")), finish("b")];
+        // A short last prompt hides the task from a request for many sessions.
+        if (1..250).contains(&number) {
+            steps.push(start("c", "go on"));
+        }
         publish_session(&relay, &format!("s{number}"), steps);
     }
     let mut page = open_on_phone(&relay, "");
@@ -145,5 +149,5 @@ fn a_search_finds_the_tasks_of_unlisted_sessions_without_a_request_for_each() {
     page.fill_input("#find", "shop0.");
     page.wait_for_text("#sessions[aria-busy=false] .prompt", "shop0.");
     let requests = page.evaluate_js("requests").as_u64().unwrap();
-    assert!((1..150).contains(&requests), "{requests} requests");
+    assert!((1..200).contains(&requests), "{requests} requests");
 }

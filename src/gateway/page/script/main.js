@@ -91,7 +91,7 @@ function loadShown(listed) {
   }
   loader.loadVisible(listed);
   loader.loadSilent();
-  if (sessions.search.words.length) loader.loadForSearch();
+  if (sessions.search.words.length) loader.loadForSearch(follower.isListing);
 }
 
 /** Shows the linked question, and then the others. Each step has a slow link to itself. @param {QuestionReader} reader @param {AbortSignal} signal */

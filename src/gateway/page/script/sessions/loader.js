@@ -3,7 +3,7 @@
 import { redraw } from "../base/frames.js";
 import { eventsOf, isFilterable, isFinal } from "../base/history.js";
 import { HOOK_AGENTS } from "../base/hooks.js";
-import { comparePositions } from "../base/state.js";
+import { comparePositions, laterOf } from "../base/state.js";
 import { RUN_END_TYPES, SUBAGENT_TYPES } from "../base/types.js";
 import { parseEvent } from "../shared/event.js";
 import { MARKS } from "./activity.js";
@@ -23,6 +23,10 @@ const LOADS = 2;
 const LOAD_RETRY = 2000;
 /** Starts and ends of runs in the first request for one session's task. */
 const TASK_EVENTS = 16;
+/** The latest starts and ends of runs that usually include a hook's quote of the task. */
+const QUOTE_EVENTS = 4;
+/** Maximum sessions, the most recently active, for which a search reads the runs back to the task. Each takes a request. */
+const SEARCHED_TASKS = 100;
 
 /** @param {Session} session */
 const urlLength = ({ name }) => String(new URLSearchParams({ "": JSON.stringify(name) })).length + 2;
@@ -195,13 +199,17 @@ export class SessionLoader {
     for (const session of this.sessions.byName.values()) if (session.questions.open.length && session.isSilent) this.bounds.load(session);
   }
 
-  /** Reads what a search examines, the most recently active sessions first. */
-  loadForSearch() {
+  /** Reads what a search examines, the most recently active sessions first. @param {boolean} isListing Whether more sessions are to come. */
+  loadForSearch(isListing) {
     const sessions = [...this.sessions.byName.values()].sort((a, b) => b.lastMs - a.lastMs);
     for (const part of [this.names, this.runs]) for (const session of sessions) part.load(session, "searched");
 
     // The remaining tasks take more requests, which must not delay the names.
-    if (!this.names.running && !this.runs.running) for (const session of sessions) this.loadTask(session, "searched");
+    if (isListing || this.names.running || this.runs.running) return;
+
+    for (const [index, session] of sessions.entries()) {
+      if (index < SEARCHED_TASKS || this.unquoted.has(session)) this.loadTask(session, "searched");
+    }
   }
 
   /** Reads and returns the first and the latest matching event of each session. @param {Session[]} batch @param {Record<string, unknown>} filter @param {"none"} [capture] */
@@ -265,10 +273,15 @@ export class SessionLoader {
     const { position } = session;
     const conversation = new Conversation();
     const hasQuote = () => conversation.events.some((event) => event.data.summary && quoteIn(event));
-    await conversation.read(this.client, session.name, { limit: TASK_EVENTS, signal: this.signal }, hasQuote).catch(ignoreFinal);
+    const read = (/** @type {number} */ limit, /** @type {() => boolean} */ isEnough) =>
+      conversation.read(this.client, session.name, { limit, signal: this.signal }, isEnough).catch(ignoreFinal);
+
+    if (HOOK_AGENTS.includes(session.agent) && !session.task.spawn) await read(QUOTE_EVENTS, () => true);
+    if (!hasQuote()) await read(TASK_EVENTS, hasQuote);
 
     for (const event of conversation.events) session.task.apply(event);
-    if (position) session.task.settle(conversation.summarize().task, position);
+    // The history can be ahead of the live events. A prompt that stayed in doubt would be read again and again.
+    if (position) session.task.settle(conversation.summarize().task, laterOf(conversation.events.at(-1), position));
     this.unclear.delete(session);
     redraw();
   }
