@@ -298,7 +298,7 @@ function copy(text, button, name) {
 
 /** What each button does. The page is drawn again afterwards. @type {Record<string, () => unknown>} */
 const ACTIONS = {
-  all: () => state.view?.load(true),
+  all: () => state.view?.loadOlder(true),
   clear() {
     follower.clear();
     eventList.reset();
@@ -326,7 +326,7 @@ const ACTIONS = {
     applyFilter();
   },
   older() {
-    if (!eventList.hasMore) state.view?.load();
+    if (!eventList.hasMore) state.view?.loadOlder();
     eventList.showMore();
   },
   pause: () => eventList.togglePause(),

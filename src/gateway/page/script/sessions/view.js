@@ -34,6 +34,8 @@ export class SessionView {
   isEvicted = false;
   isDamaged = false;
   isLoading = false;
+  /** What the user asked for while the first load was still looking for the task. @type {{isAll: boolean} | undefined} */
+  deferred;
   /** Whether the first attempt to load events has ended. */
   hasLoaded = false;
   /** Why the latest request failed, or "". */
@@ -72,6 +74,12 @@ export class SessionView {
     return this.before === undefined || (this.before !== null && !this.store.isFull);
   }
 
+  /** Loads older events for the user. The newest page and its buttons appear before the first load ends. */
+  loadOlder(isAll = false) {
+    if (this.isLoading && this.before === undefined) this.deferred = { isAll };
+    else this.load(isAll);
+  }
+
   /** Loads the next older page, or all pages. */
   async load(isAll = false) {
     if (this.isLoading || !this.canLoad) return;
@@ -104,6 +112,10 @@ export class SessionView {
     this.isLoading = false;
     this.hasLoaded = true;
     redraw();
+
+    const { deferred } = this;
+    this.deferred = undefined;
+    if (deferred) this.load(deferred.isAll);
   }
 
   /** @param {string} cursor */
