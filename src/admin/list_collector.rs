@@ -39,7 +39,7 @@ enum ListKind {
     Session,
     /// The most recently written sessions.
     Sessions,
-    /// The most recent forced disconnects.
+    /// The consumers that have most recently lost events or been disconnected.
     Slow,
     /// Connections to disconnect. With `is_named`, one connection or 404.
     Disconnect { is_named: bool },
@@ -95,15 +95,16 @@ impl ListCollector {
     /// `GET /connections?kind=&q=&sort=&after=&limit=`
     pub(super) fn for_connections(target: Target<'_>, cores: usize) -> Result<Self, Response> {
         let kind = query_parameter(target, "kind")?.map(|word| parse_connection_kind(&word)).transpose()?;
-        let most = match query_parameter(target, "sort")?.as_deref() {
-            None => None,
-            Some("queue") => Some(ConnectionSortKey::Queue),
-            Some("lag") => Some(ConnectionSortKey::Lag),
-            Some("out") => Some(ConnectionSortKey::Out),
-            Some(_) => return Err(bad_request("sort: must be `queue`, `lag` or `out`")),
+        let which = ConnectionFilter { only: None, kind, most: None, text: query_parameter(target, "q")? };
+        let which = match query_parameter(target, "sort")?.as_deref() {
+            None => which,
+            Some("queue") => ConnectionFilter { most: Some(ConnectionSortKey::Queue), ..which },
+            Some("lag") => ConnectionFilter { most: Some(ConnectionSortKey::Lag), ..which },
+            Some("out") => ConnectionFilter { most: Some(ConnectionSortKey::Out), ..which },
+            Some("in") => which.sorted_by_input(),
+            Some(_) => return Err(bad_request("sort: must be `queue`, `lag`, `in` or `out`")),
         };
-        let which = ConnectionFilter { only: None, kind, most, text: query_parameter(target, "q")? };
-        let order = if most.is_some() { ListKind::Top } else { ListKind::Page };
+        let order = if which.most.is_some() { ListKind::Top } else { ListKind::Page };
         let mut listing = Self::new(order, which, parse_page_size(target)?, cores);
         if let Some(after) = query_parameter(target, "after")? {
             let place = after.split_once('-').and_then(|(core, slot)| Some((core.parse().ok()?, slot.parse().ok()?)));
@@ -172,7 +173,7 @@ impl ListCollector {
         }
         let limit = match self.kind {
             // Rows arrive in slot order, so the highest may come last.
-            ListKind::Top => ENTRIES_MAX,
+            ListKind::Top if !self.which.is_sorted_by_input() => ENTRIES_MAX,
             kind if kind.is_merged_by_rank() => self.limit,
             _ => self.limit.saturating_sub(self.processed_entry_count()),
         };

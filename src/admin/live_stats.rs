@@ -100,6 +100,7 @@ impl StatsHistory {
 
         second.raw("budget", &state_endpoint::limit_usage_json(watched));
         second.raw("ready", if watched.vitals.is_ready() { b"true" } else { b"false" });
+        second.raw("failing_stores", &state_endpoint::failing_stores_json(watched));
         second.string("phase", watched.vitals.phase().as_str());
         second.raw("hanging", &array(watched.vitals.stuck_cores().map(|core| core.to_string())));
 

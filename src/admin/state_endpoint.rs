@@ -1,5 +1,6 @@
 //! `GET /state`: the process's identity, resource usage, limits and settings.
 
+use crate::base::write_status::FailingStore;
 use crate::ops::metrics::{CoreMetrics, Histogram};
 use crate::protocol::moment::{format_rfc3339, unix_millis};
 use crate::wire::json::{ObjectWriter, array};
@@ -19,6 +20,7 @@ pub(super) fn state_json(watched: &RelayHandles, uptime_s: u64, busy_percent: &[
 
     members.string("phase", vitals.phase().as_str());
     members.raw("ready", if vitals.is_ready() { b"true" } else { b"false" });
+    members.raw("failing_stores", &failing_stores_json(watched));
     if let Some(cluster) = vitals.cluster_status().and_then(|cluster| simd_json::to_vec(&cluster).ok()) {
         members.raw("cluster", &cluster);
     }
@@ -42,6 +44,21 @@ pub(super) fn state_json(watched: &RelayHandles, uptime_s: u64, busy_percent: &[
     members.raw("settings", &array(watched.steering.settings()));
     members.raw("reloads", &array(watched.steering.reloads()));
     members.finish()
+}
+
+/// Returns the stores that refuse writes, each with its error, as a JSON array.
+pub(super) fn failing_stores_json(watched: &RelayHandles) -> Vec<u8> {
+    let mut stores = watched.metrics.write_statuses().failing_stores();
+
+    if let Some(error) = watched.vitals.lease_status().and_then(|lease| lease.error) {
+        stores.push(FailingStore { store: "lease", error });
+    }
+    if watched.vitals.cluster_status().is_some_and(|cluster| !cluster.ready) {
+        let error = "this relay cannot write to NATS or is behind in reading from it; see the log".to_owned();
+        stores.push(FailingStore { store: "cluster", error });
+    }
+
+    array(stores.iter().filter_map(|store| simd_json::to_vec(store).ok()))
 }
 
 /// Starts the JSON object for one core.

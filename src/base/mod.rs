@@ -17,3 +17,4 @@ pub(crate) mod text_encoding;
 pub mod time;
 pub(crate) mod timer_wheel;
 pub(crate) mod token_bucket;
+pub(crate) mod write_status;

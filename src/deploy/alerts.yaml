@@ -87,6 +87,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} disconnects over 1% of its consumers per minute for reading too slowly. List them with aep-relay slow."
+      # A single burst does not fire this alert.
+      - alert: AepRelayEventsDropped
+        expr: increase(aep_relay_dropped_total[2m]) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps dropping events for consumers that read too slowly. List them with aep-relay slow."
       - alert: AepRelayGaps
         expr: increase(aep_relay_replay_exhausted_total[10m]) > 0
         labels: { severity: warning }

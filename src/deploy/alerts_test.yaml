@@ -380,3 +380,15 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
             exp_annotations: { summary: "r forgets tasks before the deduplication window ends, so a retried POST can repeat them. Raise AEP_SESSION_DEDUP_BYTES." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_dropped_total{job="aep-relay", instance="r"}', values: 0x4 90000x9 90001+1x9 90010x10 }
+    alert_rule_test:
+      - { alertname: AepRelayEventsDropped, eval_time: 6m }
+      - { alertname: AepRelayEventsDropped, eval_time: 11m }
+      - alertname: AepRelayEventsDropped
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r keeps dropping events for consumers that read too slowly. List them with aep-relay slow." }
+      - { alertname: AepRelayEventsDropped, eval_time: 30m }

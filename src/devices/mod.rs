@@ -35,8 +35,8 @@ use std::sync::{Arc, LazyLock};
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Message, Outbox, Post, Response, UnprocessedBytes,
-    Verdict, Work,
+    ClientIdentity, ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Message, Outbox, Post, Response,
+    UnprocessedBytes, Verdict, Work,
 };
 use crate::limits::DEVICE_BODY_BYTES_MAX;
 use crate::ops::auth::presented_token;
@@ -523,6 +523,18 @@ impl Protocol for Devices {
             LateInput::Request(head) => Target::parse(head.target).path == api::SOCKET,
             LateInput::Message(conn) => self.sockets.headers_and_caller_if_unregistered(conn).is_some(),
         }
+    }
+
+    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
+        self.sockets.watched_session(conn).filter(|name| matches(name))
+    }
+
+    fn who(&self, conn: ConnId) -> ClientIdentity {
+        // A listen-only connection has a private id, which would mean nothing to an operator.
+        let agent = self.sockets.sender(conn).map(|Sender { user, device, may_send, .. }| {
+            if may_send { format!("device {device} of account {user}") } else { format!("account {user}") }
+        });
+        ClientIdentity { agent, filter: None }
     }
 
     fn is_quiescent(&self) -> bool {

@@ -21,7 +21,8 @@ impl RefusalLog {
     pub(super) fn record_invalid_credential(&self, out: &dyn Outbox, conn: ConnId) {
         if let Some(times) = self.invalid_credential.record_and_count_if_due(out.now()) {
             let peer = out.peer(conn).map(display);
-            warn!(peer, times, "refused a device's request: its token or key is unknown, revoked or expired");
+            let client = out.client_report(conn).address_for_log();
+            warn!(peer, times, client, "refused a device's request: its token or key is unknown, revoked or expired");
         }
     }
 
@@ -49,11 +50,14 @@ impl RefusalLog {
         let Some(times) = throttle.record_and_count_if_due(out.now()) else { return };
 
         let (code, _) = error.code_and_message();
+        let client = out.client_report(conn);
         warn!(
             account = account.map(display),
             device = device.map(display),
             peer = out.peer(conn).map(display),
             times,
+            client = client.address_for_log(),
+            principal = client.principal.as_deref(),
             "refused a device's registration: {code}"
         );
     }

@@ -195,6 +195,12 @@ impl Sockets {
         }
     }
 
+    /// Returns the session that a phone watches.
+    pub(super) fn watched_session(&self, conn: ConnId) -> Option<&str> {
+        let DeviceStage::Registered(socket) = self.stages.get(conn)? else { return None };
+        socket.timeline.as_ref()?.leased_session()
+    }
+
     /// Holds a frame under backpressure.
     pub fn hold(&mut self, conn: ConnId, frame: ParsedFrame) {
         if let Some(DeviceStage::Registered(socket)) = self.stages.get_mut(conn) {
@@ -241,17 +247,24 @@ impl Sockets {
         let Some(DeviceStage::Registered(socket)) = self.stages.get_mut(conn) else { return };
         let Some(timeline) = &mut socket.timeline else { return };
         if !self.shared.has_queue_capacity(timeline.bytes_with(&update)) {
-            return self.metrics.device_updates_dropped.increment();
+            return self.count_dropped_updates(out, conn, 1);
         }
         let now = out.now();
         let limits = &self.shared.limits;
         let Ok(dropped) = timeline.push_counting_drops(update, now, limits) else {
             return self.close(out, conn, DeviceClose::Conflict);
         };
-        self.metrics.device_updates_dropped.add(dropped as u64);
         if let Some(due) = timeline.next_deadline() {
             out.arm(conn, due);
         }
+        if dropped > 0 {
+            self.count_dropped_updates(out, conn, dropped as u64);
+        }
+    }
+
+    fn count_dropped_updates(&self, out: &mut dyn Outbox, conn: ConnId, count: u64) {
+        self.metrics.device_updates_dropped.add(count);
+        out.record_dropped_events(conn, count);
     }
 
     /// Broadcasts a frame to an account's connections, skipping `except`. Returns the number of recipients.

@@ -107,6 +107,10 @@ impl Timeline {
         self.lease = lease;
     }
 
+    pub(super) fn leased_session(&self) -> Option<&str> {
+        self.lease.as_ref().map(|(session, _)| &**session)
+    }
+
     fn clear(&mut self) {
         self.waiting.clear();
         self.due = None;

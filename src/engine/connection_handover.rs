@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use mio::net::TcpStream;
 
 use crate::engine::connection::Connection;
-use crate::engine::connections::log::ConnectionRecord;
+use crate::engine::connections::log::MovedRecord;
 use crate::engine::service::{ConnName, MovedState};
 
 /// The most open connections that have been moved with the same key. Further moves are refused, so that a popular
@@ -25,7 +25,7 @@ pub(super) enum Handover {
 pub(super) struct MovedConnection {
     pub(super) conn: Connection,
     pub(super) previous_name: ConnName,
-    pub(super) record: Option<Box<ConnectionRecord>>,
+    pub(super) record: MovedRecord,
     /// Whether publishes may be waiting for its request (`connections/publish_ordering/mod.rs`).
     pub(super) is_stream_request: bool,
     pub(super) state: MovedState,

@@ -270,8 +270,11 @@ impl<M: Mail> BoundEngine<M> {
         Ok(())
     }
 
-    /// Accepts PROXY protocol headers from `proxies` if they are configured to send them.
+    /// Accepts `X-Forwarded-For` from `proxies`, and PROXY protocol headers if they are configured to send them.
     pub(crate) fn with_proxies(self, proxies: &TrustedProxies) -> Self {
+        if !proxies.is_empty() {
+            self.process.proxy.forwarding.get_or_init(|| proxies.clone());
+        }
         if proxies.use_proxy_protocol {
             self.process.proxy.trusted.get_or_init(|| proxies.clone());
         }

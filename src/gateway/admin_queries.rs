@@ -6,12 +6,15 @@
 //! Invariants: the core keeps no state between queries. [`QUERY_BUDGET`] limits the work of a query for connections or
 //! sessions. Only a connection list can be continued with another query.
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::fmt;
 
-use super::client_guard::ClientGuard;
+use crate::base::excerpt::excerpt;
 use crate::base::time::whole_ms;
 use crate::engine::service::{
-    ClientIdentity, ConnId, ConnName, ConnectionFacts, ConnectionKind, CoreId, DisconnectRecord, Outbox, Post, Survey,
+    ClientIdentity, ClientReport, ConnId, ConnName, ConnectionFacts, ConnectionKind, CoreId, DisconnectRecord, Outbox,
+    Post, SlowOutcome, Survey,
 };
 pub use crate::gateway::compat::admin_queries::*;
 use crate::protocol::moment::{format_rfc3339, unix_millis};
@@ -22,6 +25,12 @@ use crate::wire::json::{self, Kind, ObjectWriter, Value};
 /// [`ENTRY_COST`] more. A session list examines at most this many sessions.
 const QUERY_BUDGET: usize = 4096;
 const ENTRY_COST: usize = 8;
+/// A search compares this many session names for a cost of 1.
+const NAMES_PER_COST: usize = 8;
+
+/// The value of `only` that makes a sorted filter rank by bytes received. The released types have no other place for
+/// that key, and no connection has this id.
+const BY_INPUT: Option<ConnId> = Some(ConnId { slot: u32::MAX, generation: u32::MAX });
 
 /// An admin query to one core.
 pub struct AdminQuery {
@@ -54,7 +63,7 @@ pub enum QuerySubject {
         /// The maximum number of rows.
         limit: usize,
     },
-    /// Lists recent forced disconnects.
+    /// Lists recent forced disconnects, and the consumers that have lost events.
     Cuts {
         /// Text to search for in the entries.
         text: Option<String>,
@@ -112,10 +121,28 @@ impl fmt::Debug for AdminQuery {
 }
 
 impl ConnectionFilter {
+    /// Sorts by bytes received. A core then takes the query's limit as the length of the whole list, and omits the rows
+    /// that cannot be in it.
+    pub(crate) fn sorted_by_input(self) -> Self {
+        Self { only: BY_INPUT, most: Some(ConnectionSortKey::Out), ..self }
+    }
+
+    pub(crate) fn is_sorted_by_input(&self) -> bool {
+        self.only == BY_INPUT && self.most.is_some()
+    }
+
+    fn single_connection(&self) -> Option<ConnId> {
+        self.only.filter(|_| !self.is_sorted_by_input())
+    }
+
+    fn rank(&self, facts: &ConnectionFacts) -> Option<u64> {
+        if self.is_sorted_by_input() { Some(facts.bytes_in) } else { self.most.map(|key| key.sort_value(facts)) }
+    }
+
     fn includes(&self, conn: ConnId, facts: &ConnectionFacts) -> bool {
-        self.only.is_none_or(|only| only == conn)
+        self.single_connection().is_none_or(|only| only == conn)
             && self.kind.is_none_or(|kind| kind == facts.kind)
-            && self.most.is_none_or(|ranking| ranking.sort_value(facts) > 0)
+            && self.rank(facts) != Some(0)
     }
 }
 
@@ -154,6 +181,7 @@ pub(super) trait Inspectable<M> {
     fn write_health(&self, members: &mut ObjectWriter);
     fn client_identity(&self, conn: ConnId) -> ClientIdentity;
     fn describe_connection(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool);
+    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str>;
     fn visit_sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool);
     fn describe_session(&self, name: &str) -> Option<Vec<u8>>;
     /// Ends a connection whose scoped token has lapsed.
@@ -165,13 +193,12 @@ pub(super) trait Inspectable<M> {
 /// Answers an admin query.
 pub(super) fn run_admin_query<M>(
     watched: &mut dyn Inspectable<M>,
-    guard: Option<&ClientGuard>,
     out: &mut dyn Post<M>,
     about: QuerySubject,
 ) -> QueryResult {
     match about {
         QuerySubject::Connections { which, from, limit, end } => {
-            let (report, found) = list_connections(watched, guard, out.out(), &which, from, limit);
+            let (report, found) = list_connections(watched, out.out(), &which, from, limit);
             if end {
                 found.into_iter().for_each(|conn| watched.close_gracefully(out, conn));
             }
@@ -193,20 +220,24 @@ pub(super) fn run_admin_query<M>(
         }
         QuerySubject::Cuts { text, limit } => {
             let out = out.out();
-            let cuts = out.survey().into_iter().flat_map(|survey| survey.cuts().iter().rev());
-            let rows =
-                cuts.map(|cut| QueryRow { rank: unix_millis(cut.at), json: disconnect_record_json(cut, out.core()) });
+            let mut slow = out.survey().map(Survey::slow_consumers).unwrap_or_default();
+            slow.sort_by_key(|(state, ..)| Reverse(state.at));
+
+            let rows = slow.into_iter().take(QUERY_BUDGET).map(|(state, client, outcome)| QueryRow {
+                rank: unix_millis(state.at),
+                json: slow_consumer_json(state, client, outcome, out.core()),
+            });
             let rows = rows.filter(|row| matches_search(&row.json, text.as_ref())).take(limit);
             QueryResult { rows: rows.collect(), next: None }
         }
     }
 }
 
-fn disconnect_record_json(cut: &DisconnectRecord, core: CoreId) -> Vec<u8> {
+fn slow_consumer_json(cut: &DisconnectRecord, client: &ClientReport, outcome: SlowOutcome, core: CoreId) -> Vec<u8> {
     let mut members = ObjectWriter::with_capacity(384);
     members.string("id", &ConnName(core, cut.conn).to_string());
     members.string("at", &format_rfc3339(unix_millis(cut.at)));
-    members.string("reason", cut.ending.word());
+    members.string("reason", if outcome == SlowOutcome::Disconnected { cut.ending.word() } else { "dropped-events" });
     members.string("kind", cut.kind.word());
     members.optional("address", cut.peer.map(|peer| peer.to_string()).as_deref());
     members.optional("agent", cut.who.agent.as_deref());
@@ -214,12 +245,31 @@ fn disconnect_record_json(cut: &DisconnectRecord, core: CoreId) -> Vec<u8> {
     members.number("queue_bytes", cut.queued_bytes as u64);
     members.number("lag_ms", whole_ms(cut.lag));
     members.number("quiet_ms", whole_ms(cut.quiet));
+    write_client(&mut members, client);
+    members.raw("connected", if outcome == SlowOutcome::LostEvents { b"true" } else { b"false" });
     members.finish()
+}
+
+fn write_client(members: &mut ObjectWriter, client: &ClientReport) {
+    members.optional("principal", client.principal.as_deref());
+    members.optional("client", client.address.map(|address| address.to_string()).as_deref());
+    members.number("dropped", client.dropped);
+}
+
+/// Returns a session that a connection names and whose name contains `text`, and charges the search to `budget`.
+fn search_sessions<M>(watched: &dyn Inspectable<M>, conn: ConnId, text: &str, budget: &mut usize) -> Option<String> {
+    let mut compared = 0;
+    let found = watched.find_named_session(conn, &mut |name| {
+        compared += 1;
+        name.contains(text)
+    });
+
+    *budget = budget.saturating_sub(compared / NAMES_PER_COST);
+    found.map(excerpt)
 }
 
 fn list_connections<M>(
     watched: &dyn Inspectable<M>,
-    guard: Option<&ClientGuard>,
     out: &dyn Outbox,
     which: &ConnectionFilter,
     from: u32,
@@ -230,8 +280,10 @@ fn list_connections<M>(
     let Some(survey) = out.survey() else { return (report, found) };
 
     let mut budget = QUERY_BUDGET;
+    // The `limit` highest ranks so far, if sorted by input. Every connection has some, and few need an entry.
+    let mut highest = BinaryHeap::new();
     for slot in from..survey.slots() {
-        if budget == 0 || report.rows.len() >= limit {
+        if budget == 0 || (report.rows.len() >= limit && !which.is_sorted_by_input()) {
             report.next = Some(slot);
             break;
         }
@@ -239,21 +291,40 @@ fn list_connections<M>(
         budget -= 1;
         let Some(conn) = survey.in_slot(slot) else { continue };
         let Some(facts) = survey.facts(conn).filter(|facts| which.includes(conn, facts)) else { continue };
+        let rank = which.rank(&facts).unwrap_or(0);
+        if highest.len() >= limit && highest.peek().is_some_and(|Reverse(lowest)| rank <= *lowest) {
+            continue;
+        }
         budget = budget.saturating_sub(ENTRY_COST);
 
         let mut members = ObjectWriter::with_capacity(384);
         members.string("id", &ConnName(out.core(), conn).to_string());
         write_connection_details(&mut members, survey, conn, &facts);
-        members.optional("principal", guard.and_then(|guard| guard.principal(conn)));
+        let client = out.client_report(conn);
+        write_client(&mut members, &client);
+        if client.shares_connection {
+            members.raw("shared", b"true");
+        }
+
         let who = watched.client_identity(conn);
         members.optional("agent", who.agent.as_deref());
         members.optional("filter", who.filter.as_deref());
-        watched.describe_connection(conn, &mut members, which.only.is_some());
+        watched.describe_connection(conn, &mut members, which.single_connection().is_some());
+        let session = which.text.as_ref().and_then(|text| search_sessions(watched, conn, text, &mut budget));
+        members.optional("matched_session", session.as_deref());
 
         let json = members.finish();
-        if matches_search(&json, which.text.as_ref()) {
-            report.rows.push(QueryRow { rank: which.most.map_or(0, |ranking| ranking.sort_value(&facts)), json });
-            found.push(conn);
+        if session.is_none() && !matches_search(&json, which.text.as_ref()) {
+            continue;
+        }
+
+        report.rows.push(QueryRow { rank, json });
+        found.push(conn);
+        if which.is_sorted_by_input() {
+            highest.push(Reverse(rank));
+            if highest.len() > limit {
+                highest.pop();
+            }
         }
     }
 

@@ -137,7 +137,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let Some(questions) = &self.questions else { return Work::Idle };
         let Ok(AdminQuery { about, reply }) = questions.try_recv() else { return Work::Idle };
         let work = if questions.is_empty() { Work::Idle } else { Work::Left };
-        reply(admin_queries::run_admin_query(&mut self.protocols, self.guard.as_deref(), out, about));
+        reply(admin_queries::run_admin_query(&mut self.protocols, out, about));
         work
     }
 
@@ -184,6 +184,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 conn = %name,
                 principal = guard.principal(conn),
                 reason = lapse.as_str(),
+                client = out.out().client_report(conn).address_for_log(),
                 "closing a connection because its token expired, was revoked or lost permissions"
             );
             self.protocols.close_for_lapsed_token(out, conn, lapse);

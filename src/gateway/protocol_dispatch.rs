@@ -388,6 +388,14 @@ impl<A: Protocol, B: Protocol, C: Protocol> Inspectable<MailOf<A, B, C>> for Pro
         }
     }
 
+    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
+        match self.slot_of.get(conn)? {
+            ProtocolSlot::First => self.first.find_named_session(conn, matches),
+            ProtocolSlot::Second => self.second.find_named_session(conn, matches),
+            ProtocolSlot::Third => self.third.find_named_session(conn, matches),
+        }
+    }
+
     fn visit_sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
         self.first.sessions(budget, take);
     }

@@ -115,7 +115,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     /// Runs all checks. Fails with the response to send, or with [`Verdict::Defer`] while a JWT is being verified.
     fn run_admission_checks<'a>(
         &mut self,
-        out: &dyn Post<MailOf<A, B, C>>,
+        out: &mut dyn Post<MailOf<A, B, C>>,
         conn: ConnId,
         head: &RequestHead<'_>,
         target: Target<'a>,
@@ -152,7 +152,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             return refused(HttpCode::ForbiddenOrigin, AMBIENT_TOKEN);
         }
         let token =
-            if self.guard.is_some() { self.verify_scoped_token(out.out(), conn, head, target, auth)? } else { None };
+            if self.guard.is_some() { self.verify_scoped_token(out.outbox(), conn, head, target, auth)? } else { None };
         if token.is_none() {
             self.check_shared_token(head, target, auth).map_err(Verdict::Respond)?;
         }
@@ -191,7 +191,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     #[inline(never)]
     fn verify_scoped_token(
         &mut self,
-        out: &dyn Outbox,
+        out: &mut dyn Outbox,
         conn: ConnId,
         head: &RequestHead<'_>,
         target: Target<'_>,
@@ -211,7 +211,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         }
 
         match guard.authenticate(out, conn, text).ok_or(Verdict::Defer)? {
-            Ok(token) => Ok(Some(token)),
+            Ok(token) => {
+                out.record_principal(conn, &token.principal.name);
+                Ok(Some(token))
+            }
             Err(_) if auth == Auth::Open => Ok(None),
             Err(denial) => Err(self.deny_access(conn, target, denial)),
         }

@@ -45,16 +45,24 @@ impl TrustedProxies {
         peer: Option<IpAddr>,
         forwarded: impl Iterator<Item = &'a [u8]>,
     ) -> Option<IpAddr> {
-        let mut hops: Vec<&[u8]> = forwarded.flat_map(|header| header.split(|byte| *byte == b',')).collect();
-        let mut client = peer.map(|peer| peer.to_canonical());
-        while self.trusts_peer(client)
-            && let Some(hop) = hops.pop().and_then(parse_hop)
-        {
-            client = Some(hop.to_canonical());
-        }
+        let forwarded = if self.trusts_peer(peer) { self.forwarded_client(forwarded) } else { None };
+        let client = forwarded.or(peer.map(|peer| peer.to_canonical()));
         client.map(|address| {
             if address.is_ipv4() { address } else { Ipv6Addr::from(ip_address_as_u128(address) >> 64 << 64).into() }
         })
+    }
+
+    /// Returns the client in a trusted peer's `X-Forwarded-For` headers: the last hop that is not a trusted proxy, or
+    /// else the first. An invalid hop hides those before it.
+    pub(crate) fn forwarded_client<'a>(&self, headers: impl Iterator<Item = &'a [u8]>) -> Option<IpAddr> {
+        let mut client = None;
+        for hop in headers.flat_map(|header| header.split(|byte| *byte == b',')) {
+            let hop = parse_hop(hop).map(|hop| hop.to_canonical());
+            if client.is_none() || !hop.is_some_and(|hop| self.contains_address(hop)) {
+                client = hop;
+            }
+        }
+        client
     }
 
     fn contains_address(&self, address: IpAddr) -> bool {

@@ -358,6 +358,7 @@ use std::sync::Arc;
 #[cfg(doc)]
 use crate::engine::service::Service;
 
+use crate::base::excerpt::excerpt;
 use crate::base::time::Deadline;
 use crate::engine::service::{
     ClientIdentity, ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, MovedState, Post,
@@ -428,6 +429,12 @@ pub trait Protocol {
 
     /// Adds a connection's details to its admin API entry: a short summary, or everything if `in_full` is set.
     fn describe(&self, _conn: ConnId, _members: &mut ObjectWriter, _in_full: bool) {}
+
+    /// Returns the first session that `matches`, of those that a connection follows by name or claims.
+    #[doc(hidden)]
+    fn find_named_session(&self, _conn: ConnId, _matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
+        None
+    }
 
     /// Lists this core's sessions for the admin API, most recently written first.
     ///
@@ -505,6 +512,13 @@ pub trait Protocol {
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
 
     legacy_adapters::unused_methods!();
+}
+
+/// Returns the [`ClientIdentity::filter`] of a connection that follows one session.
+pub(crate) fn session_filter_excerpt(session: &str) -> String {
+    let mut filter = ObjectWriter::default();
+    filter.string("session", session);
+    excerpt(&String::from_utf8_lossy(&filter.finish()))
 }
 
 /// A routed HTTP request.

@@ -3,7 +3,7 @@
 use tracing::info;
 
 use crate::base::excerpt::excerpt;
-use crate::engine::service::ConnName;
+use crate::engine::service::{ClientReport, ConnId, ConnName};
 use crate::ops::auth::AUDIT_TARGET;
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
@@ -12,6 +12,9 @@ use crate::relay::shared::Shared;
 
 pub(super) const WATCH_ONLY: &str = "this relay is watch-only; set AEP_TOKEN on the relay to enable commands";
 pub(super) const NOT_GRANTED: &str = "the token does not have permission to send this command";
+
+/// Returns a connection's client. It is called only for a line of the log.
+pub(super) type ClientLookup<'a> = &'a dyn Fn(ConnId) -> ClientReport;
 
 /// Returns whether the sender's grants allow a command.
 pub(super) fn is_command_granted(event: &Event<'_>, principal: Option<&Principal>) -> bool {
@@ -25,6 +28,7 @@ pub(super) fn is_command_granted(event: &Event<'_>, principal: Option<&Principal
 pub(super) fn check_publish_grant(
     shared: &Shared,
     conn: ConnName,
+    client_of: ClientLookup<'_>,
     event: &Event<'_>,
     principal: &Principal,
 ) -> Result<(), &'static str> {
@@ -33,7 +37,7 @@ pub(super) fn check_publish_grant(
     }
 
     if event.is_dismissal() {
-        log_command(shared, conn, event, Some(principal), false);
+        log_command(shared, conn, client_of, event, Some(principal), false);
     }
     Err(publish_refusal_detail(event))
 }
@@ -43,6 +47,7 @@ pub(super) fn check_publish_grant(
 pub(super) fn log_command(
     shared: &Shared,
     conn: ConnName,
+    client_of: ClientLookup<'_>,
     event: &Event<'_>,
     principal: Option<&Principal>,
     allowed: bool,
@@ -55,9 +60,10 @@ pub(super) fn log_command(
     let command = excerpt(if event.is_dismissal() { "dismissal" } else { event.kind() });
     let session = event.session().map(excerpt);
     let id = excerpt(event.id());
+    let client = client_of(conn.1).address_for_log();
     if allowed {
-        info!(target: AUDIT_TARGET, %conn, principal, command, session, id, allowed, "command received");
+        info!(target: AUDIT_TARGET, %conn, principal, command, session, id, allowed, client, "command received");
     } else {
-        info!(%conn, principal, command, session, id, allowed, "command received");
+        info!(%conn, principal, command, session, id, allowed, client, "command received");
     }
 }

@@ -53,14 +53,21 @@ impl Relay {
     }
 
     /// Begins an erasure, or refuses it. Without a principal, the client has the main token or needs none.
-    pub(super) fn begin_erasure(&mut self, conn: ConnId, target: Target<'_>, principal: Option<&Principal>) -> Verdict {
+    pub(super) fn begin_erasure(
+        &mut self,
+        out: &dyn Outbox,
+        conn: ConnId,
+        target: Target<'_>,
+        principal: Option<&Principal>,
+    ) -> Verdict {
         let session = match self.session_to_erase(target, principal) {
             Ok(session) => session,
             Err(response) => return Verdict::Respond(response),
         };
         let name = ConnName(self.core, conn);
         let principal = principal.map_or("AEP_TOKEN", |by| &by.name);
-        info!(target: AUDIT_TARGET, conn = %name, principal, session = excerpt(&session), "erasing a session");
+        let client = out.client_report(conn).address_for_log();
+        info!(target: AUDIT_TARGET, conn = %name, principal, session = excerpt(&session), client, "erasing a session");
         let owner = self.shared.owners.owner_of(&*session);
         let erasure = Box::new(EraseRequest {
             conn,

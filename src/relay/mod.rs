@@ -223,8 +223,9 @@ impl Relay {
         let may_merge = |owner| {
             store.accepts_merged_posts() && backpressure::owner_admission_level(out, owner) == Admits::Everything
         };
+        let client_of = |conn| out.out().client_report(conn);
         let PostParseOutcome { refused, empty, largest } =
-            self.ingest.parse_posts(&self.shared, store, &mut self.parser, &may_merge);
+            self.ingest.parse_posts(&self.shared, store, &mut self.parser, &may_merge, &client_of);
         let out = out.outbox();
         self.inflow.record_processed_bytes(largest);
         while let Some(body) = self.ingest.take_parsed_body() {
@@ -298,7 +299,7 @@ impl Relay {
                 self.lists.queue_request(conn, ListRequest::Connections, None);
                 Verdict::Later
             }
-            ActivityEndpoint::Erase => self.begin_erasure(conn, request.target, principal),
+            ActivityEndpoint::Erase => self.begin_erasure(out.out(), conn, request.target, principal),
             ActivityEndpoint::History | ActivityEndpoint::Questions => {
                 let limits = SubscriptionLimits::from_limits(&self.shared.limits);
                 let parsed = match endpoint {
@@ -491,6 +492,11 @@ impl Protocol for Relay {
         }
     }
 
+    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
+        let claimed = self.clients.get(conn).into_iter().flat_map(|client| client.claimed_sessions());
+        describe::named_sessions(self.fanout.consumers(), conn).chain(claimed).find(|name| matches(name))
+    }
+
     fn sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
         self.owner.list_sessions(count_max, take);
     }
@@ -575,7 +581,7 @@ impl Protocol for Relay {
         self.posted_commands.remove_connection(conn);
         self.release_operator_slot(conn);
         if self.throttled.remove(&conn).is_some() {
-            self.report_dropped_throttled_event(conn);
+            self.report_dropped_throttled_event(out.out(), conn);
         }
         self.principals.remove(conn);
         if let Some(cluster) = &mut self.cluster {

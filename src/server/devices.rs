@@ -45,6 +45,8 @@ impl PreparedDeviceRelay {
         accounts.check_version_policy_file()?;
         let open = if config.failover.includes_devices { OpenAccounts::open_for_standby } else { OpenAccounts::open };
         let accounts = open(&accounts)?;
+        metrics.write_statuses().register("accounts", accounts.handle().write_status());
+
         let topic = config.push_topic.clone();
         let handle = Some(accounts.handle());
         let start = |url| push::start_with_options(url, topic, handle, PushLimits::default(), metrics.thread(PUSH));

@@ -63,6 +63,7 @@ pub(super) fn start_history_thread(
     let mut worker =
         ArchiveWorker::attach_to_relays(database, relays, Arc::clone(shared), metrics.thread_feature_metrics(HISTORY))
             .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))?;
+    metrics.write_statuses().register("history", worker.write_status());
     worker.set_clock_confirmation_time(test_override_or_default("CLOCK_CONFIRMATION", CONFIRMATION_TIME));
 
     let cannot_start = |error| format!("cannot start the history thread: {error}");

@@ -82,6 +82,8 @@ pub(super) fn restore_from_leased_store(
 }
 
 fn create_empty_transports(config: &Config, metrics: &Metrics, store: &StoreHandle) -> Vec<Sessions> {
+    metrics.write_statuses().register("sessions", store.write_status());
+
     let types = if config.any_session_type { TypeRule::Open } else { TypeRule::Standard };
     let mut shared = SessionsShared::new(config.limits.clone(), types, config.cores, metrics.clone());
     shared.dedup = DedupLimits::from_settings(&config.core_settings);

@@ -39,7 +39,8 @@ use tracing::warn;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, Group, Mail, Outbox, Post, Response, UnprocessedBytes, Verdict, Work,
+    Admits, ClientIdentity, ConnId, CoreId, Ending, Group, Mail, Outbox, Post, Response, UnprocessedBytes, Verdict,
+    Work,
 };
 use crate::limits::Limits;
 use crate::protocol::body::BodyKind;
@@ -49,7 +50,7 @@ use crate::protocol::moment::Moment;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
 use crate::protocol::shares::SESSIONS;
-use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
+use crate::protocol::{AccessRefusal, Protocol, Refused, Request, session_filter_excerpt};
 use crate::store::StoreHandle;
 use crate::wire::http1::StreamFraming;
 use crate::wire::http1::response_value::json_response;
@@ -294,6 +295,7 @@ impl Sessions {
         let heartbeat = endpoints::parse_heartbeat_parameter(request.target)?;
         let options = endpoints::parse_stream_options(request.target)?;
         self.streams.register_unattached_stream(conn, StreamFraming::for_version(request.head.version));
+        self.streams.record_requested_session(conn, &session.name);
         let last_event_id = request.head.field("last-event-id").map(Box::from);
         let to = self.shared.owners.owner_of(session.name.as_bytes());
         if options != StreamOptions::default() {
@@ -473,6 +475,14 @@ impl Protocol for Sessions {
     fn on_drain(&mut self, _out: &mut dyn Post<SessionMail>) {
         self.owner.drain();
         self.unwritten.drain();
+    }
+
+    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
+        self.streams.session_name(conn).filter(|name| matches(name))
+    }
+
+    fn who(&self, conn: ConnId) -> ClientIdentity {
+        ClientIdentity { agent: None, filter: self.streams.session_name(conn).map(session_filter_excerpt) }
     }
 
     fn is_quiescent(&self) -> bool {

@@ -7,7 +7,8 @@
 //! queue is empty. A stream that cannot queue live text is disconnected, so nothing is skipped. The owner is notified
 //! once of every stream that closes, except at shutdown.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::engine::service::{ConnId, CoreId, Ending, Outbox, WebSocketClose, Work};
@@ -50,6 +51,8 @@ enum StreamStage {
 /// One session's streams on this core. The live ones are grouped by framing.
 #[derive(Debug, Default)]
 struct LocalStreams {
+    /// The session's name, for the log and the admin API.
+    name: Option<Arc<str>>,
     groups: [BroadcastGroup<ConnId>; 2],
     /// The number of streams, live or not.
     streams: usize,
@@ -68,6 +71,8 @@ pub struct Streams {
     fresh: Vec<SessionAddress>,
     /// The number of streams that wait to be attached.
     attaching: usize,
+    /// The sessions that those streams have asked for.
+    requested_names: BTreeMap<ConnId, Arc<str>>,
 }
 
 impl Streams {
@@ -77,9 +82,21 @@ impl Streams {
         self.attaching += 1;
     }
 
+    /// Keeps the name of a stream's session until the owner has attached or rejected the stream.
+    pub(super) fn record_requested_session(&mut self, conn: ConnId, name: &Arc<str>) {
+        self.requested_names.insert(conn, Arc::clone(name));
+    }
+
+    /// Returns the name of an attached stream's session.
+    pub(super) fn session_name(&self, conn: ConnId) -> Option<&str> {
+        let (owner, session) = self.attached_session(conn)?;
+        self.by_session.get(&SessionAddress { owner, session })?.name.as_deref()
+    }
+
     /// Starts the response of an attached stream, or detaches the stream if its client has disconnected meanwhile.
     pub fn attach(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, owner: CoreId, conn: ConnId, to: AttachReply) {
         let AttachReply { session, heartbeat } = to;
+        let name = self.requested_names.remove(&conn);
         let address = SessionAddress { owner, session };
         let Some(stream) = self.streams.get_mut(conn) else {
             sent.push_back((owner, SessionMail::Detach { conn, session }));
@@ -87,12 +104,16 @@ impl Streams {
         };
         stream.stage = StreamStage::Reading(address, None);
         self.attaching -= 1;
-        self.by_session.entry(address).or_default().streams += 1;
+
+        let local = self.by_session.entry(address).or_default();
+        local.streams += 1;
+        local.name = local.name.take().or(name);
         out.open_event_stream(conn, sse_response_start(SESSIONS.group, b": heartbeat\n\n", heartbeat));
     }
 
     /// Forgets a stream that the owner rejected. Returns whether its client still awaits a response.
     pub fn remove_rejected_stream(&mut self, conn: ConnId) -> bool {
+        self.requested_names.remove(&conn);
         let was_attaching = self.streams.remove(conn).is_some();
         self.attaching -= usize::from(was_attaching);
         was_attaching

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use crossbeam_channel::Sender;
 
+use crate::base::write_status::WriteStatus;
 use crate::engine::service::CoreId;
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::query::StoreQuery;
@@ -36,6 +37,7 @@ pub(super) struct StoreHealth {
     pub(super) queued_bytes: AtomicUsize,
     /// Set from a failed write until a retry succeeds and there is free space.
     pub(super) failing: AtomicBool,
+    pub(super) write_status: Arc<WriteStatus>,
     pub(super) dead_letters: AtomicU64,
 }
 
@@ -50,6 +52,10 @@ pub struct StoreHandle {
 impl StoreHandle {
     pub(super) fn new(queue: Sender<StoreRequest>) -> Self {
         Self { queue, health: Arc::default() }
+    }
+
+    pub(crate) fn write_status(&self) -> &Arc<WriteStatus> {
+        &self.health.write_status
     }
 
     pub(super) fn health(&self) -> Arc<StoreHealth> {

@@ -101,6 +101,7 @@ fn a_throttled_event_whose_connection_fails_is_logged_and_counted() {
         202
     );
     wait_until("the event is logged", || server.relay.stderr().contains("event not published"));
+    operator_view::await_log_line(&server.relay, &["event not published", "client=127.0.0.1", "jwt:ann"]);
     let metrics =
         server.request_and_read_response(&token_with_grants(json!({"inspect": true})), "GET /metrics", "").text();
     assert!(metrics.contains("aep_relay_rejected_total{code=\"rate-limited\"} 1\n"), "{metrics}");

@@ -15,6 +15,7 @@ mod grants;
 mod issuer_keys;
 mod limits;
 mod mock_issuer;
+mod named_clients;
 #[cfg(feature = "cluster")]
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../cluster/nats.rs"]

@@ -23,6 +23,7 @@ mod model;
 mod nats;
 mod nats_restrictions;
 mod nginx;
+mod operator_view;
 mod purge_safety;
 mod questions;
 mod random;

@@ -30,6 +30,7 @@ mod http_api;
 mod jwt;
 mod lost_phone;
 mod mock_push_server;
+mod operator_view;
 mod postgres;
 mod presence;
 mod privacy;

@@ -13,7 +13,7 @@ use crate::support::{frame_bytes, opcode, wait_until};
 const BEYOND_SOCKETS: usize = 8 << 20;
 
 /// Builds a desktop's update frame. `snapshot` is JSON text.
-fn timeline_update_frame(
+pub fn timeline_update_frame(
     generation: &Value,
     session: &str,
     thread: &str,

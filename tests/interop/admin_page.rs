@@ -125,3 +125,47 @@ fn the_page_shows_the_role_before_and_after_a_takeover() {
     page.wait_for_text("#lease-role", "active");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn the_page_names_a_slow_consumer_a_heavy_publisher_and_a_failing_store() {
+    let program = Chromium::find_executable();
+    let directory = scratch_path("history");
+    let relay = Relay::start(|options| {
+        options.env("AEP_ADMIN", 0).env("AEP_TRUSTED_PROXIES", "127.0.0.1").env("AEP_MAX_BODY", "256KiB");
+        options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display());
+    });
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.admin_address()));
+    page.wait_for_text("#link", "live");
+
+    let mut slow = Ws::connect_with_small_buffer(&relay, "consumer", "<b>sleepy</b>", "{}");
+    slow.subscribe("all", "");
+    let mut publisher = Ws::connect_with_headers(&relay, &[("X-Forwarded-For", "203.0.113.7")]);
+    publisher.exchange_hello("emitter", "coder", "{}");
+    let payload = format!(r#"{{"text":"{}"}}"#, "x".repeat(100_000));
+    let mut seq = 0;
+    wait_until("events are dropped", || {
+        seq += 1;
+        publisher.send_text(event("s", seq).data(&payload).build());
+        publisher.sync_with_ping();
+        relay.metric_sum("dropped_total", "") > 0
+    });
+
+    page.evaluate_js("{ const sort = document.querySelector('#sort'); sort.value = 'in'; sort.onchange(); }");
+    page.wait_for_text("#connections tbody tr:first-child", "203.0.113.7");
+
+    drop(slow);
+    operator_view::await_log_line(&relay, &["has left"]);
+    page.wait_for_text("#cuts tbody tr", &format!("<b>sleepy</b>{}left", relay.metric_sum("dropped_total", "")));
+
+    let lock = rusqlite::Connection::open(directory.join("history.db")).unwrap();
+    lock.execute_batch("BEGIN IMMEDIATE").unwrap();
+    relay.post_event(event("probe", 1).build()).expect_error(503, "busy");
+    page.wait_for_text("#alarm", "The history store refuses writes");
+    page.screenshot_and_check_accessibility("admin-trouble");
+
+    drop(lock);
+    wait_until("the relay accepts events again", || relay.post_event(event("probe", 1).build()).status == 202);
+    page.wait_until_true("the warning clears", "document.querySelector('#alarm').hidden");
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
+}

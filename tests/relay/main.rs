@@ -26,6 +26,8 @@ mod command_routing;
 mod compression;
 mod conformance;
 mod conformance_rules;
+#[cfg(feature = "client")]
+mod connection_search;
 mod cores;
 mod cursor;
 #[cfg(feature = "client")]
@@ -33,6 +35,8 @@ mod deployment_files;
 mod deployment_secrets;
 mod drain;
 mod embedded;
+#[cfg(all(feature = "client", target_os = "linux"))]
+mod failing_history;
 #[cfg(target_os = "linux")]
 mod fair_writes;
 mod filters;

@@ -12,7 +12,7 @@ use crate::harness::{Server, Stream, at_least_once_subscription, new_event, new_
 use crate::support::{Http, Options, request_bytes, wait_until};
 
 /// Simulates a full disk by setting the relay's file size limit to 0, or removes that limit.
-fn set_disk_full(server: &Server, full: bool) {
+pub fn set_disk_full(server: &Server, full: bool) {
     let most = if full { 0 } else { rlimit::INFINITY };
     let limit = Some((most, rlimit::INFINITY));
     rlimit::prlimit(server.pid().cast_signed(), rlimit::Resource::FSIZE, limit, None).expect("a limit can be set");

@@ -16,6 +16,7 @@ pub mod fake_clock;
 #[allow(dead_code, reason = "only some suites stall a thread")]
 pub mod held_thread;
 pub mod http;
+pub mod operator_view;
 pub mod port;
 #[allow(dead_code, reason = "only some suites use PostgreSQL")]
 pub mod postgres;

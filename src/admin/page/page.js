@@ -168,6 +168,7 @@ function draw() {
   $("about").textContent = `version ${about.version} · ${now.phase} · up ${time((Date.now() - began) / 1000)} · ${about.address}`;
   const full = now.budget.filter((row) => row.used > 0.9 * row.max && row.what !== "buffer-bytes" && row.what !== "max-sessions");
   say([
+    ...now.failing_stores.map(({ store, error }) => `The ${store} store refuses writes: ${error}.`),
     ...now.hanging.map((core) => `Core ${core} is not responding.`),
     ...full.map((row) => `Over 90 % of the ${row.what} limit is in use.`),
     ...(now.phase === "draining" ? ["The relay is draining and will then exit."] : []),
@@ -215,6 +216,10 @@ const say = (alarms) => { $("alarm").hidden = !alarms.length; $("alarm").textCon
 // ── lists ──
 
 const ending = (id) => el("button", { textContent: "Disconnect", onclick: () => act(`connections/${id}/disconnect`, {}, "The client was disconnected.").then(lists) });
+const who = (c) => [c.client, c.principal, c.address, c.kind, c.agent];
+const received = (c) => bytes(c.bytes_in) + (c.shared ? " (several clients)" : "");
+const follows = (c) => c.matched_session ?? c.sessions?.join(", ") ?? c.filter;
+const outcome = (c) => (c.connected ? "connected" : c.reason === "dropped-events" ? "left" : "disconnected");
 let listing = false;
 async function lists() {
   // A core that hangs is waited for; what comes meanwhile would only queue up behind that.
@@ -225,9 +230,12 @@ async function lists() {
 async function refresh() {
   if (!after) await page();
   const slow = await ask("connections?sort=queue&limit=20");
-  fill("slow", slow.connections, (c) => c.id, (c) => [c.address, c.kind, c.agent ?? "", bytes(c.queue_bytes), time(c.lag_ms / 1000), time(c.quiet_ms / 1000), ending(c.id)]);
+  fill("slow", slow.connections, (c) => c.id, (c) => [...who(c), bytes(c.queue_bytes), time(c.lag_ms / 1000), time(c.quiet_ms / 1000), ending(c.id)]);
   const cuts = await ask("slow?limit=50");
-  fill("cuts", cuts.slow, (c) => c.id, (c) => [new Date(c.at).toLocaleString(), c.address, c.kind, c.agent ?? "", c.filter ?? "", bytes(c.queue_bytes), time(c.lag_ms / 1000)]);
+  fill("cuts", cuts.slow, (c) => c.id, (c) => [new Date(c.at).toLocaleString(), ...who(c), c.dropped.toLocaleString(), outcome(c), c.filter ?? "", bytes(c.queue_bytes), time(c.lag_ms / 1000)]);
+  const senders = (await ask("principals?limit=10")).principals.filter((p) => p.bytes);
+  $("senders").hidden = !senders.length;
+  fill("principals", senders, (p) => p.principal, (p) => [p.principal, bytes(p.bytes), short(p.events), short(p.rate_limited)]);
   const { sessions } = await ask(`sessions?limit=50&q=${encodeURIComponent($("session").value)}`);
   fill("sessions", sessions, (s) => s.session, (s) => [s.session, short(s.events), bytes(s.bytes), s.highest ?? ""]);
 }
@@ -235,15 +243,15 @@ let asked = 0;
 async function page(from = "") {
   after = from;
   const own = ++asked;
-  const list = await ask(`connections?limit=100&after=${after}&q=${encodeURIComponent($("find").value)}`);
+  const list = await ask(`connections?limit=100&after=${after}&sort=${$("sort").value}&q=${encodeURIComponent($("find").value)}`);
   // Another page, or search, has been asked for meanwhile.
   if (own !== asked) return;
   next = list.next;
   $("more").hidden = !next;
   $("first").hidden = !after;
-  fill("connections", list.connections, (c) => c.id, (c) => [c.address, c.kind, c.principal ?? "", c.agent ?? "", (c.sessions ?? []).join(", "), time(c.age_s), bytes(c.bytes_in), bytes(c.bytes_out), c.kind === "http" ? "" : ending(c.id)]);
+  fill("connections", list.connections, (c) => c.id, (c) => [...who(c), follows(c), time(c.age_s), received(c), bytes(c.bytes_out), c.kind === "http" ? "" : ending(c.id)]);
 }
-$("find").oninput = () => page().catch(quiet);
+$("find").oninput = $("sort").onchange = () => page().catch(quiet);
 $("more").onclick = () => page(next).catch(quiet);
 $("first").onclick = () => page().catch(quiet);
 $("session").oninput = () => lists().catch(quiet);

@@ -17,16 +17,81 @@ const PAGE_MAX: u64 = 1000;
 /// A list's name, its column headings, and the JSON member shown in each column.
 pub(super) struct EntryList<const N: usize>(&'static str, [&'static str; N], [&'static str; N]);
 
-pub(super) const CONNECTIONS: EntryList<9> = EntryList(
+pub(super) const CONNECTIONS: EntryList<11> = EntryList(
     "connections",
-    ["ID", "KIND", "ADDRESS", "AGE", "IN", "OUT", "QUEUED", "LAG", "AGENT"],
-    ["id", "kind", "address", "age_s", "bytes_in", "bytes_out", "queue_bytes", "lag_ms", "agent"],
+    ["ID", "KIND", "ADDRESS", "AGE", "IN", "OUT", "QUEUED", "LAG", "AGENT", "CLIENT", "PRINCIPAL"],
+    [
+        "id",
+        "kind",
+        "address",
+        "age_s",
+        "bytes_in",
+        "bytes_out",
+        "queue_bytes",
+        "lag_ms",
+        "agent",
+        "client",
+        "principal",
+    ],
 );
 
-pub(super) const SLOW: EntryList<9> = EntryList(
+pub(super) const SLOW: EntryList<13> = EntryList(
     "slow",
-    ["ID", "DISCONNECTED", "KIND", "ADDRESS", "QUEUED", "LAG", "IDLE", "AGENT", "FILTER"],
-    ["id", "at", "kind", "address", "queue_bytes", "lag_ms", "quiet_ms", "agent", "filter"],
+    [
+        "ID",
+        "TIME",
+        "KIND",
+        "ADDRESS",
+        "QUEUED",
+        "LAG",
+        "IDLE",
+        "AGENT",
+        "CLIENT",
+        "PRINCIPAL",
+        "DROPPED",
+        "STATE",
+        "FILTER",
+    ],
+    [
+        "id",
+        "at",
+        "kind",
+        "address",
+        "queue_bytes",
+        "lag_ms",
+        "quiet_ms",
+        "agent",
+        "client",
+        "principal",
+        "dropped",
+        "state",
+        "filter",
+    ],
+);
+
+// The lists of `top` name the client first, because its lines are cut at the edge of the screen.
+pub(super) const TOP_SLOW: EntryList<8> = EntryList(
+    "slow",
+    ["ID", "CLIENT", "PRINCIPAL", "DROPPED", "STATE", "TIME", "KIND", "AGENT"],
+    ["id", "client", "principal", "dropped", "state", "at", "kind", "agent"],
+);
+
+pub(super) const TOP_CONNECTIONS: EntryList<11> = EntryList(
+    "connections",
+    ["ID", "CLIENT", "PRINCIPAL", "KIND", "AGE", "IN", "OUT", "QUEUED", "LAG", "AGENT", "ADDRESS"],
+    [
+        "id",
+        "client",
+        "principal",
+        "kind",
+        "age_s",
+        "bytes_in",
+        "bytes_out",
+        "queue_bytes",
+        "lag_ms",
+        "agent",
+        "address",
+    ],
 );
 
 pub(super) const SESSIONS: EntryList<6> = EntryList(
@@ -45,7 +110,21 @@ impl<const N: usize> EntryList<N> {
     }
 
     pub(super) fn table_cells_for_entry(&self, entry: Value<'_>) -> [String; N] {
-        self.2.map(|member| format_cell(entry, member))
+        self.2.map(|member| match member {
+            "state" => slow_consumer_state(entry).to_owned(),
+            "bytes_in" if entry.member("shared").is_some() => {
+                format!("{} (several clients)", format_cell(entry, member))
+            }
+            _ => format_cell(entry, member),
+        })
+    }
+}
+
+fn slow_consumer_state(entry: Value<'_>) -> &'static str {
+    match (&*format_cell(entry, "connected"), &*format_cell(entry, "reason")) {
+        ("true", _) => "connected",
+        (_, "dropped-events") => "left",
+        _ => "disconnected",
     }
 }
 

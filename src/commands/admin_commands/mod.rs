@@ -8,7 +8,7 @@ use std::error::Error;
 use std::io::Write;
 use std::path::Path;
 
-use crate::client::error::LinkError;
+use crate::client::error::{LinkError, RelayRejection};
 use crate::client::event_output::OutputFormat;
 use crate::client::http_client::percent_encode;
 use crate::client::interrupt;
@@ -18,6 +18,9 @@ use crate::client::terminal_escaping::escape_unprintable;
 use crate::ops::config::{Config, EntrySelection, OperatorAction, OperatorCommand};
 use crate::server::request_reload;
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
+
+const NEEDS_ADMIN_LISTENER: &str =
+    "this command needs the admin listener: start the relay with --admin 8788, or name its listener with --admin-url";
 
 /// Runs an operator command and returns its exit status.
 pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
@@ -89,9 +92,18 @@ fn format_response(answer: Value<'_>) -> String {
     escape_unprintable(&text.collect::<Vec<_>>().join("; ")).into_owned()
 }
 
+/// Returns whether the server lacks the requested route, as the relay's port for clients does.
+fn is_unknown_route(refusal: &RelayRejection) -> bool {
+    refusal.status == 404 && refusal.detail != "no such connection"
+}
+
 /// Rewords a refusal by the admin listener, which has its own token and may list settings instead of an error code.
 fn reword_admin_error(error: Box<dyn Error>) -> Box<dyn Error> {
-    let Some(LinkError::Refused(refusal)) = error.downcast_ref() else { return error };
+    let refusal = match error.downcast_ref() {
+        Some(LinkError::Refused(refusal)) if !is_unknown_route(refusal) => refusal,
+        Some(_) => return format!("{error}; {NEEDS_ADMIN_LISTENER}").into(),
+        None => return error,
+    };
     let text = match (refusal.status, refusal.code.as_str(), value_at(&refusal.detail, 0)) {
         (401, code, _) => format!("{code} (401); set the admin token with AEP_ADMIN_TOKEN or --admin-token-file"),
         (403, "unauthorized", _) => "unauthorized (403); the admin listener is read-only because it has no token; \

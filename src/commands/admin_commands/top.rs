@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::io::Write;
 
-use super::entry_lists::{CONNECTIONS, format_cell, format_number_with_unit};
+use super::entry_lists::{EntryList, TOP_CONNECTIONS, TOP_SLOW, format_cell, format_number_with_unit};
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::event_output::OutputFormat;
 use crate::client::interrupt;
@@ -46,8 +46,10 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
         }
 
         let Some(second) = newest.as_ref().and_then(|second| value_at(second, 0)) else { continue };
-        let screen = format!("{}\n{}", render_screen(second), largest_queues_table(link));
-        let lines: String = screen.lines().map(|line| format!("{}\u{1b}[K\n", escape_unprintable(line))).collect();
+        let screen = format!("{}\n{}", render_screen(second), render_lists(link));
+        // Unlike a line feed, "next line" never scrolls the first lines off a small screen.
+        let lines: String =
+            screen.lines().map(|line| format!("{}\u{1b}[K\u{1b}[E", escape_unprintable(line))).collect();
 
         // Draw from the top without line wrapping, and clear the rest of the screen.
         let _deferred = interrupt::defer_exit();
@@ -58,20 +60,43 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
     Err("the relay has stopped".into())
 }
 
-/// Returns a table of the connections with the largest queues, or the error.
-fn largest_queues_table(link: &RelayLink) -> String {
-    let answer = link.get("/connections?sort=queue&limit=10").map_err(|error| error.to_string());
-    let rows = |answer| {
-        CONNECTIONS
-            .entries_in_response(answer)
-            .map(|entry| CONNECTIONS.table_cells_for_entry(entry))
-            .collect::<Vec<_>>()
+fn render_lists(link: &RelayLink) -> String {
+    let slow = render_list(link, &TOP_SLOW, "/slow?limit=3", "slow consumers, latest first");
+    let senders = render_list(link, &TOP_CONNECTIONS, "/connections?sort=in&limit=3", "most input");
+    let queues = render_list(link, &TOP_CONNECTIONS, "/connections?sort=queue&limit=10", "largest queues")
+        .unwrap_or_else(|| "no connection has queued data".to_owned());
+
+    [slow, senders, heaviest_principals_line(link), Some(queues)].into_iter().flatten().collect::<Vec<_>>().join("\n")
+}
+
+/// Names the principals that have sent the most, on any connection. Returns `None` if none has sent anything.
+fn heaviest_principals_line(link: &RelayLink) -> Option<String> {
+    let answer = link.get("/principals?limit=3").ok()?;
+    let principals = value_at(&answer, 0)?.member("principals")?.elements();
+
+    let senders: String = principals
+        .filter(|entry| entry.member("bytes").is_some_and(|bytes| bytes.text != "0"))
+        .map(|entry| format!("   {} {}", format_cell(entry, "principal"), format_cell(entry, "bytes")))
+        .collect();
+    (!senders.is_empty()).then(|| format!("input by principal{}\n", escape_unprintable(&senders)))
+}
+
+/// Returns `title` with the table of a list, or with the error. Returns `None` if the list is empty.
+fn render_list<const N: usize>(link: &RelayLink, list: &EntryList<N>, target: &str, title: &str) -> Option<String> {
+    let answer = match link.get(target) {
+        Ok(answer) => answer,
+        Err(error) => return Some(format!("{title}: {error}\n")),
     };
-    match answer.as_ref().map(|answer| value_at(answer, 0).map(rows).unwrap_or_default()) {
-        Ok(rows) if rows.is_empty() => "no connection has queued data".to_owned(),
-        Ok(rows) => CONNECTIONS.new_text_table().format_page(rows.into_iter()),
-        Err(why) => why.clone(),
-    }
+
+    let mut entries = list.entries_in_response(value_at(&answer, 0)?).peekable();
+    entries.peek()?;
+    let table = list.new_text_table().format_page(entries.map(|entry| list.table_cells_for_entry(entry)));
+    Some(format!("{title}\n{table}"))
+}
+
+fn failing_store_line(store: Value<'_>) -> String {
+    let line = format!("the {} store refuses writes: {}", format_cell(store, "store"), format_cell(store, "error"));
+    format!("FAILING: {}\n", escape_unprintable(&line))
 }
 
 fn render_screen(second: Value<'_>) -> String {
@@ -94,7 +119,8 @@ fn render_screen(second: Value<'_>) -> String {
         Some(_) => TextTable::new(["LIMIT", "USED", "MAX", ""]).format_page(limits),
         None => "no limit is more than half used\n".to_owned(),
     };
-    format!("{}, {ready}{kinds}\n{rates}\n\n{}\n\n{limits}", format_cell(second, "phase"), cores.trim_end())
+    let failures: String = elements("failing_stores").map(failing_store_line).collect();
+    format!("{failures}{}, {ready}{kinds}\n{rates}\n\n{}\n\n{limits}", format_cell(second, "phase"), cores.trim_end())
 }
 
 /// Returns the table row of a limit that is more than half used.

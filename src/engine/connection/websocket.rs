@@ -17,7 +17,7 @@ use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now, whole_ms};
 use crate::engine::connection::timers::Jitter;
 use crate::engine::connection::upload_timer::UploadTimer;
-use crate::engine::service::{Ending, Group, Liveness, WebSocketRules, WebSocketUpgrade};
+use crate::engine::service::{ClientReport, ConnName, Ending, Group, Liveness, WebSocketRules, WebSocketUpgrade};
 use crate::limits::{PROBE_TIME, STANDSTILL_MIN};
 use crate::wire::websocket::close::{CloseCode, WebSocketError};
 use crate::wire::websocket::frame::{encode_close, encode_ping, encode_pong};
@@ -92,8 +92,10 @@ pub(in crate::engine) enum WebSocketStep<'a> {
     TooLarge,
     /// A frame was handled internally.
     Done,
-    /// The peer sent a close frame or violated the protocol. Nothing more may be queued.
+    /// The peer sent a close frame. Nothing more may be queued.
     Closed(Ending),
+    /// The peer violated the protocol. The connection has ended as with `Closed`, unless replies are still owed.
+    Fault(Box<WebSocketError>, Option<Ending>),
 }
 
 /// The result of a liveness check.
@@ -189,10 +191,11 @@ impl WebSocket {
                 WebSocketStep::Done
             }
             Some(Incoming::Text(_) | Incoming::TooLarge | Incoming::Ping(_) | Incoming::Pong) => WebSocketStep::Done,
-            Some(Incoming::Close(code)) => self.on_input_end(InputEnd::Close(code), out),
+            Some(Incoming::Close(code)) => {
+                self.on_input_end(InputEnd::Close(code), out).map_or(WebSocketStep::Done, WebSocketStep::Closed)
+            }
             Some(Incoming::Fault(fault)) => {
-                self.log_fault(fault);
-                self.on_input_end(InputEnd::Fault(fault), out)
+                WebSocketStep::Fault(Box::new(fault), self.on_input_end(InputEnd::Fault(fault), out))
             }
         };
         (used, step)
@@ -201,7 +204,7 @@ impl WebSocket {
     /// Logs why the peer is disconnected, at most once a minute for limits and once for other errors. A peer that is
     /// still sending often sees only a reset, and not the close frame.
     #[cold]
-    fn log_fault(&self, fault: WebSocketError) {
+    pub(in crate::engine) fn log_fault(&self, fault: WebSocketError, conn: ConnName, client: &ClientReport) {
         static ABOVE_LIMIT: LazyLock<LogThrottle> = LazyLock::new(LogThrottle::default);
         static INVALID: LazyLock<LogThrottle> = LazyLock::new(LogThrottle::default);
 
@@ -210,28 +213,34 @@ impl WebSocket {
         let Some(times) = throttle.record_and_count_if_due(self.active_at) else { return };
 
         let code = fault.code.value();
+        let principal = client.principal.as_deref();
+        let client = client.address_for_log();
         if is_above_limit {
             warn!(
                 times,
                 code,
                 bytes_max = self.rules.message_bytes_max,
                 fragments_max = self.rules.fragments_max,
+                %conn,
+                client,
+                principal,
                 "closed a WebSocket: {}; the limit is AEP_MAX_BODY, or for a device AEP_DEVICE_FRAME_BYTES and \
                  AEP_DEVICE_MAX_FRAGMENTS",
                 fault.reason
             );
         } else {
-            warn!(times, code, "closed a WebSocket for invalid input: {}", fault.reason);
+            warn!(times, code, %conn, client, principal, "closed a WebSocket for invalid input: {}", fault.reason);
         }
     }
 
+    /// Returns why the connection has ended, or `None` if its end is delayed.
     #[cold]
-    fn on_input_end(&mut self, end: InputEnd, out: &mut Vec<u8>) -> WebSocketStep<'static> {
+    fn on_input_end(&mut self, end: InputEnd, out: &mut Vec<u8>) -> Option<Ending> {
         if self.defer_input_end_if_replies_owed(end) {
-            return WebSocketStep::Done;
+            return None;
         }
         self.close_after_input_end(end, out);
-        WebSocketStep::Closed(end.close_reason())
+        Some(end.close_reason())
     }
 
     /// Keeps `end` for later if the service still owes replies. Returns whether it does.
@@ -475,8 +484,8 @@ mod tests {
                     WebSocketStep::Need => break,
                     WebSocketStep::Text(payload) => log.push(format!("text {}", String::from_utf8_lossy(&payload))),
                     WebSocketStep::TooLarge => log.push("too large".to_owned()),
-                    WebSocketStep::Done => {}
-                    WebSocketStep::Closed(ending) => {
+                    WebSocketStep::Done | WebSocketStep::Fault(_, None) => {}
+                    WebSocketStep::Closed(ending) | WebSocketStep::Fault(_, Some(ending)) => {
                         log.push(format!("{ending:?}"));
                         return (log, out);
                     }

@@ -14,10 +14,11 @@ use crate::engine::connections::input_charges::InputCharges;
 use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::connections::publish_ordering::state::OpeningOrder;
+use crate::engine::connections::slow_consumers::SlowConsumers;
 use crate::engine::connections::socket_budget::SocketBudget;
 use crate::engine::connections::spare_buffers::SpareBuffers;
 use crate::engine::process_state::{GlobalConnId, ProcessState};
-use crate::engine::service::{ConnId, CoreId, DisconnectRecord};
+use crate::engine::service::{ClientReport, ConnId, CoreId};
 use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, TIMER_TICK_MS};
 use crate::ops::metrics::{CoreMetrics, Endpoint, FeatureMetrics, RequestLabels, StatusClass};
@@ -47,12 +48,16 @@ pub(in crate::engine) struct CoreResources {
     /// The port is still open during the shutdown, so `Service::hears_late` decides which input is served.
     pub(in crate::engine) accepts_late_input: bool,
     pub(in crate::engine) log: ConnectionLog,
-    /// Disconnected consumers that have not been logged yet.
-    pub(in crate::engine) cuts: Vec<DisconnectRecord>,
+    pub(in crate::engine) slow_consumers: SlowConsumers,
     pub(in crate::engine) next_wakeup: NextWakeup,
 }
 
 impl CoreResources {
+    #[cold]
+    pub(super) fn client_report(&self, id: ConnId, conn: &Connection) -> ClientReport {
+        ClientReport { dropped: self.slow_consumers.dropped_events(id), ..self.log.client_report(id, &conn.socket) }
+    }
+
     pub(super) const fn global_conn_id(&self, id: ConnId) -> GlobalConnId {
         GlobalConnId::new(self.core, id)
     }

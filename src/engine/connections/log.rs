@@ -4,37 +4,45 @@
 //! outside `Connection`, so that they cost nothing otherwise. The peer's address is read at accept time, because the
 //! kernel forgets it after a reset.
 //!
-//! Headers, query strings and bodies are never logged, because they contain tokens and payloads.
+//! Headers, query strings and bodies are never logged, because they contain tokens and payloads. The exception is
+//! the address that a trusted proxy forwards.
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::sync::Arc;
 
-use tracing::{Level, debug, enabled, info};
+use tracing::{Level, debug, enabled};
 
 use crate::base::excerpt::excerpt;
-use crate::base::time::{Now, whole_ms};
-use crate::engine::clock::Clock;
+use crate::base::time::Now;
 use crate::engine::connection::Connection;
-use crate::engine::service::{ClientIdentity, ConnId, ConnName, CoreId, DisconnectRecord, Ending, Response};
+use crate::engine::connections::request_senders::{RequestSender, RequestSenders};
+use crate::engine::service::{ClientIdentity, ClientReport, ConnId, ConnName, CoreId, Ending, Response};
 use crate::engine::socket::Socket;
+use crate::ops::trusted_proxies::TrustedProxies;
 use crate::wire::http1::RequestHead;
 use crate::wire::json;
 use crate::wire::url::Target;
 
 /// The released log target, which log filters may name.
-const LOG_TARGET: &str = "aep_relay::engine::connections::trails";
+pub(super) const LOG_TARGET: &str = "aep_relay::engine::connections::trails";
 
-/// The details of a core's connections, and its recent disconnects.
+/// The details of a core's connections.
 #[derive(Debug)]
 pub(in crate::engine) struct ConnectionLog {
     by_slot: Vec<Option<Box<ConnectionRecord>>>,
-    cuts: VecDeque<DisconnectRecord>,
+    senders: RequestSenders,
+    /// The rate-limited client that closed last. The service logs its unpublished event after the connection is gone.
+    closed_while_throttled: Option<(ConnId, ClientReport)>,
+    proxies: Option<TrustedProxies>,
     is_watched: bool,
 }
 
-/// The number of recent disconnects that the admin API can list.
-const CUTS_KEPT: usize = 256;
+/// The details of a connection that is on its way to another core.
+#[derive(Debug)]
+pub(in crate::engine) struct MovedRecord(Option<Box<ConnectionRecord>>, RequestSender);
+
+// With the admin API, each idle consumer has a record.
+const _: () = assert!(size_of::<ConnectionRecord>() <= 104);
 
 #[derive(Debug, Default)]
 pub(in crate::engine) struct ConnectionRecord {
@@ -43,15 +51,23 @@ pub(in crate::engine) struct ConnectionRecord {
     /// Method and path of the last request.
     pub(super) request: String,
     /// The reason in our close frame.
-    close: String,
+    close: Box<str>,
+    /// Whether a proxy has forwarded requests of several clients.
+    is_shared: bool,
     pub(super) bytes_in: u64,
     pub(super) bytes_out: u64,
 }
 
 impl ConnectionLog {
     /// With `is_watched`, details are recorded at any log level.
-    pub(in crate::engine) const fn new(is_watched: bool) -> Self {
-        Self { by_slot: Vec::new(), cuts: VecDeque::new(), is_watched }
+    pub(in crate::engine) fn new(is_watched: bool, proxies: Option<TrustedProxies>) -> Self {
+        Self {
+            by_slot: Vec::new(),
+            senders: RequestSenders::default(),
+            closed_while_throttled: None,
+            proxies,
+            is_watched,
+        }
     }
 
     /// Starts recording a new connection, if details are wanted.
@@ -63,7 +79,7 @@ impl ConnectionLog {
     }
 
     /// Stores a connection's details, if it has any.
-    pub(in crate::engine) fn insert_record(&mut self, id: ConnId, record: Option<Box<ConnectionRecord>>) {
+    fn insert_record(&mut self, id: ConnId, record: Option<Box<ConnectionRecord>>) {
         let Some(record) = record else { return };
         let slot = id.slot as usize;
         if self.by_slot.len() <= slot {
@@ -72,8 +88,17 @@ impl ConnectionLog {
         self.by_slot[slot] = Some(record);
     }
 
+    pub(in crate::engine) fn take_for_move(&mut self, id: ConnId) -> MovedRecord {
+        MovedRecord(self.take_record(id), self.senders.take(id))
+    }
+
+    pub(in crate::engine) fn insert_after_move(&mut self, id: ConnId, MovedRecord(record, sender): MovedRecord) {
+        self.insert_record(id, record);
+        self.senders.insert(id, sender);
+    }
+
     /// Removes a connection's details.
-    pub(in crate::engine) fn take_record(&mut self, id: ConnId) -> Option<Box<ConnectionRecord>> {
+    fn take_record(&mut self, id: ConnId) -> Option<Box<ConnectionRecord>> {
         self.by_slot.get_mut(id.slot as usize)?.take()
     }
 
@@ -90,7 +115,56 @@ impl ConnectionLog {
         enabled!(target: LOG_TARGET, Level::DEBUG) && self.get_mut(id).is_some()
     }
 
-    pub(in crate::engine) fn record_request(&mut self, id: ConnId, head: &RequestHead<'_>) {
+    /// Returns the sender of a connection's latest request, without its dropped events.
+    pub(super) fn client_report(&self, id: ConnId, socket: &Socket) -> ClientReport {
+        let sender = self.senders.get(id);
+        let details = self.get(id);
+        let peer = || details.map_or_else(|| socket.client_address(), |details| details.peer);
+
+        ClientReport {
+            address: sender.and_then(RequestSender::forwarded_address).or_else(|| Some(peer()?.ip().to_canonical())),
+            principal: sender.and_then(RequestSender::principal),
+            shares_connection: details.is_some_and(|details| details.is_shared),
+            dropped: 0,
+        }
+    }
+
+    pub(super) fn closed_client_report(&self, id: ConnId) -> Option<&ClientReport> {
+        self.closed_while_throttled.as_ref().filter(|(closed, _)| *closed == id).map(|(_, client)| client)
+    }
+
+    pub(super) fn record_principal(&mut self, id: ConnId, name: &Arc<str>) {
+        self.senders.set_principal(id, name);
+    }
+
+    pub(super) fn forget_sender(&mut self, id: ConnId) {
+        self.senders.take(id);
+    }
+
+    /// Replaces the previous request's sender with the client that a trusted proxy names, if any.
+    #[inline(never)]
+    fn record_forwarded_client(&mut self, id: ConnId, socket: &Socket, head: &RequestHead<'_>) {
+        let Some(proxies) = &self.proxies else { return };
+        let previous = self.senders.take(id).forwarded_address();
+
+        // Only a trusted peer has a previous address, which saves a system call for each further request.
+        let forwarded = proxies
+            .forwarded_client(head.fields_named("x-forwarded-for"))
+            .filter(|_| previous.is_some() || socket.is_trusted_proxy(proxies));
+        self.senders.insert(id, RequestSender::forwarded_for(forwarded));
+
+        if let Some(details) = self.get_mut(id) {
+            details.is_shared |= forwarded != previous && !details.request.is_empty();
+        }
+    }
+
+    pub(super) fn record_request(&mut self, id: ConnId, socket: &Socket, head: &RequestHead<'_>) {
+        if self.proxies.is_some() {
+            self.record_forwarded_client(id, socket, head);
+        } else {
+            self.forget_sender(id);
+        }
+
         let Some(details) = self.get_mut(id) else { return };
         let path = Target::parse(head.target).path;
         // A publisher repeats its request line, which then costs no allocation.
@@ -101,7 +175,7 @@ impl ConnectionLog {
 
     pub(super) fn record_close_reason(&mut self, id: ConnId, reason: &str) {
         if let Some(details) = self.get_mut(id) {
-            details.close = excerpt(reason);
+            details.close = excerpt(reason).into();
         }
     }
 
@@ -128,8 +202,9 @@ impl ConnectionLog {
         }
     }
 
-    pub(super) fn log_error_response(&mut self, core: CoreId, id: ConnId, response: &Response) {
-        if let Some(details) = self.get_mut(id) {
+    pub(super) fn log_error_response(&self, core: CoreId, id: ConnId, socket: &Socket, response: &Response) {
+        if let Some(details) = self.get(id) {
+            let client = self.client_report(id, socket);
             debug!(
                 target: LOG_TARGET,
                 conn = %ConnName(core, id),
@@ -137,6 +212,8 @@ impl ConnectionLog {
                 request = details.request.as_str(),
                 status = response.status,
                 code = extract_error_code(&response.body).as_deref(),
+                client = client.address_for_log(),
+                principal = client.principal.as_deref(),
                 "request refused"
             );
         }
@@ -151,7 +228,14 @@ impl ConnectionLog {
         ending: Ending,
         who: &ClientIdentity,
     ) {
-        let Some(details) = self.take_record(id) else { return };
+        if conn.flags.throttled {
+            self.closed_while_throttled = Some((id, self.client_report(id, &conn.socket)));
+        }
+
+        let client = self.will_log_close(id).then(|| self.client_report(id, &conn.socket));
+        self.forget_sender(id);
+        let (Some(details), Some(client)) = (self.take_record(id), client) else { return };
+
         debug!(
             target: LOG_TARGET,
             conn = %ConnName(core, id),
@@ -163,59 +247,10 @@ impl ConnectionLog {
             close = non_empty(&details.close),
             bytes_in = details.bytes_in,
             bytes_out = details.bytes_out,
+            client = client.address_for_log(),
+            principal = client.principal.as_deref(),
             "connection closed"
         );
-    }
-
-    /// Captures the state of a connection that is about to be disconnected, if it will be logged or listed. The
-    /// client's identity is added later in the iteration.
-    pub(super) fn build_disconnect_record(
-        &self,
-        id: ConnId,
-        conn: &Connection,
-        ending: Ending,
-        clock: &Clock,
-    ) -> Option<DisconnectRecord> {
-        let since = |then: Now| Duration::from_millis(clock.now().0.saturating_sub(then.0));
-        (self.is_watched || enabled!(target: LOG_TARGET, Level::INFO)).then(|| DisconnectRecord {
-            conn: id,
-            at: clock.time_of_day(),
-            peer: conn.socket.client_address(),
-            kind: conn.kind(),
-            who: ClientIdentity::default(),
-            ending,
-            queued_bytes: conn.queue.bytes(),
-            lag: since(conn.behind_since),
-            quiet: since(conn.progress_at),
-        })
-    }
-
-    /// Logs a disconnect, and keeps it for the admin API.
-    pub(in crate::engine) fn log_disconnect(&mut self, core: CoreId, cut: DisconnectRecord) {
-        info!(
-            target: LOG_TARGET,
-            conn = %ConnName(core, cut.conn),
-            peer = cut.peer.map(display),
-            kind = cut.kind.word(),
-            agent = cut.who.agent.as_deref(),
-            filter = cut.who.filter.as_deref(),
-            queued_bytes = cut.queued_bytes,
-            behind_ms = whole_ms(cut.lag),
-            quiet_ms = whole_ms(cut.quiet),
-            "{} disconnected",
-            cut.ending.word().replace('-', " ")
-        );
-        if self.is_watched {
-            if self.cuts.len() == CUTS_KEPT {
-                self.cuts.pop_front();
-            }
-            self.cuts.push_back(cut);
-        }
-    }
-
-    /// Returns the recent disconnects, oldest first.
-    pub(super) const fn recent_disconnects(&self) -> &VecDeque<DisconnectRecord> {
-        &self.cuts
     }
 }
 

@@ -22,7 +22,9 @@ mod paused_uploads;
 pub(super) mod publish_ordering;
 pub(super) mod receive_budget;
 mod receive_buffer_scan;
+mod request_senders;
 pub(super) mod responses;
+pub(super) mod slow_consumers;
 pub(super) mod socket_budget;
 mod socket_memory_scan;
 pub(super) mod spare_buffers;
@@ -44,9 +46,10 @@ use crate::engine::connections::socket_memory_scan::SocketScan;
 use crate::engine::connections::work_lists::WorkLists;
 use crate::engine::connections::write_delay::HeldWrites;
 use crate::engine::delivery_blocks::DeliveryBlocks;
-use crate::engine::service::ConnId;
 use crate::engine::service::audience_size::AudienceSize;
+use crate::engine::service::{ClientReport, ConnId, ConnName};
 use crate::engine::write_queue::WriteQueue;
+use crate::wire::http1::RequestHead;
 
 #[derive(Debug)]
 pub(in crate::engine) struct Connections {
@@ -217,6 +220,25 @@ impl DerefMut for ConnectionMut<'_> {
 }
 
 impl ConnectionMut<'_> {
+    pub(in crate::engine) const fn name(&self) -> ConnName {
+        ConnName(self.resources.core, self.id)
+    }
+
+    pub(in crate::engine) fn client_report(&self) -> ClientReport {
+        self.resources.client_report(self.id, self.conn)
+    }
+
+    /// Records a request for the log and the admin API.
+    #[inline]
+    pub(in crate::engine) fn record_request(&mut self, head: &RequestHead<'_>) {
+        self.resources.log.record_request(self.id, &self.conn.socket, head);
+    }
+
+    /// Keeps a request without a valid head from being attributed to the sender of the previous one.
+    pub(in crate::engine) fn forget_previous_sender(&mut self) {
+        self.resources.log.forget_sender(self.id);
+    }
+
     pub(in crate::engine) fn set_deadline(&mut self, deadline: Deadline) {
         self.conn.timers.set_deadline(deadline);
         self.arm_timer();

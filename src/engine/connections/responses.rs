@@ -44,7 +44,7 @@ impl ConnectionMut<'_> {
             && matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_body());
         let close = response.close || leaves_body || draining || self.conn.flags.is_above_limit;
         if response.status >= 400 {
-            self.resources.log.log_error_response(self.resources.core, self.id, response);
+            self.resources.log.log_error_response(self.resources.core, self.id, &self.conn.socket, response);
         }
 
         let read_at =

@@ -48,10 +48,11 @@ fn move_connection_to_core<S: Service>(host: &mut ServiceHost<S>, id: ConnId, to
     let state = host.call_service(|service, context| service.on_move_out(context, id));
     let Context { connections, resources, .. } = host.context_mut();
     let Some(conn) = connections.remove_for_move(id, resources) else { return };
+    resources.slow_consumers.on_removed(resources.core, id);
     let moved = MovedConnection {
         conn,
         previous_name: ConnName(resources.core, id),
-        record: resources.log.take_record(id),
+        record: resources.log.take_for_move(id),
         is_stream_request: publish_ordering::has_stream_request(resources, id),
         state,
     };
@@ -72,11 +73,17 @@ pub(super) fn adopt_moved_connection<S: Service>(
     let MovedConnection { conn, previous_name, record, is_stream_request, state } = moved;
     let Context { connections, resources, .. } = host.context_mut();
     let id = connections.insert_moved_connection(conn, resources);
-    resources.log.insert_record(id, record);
+    resources.log.insert_after_move(id, record);
     if is_stream_request {
         publish_ordering::on_stream_request(resources, id);
     }
-    debug!(conn = %ConnName(resources.core, id), previous = %previous_name, "connection moved to another core");
+    debug!(
+        conn = %ConnName(host.context().core(), id),
+        previous = %previous_name,
+        client = host.context().client_report(id).address_for_log(),
+        principal = host.context().client_report(id).principal.as_deref(),
+        "connection moved to another core"
+    );
     host.call_service(|service, context| service.on_move_in(context, id, state));
     host.context_mut().resume(id);
     if let Some(mut conn) = host.find_connection(id)

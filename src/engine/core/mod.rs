@@ -35,6 +35,7 @@ use crate::engine::connections::outbox::{self, Context};
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::connections::publish_ordering;
 use crate::engine::connections::publish_ordering::state::OpeningOrder;
+use crate::engine::connections::slow_consumers::SlowConsumers;
 use crate::engine::connections::socket_budget::SocketBudget;
 use crate::engine::connections::spare_buffers::SpareBuffers;
 use crate::engine::core::accept::AcceptState;
@@ -106,6 +107,7 @@ impl<S: Service> Core<S> {
         let wheel = TimerWheel::new();
         let output = Output::default();
         let core_settings = service.extra_limits();
+        let log = ConnectionLog::new(is_watched, process.proxy.forwarding.get().cloned());
         let resources = CoreResources {
             clock,
             core,
@@ -124,8 +126,8 @@ impl<S: Service> Core<S> {
             opening: OpeningOrder::default(),
             draining: false,
             accepts_late_input: false,
-            log: ConnectionLog::new(is_watched),
-            cuts: Vec::new(),
+            log,
+            slow_consumers: SlowConsumers::new(is_watched),
             next_wakeup: NextWakeup::default(),
         };
 

@@ -11,6 +11,7 @@
 //! small example, see `DemoService` in `tests/engine/demo_service.rs`.
 
 pub(crate) mod audience_size;
+mod client_report;
 mod send_lane;
 
 use std::any::Any;
@@ -29,6 +30,7 @@ use crate::ops::metrics::{Endpoint, FeatureMetrics, RouteLabel};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::response_value::Fields;
 
+pub(crate) use client_report::{ClientReport, SlowOutcome};
 pub(crate) use send_lane::SendLane;
 
 pub use crate::engine::compat::service::*;
@@ -587,6 +589,12 @@ pub trait Survey {
     /// Returns the connections that the relay disconnected most recently, oldest first. The list is empty unless the
     /// engine records connection details.
     fn cuts(&self) -> &VecDeque<DisconnectRecord>;
+    /// Returns [`Survey::cuts`] and the consumers that have lost events, in any order. The record of such a consumer
+    /// has the time of its latest loss, and the state of its queue at the first.
+    #[doc(hidden)]
+    fn slow_consumers(&self) -> Vec<(&DisconnectRecord, &ClientReport, SlowOutcome)> {
+        Vec::new()
+    }
 }
 
 /// The operations that a service can perform on its core's connections. A call with the [`ConnId`] of a closed
@@ -620,6 +628,17 @@ pub trait Outbox {
     fn peer(&self, _conn: ConnId) -> Option<SocketAddr> {
         None
     }
+    /// Returns the sender of the connection's latest request. This may make a system call.
+    #[doc(hidden)]
+    fn client_report(&self, _conn: ConnId) -> ClientReport {
+        ClientReport::default()
+    }
+    /// Names the principal of the connection's current request in the log and the admin API.
+    #[doc(hidden)]
+    fn record_principal(&mut self, _conn: ConnId, _name: &Arc<str>) {}
+    /// Counts events that a consumer has lost by reading too slowly. The engine logs its first loss.
+    #[doc(hidden)]
+    fn record_dropped_events(&mut self, _conn: ConnId, _count: u64) {}
 
     /// Responds to a request for which the service returned [`Verdict::Later`], or whose body has been read.
     fn respond(&mut self, conn: ConnId, response: Response);

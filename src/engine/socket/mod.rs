@@ -71,6 +71,14 @@ impl Socket {
         Ok(())
     }
 
+    /// Returns whether [`Self::client_address`] is one of `proxies`. A TCP connection that has been reset has no
+    /// address either, but must not pass for a Unix socket.
+    pub(super) fn is_trusted_proxy(&self, proxies: &TrustedProxies) -> bool {
+        let address = self.client_address().map(|address| address.ip());
+        let is_unix = || SockRef::from(&self.stream).local_addr().is_ok_and(|local| local.is_unix());
+        proxies.trusts_peer(address) && (address.is_some() || is_unix())
+    }
+
     pub(super) fn awaits_proxy_header(&self) -> bool {
         matches!(self.proxy.as_deref(), Some(ProxyState::AwaitsHeader))
     }

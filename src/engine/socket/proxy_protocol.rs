@@ -22,6 +22,8 @@ const V1_BYTES_MAX: usize = 107;
 pub(in crate::engine) struct ProxyPolicy {
     /// Set before the cores start if the protocol is on.
     pub(in crate::engine) trusted: OnceLock<TrustedProxies>,
+    /// The peers whose `X-Forwarded-For` header counts. Set before the cores start if there are any.
+    pub(in crate::engine) forwarding: OnceLock<TrustedProxies>,
     warnings: LogThrottle,
 }
 

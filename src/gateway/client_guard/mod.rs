@@ -135,7 +135,12 @@ impl ClientGuard {
         token: &[u8],
     ) -> Option<Result<Arc<ScopedToken>, Denial>> {
         Some(self.tokens.resolve(out, conn, token)?.map_err(|fault| {
-            debug!(conn = %ConnName(out.core(), conn), reason = fault.reason(), "token refused");
+            debug!(
+                conn = %ConnName(out.core(), conn),
+                reason = fault.reason(),
+                client = out.client_report(conn).address_for_log(),
+                "token refused"
+            );
             Denial::from_token_error(out, fault)
         }))
     }

@@ -29,7 +29,7 @@ pub enum OperatorAction {
     Top,
     /// Lists connections.
     Connections(EntrySelection),
-    /// Lists disconnected slow consumers.
+    /// Lists slow consumers that lost events or were disconnected.
     Slow(EntrySelection),
     /// Lists sessions.
     Sessions(EntrySelection),
@@ -62,7 +62,7 @@ impl OperatorCommand {
         let action = match name {
             "top" => OperatorAction::Top,
             "connections" => {
-                let mut selection = take_entry_selection(args, &["q", "kind"]);
+                let mut selection = take_entry_selection(args, &["q", "kind", "sort"]);
                 selection.which.extend(args.get_flag("behind").then(|| ("sort", "queue".to_owned())));
                 OperatorAction::Connections(selection)
             }
@@ -111,8 +111,13 @@ pub(super) fn define_admin_commands() -> [Command; 9] {
             .arg(switch_argument(
                 "behind",
                 "List only connections with queued data, largest queue first (at most 1000)",
-            )),
-        define_admin_command("slow", "List consumers disconnected for reading too slowly", "--limit 20")
+            ))
+            .arg(
+                value_argument("sort", "KEY", "Sort by bytes received, sent or queued, or by lag (at most 1000)")
+                    .value_parser(["in", "out", "queue", "lag"])
+                    .conflicts_with("behind"),
+            ),
+        define_admin_command("slow", "List slow consumers that lost events or were disconnected", "--limit 20")
             .args([find(), limit()]),
         define_admin_command("sessions", "List the sessions held in memory, most recently active first", "--limit 20")
             .args([find(), limit()]),

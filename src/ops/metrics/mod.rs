@@ -58,6 +58,7 @@ pub use labels::{
 };
 pub use value::{Counter, Counters, Gauge, Gauges, Histogram};
 
+use crate::base::write_status::WriteStatuses;
 use crate::limits::Limits;
 pub use crate::ops::compat::metrics::*;
 use crate::ops::principals::PrincipalTable;
@@ -258,6 +259,7 @@ pub struct Metrics {
     threads: Arc<[&'static str]>,
     limit_rows: Arc<[LimitRow]>,
     principals: Arc<PrincipalTable>,
+    write_statuses: Arc<WriteStatuses>,
 }
 
 impl Metrics {
@@ -279,6 +281,7 @@ impl Metrics {
             threads: threads.into(),
             limit_rows: Arc::default(),
             principals: Arc::default(),
+            write_statuses: Arc::default(),
         }
     }
 
@@ -314,6 +317,10 @@ impl Metrics {
 
     pub(crate) fn principal_table(&self) -> &Arc<PrincipalTable> {
         &self.principals
+    }
+
+    pub(crate) fn write_statuses(&self) -> &WriteStatuses {
+        &self.write_statuses
     }
 
     /// Encodes all metrics for a scrape.

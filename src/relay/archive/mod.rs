@@ -24,6 +24,7 @@ use siphasher::sip::SipHasher13;
 use tracing::{error, info, warn};
 
 use crate::base::time::whole_ms;
+use crate::base::write_status::WriteStatus;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::FeatureMetrics;
 use crate::ops::principals::PrincipalUsage;
@@ -108,6 +109,9 @@ pub(crate) struct ArchiveWorker {
     is_untidy: bool,
     /// When the last attempt to write failed, unless a later one has succeeded.
     failed_ms: Option<u64>,
+    write_status: Arc<WriteStatus>,
+    /// The size of the last write, if it was refused for lack of disk space.
+    bytes_without_space: Option<u64>,
     /// Whether the current failure to write has been logged, so that its end is logged too.
     is_failure_logged: bool,
     /// When a failed write, a failed read and a damaged event were last logged.
@@ -166,6 +170,8 @@ impl ArchiveWorker {
             busy_ms: None,
             is_untidy: true,
             failed_ms: None,
+            write_status: Arc::default(),
+            bytes_without_space: None,
             is_failure_logged: false,
             write_logged_ms: None,
             read_logged_ms: None,
@@ -275,6 +281,10 @@ impl ArchiveWorker {
         self.can_read() || self.removal != RemovalStep::Idle || (self.is_untidy && is_quiet)
     }
 
+    pub(crate) fn write_status(&self) -> &Arc<WriteStatus> {
+        &self.write_status
+    }
+
     /// Returns whether a page is requested, and need not wait until large pages have been delivered.
     fn can_read(&self) -> bool {
         !self.reads.is_empty() && !self.large_pages.is_full(&self.shared.limits)
@@ -291,6 +301,9 @@ impl ArchiveWorker {
         self.resume_removal();
         if let Err(error) = result.and(synced) {
             self.report_write_result(Err(error), now_ms);
+        } else if self.bytes_without_space.take_if(|bytes| self.database.has_disk_space(*bytes)).is_some() {
+            // The publishers may have given up, so no write would show that space has been freed.
+            self.report_write_result(Ok(()), now_ms);
         }
         if let Ok((bytes, _)) = self.database.file_and_used_bytes() {
             self.metrics.history_bytes.set(bytes);
@@ -335,7 +348,9 @@ impl ArchiveWorker {
     /// Stores the batches in one transaction.
     fn commit_batches(&mut self, batches: &mut [&mut OwnerBatch], now_ms: u64) -> HistoryResult<()> {
         let bytes = batches.iter().map(|owned| owned.batch.bytes_len() as u64).sum();
-        self.database.ensure_disk_space(bytes)?;
+        let space = self.database.ensure_disk_space(bytes);
+        self.bytes_without_space = space.is_err().then_some(bytes);
+        space?;
         self.database.run_urgent_maintenance()?;
 
         // The events count as stored once this commits. Only then are they delivered and acknowledged.
@@ -390,13 +405,16 @@ impl ArchiveWorker {
     /// Reports the beginning and the end of a failure to write.
     fn report_write_result(&mut self, result: HistoryResult<()>, now_ms: u64) {
         let Err(error) = result else {
-            self.failed_ms = None;
+            if self.failed_ms.take().is_some() {
+                self.write_status.record_recovery();
+            }
             if std::mem::take(&mut self.is_failure_logged) {
                 info!("history.db can be written again");
             }
             return;
         };
         self.failed_ms = Some(now_ms);
+        self.write_status.record_failure(&error);
         self.metrics.history_write_errors.increment();
         if should_log_error(&mut self.write_logged_ms, now_ms) {
             self.is_failure_logged = true;

@@ -226,6 +226,7 @@ impl Consumer {
             out.notify_drained(self.conn);
         }
         self.dropped += 1;
+        out.record_dropped_events(self.conn, 1);
         self.missed_cursor = self.uses_cursors;
     }
 

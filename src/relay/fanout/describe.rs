@@ -18,6 +18,15 @@ pub fn first_filter_excerpt(consumers: &Consumers, conn: ConnId) -> Option<Strin
     filter_text(consumers, *consumers.subscriptions().consumer(conn)?.subscriptions().first()?)
 }
 
+/// Returns the sessions that a consumer's subscriptions name. A name may repeat.
+pub(crate) fn named_sessions(consumers: &Consumers, conn: ConnId) -> impl Iterator<Item = &str> {
+    let all = consumers.subscriptions();
+    let subs = all.consumer(conn).map_or(&[][..], |consumer| consumer.subscriptions());
+    let classes =
+        subs.iter().filter_map(move |&sub| consumers.delivery_classes().class(all.get(sub)?.delivery_class_id()));
+    classes.filter_map(|class| class.key().filter.named_sessions()).flatten().map(|name| &**name)
+}
+
 /// Returns a JSON array with the id, filter, capture ceiling and state of a consumer's first subscriptions.
 #[must_use]
 pub fn subscriptions_json(consumers: &Consumers, conn: ConnId) -> Vec<u8> {

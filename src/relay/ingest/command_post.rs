@@ -8,7 +8,7 @@ use crate::engine::service::{ConnName, Response};
 use crate::limits::RECEIVE_BYTES_FREE;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
-use crate::relay::command_access::{NOT_GRANTED, is_command_granted, log_command};
+use crate::relay::command_access::{ClientLookup, NOT_GRANTED, is_command_granted, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event};
 use crate::relay::mail::byte_count::{ByteCharge, SharedByteCount};
@@ -35,6 +35,7 @@ impl CommandPolicy {
     pub(super) fn check(
         self,
         shared: &Shared,
+        client_of: ClientLookup<'_>,
         command: &Event<'_>,
         principal: Option<&Principal>,
     ) -> Result<(), Refusal<ErrorCode>> {
@@ -43,7 +44,7 @@ impl CommandPolicy {
             Self::ForeignOrigin => Err(Refusal::new(ErrorCode::NotGranted, FOREIGN)),
             Self::Enabled(_) if is_command_granted(command, principal) => Ok(()),
             Self::Enabled(conn) => {
-                log_command(shared, conn, command, principal, false);
+                log_command(shared, conn, client_of, command, principal, false);
                 Err(Refusal::new(ErrorCode::NotGranted, NOT_GRANTED))
             }
         }

@@ -292,7 +292,13 @@ mod tests {
         for (slot, body) in bodies.iter().enumerate() {
             ingest.begin_post(conn_id(slot), BodyKind::Lines, body.clone().into_bytes(), None, CommandPolicy::Disabled);
         }
-        ingest.parse_posts(shared, &Store::default(), &mut Parser::new(shared.fingerprinter.clone()), &|_| may_merge);
+        ingest.parse_posts(
+            shared,
+            &Store::default(),
+            &mut Parser::new(shared.fingerprinter.clone()),
+            &|_| may_merge,
+            &|_| Default::default(),
+        );
         let mut offered = Vec::new();
         ingest.try_send_batches(&mut |conn, owner, batch| {
             offered.push((conn, owner, batch));
@@ -376,9 +382,13 @@ mod tests {
             ingest.event_bytes_max = 10;
             ingest.begin_post(conn_id(0), BodyKind::Lines, command.clone(), None, policy);
 
-            let outcome =
-                ingest
-                    .parse_posts(&shared, &Store::default(), &mut Parser::new(shared.fingerprinter.clone()), &|_| true);
+            let outcome = ingest.parse_posts(
+                &shared,
+                &Store::default(),
+                &mut Parser::new(shared.fingerprinter.clone()),
+                &|_| true,
+                &|_| Default::default(),
+            );
             assert_eq!(outcome.refused[0].2.status, status);
         }
     }
@@ -395,7 +405,9 @@ mod tests {
             let mut parser = Parser::new(shared.fingerprinter.clone());
             let mut refused = Vec::new();
             while ingest.has_posts_to_parse() {
-                refused = ingest.parse_posts(&shared, &Store::default(), &mut parser, &|_| true).refused;
+                refused = ingest
+                    .parse_posts(&shared, &Store::default(), &mut parser, &|_| true, &|_| Default::default())
+                    .refused;
             }
             assert!(refused.iter().all(|(_, code, _)| code.is_none()), "a valid POST is counted as rejected");
             refused.first().map(|(.., response)| response.status)

@@ -10,7 +10,7 @@ use crate::protocol::body::{BodyKind, BodyLines};
 use crate::protocol::core_ownership::SessionHome;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
-use crate::relay::command_access::{check_publish_grant, log_command};
+use crate::relay::command_access::{ClientLookup, check_publish_grant, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event, EventError, IncrementalParse, Parser, Scope};
 use crate::relay::ingest::batches::BatchesByOwner;
@@ -105,6 +105,7 @@ impl Ingest {
         store: &Store,
         parser: &mut Parser,
         may_merge: &dyn Fn(CoreId) -> bool,
+        client_of: ClientLookup<'_>,
     ) -> PostParseOutcome {
         self.merged.begin_iteration();
         let mut budget = PARSE_BYTES_PER_TURN;
@@ -122,7 +123,7 @@ impl Ingest {
                 self.homes.record_first_session(&shared.owners, conn, &event);
                 self.merged.try_add(shared, conn, event, by, may_merge)
             };
-            let parsed = job.parse(shared, parser, &mut left, &mut merge, &mut |bytes| {
+            let parsed = job.parse(shared, parser, client_of, &mut left, &mut merge, &mut |bytes| {
                 taken += bytes;
                 largest = largest.max(bytes);
             });
@@ -147,7 +148,7 @@ impl Ingest {
             // Dismissals are logged only now, because the checks above refuse the whole POST.
             if let (Ok(_), Some(dismissals)) = (&parsed, dismissals) {
                 for dismissal in dismissals.events() {
-                    log_command(shared, ConnName(self.core, conn), &dismissal, principal.as_deref(), true);
+                    log_command(shared, ConnName(self.core, conn), client_of, &dismissal, principal.as_deref(), true);
                 }
             }
 
@@ -213,6 +214,7 @@ impl ParsingPost {
         &mut self,
         shared: &Shared,
         parser: &mut Parser,
+        client_of: ClientLookup<'_>,
         budget: &mut usize,
         merge: &mut dyn FnMut(ConnId, Event<'_>, Option<&Principal>) -> bool,
         on_line: &mut dyn FnMut(usize),
@@ -240,7 +242,7 @@ impl ParsingPost {
             if let Ok(event) = &parsed
                 && event.scope() == Scope::Command
             {
-                let checked = self.command_policy.check(shared, event, self.principal.as_deref());
+                let checked = self.command_policy.check(shared, client_of, event, self.principal.as_deref());
                 checked.map_err(|refusal| Refusal { line: Some(number), ..refusal })?;
             }
 
@@ -255,7 +257,7 @@ impl ParsingPost {
                 Ok(event) => {
                     if let Some(principal) = &self.principal
                         && let Err(detail) =
-                            check_publish_grant(shared, ConnName(self.core, self.conn), &event, principal)
+                            check_publish_grant(shared, ConnName(self.core, self.conn), client_of, &event, principal)
                     {
                         return Err(Refusal { line: Some(number), ..Refusal::new(ErrorCode::NotGranted, detail) });
                     }

@@ -84,7 +84,8 @@ impl Relay {
         }
 
         let Some(command) = post.next_command() else { return out.respond(conn, post.response()) };
-        log_command(&self.shared, ConnName(self.core, conn), &command, post.sender(), true);
+        let client_of = |conn| out.client_report(conn);
+        log_command(&self.shared, ConnName(self.core, conn), &client_of, &command, post.sender(), true);
 
         let mut batch = Batch::default();
         batch.push(command);

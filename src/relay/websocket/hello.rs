@@ -164,12 +164,16 @@ impl WebSocketClient {
         {
             members.raw("instance", instance.text.as_bytes());
         }
-        let claims = self.claims.iter_from_serial(0).map(|(_, session)| session);
+        let claims = self.claimed_sessions();
         let mut names =
             claims.filter(|session| session.len() <= DESCRIBED_BYTES_MAX).take(DESCRIBED_CLAIMS_MAX).peekable();
         if names.peek().is_some() {
             members.raw("sessions", &json::array(names.map(json::quoted)));
         }
+    }
+
+    pub(crate) fn claimed_sessions(&self) -> impl Iterator<Item = &str> {
+        self.claims.iter_from_serial(0).map(|(_, session)| session)
     }
 
     /// Returns the template for the client's part of a list: one entry per claim in the roster, or one entry in `GET

@@ -158,8 +158,10 @@ impl Relay {
                 self.handle_command(out.outbox(), conn, batch, principal);
             }
             Ok(event) => {
+                let client_of = |conn| out.out().client_report(conn);
                 if let Some(principal) = principal
-                    && let Err(detail) = check_publish_grant(&self.shared, ConnName(self.core, conn), &event, principal)
+                    && let Err(detail) =
+                        check_publish_grant(&self.shared, ConnName(self.core, conn), &client_of, &event, principal)
                 {
                     let error = message::encode_event_error(Some(event.id()), ErrorCode::NotGranted, detail);
                     self.metrics.rejected.increment(ErrorCode::NotGranted.into());
@@ -182,7 +184,8 @@ impl Relay {
 
                 // A moved or throttled event is handled again, so logging it any earlier would repeat the line.
                 if event.is_dismissal() {
-                    log_command(&self.shared, ConnName(self.core, conn), &event, principal, true);
+                    let client_of = |conn| out.out().client_report(conn);
+                    log_command(&self.shared, ConnName(self.core, conn), &client_of, &event, principal, true);
                 }
 
                 let claim = self.clients.record_published_event(conn, &event);
@@ -253,7 +256,8 @@ impl Relay {
     fn handle_command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
         let event = batch.event(0);
         let allowed = is_command_granted(&event, principal);
-        log_command(&self.shared, ConnName(out.core(), conn), &event, principal, allowed);
+        let client_of = |conn| out.client_report(conn);
+        log_command(&self.shared, ConnName(out.core(), conn), &client_of, &event, principal, allowed);
         if !self.shared.control || !allowed {
             self.metrics.commands.increment(CommandOutcome::Unauthorized);
             let detail = if allowed { WATCH_ONLY } else { NOT_GRANTED };
@@ -350,7 +354,13 @@ impl Relay {
     }
 
     fn reject_message(&mut self, out: &mut dyn Outbox, conn: ConnId, code: ErrorCode, error: Vec<u8>) -> Flow {
-        debug!(conn = %ConnName(out.core(), conn), code = code.as_str(), "WebSocket message refused");
+        debug!(
+            conn = %ConnName(out.core(), conn),
+            code = code.as_str(),
+            client = out.client_report(conn).address_for_log(),
+            principal = out.client_report(conn).principal.as_deref(),
+            "WebSocket message refused"
+        );
         self.reply_in_order(out, conn, error)
     }
 
@@ -375,7 +385,7 @@ impl Relay {
             out.arm(conn, until);
             out.count_message_as_throttled(conn);
         } else {
-            self.report_dropped_throttled_event(conn);
+            self.report_dropped_throttled_event(out, conn);
         }
         Flow::Park
     }
@@ -383,11 +393,14 @@ impl Relay {
     /// Counts and logs a throttled event whose connection has ended. Publishing it would let a client exceed its rate
     /// by reconnecting, and keeping it would take memory that no connection accounts for.
     #[cold]
-    pub(in crate::relay) fn report_dropped_throttled_event(&self, conn: ConnId) {
+    pub(in crate::relay) fn report_dropped_throttled_event(&self, out: &dyn Outbox, conn: ConnId) {
         self.metrics.rejected.increment(RejectionCode::RateLimited);
+        let client = out.client_report(conn);
         let conn = ConnName(self.core, conn);
         warn!(
             %conn,
+            client = client.address_for_log(),
+            principal = client.principal.as_deref(),
             "event not published: the publisher disconnected while being rate-limited by \
              AEP_PRINCIPAL_RATE or AEP_PRINCIPAL_BYTE_RATE"
         );

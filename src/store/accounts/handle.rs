@@ -11,6 +11,7 @@ use super::fairness::is_within_fair_share;
 use super::jwt::JwtDetails;
 use super::management::{ManagementOperation, ManagementResult};
 use super::query::AccountQuery;
+use crate::base::write_status::WriteStatus;
 use crate::engine::service::CoreId;
 
 /// Work for the accounts thread, and where its result goes.
@@ -115,11 +116,16 @@ pub struct AccountsHandle {
     queue: Sender<QueuedTask>,
     pending: PendingTasks,
     pending_max: usize,
+    write_status: Arc<WriteStatus>,
 }
 
 impl AccountsHandle {
     pub(super) fn new(queue: Sender<QueuedTask>, pending_max: usize) -> Self {
-        Self { queue, pending: PendingTasks::default(), pending_max }
+        Self { queue, pending: PendingTasks::default(), pending_max, write_status: Arc::default() }
+    }
+
+    pub(crate) fn write_status(&self) -> &Arc<WriteStatus> {
+        &self.write_status
     }
 
     /// Returns the counts, in which the thread releases the slots of finished tasks.

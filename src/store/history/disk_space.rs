@@ -13,7 +13,7 @@ const COMMIT_BYTES: u64 = 256 << 10;
 
 impl HistoryDatabase {
     /// Returns whether `bytes` of events can be written without using the space that removals need.
-    fn has_disk_space(&self, bytes: u64) -> bool {
+    pub(crate) fn has_disk_space(&self, bytes: u64) -> bool {
         let Some(free) = self.directory.free_bytes() else { return true };
         let log = self.directory.file_bytes(LOG_FILE);
         let file = self.directory.file_bytes(HISTORY_FILE);

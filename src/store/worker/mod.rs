@@ -225,6 +225,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
             error!("cannot write {}, so tracked events are refused with 500 until writing works: {error}", B::NAME);
         }
         self.metrics.store_failures.increment();
+        self.health.write_status.record_failure(error);
         self.health.failing.store(true, Ordering::Relaxed);
         // Further failures must not postpone the retry.
         self.retry_at.get_or_insert_with(|| Instant::now() + RETRY_TIME);
@@ -246,6 +247,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
         // The pause starts now, because a retry on a slow disk can outlast it, and would then delay every commit.
         self.retry_at = (!has_space).then(|| Instant::now() + RETRY_TIME);
         if has_space {
+            self.health.write_status.record_recovery();
             self.health.failing.store(false, Ordering::Relaxed);
             info!("{} is writable again; tracked events are accepted", B::NAME);
         }

@@ -66,7 +66,13 @@ impl ConnectionMut<'_> {
         if matches!(self.conn.move_state, MoveState::Requested(_)) {
             return;
         }
-        debug!(slot = self.id.slot, %error, "cannot write to a client's socket");
+        debug!(
+            slot = self.id.slot,
+            %error,
+            client = self.client_report().address_for_log(),
+            principal = self.client_report().principal.as_deref(),
+            "cannot write to a client's socket"
+        );
         self.close_immediately(if self.conn.flags.peer_ended { Ending::Peer } else { Ending::SocketError });
     }
 

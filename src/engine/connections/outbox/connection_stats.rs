@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::base::time::Now;
 use crate::engine::connections::outbox::Context;
-use crate::engine::service::{ConnId, ConnectionFacts, DisconnectRecord, Mail, Survey};
+use crate::engine::service::{ClientReport, ConnId, ConnectionFacts, DisconnectRecord, Mail, SlowOutcome, Survey};
 
 impl<M: Mail> Survey for Context<M> {
     fn slots(&self) -> u32 {
@@ -40,6 +40,10 @@ impl<M: Mail> Survey for Context<M> {
     }
 
     fn cuts(&self) -> &VecDeque<DisconnectRecord> {
-        self.resources.log.recent_disconnects()
+        self.resources.slow_consumers.recent_disconnects()
+    }
+
+    fn slow_consumers(&self) -> Vec<(&DisconnectRecord, &ClientReport, SlowOutcome)> {
+        self.resources.slow_consumers.list()
     }
 }

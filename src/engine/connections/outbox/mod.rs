@@ -7,6 +7,7 @@ mod connection_stats;
 
 use std::cell::Cell;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use crate::base::time::{Deadline, Now};
@@ -14,12 +15,13 @@ use crate::engine::connection::ProtocolState;
 use crate::engine::connection::timers::NEVER;
 use crate::engine::connections::backpressure;
 use crate::engine::connections::core_resources::CoreResources;
+use crate::engine::connections::slow_consumers::SlowConsumer;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::mailbox::Mailbox;
 use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox, Post, Pushed, Response, Run,
-    SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
+    Admits, ClientReport, ConnId, CoreId, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox, Post, Pushed,
+    Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::core_settings::CoreSettings;
 use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, QueueShare};
@@ -133,6 +135,30 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn peer(&self, id: ConnId) -> Option<SocketAddr> {
         self.connections.get(id)?.socket.client_address()
+    }
+
+    fn client_report(&self, id: ConnId) -> ClientReport {
+        match self.connections.get(id) {
+            Some(conn) => self.resources.client_report(id, conn),
+            None => self.resources.log.closed_client_report(id).cloned().unwrap_or_default(),
+        }
+    }
+
+    fn record_principal(&mut self, id: ConnId, name: &Arc<str>) {
+        if self.connections.get(id).is_some() {
+            self.resources.log.record_principal(id, name);
+        }
+    }
+
+    fn record_dropped_events(&mut self, id: ConnId, count: u64) {
+        let resources = &mut self.resources;
+        if !resources.slow_consumers.add_to_earlier_loss(id, count, resources.clock.time_of_day())
+            && let Some(conn) = self.connections.get(id).filter(|conn| conn.accepts_outgoing_messages())
+        {
+            let client = resources.client_report(id, conn);
+            let consumer = SlowConsumer::capture(id, conn, client, Ending::SlowConsumer, &resources.clock);
+            resources.slow_consumers.record_first_loss(consumer, count);
+        }
     }
 
     fn respond(&mut self, id: ConnId, response: Response) {

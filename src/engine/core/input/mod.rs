@@ -168,7 +168,13 @@ fn read_from_socket<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &
             None
         }
         Err(error) => {
-            debug!(slot = id.slot, %error, "cannot read from a client's socket");
+            debug!(
+                slot = id.slot,
+                %error,
+                client = conn.client_report().address_for_log(),
+                principal = conn.client_report().principal.as_deref(),
+                "cannot read from a client's socket"
+            );
             conn.close_immediately(Ending::SocketError);
             None
         }

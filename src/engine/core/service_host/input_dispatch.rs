@@ -132,7 +132,6 @@ impl<S: Service> ServiceHost<S> {
 
     /// Passes a request to the service, unless it must wait. Returns `None` if the engine has refused the request.
     fn dispatch_request(&mut self, id: ConnId, head: &RequestHead<'_>) -> Option<Verdict> {
-        self.context_mut().resources.log.record_request(id, head);
         let fields = self.context_mut().resources.spare.take_headers();
         let terms = self.service().terms_in(Some(head), fields);
         let route = if terms.endpoint == Endpoint::Other { self.service().route_label(head) } else { None };
@@ -140,6 +139,7 @@ impl<S: Service> ServiceHost<S> {
         let compresses = self.context().resources.core_settings.compression;
 
         let mut conn = self.find_connection(id)?;
+        conn.record_request(head);
         let is_guest = !conn.flags.counted;
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return None };
         if compresses {
@@ -263,6 +263,15 @@ impl<S: Service> ServiceHost<S> {
             WebSocketStep::Text(text) if is_passed_on => Message::Text(text),
             WebSocketStep::TooLarge if is_passed_on => Message::TooLarge,
             WebSocketStep::Text(_) | WebSocketStep::TooLarge | WebSocketStep::Done => return (used, false),
+            WebSocketStep::Fault(fault, ending) => {
+                if let ProtocolState::WebSocket(protocol) = &conn.protocol {
+                    protocol.log_fault(*fault, conn.name(), &conn.client_report());
+                }
+                if let Some(ending) = ending {
+                    conn.close_gracefully(ending);
+                }
+                return (used, false);
+            }
             WebSocketStep::Closed(ending) => {
                 conn.close_gracefully(ending);
                 return (used, false);

@@ -21,8 +21,7 @@ use crate::engine::core::close_queue::CloseQueue;
 use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::mailbox::LaneItem;
 use crate::engine::service::{
-    ClientIdentity, ConnId, CoreId, DisconnectRecord, Ending, HttpError, LateInput, Outbox, Service, WebSocketClose,
-    Work,
+    ClientIdentity, ConnId, CoreId, Ending, HttpError, LateInput, Outbox, Service, WebSocketClose, Work,
 };
 
 /// The released log target, which log filters may name.
@@ -127,11 +126,16 @@ impl<S: Service> ServiceHost<S> {
         }
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return };
         protocol.prepare_error_response();
-        if !protocol.has_response_metadata() {
+        let has_valid_head = protocol.has_response_metadata();
+        if !has_valid_head {
             protocol.set_response_metadata(self.service.terms(None), None);
         }
         let response =
             response.unwrap_or_else(|| self.service.refusal(fault, protocol.is_request_dispatched().then_some(id)));
+
+        if !has_valid_head {
+            conn.forget_previous_sender();
+        }
         conn.respond(&response, close_reason_for_error(fault));
     }
 
@@ -167,6 +171,8 @@ impl<S: Service> ServiceHost<S> {
             target: LOG_TARGET,
             slot = id.slot,
             ?fault,
+            client = conn.client_report().address_for_log(),
+            principal = conn.client_report().principal.as_deref(),
             "rejected a request body or message: the sender is too slow or the receive buffers are full"
         );
         if matches!(conn.protocol, ProtocolState::Http(_)) {
@@ -181,9 +187,9 @@ impl<S: Service> ServiceHost<S> {
 
     /// Notifies the service of closing connections, and removes those that have ended.
     pub(super) fn remove_ended_connections(&mut self) {
-        while let Some(cut) = self.context.resources.cuts.pop() {
-            let cut = DisconnectRecord { who: self.service.who(cut.conn), ..cut };
-            self.context.resources.log.log_disconnect(self.context.resources.core, cut);
+        let resources = &mut self.context.resources;
+        if resources.slow_consumers.has_unlogged() {
+            resources.slow_consumers.log_new(resources.core, &|id| self.service.who(id));
         }
 
         // A callback may close further connections.
@@ -202,6 +208,7 @@ impl<S: Service> ServiceHost<S> {
                 resources.metrics.connections.lower(conn.kind());
             }
             resources.metrics.endings.increment(ending);
+            resources.slow_consumers.on_removed(resources.core, id);
             resources.log.log_closed(resources.core, id, &conn, ending, &who);
 
             if conn.flags.counted {

@@ -65,9 +65,15 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         let mut groups = vec![first];
         let committed = self.run_transaction(&mut groups, tasks_max);
         let count: usize = groups.iter().map(Vec::len).sum();
+        let has_writes = !groups.iter().flatten().all(QueuedTask::is_list);
 
         match committed {
             Ok(outcomes) => {
+                if has_writes {
+                    self.has_refused_write = false;
+                    self.write_status.record_recovery();
+                }
+
                 let is_slow = began.elapsed() > self.limits.validation_time / 2;
                 self.changes_max = if is_slow { count / 2 } else { self.changes_max * 2 }.clamp(1, TASKS_MAX);
 
@@ -88,6 +94,11 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
                 }
             }
             Err(error) => {
+                if has_writes {
+                    self.has_refused_write = matches!(error, SqlError::Failed(_)) || !self.database.is_remote();
+                    self.write_status.record_failure(&error);
+                }
+
                 if matches!(error, SqlError::Unreachable(_)) {
                     self.changes_max = (count / 2).max(1);
                 }

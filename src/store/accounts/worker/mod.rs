@@ -22,6 +22,7 @@ use super::query::{AccountQuery, AccountQueryResult, AccountsMessage, Registrati
 use super::sql::{SqlError, SqlResult, classify_error};
 use super::{AccountsLimits, OpenAccounts};
 use crate::base::time::{Now, whole_ms};
+use crate::base::write_status::WriteStatus;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
 use crate::store::data_directory::DataDirectory;
@@ -65,6 +66,9 @@ pub(super) struct AccountsWorker<T> {
     poll_at: Instant,
     /// A failure was logged, and no recovery yet.
     is_failing: bool,
+    write_status: Arc<WriteStatus>,
+    /// The last write failed although the database was reachable, so a successful poll does not show a recovery.
+    has_refused_write: bool,
     /// Set when shutdown was requested.
     closing: Option<Sender<()>>,
 }
@@ -98,6 +102,8 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             recheck: CredentialRecheck::default(),
             poll_at: Instant::now() + limits.look_interval,
             is_failing: revocations.is_none(),
+            write_status: Arc::clone(handle.write_status()),
+            has_refused_write: false,
             closing: None,
         }
     }
@@ -210,11 +216,17 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         match self.poll_revocations() {
             Ok(()) => {
                 self.recheck.start();
+                if !self.has_refused_write {
+                    self.write_status.record_recovery();
+                }
                 if std::mem::take(&mut self.is_failing) {
                     info!("the account database is available again");
                 }
             }
-            Err(error) => self.record_failure(&error),
+            Err(error) => {
+                self.write_status.record_failure(&error);
+                self.record_failure(&error);
+            }
         }
         self.poll_at = Instant::now() + self.limits.look_interval;
     }

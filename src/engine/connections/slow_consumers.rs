@@ -1,0 +1,161 @@
+//! Logs and lists the consumers that have lost events or were disconnected.
+//!
+//! Invariant: a connection has at most one entry in the lists.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, SystemTime};
+
+use tracing::info;
+
+use crate::base::time::{Now, whole_ms};
+use crate::engine::clock::Clock;
+use crate::engine::connection::Connection;
+use crate::engine::connections::log::LOG_TARGET;
+use crate::engine::service::{
+    ClientIdentity, ClientReport, ConnId, ConnName, CoreId, DisconnectRecord, Ending, SlowOutcome,
+};
+
+/// The number of disconnects that the admin API can list, and of closed connections that had lost events.
+const CLOSED_KEPT: usize = 256;
+
+#[derive(Debug, Clone)]
+pub(in crate::engine) struct SlowConsumer {
+    state: DisconnectRecord,
+    client: ClientReport,
+}
+
+impl SlowConsumer {
+    /// Captures a connection's state. The identity that its client has declared is added later in the iteration.
+    pub(super) fn capture(id: ConnId, conn: &Connection, client: ClientReport, ending: Ending, clock: &Clock) -> Self {
+        let since = |then: Now| Duration::from_millis(clock.now().0.saturating_sub(then.0));
+        let state = DisconnectRecord {
+            conn: id,
+            at: clock.time_of_day(),
+            peer: conn.socket.client_address(),
+            kind: conn.kind(),
+            who: ClientIdentity::default(),
+            ending,
+            queued_bytes: conn.queue.bytes(),
+            lag: since(conn.behind_since),
+            quiet: since(conn.progress_at),
+        };
+        Self { state, client }
+    }
+
+    fn log(&self, core: CoreId, message: &str) {
+        let Self { state, client } = self;
+        info!(
+            target: LOG_TARGET,
+            conn = %ConnName(core, state.conn),
+            peer = state.peer.map(display),
+            kind = state.kind.word(),
+            agent = state.who.agent.as_deref(),
+            filter = state.who.filter.as_deref(),
+            queued_bytes = state.queued_bytes,
+            behind_ms = whole_ms(state.lag),
+            quiet_ms = whole_ms(state.quiet),
+            client = client.address_for_log(),
+            principal = client.principal.as_deref(),
+            dropped = (client.dropped > 0).then_some(client.dropped),
+            "{message}"
+        );
+    }
+}
+
+/// A core's slow consumers.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct SlowConsumers {
+    /// Whether the admin API is on. Otherwise closed connections are not kept.
+    is_watched: bool,
+    unlogged: Vec<(SlowConsumer, SlowOutcome)>,
+    /// The open connections that have lost events.
+    open: BTreeMap<ConnId, Box<SlowConsumer>>,
+    /// The connections that ended after losing events, without being disconnected. Oldest first.
+    left: VecDeque<SlowConsumer>,
+    /// The recent disconnects, oldest first.
+    cuts: VecDeque<DisconnectRecord>,
+    /// The client of each of `cuts`.
+    cut_clients: VecDeque<ClientReport>,
+}
+
+impl SlowConsumers {
+    pub(in crate::engine) fn new(is_watched: bool) -> Self {
+        Self { is_watched, ..Self::default() }
+    }
+
+    /// Counts a further loss. Returns false, and counts nothing, if the consumer has lost no event before.
+    pub(super) fn add_to_earlier_loss(&mut self, id: ConnId, count: u64, at: SystemTime) -> bool {
+        let Some(consumer) = self.open.get_mut(&id) else { return false };
+        consumer.client.dropped += count;
+        consumer.state.at = at;
+        true
+    }
+
+    pub(super) fn record_first_loss(&mut self, mut consumer: SlowConsumer, count: u64) {
+        self.unlogged.push((consumer.clone(), SlowOutcome::LostEvents));
+        consumer.client.dropped = count;
+        self.open.insert(consumer.state.conn, Box::new(consumer));
+    }
+
+    pub(super) fn record_disconnect(&mut self, consumer: SlowConsumer) {
+        self.open.remove(&consumer.state.conn);
+        self.unlogged.push((consumer, SlowOutcome::Disconnected));
+    }
+
+    pub(super) fn dropped_events(&self, id: ConnId) -> u64 {
+        self.open.get(&id).map_or(0, |consumer| consumer.client.dropped)
+    }
+
+    pub(in crate::engine) const fn has_unlogged(&self) -> bool {
+        !self.unlogged.is_empty()
+    }
+
+    /// Logs the new losses and disconnects. `identify` returns the identity that a client has declared.
+    #[cold]
+    pub(in crate::engine) fn log_new(&mut self, core: CoreId, identify: &dyn Fn(ConnId) -> ClientIdentity) {
+        for (mut consumer, outcome) in std::mem::take(&mut self.unlogged) {
+            consumer.state.who = identify(consumer.state.conn);
+
+            if outcome == SlowOutcome::Disconnected {
+                consumer.log(core, &format!("{} disconnected", consumer.state.ending.word().replace('-', " ")));
+                if self.is_watched {
+                    keep_recent(&mut self.cuts, consumer.state);
+                    keep_recent(&mut self.cut_clients, consumer.client);
+                }
+            } else {
+                consumer.log(core, "dropping events for a consumer that reads too slowly");
+                if let Some(listed) = self.open.get_mut(&consumer.state.conn) {
+                    listed.state.who = consumer.state.who;
+                }
+            }
+        }
+    }
+
+    /// Logs the total loss of a connection that leaves this core, if it has lost events.
+    pub(in crate::engine) fn on_removed(&mut self, core: CoreId, id: ConnId) {
+        let Some(consumer) = self.open.remove(&id) else { return };
+        consumer.log(core, "a consumer that lost events has left");
+        if self.is_watched {
+            keep_recent(&mut self.left, *consumer);
+        }
+    }
+
+    pub(super) const fn recent_disconnects(&self) -> &VecDeque<DisconnectRecord> {
+        &self.cuts
+    }
+
+    pub(super) fn list(&self) -> Vec<(&DisconnectRecord, &ClientReport, SlowOutcome)> {
+        let cuts =
+            self.cuts.iter().zip(&self.cut_clients).map(|(cut, client)| (cut, client, SlowOutcome::Disconnected));
+        let left = self.left.iter().map(|slow| (&slow.state, &slow.client, SlowOutcome::LostEventsAndLeft));
+        let open = self.open.values().map(|slow| (&slow.state, &slow.client, SlowOutcome::LostEvents));
+        cuts.rev().chain(left).chain(open).collect()
+    }
+}
+
+fn keep_recent<T>(recent: &mut VecDeque<T>, newest: T) {
+    if recent.len() == CLOSED_KEPT {
+        recent.pop_front();
+    }
+    recent.push_back(newest);
+}
