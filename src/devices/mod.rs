@@ -525,8 +525,8 @@ impl Protocol for Devices {
         }
     }
 
-    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
-        self.sockets.watched_session(conn).filter(|name| matches(name))
+    fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, _compared: &mut usize) -> Option<&'a str> {
+        self.sockets.watched_session(conn).filter(|name| name.contains(text))
     }
 
     fn who(&self, conn: ConnId) -> ClientIdentity {

@@ -181,7 +181,7 @@ pub(super) trait Inspectable<M> {
     fn write_health(&self, members: &mut ObjectWriter);
     fn client_identity(&self, conn: ConnId) -> ClientIdentity;
     fn describe_connection(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool);
-    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str>;
+    fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, compared: &mut usize) -> Option<&'a str>;
     fn visit_sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool);
     fn describe_session(&self, name: &str) -> Option<Vec<u8>>;
     /// Ends a connection whose scoped token has lapsed.
@@ -259,10 +259,7 @@ fn write_client(members: &mut ObjectWriter, client: &ClientReport) {
 /// Returns a session that a connection names and whose name contains `text`, and charges the search to `budget`.
 fn search_sessions<M>(watched: &dyn Inspectable<M>, conn: ConnId, text: &str, budget: &mut usize) -> Option<String> {
     let mut compared = 0;
-    let found = watched.find_named_session(conn, &mut |name| {
-        compared += 1;
-        name.contains(text)
-    });
+    let found = watched.find_named_session(conn, text, &mut compared);
 
     *budget = budget.saturating_sub(compared / NAMES_PER_COST);
     found.map(excerpt)

@@ -388,11 +388,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Inspectable<MailOf<A, B, C>> for Pro
         }
     }
 
-    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
+    fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, compared: &mut usize) -> Option<&'a str> {
         match self.slot_of.get(conn)? {
-            ProtocolSlot::First => self.first.find_named_session(conn, matches),
-            ProtocolSlot::Second => self.second.find_named_session(conn, matches),
-            ProtocolSlot::Third => self.third.find_named_session(conn, matches),
+            ProtocolSlot::First => self.first.find_named_session(conn, text, compared),
+            ProtocolSlot::Second => self.second.find_named_session(conn, text, compared),
+            ProtocolSlot::Third => self.third.find_named_session(conn, text, compared),
         }
     }
 

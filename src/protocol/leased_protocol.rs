@@ -425,8 +425,8 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
         self.running_protocol().into_iter().for_each(|protocol| protocol.describe(conn, members, in_full));
     }
 
-    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
-        self.running_protocol()?.find_named_session(conn, matches)
+    fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, compared: &mut usize) -> Option<&'a str> {
+        self.running_protocol()?.find_named_session(conn, text, compared)
     }
 
     fn sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {

@@ -430,9 +430,10 @@ pub trait Protocol {
     /// Adds a connection's details to its admin API entry: a short summary, or everything if `in_full` is set.
     fn describe(&self, _conn: ConnId, _members: &mut ObjectWriter, _in_full: bool) {}
 
-    /// Returns the first session that `matches`, of those that a connection follows by name or claims.
+    /// Returns a session that a connection follows by name or claims, and whose name contains `text`. A search of
+    /// several names adds their number to `compared`.
     #[doc(hidden)]
-    fn find_named_session(&self, _conn: ConnId, _matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
+    fn find_named_session<'a>(&'a self, _conn: ConnId, _text: &'a str, _compared: &mut usize) -> Option<&'a str> {
         None
     }
 

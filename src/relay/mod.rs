@@ -492,9 +492,11 @@ impl Protocol for Relay {
         }
     }
 
-    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
-        let claimed = self.clients.get(conn).into_iter().flat_map(|client| client.claimed_sessions());
-        describe::named_sessions(self.fanout.consumers(), conn).chain(claimed).find(|name| matches(name))
+    fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, compared: &mut usize) -> Option<&'a str> {
+        describe::find_followed_session(self.fanout.consumers(), conn, text, compared).or_else(|| {
+            let claimed = self.clients.get(conn)?.claimed_sessions();
+            claimed.inspect(|_| *compared += 1).find(|name| name.contains(text))
+        })
     }
 
     fn sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {

@@ -477,8 +477,8 @@ impl Protocol for Sessions {
         self.unwritten.drain();
     }
 
-    fn find_named_session(&self, conn: ConnId, matches: &mut dyn FnMut(&str) -> bool) -> Option<&str> {
-        self.streams.session_name(conn).filter(|name| matches(name))
+    fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, _compared: &mut usize) -> Option<&'a str> {
+        self.streams.session_name(conn).filter(|name| name.contains(text))
     }
 
     fn who(&self, conn: ConnId) -> ClientIdentity {

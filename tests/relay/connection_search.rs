@@ -58,3 +58,16 @@ fn top_without_an_admin_listener_names_the_flag() {
         assert!(String::from_utf8_lossy(&output.stderr).contains("start the relay with --admin "), "{output:?}");
     }
 }
+
+#[test]
+fn a_whole_name_is_found_after_thousands_of_others() {
+    let relay = start();
+    let others: Vec<String> = (0..1000).map(|index| format!("s{index}")).collect();
+    let mut ws = Ws::connect_with_role(&relay, "consumer", "dashboard");
+    for id in 0..10 {
+        ws.subscribe(&id.to_string(), &format!(r#""filter":{}"#, json!({"session": others})));
+    }
+    ws.subscribe("last", r#""filter":{"session":"wanted"}"#);
+
+    assert_eq!(admin_list(&relay, "connections", "q=wanted").len(), 1);
+}

@@ -11,6 +11,8 @@ use crate::relay::mail::SubRef;
 /// A filter that uses more memory than this is not shown.
 const FILTER_BYTES_SHOWN: usize = 16 << 10;
 const SUBSCRIPTIONS_SHOWN: usize = 64;
+/// A consumer can name millions of sessions. After this many, a search finds only whole names, which need no scan.
+const NAMES_SCANNED: usize = 8192;
 
 /// Returns an excerpt of a consumer's first filter, or `None` if there is none or it is too large.
 #[must_use]
@@ -18,13 +20,27 @@ pub fn first_filter_excerpt(consumers: &Consumers, conn: ConnId) -> Option<Strin
     filter_text(consumers, *consumers.subscriptions().consumer(conn)?.subscriptions().first()?)
 }
 
-/// Returns the sessions that a consumer's subscriptions name. A name may repeat.
-pub(crate) fn named_sessions(consumers: &Consumers, conn: ConnId) -> impl Iterator<Item = &str> {
+/// Returns a session that a consumer's subscriptions name, and whose name contains `text`. Counts the names that it
+/// reads in `compared`.
+pub(crate) fn find_followed_session<'a>(
+    consumers: &'a Consumers,
+    conn: ConnId,
+    text: &'a str,
+    compared: &mut usize,
+) -> Option<&'a str> {
     let all = consumers.subscriptions();
-    let subs = all.consumer(conn).map_or(&[][..], |consumer| consumer.subscriptions());
-    let classes =
-        subs.iter().filter_map(move |&sub| consumers.delivery_classes().class(all.get(sub)?.delivery_class_id()));
-    classes.filter_map(|class| class.key().filter.named_sessions()).flatten().map(|name| &**name)
+
+    all.consumer(conn)?.subscriptions().iter().find_map(|&sub| {
+        *compared += 1;
+        let filter = &consumers.delivery_classes().class(all.get(sub)?.delivery_class_id())?.key().filter;
+        let names = filter.named_sessions()?;
+        if filter.admits_session(text) {
+            return Some(text);
+        }
+
+        let names = names.take(NAMES_SCANNED.saturating_sub(*compared)).map(|name| &**name);
+        names.inspect(|_| *compared += 1).find(|name| name.contains(text))
+    })
 }
 
 /// Returns a JSON array with the id, filter, capture ceiling and state of a consumer's first subscriptions.
