@@ -525,6 +525,10 @@ impl Protocol for Devices {
         }
     }
 
+    fn declared_identity(&self, _conn: ConnId) -> ClientIdentity {
+        ClientIdentity::default()
+    }
+
     fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, _compared: &mut usize) -> Option<&'a str> {
         self.sockets.watched_session(conn).filter(|name| name.contains(text))
     }

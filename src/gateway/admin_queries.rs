@@ -181,6 +181,7 @@ pub(super) trait Inspectable<M> {
     fn write_health(&self, members: &mut ObjectWriter);
     fn client_identity(&self, conn: ConnId) -> ClientIdentity;
     fn describe_connection(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool);
+    fn declared_identity(&self, conn: ConnId) -> ClientIdentity;
     fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, compared: &mut usize) -> Option<&'a str>;
     fn visit_sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool);
     fn describe_session(&self, name: &str) -> Option<Vec<u8>>;
@@ -198,7 +199,7 @@ pub(super) fn run_admin_query<M>(
 ) -> QueryResult {
     match about {
         QuerySubject::Connections { which, from, limit, end } => {
-            let (report, found) = list_connections(watched, out.out(), &which, from, limit);
+            let (report, found) = list_connections(watched, out.out(), &which, from, limit, end);
             if end {
                 found.into_iter().for_each(|conn| watched.close_gracefully(out, conn));
             }
@@ -245,13 +246,13 @@ fn slow_consumer_json(cut: &DisconnectRecord, client: &ClientReport, outcome: Sl
     members.number("queue_bytes", cut.queued_bytes as u64);
     members.number("lag_ms", whole_ms(cut.lag));
     members.number("quiet_ms", whole_ms(cut.quiet));
+    members.optional("principal", client.principal.as_deref());
     write_client(&mut members, client);
     members.raw("connected", if outcome == SlowOutcome::LostEvents { b"true" } else { b"false" });
     members.finish()
 }
 
 fn write_client(members: &mut ObjectWriter, client: &ClientReport) {
-    members.optional("principal", client.principal.as_deref());
     members.optional("client", client.address.map(|address| address.to_string()).as_deref());
     members.number("dropped", client.dropped);
 }
@@ -271,6 +272,7 @@ fn list_connections<M>(
     which: &ConnectionFilter,
     from: u32,
     limit: usize,
+    is_disconnect: bool,
 ) -> (QueryResult, Vec<ConnId>) {
     let mut report = QueryResult::default();
     let mut found = Vec::new();
@@ -298,17 +300,26 @@ fn list_connections<M>(
         members.string("id", &ConnName(out.core(), conn).to_string());
         write_connection_details(&mut members, survey, conn, &facts);
         let client = out.client_report(conn);
-        write_client(&mut members, &client);
-        if client.shares_connection {
-            members.raw("shared", b"true");
-        }
+        members.optional("principal", client.principal.as_deref());
 
-        let who = watched.client_identity(conn);
+        let who = if is_disconnect { watched.declared_identity(conn) } else { watched.client_identity(conn) };
         members.optional("agent", who.agent.as_deref());
         members.optional("filter", who.filter.as_deref());
         watched.describe_connection(conn, &mut members, which.single_connection().is_some());
-        let session = which.text.as_ref().and_then(|text| search_sessions(watched, conn, text, &mut budget));
+
+        // A disconnect searches less than a list, so that the text in an operator's script selects no further clients.
+        if !is_disconnect || which.text.as_ref().is_some_and(|text| text.starts_with(r#""client":"#)) {
+            write_client(&mut members, &client);
+        }
+        let session = which
+            .text
+            .as_ref()
+            .filter(|_| !is_disconnect)
+            .and_then(|text| search_sessions(watched, conn, text, &mut budget));
         members.optional("matched_session", session.as_deref());
+        if client.shares_connection {
+            members.raw("shared", b"true");
+        }
 
         let json = members.finish();
         if session.is_none() && !matches_search(&json, which.text.as_ref()) {

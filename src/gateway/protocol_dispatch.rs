@@ -388,6 +388,15 @@ impl<A: Protocol, B: Protocol, C: Protocol> Inspectable<MailOf<A, B, C>> for Pro
         }
     }
 
+    fn declared_identity(&self, conn: ConnId) -> ClientIdentity {
+        match self.slot_of.get(conn) {
+            Some(ProtocolSlot::First) => self.first.declared_identity(conn),
+            Some(ProtocolSlot::Second) => self.second.declared_identity(conn),
+            Some(ProtocolSlot::Third) => self.third.declared_identity(conn),
+            None => ClientIdentity::default(),
+        }
+    }
+
     fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, compared: &mut usize) -> Option<&'a str> {
         match self.slot_of.get(conn)? {
             ProtocolSlot::First => self.first.find_named_session(conn, text, compared),

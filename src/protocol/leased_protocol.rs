@@ -425,6 +425,10 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
         self.running_protocol().into_iter().for_each(|protocol| protocol.describe(conn, members, in_full));
     }
 
+    fn declared_identity(&self, conn: ConnId) -> ClientIdentity {
+        self.running_protocol().map(|protocol| protocol.declared_identity(conn)).unwrap_or_default()
+    }
+
     fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, compared: &mut usize) -> Option<&'a str> {
         self.running_protocol()?.find_named_session(conn, text, compared)
     }

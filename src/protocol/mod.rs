@@ -430,6 +430,13 @@ pub trait Protocol {
     /// Adds a connection's details to its admin API entry: a short summary, or everything if `in_full` is set.
     fn describe(&self, _conn: ConnId, _members: &mut ObjectWriter, _in_full: bool) {}
 
+    /// Returns [`Protocol::who`] without the descriptions that the relay composes, which must not select a connection
+    /// for `POST /disconnect`.
+    #[doc(hidden)]
+    fn declared_identity(&self, conn: ConnId) -> ClientIdentity {
+        self.who(conn)
+    }
+
     /// Returns a session that a connection follows by name or claims, and whose name contains `text`. A search of
     /// several names adds their number to `compared`.
     #[doc(hidden)]

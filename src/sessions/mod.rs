@@ -477,6 +477,10 @@ impl Protocol for Sessions {
         self.unwritten.drain();
     }
 
+    fn declared_identity(&self, _conn: ConnId) -> ClientIdentity {
+        ClientIdentity::default()
+    }
+
     fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, _compared: &mut usize) -> Option<&'a str> {
         self.streams.session_name(conn).filter(|name| name.contains(text))
     }

@@ -71,3 +71,27 @@ fn a_whole_name_is_found_after_thousands_of_others() {
 
     assert_eq!(admin_list(&relay, "connections", "q=wanted").len(), 1);
 }
+
+#[test]
+fn a_disconnect_spares_the_connections_that_only_a_list_finds() {
+    let relay = Relay::start(|options| {
+        options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", "operator");
+        options.env("AEP_TRUSTED_PROXIES", "127.0.0.1").env("AEP_SESSIONS", "on");
+    });
+    let _coder = Ws::connect_with_role(&relay, "emitter", "coder");
+    let mut dashboard = Ws::connect_with_headers(&relay, &[("X-Forwarded-For", "203.0.113.7")]);
+    dashboard.exchange_hello("consumer", "dashboard", "{}");
+    dashboard.subscribe("first", "");
+    dashboard.subscribe("second", r#""filter":{"session":"coder-1"}"#);
+
+    let mut worker = Http::connect(&relay);
+    worker.send(request_bytes("GET", "/aep/events?session_id=coder-2", &[], b""));
+    wait_until("the stream is open", || relay.metric_sum("connections", "sse") == 1);
+
+    for (text, count) in [("coder", 1), ("203.0.113.7", 0), (r#""client":"203.0.113.7""#, 1)] {
+        let mut command = Options::default().build_command();
+        command.env("AEP_ADMIN_URL", format!("http://{}", relay.admin_address())).env("AEP_ADMIN_TOKEN", "operator");
+        let answer = program::expect_success(command.args(["disconnect", "--find", text]));
+        assert_eq!(serde_json::from_str::<Value>(&answer).unwrap()["disconnected"], count, "{text}");
+    }
+}
