@@ -224,7 +224,12 @@ pub(super) fn run_admin_query<M>(
             let mut slow = out.survey().map(Survey::slow_consumers).unwrap_or_default();
             slow.sort_by_key(|(state, ..)| Reverse(state.at));
 
-            let rows = slow.into_iter().take(QUERY_BUDGET).map(|(state, client, outcome)| QueryRow {
+            // The disconnects are few, and a search must reach them however many consumers are losing events.
+            let searched = slow
+                .into_iter()
+                .enumerate()
+                .filter(|(index, (.., outcome))| *index < QUERY_BUDGET || *outcome == SlowOutcome::Disconnected);
+            let rows = searched.map(|(_, (state, client, outcome))| QueryRow {
                 rank: unix_millis(state.at),
                 json: slow_consumer_json(state, client, outcome, out.core()),
             });

@@ -35,11 +35,11 @@ pub(super) const CONNECTIONS: EntryList<11> = EntryList(
     ],
 );
 
-pub(super) const SLOW: EntryList<13> = EntryList(
+pub(super) const SLOW: EntryList<14> = EntryList(
     "slow",
     [
         "ID",
-        "TIME",
+        "DISCONNECTED",
         "KIND",
         "ADDRESS",
         "QUEUED",
@@ -49,12 +49,13 @@ pub(super) const SLOW: EntryList<13> = EntryList(
         "CLIENT",
         "PRINCIPAL",
         "DROPPED",
+        "LAST DROP",
         "STATE",
         "FILTER",
     ],
     [
         "id",
-        "at",
+        "disconnected_at",
         "kind",
         "address",
         "queue_bytes",
@@ -64,6 +65,7 @@ pub(super) const SLOW: EntryList<13> = EntryList(
         "client",
         "principal",
         "dropped",
+        "dropped_at",
         "state",
         "filter",
     ],
@@ -111,6 +113,8 @@ impl<const N: usize> EntryList<N> {
 
     pub(super) fn table_cells_for_entry(&self, entry: Value<'_>) -> [String; N] {
         self.2.map(|member| match member {
+            "disconnected_at" if slow_consumer_state(entry) == "disconnected" => format_cell(entry, "at"),
+            "dropped_at" if slow_consumer_state(entry) != "disconnected" => format_cell(entry, "at"),
             "state" => slow_consumer_state(entry).to_owned(),
             "bytes_in" if entry.member("shared").is_some() => {
                 format!("{} (several clients)", format_cell(entry, member))
