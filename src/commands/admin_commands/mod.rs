@@ -101,8 +101,8 @@ fn is_unknown_route(refusal: &RelayRejection) -> bool {
 fn reword_admin_error(error: Box<dyn Error>) -> Box<dyn Error> {
     let refusal = match error.downcast_ref() {
         Some(LinkError::Refused(refusal)) if !is_unknown_route(refusal) => refusal,
+        Some(LinkError::Timeout(_)) | None => return error,
         Some(_) => return format!("{error}; {NEEDS_ADMIN_LISTENER}").into(),
-        None => return error,
     };
     let text = match (refusal.status, refusal.code.as_str(), value_at(&refusal.detail, 0)) {
         (401, code, _) => format!("{code} (401); set the admin token with AEP_ADMIN_TOKEN or --admin-token-file"),

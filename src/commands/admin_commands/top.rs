@@ -62,7 +62,7 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
 
 fn render_lists(link: &RelayLink) -> String {
     let slow = render_list(link, &TOP_SLOW, "/slow?limit=3", "slow consumers, latest first");
-    let senders = render_list(link, &TOP_CONNECTIONS, "/connections?sort=in&limit=3", "most input");
+    let senders = render_list(link, &TOP_CONNECTIONS, "/connections?sort=in&limit=3", "most input since connecting");
     let queues = render_list(link, &TOP_CONNECTIONS, "/connections?sort=queue&limit=10", "largest queues")
         .unwrap_or_else(|| "no connection has queued data".to_owned());
 
@@ -78,7 +78,7 @@ fn heaviest_principals_line(link: &RelayLink) -> Option<String> {
         .filter(|entry| entry.member("bytes").is_some_and(|bytes| bytes.text != "0"))
         .map(|entry| format!("   {} {}", format_cell(entry, "principal"), format_cell(entry, "bytes")))
         .collect();
-    (!senders.is_empty()).then(|| format!("input by principal{}\n", escape_unprintable(&senders)))
+    (!senders.is_empty()).then(|| format!("input by principal, in total{}\n", escape_unprintable(&senders)))
 }
 
 /// Returns `title` with the table of a list, or with the error. Returns `None` if the list is empty.
