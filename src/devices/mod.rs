@@ -264,6 +264,9 @@ impl Devices {
     }
 
     fn respond_if_request_pending(&mut self, out: &mut dyn Outbox, conn: ConnId, response: Response) {
+        if response.status == 409 {
+            self.shared.refusals.log_conflict(out, conn);
+        }
         if self.requests.remove(&conn) {
             out.respond(conn, response);
         }
@@ -319,7 +322,7 @@ impl Devices {
             }
             PendingQuery::Request(user, to, kind) => {
                 if let AccountQueryResult::Conflict(reason) = answer {
-                    self.shared.refusals.record_conflict(out, user, reason);
+                    self.shared.refusals.record_conflict(out, to, user, reason);
                 }
                 let (owner, mut context) = self.owner_and_context(out);
                 owner.respond_to_request(&mut context, user, to, kind, &answer);

@@ -1,11 +1,15 @@
 //! Logs refused registrations, with a rate limit that all cores share. A line contains no text from the client.
 
+use std::sync::Mutex;
+
 use tracing::field::display;
 use tracing::warn;
 
+use super::Address;
 use super::error::RegistrationError;
 use crate::base::log_throttle::LogThrottle;
-use crate::engine::service::{ConnId, Outbox};
+use crate::base::mutex::lock;
+use crate::engine::service::{ClientReport, ConnId, Outbox};
 use crate::store::accounts::ids::{DeviceId, UserId};
 
 /// Separate throttles, so that one kind of refusal cannot hide another.
@@ -15,6 +19,23 @@ pub(super) struct RefusalLog {
     deleted_device: LogThrottle,
     conflict: LogThrottle,
     other: LogThrottle,
+    /// A conflict whose response is on its way to the connection's core, which knows the client.
+    unlogged_conflict: Mutex<Option<(Address, Conflict)>>,
+}
+
+#[derive(Debug)]
+struct Conflict {
+    account: UserId,
+    reason: &'static str,
+    times: u64,
+}
+
+impl Conflict {
+    fn log(&self, client: &ClientReport) {
+        let Self { account, reason, times } = self;
+        let principal = client.principal.as_deref();
+        warn!(%account, times, client = client.address_for_log(), principal, "refused to add a device: {reason}");
+    }
 }
 
 impl RefusalLog {
@@ -26,10 +47,22 @@ impl RefusalLog {
         }
     }
 
-    /// Logs a 409 of `POST /api/devices`, which apps send before they connect.
-    pub(super) fn record_conflict(&self, out: &dyn Outbox, account: UserId, reason: &'static str) {
-        if let Some(times) = self.conflict.record_and_count_if_due(out.now()) {
-            warn!(%account, times, "refused to add a device: {reason}");
+    /// Records a 409 of `POST /api/devices`, which apps send before they connect. `to` receives the response.
+    pub(super) fn record_conflict(&self, out: &dyn Outbox, to: Option<Address>, account: UserId, reason: &'static str) {
+        let Some(times) = self.conflict.record_and_count_if_due(out.now()) else { return };
+
+        let conflict = Conflict { account, reason, times };
+        match to {
+            Some(to) => *lock(&self.unlogged_conflict) = Some((to, conflict)),
+            None => conflict.log(&ClientReport::default()),
+        }
+    }
+
+    /// Logs the conflict that was recorded for a connection of this core, if any.
+    pub(super) fn log_conflict(&self, out: &dyn Outbox, conn: ConnId) {
+        let recorded = lock(&self.unlogged_conflict).take_if(|(to, _)| to.core == out.core() && to.conn == conn);
+        if let Some((_, conflict)) = recorded {
+            conflict.log(&out.client_report(conn));
         }
     }
 

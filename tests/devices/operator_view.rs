@@ -58,3 +58,12 @@ fn a_database_that_can_only_be_read_is_reported_until_a_write_succeeds() {
     ann.add_device("desktop");
     await_failing_stores(&server, &[]);
 }
+
+#[test]
+fn a_conflict_is_logged_with_its_client() {
+    let server = Server::start(|_| {});
+    let id = new_device_id();
+
+    assert_eq!(["ann", "bob"].map(|name| add_phone(&server.create_account(name), &id)), [200, 409]);
+    await_log_line(&server, &["refused to add a device", "client=127.0.0.1"]);
+}
