@@ -25,14 +25,14 @@ fn a_locked_history_is_reported_until_a_write_succeeds() {
 }
 
 #[test]
-#[ignore = "needs script and unshare"]
+#[ignore = "needs script, and root to mount a small file system"]
 fn top_leads_with_a_full_disk_until_space_is_freed() {
     require::program_path("unshare");
     let disk = scratch_directory("disk");
     let relay = Relay::start(|options| {
         options.env("AEP_ADMIN", 0).env("AEP_HISTORY", "on").env("AEP_DATA_DIR", disk.join("data").display());
         options.env("DISK", disk.display()).run_shell_before_start(
-            r#"exec unshare -rm sh -c 'mount -t tmpfs -o size=16m none "$DISK" && exec "$0"' "$0""#,
+            r#"exec unshare --mount sh -c 'mount -t tmpfs -o size=16m none "$DISK" && exec "$0"' "$0""#,
         );
     });
 
