@@ -172,6 +172,14 @@ impl<P: Protocol> Protocol for Option<P> {
         self.as_ref().map_or(DisabledProtocol.group(), P::group)
     }
 
+    fn declared_identity(&self, conn: ConnId) -> ClientIdentity {
+        self.as_ref().map_or_else(ClientIdentity::default, |protocol| protocol.declared_identity(conn))
+    }
+
+    fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, compared: &mut usize) -> Option<&'a str> {
+        self.as_ref()?.find_named_session(conn, text, compared)
+    }
+
     fn who(&self, conn: ConnId) -> ClientIdentity {
         self.as_ref().map_or_else(ClientIdentity::default, |protocol| protocol.who(conn))
     }
