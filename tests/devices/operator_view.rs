@@ -64,6 +64,6 @@ fn a_conflict_is_logged_with_its_client() {
     let server = Server::start(|_| {});
     let id = new_device_id();
 
-    assert_eq!(["ann", "bob"].map(|name| add_phone(&server.create_account(name), &id)), [200, 409]);
+    assert_eq!(["ann", "bob"].map(|name| add_phone(&server.create_account(name), &id)), [201, 409]);
     await_log_line(&server, &["refused to add a device", "client=127.0.0.1"]);
 }
