@@ -11,7 +11,7 @@ use crate::relay::mail::SubRef;
 /// A filter that uses more memory than this is not shown.
 const FILTER_BYTES_SHOWN: usize = 16 << 10;
 const SUBSCRIPTIONS_SHOWN: usize = 64;
-/// A consumer can name millions of sessions. After this many, a search finds only whole names, which need no scan.
+/// After this many names of one consumer, a search finds only whole names, which need no scan.
 const NAMES_SCANNED: usize = 8192;
 
 /// Returns an excerpt of a consumer's first filter, or `None` if there is none or it is too large.
