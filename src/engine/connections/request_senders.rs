@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 use crate::engine::service::ConnId;
 
+/// The table grows by pages, because the allocator keeps the memory that a growing vector leaves behind.
+const PAGE_SLOTS: usize = 128;
+
 #[derive(Debug, Default)]
 pub(super) struct RequestSender {
     /// An IPv6 or IPv4-mapped address, or zeros for none. An `Option<IpAddr>` would make the struct 8 bytes larger.
@@ -36,16 +39,18 @@ impl RequestSender {
 
 /// The senders by connection slot. A connection that leaves its slot must take its sender.
 #[derive(Debug, Default)]
-pub(super) struct RequestSenders(Vec<RequestSender>);
+pub(super) struct RequestSenders(Vec<Box<[RequestSender]>>);
 
 impl RequestSenders {
     pub(super) fn get(&self, id: ConnId) -> Option<&RequestSender> {
-        self.0.get(id.slot as usize)
+        let slot = id.slot as usize;
+        self.0.get(slot / PAGE_SLOTS).map(|page| &page[slot % PAGE_SLOTS])
     }
 
     #[inline]
     pub(super) fn take(&mut self, id: ConnId) -> RequestSender {
-        self.0.get_mut(id.slot as usize).map(std::mem::take).unwrap_or_default()
+        let slot = id.slot as usize;
+        self.0.get_mut(slot / PAGE_SLOTS).map(|page| std::mem::take(&mut page[slot % PAGE_SLOTS])).unwrap_or_default()
     }
 
     /// Stores a sender in a vacant slot.
@@ -61,10 +66,10 @@ impl RequestSenders {
 
     fn entry(&mut self, id: ConnId) -> &mut RequestSender {
         let slot = id.slot as usize;
-        if self.0.len() <= slot {
-            self.0.resize_with(slot + 1, RequestSender::default);
+        while self.0.len() <= slot / PAGE_SLOTS {
+            self.0.push(std::iter::repeat_with(RequestSender::default).take(PAGE_SLOTS).collect());
         }
-        &mut self.0[slot]
+        &mut self.0[slot / PAGE_SLOTS][slot % PAGE_SLOTS]
     }
 }
 
