@@ -42,14 +42,14 @@ pub(in crate::engine) struct ConnectionLog {
 pub(in crate::engine) struct MovedRecord(Option<Box<ConnectionRecord>>, RequestSender);
 
 // With the admin API, each idle consumer has a record.
-const _: () = assert!(size_of::<ConnectionRecord>() <= 104);
+const _: () = assert!(size_of::<ConnectionRecord>() <= 96);
 
 #[derive(Debug, Default)]
 pub(in crate::engine) struct ConnectionRecord {
     pub(super) peer: Option<SocketAddr>,
     pub(super) opened: Now,
     /// Method and path of the last request.
-    pub(super) request: String,
+    pub(super) request: Box<str>,
     /// The reason in our close frame.
     close: Box<str>,
     /// Whether a proxy has forwarded requests of several clients.
@@ -122,8 +122,8 @@ impl ConnectionLog {
         let peer = || details.map_or_else(|| socket.client_address(), |details| details.peer);
 
         ClientReport {
-            address: sender.and_then(RequestSender::forwarded_address).or_else(|| Some(peer()?.ip().to_canonical())),
-            principal: sender.and_then(RequestSender::principal),
+            address: sender.forwarded.or_else(|| Some(peer()?.ip().to_canonical())),
+            principal: sender.principal,
             shares_connection: details.is_some_and(|details| details.is_shared),
             dropped: 0,
         }
@@ -145,13 +145,13 @@ impl ConnectionLog {
     #[inline(never)]
     fn record_forwarded_client(&mut self, id: ConnId, socket: &Socket, head: &RequestHead<'_>) {
         let Some(proxies) = &self.proxies else { return };
-        let previous = self.senders.take(id).forwarded_address();
+        let previous = self.senders.take(id).forwarded;
 
         // Only a trusted peer has a previous address, which saves a system call for each further request.
         let forwarded = proxies
             .forwarded_client(head.fields_named("x-forwarded-for"))
             .filter(|_| previous.is_some() || socket.is_trusted_proxy(proxies));
-        self.senders.insert(id, RequestSender::forwarded_for(forwarded));
+        self.senders.insert(id, RequestSender { forwarded, principal: None });
 
         if let Some(details) = self.get_mut(id) {
             details.is_shared |= forwarded != previous && !details.request.is_empty();
@@ -169,7 +169,7 @@ impl ConnectionLog {
         let path = Target::parse(head.target).path;
         // A publisher repeats its request line, which then costs no allocation.
         if details.request.split_once(' ') != Some((head.method, path)) {
-            details.request = excerpt(&format!("{} {path}", head.method));
+            details.request = excerpt(&format!("{} {path}", head.method)).into();
         }
     }
 
@@ -209,7 +209,7 @@ impl ConnectionLog {
                 target: LOG_TARGET,
                 conn = %ConnName(core, id),
                 peer = details.peer.map(display),
-                request = details.request.as_str(),
+                request = &*details.request,
                 status = response.status,
                 code = extract_error_code(&response.body).as_deref(),
                 client = client.address_for_log(),
