@@ -3,20 +3,16 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Instant;
 
 use crate::base::mutex::lock;
 
-/// A failure that is this many seconds old is reported with its age, because an idle store may have recovered.
-const STALE_SECONDS: u64 = 10;
-
-/// Why and when a store last refused a write, unless it has recovered. The store's thread updates it.
+/// Why a store refuses writes, if it does. The store's thread updates it.
 #[derive(Debug, Default)]
-pub(crate) struct WriteStatus(Mutex<Option<(String, Instant)>>);
+pub(crate) struct WriteStatus(Mutex<Option<String>>);
 
 impl WriteStatus {
     pub(crate) fn record_failure(&self, error: &dyn Display) {
-        *lock(&self.0) = Some((error.to_string(), Instant::now()));
+        *lock(&self.0) = Some(error.to_string());
     }
 
     pub(crate) fn record_recovery(&self) {
@@ -24,9 +20,7 @@ impl WriteStatus {
     }
 
     fn error(&self) -> Option<String> {
-        let (error, at) = lock(&self.0).clone()?;
-        let age = at.elapsed().as_secs();
-        Some(if age < STALE_SECONDS { error } else { format!("{error} ({age} s ago, with no successful write since)") })
+        lock(&self.0).clone()
     }
 }
 
