@@ -77,6 +77,7 @@ fn a_disconnect_spares_the_connections_that_only_a_list_finds() {
     let relay = Relay::start(|options| {
         options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", "operator");
         options.env("AEP_TRUSTED_PROXIES", "127.0.0.1").env("AEP_SESSIONS", "on");
+        options.env("AEP_DATA_DIR", scratch_path("sessions").display());
     });
     let _coder = Ws::connect_with_role(&relay, "emitter", "coder");
     let mut dashboard = Ws::connect_with_headers(&relay, &[("X-Forwarded-For", "203.0.113.7")]);
