@@ -196,6 +196,9 @@ pub(crate) enum Command {
         load: LoadArgs,
         #[command(flatten)]
         background: BackgroundConsumerArgs,
+        /// Number of events to publish before the consumers connect, to fill the server's replay buffers
+        #[arg(long, default_value_t = 0)]
+        preload: u64,
     },
     /// Measure publishing throughput with no consumers
     #[command(after_help = "Example:\n  aep-load ingest --publishers 4 --batch 100 --size 2048")]

@@ -27,6 +27,8 @@ use super::schedule_stats::{BUSY, ScheduleStats, p99};
 use super::target_server::Target;
 use super::unit_format::format_number;
 
+/// Events per batch while preloading.
+pub(crate) const PRELOAD_BATCH: u32 = 500;
 /// The monitoring interval.
 const TICK: Duration = Duration::from_millis(10);
 /// How long to wait for events in flight after an interrupt.
@@ -422,6 +424,20 @@ impl<'a> Harness<'a> {
             self.publish_unmeasured(publishers, &Pace { duration: time, events: u64::MAX, ..pace }, "warming up")?;
         }
         Ok(())
+    }
+
+    /// Publishes `events` unmeasured events as fast as possible, divided evenly among the sessions.
+    pub(crate) fn preload(&self, publishers: &mut Publishers, events: u64) -> Result<(), Failure> {
+        let pace = Pace {
+            batch: PRELOAD_BATCH,
+            rate: None,
+            speed: None,
+            window: None,
+            duration: Duration::MAX,
+            events,
+            evenly: true,
+        };
+        self.publish_unmeasured(publishers, &pace, "preloading")
     }
 
     /// Adds the run's non-fatal problems to the report.

@@ -10,6 +10,7 @@ mod devices;
 mod faulty_proxy;
 mod histograms;
 mod impossible_loads;
+mod preload;
 mod publisher_threads;
 mod reference;
 mod restart;

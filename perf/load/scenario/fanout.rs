@@ -16,10 +16,16 @@ pub(super) fn run(
     consumers: &ConsumerArgs,
     load: &LoadArgs,
     background: &BackgroundConsumerArgs,
+    preload: u64,
 ) -> Result<Report, Failure> {
     let rig = Harness::from_load_args(common, load, Some(consumers))?;
     consumers.validate(rig.sessions, background.dashboards)?;
     let mut report = Report::new("fanout");
+
+    // These publishers disconnect again, so that the run's own start as they would without a preload.
+    if preload > 0 {
+        rig.preload(&mut rig.connect_publishers(load)?, preload)?;
+    }
 
     let memory = rig.server_memory_bytes();
     let mut plans = plan_consumers(consumers, &rig.shared);

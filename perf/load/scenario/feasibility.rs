@@ -2,12 +2,12 @@
 //!
 //! Sizes are estimated from below, so that a load that might work is tried. They are floats, which cannot overflow.
 
-use super::resume::PRELOAD_BATCH;
 use crate::load::arguments::{
     Command, CommonArgs, ConsumerArgs, DeviceArgs, Filter, Frequency, LoadArgs, PaceArgs, PublishTransport, ServerKind,
 };
 use crate::load::delivery_check::BYTES_PER_FOLLOWED_SESSION;
 use crate::load::failure::Failure;
+use crate::load::harness::PRELOAD_BATCH;
 use crate::load::process_stats;
 use crate::load::target_server::Target;
 use crate::load::unit_format::format_bytes;
@@ -72,7 +72,7 @@ impl Footprint {
         match command {
             // Each step of a search is checked as a `fanout`.
             Command::Capacity { .. } | Command::Merge { .. } | Command::Man => {}
-            Command::Fanout { consumers, load, background } => {
+            Command::Fanout { consumers, load, background, preload } => {
                 let sessions = load.validated_session_count(Some(consumers), &common.session_prefix)?;
                 let joining = background.joining_consumer_count(&load.pace);
                 let all = ConsumerArgs { consumers: consumers.consumers.saturating_add(joining), ..consumers.clone() };
@@ -83,6 +83,7 @@ impl Footprint {
                 footprint.add_receive_buffers(consumers, load);
                 footprint.add_receive_buffers(&dashboards, load);
                 footprint.add_publishers(&load.pace, event_bytes(load), load.publish);
+                footprint.add_preload(load, *preload);
             }
             Command::Resume { consumers, load, preload, cut_every: 0, restart: None } => {
                 footprint
@@ -189,7 +190,7 @@ fn event_bytes(load: &LoadArgs) -> f64 {
 fn connection_count(command: &Command) -> u64 {
     match command {
         Command::Capacity { .. } | Command::Merge { .. } | Command::Man => 0,
-        Command::Fanout { consumers, load, background } => {
+        Command::Fanout { consumers, load, background, .. } => {
             let joining = background.joining_consumer_count(&load.pace);
             [consumers.consumers, load.pace.publishers, background.dashboards, background.quiet, joining]
                 .map(u64::from)

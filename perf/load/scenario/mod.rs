@@ -52,7 +52,9 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
                 run(step, common, descriptors)
             });
         }
-        Command::Fanout { consumers, load, background } => fanout::run(common, consumers, load, background),
+        Command::Fanout { consumers, load, background, preload } => {
+            fanout::run(common, consumers, load, background, *preload)
+        }
         Command::Ingest { load } => ingest::run(common, load),
         Command::Connect { consumers, ramp, hold } => connect::run(common, consumers, *ramp, *hold),
         Command::Resume { consumers, load, preload, cut_every, restart } => {

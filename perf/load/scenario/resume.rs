@@ -12,9 +12,6 @@ use crate::load::publishers::Pace;
 use crate::load::report::Report;
 use crate::load::restart::RestartState;
 
-/// Events per batch while preloading.
-pub(super) const PRELOAD_BATCH: u32 = 500;
-
 pub(super) fn run(
     common: &CommonArgs,
     consumers: &ConsumerArgs,
@@ -64,16 +61,7 @@ pub(super) fn run(
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
     if preload > 0 {
-        let all = Pace {
-            batch: PRELOAD_BATCH,
-            rate: None,
-            speed: None,
-            window: None,
-            duration: Duration::MAX,
-            events: preload,
-            evenly: true,
-        };
-        rig.publish_unmeasured(&mut publishers, &all, "preloading")?;
+        rig.preload(&mut publishers, preload)?;
     }
 
     let mut plans = plan_consumers(consumers, &rig.shared);

@@ -266,7 +266,7 @@ impl CapacitySearch<'_> {
         load.pace.rate.get_or_insert(trial.load.into());
         load.pace.duration *= if trial.confirms { CONFIRMATION_FACTOR } else { 1 };
         let background = BackgroundConsumerArgs { dashboards: self.dashboards, ..BackgroundConsumerArgs::default() };
-        Command::Fanout { consumers, load, background }
+        Command::Fanout { consumers, load, background, preload: 0 }
     }
 
     fn record_trial_result(&mut self, trial: Trial, step: &SearchStep, report: Report) {
