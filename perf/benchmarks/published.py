@@ -23,6 +23,7 @@ MEASUREMENTS = {
     "fleet": "--only fleet-sse,fleet-ws,fleet-busy,fleet-evicting --peers relay,bun,nats --base relay",
     "everyday": "--only everyday-ws --peers relay,relay-16,relay-16-history,bun --base bun --tail-duration 4s",
     "dashboards": "--only dashboards-50,dashboards-200 --peers relay-16,relay-64,bun --tail-duration 4s",
+    "full-buffers": "--only full --peers relay,bun,bun-keeping --tail-duration 6s",
     "capacity": "--only capacity-fleet --peers relay,bun --duration 1s",
     "quiet": "--only quiet-events --peers relay,bun --tail-duration 4s",
     "http": "--only post-max --peers relay,relay-history,relay-cluster",
