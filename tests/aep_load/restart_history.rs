@@ -46,8 +46,8 @@ fn rehearse(more: &str, refused: Option<&'static str>, configure: impl Fn(&mut O
 
     let (status, report, stderr) = parse_status_report_and_stderr(child.wait_with_output().unwrap());
     let verdict = report["verdict"].as_str().unwrap_or_else(|| panic!("{stderr}{report:#}"));
-    let passed = if report["history_kept"] == true { "PASSED" } else { "PASSED with a warning" };
-    let expected = if more.contains("--p99") { (Some(3), "TOO SLOW") } else { (Some(0), passed) };
+    assert_eq!(explanation(&report).starts_with("WARNING: "), report["history_kept"] != true, "{report:#}");
+    let expected = if more.contains("--p99") { (Some(3), "TOO SLOW") } else { (Some(0), "PASSED") };
     assert_eq!((status, verdict), expected, "{stderr}{report:#}");
     let html = std::fs::read_to_string(page).unwrap();
     assert!(html.contains(&format!("<strong>{verdict}</strong> <span>{}</span>", explanation(&report))), "{html}");
@@ -66,7 +66,10 @@ fn the_verdict_says_that_a_restart_lost_the_history() {
     for more in ["--cursor", "", "--p99 1ns"] {
         let report = rehearse(more, None, |_, _| {});
         let text = explanation(&report);
-        assert!(text.starts_with("the relay lost its history: 10 of the 20 published events are gone;"), "{text}");
+        assert!(
+            text.starts_with("WARNING: the relay lost its history: 10 of the 20 published events are gone;"),
+            "{text}"
+        );
         assert!(!text.contains("nothing was lost"), "{text}");
         assert_eq!(report["history_kept"], false);
         assert_eq!(report["figures"]["missing_from_history"], 10);
@@ -91,6 +94,6 @@ fn a_refused_check_never_claims_that_nothing_was_lost() {
     for (refused, start) in [("/history", "the relay lost its history;"), ("live=0", "the relay may have lost")] {
         let report = rehearse("", Some(refused), |_, _| {});
         let text = explanation(&report);
-        assert!(text.starts_with(start) && !text.contains("nothing was lost"), "{text}");
+        assert!(text.starts_with(&format!("WARNING: {start}")) && !text.contains("nothing was lost"), "{text}");
     }
 }

@@ -74,10 +74,10 @@ impl Report {
     /// Returns the verdict's headline and explanation.
     pub(super) fn verdict_text(&self) -> (&'static str, String) {
         let (word, why) = self.verdict_text_without_warning();
-        let Some(warning) = &self.warning else { return (word, why) };
-
-        let word = if self.verdict() == Verdict::Sound { "PASSED with a warning" } else { word };
-        (word, format!("{warning}; {why}"))
+        match &self.warning {
+            Some(warning) => (word, format!("WARNING: {warning}; {why}")),
+            None => (word, why),
+        }
     }
 
     fn verdict_text_without_warning(&self) -> (&'static str, String) {
