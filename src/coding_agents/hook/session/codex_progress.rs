@@ -61,7 +61,7 @@ impl LockedSession<'_> {
         // The hooks may have been disabled during the last turn, and no later turn shows that it has passed unread.
         let may_end_unobserved = input.name == "SessionEnd" && !self.has_settings_of_latest_hook(command, policy);
 
-        self.state.settings = Some(settings_digest(command, policy));
+        self.state.settings = (input.name != "SessionEnd").then(|| settings_digest(command, policy));
         self.state.cursor.take_if(|cursor| begins_session || may_end_unobserved || cursor.flags != flags);
         // An event before a question would take a request of its own. The call's `PreToolUse` has just read them all.
         if !input.subagent_id().is_empty() || input.name == "PermissionRequest" || self.is_hook_of_review(input) {
