@@ -137,7 +137,7 @@ fn a_search_finds_the_tasks_of_unlisted_sessions_without_a_request_for_each() {
     for number in 0..400 {
         let mut steps = vec![start("b", &format!("{TASK} of shop{number}.")), finish("b")];
         // A short last prompt hides the task from a request for many sessions.
-        if (1..250).contains(&number) {
+        if (1..250).contains(&number) || number == 340 {
             steps.push(start("c", "go on"));
         }
         publish_session(&relay, &format!("s{number}"), steps);
@@ -150,4 +150,7 @@ fn a_search_finds_the_tasks_of_unlisted_sessions_without_a_request_for_each() {
     page.wait_for_text("#sessions[aria-busy=false] .prompt", "shop0.");
     let requests = page.evaluate_js("requests").as_u64().unwrap();
     assert!((1..200).contains(&requests), "{requests} requests");
+
+    page.fill_input("#find", "shop340.");
+    page.wait_for_text("#sessions[aria-busy=false] .prompt", "shop340.");
 }

@@ -76,7 +76,7 @@ export class SessionView {
 
   /** Loads older events for the user. The newest page and its buttons appear before the first load ends. */
   loadOlder(isAll = false) {
-    if (this.isLoading && this.before === undefined) this.deferred = { isAll };
+    if (this.isLoading && this.before === undefined) this.deferred = { isAll: isAll || this.deferred?.isAll === true };
     else this.load(isAll);
   }
 
