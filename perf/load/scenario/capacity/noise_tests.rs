@@ -44,9 +44,7 @@ fn percent_below_half(starts: &[Vec<usize>]) -> [f64; 2] {
         }
     }
 
-    let shares = [0, 1].map(|at| 100.0 * results.iter().filter(|low| low[at]).count() as f64 / results.len() as f64);
-    println!("of {} searches, {shares:.1?} % ended below half the capacity, without and with rechecks", results.len());
-    shares
+    [0, 1].map(|at| 100.0 * results.iter().filter(|low| low[at]).count() as f64 / results.len() as f64)
 }
 
 #[test]
