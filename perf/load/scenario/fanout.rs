@@ -22,7 +22,7 @@ pub(super) fn run(
     consumers.validate(rig.sessions, background.dashboards)?;
     let mut report = Report::new("fanout");
 
-    // These publishers disconnect again, so that the run's own start as they would without a preload.
+    // These publishers disconnect again, so that the measured ones start as they would without a preload.
     if preload > 0 {
         rig.preload(&mut rig.connect_publishers(load)?, preload)?;
     }
