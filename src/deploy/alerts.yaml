@@ -61,7 +61,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Core {{ $labels.core }} of {{ $labels.instance }} is over 95% busy, which can be normal with fan-out. Add cores if aep_relay_delivery_seconds or aep_relay_turn_seconds rises too; AEP_WRITE_DELAY saves CPU time."
+          summary: "Core {{ $labels.core }} of {{ $labels.instance }} is over 95% busy, which can be normal with fan-out. Add cores if the delivery latency rises too. AEP_WRITE_DELAY saves CPU time."
       - alert: AepRelayCoreHeld
         expr: increase(aep_relay_turn_seconds_count[5m]) - ignoring (le) increase(aep_relay_turn_seconds_bucket{le="1.0"}[5m]) > 0
         labels: { severity: warning }

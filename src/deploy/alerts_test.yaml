@@ -89,7 +89,7 @@ tests:
         eval_time: 40m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r, core: "1" }
-            exp_annotations: { summary: "Core 1 of r is over 95% busy, which can be normal with fan-out. Add cores if aep_relay_delivery_seconds or aep_relay_turn_seconds rises too; AEP_WRITE_DELAY saves CPU time." }
+            exp_annotations: { summary: "Core 1 of r is over 95% busy, which can be normal with fan-out. Add cores if the delivery latency rises too. AEP_WRITE_DELAY saves CPU time." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_turn_seconds_count{job="aep-relay", instance="r"}', values: 0+100x10 1101+100x20 }
