@@ -19,7 +19,7 @@ use super::secrets::Secrets;
 use super::shared::DevicesShared;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
-use crate::protocol::simulation::machine::SimEngine;
+use crate::protocol::simulation::server_wrapper::WrappedEngine;
 use crate::protocol::simulation::{for_each_seed, runs_every_seed};
 use crate::store::accounts::handle::AccountsHandle;
 use random_actions::World;
@@ -42,10 +42,10 @@ const KINDS: &[&str] = &[
     "chat:timeline-updated",
 ];
 
-fn simulated_relay(cores: usize, limits: &Limits, seed: u64, accounts: &AccountsHandle) -> SimEngine<Devices> {
+fn simulated_relay(cores: usize, limits: &Limits, seed: u64, accounts: &AccountsHandle) -> WrappedEngine<Devices> {
     let secrets = Secrets::seeded(seed);
     let shared = Arc::new(DevicesShared::new(limits.devices.clone(), cores, Metrics::new(cores), None, secrets));
-    SimEngine::new(cores, limits, |_| {}, |core| Devices::new(core, Arc::clone(&shared), accounts.clone()))
+    WrappedEngine::wrapping(cores, limits, |core| Devices::new(core, Arc::clone(&shared), accounts.clone()))
 }
 
 #[test]

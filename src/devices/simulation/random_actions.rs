@@ -9,10 +9,10 @@ use super::peer::{Peer, PeerConnection};
 use super::{Devices, simulated_relay};
 use crate::devices::api;
 use crate::limits::{DeviceLimits, Limits};
+use crate::protocol::simulation::machine::SimConn;
 use crate::protocol::simulation::machine::drain::ShutdownStage;
-use crate::protocol::simulation::machine::{SimConn, SimEngine};
-use crate::protocol::simulation::outbox::FANOUT;
 use crate::protocol::simulation::random::Random;
+use crate::protocol::simulation::server_wrapper::WrappedEngine;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::store::accounts::SimulatedAccounts;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
@@ -26,7 +26,7 @@ const DESKTOPS: usize = 2;
 const SESSIONS: u64 = 3;
 
 pub(super) struct World {
-    pub(super) machine: SimEngine<Devices>,
+    pub(super) machine: WrappedEngine<Devices>,
     pub(super) random: Random,
     pub(super) accounts: SimulatedAccounts,
     /// Each account's id, current token and secret.
@@ -58,12 +58,12 @@ fn short_timeout_limits() -> Limits {
 }
 
 /// Delivers a message from the accounts thread.
-fn deliver_accounts_message(machine: &mut SimEngine<Devices>, message: AccountsMessage) {
+fn deliver_accounts_message(machine: &mut WrappedEngine<Devices>, message: AccountsMessage) {
     let core = match &message {
         AccountsMessage::Answer(core, ..) => *core,
-        AccountsMessage::Revoked(user, _) => machine.cores[0].protocol.shared.owners.owner_of(user.0.as_bytes()),
+        AccountsMessage::Revoked(user, _) => machine.protocol(0).shared.owners.owner_of(user.0.as_bytes()),
     };
-    machine.post_from_background(usize::from(core.0), FANOUT, api::to_device_mail(message));
+    machine.post_from_database(core, api::to_device_mail(message));
 }
 
 impl World {
@@ -159,7 +159,7 @@ impl World {
         self.tokens[account] = (user, token, secret);
     }
 
-    fn for_each_connection(&mut self, peer: usize, mut act: impl FnMut(&mut SimEngine<Devices>, SimConn)) {
+    fn for_each_connection(&mut self, peer: usize, mut act: impl FnMut(&mut WrappedEngine<Devices>, SimConn)) {
         for link in &self.peers[peer].links {
             act(&mut self.machine, link.at);
         }
@@ -351,7 +351,7 @@ impl World {
             self.run_without_new_input(4);
         }
         self.clear_faults_and_finish_work();
-        self.machine.cores.iter().for_each(|core| core.protocol.assert_empty());
+        self.machine.protocols().for_each(|protocol| protocol.assert_empty());
         for peer in &self.peers {
             assert_eq!(self.accounts.device(peer.id).unwrap().presence, Presence::Offline, "{peer:?}");
         }

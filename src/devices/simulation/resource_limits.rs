@@ -174,7 +174,7 @@ fn a_deleted_device_is_removed_from_memory() {
     assert!(scenario.machine.socket(phone).unwrap().is_closing());
     let _unseen = scenario.machine.disconnect(phone);
     scenario.run_until_idle();
-    assert_eq!(scenario.machine.cores[0].protocol.owner.device_count(), 0);
+    assert_eq!(scenario.machine.protocol(0).owner.device_count(), 0);
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn a_newer_update_replaces_the_queued_one_when_memory_is_short() {
     for phone in phones {
         assert_eq!(scenario.receive(phone).pop().unwrap()["payload"]["revision"], 3);
     }
-    assert_eq!(scenario.machine.cores[0].protocol.shared.waiting_bytes.get(), 0);
+    assert_eq!(scenario.machine.protocol(0).shared.waiting_bytes.get(), 0);
 }
 
 /// Sends 16 updates of different threads to a phone that does not read, and returns the phone's connection.
@@ -226,7 +226,7 @@ fn flood_stalled_phone(scenario: &mut DeviceScenario) -> SimConn {
 fn one_account_cannot_fill_the_memory_for_queued_updates() {
     let mut scenario = DeviceScenario::with_limits(|limits| limits.waiting_bytes_max = 10_000);
     flood_stalled_phone(&mut scenario);
-    let queued = scenario.machine.cores[0].protocol.shared.waiting_bytes.get();
+    let queued = scenario.machine.protocol(0).shared.waiting_bytes.get();
     assert!((7_000..=8_500).contains(&queued), "{queued}");
 }
 
@@ -243,7 +243,7 @@ fn updates_that_do_not_fit_in_memory_are_counted_as_dropped() {
         (0..40).for_each(|_| scenario.advance_to(scenario.now() + 250));
         let frames = scenario.receive(phone);
         let delivered = frames.iter().filter(|frame| frame["eventType"] == "chat:timeline-updated").count() as u64;
-        let dropped = scenario.machine.cores[0].protocol.shared.metrics.sum(|core| core.device_updates_dropped.value());
+        let dropped = scenario.machine.protocol(0).shared.metrics.sum(|core| core.device_updates_dropped.value());
         assert!(dropped > 0);
         assert_eq!(delivered + dropped, 16);
     }

@@ -7,10 +7,11 @@ use uuid::Uuid;
 
 use super::{Devices, simulated_relay};
 use crate::devices::api;
+use crate::engine::service::CoreId;
 use crate::limits::{DeviceLimits, Limits};
-use crate::protocol::simulation::machine::{SimConn, SimEngine};
-use crate::protocol::simulation::outbox::FANOUT;
+use crate::protocol::simulation::machine::SimConn;
 use crate::protocol::simulation::random::Random;
+use crate::protocol::simulation::server_wrapper::WrappedEngine;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::store::accounts::SimulatedAccounts;
 use crate::store::accounts::ids::DeviceId;
@@ -23,7 +24,7 @@ pub(super) const PHONE: u128 = 2;
 pub(super) const OBSERVER: u128 = 3;
 
 pub(super) struct DeviceScenario {
-    pub(super) machine: SimEngine<Devices>,
+    pub(super) machine: WrappedEngine<Devices>,
     pub(super) accounts: SimulatedAccounts,
     /// The number of messages from the accounts thread.
     pub(super) db_messages: usize,
@@ -60,7 +61,7 @@ impl DeviceScenario {
     pub(super) fn step(&mut self) {
         for message in self.accounts.step(usize::MAX) {
             self.db_messages += 1;
-            self.machine.post_from_background(0, FANOUT, api::to_device_mail(message));
+            self.machine.post_from_database(CoreId(0), api::to_device_mail(message));
         }
         self.step_without_database();
     }

@@ -14,6 +14,7 @@ pub(crate) mod outbox;
 pub(crate) mod random;
 mod rule_checks;
 mod seeds;
+pub(crate) mod server_wrapper;
 pub(crate) mod socket;
 
 pub(crate) use seeds::{for_each_seed, runs_every_seed};

@@ -36,7 +36,7 @@ use crate::protocol::core_ownership::Owners;
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::TokenLapse;
 use crate::protocol::simulation::for_each_seed;
-use crate::protocol::simulation::machine::SimEngine;
+use crate::protocol::simulation::server_wrapper::WrappedEngine;
 use crate::store::{RecoveredSessions, SteppedStore};
 
 const SEEDS: u64 = 240;
@@ -50,7 +50,7 @@ fn start_process(
     store: &SteppedStore,
     recovered: RecoveredSessions,
     time: SystemTime,
-) -> SimEngine<Sessions> {
+) -> WrappedEngine<Sessions> {
     let mut shared = SessionsShared::new(limits.clone(), TypeRule::Standard, cores, Metrics::new(cores));
     shared.owners = Owners::with_keys(cores, keys);
     let shared = Arc::new(shared);
@@ -60,7 +60,7 @@ fn start_process(
     recover_with_state(|take| store.for_each_pending_delivery(take), recovered, store.load_state(), &mut sessions, at)
         .unwrap();
     let sessions = RefCell::new(sessions.into_iter());
-    let mut machine = SimEngine::new(cores, limits, |_| {}, |_| sessions.borrow_mut().next().unwrap());
+    let mut machine = WrappedEngine::wrapping(cores, limits, |_| sessions.borrow_mut().next().unwrap());
     machine.cores.iter_mut().for_each(|core| core.out.time_of_day = time);
     machine
 }

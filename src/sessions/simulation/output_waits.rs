@@ -12,8 +12,8 @@ use crate::base::time::Now;
 use crate::engine::service::{Admits, ConnId, CoreId};
 use crate::limits::{HEAVY_BYTES, Limits};
 use crate::protocol::moment::{format_rfc3339, unix_millis};
-use crate::protocol::simulation::machine::SimEngine;
 use crate::protocol::simulation::random::Random;
+use crate::protocol::simulation::server_wrapper::WrappedEngine;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::Sessions;
 use crate::sessions::mail::{LogPage, SessionMail};
@@ -33,7 +33,7 @@ const ITERATIONS: usize = 100;
 
 /// A relay with one core, and the client of its session `reader`.
 struct Scenario {
-    machine: SimEngine<Sessions>,
+    machine: WrappedEngine<Sessions>,
     store: SteppedStore,
     random: Random,
     client: Option<SseClient>,
@@ -78,7 +78,7 @@ impl Scenario {
         for _ in 0..ITERATIONS {
             self.machine.run_iteration(0, &mut self.random);
             for (_, response) in self.store.step(usize::MAX) {
-                self.machine.post_from_background(0, 1, SessionMail::Store(response));
+                self.machine.post_from_database(CoreId(0), SessionMail::Store(response));
             }
         }
 
@@ -120,11 +120,11 @@ impl Scenario {
     fn fill_output_window(&self) {
         let page = LogPage { text: vec![0; HEAVY_BYTES], next: None };
         let mail = SessionMail::Page { conn: ConnId { slot: 0, generation: 0 }, page };
-        self.machine.cores[0].protocol.shared.output_window.on_mail_sent(CoreId(0), &mail);
+        self.machine.protocol(0).shared.output_window.on_mail_sent(CoreId(0), &mail);
     }
 
     fn end_wait(&mut self) {
-        let relay = &mut self.machine.cores[0].protocol;
+        let relay = self.machine.protocol_mut(0);
         assert!(relay.owner.state_mut().book.has_sessions_awaiting_turn(), "the session must be waiting");
 
         let mut texts = UnwrittenTexts::new(CoreId(0), Arc::clone(&relay.shared.output_window));
@@ -207,7 +207,7 @@ impl Scenario {
     }
 
     fn skipped_expired_count(&self) -> u64 {
-        self.machine.cores[0].protocol.shared.metrics.core_feature_metrics(0).session_expired_skipped.value()
+        self.machine.protocol(0).shared.metrics.core_feature_metrics(0).session_expired_skipped.value()
     }
 
     #[track_caller]
@@ -244,7 +244,7 @@ fn backpressure_holds_only_the_posts_that_add_to_the_waiting_events() {
     scenario.post("other&tenant_id=blue", json!({"type": "session.opened", "payload": {}}));
     scenario.fill_output_window();
     let mut events = scenario.publish(&[HEAVY_BYTES]);
-    let has_held_post = |scenario: &Scenario| !scenario.machine.cores[0].protocol.intake.is_idle();
+    let has_held_post = |scenario: &Scenario| !scenario.machine.protocol(0).intake.is_idle();
 
     scenario.post("local", json!({"type": "task.submitted", "payload": "x".repeat(LARGE)}));
     scenario.post("other&tenant_id=blue", json!({"type": scenario.kind, "payload": "x".repeat(LARGE)}));

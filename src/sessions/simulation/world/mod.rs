@@ -21,8 +21,9 @@ use super::sse_client::{ParsedCursor, SseClient};
 use super::start_process;
 use crate::engine::service::Admits;
 use crate::limits::Limits;
-use crate::protocol::simulation::machine::{SimConn, SimEngine};
+use crate::protocol::simulation::machine::SimConn;
 use crate::protocol::simulation::random::Random;
+use crate::protocol::simulation::server_wrapper::WrappedEngine;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::Sessions;
 use crate::sessions::mail::SessionMail;
@@ -52,7 +53,7 @@ pub(super) struct ReceivedLogEntry {
 }
 
 pub(super) struct World {
-    pub(super) machine: SimEngine<Sessions>,
+    pub(super) machine: WrappedEngine<Sessions>,
     pub(super) random: Random,
     pub(super) store: SteppedStore,
     /// Each session has exactly one stream, which is never slow, so every due attempt is sent.
@@ -246,7 +247,7 @@ impl World {
 
     fn step_store(&mut self, store_requests: usize) {
         for (core, answer) in self.store.step(store_requests) {
-            self.machine.post_from_background(usize::from(core.0), 1, SessionMail::Store(answer));
+            self.machine.post_from_database(core, SessionMail::Store(answer));
         }
     }
 }

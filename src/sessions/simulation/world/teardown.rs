@@ -130,6 +130,6 @@ impl World {
         });
         assert!(letters.is_empty(), "dead letters are lost: {letters:?}");
 
-        self.machine.cores.iter().for_each(|core| core.protocol.assert_empty());
+        self.machine.protocols().for_each(|protocol| protocol.assert_empty());
     }
 }
