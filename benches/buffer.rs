@@ -1,11 +1,12 @@
 //! What does it cost to retain an event? Measures admission into a full session, where each event evicts another, both
-//! in and out of order. Also measures paged replay, and taking segments from the pool and returning them.
+//! in and out of order. Also measures taking segments from the pool and returning them. Replays are measured on a running
+//! relay, by `perf/compare resume` and `perf/compare replay`.
 
 use std::hint::black_box;
 
 use aep_relay::base::segment_pool::{PoolBudget, SegmentClass, SegmentPool};
 use aep_relay::relay::Directory;
-use aep_relay::relay::buffer::{NewEvent, ReplayCursor, SessionBuffer};
+use aep_relay::relay::buffer::{NewEvent, SessionBuffer};
 use aep_relay::relay::event::{Outline, Position};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 
@@ -71,34 +72,6 @@ fn bench_admit(c: &mut Criterion) {
     group.finish();
 }
 
-fn bench_replay(c: &mut Criterion) {
-    let mut pool = new_segment_pool();
-    let mut buffer = SessionBuffer::default();
-    for number in 1..=EVENTS_MAX as u64 {
-        buffer.admit(&mut pool, &numbered_event(number, 5000), EVENTS_MAX).expect("room for the bench");
-    }
-
-    let mut group = c.benchmark_group("replay");
-    group.throughput(Throughput::Elements(EVENTS_MAX as u64));
-    group.bench_function("pages_of_64_kib", |b| {
-        let mut scratch = Vec::new();
-        b.iter(|| {
-            let mut cursor = ReplayCursor::everything(buffer.marks());
-            let mut bytes = 0;
-            loop {
-                let end = buffer.page(&pool, cursor, u64::MAX, 64 << 10, &mut scratch, &mut |stored| {
-                    bytes += stored.raw.len();
-                });
-                if end.finished {
-                    return black_box(bytes);
-                }
-                cursor = end.next;
-            }
-        });
-    });
-    group.finish();
-}
-
 fn bench_pool_churn(c: &mut Criterion) {
     let mut group = c.benchmark_group("pool");
     for class in SegmentClass::ALL {
@@ -118,5 +91,5 @@ fn bench_pool_churn(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, bench_admit, bench_replay, bench_pool_churn);
+criterion_group!(benches, bench_admit, bench_pool_churn);
 criterion_main!(benches);

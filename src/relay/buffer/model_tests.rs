@@ -1,5 +1,7 @@
 //! Compares a session buffer with a naive model: a sorted `Vec`, and readers that record everything they receive.
 
+use std::ops::ControlFlow;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -17,8 +19,10 @@ enum Step {
     CloseAndRecreate,
     /// Starts a reader after this position, or from the beginning.
     Read(Option<(u64, u64)>),
-    /// Reads a page with this byte limit.
+    /// Reads a page of at most this many events.
     Page(usize),
+    /// Scans in every order, from the key and the arrival number of this admitted event.
+    Scan(prop::sample::Index),
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -32,8 +36,12 @@ struct Event {
 }
 
 impl Event {
-    fn key(&self) -> (Option<Position>, u64) {
-        (self.placement, self.arrival)
+    fn key(&self) -> EventSortKey {
+        EventSortKey::new(self.placement, self.arrival)
+    }
+
+    fn scanned_as(&self, arrival: u64) -> Scanned {
+        Scanned { key: self.key().with_arrival(arrival), position: self.position(), raw: self.raw.clone() }
     }
 
     fn position(&self) -> Option<Position> {
@@ -51,13 +59,30 @@ impl Event {
 struct Reader {
     from: Option<Position>,
     arrived_until: u64,
-    replay: Option<ReplayCursor>,
-    catch_up: CatchUpCursor,
+    progress: Progress,
     /// The arrival numbers that the replay must serve, in order.
     expected: Vec<u64>,
     given: Vec<u64>,
     caught_up: Vec<u64>,
     gap_reported: bool,
+}
+
+/// Where a reader's next page begins.
+#[derive(Debug, Clone, Copy)]
+enum Progress {
+    /// The replay has read up to this key.
+    Replay(Option<EventSortKey>),
+    /// The replay has ended, and the catch-up has read up to this arrival number.
+    CatchUp(u64),
+}
+
+/// An event as a scan returns it.
+#[derive(Debug, PartialEq)]
+struct Scanned {
+    /// The key, with the duplicate's arrival number if the scan visited the event for its duplicate.
+    key: EventSortKey,
+    position: Option<Position>,
+    raw: Vec<u8>,
 }
 
 struct BufferModel {
@@ -120,7 +145,8 @@ impl BufferModel {
                 self.evicted.append(&mut self.held);
             }
             Step::Read(from) => self.subscribe(from.map(to_position)),
-            Step::Page(bytes_max) => self.read_page(bytes_max),
+            Step::Page(events_max) => self.read_page(events_max),
+            Step::Scan(index) => self.scan_in_every_order(index),
         }
 
         self.assert_buffer_matches_model();
@@ -156,7 +182,7 @@ impl BufferModel {
             held.duplicate_arrival = self.arrival;
             return;
         }
-        let (placement, arrival) = event.key();
+        let Event { placement, arrival, .. } = event;
         self.admitted.push(event.clone());
         self.held.push(event);
         self.held.sort_by_key(Event::key);
@@ -167,13 +193,11 @@ impl BufferModel {
     }
 
     fn subscribe(&mut self, from: Option<Position>) {
-        let marks = self.buffer.marks();
         let expected = self.held.iter().filter(|event| event.is_after(from)).map(|event| event.arrival).collect();
         self.reader = Some(Reader {
             from,
             arrived_until: self.arrival,
-            replay: Some(from.map_or_else(|| ReplayCursor::everything(marks), |from| ReplayCursor::after(marks, from))),
-            catch_up: CatchUpCursor::after(self.arrival),
+            progress: Progress::Replay(None),
             expected,
             given: Vec::new(),
             caught_up: Vec::new(),
@@ -181,50 +205,96 @@ impl BufferModel {
         });
     }
 
-    fn read_page(&mut self, bytes_max: usize) {
+    /// Returns what a whole scan must visit.
+    fn expected_scan(&self, order: ScanOrder) -> Vec<Scanned> {
+        let by_key = self.held.iter().map(|event| event.scanned_as(event.arrival));
+        let by_arrival = |after: u64, until: u64, with_duplicates: bool| {
+            let duplicates = self.held.iter().filter(|_| with_duplicates);
+            let duplicates = duplicates.map(|event| event.scanned_as(event.duplicate_arrival));
+            let mut events: Vec<Scanned> = by_key.clone().chain(duplicates).collect();
+            events.retain(|event| after < event.key.arrival() && event.key.arrival() <= until);
+            events.sort_by_key(|event| event.key.arrival());
+            events
+        };
+
+        match order {
+            ScanOrder::ArrivedAfter(after) => by_arrival(after, u64::MAX, false),
+            ScanOrder::ArrivedBetween { after, until, with_duplicates } => by_arrival(after, until, with_duplicates),
+            ScanOrder::After(start) => by_key.filter(|event| start.is_none_or(|start| event.key > start)).collect(),
+            ScanOrder::Before(end) => by_key.rev().filter(|event| end.is_none_or(|end| event.key < end)).collect(),
+        }
+    }
+
+    /// Scans at most `events_max` events, and compares them with the model. Also returns whether the scan ended.
+    fn checked_scan(&self, order: ScanOrder, events_max: usize) -> (Vec<Scanned>, bool) {
+        let mut scanned = Vec::new();
+        let flow = self.buffer.scan_events(&self.pool, order, &mut |stored| {
+            scanned.push(Scanned { key: stored.sort_key(), position: stored.position, raw: stored.raw.to_vec() });
+            if scanned.len() == events_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+
+        let mut expected = self.expected_scan(order);
+        assert_eq!(flow.is_continue(), expected.len() < events_max, "{order:?}");
+        expected.truncate(events_max);
+        assert!(scanned == expected, "the scan {order:?} differs from the model");
+
+        (scanned, flow.is_continue())
+    }
+
+    fn scan_in_every_order(&self, index: prop::sample::Index) {
+        let key = (!self.admitted.is_empty()).then(|| index.get(&self.admitted).key());
+        let arrival = key.map_or(0, EventSortKey::arrival);
+
+        for order in [
+            ScanOrder::After(key),
+            ScanOrder::Before(key),
+            ScanOrder::Before(None),
+            ScanOrder::ArrivedAfter(arrival),
+            ScanOrder::ArrivedBetween { after: arrival / 2, until: arrival, with_duplicates: false },
+            ScanOrder::ArrivedBetween { after: arrival / 2, until: arrival, with_duplicates: true },
+        ] {
+            self.checked_scan(order, usize::MAX);
+        }
+    }
+
+    /// Reads a page as `relay/replay/` does: checks the marks for a loss, and then scans from where the last page ended.
+    fn read_page(&mut self, events_max: usize) {
         let Some(mut reader) = self.reader.take() else {
             return;
         };
+        let marks = self.buffer.marks();
 
-        let mut served = Vec::new();
-        let mut scratch = Vec::new();
-        let by_arrival = self.is_replay_done(&reader);
-        let mut visit = |stored: StoredEvent<'_>| served.push((stored.arrival, stored.position, stored.raw.to_vec()));
+        match reader.progress {
+            Progress::Replay(last) => {
+                reader.gap_reported |= reader.from.is_some_and(|from| marks.has_evicted_unserved_event(from, last));
 
-        let finished = if let Some(cursor) = reader.replay {
-            reader.gap_reported |= self.buffer.replay_position_if_gap(&cursor).is_some();
-            let until = reader.arrived_until;
-            let end = self.buffer.page(&self.pool, cursor, until, bytes_max, &mut scratch, &mut visit);
-            reader.replay = if end.finished { None } else { Some(end.next) };
-            end.finished
-        } else {
-            reader.gap_reported |= self.buffer.catch_up_position_if_gap(&reader.catch_up).is_some();
-            let cursor = reader.catch_up;
-            let end = self.buffer.page(&self.pool, cursor, self.arrival, bytes_max, &mut scratch, &mut visit);
-            reader.catch_up = end.next;
-            assert!(!end.finished || end.next.arrival() == self.arrival);
-            end.finished
-        };
+                let start = last.or(reader.from.map(|from| EventSortKey::new(Some(from), 0)));
+                let (page, finished) = self.checked_scan(ScanOrder::After(start), events_max);
+                let unseen = page.iter().filter(|event| event.position.is_none() || event.position > reader.from);
+                let arrivals = unseen.map(|event| event.key.arrival());
+                reader.given.extend(arrivals.filter(|arrival| *arrival <= reader.arrived_until));
 
-        assert!(finished || !served.is_empty(), "a page that serves nothing must be the last");
-        let bytes: usize = served.iter().map(|(_, _, raw)| raw.len()).sum();
-        assert!(bytes <= bytes_max || served.len() == 1);
-        for (number, position, raw) in served {
-            let has_number =
-                |event: &&Event| event.arrival == number || (by_arrival && event.duplicate_arrival == number);
-            let event = self.held.iter().find(has_number).expect("only held events are served");
-            assert_eq!((event.position(), &event.raw), (position, &raw));
-            if by_arrival { &mut reader.caught_up } else { &mut reader.given }.push(number);
+                reader.progress = Progress::Replay(page.last().map(|event| event.key));
+                if finished {
+                    self.assert_reader_missed_nothing(&reader, false);
+                    reader.progress = Progress::CatchUp(reader.arrived_until);
+                }
+            }
+            Progress::CatchUp(after) => {
+                reader.gap_reported |= marks.evicted_arrival() > after;
+
+                let order = ScanOrder::ArrivedBetween { after, until: self.arrival, with_duplicates: true };
+                let (page, finished) = self.checked_scan(order, events_max);
+                reader.caught_up.extend(page.iter().map(|event| event.key.arrival()));
+
+                reader.progress = Progress::CatchUp(page.last().map_or(after, |event| event.key.arrival()));
+                if finished {
+                    self.assert_reader_missed_nothing(&reader, true);
+                }
+            }
         }
 
-        if finished {
-            self.assert_reader_missed_nothing(&reader, by_arrival);
-        }
         self.reader = Some(reader);
-    }
-
-    fn is_replay_done(&self, reader: &Reader) -> bool {
-        reader.replay.is_none()
     }
 
     /// Checks that no event was repeated, reordered or lost without a gap report.
@@ -251,15 +321,8 @@ impl BufferModel {
         self.pool.check_invariants();
         self.buffer.check_invariants();
         assert!(self.pool.held_bytes() >= self.buffer.held_bytes());
-        let mut served = Vec::new();
-        let mut scratch = Vec::new();
-        let all = ReplayCursor::everything(self.buffer.marks());
-        let end = self.buffer.page(&self.pool, all, u64::MAX, usize::MAX, &mut scratch, &mut |stored| {
-            served.push((stored.position, stored.arrival, stored.raw.to_vec()));
-        });
-        assert!(end.finished);
-        let held = self.held.iter().map(|event| (event.position(), event.arrival, event.raw.clone()));
-        assert!(held.eq(served), "held and served differ");
+        self.checked_scan(ScanOrder::After(None), usize::MAX);
+
         for epoch in 0..3 {
             for seq in 0..12 {
                 let from = Position { epoch, seq };
@@ -299,7 +362,8 @@ fn arbitrary_steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (0usize..100_000).prop_map(Step::Trim),
         1 => Just(Step::CloseAndRecreate),
         3 => position().prop_map(Step::Read),
-        6 => (0usize..30_000).prop_map(Step::Page),
+        6 => (1usize..6).prop_map(Step::Page),
+        1 => any::<prop::sample::Index>().prop_map(Step::Scan),
     ];
     prop::collection::vec(step, 1..120)
 }
@@ -343,11 +407,56 @@ impl Session {
 
     fn assert_stored_events_intact(&self) {
         self.buffer.check_invariants();
-        let all = ReplayCursor::everything(self.buffer.marks());
-        let mut scratch = Vec::new();
-        self.buffer.page(&self.pool, all, u64::MAX, usize::MAX, &mut scratch, &mut |stored| {
+        let mut count = 0;
+        _ = self.buffer.scan_events(&self.pool, ScanOrder::After(None), &mut |stored| {
             assert!(stored.raw.iter().eq(stored.arrival.to_le_bytes().iter().cycle().take(stored.raw.len())));
+            count += 1;
+            ControlFlow::Continue(())
         });
+        assert_eq!(count, self.buffer.len());
+    }
+
+    /// Reads to the end with the released reader. Returns each page's arrival numbers, and the last cursor.
+    fn read_pages<C: PageCursor>(&self, mut cursor: C, arrived_until: u64, bytes_max: usize) -> (Vec<Vec<u64>>, C) {
+        let mut pages = Vec::new();
+        loop {
+            let mut page = Vec::new();
+            let mut visit = |stored: StoredEvent<'_>| page.push(stored.arrival);
+            let end = self.buffer.page(&self.pool, cursor, arrived_until, bytes_max, &mut Vec::new(), &mut visit);
+            assert!(end.finished || !page.is_empty(), "an empty page must be the last");
+
+            pages.push(page);
+            cursor = end.next;
+            if end.finished {
+                return (pages, cursor);
+            }
+        }
+    }
+}
+
+#[test]
+fn released_reader_pages_by_position_and_by_arrival_and_reports_evictions() {
+    let mut session = Session::new(1 << 20);
+    // The arrival numbers are 1 to 6.
+    for (seq, bytes) in [(3, 100), (1, 100), (2, 100), (5, 500), (4, 100), (6, 100)] {
+        session.admit_event((0, seq), bytes, 10).unwrap();
+    }
+    let everything = ReplayCursor::everything(session.buffer.marks());
+    let resume = ReplayCursor::after(session.buffer.marks(), to_position((0, 1)));
+    let catch_up = CatchUpCursor::after(2);
+
+    assert_eq!(session.read_pages(everything, 6, 200).0, [vec![2, 3], vec![1, 5], vec![4], vec![6]]);
+    assert_eq!(session.read_pages(resume, 4, 200).0, [vec![3, 1], vec![4]]);
+    let (pages, caught_up) = session.read_pages(catch_up, 5, 600);
+    assert_eq!(pages, [vec![3, 4], vec![5]]);
+    assert_eq!(caught_up.arrival(), 5);
+
+    // Both readers have seen `seq` 1, but not `seq` 2.
+    for gap in [None, Some(to_position((0, 3)))] {
+        session.buffer.evict_lowest_event(&mut session.pool);
+        assert_eq!(session.buffer.replay_position_if_gap(&resume), gap);
+        assert_eq!(session.buffer.catch_up_position_if_gap(&catch_up), gap);
+        assert_eq!(session.buffer.replay_position_if_gap(&everything), None);
     }
 }
 
