@@ -142,6 +142,43 @@ fn a_last_turn_with_disabled_hooks_stays_private_when_the_session_ends() {
     assert_eq!(setup.event_types(), ["session.started", "session.ended"]);
 }
 
+/// Returns the hooks that do not read the main transcript: a subagent's, a question's and a review's.
+fn hooks_beside_the_transcript(home: &TempHome, transcript: &Transcript) -> [Value; 3] {
+    let mut of_subagent = transcript.hook_input("PostToolUse", "other");
+    of_subagent["agent_id"] = "helper".into();
+
+    let review = Transcript(home.0.join("review"));
+    let meta = json!({"type": "session_meta", "payload": {"source": {"subagent": "review"}}});
+    let start = record(&json!({"type": "task_started", "turn_id": "other", "root_turn_id": "outer"}));
+    fs::write(&review.0, format!("{meta}\n{start}")).unwrap();
+
+    [of_subagent, transcript.hook_input("PermissionRequest", "other"), review.hook_input("UserPromptSubmit", "other")]
+}
+
+#[test]
+fn a_hook_that_skips_the_transcript_keeps_only_the_goals_from_before_new_settings_private() {
+    let turn = [goal("Text", 1), turn_start("t", "goal"), commentary("t", "Text"), turn_end("t")];
+
+    for hook in 0..3 {
+        for is_turn_before_settings in [true, false] {
+            let (setup, transcript) = start_fixture();
+            setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+            let (before, after) = turn.split_at(if is_turn_before_settings { turn.len() } else { 0 });
+
+            transcript.append(before);
+            fs::create_dir(setup.home.0.join(".codex")).unwrap();
+            fs::write(setup.home.0.join(".codex/config.toml"), "").unwrap();
+            setup.run_hook(&hooks_beside_the_transcript(&setup.home, &transcript)[hook], REDACTED);
+
+            transcript.append(after);
+            setup.run_hook(&transcript.hook_input("SessionEnd", ""), REDACTED);
+
+            let is_published = published_texts(&setup).iter().any(|text| text.contains("Text"));
+            assert_eq!(is_published, !is_turn_before_settings, "hook {hook}");
+        }
+    }
+}
+
 #[test]
 fn the_verdict_of_a_review_from_before_other_flags_or_a_resume_stays_private() {
     for (earlier_flags, next_hook, summary) in

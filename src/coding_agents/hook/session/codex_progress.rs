@@ -41,6 +41,14 @@ pub(super) struct TranscriptCursor {
 }
 
 impl TranscriptCursor {
+    /// Returns whether a goal or a message follows the cursor.
+    fn has_unread_text(&self) -> bool {
+        let has_text = |record: &CodexActivity| {
+            matches!(record, CodexActivity::ThreadGoalUpdated { .. } | CodexActivity::ItemCompleted { .. })
+        };
+        read_activity(&self.path, self.offset).is_some_and(|(activity, _)| activity.iter().any(has_text))
+    }
+
     fn apply_goal(&mut self, goal: &CodexGoal, filter: ContentFilter<'_>) {
         if goal.is_new() {
             self.known_goal = Some(goal.created_at);
@@ -58,13 +66,16 @@ impl LockedSession<'_> {
         let filter = policy.event_filter();
         let flags = content_flags_digest(command);
         let begins_session = input.name == "SessionStart" && !input.is_compaction();
+        let has_new_settings = !self.has_settings_of_latest_hook(command, policy);
         // The hooks may have been disabled during the last turn, and no later turn shows that it has passed unread.
-        let may_end_unobserved = input.name == "SessionEnd" && !self.has_settings_of_latest_hook(command, policy);
+        let may_end_unobserved = input.name == "SessionEnd" && has_new_settings;
 
         self.state.settings = (input.name != "SessionEnd").then(|| settings_digest(command, policy));
         self.state.cursor.take_if(|cursor| begins_session || may_end_unobserved || cursor.flags != flags);
         // An event before a question would take a request of its own. The call's `PreToolUse` has just read them all.
         if !input.subagent_id().is_empty() || input.name == "PermissionRequest" || self.is_hook_of_review(input) {
+            // The new digest would let the monitor or `SessionEnd` publish what was said while the hooks were disabled.
+            self.state.cursor.take_if(|cursor| has_new_settings && cursor.has_unread_text());
             return;
         }
 
