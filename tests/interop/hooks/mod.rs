@@ -53,6 +53,8 @@ impl TempHome {
     pub fn command_in_home(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new(program);
         command.env_clear().env("HOME", &self.0).current_dir(&self.0);
+        // Without it, a build for `.ci/coverage` would write its counts to the home directory.
+        command.envs(std::env::var("LLVM_PROFILE_FILE").map(|path| ("LLVM_PROFILE_FILE", path)));
         command
     }
 
