@@ -145,6 +145,8 @@ mod tests {
             assert_eq!(claims.values_of_claim(name), expected, "{name}");
         }
 
+        assert_eq!(claims.claims.scalar_values("list"), ["a", "1"]);
+
         for name in ["none", "empty", "absent", "nam", "name.x", "kubernetes.io.pod", "twice", "a.b"] {
             assert!(claims.values_of_claim(name).is_empty(), "{name}");
         }

@@ -48,3 +48,23 @@ impl Drop for ConnectionPermit {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_closed_connection_frees_one_permit_and_the_last_one_frees_the_entry() {
+        let usage = Arc::new(ClientUsage::default());
+        let acquire = || usage.try_acquire_permit([127, 0, 0, 1].into(), 2);
+        let [first, second] = [acquire().unwrap(), acquire().unwrap()];
+        assert!(acquire().is_none());
+
+        drop(first);
+        let third = acquire().unwrap();
+        assert!(acquire().is_none());
+
+        drop((second, third));
+        assert!(lock(&usage.connections).is_empty());
+    }
+}

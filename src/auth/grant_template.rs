@@ -177,8 +177,35 @@ mod tests {
             (r#"{"command":[{"agent":"{{{sub}}}"}]}"#, r#"{"command":[{"agent":[{"exact":"{a*\"{x}}"}]}]}"#),
             (r#"{"tenant":"t-{groups}","read":true}"#, r#"{"tenant":["t-g","t-h"],"read":true}"#),
             (r#"{"read":[{"filter":{"session":["s*","{no}*"]}}]}"#, r#"{"read":[{"filter":{"session":["s*"]}}]}"#),
+            (
+                r#"{"erase":[{"session":{"exact":"*{groups}"}}]}"#,
+                r#"{"erase":[{"session":[{"exact":"*g"},{"exact":"*h"}]}]}"#,
+            ),
+            (r#"{"tenant":["fixed","{groups}"]}"#, r#"{"tenant":["fixed","g","h"]}"#),
         ] {
             assert_eq!(expand_with_test_claims(grants).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn values_that_are_not_templates_are_copied_unchanged() {
+        for grants in [
+            r#"{"publish":[{"session":"s*","severity":"info"}]}"#,
+            r#"{"publish":[{"session":{"exact":"{"}}]}"#,
+            r#"{"publish":[{"session":{"other":"{sub}"}}]}"#,
+            r#"{"publish":[{"session":{"exact":"{sub}","prefix":"s"}}]}"#,
+            r#"{"publish":[7]}"#,
+            r#"{"read":[{"other":{"session":"{sub}"}}]}"#,
+        ] {
+            assert_eq!(expand_with_test_claims(grants).unwrap(), grants);
+        }
+    }
+
+    #[test]
+    fn a_claim_cannot_be_inserted_into_an_attribute_that_is_not_text() {
+        for attribute in ["epoch", "severity", "capture"] {
+            let error = expand_with_test_claims(&format!(r#"{{"publish":[{{"{attribute}":"{{sub}}"}}]}}"#));
+            assert_eq!(error, Err(format!("a claim cannot be inserted into {attribute}")));
         }
     }
 

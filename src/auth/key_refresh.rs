@@ -192,3 +192,155 @@ impl KeyRefresher {
         self.refresh_at = Instant::now() + interval;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::auth::tests::fixture::{EdKey, KEY, issuer_policy};
+    use crate::auth::tests::mock_provider::MockProvider;
+    use crate::ops::auth_settings::KeySource;
+    use crate::ops::metrics::TokenRefusal::{self, Signature, Unavailable, UnknownKey};
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// Returns a refresher that has not fetched yet, and may look up a key.
+    fn new_refresher(provider: &MockProvider) -> KeyRefresher {
+        let remote = Arc::new(provider.remote_keys());
+        let policy = issuer_policy(|issuer| issuer.keys = KeySource::Remote(Arc::clone(&remote)));
+        KeyRefresher {
+            authority: Arc::new(Authority::new(policy, Arc::default())),
+            remote,
+            issuer: "issuer".into(),
+            is_requested: Arc::default(),
+            refresh_at: Instant::now() + HOUR,
+            lookup_at: Instant::now(),
+            retry_interval: FIRST_RETRY_INTERVAL,
+            fetched_at: None,
+            withdrawn: VecDeque::new(),
+        }
+    }
+
+    /// Returns why a token that began to wait at `since` is refused, or `None` if it is accepted.
+    fn refusal(refresher: &mut KeyRefresher, token: &str, since: Instant) -> Option<TokenRefusal> {
+        let (_, lookup) = refresher.authority.policy().remote_key_lookup_for_token(token.as_bytes(), 0).unwrap();
+        refresher.verify_token_fetching_keys(token.as_bytes(), &lookup, since).err().map(TokenError::metric_label)
+    }
+
+    /// Fetches, and asserts that the next fetch is scheduled `delay` later.
+    #[track_caller]
+    fn assert_fetch_schedules_next(refresher: &mut KeyRefresher, delay: Duration) {
+        let before = Instant::now();
+        refresher.fetch_keys();
+        assert!((before + delay..=Instant::now() + delay).contains(&refresher.refresh_at), "{delay:?}");
+    }
+
+    #[test]
+    fn a_woken_thread_fetches_only_on_request_or_when_a_refresh_is_due() {
+        let provider = MockProvider::start("http", &[KEY]);
+
+        for (is_requested, due_in, fetches) in [(false, HOUR, 0), (true, HOUR, 1), (false, Duration::ZERO, 1)] {
+            let refresher = KeyRefresher { refresh_at: Instant::now() + due_in, ..new_refresher(&provider) };
+            refresher.is_requested.store(is_requested, Ordering::Release);
+            let (queue, waiting) = bounded(1);
+            queue.send(None).unwrap();
+            drop(queue);
+
+            refresher.run(&waiting);
+
+            assert_eq!(provider.take_requests().len(), fetches, "{is_requested} {due_in:?}");
+        }
+    }
+
+    #[test]
+    fn a_lookup_fetches_only_if_an_unknown_key_arrived_after_the_last_fetch() {
+        let after = Duration::from_nanos(1);
+
+        for (signer, arrival, expected, lookups) in [
+            (KEY, after, None, 0),
+            (EdKey(2), after, None, 1),
+            (EdKey(3), after, Some(UnknownKey), 1),
+            (EdKey(2), Duration::ZERO, Some(UnknownKey), 0),
+        ] {
+            let provider = MockProvider::start("http", &[KEY]);
+            let mut refresher = new_refresher(&provider);
+            refresher.fetch_keys();
+            provider.publish_keys(&[KEY, EdKey(2)]);
+            let since = refresher.fetched_at.unwrap().0 + arrival;
+
+            assert_eq!(refusal(&mut refresher, &signer.sign(&json!({})), since), expected, "{signer:?}");
+            assert_eq!(provider.take_requests().len(), 1 + lookups, "{signer:?}");
+            assert_eq!(refresher.lookup_at >= since + LOOKUP_INTERVAL, lookups == 1, "{signer:?}");
+        }
+    }
+
+    #[test]
+    fn a_rate_limited_lookup_asks_for_a_retry_only_if_a_newer_key_could_exist() {
+        let provider = MockProvider::start("http", &[KEY, EdKey(2)]);
+        let mut refresher = KeyRefresher { lookup_at: Instant::now() + HOUR, ..new_refresher(&provider) };
+        refresher.fetch_keys();
+        provider.publish_keys(&[KEY]);
+        refresher.fetch_keys();
+        refresher.fetched_at = Some((Instant::now(), 10_000));
+
+        for (key_id, issued, expected) in [
+            (Some("new"), 9, Unavailable),
+            (Some("1"), 9, Signature),
+            (Some("1"), 10, Unavailable),
+            (Some("2"), 9, UnknownKey),
+            (None, 9, Signature),
+        ] {
+            let token = EdKey(3).sign_with_header(&json!({"kid": key_id}), &json!({"iat": issued}));
+            assert_eq!(refusal(&mut refresher, &token, Instant::now() + HOUR), Some(expected), "{key_id:?} {issued}");
+        }
+
+        assert_eq!(provider.take_requests().len(), 2);
+    }
+
+    #[test]
+    fn only_the_latest_100_withdrawn_key_ids_are_remembered() {
+        let provider = MockProvider::start("http", &Vec::from_iter((0..=101).map(EdKey)));
+        let mut refresher = new_refresher(&provider);
+        refresher.fetch_keys();
+
+        provider.publish_keys(&[EdKey(101)]);
+        refresher.fetch_keys();
+
+        assert_eq!(refresher.withdrawn, Vec::from_iter((1..=100).map(|id| id.to_string())));
+    }
+
+    #[test]
+    fn the_next_fetch_is_sooner_after_a_failure_or_an_empty_key_set() {
+        let provider = MockProvider::start("http", &[KEY]);
+        let mut refresher = new_refresher(&provider);
+        assert_fetch_schedules_next(&mut refresher, REFRESH_INTERVAL);
+
+        provider.set_response("/keys", 500, "");
+        assert_fetch_schedules_next(&mut refresher, RETRY_INTERVAL);
+
+        provider.publish_keys(&[]);
+        assert_fetch_schedules_next(&mut refresher, RETRY_INTERVAL);
+
+        // Without keys, failures back off from a shorter delay.
+        provider.set_response("/keys", 500, "");
+        for seconds in [1, 2, 4, 8, 16, 30, 30] {
+            assert_fetch_schedules_next(&mut refresher, Duration::from_secs(seconds));
+        }
+    }
+
+    #[test]
+    fn a_full_lookup_queue_replies_unavailable_at_once() {
+        let remote = Arc::new(MockProvider::start("http", &[]).remote_keys());
+        let (queue, _waiting) = bounded(1);
+        let handle = RefreshHandle { remote, queue, is_requested: Arc::default() };
+
+        for expected in [None, Some(QUEUE_FULL)] {
+            let (results, received) = bounded(1);
+            let job = VerifyJob { token: Vec::new(), reply: Box::new(move |result| results.send(result).unwrap()) };
+            handle.queue_key_lookup(job, KeyLookup { key_id: None, issued_ms: None });
+
+            assert_eq!(received.try_recv().ok().map(Result::unwrap_err), expected);
+        }
+    }
+}

@@ -20,6 +20,8 @@ pub(crate) mod jwt;
 mod key_refresh;
 mod keys;
 pub(crate) mod policy;
+#[cfg(test)]
+pub(crate) mod tests;
 pub(crate) mod verifier;
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -79,8 +79,32 @@ fn run_verify_job(job: VerifyJob, authority: &Authority, refreshers: &Mutex<Vec<
 
 #[cfg(test)]
 mod tests {
+    use std::thread;
+
+    use serde_json::json;
+
     use super::*;
     use crate::auth::jwt::TokenError;
+    use crate::auth::tests::fixture::{EdKey, KEY, issuer_settings, try_policy};
+    use crate::auth::tests::mock_provider::MockProvider;
+    use crate::ops::auth_settings::KeySource;
+    use crate::ops::metrics::TokenRefusal;
+
+    /// Installs a policy with an issuer for each provider. The issuers are named by their index.
+    fn install_issuers(queue: &VerifyQueue, authority: &Arc<Authority>, providers: &[&MockProvider]) {
+        let issuers = providers.iter().enumerate().map(|(index, provider)| {
+            issuer_settings(|issuer| {
+                issuer.issuer = index.to_string();
+                issuer.keys = KeySource::Remote(Arc::new(provider.remote_keys()));
+            })
+        });
+        queue.install_policy(authority, try_policy(&[], &Vec::from_iter(issuers)).unwrap()).unwrap();
+    }
+
+    fn start_without_issuers() -> (VerifyQueue, Arc<Authority>) {
+        let authority = Arc::new(Authority::new(AccessPolicy::default(), Arc::default()));
+        (VerifyQueue::start(Arc::clone(&authority)).unwrap(), authority)
+    }
 
     #[test]
     fn a_full_verify_queue_replies_unavailable_at_once() {
@@ -91,5 +115,43 @@ mod tests {
             queue.submit(VerifyJob { token: Vec::new(), reply: Box::new(move |result| results.send(result).unwrap()) });
         }
         assert!(matches!(received.try_iter().collect::<Vec<_>>()[..], [Err(TokenError::Unavailable(..))]));
+    }
+
+    #[test]
+    fn each_key_set_of_the_current_policy_has_exactly_one_thread() {
+        let [first, second] = &[(); 2].map(|()| MockProvider::start("http", &[KEY]));
+        let (queue, authority) = start_without_issuers();
+
+        for (providers, expected) in
+            [([first, first], &[first][..]), ([first, second], &[first, second]), ([second, second], &[second])]
+        {
+            install_issuers(&queue, &authority, &providers);
+
+            let fetched = Vec::from_iter(lock(&queue.refreshers).iter().map(|handle| Arc::clone(&handle.remote)));
+            assert_eq!(fetched, Vec::from_iter(expected.iter().map(|provider| Arc::new(provider.remote_keys()))));
+        }
+    }
+
+    #[test]
+    fn only_a_token_that_newer_keys_could_verify_waits_for_the_thread_of_its_key_set() {
+        let providers = [KEY, EdKey(2)].map(|key| MockProvider::start("http", &[key]));
+        let (queue, authority) = start_without_issuers();
+        install_issuers(&queue, &authority, &providers.each_ref());
+
+        // Returns the refusal, if any, and the thread that replied.
+        let verify = |key: EdKey, claims| {
+            let (results, received) = bounded(1);
+            let reply = Box::new(move |result| results.send((result, thread::current().id())).unwrap());
+            run_verify_job(VerifyJob { token: key.sign(&claims).into(), reply }, &authority, &queue.refreshers);
+            let (result, thread) = received.recv().unwrap();
+            (result.err().map(TokenError::metric_label), thread)
+        };
+
+        let own = thread::current().id();
+        let [first, second] = ["0", "1"].map(|issuer| verify(EdKey(3), json!({"iss": issuer})).1);
+        assert!(first != own && second != own && first != second);
+
+        assert_eq!(verify(EdKey(2), json!({"iss": "1"})), (None, own));
+        assert_eq!(verify(EdKey(2), json!({"iss": "1", "aud": "other"})), (Some(TokenRefusal::Audience), own));
     }
 }

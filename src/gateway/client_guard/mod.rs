@@ -3,6 +3,8 @@
 //!
 //! A gateway has a [`ClientGuard`] only once scoped tokens or an address limit are configured.
 
+#[cfg(test)]
+mod tests;
 pub(crate) mod token_resolver;
 
 use std::borrow::Cow;
