@@ -138,3 +138,21 @@ impl Backlog {
         self.bytes = bytes_max - left;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copied_pieces_are_freed_one_full_span_at_a_time() {
+        let held = |backlog: &Backlog| backlog.spans.iter().map(|span| span.bytes.len()).sum::<usize>();
+        let mut backlog = Backlog::default();
+        (0..3).for_each(|mark| backlog.push_copy(&vec![0; SPAN_BYTES / 2], mark));
+
+        backlog.pop_front();
+        assert_eq!(held(&backlog), 3 * SPAN_BYTES / 2);
+
+        backlog.pop_front();
+        assert_eq!(held(&backlog), SPAN_BYTES / 2);
+    }
+}

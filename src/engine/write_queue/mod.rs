@@ -379,6 +379,10 @@ mod tests {
         queue.unsent_byte_slices(blocks).collect::<Vec<_>>().concat()
     }
 
+    fn has_held_slices(blocks: &mut DeliveryBlocks) -> bool {
+        blocks.seal_oldest_blocks_over_limit(0) > 0
+    }
+
     fn push(queue: &mut WriteQueue, blocks: &mut DeliveryBlocks, lane: u8, bytes: &[u8], mark: u64) {
         let run = blocks.append_shared(Lane(lane), bytes);
         assert!(queue.push(blocks, run, mark));
@@ -407,6 +411,100 @@ mod tests {
         queue.discard_sent_bytes(&mut blocks, 7);
         assert!(queue.is_empty());
         assert_eq!(unsent_pieces(&queue), []);
+    }
+
+    #[test]
+    fn bytes_with_the_same_mark_merge_only_if_they_are_adjacent_in_one_block() {
+        for (lane, between, expected) in [(0, "", &[(7, 6)][..]), (0, "gap", &[(7, 3); 2]), (1, "gap", &[(7, 3); 2])] {
+            let mut queue = WriteQueue::default();
+            let mut blocks = DeliveryBlocks::default();
+            push(&mut queue, &mut blocks, 0, b"one", 7);
+            blocks.append_shared(Lane(lane), between.as_bytes());
+            push(&mut queue, &mut blocks, lane, b"two", 7);
+
+            assert_eq!(unsent_pieces(&queue), expected);
+            assert_eq!(queued_bytes(&queue, &blocks), b"onetwo");
+        }
+    }
+
+    #[test]
+    fn an_empty_or_stale_run_adds_no_piece() {
+        let mut queue = WriteQueue::default();
+        let mut blocks = DeliveryBlocks::default();
+        let stale = blocks.append_shared(Lane(1), b"old");
+        blocks.end_iteration();
+        push(&mut queue, &mut blocks, 0, b"one", 1);
+
+        push(&mut queue, &mut blocks, 1, b"", 2);
+        assert!(!queue.push(&mut blocks, stale, 3));
+        assert_eq!(unsent_pieces(&queue), [(1, 3)]);
+    }
+
+    #[test]
+    fn the_front_has_a_block_position_only_while_no_piece_is_in_the_backlog() {
+        let mut queue = WriteQueue::default();
+        let mut blocks = DeliveryBlocks::default();
+        let front = |queue: &WriteQueue, blocks: &DeliveryBlocks| {
+            queue.front_position_in_block(blocks).map(|origin| (origin.mark, origin.start))
+        };
+        assert_eq!(front(&queue, &blocks), None);
+
+        push(&mut queue, &mut blocks, 0, b"one", 1);
+        queue.move_to_backlog(&mut blocks, u64::MAX);
+        push(&mut queue, &mut blocks, 1, b"two", 2);
+        assert_eq!(front(&queue, &blocks), None);
+
+        queue.discard_sent_bytes(&mut blocks, 3);
+        assert_eq!(front(&queue, &blocks), Some((2, 0)));
+
+        queue.discard_sent_bytes(&mut blocks, 1);
+        queue.set_encrypted_or_compressed_bytes(20);
+        assert_eq!(front(&queue, &blocks), Some((2, 1)));
+    }
+
+    #[test]
+    fn an_emptied_queue_keeps_memory_for_few_slices_and_none_after_a_head() {
+        for (has_head, pieces, keeps_memory) in [(false, 3, true), (false, SLICES_KEPT + 2, false), (true, 3, false)] {
+            let mut queue = WriteQueue::default();
+            let mut blocks = DeliveryBlocks::default();
+            if has_head {
+                let head = blocks.append_for_one_connection(b"head");
+                queue.push_http_head(&mut blocks, head);
+            }
+            (0..pieces).for_each(|piece| push(&mut queue, &mut blocks, piece as u8 % 2, b"message", 1));
+
+            queue.discard_sent_bytes(&mut blocks, queue.bytes());
+            assert_eq!(queue.more.capacity() > 0, keeps_memory, "{has_head} {pieces}");
+        }
+    }
+
+    #[test]
+    fn truncation_after_a_sent_head_finds_the_end_of_the_next_message() {
+        let mut queue = WriteQueue::default();
+        let mut blocks = DeliveryBlocks::default();
+        let head = blocks.append_shared(Lane(0), b"head");
+        queue.push_http_head(&mut blocks, head);
+        push(&mut queue, &mut blocks, 0, &length_prefixed_message(2, b'x').repeat(2), 0);
+
+        queue.discard_sent_bytes(&mut blocks, 5);
+        queue.truncate_at_message_boundary(&mut blocks, message_len);
+        assert_eq!(queued_bytes(&queue, &blocks), b"xx");
+    }
+
+    #[test]
+    fn truncation_keeps_everything_up_to_the_end_of_an_unsent_head() {
+        let mut queue = WriteQueue::default();
+        let mut blocks = DeliveryBlocks::default();
+        push(&mut queue, &mut blocks, 0, b"earlier ", 0);
+        let head = blocks.append_for_one_connection(b"head");
+        queue.push_http_head(&mut blocks, head);
+        push(&mut queue, &mut blocks, 0, b" later", 0);
+
+        queue.truncate_at_message_boundary(&mut blocks, message_len);
+        assert_eq!(queued_bytes(&queue, &blocks), b"earlier head");
+
+        queue.clear(&mut blocks);
+        assert!(!has_held_slices(&mut blocks));
     }
 
     #[test]
@@ -441,12 +539,15 @@ mod tests {
 
     #[test]
     fn truncation_keeps_a_message_of_unknown_length_whole() {
-        let mut queue = WriteQueue::default();
-        let mut blocks = DeliveryBlocks::default();
-        push(&mut queue, &mut blocks, 0, b"abcdef", 1);
-        queue.discard_sent_bytes(&mut blocks, 2);
-        queue.truncate_at_message_boundary(&mut blocks, |_| None);
-        assert_eq!(queued_bytes(&queue, &blocks), b"cdef");
+        for unusable_len in [|_: &[u8]| None, |_: &[u8]| Some(7), |_: &[u8]| Some(0)] {
+            let mut queue = WriteQueue::default();
+            let mut blocks = DeliveryBlocks::default();
+            push(&mut queue, &mut blocks, 0, b"abcdef", 1);
+            push(&mut queue, &mut blocks, 1, b"next", 2);
+            queue.discard_sent_bytes(&mut blocks, 2);
+            queue.truncate_at_message_boundary(&mut blocks, unusable_len);
+            assert_eq!(queued_bytes(&queue, &blocks), b"cdef");
+        }
     }
 
     #[test]
@@ -513,6 +614,8 @@ mod tests {
         PushLong,
         InsertAhead(u8),
         Advance(usize),
+        SendFirstPiece,
+        SetEncoded(usize),
         Detach(usize),
         Cut,
         EndTurn,
@@ -526,6 +629,8 @@ mod tests {
             3 => (0..600_usize).prop_map(Step::Advance),
             1 => (0..300_000_usize).prop_map(Step::Advance),
             1 => (0..3_usize).prop_map(Step::Detach),
+            1 => Just(Step::SendFirstPiece),
+            1 => (0..2_usize).prop_map(Step::SetEncoded),
             1 => Just(Step::Cut),
             1 => Just(Step::EndTurn),
         ]
@@ -543,6 +648,8 @@ mod tests {
             let mut mark = 0;
             // Where the last inserted message ends in the model.
             let mut inserted_end = 0_usize;
+            // The encrypted or compressed bytes, which are counted but not stored.
+            let mut encoded = 0;
 
             for step in steps {
                 match step {
@@ -566,8 +673,11 @@ mod tests {
                         inserted_end = at + inserted.len();
                         model.splice(at..at, inserted);
                     }
-                    Step::Advance(taken) => {
-                        let taken = taken.min(model.len());
+                    Step::Advance(_) | Step::SendFirstPiece => {
+                        let taken = match step {
+                            Step::Advance(taken) => taken.min(model.len()),
+                            _ => queue.first_unsent_slice(&blocks).len(),
+                        };
                         queue.discard_sent_bytes(&mut blocks, taken);
                         let mut boundary = begun;
                         while boundary < taken {
@@ -576,6 +686,10 @@ mod tests {
                         begun = boundary - taken;
                         model.drain(..taken);
                         inserted_end = inserted_end.saturating_sub(taken);
+                    }
+                    Step::SetEncoded(bytes) => {
+                        queue.set_encrypted_or_compressed_bytes(bytes);
+                        encoded = bytes;
                     }
                     Step::Detach(keep) => {
                         let age = blocks.seal_oldest_blocks_over_limit(keep * BLOCK_BYTES);
@@ -589,17 +703,24 @@ mod tests {
                     Step::EndTurn => blocks.end_iteration(),
                 }
 
-                prop_assert_eq!(queue.bytes(), model.len());
+                prop_assert_eq!(queue.bytes(), model.len() + encoded);
                 prop_assert_eq!(&queued_bytes(&queue, &blocks), &model);
                 let mut sum = 0;
                 queue.for_each_unsent(&mut |piece| sum += piece.bytes);
                 prop_assert_eq!(sum, model.len());
+
+                let mut scratch = Vec::new();
+                prop_assert_eq!(queue.contiguous_prefix(&blocks, 400, &mut scratch), &model[..model.len().min(400)]);
+                prop_assert_eq!(queue.first_unsent_slice(&blocks).is_empty(), model.is_empty());
+                prop_assert_eq!(queue.encrypted_or_compressed_bytes(), encoded);
+                prop_assert_eq!(queue.backlog.is_none(), queue.backlog_bytes() == 0);
             }
 
             queue.clear(&mut blocks);
             blocks.end_iteration();
             // Each of the three lanes keeps its open block, and so do private messages.
             prop_assert!(blocks.bytes_in_use() <= 4 * BLOCK_BYTES);
+            prop_assert!(!has_held_slices(&mut blocks));
         }
     }
 }
