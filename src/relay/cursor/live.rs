@@ -142,6 +142,23 @@ mod tests {
         CursorTags { own, valid, aliases: std::collections::BTreeSet::new(), unseen: 0 }
     }
 
+    #[test]
+    fn only_a_consumer_of_one_owner_among_several_gets_a_single_entry() {
+        assert_eq!(CursorScope::for_owners(CoreMask::single(CoreId(1)), 2), CursorScope::Owner(CoreId(1)));
+        assert_eq!(CursorScope::for_owners(CoreMask::all(2), 2), CursorScope::AllOwners);
+        assert_eq!(CursorScope::for_owners(CoreMask::all(1), 1), CursorScope::AllOwners);
+    }
+
+    #[test]
+    fn text_stays_exact_only_below_the_maximum_spread() {
+        let cursor =
+            |arrivals: [u64; 2]| LiveCursor::new(2).with_replaced_arrivals(|core| Some(arrivals[usize::from(core.0)]));
+        let replay = cursor([10, 20]);
+
+        assert!(replay.text_stays_exact_up_to(&cursor([10, 9 + SPREAD_MAX])));
+        assert!(!replay.text_stays_exact_up_to(&cursor([10, 10 + SPREAD_MAX])));
+    }
+
     proptest! {
         #[test]
         fn single_owner_cursor_has_a_fixed_size_and_resumes_all_sessions_at_its_arrival(

@@ -122,6 +122,24 @@ mod tests {
     }
 
     #[test]
+    fn a_cursor_has_one_to_seven_base64url_digits_per_entry() {
+        let is_valid = |width: char, entry: &str| {
+            CursorStart::parse(format!("cA{width}{}{entry}", "A".repeat(19)).as_bytes()).is_some()
+        };
+        assert!(is_valid('B', "_") && is_valid('H', "Zz09-_A"));
+        assert!(!is_valid('A', ""));
+        assert!(!is_valid('I', "AAAAAAAA"));
+        assert!(!is_valid('B', "+"));
+    }
+
+    #[test]
+    fn a_line_number_in_an_untagged_cursor_is_not_parsed_as_a_tag() {
+        let last_line = (5 << 16) + u64::from(numbers::TAG_MIN - 1);
+        let cursor = test_timeline(9, 1).cursor_after_arrivals([last_line].into_iter());
+        assert_eq!(StreamCursor::parse(cursor.text().as_bytes()), Some(cursor));
+    }
+
+    #[test]
     fn cursor_from_an_earlier_process_resumes_each_session_at_its_former_owners_entry() {
         let earlier = test_timeline(1, 4);
         let other = test_timeline(3, 4);

@@ -309,3 +309,121 @@ enum TagCheck {
     /// This relay has seen that part of the stream, and the tag is not valid there.
     Invalid,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::service::CoreId;
+    use crate::relay::cursor::tests::test_timeline;
+
+    const VALID_TAG: u16 = 20_000;
+    const OTHER_TAG: u16 = 30_000;
+
+    fn cursor(id: u64, tag: u16, entries: &[u64]) -> StreamCursor {
+        let entries = entries.iter().copied().map(Entry).collect();
+        StreamCursor { timeline: TaggedId::untagged(id).with_tag(tag), entries }
+    }
+
+    /// Returns the timeline 9 of a stream, on two cores, whose arrival numbers are 1000 above its entries.
+    fn stream_timeline(aliases: &[StreamAlias]) -> CursorTimeline {
+        let aliases = aliases.iter().copied().collect();
+        let tags = CursorTags { own: VALID_TAG, valid: vec![(VALID_TAG, 500)], aliases, unseen: 200 };
+        CursorTimeline::for_stream(9, Owners::with_keys(2, (9, 2)), 1000, 100).with_tags(tags)
+    }
+
+    fn earlier_process(id: u64, end: u64, is_imported: bool) -> ArchivedProcess {
+        ArchivedProcess { id, owners: test_timeline(id, 2).owners, end, is_imported }
+    }
+
+    fn resume(timeline: &CursorTimeline, cursor: StreamCursor) -> Option<Arc<ResumePoint>> {
+        let CursorStart::After(cursor) = timeline.translate_imported_cursor(&CursorStart::After(cursor)) else {
+            panic!("translation dropped the cursor");
+        };
+        timeline.resolve_to_resume_point(&cursor)
+    }
+
+    #[test]
+    fn a_stream_cursor_is_sound_doubtful_or_unknown_depending_on_its_tag() {
+        let sound = Some((false, None));
+        let doubtful = Some((true, None));
+        for (tag, entries, expected) in [
+            (NO_TAG, [0, 0], sound),
+            (NO_TAG, [99, 300], doubtful),
+            (NO_TAG, [100, 300], sound),
+            (VALID_TAG, [99, 499], sound),
+            (VALID_TAG, [99, 500], None),
+            (OTHER_TAG, [99, 199], Some((false, Some((OTHER_TAG, 199))))),
+            (OTHER_TAG, [99, 200], None),
+        ] {
+            let point = resume(&stream_timeline(&[]), cursor(9, tag, &entries));
+            let outcome = point.map(|point| (point.may_cover_lost_events(), point.unchecked_tag()));
+            assert_eq!(outcome, expected, "{tag} {entries:?}");
+        }
+    }
+
+    #[test]
+    fn a_stream_cursor_with_another_timeline_id_resumes_only_through_an_alias() {
+        let timeline = stream_timeline(&[StreamAlias::Id(0), StreamAlias::Id(7), StreamAlias::AnyIdWithTag(VALID_TAG)]);
+        for (id, tag, expected) in
+            [(9, NO_TAG, true), (7, NO_TAG, true), (8, VALID_TAG, true), (8, NO_TAG, false), (0, NO_TAG, false)]
+        {
+            assert_eq!(timeline.is_named_by(id, tag), expected, "{id} {tag}");
+            assert_eq!(resume(&timeline, cursor(id, tag, &[300])).is_some(), expected, "{id} {tag}");
+        }
+    }
+
+    #[test]
+    fn a_core_resumes_at_its_own_entry_only_if_the_cursor_has_the_current_owners() {
+        let stream = stream_timeline(&[]);
+        let restarted = test_timeline(2, 2).with_predecessors(vec![earlier_process(4, 30, false)]);
+        for (timeline, cursor, expected) in [
+            (&stream, cursor(9, NO_TAG, &[10, 20]), (1020, 1020)),
+            (&stream, cursor(9, NO_TAG, &[10, 20, 30]), (1010, 1030)),
+            (&restarted, cursor(4, NO_TAG, &[10, 20]), (10, 20)),
+        ] {
+            assert_eq!(resume(timeline, cursor).unwrap().last_read_arrival_range(CoreId(1)), expected);
+        }
+    }
+
+    #[test]
+    fn a_cursor_has_no_entry_for_an_owner_of_another_process() {
+        let point = resume(&test_timeline(2, 2), cursor(2, NO_TAG, &[10, 20])).unwrap();
+        assert_eq!([(2, 1), (2, 2), (4, 1)].map(|owner| point.arrival_for_owner(owner)), [Some(20), None, None]);
+    }
+
+    #[test]
+    fn a_cursor_of_the_stored_history_is_renumbered_if_imported_and_doubtful_beyond_its_end() {
+        let (_, renumbered) = stored_range_for_snapshot_arrival(3);
+        let processes = vec![earlier_process(4, renumbered, true), earlier_process(6, 1000, false)];
+        let timeline = test_timeline(2, 2).with_archived_processes(processes);
+
+        for (id, entry, expected) in [
+            (4, 3, Some((renumbered, false))),
+            (4, 4, Some((renumbered, true))),
+            (6, 3, Some((3, false))),
+            (6, 1000, Some((1000, false))),
+            (6, 1001, Some((1000, true))),
+            (8, 3, None),
+        ] {
+            let point = resume(&timeline, cursor(id, NO_TAG, &[entry]));
+            let outcome = point.map(|point| (point.last_read_arrival(CoreId(0), "s"), point.may_cover_lost_events()));
+            assert_eq!(outcome, expected, "{id} {entry}");
+        }
+    }
+
+    #[test]
+    fn each_arrival_number_belongs_to_the_first_process_that_reached_it() {
+        let processes = vec![earlier_process(4, 10, false), earlier_process(6, 20, false)];
+        let timeline = test_timeline(2, 2).with_predecessors(processes);
+
+        assert_eq!([10, 11, 20, 21].map(|arrival| timeline.session_owner_at_arrival("s", arrival).0), [4, 6, 6, 2]);
+        assert_eq!([4, 6, 2].map(|id| timeline.last_arrival_of_process(id)), [Some(10), Some(20), None]);
+    }
+
+    #[test]
+    fn only_the_cursors_of_the_last_64_processes_resume() {
+        let processes = (1..=65).map(|id| earlier_process(id, id, false)).collect();
+        let timeline = test_timeline(99, 2).with_predecessors(processes);
+        assert_eq!([1, 2].map(|id| resume(&timeline, cursor(id, NO_TAG, &[1])).is_some()), [false, true]);
+    }
+}
