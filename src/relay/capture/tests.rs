@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::*;
 use crate::relay::event::testing::with_parsed_event;
+use crate::relay::event::{Fingerprinter, Parser};
 
 /// Returns an event with `members` after the required ones.
 fn event_json(kind: &str, members: &str) -> String {
@@ -169,6 +170,37 @@ fn lowering_replaces_a_prompt_with_a_sentence_built_from_attributes() {
     let text = r#"{"aep":"0.1","id":"e","type":"attention.requested","time":"2026-01-01T00:00:00Z","source":"s","agent":"a\"\u00e9","session":"n","seq":1,"capture":"full","data":{"prompt":"m"}}"#;
     let (_, lowered) = apply_ceiling_to_json(text, Capture::Redacted);
     assert!(lowered.ends_with(r#""capture":"metadata","data":{"prompt":"a\"é requests attention"}}"#), "{lowered}");
+}
+
+#[test]
+fn content_in_an_invalid_attribute_is_removed_and_stays_out_of_the_prompt() {
+    let mut parser = Parser::lenient(Fingerprinter::new());
+    for (before, after, prompt) in [
+        (r#""subject":4711,"note":"n""#, r#""note":"n""#, "worker requests attention"),
+        (r#""subject":"sub","note":{"a":"m"}"#, r#""subject":"sub""#, "worker requests attention: sub"),
+    ] {
+        let event = |attributes, level, prompt| {
+            let members = format!(r#"{attributes},"capture":"{level}","data":{{"prompt":"{prompt}"}}"#);
+            event_json("attention.requested", &members)
+        };
+        let mut out = Vec::new();
+        lower(&parser.parse(event(before, "full", "m").as_bytes()).unwrap(), Capture::Metadata, &mut out);
+
+        assert_eq!(String::from_utf8(out).unwrap(), event(after, "metadata", prompt));
+    }
+}
+
+#[test]
+fn a_field_is_kept_at_its_minimum_level() {
+    let text = event_json("tool.completed", r#""capture":"full","data":{"result":"m","result_redacted":"r"}"#);
+    let mut out = Vec::new();
+    let mut budget = usize::MAX;
+    with_parsed_event(text.as_bytes(), |event| {
+        assert!(Lowering::begin(&event, Capture::Redacted, &mut out).walk(&event, &mut budget, &mut out));
+    });
+
+    let expected = event_json("tool.completed", r#""capture":"redacted","data":{"result_redacted":"r"}"#);
+    assert_eq!(String::from_utf8(out).unwrap(), expected);
 }
 
 #[test]
