@@ -335,6 +335,8 @@ mod tests {
             (r#"{"session":"*"}"#, r#"{"session":"a*"}"#),
             (r#"{"session":"a*"}"#, r#"{"session":{"exact":"a*"}}"#),
             (r#"{"session":"a"},{"agent":"b"}"#, r#"{"agent":"b"}"#),
+            (r#"{"agent":["a","b"]}"#, r#"{"agent":"a","run":"r"}"#),
+            (r#"{"agent":["a","b"]}"#, r#"{"agent":"a"}"#),
             (r#"{"type":"tool.*"}"#, r#"{"type":["tool.x.*","tool.y"]}"#),
             (r#"{"severity":{"gte":"info"}}"#, r#"{"severity":"error"}"#),
             (r#"{"capture":["none","full"]}"#, r#"{"capture":"none"}"#),

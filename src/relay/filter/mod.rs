@@ -315,10 +315,6 @@ impl NamePatterns {
 }
 
 impl Scalars {
-    fn is_empty(&self) -> bool {
-        self.texts.is_empty() && self.integers.is_empty() && self.booleans.is_empty()
-    }
-
     fn contains(&self, value: Scalar<'_>) -> bool {
         match value {
             Scalar::Text(text) => contains_text(&self.texts, text),
@@ -368,5 +364,7 @@ fn contains_text(any: &[Arc<str>], value: &str) -> bool {
     any.binary_search_by(|text| text.as_ref().cmp(value)).is_ok()
 }
 
+#[cfg(test)]
+mod access_tests;
 #[cfg(test)]
 pub(in crate::relay) mod tests;

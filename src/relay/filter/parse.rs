@@ -177,8 +177,7 @@ impl FilterBuilder {
             || self.epochs.as_ref().is_some_and(|any| any.is_empty())
             || self.kinds.as_ref().is_some_and(NamePatterns::is_empty)
             || self.sessions.as_ref().is_some_and(NamePatterns::is_empty)
-            || texts.iter().any(|(_, any)| any.is_empty())
-            || self.extensions.values().any(Scalars::is_empty);
+            || texts.iter().any(|(_, any)| any.is_empty());
         if unsatisfiable {
             return Filter::matching_nothing();
         }

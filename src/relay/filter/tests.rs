@@ -5,7 +5,9 @@ use std::hash::{BuildHasher, RandomState};
 
 use proptest::prelude::*;
 
+use super::partial_attribute_match::{GroupMatch, KnownAttributes};
 use super::*;
+use crate::relay::event::Severity;
 use crate::relay::event::testing::{with_event_from_members, with_parsed_event};
 
 fn parse(text: &str) -> Result<Filter, FilterError> {
@@ -22,6 +24,15 @@ fn parse_error_message(text: &str) -> String {
         Err(FilterError::Invalid(detail)) => detail,
         other => panic!("{text}: {other:?}"),
     }
+}
+
+/// Returns a subscription's filter, limited to the grant entries in `entries`.
+pub(super) fn restricted_filter(filter: &str, entries: &str) -> Filter {
+    let text = format!("[{entries}]");
+    let grants = GrantList::parse_publish_or_command_grants(json::scan(text.as_bytes()).unwrap().root).unwrap();
+    let mut filter = parse_valid(filter);
+    grants.restrict_filter_and_ceiling(&mut filter, &mut Capture::Full);
+    filter
 }
 
 fn matches(filter: &str, members: &str) -> bool {
@@ -224,6 +235,20 @@ fn filter_errors_name_the_invalid_key() {
 }
 
 #[test]
+fn filter_errors_state_the_broken_rule() {
+    for (text, rule) in [
+        (r#"{"session":"a*"}"#, r#""session": the wildcard "*" is allowed only in a "type" filter"#),
+        (r#"{"agent":{"exact":"a"}}"#, "must be a string, a number, a boolean, or an array of them"),
+        (r#"{"severity":{"gte":3}}"#, "must be a severity name"),
+        (r#"{"severity":{"gte":"fatal"}}"#, "must be debug, info"),
+        (r#"{"severity":{"\ud800":"info"}}"#, "a lone surrogate"),
+    ] {
+        let detail = parse_error_message(text);
+        assert!(detail.contains(rule), "{text}: {detail}");
+    }
+}
+
+#[test]
 fn non_object_filters_are_invalid() {
     for text in ["", " ", "[]", "null", "5", "\"type\"", "{", "{}{}", "{\"a\":1,}", "\u{feff}{}", "{\"\\ud800\":1}"] {
         assert!(parse_error_message(text).starts_with("filter: "), "{text}");
@@ -243,6 +268,7 @@ fn non_object_filters_are_invalid() {
 fn errors_truncate_long_filter_keys() {
     let detail = parse_error_message(&format!("{{\"{}\":1}}", "é".repeat(100_000)));
     assert!(detail.len() < 200, "{}", detail.len());
+    assert!(detail.contains("é\"…: "), "{detail}");
 }
 
 #[test]
@@ -253,6 +279,7 @@ fn filter_with_too_many_scalars_is_rejected() {
     let spread = r#"{"agent":"a","id":["b",3],"severity":{"gte":"info"},"x":true}"#;
     assert!(Filter::parse(spread.as_bytes(), 5).is_ok());
     assert_eq!(Filter::parse(spread.as_bytes(), 4), Err(FilterError::TooManyScalars { max: 4 }));
+    assert_eq!(Filter::parse(spread.as_bytes(), 3), Err(FilterError::TooManyScalars { max: 3 }));
 }
 
 #[test]
@@ -268,6 +295,7 @@ fn equivalent_filters_are_equal() {
         (r#"{"severity":{"gte":"debug"}}"#, "{}"),
         (r#"{"capture":["none","metadata","redacted","full"]}"#, "{}"),
         (r#"{"severity":"fatal"}"#, r#"{"epoch":"x","agent":"a"}"#),
+        (r#"{"severity":"fatal","agent":"a"}"#, r#"{"capture":"all"}"#),
         (r#"{"type":1}"#, r#"{"agent":true}"#),
         (r#"{"epoch":0.5}"#, r#"{"epoch":-1}"#),
     ] {
@@ -293,6 +321,52 @@ fn equivalent_filters_are_equal() {
         r#"{"severity":"fatal"}"#,
     ];
     assert_eq!(distinct.into_iter().map(parse_valid).collect::<HashSet<_>>().len(), distinct.len());
+}
+
+#[test]
+fn a_filters_own_session_rule_and_its_grants_both_limit_its_sessions() {
+    for (filter, grants, admitted, named) in [
+        ("{}", "{}", "abc", None),
+        (r#"{"session":["a","b"]}"#, "{}", "ab", Some("ab")),
+        (r#"{"session":["a","b"]}"#, r#"{"session":["b*","c"]}"#, "b", Some("ab")),
+        ("{}", r#"{"session":"a"},{"session":"c"}"#, "ac", Some("ac")),
+        ("{}", r#"{"session":"a"},{"session":"c*"}"#, "ac", None),
+        ("{}", r#"{"session":"a"},{"agent":"x"}"#, "abc", None),
+    ] {
+        let restricted = restricted_filter(filter, grants);
+        let admits: String = ["a", "b", "c"].into_iter().filter(|name| restricted.admits_session(name)).collect();
+        let names: Option<String> = restricted.named_sessions().map(|names| names.map(|name| &**name).collect());
+
+        assert_eq!((&*admits, names.as_deref()), (admitted, named), "{filter} {grants}");
+    }
+}
+
+#[test]
+fn known_attributes_decide_a_group_of_events_unless_a_rule_needs_another_attribute() {
+    use GroupMatch::{All, None, Unknown};
+    let levels = Some((Severity::Info as u8, Capture::Full as u8));
+    let known = KnownAttributes { session: Some("s"), kind: Some("tool.a"), agent: Some("a"), levels };
+
+    for (rules, expected) in [
+        (r#"{"session":"s","type":"tool.*","agent":"a"}"#, All),
+        (r#"{"severity":"info"}"#, All),
+        (r#"{"capture":"full"}"#, All),
+        (r#"{"session":"t"}"#, None),
+        (r#"{"type":"run.*"}"#, None),
+        (r#"{"agent":"b"}"#, None),
+        (r#"{"severity":"error"}"#, None),
+        (r#"{"capture":"none"}"#, None),
+        (r#"{"epoch":1}"#, Unknown),
+        (r#"{"team":"x"}"#, Unknown),
+        (r#"{"run":"r"}"#, Unknown),
+        (r#"{"run":"r","agent":"b"}"#, None),
+    ] {
+        for filter in [parse_valid(rules), restricted_filter("{}", rules)] {
+            assert_eq!(filter.match_known_attributes(known), expected, "{rules}");
+            assert_eq!(filter.match_known_attributes(KnownAttributes::default()), Unknown, "{rules}");
+        }
+    }
+    assert_eq!(Filter::everything().match_known_attributes(KnownAttributes::default()), All);
 }
 
 /// Matches a filter naively, on `serde_json` values.

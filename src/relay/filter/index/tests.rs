@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::relay::event::testing::{with_event_from_members, with_parsed_event};
-use crate::relay::filter::tests::{arbitrary_events, arbitrary_filters};
+use crate::relay::filter::tests::{arbitrary_events, arbitrary_filters, restricted_filter};
 
 fn parse_filter(text: &str) -> Filter {
     Filter::parse(text.as_bytes(), 100_000).unwrap()
@@ -88,17 +88,64 @@ fn prefix_lookup_handles_a_type_of_a_million_tokens() {
 #[test]
 fn unsatisfiable_filters_are_not_indexed() {
     assert!(build_index(&[r#"{"session":5}"#, r#"{"severity":"fatal"}"#]).is_empty());
+    assert_eq!(Index::<usize>::footprint(&parse_filter(r#"{"session":5}"#)), 0);
+}
+
+#[test]
+fn every_kind_of_entry_is_counted_and_found_until_it_is_removed() {
+    let event = format!(r#"{EVENT},"flag":true"#);
+    for (filter, grants) in [
+        ("{}", "{}"),
+        (r#"{"agent":"a"}"#, "{}"),
+        (r#"{"tenant":"x"}"#, "{}"),
+        (r#"{"n":5}"#, "{}"),
+        (r#"{"flag":true}"#, "{}"),
+        (r#"{"type":"tool.a.b"}"#, "{}"),
+        (r#"{"type":"tool.*"}"#, "{}"),
+        ("{}", r#"{"session":"s*"}"#),
+        ("{}", r#"{"agent":"a"}"#),
+    ] {
+        let restricted = restricted_filter(filter, grants);
+        let mut index = Index::default();
+        assert_ne!(Index::<usize>::footprint(&restricted), 0, "{filter} {grants}");
+
+        index.remove(&restricted, 1);
+        index.insert(&restricted, 1);
+        assert_eq!((find_candidates(&index, &event), index.is_empty()), (vec![1], false), "{filter} {grants}");
+
+        index.remove(&restricted, 1);
+        assert_eq!((find_candidates(&index, &event), index.is_empty()), (vec![], true), "{filter} {grants}");
+    }
+}
+
+#[test]
+fn a_filter_is_indexed_by_its_grants_only_if_all_are_more_selective() {
+    // The event fails only the rule that should be indexed.
+    for (filter, grants) in [
+        (r#"{"agent":"no"}"#, r#"{"type":"tool.*"}"#),
+        (r#"{"agent":"no"}"#, r#"{"session":"s"},{"type":"tool.*"}"#),
+        (r#"{"agent":"a"}"#, r#"{"session":"no"},{"run":"no"}"#),
+    ] {
+        let mut index = Index::default();
+        index.insert(&restricted_filter(filter, grants), 1);
+        assert_eq!(find_candidates(&index, EVENT), [0; 0], "{filter} {grants}");
+    }
+}
+
+#[test]
+fn an_owner_indexes_only_the_named_sessions_that_it_owns() {
+    let filter = parse_filter(r#"{"session":["s","t"]}"#);
+    for (owned, expected) in [("s", &[1][..]), ("t", &[])] {
+        let mut index = Index::default();
+        index.insert_or_remove_for_owner(&filter, |name| name == owned, 1, RefCountChange::Insert);
+        assert_eq!(find_candidates(&index, EVENT), expected);
+    }
 }
 
 #[test]
 fn only_the_grants_whose_prefix_matches_are_candidates() {
     let restricted = |team: usize| {
-        let text = format!(r#"[{{"session":["team-{team}/*","lobby-{team}"]}}]"#);
-        let grants =
-            GrantList::parse_publish_or_command_grants(crate::wire::json::scan(text.as_bytes()).unwrap().root).unwrap();
-        let mut filter = parse_filter(r#"{"type":"tool.*"}"#);
-        grants.restrict_filter_and_ceiling(&mut filter, &mut crate::relay::event::Capture::Full);
-        filter
+        restricted_filter(r#"{"type":"tool.*"}"#, &format!(r#"{{"session":["team-{team}/*","lobby-{team}"]}}"#))
     };
     let mut index = Index::default();
     (0..1000).for_each(|team| index.insert(&restricted(team), team));
