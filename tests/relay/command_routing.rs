@@ -1,5 +1,6 @@
 //! Session claims, command routing, and the errors that a command's sender receives (protocol §6, §7).
 
+use crate::support::operator_view::await_log_line;
 use crate::support::*;
 use serde_json::{Value, json};
 
@@ -105,6 +106,18 @@ fn a_client_can_send_a_command_to_a_session_that_it_claims() {
     both.send_text(&text);
     assert_eq!(both.read_text(), text);
     both.sync_with_ping();
+}
+
+#[test]
+fn without_an_auth_section_commands_are_not_logged() {
+    let mut relay = start_with_token();
+    let mut sender = Ws::connect_with_role(&relay, "consumer", "controller");
+    expect_refused(&mut sender, &command_event("control.cancel", "s"), "no-route");
+    drop(sender);
+
+    relay.terminate();
+    await_log_line(&relay, &["exiting"]);
+    assert!(!relay.stderr().contains("command received"));
 }
 
 #[test]
