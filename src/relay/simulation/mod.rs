@@ -12,6 +12,7 @@ mod reference_model;
 mod replay;
 mod reply_window;
 mod scale;
+mod scripted;
 mod subscribe_confirmation;
 mod world;
 

@@ -203,6 +203,40 @@ mod tests {
     }
 
     #[test]
+    fn compaction_changes_no_position_from_its_offset_on() {
+        let filled = || {
+            let mut log = PositionLog::new(10);
+            for (seq, key) in (0..).zip(["a", "a", "b", "a", "a"]) {
+                log.push(10 * seq..10 * seq + 10, key, position_with_seq(seq));
+            }
+            log
+        };
+
+        for offset in (0..=50).step_by(10) {
+            let mut compacted = filled();
+            compacted.compact(offset);
+
+            for (since, sent_to) in [(0, offset), (0, 50), (30, 50)] {
+                assert_eq!(compacted.sent_positions(since, sent_to), filled().sent_positions(since, sent_to));
+            }
+            assert!(compacted.sent_positions(0, 0).is_empty());
+        }
+    }
+
+    #[test]
+    fn an_imported_position_replaces_only_an_earlier_one() {
+        for (offset, expected) in [(99, 1), (100, 2)] {
+            let mut log = PositionLog::new(10);
+            log.push(0..100, "a", position_with_seq(1));
+            log.compact(100);
+
+            log.import_sent_positions(offset, [("a", expected_log_entry(7, 2))]);
+
+            assert_eq!(log.sent_positions(0, u64::MAX)["a"].1.seq, expected);
+        }
+    }
+
+    #[test]
     fn the_log_stays_small_if_its_only_connection_keeps_up() {
         let mut log = PositionLog::new(10);
         for seq in 0..100 {
