@@ -4,13 +4,18 @@ use proptest::prelude::*;
 
 use super::*;
 
-const SMALL: RetentionLimits = RetentionLimits { bytes: 2 << 20, age: Duration::from_secs(86_400) };
+pub(super) const SMALL: RetentionLimits = RetentionLimits { bytes: 2 << 20, age: Duration::from_secs(86_400) };
 /// Each session with its principal. Principal 9 publishes little, and 0 stands for the main token.
 const SESSIONS: [(&str, u64); 7] =
     [("a0", 1), ("a1", 1), ("late", 1), ("b", u64::MAX), ("main", 0), ("light0", 9), ("light1", 9)];
 
 /// Appends an event of about `bytes` bytes that repeats its session's name, and returns its arrival number.
-fn publish(database: &mut HistoryDatabase, (name, principal): (&str, u64), bytes: usize, now_ms: u64) -> u64 {
+pub(super) fn publish(
+    database: &mut HistoryDatabase,
+    (name, principal): (&str, u64),
+    bytes: usize,
+    now_ms: u64,
+) -> u64 {
     let arrival = database.arrival_bounds().last.cast_signed() + 1;
     let seq = if name == "late" { arrival % 17 } else { arrival };
     let json = name.repeat(bytes / name.len() + 1);

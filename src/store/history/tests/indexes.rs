@@ -128,3 +128,68 @@ fn a_search_for_losses_skips_the_tombstones_that_it_does_not_need() {
     };
     assert_eq!(["own", ""].map(count), [Some(8), None]);
 }
+
+#[test]
+fn only_labels_of_1_to_256_bytes_are_stored() {
+    for (bytes, rows) in [(0, 0), (1, 1), (256, 1), (257, 0)] {
+        let mut database = HistoryDatabase::in_memory(LIMITS);
+        let event = IncomingEvent { label: &"x".repeat(bytes), ..incoming_event("s", 1, "{}") };
+
+        database.in_write_transaction(|database| database.append(&event, 0)).unwrap();
+
+        assert_eq!(count_rows(&database, "label"), rows, "{bytes} bytes");
+    }
+}
+
+#[test]
+fn only_queries_that_include_a_retained_late_event_are_out_of_position_order() {
+    let are_in_order = |database: &HistoryDatabase| {
+        ["", "s", "s-late", "s-ordered"]
+            .map(|prefix| database.reader().did_events_arrive_in_position_order(&TestQuery { prefix, ..ANY }).unwrap())
+    };
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    let unsequenced = IncomingEvent { position: None, ..incoming_event("s-ordered", 2, "{}") };
+
+    append_event(&mut database, "s-late", 2, "{}", 0).unwrap();
+    append_event(&mut database, "s-ordered", 1, "{}", 0).unwrap();
+    database.in_write_transaction(|database| database.append(&unsequenced, 0)).unwrap();
+    assert_eq!(are_in_order(&database), [true; 4]);
+    database.discard_memory_state();
+    assert_eq!(are_in_order(&database), [true; 4]);
+
+    append_event(&mut database, "s-late", 1, "{}", 0).unwrap();
+    assert_eq!(are_in_order(&database), [false, false, false, true]);
+    database.discard_memory_state();
+    assert_eq!(are_in_order(&database), [false, false, false, true]);
+
+    database.expire_by_age(10_000).unwrap();
+    assert_eq!(are_in_order(&database), [true; 4]);
+}
+
+#[test]
+fn a_disordered_session_ranks_by_its_last_wanted_event_in_any_block() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    (1..=12).rev().for_each(|seq| _ = append_event(&mut database, "s", seq, "{}", 0).unwrap());
+    index_everything(&mut database);
+
+    for until in 1..=12 {
+        let query = TestQuery { prefix: "s", untils: until..=until, ..ANY };
+        let mut found = Vec::new();
+        assert!(database.reader().oldest_sessions(0, None, &mut found, &query).unwrap().is_none());
+        assert_eq!(found, [(until, "s".into())]);
+    }
+}
+
+#[test]
+fn a_disordered_session_reports_expired_events_that_sort_after_retained_ones() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    (21..=26).for_each(|seq| _ = append_event(&mut database, "s", seq, "{}", 0).unwrap());
+    (1..=12).for_each(|seq| _ = append_event(&mut database, "s", seq, "{}", 5000).unwrap());
+    index_everything(&mut database);
+
+    database.expire_by_age(7000).unwrap();
+
+    let session = stored_session(&database, "s");
+    assert_eq!((session.removed, session.removed_arrival), (Some(((0, 26), false)), 6));
+    assert_eq!(database.reader().earliest_position(&session), Ok(Some((0, 1))));
+}

@@ -77,12 +77,13 @@ fn an_event_that_was_damaged_before_the_migration_is_still_reported() {
     let intact = open_database(&unpack_released_database_fixture(""), LIMITS).unwrap();
     let first = *intact.index.segments().tables().keys().next().unwrap();
     let directory = unpack_released_database_fixture(&format!(
-        "UPDATE event_{first} SET seq = 999 WHERE arrival - {first} IN (1, 3)"
+        "UPDATE event_{first} SET seq = 999 WHERE arrival - {first} IN (1, 3);
+         UPDATE event_{first} SET json = X'7b7d' WHERE arrival - {first} = 5"
     ));
     let database = open_database(&directory, LIMITS).unwrap();
-    let expected = [Some(first), None, Some(first + 2), None, Some(first + 4)];
-    assert_eq!(read_by_arrival(&database, 0, &AllEventsQuery)[..5], expected);
-    assert_eq!(read_by_position(&database, "long", ScanOrder::After, &AllEventsQuery)[..5], expected);
+    let expected = [Some(first), None, Some(first + 2), None, Some(first + 4), None];
+    assert_eq!(read_by_arrival(&database, 0, &AllEventsQuery)[..6], expected);
+    assert_eq!(read_by_position(&database, "long", ScanOrder::After, &AllEventsQuery)[..6], expected);
 }
 
 pub(super) fn check_migration_on_a_full_disk() {
@@ -133,4 +134,16 @@ fn erasures_migrated_from_schema_4_count_as_losses_for_every_owner() {
     let database = open_database(&directory, LIMITS).unwrap();
     assert_eq!(contents(&database), expected);
     assert_eq!(database.may_have_dropped_unread_events(erased - 1, &|_| erased), Ok(true));
+}
+
+#[test]
+fn a_migrated_session_keeps_its_losses_including_those_that_were_not_yet_swept() {
+    let unswept = "INSERT INTO place VALUES (2, 0, 20, 22, 0, 0, 0)";
+    for (change, is_unsequenced) in [("", false), (unswept, true)] {
+        let database = open_database(&unpack_released_database_fixture(change), LIMITS).unwrap();
+
+        let losses = ["long", "unordered"].map(|name| stored_session(&database, name));
+        let losses = losses.map(|session| (session.removed, session.removed_arrival));
+        assert_eq!(losses, [(Some(((0, 20), is_unsequenced)), 22), (None, 0)]);
+    }
 }

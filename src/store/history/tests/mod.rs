@@ -1,11 +1,17 @@
 //! The helpers of the database's tests, and the tests of its files: their size, erasure, locks and damage.
 
+mod clocks;
+mod damaged_indexes;
+mod duplicates;
+mod eviction_choice;
 mod fair_eviction;
 mod indexes;
 mod migration;
 mod model;
 mod removal;
 mod rollback;
+mod turned_off;
+mod work_limits;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,6 +19,9 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
+
+use proptest::strategy::{Strategy, ValueTree};
+use proptest::test_runner::TestRunner;
 
 use super::query::AllEventsQuery;
 use super::*;
@@ -100,6 +109,21 @@ fn append_event(
     database.in_write_transaction(|database| database.append(&incoming_event(session, seq, json), now_ms))
 }
 
+/// Writes all waiting entries to the indexes.
+fn index_everything(database: &mut HistoryDatabase) {
+    while database.run_indexing_step().unwrap() {}
+}
+
+fn stored_session(database: &HistoryDatabase, name: &str) -> StoredSession {
+    database.reader().session(name).unwrap().unwrap()
+}
+
+/// Returns `count` values of a strategy, which are the same in every run.
+fn seeded_values<S: Strategy>(strategy: S, count: usize) -> Vec<S::Value> {
+    let mut runner = TestRunner::deterministic();
+    (0..count).map(|_| strategy.new_tree(&mut runner).unwrap().current()).collect()
+}
+
 fn count_rows(database: &HistoryDatabase, table: &str) -> i64 {
     database.connection.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
 }
@@ -162,6 +186,7 @@ fn list_sessions(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64
     while let Some(before) = next {
         let part;
         (part, next) = database.reader().latest_sessions(before, 2, query).unwrap();
+        assert!(part.len() <= 2, "{part:?}");
         found.extend(part);
     }
     found
@@ -309,7 +334,13 @@ fn a_database_without_tables_can_be_backed_up() {
 
 #[test]
 fn damage_to_any_column_of_an_event_is_reported_and_the_others_are_read() {
-    let changes = ["json = X'7b7d'", "json = zeroblob(3), text_sum = zeroblob(4)", "arrival = 900", "arrival = 0"];
+    let changes = [
+        "json = X'7b7d'",
+        "json = zeroblob(3), text_sum = zeroblob(4)",
+        "text_sum = CAST('gone' AS BLOB)",
+        "arrival = 900",
+        "arrival = 0",
+    ];
     let columns = ["session", "epoch", "seq", "identity", "time_ms", "distance", "label", "outline", "head_sum"];
     let changes = changes.map(String::from).into_iter().chain(columns.map(|name| format!("{name} = {name} + 1")));
     let statements = changes.map(|change| format!("UPDATE event_1 SET {change}")).chain(["DELETE FROM event_1".into()]);
@@ -323,7 +354,9 @@ fn damage_to_any_column_of_an_event_is_reported_and_the_others_are_read() {
         assert_eq!(read_by_arrival(&database, 0, &AllEventsQuery), expected, "{statement}");
         assert!(database.take_found_damaged_event_flag() && !database.take_found_damaged_event_flag());
         assert_eq!(read_by_arrival(&database, damaged, &AllEventsQuery), expected[damaged as usize..], "{statement}");
+        assert!(!database.take_found_damaged_event_flag(), "{statement}");
         assert_eq!(read_by_position(&database, "s", ScanOrder::After, &AllEventsQuery), expected, "{statement}");
+        assert!(database.take_found_damaged_event_flag(), "{statement}");
     }
 }
 
@@ -342,7 +375,7 @@ fn damaged_database(damage: &str) -> HistoryDatabase {
     let mut database = HistoryDatabase::in_memory(LIMITS);
     (1..=3).for_each(|seq| _ = append_event(&mut database, "s", seq, "abc", 0).unwrap());
     while database.run_idle_maintenance().unwrap() {}
-    database.connection.execute(damage, []).unwrap();
+    database.connection.execute_batch(damage).unwrap();
     database
 }
 
@@ -353,6 +386,17 @@ fn startup_refuses_arrival_numbers_that_contradict_each_other() {
     for change in changes {
         let error = damaged_database(&format!("UPDATE state SET {change}")).load_state_from_file().expect_err(change);
         assert!(matches!(schema::open_error(Path::new(HISTORY_FILE), error), StoreError::Damaged(..)), "{change}");
+    }
+}
+
+#[test]
+fn startup_refuses_a_segment_above_the_last_event_or_an_expired_one_above_the_removed_events() {
+    for (first, cause, is_refused) in [(3, "NULL", false), (4, "NULL", true), (3, "0", true)] {
+        let mut database = damaged_database(&format!(
+            "CREATE TABLE event_{first} AS SELECT * FROM event_1 WHERE arrival >= {first};
+             INSERT INTO segment (first_arrival, closes_ms, removal_cause) VALUES ({first}, 0, {cause})"
+        ));
+        assert_eq!(database.load_state_from_file().is_err(), is_refused, "{first}, {cause}");
     }
 }
 

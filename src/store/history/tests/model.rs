@@ -89,6 +89,8 @@ impl HistoryModel {
         };
         let (lost, kept): (Vec<_>, Vec<_>) = self.session_events(name).partition(|event| event.key.1 <= self.removed);
         assert_eq!(Some(session.highest), self.session_events(name).map(|event| event.key.0).max());
+        let positions = self.session_events(name).filter(|event| event.is_sequenced).map(|event| event.key.0);
+        assert_eq!(session.lowest, positions.min().unwrap_or(NO_PLACEMENT));
         assert_eq!(session.removed, lost.iter().map(|event| (event.key.0, !event.is_sequenced)).max());
         assert_eq!(session.removed_arrival, lost.last().map_or(0, |event| event.key.1));
         let earliest = kept.iter().filter(|event| event.is_sequenced).map(|event| event.key.0).min();
@@ -150,6 +152,14 @@ impl HistoryModel {
                 NAMES.into_iter().filter(|name| has_lost(*name) && query.last_wanted_arrival(name).is_some())
             )
         );
+
+        let mut visits = 0;
+        let mut stop = |_: &StoredSession| {
+            visits += 1;
+            Ok(Break(()))
+        };
+        database.reader().visit_sessions_with_losses(after, query, &mut stop).unwrap();
+        assert_eq!(visits, losers.len().min(1));
     }
 
     /// Walks from the oldest session on, and writes between the steps.
@@ -161,6 +171,7 @@ impl HistoryModel {
         for number in now_ms as usize.. {
             let rank = walked.last().map_or(0, |(rank, _)| *rank);
             search = database.reader().oldest_sessions(rank, search, &mut queue, query).unwrap();
+            assert!(queue.len() <= 4, "the queue exceeds its limit: {queue:?}");
             match search {
                 None if queue.is_empty() => break,
                 None => walked.extend(queue.drain(..).rev()),
@@ -192,53 +203,71 @@ fn query_from_random_bytes(choices: [u8; 6], last: u64) -> TestQuery {
     }
 }
 
+/// An action, the index of its session, a number that varies it, and the choices of the query that checks its result.
+type Step = (u8, usize, i64, [u8; 6]);
+
+fn any_step() -> impl Strategy<Value = Step> {
+    (0..50_u8, 0..NAMES.len() + 4, 0..420_i64, any::<[u8; 6]>())
+}
+
+fn check_queries_after_each_step(steps: Vec<Step>) {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    let mut model = HistoryModel::default();
+    let mut now_ms = 0;
+
+    for (action, session, number, choices) in steps {
+        // Two sessions are longer than the others.
+        let name = NAMES.get(session).copied().unwrap_or(["c", "late0"][session % 2]);
+        let query = query_from_random_bytes(choices, database.arrival_bounds().last);
+        now_ms += if number < 3 { 5000 } else { 50 };
+
+        match action {
+            0 | 1 => database.discard_memory_state(),
+            2 | 3 => _ = database.run_idle_maintenance().unwrap(),
+            4..=6 => database.expire_by_age(now_ms).unwrap(),
+            7..=11 => (0..=number % 16).for_each(|_| _ = database.run_removal_step().unwrap()),
+            12 => {
+                let last = model.events.extract_if(.., |event| event.session == name).last().map(|event| event.key.1);
+                assert_eq!(database.begin_erasure_with_default_owner(name), Ok(last > Some(model.removed)));
+                assert!(Some(database.arrival_bounds().forgotten) >= last);
+            }
+            13 => {
+                database.set_commits_failing(true);
+                assert!(append_event(&mut database, name, -number, "lost", now_ms).is_err());
+                assert_ne!(database.run_removal_step(), Ok(true));
+                database.set_commits_failing(false);
+            }
+            14..=16 => model.check_oldest_first_listing(&mut database, &query, now_ms),
+            _ => model.append(&mut database, name, number, now_ms),
+        }
+
+        database.reload_if_stale().unwrap();
+        model.removed = database.arrival_bounds().removed;
+        model.assert_queries_match_model(
+            &database,
+            &query,
+            database.arrival_bounds().last.saturating_sub(choices[5].into()),
+        );
+        assert!(!database.take_found_damaged_event_flag());
+    }
+
+    database.enforce_limits(now_ms + 10_000).unwrap();
+    for table in ["segment", "block", "block_content", "label", "erasure"] {
+        assert_eq!(count_rows(&database, table), 0, "{}", table);
+    }
+}
+
+#[test]
+fn queries_match_the_model_in_seeded_runs() {
+    seeded_values(prop::collection::vec(any_step(), 200), 2).into_iter().for_each(check_queries_after_each_step);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
     #[ignore = "slow"]
-    fn queries_return_what_was_committed_and_not_removed(
-        steps in prop::collection::vec((0..50_u8, 0..NAMES.len() + 4, 0..420_i64, any::<[u8; 6]>()), 1..300),
-    ) {
-        let mut database = HistoryDatabase::in_memory(LIMITS);
-        let mut model = HistoryModel::default();
-        let mut now_ms = 0;
-
-        for (action, session, number, choices) in steps {
-            // Two sessions are longer than the others.
-            let name = NAMES.get(session).copied().unwrap_or(["c", "late0"][session % 2]);
-            let query = query_from_random_bytes(choices, database.arrival_bounds().last);
-            now_ms += if number < 3 { 5000 } else { 50 };
-
-            match action {
-                0 | 1 => database.discard_memory_state(),
-                2 | 3 => _ = database.run_idle_maintenance().unwrap(),
-                4..=6 => database.expire_by_age(now_ms).unwrap(),
-                7..=11 => (0..=number % 16).for_each(|_| _ = database.run_removal_step().unwrap()),
-                12 => {
-                    let last = model.events.extract_if(.., |event| event.session == name).last().map(|event| event.key.1);
-                    prop_assert_eq!(database.begin_erasure_with_default_owner(name), Ok(last > Some(model.removed)));
-                    prop_assert!(Some(database.arrival_bounds().forgotten) >= last);
-                }
-                13 => {
-                    database.set_commits_failing(true);
-                    prop_assert!(append_event(&mut database, name, -number, "lost", now_ms).is_err());
-                    prop_assert_ne!(database.run_removal_step(), Ok(true));
-                    database.set_commits_failing(false);
-                }
-                14..=16 => model.check_oldest_first_listing(&mut database, &query, now_ms),
-                _ => model.append(&mut database, name, number, now_ms),
-            }
-
-            database.reload_if_stale().unwrap();
-            model.removed = database.arrival_bounds().removed;
-            model.assert_queries_match_model(&database, &query, database.arrival_bounds().last.saturating_sub(choices[5].into()));
-            prop_assert!(!database.take_found_damaged_event_flag());
-        }
-
-        database.enforce_limits(now_ms + 10_000).unwrap();
-        for table in ["segment", "block", "block_content", "label", "erasure"] {
-            prop_assert_eq!(count_rows(&database, table), 0, "{}", table);
-        }
+    fn queries_return_what_was_committed_and_not_removed(steps in prop::collection::vec(any_step(), 1..300)) {
+        check_queries_after_each_step(steps);
     }
 }

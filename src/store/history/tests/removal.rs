@@ -221,3 +221,127 @@ fn an_erasure_finishes_while_later_ones_keep_beginning() {
         }
     }
 }
+
+#[test]
+fn erasing_an_unknown_name_scrubs_only_if_retention_may_have_left_it() {
+    let needs_scrub = |database: &mut HistoryDatabase| {
+        assert_eq!(database.begin_erasure_with_default_owner("unknown"), Ok(false));
+        let is_erasing = database.is_erasing();
+        while database.run_removal_step().unwrap() {}
+        is_erasing
+    };
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    append_event(&mut database, "s", 0, "abc", 0).unwrap();
+
+    assert!(needs_scrub(&mut database), "an earlier process may have left the name");
+    assert!(!needs_scrub(&mut database));
+
+    database.enforce_limits(10_000).unwrap();
+    assert!(needs_scrub(&mut database));
+}
+
+#[test]
+fn each_removed_event_counts_for_the_cause_that_came_first() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    for (name, seq, now_ms) in [("erased", 1, 0), ("erased", 2, 5000), ("other", 1, 5000)] {
+        append_event(&mut database, name, seq, "abc", now_ms).unwrap();
+    }
+
+    database.expire_by_age(7000).unwrap();
+    database.erase_session_to_completion("erased").unwrap();
+    database.enforce_limits(20_000).unwrap();
+
+    let events = [RemovalCause::Age, RemovalCause::Erasure].map(|cause| database.take_removed_amount(cause).events);
+    assert_eq!(events, [2, 1]);
+}
+
+#[test]
+fn an_expiry_reports_its_cause_and_keeps_it_through_a_restart() {
+    let for_size = StoreRemoval { is_for_size: true, aged_out_ms: 6500 };
+    for (cause, removal) in [(RemovalCause::Age, StoreRemoval::default()), (RemovalCause::Size, for_size)] {
+        let mut database = HistoryDatabase::in_memory(RetentionLimits { bytes: 0, ..LIMITS });
+        append_event(&mut database, "s", 1, "abc", 0).unwrap();
+        append_event(&mut database, "s", 2, "abc", 5000).unwrap();
+        assert!(!database.has_expired_rows());
+
+        match cause {
+            RemovalCause::Age => database.expire_by_age(7000).unwrap(),
+            _ => assert_eq!(database.expire_by_size(), Ok(true)),
+        }
+        assert_eq!(database.last_removal(), removal);
+
+        database.discard_memory_state();
+        while database.delete_expired().unwrap() {}
+        assert_eq!(database.take_removed_amount(cause), RemovedAmount { events: 1, bytes: 3 });
+    }
+}
+
+#[test]
+fn a_forgotten_session_counts_as_a_loss_only_for_readers_that_had_not_reached_its_last_event() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    for (name, now_ms) in [("expired", 0), ("kept", 5000), ("erased", 5000)] {
+        append_event(&mut database, name, 0, "abc", now_ms).unwrap();
+    }
+    database.enforce_limits(7000).unwrap();
+    database.erase_session_to_completion("erased").unwrap();
+
+    for (lowest, owner_read_until, is_loss) in [(0, 3, true), (1, 3, false), (1, 2, true), (3, 3, false)] {
+        let found = database.may_have_dropped_unread_events(lowest, &|_| owner_read_until);
+        assert_eq!(found, Ok(is_loss), "{lowest}, {owner_read_until}");
+    }
+}
+
+#[test]
+fn the_oldest_tombstone_is_kept_if_its_session_has_begun_again() {
+    let mut database = HistoryDatabase::in_memory(RetentionLimits { bytes: 1 << 20, ..LIMITS });
+    let name = |number: i64| format!("{number:0448}");
+    (1..=34).for_each(|number| _ = append_event(&mut database, &name(number), 7, "{}", 0).unwrap());
+    database.expire_by_age(10_000).unwrap();
+    while database.delete_expired().unwrap() || database.sweep_expired_entries(0).unwrap() {}
+
+    append_event(&mut database, &name(1), 8, "{}", 10_000).unwrap();
+    database.enforce_limits(10_000).unwrap();
+    database.discard_memory_state();
+
+    assert_eq!(database.reader().session(&name(2)), Ok(None));
+    assert_eq!(stored_session(&database, &name(1)).removed_arrival, 1);
+    assert_eq!(read_by_arrival(&database, 0, &ANY), [Some(35)]);
+}
+
+#[test]
+fn idle_maintenance_sweeps_expired_sessions_and_keeps_two_segments_of_free_space() {
+    let limits = RetentionLimits { bytes: 4 << 20, ..LIMITS };
+    let mut database = HistoryDatabase::in_memory(limits);
+    (0..10).for_each(|seq| _ = append_event(&mut database, "s", seq, &"x".repeat(40_000), 0).unwrap());
+    database.expire_by_age(10_000).unwrap();
+    while database.delete_expired().unwrap() {}
+    assert_eq!(database.session_count(), 1);
+
+    while database.run_idle_maintenance().unwrap() {}
+    assert_eq!(database.run_removal_step(), Ok(false));
+
+    let (file, used) = database.file_and_used_bytes().unwrap();
+    assert_eq!(database.session_count(), 0);
+    assert_eq!((file - used).div_ceil(limits.target_segment_bytes()), 2);
+}
+
+#[test]
+fn a_write_is_refused_for_disk_space_only_after_all_unused_space_is_returned() {
+    let directory = TemporaryDirectory::new();
+    let mut database = open_database(&directory, fair_eviction::SMALL).unwrap();
+    eviction_choice::publish_segments(&mut database, &[&[(1, 1)], &[(1, 30), (2, 1)], &[(2, 1)]], true);
+    assert!(eviction_choice::begin_eviction(&mut database));
+    while database.delete_expired().unwrap() {}
+    assert!(eviction_choice::begin_eviction(&mut database));
+
+    assert_eq!(database.ensure_disk_space(1000), Ok(()));
+    assert!(database.retention.thinning_stage().is_some());
+
+    assert_eq!(database.ensure_disk_space(u64::MAX / 8), Err(HistoryError::new("the disk is nearly full")));
+    assert_eq!(read_by_arrival(&database, 0, &ANY), [Some(3), Some(4)]);
+
+    database.expire_by_age(u64::MAX / 8).unwrap();
+    database.ensure_disk_space(u64::MAX / 8).unwrap_err();
+    let (file, used) = database.file_and_used_bytes().unwrap();
+    assert_eq!((count_rows(&database, "segment"), file - used), (0, 0));
+}

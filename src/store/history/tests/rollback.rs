@@ -96,3 +96,30 @@ fn a_full_disk_does_not_delete_events_whose_expiry_was_rolled_back() {
     database.reload_if_stale().unwrap();
     assert_eq!(read_by_arrival(&database, 0, &ANY), [Some(1)]);
 }
+
+#[test]
+fn bounds_count_as_committed_only_once_a_rollback_has_been_reloaded() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    append_event(&mut database, "s", 0, "abc", 0).unwrap();
+    let committed = database.arrival_bounds();
+
+    database.set_commits_failing(true);
+    append_event(&mut database, "s", 1, "abc", 0).unwrap_err();
+    assert_eq!(database.committed_arrival_bounds(), None);
+
+    database.reload_if_stale().unwrap();
+    assert_eq!(database.committed_arrival_bounds(), Some(committed));
+}
+
+#[test]
+fn a_scrub_round_that_a_rollback_overestimated_finishes_without_work() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    database.set_commits_failing(true);
+    append_event(&mut database, "s", 0, "abc", 0).unwrap_err();
+
+    let round = database.scrub_round_covering_all_erasures();
+    assert!(!database.is_scrub_round_finished(round));
+
+    database.reload_if_stale().unwrap();
+    assert!(database.is_scrub_round_finished(round));
+}
