@@ -298,3 +298,6 @@ impl AccountOwner {
         self.accounts.values().for_each(Account::assert_empty);
     }
 }
+
+#[cfg(test)]
+mod tests;
