@@ -418,3 +418,6 @@ impl Ledger {
             && self.delivery_edits.is_empty()
     }
 }
+
+#[cfg(test)]
+mod tests;

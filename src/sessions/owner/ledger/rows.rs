@@ -180,8 +180,12 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use super::*;
+    use crate::base::time::Deadline;
     use crate::sessions::mail::SessionName;
+    use crate::sessions::owner::ledger::tests::expiring_event;
+    use crate::sessions::owner::session_table::session::HistorySpan;
     use crate::sessions::owner::session_table::session_log::SessionLog;
+    use crate::sessions::pending::retry::RetryPolicy;
 
     fn session_with_next_sequence(next: u64) -> OpenSession {
         let at = Moment { now: Now(0), time: SystemTime::UNIX_EPOCH };
@@ -217,5 +221,62 @@ mod tests {
         }
         let kept = session.log.next() - session.replayable_since.unwrap();
         assert!((RETENTION_EVENTS_MAX - 2 * STEP_EVENTS..=RETENTION_EVENTS_MAX + 1000).contains(&kept), "{kept}");
+    }
+
+    #[test]
+    fn a_step_begins_only_for_new_events_and_after_its_time_or_count() {
+        let step_ms = whole_ms(STEP_TIME);
+        for (now, added, steps) in
+            [(step_ms - 1, STEP_EVENTS - 1, 1), (step_ms, 1, 2), (0, STEP_EVENTS, 2), (step_ms, 0, 1)]
+        {
+            let mut session = session_with_next_sequence(10);
+            session.replayable_since = Some(1);
+            trim(&mut session, Now(0));
+
+            session.log = SessionLog::new(10 + added);
+            trim(&mut session, Now(now));
+            assert_eq!(session.steps.len(), steps, "{added} events after {now} ms");
+        }
+    }
+
+    #[test]
+    fn restored_history_is_trimmed_by_age_and_count() {
+        for (since, now, added, dropped) in
+            [(1, 99, 10, None), (1, 100, 10, Some(1..50)), (1, 99, 11, Some(1..50)), (50, 100, 10, None)]
+        {
+            let mut session = session_with_next_sequence(1000);
+            session.replayable_since = Some(since);
+            let events_from_here = RETENTION_EVENTS_MAX - 10;
+            session.restored.push_back(HistorySpan { end: 50, expires_at: Deadline(100), events_from_here });
+            session.log = SessionLog::new(1000 + added);
+
+            let expected = dropped.map(|sequences| Edit::DropEvents { session: session.incarnation, sequences });
+            let edit = trim(&mut session, Now(now)).map(|[drop, _]| drop);
+            assert_eq!(edit, expected, "since {since}, {added} events after {now} ms");
+        }
+    }
+
+    #[test]
+    fn an_event_outlives_its_delivery_only_within_the_replayable_log() {
+        let at = Moment { now: Now(0), time: SystemTime::UNIX_EPOCH };
+        for (since, is_kept) in [(None, false), (Some(6), false), (Some(5), true)] {
+            let mut session = session_with_next_sequence(1);
+            session.replayable_since = since;
+
+            let row = event(&session, &expiring_event(), 5, DeliveryMode::AtLeastOnce, at);
+            assert_eq!(row.replayable, is_kept, "since {since:?}");
+
+            let mut edits = edits_to_delete_pending_delivery(&session, PendingKey { sequence: 5, subscription: 1 });
+            assert_eq!(edits.any(|edit| matches!(edit, Edit::DropEvents { .. })), !is_kept, "since {since:?}");
+        }
+    }
+
+    #[test]
+    fn a_row_has_the_expiry_of_its_event_only_if_the_delivery_expires() {
+        for (deadline, expected) in [(Some(Deadline(7)), Some(1000)), (None, None)] {
+            let delivery = Pending::new("e1", RetryPolicy::default(), deadline, 0);
+            let row = pending(1, PendingKey { sequence: 1, subscription: 1 }, &delivery, &expiring_event());
+            assert_eq!(row.expires_at_ms, expected);
+        }
     }
 }
