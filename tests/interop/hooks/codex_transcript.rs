@@ -135,48 +135,81 @@ fn a_last_turn_with_disabled_hooks_stays_private_when_the_session_ends() {
     setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
 
     transcript.append(&[goal("PRIVATE", 1), turn_start("t", "goal"), commentary("t", "PRIVATE"), turn_end("t")]);
-    fs::create_dir(setup.home.0.join(".codex")).unwrap();
-    fs::write(setup.home.0.join(".codex/config.toml"), "").unwrap();
+    change_codex_settings(&setup.home);
 
     setup.run_hook(&transcript.hook_input("SessionEnd", ""), REDACTED);
     assert_eq!(setup.event_types(), ["session.started", "session.ended"]);
 }
 
-/// Returns the hooks that do not read the main transcript: a subagent's, a question's and a review's.
-fn hooks_beside_the_transcript(home: &TempHome, transcript: &Transcript) -> [Value; 3] {
-    let mut of_subagent = transcript.hook_input("PostToolUse", "other");
-    of_subagent["agent_id"] = "helper".into();
+fn change_codex_settings(home: &TempHome) {
+    fs::create_dir(home.0.join(".codex")).unwrap();
+    fs::write(home.0.join(".codex/config.toml"), "").unwrap();
+}
 
-    let review = Transcript(home.0.join("review"));
-    let meta = json!({"type": "session_meta", "payload": {"source": {"subagent": "review"}}});
-    let start = record(&json!({"type": "task_started", "turn_id": "other", "root_turn_id": "outer"}));
-    fs::write(&review.0, format!("{meta}\n{start}")).unwrap();
-
-    [of_subagent, transcript.hook_input("PermissionRequest", "other"), review.hook_input("UserPromptSubmit", "other")]
+/// Returns a hook that belongs to no turn of the main transcript.
+fn hook_outside_a_turn(kind: &str, home: &TempHome, transcript: &Transcript) -> Value {
+    match kind {
+        "subagent" => {
+            hook_input("PostToolUse", json!({"agent_id": "a", "turn_id": "x", "transcript_path": transcript.0}))
+        }
+        "compaction" => hook_input("SessionStart", json!({"source": "compact", "transcript_path": transcript.0})),
+        _ => {
+            let review = Transcript(home.0.join("review"));
+            let meta = json!({"type": "session_meta", "payload": {"source": {"subagent": "review"}}});
+            let start = record(&json!({"type": "task_started", "turn_id": "x", "root_turn_id": "outer"}));
+            fs::write(&review.0, format!("{meta}\n{start}")).unwrap();
+            review.hook_input("UserPromptSubmit", "x")
+        }
+    }
 }
 
 #[test]
-fn a_hook_that_skips_the_transcript_keeps_only_the_goals_from_before_new_settings_private() {
+fn after_new_settings_a_hook_keeps_only_a_whole_unread_turn_private() {
     let turn = [goal("Text", 1), turn_start("t", "goal"), commentary("t", "Text"), turn_end("t")];
 
-    for hook in 0..3 {
-        for is_turn_before_settings in [true, false] {
-            let (setup, transcript) = start_fixture();
-            setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
-            let (before, after) = turn.split_at(if is_turn_before_settings { turn.len() } else { 0 });
-
-            transcript.append(before);
-            fs::create_dir(setup.home.0.join(".codex")).unwrap();
-            fs::write(setup.home.0.join(".codex/config.toml"), "").unwrap();
-            setup.run_hook(&hooks_beside_the_transcript(&setup.home, &transcript)[hook], REDACTED);
-
-            transcript.append(after);
-            setup.run_hook(&transcript.hook_input("SessionEnd", ""), REDACTED);
-
-            let is_published = published_texts(&setup).iter().any(|text| text.contains("Text"));
-            assert_eq!(is_published, !is_turn_before_settings, "hook {hook}");
+    for (kind, has_new_settings, unread_records, is_published) in [
+        ("review", true, 4, false),
+        ("subagent", true, 4, false),
+        ("compaction", true, 4, false),
+        ("own turn", true, 4, true),
+        ("subagent", false, 4, true),
+        ("subagent", true, 3, true),
+        ("subagent", true, 0, true),
+    ] {
+        let (setup, transcript) = start_fixture();
+        setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+        transcript.append(&turn[..unread_records]);
+        if has_new_settings {
+            change_codex_settings(&setup.home);
         }
+
+        let hook = match kind {
+            "own turn" => transcript.hook_input("Interrupt", "t"),
+            _ => hook_outside_a_turn(kind, &setup.home, &transcript),
+        };
+        setup.run_hook(&hook, REDACTED);
+        transcript.append(&turn[unread_records..]);
+        setup.run_hook(&transcript.hook_input("SessionEnd", ""), REDACTED);
+
+        let mut texts = published_texts(&setup);
+        texts.retain(|text| !text.starts_with("/review"));
+        let expected: &[&str] = if is_published { &["/goal Text", "Text"] } else { &[] };
+        assert_eq!(texts, expected, "{kind}, {has_new_settings}, {unread_records}");
     }
+}
+
+#[test]
+fn a_goal_of_a_skipped_turn_stays_private_when_it_continues() {
+    let (setup, transcript) = start_fixture();
+    setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+    transcript.append(&[goal("PRIVATE", 1), turn_start("old", "goal"), turn_end("old")]);
+    change_codex_settings(&setup.home);
+    setup.run_hook(&hook_outside_a_turn("subagent", &setup.home, &transcript), REDACTED);
+
+    transcript.append(&[turn_start("t", "goal"), commentary("t", "New")]);
+    setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+
+    assert_eq!(published_texts(&setup), [EARLIER_GOAL, "New"]);
 }
 
 #[test]

@@ -41,14 +41,6 @@ pub(super) struct TranscriptCursor {
 }
 
 impl TranscriptCursor {
-    /// Returns whether a goal or a message follows the cursor.
-    fn has_unread_text(&self) -> bool {
-        let has_text = |record: &CodexActivity| {
-            matches!(record, CodexActivity::ThreadGoalUpdated { .. } | CodexActivity::ItemCompleted { .. })
-        };
-        read_activity(&self.path, self.offset).is_some_and(|(activity, _)| activity.iter().any(has_text))
-    }
-
     fn apply_goal(&mut self, goal: &CodexGoal, filter: ContentFilter<'_>) {
         if goal.is_new() {
             self.known_goal = Some(goal.created_at);
@@ -56,6 +48,29 @@ impl TranscriptCursor {
 
         let objective = if self.known_goal == Some(goal.created_at) { &goal.objective } else { EARLIER_GOAL };
         self.goal_start = (goal.status == "active").then(|| slash_command_event("/goal", objective, filter));
+    }
+
+    /// Keeps the text of a goal among the `skipped` records from being published later.
+    fn hide_skipped_goal(&mut self, skipped: &[CodexActivity], filter: ContentFilter<'_>) {
+        if skipped.iter().any(is_goal) {
+            self.known_goal = None;
+            self.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter));
+        }
+    }
+
+    /// Skips all unread records if the last turn has begun and ended among them, unless it is the hook's `own_turn`.
+    /// Returns whether it has skipped them.
+    fn skip_ended_turn(&mut self, own_turn: Option<String>, filter: ContentFilter<'_>) -> bool {
+        let Some((activity, end)) = read_activity(&self.path, self.offset) else { return false };
+        let last_turn = &activity[activity.iter().rposition(is_turn_start).unwrap_or(0)..];
+        let [CodexActivity::TaskStarted(turn), later @ ..] = last_turn else { return false };
+        if own_turn.as_ref() == Some(&turn.turn_id) || !later.iter().any(is_turn_end) {
+            return false;
+        }
+
+        self.hide_skipped_goal(&activity, filter);
+        self.offset = end;
+        true
     }
 }
 
@@ -66,16 +81,18 @@ impl LockedSession<'_> {
         let filter = policy.event_filter();
         let flags = content_flags_digest(command);
         let begins_session = input.name == "SessionStart" && !input.is_compaction();
-        let has_new_settings = !self.has_settings_of_latest_hook(command, policy);
         // The hooks may have been disabled during the last turn, and no later turn shows that it has passed unread.
+        let has_new_settings = !self.has_settings_of_latest_hook(command, policy);
         let may_end_unobserved = input.name == "SessionEnd" && has_new_settings;
 
         self.state.settings = (input.name != "SessionEnd").then(|| settings_digest(command, policy));
         self.state.cursor.take_if(|cursor| begins_session || may_end_unobserved || cursor.flags != flags);
+        if has_new_settings && let Some(cursor) = &mut self.state.cursor {
+            self.is_changed |= cursor.skip_ended_turn(input.turn_id(), filter);
+        }
+
         // An event before a question would take a request of its own. The call's `PreToolUse` has just read them all.
         if !input.subagent_id().is_empty() || input.name == "PermissionRequest" || self.is_hook_of_review(input) {
-            // The new digest would let the monitor or `SessionEnd` publish what was said while the hooks were disabled.
-            self.state.cursor.take_if(|cursor| has_new_settings && cursor.has_unread_text());
             return;
         }
 
@@ -153,11 +170,7 @@ impl LockedSession<'_> {
         self.is_changed |= end != cursor.offset;
         cursor.offset = end;
 
-        let is_goal = |record: &CodexActivity| matches!(record, CodexActivity::ThreadGoalUpdated { .. });
-        if take_unobserved_turns(&mut activity).iter().any(is_goal) {
-            cursor.known_goal = None;
-            cursor.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter));
-        }
+        cursor.hide_skipped_goal(&take_unobserved_turns(&mut activity), filter);
         remove_excess_messages(&mut activity);
 
         for record in &activity {
@@ -234,17 +247,24 @@ impl LockedSession<'_> {
     }
 }
 
+fn is_goal(record: &CodexActivity) -> bool {
+    matches!(record, CodexActivity::ThreadGoalUpdated { .. })
+}
+
+fn is_turn_start(record: &CodexActivity) -> bool {
+    matches!(record, CodexActivity::TaskStarted(_))
+}
+
+fn is_turn_end(record: &CodexActivity) -> bool {
+    matches!(record, CodexActivity::TaskComplete { .. } | CodexActivity::TurnAborted { .. })
+}
+
 /// Removes and returns the records up to the end of the last turn that has passed unread before another began. The
 /// hooks may have been disabled during such a turn.
 fn take_unobserved_turns(activity: &mut Vec<CodexActivity>) -> Vec<CodexActivity> {
-    let is_start = |record: &CodexActivity| matches!(record, CodexActivity::TaskStarted(_));
-    let is_end = |record: &CodexActivity| {
-        matches!(record, CodexActivity::TaskComplete { .. } | CodexActivity::TurnAborted { .. })
-    };
-
-    let earlier = &activity[..activity.iter().rposition(is_start).unwrap_or(0)];
-    let Some(start) = earlier.iter().rposition(is_start) else { return Vec::new() };
-    let end = earlier.iter().rposition(is_end).unwrap_or(0);
+    let earlier = &activity[..activity.iter().rposition(is_turn_start).unwrap_or(0)];
+    let Some(start) = earlier.iter().rposition(is_turn_start) else { return Vec::new() };
+    let end = earlier.iter().rposition(is_turn_end).unwrap_or(0);
     activity.drain(..=start.max(end)).collect()
 }
 
