@@ -45,6 +45,21 @@ fn a_reload_fetches_the_keys_and_an_empty_set_withdraws_the_last_one() {
 }
 
 #[test]
+fn a_fetch_is_logged_only_if_the_keys_changed_or_none_is_left() {
+    let [key, stranger] = ["key", "stranger"].map(|id| EdKey::new(Some(id)));
+    let issuer = Issuer::start(&[key.jwk()]);
+    let server = start_relay_and_await_keys(&issuer);
+
+    // The lookup for this token fetches the same keys again.
+    assert_eq!(server.request_status(&stranger.sign_jwt(&issuer.read_all_claims()), "GET /stream"), 401);
+    issuer.publish_keys(&[]);
+    server.relay.signal("HUP");
+
+    wait_until("the empty set is logged", || server.relay.stderr().contains("lists no supported signing key"));
+    assert_eq!(server.relay.stderr().matches("loaded new JWT verification keys").count(), 1);
+}
+
+#[test]
 fn a_token_with_an_unknown_key_gets_503_while_key_fetches_are_rate_limited() {
     let [old, stranger, new] = ["old", "stranger", "new"].map(|id| EdKey::new(Some(id)));
     let issuer = Issuer::start(&[old.jwk()]);

@@ -191,6 +191,7 @@ fn each_dismissal_is_logged_once_with_its_sender_unless_its_post_is_invalid() {
         assert_eq!(post("secret-one", dismissal("single")), 202);
         assert_eq!(post("secret-one", ["first", "second"].map(dismissal).join("\n")), 202);
         assert_eq!(post("secret-two", dismissal("refused-post")), 403);
+        assert_eq!(post("secret-one", dismissal_event("unlogged", "q").without_field("relaydismiss").build()), 403);
 
         let mut socket = server.open_websocket("secret-one", "user");
         socket.send_text(dismissal("frame"));

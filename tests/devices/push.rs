@@ -62,6 +62,8 @@ fn a_desktop_alert_is_pushed_but_a_phone_alert_is_only_broadcast() {
     let mut desktop = ann.connect_new_desktop();
     let mut phone = ann.connect_new_phone(&desktop.id);
     add_phone_with_push_token(&ann, "android", "google");
+    // A phone's registration is not pushed either.
+    let _other_phone = ann.connect_new_phone(&desktop.id);
     request_notification(&mut phone, "from the phone", "b");
     desktop.expect_event("agent-notification-requested");
     let [title, body] = [256, 2048].map(|most| "é".repeat(most / 2));

@@ -11,10 +11,10 @@ use crate::ops::auth_settings::{KeyLocation, RemoteKeys};
 fn keys_are_accepted_only_with_status_200_and_up_to_one_mebibyte() {
     let provider = MockProvider::start("http", &[]);
     let keys = KEY.jwk().to_string();
-    let oversized = keys.clone() + &" ".repeat(1 << 20);
+    let [large, oversized] = [(1 << 20) - 1, (1 << 20) + 1].map(|bytes| keys.clone() + &" ".repeat(bytes - keys.len()));
 
     for (status, body, is_accepted) in
-        [(200, &keys, true), (203, &keys, false), (500, &keys, false), (200, &oversized, false)]
+        [(200, &keys, true), (203, &keys, false), (500, &keys, false), (200, &large, true), (200, &oversized, false)]
     {
         provider.set_response("/keys", status, body);
         assert_eq!(fetch(&provider.remote_keys()).is_ok(), is_accepted, "{status}, {} bytes", body.len());

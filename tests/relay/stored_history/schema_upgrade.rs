@@ -42,8 +42,11 @@ fn erasure_finds_a_session_in_an_unused_schema_2_history() {
 fn a_schema_2_history_keeps_its_events_cursors_and_gap_notices_after_the_upgrade() {
     let directory = unpack_schema_2_history();
     let start = || start_history_relay(&directory, 3, &[("AEP_HISTORY_AGE", "36500d")]);
-    for _restart in 0..2 {
+    for is_first_start in [true, false] {
         let mut relay = start();
+        wait_until("the startup message", || relay.stderr().contains(" started address="));
+        assert_eq!(relay.stderr().contains("indexing the history of an earlier version"), is_first_start);
+
         let events = replay_events(&relay, &[]);
         assert_eq!(
             event_ids(&events),

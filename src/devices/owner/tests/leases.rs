@@ -41,8 +41,9 @@ fn only_a_desktop_receives_its_leases_when_it_registers() {
 }
 
 #[test]
-fn an_account_may_queue_one_update_of_any_size_and_further_ones_within_its_share() {
-    for (sizes, forwarded) in [([1_000, 1], 1), ([500, 374], 2), ([500, 375], 1)] {
+fn only_an_accounts_further_updates_must_fit_its_share() {
+    // The queued bytes must stay below four times the space that would remain.
+    for (sizes, forwarded) in [([1_000, 1], &[1_000][..]), ([500, 374], &[500, 374]), ([500, 375], &[500])] {
         let mut scenario = Scenario::with_limits(DeviceLimits { waiting_bytes_max: 1_000, ..DeviceLimits::default() });
         let [desktop, phone] = scenario.connect([DESKTOP, PHONE]);
         set_interest(&mut scenario, phone, "s", true);
@@ -54,6 +55,6 @@ fn an_account_may_queue_one_update_of_any_size_and_further_ones_within_its_share
                 UpdateMetadata { session: "s".into(), thread: None, authorization, order: (0, 0), snapshot: 0..0 };
             scenario.send(desktop, Content::Update(Box::new(head)), &"x".repeat(size));
         }
-        assert_eq!(scenario.received(phone).len(), forwarded, "{sizes:?}");
+        assert_eq!(scenario.received(phone).iter().map(String::len).collect::<Vec<_>>(), forwarded);
     }
 }

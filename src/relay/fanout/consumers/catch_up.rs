@@ -19,7 +19,7 @@ use crate::relay::mail::SubRef;
 use crate::relay::mail::read_progress::{ReadProgress, ReplayPhase};
 
 /// How many sessions a replay merges at a time while `AEP_SUBSCRIPTION_BYTES` is exceeded.
-const MERGED_SESSIONS_MIN: usize = 8;
+const MERGED_SESSIONS_MIN: usize = if cfg!(test) { 1 } else { 8 };
 
 impl Consumers {
     /// Adds a pending frame for the members of a class with cursors.

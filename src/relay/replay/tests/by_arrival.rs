@@ -115,6 +115,7 @@ fn a_cursor_from_the_start_goes_by_session_unless_one_merge_keeps_positions_in_o
         ("a1 b1 a2", "a1 @1 b1 @2 a2 @3"),
         ("a2 b1 a1", "b1 a1 a2 @3"),
         ("a1 lose=a2 b1 a3", "b1 a1 a3 @4"),
+        // `MERGED_SESSIONS_MAX` is 4 in test builds.
         ("a1 b1 c1 d1 e1 a2", "b1 c1 d1 e1 a1 a2 @6"),
     ]);
 

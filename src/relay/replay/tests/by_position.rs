@@ -97,7 +97,7 @@ fn a_damaged_event_causes_a_notice_unless_an_earlier_one_reaches_beyond_it() {
     read(All).archive().check(&[("a1 a2 a3 damage=2", "a1 a!3 a3")]);
     read(Resume("a1")).archive().check(&[("a3 a7 damage=1", "a!7 a7")]);
 
-    // No position shows whether the first notice covers an event that has none.
+    // No position shows whether the first notice covers an event that has none. Its own notice has `seq` 0.
     let reader = read(Resume("a")).archive().one_event_per_page();
     reader.check(&[("a- a- a- a1 damage=3 / expire=2", "a- / a!1 a!0 a1")]);
 }

@@ -83,6 +83,15 @@ fn a_response_ends_at_its_limit_of_items_or_bytes_and_says_whether_more_follow()
 }
 
 #[test]
+fn a_response_does_not_skip_a_large_item_for_a_smaller_one() {
+    let sessions = Query { bytes_max: 5 * EVENT_BYTES, ..Query::sessions(10) };
+    read(History(sessions)).check(&[("a1 bytes=3000 b1 bytes=1000 c1", "c1..c1(1) more")]);
+
+    let events = Query { bytes_max: 2 * EVENT_BYTES, ..Query::events(10) };
+    read(History(events)).check(&[("a1 bytes=3000 a2 bytes=1000 a3", "a3 more last=3")]);
+}
+
+#[test]
 fn a_query_pauses_when_it_has_examined_a_page_of_bytes() {
     let sessions = read(History(Query::sessions(10))).one_event_per_page();
     sessions.check(&[("a1 b1 /", "b1..b1(1) / a1..a1(1)")]);

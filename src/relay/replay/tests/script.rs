@@ -5,6 +5,7 @@
 //! | `a3`, `a-` | An event of the session `a` takes the next arrival number. It has `seq` 3, or no position. |
 //! | `lose=a3` | That event is evicted on arrival. |
 //! | `agent=y` | Later events are from the agent `y`. |
+//! | `bytes=3000` | Later events have this size. |
 //! | `rewind` | The next event repeats an arrival number, as after restoring several owners. |
 //! | `subscribe` | The read begins here instead of just before its first page. |
 //! | `expire=3` | The events up to the arrival number 3 are evicted. |
@@ -29,7 +30,7 @@ use crate::relay::event::testing::with_parsed_event;
 use crate::relay::mail::suspect_jumps::SuspectJumps;
 use crate::relay::shared::Shared;
 
-/// The size of every event.
+/// The size of an event, unless the script changes it.
 pub(super) const EVENT_BYTES: usize = 1000;
 
 pub(super) struct ScriptedStore {
@@ -41,6 +42,7 @@ pub(super) struct ScriptedStore {
     pub(super) newest: u64,
     pub(super) subscribed_at: Option<u64>,
     agent: String,
+    event_bytes: usize,
 }
 
 impl ScriptedStore {
@@ -55,6 +57,7 @@ impl ScriptedStore {
             newest: 0,
             subscribed_at: None,
             agent: "x".to_owned(),
+            event_bytes: EVENT_BYTES,
         }
     }
 
@@ -71,6 +74,7 @@ impl ScriptedStore {
                 directory.record_event_as_evicted(name, event, event.arrival);
             }),
             "agent" => self.agent = value.to_owned(),
+            "bytes" => self.event_bytes = value.parse().unwrap(),
             "rewind" => self.newest -= 1,
             "subscribe" => self.subscribed_at = Some(self.newest),
             "expire" => {
@@ -109,7 +113,7 @@ impl ScriptedStore {
     /// seconds.
     fn add_event(&mut self, label: &str, store: fn(&mut Directory, &str, &NewEvent<'_>)) {
         self.newest += 1;
-        let Self { newest: arrival, agent, directory, .. } = self;
+        let Self { newest: arrival, agent, event_bytes, directory, .. } = self;
         let (name, position) = parse_label(label);
 
         let kind = match position {
@@ -118,7 +122,7 @@ impl ScriptedStore {
         };
         let envelope = format!(r#""aep":"0.1","source":"s","time":"1970-01-01T00:00:{arrival:02}Z""#);
         let head = format!(r#"{{{envelope},"id":"{label}","session":"{name}","agent":"{agent}",{kind},"pad":""#);
-        let text = format!(r#"{head:x<width$}"}}"#, width = EVENT_BYTES - 2);
+        let text = format!(r#"{head:x<width$}"}}"#, width = *event_bytes - 2);
 
         let raw = text.as_bytes();
         let outline = with_parsed_event(raw, |event| event.outline());

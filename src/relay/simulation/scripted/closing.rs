@@ -143,7 +143,15 @@ fn a_stream_with_live_0_gets_no_live_event_and_ends_in_its_own_format() {
 
         let received = scenario.read_transcript(client).without_cursors();
         assert!(received.ends_with(end), "{received}");
-        assert!(!received.contains(['8', '9']), "{received}");
+
+        // The events with `seq` 7 may arrive before the subscription is registered.
+        let has_event = |session: &str, seq| received.split(' ').any(|word| word == format!("{session}{seq}"));
+        for session in [&first, &second] {
+            assert!((1..=6).all(|seq| has_event(session, seq)), "{received}");
+        }
+        for session in [&first, &second, "n"] {
+            assert!(!(8..=12).any(|seq| has_event(session, seq)), "{received}");
+        }
     }
 }
 

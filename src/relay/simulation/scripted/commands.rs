@@ -1,4 +1,4 @@
-//! A command reaches its agent once, and other consumers like any other event (protocol §7).
+//! A command is routed to its agent once. Other consumers and later replays get it like any event (protocol §7).
 
 use super::*;
 

@@ -143,3 +143,40 @@ fn the_positions_of_a_websocket_that_keeps_up_are_charged_and_do_not_grow() {
         assert_eq!(scenario.subscription_bytes(), after_ten, "{filters:?}");
     }
 }
+
+#[test]
+fn a_cursor_replay_merges_fewer_sessions_if_memory_is_short() {
+    let stalled_bytes_and_events = |budget| {
+        let mut scenario = relay_with_budget(budget);
+        let cursor = scenario.current_cursor();
+        // A test build merges at most four sessions.
+        scenario.publish((1..=4).flat_map(|seq| ["a", "b", "c", "d"].map(|session| info(session, seq))));
+
+        let client = scenario.machine.connect(0, stream_request(&json!({"cursor": cursor})));
+        scenario.stall(client);
+        scenario.run();
+        (scenario.subscription_bytes(), scenario.read_transcript(client).without_cursors())
+    };
+
+    let (needed, events) = stalled_bytes_and_events(1 << 30);
+    assert_eq!(events, "open a1 b1 c1 d1 a2 b2 c2 d2 a3 b3 c3 d3 a4 b4 c4 d4 live");
+    assert_eq!(stalled_bytes_and_events(needed), (needed, events.clone()));
+
+    let (reduced, events_with_less_memory) = stalled_bytes_and_events(needed - 1);
+    assert!(reduced < needed, "{reduced} of {needed} bytes");
+    assert_eq!(events_with_less_memory, events);
+}
+
+#[test]
+fn a_websocket_has_its_own_position_log_only_if_it_cannot_share_one() {
+    let mut scenario = Scenario::new(1);
+    let client = scenario.open_live(WebSocket, &json!({}));
+    let has_own_log = |scenario: &Scenario| {
+        scenario.relay().fanout.subscriptions().consumer(client.conn).unwrap().position_log().is_some()
+    };
+    assert!(!has_own_log(&scenario));
+
+    scenario.subscribe(client, "y", &json!({}));
+
+    assert!(has_own_log(&scenario));
+}

@@ -76,7 +76,7 @@ fn a_subscription_with_an_eviction_gap_has_delivered_only_the_events_after_its_c
 }
 
 #[test]
-fn after_a_drop_only_a_cursor_replay_distrusts_only_the_subscriptions_without_a_cursor() {
+fn after_a_drop_a_cursor_replay_repeats_the_events_of_subscriptions_without_a_cursor() {
     let [plain, cursor] = [json!({"from": "all"}), json!({"cursor": "start"})];
     for (earlier, later, expected) in [(&plain, &cursor, "s1"), (&plain, &plain, ""), (&cursor, &cursor, "")] {
         let mut scenario = Scenario::new(1);

@@ -51,6 +51,7 @@ fn a_cursor_ahead_of_any_owner_is_unknown_even_if_the_filter_is_registered() {
 
 #[test]
 fn a_replay_sends_a_cursor_with_each_sse_event_and_after_400_bytes_on_a_websocket() {
+    // `UNCOVERED_BYTES_MAX` is 400 only in test builds.
     for (transport, expected) in [
         (Sse, "open cursor s1+cursor s2+cursor s3+cursor s4+cursor s5+cursor live"),
         (WebSocket, "subscribed:x cursor:x s1 s2 cursor:x s3 s4 cursor:x s5 live:x"),

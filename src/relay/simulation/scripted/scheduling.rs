@@ -1,5 +1,7 @@
 //! What a subscription or a replay must wait for, and what it must not.
 
+use std::hash::Hasher;
+
 use super::*;
 
 #[test]
@@ -26,6 +28,20 @@ fn a_stream_waits_for_another_owner_only_if_its_published_status_is_not_enough()
         (&remote_now, &remote_now, false, "the owner must raise the cursor's only entry"),
     ] {
         assert_eq!(opens_without_core_1(earlier, options), expected, "{options}: {reason}");
+    }
+}
+
+#[test]
+fn a_cursor_subscription_sends_no_message_to_an_owner_that_it_does_not_watch() {
+    for core in [0, 1] {
+        let mut scenario = Scenario::new(2);
+        scenario.open(Sse, &json!({"cursor": "now"}));
+        let traffic_of_core_1 = |scenario: &Scenario| scenario.machine.cores[1].out.trace.finish();
+        let before = traffic_of_core_1(&scenario);
+
+        scenario.open(Sse, &json!({"cursor": "now", "filter": {"session": scenario.session_on(core)}}));
+
+        assert_eq!(traffic_of_core_1(&scenario) != before, core == 1);
     }
 }
 

@@ -30,13 +30,15 @@ impl Transcript {
 
         let mut transcript = Self::default();
         let mut rest = &received[..];
-        // Skip the SSE comment that the simulation, unlike the engine, appends to a WebSocket whose token lapses.
         while let Some(len) = message_len(rest).filter(|len| *len <= rest.len()) {
             let message = &rest[..len];
             let word = if is_websocket { transcript.read_frame(message) } else { transcript.read_chunk(message) };
             transcript.words.push(word);
             rest = &rest[len..];
         }
+
+        // The simulation, unlike the engine, appends an SSE comment to a WebSocket whose token lapses.
+        assert!(rest.is_empty() || (is_websocket && rest.ends_with(b"\n\n\r\n")), "{}", rest.escape_ascii());
         transcript
     }
 

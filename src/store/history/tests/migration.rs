@@ -147,3 +147,34 @@ fn a_migrated_session_keeps_its_losses_including_those_that_were_not_yet_swept()
         assert_eq!(losses, [(Some(((0, 20), is_unsequenced)), 22), (None, 0)]);
     }
 }
+
+#[test]
+fn a_segment_of_schema_2_takes_neither_new_events_nor_those_of_a_thinned_segment() {
+    /// When the fixture's newest segment was opened. Its last event is 89.
+    const OPENED_MS: u64 = 1_798_373_381_200;
+    let directory = unpack_released_database_fixture("");
+    let mut database = open_database(&directory, fair_eviction::SMALL).unwrap();
+
+    for (session, bytes) in [(("light", 2), 10), (("heavy", 1), 600_000), (("light", 2), 10)] {
+        fair_eviction::publish(&mut database, session, bytes, OPENED_MS);
+    }
+    assert!(eviction_choice::begin_eviction(&mut database));
+    while database.run_removal_step().unwrap() {}
+
+    assert_eq!(read_by_arrival(&database, 88, &ANY), [89, 90, 92].map(Some));
+}
+
+#[test]
+fn questions_of_an_earlier_schema_are_listed_only_once() {
+    let directory = unpack_released_database_fixture("");
+    let mut database = open_database(&directory, LIMITS).unwrap();
+    let backfill = |database: &mut HistoryDatabase| {
+        database.backfill_questions(&TestQuery { prefix: "newest", ..ANY }).unwrap();
+        Vec::from_iter(database.question_rows().unwrap().iter().map(|row| row.arrival))
+    };
+    assert_eq!(backfill(&mut database), [81, 83, 85, 87, 89]);
+
+    database.in_write_transaction(|database| database.apply_question_change(&QuestionChange::Closed(81))).unwrap();
+
+    assert_eq!(backfill(&mut database), [83, 85, 87, 89]);
+}

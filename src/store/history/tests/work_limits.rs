@@ -1,4 +1,4 @@
-//! The limits on what waits in memory, and on the work of one step or query.
+//! The limits on what waits in memory, and on the work of one step or query. Test builds have smaller ones.
 
 use super::*;
 
@@ -87,4 +87,38 @@ fn a_count_gives_up_after_decoding_512_blocks() {
         database.reader().count_matching_events(&session, &TestQuery { times: 0..=0, untils: until..=until, ..ANY })
     };
     assert_eq!([1530, 1536].map(count), [Ok(Some(510)), Ok(None)]);
+}
+
+#[test]
+fn a_search_for_sessions_pauses_after_many_zones_without_a_match() {
+    let before_every_event = TestQuery { times: -9..=-1, ..ANY };
+
+    for (events, pauses) in [(40, false), (400, true)] {
+        let mut database = HistoryDatabase::in_memory(LIMITS);
+        (0..events).for_each(|seq| _ = append_event(&mut database, &format!("s{}", seq / 4), seq, "{}", 0).unwrap());
+        index_everything(&mut database);
+
+        let (found, next) = database.reader().latest_sessions(u64::MAX, 2, &before_every_event).unwrap();
+
+        assert_eq!((found.len(), next.is_some()), (0, pauses), "{events} events");
+    }
+}
+
+#[test]
+fn a_read_of_a_sparse_session_can_pause_between_blocks_but_not_at_its_start() {
+    let mut database = HistoryDatabase::in_memory(LIMITS);
+    (1..=60)
+        .for_each(|seq| _ = append_event(&mut database, if seq % 5 == 1 { "a" } else { "b" }, seq, "{}", 0).unwrap());
+    index_everything(&mut database);
+
+    let mut pauses = Vec::new();
+    let flow = database.reader().scan_events_by_arrival(0, &TestQuery { prefix: "a", ..ANY }, &mut |event| {
+        if let ScannedEvent::Skipped { arrival, .. } = event {
+            pauses.push(arrival);
+        }
+        Continue(())
+    });
+
+    assert_eq!(flow, Ok(Continue(())));
+    assert!(!pauses.is_empty() && !pauses.contains(&0), "{pauses:?}");
 }
