@@ -1,6 +1,6 @@
 //! Tests the events, gap notices and cursors of a read in order of arrival.
 
-use super::reader::Start::{CatchUp, Cursor, CursorStart, JointCursor, Resume, UnevenCursor};
+use super::reader::Start::{CatchUp, Cursor, JointCursor, OldestCursor, Resume, UnevenCursor};
 use super::reader::read;
 use super::script::EVENT_BYTES;
 use super::{AGENT_Y, ONLY_A, PREFIX_A};
@@ -99,7 +99,7 @@ fn events_and_losses_are_compared_with_the_cursor_entry_of_their_owner() {
 
 #[test]
 fn a_cursor_from_the_start_gets_notices_only_for_losses_after_its_first_event() {
-    let reader = read(CursorStart).one_event_per_page();
+    let reader = read(OldestCursor).one_event_per_page();
     for reader in [reader, reader.archive()] {
         reader.check(&[
             ("a1 a2 b1 evict=b", "a1 @1 a2 @2 @3"),
@@ -111,7 +111,7 @@ fn a_cursor_from_the_start_gets_notices_only_for_losses_after_its_first_event() 
 
 #[test]
 fn a_cursor_from_the_start_goes_by_session_unless_one_merge_keeps_positions_in_order() {
-    read(CursorStart).check(&[
+    read(OldestCursor).check(&[
         ("a1 b1 a2", "a1 @1 b1 @2 a2 @3"),
         ("a2 b1 a1", "b1 a1 a2 @3"),
         ("a1 lose=a2 b1 a3", "b1 a1 a3 @4"),
@@ -120,9 +120,9 @@ fn a_cursor_from_the_start_goes_by_session_unless_one_merge_keeps_positions_in_o
     ]);
 
     read(Cursor(0)).check(&[("a2 a1", "a2 @1 a1 @2")]);
-    read(CursorStart).grants(PREFIX_A).check(&[("b2 b1 a1 a2", "a1 @3 a2 @4")]);
-    read(CursorStart).scan_bytes(1).check(&[("a1 b1 / a0", "/ a1 @1 b1 @2")]);
-    read(CursorStart).archive().check(&[("a1 a3 a2 expire=1 unlisted", "a3 @2 a2 @3")]);
+    read(OldestCursor).grants(PREFIX_A).check(&[("b2 b1 a1 a2", "a1 @3 a2 @4")]);
+    read(OldestCursor).scan_bytes(1).check(&[("a1 b1 / a0", "/ a1 @1 b1 @2")]);
+    read(OldestCursor).archive().check(&[("a1 a3 a2 expire=1 unlisted", "a3 @2 a2 @3")]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::PREFIX_A;
 use super::history::Query;
-use super::reader::Start::{All, Cursor, CursorStart, History, JointCursor, Resume};
+use super::reader::Start::{All, Cursor, History, JointCursor, OldestCursor, Resume};
 use super::reader::{Store, read};
 use super::script::EVENT_BYTES;
 use crate::relay::mail::read_progress::PageSource;
@@ -63,7 +63,7 @@ fn a_cache_passes_on_a_cursor_before_its_first_unread_loss() {
         ("a1 a2 b1 evict=a", "missed@1"),
         ("a1 a2 a3 a4 / expire=3", "a2 @2 / missed@2"),
     ]);
-    read(CursorStart).cache(PageSource::Any).check(&[("a1 a2", "a1 @1 a2 @2"), ("a2 a1", "missed@0")]);
+    read(OldestCursor).cache(PageSource::Any).check(&[("a1 a2", "a1 @1 a2 @2"), ("a2 a1", "missed@0")]);
 }
 
 #[test]

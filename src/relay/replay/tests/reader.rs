@@ -43,7 +43,7 @@ pub(super) enum Start {
     /// A joint read for a cursor with this entry for the owner, and with 0 for another owner.
     JointCursor(u64),
     /// `cursor=start`.
-    CursorStart,
+    OldestCursor,
     History(Query),
 }
 
@@ -249,7 +249,7 @@ impl Reader {
             Start::Cursor(after) => (arrivals(after, None, false), GapNoticeMode::ForCursor),
             Start::UnevenCursor(own) => (arrivals(0, Some(resume_point(store, own)), false), GapNoticeMode::ForCursor),
             Start::JointCursor(_) => (arrivals(0, None, false), GapNoticeMode::ForCursor),
-            Start::CursorStart => (arrivals(0, None, true), GapNoticeMode::ForCursor),
+            Start::OldestCursor => (arrivals(0, None, true), GapNoticeMode::ForCursor),
             Start::History(query) => (ReplayPhase::History(Box::new(query.build())), GapNoticeMode::None),
         };
 
