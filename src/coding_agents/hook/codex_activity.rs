@@ -91,6 +91,11 @@ impl AgentMessage {
     }
 }
 
+/// Returns whether so much follows `offset` that [`read_activity`] would omit the oldest records.
+pub(super) fn has_more_than_one_read(path: &str, offset: u64) -> bool {
+    std::fs::metadata(path).is_ok_and(|file| file.len().saturating_sub(offset) > UNREAD_BYTES_MAX)
+}
+
 /// Returns the activity in the complete lines after `offset`, and the offset of their end. Returns `None` if the file
 /// is unreadable or shorter than `offset`.
 pub(super) fn read_activity(path: &str, offset: u64) -> Option<(Vec<CodexActivity>, u64)> {

@@ -200,16 +200,42 @@ fn after_new_settings_a_hook_keeps_only_a_whole_unread_turn_private() {
 
 #[test]
 fn a_goal_of_a_skipped_turn_stays_private_when_it_continues() {
-    let (setup, transcript) = start_fixture();
-    setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
-    transcript.append(&[goal("PRIVATE", 1), turn_start("old", "goal"), turn_end("old")]);
-    change_codex_settings(&setup.home);
-    setup.run_hook(&hook_outside_a_turn("subagent", &setup.home, &transcript), REDACTED);
+    // The hook reads only the last 2 MiB, which then lack the start of the turn.
+    for (output_bytes, has_subagent) in [(0, true), (3 << 20, true), (3 << 20, false)] {
+        let (setup, transcript) = start_fixture();
+        setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+        let output = record(&json!({"output": "x".repeat(output_bytes)}));
+        transcript.append(&[turn_start("old", "goal"), output, goal("PRIVATE", 1), turn_end("old")]);
+        change_codex_settings(&setup.home);
+        if has_subagent {
+            setup.run_hook(&hook_outside_a_turn("subagent", &setup.home, &transcript), REDACTED);
+        }
 
-    transcript.append(&[turn_start("t", "goal"), commentary("t", "New")]);
-    setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+        transcript.append(&[turn_start("t", "goal")]);
+        setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
 
-    assert_eq!(published_texts(&setup), [EARLIER_GOAL, "New"]);
+        assert_eq!(published_texts(&setup), [EARLIER_GOAL], "{output_bytes} bytes, {has_subagent}");
+    }
+}
+
+#[test]
+fn after_new_settings_an_open_run_finishes_and_its_late_end_hides_no_later_turn() {
+    for (unread, texts) in [
+        ([turn_end("first"), turn_start("t", "goal"), commentary("t", "Text"), turn_end("t")], &["/goal G"][..]),
+        ([turn_start("t", "goal"), turn_end("first"), commentary("t", "Text"), String::new()], &["/goal G", "Text"]),
+    ] {
+        let (setup, transcript) = start_fixture();
+        transcript.append(&[goal("G", 1), turn_start("first", "goal")]);
+        setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+        transcript.append(&unread);
+        change_codex_settings(&setup.home);
+
+        setup.run_hook(&hook_outside_a_turn("compaction", &setup.home, &transcript), REDACTED);
+
+        assert_eq!(published_texts(&setup), texts);
+        let is_finished = setup.event_types().iter().any(|kind| kind == "run.finished");
+        assert!(is_finished || texts.contains(&"Text"), "the skipped records include the end of the open run");
+    }
 }
 
 #[test]

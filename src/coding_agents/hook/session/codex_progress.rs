@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LockedSession, OpenRun};
 use crate::coding_agents::hook::codex_activity::{
-    AgentMessage, CodexActivity, CodexGoal, CompletedItem, read_activity,
+    AgentMessage, CodexActivity, CodexGoal, CompletedItem, has_more_than_one_read, read_activity,
 };
 use crate::coding_agents::hook::codex_transcript::codex_transcript_path;
 use crate::coding_agents::hook::content_filter::{ContentFilter, ContentPolicy};
@@ -57,21 +57,6 @@ impl TranscriptCursor {
             self.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter));
         }
     }
-
-    /// Skips all unread records if the last turn has begun and ended among them, unless it is the hook's `own_turn`.
-    /// Returns whether it has skipped them.
-    fn skip_ended_turn(&mut self, own_turn: Option<String>, filter: ContentFilter<'_>) -> bool {
-        let Some((activity, end)) = read_activity(&self.path, self.offset) else { return false };
-        let last_turn = &activity[activity.iter().rposition(is_turn_start).unwrap_or(0)..];
-        let [CodexActivity::TaskStarted(turn), later @ ..] = last_turn else { return false };
-        if own_turn.as_ref() == Some(&turn.turn_id) || !later.iter().any(is_turn_end) {
-            return false;
-        }
-
-        self.hide_skipped_goal(&activity, filter);
-        self.offset = end;
-        true
-    }
 }
 
 impl LockedSession<'_> {
@@ -87,8 +72,8 @@ impl LockedSession<'_> {
 
         self.state.settings = (input.name != "SessionEnd").then(|| settings_digest(command, policy));
         self.state.cursor.take_if(|cursor| begins_session || may_end_unobserved || cursor.flags != flags);
-        if has_new_settings && let Some(cursor) = &mut self.state.cursor {
-            self.is_changed |= cursor.skip_ended_turn(input.turn_id(), filter);
+        if has_new_settings {
+            self.skip_ended_turn(input, filter);
         }
 
         // An event before a question would take a request of its own. The call's `PreToolUse` has just read them all.
@@ -161,6 +146,30 @@ impl LockedSession<'_> {
             self.start_goal_run(&mut cursor, &turn.turn_id, filter);
         }
         self.state.cursor = Some(cursor);
+    }
+
+    /// Skips the unread text if the last turn has begun and ended within it, unless that is the hook's own turn.
+    /// Removes the cursor if too much is unread to find that out.
+    fn skip_ended_turn(&mut self, input: &HookInput<'_>, filter: ContentFilter<'_>) {
+        self.state.cursor.take_if(|cursor| has_more_than_one_read(&cursor.path, cursor.offset));
+        let Some(cursor) = &self.state.cursor else { return };
+        let Some((activity, end)) = read_activity(&cursor.path, cursor.offset) else { return };
+
+        let Some(CodexActivity::TaskStarted(last)) = activity.iter().rfind(|record| is_turn_start(record)) else {
+            return;
+        };
+        let has_ended = activity.iter().filter_map(turn_ending).any(|(turn, _)| turn == last.turn_id);
+        let is_own_turn = input.turn_id().as_ref() == Some(&last.turn_id);
+        let Some(mut cursor) = self.state.cursor.take_if(|_| has_ended && !is_own_turn) else { return };
+
+        cursor.hide_skipped_goal(&activity, filter);
+        cursor.offset = end;
+        for (turn, kind) in activity.iter().filter_map(turn_ending) {
+            self.end_turn(&cursor, turn, kind, filter);
+        }
+
+        self.state.cursor = Some(cursor);
+        self.is_changed = true;
     }
 
     /// Adds the events for the records after the cursor. Removes the cursor if its transcript is gone or has shrunk.
@@ -255,8 +264,13 @@ fn is_turn_start(record: &CodexActivity) -> bool {
     matches!(record, CodexActivity::TaskStarted(_))
 }
 
-fn is_turn_end(record: &CodexActivity) -> bool {
-    matches!(record, CodexActivity::TaskComplete { .. } | CodexActivity::TurnAborted { .. })
+/// Returns the turn that a record ends, and the type of the event for that end.
+fn turn_ending(record: &CodexActivity) -> Option<(&str, &'static str)> {
+    match record {
+        CodexActivity::TaskComplete { turn_id } => Some((turn_id, "run.finished")),
+        CodexActivity::TurnAborted { turn_id } => Some((turn_id, "run.cancelled")),
+        _ => None,
+    }
 }
 
 /// Removes and returns the records up to the end of the last turn that has passed unread before another began. The
@@ -264,7 +278,7 @@ fn is_turn_end(record: &CodexActivity) -> bool {
 fn take_unobserved_turns(activity: &mut Vec<CodexActivity>) -> Vec<CodexActivity> {
     let earlier = &activity[..activity.iter().rposition(is_turn_start).unwrap_or(0)];
     let Some(start) = earlier.iter().rposition(is_turn_start) else { return Vec::new() };
-    let end = earlier.iter().rposition(is_turn_end).unwrap_or(0);
+    let end = earlier.iter().rposition(|record| turn_ending(record).is_some()).unwrap_or(0);
     activity.drain(..=start.max(end)).collect()
 }
 
