@@ -1,7 +1,7 @@
 //! Tests which reads memory serves in front of an archive, and what it passes on with the others.
 
 use super::PREFIX_A;
-use super::history::Query;
+use super::history_query::Query;
 use super::reader::Start::{All, Cursor, History, JointCursor, OldestCursor, Resume};
 use super::reader::{Store, read};
 use super::script::EVENT_BYTES;

@@ -1,59 +1,11 @@
 //! Tests the results of `/history` queries.
 
+use super::history_query::Query;
 use super::reader::Start::History;
-use super::reader::{parse_grants, read};
+use super::reader::read;
 use super::script::EVENT_BYTES;
 use super::{AGENT_X, AGENT_Y, PREFIX_A, PROGRESS};
-use crate::relay::event::Capture;
-use crate::relay::mail::history::{EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing};
 use crate::relay::mail::read_progress::PageSource;
-use crate::relay::replay::event_store::ANY_TIME;
-
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Query {
-    /// The session whose events are listed, or `None` for a list of sessions.
-    session: Option<&'static str>,
-    limit: usize,
-    bytes_max: usize,
-    /// The first and the last wanted `time`, in seconds.
-    seconds: Option<(i64, i64)>,
-    publish_grants: Option<&'static str>,
-}
-
-impl Query {
-    fn sessions(limit: usize) -> Self {
-        Self { session: None, limit, bytes_max: usize::MAX, seconds: None, publish_grants: None }
-    }
-
-    /// Returns a query for the events of the session `a`.
-    pub(super) fn events(limit: usize) -> Self {
-        Self { session: Some("a"), ..Self::sessions(limit) }
-    }
-
-    pub(super) fn build(self) -> HistoryQuery {
-        let target = match self.session {
-            None => HistoryTarget::Sessions(SessionListing { before: Some(u64::MAX), ..SessionListing::default() }),
-            Some(session) => HistoryTarget::Events(EventListing {
-                session: session.into(),
-                publish: self.publish_grants.map(parse_grants),
-                before: None,
-                oldest_item: None,
-                last: None,
-                evicted: false,
-            }),
-        };
-        HistoryQuery {
-            ceiling: Capture::Full,
-            limit: self.limit,
-            bytes_max: self.bytes_max,
-            target,
-            until: None,
-            cached_after: None,
-            times: self.seconds.map_or(ANY_TIME, |(first, last)| first * 1000..=last * 1000),
-            found: HistoryItems::default(),
-        }
-    }
-}
 
 /// A page can end while sessions that the store has returned are still queued.
 #[test]

@@ -8,11 +8,15 @@ mod by_position;
 mod cache;
 mod fake_archive;
 mod history;
+mod history_query;
 mod new_cursor;
 mod page_limits;
 mod reader;
 mod script;
 mod summary;
+
+use crate::relay::filter::grants::GrantList;
+use crate::wire::json::value_at;
 
 /// Selects the session `a` by name.
 const ONLY_A: &str = r#"{"session":"a"}"#;
@@ -23,3 +27,7 @@ const PROGRESS: &str = r#"{"type":"progress.step"}"#;
 const AGENT_X: &str = r#"[{"filter":{"agent":"x"}}]"#;
 const AGENT_Y: &str = r#"[{"filter":{"agent":"y"}}]"#;
 const PREFIX_A: &str = r#"[{"filter":{"session":"a*"}}]"#;
+
+fn parse_grants(text: &str) -> GrantList {
+    GrantList::parse_read_grants(value_at(text, 0).unwrap()).unwrap()
+}

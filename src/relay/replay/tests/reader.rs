@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::fake_archive::FakeArchive;
-use super::history::Query;
+use super::history_query::Query;
+use super::parse_grants;
 use super::script::{EVENT_BYTES, ScriptedStore, parse_label};
 use super::summary::Summary;
 use crate::engine::service::CoreId;
@@ -12,7 +13,6 @@ use crate::protocol::core_ownership::{CoreMask, PerCoreNumbers};
 use crate::relay::cursor::ResumePoint;
 use crate::relay::event::{Capture, Fingerprinter, Parser};
 use crate::relay::filter::Filter;
-use crate::relay::filter::grants::GrantList;
 use crate::relay::mail::SubRef;
 use crate::relay::mail::read_progress::{
     ArrivalRound, GapNoticeMode, MultiOwnerRange, PageSource, ReadProgress, ReplayPhase, ResumePosition,
@@ -21,7 +21,6 @@ use crate::relay::mail::replay_page::{PageBuffers, PageRequest, PageRequester};
 use crate::relay::replay::memory::MemoryStore;
 use crate::relay::replay::page_router::PageRouter;
 use crate::relay::replay::{ReadOutcome, read_page_from_archive};
-use crate::wire::json::value_at;
 
 pub(super) const SUBSCRIPTION: PageRequester = PageRequester::Subscription(SubRef { slot: 0, generation: 0 });
 const OWNER: CoreId = CoreId(0);
@@ -267,10 +266,6 @@ impl Reader {
         };
         progress
     }
-}
-
-pub(super) fn parse_grants(text: &str) -> GrantList {
-    GrantList::parse_read_grants(value_at(text, 0).unwrap()).unwrap()
 }
 
 fn resume_point(store: &ScriptedStore, arrival: u64) -> Arc<ResumePoint> {
