@@ -3,14 +3,20 @@
 //! Only `event_msg` records count, which are what the terminal shows. The other records hold the model's context, with
 //! its inherited history and the summaries of compactions.
 
-use memchr::{memchr_iter, memmem};
+use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
+
+use memchr::memmem;
 use serde::Deserialize;
 
 use super::codex_transcript::parse_payload;
-use super::transcript::read_tail;
+use super::transcript::open_regular_file;
 
-/// If more than this is unread, the older records are skipped.
-const UNREAD_BYTES_MAX: u64 = 2 << 20;
+/// A longer line, such as a tool's output, is not parsed.
+const LINE_BYTES_MAX: u64 = 2 << 20;
+/// How much of a transcript's end is searched for a turn that is already in progress.
+const TAIL_BYTES: u64 = 2 << 20;
+/// Messages that one read returns, because masking them holds the session's lock. Older ones are skipped.
+const MESSAGES_MAX: usize = 8;
 /// A line is parsed only if it contains one of these.
 const MARKERS: [&str; 4] = [r#""thread_goal_updated""#, r#""task_"#, r#""turn_aborted""#, r#""AgentMessage""#];
 /// A goal that is older than its first turn by more seconds than this was not the command that began that turn.
@@ -24,6 +30,12 @@ pub(super) enum CodexActivity {
     TaskComplete { turn_id: String },
     TurnAborted { turn_id: String },
     ItemCompleted { turn_id: String, item: CompletedItem },
+}
+
+impl CodexActivity {
+    pub(super) const fn is_message(&self) -> bool {
+        matches!(self, Self::ItemCompleted { .. })
+    }
 }
 
 #[derive(Deserialize)]
@@ -91,25 +103,49 @@ impl AgentMessage {
     }
 }
 
-/// Returns whether so much follows `offset` that [`read_activity`] would omit the oldest records.
-pub(super) fn has_more_than_one_read(path: &str, offset: u64) -> bool {
-    std::fs::metadata(path).is_ok_and(|file| file.len().saturating_sub(offset) > UNREAD_BYTES_MAX)
+/// Returns the activity near the end of a transcript, and the offset of that end.
+pub(super) fn read_latest_activity(path: &str) -> Option<(Vec<CodexActivity>, u64)> {
+    let length = std::fs::metadata(path).ok()?.len();
+    read_activity(path, length.saturating_sub(TAIL_BYTES))
 }
 
 /// Returns the activity in the complete lines after `offset`, and the offset of their end. Returns `None` if the file
 /// is unreadable or shorter than `offset`.
+///
+/// It reads all of those lines, because the start of a turn decides whether the turn's text may be published.
 pub(super) fn read_activity(path: &str, offset: u64) -> Option<(Vec<CodexActivity>, u64)> {
-    let (start, bytes) = read_tail(path, offset, UNREAD_BYTES_MAX)?;
+    let mut file = open_regular_file(path)?;
+    let unread_bytes = file.metadata().ok()?.len().checked_sub(offset)?;
+    file.seek(SeekFrom::Start(offset)).ok()?;
+    let mut reader = BufReader::new(file.take(unread_bytes));
     let markers = MARKERS.map(memmem::Finder::new);
 
     let mut activity = Vec::new();
-    let mut line_start = 0;
-    for line_end in memchr_iter(b'\n', &bytes) {
-        let line = &bytes[line_start..line_end];
-        if markers.iter().any(|marker| marker.find(line).is_some()) {
-            activity.extend(parse_payload::<CodexActivity>(line, "event_msg"));
+    let mut piece = Vec::new();
+    let mut line_start = offset;
+    let mut position = offset;
+    loop {
+        let is_whole_line = position == line_start;
+        piece.clear();
+        position += reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut piece).ok()? as u64;
+
+        match piece.split_last() {
+            None => return Some((activity, line_start)),
+            Some((b'\n', line)) => {
+                line_start = position;
+                if is_whole_line && markers.iter().any(|marker| marker.find(line).is_some()) {
+                    activity.extend(parse_payload::<CodexActivity>(line, "event_msg"));
+                    remove_excess_message(&mut activity);
+                }
+            }
+            Some(_) => {}
         }
-        line_start = line_end + 1;
     }
-    Some((activity, start + line_start as u64))
+}
+
+fn remove_excess_message(activity: &mut Vec<CodexActivity>) {
+    let mut newest_messages = activity.iter().enumerate().rev().filter(|(_, record)| record.is_message());
+    if let Some((index, _)) = newest_messages.nth(MESSAGES_MAX) {
+        activity.remove(index);
+    }
 }

@@ -53,6 +53,10 @@ pub(super) fn commentary(turn: &str, text: &str) -> String {
     item(turn, "AgentMessage", Some("commentary"), text)
 }
 
+fn tool_output(bytes: usize) -> String {
+    record(&json!({"output": "x".repeat(bytes)}))
+}
+
 fn start_fixture() -> (HookFixture, Transcript) {
     let setup = HookFixture::new("codex");
     let transcript = Transcript::new(&setup.home);
@@ -200,12 +204,10 @@ fn after_new_settings_a_hook_keeps_only_a_whole_unread_turn_private() {
 
 #[test]
 fn a_goal_of_a_skipped_turn_stays_private_when_it_continues() {
-    // The hook reads only the last 2 MiB, which then lack the start of the turn.
     for (output_bytes, has_subagent) in [(0, true), (3 << 20, true), (3 << 20, false)] {
         let (setup, transcript) = start_fixture();
         setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
-        let output = record(&json!({"output": "x".repeat(output_bytes)}));
-        transcript.append(&[turn_start("old", "goal"), output, goal("PRIVATE", 1), turn_end("old")]);
+        transcript.append(&[turn_start("old", "goal"), tool_output(output_bytes), goal("PRIVATE", 1), turn_end("old")]);
         change_codex_settings(&setup.home);
         if has_subagent {
             setup.run_hook(&hook_outside_a_turn("subagent", &setup.home, &transcript), REDACTED);
@@ -219,23 +221,78 @@ fn a_goal_of_a_skipped_turn_stays_private_when_it_continues() {
 }
 
 #[test]
-fn after_new_settings_an_open_run_finishes_and_its_late_end_hides_no_later_turn() {
-    for (unread, texts) in [
-        ([turn_end("first"), turn_start("t", "goal"), commentary("t", "Text"), turn_end("t")], &["/goal G"][..]),
-        ([turn_start("t", "goal"), turn_end("first"), commentary("t", "Text"), String::new()], &["/goal G", "Text"]),
-    ] {
-        let (setup, transcript) = start_fixture();
-        transcript.append(&[goal("G", 1), turn_start("first", "goal")]);
-        setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
-        transcript.append(&unread);
-        change_codex_settings(&setup.home);
+fn after_new_settings_an_open_run_finishes_however_much_is_unread() {
+    let skipped_turn = [turn_start("t", "goal"), commentary("t", "PRIVATE"), turn_end("t")].concat();
 
-        setup.run_hook(&hook_outside_a_turn("compaction", &setup.home, &transcript), REDACTED);
+    for output_bytes in [0, 3 << 20] {
+        for (unread, next_hook) in [
+            ([tool_output(output_bytes), turn_end("first"), String::new()], "compaction"),
+            ([tool_output(output_bytes), turn_end("first"), String::new()], "SessionEnd"),
+            ([turn_end("first"), tool_output(output_bytes), skipped_turn.clone()], "subagent"),
+            ([turn_end("first"), skipped_turn.clone(), turn_start("next", "user")], "UserPromptSubmit"),
+        ] {
+            let (setup, transcript) = start_fixture();
+            transcript.append(&[goal("G", 1), turn_start("first", "goal")]);
+            setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+            transcript.append(&unread);
+            change_codex_settings(&setup.home);
 
-        assert_eq!(published_texts(&setup), texts);
-        let is_finished = setup.event_types().iter().any(|kind| kind == "run.finished");
-        assert!(is_finished || texts.contains(&"Text"), "the skipped records include the end of the open run");
+            let hook = match next_hook {
+                "compaction" | "subagent" => hook_outside_a_turn(next_hook, &setup.home, &transcript),
+                _ => transcript.hook_input(next_hook, "next"),
+            };
+            setup.run_hook(&hook, REDACTED);
+
+            let mut events = setup.published_events();
+            events.retain(|event| event["run"] == "first");
+            let types: Vec<_> = events.iter().map(|event| &event["type"]).collect();
+            assert_eq!(types, ["run.started", "run.finished"], "{output_bytes} bytes, {next_hook}");
+            assert_eq!(published_texts(&setup), ["/goal G"], "{output_bytes} bytes, {next_hook}");
+        }
     }
+}
+
+#[test]
+fn after_new_settings_a_running_turn_is_published_however_much_is_unread() {
+    for output_bytes in [0, 3 << 20] {
+        let output = tool_output(output_bytes);
+        for (unread, turn, texts) in [
+            (vec![commentary("first", "A"), output.clone(), commentary("first", "B")], "first", ["A", "B"]),
+            (
+                vec![turn_end("first"), goal("H", 1), turn_start("t", "goal"), output.clone(), commentary("t", "A")],
+                "t",
+                ["/goal H", "A"],
+            ),
+            // The end of a turn can follow the start of the next.
+            (
+                vec![turn_start("t", "goal"), commentary("t", "A"), output, turn_end("first"), commentary("t", "B")],
+                "t",
+                ["A", "B"],
+            ),
+        ] {
+            let (setup, transcript) = start_fixture();
+            transcript.append(&[goal("G", 1), turn_start("first", "goal")]);
+            setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+            transcript.append(&unread);
+            change_codex_settings(&setup.home);
+
+            setup.run_hook(&transcript.hook_input("PostToolUse", turn), REDACTED);
+
+            assert_eq!(published_texts(&setup)[1..], texts, "{output_bytes} bytes");
+        }
+    }
+}
+
+#[test]
+fn of_a_burst_of_commentary_the_latest_is_published() {
+    let (setup, transcript) = start_fixture();
+    transcript.append(&[goal("G", 1), turn_start("t", "goal")]);
+    setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+
+    transcript.append(&(0..10).map(|number| commentary("t", &number.to_string())).collect::<Vec<_>>());
+    setup.run_hook(&transcript.hook_input("PostToolUse", "t"), REDACTED);
+
+    assert_eq!(published_texts(&setup), ["/goal G", "2", "3", "4", "5", "6", "7", "8", "9"]);
 }
 
 #[test]
@@ -280,7 +337,7 @@ fn parallel_hooks_publish_commentary_once_and_no_other_item() {
     let mut first_half = commentary("t", "Third");
     let second_half = first_half.split_off(40);
     transcript.append(&[
-        commentary("t", "Beyond the read limit"),
+        commentary("t", "Before a long line"),
         "x".repeat(3 << 20) + "\n",
         item("t", "Reasoning", Some("commentary"), "AgentMessage"),
         item("t", "AgentMessage", Some("final_answer"), "Final"),
@@ -294,7 +351,7 @@ fn parallel_hooks_publish_commentary_once_and_no_other_item() {
 
     transcript.append(&[second_half, item("t", "AgentMessage", None, "Final")]);
     setup.run_hook(&transcript.hook_input("Stop", "t"), REDACTED);
-    assert_eq!(published_texts(&setup), ["First", "Second", "Third"]);
+    assert_eq!(published_texts(&setup), ["Before a long line", "First", "Second", "Third"]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LockedSession, OpenRun};
 use crate::coding_agents::hook::codex_activity::{
-    AgentMessage, CodexActivity, CodexGoal, CompletedItem, has_more_than_one_read, read_activity,
+    AgentMessage, CodexActivity, CodexGoal, CompletedItem, read_activity, read_latest_activity,
 };
 use crate::coding_agents::hook::codex_transcript::codex_transcript_path;
 use crate::coding_agents::hook::content_filter::{ContentFilter, ContentPolicy};
@@ -20,8 +20,6 @@ use crate::wire::json::ObjectWriter;
 
 /// Stands for a goal whose text is older than the cursor.
 const EARLIER_GOAL: &str = "(set earlier)";
-/// Messages that are published from one read, because masking them holds the session's lock. Older ones are skipped.
-const MESSAGES_MAX: usize = 8;
 
 /// How far the main agent's transcript has been read, and what waits for a later record.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -49,14 +47,6 @@ impl TranscriptCursor {
         let objective = if self.known_goal == Some(goal.created_at) { &goal.objective } else { EARLIER_GOAL };
         self.goal_start = (goal.status == "active").then(|| slash_command_event("/goal", objective, filter));
     }
-
-    /// Keeps the text of a goal among the `skipped` records from being published later.
-    fn hide_skipped_goal(&mut self, skipped: &[CodexActivity], filter: ContentFilter<'_>) {
-        if skipped.iter().any(is_goal) {
-            self.known_goal = None;
-            self.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter));
-        }
-    }
 }
 
 impl LockedSession<'_> {
@@ -66,14 +56,13 @@ impl LockedSession<'_> {
         let filter = policy.event_filter();
         let flags = content_flags_digest(command);
         let begins_session = input.name == "SessionStart" && !input.is_compaction();
-        // The hooks may have been disabled during the last turn, and no later turn shows that it has passed unread.
-        let has_new_settings = !self.has_settings_of_latest_hook(command, policy);
-        let may_end_unobserved = input.name == "SessionEnd" && has_new_settings;
+        let settings = settings_digest(command, policy);
+        let has_new_settings = self.state.settings.as_ref() != Some(&settings);
 
-        self.state.settings = (input.name != "SessionEnd").then(|| settings_digest(command, policy));
-        self.state.cursor.take_if(|cursor| begins_session || may_end_unobserved || cursor.flags != flags);
+        self.state.settings = (input.name != "SessionEnd").then_some(settings);
+        self.state.cursor.take_if(|cursor| begins_session || cursor.flags != flags);
         if has_new_settings {
-            self.skip_ended_turn(input, filter);
+            self.skip_unobserved_last_turn(input, filter);
         }
 
         // An event before a question would take a request of its own. The call's `PreToolUse` has just read them all.
@@ -128,9 +117,9 @@ impl LockedSession<'_> {
         begins_session: bool,
         filter: ContentFilter<'_>,
     ) {
-        let Some((mut activity, end)) = read_activity(&cursor.path, 0) else { return };
+        let Some((mut activity, end)) = read_latest_activity(&cursor.path) else { return };
         cursor.offset = end;
-        activity.retain(|record| !matches!(record, CodexActivity::ItemCompleted { .. }));
+        activity.retain(|record| !record.is_message());
 
         if let [earlier @ .., CodexActivity::TaskStarted(turn)] = activity.as_slice()
             && turn.is_for_goal()
@@ -148,28 +137,31 @@ impl LockedSession<'_> {
         self.state.cursor = Some(cursor);
     }
 
-    /// Skips the unread text if the last turn has begun and ended within it, unless that is the hook's own turn.
-    /// Removes the cursor if too much is unread to find that out.
-    fn skip_ended_turn(&mut self, input: &HookInput<'_>, filter: ContentFilter<'_>) {
-        self.state.cursor.take_if(|cursor| has_more_than_one_read(&cursor.path, cursor.offset));
-        let Some(cursor) = &self.state.cursor else { return };
-        let Some((activity, end)) = read_activity(&cursor.path, cursor.offset) else { return };
+    /// Skips all unread records if the hooks may have been disabled during the last turn. Only the first hook after a
+    /// change to Codex's settings can find that out, even if it publishes nothing from this transcript.
+    fn skip_unobserved_last_turn(&mut self, input: &HookInput<'_>, filter: ContentFilter<'_>) {
+        let Some(mut cursor) = self.state.cursor.take() else { return };
 
-        let Some(CodexActivity::TaskStarted(last)) = activity.iter().rfind(|record| is_turn_start(record)) else {
-            return;
-        };
-        let has_ended = activity.iter().filter_map(turn_ending).any(|(turn, _)| turn == last.turn_id);
-        let is_own_turn = input.turn_id().as_ref() == Some(&last.turn_id);
-        let Some(mut cursor) = self.state.cursor.take_if(|_| has_ended && !is_own_turn) else { return };
+        if let Some((activity, end)) = read_activity(&cursor.path, cursor.offset)
+            && may_end_unobserved(&activity, input)
+        {
+            self.skip_records(&mut cursor, &activity, filter);
+            cursor.offset = end;
+            self.is_changed = true;
+        }
+        self.state.cursor = Some(cursor);
+    }
 
-        cursor.hide_skipped_goal(&activity, filter);
-        cursor.offset = end;
-        for (turn, kind) in activity.iter().filter_map(turn_ending) {
-            self.end_turn(&cursor, turn, kind, filter);
+    /// Keeps the text of the `skipped` records from being published later, and ends the open run if they end it.
+    fn skip_records(&mut self, cursor: &mut TranscriptCursor, skipped: &[CodexActivity], filter: ContentFilter<'_>) {
+        if skipped.iter().any(is_goal) {
+            cursor.known_goal = None;
+            cursor.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter));
         }
 
-        self.state.cursor = Some(cursor);
-        self.is_changed = true;
+        for record in skipped {
+            self.apply_turn_ending(cursor, record, filter);
+        }
     }
 
     /// Adds the events for the records after the cursor. Removes the cursor if its transcript is gone or has shrunk.
@@ -179,8 +171,7 @@ impl LockedSession<'_> {
         self.is_changed |= end != cursor.offset;
         cursor.offset = end;
 
-        cursor.hide_skipped_goal(&take_unobserved_turns(&mut activity), filter);
-        remove_excess_messages(&mut activity);
+        self.skip_records(&mut cursor, &take_unobserved_turns(&mut activity), filter);
 
         for record in &activity {
             match record {
@@ -189,8 +180,9 @@ impl LockedSession<'_> {
                     self.start_goal_run(&mut cursor, &turn.turn_id, filter);
                 }
                 CodexActivity::TaskStarted(_) => {}
-                CodexActivity::TaskComplete { turn_id } => self.end_turn(&cursor, turn_id, "run.finished", filter),
-                CodexActivity::TurnAborted { turn_id } => self.end_turn(&cursor, turn_id, "run.cancelled", filter),
+                CodexActivity::TaskComplete { .. } | CodexActivity::TurnAborted { .. } => {
+                    self.apply_turn_ending(&cursor, record, filter);
+                }
                 CodexActivity::ItemCompleted { turn_id, item: CompletedItem::AgentMessage(message) } => {
                     self.publish_commentary(&mut cursor, turn_id, message, filter);
                 }
@@ -218,8 +210,9 @@ impl LockedSession<'_> {
         }
     }
 
-    /// Ends the run of a turn that has failed. A goal's run that no hook has ended gets an event of this `kind`.
-    fn end_turn(&mut self, cursor: &TranscriptCursor, turn: &str, kind: &str, filter: ContentFilter<'_>) {
+    /// If the record ends a turn, ends the runs that have failed, and a goal's run that no hook has ended.
+    fn apply_turn_ending(&mut self, cursor: &TranscriptCursor, record: &CodexActivity, filter: ContentFilter<'_>) {
+        let Some((turn, kind)) = turn_ending(record) else { return };
         self.end_failed_runs(filter);
 
         if cursor.goal_turn.as_deref() == Some(turn)
@@ -282,8 +275,15 @@ fn take_unobserved_turns(activity: &mut Vec<CodexActivity>) -> Vec<CodexActivity
     activity.drain(..=start.max(end)).collect()
 }
 
-fn remove_excess_messages(activity: &mut Vec<CodexActivity>) {
-    let is_message = |record: &CodexActivity| matches!(record, CodexActivity::ItemCompleted { .. });
-    let excess = activity.iter().filter(|record| is_message(record)).count().saturating_sub(MESSAGES_MAX);
-    activity.extract_if(.., |record| is_message(record)).take(excess).for_each(drop);
+/// Returns whether the session ends, or the last turn has begun and ended unread and the hook is not that turn's own.
+fn may_end_unobserved(activity: &[CodexActivity], input: &HookInput<'_>) -> bool {
+    if input.name == "SessionEnd" {
+        return true;
+    }
+    let Some(CodexActivity::TaskStarted(last)) = activity.iter().rfind(|record| is_turn_start(record)) else {
+        return false;
+    };
+
+    let has_ended = activity.iter().filter_map(turn_ending).any(|(turn, _)| turn == last.turn_id);
+    has_ended && input.turn_id().as_ref() != Some(&last.turn_id)
 }
