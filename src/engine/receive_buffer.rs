@@ -9,7 +9,8 @@
 //! fill at once. A shrunk buffer is restored when its peer uploads again.
 //!
 //! Buffers shrink at no other time, because the kernel then drops data that it has invited the peer to send. An idle
-//! peer must retransmit its next burst if that outruns the relay, and a busy one would stall for seconds.
+//! peer must retransmit its next burst if that outruns the relay, which costs 200 ms nearby and over a second at a
+//! distance. A busy one would stall for seconds.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;

@@ -83,7 +83,8 @@ impl SourceCounts {
 pub(super) struct WaitingBytes {
     counts: SourceCounts,
     limit: usize,
-    /// The limit, plus the uploads that may still finish once it is reached, plus one guaranteed share.
+    /// From this total, short uploads pause too. It is the limit, plus the uploads that may still finish once it is
+    /// reached (twice `AEP_MAX_BODY`), plus one guaranteed share (an eighth of the limit).
     overfull_bytes: usize,
     /// For each source, the time in milliseconds at which it last freed memory while the limit was reached.
     progress_at: [AtomicU64; SOURCES],

@@ -24,8 +24,9 @@ struct CoreBytes {
 #[derive(Debug)]
 pub(super) struct CoreOutput {
     cores: Box<[CoreBytes]>,
-    /// The bytes that stay in a core's delivery blocks when the engine frees some.
+    /// The bytes that stay in a core's delivery blocks when the engine frees some: 3/4 of `AEP_DELIVERY_BYTES`.
     block_bytes: usize,
+    /// The limit on the spill of all cores: 3/8 of `AEP_BACKLOG_BYTES`, including the reserve.
     spill_bytes_max: usize,
 }
 

@@ -120,6 +120,7 @@ impl ConnectionMut<'_> {
     }
 
     /// Returns the decoded bytes of the current upload, if its declared length is at most [`ALLOWANCE_BYTES`].
+    /// That needs a `Content-Length` or an unfragmented message.
     fn content_bytes_of_short_upload(&self) -> Option<usize> {
         match &self.conn.protocol {
             ProtocolState::Http(http) if http.is_receiving_short_body(ALLOWANCE_BYTES) => Some(http.body_bytes()),

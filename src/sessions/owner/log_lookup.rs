@@ -76,6 +76,8 @@ pub fn read_event(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: 
         }
     }
 
+    // Retries, work queue tasks, replays and resumed streams have no publisher to slow down, so each of their large
+    // events needs room in the output window, however few copies it has.
     if let Some(bytes @ LARGE_BYTES..) = bytes
         && !session.viewers.is_empty()
         && !state.book.admit_output(of, bytes, at.now)

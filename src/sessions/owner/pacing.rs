@@ -61,6 +61,7 @@ impl SessionOwner {
         self.state.shared.waiting_events.set_spare_bytes(self.state.core, spare);
     }
 
+    /// Returns the waiting bytes from which large POSTs are held: half a fan-out lane, which is 1 MiB by default.
     fn backpressure_threshold_bytes(&self) -> usize {
         self.state.shared.limits.fanout_bytes_max() / 2
     }

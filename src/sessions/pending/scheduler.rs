@@ -167,7 +167,8 @@ where
         })
     }
 
-    /// Returns whether an outage explains a worker's one or two failures.
+    /// Returns whether an outage explains a worker's one or two failures. It may then take last retries, although a
+    /// healthier worker with capacity is still preferred.
     fn are_failures_explained_by_outage(&self, worker: &QueueWorker) -> bool {
         worker.health() == WorkerHealth::Failed
             && worker.is_unhealthy_from_rejections()

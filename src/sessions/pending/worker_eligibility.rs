@@ -1,4 +1,11 @@
 //! Decides which task a worker of a shared queue may take (protocol §5). `worker_tracking.rs` keeps the workers' records.
+//!
+//! A last attempt goes only where it can start and finish, even if it must wait beside a worker with capacity:
+//!
+//! - A *suspect* is a task that was held in a crash or by a silent worker. It never runs beside another last attempt.
+//! - A new worker may freeze, or do one task and exit. It is on *probation*, and gets a last attempt only while it
+//!   holds no task and has answered none. Probation ends [`EXIT_TIME`] after its first answer, at its second answer,
+//!   or with progress on two tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -15,6 +22,7 @@ const AT_RISK_MAX: usize = 32;
 const AT_RISK_ON_PROBATION_MAX: usize = 4;
 /// From this many failures in a row, a worker pauses for a second. Each further failure doubles the pause.
 const FAILURES_BEFORE_PAUSE: usize = 3;
+/// The longest pause is 64 seconds. It counts from the last failure, and delays only retries and last attempts.
 const PAUSE_DOUBLINGS_MAX: usize = 6;
 pub(super) const COUNTED_FAILURES_MAX: usize = FAILURES_BEFORE_PAUSE + PAUSE_DOUBLINGS_MAX;
 
@@ -61,7 +69,7 @@ pub(super) struct QueueWorker {
     /// The send order of its newest task.
     pub(super) last_order: u64,
     pub(super) is_named: bool,
-    /// The checksums of the first few tasks that it rejected or let time out since its last ack.
+    /// The checksums of the first few different tasks that it rejected or let time out since its last ack.
     pub(super) failed_tasks: Vec<u32>,
     /// Its latest attempt ended with a retryable nack.
     pub(super) has_rejected: bool,
@@ -198,7 +206,10 @@ impl QueueWorker {
         self.probation_ends.is_some_and(|end| !end.is_due(now))
     }
 
-    /// Returns whether an explicit `prefetch` overrides its probation, so that last attempts run in parallel.
+    /// Returns whether an explicit `prefetch` above 1 overrides its probation, so that last attempts run in parallel.
+    ///
+    /// That holds for a healthy worker before its first answer, except for suspects and while the fleet's `prefetch` is
+    /// doubted. A worker that has reported progress gets single-attempt tasks in any case.
     fn may_prefetch_last_attempts(&self, risk: AttemptRisk, prefetch: usize, is_prefetch_doubted: bool) -> bool {
         if !(2..usize::MAX).contains(&prefetch) {
             return false;

@@ -37,7 +37,8 @@ pub(super) struct WorkerFleet {
     /// The crashes that a new worker starts with, because a worker in a crash loop may have a new name each time.
     pub(super) crashes: u8,
     pub(super) replacement_due: Option<Deadline>,
-    /// A process exited after one answer and abandoned other tasks, so the next may not use its `prefetch` either.
+    /// A process exited after one answer and abandoned other tasks, so the next may not use its `prefetch` either. The
+    /// doubt ends when a new worker answers, or reports progress on, two tasks.
     pub(super) is_prefetch_doubted: bool,
     /// Until then, a lease may have more than its ack timeout left.
     pub(super) long_leases_until: Option<Deadline>,

@@ -138,7 +138,8 @@ impl SessionTable {
         self.shared.limits.session_bytes_max / self.shared.owners.cores() / COPIES_DIVISOR
     }
 
-    /// Returns the limit for the copies of paced events, which has room for the largest event.
+    /// Returns the limit for the copies of paced events: an eighth of the core's session memory, plus `AEP_MAX_BODY` so
+    /// that the largest event fits. At this limit, sessions get their turns without waiting for slow streams.
     pub(crate) fn paced_held_bytes_max(&self) -> usize {
         self.held_bytes_max() + self.shared.limits.body_bytes_max
     }

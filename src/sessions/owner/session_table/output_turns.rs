@@ -21,8 +21,8 @@ use crate::sessions::output_window::LARGE_BYTES;
 /// A turn ends with the event that reaches this many bytes.
 const TURN_BYTES: usize = 64 << 10;
 
-/// Returns whether the copies of an event for `subscriptions` must fit in the output window. Backpressure on publishers
-/// is enough for an event with few copies.
+/// Returns whether the copies of a new event for this core's `subscriptions` must fit in the output window.
+/// Backpressure on publishers is enough if the further copies take less than [`HEAVY_BYTES`].
 pub(crate) fn needs_pacing(event: &SessionEvent, subscriptions: usize) -> bool {
     let bytes = event.json().len();
     bytes >= LARGE_BYTES && bytes * subscriptions.saturating_sub(1) >= HEAVY_BYTES
