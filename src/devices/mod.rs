@@ -48,7 +48,6 @@ use crate::protocol::leased_protocol::{LEASE_LOST, Leasable, LeasedRoutes};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
-use crate::protocol::routes::Path;
 use crate::protocol::shares::DEVICES;
 use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
@@ -64,7 +63,7 @@ use crate::wire::json::{MemberSpan, ObjectWriter};
 use crate::wire::url::Target;
 
 pub use crate::devices::compat::root::*;
-use api::{ApiRoute, DeviceEndpoint, UncheckedRequest};
+use api::{ApiRoute, UncheckedRequest};
 use context::OwnerContext;
 use error::DeviceClose;
 use frame::Sender;
@@ -400,32 +399,8 @@ fn send_to_core(out: &mut dyn Post<DeviceMail>, to: CoreId, mail: DeviceMail) {
 
 impl Protocol for Devices {
     type Mail = DeviceMail;
-    type Endpoint = DeviceEndpoint;
 
-    fn paths(&self) -> &'static [Path<DeviceEndpoint>] {
-        &api::legacy_endpoint::PATHS
-    }
-
-    fn on_request(
-        &mut self,
-        out: &mut dyn Post<DeviceMail>,
-        conn: ConnId,
-        endpoint: DeviceEndpoint,
-        request: &Request<'_>,
-    ) -> Verdict {
-        self.serve(out, conn, endpoint.into(), request, None)
-    }
-
-    fn on_scoped_request(
-        &mut self,
-        out: &mut dyn Post<DeviceMail>,
-        conn: ConnId,
-        endpoint: DeviceEndpoint,
-        request: &Request<'_>,
-        principal: &Arc<Principal>,
-    ) -> Verdict {
-        self.serve(out, conn, endpoint.into(), request, Some(principal))
-    }
+    crate::protocol::compat::released_routing!(compat::endpoints::DeviceEndpoint, compat::endpoints::PATHS);
 
     fn refusal(&self, refused: Refused) -> Response {
         refusal::rejection_response(refused)

@@ -130,15 +130,8 @@ impl Timeline {
         self.due
     }
 
-    /// Queues an update, replacing an older version of the same thread.
-    ///
-    /// # Errors
-    /// A queued update has the same version but a different snapshot. The queue is then emptied.
-    pub fn push(&mut self, update: Arc<TimelineUpdate>, now: Now, limits: &DeviceLimits) -> Result<(), Conflict> {
-        self.push_counting_drops(update, now, limits).map(drop)
-    }
-
-    /// Queues an update like [`Timeline::push`], and returns how many updates were dropped to stay within the limits.
+    /// Queues an update, replacing an older version of the same thread. Returns how many updates were dropped to stay
+    /// within the limits. Fails, and empties the queue, if a queued update has the same version but another snapshot.
     pub(super) fn push_counting_drops(
         &mut self,
         update: Arc<TimelineUpdate>,

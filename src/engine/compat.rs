@@ -1,4 +1,4 @@
-//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+//! Released names and functions that only other programs use.
 
 #![allow(missing_docs, reason = "each method is documented under its current name")]
 
@@ -35,3 +35,21 @@ impl Admits {
         Self::for_queue_size(bytes, bytes_max)
     }
 }
+
+/// Defines the released method of `Service` that nothing calls.
+macro_rules! unused_service_methods {
+    () => {
+        /// Is never called. [`Service::on_mail`] handles all messages.
+        fn on_extra_mail(&mut self, _out: &mut dyn Post<Self::Mail>, _from: CoreId, _mail: std::convert::Infallible) {}
+    };
+}
+
+/// Defines the released method of `Post` that nothing calls.
+macro_rules! unused_post_methods {
+    () => {
+        /// Cannot be called.
+        fn mail_extra(&mut self, _to: CoreId, _lane: std::convert::Infallible, _mail: std::convert::Infallible) {}
+    };
+}
+
+pub(super) use {unused_post_methods, unused_service_methods};

@@ -1,8 +1,8 @@
-//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+//! Released names and functions that only other programs use.
 
 #![allow(missing_docs, reason = "each method is documented under its current name")]
 
-use crate::limits::{Limits, QueueShare};
+use crate::limits::{Limits, MemoryBudget, QueueShare};
 
 pub mod root {
     pub use crate::limits::QueueShare as Room;
@@ -24,5 +24,13 @@ impl Limits {
     #[must_use]
     pub fn connection_remembered_bytes_max(&self) -> usize {
         self.connection_subscription_bytes_max()
+    }
+}
+
+impl MemoryBudget {
+    /// Returns each purpose with its bytes.
+    #[must_use]
+    pub fn items(&self) -> &[(&'static str, usize)] {
+        &self.items
     }
 }

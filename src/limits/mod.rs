@@ -477,12 +477,6 @@ pub struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// Returns each purpose with its bytes.
-    #[must_use]
-    pub fn items(&self) -> &[(&'static str, usize)] {
-        &self.items
-    }
-
     /// Returns the saturating sum.
     #[must_use]
     pub fn total_bytes(&self) -> usize {

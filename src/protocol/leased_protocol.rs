@@ -459,5 +459,5 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
         }
     }
 
-    super::legacy_adapters::unused_methods!();
+    super::compat::unused_methods!();
 }

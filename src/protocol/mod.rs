@@ -21,7 +21,6 @@
 //! | [`leased_protocol`] | Running a protocol only while the relay holds a lease |
 //! | [`principal`] | The grants of a scoped token |
 //! | [`moment`] | One reading of both clocks |
-//! | [`legacy_adapters`] | Adapters for released items that the server does not use |
 //!
 //! # Adding a protocol
 //!
@@ -336,12 +335,11 @@
 pub(crate) mod ack_barrier;
 pub(crate) mod body;
 pub(crate) mod broadcast_group;
-mod compat;
+pub(crate) mod compat;
 pub(crate) mod conn_map;
 pub(crate) mod core_ownership;
 pub(crate) mod inbound_queue;
 pub(crate) mod leased_protocol;
-pub(crate) mod legacy_adapters;
 pub mod moment;
 pub(crate) mod paging;
 pub mod principal;
@@ -519,7 +517,7 @@ pub trait Protocol {
     /// Sends closing messages at the end of a shutdown ([`Service::on_goodbye`]).
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
 
-    legacy_adapters::unused_methods!();
+    compat::unused_methods!();
 }
 
 /// Returns the [`ClientIdentity::filter`] of a connection that follows one session.

@@ -1,4 +1,4 @@
-//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+//! Released names and functions that only other programs use.
 
 #![allow(missing_docs, reason = "each method is documented under its current name")]
 
@@ -6,6 +6,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::base::time::Now;
+use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
 use crate::relay::buffer::{Admission, CatchUpCursor, Marks, NewEvent, ReplayCursor, SessionBuffer};
 use crate::relay::directory::{BufferOrTombstone, SessionId, WriteOutcome};
@@ -19,6 +20,11 @@ pub mod buffer {
 pub mod capture {
     pub use crate::relay::capture::FieldRewrite as Below;
     pub use crate::relay::capture::sensitive_fields as fields;
+
+    /// Returns the registered event types in sorted order.
+    pub fn registered_types() -> impl Iterator<Item = &'static str> {
+        crate::relay::capture::TYPES.iter().map(|(kind, _)| *kind)
+    }
 }
 
 pub mod event {
@@ -143,5 +149,19 @@ impl Shared {
     #[must_use]
     pub fn refuses_to_remember(&self, more: usize, now: Now) -> bool {
         self.should_reject_memory_reservation(more, now)
+    }
+}
+
+impl Shared {
+    /// Returns the core that has the least recently written session, and that session's tick.
+    #[must_use]
+    pub fn oldest(&self) -> Option<(CoreId, u64)> {
+        self.oldest_session_of_principal(None, None)
+    }
+
+    /// Returns the core and tick of the least recently written session on any core but `except`.
+    #[must_use]
+    pub fn oldest_elsewhere(&self, except: CoreId) -> Option<(CoreId, u64)> {
+        self.oldest_session_of_principal(None, Some(except))
     }
 }

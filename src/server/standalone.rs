@@ -25,16 +25,11 @@ const LOG_TARGET: &str = "aep_relay::server";
 /// What the signal handlers act on. They wait until startup has set it.
 type SignalTargets = OnceLock<(Arc<ShutdownControl>, Arc<ConfigReloader>)>;
 
-/// Serves until a signal or an operator stops the relay. Returns exit status 0 after a clean shutdown, 2 if the scoped
-/// tokens are misconfigured, and 1 if startup otherwise failed, the drain timed out or the snapshot could not be
-/// written.
-#[must_use]
-pub fn run(config: Config) -> ExitCode {
-    serve_until_shutdown(config, |_| Ok(String::new()))
-}
-
-/// Starts the log, then serves like [`run`]. `on_ready` is called once clients can connect. The text that it returns is
-/// printed after the startup message; an error from it fails the startup.
+/// Starts the log, then serves until a signal or an operator stops the relay. `on_ready` is called once clients can
+/// connect. The text that it returns is printed after the startup message; an error from it fails the startup.
+///
+/// Returns exit status 0 after a clean shutdown, 2 if the scoped tokens are misconfigured, and 1 if startup otherwise
+/// failed, the drain timed out or the snapshot could not be written.
 #[must_use]
 pub fn run_with_log(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
     preallocate_descriptor_table(config.limits.connections_max);
@@ -48,7 +43,10 @@ pub fn run_with_log(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Res
     status
 }
 
-fn serve_until_shutdown(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
+pub(super) fn serve_until_shutdown(
+    config: Config,
+    on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>,
+) -> ExitCode {
     if let Err(error) = auth::check_auth_config(&config) {
         log::write_unfiltered(format_args!("aep-relay: {error}"));
         return ExitCode::from(2);

@@ -48,7 +48,6 @@ use crate::protocol::inbound_queue::{InboundQueue, IterationLimits};
 use crate::protocol::leased_protocol::{LEASE_LOST, Leasable, LeasedRoutes};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::{Principal, TokenLapse};
-use crate::protocol::routes::Path;
 use crate::protocol::shares::SESSIONS;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request, session_filter_excerpt};
 use crate::store::StoreHandle;
@@ -59,7 +58,7 @@ use crate::wire::json::ObjectWriter;
 pub use crate::sessions::compat::root::*;
 use admin::Admin;
 use admin::lists::{AdminList, ListRequest};
-use endpoints::{SessionEndpoint, SessionRoute};
+use endpoints::SessionRoute;
 use event::EventReader;
 use mail::mail_decoding::{DecodedMail, MailForClients, MailForOwner, SizedMessage};
 use mail::notice::{SessionNotice, StreamOptions};
@@ -335,32 +334,8 @@ fn send_response_if_any(out: &mut dyn Outbox, answer: Option<(ConnId, Response)>
 
 impl Protocol for Sessions {
     type Mail = SessionMail;
-    type Endpoint = SessionEndpoint;
 
-    fn paths(&self) -> &'static [Path<SessionEndpoint>] {
-        &endpoints::released_routes::PATHS
-    }
-
-    fn on_request(
-        &mut self,
-        out: &mut dyn Post<SessionMail>,
-        conn: ConnId,
-        endpoint: SessionEndpoint,
-        request: &Request<'_>,
-    ) -> Verdict {
-        self.serve(out, conn, endpoint.into(), request, None)
-    }
-
-    fn on_scoped_request(
-        &mut self,
-        out: &mut dyn Post<SessionMail>,
-        conn: ConnId,
-        endpoint: SessionEndpoint,
-        request: &Request<'_>,
-        principal: &Arc<Principal>,
-    ) -> Verdict {
-        self.serve(out, conn, endpoint.into(), request, Some(principal))
-    }
+    crate::protocol::compat::released_routing!(compat::endpoints::SessionEndpoint, compat::endpoints::PATHS);
 
     fn refusal(&self, refused: Refused) -> Response {
         error::rejection_response(refused)

@@ -151,11 +151,6 @@ impl PostIntake {
         self.awaiting_body.remove(conn);
     }
 
-    /// Queues a received body for parsing.
-    pub fn queue_body(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>) {
-        self.queue_uploaded_body(conn, kind, body, None);
-    }
-
     /// Queues a received body for parsing. `paused_at` is when the relay first paused its upload, if it did.
     pub(super) fn queue_uploaded_body(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>, paused_at: Option<Now>) {
         let Some(session) = self.awaiting_body.remove(conn) else { return };

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use crate::base::time::{Deadline, Now, whole_ms};
+use crate::base::time::{Deadline, whole_ms};
+pub use crate::sessions::compat::recovery::*;
 use crate::store::{
     ENDED_KEPT_MS, Edit, LeaseRow, PendingRow, PolicyRow, RecoveredSessions, RecoveredState, RejectionRow, SessionRow,
-    SessionStateRow, StoreError, SubscriptionRow,
+    SessionStateRow, SubscriptionRow,
 };
 use crate::wire::json;
 
@@ -32,21 +33,8 @@ use super::pending::{Nack, Pending, PendingKey};
 use super::relay_events::REPLAY_WINDOW;
 use crate::protocol::moment::{Moment, unix_millis};
 
-/// Restores each core's sessions, subscriptions and pending deliveries. `cores` must hold all cores, in order.
-///
-/// # Errors
-/// The database cannot be read.
-pub fn recover(
-    each_pending: impl FnOnce(&mut dyn FnMut(PendingRow)) -> Result<(), StoreError>,
-    found: RecoveredSessions,
-    cores: &mut [Sessions],
-    time: SystemTime,
-) -> Result<(), StoreError> {
-    recover_with_state(each_pending, found, RecoveredState::default(), cores, Moment { now: Now(0), time })
-}
-
-/// Restores everything that [`recover`] does, and also session states, leases, nacks, recent events and the age of
-/// replayable history. All restored timers count from `at`.
+/// Restores each core's sessions and their states, subscriptions, pending deliveries, leases, nacks, recent events and
+/// the age of replayable history. `cores` must hold all cores, in order. All restored timers count from `at`.
 pub(crate) fn recover_with_state<E>(
     each_pending: impl FnOnce(&mut dyn FnMut(PendingRow)) -> Result<(), E>,
     mut found: RecoveredSessions,

@@ -175,11 +175,6 @@ impl Announcer {
 }
 
 /// Returns the payload of `session.ready`, `capabilities.declared` and `capabilities.changed`.
-#[must_use]
-pub fn capabilities(session: &str, heartbeat: Duration, body_bytes_max: usize) -> Vec<u8> {
-    versioned_capabilities_payload(EnvelopeVersion::V01, session, heartbeat, body_bytes_max)
-}
-
 pub(crate) fn versioned_capabilities_payload(
     version: EnvelopeVersion,
     session: &str,
@@ -210,12 +205,7 @@ pub(crate) fn versioned_capabilities_payload(
     payload.finish()
 }
 
-/// Returns the payload of `subscription.created`.
-#[must_use]
-pub fn subscription_created_payload(subscription: &str, filter: &[u8], created_at: &str) -> Vec<u8> {
-    subscription_created_members(subscription, filter, created_at).finish()
-}
-
+/// Begins the payload of `subscription.created`.
 pub(crate) fn subscription_created_members(subscription: &str, filter: &[u8], created_at: &str) -> ObjectWriter {
     let mut payload = ObjectWriter::with_capacity(filter.len() + 128);
     payload.string("subscription_id", subscription);
@@ -225,12 +215,7 @@ pub(crate) fn subscription_created_members(subscription: &str, filter: &[u8], cr
     payload
 }
 
-/// Returns the payload of `subscription.rejected`.
-#[must_use]
-pub fn subscription_rejected_payload(filter: &[u8], fault: &SessionProtocolError) -> Vec<u8> {
-    subscription_rejected_members(filter, fault).finish()
-}
-
+/// Begins the payload of `subscription.rejected`.
 pub(crate) fn subscription_rejected_members(filter: &[u8], fault: &SessionProtocolError) -> ObjectWriter {
     let mut payload = ObjectWriter::with_capacity(filter.len() + 256);
     payload.raw("subscription_id", b"null");
@@ -256,12 +241,6 @@ pub fn redelivered_payload(event: &str, subscription: &str, attempt: u32) -> Vec
     payload.string("subscription_id", subscription);
     payload.number("attempt", u64::from(attempt));
     payload.finish()
-}
-
-/// Returns the payload of `event.replayed`.
-#[must_use]
-pub fn replayed_payload(from: &str, to: &str, events: u64) -> Vec<u8> {
-    replayed_payload_with_gap(from, to, events, None)
 }
 
 /// Returns the payload of `event.replayed`. If `earliest` is given, the payload reports a gap that ends at that cursor.
@@ -312,13 +291,7 @@ pub struct DeadLetterNotice<'a> {
 }
 
 impl DeadLetterNotice<'_> {
-    /// Returns the payload of `event.dead_lettered`.
-    #[must_use]
-    pub fn payload(&self) -> Vec<u8> {
-        self.payload_with_sequence(None)
-    }
-
-    /// Returns the payload with the event's sequence, if the session's log has the event.
+    /// Returns the payload of `event.dead_lettered`, with the event's sequence if the session's log has the event.
     pub(crate) fn payload_with_sequence(&self, sequence: Option<u64>) -> Vec<u8> {
         let mut payload = ObjectWriter::with_capacity(self.original.len() + 2 * self.error.len() + 384);
         payload.string("original_event_id", self.event);

@@ -69,11 +69,8 @@ impl StoreHandle {
     /// The `kept` edits are applied after the `posted` ones. If the commit fails, the posted edits are dropped, and the
     /// kept edits, except for [`Edit::Attempt`], are retried until they succeed. A kept edit must therefore be safe to
     /// apply after later posted edits.
-    pub fn commit(&self, core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>) {
-        self.commit_with_delivery_edits(core, ticket, posted, kept, Vec::new());
-    }
-
-    /// Queues edits like [`Self::commit`], with `delivery_edits` in the same transaction.
+    ///
+    /// The `delivery_edits` belong to the same transaction.
     pub(crate) fn commit_with_delivery_edits(
         &self,
         core: CoreId,

@@ -140,17 +140,6 @@ impl OpenStore {
         self.backend.database().query(query).map_err(|error| self.backend.error_with_database_path(error))
     }
 
-    /// Runs a query on the calling thread.
-    ///
-    /// # Errors
-    /// The database cannot be read.
-    pub fn run_query(&self, question: &DeliveryQuery) -> Result<QueryResult, StoreError> {
-        self.backend
-            .database()
-            .run_delivery_query(question)
-            .map_err(|error| self.backend.error_with_database_path(error))
-    }
-
     /// Commits one change on the calling thread.
     ///
     /// # Errors

@@ -1,10 +1,13 @@
-//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+//! Released names and functions that only other programs use.
 
 #![allow(missing_docs, reason = "each method is documented under its current name")]
 
+use crate::limits::Limits;
+use crate::wire::Decoded;
+use crate::wire::http1::head::{HeadLimits, decode_head};
 use crate::wire::http1::{RequestHead, StreamFraming, Version};
 use crate::wire::json::{Kind, Value, ValueWalk};
-use crate::wire::websocket::{Handshake, MessageDecoder};
+use crate::wire::websocket::{CloseCode, Handshake, MessageDecoder};
 
 pub mod http1 {
     pub use crate::wire::http1::head_error as fault;
@@ -30,6 +33,21 @@ pub mod url {
 
 pub mod websocket {
     pub use crate::wire::websocket::WebSocketError as Fault;
+}
+
+pub mod websocket_frame {
+    use crate::wire::Decoded;
+    use crate::wire::websocket::WebSocketError;
+    use crate::wire::websocket::frame::{FrameHead, Opcode, decode_head_with_compression};
+
+    /// Decodes the header of an uncompressed client frame. `admit` checks the opcode and the payload length.
+    #[must_use]
+    pub fn decode_head<E: From<WebSocketError>>(
+        bytes: &[u8],
+        admit: impl Fn(Opcode, u64) -> Result<(), E>,
+    ) -> Decoded<FrameHead, E> {
+        decode_head_with_compression(bytes, false, admit)
+    }
 }
 
 pub mod websocket_close {
@@ -79,4 +97,23 @@ impl MessageDecoder {
     pub fn read_past_messages(&mut self) {
         self.start_discarding_messages();
     }
+}
+
+impl<'a> RequestHead<'a> {
+    /// Decodes a complete head with the default limits. Returns `None` if it is incomplete or invalid.
+    #[must_use]
+    pub fn decode_whole(bytes: &'a [u8]) -> Option<Self> {
+        match decode_head(bytes, &HeadLimits::from(&Limits::default())) {
+            Decoded::Done { value, .. } => Some(value),
+            Decoded::Need | Decoded::Invalid(_) => None,
+        }
+    }
+}
+
+impl CloseCode {
+    /// A normal close.
+    pub const NORMAL: Self = Self(1000);
+
+    /// An unexpected server error.
+    pub const INTERNAL_ERROR: Self = Self(1011);
 }

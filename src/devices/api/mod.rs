@@ -3,8 +3,6 @@
 //! Identifying the caller takes a database query, so a request is kept as an [`UncheckedRequest`] and validated once
 //! the caller is known.
 
-pub(super) mod legacy_endpoint;
-
 use std::borrow::Cow;
 
 use crate::engine::service::Response;
@@ -23,7 +21,6 @@ use super::frame::object::{FlatObject, decode_string_lossy};
 use super::mail::DeviceMail;
 
 pub use crate::devices::compat::api::*;
-pub use legacy_endpoint::DeviceEndpoint;
 
 /// An HTTP endpoint of the device relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use crate::store::accounts::rows::{DeviceKind, DeviceStateChange, is_storable_te
 use crate::wire::json::{Kind, Value};
 
 use super::object::{FlatObject, decode_string, decode_string_lossy};
-use super::{Content, FrameError, FrameErrorCode, FrameRejection, InvalidField, Sender, TextEdit};
+use super::{Content, FrameErrorCode, FrameRejection, InvalidField, Sender, TextEdit};
 pub use crate::devices::compat::frame_event::*;
 
 /// Maximum length of a session name, in bytes.
@@ -82,16 +82,12 @@ impl EventType {
         }
     }
 
-    /// Parses the payload, which begins at offset `start` of its frame.
-    ///
-    /// # Errors
-    /// The payload is invalid.
-    pub fn read(self, payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit), FrameError> {
-        self.parse(payload, start).map_err(|rejection| rejection.error)
-    }
-
-    /// Like [`read`](Self::read), but an error names the invalid field.
-    pub(super) fn parse(self, payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit), FrameRejection> {
+    /// Parses the payload, which begins at offset `start` of its frame. An error names the invalid field.
+    pub(in crate::devices) fn parse(
+        self,
+        payload: &FlatObject<'_>,
+        start: usize,
+    ) -> Result<(Content, TextEdit), FrameRejection> {
         let content = match self {
             Self::Update => return parse_timeline_update(payload, start),
             Self::Interest => Content::Interest(parse_session_id(payload)?, required_boolean(payload, "active")?),

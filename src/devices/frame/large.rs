@@ -7,7 +7,7 @@ use crate::wire::json::SlicedScan;
 
 use super::event::EventType;
 use super::object::{FlatObject, MEMBERS_MAX};
-use super::{Content, FrameError, FrameErrorCode, FrameRejection, InvalidField, Sender, TextEdit, TopLevelFrame};
+use super::{Content, FrameErrorCode, FrameRejection, InvalidField, Sender, TextEdit, TopLevelFrame};
 
 /// A frame above this size is parsed in slices.
 pub const LARGE_BYTES: usize = 256 << 10;
@@ -41,15 +41,7 @@ impl LargeFrame {
         self.text
     }
 
-    /// Parses up to `budget` more bytes. Returns `None` until the frame is complete.
-    ///
-    /// # Errors
-    /// The frame is invalid, or `sender` may not send it.
-    pub fn parse_more(&mut self, sender: &Sender, budget: usize) -> Result<Option<(Content, TextEdit)>, FrameError> {
-        self.parse_more_with_field_errors(sender, budget).map_err(|rejection| rejection.error)
-    }
-
-    /// Like [`parse_more`](Self::parse_more), but an error names the invalid field.
+    /// Parses up to `budget` more bytes. Returns `None` until the frame is complete. An error names the invalid field.
     pub(in crate::devices) fn parse_more_with_field_errors(
         &mut self,
         sender: &Sender,

@@ -78,20 +78,9 @@ impl Calls {
         Some(call)
     }
 
-    /// Matches a desktop's reply to its call, without checking the call's timeout. Returns the calling phone, or `None`
-    /// if that connection has no such call or the reply is for another phone.
-    pub fn match_reply(
-        &mut self,
-        desktop: (DeviceId, Address),
-        id: CallId,
-        is_final: bool,
-        is_for: impl FnOnce(DeviceId) -> bool,
-    ) -> Option<DeviceId> {
-        self.match_reply_unless_timed_out(Now(0), desktop, id, is_final, is_for)
-    }
-
-    /// Matches a reply like [`Calls::match_reply`], but returns `None` if the call has timed out by `now`.
-    pub(super) fn match_reply_unless_timed_out(
+    /// Matches a desktop's reply to its call. Returns the calling phone, or `None` if that connection has no such call,
+    /// the reply is for another phone, or the call has timed out by `now`.
+    pub(in crate::devices) fn match_reply_unless_timed_out(
         &mut self,
         now: Now,
         desktop: (DeviceId, Address),
@@ -108,13 +97,8 @@ impl Calls {
         Some(phone)
     }
 
-    /// Ends the calls sent to a desktop's connection, and returns each call with its phone.
-    pub fn interrupt(&mut self, desktop: DeviceId, at: Address) -> Vec<(DeviceId, CallId)> {
-        self.interrupt_omitting_timed_out(Now(0), desktop, at)
-    }
-
-    /// Ends calls like [`Calls::interrupt`], but does not return those that have timed out by `now`.
-    pub(super) fn interrupt_omitting_timed_out(
+    /// Ends the calls sent to a desktop's connection. Returns each call with its phone, unless it has timed out by `now`.
+    pub(in crate::devices) fn interrupt_omitting_timed_out(
         &mut self,
         now: Now,
         desktop: DeviceId,

@@ -16,7 +16,6 @@ mod send_lane;
 
 use std::any::Any;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -212,8 +211,7 @@ pub trait Service {
     /// messages in a shutdown. The engine repeats the call until it returns [`Work::Idle`]. Queued data is still sent.
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
 
-    /// Is never called, and remains for compatibility. [`Service::on_mail`] handles all messages.
-    fn on_extra_mail(&mut self, _out: &mut dyn Post<Self::Mail>, _from: CoreId, _mail: Infallible) {}
+    super::compat::unused_service_methods!();
 }
 
 /// A client's identity, as declared by the client.
@@ -822,6 +820,6 @@ pub trait Post<M> {
         let cores = (0..).map(CoreId).take(self.out().cores());
         cores.map(|core| self.ingest_room(core, group)).fold(Admits::Everything, Admits::min)
     }
-    /// Cannot be called, and remains for compatibility.
-    fn mail_extra(&mut self, _to: CoreId, _lane: Infallible, _mail: Infallible) {}
+
+    super::compat::unused_post_methods!();
 }

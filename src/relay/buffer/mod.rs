@@ -14,17 +14,19 @@
 //! - A [`PoolFull`] error leaves the session's events unchanged.
 //! - Admission is O(1) for an event that sorts last, as nearly all do.
 
+mod compat;
 mod entry;
 mod entry_table;
 mod fingerprints;
 #[cfg(test)]
 mod model_tests;
-mod paging;
 mod record_log;
+mod scan;
 mod watermarks;
 
-pub(crate) use paging::ScanOrder;
-pub use paging::{CatchUpCursor, PageCursor, PageEnd, ReplayCursor, StoredEvent};
+pub use compat::{CatchUpCursor, PageCursor, PageEnd, ReplayCursor};
+pub(crate) use scan::ScanOrder;
+pub use scan::StoredEvent;
 pub use watermarks::Marks;
 pub(crate) use watermarks::{EventSortKey, agent_hash};
 
@@ -232,12 +234,6 @@ impl SessionBuffer {
         }
         self.log.clear(pool);
         self.marks
-    }
-
-    /// Returns the earliest available position if a resume from `from` may have a gap.
-    #[must_use]
-    pub fn earliest_position_if_gap(&self, from: Position) -> Option<Position> {
-        if self.marks.may_have_gap_after(from) { self.earliest() } else { None }
     }
 
     /// Returns the lowest buffered position or, without one, the position after the highest ever admitted.

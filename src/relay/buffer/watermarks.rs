@@ -160,12 +160,6 @@ impl Marks {
         self.highest_admitted.map(next_position)
     }
 
-    /// Returns the position to report if a resume from `from` may have a gap and no event is buffered.
-    #[must_use]
-    pub fn next_position_if_gap(&self, from: Position) -> Option<Position> {
-        if self.may_have_gap_after(from) { self.next_expected_position() } else { None }
-    }
-
     /// Returns the lowest position ever admitted.
     #[must_use]
     pub fn lowest_admitted(&self) -> Option<Position> {

@@ -14,7 +14,8 @@ mod payload_rules;
 mod sensitive_fields;
 
 pub use level_lowering::Lowering;
-pub use sensitive_fields::{AnnotatedField, FieldRewrite, registered_types, sensitive_fields};
+pub(super) use sensitive_fields::TYPES;
+pub use sensitive_fields::{AnnotatedField, FieldRewrite, sensitive_fields};
 
 use super::event::{Capture, Event};
 pub use crate::relay::compat::capture::*;

@@ -50,12 +50,7 @@ pub fn sensitive_fields(kind: &str) -> Option<&'static [AnnotatedField]> {
     TYPES.get(at).map(|(_, fields)| *fields)
 }
 
-/// Returns the registered event types in sorted order.
-pub fn registered_types() -> impl Iterator<Item = &'static str> {
-    TYPES.iter().map(|(kind, _)| *kind)
-}
-
-static TYPES: &[(&str, &[AnnotatedField])] = &[
+pub(in crate::relay) static TYPES: &[(&str, &[AnnotatedField])] = &[
     ("agent.health", &[field_removed_below_redacted("detail")]),
     ("agent.heartbeat", &[]),
     ("agent.idle", &[]),
@@ -159,7 +154,7 @@ mod tests {
     #[test]
     fn registered_types_are_sorted_and_all_found() {
         assert!(TYPES.is_sorted_by(|(a, _), (b, _)| a < b));
-        for kind in registered_types() {
+        for (kind, _) in TYPES {
             assert!(sensitive_fields(kind).is_some(), "{kind}");
         }
         assert_eq!(sensitive_fields("x.acme.session.blob"), None);

@@ -13,6 +13,7 @@
 //! Invariants: both name maps, the occupied slots and the recency lists contain the same sessions, and none of them has
 //! a tombstone. The pool is charged for the buffers, the sessions' overhead and the tombstones.
 
+mod compat;
 pub(crate) mod forgotten_events;
 mod principal_sessions;
 mod recency;
@@ -26,7 +27,7 @@ use std::sync::Arc;
 use crate::base::segment_pool::{PoolFull, SegmentPool};
 use crate::limits::{TOMBSTONES_MAX, TOMBSTONES_SHARE};
 use crate::ops::principals::{PrincipalTable, PrincipalUsage};
-use crate::relay::buffer::{Admission, Marks, NewEvent, PageCursor, PageEnd, ScanOrder, SessionBuffer, StoredEvent};
+use crate::relay::buffer::{Admission, Marks, NewEvent, ScanOrder, SessionBuffer, StoredEvent};
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::directory::forgotten_events::ForgottenEvents;
 use crate::relay::directory::principal_sessions::{HOLDING_BYTES, PrincipalSessions};
@@ -38,9 +39,6 @@ use crate::relay::questions::snapshot::SavedQuestions;
 /// A session's overhead in bytes, excluding its name and buffer: its slot, list links, map entries and reference
 /// counts, with the spare capacity of growing tables.
 const SESSION_BYTES: usize = 2 * (size_of::<Option<Session>>() + 2 * size_of::<(Arc<str>, SessionId)>() + 40) + 16;
-/// The scratch capacity kept between pages. Any excess for a large event is freed after its page.
-const SCRATCH_KEPT_BYTES: usize = 256 << 10;
-
 /// Identifies a session on this core. The id of an evicted session never matches a later session in the same slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionId {
@@ -123,7 +121,6 @@ pub struct Directory {
     holdings: Option<Box<PrincipalSessions>>,
     /// Sessions from this generation on are charged for their entry in `holdings`.
     charged_from: u64,
-    scratch: Vec<u8>,
     /// Set when the core ends, for the snapshot: the timeline of the arrival numbers, and the newest one.
     ending: Option<(Arc<CursorTimeline>, u64)>,
     /// Set when the core ends, for the snapshot.
@@ -150,7 +147,6 @@ impl Directory {
             changes: RecencyList::default(),
             holdings: None,
             charged_from: u64::MAX,
-            scratch: Vec::new(),
             ending: None,
             questions: SavedQuestions::default(),
         }
@@ -561,23 +557,6 @@ impl Directory {
     }
 
     // ── Replay ──
-
-    /// Calls [`SessionBuffer::page`] on a session. Returns `None` if the session was evicted.
-    pub fn page<C: PageCursor>(
-        &mut self,
-        id: SessionId,
-        cursor: C,
-        arrived_until: u64,
-        bytes_max: usize,
-        visit: &mut dyn FnMut(StoredEvent<'_>),
-    ) -> Option<PageEnd<C>> {
-        let session = session_in_slot(&mut self.slots, id)?;
-        let scratch = &mut self.scratch;
-        let end = session.buffer.page(&self.pool, cursor, arrived_until, bytes_max, scratch, visit);
-        self.scratch.clear();
-        self.scratch.shrink_to(SCRATCH_KEPT_BYTES);
-        Some(end)
-    }
 
     /// Visits a session's events until `visit` breaks. Returns `Continue` if the scan reached the end.
     pub(crate) fn scan_session_events(

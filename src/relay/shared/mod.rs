@@ -283,18 +283,6 @@ impl Shared {
         &self.counts.owners[usize::from(owner.0)]
     }
 
-    /// Returns the core that has the least recently written session, and that session's tick.
-    #[must_use]
-    pub fn oldest(&self) -> Option<(CoreId, u64)> {
-        self.oldest_session_of_principal(None, None)
-    }
-
-    /// Returns the core and tick of the least recently written session on any core but `except`.
-    #[must_use]
-    pub fn oldest_elsewhere(&self, except: CoreId) -> Option<(CoreId, u64)> {
-        self.oldest_session_of_principal(None, Some(except))
-    }
-
     pub(crate) fn principals(&self) -> &Arc<PrincipalTable> {
         &self.counts.principals
     }

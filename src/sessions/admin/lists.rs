@@ -94,12 +94,6 @@ impl ListRequest {
             };
         Ok(Self { of, tenant: owned(text("tenant_id")?), after: owned(text("after")?), limit })
     }
-
-    /// Returns whether the request includes the records of `tenant`.
-    #[must_use]
-    pub fn includes_tenant(&self, tenant: Option<&str>) -> bool {
-        self.tenant.is_none() || self.tenant.as_deref() == tenant
-    }
 }
 
 impl ListPart {

@@ -197,14 +197,6 @@ impl Admin {
         self.query_store(conn, DeadLetterQueryPurpose::List(total), question, None);
     }
 
-    /// Starts redriving a dead letter to its own session.
-    ///
-    /// # Errors
-    /// 409 if another request has claimed the dead letter.
-    pub fn redrive(&mut self, conn: ConnId, id: &str) -> Result<(), Response> {
-        self.start_redrive(conn, id, false, None)
-    }
-
     pub(crate) fn start_subscription_deletion(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) {
         self.clients.insert(conn);
         self.gatherings.push(conn, PartialResponse::Unsubscribe(id.into(), tenant.map(Arc::from), Some(false)));

@@ -3,8 +3,6 @@
 //! The gateway has checked the path, method and token. This module checks tenant grants, query parameters, and the
 //! body's type, encoding and size.
 
-pub(super) mod released_routes;
-
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +21,7 @@ use super::event::EnvelopeVersion;
 use super::mail::SessionName;
 use super::mail::notice::StreamOptions;
 
-pub use released_routes::SessionEndpoint;
+pub use crate::sessions::compat::endpoints::SessionEndpoint;
 
 /// The maximum length of a session, tenant or worker name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;

@@ -29,21 +29,12 @@ use crate::sessions::event::{EnvelopeVersion, SessionEvent};
 use crate::sessions::mail::{Outbound, PostRef, PostRejection, SessionMail, SessionName, SessionRef, StreamOrder};
 use crate::sessions::relay_events;
 
-/// Opens a new session, or reopens the dormant one of that name and tenant.
+/// Opens a new session in the envelope version that its client asks for, or reopens the dormant one of that name and
+/// tenant.
 ///
 /// # Errors
 /// Too many sessions are open, the name is ambiguous without a tenant, or the default session is given a tenant.
-pub fn open(
-    state: &mut OwnerState,
-    at: Moment,
-    wanted: &SessionName,
-    heartbeat: Option<Duration>,
-) -> Result<SessionRef, PostRejection> {
-    open_with_envelope_version(state, at, wanted, heartbeat, None)
-}
-
-/// Opens a session like [`open`], in the envelope version that its client asks for.
-pub(super) fn open_with_envelope_version(
+pub(in crate::sessions) fn open_with_envelope_version(
     state: &mut OwnerState,
     at: Moment,
     wanted: &SessionName,

@@ -47,7 +47,7 @@ use crate::protocol::moment::Moment;
 use crate::store::{QueryResult, StoreHandle, StoreResponse};
 
 use super::admin::queries::AdminPart;
-use super::mail::mail_decoding::{DecodedMail, MailForOwner};
+use super::mail::mail_decoding::MailForOwner;
 use super::mail::notice::{SessionNotice, StreamOptions};
 use super::mail::{AttachReply, AttachRequest, Outbound, PostRejection, SessionMail, SessionRef};
 use super::output_window::CHECK_INTERVAL;
@@ -132,21 +132,7 @@ impl SessionOwner {
         &mut self.state
     }
 
-    /// Handles a message for an owner. Returns any unfinished rest, which must be handled first in the next iteration.
-    pub fn handle_mail(
-        &mut self,
-        at: Moment,
-        sent: &mut Outbound,
-        from: CoreId,
-        mail: SessionMail,
-    ) -> Option<SessionMail> {
-        let DecodedMail::Owner(message) = mail.decode() else {
-            tracing::error!("a session owner dropped a message that was addressed to a client connection");
-            return None;
-        };
-        self.handle_decoded_mail(at, sent, from, message).map(SessionMail::from)
-    }
-
+    /// Handles a message. Returns any unfinished rest, which must be handled first in the next iteration.
     pub(super) fn handle_decoded_mail(
         &mut self,
         at: Moment,

@@ -6,6 +6,7 @@
 //! timer. All index keys derive from the entry, so its removal leaves nothing behind.
 
 mod ack_progress;
+mod compat;
 mod dense_map;
 pub(crate) mod lease;
 mod lease_renewals;
@@ -462,18 +463,6 @@ impl Deliveries {
         }
 
         self.get(key).map(|entry| Attempt { number: entry.attempts(), again })
-    }
-
-    /// Settles and returns every delivery of the event, whatever its attempt.
-    pub fn acknowledge(&mut self, event_id: &str) -> Vec<(PendingKey, Pending)> {
-        let keys: Vec<_> = self.keys_for_event_id(event_id).collect();
-        keys.into_iter().filter_map(|key| Some((key, self.remove(key)?))).collect()
-    }
-
-    /// Fails the event's attempts that are in flight. A non-retryable nack makes all its deliveries due as dead
-    /// letters. Returns the previous states of the changed deliveries.
-    pub fn reject(&mut self, event_id: &str, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
-        self.apply_nack_to_deliveries(self.keys_for_event_id(event_id).collect(), nack, now)
     }
 
     fn apply_nack_to_deliveries(

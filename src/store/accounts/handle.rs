@@ -135,12 +135,7 @@ impl AccountsHandle {
 
     /// Queues a query. The result is sent to `core` with `token`. An account's changes are made in order, but a lookup
     /// may overtake them. Returns false, and no result follows, if the queue or the account's share is full.
-    #[must_use]
-    pub fn submit_query(&self, core: CoreId, token: u64, question: AccountQuery) -> bool {
-        self.submit_query_with_jwt(core, token, question, JwtDetails::default(), SlotPool::General)
-    }
-
-    /// Like [`submit_query`](Self::submit_query), with the claims that an [`AccountQuery::SignIn`] does not carry.
+    /// `jwt` has the claims that an [`AccountQuery::SignIn`] does not carry.
     #[must_use]
     pub(crate) fn submit_query_with_jwt(
         &self,

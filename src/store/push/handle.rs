@@ -40,11 +40,6 @@ impl PushHandle {
         (Self { inbox: Arc::clone(&queue.inbox), wake, phones_max }, queue)
     }
 
-    /// Queues a push that belongs to no account. All such pushes count as one account's.
-    pub fn send(&self, push: Push) {
-        self.send_for_account(UserId::NIL, None, &push);
-    }
-
     /// Queues a push from `desktop` to phones of `user`.
     pub(crate) fn send_for_account(&self, user: UserId, desktop: Option<DeviceId>, push: &Push) {
         let id = Uuid::new_v4();

@@ -144,20 +144,7 @@ impl PushJoinHandle {
 }
 
 /// Starts the push thread for the Gorush server at the URL `server`. The thread ends soon after the last handle is
-/// dropped.
-///
-/// # Errors
-/// A thread cannot be started.
-pub fn start(
-    server: &str,
-    limits: PushLimits,
-    metrics: Arc<CoreMetrics>,
-) -> Result<(PushHandle, PushJoinHandle), StoreError> {
-    start_with_options(server, None, None, limits, metrics)
-}
-
-/// Starts the push thread like [`start`]. `topic` is the APNs topic. `accounts` is used to recheck recipients and to
-/// remove dead push tokens.
+/// dropped. `topic` is the APNs topic. `accounts` is used to recheck recipients and to remove dead push tokens.
 pub(crate) fn start_with_options(
     server: &str,
     topic: Option<String>,

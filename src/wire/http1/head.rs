@@ -63,15 +63,6 @@ pub struct RequestHead<'a> {
 const INLINE_FIELDS: usize = 16;
 
 impl<'a> RequestHead<'a> {
-    /// Decodes a complete head with the default limits. Returns `None` if it is incomplete or invalid.
-    #[must_use]
-    pub fn decode_whole(bytes: &'a [u8]) -> Option<Self> {
-        match decode_head(bytes, &HeadLimits::from(&Limits::default())) {
-            Decoded::Done { value, .. } => Some(value),
-            Decoded::Need | Decoded::Invalid(_) => None,
-        }
-    }
-
     /// Returns the trimmed value of the first header named `name`, ignoring case.
     #[must_use]
     #[inline]

@@ -6,11 +6,9 @@ pub use crate::wire::compat::websocket_close::*;
 
 /// A status code that is allowed in a close frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct CloseCode(u16);
+pub struct CloseCode(pub(in crate::wire) u16);
 
 impl CloseCode {
-    /// A normal close.
-    pub const NORMAL: Self = Self(1000);
     /// The server is shutting down, or the browser left the page.
     pub const GOING_AWAY: Self = Self(1001);
     /// The peer broke the framing rules.
@@ -23,8 +21,6 @@ impl CloseCode {
     pub const POLICY_VIOLATION: Self = Self(1008);
     /// A message exceeds the size limit.
     pub const MESSAGE_TOO_BIG: Self = Self(1009);
-    /// An unexpected server error.
-    pub const INTERNAL_ERROR: Self = Self(1011);
     /// A temporary condition. The client may reconnect later.
     pub const TRY_AGAIN_LATER: Self = Self(1013);
 

@@ -5,6 +5,7 @@
 
 use super::close::{CloseCode, WebSocketError};
 use crate::wire::Decoded;
+pub use crate::wire::compat::websocket_frame::*;
 
 /// The longest frame header: two bytes, a 64-bit length and a mask.
 pub const HEAD_BYTES_MAX: usize = 14;
@@ -72,28 +73,19 @@ pub struct FrameHead {
     pub payload_bytes: u64,
 }
 
-/// Decodes the header of a client frame.
-///
-/// `admit` checks the opcode and the payload length. It is called with length 0 as soon as the opcode is known, and
-/// again with the real length. Every error is thus reported at the earliest possible byte, without waiting for the
-/// mask.
-#[must_use]
-pub fn decode_head<E: From<WebSocketError>>(
-    bytes: &[u8],
-    admit: impl Fn(Opcode, u64) -> Result<(), E>,
-) -> Decoded<FrameHead, E> {
-    decode_head_with_compression(bytes, false, admit)
-}
-
 /// Returns whether `bytes` begin with the first frame of a compressed message.
 pub(super) fn starts_compressed_message(bytes: &[u8]) -> bool {
     let is_data = |first: u8| matches!(Opcode::from_wire(first & OPCODE), Some(Opcode::Text | Opcode::Binary));
     bytes.first().is_some_and(|&first| first & COMPRESSED != 0 && is_data(first))
 }
 
-/// Decodes a header like [`decode_head`], and expects the compression bit if `is_compressed`.
+/// Decodes the header of a client frame, and expects the compression bit if `is_compressed`.
+///
+/// `admit` checks the opcode and the payload length. It is called with length 0 as soon as the opcode is known, and
+/// again with the real length. Every error is thus reported at the earliest possible byte, without waiting for the
+/// mask.
 #[inline]
-pub(super) fn decode_head_with_compression<E: From<WebSocketError>>(
+pub(in crate::wire) fn decode_head_with_compression<E: From<WebSocketError>>(
     bytes: &[u8],
     is_compressed: bool,
     admit: impl Fn(Opcode, u64) -> Result<(), E>,

@@ -12,6 +12,7 @@
 //!
 //! A filter is indexed by its read grants if they are more selective, and may then be found once per grant.
 
+mod compat;
 mod prefixes;
 
 use std::collections::HashMap;
@@ -202,17 +203,6 @@ impl<T: Copy + Ord> Index<T> {
         }
         self.kinds.for_each_target(event.kind(), found);
         self.prefixes.for_each_prefix_match(event.kind(), found);
-    }
-
-    /// Returns whether the index has no entries.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.everything.is_empty()
-            && self.attributes.iter().all(Buckets::is_empty)
-            && self.session_prefixes.is_empty()
-            && self.extensions.is_empty()
-            && self.kinds.is_empty()
-            && self.prefixes.is_empty()
     }
 }
 

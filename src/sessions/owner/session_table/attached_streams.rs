@@ -75,11 +75,6 @@ pub struct LiveText {
 }
 
 impl AttachedStreams {
-    /// Attaches a stream, which is not live yet.
-    pub fn attach(&mut self, core: CoreId, conn: ConnId) {
-        self.attach_worker((core, conn), None, WaitReading::default());
-    }
-
     /// Attaches a stream that may have a name. If a worker of that name is known, the stream takes over its id. Returns
     /// the id and the worker's previous stream, which is no longer attached.
     pub(crate) fn attach_worker(

@@ -345,18 +345,8 @@ impl SessionTable {
         Some(sequence)
     }
 
-    /// Queues an event for a session's live streams. Returns the size of their unflushed text.
-    pub fn queue_live_event(
-        &mut self,
-        to: SessionRef,
-        event: &SessionEvent,
-        has_id: bool,
-        stamp: &DeliveryStamp<'_>,
-    ) -> usize {
-        self.queue_live_event_with_attempt(to, event, has_id, stamp, None)
-    }
-
-    /// Queues an event like [`Self::queue_live_event`], with the number and ack timeout of its `attempt`.
+    /// Queues an event for a session's live streams, with the number and ack timeout of its `attempt`. Returns the size
+    /// of their unflushed text.
     pub(crate) fn queue_live_event_with_attempt(
         &mut self,
         to: SessionRef,

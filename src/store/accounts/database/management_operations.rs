@@ -3,22 +3,13 @@
 use uuid::Uuid;
 
 use super::{AccountsDatabase, now_ms, owned_values, read_push_tokens, values};
-use crate::store::accounts::ids::{CredentialId, UserId};
+use crate::store::accounts::ids::UserId;
 use crate::store::accounts::management::{ManagementOperation, ManagementResult};
-use crate::store::accounts::rows::Scopes;
 use crate::store::accounts::secret::SecretHash;
 use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::statements;
 
 impl AccountsDatabase {
-    /// Creates an account. Returns `None` if the name is taken.
-    ///
-    /// # Errors
-    /// The query failed.
-    pub fn add_account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
-        self.transaction(|db| db.insert_account(name))
-    }
-
     /// Finds an account by name.
     ///
     /// # Errors
@@ -26,23 +17,6 @@ impl AccountsDatabase {
     pub fn account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
         let found = self.query_row(statements::ACCOUNT, values![name])?;
         Ok(found.map(|mut row| row.next(SqlValue::uuid)).transpose()?.map(UserId))
-    }
-
-    /// Issues an API key, or a user token if `scopes` is `None`. Returns its id and its secret, which is not stored.
-    ///
-    /// # Errors
-    /// The account does not exist, or the query or the random source failed.
-    pub fn issue(&mut self, user: UserId, scopes: Option<Scopes>) -> Result<(CredentialId, String), SqlError> {
-        let (credential, secret) = self.transaction(|db| db.issue_credential(user, scopes, None))?;
-        Ok((credential.id, secret))
-    }
-
-    /// Revokes a user token (`is_token`) or an API key. Returns whether it existed.
-    ///
-    /// # Errors
-    /// The query failed.
-    pub fn revoke_token_or_key(&mut self, credential: CredentialId, is_token: bool) -> Result<bool, SqlError> {
-        self.transaction(|db| db.revoke_if_kind_matches(credential, is_token))
     }
 
     /// Runs an operation in a separate transaction.
@@ -108,7 +82,7 @@ impl AccountsDatabase {
         }
     }
 
-    fn insert_account(&mut self, name: &str) -> SqlResult<Option<UserId>> {
+    pub(super) fn insert_account(&mut self, name: &str) -> SqlResult<Option<UserId>> {
         let user = Uuid::new_v4();
         Ok(self.query_row(statements::ADD_ACCOUNT, values![user, name])?.map(|_| UserId(user)))
     }

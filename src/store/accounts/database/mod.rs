@@ -20,6 +20,7 @@ use super::version_policy::VersionPolicy;
 use crate::ops::clock;
 use crate::store::postgres::privilege_and_setting_checks::{DatabaseFindings, migration_error};
 
+mod compat;
 mod credentials;
 mod device_deletion;
 mod group;

@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use super::{ApiRoute, ROUTES, UncheckedRequest};
+use crate::devices::api::{ApiRoute, ROUTES, UncheckedRequest};
 use crate::protocol::Request;
-use crate::protocol::legacy_adapters::legacy_route_table;
+use crate::protocol::compat::released_route_table;
 use crate::protocol::routes::Path;
 
 /// An HTTP endpoint of the device relay.
@@ -29,7 +29,7 @@ pub enum DeviceEndpoint {
 /// The routes that a [`DeviceEndpoint`] can name.
 pub(in crate::devices) static PATHS: LazyLock<Vec<Path<DeviceEndpoint>>> = LazyLock::new(|| {
     use DeviceEndpoint::{Change, Forget, List, Logout, PushToken, Save, Socket};
-    legacy_route_table(ROUTES, &[Socket, Save, List, Change, Forget, PushToken, Logout])
+    released_route_table(ROUTES, &[Socket, Save, List, Change, Forget, PushToken, Logout])
 });
 
 impl From<DeviceEndpoint> for ApiRoute {

@@ -2,10 +2,10 @@
 
 use std::sync::LazyLock;
 
-use super::{ROUTES, SessionRoute};
-use crate::protocol::legacy_adapters::legacy_route_table;
+use crate::protocol::compat::released_route_table;
 use crate::protocol::routes::Path;
 use crate::sessions::admin::lists::AdminList;
+use crate::sessions::endpoints::{ROUTES, SessionRoute};
 
 /// A route of the session transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum SessionEndpoint {
 pub(in crate::sessions) static PATHS: LazyLock<Vec<Path<SessionEndpoint>>> = LazyLock::new(|| {
     use SessionEndpoint::{Drop, List, Publish, Redrive, Stats, Stream, Unsubscribe};
     let lists = [AdminList::Pending, AdminList::Subscriptions, AdminList::DeadLetters].map(List);
-    legacy_route_table(ROUTES, &[&[Stream, Publish, Stats, Redrive, Drop, Unsubscribe][..], &lists].concat())
+    released_route_table(ROUTES, &[&[Stream, Publish, Stats, Redrive, Drop, Unsubscribe][..], &lists].concat())
 });
 
 impl From<SessionEndpoint> for SessionRoute {

@@ -1,6 +1,9 @@
-//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+//! Released names and functions that only other programs use. This file has the names of renamed items.
 
 #![allow(missing_docs, reason = "each method is documented under its current name")]
+
+pub(super) mod endpoints;
+mod uncalled;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -37,6 +40,7 @@ pub mod root {
 }
 
 pub mod api {
+    pub use super::endpoints::DeviceEndpoint;
     pub use crate::devices::api::request_kind_for_query as kind_of;
     pub use crate::devices::api::to_device_mail as mail_of;
     pub use crate::devices::api::unavailable_response as busy;

@@ -1,4 +1,8 @@
-//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+//! Released names and functions that only other programs use. This file has the names of renamed items.
+
+mod adapters;
+
+pub(crate) use adapters::{released_route_table, released_routing, unused_methods};
 
 pub mod moment {
     pub use crate::protocol::moment::format_rfc3339 as date_time;

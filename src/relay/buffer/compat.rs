@@ -1,5 +1,4 @@
-//! Reads a session's buffer. The relay itself scans it ([`ScanOrder`]). The paged reads below are released API for
-//! other programs.
+//! The released paged reader of a session's buffer, which only other programs use. The relay reads with `scan.rs`.
 //!
 //! A reader first reads, by position, the events that arrived before it subscribed ([`ReplayCursor`]). It then reads
 //! later events by arrival ([`CatchUpCursor`]). The session is not copied. Cursors hold keys and arrival numbers rather
@@ -8,14 +7,12 @@
 //! Call [`SessionBuffer::replay_position_if_gap`] before each page to detect evictions ahead of the cursor since the
 //! previous page. It never misses one, but may report a gap again if positions below long-evicted ones were readmitted.
 
-use std::ops::ControlFlow;
-
-use super::SessionBuffer;
 use super::record_log::RecordLog;
 use super::watermarks::{EventSortKey, Marks};
+use super::{SessionBuffer, StoredEvent};
 use crate::base::segment_pool::SegmentPool;
 use crate::relay::buffer::entry::Entry;
-use crate::relay::event::{Outline, Position};
+use crate::relay::event::Position;
 
 /// The position reported for a gap in a session that never had a sequenced event.
 const LOWEST: Position = Position { epoch: 0, seq: 0 };
@@ -49,47 +46,6 @@ pub struct PageEnd<C> {
     pub finished: bool,
     /// The number of events skipped.
     pub passed: usize,
-}
-
-/// An event read from the buffer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoredEvent<'a> {
-    /// The event's position, if it has one.
-    pub position: Option<Position>,
-    /// The event's position, or the one it follows if it has none. `None` sorts first.
-    pub placement: Option<Position>,
-    /// The event's arrival number or, during a catch-up, that of its duplicate.
-    pub arrival: u64,
-    /// The attributes needed to frame the event without parsing it.
-    pub outline: Outline,
-    /// The event as it was received.
-    pub raw: &'a [u8],
-}
-
-impl<'a> StoredEvent<'a> {
-    fn new(entry: &Entry, arrival: u64, raw: &'a [u8]) -> Self {
-        let Entry { placement, outline, .. } = *entry;
-        Self { position: entry.position(), placement, arrival, outline, raw }
-    }
-}
-
-/// Which events of a session a scan visits, and in what order.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum ScanOrder {
-    /// Those that first arrived after this arrival number, in order of arrival.
-    ArrivedAfter(u64),
-    /// Those that arrived in `(after, until]`, in order of arrival. An event can count again for its latest duplicate.
-    ArrivedBetween { after: u64, until: u64, with_duplicates: bool },
-    /// Those above this key, or all, in ascending order.
-    After(Option<EventSortKey>),
-    /// Those below this key, or all, in descending order.
-    Before(Option<EventSortKey>),
-}
-
-impl StoredEvent<'_> {
-    pub(crate) fn sort_key(&self) -> EventSortKey {
-        EventSortKey { placement: self.placement, arrival: self.arrival }
-    }
 }
 
 impl ReplayCursor {
@@ -141,7 +97,21 @@ impl CatchUpCursor {
     }
 }
 
+impl Marks {
+    /// Returns the position to report if a resume from `from` may have a gap and no event is buffered.
+    #[must_use]
+    pub fn next_position_if_gap(&self, from: Position) -> Option<Position> {
+        if self.may_have_gap_after(from) { self.next_expected_position() } else { None }
+    }
+}
+
 impl SessionBuffer {
+    /// Returns the earliest available position if a resume from `from` may have a gap.
+    #[must_use]
+    pub fn earliest_position_if_gap(&self, from: Position) -> Option<Position> {
+        if self.marks.may_have_gap_after(from) { self.earliest() } else { None }
+    }
+
     /// Returns the position to report if an event ahead of the cursor was evicted since the last page.
     #[must_use]
     pub fn replay_position_if_gap(&self, cursor: &ReplayCursor) -> Option<Position> {
@@ -153,30 +123,6 @@ impl SessionBuffer {
     #[must_use]
     pub fn catch_up_position_if_gap(&self, cursor: &CatchUpCursor) -> Option<Position> {
         cursor.has_missed_events(&self.marks).then(|| self.earliest().unwrap_or(LOWEST))
-    }
-
-    /// Visits events in `order` until `visit` breaks. Returns `Continue` if the scan reached the end.
-    pub(crate) fn scan_events(
-        &self,
-        pool: &SegmentPool,
-        order: ScanOrder,
-        visit: &mut dyn FnMut(StoredEvent<'_>) -> ControlFlow<()>,
-    ) -> ControlFlow<()> {
-        let mut scratch = Vec::new();
-        let mut visit_as = |arrival, entry: &Entry| {
-            visit(StoredEvent::new(entry, arrival, self.log.read(pool, &entry.body, entry.len as usize, &mut scratch)))
-        };
-        let visit = |entry: &Entry| visit_as(entry.arrival, entry);
-        match order {
-            ScanOrder::ArrivedAfter(after) => self.table.entries_arrived_between(after, u64::MAX).try_for_each(visit),
-            ScanOrder::ArrivedBetween { after, until, with_duplicates } => {
-                let arrivals = self.table.arrivals_after(after).take_while(|(number, _)| *number <= until);
-                let mut wanted = arrivals.filter(|(number, entry)| with_duplicates || *number == entry.arrival);
-                wanted.try_for_each(|(number, entry)| visit_as(number, entry))
-            }
-            ScanOrder::After(after) => self.table.entries_ascending(|key| Some(key) <= after).try_for_each(visit),
-            ScanOrder::Before(before) => self.table.entries_descending(before).try_for_each(visit),
-        }
     }
 
     /// Visits the next events that arrived no later than `arrived_until`, up to `bytes_max` bytes but at least one

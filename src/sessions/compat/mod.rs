@@ -1,6 +1,9 @@
-//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+//! Released names and functions that only other programs use. This file has the names of renamed items.
 
 #![allow(missing_docs, reason = "each method is documented under its current name")]
+
+pub(super) mod endpoints;
+mod uncalled;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -87,6 +90,7 @@ pub mod owner_ledger_rows {
 }
 
 pub mod owner_lifecycle {
+    pub use super::uncalled::open;
     pub use crate::sessions::owner::lifecycle::final_event_if_timed_out as last_if_left;
     pub use crate::sessions::owner::lifecycle::is_removable as is_done_with;
 }
@@ -134,13 +138,20 @@ pub mod pending_retry {
     pub use crate::sessions::pending::retry::InvalidRetryPolicy as NoPolicy;
 }
 
+pub mod recovery {
+    pub use super::uncalled::recover;
+}
+
 pub mod relay_events {
+    pub use super::uncalled::replayed_payload as replayed;
+    pub use super::uncalled::subscription_created_payload as created;
+    pub use super::uncalled::subscription_rejected_payload as rejected;
+    pub use super::uncalled::{
+        capabilities, replayed_payload, subscription_created_payload, subscription_rejected_payload,
+    };
     pub use crate::sessions::relay_events::QueuedRelayEvent as Told;
     pub use crate::sessions::relay_events::event_rejected_payload as refused;
     pub use crate::sessions::relay_events::redelivered_payload as redelivered;
-    pub use crate::sessions::relay_events::replayed_payload as replayed;
-    pub use crate::sessions::relay_events::subscription_created_payload as created;
-    pub use crate::sessions::relay_events::subscription_rejected_payload as rejected;
 }
 
 pub mod streams {

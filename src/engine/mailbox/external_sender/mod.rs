@@ -6,13 +6,15 @@
 //! Order is kept only for one thread, one core and one lane. Such threads send no end marker, so a shutdown waits for
 //! their messages only while the service is not quiescent. Messages for a core that has exited are dropped.
 
+mod compat;
+
 use std::sync::Arc;
 
 use smallvec::smallvec;
 
 use crate::engine::mailbox::lane_depths::{LaneDepths, MailDepths};
 use crate::engine::mailbox::{Inbox, MailBatch, Senders, WeightedMail};
-use crate::engine::service::{Admits, CoreId, Group, Mail};
+use crate::engine::service::{CoreId, Mail};
 
 /// Sends messages to the cores from another thread. Their sender is [`CoreId::OUTSIDE`].
 #[derive(Debug)]
@@ -44,11 +46,6 @@ impl<M: Mail> Poster<M> {
         Self { inboxes, ingest, fanout, depths }
     }
 
-    /// Sends a message to a core's ingest lane. Check [`Poster::ingest_admission`] first.
-    pub fn send_ingest(&self, to: CoreId, mail: M) {
-        self.send_on_lane(&self.ingest, &self.depths.ingest, to, mail);
-    }
-
     /// Sends a message to a core's fan-out lane.
     pub fn send_fanout(&self, to: CoreId, mail: M) {
         self.send_on_lane(&self.fanout, &self.depths.fanout, to, mail);
@@ -61,16 +58,5 @@ impl<M: Mail> Poster<M> {
         depths.add(to, mail.group(), bytes);
         let _gone = channel.send(MailBatch::Mail(CoreId::OUTSIDE, smallvec![WeightedMail { mail, bytes }]));
         inbox.wake_if_sleeping();
-    }
-
-    /// Returns the group's backpressure level for a core's ingest lane. A core that has exited admits everything, so
-    /// that no sender waits for it.
-    #[must_use]
-    pub fn ingest_admission(&self, to: CoreId, group: Group) -> Admits {
-        match self.inboxes.get(usize::from(to.0)) {
-            None => Admits::Nothing,
-            Some(inbox) if inbox.has_ended() => Admits::Everything,
-            Some(_) => self.depths.ingest.backpressure_level(to, group),
-        }
     }
 }

@@ -1,6 +1,8 @@
-//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+//! Released names and functions that only other programs use. This file has the names of renamed items.
 
 #![allow(missing_docs, reason = "each method is documented under its current name")]
+
+mod uncalled;
 
 use crate::engine::service::CoreId;
 use crate::store::accounts::handle::AccountsHandle;
@@ -37,6 +39,7 @@ pub mod accounts_rows {
 }
 
 pub mod push {
+    pub use super::uncalled::start;
     pub use crate::store::push::PushJoinHandle as PushEnd;
 }
 

@@ -1,0 +1,74 @@
+//! Reads a session's buffered events, by position or by arrival.
+
+use std::ops::ControlFlow;
+
+use super::SessionBuffer;
+use super::entry::Entry;
+use super::watermarks::EventSortKey;
+use crate::base::segment_pool::SegmentPool;
+use crate::relay::event::{Outline, Position};
+
+/// An event read from the buffer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoredEvent<'a> {
+    /// The event's position, if it has one.
+    pub position: Option<Position>,
+    /// The event's position, or the one it follows if it has none. `None` sorts first.
+    pub placement: Option<Position>,
+    /// The event's arrival number or, during a catch-up, that of its duplicate.
+    pub arrival: u64,
+    /// The attributes needed to frame the event without parsing it.
+    pub outline: Outline,
+    /// The event as it was received.
+    pub raw: &'a [u8],
+}
+
+impl<'a> StoredEvent<'a> {
+    pub(super) fn new(entry: &Entry, arrival: u64, raw: &'a [u8]) -> Self {
+        let Entry { placement, outline, .. } = *entry;
+        Self { position: entry.position(), placement, arrival, outline, raw }
+    }
+
+    pub(crate) fn sort_key(&self) -> EventSortKey {
+        EventSortKey { placement: self.placement, arrival: self.arrival }
+    }
+}
+
+/// Which events of a session a scan visits, and in what order.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ScanOrder {
+    /// Those that first arrived after this arrival number, in order of arrival.
+    ArrivedAfter(u64),
+    /// Those that arrived in `(after, until]`, in order of arrival. An event can count again for its latest duplicate.
+    ArrivedBetween { after: u64, until: u64, with_duplicates: bool },
+    /// Those above this key, or all, in ascending order.
+    After(Option<EventSortKey>),
+    /// Those below this key, or all, in descending order.
+    Before(Option<EventSortKey>),
+}
+
+impl SessionBuffer {
+    /// Visits events in `order` until `visit` breaks. Returns `Continue` if the scan reached the end.
+    pub(crate) fn scan_events(
+        &self,
+        pool: &SegmentPool,
+        order: ScanOrder,
+        visit: &mut dyn FnMut(StoredEvent<'_>) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        let mut scratch = Vec::new();
+        let mut visit_as = |arrival, entry: &Entry| {
+            visit(StoredEvent::new(entry, arrival, self.log.read(pool, &entry.body, entry.len as usize, &mut scratch)))
+        };
+        let visit = |entry: &Entry| visit_as(entry.arrival, entry);
+        match order {
+            ScanOrder::ArrivedAfter(after) => self.table.entries_arrived_between(after, u64::MAX).try_for_each(visit),
+            ScanOrder::ArrivedBetween { after, until, with_duplicates } => {
+                let arrivals = self.table.arrivals_after(after).take_while(|(number, _)| *number <= until);
+                let mut wanted = arrivals.filter(|(number, entry)| with_duplicates || *number == entry.arrival);
+                wanted.try_for_each(|(number, entry)| visit_as(number, entry))
+            }
+            ScanOrder::After(after) => self.table.entries_ascending(|key| Some(key) <= after).try_for_each(visit),
+            ScanOrder::Before(before) => self.table.entries_descending(before).try_for_each(visit),
+        }
+    }
+}
