@@ -3,16 +3,14 @@
 //! Only `event_msg` records count, which are what the terminal shows. The other records hold the model's context, with
 //! its inherited history and the summaries of compactions.
 
-use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
-
-use memchr::memmem;
+use memchr::{memchr_iter, memmem};
 use serde::Deserialize;
 
-use super::codex_transcript::parse_payload;
-use super::transcript::open_regular_file;
+use super::codex_transcript::{TurnFailure, parse_payload};
+use super::transcript::read_tail;
 
-/// A longer line, such as a tool's output, is not parsed.
-const LINE_BYTES_MAX: u64 = 2 << 20;
+/// If more than this is unread, the older records are omitted, so that the hook ends within its timeout.
+const UNREAD_BYTES_MAX: u64 = 8 << 20;
 /// How much of a transcript's end is searched for a turn that is already in progress.
 const TAIL_BYTES: u64 = 2 << 20;
 /// Messages that one read returns, because masking them holds the session's lock. Older ones are skipped.
@@ -25,11 +23,24 @@ const GOAL_START_SECONDS_MAX: u64 = 30;
 #[derive(Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum CodexActivity {
-    ThreadGoalUpdated { goal: CodexGoal },
+    ThreadGoalUpdated {
+        goal: CodexGoal,
+    },
     TaskStarted(TurnStart),
-    TaskComplete { turn_id: String },
-    TurnAborted { turn_id: String },
-    ItemCompleted { turn_id: String, item: CompletedItem },
+    TaskComplete {
+        turn_id: String,
+        error: Option<TurnFailure>,
+    },
+    TurnAborted {
+        turn_id: String,
+    },
+    ItemCompleted {
+        turn_id: String,
+        item: CompletedItem,
+    },
+    /// Stands for the records before a limited read, which may have set a goal and begun a turn.
+    #[serde(skip)]
+    Omitted,
 }
 
 impl CodexActivity {
@@ -105,47 +116,30 @@ impl AgentMessage {
 
 /// Returns the activity near the end of a transcript, and the offset of that end.
 pub(super) fn read_latest_activity(path: &str) -> Option<(Vec<CodexActivity>, u64)> {
-    let length = std::fs::metadata(path).ok()?.len();
-    read_activity(path, length.saturating_sub(TAIL_BYTES))
+    read_limited(path, 0, TAIL_BYTES)
 }
 
 /// Returns the activity in the complete lines after `offset`, and the offset of their end. Returns `None` if the file
 /// is unreadable or shorter than `offset`.
-///
-/// It reads all of those lines, because the start of a turn decides whether the turn's text may be published.
 pub(super) fn read_activity(path: &str, offset: u64) -> Option<(Vec<CodexActivity>, u64)> {
-    let mut file = open_regular_file(path)?;
-    let unread_bytes = file.metadata().ok()?.len().checked_sub(offset)?;
-    file.seek(SeekFrom::Start(offset)).ok()?;
-    let mut reader = BufReader::new(file.take(unread_bytes));
-    let markers = MARKERS.map(memmem::Finder::new);
-
-    let mut activity = Vec::new();
-    let mut piece = Vec::new();
-    let mut line_start = offset;
-    let mut position = offset;
-    loop {
-        let is_whole_line = position == line_start;
-        piece.clear();
-        position += reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut piece).ok()? as u64;
-
-        match piece.split_last() {
-            None => return Some((activity, line_start)),
-            Some((b'\n', line)) => {
-                line_start = position;
-                if is_whole_line && markers.iter().any(|marker| marker.find(line).is_some()) {
-                    activity.extend(parse_payload::<CodexActivity>(line, "event_msg"));
-                    remove_excess_message(&mut activity);
-                }
-            }
-            Some(_) => {}
-        }
-    }
+    read_limited(path, offset, UNREAD_BYTES_MAX)
 }
 
-fn remove_excess_message(activity: &mut Vec<CodexActivity>) {
-    let mut newest_messages = activity.iter().enumerate().rev().filter(|(_, record)| record.is_message());
-    if let Some((index, _)) = newest_messages.nth(MESSAGES_MAX) {
-        activity.remove(index);
+fn read_limited(path: &str, offset: u64, bytes_max: u64) -> Option<(Vec<CodexActivity>, u64)> {
+    let (start, bytes) = read_tail(path, offset, bytes_max)?;
+    let markers = MARKERS.map(memmem::Finder::new);
+
+    let mut activity = Vec::from_iter((start > offset).then_some(CodexActivity::Omitted));
+    let mut line_start = 0;
+    for line_end in memchr_iter(b'\n', &bytes) {
+        let line = &bytes[line_start..line_end];
+        if markers.iter().any(|marker| marker.find(line).is_some()) {
+            activity.extend(parse_payload::<CodexActivity>(line, "event_msg"));
+        }
+        line_start = line_end + 1;
     }
+
+    let excess = activity.iter().filter(|record| record.is_message()).count().saturating_sub(MESSAGES_MAX);
+    activity.extract_if(.., |record| record.is_message()).take(excess).for_each(drop);
+    Some((activity, start + line_start as u64))
 }

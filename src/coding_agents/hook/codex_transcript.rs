@@ -24,10 +24,31 @@ struct TranscriptRecord<T> {
 }
 
 /// Why a turn has failed, such as a usage limit.
+#[derive(Deserialize)]
+#[serde(from = "TurnError")]
 pub(super) struct TurnFailure {
     /// Codex's code for the error, such as `usage_limit_exceeded`.
     pub(super) code: String,
     pub(super) message: String,
+}
+
+#[derive(Deserialize)]
+struct TurnError {
+    message: String,
+    codex_error_info: Option<NameOrDetails>,
+}
+
+impl From<TurnError> for TurnFailure {
+    fn from(error: TurnError) -> Self {
+        // The code is published at every capture level, so it must not be free text.
+        let is_code =
+            |name: &str| name.len() <= 64 && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+        let code = match error.codex_error_info {
+            Some(NameOrDetails::Name(name)) if is_code(&name) => name,
+            _ => "error".to_owned(),
+        };
+        Self { code, message: error.message }
+    }
 }
 
 /// Returns the path of the transcript, if the hook is one of Codex.
@@ -61,26 +82,10 @@ pub(super) fn read_turn_failure(path: &str, turn: &str) -> Option<TurnFailure> {
     #[derive(Deserialize)]
     struct TurnEnd {
         turn_id: String,
-        error: Option<TurnError>,
-    }
-    #[derive(Deserialize)]
-    struct TurnError {
-        message: String,
-        codex_error_info: Option<NameOrDetails>,
+        error: Option<TurnFailure>,
     }
     let end: TurnEnd = read_last_payload(path, TAIL_BYTES, "event_msg", "task_complete")?;
-    if end.turn_id != turn {
-        return None;
-    }
-
-    let error = end.error?;
-    // The code is published at every capture level, so it must not be free text.
-    let is_code = |name: &str| name.len() <= 64 && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-    let code = match error.codex_error_info {
-        Some(NameOrDetails::Name(name)) if is_code(&name) => name,
-        _ => "error".to_owned(),
-    };
-    Some(TurnFailure { code, message: error.message })
+    end.error.filter(|_| end.turn_id == turn)
 }
 
 /// Returns whether `turn` is the last turn that has completed, or the last that was interrupted.

@@ -14,15 +14,15 @@ pub(super) fn open_regular_file(path: &str) -> Option<File> {
     Path::new(path).is_file().then(|| File::open(path).ok())?
 }
 
-/// Returns the last `bytes_max` of a file.
-fn read_tail(path: &str, bytes_max: u64) -> Option<Vec<u8>> {
+/// Returns the last `bytes_max` of what follows `offset`, and where they start.
+pub(super) fn read_tail(path: &str, offset: u64, bytes_max: u64) -> Option<(u64, Vec<u8>)> {
     let file = open_regular_file(path)?;
     let length = file.metadata().ok()?.len();
-    let start = length.saturating_sub(bytes_max);
+    let start = length.saturating_sub(bytes_max).max(offset);
 
-    let mut tail = vec![0; usize::try_from(length - start).ok()?];
+    let mut tail = vec![0; usize::try_from(length.checked_sub(start)?).ok()?];
     file.read_exact_at(&mut tail, start).ok()?;
-    Some(tail)
+    Some((start, tail))
 }
 
 /// Returns the last line that contains `marker` and that `parse` accepts. Reads the last `bytes_max`.
@@ -32,7 +32,7 @@ pub(super) fn find_last_line<T>(
     marker: &str,
     parse: impl Fn(&[u8]) -> Option<T>,
 ) -> Option<T> {
-    let tail = read_tail(path, bytes_max)?;
+    let (_, tail) = read_tail(path, 0, bytes_max)?;
 
     let mut rest = tail.as_slice();
     loop {

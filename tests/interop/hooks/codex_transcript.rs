@@ -5,6 +5,8 @@ use super::*;
 
 const REDACTED: &[&str] = &["--capture=redacted"];
 const EARLIER_GOAL: &str = "/goal (set earlier)";
+/// More than a hook reads of a transcript.
+const EXCESS_BYTES: usize = 9 << 20;
 
 pub(super) struct Transcript(PathBuf);
 
@@ -204,7 +206,7 @@ fn after_new_settings_a_hook_keeps_only_a_whole_unread_turn_private() {
 
 #[test]
 fn a_goal_of_a_skipped_turn_stays_private_when_it_continues() {
-    for (output_bytes, has_subagent) in [(0, true), (3 << 20, true), (3 << 20, false)] {
+    for (output_bytes, has_subagent) in [(0, true), (0, false), (EXCESS_BYTES, true), (EXCESS_BYTES, false)] {
         let (setup, transcript) = start_fixture();
         setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
         transcript.append(&[turn_start("old", "goal"), tool_output(output_bytes), goal("PRIVATE", 1), turn_end("old")]);
@@ -221,7 +223,7 @@ fn a_goal_of_a_skipped_turn_stays_private_when_it_continues() {
 }
 
 #[test]
-fn after_new_settings_an_open_run_finishes_however_much_is_unread() {
+fn after_new_settings_an_open_run_finishes_despite_a_large_output() {
     let skipped_turn = [turn_start("t", "goal"), commentary("t", "PRIVATE"), turn_end("t")].concat();
 
     for output_bytes in [0, 3 << 20] {
@@ -253,7 +255,7 @@ fn after_new_settings_an_open_run_finishes_however_much_is_unread() {
 }
 
 #[test]
-fn after_new_settings_a_running_turn_is_published_however_much_is_unread() {
+fn after_new_settings_a_running_turn_is_published_despite_a_large_output() {
     for output_bytes in [0, 3 << 20] {
         let output = tool_output(output_bytes);
         for (unread, turn, texts) in [
@@ -280,6 +282,66 @@ fn after_new_settings_a_running_turn_is_published_however_much_is_unread() {
 
             assert_eq!(published_texts(&setup)[1..], texts, "{output_bytes} bytes");
         }
+    }
+}
+
+#[test]
+fn beyond_the_read_limit_an_open_run_keeps_its_latest_commentary_and_its_end() {
+    for next_hook in ["compaction", "PostToolUse"] {
+        let (setup, transcript) = start_fixture();
+        transcript.append(&[goal("G", 1), turn_start("t", "goal")]);
+        setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+        transcript.append(&[commentary("t", "Omitted"), tool_output(EXCESS_BYTES), commentary("t", "Latest")]);
+        transcript.append(&[turn_end("t")]);
+        change_codex_settings(&setup.home);
+
+        let hook = match next_hook {
+            "compaction" => hook_outside_a_turn(next_hook, &setup.home, &transcript),
+            _ => transcript.hook_input(next_hook, "t"),
+        };
+        setup.run_hook(&hook, REDACTED);
+
+        assert_eq!(published_texts(&setup), ["/goal G", "Latest"], "{next_hook}");
+        assert!(setup.event_types().contains(&"run.finished".to_owned()), "{next_hook}");
+    }
+}
+
+#[test]
+fn a_goal_among_omitted_records_stays_private_when_it_is_resumed() {
+    for next_turn in [turn_start("t", "user"), String::new()] {
+        let (setup, transcript) = start_fixture();
+        transcript.append(&[goal("G", 1), turn_start("first", "goal")]);
+        setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+        transcript.append(&[goal("PRIVATE", 2), tool_output(EXCESS_BYTES), next_turn]);
+        setup.run_hook(&transcript.hook_input("Stop", "first"), REDACTED);
+
+        transcript.append(&[goal("PRIVATE", 3), turn_start("next", "goal")]);
+        setup.run_hook(&transcript.hook_input("PreToolUse", "next"), REDACTED);
+
+        assert_eq!(published_texts(&setup), ["/goal G", EARLIER_GOAL]);
+    }
+}
+
+#[test]
+fn a_run_that_failed_before_a_skipped_turn_ends_as_failed() {
+    for (trigger, first_hook, next_hook) in [
+        ("goal", "SessionStart", "SessionEnd"),
+        ("goal", "SessionStart", "UserPromptSubmit"),
+        ("user", "UserPromptSubmit", "UserPromptSubmit"),
+    ] {
+        let (setup, transcript) = start_fixture();
+        transcript.append(&[turn_start("first", trigger)]);
+        setup.run_hook(&transcript.hook_input(first_hook, "first"), REDACTED);
+        let error = json!({"message": "Limit", "codex_error_info": "usage_limit_exceeded"});
+        transcript.append(&[record(&json!({"type": "task_complete", "turn_id": "first", "error": error}))]);
+        transcript.append(&[turn_start("t", "goal"), turn_end("t")]);
+        change_codex_settings(&setup.home);
+
+        setup.run_hook(&transcript.hook_input(next_hook, "next"), REDACTED);
+
+        let end = setup.published_events().into_iter().rfind(|event| event["run"] == "first").unwrap();
+        assert_eq!(end["type"], "run.failed", "{trigger}, {next_hook}");
+        assert_eq!(end["data"]["reason"], "usage_limit_exceeded");
     }
 }
 

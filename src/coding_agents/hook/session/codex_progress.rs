@@ -47,6 +47,12 @@ impl TranscriptCursor {
         let objective = if self.known_goal == Some(goal.created_at) { &goal.objective } else { EARLIER_GOAL };
         self.goal_start = (goal.status == "active").then(|| slash_command_event("/goal", objective, filter));
     }
+
+    /// Keeps the text of the current goal from being published later.
+    fn hide_goal(&mut self, filter: ContentFilter<'_>) {
+        self.known_goal = None;
+        self.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter));
+    }
 }
 
 impl LockedSession<'_> {
@@ -143,7 +149,7 @@ impl LockedSession<'_> {
         let Some(mut cursor) = self.state.cursor.take() else { return };
 
         if let Some((activity, end)) = read_activity(&cursor.path, cursor.offset)
-            && may_end_unobserved(&activity, input)
+            && may_end_unobserved(&activity, input, self.main_run().as_deref())
         {
             self.skip_records(&mut cursor, &activity, filter);
             cursor.offset = end;
@@ -154,9 +160,8 @@ impl LockedSession<'_> {
 
     /// Keeps the text of the `skipped` records from being published later, and ends the open run if they end it.
     fn skip_records(&mut self, cursor: &mut TranscriptCursor, skipped: &[CodexActivity], filter: ContentFilter<'_>) {
-        if skipped.iter().any(is_goal) {
-            cursor.known_goal = None;
-            cursor.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter));
+        if skipped.iter().any(|record| is_goal(record) || matches!(record, CodexActivity::Omitted)) {
+            cursor.hide_goal(filter);
         }
 
         for record in skipped {
@@ -180,6 +185,7 @@ impl LockedSession<'_> {
                     self.start_goal_run(&mut cursor, &turn.turn_id, filter);
                 }
                 CodexActivity::TaskStarted(_) => {}
+                CodexActivity::Omitted => cursor.hide_goal(filter),
                 CodexActivity::TaskComplete { .. } | CodexActivity::TurnAborted { .. } => {
                     self.apply_turn_ending(&cursor, record, filter);
                 }
@@ -210,10 +216,17 @@ impl LockedSession<'_> {
         }
     }
 
-    /// If the record ends a turn, ends the runs that have failed, and a goal's run that no hook has ended.
+    /// Ends the open run if the record shows that it has failed, or ends a goal's run that no hook has ended.
     fn apply_turn_ending(&mut self, cursor: &TranscriptCursor, record: &CodexActivity, filter: ContentFilter<'_>) {
         let Some((turn, kind)) = turn_ending(record) else { return };
+        if self.main_run().as_deref() != Some(turn) {
+            return;
+        }
+
         self.end_failed_runs(filter);
+        if let CodexActivity::TaskComplete { error: Some(failure), .. } = record {
+            self.end_failed_run(turn, failure, filter);
+        }
 
         if cursor.goal_turn.as_deref() == Some(turn)
             && let Some(run) = self.take_open_run(turn)
@@ -253,14 +266,14 @@ fn is_goal(record: &CodexActivity) -> bool {
     matches!(record, CodexActivity::ThreadGoalUpdated { .. })
 }
 
-fn is_turn_start(record: &CodexActivity) -> bool {
-    matches!(record, CodexActivity::TaskStarted(_))
+fn may_start_turn(record: &CodexActivity) -> bool {
+    matches!(record, CodexActivity::TaskStarted(_) | CodexActivity::Omitted)
 }
 
 /// Returns the turn that a record ends, and the type of the event for that end.
 fn turn_ending(record: &CodexActivity) -> Option<(&str, &'static str)> {
     match record {
-        CodexActivity::TaskComplete { turn_id } => Some((turn_id, "run.finished")),
+        CodexActivity::TaskComplete { turn_id, .. } => Some((turn_id, "run.finished")),
         CodexActivity::TurnAborted { turn_id } => Some((turn_id, "run.cancelled")),
         _ => None,
     }
@@ -269,21 +282,25 @@ fn turn_ending(record: &CodexActivity) -> Option<(&str, &'static str)> {
 /// Removes and returns the records up to the end of the last turn that has passed unread before another began. The
 /// hooks may have been disabled during such a turn.
 fn take_unobserved_turns(activity: &mut Vec<CodexActivity>) -> Vec<CodexActivity> {
-    let earlier = &activity[..activity.iter().rposition(is_turn_start).unwrap_or(0)];
-    let Some(start) = earlier.iter().rposition(is_turn_start) else { return Vec::new() };
+    let earlier = &activity[..activity.iter().rposition(may_start_turn).unwrap_or(0)];
+    let Some(start) = earlier.iter().rposition(may_start_turn) else { return Vec::new() };
     let end = earlier.iter().rposition(|record| turn_ending(record).is_some()).unwrap_or(0);
     activity.drain(..=start.max(end)).collect()
 }
 
 /// Returns whether the session ends, or the last turn has begun and ended unread and the hook is not that turn's own.
-fn may_end_unobserved(activity: &[CodexActivity], input: &HookInput<'_>) -> bool {
+fn may_end_unobserved(activity: &[CodexActivity], input: &HookInput<'_>, open_run: Option<&str>) -> bool {
     if input.name == "SessionEnd" {
         return true;
     }
-    let Some(CodexActivity::TaskStarted(last)) = activity.iter().rfind(|record| is_turn_start(record)) else {
-        return false;
-    };
 
-    let has_ended = activity.iter().filter_map(turn_ending).any(|(turn, _)| turn == last.turn_id);
-    has_ended && input.turn_id().as_ref() != Some(&last.turn_id)
+    let own_turn = input.turn_id();
+    let mut ended = activity.iter().filter_map(turn_ending).map(|(turn, _)| turn);
+    let is_own = |turn: &str| own_turn.as_deref() == Some(turn);
+    match activity.iter().rfind(|record| may_start_turn(record)) {
+        Some(CodexActivity::TaskStarted(last)) => ended.any(|turn| turn == last.turn_id && !is_own(turn)),
+        // Any turn except the open run's may have begun among the omitted records.
+        Some(_) => ended.any(|turn| open_run != Some(turn) && !is_own(turn)),
+        None => false,
+    }
 }

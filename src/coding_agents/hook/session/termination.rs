@@ -84,13 +84,19 @@ impl LockedSession<'_> {
 
         let open = self.state.subagent_runs.iter().chain(&self.state.run);
         let failed = open.filter_map(|run| {
-            let failure = codex_transcript::read_turn_failure(run.transcript.as_ref()?, &run.id)?;
-            Some((run.id.clone(), failure_payload(&failure, filter)?))
+            Some((run.id.clone(), codex_transcript::read_turn_failure(run.transcript.as_ref()?, &run.id)?))
         });
-        for (id, data) in failed.collect::<Vec<_>>() {
-            if let Some(run) = self.take_open_run(&id) {
-                self.end_run(run, "run.failed", data, filter.level.as_str());
-            }
+        for (id, failure) in failed.collect::<Vec<_>>() {
+            self.end_failed_run(&id, &failure, filter);
+        }
+    }
+
+    /// Ends a run with `run.failed`, if it is open.
+    pub(super) fn end_failed_run(&mut self, id: &str, failure: &TurnFailure, filter: ContentFilter<'_>) {
+        if let Some(data) = failure_payload(failure, filter)
+            && let Some(run) = self.take_open_run(id)
+        {
+            self.end_run(run, "run.failed", data, filter.level.as_str());
         }
     }
 
