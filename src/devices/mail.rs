@@ -12,8 +12,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::base::time::Deadline;
-use crate::engine::service::{ConnId, CoreId, Group, Mail, Response};
+use crate::engine::service::{ConnId, CoreId, Group, Mail, Response, SendLane};
 use crate::protocol::shares::DEVICES;
+use crate::store::accounts::deletion::DeletedDevice;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::query::{AccountQuery, AccountsMessage};
 use crate::store::accounts::rows::{Caller, DeviceKind, Scopes};
@@ -112,7 +113,7 @@ impl SocketCommand {
     }
 }
 
-/// An inter-core message of the device relay. This enum is released and cannot gain variants.
+/// An inter-core message of the device relay. This enum is released, so new messages go in `DeviceNotice`.
 #[derive(Debug)]
 pub enum DeviceMail {
     /// Core → owner: a device wants to register.
@@ -151,6 +152,37 @@ pub enum DeviceMail {
     Accounts(Box<AccountsMessage>),
     /// Accounts thread → core: a query's token and the serialized device list.
     Listed(u64, Box<Response>),
+}
+
+/// A message that has no variant of its own in [`DeviceMail`]. `into()` makes it one, which travels in order with the
+/// other messages of its lane. It counts against no queue limit.
+#[derive(Debug)]
+pub(super) enum DeviceNotice {
+    /// Accounts thread → every owner: a command has deleted a device.
+    DeviceDeleted(DeletedDevice),
+}
+
+impl DeviceNotice {
+    const fn lane(&self) -> SendLane {
+        match self {
+            Self::DeviceDeleted(_) => SendLane::Fanout,
+        }
+    }
+}
+
+impl DeviceMail {
+    pub(super) fn lane(&self) -> SendLane {
+        if let Some(notice) = self.notice() {
+            return notice.lane();
+        }
+
+        match self {
+            Self::Frame { .. } => SendLane::Ingest,
+            Self::Register(_) | Self::Leave { .. } | Self::Request(_) => SendLane::IngestReserved,
+            Self::Respond(..) => SendLane::FanoutReserved,
+            Self::Tell(..) | Self::TellAll(..) | Self::Accounts(_) | Self::Listed(..) => SendLane::Fanout,
+        }
+    }
 }
 
 impl Mail for DeviceMail {

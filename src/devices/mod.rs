@@ -69,7 +69,7 @@ use error::DeviceClose;
 use frame::Sender;
 use frame::large::LargeFrame;
 use handshake::ClientHeaders;
-use mail::{AccountRequest, Address, DeviceMail, DeviceOutput, OutgoingMail};
+use mail::{AccountRequest, Address, DeviceMail, DeviceNotice, DeviceOutput, OutgoingMail};
 use owner::AccountOwner;
 use pending_queries::{PendingQueries, PendingQuery};
 use shared::DevicesShared;
@@ -184,7 +184,7 @@ impl Devices {
                 if to == self.core {
                     self.handle_mail(out.outbox(), to, mail);
                 } else {
-                    send_to_core(out, to, mail);
+                    mail.lane().send(out, to, mail);
                 }
             }
             if !self.deliver_queued_output(out.outbox()) {
@@ -196,7 +196,11 @@ impl Devices {
     }
 
     /// Handles an inter-core message. Output for connections is queued in `inflow`.
-    fn handle_mail(&mut self, out: &mut dyn Outbox, from: CoreId, mail: DeviceMail) {
+    fn handle_mail(&mut self, out: &mut dyn Outbox, from: CoreId, mut mail: DeviceMail) {
+        if let Some(notice) = mail.take_notice() {
+            return self.on_notice(out, notice);
+        }
+
         let address = |conn| Address { core: from, conn };
         match mail {
             DeviceMail::Register(registration) => {
@@ -237,6 +241,15 @@ impl Devices {
         }
     }
 
+    fn on_notice(&mut self, out: &mut dyn Outbox, notice: DeviceNotice) {
+        match notice {
+            DeviceNotice::DeviceDeleted(DeletedDevice { user, device }) => {
+                let (owner, mut context) = self.owner_and_context(out);
+                owner.unlink_device(&mut context, user, device);
+            }
+        }
+    }
+
     /// Delivers queued output within the work budget. Stops and returns true if that produced outgoing messages.
     fn deliver_queued_output(&mut self, out: &mut dyn Outbox) -> bool {
         while let Some((_, output, slice)) = self.inflow.take() {
@@ -271,13 +284,7 @@ impl Devices {
         }
     }
 
-    /// Handles a query's result, or the report that a command has deleted a device.
     fn on_answer(&mut self, out: &mut dyn Outbox, token: u64, answer: AccountQueryResult) {
-        if let Some(DeletedDevice { user, device }) = DeletedDevice::from_answer(token, &answer) {
-            let (owner, mut context) = self.owner_and_context(out);
-            return owner.unlink_device(&mut context, user, device);
-        }
-
         let desktop = self.questions.push_desktop(token);
         match self.questions.take_pending(token) {
             Some(PendingQuery::PushFor(user, content)) => self.queue_push_notification(user, desktop, content, answer),
@@ -380,20 +387,6 @@ impl Devices {
         }
         self.submit_login_query(out, conn, login, PendingQuery::Upgrade(conn));
         Ok(Verdict::Later)
-    }
-}
-
-/// Sends a message to another core through the ingest or the fan-out lane, depending on its kind.
-fn send_to_core(out: &mut dyn Post<DeviceMail>, to: CoreId, mail: DeviceMail) {
-    match mail {
-        DeviceMail::Frame { .. } => out.mail_ingest(to, mail),
-        DeviceMail::Register(_) | DeviceMail::Leave { .. } | DeviceMail::Request(_) => {
-            out.mail_ingest_reserved(to, mail)
-        }
-        DeviceMail::Respond(..) => out.mail_fanout_reserved(to, mail),
-        DeviceMail::Tell(..) | DeviceMail::TellAll(..) | DeviceMail::Accounts(_) | DeviceMail::Listed(..) => {
-            out.mail_fanout(to, mail)
-        }
     }
 }
 

@@ -15,6 +15,7 @@ pub(crate) mod batch_pool;
 pub(crate) mod byte_count;
 pub mod claim;
 pub mod cluster;
+mod compat;
 pub mod connection_list;
 pub(crate) mod erase_request;
 pub mod history;
@@ -44,6 +45,7 @@ use crate::relay::questions::peer_copy::TableCopy;
 use crate::store::history::StoreRemoval;
 
 use claim::{ClaimChange, Claimant, ClusterClaimUpdate};
+pub(crate) use compat::Notice;
 use connection_list::{ListPart, ListPartRequest};
 use erase_request::EraseRequest;
 use notice::RelayNotice;
@@ -127,7 +129,7 @@ pub enum RelayMail {
     Gather(ListPartRequest),
     /// The reply to [`RelayMail::Gather`].
     Gathered(ListPart),
-    /// Any other message to a core, also outside a cluster. Make one with `into()`.
+    /// Carries a `RelayNotice`, also outside a cluster. Make one with `into()`.
     Cluster(Box<RelayNotice>),
 }
 
@@ -327,7 +329,7 @@ impl RelayMail {
             | Self::Page(_)
             | Self::Handover { .. }
             | Self::CommandAnswer { .. } => true,
-            Self::Cluster(notice) => notice.is_for_fanout(),
+            Notice(notice) => notice.is_for_fanout(),
             Self::Owner(_) | Self::Evict { .. } | Self::EvictAnswered { .. } | Self::Gather(_) | Self::Gathered(_) => {
                 false
             }
@@ -364,7 +366,7 @@ impl RelayMail {
             | Self::Page(_)
             | Self::CommandAnswer { .. }
             | Self::EvictAnswered { .. }
-            | Self::Cluster(_)
+            | Notice(_)
             | Self::Gathered(_) => true,
             Self::Owner(_) | Self::Fanout(_) | Self::Handover { .. } | Self::Evict { .. } | Self::Gather(_) => false,
         }

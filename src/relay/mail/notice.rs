@@ -1,15 +1,16 @@
-//! The messages to a core that have no variant of their own in the released [`RelayMail`].
+//! The messages to a core that have no variant of their own in [`RelayMail`](super::RelayMail). New ones go here.
 
+use super::BatchReceipt;
 use super::archive::ArchiveResponse;
 use super::cluster::ClusterMail;
 use super::erase_request::EraseRequest;
 use super::replay_page::{Page, PageRequester};
-use super::{BatchReceipt, RelayMail};
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::lapsed_claims::ClaimOffer;
 use crate::store::history::StoreRemoval;
 
 /// A message to a core's connections or to its cluster state. It travels in the fan-out lane, even during a shutdown.
+/// `into()` makes it a `RelayMail`, which the pattern `Notice(notice)` matches.
 #[derive(Debug)]
 pub enum RelayNotice {
     /// A message from the cluster thread, or one that a core sends on its behalf.
@@ -59,11 +60,5 @@ impl RelayNotice {
 impl From<ClusterMail> for RelayNotice {
     fn from(mail: ClusterMail) -> Self {
         Self::Cluster(mail)
-    }
-}
-
-impl From<RelayNotice> for RelayMail {
-    fn from(notice: RelayNotice) -> Self {
-        Self::Cluster(Box::new(notice))
     }
 }

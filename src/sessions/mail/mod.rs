@@ -11,7 +11,6 @@
 
 pub(super) mod mail_decoding;
 pub(super) mod notice;
-mod notice_encoding;
 
 use std::borrow::Cow;
 use std::collections::VecDeque;

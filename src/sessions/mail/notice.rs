@@ -1,4 +1,4 @@
-//! The messages that have no variant of their own in the released [`SessionMail`](super::SessionMail).
+//! The messages that have no variant of their own in [`SessionMail`](super::SessionMail). New ones go here.
 
 use std::sync::Arc;
 

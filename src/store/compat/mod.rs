@@ -2,6 +2,7 @@
 
 #![allow(missing_docs, reason = "each method is documented under its current name")]
 
+mod deleted_device;
 mod uncalled;
 
 use crate::engine::service::CoreId;

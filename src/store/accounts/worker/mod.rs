@@ -269,7 +269,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             self.deletions_reported = number;
             self.operator_deletion_log.record_command(self.now(), deleted);
             for core in &self.owner_cores {
-                (self.on_message)(deleted.to_message(*core));
+                (self.on_message)(AccountsMessage::from_deleted_device(*core, deleted));
             }
         }
         Ok(())

@@ -3,6 +3,8 @@
 //! Keys are strings that sort oldest first. A page starts after the last key of the previous one, so concurrent changes
 //! cause no repeated or skipped records.
 
+mod compat;
+
 use std::borrow::Cow;
 
 use crate::engine::service::Response;
@@ -54,7 +56,7 @@ pub struct ListPart {
     records: Vec<(String, Vec<u8>)>,
     bytes: usize,
     more: bool,
-    /// Set only by `sessions/mail/notice_encoding.rs`, in a part that belongs to no list.
+    /// Set only by `compat.rs`, in a part that belongs to no list.
     notice: Option<Box<SessionNotice>>,
 }
 
@@ -97,18 +99,6 @@ impl ListRequest {
 }
 
 impl ListPart {
-    pub(in crate::sessions) fn from_notice(notice: SessionNotice) -> Self {
-        Self { notice: Some(Box::new(notice)), ..Self::default() }
-    }
-
-    pub(in crate::sessions) fn notice(&self) -> Option<&SessionNotice> {
-        self.notice.as_deref()
-    }
-
-    pub(in crate::sessions) fn take_notice(&mut self) -> Option<SessionNotice> {
-        self.notice.take().map(|notice| *notice)
-    }
-
     /// Creates an empty part of a list that has `total` records.
     #[must_use]
     pub fn empty_with_total_count(total: u64) -> Self {

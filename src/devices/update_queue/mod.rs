@@ -6,6 +6,8 @@
 //! - Small updates stay within `updates_max` and `updates_bytes_max`. At most one large update is queued in addition.
 //! - Ending or changing the lease empties the queue.
 
+mod compat;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -40,6 +42,8 @@ pub struct TimelineUpdate {
     order: (u64, u64),
     snapshot: Range<usize>,
     text: Vec<u8>,
+    /// Set only by `compat.rs`, in an update that belongs to no session.
+    notice: compat::CarriedNotice,
 }
 
 impl TimelineUpdate {
@@ -48,7 +52,7 @@ impl TimelineUpdate {
     pub fn new(head: UpdateMetadata, text: Vec<u8>, counted: QueuedByteCounter) -> Self {
         let UpdateMetadata { session, thread, order, snapshot, .. } = head;
         counted.0.fetch_add(text.len(), Ordering::Relaxed);
-        Self { counted, account_bytes: None, session, thread, order, snapshot, text }
+        Self { counted, account_bytes: None, session, thread, order, snapshot, text, notice: None }
     }
 
     /// Counts the update against its account's share until it is dropped.
