@@ -53,7 +53,7 @@ impl RelayAccess {
         Self {
             // A pipe, as in `--token-file <(command)`, can be read only once.
             #[cfg(feature = "client")]
-            token_file: config.arguments.token_file.clone().filter(|file| file.is_file()),
+            token_file: config.client_token_file.clone().filter(|file| file.is_file()),
             ..Self::with_token(url, config.token.as_ref(), config)
         }
     }

@@ -8,7 +8,7 @@ use super::feed::Feed;
 use super::feed::message::{ReceivedCursor, ServerMessage, parse_retry_delay};
 use super::http_client::percent_encode;
 use super::relay_link::{FEED_READ_TIMEOUT, RelayLink};
-use crate::ops::config::TailArgs;
+use crate::ops::config::EventSelection;
 use crate::wire::json::{Kind, ObjectWriter, array, quoted, unescape, value_at};
 
 /// Maximum bytes of positions to send in a URL. Proxies accept about 8 KiB of headers.
@@ -24,8 +24,13 @@ pub(crate) struct TailSubscription<'a> {
 }
 
 impl<'a> TailSubscription<'a> {
-    pub(crate) fn new(link: &'a RelayLink, args: &'a TailArgs) -> Result<Self, Box<dyn Error>> {
-        Ok(Self { link, filter: build_filter(args)?, capture: args.capture.as_deref(), ws: args.ws })
+    pub(crate) fn new(link: &'a RelayLink, selection: &'a EventSelection) -> Result<Self, Box<dyn Error>> {
+        Ok(Self { link, filter: build_filter(selection)?, capture: selection.capture.as_deref(), ws: false })
+    }
+
+    /// Chooses whether live feeds use WebSocket instead of SSE.
+    pub(crate) fn with_websocket(self, ws: bool) -> Self {
+        Self { ws, ..self }
     }
 
     /// Returns the filter and the ceiling as a query string.
@@ -132,17 +137,18 @@ impl<'a> TailSubscription<'a> {
 }
 
 /// Combines the flags into one filter.
-fn build_filter(args: &TailArgs) -> Result<String, Box<dyn Error>> {
+fn build_filter(selection: &EventSelection) -> Result<String, Box<dyn Error>> {
     let mut filter = ObjectWriter::default();
-    for (name, values) in &args.having {
+    for (name, values) in &selection.having {
         filter.raw(name, &array(values.iter().map(|value| quoted(value))));
     }
-    if let Some(level) = &args.severity {
+    if let Some(level) = &selection.severity {
         filter.raw("severity", format!("{{\"gte\":\"{level}\"}}").as_bytes());
     }
-    if let Some(text) = &args.filter {
+    if let Some(text) = &selection.filter {
         let more = event_builder::parse_object_argument("--filter", text)?;
-        let mut flags = args.having.iter().map(|(name, _)| *name).chain(args.severity.as_ref().map(|_| "severity"));
+        let mut flags =
+            selection.having.iter().map(|(name, _)| *name).chain(selection.severity.as_ref().map(|_| "severity"));
         if let Some(name) = flags.find(|name| more.member(name).is_some()) {
             return Err(format!("--{name} conflicts with the {name} key in --filter; use only one of them").into());
         }

@@ -12,7 +12,7 @@ use crate::client::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::client::subscription::TailSubscription;
-use crate::ops::config::{Config, DismissCommand, TailArgs};
+use crate::ops::config::{Config, DismissCommand, EventSelection};
 use crate::relay::event::DISMISSAL_EXTENSION;
 
 /// Maximum dismissals per request.
@@ -24,7 +24,7 @@ pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write
     having.extend(command.id.clone().map(|id| ("id", vec![id])));
     // A relay refuses `*` in a filter, so such a name is compared only below.
     having.retain(|(_, values)| !values[0].contains('*'));
-    let selection = TailArgs::from_event_selection(having, None, Some("none".to_owned()));
+    let selection = EventSelection { having, capture: Some("none".to_owned()), ..EventSelection::default() };
     let subscription = TailSubscription::new(&link, &selection)?;
 
     let mut open = fetch_all_questions(&subscription)?;

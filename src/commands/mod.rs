@@ -8,6 +8,7 @@ mod accounts;
 mod admin_commands;
 mod backup;
 mod check_config;
+mod compat;
 mod copy_sessions;
 mod dead_letters;
 #[cfg(feature = "client")]
@@ -44,31 +45,26 @@ use crate::client::terminal_escaping::TerminalOutput;
 use crate::client::{event_output::OutputFormat, interrupt, relay_access::RelayAccess, relay_link::RelayLink};
 #[cfg(feature = "client")]
 use crate::coding_agents::{hook, notify, setup};
-use crate::ops::config::{CliCommand, Config, EarlyExit, Subcommand};
 #[cfg(feature = "client")]
-use crate::ops::config::{ClientAction, ClientCommand};
+use crate::ops::config::{ClientOptions, ClientTask};
+use crate::ops::config::{Command, Config, EarlyExit};
 
+pub use compat::run;
 #[cfg(all(fuzzing, feature = "client"))]
 pub use hook::fuzzing::fuzz_hook_input;
 
 /// Runs the subcommand that `config` names, with output on standard output. Returns `None` if there is none.
 #[must_use]
 pub fn dispatch(config: &Config) -> Option<ExitCode> {
-    print_value_warnings(config);
-    let Some(command) = &config.arguments.command else {
-        return config.command.as_ref().map(|command| run(command, config, &mut io::stdout()));
-    };
-    Some(exit_status(run_subcommand(command, config)))
-}
+    let command = config.subcommand()?;
 
-/// Prints a subcommand's warnings. The server and `check-config` report them along with their other warnings.
-fn print_value_warnings(config: &Config) {
-    if config.arguments.command.is_none() && matches!(config.command, None | Some(CliCommand::CheckConfig(_))) {
-        return;
+    // The server and `check-config` report these along with their other warnings.
+    if !matches!(command, Command::CheckConfig(_)) {
+        for warning in &config.value_warnings {
+            print_notice(&format!("warning: {warning}"));
+        }
     }
-    for warning in &config.value_warnings {
-        print_notice(&format!("warning: {warning}"));
-    }
+    Some(run_command(&command, config, &mut io::stdout()))
 }
 
 /// Reports help, the version or an invalid setting, and returns the exit status.
@@ -84,75 +80,67 @@ pub fn report(stop: EarlyExit) -> ExitCode {
     status
 }
 
-fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn Error>> {
-    match *command {
-        #[cfg(feature = "client")]
-        Subcommand::Setup(ref command) => setup::run(command, config),
-        #[cfg(feature = "client")]
-        Subcommand::Doctor => setup::doctor::run(),
-        #[cfg(feature = "client")]
-        Subcommand::Hook(ref command) => hook::run(command, config),
-        #[cfg(feature = "client")]
-        Subcommand::Erase(ref command) => erase::run(command, config, &mut io::stdout()),
-        #[cfg(feature = "client")]
-        Subcommand::Notify(ref command) => notify::run(command, config),
-        #[cfg(feature = "client")]
-        Subcommand::Dismiss(ref command) => dismiss::run(command, config, &mut TerminalOutput::new(&mut io::stdout())),
-        #[cfg(feature = "client")]
-        Subcommand::Questions(ref command) => {
-            questions::run(command, config, &mut TerminalOutput::new(&mut io::stdout()))
-        }
-        #[cfg(feature = "client")]
-        Subcommand::ReloadThrough(ref socket) => {
-            admin_commands::reload_via_socket(socket, &mut io::stdout()).map(|()| 0)
-        }
-        #[cfg(feature = "client")]
-        Subcommand::Kubernetes(ref command) => generate::generate_kubernetes(command, &mut io::stdout()).map(|()| 0),
-        Subcommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
-        Subcommand::DeleteDevice { ref account, ref id } => {
-            accounts::delete_device(account, id, config, &mut io::stdout()).map(|()| 0)
-        }
-        Subcommand::Restore(ref source) => backup::restore(source, config, &mut io::stdout()).map(|()| 0),
-        Subcommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),
-    }
-}
-
 /// Runs a subcommand and writes its output to `out`. An error is printed on standard error and gives exit status 1.
 /// A closed output pipe is not an error.
-pub fn run(command: &CliCommand, config: &Config, out: &mut dyn Write) -> ExitCode {
+fn run_command(command: &Command, config: &Config, out: &mut dyn Write) -> ExitCode {
     let out = &mut TerminalOutput::new(out);
     let done = match command {
-        CliCommand::DeadLetters(command) => dead_letters::run(command, config, out).map(|()| 0),
-        CliCommand::Accounts(command) => accounts::run(command, config, out).map(|()| 0),
-        CliCommand::CheckConfig(_) => check_config::run(config, out),
-        CliCommand::Jwt(command) => jwt::run(command, config, out).map(|()| 0),
-        CliCommand::Backup(target) => backup::run(target, config, out).map(|()| 0),
+        Command::CheckConfig(_) => check_config::run(config, out),
+        Command::Backup(target) => backup::run(target, config, out).map(|()| 0),
+        Command::Restore(source) => backup::restore(source, config, out).map(|()| 0),
+        Command::Migrate => migrate::run(config, out).map(|()| 0),
+        Command::CopySessions => copy_sessions::run(config, out).map(|()| 0),
+        Command::DeadLetters(options) => dead_letters::run(options, config, out).map(|()| 0),
+        Command::Accounts(command) => accounts::run(command, config, out).map(|()| 0),
+        Command::DeleteDevice { account, id } => accounts::delete_device(account, id, config, out).map(|()| 0),
+        Command::Jwt(command) => jwt::run(command, config, out).map(|()| 0),
         #[cfg(feature = "client")]
-        CliCommand::Demo => return demo::run(config.clone()),
+        Command::Demo => return demo::run(config.clone()),
         #[cfg(feature = "client")]
-        CliCommand::Client(command) => run_client_command(command, config, out),
+        Command::Setup(command) => setup::run(command, config),
         #[cfg(feature = "client")]
-        CliCommand::Operator(command) => admin_commands::run(command, config, out),
+        Command::Doctor => setup::doctor::run(),
         #[cfg(feature = "client")]
-        CliCommand::Generate(command) => generate::run(command, out).map(|()| 0),
+        Command::Hook(command) => hook::run(command, config),
+        #[cfg(feature = "client")]
+        Command::Notify(command) => notify::run(command, config),
+        #[cfg(feature = "client")]
+        Command::Client(options, task) => run_client_task(options, task, config, out),
+        #[cfg(feature = "client")]
+        Command::Questions(command) => questions::run(command, config, out),
+        #[cfg(feature = "client")]
+        Command::Dismiss(command) => dismiss::run(command, config, out),
+        #[cfg(feature = "client")]
+        Command::Erase(command) => erase::run(command, config, out),
+        #[cfg(feature = "client")]
+        Command::Operator(command) => admin_commands::run(command, config, out),
+        #[cfg(feature = "client")]
+        Command::ReloadThrough(socket) => admin_commands::reload_via_socket(socket, out).map(|()| 0),
+        #[cfg(feature = "client")]
+        Command::Generate(command) => generate::run(command, out).map(|()| 0),
+        #[cfg(feature = "client")]
+        Command::Kubernetes(command) => generate::generate_kubernetes(command, out).map(|()| 0),
     };
     exit_status(done)
 }
 
 /// Runs a client command and returns its exit status.
 #[cfg(feature = "client")]
-fn run_client_command(command: &ClientCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
+fn run_client_task(
+    options: &ClientOptions,
+    task: &ClientTask,
+    config: &Config,
+    out: &mut dyn Write,
+) -> Result<u8, Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
-    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
-    let format = OutputFormat::for_stdout(command.json, command.colorless);
-    match &command.action {
-        ClientAction::Tail(args) => tail::run(&link, args, &config.arguments, format, out),
-        ClientAction::Publish(publication) => {
-            publish::run(&link, publication, config.arguments.capture.as_deref(), format, out)
-        }
-        ClientAction::Send(steering) => send_command::run(&link, steering, format, out),
-        ClientAction::Roster => roster::run(&link, format, out),
-        ClientAction::Check { warn, critical } => relay_check::run(&link, [*warn, *critical], command.json, out),
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&options.url, config));
+    let format = OutputFormat::for_stdout(options.json, options.colorless);
+    match task {
+        ClientTask::Tail(tail) => tail::run(&link, tail, format, out),
+        ClientTask::Publish(input) => publish::run(&link, input, format, out),
+        ClientTask::Send(args) => send_command::run(&link, args, format, out),
+        ClientTask::Roster => roster::run(&link, format, out),
+        ClientTask::Check(limits) => relay_check::run(&link, [limits.warn, limits.critical], options.json, out),
     }
 }
 

@@ -56,7 +56,7 @@ pub(super) fn serve_until_shutdown(
     let ended = Arc::clone(&started);
     let reloaded = Arc::clone(&started);
     // A relay that a subcommand runs (`demo`) has nothing to reload, and ends when its terminal closes.
-    let reloads = config.command.is_none();
+    let reloads = config.subcommand().is_none();
     let on_hangup = move || {
         let (shutdown, reloader) = reloaded.wait();
         if reloads { drop(reloader.reload()) } else { shutdown.begin_shutdown(None) }

@@ -112,7 +112,7 @@ impl TokenFile {
     /// Chooses the given token file if there is one. A token from another source is stored in a file for this agent.
     /// Without a token, uses the shared `aep-relay/token` file, with a random token if that file is missing.
     fn choose(agent: CodingAgent, config: &Config) -> HookResult<Self> {
-        if let Some(path) = config.arguments.token_file.clone().filter(|path| path.is_file()) {
+        if let Some(path) = config.client_token_file.clone().filter(|path| path.is_file()) {
             return Ok(Self { path, content: None });
         }
         let path = Installation::locate()?.token;

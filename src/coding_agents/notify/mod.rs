@@ -40,7 +40,7 @@ use crate::client::relay_link::RelayLink;
 use crate::client::subscription::TailSubscription;
 use crate::client::{interrupt, print_notice};
 use crate::ops::clock::now_ms;
-use crate::ops::config::{Config, NotifyCommand, NotifyFormat, SecretSource, TailArgs};
+use crate::ops::config::{Config, EventSelection, NotifyCommand, NotifyFormat, SecretSource};
 use alert::Alert;
 use alert_tracker::{AlertTracker, FeedPhase};
 use cursor_follower::EventSink;
@@ -68,9 +68,9 @@ const IDLE_WAIT: Duration = Duration::from_secs(5);
 pub(crate) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
     let link = Arc::new(RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config)));
-    let wish = subscription_args(command);
+    let selection = event_selection(command);
     let checked = reject_ignored_flags(command).and_then(|()| {
-        Ok((Destination::new(command)?, TailSubscription::new(&link, &wish).map_err(|error| error.to_string())?))
+        Ok((Destination::new(command)?, TailSubscription::new(&link, &selection).map_err(|error| error.to_string())?))
     });
     let (destination, subscription) = match checked {
         Ok(checked) => checked,
@@ -109,11 +109,11 @@ pub(crate) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dy
     let wants_names = command.format != NotifyFormat::Json;
     let feed_link = Arc::clone(&link);
     thread::Builder::new().name("feed".to_owned()).spawn(move || {
-        let followed = TailSubscription::new(&feed_link, &wish).and_then(|subscription| {
+        let followed = TailSubscription::new(&feed_link, &selection).and_then(|subscription| {
             let mut sink = AlertSink {
                 notifier: feed_notifier,
                 holds,
-                lister: QuestionLister::new(&subscription, wish.capture.as_deref().unwrap_or_default()),
+                lister: QuestionLister::new(&subscription, selection.capture.as_deref().unwrap_or_default()),
                 names_from: wants_names.then_some(&*feed_link),
                 recent: RecentEvents::default(),
             };
@@ -173,7 +173,7 @@ fn reject_ignored_flags(command: &NotifyCommand) -> Result<(), String> {
     Err(conflict.to_owned())
 }
 
-fn subscription_args(command: &NotifyCommand) -> TailArgs {
+fn event_selection(command: &NotifyCommand) -> EventSelection {
     let mut having = command.having.clone();
     if command.filter.is_none() {
         having.push(("type", WATCHED_TYPES.map(str::to_owned).into()));
@@ -181,7 +181,7 @@ fn subscription_args(command: &NotifyCommand) -> TailArgs {
     // A session's name needs the level `redacted`. `Alert::from_event` keeps all other content out of the message.
     let needs_names = command.format != NotifyFormat::Json && command.capture == "metadata";
     let capture = if needs_names { "redacted".to_owned() } else { command.capture.clone() };
-    TailArgs::from_event_selection(having, command.filter.clone(), Some(capture))
+    EventSelection { having, severity: None, filter: command.filter.clone(), capture: Some(capture) }
 }
 
 /// The state that the threads share.

@@ -1,6 +1,6 @@
 //! Parses the command lines that `setup` installs, as their commands will, but without the environment's settings.
 
-use crate::ops::config::{CommandLine, Config, Subcommand};
+use crate::ops::config::{Command, CommandLine, Config};
 use crate::ops::machine_resources::Machine;
 
 /// The flags that name a relay, a destination or a secret. `setup` sets them itself.
@@ -13,8 +13,8 @@ pub(super) fn parse_config(arguments: &[String]) -> Result<Config, String> {
     Config::resolve(&line, &|_| None, Machine::raise_limit_and_detect()).map_err(|error| error.to_string())
 }
 
-pub(super) fn parse_command(arguments: &[String]) -> Result<Subcommand, String> {
-    Ok(parse_config(arguments)?.arguments.command.ok_or("the arguments name no command")?)
+pub(super) fn parse_command(arguments: &[String]) -> Result<Command, String> {
+    Ok(parse_config(arguments)?.subcommand().ok_or("the arguments name no command")?)
 }
 
 /// Refuses the user's `flags` in `option` if they include one of [`OWN_FLAGS`].

@@ -10,7 +10,7 @@ use crate::client::user_files::{shell_join, shell_quote_path};
 use crate::coding_agents::hook::agent_differences::{post_install_advice, program_name, settings_path};
 use crate::coding_agents::hook::flag_list::{InstalledFlag, edit_flags};
 use crate::coding_agents::hook::settings_file::{HookSettingsFile, command_words};
-use crate::ops::config::{CodingAgent, HookCommand, SetupCommand, Subcommand};
+use crate::ops::config::{CodingAgent, Command, HookCommand, SetupCommand};
 use crate::ops::relay_url::RelayUrl;
 
 pub(super) const NO_AGENT: &str =
@@ -245,7 +245,7 @@ fn build_hook_install_command(
 ) -> SetupResult<HookCommand> {
     let name = agent.name();
     let why = match parse_command(&hook_install_words(agent, flags, choices)) {
-        Ok(Subcommand::Hook(command)) => return Ok(command),
+        Ok(Command::Hook(command)) => return Ok(command),
         Ok(_) => "they name another command".to_owned(),
         Err(why) => why,
     };

@@ -9,7 +9,7 @@ use crate::client::installation::{Installation, SetupChoices};
 use crate::client::user_files::{absolute_path_string, shell_join};
 use crate::coding_agents::hook::flag_list::InstalledFlag;
 use crate::coding_agents::notify;
-use crate::ops::config::{NotifyCommand, SecretSource, SetupCommand, Subcommand};
+use crate::ops::config::{Command, NotifyCommand, SecretSource, SetupCommand};
 
 /// The variables that name the CAs which `notify` trusts. A service does not inherit them from the user's shell.
 const CA_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
@@ -99,7 +99,7 @@ pub(super) fn saved_destination(installation: &Installation) -> Result<String, S
 
 pub(super) fn parse_notify_command(words: &[String]) -> Result<NotifyCommand, String> {
     match parse_command(words).map_err(|error| format!("--notify-flags: {error}"))? {
-        Subcommand::Notify(command) => Ok(command),
+        Command::Notify(command) => Ok(command),
         _ => Err("--notify-flags must hold only flags of `aep-relay notify`".to_owned()),
     }
 }

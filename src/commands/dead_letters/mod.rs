@@ -11,7 +11,8 @@ use std::fmt;
 use std::io::Write;
 
 use super::table::TextTable;
-use crate::ops::config::{Config, DeadLetterCommand};
+use crate::ops::config::{Config, DeadLetterAction, DeadLetterListing, DeadLetterOptions, DeadLetterSelection};
+use crate::ops::relay_url::RelayUrl;
 use crate::server::session_store_location;
 use crate::store::leased::OfflineStore;
 use crate::store::{OpenStore, StoreError};
@@ -75,33 +76,33 @@ trait DeadLetterSource {
     }
 }
 
-pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    let mut source = open_source(config)?;
-    match command {
-        DeadLetterCommand::List { tenant, limit, json } => {
+pub(super) fn run(options: &DeadLetterOptions, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    use DeadLetterSelection::{Id, Session};
+
+    let mut source = open_source(options.relay_url.as_ref(), config)?;
+    match &options.action {
+        DeadLetterAction::List(DeadLetterListing { tenant, session, limit, json }) => {
             let shown = if *json { None } else { Some(TextTable::new(LETTER_HEAD)) };
-            let filter =
-                DeadLetterFilter { tenant: tenant.as_deref(), session: config.arguments.listed_session.as_deref() };
+            let filter = DeadLetterFilter { tenant: tenant.as_deref(), session: session.as_deref() };
             print_dead_letter_list(&*source, filter, limit.unwrap_or(u64::MAX), shown, out)
         }
-        DeadLetterCommand::Show(id) => print_dead_letter(&*source, id, out),
-        DeadLetterCommand::Redrive(id) => source.redrive(id, false),
-        DeadLetterCommand::RedriveToAll(id) => source.redrive(id, true),
-        DeadLetterCommand::RedriveSession { session, tenant, to_all } => {
+        DeadLetterAction::Show(id) => print_dead_letter(&*source, id, out),
+        DeadLetterAction::Redrive { selection: Id(id), to_all } => source.redrive(id, *to_all),
+        DeadLetterAction::Redrive { selection: Session { session, tenant }, to_all } => {
             let ids = collect_session_ids(&*source, session, tenant.as_deref())?;
             apply_to_each_dead_letter(&mut *source, BulkAction::Redrive { to_all: *to_all }, &ids, out)
         }
-        DeadLetterCommand::DropSession { session, tenant } => {
+        DeadLetterAction::Drop(Id(id)) => source.delete(id),
+        DeadLetterAction::Drop(Session { session, tenant }) => {
             let ids = collect_session_ids(&*source, session, tenant.as_deref())?;
             apply_to_each_dead_letter(&mut *source, BulkAction::Drop, &ids, out)
         }
-        DeadLetterCommand::Drop(id) => source.delete(id),
     }
 }
 
 /// Chooses where the dead letters come from: `--url`, the store in PostgreSQL, or the data directory.
-fn open_source(config: &Config) -> Result<Box<dyn DeadLetterSource>, Box<dyn Error>> {
-    if let Some(url) = &config.arguments.relay_url {
+fn open_source(url: Option<&RelayUrl>, config: &Config) -> Result<Box<dyn DeadLetterSource>, Box<dyn Error>> {
+    if let Some(url) = url {
         return Ok(Box::new(DeadLetterClient::from_url(url, config)));
     }
     if let Some(location) = session_store_location(config) {

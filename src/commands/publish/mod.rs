@@ -22,7 +22,7 @@ use crate::client::event_builder;
 use crate::client::event_output::OutputFormat;
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
-use crate::ops::config::PublishArgs;
+use crate::ops::config::{EventFlags, EventLines, PublishInput};
 use input::InputEvent;
 use pacer::Pacer;
 
@@ -52,24 +52,24 @@ fn check_commands_delivered(response: String) -> Result<(), (usize, String)> {
     Err((partial.accepted, format!("the command {id:?} failed: {detail}")))
 }
 
-/// Publishes the events. `capture` labels an event that is built from flags.
+/// Publishes the events.
 pub(super) fn run(
     link: &RelayLink,
-    publication: &PublishArgs,
-    capture: Option<&str>,
+    input: &PublishInput,
     format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
-    match publication {
-        PublishArgs::Lines { file: None, rate } => publish_all(link, io::stdin().lock(), *rate)?,
-        PublishArgs::Lines { file: Some(file), rate } => {
+    match input {
+        PublishInput::Lines(EventLines { file: None, rate }) => publish_all(link, io::stdin().lock(), *rate)?,
+        PublishInput::Lines(EventLines { file: Some(file), rate }) => {
             let source = File::open(file).map_err(|error| format!("cannot open {}: {error}", file.display()))?;
             publish_all(link, source, *rate)?;
         }
-        PublishArgs::Event { kind, agent, attributes, data } => {
+        PublishInput::Event(EventFlags { kind, agent, attributes, data, capture }) => {
             let payload = event_builder::parse_object_argument("--data", data.as_deref().unwrap_or("{}"))?;
             let mut event = event_builder::begin_event(kind, agent).1;
-            event.optional("capture", capture.or_else(|| sensitivity::is_sensitive(kind, payload).then_some("full")));
+            let detected = || sensitivity::is_sensitive(kind, payload).then_some("full");
+            event.optional("capture", capture.as_deref().or_else(detected));
 
             let session =
                 if kind == "attention.routed" { None } else { attributes.iter().find(|(name, _)| *name == "session") };

@@ -28,7 +28,7 @@ use crate::client::http_client::percent_encode;
 use crate::client::relay_link::RelayLink;
 use crate::client::subscription::{FROM_BYTES_MAX, TailSubscription};
 use crate::client::{interrupt, print_notice};
-use crate::ops::config::{CommandArguments, TailArgs, TailFrom};
+use crate::ops::config::{TailFrom, TailOptions};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
 use feed_printer::{FeedEnd, FeedPrinter};
@@ -46,13 +46,12 @@ type FeedResult = Result<FeedEnd, Box<dyn Error>>;
 /// Follows events until `--count` is reached or the output is closed.
 pub(super) fn run(
     link: &RelayLink,
-    args: &TailArgs,
-    arguments: &CommandArguments,
+    args: &TailOptions,
     format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     interrupt::exit_when_output_closes()?;
-    let subscription = TailSubscription::new(link, args)?;
+    let subscription = TailSubscription::new(link, &args.selection)?.with_websocket(args.ws);
 
     let mut file = args.positions.as_ref().map(|path| PositionsFile::new(path, &subscription.filter));
     let saved = file.as_mut().map(PositionsFile::load).transpose()?.flatten();
@@ -66,13 +65,13 @@ pub(super) fn run(
         });
     }
 
-    let from_all = args.from == TailFrom::All || (arguments.no_follow && args.from == TailFrom::Latest);
+    let from_all = args.from == TailFrom::All || (args.no_follow && args.from == TailFrom::Latest);
     let mut tail = TailRun {
         subscription,
         is_raw: args.raw,
-        follows: !arguments.no_follow,
-        last: arguments.last,
-        wants_everything: from_all || args.positions.is_some() || arguments.last.is_some(),
+        follows: !args.no_follow,
+        last: args.last,
+        wants_everything: from_all || args.positions.is_some() || args.last.is_some(),
         skips_history: args.positions.is_some() && !from_all && is_first_run,
         follower: FeedPrinter::new(out, format, args.raw, args.count, sessions, file),
         lost: None,

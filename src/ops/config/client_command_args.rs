@@ -24,78 +24,75 @@ const RESPOND: &str = "control.attention.respond";
 /// The commands that the protocol defines. Vendors add theirs as `x.VENDOR.control.NAME`.
 const COMMAND_TYPES: [&str; 4] = ["control.cancel", "control.pause", "control.resume", RESPOND];
 
-/// A client subcommand with its arguments.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClientCommand {
-    /// The relay to connect to.
-    pub url: RelayUrl,
+/// The arguments that all client subcommands in this file have.
+#[derive(Debug, Clone)]
+pub(crate) struct ClientOptions {
+    pub(crate) url: RelayUrl,
     /// Print JSON lines, even on a terminal.
-    pub json: bool,
-    /// Disable colours.
-    pub colorless: bool,
-    /// The subcommand.
-    pub action: ClientAction,
+    pub(crate) json: bool,
+    pub(crate) colorless: bool,
 }
 
-/// A client subcommand.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ClientAction {
-    /// Follows events.
-    Tail(TailArgs),
-    /// Publishes events.
-    Publish(PublishArgs),
-    /// Sends a command to a session's agent.
+/// A client subcommand with its own arguments.
+#[derive(Debug, Clone)]
+pub(crate) enum ClientTask {
+    Tail(TailOptions),
+    Publish(PublishInput),
     Send(SendArgs),
-    /// Lists agents and their sessions.
     Roster,
-    /// Tests the relay end to end.
-    Check {
-        /// A step that takes longer than this gives the status WARNING.
-        warn: Option<Duration>,
-        /// A step that takes longer than this gives the status CRITICAL.
-        critical: Option<Duration>,
-    },
+    Check(CheckLimits),
 }
 
 /// The arguments of `tail`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TailArgs {
-    /// The accepted values of `session`, `type` and `agent`.
-    pub having: Vec<(&'static str, Vec<String>)>,
-    /// The lowest severity to show.
-    pub severity: Option<String>,
-    /// Further conditions, as a JSON filter.
-    pub filter: Option<String>,
-    /// Where to begin.
-    pub from: TailFrom,
-    /// The capture ceiling.
-    pub capture: Option<String>,
-    /// Use WebSocket instead of SSE.
-    pub ws: bool,
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TailOptions {
+    pub(crate) selection: EventSelection,
+    pub(crate) from: TailFrom,
+    /// Start with this many of the latest events.
+    pub(crate) last: Option<u64>,
+    /// Exit after the retained events.
+    pub(crate) no_follow: bool,
     /// Exit after this many events.
-    pub count: Option<u64>,
+    pub(crate) count: Option<u64>,
     /// The file that saves the resume positions.
-    pub positions: Option<PathBuf>,
+    pub(crate) positions: Option<PathBuf>,
+    /// Use WebSocket instead of SSE.
+    pub(crate) ws: bool,
     /// Print the stream as received.
-    pub raw: bool,
+    pub(crate) raw: bool,
 }
 
-impl TailArgs {
-    /// Returns the arguments that select events, for a command that shares only those with `tail`.
-    pub(crate) const fn from_event_selection(
-        having: Vec<(&'static str, Vec<String>)>,
-        filter: Option<String>,
-        capture: Option<String>,
-    ) -> Self {
-        let from = TailFrom::Latest;
-        Self { having, severity: None, filter, from, capture, ws: false, count: None, positions: None, raw: false }
+/// The events that a command reads.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EventSelection {
+    /// The accepted values of `session`, `type` and `agent`.
+    pub(crate) having: Vec<(&'static str, Vec<String>)>,
+    /// The lowest severity to show.
+    pub(crate) severity: Option<String>,
+    /// Further conditions, as a JSON filter.
+    pub(crate) filter: Option<String>,
+    /// The capture ceiling.
+    pub(crate) capture: Option<String>,
+}
+
+impl EventSelection {
+    /// Takes the [`selection_arguments`]. `attributes` names those of `session`, `type` and `agent` that are defined.
+    pub(super) fn from_matches(args: &mut ArgMatches, attributes: &[&'static str]) -> Self {
+        let having = attributes.iter().filter_map(|name| Some((*name, args.remove_many(name)?.collect()))).collect();
+        Self {
+            having,
+            severity: args.remove_one("severity"),
+            filter: args.remove_one("filter"),
+            capture: args.remove_one("capture"),
+        }
     }
 }
 
 /// Where `tail` starts.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum TailFrom {
     /// With new events.
+    #[default]
     Latest,
     /// With all retained events.
     All,
@@ -104,26 +101,37 @@ pub enum TailFrom {
 }
 
 /// The arguments of `pub`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PublishArgs {
-    /// Complete JSON events.
-    Lines {
-        /// The input file, or `None` for standard input.
-        file: Option<PathBuf>,
-        /// Maximum events per second.
-        rate: Option<u64>,
-    },
-    /// One event built from flags.
-    Event {
-        /// Its type.
-        kind: String,
-        /// Its `agent`.
-        agent: String,
-        /// Other attributes.
-        attributes: Vec<(&'static str, String)>,
-        /// Its `data`.
-        data: Option<String>,
-    },
+#[derive(Debug, Clone)]
+pub(crate) enum PublishInput {
+    Lines(EventLines),
+    Event(EventFlags),
+}
+
+/// Complete JSON events.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EventLines {
+    /// The input file, or `None` for standard input.
+    pub(crate) file: Option<PathBuf>,
+    /// Maximum events per second.
+    pub(crate) rate: Option<u64>,
+}
+
+/// The flags from which `pub` builds one event.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EventFlags {
+    pub(crate) kind: String,
+    pub(crate) agent: String,
+    /// Other attributes.
+    pub(crate) attributes: Vec<(&'static str, String)>,
+    pub(crate) data: Option<String>,
+    pub(crate) capture: Option<String>,
+}
+
+/// How long a step of `check` may take before the status is WARNING or CRITICAL.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CheckLimits {
+    pub(crate) warn: Option<Duration>,
+    pub(crate) critical: Option<Duration>,
 }
 
 /// The arguments of `send`.
@@ -141,28 +149,28 @@ pub struct SendArgs {
     pub wait: Duration,
 }
 
-impl ClientCommand {
-    /// Returns `None` if `name` is not a client subcommand.
-    pub(super) fn from_matches(name: &str, args: &mut ArgMatches) -> Option<Self> {
-        let action = match name {
-            "tail" => ClientAction::Tail(tail_args(args)),
-            "pub" => ClientAction::Publish(publish_args(args)),
-            "send" => ClientAction::Send(SendArgs {
-                session: args.remove_one("session")?,
-                kind: args.remove_one("type")?,
-                attributes: take_attribute_arguments(args, &["run", "subject", "cause"]),
-                data: args.remove_one("data").or_else(|| answer_payload_from_flags(args)),
-                wait: args.remove_one("wait")?,
-            }),
-            "roster" => ClientAction::Roster,
-            "check" => ClientAction::Check { warn: args.remove_one("warn"), critical: args.remove_one("critical") },
-            _ => return None,
-        };
-        let json = args.get_flag("json");
-        let colorless = args.get_flag("no-color");
-        let url_flag = if name == "check" { args.remove_one("url-flag") } else { None };
-        Some(Self { url: url_flag.or_else(|| args.remove_one("url"))?, json, colorless, action })
-    }
+/// Returns `None` if `name` is not a client subcommand.
+pub(super) fn parse_client_command(name: &str, args: &mut ArgMatches) -> Option<(ClientOptions, ClientTask)> {
+    let task = match name {
+        "tail" => ClientTask::Tail(tail_options(args)),
+        "pub" => ClientTask::Publish(publish_input(args)),
+        "send" => ClientTask::Send(SendArgs {
+            session: args.remove_one("session")?,
+            kind: args.remove_one("type")?,
+            attributes: take_attribute_arguments(args, &["run", "subject", "cause"]),
+            data: args.remove_one("data").or_else(|| answer_payload_from_flags(args)),
+            wait: args.remove_one("wait")?,
+        }),
+        "roster" => ClientTask::Roster,
+        "check" => {
+            ClientTask::Check(CheckLimits { warn: args.remove_one("warn"), critical: args.remove_one("critical") })
+        }
+        _ => return None,
+    };
+
+    let url_flag = if name == "check" { args.remove_one("url-flag") } else { None };
+    let url = url_flag.or_else(|| args.remove_one("url"))?;
+    Some((ClientOptions { url, json: args.get_flag("json"), colorless: args.get_flag("no-color") }, task))
 }
 
 /// Refuses combinations of arguments in which one would be ignored, where clap cannot express the rule.
@@ -204,13 +212,7 @@ fn parse_command_type(text: &str) -> Result<String, &'static str> {
     kind.ok_or("expected cancel, pause, resume, respond or x.VENDOR.control.NAME; use `pub` for other events")
 }
 
-fn tail_args(args: &mut ArgMatches) -> TailArgs {
-    let having = ["session", "type", "agent"].into_iter().filter_map(|name| {
-        let values = args.remove_many(name)?.collect();
-        Some((name, values))
-    });
-    let having = having.collect();
-
+fn tail_options(args: &mut ArgMatches) -> TailOptions {
     let from: Vec<TailFrom> = args.remove_many("from").into_iter().flatten().collect();
     let positions = from.iter().filter_map(|from| match from {
         TailFrom::Positions(positions) => Some(positions.clone()),
@@ -218,15 +220,14 @@ fn tail_args(args: &mut ArgMatches) -> TailArgs {
     });
     let positions: Vec<_> = positions.flatten().collect();
 
-    TailArgs {
-        having,
-        severity: args.remove_one("severity"),
-        filter: args.remove_one("filter"),
+    TailOptions {
+        selection: EventSelection::from_matches(args, &["session", "type", "agent"]),
         from: match from.into_iter().next_back() {
             Some(TailFrom::Positions(_)) => TailFrom::Positions(positions),
             other => other.unwrap_or(TailFrom::Latest),
         },
-        capture: args.remove_one("capture"),
+        last: args.remove_one("last"),
+        no_follow: args.get_flag("no-follow"),
         ws: args.get_flag("ws"),
         count: args.remove_one("count"),
         positions: args.remove_one("positions"),
@@ -234,17 +235,18 @@ fn tail_args(args: &mut ArgMatches) -> TailArgs {
     }
 }
 
-fn publish_args(args: &mut ArgMatches) -> PublishArgs {
+fn publish_input(args: &mut ArgMatches) -> PublishInput {
     let Some(kind) = args.remove_one("type") else {
         let file = args.remove_one::<PathBuf>("file").filter(|file| file.as_os_str() != "-");
-        return PublishArgs::Lines { file, rate: args.remove_one("rate") };
+        return PublishInput::Lines(EventLines { file, rate: args.remove_one("rate") });
     };
-    PublishArgs::Event {
+    PublishInput::Event(EventFlags {
         kind,
         agent: args.remove_one("agent").unwrap_or_else(|| "aep-relay".to_owned()),
         attributes: take_attribute_arguments(args, &["session", "severity"]),
         data: args.remove_one("data"),
-    }
+        capture: args.remove_one("capture"),
+    })
 }
 
 pub(super) fn take_attribute_arguments(args: &mut ArgMatches, names: &[&'static str]) -> Vec<(&'static str, String)> {

@@ -4,66 +4,71 @@ use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command, value_parser};
 
 use crate::ops::relay_url::RelayUrl;
 
-/// A `dlq` subcommand.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DeadLetterCommand {
-    /// List dead letters, oldest first.
-    List {
-        /// Only those of this tenant.
-        tenant: Option<String>,
-        /// The maximum number of dead letters to list.
-        limit: Option<u64>,
-        /// Print JSON records instead of a table.
-        json: bool,
-    },
-    /// Print the dead letter with this id.
-    Show(String),
-    /// Redrive the dead letter with this id.
-    Redrive(String),
-    /// Delete the dead letter with this id.
-    Drop(String),
-    /// Redrive the dead letter with this id to every matching tracked subscription of its tenant.
-    RedriveToAll(String),
-    /// Redrive all dead letters of a session.
-    RedriveSession {
-        /// The session's name.
-        session: String,
-        /// Only those of this tenant.
-        tenant: Option<String>,
-        /// Send them to every matching tracked subscription of their tenant.
-        to_all: bool,
-    },
-    /// Delete all dead letters of a session.
-    DropSession {
-        /// The session's name.
-        session: String,
-        /// Only those of this tenant.
-        tenant: Option<String>,
-    },
+/// The arguments of `dlq`.
+#[derive(Debug, Clone)]
+pub(crate) struct DeadLetterOptions {
+    /// The relay to ask, instead of the one that the database names.
+    pub(crate) relay_url: Option<RelayUrl>,
+    pub(crate) action: DeadLetterAction,
 }
 
-impl DeadLetterCommand {
+/// A `dlq` subcommand.
+#[derive(Debug, Clone)]
+pub(crate) enum DeadLetterAction {
+    List(DeadLetterListing),
+    /// Prints the dead letter with this id.
+    Show(String),
+    /// With `to_all`, sends to every matching tracked subscription of the tenant.
+    Redrive {
+        selection: DeadLetterSelection,
+        to_all: bool,
+    },
+    Drop(DeadLetterSelection),
+}
+
+/// The arguments of `dlq list`.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DeadLetterListing {
+    pub(crate) tenant: Option<String>,
+    pub(crate) session: Option<String>,
+    pub(crate) limit: Option<u64>,
+    /// Print JSON records instead of a table.
+    pub(crate) json: bool,
+}
+
+/// The dead letters that a command changes.
+#[derive(Debug, Clone)]
+pub(crate) enum DeadLetterSelection {
+    Id(String),
+    Session { session: String, tenant: Option<String> },
+}
+
+impl DeadLetterOptions {
     pub(super) fn from_matches(verb: &str, mut args: ArgMatches) -> Option<Self> {
-        if verb == "list" {
-            let json = args.get_flag("json");
-            return Some(Self::List { tenant: args.remove_one("tenant-id"), limit: args.remove_one("limit"), json });
-        }
-        let to_all = verb == "redrive" && args.get_flag("to-all");
-        let Some(id) = args.remove_one("id") else {
-            let session = args.remove_one("session")?;
-            let tenant = args.remove_one("tenant-id");
-            return Some(match verb {
-                "redrive" => Self::RedriveSession { session, tenant, to_all },
-                _ => Self::DropSession { session, tenant },
-            });
+        let action = match verb {
+            "list" => DeadLetterAction::List(DeadLetterListing {
+                tenant: args.remove_one("tenant-id"),
+                session: args.remove_one("session"),
+                limit: args.remove_one("limit"),
+                json: args.get_flag("json"),
+            }),
+            "show" => DeadLetterAction::Show(args.remove_one("id")?),
+            "redrive" => {
+                DeadLetterAction::Redrive { selection: take_selection(&mut args)?, to_all: args.get_flag("to-all") }
+            }
+            _ => DeadLetterAction::Drop(take_selection(&mut args)?),
         };
-        Some(match verb {
-            "show" => Self::Show(id),
-            "redrive" if to_all => Self::RedriveToAll(id),
-            "redrive" => Self::Redrive(id),
-            _ => Self::Drop(id),
-        })
+        Some(Self { relay_url: args.remove_one("url"), action })
     }
+}
+
+fn take_selection(args: &mut ArgMatches) -> Option<DeadLetterSelection> {
+    Some(match args.remove_one("id") {
+        Some(id) => DeadLetterSelection::Id(id),
+        None => {
+            DeadLetterSelection::Session { session: args.remove_one("session")?, tenant: args.remove_one("tenant-id") }
+        }
+    })
 }
 
 /// Defines `dlq`, without the settings.

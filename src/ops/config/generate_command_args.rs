@@ -50,16 +50,15 @@ impl GenerateCommand {
             "container" => GeneratedFilesKind::Container,
             "config" => GeneratedFilesKind::Config,
             "man" => GeneratedFilesKind::Man,
-            KUBERNETES => return None,
             _ => GeneratedFilesKind::Completions(args.remove_one("shell")?),
         };
         Some(Self { kind, output: args.remove_one("output") })
     }
 }
 
-const KUBERNETES: &str = "kubernetes";
+pub(super) const KUBERNETES: &str = "kubernetes";
 
-/// The arguments of `generate kubernetes`, for which the released [`GeneratedFilesKind`] has no variant.
+/// The arguments of `generate kubernetes`.
 #[derive(Debug, Clone)]
 pub(crate) struct KubernetesCommand {
     pub(crate) is_cluster: bool,
@@ -67,9 +66,8 @@ pub(crate) struct KubernetesCommand {
 }
 
 impl KubernetesCommand {
-    pub(super) fn from_matches(generate: &ArgMatches) -> Option<Self> {
-        let args = generate.subcommand_matches(KUBERNETES)?;
-        Some(Self { is_cluster: args.get_flag("cluster"), output: args.get_one("output").cloned() })
+    pub(super) fn from_matches(mut args: ArgMatches) -> Self {
+        Self { is_cluster: args.get_flag("cluster"), output: args.remove_one("output") }
     }
 }
 

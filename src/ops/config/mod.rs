@@ -14,6 +14,7 @@ mod admin_listener;
 #[cfg(feature = "client")]
 mod client_command_args;
 mod command;
+mod compat;
 mod database_url;
 mod dead_letter_command_args;
 mod embedded;
@@ -44,24 +45,32 @@ pub use account_command_args::AccountCommand;
 pub use admin_command_args::{EntrySelection, OperatorAction, OperatorCommand};
 pub use admin_listener::AdminSettings;
 #[cfg(feature = "client")]
-pub use client_command_args::{ClientAction, ClientCommand, PublishArgs, SendArgs, TailArgs, TailFrom};
-pub use command::CliCommand;
+pub(crate) use client_command_args::{
+    CheckLimits, ClientOptions, ClientTask, EventFlags, EventLines, EventSelection, PublishInput, TailOptions,
+};
+#[cfg(feature = "client")]
+pub use client_command_args::{SendArgs, TailFrom};
 #[cfg(feature = "client")]
 pub(crate) use command::dismiss::DismissCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::erase::EraseCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
-pub(crate) use command::internal_subcommands::{CommandArguments, Subcommand};
 pub use command::jwt::JwtCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::notify::{NotifyCommand, NotifyFormat, SecretSource};
+pub(crate) use command::parsed::Command;
 #[cfg(feature = "client")]
 pub(crate) use command::questions::QuestionsCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::setup::SetupCommand;
+pub use compat::{CliCommand, DeadLetterCommand};
+#[cfg(feature = "client")]
+pub use compat::{ClientAction, ClientCommand, PublishArgs, TailArgs};
 pub use database_url::DatabaseUrl;
-pub use dead_letter_command_args::DeadLetterCommand;
+pub(crate) use dead_letter_command_args::{
+    DeadLetterAction, DeadLetterListing, DeadLetterOptions, DeadLetterSelection,
+};
 pub(crate) use embedded::EmbeddedSettings;
 #[cfg(feature = "client")]
 pub(crate) use generate_command_args::KubernetesCommand;
@@ -112,10 +121,12 @@ const PUSH_URL_ACCEPTED: &str =
 /// The resolved configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The subcommand to run instead of the server.
+    /// The subcommand to run instead of the server, if [`CliCommand`] can name it. The program calls `subcommand`.
     pub command: Option<CliCommand>,
-    /// The subcommands and arguments that [`CliCommand`] cannot hold.
-    pub(crate) arguments: CommandArguments,
+    parsed_command: Option<Command>,
+    /// The file from which a client command's token was read.
+    #[cfg(feature = "client")]
+    pub(crate) client_token_file: Option<PathBuf>,
     /// The address to listen on.
     pub host: Host,
     /// The port to listen on; 0 picks a free one.
@@ -352,6 +363,8 @@ impl Config {
             database_url::settings_listing_entry(SESSION_DATABASE, failover.session_database_url.as_ref()),
         ];
 
+        let parsed_command = resolve_command(args, &settings)?;
+
         Ok(Self {
             listed: settings_listing::list_settings(
                 &settings,
@@ -359,8 +372,10 @@ impl Config {
                 &limits,
                 [("cores", cores), ("memory", memory)],
             ),
-            command: resolve_command(args, &settings)?,
-            arguments: args.command_arguments(&settings)?,
+            command: parsed_command.as_ref().and_then(compat::released_command),
+            parsed_command,
+            #[cfg(feature = "client")]
+            client_token_file: token::client_token_file(&settings, args.scope)?,
             host,
             port,
             socket,
@@ -500,7 +515,8 @@ impl Config {
         if self.is_embedded() {
             return None;
         }
-        let is_default = self.command.is_none() && !self.is_explicitly_set("host") && !self.is_explicitly_set("listen");
+        let is_default =
+            self.subcommand().is_none() && !self.is_explicitly_set("host") && !self.is_explicitly_set("listen");
         let in_container = ["container", "KUBERNETES_SERVICE_HOST"].iter().any(|name| std::env::var_os(name).is_some())
             || ["/.dockerenv", "/run/.containerenv"].iter().any(|marker| Path::new(marker).exists());
         (is_default && in_container).then_some(
@@ -597,14 +613,21 @@ impl Config {
 }
 
 /// Completes the subcommand's arguments that depend on the environment or on settings.
-fn resolve_command(args: &CommandLine, settings: &Settings<'_>) -> Result<Option<CliCommand>, ConfigError> {
+fn resolve_command(args: &CommandLine, settings: &Settings<'_>) -> Result<Option<Command>, ConfigError> {
     let Some(mut command) = args.command().cloned() else { return Ok(None) };
-    if let CliCommand::Backup(directory) = &mut command {
+    if let Command::Backup(directory) = &mut command {
         let value = directory.to_string_lossy().into_owned();
         *directory = settings.parse_path(&Setting { name: "DIR".to_owned(), source: Source::Flag, value })?;
     }
+
     #[cfg(feature = "client")]
-    let command = command::target_url::apply_configured_url(command, args.url_source, &settings.without_environment())?;
+    if let Command::Hook(hook) = &mut command {
+        hook.tls_ca = settings.read_path("tls-ca")?;
+    }
+    #[cfg(feature = "client")]
+    if let Some(url) = command.url_mut() {
+        command::target_url::resolve_url(url, args.scope, args.url_source, &settings.without_environment())?;
+    }
     Ok(Some(command))
 }
 

@@ -4,6 +4,9 @@
 //! No flag takes a secret itself, because every local user can read a process's arguments. Errors name the source and
 //! never the value.
 
+#[cfg(feature = "client")]
+use std::path::PathBuf;
+
 use super::command::setting_scope::SettingScope;
 use super::setting::{ConfigError, Setting, Settings, Source};
 use crate::base::text_encoding;
@@ -92,4 +95,17 @@ pub(super) fn reject_named_token_equal_to_unrestricted(
         ))),
         None => Ok(()),
     }
+}
+
+/// Returns the file from which a client command reads its token, if any.
+#[cfg(feature = "client")]
+pub(super) fn client_token_file(settings: &Settings<'_>, scope: SettingScope) -> Result<Option<PathBuf>, ConfigError> {
+    if scope != SettingScope::Client {
+        return Ok(None);
+    }
+
+    // `AEP_TOKEN` overrides a file that only the configuration file names.
+    let is_used = |source| source == Source::Flag || settings.env_variable("AEP_TOKEN").is_none();
+    let file = settings.find_by_precedence("token-file").filter(|file| is_used(file.source));
+    file.map(|file| settings.parse_path(&file)).transpose()
 }

@@ -1,4 +1,4 @@
-//! Defines and parses the subcommands.
+//! Defines the subcommands for the argument parser. `parsed.rs` has the result of parsing.
 
 #[cfg(feature = "client")]
 pub(super) mod dismiss;
@@ -7,10 +7,10 @@ pub(super) mod erase;
 pub(super) mod help_groups;
 #[cfg(feature = "client")]
 pub(super) mod hook;
-pub(super) mod internal_subcommands;
 pub(super) mod jwt;
 #[cfg(feature = "client")]
 pub(super) mod notify;
+pub(super) mod parsed;
 #[cfg(feature = "client")]
 pub(super) mod questions;
 pub(super) mod setting_scope;
@@ -22,91 +22,32 @@ pub(super) mod value_warnings;
 
 use std::path::PathBuf;
 
-use clap::{Arg, ArgMatches, Command, value_parser};
+use clap::{Arg, Command, value_parser};
 
-use super::account_command_args::{self, AccountCommand};
+use super::{account_command_args, dead_letter_command_args};
 #[cfg(feature = "client")]
-use super::admin_command_args::{self, OperatorCommand};
-#[cfg(feature = "client")]
-use super::client_command_args::{self, ClientCommand};
-use super::dead_letter_command_args::{self, DeadLetterCommand};
-#[cfg(feature = "client")]
-use super::generate_command_args::{self, GenerateCommand};
+use super::{admin_command_args, client_command_args, generate_command_args};
 use setting_scope::SettingScope;
-
-/// A subcommand with its arguments.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CliCommand {
-    /// Manage dead letters.
-    DeadLetters(DeadLetterCommand),
-    /// Manage accounts.
-    Accounts(AccountCommand),
-    /// Print every setting, optionally of this configuration file.
-    CheckConfig(Option<String>),
-    /// Act as a client of a relay.
-    #[cfg(feature = "client")]
-    Client(Box<ClientCommand>),
-    /// Use a relay's admin listener.
-    #[cfg(feature = "client")]
-    Operator(OperatorCommand),
-    /// Generate deployment files.
-    #[cfg(feature = "client")]
-    Generate(GenerateCommand),
-    /// Copy the databases to this directory.
-    Backup(PathBuf),
-    /// Sign or inspect a JWT.
-    Jwt(jwt::JwtCommand),
-    /// Run a local relay with simulated agents.
-    #[cfg(feature = "client")]
-    Demo,
-}
-
-impl CliCommand {
-    pub(super) fn from_matches(mut matches: ArgMatches) -> Option<Self> {
-        let (noun, mut matches) = matches.remove_subcommand()?;
-        if noun == "backup" {
-            return matches.remove_one("directory").map(Self::Backup);
-        }
-        #[cfg(feature = "client")]
-        if noun == "demo" {
-            return Some(Self::Demo);
-        }
-        if noun == CHECK_CONFIG {
-            return Some(Self::CheckConfig(matches.remove_one("file")));
-        }
-
-        #[cfg(feature = "client")]
-        if let Some(command) = ClientCommand::from_matches(&noun, &mut matches) {
-            return Some(Self::Client(Box::new(command)));
-        }
-        #[cfg(feature = "client")]
-        if let Some(command) = OperatorCommand::from_matches(&noun, &mut matches) {
-            return Some(Self::Operator(command));
-        }
-
-        let (verb, mut args) = matches.remove_subcommand()?;
-        if noun == "token"
-            && let Some(command) = jwt::JwtCommand::from_matches(&verb, &mut args)
-        {
-            return Some(Self::Jwt(command));
-        }
-        if noun == "dlq" {
-            return DeadLetterCommand::from_matches(&verb, args).map(Self::DeadLetters);
-        }
-        #[cfg(feature = "client")]
-        if noun == "generate" {
-            return GenerateCommand::from_matches(&verb, args).map(Self::Generate);
-        }
-        AccountCommand::from_matches(&noun, &verb, args).map(Self::Accounts)
-    }
-}
 
 /// Returns every subcommand with the settings that it reads. `help_groups.rs` orders them for the help.
 pub(super) fn define_all_subcommands() -> impl Iterator<Item = (Command, SettingScope)> {
     let mut all = Vec::new();
     #[cfg(feature = "client")]
-    all.push((demo_command(), SettingScope::Demo));
-    all.extend(internal_subcommands::define_internal_subcommands());
+    all.extend([
+        (demo_command(), SettingScope::Demo),
+        (setup::define_setup_command(), SettingScope::Setup),
+        (setup::doctor_command(), SettingScope::Generate),
+        (hook::define_hook_command(), SettingScope::Client),
+        (notify::define_notify_command(), SettingScope::Client),
+        (questions::define_questions_command(), SettingScope::Client),
+        (dismiss::define_dismiss_command(), SettingScope::Client),
+        (erase::define_erase_command(), SettingScope::Client),
+    ]);
+    all.extend([
+        (copy_sessions_command(), SettingScope::CopySessions),
+        (migrate_command(), SettingScope::Migrate),
+        (restore_command(), SettingScope::Backup),
+    ]);
     #[cfg(feature = "client")]
     {
         all.extend(client_command_args::define_client_commands().map(|command| (command, SettingScope::Client)));
@@ -168,4 +109,34 @@ fn demo_command() -> Command {
          agent asks for permission and reacts to your answer. Nothing is stored. Press Ctrl-C to stop.\n\n\
          Examples:\n  aep-relay demo\n  aep-relay demo --port 9000",
     )
+}
+
+fn copy_sessions_command() -> Command {
+    Command::new("copy-sessions").about("Copy delivery.db into a PostgreSQL store").after_help(
+        "Copies the sessions, tasks and dead letters in --data-dir to the database at AEP_SESSION_DATABASE_URL, in one \
+         transaction. Stop the relay first. The store must be empty and have no active relay. Exit status: 0 on \
+         success, 1 on failure.\n\n\
+         Example:\n  aep-relay copy-sessions --data-dir /var/lib/aep-relay",
+    )
+}
+
+fn migrate_command() -> Command {
+    Command::new("migrate").about("Create or upgrade the database tables").after_help(
+        "Creates or upgrades the tables at AEP_DATABASE_URL and AEP_SESSION_DATABASE_URL. Use the role that owns them. \
+         In place of a URL that is not set, upgrades the existing file in --data-dir. An older relay cannot start on \
+         upgraded tables. Exit status: 0 on success, 1 on failure.\n\n\
+         Example:\n  AEP_SESSION_DATABASE_URL=postgres://owner@db.example/relay aep-relay migrate",
+    )
+}
+
+fn restore_command() -> Command {
+    let directory = Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf));
+    Command::new("restore")
+        .about("Replace the databases with those of a backup")
+        .arg(directory.help("Directory that holds the backup"))
+        .after_help(
+            "Replaces each database in --data-dir that the backup has. Stop the relay first. Clients that resume from \
+             an event after the backup are told of the loss. Exit status: 0 on success, 1 on failure.\n\n\
+             Example:\n  aep-relay restore /var/backups/aep-relay/2026-12-01 --data-dir /var/lib/aep-relay",
+        )
 }

@@ -2,7 +2,7 @@
 
 use clap::{ArgMatches, Command};
 
-use crate::ops::config::client_command_args::{TailArgs, define_client_command, selection_arguments};
+use crate::ops::config::client_command_args::{EventSelection, define_client_command, selection_arguments};
 use crate::ops::relay_url::RelayUrl;
 
 #[derive(Debug, Clone)]
@@ -11,21 +11,12 @@ pub(crate) struct QuestionsCommand {
     /// Print JSON lines, even on a terminal.
     pub(crate) json: bool,
     /// The filter and the capture ceiling.
-    pub(crate) selection: TailArgs,
+    pub(crate) selection: EventSelection,
 }
 
 impl QuestionsCommand {
-    pub(super) fn from_matches(given: &ArgMatches) -> Option<Self> {
-        let values = |name: &'static str| Some((name, given.get_many(name)?.cloned().collect()));
-        let having = ["session", "agent"].into_iter().filter_map(values).collect();
-        let selection = TailArgs {
-            severity: given.get_one("severity").cloned(),
-            ..TailArgs::from_event_selection(
-                having,
-                given.get_one("filter").cloned(),
-                given.get_one("capture").cloned(),
-            )
-        };
+    pub(super) fn from_matches(given: &mut ArgMatches) -> Option<Self> {
+        let selection = EventSelection::from_matches(given, &["session", "agent"]);
         Some(Self { url: given.get_one("url").cloned()?, json: given.get_flag("json"), selection })
     }
 }

@@ -3,28 +3,12 @@
 //! The order is that of every setting: a flag (`--url` or `--port`), the URL variable, the configuration file, the
 //! default. The server's address variables are not read, because Kubernetes sets `AEP_PORT` for its own purposes.
 
-use super::CliCommand;
 use super::setting_scope::SettingScope;
 use crate::base::listen_address::ListenAddress;
 use crate::ops::config::setting::{ConfigError, Settings, Source};
 use crate::ops::config::{PORT_DEFAULT, admin_listener, listen_address};
 use crate::ops::platform;
 use crate::ops::relay_url::RelayUrl;
-
-/// Replaces the command's URL if `settings` name an address with a higher precedence than `url_source`.
-pub(in crate::ops::config) fn apply_configured_url(
-    mut command: CliCommand,
-    url_source: Option<Source>,
-    settings: &Settings<'_>,
-) -> Result<CliCommand, ConfigError> {
-    let (url, scope) = match &mut command {
-        CliCommand::Client(command) => (&mut command.url, SettingScope::Client),
-        CliCommand::Operator(command) => (&mut command.url, SettingScope::Operator),
-        _ => return Ok(command),
-    };
-    resolve_url(url, scope, url_source, settings)?;
-    Ok(command)
-}
 
 /// Replaces `url` if the address settings of `scope` have a higher precedence than `url_source`.
 pub(in crate::ops::config) fn resolve_url(

@@ -7,14 +7,10 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command};
 
 use super::{SettingRow, all_setting_rows};
-use crate::ops::config::command::internal_subcommands::CommandArguments;
 use crate::ops::config::command::setting_scope::SettingScope;
-use crate::ops::config::command::{CliCommand, SERVE, define_all_subcommands, help_groups, value_warnings};
-#[cfg(feature = "client")]
-use crate::ops::config::command::{internal_subcommands::Subcommand, target_url};
+use crate::ops::config::command::{SERVE, define_all_subcommands, help_groups, parsed, value_warnings};
 #[cfg(feature = "client")]
 use crate::ops::config::setting::Source;
-use crate::ops::config::setting::{ConfigError, Settings};
 
 /// The version, with the commit and target from `src/build.rs`.
 pub(crate) const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("AEP_BUILD"), ")");
@@ -61,8 +57,7 @@ status is 1 if the drain times out, the snapshot cannot be written or a second s
 #[derive(Debug, Clone, Default)]
 pub struct CommandLine {
     flags: HashMap<&'static str, String>,
-    command: Option<CliCommand>,
-    command_arguments: CommandArguments,
+    command: Option<parsed::Command>,
     /// Warnings about arguments that probably do not mean what the user intended.
     pub(in crate::ops::config) warnings: Vec<String>,
     /// The settings that the subcommand reads.
@@ -106,18 +101,10 @@ impl CommandLine {
 
         #[cfg(feature = "client")]
         let url_source = matches.subcommand().and_then(|(_, matches)| source_of_url_argument(matches));
-        let command_arguments = CommandArguments::from_matches(&matches);
-        let command = if command_arguments.command.is_none() { CliCommand::from_matches(matches) } else { None };
-        let scope = if matches!(command, Some(CliCommand::Jwt(_))) { SettingScope::Jwt } else { scope };
-        // The relay itself must judge the configuration, so that it logs and counts a refusal.
-        #[cfg(feature = "client")]
-        let scope = if matches!(command_arguments.command, Some(Subcommand::ReloadThrough(_))) {
-            SettingScope::Generate
-        } else {
-            scope
-        };
+        let command = parsed::Command::from_matches(matches);
+        let scope = command.as_ref().and_then(parsed::Command::own_setting_scope).unwrap_or(scope);
 
-        if let Some(CliCommand::CheckConfig(Some(file))) = &command
+        if let Some(parsed::Command::CheckConfig(Some(file))) = &command
             && flags.insert("config", file.clone()).is_some_and(|other| other != *file)
         {
             let message = "--config and the FILE argument name different files; remove one of them";
@@ -127,7 +114,6 @@ impl CommandLine {
         Ok(Self {
             flags,
             command,
-            command_arguments,
             warnings,
             scope,
             #[cfg(feature = "client")]
@@ -139,25 +125,8 @@ impl CommandLine {
         Self { flags, ..Self::default() }
     }
 
-    pub(in crate::ops::config) fn command(&self) -> Option<&CliCommand> {
+    pub(in crate::ops::config) fn command(&self) -> Option<&parsed::Command> {
         self.command.as_ref()
-    }
-
-    /// Returns the arguments that the released types cannot hold, completed with values from `settings`.
-    #[cfg_attr(not(feature = "client"), allow(unused_variables, reason = "only client commands read settings here"))]
-    pub(in crate::ops::config) fn command_arguments(
-        &self,
-        settings: &Settings<'_>,
-    ) -> Result<CommandArguments, ConfigError> {
-        #[cfg(feature = "client")]
-        if self.scope == SettingScope::Client {
-            let mut command_arguments = self.command_arguments.with_client_settings(settings)?;
-            if let Some(url) = command_arguments.command.as_mut().and_then(Subcommand::url_mut) {
-                target_url::resolve_url(url, self.scope, self.url_source, &settings.without_environment())?;
-            }
-            return Ok(command_arguments);
-        }
-        Ok(self.command_arguments.clone())
     }
 
     pub(in crate::ops::config) fn flag_value(&self, flag: &str) -> Option<&str> {
