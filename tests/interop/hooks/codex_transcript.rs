@@ -287,17 +287,17 @@ fn after_new_settings_a_running_turn_is_published_despite_a_large_output() {
 
 #[test]
 fn beyond_the_read_limit_an_open_run_keeps_its_latest_commentary_and_its_end() {
-    for next_hook in ["compaction", "PostToolUse"] {
+    for (next_hook, next_turn) in [("compaction", String::new()), ("PreToolUse", turn_start("next", "goal"))] {
         let (setup, transcript) = start_fixture();
         transcript.append(&[goal("G", 1), turn_start("t", "goal")]);
         setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
         transcript.append(&[commentary("t", "Omitted"), tool_output(EXCESS_BYTES), commentary("t", "Latest")]);
-        transcript.append(&[turn_end("t")]);
+        transcript.append(&[turn_end("t"), next_turn]);
         change_codex_settings(&setup.home);
 
         let hook = match next_hook {
             "compaction" => hook_outside_a_turn(next_hook, &setup.home, &transcript),
-            _ => transcript.hook_input(next_hook, "t"),
+            _ => transcript.hook_input(next_hook, "next"),
         };
         setup.run_hook(&hook, REDACTED);
 
@@ -324,15 +324,17 @@ fn a_goal_among_omitted_records_stays_private_when_it_is_resumed() {
 
 #[test]
 fn a_run_that_failed_before_a_skipped_turn_ends_as_failed() {
-    for (trigger, first_hook, next_hook) in [
-        ("goal", "SessionStart", "SessionEnd"),
-        ("goal", "SessionStart", "UserPromptSubmit"),
-        ("user", "UserPromptSubmit", "UserPromptSubmit"),
+    let known = json!({"message": "Limit", "codex_error_info": "usage_limit_exceeded"});
+
+    for (trigger, first_hook, next_hook, error, reason) in [
+        ("goal", "SessionStart", "SessionEnd", &known, "usage_limit_exceeded"),
+        ("goal", "SessionStart", "UserPromptSubmit", &known, "usage_limit_exceeded"),
+        ("user", "UserPromptSubmit", "UserPromptSubmit", &known, "usage_limit_exceeded"),
+        ("goal", "SessionStart", "SessionEnd", &json!("in another format"), "error"),
     ] {
         let (setup, transcript) = start_fixture();
         transcript.append(&[turn_start("first", trigger)]);
         setup.run_hook(&transcript.hook_input(first_hook, "first"), REDACTED);
-        let error = json!({"message": "Limit", "codex_error_info": "usage_limit_exceeded"});
         transcript.append(&[record(&json!({"type": "task_complete", "turn_id": "first", "error": error}))]);
         transcript.append(&[turn_start("t", "goal"), turn_end("t")]);
         change_codex_settings(&setup.home);
@@ -341,7 +343,7 @@ fn a_run_that_failed_before_a_skipped_turn_ends_as_failed() {
 
         let end = setup.published_events().into_iter().rfind(|event| event["run"] == "first").unwrap();
         assert_eq!(end["type"], "run.failed", "{trigger}, {next_hook}");
-        assert_eq!(end["data"]["reason"], "usage_limit_exceeded");
+        assert_eq!(end["data"]["reason"], reason);
     }
 }
 
