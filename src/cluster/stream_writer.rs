@@ -62,6 +62,13 @@ struct QueuedLines {
     content: LineContent,
 }
 
+/// The result of splitting lines for a lower payload limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SplitOutcome {
+    AllQueued,
+    EventsDropped,
+}
+
 impl QueuedLines {
     fn append_to_payload(&self, payload: &mut Vec<u8>) {
         match &self.content {
@@ -84,16 +91,16 @@ impl QueuedLines {
         }
     }
 
-    /// Appends these lines to `queue` in pieces of at most `bytes_max`. Returns whether an event had to be dropped.
-    fn split_into_queue(self, bytes_max: usize, queue: &mut VecDeque<Self>) -> bool {
+    /// Appends these lines to `queue` in pieces of at most `bytes_max`. Drops each event that is larger.
+    fn split_into_queue(self, bytes_max: usize, queue: &mut VecDeque<Self>) -> SplitOutcome {
         if self.bytes <= bytes_max {
             queue.push_back(self);
-            return false;
+            return SplitOutcome::AllQueued;
         }
 
         let Self { ordinal, completes, content, .. } = self;
         let mut push = |bytes, content| queue.push_back(Self { ordinal, completes: false, bytes, content });
-        let mut has_dropped = false;
+        let mut outcome = SplitOutcome::AllQueued;
         match content {
             LineContent::Events(run) => {
                 for index in run.range {
@@ -102,7 +109,7 @@ impl QueuedLines {
                         let range = index..index + 1;
                         push(bytes, LineContent::Events(EventRun { batch: Arc::clone(&run.batch), range }));
                     } else {
-                        has_dropped = true;
+                        outcome = SplitOutcome::EventsDropped;
                     }
                 }
             }
@@ -112,7 +119,7 @@ impl QueuedLines {
         }
 
         queue.push_back(Self { ordinal, completes, bytes: 0, content: LineContent::End });
-        has_dropped
+        outcome
     }
 }
 
@@ -367,7 +374,7 @@ impl<T> StreamWriter<T> {
             let queue = self.queues.entry(record.topic).or_default();
             for lines in std::mem::take(&mut record.lines).into_iter().chain(std::mem::take(queue)) {
                 let ordinal = lines.ordinal;
-                if lines.split_into_queue(bytes_max, queue) {
+                if lines.split_into_queue(bytes_max, queue) == SplitOutcome::EventsDropped {
                     dropped.push(ordinal);
                 }
             }

@@ -187,7 +187,8 @@ impl Devices {
                     mail.lane().send(out, to, mail);
                 }
             }
-            if !self.deliver_queued_output(out.outbox()) {
+            self.deliver_queued_output(out.outbox());
+            if self.outgoing.is_empty() {
                 break;
             }
         }
@@ -250,8 +251,8 @@ impl Devices {
         }
     }
 
-    /// Delivers queued output within the work budget. Stops and returns true if that produced outgoing messages.
-    fn deliver_queued_output(&mut self, out: &mut dyn Outbox) -> bool {
+    /// Delivers queued output within the work budget. Stops as soon as that produces outgoing messages.
+    fn deliver_queued_output(&mut self, out: &mut dyn Outbox) {
         while let Some((_, output, slice)) = self.inflow.take() {
             slice.spend(1);
             match output {
@@ -269,10 +270,9 @@ impl Devices {
                 DeviceOutput::Respond(conn, response) => self.respond_if_request_pending(out, conn, *response),
             }
             if !self.outgoing.is_empty() {
-                return true;
+                return;
             }
         }
-        false
     }
 
     fn respond_if_request_pending(&mut self, out: &mut dyn Outbox, conn: ConnId, response: Response) {

@@ -92,6 +92,7 @@ fn forward_call(
     context.send_command(from, SocketCommand::Text(message::call_error(&id, fault)));
 }
 
+/// Forwards a desktop's reply to the calling phone. Returns whether the reply matched a call.
 fn forward_reply(
     context: &mut OwnerContext<'_>,
     account: &mut Account,

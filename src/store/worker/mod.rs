@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -99,7 +100,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
 
     /// Runs until all handles are dropped and everything is written, or until the backend closes.
     pub(super) fn run(mut self) {
-        while self.receive_requests() {
+        while self.receive_requests().is_continue() {
             self.commit();
             if self.backend.has_lost_lease() {
                 return;
@@ -120,9 +121,9 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
         }
     }
 
-    /// Receives all queued requests, and blocks first if there is no other work. Returns false once all handles are
+    /// Receives all queued requests, and blocks first if there is no other work. Breaks once all handles are
     /// dropped and the queue is empty.
-    fn receive_requests(&mut self) -> bool {
+    fn receive_requests(&mut self) -> ControlFlow<()> {
         let first = match self.retry_at {
             _ if !self.queries.is_empty() => self.queue.recv_timeout(Duration::ZERO),
             Some(time) => self.queue.recv_deadline(time),
@@ -131,13 +132,13 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
         };
         match first {
             Ok(request) => self.enqueue_request(request),
-            Err(RecvTimeoutError::Timeout) => return true,
-            Err(RecvTimeoutError::Disconnected) => return false,
+            Err(RecvTimeoutError::Timeout) => return ControlFlow::Continue(()),
+            Err(RecvTimeoutError::Disconnected) => return ControlFlow::Break(()),
         }
         while let Ok(request) = self.queue.try_recv() {
             self.enqueue_request(request);
         }
-        true
+        ControlFlow::Continue(())
     }
 
     fn enqueue_request(&mut self, request: StoreRequest) {

@@ -38,6 +38,18 @@ pub(in crate::engine) struct SendBatch {
     results: Vec<i32>,
 }
 
+/// The result of offering a connection's queue to a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BatchOutcome {
+    Added,
+    /// The connection no longer waits for a flush. It may be in the batch already.
+    Stale,
+    /// Encryption failed, and the connection is closing.
+    Failed,
+    /// The caller must write the queue.
+    NeedsOwnWrite,
+}
+
 /// A send of a connection's whole queue, or of the encoded start of a compressed connection's queue.
 #[derive(Debug)]
 struct StagedSend {
@@ -58,13 +70,12 @@ impl SendBatch {
         self.staged_bytes >= STAGED_BYTES_MAX
     }
 
-    /// Adds a connection's queue to the batch. Returns false if the caller must write it instead.
-    pub(super) fn try_add_connection_queue(&mut self, of: &mut ConnectionMut<'_>) -> bool {
+    /// Adds a connection's queue to the batch, if it fits into one small send.
+    pub(super) fn try_add_connection_queue(&mut self, of: &mut ConnectionMut<'_>) -> BatchOutcome {
         let conn = &mut *of.conn;
         let blocks = of.resources.output.delivery_blocks();
         if !conn.membership.leave(WorkList::Flush) {
-            // A stale entry. Its connection may be in the batch already.
-            return true;
+            return BatchOutcome::Stale;
         }
 
         let len = conn.queue.bytes();
@@ -72,7 +83,7 @@ impl SendBatch {
             && conn.close_state.phase() != ClosePhase::Over
             && conn.queue.encrypted_or_compressed_bytes() == 0;
         if !is_ready || !(1..=PLAINTEXT_BYTES_MAX).contains(&len) {
-            return false;
+            return BatchOutcome::NeedsOwnWrite;
         }
 
         let start = self.staged_bytes;
@@ -82,12 +93,12 @@ impl SendBatch {
                 Ok(encrypted) => self.staged_bytes += encrypted,
                 Err(error) => {
                     of.on_write_error(&error);
-                    return true;
+                    return BatchOutcome::Failed;
                 }
             }
         } else if conn.queue.first_unsent_slice(blocks).len() < len {
             if len > JOINED_BYTES_MAX {
-                return false;
+                return BatchOutcome::NeedsOwnWrite;
             }
             free[..len].copy_from_slice(conn.queue.contiguous_prefix(blocks, len, &mut self.joined));
             self.staged_bytes += len;
@@ -95,7 +106,7 @@ impl SendBatch {
 
         let staged = (self.staged_bytes > start).then_some(start..self.staged_bytes);
         self.sends.push(StagedSend { id: of.id, socket: conn.socket.descriptor(), staged });
-        true
+        BatchOutcome::Added
     }
 
     /// Adds bytes that have already left a compressed connection's queue to the batch.

@@ -7,17 +7,28 @@ use crate::engine::connections::Connections;
 use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::service::ConnId;
 
+/// Whether the limit on socket memory has decided a connection's write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MemoryLimit {
+    /// Part of the queue was written, or the connection waits for memory.
+    Applied,
+    /// The caller must write the queue as usual.
+    NotNeeded,
+}
+
 impl Connections {
-    /// Writes part of a connection's queue, or makes it wait, if the socket may not take all of it. Returns false if
-    /// the caller must write it as usual.
+    /// Writes part of a connection's queue, or makes it wait, if the socket may not take all of it.
     #[inline]
     pub(super) fn write_if_memory_limited(
         &mut self,
         id: ConnId,
         resources: &mut CoreResources,
         flush: &mut FlushBudget,
-    ) -> bool {
-        resources.socket_budget.is_over_half_used() && self.write_within_socket_memory_limit(id, resources, flush)
+    ) -> MemoryLimit {
+        if !resources.socket_budget.is_over_half_used() {
+            return MemoryLimit::NotNeeded;
+        }
+        self.write_within_socket_memory_limit(id, resources, flush)
     }
 
     #[cold]
@@ -26,21 +37,21 @@ impl Connections {
         id: ConnId,
         resources: &mut CoreResources,
         flush: &mut FlushBudget,
-    ) -> bool {
+    ) -> MemoryLimit {
         let now = resources.clock.now();
-        let Some(mut of) = self.get_mut_with_resources(id, resources) else { return false };
+        let Some(mut of) = self.get_mut_with_resources(id, resources) else { return MemoryLimit::NotNeeded };
         let conn = &mut *of.conn;
         let resources = &mut *of.resources;
         let is_due = conn.membership.contains(WorkList::Flush) && conn.close_state.phase() != ClosePhase::Over;
         if !is_due || !conn.flags.writable || conn.queue.is_empty() {
-            return false;
+            return MemoryLimit::NotNeeded;
         }
 
         resources.socket_budget.measure_socket(&conn.socket, &mut conn.socket_use, now);
         let capacity = resources.socket_budget.writable_bytes_for_socket(conn.socket_use, now);
         // A compressed connection gets one small write per visit anyway.
         if capacity >= conn.queue.bytes() || (capacity > 0 && conn.compression.is_some()) {
-            return false;
+            return MemoryLimit::NotNeeded;
         }
 
         conn.membership.leave(WorkList::Flush);
@@ -50,7 +61,7 @@ impl Connections {
             conn.flags.awaits_socket_budget = true;
             of.resume_work_waiting_for_write(0);
             self.request_scan(now);
-            return true;
+            return MemoryLimit::Applied;
         }
 
         let backlog_before = conn.queue.backlog_bytes();
@@ -64,6 +75,6 @@ impl Connections {
             }
             Err(error) => of.on_write_error(&error),
         }
-        true
+        MemoryLimit::Applied
     }
 }

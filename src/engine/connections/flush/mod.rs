@@ -65,9 +65,10 @@ mod write;
 
 use std::time::Duration;
 
-use self::batch::SendBatch;
+use self::batch::{BatchOutcome, SendBatch};
 use self::budget::{BYTES_MAX, CALLS_MAX, CONNECTION_BYTES_MAX};
 use self::crowd_pace::OtherWork;
+use self::memory_limited::MemoryLimit;
 use crate::engine::connections::Connections;
 use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::connections::work_lists::FlushList;
@@ -154,7 +155,7 @@ impl Connections {
             && budget.calls > CALLS_MAX / 2
             && let Some(id) = self.lists.next_awaiting_compressor()
         {
-            if self.write_if_memory_limited(id, resources, budget) {
+            if self.write_if_memory_limited(id, resources, budget) == MemoryLimit::Applied {
                 continue;
             }
             if let Some(mut conn) = self.get_mut_with_resources(id, resources) {
@@ -230,7 +231,7 @@ impl Connections {
         budget: &mut FlushBudget,
         mut batch: Option<&mut SendBatch>,
     ) {
-        if self.write_if_memory_limited(id, resources, budget) {
+        if self.write_if_memory_limited(id, resources, budget) == MemoryLimit::Applied {
             return;
         }
 
@@ -243,7 +244,7 @@ impl Connections {
                 FlushList::Consumers(_) => budget.write_compressed(&mut conn, batch.as_deref_mut()),
             }
         } else if let Some(batch) = &mut batch
-            && batch.try_add_connection_queue(&mut conn)
+            && batch.try_add_connection_queue(&mut conn) != BatchOutcome::NeedsOwnWrite
         {
             // The result is known only after the submission, so the whole queue counts as written.
             budget.calls -= 1;

@@ -30,7 +30,7 @@ use crate::sessions::mail::{Outbound, PostRef, SessionMail, SessionRef};
 use crate::sessions::pending::{Pending, PendingKey};
 use crate::sessions::shared::SessionsShared;
 use dedup::{DedupWindow, Fingerprint};
-use read_queue::{EventRead, ReadQueue};
+use read_queue::{EventRead, ReadEnd, ReadQueue};
 use write_load::UnwrittenLoad;
 
 /// An action that depends on the result of a commit.
@@ -391,7 +391,7 @@ impl Ledger {
 
     /// Continues with the queued reads after a query's result. A read that must be repeated loses its context.
     pub(super) fn on_query_finished(&mut self, token: u64, found: Option<&QueryResult>) {
-        if self.reads.finish(token, found) {
+        if self.reads.finish(token, found) == ReadEnd::QueuedAgain {
             self.queries.remove(&token);
         }
         self.send_queued_reads();

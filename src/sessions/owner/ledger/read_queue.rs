@@ -32,6 +32,14 @@ pub(super) struct ReadQueue {
     small: HashMap<u64, EventRead>,
 }
 
+/// How a query has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadEnd {
+    Answered,
+    /// Its result is large, so the read waits for its turn among the large ones.
+    QueuedAgain,
+}
+
 impl ReadQueue {
     /// Queues a read. That of a session with an output turn goes first, because room is set aside for it.
     pub(super) fn push(&mut self, read: EventRead, has_output_turn: bool) {
@@ -58,11 +66,13 @@ impl ReadQueue {
         Some((StoreQuery::IfSmall(read.question), read.about))
     }
 
-    /// Ends the query with this token. Returns whether it is a read that was queued again, because its result is large.
-    pub(super) fn finish(&mut self, token: u64, found: Option<&QueryResult>) -> bool {
+    /// Ends the query with this token.
+    pub(super) fn finish(&mut self, token: u64, found: Option<&QueryResult>) -> ReadEnd {
         self.unrestricted.retain(|other| *other != token);
-        let (Some(read), Some(QueryResult::Count(_))) = (self.small.remove(&token), found) else { return false };
+        let (Some(read), Some(QueryResult::Count(_))) = (self.small.remove(&token), found) else {
+            return ReadEnd::Answered;
+        };
         self.large.push_back(read);
-        true
+        ReadEnd::QueuedAgain
     }
 }

@@ -19,15 +19,23 @@ use crate::sessions::owner::session_table::session::PENDING_BYTES;
 use crate::sessions::owner::state::OwnerState;
 use crate::sessions::pending::{Pending, PendingKey};
 
-/// Removes the subscriptions that do not take `event` from `matched`, and records why in the event's receipt. Returns
-/// whether a removed subscription belongs to the session `own`, whose log must then not get an untracked copy.
+/// Whether a subscription of the publisher's session does not take an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OwnSession {
+    /// The session's log must not get an untracked copy either.
+    Skipped,
+    NotSkipped,
+}
+
+/// Removes the subscriptions that do not take `event` from `matched`, and records why in the event's receipt.
+/// `own` is the publisher's session.
 pub(super) fn retain_accepting_subscriptions(
     state: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
     own: Option<SessionRef>,
     matched: &mut Vec<MatchedSubscription>,
-) -> bool {
+) -> OwnSession {
     let content = Fingerprint::from_event(event.json());
     let mut taken = 0;
     let mut skips_own = false;
@@ -64,7 +72,7 @@ pub(super) fn retain_accepting_subscriptions(
     // A session that already has the event does not get it again through a best-effort subscription. `repeats` is
     // sorted, because `matched` is.
     matched.retain(|one| one.mode.is_tracked() || repeats.binary_search(&one.by.session).is_err());
-    skips_own
+    if skips_own { OwnSession::Skipped } else { OwnSession::NotSkipped }
 }
 
 /// Remembers that subscriptions take a dead letter's event again, so that a producer's retry is a duplicate.

@@ -78,7 +78,10 @@ pub fn deliver(state: &mut OwnerState, at: Moment, event: &SessionEvent, origin:
     if is_stored && !state.ledger.can_accept_edits() {
         return Err(NotStored);
     }
-    if is_tracked && admission::retain_accepting_subscriptions(state, at, event, origin.session, &mut matched) {
+    if is_tracked
+        && admission::retain_accepting_subscriptions(state, at, event, origin.session, &mut matched)
+            == admission::OwnSession::Skipped
+    {
         append_to_logs(state, at, event, &Origin { is_logged: false, ..origin.clone() }, &matched);
     } else {
         append_to_logs(state, at, event, origin, &matched);

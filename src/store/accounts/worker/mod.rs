@@ -5,6 +5,7 @@
 //! reaching the database; every revocation is reported, whichever process made it.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -110,7 +111,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
 
     /// Runs until the thread is closed or all handles are dropped, and every task has its result.
     pub(super) fn run(mut self) {
-        while self.receive_tasks() {
+        while self.receive_tasks().is_continue() {
             self.run_lookups();
             self.run_next_write_batch();
             if self.poll_at <= Instant::now() {
@@ -130,23 +131,24 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         }
     }
 
-    /// Takes all new tasks, waiting for one if there is no work. Returns false if the thread should end.
-    fn receive_tasks(&mut self) -> bool {
+    /// Takes all new tasks, waiting for one if there is no work. Breaks if the thread should end.
+    fn receive_tasks(&mut self) -> ControlFlow<()> {
         let has_tasks = !self.changes.is_empty() || !self.lookups.is_empty();
+        let finish_remaining = if has_tasks { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
         if self.closing.is_some() {
-            return has_tasks;
+            return finish_remaining;
         }
         let until = if has_tasks || self.recheck.is_running() { Instant::now() } else { self.poll_at };
         match self.queue.recv_deadline(until) {
             Ok(queued) => self.enqueue(queued),
-            Err(RecvTimeoutError::Timeout) => return true,
-            Err(RecvTimeoutError::Disconnected) => return has_tasks,
+            Err(RecvTimeoutError::Timeout) => return ControlFlow::Continue(()),
+            Err(RecvTimeoutError::Disconnected) => return finish_remaining,
         }
         while let Ok(queued) = self.queue.try_recv() {
             self.enqueue(queued);
         }
         self.metrics.account_questions.set(self.pending.total());
-        true
+        ControlFlow::Continue(())
     }
 
     fn enqueue(&mut self, queued: QueuedTask) {
