@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
+mod compat;
 mod load_generator;
 mod private_fields;
 mod source_scanner;
@@ -240,6 +241,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
         &[
             "build.rs",
             "main.rs",
+            "commands/compat.rs",
             "commands/demo/mod.rs",
             "commands/mod.rs",
             "coding_agents/hook/",
@@ -280,9 +282,9 @@ fn every_file_starts_with_a_module_comment() {
 
 #[test]
 fn files_have_no_import_cycles() {
-    // A module re-exports its released names from `compat.rs`, which defines them by the module's current names.
+    // A module re-exports its released names from `compat`, which defines them by the module's current names.
     let mut sources = relay_sources();
-    sources.retain(|source| !source.path.ends_with("/compat.rs"));
+    sources.retain(|source| !source.is_compat());
     assert_no_violations(find_import_cycles(&sources).into_iter().chain(find_import_cycles(&load_generator_sources())));
 }
 

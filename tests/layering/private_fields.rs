@@ -106,7 +106,7 @@ fn parse_impl_blocks(code: &str) -> Vec<ImplBlock> {
 }
 
 /// Returns the name of the type in an `impl` header, and whether the block implements a trait.
-fn parse_impl_header(header: &str) -> (String, bool) {
+pub(crate) fn parse_impl_header(header: &str) -> (String, bool) {
     let mut rest = header.trim_start_matches("unsafe ").trim_start_matches("impl").trim_start();
     if rest.starts_with('<') {
         let mut depth = 0;

@@ -28,11 +28,18 @@ pub(crate) fn load_generator_sources() -> Vec<Source> {
     read_sources("perf", "load")
 }
 
+/// Reads the benchmarks and fuzz targets. Their paths begin with their folder, and their text calls the library `crate`.
+pub(crate) fn outside_sources() -> Vec<Source> {
+    let sources =
+        ["benches", "perf", "tests/fuzz/fuzz_targets"].into_iter().flat_map(|folder| read_sources("", folder));
+    sources.map(|source| Source { text: source.text.replace("aep_relay::", "crate::"), ..source }).collect()
+}
+
 fn read_sources(crate_root: &str, folder: &str) -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(crate_root);
     let mut files = Vec::new();
     collect_rust_files(&root.join(folder), &mut files);
-    assert!(files.len() > 10, "the sources are where they are looked for");
+    assert!(files.len() > 5, "the sources are where they are looked for");
     let source = |file: PathBuf| Source {
         path: file.strip_prefix(&root).unwrap().to_str().unwrap().replace('\\', "/"),
         text: fs::read_to_string(&file).unwrap(),
@@ -62,6 +69,11 @@ impl Source {
     pub(crate) fn module_path(&self) -> Vec<String> {
         let parts = self.path.trim_end_matches(".rs").split('/').map(str::to_owned);
         parts.filter(|part| part != "mod" && part != "lib" && part != "main").collect()
+    }
+
+    /// Returns whether the file is a module named `compat`, or is inside one.
+    pub(crate) fn is_compat(&self) -> bool {
+        self.module_path().iter().any(|module| module == "compat")
     }
 
     /// Returns every path into this crate that the file names, relative to the crate root, with `use` groups expanded.

@@ -3,8 +3,8 @@
 
 #![no_main]
 
+use aep_relay::sessions::delivery_mode::DeliveryMode;
 use aep_relay::sessions::event::{DeliveryStamp, EventMember, EventReader, SessionEvent, TypeRule};
-use aep_relay::sessions::mode::DeliveryMode;
 use aep_relay::wire::json;
 use libfuzzer_sys::fuzz_target;
 use serde::de::IgnoredAny;

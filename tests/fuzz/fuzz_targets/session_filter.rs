@@ -20,7 +20,7 @@ fn pattern_matches_type(pattern: &[&str], kind: &[&str]) -> bool {
 
 /// Returns the strings of a member that is a string or an array. An absent member has none.
 fn member_values(payload: Value<'_>, name: &str) -> Vec<String> {
-    let value = payload.present(name);
+    let value = payload.non_null_member(name);
     let alone = value.filter(|value| value.kind == Kind::String);
     let any = alone.into_iter().chain(value.into_iter().flat_map(|value| value.elements()));
     any.map(|value| value.string().expect("a filter's values are strings").into_owned()).collect()
