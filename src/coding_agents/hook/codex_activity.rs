@@ -29,7 +29,7 @@ pub(super) enum CodexActivity {
     TaskStarted(TurnStart),
     TaskComplete {
         turn_id: String,
-        error: Option<TurnFailure>,
+        error: Option<ReportedError>,
     },
     TurnAborted {
         turn_id: String,
@@ -47,6 +47,14 @@ impl CodexActivity {
     pub(super) const fn is_message(&self) -> bool {
         matches!(self, Self::ItemCompleted { .. })
     }
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+pub(super) enum ReportedError {
+    Failure(TurnFailure),
+    /// A value in another format, which must not hide the end of its turn.
+    Unknown(serde::de::IgnoredAny),
 }
 
 #[derive(Deserialize)]

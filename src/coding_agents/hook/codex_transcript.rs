@@ -33,31 +33,21 @@ pub(super) struct TurnFailure {
 }
 
 #[derive(Deserialize)]
-#[serde(untagged)]
-enum TurnError {
-    Known {
-        message: String,
-        codex_error_info: Option<NameOrDetails>,
-    },
-    /// An error in another format must not hide the end of its turn.
-    Other(serde::de::IgnoredAny),
+struct TurnError {
+    message: String,
+    codex_error_info: Option<NameOrDetails>,
 }
 
 impl From<TurnError> for TurnFailure {
     fn from(error: TurnError) -> Self {
-        let (message, info) = match error {
-            TurnError::Known { message, codex_error_info } => (message, codex_error_info),
-            TurnError::Other(_) => (String::new(), None),
-        };
-
         // The code is published at every capture level, so it must not be free text.
         let is_code =
             |name: &str| name.len() <= 64 && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-        let code = match info {
+        let code = match error.codex_error_info {
             Some(NameOrDetails::Name(name)) if is_code(&name) => name,
             _ => "error".to_owned(),
         };
-        Self { code, message }
+        Self { code, message: error.message }
     }
 }
 

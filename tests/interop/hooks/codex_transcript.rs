@@ -287,17 +287,17 @@ fn after_new_settings_a_running_turn_is_published_despite_a_large_output() {
 
 #[test]
 fn beyond_the_read_limit_an_open_run_keeps_its_latest_commentary_and_its_end() {
-    for (next_hook, next_turn) in [("compaction", String::new()), ("PreToolUse", turn_start("next", "goal"))] {
+    for next_hook in ["compaction", "PostToolUse"] {
         let (setup, transcript) = start_fixture();
         transcript.append(&[goal("G", 1), turn_start("t", "goal")]);
         setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
         transcript.append(&[commentary("t", "Omitted"), tool_output(EXCESS_BYTES), commentary("t", "Latest")]);
-        transcript.append(&[turn_end("t"), next_turn]);
+        transcript.append(&[turn_end("t")]);
         change_codex_settings(&setup.home);
 
         let hook = match next_hook {
             "compaction" => hook_outside_a_turn(next_hook, &setup.home, &transcript),
-            _ => transcript.hook_input(next_hook, "next"),
+            _ => transcript.hook_input(next_hook, "t"),
         };
         setup.run_hook(&hook, REDACTED);
 
@@ -308,11 +308,11 @@ fn beyond_the_read_limit_an_open_run_keeps_its_latest_commentary_and_its_end() {
 
 #[test]
 fn a_goal_among_omitted_records_stays_private_when_it_is_resumed() {
-    for next_turn in [turn_start("t", "user"), String::new()] {
+    for after_gap in [turn_start("t", "user"), turn_end("first"), String::new()] {
         let (setup, transcript) = start_fixture();
         transcript.append(&[goal("G", 1), turn_start("first", "goal")]);
         setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
-        transcript.append(&[goal("PRIVATE", 2), tool_output(EXCESS_BYTES), next_turn]);
+        transcript.append(&[goal("PRIVATE", 2), tool_output(EXCESS_BYTES), after_gap]);
         setup.run_hook(&transcript.hook_input("Stop", "first"), REDACTED);
 
         transcript.append(&[goal("PRIVATE", 3), turn_start("next", "goal")]);
@@ -324,13 +324,14 @@ fn a_goal_among_omitted_records_stays_private_when_it_is_resumed() {
 
 #[test]
 fn a_run_that_failed_before_a_skipped_turn_ends_as_failed() {
-    let known = json!({"message": "Limit", "codex_error_info": "usage_limit_exceeded"});
+    let limit = json!({"message": "Limit", "codex_error_info": "usage_limit_exceeded"});
 
-    for (trigger, first_hook, next_hook, error, reason) in [
-        ("goal", "SessionStart", "SessionEnd", &known, "usage_limit_exceeded"),
-        ("goal", "SessionStart", "UserPromptSubmit", &known, "usage_limit_exceeded"),
-        ("user", "UserPromptSubmit", "UserPromptSubmit", &known, "usage_limit_exceeded"),
-        ("goal", "SessionStart", "SessionEnd", &json!("in another format"), "error"),
+    for (trigger, first_hook, next_hook, error, ending) in [
+        ("goal", "SessionStart", "SessionEnd", &limit, "run.failed"),
+        ("goal", "SessionStart", "UserPromptSubmit", &limit, "run.failed"),
+        ("user", "UserPromptSubmit", "UserPromptSubmit", &limit, "run.failed"),
+        // A value in an unknown format is no failure, and does not hide the end.
+        ("goal", "SessionStart", "SessionEnd", &json!(false), "run.finished"),
     ] {
         let (setup, transcript) = start_fixture();
         transcript.append(&[turn_start("first", trigger)]);
@@ -342,8 +343,8 @@ fn a_run_that_failed_before_a_skipped_turn_ends_as_failed() {
         setup.run_hook(&transcript.hook_input(next_hook, "next"), REDACTED);
 
         let end = setup.published_events().into_iter().rfind(|event| event["run"] == "first").unwrap();
-        assert_eq!(end["type"], "run.failed", "{trigger}, {next_hook}");
-        assert_eq!(end["data"]["reason"], reason);
+        assert_eq!(end["type"], ending, "{trigger}, {next_hook}");
+        assert_eq!(end["data"]["reason"], error["codex_error_info"]);
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LockedSession, OpenRun};
 use crate::coding_agents::hook::codex_activity::{
-    AgentMessage, CodexActivity, CodexGoal, CompletedItem, read_activity, read_latest_activity,
+    AgentMessage, CodexActivity, CodexGoal, CompletedItem, ReportedError, read_activity, read_latest_activity,
 };
 use crate::coding_agents::hook::codex_transcript::codex_transcript_path;
 use crate::coding_agents::hook::content_filter::{ContentFilter, ContentPolicy};
@@ -143,27 +143,13 @@ impl LockedSession<'_> {
         self.state.cursor = Some(cursor);
     }
 
-    /// Returns the records after the cursor, and the offset of their end.
-    fn read_after(&self, cursor: &TranscriptCursor) -> Option<(Vec<CodexActivity>, u64)> {
-        let (mut activity, end) = read_activity(&cursor.path, cursor.offset)?;
-
-        // If the open run ends first, the omitted records belong to it and have begun no turn.
-        if let [CodexActivity::Omitted, read @ ..] = activity.as_slice()
-            && let Some((turn, _)) = read.iter().take_while(|record| !may_start_turn(record)).find_map(turn_ending)
-            && self.main_run().as_deref() == Some(turn)
-        {
-            activity.remove(0);
-        }
-        Some((activity, end))
-    }
-
     /// Skips all unread records if the hooks may have been disabled during the last turn. Only the first hook after a
     /// change to Codex's settings can find that out, even if it publishes nothing from this transcript.
     fn skip_unobserved_last_turn(&mut self, input: &HookInput<'_>, filter: ContentFilter<'_>) {
         let Some(mut cursor) = self.state.cursor.take() else { return };
 
-        if let Some((activity, end)) = self.read_after(&cursor)
-            && may_end_unobserved(&activity, input)
+        if let Some((activity, end)) = read_activity(&cursor.path, cursor.offset)
+            && may_end_unobserved(&activity, input, self.main_run().as_deref())
         {
             self.skip_records(&mut cursor, &activity, filter);
             cursor.offset = end;
@@ -186,7 +172,7 @@ impl LockedSession<'_> {
     /// Adds the events for the records after the cursor. Removes the cursor if its transcript is gone or has shrunk.
     fn publish_new_activity(&mut self, filter: ContentFilter<'_>) {
         let Some(mut cursor) = self.state.cursor.take() else { return };
-        let Some((mut activity, end)) = self.read_after(&cursor) else { return };
+        let Some((mut activity, end)) = read_activity(&cursor.path, cursor.offset) else { return };
         self.is_changed |= end != cursor.offset;
         cursor.offset = end;
 
@@ -238,7 +224,7 @@ impl LockedSession<'_> {
         }
 
         self.end_failed_runs(filter);
-        if let CodexActivity::TaskComplete { error: Some(failure), .. } = record {
+        if let CodexActivity::TaskComplete { error: Some(ReportedError::Failure(failure)), .. } = record {
             self.end_failed_run(turn, failure, filter);
         }
 
@@ -303,7 +289,7 @@ fn take_unobserved_turns(activity: &mut Vec<CodexActivity>) -> Vec<CodexActivity
 }
 
 /// Returns whether the session ends, or the last turn has begun and ended unread and the hook is not that turn's own.
-fn may_end_unobserved(activity: &[CodexActivity], input: &HookInput<'_>) -> bool {
+fn may_end_unobserved(activity: &[CodexActivity], input: &HookInput<'_>, open_run: Option<&str>) -> bool {
     if input.name == "SessionEnd" {
         return true;
     }
@@ -313,8 +299,8 @@ fn may_end_unobserved(activity: &[CodexActivity], input: &HookInput<'_>) -> bool
     let is_own = |turn: &str| own_turn.as_deref() == Some(turn);
     match activity.iter().rfind(|record| may_start_turn(record)) {
         Some(CodexActivity::TaskStarted(last)) => ended.any(|turn| turn == last.turn_id && !is_own(turn)),
-        // Any turn may have begun among omitted records.
-        Some(_) => ended.any(|turn| !is_own(turn)),
+        // Any turn except the open run's may have begun among the omitted records.
+        Some(_) => ended.any(|turn| open_run != Some(turn) && !is_own(turn)),
         None => false,
     }
 }
