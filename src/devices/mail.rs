@@ -156,7 +156,7 @@ pub enum DeviceMail {
 
 /// A message that has no variant of its own in [`DeviceMail`]. `into()` makes it one, which travels in order with the
 /// other messages of its lane. It counts against no queue limit.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) enum DeviceNotice {
     /// Accounts thread → every owner: a command has deleted a device.
     DeviceDeleted(DeletedDevice),
@@ -172,7 +172,7 @@ impl DeviceNotice {
 
 impl DeviceMail {
     pub(super) fn lane(&self) -> SendLane {
-        if let Some(notice) = self.notice() {
+        if let Some(notice) = self.as_notice() {
             return notice.lane();
         }
 

@@ -197,8 +197,8 @@ impl Devices {
     }
 
     /// Handles an inter-core message. Output for connections is queued in `inflow`.
-    fn handle_mail(&mut self, out: &mut dyn Outbox, from: CoreId, mut mail: DeviceMail) {
-        if let Some(notice) = mail.take_notice() {
+    fn handle_mail(&mut self, out: &mut dyn Outbox, from: CoreId, mail: DeviceMail) {
+        if let Some(notice) = mail.as_notice() {
             return self.on_notice(out, notice);
         }
 

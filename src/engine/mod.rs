@@ -43,7 +43,7 @@
 //! | Compression and the write delay | `compression/mod.rs`, `connections/flush/compressed.rs`, `connections/write_delay.rs` |
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
 //! | Batched sends through io_uring | `connections/flush/batch.rs`, `socket/ring.rs` |
-//! | Messages from background threads to the cores | `mailbox/external_sender.rs` |
+//! | Messages from background threads to the cores | `mailbox/external_sender/` |
 
 mod clock;
 mod compat;

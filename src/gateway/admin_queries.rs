@@ -28,10 +28,6 @@ const ENTRY_COST: usize = 8;
 /// A search compares this many session names for a cost of 1.
 const NAMES_PER_COST: usize = 8;
 
-/// The value of `only` that makes a sorted filter rank by bytes received. The released types have no other place for
-/// that key, and no connection has this id.
-const BY_INPUT: Option<ConnId> = Some(ConnId { slot: u32::MAX, generation: u32::MAX });
-
 /// An admin query to one core.
 pub struct AdminQuery {
     /// The subject of the query.
@@ -121,16 +117,6 @@ impl fmt::Debug for AdminQuery {
 }
 
 impl ConnectionFilter {
-    /// Sorts by bytes received. A core then takes the query's limit as the length of the whole list, and omits the rows
-    /// that cannot be in it.
-    pub(crate) fn sorted_by_input(self) -> Self {
-        Self { only: BY_INPUT, most: Some(ConnectionSortKey::Out), ..self }
-    }
-
-    pub(crate) fn is_sorted_by_input(&self) -> bool {
-        self.only == BY_INPUT && self.most.is_some()
-    }
-
     fn single_connection(&self) -> Option<ConnId> {
         self.only.filter(|_| !self.is_sorted_by_input())
     }

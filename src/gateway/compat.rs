@@ -1,11 +1,12 @@
-//! The released names of renamed items, which keep callers compiling. New code uses the current names.
+//! Released names that only other programs use, and the sort key that the released `ConnectionSortKey` lacks.
 
 #![allow(missing_docs, reason = "each method is documented under its current name")]
 
 use crossbeam_channel::Receiver;
 
+use crate::engine::service::ConnId;
 use crate::gateway::Gateway;
-use crate::gateway::admin_queries::AdminQuery;
+use crate::gateway::admin_queries::{AdminQuery, ConnectionFilter, ConnectionSortKey};
 use crate::protocol::Protocol;
 
 pub mod root {
@@ -26,5 +27,21 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     #[must_use]
     pub fn watched(self, questions: Option<Receiver<AdminQuery>>) -> Self {
         self.with_admin_queries(questions)
+    }
+}
+
+/// The value of `only` that makes a sorted filter rank by bytes received. The released types have no other place for
+/// that key, and no connection has this id.
+const BY_INPUT: Option<ConnId> = Some(ConnId { slot: u32::MAX, generation: u32::MAX });
+
+impl ConnectionFilter {
+    /// Sorts by bytes received. A core then takes the query's limit as the length of the whole list, and omits the rows
+    /// that cannot be in it.
+    pub(crate) fn sorted_by_input(self) -> Self {
+        Self { only: BY_INPUT, most: Some(ConnectionSortKey::Out), ..self }
+    }
+
+    pub(crate) fn is_sorted_by_input(&self) -> bool {
+        self.only == BY_INPUT && self.most.is_some()
     }
 }

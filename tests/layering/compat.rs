@@ -1,6 +1,7 @@
 //! Checks that only other programs depend on the `compat` modules. Tests may use them.
 //!
-//! The check knows no types. It misses a call such as `value.name()` if a live method has that name too.
+//! The check knows no types. It misses a call of a function whose name a live function has too, unless the call names
+//! the type, as in `Type::name`.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -9,15 +10,19 @@ use crate::source_scanner::{Source, assert_no_violations, outside_sources, relay
 
 /// The items of `compat` modules that live code may use, and the files that may use them.
 const BRIDGES: &[(&str, &[&str])] = &[
-    // The encoding and decoding of messages that a released enum has no variant for.
+    // The encoding and decoding of values that a released enum has no variant for.
     ("compat::Notice", &["relay/mail/mod.rs"]),
     ("compat::CarriedNotice", &["devices/update_queue/mod.rs"]),
     ("Notice", &["relay/mail_dispatch/"]),
-    ("take_notice", &["sessions/mail/mail_decoding.rs", "devices/mod.rs"]),
+    ("as_notice", &["sessions/mail/mod.rs", "devices/mail.rs", "devices/mod.rs"]),
+    ("take_notice", &["sessions/mail/mail_decoding.rs"]),
     ("from_deleted_device", &["store/accounts/worker/mod.rs"]),
     ("deleted_device", &["devices/api/mod.rs"]),
+    ("sorted_by_input", &["admin/list_collector.rs"]),
+    ("is_sorted_by_input", &["admin/list_collector.rs", "gateway/admin_queries.rs"]),
     // The conversion of the subcommand to and from the released field `Config::command`.
     ("compat::released_command", &["ops/config/mod.rs"]),
+    ("CliCommand", &["ops/config/mod.rs"]),
     ("subcommand", &["ops/config/", "commands/mod.rs", "coding_agents/setup/", "server/"]),
     // The released members of traits, which must be in the trait's own block.
     ("compat::unused_methods", &["protocol/"]),
@@ -25,7 +30,12 @@ const BRIDGES: &[(&str, &[&str])] = &[
     ("compat::unused_post_methods", &["engine/service/mod.rs"]),
     ("compat::released_routing", &["sessions/mod.rs", "devices/mod.rs"]),
     ("compat::endpoints", &["sessions/mod.rs", "devices/mod.rs"]),
+    ("SessionEndpoint", &["sessions/mod.rs"]),
+    ("DeviceEndpoint", &["devices/mod.rs"]),
 ];
+
+/// Released members of live types, which only `compat` modules may name.
+const RELEASED_MEMBERS: &[&str] = &["RelayMail::Cluster", "config.command"];
 
 /// The names of methods in `compat` modules that other crates' methods have too.
 const FOREIGN_METHODS: &[&str] = &["done", "draw", "present"];
@@ -39,6 +49,8 @@ struct Definitions {
     compat_members: BTreeSet<(String, String)>,
     /// The types, functions and aliases in `compat` modules, each after its top-level module.
     compat_items: BTreeSet<(String, String)>,
+    /// The types that `compat` modules define.
+    compat_types: BTreeSet<String>,
     /// The types, functions and modules in live code, each after its top-level module.
     live_items: BTreeSet<(String, String)>,
     /// The same without their modules.
@@ -73,6 +85,9 @@ impl Definitions {
             let name =
                 word_after(line, &["fn"]).or_else(|| word_after(line, &["as", "struct", "enum", "trait", "const"]));
             let Some(name) = name.filter(|_| line.trim_start().starts_with("pub")) else { continue };
+            if word_after(line, &["struct", "enum", "trait"]) == Some(name) {
+                self.compat_types.insert(name.to_owned());
+            }
             match &owner {
                 Some(owner) => self.compat_members.insert((owner.clone(), name.to_owned())),
                 None => self.compat_items.insert((source.top_level_module().to_owned(), name.to_owned())),
@@ -89,7 +104,11 @@ impl Definitions {
             uses.insert(format!("compat::{}", words(rest).next().unwrap_or_default()));
         }
 
+        uses.extend(RELEASED_MEMBERS.iter().filter(|name| mentions_whole(&code, name)).map(|&name| name.to_owned()));
+
         let mentioned: HashSet<&str> = words(&code).collect();
+        uses.extend(self.compat_types.iter().filter(|name| mentioned.contains(name.as_str())).cloned());
+
         for (owner, name) in self.compat_members.iter().filter(|(_, name)| mentioned.contains(name.as_str())) {
             let is_shared = FOREIGN_METHODS.contains(&name.as_str()) || self.live_names.contains(name);
             let is_called = !is_shared && code.contains(&format!(".{name}("));
@@ -179,7 +198,7 @@ fn live_code_benchmarks_and_fuzz_targets_use_only_the_listed_compat_items() {
 }
 
 #[test]
-fn a_use_of_compat_is_detected_in_any_syntax() {
+fn imports_calls_and_released_members_are_detected() {
     let definitions = Definitions::collect(&relay_sources());
 
     for (text, expected) in [
@@ -190,6 +209,8 @@ fn a_use_of_compat_is_detected_in_any_syntax() {
         ("use crate::sessions::recovery;\nfn f() { recovery::recover() }", Some("recover")),
         ("fn f() { shared.oldest_elsewhere(core) }", Some("oldest_elsewhere")),
         ("fn f() { StatusClass::of(200) }", Some("of")),
+        ("use api::DeviceEndpoint;", Some("DeviceEndpoint")),
+        ("fn f() { RelayMail::Cluster(notice) }", Some("RelayMail::Cluster")),
         ("pub use crate::relay::compat::buffer::*;", None),
         ("use crate::sessions::mail::SessionMail::Attach;", None),
         ("#[cfg(test)]\nmod tests {\n    use crate::relay::buffer::ReplayCursor;\n}", None),

@@ -217,7 +217,7 @@ pub struct Sender {
     pub tag: RouteTag,
 }
 
-/// Parses a frame, using `members` as scratch space.
+/// Parses a frame, using `members` as scratch space. The fuzz target calls this.
 ///
 /// # Errors
 /// The frame is invalid, or `sender` may not send it.
@@ -229,7 +229,7 @@ pub fn read_frame(
     parse_frame(text, members, sender).map_err(|rejection| rejection.error)
 }
 
-/// Like [`read_frame`], but an error names the invalid field.
+/// Parses a frame, using `members` as scratch space. An error names the invalid field.
 pub(super) fn parse_frame(
     text: &[u8],
     members: &mut Vec<MemberSpan>,

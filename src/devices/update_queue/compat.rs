@@ -30,18 +30,10 @@ impl From<DeviceNotice> for DeviceMail {
 }
 
 impl DeviceMail {
-    /// Returns the notice, if this message was made from one.
-    pub(in crate::devices) fn notice(&self) -> Option<&DeviceNotice> {
-        let Self::Tell(NO_CONNECTION, SocketCommand::Update(carrier)) = self else { return None };
-        carrier.notice.as_deref()
-    }
-
-    /// Removes the notice, if this message was made from one. The rest of the message then means nothing.
-    pub(in crate::devices) fn take_notice(&mut self) -> Option<DeviceNotice> {
+    /// Returns the notice, if this message was made from one. The rest of the message then means nothing.
+    pub(in crate::devices) fn as_notice(&self) -> Option<DeviceNotice> {
         match self {
-            Self::Tell(NO_CONNECTION, SocketCommand::Update(carrier)) => {
-                Arc::get_mut(carrier)?.notice.take().map(|notice| *notice)
-            }
+            Self::Tell(NO_CONNECTION, SocketCommand::Update(carrier)) => carrier.notice.as_deref().cloned(),
             // Another program may wrap the accounts thread's messages without `to_device_mail`.
             Self::Accounts(message) => message.deleted_device().map(DeviceNotice::DeviceDeleted),
             _ => None,
@@ -64,8 +56,8 @@ mod tests {
         let deleted = DeletedDevice { user: UserId(user), device: DeviceId(device) };
         let message = AccountsMessage::from_deleted_device(CoreId(0), deleted);
 
-        for mut mail in [to_device_mail(message.clone()), DeviceMail::Accounts(Box::new(message))] {
-            let Some(DeviceNotice::DeviceDeleted(found)) = mail.take_notice() else { panic!("{mail:?}") };
+        for mail in [to_device_mail(message.clone()), DeviceMail::Accounts(Box::new(message))] {
+            let Some(DeviceNotice::DeviceDeleted(found)) = mail.as_notice() else { panic!("{mail:?}") };
             assert_eq!((found.user, found.device), (deleted.user, deleted.device));
         }
     }

@@ -10,7 +10,7 @@ use crate::relay::lapsed_claims::ClaimOffer;
 use crate::store::history::StoreRemoval;
 
 /// A message to a core's connections or to its cluster state. It travels in the fan-out lane, even during a shutdown.
-/// `into()` makes it a `RelayMail`, which the pattern `Notice(notice)` matches.
+/// `into()` makes it a `RelayMail`, which the pattern `Notice(notice)` matches. Other programs cannot name this type.
 #[derive(Debug)]
 pub enum RelayNotice {
     /// A message from the cluster thread, or one that a core sends on its behalf.

@@ -281,7 +281,7 @@ pub struct LogPage {
 
 impl SessionMail {
     pub(super) fn lane(&self) -> SendLane {
-        if let Some(notice) = self.notice() {
+        if let Some(notice) = self.as_notice() {
             return notice.lane();
         }
         match self {
@@ -314,7 +314,7 @@ impl Mail for SessionMail {
             Self::Page { page, .. } => page.text.len(),
             Self::Live { text, .. } => text.len(),
             Self::Stream { order: StreamOrder::Send(text), .. } => text.len(),
-            _ => self.notice().map_or(0, notice::SessionNotice::queued_bytes),
+            _ => self.as_notice().map_or(0, notice::SessionNotice::queued_bytes),
         };
         size_of::<Self>() + payload
     }

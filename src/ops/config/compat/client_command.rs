@@ -1,6 +1,6 @@
 //! The released types for the arguments of client subcommands, and their conversions.
 
-#![allow(clippy::needless_update, unused_variables, reason = "a new field must need no change here")]
+#![allow(clippy::needless_update, unused_variables, reason = "a new argument of one subcommand needs no change here")]
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -124,7 +124,8 @@ impl ClientCommand {
             ClientAction::Send(args) => ClientTask::Send(args),
             ClientAction::Roster => ClientTask::Roster,
             ClientAction::Check { warn, critical } => {
-                ClientTask::Check(CheckLimits { warn, critical, ..CheckLimits::default() })
+                let limits = if let Some(ClientTask::Check(limits)) = parsed { limits } else { CheckLimits::default() };
+                ClientTask::Check(CheckLimits { warn, critical, ..limits })
             }
         };
         (ClientOptions { url: self.url, json: self.json, colorless: self.colorless }, task)

@@ -16,7 +16,7 @@ impl From<SessionNotice> for SessionMail {
 
 impl SessionMail {
     /// Returns the notice, if this message was made from one.
-    pub(in crate::sessions) fn notice(&self) -> Option<&SessionNotice> {
+    pub(in crate::sessions) fn as_notice(&self) -> Option<&SessionNotice> {
         let Self::Part(AdminPart::List(part)) = self else { return None };
         part.notice.as_deref()
     }
