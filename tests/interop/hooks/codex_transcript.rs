@@ -223,6 +223,17 @@ fn a_goal_of_a_skipped_turn_stays_private_when_it_continues() {
 }
 
 #[test]
+fn a_goal_of_an_unobserved_turn_stays_private_if_that_turn_ends_after_the_next_has_begun() {
+    let (setup, transcript) = start_fixture();
+    setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+    transcript.append(&[turn_start("old", "user"), goal("PRIVATE", 1), turn_start("t", "goal"), turn_end("old")]);
+
+    setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+
+    assert_eq!(published_texts(&setup), [EARLIER_GOAL]);
+}
+
+#[test]
 fn after_new_settings_an_open_run_finishes_despite_a_large_output() {
     let skipped_turn = [turn_start("t", "goal"), commentary("t", "PRIVATE"), turn_end("t")].concat();
 

@@ -284,8 +284,11 @@ fn turn_ending(record: &CodexActivity) -> Option<(&str, &'static str)> {
 fn take_unobserved_turns(activity: &mut Vec<CodexActivity>) -> Vec<CodexActivity> {
     let earlier = &activity[..activity.iter().rposition(may_start_turn).unwrap_or(0)];
     let Some(start) = earlier.iter().rposition(may_start_turn) else { return Vec::new() };
-    let end = earlier.iter().rposition(|record| turn_ending(record).is_some()).unwrap_or(0);
-    activity.drain(..=start.max(end)).collect()
+
+    // Codex can write the end of a turn after the start of the next.
+    let end = earlier.iter().rposition(|record| turn_ending(record).is_some()).filter(|end| *end > start);
+    let length = end.map_or(earlier.len(), |end| end + 1);
+    activity.drain(..length).collect()
 }
 
 /// Returns whether the session ends, or the last turn has begun and ended unread and the hook is not that turn's own.
