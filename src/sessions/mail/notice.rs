@@ -16,7 +16,7 @@ pub(crate) struct StreamOptions {
 }
 
 /// A message for an owner. `into()` makes it a `SessionMail`, which is sent and queued in order with all others. For a
-/// message to a core's clients, add a variant here too, and sort it in `mail_decoding.rs`.
+/// message to a core's clients, add a variant here too, and route it in `mail_decoding.rs`.
 #[derive(Debug)]
 pub(in crate::sessions) enum SessionNotice {
     /// Core → owner: a stream's options. Precedes `SessionMail::Attach`.
