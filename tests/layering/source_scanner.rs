@@ -20,26 +20,27 @@ pub(crate) struct Source {
 
 /// Reads the relay's sources.
 pub(crate) fn relay_sources() -> Vec<Source> {
-    read_sources("src", "")
+    read_sources("src", "", 10)
 }
 
 /// Reads the load generator's sources. Their paths begin with `load/`.
 pub(crate) fn load_generator_sources() -> Vec<Source> {
-    read_sources("perf", "load")
+    read_sources("perf", "load", 10)
 }
 
 /// Reads the benchmarks and fuzz targets. Their paths begin with their folder, and their text calls the library `crate`.
 pub(crate) fn outside_sources() -> Vec<Source> {
-    let sources =
-        ["benches", "perf", "tests/fuzz/fuzz_targets"].into_iter().flat_map(|folder| read_sources("", folder));
+    let folders = [("benches", 5), ("perf", 10), ("tests/fuzz/fuzz_targets", 10)];
+    let sources = folders.into_iter().flat_map(|(folder, too_few)| read_sources("", folder, too_few));
     sources.map(|source| Source { text: source.text.replace("aep_relay::", "crate::"), ..source }).collect()
 }
 
-fn read_sources(crate_root: &str, folder: &str) -> Vec<Source> {
+/// Reads a folder's Rust files. Fails unless there are more than `too_few`, so that moving them cannot disable a check.
+fn read_sources(crate_root: &str, folder: &str, too_few: usize) -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(crate_root);
     let mut files = Vec::new();
     collect_rust_files(&root.join(folder), &mut files);
-    assert!(files.len() > 5, "the sources are where they are looked for");
+    assert!(files.len() > too_few, "{crate_root}/{folder} has too few Rust files");
     let source = |file: PathBuf| Source {
         path: file.strip_prefix(&root).unwrap().to_str().unwrap().replace('\\', "/"),
         text: fs::read_to_string(&file).unwrap(),
