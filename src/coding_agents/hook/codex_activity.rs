@@ -3,6 +3,9 @@
 //! Only `event_msg` records count, which are what the terminal shows. The other records hold the model's context, with
 //! its inherited history and the summaries of compactions.
 
+use std::collections::HashMap;
+use std::iter;
+
 use memchr::{memchr_iter, memmem};
 use serde::Deserialize;
 
@@ -12,7 +15,7 @@ use super::transcript::read_tail;
 /// If more than this is unread, the older records are omitted, so that the hook ends within its timeout.
 const UNREAD_BYTES_MAX: u64 = 8 << 20;
 /// How much of a transcript's end is searched for a turn that is already in progress.
-const TAIL_BYTES: u64 = 2 << 20;
+const RUNNING_TURN_BYTES_MAX: u64 = 2 << 20;
 /// Messages that one read returns, because masking them holds the session's lock. Older ones are skipped.
 const MESSAGES_MAX: usize = 8;
 /// A line is parsed only if it contains one of these.
@@ -80,6 +83,7 @@ impl CodexGoal {
 #[derive(Deserialize)]
 pub(super) struct TurnStart {
     pub(super) turn_id: String,
+    root_turn_id: Option<String>,
     #[serde(default)]
     started_at: u64,
     turn_attribution: Option<TurnAttribution>,
@@ -92,7 +96,17 @@ struct TurnAttribution {
 
 impl TurnStart {
     pub(super) fn is_for_goal(&self) -> bool {
-        self.turn_attribution.as_ref().is_some_and(|origin| origin.turn_trigger.as_deref() == Some("goal"))
+        self.trigger() == Some("goal")
+    }
+
+    /// Returns the ids that the turn's later records can carry. A `/review` has no trigger, and ends under its root's id.
+    pub(super) fn ids(&self) -> impl Iterator<Item = &str> {
+        let outer_turn = self.root_turn_id.as_deref().filter(|_| self.trigger().is_none());
+        iter::once(self.turn_id.as_str()).chain(outer_turn)
+    }
+
+    fn trigger(&self) -> Option<&str> {
+        self.turn_attribution.as_ref()?.turn_trigger.as_deref()
     }
 }
 
@@ -124,11 +138,11 @@ impl AgentMessage {
 
 /// Returns the activity near the end of a transcript, and the offset of that end.
 pub(super) fn read_latest_activity(path: &str) -> Option<(Vec<CodexActivity>, u64)> {
-    read_limited(path, 0, TAIL_BYTES)
+    read_limited(path, 0, RUNNING_TURN_BYTES_MAX)
 }
 
-/// Returns the activity in the complete lines after `offset`, and the offset of their end. Returns `None` if the file
-/// is unreadable or shorter than `offset`.
+/// Returns the activity in the complete lines after `offset`, turn by turn, and the offset of their end. Returns `None`
+/// if the file is unreadable or shorter than `offset`.
 pub(super) fn read_activity(path: &str, offset: u64) -> Option<(Vec<CodexActivity>, u64)> {
     read_limited(path, offset, UNREAD_BYTES_MAX)
 }
@@ -149,5 +163,29 @@ fn read_limited(path: &str, offset: u64, bytes_max: u64) -> Option<(Vec<CodexAct
 
     let excess = activity.iter().filter(|record| record.is_message()).count().saturating_sub(MESSAGES_MAX);
     activity.extract_if(.., |record| record.is_message()).take(excess).for_each(drop);
-    Some((activity, start + line_start as u64))
+    Some((order_by_turn(activity), start + line_start as u64))
+}
+
+/// Moves each turn's messages and end before the start of the next turn, because Codex does not promise that order.
+/// The records of a turn that began before `activity` precede the first start.
+fn order_by_turn(activity: Vec<CodexActivity>) -> Vec<CodexActivity> {
+    let mut turns = vec![Vec::new()];
+    let mut indexes = HashMap::new();
+
+    for record in activity {
+        let index = match &record {
+            CodexActivity::TaskStarted(turn) => {
+                indexes.extend(turn.ids().map(|id| (id.to_owned(), turns.len())));
+                turns.push(Vec::new());
+                turns.len() - 1
+            }
+            CodexActivity::TaskComplete { turn_id, .. }
+            | CodexActivity::TurnAborted { turn_id }
+            | CodexActivity::ItemCompleted { turn_id, .. } => indexes.get(turn_id).copied().unwrap_or(0),
+            CodexActivity::ThreadGoalUpdated { .. } | CodexActivity::Omitted => turns.len() - 1,
+        };
+        turns[index].push(record);
+    }
+
+    turns.into_iter().flatten().collect()
 }

@@ -234,6 +234,79 @@ fn a_goal_of_an_unobserved_turn_stays_private_if_that_turn_ends_after_the_next_h
 }
 
 #[test]
+fn a_goal_of_an_unobserved_turn_stays_private_wherever_the_turn_before_it_ends() {
+    let records = [turn_start("old", "goal"), goal("PRIVATE", 2), turn_start("t", "goal"), turn_end("old")];
+
+    for written in [&records[..3], &records] {
+        for position in 0..=written.len() {
+            let (setup, transcript) = start_fixture();
+            transcript.append(&[goal("G", 1), turn_start("first", "goal")]);
+            setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+
+            let mut unread = written.to_vec();
+            unread.insert(position, turn_end("first"));
+            transcript.append(&unread);
+            change_codex_settings(&setup.home);
+            setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+
+            assert_eq!(published_texts(&setup), ["/goal G", EARLIER_GOAL], "{unread:?}");
+            assert_eq!(setup.event_types()[1..4], ["run.started", "run.finished", "run.started"], "{unread:?}");
+        }
+    }
+}
+
+#[test]
+fn a_run_keeps_its_commentary_and_its_ending_wherever_the_next_turn_starts() {
+    let failure = record(&json!({"type": "task_complete", "turn_id": "first", "error": {"message": "Limit"}}));
+    let abort = record(&json!({"type": "turn_aborted", "turn_id": "first"}));
+
+    for (end, ending) in [(failure, "run.failed"), (turn_end("first"), "run.finished"), (abort, "run.cancelled")] {
+        for position in 0..=2 {
+            let (setup, transcript) = start_fixture();
+            transcript.append(&[goal("G", 1), turn_start("first", "goal")]);
+            setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+
+            let mut unread = vec![commentary("first", "Last"), end.clone()];
+            unread.insert(position, turn_start("t", "goal"));
+            transcript.append(&unread);
+            setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+
+            assert_eq!(setup.event_types()[2..5], ["progress.status", ending, "run.started"], "{unread:?}");
+        }
+    }
+}
+
+/// Returns the records of a `/review` in the main transcript. Its start and its end have different turn ids.
+fn review_turn() -> String {
+    record(&json!({"type": "task_started", "turn_id": "x", "root_turn_id": "outer"})) + &turn_end("outer")
+}
+
+#[test]
+fn a_goal_after_an_unread_review_is_published() {
+    let (setup, transcript) = start_fixture();
+    setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+    transcript.append(&[review_turn(), goal("G", 1), turn_start("t", "goal")]);
+
+    setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+
+    assert_eq!(published_texts(&setup), ["/goal G"]);
+}
+
+#[test]
+fn after_new_settings_a_goal_before_an_unread_review_stays_private() {
+    let (setup, transcript) = start_fixture();
+    setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+    transcript.append(&[goal("PRIVATE", 1), review_turn()]);
+    change_codex_settings(&setup.home);
+    setup.run_hook(&hook_outside_a_turn("compaction", &setup.home, &transcript), REDACTED);
+
+    transcript.append(&[turn_start("t", "goal")]);
+    setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+
+    assert_eq!(published_texts(&setup), [EARLIER_GOAL]);
+}
+
+#[test]
 fn after_new_settings_an_open_run_finishes_despite_a_large_output() {
     let skipped_turn = [turn_start("t", "goal"), commentary("t", "PRIVATE"), turn_end("t")].concat();
 

@@ -285,7 +285,7 @@ fn take_unobserved_turns(activity: &mut Vec<CodexActivity>) -> Vec<CodexActivity
     let earlier = &activity[..activity.iter().rposition(may_start_turn).unwrap_or(0)];
     let Some(start) = earlier.iter().rposition(may_start_turn) else { return Vec::new() };
 
-    // Codex can write the end of a turn after the start of the next.
+    // If the turn has no end yet, a goal before the next start may have been set during it.
     let end = earlier.iter().rposition(|record| turn_ending(record).is_some()).filter(|end| *end > start);
     let length = end.map_or(earlier.len(), |end| end + 1);
     activity.drain(..length).collect()
@@ -301,7 +301,7 @@ fn may_end_unobserved(activity: &[CodexActivity], input: &HookInput<'_>, open_ru
     let mut ended = activity.iter().filter_map(turn_ending).map(|(turn, _)| turn);
     let is_own = |turn: &str| own_turn.as_deref() == Some(turn);
     match activity.iter().rfind(|record| may_start_turn(record)) {
-        Some(CodexActivity::TaskStarted(last)) => ended.any(|turn| turn == last.turn_id && !is_own(turn)),
+        Some(CodexActivity::TaskStarted(last)) => ended.any(|turn| last.ids().any(|id| id == turn) && !is_own(turn)),
         // Any turn except the open run's may have begun among the omitted records.
         Some(_) => ended.any(|turn| open_run != Some(turn) && !is_own(turn)),
         None => false,
