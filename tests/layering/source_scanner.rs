@@ -20,27 +20,27 @@ pub(crate) struct Source {
 
 /// Reads the relay's sources.
 pub(crate) fn relay_sources() -> Vec<Source> {
-    read_sources("src", "", 10)
+    read_sources("src", "", 11)
 }
 
 /// Reads the load generator's sources. Their paths begin with `load/`.
 pub(crate) fn load_generator_sources() -> Vec<Source> {
-    read_sources("perf", "load", 10)
+    read_sources("perf", "load", 11)
 }
 
 /// Reads the benchmarks and fuzz targets. Their paths begin with their folder, and their text calls the library `crate`.
 pub(crate) fn outside_sources() -> Vec<Source> {
-    let folders = [("benches", 5), ("perf", 10), ("tests/fuzz/fuzz_targets", 10)];
-    let sources = folders.into_iter().flat_map(|(folder, too_few)| read_sources("", folder, too_few));
+    let folders = [("benches", 6), ("perf", 11), ("tests/fuzz/fuzz_targets", 11)];
+    let sources = folders.into_iter().flat_map(|(folder, files_min)| read_sources("", folder, files_min));
     sources.map(|source| Source { text: source.text.replace("aep_relay::", "crate::"), ..source }).collect()
 }
 
-/// Reads a folder's Rust files. Fails unless there are more than `too_few`, so that moving them cannot disable a check.
-fn read_sources(crate_root: &str, folder: &str, too_few: usize) -> Vec<Source> {
+/// Reads a folder's Rust files. Fails if there are fewer than `files_min`, so that moving them cannot disable a check.
+fn read_sources(crate_root: &str, folder: &str, files_min: usize) -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(crate_root);
     let mut files = Vec::new();
     collect_rust_files(&root.join(folder), &mut files);
-    assert!(files.len() > too_few, "{crate_root}/{folder} has too few Rust files");
+    assert!(files.len() >= files_min, "{} has too few Rust files", root.join(folder).display());
     let source = |file: PathBuf| Source {
         path: file.strip_prefix(&root).unwrap().to_str().unwrap().replace('\\', "/"),
         text: fs::read_to_string(&file).unwrap(),
