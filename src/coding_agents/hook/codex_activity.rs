@@ -141,8 +141,8 @@ pub(super) fn read_latest_activity(path: &str) -> Option<(Vec<CodexActivity>, u6
     read_limited(path, 0, RUNNING_TURN_BYTES_MAX)
 }
 
-/// Returns the activity in the complete lines after `offset`, turn by turn, and the offset of their end. Returns `None`
-/// if the file is unreadable or shorter than `offset`.
+/// Returns the activity in the complete lines after `offset`, grouped by turn, and the offset of their end. Returns
+/// `None` if the file is unreadable or shorter than `offset`.
 pub(super) fn read_activity(path: &str, offset: u64) -> Option<(Vec<CodexActivity>, u64)> {
     read_limited(path, offset, UNREAD_BYTES_MAX)
 }
@@ -166,8 +166,8 @@ fn read_limited(path: &str, offset: u64, bytes_max: u64) -> Option<(Vec<CodexAct
     Some((order_by_turn(activity), start + line_start as u64))
 }
 
-/// Moves each turn's messages and end before the start of the next turn, because Codex does not promise that order.
-/// The records of a turn that began before `activity` precede the first start.
+/// Moves each turn's messages and end before the next turn's start. Codex can write the end of a failed turn after it.
+/// The records of a turn whose start is not in `activity` precede the first start.
 fn order_by_turn(activity: Vec<CodexActivity>) -> Vec<CodexActivity> {
     let mut turns = vec![Vec::new()];
     let mut indexes = HashMap::new();

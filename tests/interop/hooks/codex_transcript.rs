@@ -433,6 +433,21 @@ fn a_run_that_failed_before_a_skipped_turn_ends_as_failed() {
 }
 
 #[test]
+fn a_run_that_failed_before_a_resume_or_other_flags_ends_as_failed_when_a_goal_begins() {
+    for (earlier_flags, next_hook) in [(REDACTED, "SessionStart"), (&[], "PreToolUse")] {
+        let (setup, transcript) = start_fixture();
+        setup.run_hook(&transcript.hook_input("UserPromptSubmit", "first"), earlier_flags);
+        let failure = record(&json!({"type": "task_complete", "turn_id": "first", "error": {"message": "Limit"}}));
+        transcript.append(&[failure, goal("G", 1), turn_start("t", "goal")]);
+
+        setup.run_hook(&transcript.hook_input(next_hook, "t"), REDACTED);
+
+        let end = setup.published_events().into_iter().rfind(|event| event["run"] == "first").unwrap();
+        assert_eq!(end["type"], "run.failed", "{next_hook}");
+    }
+}
+
+#[test]
 fn of_a_burst_of_commentary_the_latest_is_published() {
     let (setup, transcript) = start_fixture();
     transcript.append(&[goal("G", 1), turn_start("t", "goal")]);

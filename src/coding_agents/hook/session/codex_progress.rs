@@ -131,6 +131,11 @@ impl LockedSession<'_> {
             && turn.is_for_goal()
             && input.turn_id().is_none_or(|id| id == turn.turn_id)
         {
+            // The new run would cancel an open one that has failed.
+            for record in earlier {
+                self.apply_turn_ending(&cursor, record, filter);
+            }
+
             match earlier.last() {
                 // Codex runs `SessionStart` only after the command that begins the first turn.
                 Some(CodexActivity::ThreadGoalUpdated { goal }) if begins_session && goal.was_set_for(turn) => {
