@@ -434,16 +434,23 @@ fn a_run_that_failed_before_a_skipped_turn_ends_as_failed() {
 
 #[test]
 fn a_run_that_failed_before_a_resume_or_other_flags_ends_as_failed_when_a_goal_begins() {
-    for (earlier_flags, next_hook) in [(REDACTED, "SessionStart"), (&[], "PreToolUse")] {
-        let (setup, transcript) = start_fixture();
-        setup.run_hook(&transcript.hook_input("UserPromptSubmit", "first"), earlier_flags);
-        let failure = record(&json!({"type": "task_complete", "turn_id": "first", "error": {"message": "Limit"}}));
-        transcript.append(&[failure, goal("G", 1), turn_start("t", "goal")]);
+    let failure = record(&json!({"type": "task_complete", "turn_id": "first", "error": {"message": "Limit"}}));
+    let records = [failure, goal("G", 1), turn_start("t", "goal")];
 
-        setup.run_hook(&transcript.hook_input(next_hook, "t"), REDACTED);
+    for (earlier_flags, source) in [(REDACTED, "resume"), (&[], "compact")] {
+        for written in 0..=records.len() {
+            let (setup, transcript) = start_fixture();
+            setup.run_hook(&transcript.hook_input("UserPromptSubmit", "first"), earlier_flags);
 
-        let end = setup.published_events().into_iter().rfind(|event| event["run"] == "first").unwrap();
-        assert_eq!(end["type"], "run.failed", "{next_hook}");
+            transcript.append(&records[..written]);
+            let restart = hook_input("SessionStart", json!({"source": source, "transcript_path": transcript.0}));
+            setup.run_hook(&restart, REDACTED);
+            transcript.append(&records[written..]);
+            setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
+
+            let end = setup.published_events().into_iter().rfind(|event| event["run"] == "first").unwrap();
+            assert_eq!(end["type"], "run.failed", "{source}, {written}");
+        }
     }
 }
 

@@ -115,7 +115,7 @@ impl LockedSession<'_> {
         self.state.run.as_ref().filter(|run| run.id == *turn)
     }
 
-    /// Skips the transcript's records, but starts the run of a goal's turn that is in progress.
+    /// Skips the transcript's records, but ends a failed run, and starts the run of a goal's turn that is in progress.
     fn begin_at_end(
         &mut self,
         mut cursor: TranscriptCursor,
@@ -127,15 +127,15 @@ impl LockedSession<'_> {
         cursor.offset = end;
         activity.retain(|record| !record.is_message());
 
+        // A goal's run would cancel an open one that has failed.
+        for record in &activity {
+            self.apply_turn_ending(&cursor, record, filter);
+        }
+
         if let [earlier @ .., CodexActivity::TaskStarted(turn)] = activity.as_slice()
             && turn.is_for_goal()
             && input.turn_id().is_none_or(|id| id == turn.turn_id)
         {
-            // The new run would cancel an open one that has failed.
-            for record in earlier {
-                self.apply_turn_ending(&cursor, record, filter);
-            }
-
             match earlier.last() {
                 // Codex runs `SessionStart` only after the command that begins the first turn.
                 Some(CodexActivity::ThreadGoalUpdated { goal }) if begins_session && goal.was_set_for(turn) => {
