@@ -166,8 +166,10 @@ fn read_limited(path: &str, offset: u64, bytes_max: u64) -> Option<(Vec<CodexAct
     Some((order_by_turn(activity), start + line_start as u64))
 }
 
-/// Moves each turn's messages and end before the next turn's start. Codex can write the end of a failed turn after it.
-/// The records of a turn whose start is not in `activity` precede the first start.
+/// Moves each turn's messages and end before the next turn's start. The records of a turn whose start is not in
+/// `activity` precede the first start.
+///
+/// A prompt can start a turn before Codex has written the end of a failed one. A goal's turn waits for that end.
 fn order_by_turn(activity: Vec<CodexActivity>) -> Vec<CodexActivity> {
     let mut turns = vec![Vec::new()];
     let mut indexes = HashMap::new();

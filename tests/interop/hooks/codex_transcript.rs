@@ -455,6 +455,26 @@ fn a_run_that_failed_before_a_resume_or_other_flags_ends_as_failed_when_a_goal_b
 }
 
 #[test]
+fn a_review_keeps_its_ending_when_a_goal_begins() {
+    let failure = record(&json!({"type": "task_complete", "turn_id": "x", "error": {"message": "Limit"}}));
+
+    for (end, ending) in [(failure, "run.failed"), (turn_end("x"), "run.finished")] {
+        for next_hook in ["PreToolUse", "Stop", "SessionEnd", "SessionStart"] {
+            let (setup, transcript) = start_fixture();
+            setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+            setup.run_hook(&hook_outside_a_turn("review", &setup.home, &transcript), REDACTED);
+
+            Transcript(setup.home.0.join("review")).append(std::slice::from_ref(&end));
+            transcript.append(&[review_turn(), turn_start("t", "goal")]);
+            setup.run_hook(&transcript.hook_input(next_hook, "t"), REDACTED);
+
+            let last = setup.published_events().into_iter().rfind(|event| event["run"] == "x").unwrap();
+            assert_eq!(last["type"], ending, "{next_hook}");
+        }
+    }
+}
+
+#[test]
 fn of_a_burst_of_commentary_the_latest_is_published() {
     let (setup, transcript) = start_fixture();
     transcript.append(&[goal("G", 1), turn_start("t", "goal")]);

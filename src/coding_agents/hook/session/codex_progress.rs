@@ -217,6 +217,8 @@ impl LockedSession<'_> {
         cursor.goal_turn = Some(turn.to_owned());
 
         if self.main_run().as_deref() != Some(turn) {
+            // A review's failure is in the review's own transcript.
+            self.end_failed_runs(filter);
             self.open_main_run(turn.to_owned(), Some(cursor.path.clone()), started);
         }
     }
