@@ -1,6 +1,6 @@
 //! The flush policy: which connections an event-loop iteration writes, in which order, and how much.
 //!
-//! A core reads no input while it writes, and one event for 10,000 consumers takes about 80 ms to write. The rules
+//! A core reads no input while it writes, and one event for 10,000 consumers takes 40 to 100 ms to write. The rules
 //! below divide that time. They decide only *when* queued bytes are written: none drops bytes or reorders a
 //! connection's queue. A visit writes all that a consumer has queued, within the budget, so a consumer that waits
 //! longer gets a larger write, and a busy core batches by itself.
