@@ -14,7 +14,7 @@ codex_version=0.177.4
 node_22=nodejs=22.22.3
 ws_version=8.23.4
 ws_types_version=8.18.2
-qwen_code_version=0.24.4
+qwen_code_version=0.35.1
 gemini_cli_version=0.72.0
 eventsource_version=4.1.1
 vite_version=8.4.6
