@@ -1,8 +1,8 @@
 //! A client of Codex's daemon, which offers each approval request to all clients of a thread and takes the first
 //! answer.
 //!
-//! The protocol is JSON-RPC over a WebSocket on a Unix socket. Codex calls it experimental, so a message that has
-//! another form is ignored.
+//! The protocol is JSON-RPC over a WebSocket on a Unix socket. Codex calls it experimental, so
+//! `question/daemon_requests.rs` does not rely on any one message to learn that Codex waits.
 
 use std::io::ErrorKind;
 use std::net::TcpStream;
@@ -10,7 +10,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use simd_json::prelude::*;
 use simd_json::{OwnedValue, json};
 use tungstenite::{Error, Message, WebSocket};
@@ -18,6 +17,7 @@ use uuid::Uuid;
 
 use super::HookResult;
 use super::event_mapping::{HookInput, read_text_member};
+use super::question::daemon_requests::{ApprovalRequest, DaemonRequests, is_about_thread};
 use crate::client::connection::connect_unix;
 
 /// The longest time that one [`CodexDaemon::read_available_messages`] reads, if messages keep arriving.
@@ -36,57 +36,8 @@ struct DaemonMessage {
     id: Option<OwnedValue>,
     method: Option<String>,
     #[serde(default)]
-    params: MessageParameters,
+    params: OwnedValue,
     result: Option<OwnedValue>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct MessageParameters {
-    thread_id: Option<String>,
-    request_id: Option<OwnedValue>,
-    kind: Option<String>,
-    pub(super) turn_id: Option<String>,
-    /// The id of the tool call.
-    pub(super) item_id: Option<String>,
-    /// A shell and its arguments, quoted.
-    pub(super) command: Option<String>,
-    pub(super) cwd: Option<String>,
-    /// Present if the request is about only a part of the command, or about input for it.
-    pub(super) approval_id: Option<String>,
-    /// Present if the request is about access to a host.
-    pub(super) network_approval_context: Option<IgnoredAny>,
-    /// Present if the request is about all later changes in a directory.
-    pub(super) grant_root: Option<IgnoredAny>,
-    pub(super) server_name: Option<String>,
-    #[serde(rename = "_meta")]
-    pub(super) mcp_call: Option<McpCall>,
-}
-
-#[derive(Deserialize)]
-pub(super) struct McpCall {
-    codex_approval_kind: Option<String>,
-    pub(super) tool_name: Option<String>,
-    pub(super) tool_params: Option<OwnedValue>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ApprovalKind {
-    Command,
-    /// Input for a running command.
-    Stdin,
-    FileChange,
-    McpTool,
-    /// Multiple-choice questions.
-    UserInput,
-    Other,
-}
-
-/// A request that waits for an answer from any client.
-pub(super) struct ApprovalRequest {
-    pub(super) id: OwnedValue,
-    pub(super) kind: ApprovalKind,
-    pub(super) parameters: MessageParameters,
 }
 
 /// A connection that follows at most one thread.
@@ -97,8 +48,7 @@ pub(super) struct CodexDaemon {
     /// The thread that asks, which may be a subagent's.
     thread: String,
     timeout: Duration,
-    pending: Vec<ApprovalRequest>,
-    has_turn_ended: bool,
+    requests: DaemonRequests,
 }
 
 impl CodexDaemon {
@@ -113,8 +63,7 @@ impl CodexDaemon {
             session: String::new(),
             thread: String::new(),
             timeout,
-            pending: Vec::new(),
-            has_turn_ended: false,
+            requests: DaemonRequests::default(),
         };
 
         let client = json!({
@@ -151,21 +100,22 @@ impl CodexDaemon {
         }
 
         let resumed = daemon.send_request_and_wait("thread/resume", &resume(&daemon.thread), deadline)?;
-        let status = resumed.get("thread").and_then(|thread| thread.get("status")?.get_str("type"));
-        daemon.has_turn_ended |= status.is_some_and(|status| status != "active");
+        if let Some(status) = resumed.get("thread").and_then(|thread| thread.get("status")) {
+            daemon.requests.apply_initial_status(status);
+        }
         Ok(daemon)
     }
 
     pub(super) fn pending_requests(&self) -> &[ApprovalRequest] {
-        &self.pending
+        self.requests.pending_requests()
     }
 
     pub(super) fn is_request_pending(&self, id: &OwnedValue) -> bool {
-        self.pending.iter().any(|request| request.id == *id)
+        self.requests.is_request_pending(id)
     }
 
     pub(super) const fn has_turn_ended(&self) -> bool {
-        self.has_turn_ended
+        self.requests.has_turn_ended()
     }
 
     /// Reads the messages that have arrived.
@@ -306,26 +256,13 @@ impl CodexDaemon {
     }
 
     fn apply_daemon_message(&mut self, message: DaemonMessage) -> DaemonInput {
-        let parameters = message.params;
-        match (message.id, message.method.as_deref()) {
+        match (message.id, message.method) {
             (Some(id), None) => return DaemonInput::Response { id, result: message.result },
             // The daemon also sends the messages of a thread's subagents.
-            _ if parameters.thread_id.as_ref() != Some(&self.thread) => {}
-            (Some(id), Some(method)) => {
-                if let Some(kind) = approval_kind(method, &parameters)
-                    && !self.is_request_pending(&id)
-                {
-                    self.pending.push(ApprovalRequest { id, kind, parameters });
-                }
+            (id, Some(method)) if is_about_thread(&message.params, &self.thread) => {
+                self.requests.apply_message(id, &method, message.params);
             }
-            (None, Some("serverRequest/resolved")) => {
-                self.pending.retain(|request| Some(&request.id) != parameters.request_id.as_ref());
-            }
-            (None, Some("turn/completed")) => {
-                self.pending.clear();
-                self.has_turn_ended = true;
-            }
-            (None, _) => {}
+            _ => {}
         }
         DaemonInput::Other
     }
@@ -335,19 +272,4 @@ impl CodexDaemon {
 enum DaemonInput {
     Response { id: OwnedValue, result: Option<OwnedValue> },
     Other,
-}
-
-/// Returns what a request of the daemon asks of the user, or `None` if it asks for something else.
-fn approval_kind(method: &str, parameters: &MessageParameters) -> Option<ApprovalKind> {
-    let mcp_kind = parameters.mcp_call.as_ref().and_then(|call| call.codex_approval_kind.as_deref());
-    match method {
-        "item/tool/requestUserInput" => Some(ApprovalKind::UserInput),
-        "item/commandExecution/requestApproval" if parameters.kind.as_deref() == Some("writeStdin") => {
-            Some(ApprovalKind::Stdin)
-        }
-        "item/commandExecution/requestApproval" => Some(ApprovalKind::Command),
-        "item/fileChange/requestApproval" => Some(ApprovalKind::FileChange),
-        "mcpServer/elicitation/request" if mcp_kind == Some("mcp_tool_call") => Some(ApprovalKind::McpTool),
-        _ => method.contains("requestApproval").then_some(ApprovalKind::Other),
-    }
 }

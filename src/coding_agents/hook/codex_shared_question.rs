@@ -3,6 +3,7 @@
 //! Codex shows its prompt only after the hook has ended. So the hook hands the request to a background process and
 //! exits without a decision. That process publishes the question once Codex's daemon asks the same, and then does what
 //! a waiting hook does, except that it gives the answer to the daemon. If another hook decides, nothing is published.
+//! If the daemon waits but does not ask the same, the question is published without buttons until that wait ends.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -14,12 +15,15 @@ use simd_json::{OwnedValue, json};
 
 use super::answer_wait::{STOPPED, poll_interval, wait_for_answer};
 use super::backlog_delivery::BacklogDelivery;
-use super::codex_daemon::{ApprovalKind, ApprovalRequest, CodexDaemon};
+use super::codex_daemon::CodexDaemon;
 use super::content_filter::ContentPolicy;
 use super::event_mapping::{HookInput, read_display_text_member, read_text_member};
 use super::process::AgentProcess;
 use super::question::AgentQuestion;
-use super::session::{CallAwaitingPermission, LockedSession, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles};
+use super::question::daemon_requests::{ApprovalKind, ApprovalRequest};
+use super::session::{
+    AnswerChannel, CallAwaitingPermission, LockedSession, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles,
+};
 use super::user_presence::PresenceSnapshot;
 use super::{HookResult, answer_listener, codex_input, read_input, send_backlog_and_own_events, watchdog};
 use crate::client::relay_access::RelayAccess;
@@ -35,7 +39,7 @@ const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 const UNMATCHED_TIME: Duration = Duration::from_secs(2);
 
 const NO_DAEMON: &str = "the hook has lost its connection to Codex's daemon";
-const UNMATCHED: &str = "Codex's prompt asks something other than its hook reported";
+const UNMATCHED: &str = "Codex waits at a prompt that cannot be matched with what its hook reported";
 
 /// The first line of the background process's input. The hook's payload follows it.
 #[derive(Serialize, Deserialize)]
@@ -131,7 +135,7 @@ fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, id: &str) -
             let reported = simd_json::to_owned_value(&mut arguments.text.as_bytes().to_vec()).ok();
             plain(&tool) == plain(&input.tool_name()) && reported == Some(mcp.tool_params.clone().unwrap_or(json!({})))
         }),
-        ApprovalKind::Other => false,
+        ApprovalKind::Elicitation | ApprovalKind::Other | ApprovalKind::Unknown => false,
     };
 
     is_same && Some(request.kind) == expected_approval_kind(input) && asked.turn_id == input.turn_id()
@@ -166,7 +170,8 @@ pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
     };
     match shared.await_matching_daemon_request(&mut daemon)? {
         RequestSearch::Found(request) => shared.publish_and_forward_answer(&mut daemon, request.as_ref()),
-        RequestSearch::Failed(reason) => shared.publish_as_terminal_only(reason),
+        RequestSearch::Unmatched(requests) => shared.publish_until_requests_end(&mut daemon, &requests),
+        RequestSearch::Disconnected => shared.publish_as_terminal_only(NO_DAEMON),
         RequestSearch::Over => Ok(()),
     }
 }
@@ -175,8 +180,10 @@ pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
 enum RequestSearch {
     /// The daemon asks it, in the request with this id. An asynchronous question has no request.
     Found(Option<OwnedValue>),
-    /// The terminal probably asks, but an answer cannot be given to the daemon, for this reason.
-    Failed(&'static str),
+    /// The daemon probably asks it in one of the requests with these ids, but none is safe to answer.
+    Unmatched(Vec<OwnedValue>),
+    /// The terminal probably asks, but the connection to the daemon is lost.
+    Disconnected,
     /// Another hook or a fast user has decided.
     Over,
 }
@@ -206,10 +213,10 @@ impl CodexSharedQuestion<'_> {
         let id = item.or_else(|| reported_request_id(&self.input)).unwrap_or_default();
         let subagent = self.input.subagent_id();
         let started = Instant::now();
-        let mut all_matched = started;
+        let mut unmatched_since = None;
         loop {
             if daemon.read_available_messages().is_err() {
-                return Ok(RequestSearch::Failed(NO_DAEMON));
+                return Ok(RequestSearch::Disconnected);
             }
             let mut pending = daemon.pending_requests().iter();
             if let Some(request) = pending.find(|request| is_same_request(request, &self.input, &id)) {
@@ -221,19 +228,45 @@ impl CodexSharedQuestion<'_> {
             }
             // The counts differ for a moment while another question begins or ends.
             let questions = session.questions().iter().filter(|open| open.blocks_subagent(&subagent)).count();
-            let may_be_ours = daemon.pending_requests().iter().map(|request| &request.parameters).any(|asked| {
-                let may_be_call =
-                    asked.item_id.as_ref().is_none_or(|item| *item == id || !session.has_codex_item(item));
-                if self.call.is_some() { may_be_call } else { asked.approval_id.as_ref() == Some(&id) }
-            });
-            if !may_be_ours || daemon.pending_requests().len() <= questions {
-                all_matched = Instant::now();
-            } else if all_matched.elapsed() > UNMATCHED_TIME {
-                return Ok(RequestSearch::Failed(UNMATCHED));
+            let candidates = self.candidate_requests(daemon, &session, &id);
+            if candidates.is_empty() || daemon.pending_requests().len() <= questions {
+                unmatched_since = None;
+            } else if unmatched_since.get_or_insert_with(Instant::now).elapsed() > UNMATCHED_TIME {
+                return Ok(RequestSearch::Unmatched(candidates));
             }
             drop(session);
             thread::sleep(poll_interval(started));
         }
+    }
+
+    /// Returns the ids of the daemon's requests that may be this question, which the daemon knows by this `id`.
+    fn candidate_requests(&self, daemon: &CodexDaemon, session: &LockedSession<'_>, id: &str) -> Vec<OwnedValue> {
+        let requests = || daemon.pending_requests().iter();
+        let mut candidates: Vec<_> = requests().filter(|request| request.mentions(|text| text == id)).collect();
+
+        // A call that another hook has denied never ends, so a request that names no call belongs to the latest one.
+        if candidates.is_empty() && !session.has_later_call_awaiting_question(id) {
+            let is_mcp_tool = expected_approval_kind(&self.input) == Some(ApprovalKind::McpTool);
+            let unnamed = requests().filter(|request| !request.mentions(|text| session.has_codex_item(text)));
+            candidates.extend(unnamed.filter(|request| is_mcp_tool || request.kind != ApprovalKind::Elicitation));
+        }
+
+        candidates.into_iter().map(|request| request.id.clone()).collect()
+    }
+
+    /// Publishes the question as one that only the terminal can answer, and closes it once these `requests` have ended.
+    fn publish_until_requests_end(&self, daemon: &mut CodexDaemon, requests: &[OwnedValue]) -> HookResult<()> {
+        let mut session = self.files.lock(false)?;
+        if !self.may_be_open(&session) {
+            return Ok(());
+        }
+
+        let id =
+            session.queue_question_also_in_terminal(&self.input, &self.question, self.call.as_ref(), Duration::ZERO);
+        session.publish_question(&id, AnswerChannel::Terminal(UNMATCHED));
+        self.save_session_and_publish(session)?;
+
+        self.await_answer_in_terminal(daemon, &id, |daemon| !requests.iter().any(|id| daemon.is_request_pending(id)))
     }
 
     /// Publishes the question as one that only the terminal can answer. The agent's next hooks close it.
@@ -271,7 +304,7 @@ impl CodexSharedQuestion<'_> {
             if self.files.lock(false)?.question(&id).is_some_and(OpenQuestion::awaits_answer) {
                 self.close(&id, &QuestionEnd::HandedOver(STOPPED))?;
             }
-            return self.await_answer_in_terminal(daemon, request, &id);
+            return self.await_answer_in_terminal(daemon, &id, |daemon| end_in_daemon(daemon, request).is_some());
         };
         let answer = value_at(&answer, 0).ok_or("the stored answer is not valid JSON")?;
         self.forward_answer(daemon, request, answer).or_else(|_| self.publish_as_terminal_only(NO_DAEMON))
@@ -330,15 +363,15 @@ impl CodexSharedQuestion<'_> {
         daemon.send_user_message(&turn, text, timeout)
     }
 
-    /// Closes a question that has moved to the terminal, once it is answered there.
+    /// Closes a question that waits in the terminal, once it is answered there.
     fn await_answer_in_terminal(
         &self,
         daemon: &mut CodexDaemon,
-        request: Option<&OwnedValue>,
         id: &str,
+        is_answered: impl Fn(&CodexDaemon) -> bool,
     ) -> HookResult<()> {
         let started = Instant::now();
-        while end_in_daemon(daemon, request).is_none() {
+        while !is_answered(daemon) {
             if !self.files.lock(false)?.question(id).is_some_and(OpenQuestion::is_unanswered) {
                 return Ok(());
             }

@@ -214,19 +214,22 @@ fn assert_only_unanswered_questions_notify() {
     wait_until("the command has run", || codex.project.join("left").exists());
 }
 
+/// Adds a hook of the user that allows requests with the word `trusted`, and denies those with `forbidden`.
+pub(super) fn add_deciding_hook(home: &TempHome) {
+    let path = home.0.join(".codex/hooks.json");
+    let mut settings: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    let decide = |behavior: &str| {
+        let decision = json!({"hookEventName": "PermissionRequest", "decision": {"behavior": behavior}});
+        format!("echo '{}'", json!({"hookSpecificOutput": decision}))
+    };
+    let command = format!("case $(cat) in *trusted*) {};; *forbidden*) {};; esac", decide("allow"), decide("deny"));
+    let own = json!({"hooks": [{"type": "command", "command": command}]});
+    settings["hooks"]["PermissionRequest"].as_array_mut().unwrap().push(own);
+    fs::write(path, settings.to_string()).unwrap();
+}
+
 fn assert_no_question_if_another_hook_decides() {
-    let (mut codex, model, _daemon) = start_codex_with_daemon("", |home| {
-        let path = home.0.join(".codex/hooks.json");
-        let mut settings: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        let decide = |behavior: &str| {
-            let decision = json!({"hookEventName": "PermissionRequest", "decision": {"behavior": behavior}});
-            format!("echo '{}'", json!({"hookSpecificOutput": decision}))
-        };
-        let command = format!("case $(cat) in *trusted*) {};; *forbidden*) {};; esac", decide("allow"), decide("deny"));
-        let own = json!({"hooks": [{"type": "command", "command": command}]});
-        settings["hooks"]["PermissionRequest"].as_array_mut().unwrap().push(own);
-        fs::write(path, settings.to_string()).unwrap();
-    });
+    let (mut codex, model, _daemon) = start_codex_with_daemon("", add_deciding_hook);
     codex.simulate_absent_user();
     model.queue_reply(append_to_file_reply("trusted"));
     codex.next_event_of_type("tool.completed");

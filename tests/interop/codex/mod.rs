@@ -4,6 +4,7 @@
 //! home directory. `AEP_CODEX` names the program.
 
 mod cancel;
+mod changed_daemon;
 mod closed_terminal;
 mod daemon;
 mod distant_relay;

@@ -2,6 +2,7 @@
 //!
 //! All content belongs in `prompt` and `label`. A relay passes other members on to consumers limited to `metadata`.
 
+pub(super) mod daemon_requests;
 mod text;
 
 use std::ops::Range;

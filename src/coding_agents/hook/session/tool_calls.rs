@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::LockedSession;
+use crate::coding_agents::hook::codex_input::INPUT_TOOL;
 use crate::coding_agents::hook::event_mapping::HookInput;
 use crate::ops::config::CodingAgent;
 
@@ -112,6 +113,17 @@ impl LockedSession<'_> {
     /// Returns whether Codex's daemon names an open call by this id.
     pub(crate) fn has_codex_item(&self, item: &str) -> bool {
         self.state.calls.iter().any(|call| call.codex_item_id() == item)
+    }
+
+    /// Returns whether a call after this `item`, in the same turn, may ask and has no question yet.
+    pub(crate) fn has_later_call_awaiting_question(&self, item: &str) -> bool {
+        let calls = &self.state.calls;
+        let Some(index) = calls.iter().rposition(|call| call.codex_item_id() == item) else { return false };
+        let has_question =
+            |call: &OpenToolCall| self.questions().iter().any(|open| open.event.cause.as_ref() == Some(&call.event));
+
+        let mut later = calls[index + 1..].iter().filter(|call| call.turn == calls[index].turn);
+        later.any(|call| (call.is_claimed || call.tool == INPUT_TOOL) && !has_question(call))
     }
 
     /// Returns the ids by which Codex's daemon names the open calls of a turn.
