@@ -6,8 +6,9 @@ use super::event_mapping::HookInput;
 use super::question::{AgentQuestion, NO_DECISION};
 use crate::ops::config::CodingAgent;
 
-/// The tools whose `requiresUserInteraction` makes Qwen Code ignore a hook's approval.
-const QWEN_CODE_INTERACTIVE_TOOLS: [&str; 3] = ["ask_user_question", "exit_plan_mode", "propose_goal"];
+/// The tools whose `requiresUserInteraction` always makes Qwen Code ignore a hook's approval.
+const QWEN_CODE_INTERACTIVE_TOOLS: [&str; 5] =
+    ["ask_user_question", "exit_plan_mode", "propose_goal", "subscribe_mcp_event", "video_gen"];
 
 /// Returns the question that a hook asks, if it asks one. Extends [`AgentQuestion::from_hook`] by this module's
 /// questions.

@@ -73,11 +73,11 @@ fn check_qwen_code_approval() {
     agent.press_enter_until_file_exists(FILES[2]);
 
     let answered = "attention.requested control.accepted control.accepted attention.answered attention.resolved";
-    let ran = "tool.requested tool.completed";
     let unattended = "attention.requested attention.timeout";
     agent.next_event_of_type("run.finished");
     agent.expect_event_types(&format!(
-        "session.started run.started {answered} {ran} {answered} {unattended} {ran} run.finished"
+        "session.started run.started tool.requested {answered} tool.completed tool.requested {answered} \
+         tool.requested {unattended} tool.completed run.finished"
     ));
     assert!(!agent.project.join(FILES[1]).exists());
 }
@@ -104,8 +104,8 @@ fn check_qwen_code_with_absent_user() {
     agent.close_terminal();
     agent.next_event_of_type("session.ended");
     agent.expect_event_types(
-        "session.started run.started attention.requested control.accepted attention.timeout tool.requested \
-         tool.completed attention.requested attention.resolved run.cancelled session.ended",
+        "session.started run.started tool.requested attention.requested control.accepted attention.timeout \
+         tool.completed tool.requested attention.requested attention.resolved run.cancelled session.ended",
     );
 }
 
@@ -119,7 +119,9 @@ fn start_qwen_code(mode: &str, flags: &[&str]) -> (TerminalAgent, ScriptedModel)
 /// Starts a model for Qwen Code. Returns it with the agent's settings and the start of its shell command.
 fn prepare_qwen_code(mode: &str) -> (ScriptedModel, Value, String) {
     let model = ScriptedModel::start(|request| {
-        let is_turn = request["stream"] == true && request["tools"].to_string().contains("run_shell_command");
+        // A one-shot run offers no shell.
+        let tools = request["tools"].to_string();
+        let is_turn = request["stream"] == true && (tools.contains("run_shell_command") || tools.contains("task_stop"));
         (!is_turn).then(|| qwen_reply(&json!({"content": "done"}), "stop"))
     });
     let settings = json!({
@@ -141,9 +143,16 @@ fn qwen_reply(delta: &Value, finish: &str) -> ModelReply {
 }
 
 fn qwen_tool_call_reply(tool: &str, arguments: &Value) -> ModelReply {
-    let function = json!({"name": tool, "arguments": arguments.to_string()});
-    let id = arguments.to_string().replace(|character: char| !character.is_ascii_alphanumeric(), "");
-    qwen_reply(&json!({"tool_calls": [{"index": 0, "id": id, "type": "function", "function": function}]}), "tool_calls")
+    qwen_tool_calls_reply(&[(tool, arguments)])
+}
+
+fn qwen_tool_calls_reply(calls: &[(&str, &Value)]) -> ModelReply {
+    let calls = calls.iter().enumerate().map(|(index, (tool, arguments))| {
+        let function = json!({"name": tool, "arguments": arguments.to_string()});
+        let id = arguments.to_string().replace(|character: char| !character.is_ascii_alphanumeric(), "");
+        json!({"index": index, "id": id, "type": "function", "function": function})
+    });
+    qwen_reply(&json!({"tool_calls": calls.collect::<Vec<_>>()}), "tool_calls")
 }
 
 fn qwen_shell_command_reply(command: &str) -> ModelReply {

@@ -107,6 +107,16 @@ fn recorded_gemini_cli_payloads_get_cause_links_although_they_have_no_call_ids()
 }
 
 #[test]
+fn qwen_code_offers_no_answer_for_a_subscription_or_a_video() {
+    let setup = HookFixture::new("qwen-code");
+    for tool in ["subscribe_mcp_event", "video_gen"] {
+        let (waiting, question) = setup.ask_question(&hook_input("PermissionRequest", json!({"tool_name": tool})), &[]);
+        assert_eq!(question["data"]["respond_via"], json!(["oob"]), "{tool}");
+        waiting.expect_no_decision("terminal");
+    }
+}
+
+#[test]
 fn qwen_code_and_gemini_cli_reveal_no_content_at_metadata_and_no_secret_at_redacted() {
     let private = "PRIVATE password=hunter2";
     let error = json!({"error": {"type": private, "message": private}});

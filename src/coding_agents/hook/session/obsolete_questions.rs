@@ -60,7 +60,7 @@ impl LockedSession<'_> {
                 "PostToolUse" | "PostToolUseFailure" | "PermissionDenied" => {
                     is_own && (is_in_terminal || (open.topic == topic && input.agent == CodingAgent::ClaudeCode))
                 }
-                // Qwen Code announces a call once it is approved.
+                // Qwen Code 0.24 announces a call once it is approved. In later versions, this repeats a denied call.
                 "PreToolUse" if input.agent == CodingAgent::QwenCode => is_own && is_in_terminal && open.topic == topic,
                 "Notification"
                     if input.identifier_member("notification_type").as_deref() == Some("agent_completed") =>
