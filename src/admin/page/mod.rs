@@ -6,36 +6,46 @@ use std::sync::LazyLock;
 
 use crate::engine::service::Response;
 use crate::gateway::page::bundle::{self, Module, modules};
+use crate::gateway::page::sha256_base64;
 use crate::wire::http1::RequestHead;
 
 use super::endpoints::PageFile;
 
-/// The Content Security Policy, which forbids other origins, inline code and framing.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
-                      frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
+/// The Content Security Policy, which forbids other origins, framing, and all inline code but [`INLINE_SCRIPT`].
+static POLICY: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "default-src 'none'; script-src 'self' 'sha256-{}'; style-src 'self'; connect-src 'self'; img-src data:; \
+         frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
+        sha256_base64(&INLINE_SCRIPT)
+    )
+});
 /// The style, starting with the rules that it shares with the watch page.
 const STYLE: &str = concat!(include_str!("../../gateway/page/look.css"), include_str!("page.css"));
 /// The page's modules. Each follows those that it imports.
 const MODULES: &[Module] = modules![
     "../../gateway/page/script/shared/text.js",
     "../../gateway/page/script/shared/event.js",
+    "../../gateway/page/script/shared/answers.js",
+    "../../gateway/page/script/shared/location.js",
     "../../gateway/page/script/shared/token.js",
     "../../gateway/page/script/shared/elements.js",
+    "../../gateway/page/script/shared/link.js",
     "../../gateway/page/script/shared/words.js",
     "page.js",
 ];
 static SCRIPT: LazyLock<String> = LazyLock::new(|| bundle::join(MODULES));
-const MARKUP: &str = include_str!("page.html");
+static INLINE_SCRIPT: LazyLock<String> = LazyLock::new(|| bundle::join(modules!["prefix.js",]));
+static MARKUP: LazyLock<String> = LazyLock::new(|| include_str!("page.html").replacen("/*script*/", &INLINE_SCRIPT, 1));
 /// The ETag of all three files, which changes when any of them does.
 static TAG: LazyLock<String> = LazyLock::new(|| {
-    let sum = [MARKUP, STYLE, SCRIPT.as_str()].map(|text| format!("{:08x}", crc32fast::hash(text.as_bytes())));
+    let sum = [MARKUP.as_str(), STYLE, SCRIPT.as_str()].map(|text| format!("{:08x}", crc32fast::hash(text.as_bytes())));
     format!("\"{}\"", sum.concat())
 });
 
 /// Returns a file, or 304 if the browser's copy is current.
 pub(super) fn file_response(file: PageFile, head: &RequestHead<'_>) -> Response {
     let (kind, text) = match file {
-        PageFile::Html => ("text/html; charset=utf-8", MARKUP),
+        PageFile::Html => ("text/html; charset=utf-8", MARKUP.as_str()),
         PageFile::Css => ("text/css; charset=utf-8", STYLE),
         PageFile::Js => ("text/javascript; charset=utf-8", SCRIPT.as_str()),
     };
@@ -45,7 +55,7 @@ pub(super) fn file_response(file: PageFile, head: &RequestHead<'_>) -> Response 
     }
     fields.extend([
         ("content-type", Cow::Borrowed(kind)),
-        ("content-security-policy", Cow::Borrowed(POLICY)),
+        ("content-security-policy", Cow::Borrowed(POLICY.as_str())),
         ("x-content-type-options", Cow::Borrowed("nosniff")),
         ("referrer-policy", Cow::Borrowed("no-referrer")),
     ]);
@@ -63,10 +73,10 @@ mod tests {
 
     #[test]
     fn page_is_small_and_has_no_external_urls() {
-        let html = MARKUP;
+        let html = MARKUP.as_str();
         let css = STYLE;
         let js = SCRIPT.as_str();
-        assert!(html.len() + css.len() + js.len() <= 48 << 10);
+        assert!(html.len() + css.len() + js.len() <= 56 << 10);
         for text in [html, css, js] {
             // The command line that the page displays contains the relay's own URL.
             assert!(!text.replace("://${", "").contains("://"), "the page refers to an external URL");

@@ -1,8 +1,11 @@
 
 // The admin page. Requests carry the token in `Authorization`.
 // The page redraws once a second while it is visible.
+import { ForeignAnswer, fetchRelay, relayJson, tokenHeader } from "../../gateway/page/script/shared/answers.js";
 import { $, cell, compile, el, quoted, setText, severitySign } from "../../gateway/page/script/shared/elements.js";
 import { asText, parseEvent } from "../../gateway/page/script/shared/event.js";
+import { checkSignOn, showLink, shownLink, signOn } from "../../gateway/page/script/shared/link.js";
+import { FILE_ROOT, PREFIX_ROOT, locateRelay } from "../../gateway/page/script/shared/location.js";
 import { savedToken, signIn, signOut } from "../../gateway/page/script/shared/token.js";
 import { clock, pretty, says } from "../../gateway/page/script/shared/words.js";
 
@@ -10,25 +13,42 @@ const SECONDS = 300, ROWS = 500;
 let token = savedToken(), seconds = [], next = null, after = "", told = 0;
 /** What the relay says of itself, and when it began by this page's clock. */
 let about = null, began = 0;
+/** The root of the admin routes, with a final slash. */
+let root = "";
 
 // ── reading ──
 
-const headers = () => (token ? { authorization: `Bearer ${token}` } : {});
-async function ask(path, body) {
-  const post = body && { method: "POST", body: JSON.stringify(body) };
-  const answer = await fetch(path, { ...post, headers: { ...headers(), ...(post && { "content-type": "application/json" }) } });
-  if (answer.status === 401) { login(); throw new Error("token"); }
-  const json = await answer.json();
+/** Makes a request, and returns what `read` makes of its response. While the page is signed out, it sends nothing. */
+async function request(path, init, read) {
+  if (signOn.isSignedOut) throw new Error("you are signed out");
+
+  try {
+    return await read(await fetchRelay(root + path, { ...init, headers: { ...init.headers, ...tokenHeader(token) } }));
+  } catch (error) {
+    if (error instanceof ForeignAnswer) checkSignOn();
+    throw error;
+  }
+}
+
+/** Returns the JSON of a success, which has `member`. Throws for any other response. */
+async function successOf(answer, member) {
+  const json = await relayJson(answer, member);
   if (answer.ok) return json;
+  if (answer.status === 401) { login(); throw new Error("token"); }
+
   const restart = json.needs_restart?.map((name) => `${name} needs a restart`);
-  throw new Error(json.detail ?? json.error ?? (json.errors ?? restart ?? [answer.status]).join("; "));
+  throw new Error(json.detail ?? json.error ?? (json.errors ?? restart).join("; "));
+}
+
+function ask(path, member, body) {
+  const init = body ? { method: "POST", body: JSON.stringify(body), headers: { "content-type": "application/json" } } : {};
+  return request(path, init, (answer) => successOf(answer, member));
 }
 
 // Server-sent events, without a token in the address: hands on each message's name and data; comments have no name.
 async function stream(path, take, signal) {
-  const answer = await fetch(path, { headers: headers(), signal });
-  if (answer.status === 401) { login(); throw new Error("token"); }
-  if (!answer.ok) throw new Error((await answer.json()).detail);
+  const isStream = ({ ok, headers }) => ok && /^text\/event-stream/i.test(headers.get("content-type"));
+  const answer = await request(path, { signal }, (answer) => (isStream(answer) ? answer : successOf(answer)));
   const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ""; ;) {
     const { done, value } = await reader.read();
@@ -143,7 +163,7 @@ function area(canvas, series) {
 
 function draw() {
   const now = seconds.at(-1);
-  if (!now || document.hidden || $("link").dataset.state !== "live") return;
+  if (!now || document.hidden || shownLink.kind !== "live") return;
   TILES.forEach(([name, per, of, say], index) => {
     const [tile, series] = [$("tiles").children[index], seconds.map(of)];
     const at = area(tile.lastChild, series), value = (series[at] ?? []).reduce((a, b) => a + b, 0);
@@ -215,7 +235,7 @@ const say = (alarms) => { $("alarm").hidden = !alarms.length; $("alarm").textCon
 
 // ── lists ──
 
-const ending = (id) => el("button", { textContent: "Disconnect", onclick: () => act(`connections/${id}/disconnect`, {}, "The client was disconnected.").then(lists) });
+const ending = (id) => el("button", { textContent: "Disconnect", onclick: () => act(`connections/${id}/disconnect`, "disconnected", {}, "The client was disconnected.").then(lists).catch(quiet) });
 const who = (c) => [c.client, c.principal, c.address, c.kind, c.agent];
 const received = (c) => bytes(c.bytes_in) + (c.shared ? " (several clients)" : "");
 const follows = (c) => c.matched_session ?? c.sessions?.join(", ") ?? c.filter;
@@ -229,21 +249,21 @@ async function lists() {
 }
 async function refresh() {
   if (!after) await page();
-  const slow = await ask("connections?sort=queue&limit=20");
+  const slow = await ask("connections?sort=queue&limit=20", "connections");
   fill("slow", slow.connections, (c) => c.id, (c) => [...who(c), bytes(c.queue_bytes), time(c.lag_ms / 1000), time(c.quiet_ms / 1000), ending(c.id)]);
-  const cuts = await ask("slow?limit=50");
+  const cuts = await ask("slow?limit=50", "slow");
   fill("cuts", cuts.slow, (c) => c.id, (c) => [new Date(c.at).toLocaleString(), ...who(c), c.dropped.toLocaleString(), outcome(c), c.filter ?? "", bytes(c.queue_bytes), time(c.lag_ms / 1000)]);
-  const senders = (await ask("principals?limit=10")).principals.filter((p) => p.bytes);
+  const senders = (await ask("principals?limit=10", "principals")).principals.filter((p) => p.bytes);
   $("senders").hidden = !senders.length;
   fill("principals", senders, (p) => p.principal, (p) => [p.principal, bytes(p.bytes), short(p.events), short(p.rate_limited)]);
-  const { sessions } = await ask(`sessions?limit=50&q=${encodeURIComponent($("session").value)}`);
+  const { sessions } = await ask(`sessions?limit=50&q=${encodeURIComponent($("session").value)}`, "sessions");
   fill("sessions", sessions, (s) => s.session, (s) => [s.session, short(s.events), bytes(s.bytes), s.highest ?? ""]);
 }
 let asked = 0;
 async function page(from = "") {
   after = from;
   const own = ++asked;
-  const list = await ask(`connections?limit=100&after=${after}&sort=${$("sort").value}&q=${encodeURIComponent($("find").value)}`);
+  const list = await ask(`connections?limit=100&after=${after}&sort=${$("sort").value}&q=${encodeURIComponent($("find").value)}`, "connections");
   // Another page, or search, has been asked for meanwhile.
   if (own !== asked) return;
   next = list.next;
@@ -303,15 +323,15 @@ $("clear").onclick = () => $("tail").replaceChildren();
 
 // ── acting ──
 
-async function act(path, body, done) {
-  try { const answer = await ask(path, body); $("done").textContent = done.call ? done(answer) : done; } catch (error) { $("done").textContent = `The action failed: ${error.message === "unauthorized" ? "the admin listener is read-only without AEP_ADMIN_TOKEN" : error.message}.`; }
+async function act(path, member, body, done) {
+  try { const answer = await ask(path, member, body); $("done").textContent = done.call ? done(answer) : done; } catch (error) { $("done").textContent = `The action failed: ${error.message === "unauthorized" ? "the admin listener is read-only without AEP_ADMIN_TOKEN" : error.message}.`; }
 }
-$("ready").onclick = () => { const ready = !seconds.at(-1)?.ready; act("ready", { ready }, ready ? "/readyz now reports ready." : "/readyz now returns 503, so load balancers stop sending clients here."); };
+$("ready").onclick = () => { const ready = !seconds.at(-1)?.ready; act("ready", "ready", { ready }, ready ? "/readyz now reports ready." : "/readyz now returns 503, so load balancers stop sending clients here."); };
 $("act").onsubmit = (event) => {
   event.preventDefault();
   const word = $("word").value;
-  if (word === "drain") act("drain", {}, "The relay is draining and will then exit.");
-  else if (word === "reload") act("reload", {}, ({ changed }) => `Settings reloaded. Changed: ${changed.join(", ") || "none"}.`).then(settings).catch(quiet);
+  if (word === "drain") act("drain", "draining", {}, "The relay is draining and will then exit.");
+  else if (word === "reload") act("reload", "changed", {}, ({ changed }) => `Settings reloaded. Changed: ${changed.join(", ") || "none"}.`).then(settings).catch(quiet);
   else $("done").textContent = "Unknown action. Type drain or reload.";
   $("word").value = "";
 };
@@ -320,7 +340,7 @@ $("act").onsubmit = (event) => {
 
 const quiet = () => {};
 async function settings() {
-  about = await ask("state");
+  about = await ask("state", "settings");
   began = Date.now() - 1000 * about.uptime_s;
   fill("settings", about.settings, (s) => s.name, (s) => [s.name, s.value, s.source]);
   $("lease").hidden = !about.lease;
@@ -333,11 +353,10 @@ async function settings() {
   $("cluster-state").textContent = about.cluster.ready ? "in sync with NATS" : "NOT in sync with NATS";
   fill("members", about.cluster.members, (m) => m.instance, (m) => [m.local ? `${m.id} (this relay)` : m.id, m.instance, `${m.lag_ms} ms`]);
 }
-const state = (name, text) => { $("link").dataset.state = name; $("link").textContent = text; };
 async function open() {
   for (let wait = 500; ; wait = Math.min(2 * wait, 5000)) {
     try {
-      const accepted = await signIn(token);
+      const accepted = await signIn(root, token);
       if (accepted === null) return login();
       token = accepted;
       $("logout").hidden = !token;
@@ -349,7 +368,7 @@ async function open() {
       for (const control of $("act").elements) control.disabled = bare;
       if (bare) $("done").textContent = "This page is read-only. To enable these actions, start the relay with AEP_ADMIN_TOKEN.";
       lists().catch(quiet);
-      state("live", "live");
+      showLink("live", "live");
       await stream("live", (kind, data) => {
         wait = 500;
         if (kind === "history") seconds = JSON.parse(data);
@@ -359,11 +378,20 @@ async function open() {
         else if (about.cluster || about.lease) settings().catch(quiet);
       });
     } catch (error) { if (error.message === "token") return; }
-    state("away", "reconnecting");
+    showLink("away", "reconnecting");
     say(["The relay is unreachable. The figures below are out of date."]);
     await new Promise((done) => setTimeout(done, wait));
+
+    await checkSignOn();
+    if (signOn.waiting) say([]);
+    await signOn.waiting;
   }
 }
 document.onvisibilitychange = draw;
 matchMedia("(prefers-color-scheme: dark)").onchange = draw;
+signOn.onChange = () => { document.title = `${signOn.isSignedOut ? "Signed out · " : ""}aep-relay admin`; };
+
+// `prefix.js` loads this script from below the page's address if that is a prefix.
+root = await locateRelay(import.meta.url.startsWith(PREFIX_ROOT) ? PREFIX_ROOT : FILE_ROOT);
+signOn.route = { root, path: "state", member: "settings" };
 open();

@@ -113,6 +113,9 @@ const REMEMBERED_MAX = 50_000;
 export const ACK_TYPES = ["control.accepted", "control.rejected"];
 /** Maximum acknowledgements remembered. If more arrive while the stream is behind, the earliest ones repeat. */
 const ACKS_REMEMBERED_MAX = 1000;
+/** The statuses with which proxies also refuse access, and the only error codes that the relay sends with them to this client. */
+const ACCESS_STATUSES = [401, 403];
+const ACCESS_CODES = ["unauthorized", "forbidden-origin"];
 const SUBSCRIPTION_ID = "events";
 const URL_REQUIRED = "RelayClient needs the relay's address in its `url` option, because the relay did not serve this module";
 const WEBSOCKET_REQUIRED = "RelayClient needs a WebSocket: use Node.js 22 or later, or pass the `ws` package's class as the `WebSocket` option";
@@ -136,14 +139,18 @@ export function randomId() {
   return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
-/** An HTTP request that the relay or a proxy refused. */
+/** An HTTP request that the relay refused, or that another server answered. */
 export class RelayError extends Error {
   /** @param {number} status @param {{error?: string, detail?: string}} body */
   constructor(status, { error, detail }) {
-    super(detail || error || `HTTP ${status}`);
+    const isRelayCode = typeof error === "string" && (ACCESS_STATUSES.includes(status) ? ACCESS_CODES.includes(error) : /^[a-z-]+$/.test(error));
+    const said = detail || error;
+    super(isRelayCode ? said : `another server answered in place of the relay (HTTP ${status}${said ? `: ${said}` : ""})`);
     this.name = "RelayError";
     this.status = status;
     this.code = error;
+    /** Whether the response came from a proxy, a firewall or a login page. Its status then says nothing about the token. */
+    this.isForeign = !isRelayCode;
   }
 }
 
@@ -569,12 +576,12 @@ export class RelayClient {
 
   /** Returns a page of sessions, most recently active first. @param {PageQuery} [query] @returns {Promise<Page & {sessions: SessionEntry[]}>} */
   async sessions(query = {}) {
-    return JSON.parse(await this.#get("history", query));
+    return (await this.#get("history", "sessions", query)).page;
   }
 
   /** Returns a page of open questions, newest first. @param {QuestionQuery} [query] @returns {Promise<QuestionPage>} */
   async questions(query = {}) {
-    return JSON.parse(await this.#get("questions", query, query.session));
+    return (await this.#get("questions", "questions", query, query.session)).page;
   }
 
   /**
@@ -588,7 +595,9 @@ export class RelayClient {
     const headers = { ...authorization(await this.#token()), "content-type": "application/json" };
     const signal = AbortSignal.timeout(REPLY_TIMEOUT_MS);
     try {
-      await acceptedBodyOf(await fetch(this.#address("events", {}), { method: "POST", headers, body, signal }));
+      const response = await fetch(this.#address("events", {}), { method: "POST", headers, body, signal });
+      // The specification confirms with 202 and an optional body.
+      await acceptedBodyOf(response, (reply) => response.status === 202 || "accepted" in reply);
     } finally {
       if (signal.aborted) closeDeadConnections(this.#url);
     }
@@ -601,8 +610,8 @@ export class RelayClient {
    * @returns {Promise<Page & {events: RelayEvent[], json: string[], evicted: boolean}>}
    */
   async history(session, query = {}) {
-    const body = await this.#get("history", query, session);
-    return { ...JSON.parse(body), json: eventTexts(body) };
+    const { page, body } = await this.#get("history", "events", query, session);
+    return { ...page, json: eventTexts(body) };
   }
 
   /** Returns the sessions that can receive commands. @returns {Promise<{entries: Claim[], truncated: boolean}>} */
@@ -687,18 +696,24 @@ export class RelayClient {
 
   /** Fails if the server that has this module is running, but is not a relay. A relay refuses a plain `GET /socket`. */
   async #verifyDefaultUrl() {
-    const statusOf = (/** @type {string | URL} */ url) =>
-      fetchChunks(new URL(url), { cache: "no-store", redirect: "manual" }, STALL_MS, () => {}).then((reply) => reply?.status, () => 0);
-    if (!this.#unverifiedModule || (await statusOf(this.#unverifiedModule)) !== 200) return;
-    const status = await statusOf(this.#address("socket", {}));
+    const get = (/** @type {string | URL} */ url) =>
+      fetchChunks(new URL(url), { cache: "no-store", redirect: "manual" }, STALL_MS, () => {}).catch(() => undefined);
+    if (!this.#unverifiedModule) return;
+
+    // A login page, or a proxy that lacks the site, answers every address with 200.
+    const module = await get(this.#unverifiedModule);
+    if (module?.status !== 200 || !/script/i.test(module.headers.get("content-type") ?? "")) return;
+
+    const status = (await get(this.#address("socket", {})))?.status;
     if (status !== 200 && status !== 404) this.#unverifiedModule = undefined;
     else if (this.#unverifiedModule && !this.#isStopped) this.#fail(URL_REQUIRED);
   }
 
-  /** @param {string} path @param {QuestionQuery} query @param {string} [session] */
-  async #get(path, { filter, capture, limit, before, since, until, digest, signal }, session) {
+  /** @param {string} path @param {string} list The array that the relay's page has. @param {QuestionQuery} query @param {string} [session] */
+  async #get(path, list, { filter, capture, limit, before, since, until, digest, signal }, session) {
     const url = this.#address(path, { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until, digest });
-    return acceptedBodyOf(await fetchWhole(url, { signal, headers: authorization(await this.#token()) }));
+    const response = await fetchWhole(url, { signal, headers: authorization(await this.#token()) });
+    return acceptedBodyOf(response, (page) => Array.isArray(page[list]));
   }
 
   /** @param {string} path @param {Record<string, unknown>} parameters */
@@ -830,9 +845,9 @@ export class RelayClient {
     this.#socket = socket;
     this.#isDownloading = monitor.isReplaying = true;
     this.#report({ state: "replaying" });
-    const onBytes = (/** @type {Uint8Array} */ bytes, /** @type {Response} */ { ok }) => {
+    const onBytes = (/** @type {Uint8Array} */ bytes, /** @type {Response} */ { ok, headers }) => {
       monitor.progress();
-      if (ok) parse(bytes);
+      if (ok && /^text\/event-stream/i.test(headers.get("content-type") ?? "")) parse(bytes);
     };
     await fetchChunks(url, { signal: download.signal, headers: authorization(token) }, STALL_MS, onBytes).catch(() => undefined);
     if (!signal.aborted) this.#isDownloading = false;
@@ -987,10 +1002,27 @@ function isPermanent(error) {
   return error instanceof RelayError && (error.status === 404 || ["invalid-filter", "limit-exceeded"].includes(error.code ?? ""));
 }
 
-/** Returns a response's body, or throws if the request was refused. @param {Response} response */
-async function acceptedBodyOf(response) {
+/**
+ * Returns a response's body as text and parsed. Throws if the request was refused, or the success is not the relay's.
+ * @param {Response} response @param {(json: Message) => boolean} isExpected
+ * @returns {Promise<{body: string, page: any}>}
+ */
+async function acceptedBodyOf(response, isExpected) {
   if (!response.ok) throw new RelayError(response.status, (await response.json().catch(() => null)) ?? {});
-  return response.text();
+
+  const body = await response.text();
+  const page = objectOf(body);
+  if (!isExpected(page)) throw new RelayError(response.status, {});
+  return { body, page };
+}
+
+/** Parses JSON. Returns an empty object if the text is not JSON. @param {string} text @returns {Message} */
+function objectOf(text) {
+  try {
+    return Object(JSON.parse(text));
+  } catch {
+    return {};
+  }
 }
 
 /** @param {RelayEvent} event */

@@ -30,8 +30,11 @@ const MODULES: &[Module] = modules![
     "client.js",
     "script/shared/text.js",
     "script/shared/event.js",
+    "script/shared/answers.js",
+    "script/shared/location.js",
     "script/shared/token.js",
     "script/shared/elements.js",
+    "script/shared/link.js",
     "script/shared/words.js",
     "script/base/types.js",
     "script/base/state.js",
@@ -114,7 +117,7 @@ impl BrowserFile {
     }
 }
 
-fn sha256_base64(text: &str) -> String {
+pub(crate) fn sha256_base64(text: &str) -> String {
     STANDARD.encode(Sha256::digest(text))
 }
 

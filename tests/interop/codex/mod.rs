@@ -11,6 +11,7 @@ mod distant_relay;
 mod messages;
 mod notify;
 mod setup;
+mod signed_out;
 mod single_sign_on_servers;
 mod slash_commands;
 mod team_approval;

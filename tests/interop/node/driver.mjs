@@ -1,7 +1,7 @@
 // Makes one call of the npm client, and prints what its handlers receive as lines of JSON. It closes the client on
 // SIGTERM, after which nothing may keep the process alive.
 //
-//     node driver.mjs builtin|ws-option|ws-global|none subscribe|watchQuestions|dismiss|withoutWebSocket OPTIONS
+//     node driver.mjs builtin|ws-option|ws-global|none subscribe|watchQuestions|dismiss|requests|withoutWebSocket OPTIONS
 import { RelayClient, RelayError } from "aep-relay-client";
 import { WebSocket } from "ws";
 
@@ -36,6 +36,10 @@ if (call === "subscribe") {
   });
 } else if (call === "dismiss") {
   await client.dismiss(JSON.parse(json)).then(() => print("dismissed"), (error) => print(error.status));
+} else if (call === "requests") {
+  const dismiss = () => client.dismiss({ session: "s", id: "q" });
+  for (const request of [() => client.sessions(), () => client.history("s"), () => client.questions(), dismiss])
+    print(await request().then(() => "done", ({ status, isForeign }) => ({ status, isForeign })));
 } else {
   for (const start of [() => client.connect(), () => client.subscribe(), () => client.watchQuestions()]) {
     try {

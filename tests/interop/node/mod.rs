@@ -1,6 +1,8 @@
 //! The npm client on Node.js 22, and on an older Node.js with `ws` or without a WebSocket.
 
 mod examples;
+#[cfg(feature = "client")]
+mod foreign_answers;
 mod questions;
 
 use std::fs;

@@ -1,7 +1,10 @@
 //! nginx and HAProxy in front of the relay with the configuration that `aep-relay generate` prints, and Caddy with the
 //! manual's recipe. The tests change only addresses, paths and times. Each proxy also gets a listener without TLS.
 
+mod admin;
+mod prefixes;
 mod proxy_protocol;
+pub mod scripted;
 
 use std::fs::{self, File};
 use std::io::{Read, Write};

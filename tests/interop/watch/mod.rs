@@ -28,6 +28,8 @@ mod recorded_agent_states;
 mod schema_members;
 #[cfg(feature = "client")]
 mod session_summary;
+#[cfg(feature = "client")]
+mod sign_on;
 mod silent_sessions;
 mod slow_links;
 mod stored_history;

@@ -9,7 +9,7 @@ import { ACK_TYPES, RelayError } from "../client.js";
 import { Roster } from "./base/channel.js";
 import { redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
-import { SESSIONS, comparePositions, isNarrowed, newClient, state } from "./base/state.js";
+import { SESSIONS, base, comparePositions, isNarrowed, newClient, state } from "./base/state.js";
 import { PRESENCE, RESPOND, SUBAGENT_TYPES } from "./base/types.js";
 import { readPreview } from "./events/preview.js";
 import { EventStore } from "./events/store.js";
@@ -19,6 +19,7 @@ import { SessionLoader } from "./sessions/loader.js";
 import { SESSION_ROWS, SessionList } from "./sessions/sessions.js";
 import { $, setText } from "./shared/elements.js";
 import { parseEvent } from "./shared/event.js";
+import { checkSignOn, showLink, signOn } from "./shared/link.js";
 import { signIn } from "./shared/token.js";
 import { count, span } from "./shared/words.js";
 /** @import { Gap, PageQuery, RelayClient, Status } from "../client.js" */
@@ -41,12 +42,6 @@ const DISCONNECTS = new Map([
 
 /** @typedef {{session: string, first: AepEvent, latest: AepEvent}} ListedSession */
 /** @typedef {{entries: ListedSession[], next?: string | null}} Listing */
-
-/** Shows the state of the connection. @param {string} kind @param {string} text */
-export function showLink(kind, text) {
-  $("link").dataset.state = kind;
-  setText($("link"), text);
-}
 
 export class Follower {
   /** Brings every event that affects questions, and carries commands. */
@@ -157,12 +152,12 @@ export class Follower {
     } catch (error) {
       if (signal.aborted) return;
       const { status, code } = error instanceof RelayError ? error : { status: 0, code: "" };
-      if (status === 401) return void this.handlers.onTokenRefused();
       if (filter && (code === "invalid-filter" || code === "limit-exceeded" || status === 414 || status === 431)) {
         setText($("wrong"), `This filter was rejected: ${messageOf(error)}`);
         return showLink("away", "not watching");
       }
       this.disconnected(`cannot list the sessions (${messageOf(error)})`);
+      this.checkAccess();
       setTimeout(() => signal.aborted || this.load(needsBackfill, signal), LIST_RETRY);
     }
     redraw();
@@ -207,11 +202,12 @@ export class Follower {
     if (!before || this.isListing || limit <= 0) return;
     this.isListing = true;
     const list = await this.listSessions({ filter: state.filter, until: state.until, limit, before, signal }).catch(() => undefined);
+    const isSignedOut = !list && (await checkSignOn());
     if (!list) await new Promise((resolve) => setTimeout(resolve, LIST_RETRY));
     if (signal.aborted) return;
     // `before` expires when the relay restarts.
-    if (!list) return void this.start();
-    this.addListed(list);
+    if (!list && !isSignedOut) return void this.start();
+    if (list) this.addListed(list);
     this.isListing = false;
     redraw();
   }
@@ -348,11 +344,27 @@ export class Follower {
     const isTokenLapsed = reason.startsWith("token-");
     if (link === "reconnecting")
       this.disconnected(DISCONNECTS.get(reason) ?? (isTokenLapsed ? "the token has expired or changed" : reason));
-    if (isTokenLapsed || reason === "cannot-connect") {
-      // A browser does not reveal why a WebSocket was refused, so ask whether the token is still good.
-      const { signal } = this.watching;
-      signIn(state.token).then((token) => token === state.token || signal.aborted || this.handlers.onTokenRefused(), () => {});
-    }
+    // A browser does not reveal why a WebSocket was refused.
+    if (isTokenLapsed || reason === "cannot-connect") this.checkAccess();
+    this.announce();
+    redraw();
+  }
+
+  /** Finds out whether a proxy wants a sign-in, and otherwise whether the relay still accepts the token. */
+  async checkAccess() {
+    const { signal } = this.watching;
+    if (await checkSignOn()) return;
+
+    const token = await signIn(base, state.token).catch(() => state.token);
+    if (token !== state.token && !signal.aborted) this.handlers.onTokenRefused();
+  }
+
+  /** Handles the start or the end of a sign-out by a proxy. An open connection stays, since it still brings questions. */
+  onSignOnChange() {
+    if (signOn.isSignedOut) this.notifier.reportSignOut("Your sign-on session has ended.");
+    else this.notifier.reportSignIn();
+
+    if (!signOn.isSignedOut && this.reader?.isFailing) this.reader.readAll();
     this.announce();
     redraw();
   }

@@ -8,12 +8,13 @@ import { quotedTask } from "./base/hooks.js";
 import { base, isNarrowed, state } from "./base/state.js";
 import { EventList, ROWS_MAX } from "./events/list.js";
 import { Search } from "./events/search.js";
-import { Follower, showLink } from "./follow.js";
+import { Follower } from "./follow.js";
 import { recallClosed, recallExpired } from "./questions/closed.js";
 import { Inbox } from "./questions/inbox.js";
 import { Notifier } from "./questions/notify.js";
 import { SessionView } from "./sessions/view.js";
 import { $, compile, el, quoted, setText } from "./shared/elements.js";
+import { checkSignOn, showLink, signOn } from "./shared/link.js";
 import { rememberToken, savedToken, signIn, signOut } from "./shared/token.js";
 import { count, localTime, today } from "./shared/words.js";
 /** @import { QuestionReader } from "./questions/reader.js" */
@@ -251,12 +252,14 @@ async function inspectRelay() {
 async function enter(candidate) {
   const mine = ++signIns;
   follower.stop();
-  const accepted = await signIn(candidate).catch(() => undefined);
+  const accepted = await signIn(base, candidate).catch(() => undefined);
+  if (accepted === undefined) await checkSignOn();
   // If this fails, the page offers commands, and shows the relay's answer to them.
   if (typeof accepted === "string") await inspectRelay().catch(() => (state.hasCommands = true));
   if (mine !== signIns) return;
   if (accepted === undefined) {
     showLink("away", "relay unreachable");
+    if (signOn.waiting) return void signOn.waiting.then(() => mine === signIns && enter(candidate));
     return void setTimeout(() => mine === signIns && enter(candidate), SIGN_IN_RETRY);
   }
   state.token = accepted ?? "";
@@ -267,7 +270,7 @@ async function enter(candidate) {
   $("logout").hidden = !state.token;
   if (accepted === null) {
     showLink("connecting", "token required");
-    follower.notifier.reportSignOut();
+    if (follower.notifier.known) follower.notifier.reportSignOut("The token has expired or was revoked.");
     if (candidate) setText($("denied"), "The relay rejected this token. Check it and try again.");
     $("token").focus();
     return;
@@ -372,6 +375,8 @@ window.onpointerup = window.onpointercancel = () => {
 window.addEventListener("scroll", () => (inbox.open.size || follower.loader) && redraw(), true);
 followAddress(showAddress);
 pacing.onFrame = draw;
+signOn.route = { root: base, path: "history?limit=0", member: "sessions" };
+signOn.onChange = () => follower.onSignOnChange();
 setInterval(tick, 1000);
 
 const linked = parametersOf(location.href);

@@ -4,9 +4,12 @@
 // Events update the page's state as they arrive, and `draw` shows that state at most once per frame. Every collection
 // has a limit. Content from events is only ever inserted as text.
 import { RelayClient } from "../../client.js";
+import { signOn } from "../shared/link.js";
+import { PREFIX_ROOT, locateRelay } from "../shared/location.js";
 /** @import { SessionView } from "../sessions/view.js" */
 
-export const base = location.href.replace(/[?#].*/, "");
+/** The root of the relay's routes, with a final slash. */
+export const base = await locateRelay(PREFIX_ROOT);
 /** Milliseconds without an event after which a session counts as idle, even if its run never ended. */
 export const STALE_MS = 15 * 60_000;
 
@@ -28,7 +31,13 @@ export const state = {
   view: undefined,
 };
 
-export const newClient = () => new RelayClient({ url: base, token: () => state.token, agent: "watch-page" });
+/** Returns the token for a request or a connection. While the page is signed out, it throws, so that the client sends nothing. */
+function tokenForRequest() {
+  if (signOn.isSignedOut) throw new Error("you are signed out");
+  return state.token;
+}
+
+export const newClient = () => new RelayClient({ url: base, token: tokenForRequest, agent: "watch-page" });
 
 export const relayNow = () => Date.now() + state.clockOffset;
 

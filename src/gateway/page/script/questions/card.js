@@ -12,6 +12,7 @@ import { relayNow, state } from "../base/state.js";
 import { RESPOND } from "../base/types.js";
 import { cell, el, setText } from "../shared/elements.js";
 import { asText, isObject } from "../shared/event.js";
+import { checkSignOn } from "../shared/link.js";
 import { oneLine, revealed } from "../shared/text.js";
 import { localTime, member, span } from "../shared/words.js";
 import { firstLine, itemsOf, renderField, renderLabel } from "./fields.js";
@@ -275,7 +276,10 @@ export class QuestionCard {
       await this.channel.roster.client.dismiss({ session, id, agent: event?.agent });
       this.session?.questions.dismiss(id);
     } catch (error) {
-      if (error instanceof RelayError && REFUSED_STATUSES.includes(error.status)) this.session?.questions.hide(this.question);
+      const isRefused = error instanceof RelayError && REFUSED_STATUSES.includes(error.status);
+      // A proxy's refusal may last only until the user signs in.
+      const isSignedOut = checkSignOn();
+      if (isRefused && !(await isSignedOut)) this.session?.questions.hide(this.question);
       else this.dismissalError = `✕ Not dismissed: ${messageOf(error)}.`;
     }
   }

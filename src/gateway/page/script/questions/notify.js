@@ -2,15 +2,18 @@
 // Tells a user who is looking elsewhere that an agent waits: in the tab's title, and by desktop notification.
 import { state } from "../base/state.js";
 import { $ } from "../shared/elements.js";
+import { signOn } from "../shared/link.js";
+import { storageKey } from "../shared/location.js";
 import { oneLine } from "../shared/text.js";
 import { clipped } from "../shared/words.js";
 /** @import { Session } from "../sessions/sessions.js" */
 /** @import { Question } from "./questions.js" */
 
-const NOTIFY_KEY = `aep-relay notify ${location.pathname}`;
+const NOTIFY_KEY = storageKey("notify");
 /** Maximum notifications shown at once. Further questions appear only on the page. */
 const NOTIFICATIONS = 20;
-const SIGNED_OUT_TITLE = "Signed out · aep-relay";
+const PAGE_TITLE = "aep-relay";
+const SIGNED_OUT_TITLE = `Signed out · ${PAGE_TITLE}`;
 
 export class Notifier {
   isEnabled = false;
@@ -48,17 +51,21 @@ export class Notifier {
     $("notify").ariaPressed = String(this.isEnabled);
   }
 
-  /** Reports once that the relay no longer accepts the token with which the page was watching. */
-  reportSignOut() {
-    if (!this.known || document.title === SIGNED_OUT_TITLE) return;
+  /** Reports once that the relay or a proxy no longer admits the page. @param {string} cause */
+  reportSignOut(cause) {
+    if (document.title === SIGNED_OUT_TITLE) return;
     document.title = SIGNED_OUT_TITLE;
     if (!this.isEnabled) return;
     try {
-      const body = "The token has expired or was revoked. Sign in again to be notified of questions.";
+      const body = `${cause} Sign in again to be notified of questions.`;
       new Notification(SIGNED_OUT_TITLE, { body, tag: SIGNED_OUT_TITLE }).onclick = () => window.focus();
     } catch {
       // Browsers on phones show notifications only for installed applications.
     }
+  }
+
+  reportSignIn() {
+    document.title = PAGE_TITLE;
   }
 
   /** Treats questions as known, because they were asked before the page loaded. @param {Question[]} questions */
@@ -72,7 +79,8 @@ export class Notifier {
    * @param {(session: Session) => boolean} loadName Starts to load a session's name. Returns whether that has ended.
    */
   update(waiting, loadName) {
-    const title = waiting.length ? `(${waiting.length}) aep-relay` : "aep-relay";
+    const name = signOn.isSignedOut ? SIGNED_OUT_TITLE : PAGE_TITLE;
+    const title = waiting.length ? `(${waiting.length}) ${name}` : name;
     if (document.title !== title) document.title = title;
     const open = new Map(waiting.flatMap((session) => session.questions.open.map((question) => [question, session])));
     // The questions that are open when the page loads are no news.

@@ -9,6 +9,7 @@ import { eventsOf, isAddressable, isFilterable } from "../base/history.js";
 import { relayNow } from "../base/state.js";
 import { PRESENCE } from "../base/types.js";
 import { parseEvent } from "../shared/event.js";
+import { checkSignOn } from "../shared/link.js";
 import { ENDINGS, isFinalAnswer, questionOf } from "./questions.js";
 /** @import { OpenQuestion, RelayClient } from "../../client.js" */
 /** @import { Session, SessionList } from "../sessions/sessions.js" */
@@ -106,7 +107,11 @@ export class QuestionReader {
       this.applyList();
     };
     const onPage = (/** @type {OpenQuestion[]} */ items) => this.onChange(this.addWhole(items.reverse()));
-    this.watch ??= this.client.watchQuestions({ follow: false, refreshMs: REFRESH_MS, onRead, onPage, onStatus: redraw });
+    const onStatus = () => {
+      if (this.isFailing) checkSignOn();
+      redraw();
+    };
+    this.watch ??= this.client.watchQuestions({ follow: false, refreshMs: REFRESH_MS, onRead, onPage, onStatus });
   }
 
   /** Like `readAll`, but resolves when the page has the questions. @returns {Promise<void>} */

@@ -7,6 +7,7 @@ import { comparePositions, newClient, state } from "../base/state.js";
 import { EventStore } from "../events/store.js";
 import { $, el } from "../shared/elements.js";
 import { parseEvent } from "../shared/event.js";
+import { checkSignOn } from "../shared/link.js";
 import { oneLine } from "../shared/text.js";
 import { SessionControls } from "./commands.js";
 import { Conversation } from "./conversation.js";
@@ -108,6 +109,7 @@ export class SessionView {
     } catch (error) {
       if (signal.aborted) return;
       this.error = `Cannot load this session's events: ${messageOf(error)}.`;
+      checkSignOn();
     }
     this.isLoading = false;
     this.hasLoaded = true;
@@ -152,6 +154,7 @@ export class SessionView {
       }
     } catch (error) {
       this.error = `The download failed: ${messageOf(error)}.`;
+      checkSignOn();
       return;
     }
     const href = URL.createObjectURL(new Blob(pages, { type: "application/jsonl" }));

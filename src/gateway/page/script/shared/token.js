@@ -1,11 +1,14 @@
 // @ts-check
 // Checks the bearer token and keeps it in `sessionStorage`, so that it survives a reload. If the user asks for it, the
 // token is also kept in `localStorage`, for the new tab that a link opens. Both pages use this file.
+import { isAdmitted, tokenHeader } from "./answers.js";
+import { storageKey } from "./location.js";
 
-/** Includes the path, because a proxy can serve several relays from one origin. */
-const TOKEN_KEY = `aep-relay token ${location.pathname}`;
-/** Milliseconds after which the server counts as unreachable. Its response fits in one packet. */
-const SIGN_IN_TIMEOUT = 10_000;
+const TOKEN_KEY = storageKey("token");
+/** The result of the latest `signIn`. @type {string | null} */
+let latestToken = null;
+
+export const admittedToken = () => latestToken;
 
 export function savedToken() {
   try {
@@ -38,19 +41,14 @@ export function rememberToken(token) {
 /**
  * Returns the token to use: "" if the server requires none, and `null` if it rejects `candidate`. Throws if the server
  * is unreachable.
- * @param {string} candidate
+ * @param {string} root @param {string} candidate
  */
-export async function signIn(candidate) {
-  // `/healthz` answers every client, but includes the uptime only for an authorized one.
-  const isAuthorized = async (/** @type {HeadersInit} */ headers) => {
-    const response = await fetch("healthz", { headers, cache: "no-store", signal: AbortSignal.timeout(SIGN_IN_TIMEOUT) });
-    if (!response.ok) throw new Error(`HTTP ${response.status}`);
-    return "uptime_s" in (await response.json());
-  };
+export async function signIn(root, candidate) {
   const fitsHeader = /^[ -\xff]+$/.test(candidate);
   let token = null;
-  if (await isAuthorized({})) token = "";
-  else if (fitsHeader && (await isAuthorized({ authorization: `Bearer ${candidate}` }))) token = candidate;
+  if (await isAdmitted(root, {})) token = "";
+  else if (fitsHeader && (await isAdmitted(root, tokenHeader(candidate)))) token = candidate;
+  latestToken = token;
   saveToken(token ?? "");
   // With the tab's own copy gone, this is the token that a new tab would try.
   if (token === null && candidate === savedToken()) rememberToken("");

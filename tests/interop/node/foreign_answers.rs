@@ -1,0 +1,59 @@
+//! The npm client takes success and blame only from a relay's own responses.
+
+use serde_json::{Value, json};
+
+use super::driver_script_command;
+use crate::proxies::scripted::{HTML, JSON, LOGIN_PAGE, ScriptedProxy, redirect, respond};
+use crate::support::*;
+use crate::tool::Program;
+
+/// Returns the results of `sessions`, `history`, `questions` and `dismiss` through the proxy.
+fn request_results(relay: &Relay, proxy: &ScriptedProxy) -> Vec<Value> {
+    let mut command = driver_script_command(relay, proxy.wire.address, ["none", "requests", "{}"]);
+    let lines = Program::start(&mut command).read_remaining_lines();
+    lines.iter().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+#[test]
+#[ignore = "needs Node.js and ws"]
+fn a_request_that_another_server_answers_throws_a_foreign_error() {
+    let relay = Relay::start_default();
+    let proxy = ScriptedProxy::start(|request| match request.target.as_str() {
+        "/login" => respond(200, HTML, LOGIN_PAGE),
+        _ => redirect("/login"),
+    });
+    let foreign = |status: u16| vec![json!({"status": status, "isForeign": true}); 4];
+    assert_eq!(request_results(&relay, &proxy), foreign(200));
+
+    for (status, body) in [
+        (200, ""),
+        (200, "{}"),
+        (200, "null"),
+        (200, "[]"),
+        (200, r#""accepted""#),
+        (204, ""),
+        (401, "Unauthorized"),
+        (403, r#"{"error":"forbidden"}"#),
+        (502, r#"{"error":{"code":502}}"#),
+    ] {
+        proxy.set_script(move |_| respond(status, JSON, body));
+        assert_eq!(request_results(&relay, &proxy), foreign(status), "{status} {body}");
+    }
+}
+
+#[test]
+#[ignore = "needs Node.js and ws"]
+fn a_relays_successes_and_refusals_are_its_own() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let address = relay.address();
+    let proxy = ScriptedProxy::start(move |request| request.with_token("wrong").forward_to(address));
+    assert_eq!(request_results(&relay, &proxy), vec![json!({"status": 401, "isForeign": false}); 4]);
+
+    for (status, body) in [(202, ""), (200, r#"{"accepted":1}"#)] {
+        proxy.set_script(move |request| match request.method.as_str() {
+            "POST" => respond(status, JSON, body),
+            _ => request.with_token("sesame").forward_to(address),
+        });
+        assert_eq!(request_results(&relay, &proxy), vec![json!("done"); 4], "{status} {body}");
+    }
+}
