@@ -47,6 +47,8 @@ mod promtool;
 mod proxies;
 mod python;
 mod reference;
+#[cfg(feature = "client")]
+mod replaced_relay;
 mod schemas;
 #[cfg(feature = "client")]
 mod setup;

@@ -3,8 +3,8 @@
 //! If the relay offers cursors, one cursor resumes every session. Other relays replay only the sessions named in
 //! `from`. With those relays, sessions that began while `tail` was disconnected are read from a second stream
 //! (`catch_up.rs`), provided that an unknown session is certain to be new. That holds with `--from all` or `--last`,
-//! after a restart of the relay, and with `--positions`, whose first run records the sessions that already exist. An
-//! event that arrives twice is printed once (`client/dedup.rs`).
+//! after the relay was restarted or replaced, and with `--positions`, whose first run records the sessions that already
+//! exist. An event that arrives twice is printed once (`client/dedup.rs`).
 
 mod catch_up;
 mod feed_printer;
@@ -24,6 +24,7 @@ use crate::client::error::LinkError;
 use crate::client::event_attributes::EventPosition;
 use crate::client::event_output::{OutputFormat, format_duration};
 use crate::client::feed::Feed;
+use crate::client::feed::message::GapReason;
 use crate::client::http_client::percent_encode;
 use crate::client::relay_link::RelayLink;
 use crate::client::subscription::{FROM_BYTES_MAX, TailSubscription};
@@ -77,6 +78,7 @@ pub(super) fn run(
         lost: None,
         connected: None,
         was_connected: false,
+        is_relay_replaced: false,
     };
     tail.follow_with_reconnects()?;
     Ok(0)
@@ -99,6 +101,8 @@ struct TailRun<'a, 'out> {
     /// When the current attempt connected.
     connected: Option<Instant>,
     was_connected: bool,
+    /// Whether a relay with cursors has replaced one without, or the reverse, and `tail` has not caught up with it.
+    is_relay_replaced: bool,
 }
 
 impl TailRun<'_, '_> {
@@ -147,6 +151,12 @@ impl TailRun<'_, '_> {
     fn connect_and_print(&mut self) -> FeedResult {
         // `--raw` shows the stream that the protocol defines.
         let has_cursors = !self.is_raw && self.relay_offers_cursors()?;
+        let had_cursors = self.follower.cursor().is_some();
+        if self.was_connected && has_cursors != had_cursors && !self.is_relay_replaced {
+            self.is_relay_replaced = true;
+            print_notice(&format!("gap: {}", GapReason::UnknownCursor));
+        }
+
         if !has_cursors {
             self.follower.set_cursor(None, false);
         }
@@ -185,7 +195,9 @@ impl TailRun<'_, '_> {
         if has_cursors || self.follower.cursor().is_none() {
             return Ok(has_cursors);
         }
-        drop(if subscription.ws { subscription.open_websocket(None) } else { subscription.open_stream("") }?);
+
+        // The reference relay would not confirm a live stream until it has something to send.
+        drop(if subscription.ws { subscription.open_websocket(None) } else { subscription.open_stream("&live=0") }?);
         subscription.relay_offers_cursors()
     }
 
@@ -219,7 +231,7 @@ impl TailRun<'_, '_> {
         } else {
             self.subscription.open_replay()?
         };
-        if self.relay_started_while_disconnected() {
+        if self.is_relay_new() {
             return Ok(());
         }
         let cursor = self.follower.mark_replay_as_seen(history, &mut |_, _| {})?;
@@ -233,7 +245,7 @@ impl TailRun<'_, '_> {
     fn skip_history_via_session_list(&mut self) -> Result<(), LinkError> {
         let mut history = HistoryClient::new(&self.subscription);
         let positions = history.fetch_last_session_positions()?;
-        if !self.relay_started_while_disconnected() {
+        if !self.is_relay_new() {
             self.follower.mark_seen_up_to(&positions);
             self.follower.set_cursor(history.into_page_info().cursor, true);
         }
@@ -252,18 +264,18 @@ impl TailRun<'_, '_> {
                 }
                 cursor
             }
-            None if self.wants_everything || self.relay_started_while_disconnected() => "start".to_owned(),
+            None if self.wants_everything || self.is_relay_new() => "start".to_owned(),
             None => "now".to_owned(),
         };
         let (mut feed, opening) = self.subscription.open_at_cursor(&start, self.follows)?;
         self.report_reconnect(true);
-        self.lost = None;
+        self.end_outage();
         Ok(self.follower.read_from_cursor(&mut feed, opening)?)
     }
 
     /// Prints the retained events after the known positions, and then those of the other sessions if they are wanted.
     fn print_replay_after_positions(&mut self) -> FeedResult {
-        let plan = self.plan_catch_up(self.wants_everything);
+        let plan = self.plan_catch_up(self.wants_everything || self.is_relay_new());
         let mut resumed = self.follower.followed_sessions().resume_positions();
         // If its filter names one session, `live=0` replays all of that session unless `from` has a position for it.
         if let Some(named) = self.subscription.sessions_named_in_filter() {
@@ -312,7 +324,7 @@ impl TailRun<'_, '_> {
             self.subscription.open_stream(&parameter)?
         };
 
-        let is_behind = if self.wants_everything { !is_first } else { self.relay_started_while_disconnected() };
+        let is_behind = if self.wants_everything { !is_first } else { self.is_relay_new() };
         let missed = self
             .plan_catch_up(is_behind)
             .map(|plan| self.subscription.open_replay().map(|feed| (feed, plan)))
@@ -326,7 +338,7 @@ impl TailRun<'_, '_> {
             }
         }
 
-        self.lost = None;
+        self.end_outage();
         Ok(self.follower.read_and_print_feed(&mut feed, &mut |_| true)?)
     }
 
@@ -359,12 +371,25 @@ impl TailRun<'_, '_> {
         self.connected = Some(Instant::now());
     }
 
-    /// Returns whether the relay has started while `tail` had no connection.
+    /// Records that `tail` has caught up.
+    fn end_outage(&mut self) {
+        self.lost = None;
+        self.is_relay_replaced = false;
+    }
+
+    /// Returns whether the relay has started, or has replaced another, while `tail` had no connection.
+    fn is_relay_new(&self) -> bool {
+        self.is_relay_replaced || self.relay_started_while_disconnected()
+    }
+
     fn relay_started_while_disconnected(&self) -> bool {
         let Some(since) = self.lost else { return false };
         let health = self.subscription.link.get("/healthz").unwrap_or_default();
         let uptime = value_at(&health, 0).and_then(|health| integer(health.member("uptime_s")?.text));
-        uptime.and_then(|seconds| u64::try_from(seconds).ok()).is_some_and(|uptime| uptime <= since.elapsed().as_secs())
+
+        // The reference relay rounds its uptime to the nearest second.
+        let outage = (since.elapsed() + Duration::from_millis(500)).as_secs();
+        uptime.and_then(|seconds| u64::try_from(seconds).ok()).is_some_and(|uptime| uptime <= outage)
     }
 }
 
