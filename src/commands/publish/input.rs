@@ -3,9 +3,10 @@
 //!
 //! An event on one line keeps its bytes. An event that spans lines loses only the whitespace between its tokens.
 
-use std::io::{self, Cursor, ErrorKind, Read};
+use std::io::{self, Cursor, Read};
 use std::mem;
 
+use super::read_ahead::ReadAhead;
 use crate::base::text_encoding::{self, Encoding, UTF8_BOM};
 use crate::client::sse_reader::MESSAGE_BYTES_MAX;
 use crate::wire::json::{compact, has_line_break, scan};
@@ -23,17 +24,16 @@ pub(super) struct InputEvent {
 
 /// Passes the events that each read completes to `publish`. Every event before an error in the input is passed on.
 pub(super) fn read_events(
-    source: impl Read,
+    source: impl Read + Send + 'static,
     mut publish: impl FnMut(&[InputEvent]) -> Result<(), String>,
 ) -> Result<(), String> {
     let unreadable = |error: io::Error| format!("cannot read the input: {error}");
-    let mut source = as_utf8(source).map_err(unreadable)?;
+    let mut source = ReadAhead::start(source, READ_BYTES).and_then(as_utf8).map_err(unreadable)?;
     let mut splitter = EventSplitter::default();
     let mut buffer = vec![0; READ_BYTES];
     loop {
         let count = match source.read(&mut buffer) {
             Ok(0) => return splitter.finish(),
-            Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             read => read.map_err(unreadable)?,
         };
         let split = buffer[..count].iter().try_for_each(|byte| splitter.push_byte(*byte));

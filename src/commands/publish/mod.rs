@@ -6,6 +6,7 @@
 mod input;
 mod next_seq;
 mod pacer;
+mod read_ahead;
 mod sensitivity;
 
 use std::error::Error;
@@ -60,7 +61,7 @@ pub(super) fn run(
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     match input {
-        PublishInput::Lines(EventLines { file: None, rate }) => publish_all(link, io::stdin().lock(), *rate)?,
+        PublishInput::Lines(EventLines { file: None, rate }) => publish_all(link, io::stdin(), *rate)?,
         PublishInput::Lines(EventLines { file: Some(file), rate }) => {
             let source = File::open(file).map_err(|error| format!("cannot open {}: {error}", file.display()))?;
             publish_all(link, source, *rate)?;
@@ -90,40 +91,61 @@ pub(super) fn run(
 }
 
 /// Publishes every event of `source`, at most `rate` per second.
-fn publish_all(link: &RelayLink, source: impl Read, rate: Option<u64>) -> Result<(), String> {
+fn publish_all(link: &RelayLink, source: impl Read + Send + 'static, rate: Option<u64>) -> Result<(), String> {
     let mut pacer = rate.map(Pacer::new);
-    let mut published = 0;
+    let mut publisher = BatchPublisher { link, published: 0, too_large_bytes: usize::MAX };
 
     let result = input::read_events(source, |events| match &mut pacer {
-        Some(pacer) => pacer.publish(events, |batch| publish_batch(link, batch, &mut published)),
+        Some(pacer) => pacer.publish(events, |batch| publisher.publish(batch)),
         None if events.is_empty() => Ok(()),
-        None => publish_batch(link, events, &mut published),
+        None => publisher.publish(events),
     });
-    result.map_err(|error| format!("{error} (events published before this error: {published})"))
+    result.map_err(|error| format!("{error} (events published before this error: {})", publisher.published))
 }
 
-/// Publishes a non-empty batch and adds the accepted events to `published`. A batch that is too large or contains an
-/// invalid event is halved until the parts are accepted or that event is found.
-fn publish_batch(link: &RelayLink, batch: &[InputEvent], published: &mut usize) -> Result<(), String> {
-    let lines: Vec<&[u8]> = batch.iter().map(|event| event.json.as_slice()).collect();
-    let result = publish_with_retries(link, &lines.join(&b'\n'), LINES);
-    match result {
-        Ok(response) => {
-            if let Err((accepted, message)) = check_commands_delivered(response) {
-                *published += accepted;
-                return Err(message);
-            }
-            *published += batch.len();
+struct BatchPublisher<'a> {
+    link: &'a RelayLink,
+    /// The number of events that the relay has accepted.
+    published: usize,
+    /// The size of the smallest batch that was refused as too large. Such a batch is halved without being sent.
+    too_large_bytes: usize,
+}
+
+impl BatchPublisher<'_> {
+    /// Publishes a non-empty batch. A batch that is too large or contains an invalid event is halved until the parts
+    /// are accepted or that event is found.
+    fn publish(&mut self, batch: &[InputEvent]) -> Result<(), String> {
+        let lines: Vec<&[u8]> = batch.iter().map(|event| event.json.as_slice()).collect();
+        let body = lines.join(&b'\n');
+        if batch.len() > 1 && body.len() >= self.too_large_bytes {
+            return self.publish_halves(batch);
         }
-        Err(LinkError::Refused(refusal)) if matches!(refusal.status, 400 | 403 | 413) => {
-            if let [event] = batch {
-                return Err(format!("line {}: {refusal}", event.line));
+
+        match publish_with_retries(self.link, &body, LINES) {
+            Ok(response) => {
+                if let Err((accepted, message)) = check_commands_delivered(response) {
+                    self.published += accepted;
+                    return Err(message);
+                }
+                self.published += batch.len();
+                Ok(())
             }
-            batch.chunks(batch.len().div_ceil(2)).try_for_each(|half| publish_batch(link, half, published))?;
+            Err(LinkError::Refused(refusal)) if matches!(refusal.status, 400 | 403 | 413) => {
+                if let [event] = batch {
+                    return Err(format!("line {}: {refusal}", event.line));
+                }
+                if refusal.status == 413 {
+                    self.too_large_bytes = body.len();
+                }
+                self.publish_halves(batch)
+            }
+            Err(error) => Err(error.to_string()),
         }
-        Err(error) => return Err(error.to_string()),
     }
-    Ok(())
+
+    fn publish_halves(&mut self, batch: &[InputEvent]) -> Result<(), String> {
+        batch.chunks(batch.len().div_ceil(2)).try_for_each(|half| self.publish(half))
+    }
 }
 
 /// Publishes `events`, retrying connection failures and temporary refusals.
