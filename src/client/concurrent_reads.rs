@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 use std::{iter, thread};
 
+use super::backoff::Backoff;
 use super::connection::DEFAULT_TIMEOUT;
 use super::error::LinkError;
 use super::http_client::CONNECTIONS_MAX;
@@ -12,6 +13,7 @@ use super::relay_link::RelayLink;
 ///
 /// The requests are sent in groups as the iterator advances. Dropping it closes the additional connections. So does a
 /// failure, after which the requests are sent singly, because a relay or proxy may limit connections or bursts.
+/// A single request that is throttled is repeated for up to 10 seconds, or for a shorter `read_timeout`.
 pub(crate) fn get_each(
     link: &RelayLink,
     targets: Vec<String>,
@@ -50,8 +52,35 @@ pub(crate) fn get_each_until(
     groups.flatten().map(move |(target, body)| match body {
         Some(body) => Ok(body),
         None if is_late() => Err(LinkError::Timeout("the relay is too slow to read them all".to_owned())),
-        None => link.get_with_timeout(&target, read_timeout),
+        None => {
+            let time_left = deadline.map_or(read_timeout, |at| at.saturating_duration_since(Instant::now()));
+            retry_while_throttled(DEFAULT_TIMEOUT.min(time_left), || link.get_with_timeout(&target, read_timeout))
+        }
     })
+}
+
+/// Repeats `request` for up to `retry_time` while it is refused with 429 or 503.
+///
+/// Concurrent reads can use up the burst that a proxy allows, even if they all succeed. The proxy then refuses the
+/// requests that follow them, until its allowance has grown again.
+pub(crate) fn retry_while_throttled<T>(
+    retry_time: Duration,
+    request: impl Fn() -> Result<T, LinkError>,
+) -> Result<T, LinkError> {
+    let began = Instant::now();
+    let mut backoff = Backoff::default();
+
+    loop {
+        match request() {
+            Err(LinkError::Refused(refusal))
+                if matches!(refusal.status, 429 | 503)
+                    && refusal.retry_after.unwrap_or_default() < retry_time.saturating_sub(began.elapsed()) =>
+            {
+                backoff.sleep(refusal.retry_after);
+            }
+            result => return result,
+        }
+    }
 }
 
 /// Sends each request on a thread. Returns its response body, or `None` if it has failed.

@@ -49,6 +49,8 @@ mod python;
 mod reference;
 #[cfg(feature = "client")]
 mod replaced_relay;
+#[cfg(feature = "client")]
+mod request_limits;
 mod schemas;
 #[cfg(feature = "client")]
 mod setup;

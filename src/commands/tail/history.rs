@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::client::concurrent_reads::get_each;
+use crate::client::concurrent_reads::{get_each, retry_while_throttled};
+use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::LinkError;
 use crate::client::event_attributes::{EventAttributes, EventPosition};
 use crate::client::http_client::percent_encode;
@@ -141,7 +142,7 @@ impl<'a> HistoryClient<'a> {
 
     fn fetch_page(&self, target: &str) -> Result<String, LinkError> {
         // Without an index for the filter, the relay may have to search all of its events.
-        self.subscription.link.get_with_timeout(target, SEARCH_TIMEOUT)
+        retry_while_throttled(DEFAULT_TIMEOUT, || self.subscription.link.get_with_timeout(target, SEARCH_TIMEOUT))
     }
 
     /// Reads `first` and the following pages until `items_of` has found `count` items in them.

@@ -4,6 +4,8 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use super::history::LastMatch;
+use crate::client::concurrent_reads::retry_while_throttled;
+use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::LinkError;
 use crate::client::event_attributes::EventAttributes;
 use crate::client::feed::message::ServerMessage;
@@ -12,7 +14,7 @@ use crate::client::subscription::TailSubscription;
 
 /// Returns every session that has a matching event, the most recently active first.
 pub(super) fn list_sessions_from_replay(subscription: &TailSubscription<'_>) -> Result<Vec<LastMatch>, LinkError> {
-    let (mut replay, _) = subscription.open_at_cursor("start", false)?;
+    let (mut replay, _) = retry_while_throttled(DEFAULT_TIMEOUT, || subscription.open_at_cursor("start", false))?;
     let mut sessions = HashMap::new();
     let mut events = 0_u64;
 

@@ -142,6 +142,87 @@ fn tail_reads_sessions_singly_if_a_proxy_allows_only_one_connection() {
     assert_eq!(expect_stdout(&output, 0).lines().collect::<Vec<_>>(), events);
 }
 
+/// Starts a proxy that refuses the first `refusals` attempts at each read of a session, and at each later list.
+fn start_throttling_proxy(relay: &Relay, refusal: &'static str, refusals: usize) -> Proxy {
+    let address = relay.address();
+    let attempts = Mutex::new(BTreeMap::<String, usize>::new());
+
+    Proxy::with_handler(move |mut client| {
+        let head = read_http_head(&mut client.reader)?;
+        let (line, headers) = head.split_once("\r\n").unwrap();
+
+        let mut attempts = attempts.lock().unwrap();
+        let attempt = attempts.entry(line.to_owned()).or_default();
+        *attempt += 1;
+        let is_refused = *attempt <= refusals && (line.contains("&session=") || line.contains("&since="));
+        drop(attempts);
+
+        if is_refused {
+            return client.respond_and_close(&format!("HTTP/1.1 {refusal}\r\nConnection: close\r\n\r\n"));
+        }
+        client.forward_to_server(address, format!("{line}\r\nConnection: close\r\n{headers}").as_bytes())
+    })
+}
+
+#[test]
+fn tail_repeats_the_reads_that_a_proxy_throttles() {
+    let relay = start_relay();
+    let events = &one_event_per_session()[..8];
+    relay.publish(events);
+
+    for refusal in ["503 Busy", "429 Slow down"] {
+        let proxy = start_throttling_proxy(&relay, refusal, 3);
+        let output = client_command(proxy.address, TOKEN, &["tail", "--no-follow", "--last=3"]).output().unwrap();
+        assert_eq!(expect_stdout(&output, 0).lines().collect::<Vec<_>>(), events[5..]);
+    }
+}
+
+#[test]
+fn tail_fails_at_a_permanent_refusal_or_a_long_retry_delay() {
+    let relay = start_relay();
+    relay.publish(&one_event_per_session()[..3]);
+
+    for refusal in ["403 Forbidden", "429 Slow down\r\nRetry-After: 18446744073709551615"] {
+        let proxy = start_throttling_proxy(&relay, refusal, 2);
+        let output = client_command(proxy.address, TOKEN, &["tail", "--no-follow", "--last=3"]).output().unwrap();
+        assert_eq!(expect_stdout(&output, 1), "");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(&refusal[..3]), "{output:?}");
+    }
+}
+
+/// Pipes 5 MB of events and an invalid line into `pub` over a long link, and returns the number of round trips.
+fn count_round_trips_of_piped_events(relay: &Relay) -> usize {
+    let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(5000));
+    let events: Vec<String> = (0..1000).map(|seq| event("s", seq).data(&data).build()).collect();
+
+    let link = DistantLink::to(relay.address(), 150);
+    let mut command = client_command(link.address, TOKEN, &["pub"]);
+    let mut child = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(format!("{}\noops\n", events.join("\n")).as_bytes()).unwrap();
+
+    let error = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
+    assert!(error.starts_with("aep-relay: line 1001: ") && error.contains("before this error: 1000"), "{error}");
+    assert!(Sse::replay(relay, &[]).iter().map(|message| message.data()).eq(&events));
+    link.round_trips()
+}
+
+#[test]
+fn pub_sends_more_than_a_pipe_holds_in_each_round_trip() {
+    let round_trips = count_round_trips_of_piped_events(&start_relay());
+
+    // One request for each 64 KiB would take 80.
+    assert!(round_trips < 40, "{round_trips} round trips");
+}
+
+#[test]
+#[ignore = "slow"]
+fn pub_remembers_which_batches_are_too_large() {
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_MAX_BODY", 100_000));
+    let round_trips = count_round_trips_of_piped_events(&relay);
+
+    assert!(round_trips < 130, "{round_trips} round trips");
+}
+
 #[test]
 fn pub_with_a_rate_sends_the_events_of_a_round_trip_together() {
     let relay = start_relay();
