@@ -1,16 +1,19 @@
 //! Sends requests without a body back to back on one connection (HTTP/1.1 pipelining), which ureq cannot do.
 //!
 //! The relay handles them in order, and they share a round trip. After any failure the pipeline stays unused, and its
-//! caller sends the unanswered requests singly. They must therefore be safe to repeat.
+//! caller sends the unanswered requests singly. They must therefore be safe to repeat. If a proxy refuses the end of a
+//! burst, the pipeline itself continues with single requests, at the proxy's pace.
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Read, Write};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConnection, StreamOwned};
 use ureq::http::{Response, Uri};
 
-use super::connection::connect_to_relay;
+use super::connection::{DEFAULT_TIMEOUT, connect_to_relay, ignore_peer_closed_error};
 use crate::ops::https_client_tls::rustls_config_with_roots;
 use crate::ops::relay_url::RelayUrl;
 
@@ -20,6 +23,10 @@ const REQUESTS_MAX: usize = 100;
 const PART_BYTES_MAX: usize = 64 << 10;
 /// Maximum headers of a response. More end the pipelining.
 const HEADERS_MAX: usize = 128;
+/// How long the relay may be silent. Each request changes data, and may have to wait for a disk.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause before a throttled request is repeated.
+const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) type BufferedResponse = Response<Vec<u8>>;
 
@@ -34,12 +41,14 @@ pub(crate) struct HttpPipeline {
     /// A connection that has stayed open after a response.
     connection: Option<BufReader<Box<dyn Stream>>>,
     has_failed: bool,
+    /// Whether a request was refused with 429 or 503.
+    is_throttled: bool,
     unanswered: usize,
 }
 
 impl HttpPipeline {
     pub(crate) fn new(url: RelayUrl, roots: Vec<CertificateDer<'static>>, authorization: Option<String>) -> Self {
-        Self { url, roots, authorization, connection: None, has_failed: false, unanswered: 0 }
+        Self { url, roots, authorization, connection: None, has_failed: false, is_throttled: false, unanswered: 0 }
     }
 
     /// Returns how many requests may have taken effect without a response.
@@ -48,15 +57,32 @@ impl HttpPipeline {
     }
 
     /// Requests the first few of `targets`. Returns the responses that have arrived, which may be none.
-    pub(crate) fn send_some(&mut self, method: &str, targets: impl Iterator<Item = String>) -> Vec<BufferedResponse> {
+    ///
+    /// A throttled request is repeated for up to [`DEFAULT_TIMEOUT`], after which the pipeline has failed.
+    pub(crate) fn send_some(
+        &mut self,
+        method: &str,
+        targets: impl Iterator<Item = String> + Clone,
+    ) -> Vec<BufferedResponse> {
+        let began = Instant::now();
         let mut responses = Vec::new();
-        if !self.has_failed {
-            self.has_failed = self.exchange(method, targets, &mut responses).is_err();
+
+        while !self.has_failed {
+            self.has_failed = self.exchange(method, targets.clone(), &mut responses).is_err();
+
+            // Only the last requests can be repeated. Repeating an earlier one would change the order.
+            while responses.pop_if(|last| matches!(last.status().as_u16(), 429 | 503)).is_some() {
+                self.is_throttled = true;
+            }
+            if self.has_failed || !responses.is_empty() {
+                break;
+            }
+
+            thread::sleep(THROTTLED_PAUSE);
+            self.has_failed |= began.elapsed() >= DEFAULT_TIMEOUT;
         }
 
-        // A proxy that limits bursts may accept these requests singly. Repeating an earlier one would change the order.
-        while responses.pop_if(|last| matches!(last.status().as_u16(), 429 | 503)).is_some() {
-            self.has_failed = true;
+        if self.has_failed {
             self.connection = None;
         }
         responses
@@ -70,6 +96,7 @@ impl HttpPipeline {
     ) -> Result<(), Box<dyn Error>> {
         // A single request shows whether the server keeps connections open.
         let (mut connection, count) = match self.connection.take() {
+            Some(connection) if self.is_throttled => (connection, 1),
             Some(connection) => (connection, REQUESTS_MAX),
             None => (BufReader::new(self.connect()?), 1),
         };
@@ -105,6 +132,9 @@ impl HttpPipeline {
 
     fn connect(&self) -> Result<Box<dyn Stream>, Box<dyn Error>> {
         let socket = connect_to_relay(&self.url)?;
+        ignore_peer_closed_error(socket.set_read_timeout(Some(RESPONSE_TIMEOUT)))?;
+        ignore_peer_closed_error(socket.set_write_timeout(Some(RESPONSE_TIMEOUT)))?;
+
         if !self.url.is_secure() {
             return Ok(Box::new(socket));
         }

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -114,13 +115,14 @@ fn dead_letters_are_redriven_singly_if_a_proxy_refuses_a_burst() {
     let server = Server::start(|options| _ = options.token("sesame"));
     create_dead_letters(&server, 7);
 
+    // The proxy refuses the last four requests of the burst, and the next three attempts.
     let address = server.address();
     let redrives = AtomicUsize::new(0);
     let proxy = Proxy::with_handler(move |client| {
         let (mut to_server, mut to_client) = client.connect_pipes_to_server(address)?;
         loop {
             let request = read_http_head(&mut to_server.reader)?;
-            if request.starts_with("POST") && (3..7).contains(&redrives.fetch_add(1, Ordering::SeqCst)) {
+            if request.starts_with("POST") && (3..10).contains(&redrives.fetch_add(1, Ordering::SeqCst)) {
                 to_client.writer.write_all(b"HTTP/1.1 429 Slow down\r\nContent-Length: 0\r\n\r\n")?;
                 continue;
             }
@@ -166,4 +168,43 @@ fn the_summary_reports_redrives_whose_responses_were_lost() {
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("1 of 7 dead letters redriven, and up to 6 more"), "{output:?}");
     assert_eq!(server.fetch_stats_counter("pending"), 7);
+}
+
+/// Starts a proxy that holds the responses of each connection for 12 seconds, from the first that contains `text`.
+fn start_stalling_proxy(server: &Server, text: &'static str) -> Proxy {
+    let address = server.address();
+    Proxy::with_handler(move |client| {
+        let (to_server, mut to_client) = client.connect_pipes_to_server(address)?;
+        std::thread::spawn(move || to_server.forward());
+
+        loop {
+            let response = read_http_request(&mut to_client.reader)?;
+            let stalls = response.contains(text);
+            if stalls {
+                std::thread::sleep(Duration::from_secs(12));
+            }
+
+            to_client.writer.write_all(response.as_bytes())?;
+            if stalls {
+                return to_client.forward();
+            }
+        }
+    })
+}
+
+#[test]
+#[ignore = "slow"]
+fn bulk_commands_wait_more_than_ten_seconds_for_a_response() {
+    std::thread::scope(|scope| {
+        for (verb, status, done) in [("redrive", "HTTP/1.1 202", "redriven"), ("drop", "HTTP/1.1 204", "dropped")] {
+            scope.spawn(move || {
+                let server = Server::start(|options| _ = options.token("sesame"));
+                create_dead_letters(&server, 3);
+                let proxy = start_stalling_proxy(&server, status);
+
+                let printed = run_dlq(&format!("http://{}", proxy.address), verb);
+                assert_eq!(printed, format!("3 of 3 dead letters {done}\n"));
+            });
+        }
+    });
 }
