@@ -188,6 +188,77 @@ fn top_exits_quietly_when_its_output_pipe_is_closed() {
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
 }
 
+/// Returns the lines of the first screen that `top` draws on a terminal with 80 columns.
+fn first_screen_of_top(watched: &AdminRelay, height: usize) -> Vec<String> {
+    let mut script = Command::new(require::program_path("script"));
+    script.args(["-qec", &format!("stty rows {height} cols 80; exec \"$BINARY\" top"), "/dev/null"]);
+    script.env("BINARY", Relay::binary_path()).env("AEP_ADMIN_URL", &watched.url).env("AEP_ADMIN_TOKEN", "operator");
+    let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+
+    let mut output = BufReader::new(script.stdout.take().unwrap());
+    let mut drawn = Vec::new();
+    while !drawn.ends_with(b"\x1b[J") {
+        assert!(output.read_until(b'J', &mut drawn).unwrap() > 0, "{}", String::from_utf8_lossy(&drawn));
+    }
+    script.kill().unwrap();
+    script.wait().unwrap();
+
+    let drawn = String::from_utf8(drawn).unwrap();
+    let screen = drawn.split_once("\x1b[?7l").unwrap().1.trim_end_matches("\x1b[J");
+    let lines: Vec<String> = screen.split("\x1b[K\x1b[E").map(|line| line.chars().take(80).collect()).collect();
+    assert!(lines.len() <= height, "the terminal cannot show {lines:#?}");
+    lines
+}
+
+/// Connects consumers that read nothing, and publishes until `is_done`.
+fn stall_consumers(watched: &AdminRelay, session: &str, count: usize, is_done: impl Fn() -> bool) -> Vec<Ws> {
+    let connect = |_| {
+        let mut consumer = Ws::connect_with_small_buffer(&watched.relay, "consumer", session, "{}");
+        consumer.subscribe("s", &format!(r#""filter":{{"session":"{session}"}}"#));
+        consumer
+    };
+    let consumers = (0..count).map(connect).collect();
+
+    let text = format!(r#"{{"text":"{}"}}"#, "x".repeat(50_000));
+    let mut seq = 0;
+    wait_until("the consumers have fallen behind", || {
+        seq += 1;
+        watched.relay.publish(&[event(session, seq).severity("error").data(&text).build()]);
+        is_done()
+    });
+    consumers
+}
+
+#[test]
+#[ignore = "needs script"]
+fn top_shows_lagging_consumers_and_every_list_that_fits_the_terminal() {
+    let watched = AdminRelay::start_with("AEP_MAX_BODY", "262144");
+    let past = stall_consumers(&watched, "past", 3, || watched.relay.metric_sum("slow_consumers", "") == 3);
+    drop(past);
+
+    let lagging = || watched.run_for_json(&["connections", "--behind"]);
+    wait_until("the slow consumers have left", || lagging().is_empty());
+    let rows_under = |screen: &[String], title: &str| -> Vec<String> {
+        let list = screen.iter().skip_while(|line| !line.starts_with(title));
+        list.skip(2).take_while(|line| !line.is_empty()).cloned().collect()
+    };
+    let row_counts = |screen: &[String]| ["largest", "slow", "most input"].map(|title| rows_under(screen, title).len());
+
+    let _first = stall_consumers(&watched, "first", 1, || lagging().len() == 1);
+    let id = lagging()[0]["id"].as_str().unwrap().to_owned();
+    for height in [24, 8] {
+        let screen = first_screen_of_top(&watched, height);
+        assert!(screen[0].starts_with("serving"), "{screen:#?}");
+        assert!(rows_under(&screen, "largest")[0].starts_with(&id), "{screen:#?}");
+    }
+
+    let _more = stall_consumers(&watched, "more", 9, || lagging().len() == 10);
+    assert_eq!(row_counts(&first_screen_of_top(&watched, 60)), [10, 3, 3]);
+
+    let screen = first_screen_of_top(&watched, 24);
+    assert!(matches!(row_counts(&screen), [2..10, 1, 1]), "{screen:#?}");
+}
+
 #[test]
 fn wrong_token_missing_listener_and_bad_arguments_give_one_line_errors() {
     let watched = AdminRelay::start();

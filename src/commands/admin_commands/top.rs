@@ -1,7 +1,9 @@
 //! `aep-relay top`: shows a relay's statistics every second, as a screen on a terminal and as JSON lines otherwise.
 
 use std::error::Error;
-use std::io::Write;
+use std::io::{self, Write};
+
+use rustix::termios::tcgetwinsize;
 
 use super::entry_lists::{EntryList, TOP_CONNECTIONS, TOP_SLOW, format_cell, format_number_with_unit};
 use crate::client::connection::DEFAULT_TIMEOUT;
@@ -25,6 +27,8 @@ const RATES: [(&str, &str); 6] = [
 /// Cores shown per line.
 const CORES_IN_LINE: usize = 4;
 const BAR_WIDTH: usize = 10;
+/// The lines that a list keeps on a small screen: its title, its headings and its first row.
+const LIST_LINES_MIN: usize = 3;
 
 /// Shows live statistics until the relay stops or the output is closed.
 pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
@@ -46,10 +50,12 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
         }
 
         let Some(second) = newest.as_ref().and_then(|second| value_at(second, 0)) else { continue };
-        let screen = format!("{}\n{}", render_screen(second), render_lists(link));
-        // Unlike a line feed, "next line" never scrolls the first lines off a small screen.
-        let lines: String =
-            screen.lines().map(|line| format!("{}\u{1b}[K\u{1b}[E", escape_unprintable(line))).collect();
+        let summary = render_screen(second);
+        let lists = render_lists(link);
+        let lines = fit_to_height(&summary, &lists, terminal_height());
+
+        // Unlike a line feed, "next line" never scrolls the first lines off a screen of unknown height.
+        let lines = lines.into_iter().map(escape_unprintable).collect::<Vec<_>>().join("\u{1b}[K\u{1b}[E");
 
         // Draw from the top without line wrapping, and clear the rest of the screen.
         let _deferred = interrupt::defer_exit();
@@ -60,13 +66,46 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
     Err("the relay has stopped".into())
 }
 
-fn render_lists(link: &RelayLink) -> String {
+/// Returns the terminal's number of lines, or no limit if that is unknown.
+fn terminal_height() -> usize {
+    match tcgetwinsize(io::stdout()) {
+        Ok(size) if size.ws_row > 0 => size.ws_row.into(),
+        _ => usize::MAX,
+    }
+}
+
+/// Returns at most `height` lines, with an empty one before each list.
+///
+/// The later lists lose their rows first. The summary is cut only if it would hide the first list.
+fn fit_to_height<'a>(summary: &'a str, lists: &'a [String], height: usize) -> Vec<&'a str> {
+    let mut lines: Vec<&str> = summary.lines().collect();
+    let mut lists: Vec<Vec<&str>> = lists.iter().map(|list| list.lines().collect()).collect();
+
+    while lines.len() + lists.iter().map(|list| 1 + list.len()).sum::<usize>() > height
+        && let Some(list) = lists.iter_mut().rfind(|list| list.len() > LIST_LINES_MIN)
+    {
+        list.pop();
+    }
+
+    let first_list_lines = lists.first().map_or(0, |list| 1 + list.len());
+    lines.truncate(height.saturating_sub(first_list_lines).max(1));
+
+    for list in lists {
+        lines.push("");
+        lines.extend(list);
+    }
+    lines.truncate(height);
+    lines
+}
+
+/// Returns the lists, the most urgent first.
+fn render_lists(link: &RelayLink) -> Vec<String> {
     let slow = render_list(link, &TOP_SLOW, "/slow?limit=3", "slow consumers, latest first");
     let senders = render_list(link, &TOP_CONNECTIONS, "/connections?sort=in&limit=3", "most input since connecting");
     let queues = render_list(link, &TOP_CONNECTIONS, "/connections?sort=queue&limit=10", "largest queues")
         .unwrap_or_else(|| "no connection has queued data".to_owned());
 
-    [slow, senders, heaviest_principals_line(link), Some(queues)].into_iter().flatten().collect::<Vec<_>>().join("\n")
+    [Some(queues), slow, senders, heaviest_principals_line(link)].into_iter().flatten().collect()
 }
 
 /// Names the principals that have sent the most, on any connection. Returns `None` if none has sent anything.
