@@ -30,6 +30,9 @@ use pacer::Pacer;
 /// How long a failing request is retried, from its first failure.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
+/// A larger batch is halved if its connection fails, because some servers cut off an upload that is too large.
+const RETRIED_BATCH_BYTES_MAX: usize = 64 << 10;
+
 const LINES: &str = "application/x-ndjson";
 
 /// The response of a relay with `AEP_POST_COMMANDS` that could not deliver every command.
@@ -78,7 +81,7 @@ pub(super) fn run(
             let position = session.map(|(_, session)| next_seq::next_position(link, session)).transpose()?;
             let event = event_builder::finish_event(event, attributes, position, data.as_deref())?;
 
-            let response = publish_with_retries(link, event.as_bytes(), "application/json")?;
+            let response = retry_request(RETRY_TIME, || link.publish(event.as_bytes(), "application/json"))?;
             check_commands_delivered(response).map_err(|(_, message)| message)?;
             drop(lock);
 
@@ -121,7 +124,15 @@ impl BatchPublisher<'_> {
             return self.publish_halves(batch);
         }
 
-        match publish_with_retries(self.link, &body, LINES) {
+        let send = || self.link.publish(&body, LINES);
+        let first_result = send();
+        if batch.len() > 1 && body.len() > RETRIED_BATCH_BYTES_MAX && matches!(first_result, Err(LinkError::Failed(_)))
+        {
+            return self.publish_halves(batch);
+        }
+
+        let mut first_result = Some(first_result);
+        match retry_request(RETRY_TIME, || first_result.take().unwrap_or_else(send)) {
             Ok(response) => {
                 if let Err((accepted, message)) = check_commands_delivered(response) {
                     self.published += accepted;
@@ -146,11 +157,6 @@ impl BatchPublisher<'_> {
     fn publish_halves(&mut self, batch: &[InputEvent]) -> Result<(), String> {
         batch.chunks(batch.len().div_ceil(2)).try_for_each(|half| self.publish(half))
     }
-}
-
-/// Publishes `events`, retrying connection failures and temporary refusals.
-fn publish_with_retries(link: &RelayLink, events: &[u8], kind: &str) -> Result<String, LinkError> {
-    retry_request(RETRY_TIME, || link.publish(events, kind))
 }
 
 /// Repeats `request` until it succeeds, is refused for good, or fails more than `retry_time` after its first failure.

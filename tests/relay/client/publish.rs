@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::*;
+use crate::support::proxy::{Proxy, read_http_head};
 
 fn start_pub(relay: &Relay, arguments: &[&str]) -> RunningCommand {
     let mut command = client_command(relay.address(), None, &[&["pub"], arguments].concat());
@@ -84,6 +85,29 @@ fn pub_continues_after_a_blank_line_and_keeps_its_rate_limit_after_an_input_paus
     stream.expect_events(&events[1..]);
     assert!(resumed.elapsed() >= Duration::from_millis(400), "five events are four intervals apart");
     assert_eq!(command.wait_for_exit_code(), Some(0));
+}
+
+#[test]
+fn a_batch_is_halved_if_the_server_cuts_off_large_uploads() {
+    let relay = Relay::start_default();
+    let address = relay.address();
+    let proxy = Proxy::with_handler(move |mut client| {
+        let head = read_http_head(&mut client.reader)?;
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
+        if length.parse::<usize>().unwrap() > 100_000 {
+            return Ok(());
+        }
+        client.forward_to_server(address, head.replacen("\r\n", "\r\nConnection: close\r\n", 1).as_bytes())
+    });
+
+    let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(5000));
+    let events: Vec<String> = (0..100).map(|seq| event("s", seq).data(&data).build()).collect();
+    let path = scratch_path("large");
+    fs::write(&path, events.join("\n")).unwrap();
+
+    let mut command = RunningCommand::start(client_command(proxy.address, None, &["pub", path.to_str().unwrap()]));
+    assert_eq!(command.wait_for_exit_code(), Some(0));
+    assert!(retained_events(&relay, "s") == events);
 }
 
 #[test]
