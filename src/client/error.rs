@@ -3,7 +3,10 @@
 use std::time::Duration;
 use std::{fmt, io};
 
+use ureq::http::Response;
+
 use super::forward_proxy::is_https_proxy_set;
+use super::relay_response::{PROXY_ADVICE, describe_foreign_error, relay_error_code};
 use crate::ops::relay_url::RelayUrl;
 use crate::ops::tls::advice::explain_certificate_error;
 use crate::wire::json::value_at;
@@ -18,17 +21,31 @@ pub(crate) enum LinkError {
     Refused(RelayRejection),
 }
 
-/// An error response or error frame.
+/// An error response or error frame, from a relay or from a server in front of it.
+///
+/// It also holds a 2xx response to a `GET` that is not a relay's. Like a 404, that may mean that a proxy does not
+/// forward this one route, and the caller may be able to do without it.
 #[derive(Debug, Default)]
 pub(crate) struct RelayRejection {
     /// The HTTP status, or 0 for a WebSocket frame.
     pub(crate) status: u16,
+    /// The relay's error code. Empty if the response may come from another server.
     pub(crate) code: String,
     pub(crate) detail: String,
     pub(crate) retry_after: Option<Duration>,
 }
 
 impl RelayRejection {
+    /// Returns whether the response is recognizably a relay's, so that a message may blame the relay or the token.
+    pub(crate) fn is_from_relay(&self) -> bool {
+        self.status == 0 || !self.code.is_empty()
+    }
+
+    /// Returns whether a server that is not the relay has responded with 2xx.
+    pub(crate) fn is_foreign_success(&self) -> bool {
+        matches!(self.status, 200..300)
+    }
+
     /// Returns whether repeating the same request may succeed.
     pub(crate) fn is_temporary(&self) -> bool {
         matches!(self.status, 408 | 429 | 500 | 502..=504)
@@ -37,44 +54,57 @@ impl RelayRejection {
     /// Returns whether a client that waits for its relay should try again. Some proxies answer 404 while the relay is
     /// down. A wrong URL gets the same answer, so a 404 counts only if the caller `trusts_url`.
     pub(crate) fn is_outage(&self, trusts_url: bool) -> bool {
-        self.is_temporary() || (trusts_url && self.status == 404)
+        self.is_temporary() || self.is_foreign_success() || (trusts_url && self.status == 404)
     }
 
     /// Parses a response body or an error frame.
     pub(crate) fn parse(status: u16, text: &str) -> Self {
         let object = value_at(text.trim_start(), 0);
-        let member = |name| object.and_then(|object| object.member(name));
-        let word = |name| member(name).and_then(|value| value.string()).map(|word| word.into_owned());
-        let code = word("error").or_else(|| word("code")).unwrap_or_default();
-        Self {
-            status,
-            // Without a code, as from a proxy, the whole text is the detail.
-            detail: word("detail")
-                .unwrap_or_else(|| if code.is_empty() { text.trim().to_owned() } else { String::new() }),
-            code,
-            retry_after: None,
+        let word = |name| Some(object?.member(name)?.string()?.into_owned());
+
+        // Only a relay sends frames.
+        let code = if status == 0 { word("error").or_else(|| word("code")) } else { object.and_then(relay_error_code) };
+        let detail = word("detail").or_else(|| code.is_none().then(|| text.trim().to_owned()));
+
+        Self { status, code: code.unwrap_or_default(), detail: detail.unwrap_or_default(), retry_after: None }
+    }
+
+    /// Parses an HTTP response whose status is not 2xx.
+    pub(super) fn from_response<T>(response: &Response<T>, body: &[u8]) -> Self {
+        let body = String::from_utf8_lossy(body);
+        let mut refusal = Self::parse(response.status().as_u16(), &body);
+        if !refusal.is_from_relay() {
+            refusal.detail = describe_foreign_error(response, &body);
         }
+        refusal
     }
 }
 
 impl fmt::Display for RelayRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.status, self.code.as_str()) {
+            _ if self.is_foreign_success() => return f.write_str(&self.detail),
             (0, code) => f.write_str(code)?,
             (status, "") => write!(f, "status {status}")?,
             (status, code) => write!(f, "{code} ({status})")?,
         }
         if !self.detail.is_empty() {
-            // A proxy may answer with a whole HTML page.
             write!(f, ": {:.500}", self.detail)?;
         }
-        f.write_str(match (self.status, self.code.as_str()) {
-            (401, _) => "; set the relay's token with AEP_TOKEN or --token-file",
-            (_, "control-requires-duplex") => "; use `aep-relay send` for commands",
-            (501, _) => "",
-            (_, "no-route" | "ambiguous" | "unsupported") => "; run `aep-relay roster` to list the connected agents",
-            _ => "",
-        })
+
+        let advice = match (self.status, self.code.as_str()) {
+            // The reference relay's 401 has no body.
+            (401, "") if self.detail.is_empty() => {
+                "check whether a proxy requires a sign-in, or else set the relay's token with AEP_TOKEN or --token-file"
+            }
+            _ if !self.is_from_relay() => PROXY_ADVICE,
+            (401, _) => "set the relay's token with AEP_TOKEN or --token-file",
+            (_, "control-requires-duplex") => "use `aep-relay send` for commands",
+            (501, _) => return Ok(()),
+            (_, "no-route" | "ambiguous" | "unsupported") => "run `aep-relay roster` to list the connected agents",
+            _ => return Ok(()),
+        };
+        write!(f, "; {advice}")
     }
 }
 
@@ -109,7 +139,9 @@ impl fmt::Display for LinkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Failed(why) | Self::Timeout(why) => f.write_str(why),
-            Self::Refused(refusal) => write!(f, "the relay refused the request: {refusal}"),
+            Self::Refused(refusal) if refusal.is_from_relay() => write!(f, "the relay refused the request: {refusal}"),
+            Self::Refused(refusal) if refusal.is_foreign_success() => write!(f, "{refusal}"),
+            Self::Refused(refusal) => write!(f, "the request got {refusal}"),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::Duration;
 
+use flate2::read::MultiGzDecoder;
 use ureq::http::{self, Request, Response};
 use ureq::tls::TlsConfig;
 use ureq::unversioned::resolver::DefaultResolver;
@@ -43,6 +44,11 @@ impl<'a> RelayRequest<'a> {
     /// Creates a request with no body and the default timeout.
     pub(crate) const fn new(method: &'a str, target: &'a str) -> Self {
         Self { method, target, body: None, read_timeout: DEFAULT_TIMEOUT }
+    }
+
+    /// Returns the target without its query.
+    pub(super) fn path(&self) -> &'a str {
+        self.target.split('?').next().unwrap_or_default()
     }
 }
 
@@ -130,8 +136,21 @@ impl HttpClient {
     ) -> Result<Response<Body>, HttpSendError> {
         let request = self.agent.configure_request(request.map_err(HttpSendError::Invalid)?);
         let request = request.timeout_per_write(Some(read_timeout.max(DEFAULT_TIMEOUT)));
-        self.agent.run(request.timeout_per_read(Some(read_timeout)).build()).map_err(HttpSendError::Transport)
+        let response = self.agent.run(request.timeout_per_read(Some(read_timeout)).build());
+        response.map(decompress).map_err(HttpSendError::Transport)
     }
+}
+
+/// Decodes a body that a proxy has compressed with gzip, which it may do for a request without `Accept-Encoding`.
+fn decompress(mut response: Response<Body>) -> Response<Body> {
+    let is_empty = response.status() == 204 || response.body().content_length() == Some(0);
+    let encoding = response.headers().get("content-encoding");
+    if is_empty || !encoding.is_some_and(|encoding| encoding.as_bytes().eq_ignore_ascii_case(b"gzip")) {
+        return response;
+    }
+
+    response.headers_mut().remove("content-encoding");
+    response.map(|body| Body::builder().reader(MultiGzDecoder::new(body.into_reader())))
 }
 
 /// Percent-encodes a query value or path segment.

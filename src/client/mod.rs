@@ -7,7 +7,8 @@
 //!
 //! Without the `client` feature, only the parts that the maintenance commands need are built.
 //!
-//! Invariants: the token is sent only in `Authorization`, and text from a relay cannot control the terminal.
+//! Invariants: the token is sent only in `Authorization`, text from a relay cannot control the terminal, and only a
+//! relay's own response counts as success (`relay_response.rs`).
 
 mod address_race;
 #[cfg(feature = "client")]
@@ -44,6 +45,7 @@ pub(crate) mod question_pages;
 pub(crate) mod relay_access;
 #[cfg(feature = "client")]
 pub(crate) mod relay_link;
+pub(crate) mod relay_response;
 #[cfg(feature = "client")]
 pub(crate) mod socket;
 #[cfg(feature = "client")]

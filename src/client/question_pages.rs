@@ -35,7 +35,7 @@ pub(crate) struct QuestionPage {
 }
 
 impl QuestionPage {
-    /// Requests the first page, or the one at `before`. Returns `None` if the relay or its proxy lacks the route.
+    /// Requests the first page, or the one at `before`. Returns `None` if the relay or its proxy answers 404.
     pub(crate) fn fetch(subscription: &TailSubscription<'_>, before: Option<&str>) -> Result<Option<Self>, LinkError> {
         let before = before.map(|before| format!("&before={}", percent_encode(before))).unwrap_or_default();
         match subscription
@@ -43,12 +43,7 @@ impl QuestionPage {
             .get(&format!("/questions?{}&limit={PAGE_ITEMS_MAX}{before}", subscription.query_string()))
         {
             Ok(text) => Ok(Self::parse(&text)),
-            // Only the relay's own refusals have a code.
-            Err(LinkError::Refused(refusal))
-                if refusal.status == 404 || (refusal.code.is_empty() && matches!(refusal.status, 300..400 | 403)) =>
-            {
-                Ok(None)
-            }
+            Err(LinkError::Refused(refusal)) if refusal.status == 404 => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -14,6 +14,7 @@ use super::error::{LinkError, RelayRejection};
 use super::http_client::{HttpClient, HttpSendError, IDLE_MAX, RelayRequest};
 use super::installation::read_token;
 use super::relay_access::RelayAccess;
+use super::relay_response::{describe_foreign_success, is_event_stream, is_relay_success};
 use super::socket::{CONSUMER_HELLO, RelaySocket};
 use super::sse_reader::{MESSAGE_BYTES_MAX, SseReader};
 use crate::ops::auth::Token;
@@ -93,12 +94,12 @@ impl RelayLink {
 
     /// Sends a `GET` and returns the response body.
     pub(crate) fn get(&self, target: &str) -> Result<String, LinkError> {
-        self.read_body(self.send(RelayRequest::new("GET", target))?)
+        self.fetch(RelayRequest::new("GET", target))
     }
 
     /// Sends a `GET` like [`Self::get`], but fails only if the relay is silent for `read_timeout`.
     pub(crate) fn get_with_timeout(&self, target: &str, read_timeout: Duration) -> Result<String, LinkError> {
-        self.read_body(self.send(RelayRequest { read_timeout, ..RelayRequest::new("GET", target) })?)
+        self.fetch(RelayRequest { read_timeout, ..RelayRequest::new("GET", target) })
     }
 
     /// Publishes one event or an NDJSON batch. `kind` is the media type.
@@ -114,21 +115,19 @@ impl RelayLink {
         read_timeout: Duration,
     ) -> Result<String, LinkError> {
         let body = Some((kind, events));
-        self.read_body(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", "/events") })?)
+        self.fetch(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", "/events") })
     }
 
     /// Sends a `POST` with the media type `kind` and returns the response body.
     pub(crate) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkError> {
         let body = Some((kind, body));
         let read_timeout = DEFAULT_TIMEOUT * 6;
-        self.read_body(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", target) })?)
+        self.fetch(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", target) })
     }
 
     /// Sends a `DELETE` and returns the response body.
     pub(crate) fn delete(&self, target: &str) -> Result<String, LinkError> {
-        self.read_body(
-            self.send(RelayRequest { read_timeout: DEFAULT_TIMEOUT * 6, ..RelayRequest::new("DELETE", target) })?,
-        )
+        self.fetch(RelayRequest { read_timeout: DEFAULT_TIMEOUT * 6, ..RelayRequest::new("DELETE", target) })
     }
 
     /// Opens an SSE stream.
@@ -137,7 +136,13 @@ impl RelayLink {
         target: &str,
         read_timeout: Duration,
     ) -> Result<SseReader<BodyReader<'static>>, LinkError> {
-        let response = self.send(RelayRequest { read_timeout, ..RelayRequest::new("GET", target) })?;
+        let request = RelayRequest { read_timeout, ..RelayRequest::new("GET", target) };
+        let response = self.send(request)?;
+
+        if !is_event_stream(&response) {
+            // The body stays unread, because it may never end.
+            return Err(LinkError::Failed(describe_foreign_success(self.http.url(), &request, &response, None)));
+        }
         Ok(SseReader::new(response.into_body().into_reader()))
     }
 
@@ -174,17 +179,27 @@ impl RelayLink {
         let mut text = Vec::new();
         // After a read error, report the part that arrived.
         let _cut = response.body_mut().as_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
-        let refusal = RelayRejection::parse(response.status().as_u16(), &String::from_utf8_lossy(&text));
+        let refusal = RelayRejection::from_response(&response, &text);
         Err(LinkError::Refused(RelayRejection { retry_after: field.map(Duration::from_secs), ..refusal }))
     }
 
-    fn read_body(&self, mut response: Response<Body>) -> Result<String, LinkError> {
-        response
-            .body_mut()
-            .with_config()
-            .limit(MESSAGE_BYTES_MAX as u64)
-            .read_to_string()
-            .map_err(|error| self.unreachable_error(&error))
+    /// Sends a request, and returns the body of the relay's own 2xx response.
+    fn fetch(&self, request: RelayRequest<'_>) -> Result<String, LinkError> {
+        let mut response = self.send(request)?;
+        let status = response.status().as_u16();
+
+        let bytes = response.body_mut().with_config().limit(MESSAGE_BYTES_MAX as u64).read_to_vec();
+        let body = String::from_utf8(bytes.map_err(|error| self.unreachable_error(&error))?)
+            .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
+        if is_relay_success(&request, status, &body) {
+            return Ok(body);
+        }
+
+        let detail = describe_foreign_success(self.http.url(), &request, &response, Some(&body));
+        Err(match request.method {
+            "GET" => LinkError::Refused(RelayRejection { status, detail, ..RelayRejection::default() }),
+            _ => LinkError::Failed(detail),
+        })
     }
 
     fn unreachable_error(&self, error: &ureq::Error) -> LinkError {

@@ -21,6 +21,8 @@ use tungstenite::{Bytes, Connector, Message, Utf8Bytes, WebSocket, client_tls_wi
 
 use super::connection::{DEFAULT_TIMEOUT, connect_to_relay, ignore_peer_closed_error};
 use super::error::{LinkError, RelayRejection, is_timeout};
+use super::http_client::RelayRequest;
+use super::relay_response::describe_foreign_success;
 use super::sse_reader::MESSAGE_BYTES_MAX;
 use crate::ops::https_client_tls::rustls_config_with_roots;
 use crate::ops::relay_url::RelayUrl;
@@ -113,9 +115,11 @@ impl RelaySocket {
         };
 
         let (socket, _) = handshake.map_err(|error| match error {
+            HandshakeError::Failure(Error::Http(answer)) if answer.status().is_success() => {
+                LinkError::Failed(describe_foreign_success(url, &RelayRequest::new("GET", "/socket"), &answer, None))
+            }
             HandshakeError::Failure(Error::Http(answer)) => {
-                let text = answer.body().as_deref().map(String::from_utf8_lossy).unwrap_or_default();
-                LinkError::Refused(RelayRejection::parse(answer.status().as_u16(), &text))
+                LinkError::Refused(RelayRejection::from_response(&answer, answer.body().as_deref().unwrap_or_default()))
             }
             HandshakeError::Failure(Error::Io(cause)) if is_timeout(&cause) => LinkError::timed_out(url, &cause),
             HandshakeError::Failure(error) => failed(&error),

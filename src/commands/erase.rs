@@ -15,7 +15,7 @@ pub(super) fn run(command: &EraseCommand, config: &Config, out: &mut dyn Write) 
     let answer = link.delete(&format!("/history?session={query}"))?;
     let erased = value_at(&answer, 0).and_then(|answer| answer.member("erased"));
     let session = escape_unprintable(&command.session);
-    if erased.ok_or("the relay's answer does not say whether it erased the session")?.kind != Kind::True {
+    if erased.is_none_or(|erased| erased.kind != Kind::True) {
         return Err(format!("the relay has no events of the session {session}; check its name").into());
     }
     writeln!(out, "erased {session}")?;

@@ -16,10 +16,10 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
     socket.send(r#"{"type":"roster","id":"roster"}"#)?;
     let answer = socket.expect_frame("roster")?;
     let roster = value_at(&answer, 0).ok_or("the relay's list of agents is not valid JSON")?;
-    let entries = || roster.member("entries").into_iter().flat_map(|entries| entries.elements());
+    let entries = roster.member("entries").ok_or("the response has no list of agents; check the URL")?.elements();
     let text = match format {
-        OutputFormat::Json => entries().map(|entry| format!("{}\n", entry.text)).collect(),
-        OutputFormat::Readable { .. } => TextTable::new(HEAD).format_page(entries().map(roster_table_cells)),
+        OutputFormat::Json => entries.map(|entry| format!("{}\n", entry.text)).collect(),
+        OutputFormat::Readable { .. } => TextTable::new(HEAD).format_page(entries.map(roster_table_cells)),
     };
     out.write_all(text.as_bytes())?;
     out.flush()?;

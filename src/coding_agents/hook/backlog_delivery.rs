@@ -51,7 +51,7 @@ impl BacklogDelivery<'_> {
     /// Sends the events of all sessions, and waits for the relay if it is down.
     pub(super) fn send_all_sessions(&self) -> HookResult<()> {
         // Unlike another attempt, this request reads no file and leaves no events in a frozen relay's queue. A 404
-        // does not count, because a proxy may never forward this path.
+        // or another server's 2xx does not count, because a proxy may never forward this path.
         let is_down = || match self.link.get("/healthz") {
             Ok(_) => false,
             Err(LinkError::Failed(_) | LinkError::Timeout(_)) => true,
@@ -163,7 +163,9 @@ impl BacklogDelivery<'_> {
     /// does not for a type that the token's grants leave out, because that loss is intended.
     fn report_dropped_event(&self, session: &str, event: &str, refusal: &RelayRejection) -> HookResult<bool> {
         let kind = value_at(event, 0).and_then(|event| read_text_member(event, "type")).unwrap_or_default();
-        print_notice(&format!("hook: dropped one {kind} event, because the relay refused it: {refusal}"));
+        let cause = if refusal.is_from_relay() { "the relay refused it" } else { "it was refused" };
+        print_notice(&format!("hook: dropped one {kind} event, because {cause}: {refusal}"));
+
         // A report about a report could repeat without end.
         if refusal.code == "unauthorized" || kind == "error.raised" || session.is_empty() {
             return Ok(false);

@@ -46,22 +46,28 @@ pub(super) fn check_token(
     let link = RelayLink::new(RelayAccess::with_token(&command.url, token, config));
     let owned = command.clone();
     let policy = ContentPolicy::new(command, config);
+    let is_token_given = config.token.is_some();
     let (sender, verdict) = mpsc::channel();
     thread::Builder::new().name("probe".to_owned()).spawn(move || {
         let post = |body: &str| link.publish(body.as_bytes(), "application/x-ndjson");
         let probe = TokenProbe { post: &post, command: &owned, policy: &policy };
-        let _too_late = sender.send(probe.run(&link, &hello).unwrap_or_else(verdict_from_error));
+        let verdict = probe.run(&link, &hello).unwrap_or_else(|error| verdict_from_error(error, is_token_given));
+        let _too_late = sender.send(verdict);
     })?;
     let verdict = verdict.recv_timeout(CHECK_TIME.max(command.timeout));
     Ok(verdict.unwrap_or_else(|_| TokenVerdict::Unknown(format!("{} did not respond in time", command.url))))
 }
 
-fn verdict_from_error(error: LinkError) -> TokenVerdict {
-    match error {
-        LinkError::Refused(refusal) if matches!(refusal.status, 401 | 403) => {
+/// Judges a failed probe. A 401 or 403 stops an installation with a given token, whichever server has sent it.
+fn verdict_from_error(error: LinkError, is_token_given: bool) -> TokenVerdict {
+    match &error {
+        LinkError::Refused(refusal) if matches!(refusal.status, 401 | 403) && refusal.is_from_relay() => {
             TokenVerdict::Refused(format!("refuses the token: {refusal}"))
         }
-        error => TokenVerdict::Unknown(error.to_string()),
+        LinkError::Refused(refusal) if matches!(refusal.status, 401 | 403) && is_token_given => {
+            TokenVerdict::Refused(format!("refuses the hooks' requests with {refusal}"))
+        }
+        _ => TokenVerdict::Unknown(error.to_string()),
     }
 }
 
@@ -95,14 +101,23 @@ impl TokenProbe<'_> {
     fn run(&self, link: &RelayLink, hello: &str) -> Result<TokenVerdict, LinkError> {
         let session = self.new_session_name();
         let mut refused = Vec::new();
+        let mut foreign_refusal = None;
         for kind in SAMPLE_TYPES {
             match self.post_invalid_batch(&self.sample_event(kind, &session)) {
-                Err(LinkError::Refused(refusal)) if refusal.status == 403 => refused.push(kind),
+                Err(LinkError::Refused(refusal)) if refusal.status == 403 => {
+                    refused.push(kind);
+                    if !refusal.is_from_relay() {
+                        foreign_refusal = Some(refusal);
+                    }
+                }
                 result => result?,
             }
         }
 
         if refused.len() == SAMPLE_TYPES.len() {
+            if let Some(refusal) = foreign_refusal {
+                return Err(LinkError::Refused(refusal));
+            }
             return Ok(TokenVerdict::Refused(format!(
                 "does not let the token publish the events of {} in a session named {session}. If its publish grant \
                  has a session such as \"pay-*\", pass --session-prefix pay-",
@@ -113,7 +128,10 @@ impl TokenProbe<'_> {
         let mut limitations = Vec::new();
         if !refused.is_empty() {
             let types = refused.join(", ");
-            limitations.push(format!("the token may not publish {types}, so such events will be lost"));
+            limitations.push(match foreign_refusal {
+                Some(refusal) => format!("events of type {types} will be lost, because they get {refusal}"),
+                None => format!("the token may not publish {types}, so such events will be lost"),
+            });
         }
         match link.open_websocket_with_hello(hello) {
             Ok(socket) => socket.close(self.command.timeout),

@@ -51,7 +51,8 @@ pub(super) fn run(
                 Ok(why) => (why.to_owned(), follower.retry.take()),
                 Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, follower.retry.take()),
                 Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(follower.is_checked) => {
-                    (format!("the relay refused the request: {refusal}"), refusal.retry_after)
+                    let retry = refusal.retry_after;
+                    (LinkError::Refused(refusal).to_string(), retry)
                 }
                 Err(Ok(error)) => return Err(error.into()),
                 Err(Err(error)) => return Err(error),
@@ -86,14 +87,29 @@ struct CursorFollower<'a, 'link> {
 }
 
 impl CursorFollower<'_, '_> {
+    /// Fails if the relay offers no cursors, or with the cause if its discovery document does not arrive.
+    fn require_cursors(&self) -> Result<(), Box<dyn Error>> {
+        if self.subscription.relay_offers_cursors()? {
+            return Ok(());
+        }
+
+        match self.subscription.link.get("/.well-known/aep") {
+            Err(LinkError::Refused(refusal)) if refusal.status == 404 => {}
+            Err(error) => return Err(error.into()),
+            // The relay may have just returned.
+            Ok(_) if self.subscription.relay_offers_cursors()? => return Ok(()),
+            Ok(_) => {}
+        }
+
+        Err("notify needs a relay that offers cursors; check --url, and that a proxy in front of the relay forwards \
+             /.well-known/aep"
+            .into())
+    }
+
     /// Connects, and reads until the relay ends the feed. Returns the reason.
     fn connect_and_read(&mut self) -> Result<&'static str, Box<dyn Error>> {
-        if !self.is_checked && !self.subscription.relay_offers_cursors()? {
-            return Err(
-                "notify needs a relay that offers cursors; check --url, and that a proxy in front of the relay \
-                        forwards /.well-known/aep"
-                    .into(),
-            );
+        if !self.is_checked {
+            self.require_cursors()?;
         }
         self.is_checked = true;
 

@@ -75,6 +75,15 @@ impl<'a> QuestionLister<'a> {
                 print_notice(&format!("questions that notify has missed are not reported, because {NO_ROUTE}"));
                 ListOutcome::NoRoute
             }
+            Err(LinkError::Refused(refusal))
+                if !refusal.is_from_relay() && matches!(refusal.status, 300..400 | 403) =>
+            {
+                print_notice(&format!(
+                    "questions that notify has missed are not reported, because the request for the open questions got \
+                     {refusal}"
+                ));
+                ListOutcome::NoRoute
+            }
             Err(error) => {
                 if self.failed_at.replace(Instant::now()).is_none() {
                     print_notice(&format!("cannot list the open questions: {error}; trying again later"));

@@ -14,6 +14,7 @@ use crate::client::http_client::percent_encode;
 use crate::client::interrupt;
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
+use crate::client::relay_response::PROXY_ADVICE;
 use crate::client::terminal_escaping::escape_unprintable;
 use crate::ops::config::{Config, EntrySelection, OperatorAction, OperatorCommand};
 use crate::server::request_reload;
@@ -105,11 +106,19 @@ fn reword_admin_error(error: Box<dyn Error>) -> Box<dyn Error> {
         Some(_) => return format!("{error}; {NEEDS_ADMIN_LISTENER}").into(),
     };
     let text = match (refusal.status, refusal.code.as_str(), value_at(&refusal.detail, 0)) {
-        (401, code, _) => format!("{code} (401); set the admin token with AEP_ADMIN_TOKEN or --admin-token-file"),
+        // The admin listener's 401 has a code.
+        (401, "", _) if refusal.detail.is_empty() => {
+            return format!("the request got status 401; {PROXY_ADVICE}").into();
+        }
+        (401, code, _) if refusal.is_from_relay() => {
+            format!("{code} (401); set the admin token with AEP_ADMIN_TOKEN or --admin-token-file")
+        }
         (403, "unauthorized", _) => "unauthorized (403); the admin listener is read-only because it has no token; \
              start the relay with AEP_ADMIN_TOKEN"
             .to_owned(),
-        (_, "", Some(parsed)) if parsed.kind == Kind::Object => format_response(parsed),
+        (409, "", Some(parsed)) if parsed.member("errors").or(parsed.member("needs_restart")).is_some() => {
+            format_response(parsed)
+        }
         _ => return error,
     };
     format!("the relay refused the request: {text}").into()

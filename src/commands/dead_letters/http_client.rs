@@ -1,5 +1,6 @@
 //! Accesses dead letters through a running relay's HTTP API.
 
+use std::cell::Cell;
 use std::error::Error;
 
 use super::{ActionResult, BulkAction, DeadLetterError, DeadLetterFilter, DeadLetterSource};
@@ -8,6 +9,9 @@ use crate::client::http_client::{
 };
 use crate::client::http_pipeline::{BufferedResponse, HttpPipeline};
 use crate::client::relay_access::RelayAccess;
+use crate::client::relay_response::{
+    PROXY_ADVICE, describe_foreign_error, describe_foreign_success, is_relay_success, relay_error_code,
+};
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
 use crate::ops::https_client_tls;
@@ -24,6 +28,8 @@ pub(super) struct DeadLetterClient {
     /// `None` for a relay on this machine whose certificate is not checked.
     pipeline: Option<HttpPipeline>,
     authorization: Option<String>,
+    /// Whether the server has returned a list of dead letters, which shows that it is a relay.
+    has_listed: Cell<bool>,
 }
 
 impl DeadLetterClient {
@@ -48,37 +54,76 @@ impl DeadLetterClient {
             http: HttpClient::new(access.url.clone(), https_client_tls::tls_config_with_roots(&roots)),
             pipeline: Some(HttpPipeline::new(access.url, roots, authorization.clone())),
             authorization,
+            has_listed: Cell::new(false),
         }
     }
 
-    /// Sends a request for `target` below `/aep/api/dlq`, and returns the response body.
-    fn send(&self, method: &str, target: &str) -> Result<Vec<u8>, Box<dyn Error>> {
-        let url = self.http.url();
-        let target = format!("{API_PATH}{target}");
-        let unreachable = |error| describe_transport_error(url, &error);
-        let sent = self.http.send(RelayRequest::new(method, &target), self.authorization.as_deref());
-        let mut response = sent.map_err(|error| match error {
+    /// Sends a request. Returns the response, whatever its status.
+    fn send(&self, request: RelayRequest<'_>) -> Result<BufferedResponse, Box<dyn Error>> {
+        let unreachable = |error| describe_transport_error(self.http.url(), &error);
+        let mut response = self.http.send(request, self.authorization.as_deref()).map_err(|error| match error {
             HttpSendError::Invalid(error) => error.to_string(),
             HttpSendError::Transport(error) => unreachable(error),
         })?;
         let body = response.body_mut().with_config().limit(u64::MAX).read_to_vec().map_err(unreachable)?;
-        self.accepted_body(response.map(|_| body))
+        Ok(response.map(|_| body))
     }
 
-    /// Returns the body of a successful response, or else the relay's error.
-    fn accepted_body(&self, response: BufferedResponse) -> Result<Vec<u8>, Box<dyn Error>> {
+    /// Redrives or deletes one dead letter. `target` is below `/aep/api/dlq`.
+    fn change_dead_letter(&self, method: &str, target: &str) -> ActionResult {
+        let target = format!("{API_PATH}{target}");
+        let request = RelayRequest::new(method, &target);
+        self.check_response(&request, &self.send(request)?)?;
+
+        // Any server can send a bare 202 or 204, but only a relay has a list. A token may lack the right to read it.
+        let target = format!("{API_PATH}?limit=1");
+        let request = RelayRequest::new("GET", &target);
+        if !self.has_listed.get()
+            && let Ok(response) = self.send(request)
+            && response.status().is_success()
+        {
+            self.check_response(&request, &response)?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless `response` is the relay's successful response to `request`.
+    fn check_response(&self, request: &RelayRequest<'_>, response: &BufferedResponse) -> ActionResult {
         let url = self.http.url();
         let status = response.status();
-        let body = response.into_body();
-        if status.is_success() {
-            return Ok(body);
+        let body = String::from_utf8_lossy(response.body());
+
+        let is_confirmed = match request.method {
+            "POST" => status == 202,
+            "DELETE" => status == 204,
+            _ => is_relay_success(request, status.as_u16(), &body),
+        };
+        if status.is_success() && is_confirmed {
+            return Ok(());
         }
-        let refusal = String::from_utf8_lossy(&body);
-        let message = value_at(&refusal, 0).and_then(|refusal| refusal.member("error")?.member("message")?.string());
-        // Errors from the gateway, such as 401, have another format.
-        let why = message.unwrap_or_else(|| (&*refusal).into());
-        let message = format!("the relay at {url} returned status {status}: {why}");
+        if status.is_success() {
+            return Err(describe_foreign_success(url, request, response, Some(&body)).into());
+        }
+
+        let message = match relay_error_message(&body) {
+            Some(why) => format!("the relay at {url} returned status {status}: {why}"),
+            None => {
+                let content = describe_foreign_error(response, &body);
+                let separator = if content.is_empty() { "" } else { ": " };
+                format!("{url} returned status {status}{separator}{content:.500}; {PROXY_ADVICE}")
+            }
+        };
         Err(if matches!(status.as_u16(), 404 | 409) { DeadLetterError(message).into() } else { message.into() })
+    }
+}
+
+/// Returns the message in the body of a relay's error response, or `None` for any other body.
+fn relay_error_message(body: &str) -> Option<String> {
+    let root = value_at(body, 0)?;
+    match root.member("error").filter(|error| error.member("retryable").is_some()) {
+        Some(error) => Some(error.member("message")?.string()?.into_owned()),
+        // Errors from the gateway, such as 401, have another format.
+        None => relay_error_code(root).map(|_| body.to_owned()),
     }
 }
 
@@ -95,15 +140,22 @@ impl DeadLetterSource for DeadLetterClient {
         let parameter = |name, value: Option<&str>| value.map(|value| format!("&{name}={}", percent_encode(value)));
         let tenant = parameter("tenant_id", filter.tenant).unwrap_or_default();
         let session = parameter("session_id", filter.session).unwrap_or_default();
-        self.send("GET", &format!("?limit={limit}&after={}{tenant}{session}", percent_encode(after)))
+        let target = format!("{API_PATH}?limit={limit}&after={}{tenant}{session}", percent_encode(after));
+
+        let request = RelayRequest::new("GET", &target);
+        let response = self.send(request)?;
+        self.check_response(&request, &response)?;
+
+        self.has_listed.set(true);
+        Ok(response.into_body())
     }
 
     fn redrive(&self, id: &str, to_all: bool) -> Result<(), Box<dyn Error>> {
-        self.send("POST", &format!("/{id}{}", redrive_suffix(to_all))).map(|_| ())
+        self.change_dead_letter("POST", &format!("/{id}{}", redrive_suffix(to_all)))
     }
 
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>> {
-        self.send("DELETE", &format!("/{id}")).map(|_| ())
+        self.change_dead_letter("DELETE", &format!("/{id}"))
     }
 
     fn apply_to_batch(&mut self, action: BulkAction, ids: &[String]) -> Vec<ActionResult> {
@@ -114,8 +166,12 @@ impl DeadLetterSource for DeadLetterClient {
         };
 
         // Both actions remove the dead letter, so a repeated request has no effect.
-        let responses = pipeline.send_some(method, ids.iter().map(|id| format!("{API_PATH}/{id}{suffix}")));
-        responses.into_iter().map(|response| self.accepted_body(response).map(drop)).collect()
+        let targets = ids.iter().map(|id| format!("{API_PATH}/{id}{suffix}"));
+        let responses = pipeline.send_some(method, targets.clone());
+
+        let check =
+            |(response, target): (_, String)| self.check_response(&RelayRequest::new(method, &target), response);
+        responses.iter().zip(targets).map(check).collect()
     }
 
     fn lost_results(&self) -> usize {
