@@ -19,6 +19,8 @@ mod dismiss;
 mod erase;
 #[cfg(feature = "client")]
 mod generate;
+#[cfg(feature = "client")]
+mod hook_request_check;
 mod jwt;
 mod migrate;
 #[cfg(feature = "client")]

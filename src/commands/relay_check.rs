@@ -20,7 +20,8 @@ use crate::client::http_client::percent_encode;
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
 use crate::client::terminal_escaping::escape_unprintable;
-use crate::wire::json::{ObjectWriter, value_at};
+use crate::commands::hook_request_check;
+use crate::wire::json::ObjectWriter;
 
 const SESSION: &str = "aep-relay-check";
 const FILTER: &str = r#"{"session":"aep-relay-check"}"#;
@@ -55,6 +56,11 @@ pub(super) fn run(
         );
     }
 
+    // After a failed step, more requests would only repeat its error, and could take as long.
+    if check.steps.iter().all(|step| step.error.is_none()) {
+        hook_request_check::warn_about_blocked_requests(link, &build_test_event(0).1);
+    }
+
     Ok(status)
 }
 
@@ -71,12 +77,7 @@ struct CheckRun {
 impl CheckRun {
     /// Runs the steps, stopping at the first failure.
     fn run_steps(&mut self, link: &RelayLink) -> Result<(), LinkError> {
-        self.run_timed_step("discovery", || {
-            let discovery = link.get("/.well-known/aep")?;
-            value_at(&discovery, 0).map(|_| ()).ok_or_else(|| {
-                failed_check_error("the response is not JSON; check that the URL points to an AEP relay")
-            })
-        })?;
+        self.run_timed_step("discovery", || link.get("/.well-known/aep"))?;
 
         // Using the time as seq places this check's events after those of earlier checks.
         let seq = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
@@ -182,11 +183,17 @@ fn open_feed(link: &RelayLink, seq: u64) -> Result<Feed, LinkError> {
 
 /// Publishes a test event and returns its id.
 fn publish_test_event(link: &RelayLink, seq: u64) -> Result<String, LinkError> {
+    let (id, event) = build_test_event(seq);
+    link.publish(&event, "application/json").map(|_| id)
+}
+
+/// Returns a new test event's id and JSON.
+fn build_test_event(seq: u64) -> (String, Vec<u8>) {
     let (id, mut event) = event_builder::begin_event("x.aep-relay.check.canary", "aep-relay");
     event.string("session", SESSION);
     event.number("seq", seq);
     event.string("severity", "debug");
-    link.publish(&event.finish(), "application/json").map(|_| id)
+    (id, event.finish())
 }
 
 fn wait_for_event(feed: &mut Feed, id: &str) -> Result<(), LinkError> {
