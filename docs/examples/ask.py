@@ -51,7 +51,7 @@ class Connection:
                 return duplex
             except (OSError, TransportError) as error:
                 if isinstance(error, TransportError) and error.status in (401, 403, 404):
-                    sys.exit(f"check AEP_URL and AEP_TOKEN: {error}")
+                    sys.exit(f"check AEP_URL, AEP_TOKEN and any proxy: {error}")
                 print(f"retrying: {error}", file=sys.stderr)
                 time.sleep(1)
 

@@ -55,13 +55,13 @@ def follow(cursor: str) -> Iterator[Message]:
         try:
             with urlopen(request, timeout=SILENCE_SECONDS) as stream:
                 if stream.headers.get_content_type() != "text/event-stream":
-                    sys.exit(f"{RELAY} sent no event stream; check AEP_URL")
+                    raise ConnectionError(f"{RELAY} sent no event stream; check AEP_URL and any proxy")
                 for message in parse(stream):
                     yield message
                     cursor = message.get("id", cursor)
         except (OSError, HTTPException) as error:
             if isinstance(error, HTTPError) and error.code in (400, 401, 403, 404):
-                sys.exit(f"the relay refused the stream: {error.read().decode()}")
+                sys.exit(f"the relay or a proxy refused the stream: {error}: {error.read(500)!r}")
             print(f"retrying: {error}", file=sys.stderr)
         time.sleep(random.uniform(0.5, 1.5))
 

@@ -101,7 +101,11 @@ def send(*events: Event) -> Event:
     # Up to 4 MiB can still be in the kernel's buffer. Allow 32 KiB/s for that.
     timeout = SILENCE_SECONDS + min(len(body), 4 << 20) / (32 << 10)
     with urlopen(request, timeout=timeout) as response:
-        outcome: Event = json.load(response)
+        reply = response.read()
+    # A proxy or a sign-in page can answer 200 too.
+    if not (reply.startswith(b"{") and b'"accepted"' in reply):
+        raise ConnectionError(f"status {response.status} did not come from a relay")
+    outcome: Event = json.loads(reply)
     for failure in outcome["errors"]:
         failure["event_index"] -= len(batch)  # Make it an index into `events`.
     return outcome
@@ -116,7 +120,7 @@ def post(*events: Event) -> None:
             # Above 64 MiB, the relay closes the connection before its 413 is read.
             is_huge = len(json.dumps(events)) > 64 << 20
             if is_huge or (isinstance(error, HTTPError) and error.code == 413):
-                raise Rejected("the events are too large for the relay") from error
+                raise Rejected("the events are too large for the server") from error
             check(error)
             time.sleep(0.25)
             continue
@@ -133,7 +137,7 @@ def post(*events: Event) -> None:
 def check(error: Exception) -> None:
     """Report a network error, and stop the worker if retrying cannot help."""
     if isinstance(error, HTTPError) and error.code in (400, 401, 403, 404, 410):
-        sys.exit(f"the relay refused the worker: {error.read().decode()}")
+        sys.exit(f"the relay or a proxy refused: {error}: {error.read(500)!r}")
     print(f"retrying: {error}", file=sys.stderr)
 
 
@@ -190,6 +194,8 @@ def listen() -> None:
     if has_connected.is_set():  # Tell the relay that this process has not restarted.
         url += "&resume=" + ",".join(map(str, held.copy()))
     with urlopen(Request(url, headers=HEADERS), timeout=SILENCE_SECONDS) as stream:
+        if stream.headers.get_content_type() != "text/event-stream":
+            raise ConnectionError("got no event stream; check AEP_URL and any proxy")
         has_connected.set()
         post(envelope("subscription.requested", SUBSCRIPTION))  # Safe to repeat.
         for line in stream:
