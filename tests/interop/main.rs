@@ -30,6 +30,8 @@ mod firefox;
 #[cfg(feature = "client")]
 mod hooks;
 mod hung_core;
+#[cfg(feature = "client")]
+mod impostors;
 #[cfg(all(feature = "client", feature = "cluster"))]
 mod kubernetes;
 #[cfg(all(feature = "client", feature = "load-generator"))]
