@@ -70,7 +70,7 @@ pub(super) fn next_position(link: &RelayLink, session: &str) -> Result<EventPosi
             Some(last) => EventPosition::read(last),
             None => last_replayed_position(link, session)?,
         },
-        Err(LinkError::Refused(refusal)) if matches!(refusal.status, 404 | 405) => {
+        Err(LinkError::Refused(refusal)) if matches!(refusal.status, 404 | 405) || refusal.is_foreign_success() => {
             last_replayed_position(link, session)?
         }
         Err(error) => return Err(error),

@@ -122,7 +122,8 @@ impl TailRun<'_, '_> {
                         continue;
                     }
                     Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(self.was_connected) => {
-                        (format!("the relay refused the request: {refusal}"), refusal.retry_after)
+                        let retry = refusal.retry_after;
+                        (LinkError::Refused(refusal).to_string(), retry)
                     }
                     Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, None),
                     Err(Ok(error)) => return Err(error.into()),

@@ -88,6 +88,17 @@ fn no_command_blames_the_relay_or_the_token_for_another_servers_refusal() {
 }
 
 #[test]
+fn waiting_commands_do_not_blame_the_relay_for_a_proxys_502() {
+    let scene = Scene::new();
+    let impostor = Impostor { status: 502, ..FIREWALL_403 };
+    scene.intercept_all(impostor);
+
+    for line in RETRYING {
+        impostor.assert_is_named_in(&scene.start(line, &event("s", 0).build()).wait_for_output("trying again"));
+    }
+}
+
+#[test]
 #[ignore = "needs caddy"]
 fn caddy_without_a_matching_site_is_an_outage() {
     let scene = Scene::new();
@@ -144,6 +155,9 @@ fn commands_work_if_a_proxy_answers_200_for_the_optional_routes() {
         for line in ["tail --no-follow", "tail --no-follow --last=1"] {
             assert_eq!(scene.start(line, "").expect_exit(0).trim_end(), event);
         }
+
+        let next = scene.start("pub --type=run.started --session=s", "").expect_exit(0);
+        assert!(next.contains(r#""seq":1"#), "{next}");
 
         scene.intercept(*impostor, |request| {
             request.starts_with("GET /history") || request.starts_with("GET /questions")
