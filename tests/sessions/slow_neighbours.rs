@@ -1,15 +1,18 @@
-//! The slow readers of a large event delay neither its fast readers nor another tenant (protocol §3).
+//! The slow readers of a large event delay neither its fast readers nor another tenant, and cause no dead letters
+//! (protocol §3).
 
+use std::collections::HashSet;
 use std::io::Read;
 use std::slice::from_ref;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
 use crate::harness::{
-    EVENTS, Server, Stream, ack_event, at_least_once_subscription, new_event, to_ndjson, with_json_member,
+    EVENTS, Server, Stream, StreamMessage, ack_event, at_least_once_subscription, new_event, to_ndjson,
+    with_json_member,
 };
 use crate::support::{Http, request_bytes};
 
@@ -51,33 +54,39 @@ fn open_slow_streams(server: &Server, filter: &Value, count: usize, per_core_max
 
 /// Runs `act` while `streams` are read slowly. It must finish before any of them nears the end of the large event.
 fn finish_ahead_of_slow_streams(streams: &[Http], act: impl FnOnce()) {
+    for bytes in read_slowly_during(streams, READ_BYTES, act) {
+        assert!(bytes < EVENT_BYTES * 3 / 4, "others waited until a slow stream had read {bytes} bytes");
+    }
+}
+
+/// Runs `act` while each stream reads `read_bytes` per interval. Returns each stream's total.
+fn read_slowly_during(streams: &[Http], read_bytes: usize, act: impl FnOnce()) -> Vec<usize> {
     thread::scope(|scope| {
         let start_reading = |stream| {
             let (stop, stopped) = mpsc::channel();
-            (stop, scope.spawn(move || read_slowly(stream, &stopped)))
+            (stop, scope.spawn(move || read_slowly(stream, read_bytes, &stopped)))
         };
         let (stops, readers): (Vec<_>, Vec<_>) = streams.iter().map(start_reading).unzip();
 
         act();
         drop(stops);
 
-        for reader in readers {
-            let bytes = reader.join().unwrap();
-            assert!(bytes < EVENT_BYTES * 3 / 4, "others waited until a slow stream had read {bytes} bytes");
-        }
-    });
+        readers.into_iter().map(|reader| reader.join().unwrap()).collect()
+    })
 }
 
 /// Reads until the sender of `stopped` is dropped. Returns the number of bytes.
-fn read_slowly(stream: &Http, stopped: &mpsc::Receiver<()>) -> usize {
+fn read_slowly(stream: &Http, read_bytes: usize, stopped: &mpsc::Receiver<()>) -> usize {
     stream.stream().set_read_timeout(Some(READ_INTERVAL)).unwrap();
 
-    let mut received = Vec::new();
+    let mut total = 0;
     while stopped.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        let mut received = Vec::new();
         // The read times out while the session waits for its turn.
-        _ = stream.stream().take(READ_BYTES as u64).read_to_end(&mut received);
+        _ = stream.stream().take(read_bytes as u64).read_to_end(&mut received);
+        total += received.len();
     }
-    received.len()
+    total
 }
 
 fn task_of_size(bytes: usize) -> Value {
@@ -133,19 +142,109 @@ fn ten_slow_streams_delay_neither_six_fast_ones_nor_another_tenant() {
     });
 }
 
-#[test]
-#[ignore = "slow"]
-fn another_tenants_tasks_pass_sessions_that_must_take_turns() {
-    // The write queues have memory for half of the copies.
+/// Returns a relay with slow streams for `types`. Its write queues have memory for half of a large event's copies.
+fn start_with_streams_that_take_turns(types: &str) -> (Server, Vec<Http>) {
     let server = Server::start(|options| {
         options.env("AEP_CORES", 1).env("AEP_MAX_BODY", "2MiB");
         options.env("AEP_BACKLOG_BYTES", "4MiB").env("AEP_DELIVERY_BYTES", "16MiB");
     });
-    let slow = open_slow_streams(&server, &json!({"types": "task.*"}), 20, 20);
+    let slow = open_slow_streams(&server, &json!({"types": types}), 20, 20);
+    (server, slow)
+}
+
+#[test]
+#[ignore = "slow"]
+fn another_tenants_tasks_pass_sessions_that_must_take_turns() {
+    let (server, slow) = start_with_streams_that_take_turns("task.*");
     let mut worker = open_other_tenants_worker(&server);
 
     finish_ahead_of_slow_streams(&slow, || {
         server.post_from_publisher_session(&[task_of_size(EVENT_BYTES)]);
         run_other_tenants_tasks(&server, &mut worker);
     });
+}
+
+#[test]
+#[ignore = "slow"]
+fn workers_with_one_source_post_progress_results_and_acks_while_one_result_waits() {
+    let (server, slow) = start_with_streams_that_take_turns("context.*");
+    let mut worker = Stream::open_for_new_session(&server, "worker");
+    let queue = json!({"types": "task.submitted", "delivery_mode": "at_least_once", "prefetch": 2});
+    server.subscribe("worker", &mut worker, queue);
+
+    let tasks = [10, 10].map(task_of_size);
+    server.post_from_publisher_session(&tasks);
+    worker.expect_tasks(&tasks);
+
+    finish_ahead_of_slow_streams(&slow, || {
+        let result = new_event("context.updated", json!("x".repeat(EVENT_BYTES)));
+        server.post_expecting_accepted("worker", &[result, ack_event(&tasks[0])]);
+
+        let [progress, result] = ["task.progress", "task.completed"].map(|kind| {
+            let event = new_event(kind, json!({"text": "x".repeat(600_000)}));
+            with_json_member(event, "causation_id", tasks[1]["id"].clone())
+        });
+        server.post_expecting_accepted("worker", &[progress, result, ack_event(&tasks[1])]);
+    });
+    assert_eq!((server.fetch_stats_counter("acknowledged"), server.metric_sum("session_retries", "")), (2, 0));
+}
+
+/// Acknowledges the `context.*` events of the session `worker`, until `count` have arrived or become dead letters.
+fn acknowledge_context_events(server: &Server, worker: &mut Stream, count: usize) {
+    let mut finished = HashSet::new();
+    let mut heartbeats = 0;
+    while finished.len() < count {
+        let StreamMessage::Event { data, .. } = worker.next_message().expect("an open stream") else {
+            heartbeats += 1;
+            assert!(heartbeats < 12, "only {} events arrived", finished.len());
+            continue;
+        };
+        let event: Value = serde_json::from_str(&data).unwrap();
+        let kind = event["type"].as_str().unwrap();
+
+        if kind.starts_with("context.") {
+            server.post_expecting_accepted("worker", &[ack_event(&event)]);
+            finished.insert(event["id"].to_string());
+        } else if kind == "event.dead_lettered" {
+            finished.insert(event["payload"]["original_event_id"].to_string());
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn expiring_events_that_rotate_through_types_reach_a_fast_worker_beside_slow_streams() {
+    const COUNT: usize = 26;
+    const LIFETIME: Duration = Duration::from_secs(13);
+    const TYPES: [&str; 7] = [
+        "context.updated",
+        "context.invalidated",
+        "context.retrieval.started",
+        "context.retrieval.completed",
+        "context.retrieval.failed",
+        "context.snapshot.requested",
+        "context.snapshot.ready",
+    ];
+
+    let server = Server::start(|options| _ = options.env("AEP_MEMORY", "768MiB").env("AEP_CORES", 2));
+    let slow = open_slow_streams(&server, &json!({"types": "context.*"}), 24, 24);
+    let mut worker = Stream::open_for_new_session(&server, "worker");
+    server.subscribe("worker", &mut worker, with_json_member(at_least_once_subscription(), "types", "context.*"));
+
+    let publish = || {
+        for kind in TYPES.into_iter().cycle().take(COUNT) {
+            let event = new_event(kind, json!("x".repeat(1_000_000)));
+            let expires_at = humantime::format_rfc3339_millis(SystemTime::now() + LIFETIME).to_string();
+            server.post_from_publisher_session(&[with_json_member(event, "expires_at", expires_at)]);
+        }
+    };
+
+    // The slow streams read 400 kB per second.
+    read_slowly_during(&slow, 40_000, || {
+        thread::scope(|scope| {
+            scope.spawn(publish);
+            acknowledge_context_events(&server, &mut worker, COUNT);
+        });
+    });
+    assert_eq!(server.fetch_stats_counter("deadLettered"), 0);
 }

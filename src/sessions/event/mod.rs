@@ -18,6 +18,7 @@ pub use delivery_stamp::DeliveryStamp;
 pub use parse::{EventReader, LineError};
 pub use types::TypeRule;
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -103,6 +104,8 @@ pub struct SessionEvent {
     expires_at: Option<i64>,
     /// How long backpressure kept the event in its POST, in milliseconds.
     intake_delay_ms: AtomicU32,
+    /// The hash of the name of the session that posted it, if it counts for its publisher (`waiting_events.rs`).
+    publisher_session: OnceLock<u32>,
     /// Boxed because it is rare.
     retry: Option<Box<RetryPolicy>>,
     /// The publisher asked for tracked delivery, and no core has found a tracked subscription for it yet.
@@ -168,6 +171,14 @@ impl SessionEvent {
         self.intake_delay_ms.store(u32::try_from(delay_ms).unwrap_or(u32::MAX), Ordering::Relaxed);
     }
 
+    pub(super) fn publisher_session(&self) -> Option<u32> {
+        self.publisher_session.get().copied()
+    }
+
+    pub(super) fn set_publisher_session(&self, name_hash: u32) {
+        _ = self.publisher_session.set(name_hash);
+    }
+
     /// Returns `delivery.retry`.
     #[must_use]
     pub fn retry(&self) -> Option<RetryPolicy> {
@@ -197,6 +208,7 @@ impl SessionEvent {
         Self {
             text: self.text.clone(),
             intake_delay_ms: self.intake_delay_ms.load(Ordering::Relaxed).into(),
+            publisher_session: self.publisher_session.clone(),
             retry: self.retry.clone(),
             lacks_subscriber: AtomicBool::new(false),
             receipt: TrackingReceipt::default(),

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashSet;
+use std::sync::OnceLock;
 
 use super::delivery_stamp::DeliveryStampRanges;
 use super::receipt::TrackingReceipt;
@@ -207,6 +208,7 @@ fn parse_event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Resu
         splice,
         expires_at,
         intake_delay_ms: 0.into(),
+        publisher_session: OnceLock::new(),
         retry,
         lacks_subscriber: wants_tracking.into(),
         sets_ack_timeout,

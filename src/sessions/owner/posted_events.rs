@@ -90,6 +90,13 @@ impl SessionOwner {
             session.last_traffic = at.now;
         }
 
+        // Holding a worker's result would also hold the ack that follows it, while the lease runs out.
+        let is_worker = !session.deliveries.is_empty() || !session.deliveries.queues().is_empty();
+        if !is_worker {
+            let events = part.events.iter().map(|(_, event)| &**event);
+            self.state.shared.waiting_events.record_publisher(&session.name, events);
+        }
+
         let tenant = session.tenant.clone();
         let origin = Origin { session: Some(of), tenant: tenant.clone(), is_logged: true };
         let mut may_batch = true;

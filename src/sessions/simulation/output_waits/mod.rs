@@ -1,5 +1,7 @@
 //! Events that expire or leave the log while their session waits for an output turn (protocol §3).
 
+mod held_posts;
+
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -145,19 +147,34 @@ impl Scenario {
     }
 
     /// Completes an event's envelope and posts it. Returns its id.
-    fn post(&mut self, session: &str, mut event: Value) -> String {
-        self.posts += 1;
-        let id = format!("e{}", self.posts);
-        event["id"] = json!(id);
-        event["aep_version"] = json!("0.1");
-        event["source"] = json!("test");
-        event["created_at"] = json!(format_rfc3339(WALL_MS));
+    fn post(&mut self, session: &str, event: Value) -> String {
+        self.post_batch(session, vec![event]).remove(0)
+    }
+
+    /// Completes the events' envelopes and posts them on a new connection. Returns their ids.
+    fn post_batch(&mut self, session: &str, events: Vec<Value>) -> Vec<String> {
+        let mut ids = Vec::new();
+        let mut lines = Vec::new();
+        for mut event in events {
+            self.posts += 1;
+            let id = format!("e{}", self.posts);
+            event["id"] = json!(id);
+            event["aep_version"] = json!("0.1");
+            event["source"] = json!(event["source"].as_str().unwrap_or("test"));
+            event["created_at"] = json!(format_rfc3339(WALL_MS));
+            ids.push(id);
+            lines.push(event.to_string());
+        }
 
         let line = format!("POST /aep/events?session_id={session}");
-        let body = [event.to_string().into_bytes()];
+        let body = [lines.join("\n").into_bytes()];
         self.machine.connect(0, SimRequest::with_body(&line, "Content-Type: application/x-ndjson\r\n", body));
         self.run();
-        id
+        ids
+    }
+
+    fn has_held_post(&self) -> bool {
+        !self.machine.protocol(0).intake.is_idle()
     }
 
     fn subscribe(&mut self, payload: &Value) {
@@ -244,14 +261,13 @@ fn backpressure_holds_only_the_posts_that_add_to_the_waiting_events() {
     scenario.post("other&tenant_id=blue", json!({"type": "session.opened", "payload": {}}));
     scenario.fill_output_window();
     let mut events = scenario.publish(&[HEAVY_BYTES]);
-    let has_held_post = |scenario: &Scenario| !scenario.machine.protocol(0).intake.is_idle();
 
     scenario.post("local", json!({"type": "task.submitted", "payload": "x".repeat(LARGE)}));
     scenario.post("other&tenant_id=blue", json!({"type": scenario.kind, "payload": "x".repeat(LARGE)}));
-    assert!(!has_held_post(&scenario));
+    assert!(!scenario.has_held_post());
 
     events.extend(scenario.publish(&[LARGE]));
-    assert!(has_held_post(&scenario));
+    assert!(scenario.has_held_post());
 
     scenario.end_wait();
     scenario.assert_received(&events);
