@@ -24,7 +24,7 @@ const PART_BYTES_MAX: usize = 64 << 10;
 /// Maximum headers of a response. More end the pipelining.
 const HEADERS_MAX: usize = 128;
 /// How long the relay may be silent. Each request changes data, and may have to wait for a disk.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause before a throttled request is repeated.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
 

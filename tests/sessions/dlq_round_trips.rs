@@ -208,3 +208,24 @@ fn bulk_commands_wait_more_than_ten_seconds_for_a_response() {
         }
     });
 }
+
+#[test]
+#[ignore = "slow"]
+fn single_requests_wait_more_than_ten_seconds_for_a_response() {
+    let server = Server::start(|options| _ = options.token("sesame"));
+    create_dead_letters(&server, 2);
+    let listed = server.get("/aep/api/dlq").json();
+    let id = |index: usize| listed["records"][index]["id"].as_str().unwrap();
+
+    let proxy = start_stalling_proxy(&server, "HTTP/1.1 2");
+    let url = &format!("--url=http://{}", proxy.address);
+    std::thread::scope(|scope| {
+        for arguments in [["redrive", id(0)], ["drop", id(1)], ["redrive", "--session=other"]] {
+            scope.spawn(move || {
+                expect_success(Options::default().token("sesame").build_command().arg("dlq").args(arguments).arg(url))
+            });
+        }
+    });
+
+    assert_eq!(server.fetch_stats_counter("pending"), 1);
+}

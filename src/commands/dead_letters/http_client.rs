@@ -7,7 +7,7 @@ use super::{ActionResult, BulkAction, DeadLetterError, DeadLetterFilter, DeadLet
 use crate::client::http_client::{
     HttpClient, HttpSendError, RelayRequest, percent_encode, tls_config_for_local_store_owner,
 };
-use crate::client::http_pipeline::{BufferedResponse, HttpPipeline};
+use crate::client::http_pipeline::{BufferedResponse, HttpPipeline, RESPONSE_TIMEOUT};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_response::{
     PROXY_ADVICE, describe_foreign_error, describe_foreign_success, is_relay_success, relay_error_code,
@@ -60,6 +60,7 @@ impl DeadLetterClient {
 
     /// Sends a request. Returns the response, whatever its status.
     fn send(&self, request: RelayRequest<'_>) -> Result<BufferedResponse, Box<dyn Error>> {
+        let request = RelayRequest { read_timeout: RESPONSE_TIMEOUT, ..request };
         let unreachable = |error| describe_transport_error(self.http.url(), &error);
         let mut response = self.http.send(request, self.authorization.as_deref()).map_err(|error| match error {
             HttpSendError::Invalid(error) => error.to_string(),
