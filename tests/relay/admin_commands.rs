@@ -250,6 +250,7 @@ fn top_shows_lagging_consumers_and_every_list_that_fits_the_terminal() {
         let screen = first_screen_of_top(&watched, height);
         assert!(screen[0].starts_with("serving"), "{screen:#?}");
         assert!(rows_under(&screen, "largest")[0].starts_with(&id), "{screen:#?}");
+        assert!(screen.iter().any(|line| line.contains("LAG") && line.contains("AGENT")), "{screen:#?}");
     }
 
     let _more = stall_consumers(&watched, "more", 9, || lagging().len() == 10);

@@ -78,6 +78,24 @@ pub(super) const TOP_SLOW: EntryList<8> = EntryList(
     ["id", "client", "principal", "dropped", "state", "at", "kind", "agent"],
 );
 
+pub(super) const TOP_QUEUES: EntryList<11> = EntryList(
+    "connections",
+    ["ID", "CLIENT", "QUEUED", "LAG", "PRINCIPAL", "AGENT", "KIND", "AGE", "IN", "OUT", "ADDRESS"],
+    [
+        "id",
+        "client",
+        "queue_bytes",
+        "lag_ms",
+        "principal",
+        "agent",
+        "kind",
+        "age_s",
+        "bytes_in",
+        "bytes_out",
+        "address",
+    ],
+);
+
 pub(super) const TOP_CONNECTIONS: EntryList<11> = EntryList(
     "connections",
     ["ID", "CLIENT", "PRINCIPAL", "KIND", "AGE", "IN", "OUT", "QUEUED", "LAG", "AGENT", "ADDRESS"],

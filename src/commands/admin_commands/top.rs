@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use rustix::termios::tcgetwinsize;
 
-use super::entry_lists::{EntryList, TOP_CONNECTIONS, TOP_SLOW, format_cell, format_number_with_unit};
+use super::entry_lists::{EntryList, TOP_CONNECTIONS, TOP_QUEUES, TOP_SLOW, format_cell, format_number_with_unit};
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::event_output::OutputFormat;
 use crate::client::interrupt;
@@ -102,7 +102,7 @@ fn fit_to_height<'a>(summary: &'a str, lists: &'a [String], height: usize) -> Ve
 fn render_lists(link: &RelayLink) -> Vec<String> {
     let slow = render_list(link, &TOP_SLOW, "/slow?limit=3", "slow consumers, latest first");
     let senders = render_list(link, &TOP_CONNECTIONS, "/connections?sort=in&limit=3", "most input since connecting");
-    let queues = render_list(link, &TOP_CONNECTIONS, "/connections?sort=queue&limit=10", "largest queues")
+    let queues = render_list(link, &TOP_QUEUES, "/connections?sort=queue&limit=10", "largest queues")
         .unwrap_or_else(|| "no connection has queued data".to_owned());
 
     [Some(queues), slow, senders, heaviest_principals_line(link)].into_iter().flatten().collect()
