@@ -199,12 +199,6 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
         {
             return None;
         }
-        // Qwen Code's `PermissionRequest` has already reported this question.
-        "Notification"
-            if is_qwen && input.identifier_member("notification_type").as_deref() == Some("permission_prompt") =>
-        {
-            return None;
-        }
         "SessionStart" => {
             data.data.raw("client", format!(r#"{{"name":"{}"}}"#, input.agent.name()).as_bytes());
             data.copy_keyword_member("trigger", "source");

@@ -46,8 +46,9 @@ pub(super) fn choose_question_route(
 ) -> QuestionRoute {
     let agent = AgentProcess::find(input);
     let is_scripted = agent.as_ref().is_some_and(|agent| {
-        // Without the flag, `claude -p` follows the rules of its terminal, so that a key can end the wait.
-        agent.is_non_interactive(input) || (command.is_interactive_only && agent.is_claude_print_mode(input))
+        // Without the flag, these follow the rules of their terminal, so that a key can end the wait.
+        let is_one_shot = || agent.is_claude_print_mode(input) || agent.is_qwen_one_shot(input);
+        agent.is_non_interactive(input) || (command.is_interactive_only && is_one_shot())
     });
     let interactive = if is_scripted { None } else { agent };
     let mut terminals =

@@ -5,6 +5,7 @@
 
 mod broken_installation;
 mod distant_relay;
+mod qwen_code;
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -76,7 +77,7 @@ fn check_qwen_code_approval() {
     let unattended = "attention.requested attention.timeout";
     agent.next_event_of_type("run.finished");
     agent.expect_event_types(&format!(
-        "session.started run.started tool.requested {answered} tool.completed tool.requested {answered} \
+        "session.started run.started tool.requested {answered} tool.completed tool.requested {answered} tool.denied \
          tool.requested {unattended} tool.completed run.finished"
     ));
     assert!(!agent.project.join(FILES[1]).exists());

@@ -107,6 +107,27 @@ fn recorded_gemini_cli_payloads_get_cause_links_although_they_have_no_call_ids()
 }
 
 #[test]
+fn a_question_of_qwen_code_names_only_a_call_that_its_own_agent_has_announced() {
+    // Version 0.24 has not announced the call yet, but a subagent may be running the same command.
+    for (announcer, is_own_call) in [("", true), ("helper", false)] {
+        let setup = HookFixture::new("qwen-code");
+        let mut request = permission_request_input("ls");
+        request["prompt_id"] = "turn".into();
+        let mut call = request.clone();
+        call["hook_event_name"] = "PreToolUse".into();
+        call["agent_id"] = announcer.into();
+        setup.run_hook(&call, &[]);
+
+        let (waiting, question) = setup.ask_question(&request, &[]);
+        setup.answer_expecting_accepted(&question, &json!({"option": "deny"}));
+        waiting.wait_for_json_output();
+
+        assert_eq!(question["cause"] == setup.published_events()[0]["id"], is_own_call);
+        assert_eq!(setup.event_types().last().unwrap() == "tool.denied", is_own_call);
+    }
+}
+
+#[test]
 fn qwen_code_offers_no_answer_for_a_subscription_or_a_video() {
     let setup = HookFixture::new("qwen-code");
     for tool in ["subscribe_mcp_event", "video_gen"] {

@@ -6,7 +6,7 @@
 mod table;
 
 use std::path::{Path, PathBuf};
-use std::{env, fs, iter};
+use std::{env, fs, iter, slice};
 
 use serde::{Deserialize, Serialize};
 
@@ -73,6 +73,21 @@ impl AgentProcess {
             Ok("cli") if !is_linux() => false,
             _ => flags().any(|flag| matches!(flag.as_str(), "-p" | "--print" | "-cp" | "-pc")),
         }
+    }
+
+    /// Returns whether the agent is `qwen -p PROMPT` or `qwen PROMPT`, which refuse a call that no hook approves.
+    pub(super) fn is_qwen_one_shot(&self, input: &HookInput<'_>) -> bool {
+        let words = &self.process.arguments;
+        let has_flag = |names: [&str; 2]| {
+            words.iter().any(|word| word.split('=').next().is_some_and(|name| names.contains(&name)))
+        };
+        // A later word may be a flag's value.
+        let first_argument =
+            words.iter().skip_while(|word| !is_agent_command_line(slice::from_ref(word), input.agent)).nth(1);
+
+        input.agent == CodingAgent::QwenCode
+            && !has_flag(["-i", "--prompt-interactive"])
+            && (has_flag(["-p", "--prompt"]) || first_argument.is_some_and(|word| !word.starts_with('-')))
     }
 
     /// Returns the devices of the terminals in which the agent may ask.

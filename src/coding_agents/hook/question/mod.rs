@@ -124,9 +124,8 @@ impl AgentQuestion {
                     "ToolPermission" if input.agent == CodingAgent::GeminiCli => {
                         return Some(confirmation_question(input, text));
                     }
-                    _ if input.agent == CodingAgent::QwenCode => return None,
                     "permission_prompt" => "permission",
-                    "elicitation_dialog" => "input",
+                    "elicitation_dialog" if input.agent != CodingAgent::QwenCode => "input",
                     _ => return None,
                 };
 

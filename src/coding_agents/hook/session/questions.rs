@@ -174,12 +174,7 @@ impl LockedSession<'_> {
         let has_question = |call: &str| {
             self.questions().iter().any(|open| open.awaits_answer() && open.event.cause.as_deref() == Some(call))
         };
-        let call = if input.agent == CodingAgent::QwenCode {
-            // Qwen Code asks before it announces a call, so an open call is a different one.
-            None
-        } else {
-            self.state.calls.iter().rfind(|call| call.matches_hook(input) && !has_question(&call.event))
-        };
+        let call = self.state.calls.iter().rfind(|call| call.matches_hook(input) && !has_question(&call.event));
 
         let event = DraftEvent {
             run: self.current_run(input),
@@ -263,7 +258,11 @@ impl LockedSession<'_> {
             let must_stay_separate = open.has_user_reacted() || (may_repeat_request && !open.subagent.is_empty());
             open.stage != QuestionStage::Closed || (open.has_moved && must_stay_separate)
         };
-        if input.name == "Notification" && self.questions().iter().any(is_shown) {
+        let is_repeated = || match input.agent {
+            CodingAgent::QwenCode => !self.is_unreported_prompt(input),
+            _ => self.questions().iter().any(is_shown),
+        };
+        if input.name == "Notification" && is_repeated() {
             return;
         }
         let id = self.queue_question(input, question, Duration::ZERO);

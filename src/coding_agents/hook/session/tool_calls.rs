@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::LockedSession;
+use super::{LockedSession, OpenQuestion, QuestionStage};
 use crate::coding_agents::hook::codex_input::INPUT_TOOL;
 use crate::coding_agents::hook::event_mapping::HookInput;
 use crate::ops::config::CodingAgent;
@@ -26,7 +26,7 @@ pub(super) struct OpenToolCall {
     parent: Option<String>,
     /// Codex only: the call's working directory.
     directory: Option<String>,
-    /// Codex only: the call's turn. A call that the user has cancelled never ends.
+    /// Codex and Qwen Code only: the call's turn. A call that the user has cancelled never ends.
     turn: Option<String>,
     /// Whether a process waits for Codex's daemon to ask about the call.
     #[serde(default)]
@@ -36,7 +36,11 @@ pub(super) struct OpenToolCall {
 impl OpenToolCall {
     /// Returns whether a hook without a call id may be about this call.
     pub(super) fn matches_hook(&self, input: &HookInput<'_>) -> bool {
-        input.call_digest.as_ref() == Some(&self.digest)
+        // Qwen Code 0.24 asks before it announces a call, so another agent's equal call must not be taken for it.
+        let is_other_turn = input.agent == CodingAgent::QwenCode && self.turn != input.turn_id();
+
+        !is_other_turn
+            && input.call_digest.as_ref() == Some(&self.digest)
             && input.identifier_member("tool_name").is_none_or(|tool| tool == self.tool)
     }
 
@@ -75,9 +79,20 @@ impl LockedSession<'_> {
             digest: input.call_digest.clone().unwrap_or_default(),
             parent: if is_codex { input.identifier_member("parent_tool_use_id") } else { None },
             directory: if is_codex { input.directory.clone() } else { None },
-            turn: if is_codex { input.turn_id() } else { None },
+            turn: if is_codex || input.agent == CodingAgent::QwenCode { input.turn_id() } else { None },
             is_claimed: false,
         });
+    }
+
+    /// Returns whether Qwen Code's notice of a prompt is about a call that no question shows as waiting in the terminal.
+    /// Qwen Code ignores a hook's approval of some calls, for example if another hook has demanded the prompt.
+    pub(super) fn is_unreported_prompt(&self, input: &HookInput<'_>) -> bool {
+        let (turn, subagent) = (input.turn_id(), input.subagent_id());
+        let is_reported = |open: &OpenQuestion| {
+            open.subagent == subagent && (open.has_moved || open.stage == QuestionStage::InTerminal)
+        };
+
+        self.state.calls.iter().any(|call| call.turn == turn) && !self.questions().iter().any(is_reported)
     }
 
     /// Returns the working directory of the latest call that a permission request of Codex may be about.

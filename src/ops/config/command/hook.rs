@@ -264,7 +264,7 @@ fn hook_arguments() -> [Arg; 13] {
         .value_parser(idle_time),
         switch_argument(
             "interactive-only",
-            "Do not wait for an answer in a scripted run that has no prompt: codex exec or claude -p",
+            "Do not wait for an answer in a scripted run that has no prompt: codex exec, claude -p or qwen -p",
         ),
         switch_argument("allow-cancel", "Let control.cancel stop a turn in Codex's daemon; other agents ignore this"),
         switch_argument("send-in-background", "Let the agent continue before a distant relay has accepted an event"),
