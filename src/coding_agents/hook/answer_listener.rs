@@ -19,10 +19,10 @@ use std::time::{Duration, Instant};
 use super::answer_wait::{STOPPED, poll_interval};
 use super::backlog_delivery::BacklogDelivery;
 use super::codex_cancel::{self, CANCEL, CANCELLABLE};
-use super::content_filter::ContentPolicy;
+use super::effective_settings::{BackgroundCommand, EffectiveSettings};
 use super::event_mapping::{DraftEvent, finish_json, read_text_member};
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
-use super::{HookResult, answer_validation, task_privacy, time_limits, watchdog};
+use super::{HookResult, answer_validation, older_releases, task_privacy, time_limits, watchdog};
 use crate::client::error::{LinkError, RelayRejection, is_timeout};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
@@ -51,12 +51,16 @@ pub(super) fn start(files: &SessionFiles, session: &str) -> HookResult<()> {
 
 /// Serves the session's commands until no question is open and no turn can be cancelled.
 pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
+    older_releases::ignore_stop_signal()?;
     let files = SessionFiles::new(command, session)?;
+    let own = BackgroundCommand::new(command, config, &files)?;
     let mut listener = AnswerListener {
         command,
         files: &files,
         link: RelayLink::new(RelayAccess::find(&command.url, config)),
-        policy: ContentPolicy::new(command, config),
+        settings: own.current_settings(),
+        own,
+        has_unsent_events: false,
         questions: HashMap::new(),
         announcements: HashMap::new(),
         commands: VecDeque::new(),
@@ -67,7 +71,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
 
     let mut session = loop {
         let Err(error) = listener.serve_until_idle() else {
-            let session = files.lock(false)?;
+            let session = listener.lock_session()?;
             if !listener.is_needed(&session) {
                 break session;
             }
@@ -87,7 +91,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         // the user is away, because the terminal's prompt would not help.
         let is_over = is_final || (is_down && !command.waits_while_away);
 
-        let mut session = files.lock(false)?;
+        let mut session = listener.lock_session()?;
         // A hook whose question has not been published does not wait for the relay to return. A shared question does,
         // because the agent asks in the meantime.
         let is_lost = |open: &OpenQuestion| {
@@ -151,7 +155,11 @@ struct AnswerListener<'a> {
     command: &'a HookCommand,
     files: &'a SessionFiles,
     link: RelayLink,
-    policy: ContentPolicy,
+    own: BackgroundCommand<'a>,
+    /// The settings at the latest [`Self::lock_session`].
+    settings: EffectiveSettings,
+    /// Whether changed settings have added events to the backlog.
+    has_unsent_events: bool,
     /// The published questions by id.
     questions: HashMap<String, ServedQuestion>,
     /// The announcements of the running turns, by the turn's id.
@@ -166,9 +174,29 @@ struct AnswerListener<'a> {
     connect_time: Duration,
 }
 
-impl AnswerListener<'_> {
+impl<'a> AnswerListener<'a> {
+    /// Locks the session and applies the current settings to it.
+    fn lock_session(&mut self) -> io::Result<LockedSession<'a>> {
+        let mut session = self.files.lock(false)?;
+        self.settings = self.own.current_settings();
+
+        session.restrict(&self.settings);
+        if self.settings.refuses_answers() {
+            session.withdraw_questions(|_| true);
+        }
+        if session.needs_saving() {
+            self.has_unsent_events |= !session.save()?.events.is_empty();
+        }
+        Ok(session)
+    }
+
     fn backlog_delivery(&self) -> BacklogDelivery<'_> {
-        BacklogDelivery { backlog: self.files.backlog(), link: &self.link, command: self.command, policy: &self.policy }
+        BacklogDelivery {
+            backlog: self.files.backlog(),
+            link: &self.link,
+            command: self.command,
+            policy: &self.settings.policy,
+        }
     }
 
     fn is_needed(&self, session: &LockedSession<'_>) -> bool {
@@ -177,14 +205,14 @@ impl AnswerListener<'_> {
 
     /// Returns the ids of the turns that this listener may cancel.
     fn cancellable_turns(&self, session: &LockedSession<'_>) -> Vec<String> {
-        if !self.command.allows_cancel {
+        if !self.settings.command.allows_cancel {
             return Vec::new();
         }
         session.active_turns().map(|turn| turn.id.clone()).collect()
     }
 
     fn stop_cancelled_turns(&self) -> HookResult<()> {
-        codex_cancel::stop_cancelled_turns(self.command, self.files, self.policy.event_filter())
+        codex_cancel::stop_cancelled_turns(self.command, self.files, self.settings.policy.event_filter())
     }
 
     /// Opens the WebSocket, and finds out within the same round trips whether the relay accepts answers.
@@ -201,7 +229,7 @@ impl AnswerListener<'_> {
 
     /// Connects, serves until the session needs no listener, and closes the connection.
     fn serve_until_idle(&mut self) -> HookResult<()> {
-        let can_cancel = self.command.allows_cancel && self.files.lock(false)?.daemon_socket().is_some();
+        let can_cancel = self.lock_session()?.daemon_socket().is_some() && self.settings.command.allows_cancel;
         let hello = hello_frame(self.command.agent, &self.files.key, can_cancel.then_some(CANCEL).as_slice());
         let (mut socket, accepts_answers) = self.connect(&hello)?;
 
@@ -213,10 +241,10 @@ impl AnswerListener<'_> {
 
         let connected = Instant::now();
         loop {
-            let session = self.files.lock(false)?;
+            let session = self.lock_session()?;
             let mut open = session.questions().iter().filter(|open| open.awaits_answer());
-            let has_changes =
-                open.any(|open| open.stage == QuestionStage::Queued || self.reason_to_close(open).is_some());
+            let has_changes = self.has_unsent_events
+                || open.any(|open| open.stage == QuestionStage::Queued || self.reason_to_close(open).is_some());
             let has_new_turn = accepts_answers
                 && self.cancellable_turns(&session).iter().any(|id| !self.announcements.contains_key(id));
             let must_stop_turn = session.active_turns().any(|turn| turn.awaits_stop);
@@ -258,7 +286,8 @@ impl AnswerListener<'_> {
             )?;
         }
 
-        let mut session = files.lock(false)?;
+        let mut session = self.lock_session()?;
+        self.has_unsent_events = false;
         // Questions must work without a usable backlog. The hooks report what is wrong with it.
         let earlier = files.backlog().session_events(&files.session).unwrap_or_default();
         let open = repeated.iter().filter(|id| session.question(id).is_some_and(|open| open.awaits_answer()));
@@ -270,6 +299,9 @@ impl AnswerListener<'_> {
         let published = self.update_questions(&mut session, accepts_answers);
         let _unconfirmed: Vec<_> =
             published.iter().map(|id| files.acquire_question_confirmation_lock(id)).collect::<io::Result<_>>()?;
+        if self.settings.disconnection.is_some() {
+            self.commands.clear();
+        }
         while let Some(command) = self.commands.pop_front() {
             events.extend(self.handle_command(&mut session, &command));
         }
@@ -310,7 +342,7 @@ impl AnswerListener<'_> {
         let mut repeated = Vec::new();
         for turn in turns {
             let announcement = self.announcements.entry(turn).or_insert_with_key(|turn| {
-                let draft = DraftEvent::new(CANCELLABLE, self.policy.event_filter(), "{}".to_owned());
+                let draft = DraftEvent::new(CANCELLABLE, self.settings.policy.event_filter(), "{}".to_owned());
                 let (id, event) = session.emit_event(&DraftEvent { run: Some(turn.clone()), ..draft });
                 TurnAnnouncement { id, event, is_sent: true }
             });
@@ -390,7 +422,11 @@ impl AnswerListener<'_> {
         }
 
         if read_text_member(command, "type").as_deref() == Some(CANCEL) {
-            let rejection = codex_cancel::accept_command(session, command, &key[1]).err();
+            let rejection = if self.settings.command.allows_cancel {
+                codex_cancel::accept_command(session, command, &key[1]).err()
+            } else {
+                Some("the hooks no longer have --allow-cancel")
+            };
             let ack = self.acknowledge(session, &key[1], rejection);
             session.remember_cancel_ack(key, ack);
             return None;
@@ -402,7 +438,7 @@ impl AnswerListener<'_> {
             Ok((id, Some(answer))) => {
                 session.close_question(&id, &QuestionEnd::Answered(&answer.recorded, Some(&key[1])));
                 if answer.is_denial {
-                    session.end_denied_tool_call(&id, self.policy.event_filter());
+                    session.end_denied_tool_call(&id, self.settings.policy.event_filter());
                 }
                 session.question_mut(&id)?.answer = Some(answer.applied);
             }
@@ -417,7 +453,7 @@ impl AnswerListener<'_> {
 
     /// Adds the event that accepts the command with this `id`, or gives the reason for its `rejection`. Returns it.
     fn acknowledge(&self, session: &mut LockedSession<'_>, id: &str, rejection: Option<&str>) -> String {
-        let filter = self.policy.question_filter();
+        let filter = self.settings.policy.question_filter();
         let mut data = ObjectWriter::default();
         if let Some(detail) = rejection {
             data.string("reason", "invalid");
@@ -450,7 +486,10 @@ impl AnswerListener<'_> {
             return Ok((id, None));
         }
         let given = command.member("data").and_then(|data| data.member("answer")).ok_or("data.answer is missing")?;
-        Ok((id, Some(answer_validation::validate_answer(&question.payload, given, self.policy.question_filter())?)))
+        Ok((
+            id,
+            Some(answer_validation::validate_answer(&question.payload, given, self.settings.policy.question_filter())?),
+        ))
     }
 
     /// Publishes events, and waits until the relay has buffered them.

@@ -1,12 +1,15 @@
 //! Decides how much of a hook's content an event carries: capture levels, truncation and digests (AEP-0003, section 9).
 
+use std::collections::BTreeSet;
 use std::env;
 
 use sha2::{Digest, Sha256};
 
 use super::redaction::{self, RedactedText, Redactor, SECRET, TextKind};
 use crate::client::event_attributes::string_value_lossy;
+use crate::client::installation::read_token;
 use crate::client::relay_access::RelayAccess;
+use crate::ops::auth::Token;
 use crate::ops::config::{Config, HookCommand};
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, quoted, unescape};
@@ -23,25 +26,34 @@ pub(super) struct ContentPolicy {
     events: Capture,
     questions: Capture,
     redactor: Redactor,
-    /// The relay's token. It is masked even at `full`, so that it never reaches the backlog's file.
-    token: Option<String>,
+    /// The relay's tokens. They are masked even at `full`, so that they never reach the backlog's file.
+    tokens: Vec<String>,
 }
 
 impl ContentPolicy {
     pub(super) fn new(command: &HookCommand, config: &Config) -> Self {
-        let level = command.capture.as_deref().and_then(|level| level.parse::<Capture>().ok());
-        let token = RelayAccess::find(&command.url, config).token;
-        let token = token.and_then(|token| Some(token.authorization().split_once(' ')?.1.to_owned()));
+        Self::with_further_tokens(command, config, Vec::new())
+    }
+
+    /// Returns a policy that masks these `tokens` besides the command's own.
+    pub(super) fn with_further_tokens(command: &HookCommand, config: &Config, mut tokens: Vec<Token>) -> Self {
+        let access = RelayAccess::find(&command.url, config);
+        // The file may have changed since a background process started.
+        tokens.extend(access.token_file.as_deref().and_then(read_token).into_iter().chain(access.token));
+        let tokens = tokens.iter().filter_map(|token| Some(token.authorization().split_once(' ')?.1.to_owned()));
+        let mut tokens: Vec<String> = tokens.filter(|token| token.len() >= TOKEN_BYTES_MIN).collect();
+        tokens.dedup();
+
         let named = command.secret_variables.iter().filter_map(|name| env::var(name).ok());
-        let mut secrets: Vec<String> = named.filter(|value| !value.is_empty()).collect();
-        let token = token.filter(|token| token.len() >= TOKEN_BYTES_MIN);
-        secrets.extend(token.clone());
+        let secrets = named.filter(|value| !value.is_empty()).chain(tokens.clone()).collect();
         let home = env::home_dir().unwrap_or_default().to_string_lossy().trim_end_matches('/').to_owned();
+
+        let level = command.capture.as_deref().and_then(|level| level.parse::<Capture>().ok());
         Self {
             events: level.unwrap_or(Capture::Metadata),
             questions: level.unwrap_or(Capture::Redacted),
             redactor: Redactor { secrets, home, keeps_pii: command.keeps_pii },
-            token,
+            tokens,
         }
     }
 
@@ -49,12 +61,18 @@ impl ContentPolicy {
     #[cfg(any(test, fuzzing))]
     pub(super) fn with_token(level: Capture, token: &str) -> Self {
         let redactor = Redactor { secrets: vec![token.into()], home: "/home/user".into(), keeps_pii: false };
-        Self { events: level, questions: level, redactor, token: Some(token.into()) }
+        Self { events: level, questions: level, redactor, tokens: vec![token.into()] }
     }
 
-    /// Returns the values that are masked wherever they appear.
-    pub(super) fn known_secrets(&self) -> &[String] {
-        &self.redactor.secrets
+    /// Returns a digest of what `--secret-env` and `--keep-pii` do.
+    pub(super) fn masks_digest(&self) -> String {
+        let named: BTreeSet<_> = self.redactor.secrets.iter().filter(|secret| !self.tokens.contains(secret)).collect();
+        short_hash(format!("{named:?} {}", self.redactor.keeps_pii).as_bytes())
+    }
+
+    /// Returns a digest of what the flags let events reveal.
+    pub(super) fn digest(&self) -> String {
+        format!("{} {}", self.events.as_str(), self.masks_digest())
     }
 
     /// Returns the filter for events other than questions and their answers.
@@ -87,10 +105,7 @@ impl ContentFilter<'_> {
         let mut shown = match self.level {
             Capture::None | Capture::Metadata => return None,
             Capture::Redacted => self.policy.redactor.redact(read, kind, bytes_max),
-            Capture::Full => match &self.policy.token {
-                Some(token) => mask_token(read, token, bytes_max),
-                None => RedactedText { text: read.to_owned(), ..RedactedText::default() },
-            },
+            Capture::Full => mask_tokens(read, &self.policy.tokens, bytes_max),
         };
         if text.len().max(shown.text.len()) > bytes_max {
             shown.text.truncate(shown.text.floor_char_boundary(bytes_max));
@@ -127,13 +142,15 @@ impl ContentFilter<'_> {
     }
 }
 
-/// Returns the first `length` bytes of `text` with the token masked, including a token that crosses that limit.
-fn mask_token(text: &str, token: &str, length: usize) -> RedactedText {
+/// Returns the first `length` bytes of `text` with the tokens masked, including a token that crosses that limit.
+fn mask_tokens(text: &str, tokens: &[String], length: usize) -> RedactedText {
     let length = text.floor_char_boundary(length);
-    let last = text.match_indices(token).map(|(start, _)| start).take_while(|start| *start < length).last();
-    let text = &text[..last.map_or(length, |start| length.max(start + token.len()))];
-    let hidden = text.matches(token).map(str::to_owned).collect();
-    RedactedText { text: text.replace(token, SECRET), hidden, is_doubtful: false }
+    let found =
+        tokens.iter().flat_map(|token| text.match_indices(token.as_str()).take_while(|(start, _)| *start < length));
+    let end = found.clone().map(|(start, token)| start + token.len()).fold(length, usize::max);
+
+    let masked = tokens.iter().fold(text[..end].to_owned(), |text, token| text.replace(token, SECRET));
+    RedactedText { text: masked, hidden: found.map(|(_, token)| token.to_owned()).collect(), is_doubtful: false }
 }
 
 /// A filtered copy of a JSON value that stops growing at [`CONTENT_BYTES_MAX`].

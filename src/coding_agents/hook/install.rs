@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::path::PathBuf;
 
+use super::installation_record::record_change;
 use super::settings_file::{HookSettingsFile, describe_where_to_answer};
 use super::token_probe::{self, TokenVerdict};
 use super::{HookResult, agent_differences, answer_listener};
@@ -25,6 +26,7 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
     token.write()?;
     let path = &file.path;
     let is_changed = file.write(installed.as_deref())?;
+    let note_on_open_sessions = record_change(&file);
     if let Some(text) = &installed
         && let Some(note) = file.note_on_removed_flags(text)?
     {
@@ -49,6 +51,7 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
         .chain([open, agent_differences::post_install_advice(command.agent).to_owned()]);
     let mut lines =
         vec![format!("The hooks {} in {}.", if is_changed { "are now" } else { "were already" }, path.display())];
+    lines.extend(note_on_open_sessions);
     lines.extend(file.note_on_user_wrapped_hooks()?);
     lines.extend(is_accepted.then(|| format!("The relay at {url} lets the token publish.")));
     lines.extend([String::new(), "Next steps:".to_owned()]);
@@ -97,8 +100,11 @@ pub(super) fn uninstall(command: &HookCommand) -> HookResult<()> {
     let path = &file.path;
     let is_changed = file.write(file.text_without_hooks()?.as_deref())?;
     let outcome = if is_changed { "Removed the hooks from" } else { "There are no aep-relay hooks in" };
-    let mut lines = [format!("{outcome} {}.", path.display())].into_iter().chain(file.note_on_user_wrapped_hooks()?);
-    Ok(lines.try_for_each(|line| writeln!(io::stdout(), "{}", escape_unprintable(&line)))?)
+
+    let mut lines = vec![format!("{outcome} {}.", path.display())];
+    lines.extend(record_change(&file));
+    lines.extend(file.note_on_user_wrapped_hooks()?);
+    Ok(lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", escape_unprintable(line)))?)
 }
 
 /// The file from which the hooks read their token.

@@ -9,6 +9,7 @@
 //! from the input that `user_presence.rs` sees. `codex_shared_question.rs` lets Codex ask in both places.
 //! `session_monitor.rs` ends the sessions of agents that were killed. `codex_cancel.rs` stops a turn for the listener.
 //! `monitor_socket.rs` lets the monitor send for the hooks, and `time_limits.rs` decides how long they wait.
+//! `effective_settings.rs` restricts a process whose command `installation_record.rs` lists as replaced.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
 //! Locks are taken in this order: the session's sender, the session's state, the backlog's file. Only the first is held
@@ -24,19 +25,23 @@ mod claude_transcript;
 mod codex_activity;
 mod codex_cancel;
 mod codex_daemon;
+mod codex_hook_settings;
 mod codex_input;
 mod codex_shared_question;
 mod codex_subagent;
 mod codex_transcript;
 mod content_filter;
+mod effective_settings;
 mod event_mapping;
 pub(super) mod flag_list;
 #[cfg(fuzzing)]
 pub(crate) mod fuzzing;
 mod host_and_branch;
 mod install;
+pub(super) mod installation_record;
 mod monitor_credentials;
 mod monitor_socket;
+mod older_releases;
 mod private_files;
 mod process;
 mod question;
@@ -51,7 +56,6 @@ mod terminal_question;
 mod time_limits;
 mod token_probe;
 mod transcript;
-mod transcript_consent;
 mod user_presence;
 mod watchdog;
 
@@ -75,6 +79,7 @@ use backlog::{EventBacklog, event_session};
 use backlog_delivery::BacklogDelivery;
 use codex_subagent::SubagentWait;
 use content_filter::ContentPolicy;
+use effective_settings::EffectiveSettings;
 use event_mapping::{DraftEvent, HookInput};
 use monitor_socket::SendRequest;
 use process::SessionProcesses;
@@ -99,11 +104,13 @@ pub(crate) fn run(command: &HookCommand, config: &Config) -> HookResult<u8> {
         HookAction::Uninstall => install::uninstall(command)?,
         HookAction::Listen(session) => answer_listener::run(command, config, session)?,
         HookAction::Monitor(session) => session_monitor::run(command, config, session)?,
-        HookAction::ShareQuestion => codex_shared_question::run(command, config)?,
+        HookAction::ShareQuestion => {
+            codex_shared_question::run(&EffectiveSettings::find(command, config, || 0).command, config)?;
+        }
         HookAction::SendBacklog => {
             let link = RelayLink::new(RelayAccess::find(&command.url, config));
             let backlog = EventBacklog::new(command)?;
-            let policy = ContentPolicy::new(command, config);
+            let policy = EffectiveSettings::find(command, config, || 0).policy;
             BacklogDelivery { backlog: &backlog, link: &link, command, policy: &policy }.send_all_sessions()?;
         }
         HookAction::Publish => {
@@ -124,17 +131,19 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let json = read_input()?;
     let root = scan(json.as_bytes()).map_err(|error| format!("the input is not valid JSON: {error}"))?.root;
     let mut input = HookInput::new(command, root)?;
+    let (settings, loaded_ms) = EffectiveSettings::for_hook(command, config, &input);
+    let EffectiveSettings { command, policy, .. } = &settings;
+    let is_connected = settings.disconnection.is_none();
     let files = SessionFiles::new(command, &input.session)?;
     if input.is_codex_patch() {
         input.directory = files.lock(false)?.call_working_directory(&input).or(input.directory.take());
     }
-    let policy = ContentPolicy::new(command, config);
     // Digests and redaction can take a while, so they are done before other hooks are locked out.
-    let needs_person = !codex_transcript::is_decided_by_auto_reviewer(&input);
-    let question = needs_person.then(|| terminal_question::question_from_hook(&input, &policy)).flatten();
+    let needs_person = is_connected && !codex_transcript::is_decided_by_auto_reviewer(&input);
+    let question = needs_person.then(|| terminal_question::question_from_hook(&input, policy)).flatten();
     // A tool that asks a question is a tool call too.
     let event = if question.is_none() || matches!(input.name.as_str(), "PreToolUse" | "PostToolUse") {
-        event_mapping::map_hook_to_event(&input, &policy)
+        event_mapping::map_hook_to_event(&input, policy)
     } else {
         None
     };
@@ -153,8 +162,14 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
         session.repair_backlog(policy.event_filter());
     }
 
-    record_hook(&mut session, command, &input, event, &policy);
-    start_background_processes(command, config, &input, &files, &mut session, processes);
+    session.set_commands_loaded_ms(loaded_ms);
+    session.restrict(&settings);
+    if is_connected {
+        record_hook(&mut session, &settings, &input, event);
+    } else if let Some(end) = event.filter(|event| event.kind == "session.ended") {
+        session.record_hook_event(&input, end);
+    }
+    start_background_processes(&settings, config, &input, &files, &mut session, processes);
 
     let is_question = question.is_some();
     let mut waiting = None;
@@ -181,7 +196,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let timeout = time_limits::hook_timeout(command, &input, &files, will_wait);
     watchdog.reset_timeout(timeout.saturating_sub(started.elapsed()), time_limits::timeout_message(command, timeout));
 
-    let send_events = |saved: &SavedEvents| send_or_leave_to_monitor(command, config, &input, &files, saved, &policy);
+    let send_events = |saved: &SavedEvents| send_or_leave_to_monitor(command, config, &input, &files, saved, policy);
     let Some((_mark, id, mut absence, question)) = waiting else {
         let sent = send_events(&saved);
         // No later hook comes while the agent waits at its prompt.
@@ -230,19 +245,18 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
 /// Adds a hook's `event`, and the events for what has happened without a hook since the previous one.
 fn record_hook(
     session: &mut LockedSession<'_>,
-    command: &HookCommand,
+    settings: &EffectiveSettings,
     input: &HookInput<'_>,
     event: Option<DraftEvent>,
-    policy: &ContentPolicy,
 ) {
+    let policy = &settings.policy;
     let is_session_start = input.name == "SessionStart";
-    let may_publish_verdict = !is_session_start && session.has_settings_of_latest_hook(command, policy);
-    session.end_finished_review(policy.event_filter(), may_publish_verdict);
-    let mut event = session.begin_review(input, policy.event_filter()).or(event);
+    session.end_finished_review(policy, is_session_start);
+    let mut event = session.begin_review(input, policy).or(event);
 
     // A goal's first turn begins before this hook, but its run must follow `session.started`.
     if !is_session_start {
-        session.follow_transcript(input, command, policy);
+        session.follow_transcript(input, policy);
     }
 
     if let Some(event) = &mut event {
@@ -263,14 +277,17 @@ fn record_hook(
     }
 
     if is_session_start {
-        session.follow_transcript(input, command, policy);
+        session.follow_transcript(input, policy);
+    }
+    if !session.has_ended() {
+        session.warn_about_unset_secrets(settings);
     }
 }
 
 /// Starts the monitor for these `processes`, and the listener while a turn can be cancelled. A failure must not keep
 /// the hook's event from being published.
 fn start_background_processes(
-    command: &HookCommand,
+    settings: &EffectiveSettings,
     config: &Config,
     input: &HookInput<'_>,
     files: &SessionFiles,
@@ -279,12 +296,14 @@ fn start_background_processes(
 ) {
     if let Some(processes) = processes {
         session.set_monitored_processes(processes);
-        if let Err(error) = session_monitor::start(command, config, files) {
+        // The hook of a subagent's question may have other flags than the rest.
+        let may_replace = input.subagent_id().is_empty();
+        if let Err(error) = session_monitor::start(settings, config, files, session, may_replace) {
             print_notice(&format!("hook: cannot start the process that reports the agent's exit: {error}"));
         }
     }
 
-    if command.allows_cancel {
+    if settings.command.allows_cancel {
         session.track_goal_turn();
         session.track_turn(input);
         if session.active_turns().next().is_some()

@@ -6,21 +6,28 @@
 //!
 //! While a question is open, the monitor also reports the user's input in the terminal. With
 //! `--send-in-background`, it sends the hooks' events. It follows Codex's transcript between hooks.
+//!
+//! A resume replaces the monitor, and so does a prompt with other privacy settings. That hook removes the monitor's
+//! lock file, and the monitor exits once it sees that.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, PipeReader};
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::thread;
 use std::time::Duration;
 
 use super::backlog_delivery::BacklogDelivery;
 use super::content_filter::ContentPolicy;
+use super::effective_settings::{BackgroundCommand, EffectiveSettings};
 use super::event_mapping::HookInput;
 use super::monitor_credentials::{self, RenewingLink};
 use super::process::{AgentProcess, SessionProcesses};
 use super::session::{LockedSession, SavedEvents, SessionFiles};
 use super::user_presence::AgentTerminals;
-use super::{HookResult, answer_listener, codex_subagent, monitor_socket, send_backlog_and_own_events, watchdog};
+use super::{
+    HookResult, answer_listener, codex_subagent, monitor_socket, older_releases, send_backlog_and_own_events, watchdog,
+};
 use crate::client::print_notice;
 use crate::ops::config::{Config, HookCommand};
 use crate::ops::platform::is_linux;
@@ -35,9 +42,24 @@ pub(super) fn processes_to_monitor(input: &HookInput<'_>, is_question: bool) -> 
     needs_monitor.then(|| AgentProcess::find(input))?.map(AgentProcess::into_session_processes)
 }
 
-/// Starts the session's monitor unless it is running. The caller holds the session's lock.
-pub(super) fn start(command: &HookCommand, config: &Config, files: &SessionFiles) -> io::Result<()> {
+/// Starts the session's monitor unless it is running. A hook that `may_replace` one does so if its settings differ.
+pub(super) fn start(
+    settings: &EffectiveSettings,
+    config: &Config,
+    files: &SessionFiles,
+    session: &mut LockedSession<'_>,
+    may_replace: bool,
+) -> io::Result<()> {
+    let EffectiveSettings { command, policy, disconnection, .. } = settings;
+    // The time tells a restarted agent from the one whose monitor a change has restricted.
+    let loaded_ms = session.commands_loaded_ms();
+    let digest = format!("{} {:?}", policy.digest(), (command.allows_cancel, disconnection.is_some(), loaded_ms));
+    if may_replace && session.monitor_settings_mut().as_ref().is_some_and(|running| *running != digest) {
+        let _already_removed = fs::remove_file(files.monitor_lock_path());
+    }
+
     let Some(lock) = files.try_acquire_monitor_lock()? else { return Ok(()) };
+    *session.monitor_settings_mut() = Some(digest);
     let mut monitor = watchdog::background_command(&format!("{}{}", watchdog::MONITOR_FLAG, files.session))?;
 
     if command.sends_in_background {
@@ -56,31 +78,37 @@ pub(super) fn start(command: &HookCommand, config: &Config, files: &SessionFiles
 
 /// Monitors a session until it has ended.
 pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
+    older_releases::ignore_stop_signal()?;
     let files = SessionFiles::new(command, session)?;
-    let policy = ContentPolicy::new(command, config);
+    let lock = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let own = BackgroundCommand::new(command, config, &files)?;
+    let settings = own.current_settings();
+    let policy = &settings.policy;
     let (stop_signal, stop) = io::pipe()?;
     let send_all_sessions = || {
         let mut link = RenewingLink::default();
         let link = link.current(command, config);
-        drop(BacklogDelivery { backlog: files.backlog(), link, command, policy: &policy }.send_all_sessions());
+        drop(BacklogDelivery { backlog: files.backlog(), link, command, policy }.send_all_sessions());
     };
 
     // Sending waits for a relay that is down, so it runs in threads. The process exits once they have finished.
     thread::scope(|scope| {
-        let (files, policy) = (&files, &policy);
+        let files = &files;
         let send = move || drop(scope.spawn(send_all_sessions));
         if command.sends_in_background {
             scope.spawn(move || send_for_hooks(command, config, files, policy, &stop_signal, &send));
         }
-        if end_lost_sessions(command, files, policy) {
+        if settings.disconnection.is_none() && end_lost_sessions(&settings, files) {
             send();
         }
 
-        let ended = watch_until_session_ends(command, files, policy, send);
+        let ended = watch_until_session_ends(&own, files, &lock, send);
         // The next hook that gets the session's lock must see that there is no monitor.
-        monitor_socket::remove(files);
+        if !is_replaced(&lock) {
+            monitor_socket::remove(files);
+        }
         drop(stop);
-        File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?;
+        lock.unlock()?;
         drop(ended?);
 
         // The agent may have killed its last hook.
@@ -114,11 +142,16 @@ fn send_for_hooks(
     }
 }
 
-/// Checks the session at intervals, and calls `send` after adding events. Returns the ended session, still locked.
+fn is_replaced(lock: &File) -> bool {
+    lock.metadata().is_ok_and(|file| file.nlink() == 0)
+}
+
+/// Checks the session at intervals, and calls `send` after adding events. Returns the session, still locked, once it
+/// has ended or has another monitor.
 fn watch_until_session_ends<'a>(
-    command: &HookCommand,
+    own: &BackgroundCommand<'_>,
     files: &'a SessionFiles,
-    policy: &ContentPolicy,
+    lock: &File,
     send: impl Fn(),
 ) -> io::Result<LockedSession<'a>> {
     // Other systems start `ps` for each check.
@@ -130,11 +163,20 @@ fn watch_until_session_ends<'a>(
     loop {
         thread::sleep(interval);
         let mut session = files.lock(false)?;
-        follow_codex(&mut session, &mut transcript_length, command, files, policy);
-        session.end_failed_runs(policy.event_filter());
-        session.end_run_interrupted_at_question(policy.event_filter());
-        session.end_turns_by_transcript();
-        report_presence(&mut session, &mut presence_watch, command);
+        if is_replaced(lock) {
+            return Ok(session);
+        }
+
+        let settings = own.current_settings();
+        let EffectiveSettings { command, policy, .. } = &settings;
+        session.restrict(&settings);
+        if settings.disconnection.is_none() {
+            follow_codex(&mut session, &mut transcript_length, command, files, policy);
+            session.end_failed_runs(policy.event_filter());
+            session.end_run_interrupted_at_question(policy.event_filter());
+            session.end_turns_by_transcript();
+            report_presence(&mut session, &mut presence_watch, command);
+        }
 
         // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
         let is_gone = is_session_abandoned(&session);
@@ -152,7 +194,7 @@ fn watch_until_session_ends<'a>(
     }
 }
 
-/// Reports what Codex has done without a hook. A monitor with outdated settings leaves the text to the next hook.
+/// Reports what Codex has done without a hook.
 fn follow_codex(
     session: &mut LockedSession<'_>,
     transcript_length: &mut u64,
@@ -160,13 +202,8 @@ fn follow_codex(
     files: &SessionFiles,
     policy: &ContentPolicy,
 ) {
-    let is_current = session.has_settings_of_latest_hook(command, policy);
-    session.end_finished_review(policy.event_filter(), is_current);
-    if !is_current {
-        return;
-    }
-
-    session.publish_overdue_activity(transcript_length, policy.event_filter());
+    session.end_finished_review(policy, false);
+    session.publish_overdue_activity(transcript_length, policy);
     if command.allows_cancel && session.track_goal_turn() {
         let _left_to_the_next_hook = answer_listener::start(files, &files.session);
     }
@@ -210,13 +247,14 @@ fn is_session_abandoned(session: &LockedSession<'_>) -> bool {
 
 /// Ends this installation's sessions that are gone and have no monitor. Returns whether there were any. A session that
 /// cannot be ended is left for the next monitor.
-fn end_lost_sessions(command: &HookCommand, own: &SessionFiles, policy: &ContentPolicy) -> bool {
+fn end_lost_sessions(settings: &EffectiveSettings, own: &SessionFiles) -> bool {
     let end = |name: &String| -> HookResult<bool> {
-        let files = SessionFiles::new(command, name)?;
+        let files = SessionFiles::new(&settings.command, name)?;
         let mut session = files.lock(false)?;
         if files.try_acquire_monitor_lock()?.is_some() && is_session_abandoned(&session) {
             monitor_socket::remove(&files);
-            session.end_session_of_exited_agent(policy.event_filter());
+            session.forget_task_with_other_masks(settings);
+            session.end_session_of_exited_agent(settings.policy.event_filter());
         }
         Ok(save_session_if_changed(&mut session)?)
     };

@@ -104,6 +104,11 @@ impl HookSettingsFile {
         })
     }
 
+    /// Returns the hook and the command of each of our handlers, including those that the user has added.
+    pub(super) fn all_our_commands(&self) -> HookResult<Vec<(String, String)>> {
+        self.with_parsed_settings(|settings| Ok(settings.all_our_commands()))
+    }
+
     /// Returns a sentence that names the hooks which the user's own commands run, if there are any.
     pub(in crate::coding_agents) fn note_on_user_wrapped_hooks(&self) -> HookResult<Option<String>> {
         let hooks = agent_differences::hooks_to_install(self.agent).into_iter();

@@ -144,7 +144,7 @@ pub(super) fn plan_hook_changes(
         };
         if let Some(text) = file.text_with_hooks(&installation.launcher, &installation.token, command_of)? {
             let removed_flags = file.note_on_removed_flags(&text)?;
-            plan.plan_file_edit(&file.path, file.text.clone(), text, &format!("hooks for {name}")).map_err(advise)?;
+            plan.plan_settings_edit(file, text, &format!("hooks for {name}")).map_err(advise)?;
             if let Some(note) = removed_flags {
                 plan.add_description(format!("  warning: {note}"));
             }
@@ -278,5 +278,5 @@ fn plan_agent_removal(
     if !is_ours {
         return Ok(());
     }
-    plan.plan_file_edit(&file.path, file.text.clone(), text, &format!("remove the hooks for {}", agent.name()))
+    plan.plan_settings_edit(file, text, &format!("remove the hooks for {}", agent.name()))
 }

@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 
-use super::SetupResult;
+use super::{SetupResult, print_lines};
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::user_files::read_text;
+use crate::coding_agents::hook::installation_record::{record_change, record_paths};
+use crate::coding_agents::hook::settings_file::HookSettingsFile;
 
 #[derive(Default)]
 pub(super) struct SetupPlan {
@@ -24,6 +26,8 @@ enum FileChange {
         mode: Option<u32>,
     },
     Delete(PathBuf),
+    /// Makes the change to this settings file reach the open sessions.
+    RecordHooks(HookSettingsFile),
 }
 
 impl SetupPlan {
@@ -36,19 +40,19 @@ impl SetupPlan {
         self.lines.push(line);
     }
 
-    /// Replaces the text `before` of a file, which keeps its permissions. Fails if its directory is read-only.
-    pub(super) fn plan_file_edit(
-        &mut self,
-        path: &Path,
-        before: Option<String>,
-        text: String,
-        what: &str,
-    ) -> SetupResult<()> {
-        let resolved = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    /// Replaces the text of an agent's settings file, which keeps its permissions. Fails if its directory is read-only.
+    pub(super) fn plan_settings_edit(&mut self, file: HookSettingsFile, text: String, what: &str) -> SetupResult<()> {
+        let path = &file.path;
+        let resolved = fs::canonicalize(path).unwrap_or_else(|_| path.clone());
         if let Some(directory) = resolved.ancestors().find(|ancestor| ancestor.is_dir()) {
             access(directory, Access::WRITE_OK).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
         }
-        self.push_write_change(path, before, text, None, what);
+
+        self.push_write_change(path, file.text.clone(), text, None, what);
+        if let Some(record) = record_paths(file.agent).first() {
+            self.lines.push(format!("update {}: what open sessions may still publish", record.display()));
+        }
+        self.changes.push(FileChange::RecordHooks(file));
         Ok(())
     }
 
@@ -98,6 +102,9 @@ impl SetupPlan {
             FileChange::Write { path, text, mode, .. } => {
                 replace_atomically(path, text, FileKind::Settings { mode: *mode })
                     .map_err(|error| format!("cannot write {}: {error}", path.display()))
+            }
+            FileChange::RecordHooks(before) => {
+                record_change(before).map_or(Ok(()), |note| print_lines(&note)).map_err(|error| error.to_string())
             }
             // Disabling a service may have deleted its file.
             FileChange::Delete(path) if path.symlink_metadata().is_err() => Ok(()),

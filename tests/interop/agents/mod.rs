@@ -4,6 +4,7 @@
 //! directory. `AEP_AGENTS` names a directory with the programs `qwen`, `gemini` and `node`.
 
 mod broken_installation;
+pub mod changed_installation;
 mod distant_relay;
 mod qwen_code;
 

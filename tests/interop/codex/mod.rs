@@ -5,6 +5,7 @@
 
 mod cancel;
 mod changed_daemon;
+mod changed_installation;
 mod closed_terminal;
 mod daemon;
 mod distant_relay;

@@ -4,6 +4,7 @@ mod agent_specific_questions;
 mod background_sending;
 mod backlog;
 mod cancel;
+mod changed_installation;
 mod codex_transcript;
 pub mod distant_relay;
 mod event_mapping;

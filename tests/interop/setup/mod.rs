@@ -162,7 +162,7 @@ fn setup_lists_every_file_that_it_changes_and_remove_undoes_them() {
     let kept = ["bin/aep-relay", "relay.toml", "token"].map(|name| Path::new(".config/aep-relay").join(name));
     assert_eq!(
         machine.home_file_contents().into_keys().collect::<Vec<_>>(),
-        [&kept[..], &[".qwen/settings.json".into()]].concat()
+        [&kept[..], &[".local/state/aep-relay/installed/qwen-code.json".into(), ".qwen/settings.json".into()]].concat()
     );
     assert!(expect_success(machine.run_aep_relay(&["setup", "--remove"])).contains("nothing to remove"));
 }

@@ -2,21 +2,42 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::time::whole_ms;
+use crate::ops::clock::now_ms;
 use crate::ops::platform::{is_linux, read_proc};
 
 /// Identifies a process even after its id has been reused or the machine has rebooted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ProcessIdentity {
     pub(super) pid: u32,
-    /// The start time, in a form that is only compared.
+    /// The start time, as the boot id and clock ticks since then, or as `ps` prints it.
     started: String,
 }
 
 impl ProcessIdentity {
+    /// Returns the start time in Unix milliseconds.
+    pub(super) fn start_time_ms(&self) -> Option<u64> {
+        const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
+
+        match self.started.split(' ').collect::<Vec<_>>()[..] {
+            // A tick is a hundredth of a second, and the uptime has two decimals.
+            [_boot, ticks] => {
+                let uptime: u64 = read_proc("uptime")?.split(' ').next()?.replace('.', "").parse().ok()?;
+                now_ms().checked_sub(uptime.checked_sub(ticks.parse().ok()?)? * 10)
+            }
+            [_weekday, month, day, time, year] => {
+                let date = format!("{year}-{:02}-{day:0>2}T{time}Z", MONTHS.find(month)? / 3 + 1);
+                humantime::parse_rfc3339(&date).ok()?.duration_since(UNIX_EPOCH).ok().map(whole_ms)
+            }
+            _ => None,
+        }
+    }
+
     pub(super) fn has_exited(&self) -> bool {
         if is_linux() {
             return read_stat(self.pid).is_none_or(|stat| stat.identity != *self);
@@ -65,13 +86,12 @@ pub(super) fn terminal_processes() -> Vec<ProcessEntry> {
     own.map(add_arguments_and_check_terminal).filter(has_terminal).collect()
 }
 
-/// Returns the children of a process.
-pub(super) fn children(parent: u32) -> Vec<ProcessEntry> {
-    let is_child = |entry: &ProcessEntry| entry.parent == parent;
+/// Returns the processes that meet a `condition`, which must not depend on their arguments.
+pub(super) fn processes(condition: impl Fn(&ProcessEntry) -> bool) -> Vec<ProcessEntry> {
     if !is_linux() {
-        return run_ps(&["-x"]).unwrap_or_default().into_iter().filter(is_child).collect();
+        return run_ps(&["-x"]).unwrap_or_default().into_iter().filter(condition).collect();
     }
-    read_all_stats().filter(is_child).map(add_arguments_and_check_terminal).collect()
+    read_all_stats().filter(condition).map(add_arguments_and_check_terminal).collect()
 }
 
 fn read_all_stats() -> impl Iterator<Item = ProcessEntry> {

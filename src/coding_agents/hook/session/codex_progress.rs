@@ -1,7 +1,8 @@
 //! Publishes what only Codex's transcript shows: the turns of a `/goal`, and commentary.
 //!
 //! The hooks and the monitor share one cursor under the session's lock, so each record is published once. The cursor
-//! begins at the transcript's end, and again whenever a session is resumed or its flags change.
+//! begins at the transcript's end, and again whenever a session is resumed, its flags change, or its hooks change
+//! in Codex's settings. What was said before that stays private.
 
 use std::fs;
 
@@ -11,11 +12,10 @@ use super::{LockedSession, OpenRun};
 use crate::coding_agents::hook::codex_activity::{
     AgentMessage, CodexActivity, CodexGoal, CompletedItem, ReportedError, read_activity, read_latest_activity,
 };
+use crate::coding_agents::hook::codex_hook_settings;
 use crate::coding_agents::hook::codex_transcript::codex_transcript_path;
 use crate::coding_agents::hook::content_filter::{ContentFilter, ContentPolicy};
 use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json, slash_command_event};
-use crate::coding_agents::hook::transcript_consent::{content_flags_digest, settings_digest};
-use crate::ops::config::HookCommand;
 use crate::wire::json::ObjectWriter;
 
 /// Stands for a goal whose text is older than the cursor.
@@ -26,8 +26,11 @@ const EARLIER_GOAL: &str = "(set earlier)";
 pub(super) struct TranscriptCursor {
     path: String,
     offset: u64,
-    /// The [`content_flags_digest`] of the hook that created the cursor.
+    /// The [`ContentPolicy::digest`] of the hook that created the cursor.
     flags: String,
+    /// The [`codex_hook_settings::digest`] at that time.
+    #[serde(default)]
+    codex_settings: String,
     /// The creation time of the latest goal whose text may be published.
     known_goal: Option<u64>,
     /// The `run.started` for a goal whose turn has not begun.
@@ -57,19 +60,15 @@ impl TranscriptCursor {
 
 impl LockedSession<'_> {
     /// Adds the events for the records that precede a hook of Codex's main agent.
-    pub(crate) fn follow_transcript(&mut self, input: &HookInput<'_>, command: &HookCommand, policy: &ContentPolicy) {
+    pub(crate) fn follow_transcript(&mut self, input: &HookInput<'_>, policy: &ContentPolicy) {
         let Some(path) = codex_transcript_path(input) else { return };
         let filter = policy.event_filter();
-        let flags = content_flags_digest(command);
+        let flags = policy.digest();
         let begins_session = input.name == "SessionStart" && !input.is_compaction();
-        let settings = settings_digest(command, policy);
-        let has_new_settings = self.state.settings.as_ref() != Some(&settings);
+        let codex_settings = codex_hook_settings::digest();
 
-        self.state.settings = (input.name != "SessionEnd").then_some(settings);
-        self.state.cursor.take_if(|cursor| begins_session || cursor.flags != flags);
-        if has_new_settings {
-            self.skip_unobserved_last_turn(input, filter);
-        }
+        let is_outdated = |cursor: &TranscriptCursor| cursor.flags != flags || cursor.codex_settings != codex_settings;
+        self.state.cursor.take_if(|cursor| begins_session || is_outdated(cursor));
 
         // An event before a question would take a request of its own. The call's `PreToolUse` has just read them all.
         if !input.subagent_id().is_empty() || input.name == "PermissionRequest" || self.is_hook_of_review(input) {
@@ -79,7 +78,7 @@ impl LockedSession<'_> {
         self.state.cursor.take_if(|cursor| cursor.path != path);
         self.publish_new_activity(filter);
         if self.state.cursor.is_none() && input.name != "SessionEnd" {
-            let cursor = TranscriptCursor { path, flags, ..TranscriptCursor::default() };
+            let cursor = TranscriptCursor { path, flags, codex_settings, ..TranscriptCursor::default() };
             self.begin_at_end(cursor, input, begins_session, filter);
         }
 
@@ -92,20 +91,19 @@ impl LockedSession<'_> {
         }
     }
 
-    /// Returns whether this process masks text as the latest hook did, and Codex's settings have not changed since.
-    pub(crate) fn has_settings_of_latest_hook(&self, command: &HookCommand, policy: &ContentPolicy) -> bool {
-        self.state.settings.as_ref().is_some_and(|settings| *settings == settings_digest(command, policy))
-    }
-
     /// Adds the events for new records, if no hook has read up to the transcript's `previous_length`, which it updates.
     /// A hook usually follows a record at once, and would have to wait while the monitor sends.
-    pub(crate) fn publish_overdue_activity(&mut self, previous_length: &mut u64, filter: ContentFilter<'_>) {
-        let Some(cursor) = &self.state.cursor else { return };
+    pub(crate) fn publish_overdue_activity(&mut self, previous_length: &mut u64, policy: &ContentPolicy) {
+        // The hooks may be disabled now, so only a hook may create the next cursor.
+        let outdated = self.state.cursor.take_if(|cursor| cursor.codex_settings != codex_hook_settings::digest());
+        self.is_changed |= outdated.is_some();
+
+        let Some(cursor) = self.state.cursor.as_ref().filter(|cursor| cursor.flags == policy.digest()) else { return };
         let is_overdue = cursor.offset < *previous_length;
         *previous_length = fs::metadata(&cursor.path).map_or(0, |file| file.len());
 
         if is_overdue {
-            self.publish_new_activity(filter);
+            self.publish_new_activity(policy.event_filter());
         }
     }
 
@@ -144,21 +142,6 @@ impl LockedSession<'_> {
                 _ => cursor.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter)),
             }
             self.start_goal_run(&mut cursor, &turn.turn_id, filter);
-        }
-        self.state.cursor = Some(cursor);
-    }
-
-    /// Skips all unread records if the hooks may have been disabled during the last turn. Only the first hook after a
-    /// change to Codex's settings can find that out, even if it publishes nothing from this transcript.
-    fn skip_unobserved_last_turn(&mut self, input: &HookInput<'_>, filter: ContentFilter<'_>) {
-        let Some(mut cursor) = self.state.cursor.take() else { return };
-
-        if let Some((activity, end)) = read_activity(&cursor.path, cursor.offset)
-            && may_end_unobserved(&activity, input, self.main_run().as_deref())
-        {
-            self.skip_records(&mut cursor, &activity, filter);
-            cursor.offset = end;
-            self.is_changed = true;
         }
         self.state.cursor = Some(cursor);
     }
@@ -296,21 +279,4 @@ fn take_unobserved_turns(activity: &mut Vec<CodexActivity>) -> Vec<CodexActivity
     let end = earlier.iter().rposition(|record| turn_ending(record).is_some()).filter(|end| *end > start);
     let length = end.map_or(earlier.len(), |end| end + 1);
     activity.drain(..length).collect()
-}
-
-/// Returns whether the session ends, or the last turn has begun and ended unread and the hook is not that turn's own.
-fn may_end_unobserved(activity: &[CodexActivity], input: &HookInput<'_>, open_run: Option<&str>) -> bool {
-    if input.name == "SessionEnd" {
-        return true;
-    }
-
-    let own_turn = input.turn_id();
-    let mut ended = activity.iter().filter_map(turn_ending).map(|(turn, _)| turn);
-    let is_own = |turn: &str| own_turn.as_deref() == Some(turn);
-    match activity.iter().rfind(|record| may_start_turn(record)) {
-        Some(CodexActivity::TaskStarted(last)) => ended.any(|turn| last.ids().any(|id| id == turn) && !is_own(turn)),
-        // Any turn except the open run's may have begun among the omitted records.
-        Some(_) => ended.any(|turn| open_run != Some(turn) && !is_own(turn)),
-        None => false,
-    }
 }

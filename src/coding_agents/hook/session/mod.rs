@@ -7,7 +7,8 @@
 //! `questions.rs` opens and closes the questions, `tool_calls.rs` links them to tool calls, `presence.rs` reports the
 //! user's reaction to them, and `termination.rs` ends runs and sessions. `obsolete_questions.rs` finds the questions
 //! that an agent no longer asks, `prompts.rs` remembers the task, and `turns.rs` the turns that can be cancelled.
-//! `codex_progress.rs` and `codex_review.rs` report what Codex does without a hook.
+//! `codex_progress.rs` and `codex_review.rs` report what Codex does without a hook. `restrictions.rs` applies changed
+//! settings to all of this.
 
 mod codex_progress;
 mod codex_review;
@@ -15,6 +16,7 @@ mod obsolete_questions;
 mod presence;
 mod prompts;
 mod questions;
+mod restrictions;
 mod termination;
 mod tool_calls;
 mod turns;
@@ -196,8 +198,17 @@ struct HookState {
     cancel_acks: Vec<([String; 2], String)>,
     cursor: Option<TranscriptCursor>,
     review: Option<CodexReview>,
-    /// The digest of the settings with which Codex's latest hook ran.
-    settings: Option<String>,
+    /// The earliest time at which the agent can have loaded its hooks' commands.
+    commands_loaded_ms: Option<u64>,
+    /// The time of the change for which the session has published `hook-disconnected`.
+    disconnected_ms: Option<u64>,
+    /// The digest of the masks that the task has.
+    masks: Option<String>,
+    /// The variables that `hook-secret-unset` has named.
+    #[serde(default)]
+    unset_secrets: Vec<String>,
+    /// The digest of the monitor's settings. It is missing if a release up to 0.8.0 started the monitor.
+    monitor_settings: Option<String>,
 }
 
 /// A run that has not ended.
@@ -251,6 +262,11 @@ impl LockedSession<'_> {
             print_notice(&format!("hook: cannot keep events in {}: {error}", backlog.display_path()));
         }
         Ok(SavedEvents { events, is_stored: stored.is_ok() })
+    }
+
+    /// Returns the digest of the settings with which the monitor was started.
+    pub(super) const fn monitor_settings_mut(&mut self) -> &mut Option<String> {
+        &mut self.state.monitor_settings
     }
 
     pub(super) const fn needs_saving(&self) -> bool {

@@ -71,7 +71,6 @@ impl LockedSession<'_> {
         self.state.turns.clear();
         self.state.task = None;
         self.state.cursor = None;
-        self.state.settings = None;
         self.state.questions.iter_mut().for_each(|open| open.has_moved = false);
         self.state.monitored = None;
     }

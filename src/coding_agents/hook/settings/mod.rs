@@ -62,6 +62,20 @@ impl<'a> AgentSettings<'a> {
         read_text_member(handlers.find(|handler| self.is_our_handler(*handler))?, "command")
     }
 
+    /// Returns the hook and the command of each of our handlers.
+    pub(super) fn all_our_commands(&self) -> Vec<(String, String)> {
+        let mut commands = Vec::new();
+        for hook in
+            self.root_json_value().and_then(|root| root.member("hooks")).iter().flat_map(|hooks| hooks.members())
+        {
+            let handlers = hook.value.elements().flat_map(|group| array_elements(group, "hooks"));
+            let ours = handlers.filter(|handler| self.is_our_handler(*handler));
+            commands
+                .extend(ours.filter_map(|handler| Some((hook.name.to_owned(), read_text_member(handler, "command")?))));
+        }
+        commands
+    }
+
     /// Returns whether only a command of the user's runs our hook for every event of `hook`.
     pub(super) fn is_wrapped_by_user_command(&self, hook: &str) -> bool {
         let Some(hooks) = self.root_json_value().and_then(|root| root.member("hooks")) else { return false };

@@ -118,6 +118,43 @@ pub(crate) struct HookCommand {
 }
 
 impl HookCommand {
+    /// Parses the `arguments` that `hook install` writes, starting with `hook`. Also returns their token file.
+    pub(crate) fn parse_installed(arguments: &[String]) -> Option<(Self, Option<PathBuf>)> {
+        let file = |name: &'static str| Arg::new(name).long(name).global(true).value_parser(value_parser!(PathBuf));
+        let definition = define_hook_command().args([file("token-file"), file("tls-ca")]);
+
+        let matches = definition.try_get_matches_from(arguments).ok()?;
+        Some((Self::from_matches(&matches)?, optional_value(&matches, "token-file")))
+    }
+
+    /// Returns what the flags let a session reveal and accept.
+    pub(crate) fn privacy_flags(&self) -> (Option<&str>, bool, &[String], bool, bool) {
+        (self.capture.as_deref(), self.keeps_pii, &self.secret_variables, self.wait.is_zero(), self.allows_cancel)
+    }
+
+    /// Returns this command without what `other` forbids, or `None` if `other` publishes elsewhere. The session prefix
+    /// counts, because grants decide by it who may read.
+    pub(crate) fn restricted_by(&self, other: &Self) -> Option<Self> {
+        // The default is `metadata`, and `redacted` for questions.
+        const LEVELS: [Option<&str>; 5] = [Some("none"), Some("metadata"), None, Some("redacted"), Some("full")];
+        if self.url != other.url || self.session_prefix != other.session_prefix {
+            return None;
+        }
+
+        let given = [self.capture.as_deref(), other.capture.as_deref()];
+        let lower_level = LEVELS.into_iter().find(|level| given.contains(level));
+        let further_secrets = other.secret_variables.iter().filter(|name| !self.secret_variables.contains(name));
+        Some(Self {
+            capture: lower_level?.map(str::to_owned),
+            keeps_pii: self.keeps_pii && other.keeps_pii,
+            secret_variables: self.secret_variables.iter().chain(further_secrets).cloned().collect(),
+            wait: if other.wait.is_zero() { Duration::ZERO } else { self.wait },
+            allows_cancel: self.allows_cancel && other.allows_cancel,
+            machine: other.machine.clone().or_else(|| self.machine.clone()),
+            ..self.clone()
+        })
+    }
+
     pub(super) fn from_matches(matches: &ArgMatches) -> Option<Self> {
         let (verb, given) = matches.subcommand()?;
         let (action, agent) = match verb {

@@ -1,0 +1,148 @@
+//! Decides what a process may publish and accept: only what both its own command and the installed one allow.
+//!
+//! A hook checks once. A monitor and a listener check whenever they lock their session. A replaced command restricts
+//! only the sessions that loaded it before the change, because another settings file may still have it.
+
+use std::env;
+use std::io;
+
+use uuid::Uuid;
+
+use super::content_filter::ContentPolicy;
+use super::event_mapping::HookInput;
+use super::installation_record::{RecordedCommand, replaced_commands};
+use super::process::AgentProcess;
+use super::session::SessionFiles;
+use crate::client::installation::read_token;
+use crate::ops::clock::now_ms;
+use crate::ops::config::{CodingAgent, Config, HookCommand};
+
+/// Why a session publishes only a warning and its end.
+#[derive(Clone, Copy)]
+pub(super) struct Disconnection {
+    /// The `error.type` of the warning.
+    pub(super) kind: &'static str,
+    pub(super) message: &'static str,
+}
+
+const REMOVED: Disconnection =
+    Disconnection { kind: "hooks_removed", message: "the hooks were removed, so this session publishes only its end" };
+const MOVED: Disconnection = Disconnection {
+    kind: "hooks_moved",
+    message: "the hooks now have another relay or session prefix; restart this session to publish there",
+};
+const UNKNOWN: Disconnection = Disconnection {
+    kind: "hooks_unknown",
+    message: "the hooks may have changed, and their record in ~/.local/state/aep-relay/installed is unreadable or \
+              incomplete; restart this session to publish again",
+};
+
+pub(super) struct EffectiveSettings {
+    pub(super) command: HookCommand,
+    pub(super) policy: ContentPolicy,
+    pub(super) disconnection: Option<Disconnection>,
+    /// When the latest change was made that restricts this process, if there is one.
+    pub(super) restricted_ms: Option<u64>,
+    /// Whether any of the agent's commands has been replaced.
+    pub(super) has_installation_changed: bool,
+}
+
+impl EffectiveSettings {
+    /// Returns the settings of a hook, and when its session loaded its commands if that had to be found out.
+    pub(super) fn for_hook(command: &HookCommand, config: &Config, input: &HookInput<'_>) -> (Self, Option<u64>) {
+        let begins_session = input.name == "SessionStart" && !input.is_compaction();
+        let mut loaded_ms = begins_session.then(|| earliest_load_time_ms(input));
+
+        let stored = || SessionFiles::new(command, &input.session).ok()?.lock(false).ok()?.commands_loaded_ms();
+        let settings = Self::find(command, config, || {
+            *loaded_ms.get_or_insert_with(|| stored().unwrap_or_else(|| earliest_load_time_ms(input)))
+        });
+        (settings, loaded_ms)
+    }
+
+    /// Restricts `own` by the changes since the time that `loaded_ms` returns.
+    pub(super) fn find(own: &HookCommand, config: &Config, mut loaded_ms: impl FnMut() -> u64) -> Self {
+        let arguments: Vec<String> = env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+        let replaced = replaced_commands(own.agent);
+        let applies = |entry: &&RecordedCommand| entry.matches(&arguments) && loaded_ms() < entry.replaced_ms;
+
+        let mut command = own.clone();
+        let mut tokens = Vec::new();
+        let mut disconnection = None;
+        let mut restricted_ms = None;
+        for entry in replaced.iter().filter(applies) {
+            let (successor, token_file) = entry.successor.as_deref().and_then(HookCommand::parse_installed).unzip();
+            tokens.extend(token_file.flatten().and_then(|file| read_token(&file)));
+
+            match successor.as_ref().map(|successor| command.restricted_by(successor)) {
+                Some(Some(restricted)) => command = restricted,
+                Some(None) => disconnection = Some(MOVED),
+                None if entry.arguments.is_some() && entry.successor.is_none() => disconnection = Some(REMOVED),
+                None => disconnection = Some(UNKNOWN),
+            }
+            if disconnection.is_some() || command.privacy_flags() != own.privacy_flags() {
+                restricted_ms = restricted_ms.max(Some(entry.restricted_ms));
+            }
+        }
+
+        // A running agent cannot receive a new variable, and without its value no text can be masked.
+        let lacks_new_secret = unset_secret_variables(&command).any(|name| !own.secret_variables.contains(name));
+        if lacks_new_secret && matches!(command.capture.as_deref(), None | Some("redacted")) {
+            command.capture = Some("metadata".to_owned());
+        }
+        command.allows_cancel &= disconnection.is_none();
+
+        let policy = ContentPolicy::with_further_tokens(&command, config, tokens);
+        Self { command, policy, disconnection, restricted_ms, has_installation_changed: !replaced.is_empty() }
+    }
+
+    /// Returns whether a change has ended the answers through the relay.
+    pub(super) const fn refuses_answers(&self) -> bool {
+        self.disconnection.is_some() || (self.restricted_ms.is_some() && self.command.wait.is_zero())
+    }
+}
+
+/// The command with which a monitor or a listener was started.
+pub(super) struct BackgroundCommand<'a> {
+    command: &'a HookCommand,
+    config: &'a Config,
+    /// It is read only once, because a restarted agent can resume the session with other commands.
+    loaded_ms: u64,
+}
+
+impl<'a> BackgroundCommand<'a> {
+    pub(super) fn new(command: &'a HookCommand, config: &'a Config, files: &SessionFiles) -> io::Result<Self> {
+        Ok(Self { command, config, loaded_ms: files.lock(false)?.commands_loaded_ms().unwrap_or(0) })
+    }
+
+    pub(super) fn current_settings(&self) -> EffectiveSettings {
+        EffectiveSettings::find(self.command, self.config, || self.loaded_ms)
+    }
+}
+
+/// Returns the variables of `--secret-env` that have no value in this process.
+pub(super) fn unset_secret_variables(command: &HookCommand) -> impl Iterator<Item = &String> {
+    command.secret_variables.iter().filter(|name| !name.is_empty() && env::var(name).unwrap_or_default().is_empty())
+}
+
+/// Returns the earliest time at which a hook's session can have loaded its commands, or 0 if nothing shows it.
+///
+/// An agent keeps its commands across `/clear` and `/resume`, but Codex's server loads them for each session. Codex
+/// runs `SessionStart` only with the first prompt, so only the session's id shows when it was opened.
+fn earliest_load_time_ms(input: &HookInput<'_>) -> u64 {
+    let id = input.identifier_member("session_id").filter(|_| input.agent == CodingAgent::Codex);
+    let created = id.and_then(|id| Uuid::try_parse(&id).ok()?.get_timestamp());
+    let created_ms =
+        created.map(|time| time.to_unix()).map(|(seconds, nanos)| seconds * 1000 + u64::from(nanos) / 1_000_000);
+
+    let agent = AgentProcess::find(input);
+    let is_server = agent.as_ref().is_some_and(AgentProcess::is_codex_server);
+    let source = input.identifier_member("source");
+    let is_first_hook = input.name == "SessionStart" && !matches!(source.as_deref(), Some("clear" | "compact"));
+
+    match agent.and_then(|agent| agent.start_time_ms()) {
+        Some(started_ms) if is_server => started_ms.max(created_ms.unwrap_or(0)),
+        Some(started_ms) => started_ms,
+        None => created_ms.or_else(|| is_first_hook.then(now_ms)).unwrap_or(0),
+    }
+}

@@ -1,0 +1,189 @@
+//! Records the hook commands that `hook install`, `hook uninstall` and `setup` have replaced or removed.
+//!
+//! An agent keeps the commands that it has loaded, so `effective_settings.rs` looks each command up here. Entries never
+//! expire, because a session can stay open for any time.
+
+use std::env;
+use std::fs::{self, File};
+use std::path::{self, Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use serde::{Deserialize, Serialize};
+
+use super::settings_file::{HookSettingsFile, command_words};
+use super::{HookResult, directory_from_env_or_home, older_releases};
+use crate::base::time::whole_ms;
+use crate::client::atomic_file::{FileKind, replace_atomically};
+use crate::client::print_notice;
+use crate::client::user_files::{create_directory, read_text};
+use crate::ops::clock::now_ms;
+use crate::ops::config::{CodingAgent, HookCommand};
+
+/// Commands that are recorded per agent. Above this, one entry for all commands replaces the oldest ones.
+const COMMANDS_MAX: usize = 64;
+
+/// A command that is or was installed.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct RecordedCommand {
+    settings_file: PathBuf,
+    /// The first hook that had the command.
+    hook: String,
+    /// The command's arguments. `None` stands for every command whose entry is lost.
+    pub(super) arguments: Option<Vec<String>>,
+    /// The arguments of the command that the hook has now, if it has one.
+    pub(super) successor: Option<Vec<String>>,
+    /// When the command was replaced or removed, or 0 while it is installed.
+    pub(super) replaced_ms: u64,
+    /// When a successor last allowed less than the one before it.
+    pub(super) restricted_ms: u64,
+}
+
+impl RecordedCommand {
+    /// Returns an entry that disconnects all sessions from before `time_ms`.
+    fn for_lost_entries(time_ms: u64) -> Self {
+        Self { replaced_ms: time_ms, restricted_ms: time_ms, ..Self::default() }
+    }
+
+    /// Returns whether a process with these arguments runs this command, or was started by it.
+    pub(super) fn matches(&self, arguments: &[String]) -> bool {
+        const BACKGROUND_FLAGS: [&str; 4] = ["--monitor=", "--listen-for=", "--share-question", "--send-backlog"];
+        let Some(recorded) = &self.arguments else { return true };
+
+        let given = arguments.iter().filter(|word| !BACKGROUND_FLAGS.iter().any(|flag| word.starts_with(flag)));
+        // In a command that the user has edited, the shell expands such words.
+        let is_same = |(word, given): (&String, &String)| word == given || word.contains('$') || word.starts_with('~');
+        given.clone().count() == recorded.len() && recorded.iter().zip(given).all(is_same)
+    }
+
+    fn set_successor(&mut self, successor: Option<Vec<String>>, now_ms: u64) {
+        if allows_less(self.successor.as_deref(), successor.as_deref()) {
+            self.restricted_ms = now_ms;
+        }
+
+        if successor == self.arguments {
+            self.replaced_ms = 0;
+        } else if self.replaced_ms == 0 {
+            self.replaced_ms = now_ms;
+        }
+        self.successor = successor;
+    }
+}
+
+/// Returns whether the command `new` may forbid something that `old` allows.
+fn allows_less(old: Option<&[String]>, new: Option<&[String]>) -> bool {
+    let parse = |arguments: Option<&[String]>| Some(HookCommand::parse_installed(arguments?)?.0);
+    let allows_all = || {
+        let old = parse(old)?;
+        Some(old.restricted_by(&parse(new)?)?.privacy_flags() == old.privacy_flags())
+    };
+    old != new && allows_all() != Some(true)
+}
+
+/// Returns the places of an agent's record. The first ignores `XDG_STATE_HOME`, in which a shell and a running agent
+/// can differ. The second serves if the home directory is read-only.
+pub(in crate::coding_agents) fn record_paths(agent: CodingAgent) -> Vec<PathBuf> {
+    let usual = env::home_dir().map(|home| home.join(".local/state"));
+    let chosen = directory_from_env_or_home("XDG_STATE_HOME", ".local/state").ok();
+
+    let mut directories: Vec<_> = usual.into_iter().chain(chosen).collect();
+    directories.dedup();
+    directories.iter().map(|directory| directory.join(format!("aep-relay/installed/{}.json", agent.name()))).collect()
+}
+
+/// Reads a record. An unreadable one counts as the removal of every command, at the time when it was written.
+fn read_record(path: &Path) -> Vec<RecordedCommand> {
+    let Ok(modified) = fs::metadata(path).and_then(|file| file.modified()) else { return Vec::new() };
+    let modified_ms = modified.duration_since(UNIX_EPOCH).map_or(0, whole_ms);
+
+    let text = read_text(path).ok().flatten().unwrap_or_default();
+    simd_json::from_slice(&mut text.into_bytes())
+        .unwrap_or_else(|_| vec![RecordedCommand::for_lost_entries(modified_ms.max(1))])
+}
+
+/// Returns the commands that an agent's settings no longer have.
+pub(super) fn replaced_commands(agent: CodingAgent) -> Vec<RecordedCommand> {
+    record_paths(agent).iter().flat_map(|path| read_record(path)).filter(|entry| entry.replaced_ms > 0).collect()
+}
+
+/// Records how a settings file has changed since it was read, and returns the note for the user if a command was
+/// replaced. The file must be written first, or an agent could load the old commands after the recorded time.
+pub(in crate::coding_agents) fn record_change(before: &HookSettingsFile) -> Option<String> {
+    let name = before.agent.name();
+    let mut failure = "there is no home directory".to_owned();
+
+    for path in record_paths(before.agent) {
+        match update_record(&path, before) {
+            Ok(false) => return None,
+            Ok(true) => {
+                return Some(format!(
+                    "Open {name} sessions now reveal only what both their old and the new settings allow. Restart \
+                     them for the rest of this change."
+                ));
+            }
+            Err(error) => failure = format!("cannot update {}: {error}", path.display()),
+        }
+    }
+
+    print_notice(&format!("warning: {failure}. Open {name} sessions keep their old hooks until you restart them"));
+    None
+}
+
+/// Updates the entries of one settings file. Returns whether any command has a new successor.
+fn update_record(path: &Path, before: &HookSettingsFile) -> HookResult<bool> {
+    let old = arguments_by_hook(before)?;
+    let new = arguments_by_hook(&HookSettingsFile::read(before.agent, Some(before.path.clone()))?)?;
+    if old.is_empty() && new.is_empty() && !path.exists() {
+        return Ok(false);
+    }
+
+    let directory = path.parent().unwrap_or(path);
+    create_directory(directory)?;
+    let lock = File::open(directory)?;
+    let _unsupported_on_nfs = lock.lock();
+    let mut entries = read_record(path);
+
+    // Installed commands are recorded too, because a session may still have one after the user has edited the file.
+    let settings_file = fs::canonicalize(&before.path).or_else(|_| path::absolute(&before.path))?;
+    for (hook, arguments) in old.iter().chain(&new) {
+        let arguments = Some(arguments.clone());
+        match entries.iter_mut().find(|entry| entry.settings_file == settings_file && entry.arguments == arguments) {
+            // The user may have put a replaced command back.
+            Some(entry) => (entry.successor, entry.replaced_ms) = (arguments, 0),
+            None => entries.push(RecordedCommand {
+                settings_file: settings_file.clone(),
+                hook: hook.clone(),
+                successor: arguments.clone(),
+                arguments,
+                ..RecordedCommand::default()
+            }),
+        }
+    }
+
+    let now = now_ms();
+    let mut is_changed = false;
+    for entry in entries.iter_mut().filter(|entry| entry.settings_file == settings_file) {
+        let same_hook = || new.iter().filter(|(hook, _)| *hook == entry.hook).map(|(_, arguments)| arguments);
+        let kept = same_hook().find(|arguments| Some(*arguments) == entry.arguments.as_ref());
+        let successor = kept.or_else(|| same_hook().next()).or(new.first().map(|(_, arguments)| arguments)).cloned();
+
+        is_changed |= successor != entry.successor;
+        entry.set_successor(successor, now);
+    }
+
+    entries.sort_by_key(|entry| (entry.replaced_ms == 0, entry.replaced_ms));
+    if let Some(excess @ 1..) = entries.len().checked_sub(COMMANDS_MAX) {
+        let latest_ms = entries[..=excess].iter().map(|entry| entry.replaced_ms).max();
+        let lost = RecordedCommand::for_lost_entries(latest_ms.unwrap_or_default());
+        entries.splice(..=excess, [lost]);
+    }
+    replace_atomically(path, simd_json::to_string(&entries)?, FileKind::Settings { mode: None })?;
+
+    entries.retain(|entry| entry.replaced_ms > 0 && entry.restricted_ms == now);
+    older_releases::stop_background_processes(&entries);
+    Ok(is_changed)
+}
+
+fn arguments_by_hook(file: &HookSettingsFile) -> HookResult<Vec<(String, Vec<String>)>> {
+    let commands = file.all_our_commands()?.into_iter();
+    Ok(commands.map(|(hook, line)| (hook, command_words(&line).into_iter().skip(1).collect())).collect())
+}

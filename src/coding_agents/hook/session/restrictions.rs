@@ -1,0 +1,106 @@
+//! Applies a process's [`EffectiveSettings`] to what its session has stored, and publishes the warnings about them.
+
+use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage};
+use crate::coding_agents::hook::content_filter::ContentPolicy;
+use crate::coding_agents::hook::effective_settings::{EffectiveSettings, unset_secret_variables};
+use crate::coding_agents::hook::event_mapping::{DraftEvent, finish_json};
+use crate::relay::event::Capture;
+use crate::wire::json::ObjectWriter;
+
+const SETTINGS_CHANGED: &str = "the hooks' settings have changed";
+
+impl LockedSession<'_> {
+    /// Returns the earliest time at which the agent can have loaded this session's commands, if a hook has stored it.
+    pub(crate) const fn commands_loaded_ms(&self) -> Option<u64> {
+        self.state.commands_loaded_ms
+    }
+
+    pub(crate) fn set_commands_loaded_ms(&mut self, loaded_ms: Option<u64>) {
+        self.state.commands_loaded_ms = loaded_ms.or(self.state.commands_loaded_ms);
+    }
+
+    /// Keeps later events from repeating content that the `settings` no longer allow.
+    pub(crate) fn restrict(&mut self, settings: &EffectiveSettings) {
+        self.forget_task_with_other_masks(settings);
+        let Some(restricted_ms) = settings.restricted_ms else { return };
+
+        if settings.policy.question_filter().level == Capture::None {
+            self.state.questions.iter_mut().for_each(|open| Capture::None.as_str().clone_into(&mut open.event.capture));
+        }
+
+        let Some(disconnection) = settings.disconnection else {
+            // A listener would publish their text again after an outage.
+            return self.withdraw_questions(|open| open.asked_ms <= restricted_ms);
+        };
+        if self.state.disconnected_ms.replace(restricted_ms) == Some(restricted_ms) {
+            return;
+        }
+
+        self.dismiss_questions(OpenQuestion::is_unanswered);
+        self.state.run = None;
+        self.state.subagent_runs.clear();
+        self.state.calls.clear();
+        self.state.turns.clear();
+        self.state.task = None;
+        self.state.cursor = None;
+        if !self.state.has_ended {
+            let warning = warning("hook-disconnected", disconnection.kind, disconnection.message, &settings.policy);
+            self.emit_event(&warning);
+        }
+        self.is_changed = true;
+    }
+
+    /// Forgets the task unless it was masked as the `settings` would mask it.
+    pub(crate) fn forget_task_with_other_masks(&mut self, settings: &EffectiveSettings) {
+        let masks = settings.policy.masks_digest();
+        // Releases up to 0.8.0 stored no digest.
+        let is_outdated = self.state.masks.as_ref().map_or(settings.has_installation_changed, |old| *old != masks);
+
+        if is_outdated && self.state.task.take().is_some() {
+            self.is_changed = true;
+        }
+        self.state.masks = Some(masks);
+    }
+
+    /// Leaves the questions that await an answer and meet a `condition` to the terminal, without publishing their text.
+    pub(crate) fn withdraw_questions(&mut self, condition: impl Fn(&OpenQuestion) -> bool) {
+        let found = self.questions().iter().filter(|open| open.awaits_answer() && condition(open));
+
+        for (id, stage) in found.map(|open| (open.id.clone(), open.stage)).collect::<Vec<_>>() {
+            let end = if stage == QuestionStage::Queued { QuestionEnd::Dismissed } else { QuestionEnd::HandedOver };
+            self.close_question(&id, &end(SETTINGS_CHANGED));
+            self.is_changed = true;
+        }
+    }
+
+    /// Adds a warning that names the unset variables of `--secret-env`, unless the session has had it.
+    pub(crate) fn warn_about_unset_secrets(&mut self, settings: &EffectiveSettings) {
+        let mut unset: Vec<String> = unset_secret_variables(&settings.command).cloned().collect();
+        unset.retain(|name| !self.state.unset_secrets.contains(name));
+        if unset.is_empty() {
+            return;
+        }
+
+        let names = unset.join(",");
+        let message = format!(
+            "--secret-env cannot mask {names}, which the agent's environment lacks. Set it, and restart the agent or \
+             Codex's daemon"
+        );
+        let warning = warning("hook-secret-unset", "secret_unset", &message, &settings.policy);
+        self.emit_event(&DraftEvent { subject: Some(names), ..warning });
+        self.state.unset_secrets.extend(unset);
+    }
+}
+
+/// Returns an `error.raised` event. Its message is ours, so it has the level of questions, which shows it by default.
+fn warning(code: &str, kind: &str, message: &str, policy: &ContentPolicy) -> DraftEvent {
+    let filter = policy.question_filter();
+    let mut error = ObjectWriter::default();
+    error.string("type", kind);
+    error.optional("message", filter.filter_text(message).as_deref());
+
+    let mut data = ObjectWriter::default();
+    data.raw("error", &error.finish());
+    data.string("code", code);
+    DraftEvent::new("error.raised", filter, finish_json(data))
+}
