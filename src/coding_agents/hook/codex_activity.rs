@@ -19,7 +19,8 @@ const RUNNING_TURN_BYTES_MAX: u64 = 2 << 20;
 /// Messages that one read returns, because masking them holds the session's lock. Older ones are skipped.
 const MESSAGES_MAX: usize = 8;
 /// A line is parsed only if it contains one of these.
-const MARKERS: [&str; 4] = [r#""thread_goal_updated""#, r#""task_"#, r#""turn_aborted""#, r#""AgentMessage""#];
+const MARKERS: [&str; 5] =
+    [r#""thread_goal_updated""#, r#""task_"#, r#""turn_aborted""#, r#""AgentMessage""#, r#""HookPrompt""#];
 /// A goal that is older than its first turn by more seconds than this was not the command that began that turn.
 const GOAL_START_SECONDS_MAX: u64 = 30;
 
@@ -48,7 +49,7 @@ pub(super) enum CodexActivity {
 
 impl CodexActivity {
     pub(super) const fn is_message(&self) -> bool {
-        matches!(self, Self::ItemCompleted { .. })
+        matches!(self, Self::ItemCompleted { item: CompletedItem::AgentMessage(_), .. })
     }
 }
 
@@ -115,6 +116,8 @@ impl TurnStart {
 #[serde(tag = "type")]
 pub(super) enum CompletedItem {
     AgentMessage(AgentMessage),
+    /// The instruction with which one of the user's `Stop` hooks has made the turn continue.
+    HookPrompt {},
 }
 
 #[derive(Deserialize)]

@@ -11,6 +11,7 @@ mod daemon;
 mod distant_relay;
 mod messages;
 mod notify;
+mod own_hooks;
 mod setup;
 mod signed_out;
 mod single_sign_on_servers;

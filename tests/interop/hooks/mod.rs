@@ -20,6 +20,7 @@ mod session_end;
 mod shared_relay;
 mod simulated_agent;
 mod task_privacy;
+mod turn_endings;
 mod unattended_questions;
 mod user_reactions;
 

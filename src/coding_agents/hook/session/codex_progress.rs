@@ -37,6 +37,8 @@ pub(super) struct TranscriptCursor {
     goal_start: Option<DraftEvent>,
     /// The latest turn that a goal has begun.
     goal_turn: Option<String>,
+    /// The latest turn whose run a hook has ended. Another `Stop` hook can make that turn continue.
+    stopped_turn: Option<String>,
     /// The event for a message without a phase, which is commentary if a tool call follows.
     unconfirmed: Option<DraftEvent>,
 }
@@ -75,11 +77,18 @@ impl LockedSession<'_> {
             return;
         }
 
+        let ending_turn = if matches!(input.name.as_str(), "Stop" | "Interrupt") { input.turn_id() } else { None };
         self.state.cursor.take_if(|cursor| cursor.path != path);
-        self.publish_new_activity(filter);
+        self.publish_new_activity(ending_turn.as_deref(), filter);
         if self.state.cursor.is_none() && input.name != "SessionEnd" {
             let cursor = TranscriptCursor { path, flags, codex_settings, ..TranscriptCursor::default() };
             self.begin_at_end(cursor, input, begins_session, filter);
+        }
+
+        if ending_turn.is_some()
+            && let Some(cursor) = &mut self.state.cursor
+        {
+            cursor.stopped_turn = ending_turn;
         }
 
         if matches!(input.name.as_str(), "PreToolUse" | "Stop" | "Interrupt")
@@ -103,7 +112,7 @@ impl LockedSession<'_> {
         *previous_length = fs::metadata(&cursor.path).map_or(0, |file| file.len());
 
         if is_overdue {
-            self.publish_new_activity(policy.event_filter());
+            self.publish_new_activity(None, policy.event_filter());
         }
     }
 
@@ -127,7 +136,7 @@ impl LockedSession<'_> {
 
         // A goal's run would cancel an open one that has failed.
         for record in &activity {
-            self.apply_turn_ending(&cursor, record, filter);
+            self.apply_turn_ending(record, filter);
         }
 
         if let [earlier @ .., CodexActivity::TaskStarted(turn)] = activity.as_slice()
@@ -153,12 +162,13 @@ impl LockedSession<'_> {
         }
 
         for record in skipped {
-            self.apply_turn_ending(cursor, record, filter);
+            self.apply_turn_ending(record, filter);
         }
     }
 
     /// Adds the events for the records after the cursor. Removes the cursor if its transcript is gone or has shrunk.
-    fn publish_new_activity(&mut self, filter: ContentFilter<'_>) {
+    /// The calling hook reports the end of its `ending_turn` itself, even if it runs late.
+    fn publish_new_activity(&mut self, ending_turn: Option<&str>, filter: ContentFilter<'_>) {
         let Some(mut cursor) = self.state.cursor.take() else { return };
         let Some((mut activity, end)) = read_activity(&cursor.path, cursor.offset) else { return };
         self.is_changed |= end != cursor.offset;
@@ -174,8 +184,13 @@ impl LockedSession<'_> {
                 }
                 CodexActivity::TaskStarted(_) => {}
                 CodexActivity::Omitted => cursor.hide_goal(filter),
+                CodexActivity::TaskComplete { turn_id, error: None } | CodexActivity::TurnAborted { turn_id }
+                    if ending_turn == Some(turn_id) => {}
                 CodexActivity::TaskComplete { .. } | CodexActivity::TurnAborted { .. } => {
-                    self.apply_turn_ending(&cursor, record, filter);
+                    self.apply_turn_ending(record, filter);
+                }
+                CodexActivity::ItemCompleted { turn_id, item: CompletedItem::HookPrompt {} } => {
+                    self.continue_stopped_run(&cursor, turn_id, filter);
                 }
                 CodexActivity::ItemCompleted { turn_id, item: CompletedItem::AgentMessage(message) } => {
                     self.publish_commentary(&mut cursor, turn_id, message, filter);
@@ -195,8 +210,7 @@ impl LockedSession<'_> {
     }
 
     fn start_goal_run(&mut self, cursor: &mut TranscriptCursor, turn: &str, filter: ContentFilter<'_>) {
-        let continued = || DraftEvent::new("run.started", filter, r#"{"trigger":"agent"}"#.to_owned());
-        let started = cursor.goal_start.take().unwrap_or_else(continued);
+        let started = cursor.goal_start.take().unwrap_or_else(|| continued_run_event(filter));
         cursor.goal_turn = Some(turn.to_owned());
 
         if self.main_run().as_deref() != Some(turn) {
@@ -206,8 +220,15 @@ impl LockedSession<'_> {
         }
     }
 
-    /// Ends the open run if the record shows that it has failed, or ends a goal's run that no hook has ended.
-    fn apply_turn_ending(&mut self, cursor: &TranscriptCursor, record: &CodexActivity, filter: ContentFilter<'_>) {
+    /// Starts a run again whose `Stop` one of the user's hooks has refused.
+    fn continue_stopped_run(&mut self, cursor: &TranscriptCursor, turn: &str, filter: ContentFilter<'_>) {
+        if cursor.stopped_turn.as_deref() == Some(turn) && self.main_run().is_none() {
+            self.open_main_run(turn.to_owned(), Some(cursor.path.clone()), continued_run_event(filter));
+        }
+    }
+
+    /// Ends the open run if the record ends its turn. No hook does that after a failure or a blocked prompt.
+    fn apply_turn_ending(&mut self, record: &CodexActivity, filter: ContentFilter<'_>) {
         let Some((turn, kind)) = turn_ending(record) else { return };
         if self.main_run().as_deref() != Some(turn) {
             return;
@@ -218,9 +239,7 @@ impl LockedSession<'_> {
             self.end_failed_run(turn, failure, filter);
         }
 
-        if cursor.goal_turn.as_deref() == Some(turn)
-            && let Some(run) = self.take_open_run(turn)
-        {
+        if let Some(run) = self.take_open_run(turn) {
             self.end_run(run, kind, "{}".to_owned(), filter.level.as_str());
         }
     }
@@ -250,6 +269,11 @@ impl LockedSession<'_> {
             cursor.unconfirmed = Some(event);
         }
     }
+}
+
+/// Returns the event that starts a run without a prompt.
+fn continued_run_event(filter: ContentFilter<'_>) -> DraftEvent {
+    DraftEvent::new("run.started", filter, r#"{"trigger":"agent"}"#.to_owned())
 }
 
 fn is_goal(record: &CodexActivity) -> bool {
