@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::CertificateDer;
 use ureq::http::Response;
@@ -35,6 +35,8 @@ pub(crate) struct RelayLink {
     token_file: Option<PathBuf>,
     /// The trusted CAs; empty without TLS.
     roots: Vec<CertificateDer<'static>>,
+    /// How far the `Date` of the latest response was ahead of this machine's clock.
+    clock_lead: Mutex<Duration>,
 }
 
 impl RelayLink {
@@ -48,7 +50,7 @@ impl RelayLink {
         let http =
             HttpClient::with_idle_max(access.url, https_client_tls::tls_config_with_roots(&roots), None, idle_max);
         let authorization = Mutex::new(access.token.as_ref().map(Token::authorization));
-        Self { http, authorization, token_file: access.token_file, roots }
+        Self { http, authorization, token_file: access.token_file, roots, clock_lead: Mutex::default() }
     }
 
     /// Returns a link to the same relay that sends no token.
@@ -65,6 +67,18 @@ impl RelayLink {
     /// Returns whether this link sends a token.
     pub(crate) fn has_token(&self) -> bool {
         self.lock_authorization_header().is_some()
+    }
+
+    /// Returns how far the relay's clock is at least ahead of this machine's. It is zero before the first response.
+    pub(crate) fn clock_lead(&self) -> Duration {
+        *self.clock_lead.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record_clock_lead(&self, response: &Response<Body>) {
+        let date = response.headers().get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        let lead = date.and_then(|date| date.duration_since(SystemTime::now()).ok());
+
+        *self.clock_lead.lock().unwrap_or_else(PoisonError::into_inner) = lead.unwrap_or_default();
     }
 
     fn lock_authorization_header(&self) -> MutexGuard<'_, Option<String>> {
@@ -172,6 +186,8 @@ impl RelayLink {
             HttpSendError::Invalid(error) => LinkError::Failed(error.to_string()),
             HttpSendError::Transport(error) => self.unreachable_error(&error),
         })?;
+        self.record_clock_lead(&response);
+
         if response.status().is_success() {
             return Ok(response);
         }

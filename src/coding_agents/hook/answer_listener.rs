@@ -21,6 +21,7 @@ use super::backlog_delivery::BacklogDelivery;
 use super::codex_cancel::{self, CANCEL, CANCELLABLE};
 use super::effective_settings::{BackgroundCommand, EffectiveSettings};
 use super::event_mapping::{DraftEvent, finish_json, read_text_member};
+use super::inherited_resources;
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
 use super::{HookResult, answer_validation, older_releases, task_privacy, time_limits, watchdog};
 use crate::client::error::{LinkError, RelayRejection, is_timeout};
@@ -67,6 +68,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         acks: VecDeque::new(),
         lost: None,
         connect_time: Duration::ZERO,
+        relay_clock_lead: Duration::ZERO,
     };
 
     let mut session = loop {
@@ -115,6 +117,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     // The next hook that gets the session's lock must see that there is no listener.
     File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?;
     drop(session);
+    inherited_resources::leave_working_directory(config);
 
     // After an outage the agent waits at its prompt, so no later hook would report that.
     listener.backlog_delivery().send_all_sessions()
@@ -172,6 +175,8 @@ struct AnswerListener<'a> {
     lost: Option<(Instant, bool)>,
     /// How long it took to open the current connection.
     connect_time: Duration,
+    /// How far the relay's clock was ahead of this machine's when the current connection was opened.
+    relay_clock_lead: Duration,
 }
 
 impl<'a> AnswerListener<'a> {
@@ -218,12 +223,15 @@ impl<'a> AnswerListener<'a> {
     /// Opens the WebSocket, and finds out within the same round trips whether the relay accepts answers.
     fn connect(&mut self, hello: &str) -> HookResult<(RelaySocket, bool)> {
         let started = Instant::now();
+        let anonymous = self.link.without_token();
         let (socket, accepts_answers) = thread::scope(|scope| {
-            let check = scope.spawn(|| self.accepts_answers());
+            let check = scope.spawn(|| self.accepts_answers(&anonymous));
             (self.link.open_websocket_with_hello(hello), check.join().unwrap_or(true))
         });
 
         self.connect_time = started.elapsed();
+        // The response that opens a WebSocket has no `Date`.
+        self.relay_clock_lead = anonymous.clock_lead();
         Ok((socket?, accepts_answers))
     }
 
@@ -355,8 +363,8 @@ impl<'a> AnswerListener<'a> {
     }
 
     /// Returns false if the relay has no token, which disables commands. Such a relay shows its state to anyone.
-    fn accepts_answers(&self) -> bool {
-        let is_open = self.link.without_token().get("/healthz").is_ok_and(|health| health.contains("\"connections\""));
+    fn accepts_answers(&self, anonymous: &RelayLink) -> bool {
+        let is_open = anonymous.get("/healthz").is_ok_and(|health| health.contains("\"connections\""));
         let connections = if is_open { self.link.get("/connections").unwrap_or_default() } else { String::new() };
         let control = value_at(&connections, 0).and_then(|root| root.member("relay")?.member("control"));
         control.is_none_or(|control| control.kind != Kind::False)
@@ -397,7 +405,8 @@ impl<'a> AnswerListener<'a> {
                 let is_shared = session.question(&id).is_some_and(|open| open.is_shared);
                 let unattended_wait =
                     time_limits::unattended_wait(self.command, self.connect_time).filter(|_| !is_shared);
-                let channel = AnswerChannel::Relay { needs_hold: unattended_wait.is_some() };
+                let channel =
+                    AnswerChannel::Relay { needs_hold: unattended_wait.is_some(), clock_lead: self.relay_clock_lead };
                 if let Some((event, payload)) = session.publish_question(&id, channel) {
                     let served =
                         ServedQuestion { event, payload, unattended_wait, hold_deadline: None, is_late: false };

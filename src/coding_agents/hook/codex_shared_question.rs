@@ -18,6 +18,7 @@ use super::backlog_delivery::BacklogDelivery;
 use super::codex_daemon::CodexDaemon;
 use super::content_filter::ContentPolicy;
 use super::event_mapping::{HookInput, read_display_text_member, read_text_member};
+use super::payload_reader::read_payload;
 use super::process::AgentProcess;
 use super::question::AgentQuestion;
 use super::question::daemon_requests::{ApprovalKind, ApprovalRequest};
@@ -25,7 +26,7 @@ use super::session::{
     AnswerChannel, CallAwaitingPermission, LockedSession, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles,
 };
 use super::user_presence::PresenceSnapshot;
-use super::{HookResult, answer_listener, codex_input, read_input, send_backlog_and_own_events, watchdog};
+use super::{HookResult, answer_listener, codex_input, send_backlog_and_own_events, watchdog};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
@@ -143,9 +144,11 @@ fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, id: &str) -
 
 /// Serves the question on standard input until one side has answered it.
 pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
-    let text = read_input()?;
-    let (handover, payload) = text.split_once('\n').ok_or("the input is not from a hook")?;
-    let QuestionHandover { socket, call, presence } = simd_json::from_slice(&mut handover.as_bytes().to_vec())?;
+    let mut handover = String::new();
+    io::stdin().read_line(&mut handover)?;
+    let payload = read_payload(io::stdin().lock())?;
+
+    let QuestionHandover { socket, call, presence } = simd_json::from_slice(&mut handover.into_bytes())?;
     let root = scan(payload.as_bytes()).map_err(|error| error.to_string())?.root;
     let mut input = HookInput::new(command, root)?;
     input.directory = call.as_ref().and_then(|call| call.directory.clone()).or(input.directory);

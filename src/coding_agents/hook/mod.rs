@@ -37,11 +37,13 @@ pub(super) mod flag_list;
 #[cfg(fuzzing)]
 pub(crate) mod fuzzing;
 mod host_and_branch;
+mod inherited_resources;
 mod install;
 pub(super) mod installation_record;
 mod monitor_credentials;
 mod monitor_socket;
 mod older_releases;
+mod payload_reader;
 mod private_files;
 mod process;
 mod question;
@@ -60,11 +62,10 @@ mod user_presence;
 mod watchdog;
 
 use std::error::Error;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::time::Instant;
 use std::{env, panic};
 
-use crate::base::text_encoding;
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::{LinkError, RelayRejection};
 use crate::client::print_notice;
@@ -87,9 +88,6 @@ use question_routing::QuestionRoute;
 use session::{LockedSession, QuestionEnd, SavedEvents, SessionFiles};
 use watchdog::{HookWatchdog, log_and_exit};
 
-/// A larger input is not published.
-const INPUT_BYTES_MAX: u64 = 128 << 20;
-
 type HookResult<T> = Result<T, Box<dyn Error>>;
 
 /// Returns whether an agent may have started this process as its hook.
@@ -111,6 +109,7 @@ pub(crate) fn run(command: &HookCommand, config: &Config) -> HookResult<u8> {
             let link = RelayLink::new(RelayAccess::find(&command.url, config));
             let backlog = EventBacklog::new(command)?;
             let policy = EffectiveSettings::find(command, config, || 0).policy;
+            inherited_resources::leave_working_directory(config);
             BacklogDelivery { backlog: &backlog, link: &link, command, policy: &policy }.send_all_sessions()?;
         }
         HookAction::Publish => {
@@ -128,7 +127,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let started = Instant::now();
     let slow = time_limits::timeout_message(command, command.timeout);
     let watchdog = HookWatchdog::start(test_override_or_default("HOOK_STORE", command.timeout), slow.clone())?;
-    let json = read_input()?;
+    let json = payload_reader::read_payload(io::stdin().lock())?;
     let root = scan(json.as_bytes()).map_err(|error| format!("the input is not valid JSON: {error}"))?.root;
     let mut input = HookInput::new(command, root)?;
     let (settings, loaded_ms) = EffectiveSettings::for_hook(command, config, &input);
@@ -312,15 +311,6 @@ fn start_background_processes(
             print_notice(&format!("hook: {error}"));
         }
     }
-}
-
-fn read_input() -> HookResult<String> {
-    let mut bytes = Vec::new();
-    io::stdin().take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > INPUT_BYTES_MAX {
-        return Err(format!("the input is larger than {} MiB and was not published", INPUT_BYTES_MAX >> 20).into());
-    }
-    Ok(text_encoding::decode(&bytes).map_err(|error| format!("cannot read the input: {error}"))?)
 }
 
 /// Sends a hook's events, or with `--send-in-background` wakes the monitor to do that.

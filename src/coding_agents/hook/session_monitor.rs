@@ -21,6 +21,7 @@ use super::backlog_delivery::BacklogDelivery;
 use super::content_filter::ContentPolicy;
 use super::effective_settings::{BackgroundCommand, EffectiveSettings};
 use super::event_mapping::HookInput;
+use super::inherited_resources;
 use super::monitor_credentials::{self, RenewingLink};
 use super::process::{AgentProcess, SessionProcesses};
 use super::session::{LockedSession, SavedEvents, SessionFiles};
@@ -110,6 +111,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         drop(stop);
         lock.unlock()?;
         drop(ended?);
+        inherited_resources::leave_working_directory(config);
 
         // The agent may have killed its last hook.
         if !files.backlog().session_events(session)?.is_empty() {

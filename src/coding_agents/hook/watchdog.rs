@@ -8,6 +8,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::Duration;
 use std::{env, io, thread};
 
+use super::inherited_resources;
 use crate::client::print_notice;
 
 /// The start of the argument that makes a process a session's monitor.
@@ -32,6 +33,8 @@ pub(super) fn respawn_self_in_background(argument: &str, input: Stdio) -> io::Re
 
 /// Returns the command that [`respawn_self_in_background`] starts, without its input.
 pub(super) fn background_command(argument: &str) -> io::Result<Command> {
+    inherited_resources::withhold_descriptors_from_children();
+
     let mut command = Command::new(env::current_exe()?);
     let inherited = env::args_os().skip(1).filter(|own| !own.to_string_lossy().starts_with(MONITOR_FLAG));
     command.args(inherited).arg(argument);

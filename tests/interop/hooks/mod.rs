@@ -1,5 +1,6 @@
 //! `aep-relay hook`, run as an agent runs it: the protocol's mapping fixtures, questions, failures and installation.
 
+mod agent_environment;
 mod agent_specific_questions;
 mod background_sending;
 mod backlog;

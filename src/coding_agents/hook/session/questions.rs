@@ -18,6 +18,8 @@ use crate::ops::config::CodingAgent;
 use crate::wire::json::{ObjectWriter, quoted};
 
 pub(super) const NO_LONGER_ASKED: &str = "the agent no longer waits for this answer";
+/// The end of the year 9999, after which a time cannot be formatted.
+const RFC_3339_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Returns the members of a payload that say that only the agent's terminal takes the answer, and why. Consumers at
 /// any capture level see the `reason`.
@@ -32,6 +34,8 @@ fn terminal_only_json_members(reason: &str) -> String {
 pub(crate) enum AnswerChannel<'a> {
     Relay {
         needs_hold: bool,
+        /// How far the relay's clock is ahead. The relay compares `expires_at` with that clock.
+        clock_lead: Duration,
     },
     /// Only in the terminal, for this reason.
     Terminal(&'a str),
@@ -279,10 +283,11 @@ impl LockedSession<'_> {
                 reason.clone_into(&mut open.reason);
                 terminal_only_json_members(reason)
             }
-            AnswerChannel::Relay { needs_hold } => {
+            AnswerChannel::Relay { needs_hold, clock_lead } => {
                 open.stage = QuestionStage::Published;
                 let channels = if open.is_shared { r#""control","oob""# } else { r#""control""# };
-                let expiry = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(open.expires_ms));
+                let expiry_ms = open.expires_ms.saturating_add(whole_ms(clock_lead)).min(RFC_3339_MS_MAX);
+                let expiry = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(expiry_ms));
                 let hold = if needs_hold { r#","needs_hold":true"# } else { "" };
                 format!(r#""respond_via":[{channels}],"expires_at":"{expiry}"{hold}"#)
             }
@@ -305,7 +310,7 @@ impl LockedSession<'_> {
             && let Some(open) = self.question_mut(id).filter(|open| open.stage == QuestionStage::Queued)
         {
             open.expires_ms = open.asked_ms;
-            self.publish_question(id, AnswerChannel::Relay { needs_hold: false });
+            self.publish_question(id, AnswerChannel::Relay { needs_hold: false, clock_lead: Duration::ZERO });
         }
         if let QuestionEnd::UserReturned = end {
             self.report_user_reaction(id);
