@@ -17,6 +17,7 @@ use super::answer_wait::{STOPPED, poll_interval, wait_for_answer};
 use super::backlog_delivery::BacklogDelivery;
 use super::codex_daemon::CodexDaemon;
 use super::content_filter::ContentPolicy;
+use super::effective_settings::EffectiveSettings;
 use super::event_mapping::{HookInput, read_display_text_member, read_text_member};
 use super::payload_reader::read_payload;
 use super::process::AgentProcess;
@@ -152,7 +153,9 @@ pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
     let root = scan(payload.as_bytes()).map_err(|error| error.to_string())?.root;
     let mut input = HookInput::new(command, root)?;
     input.directory = call.as_ref().and_then(|call| call.directory.clone()).or(input.directory);
-    let policy = ContentPolicy::new(command, config);
+    let (EffectiveSettings { command, policy, .. }, _) = EffectiveSettings::for_hook(command, config, &input);
+    let command = &command;
+
     let mut question = if let Some(message) = codex_input::message_to_user(&input) {
         AgentQuestion::new_input_question(&input, &policy, Some(input.tool_name()), Some(message))
     } else if codex_input::is_question(&input) {

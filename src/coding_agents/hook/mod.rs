@@ -102,9 +102,7 @@ pub(crate) fn run(command: &HookCommand, config: &Config) -> HookResult<u8> {
         HookAction::Uninstall => install::uninstall(command)?,
         HookAction::Listen(session) => answer_listener::run(command, config, session)?,
         HookAction::Monitor(session) => session_monitor::run(command, config, session)?,
-        HookAction::ShareQuestion => {
-            codex_shared_question::run(&EffectiveSettings::find(command, config, || 0).command, config)?;
-        }
+        HookAction::ShareQuestion => codex_shared_question::run(command, config)?,
         HookAction::SendBacklog => {
             let link = RelayLink::new(RelayAccess::find(&command.url, config));
             let backlog = EventBacklog::new(command)?;
