@@ -260,7 +260,7 @@ impl QuestionView<'_> {
         if !is_step || is_other_call || differs(Attribute::Run, self.run) {
             return EventEffect::None;
         }
-        // Qwen Code asks before it reports a call, so its questions name none.
+        // Qwen Code 0.24 asks before it reports a call, so its questions name none.
         if is_tool && self.call.is_empty() { EventEffect::MayClose } else { EventEffect::Closes }
     }
 
