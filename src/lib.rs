@@ -33,6 +33,8 @@
 //! - It does not exit the process. If one of its threads panics, the relay stops and [`Server::shutdown`] reports it.
 //!   The exception is an io_uring submission that fails while the kernel holds the relay's buffers, which aborts for
 //!   memory safety. Set `io-uring` to `off` to rule that out.
+//! - It sends large broadcasts with `sendfile` only if you set `sendfile` to `on`. The process must then keep ignoring
+//!   SIGPIPE, as Rust programs do by default.
 //!
 //! # Internal modules
 //!

@@ -60,6 +60,8 @@ spec:
             - {name: AEP_TOKEN_FILE, value: /secrets/token}
             - {name: AEP_ADMIN_TOKEN_FILE, value: /secrets/admin-token}
             - {name: AEP_LOG_FORMAT, value: json}
+            # The RuntimeDefault seccomp profile allows the system calls that this needs.
+            - {name: AEP_SENDFILE, value: "on"}
             # Without a CPU limit, the default is one thread for each CPU of the node.
             - {name: AEP_CORES, value: "2"}
             # Kubernetes sends SIGTERM before the service has stopped sending new connections to the pod.

@@ -35,7 +35,7 @@
 //! | Calls into the service | `core/service_host/mod.rs`, `core/service_host/input_dispatch.rs`, `core/service_host/timeouts.rs` |
 //! | Per-connection state machines | `connection/http.rs`, `connection/websocket.rs`, `connection/event_stream.rs` |
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox/mod.rs` |
-//! | Sharing one copy of an event among consumers | `delivery_blocks.rs`, `write_queue/mod.rs`, `connections/message_queueing.rs`, `connections/flush/mod.rs` |
+//! | Sharing one copy of an event among consumers | `delivery_blocks/mod.rs`, `write_queue/mod.rs`, `connections/message_queueing.rs`, `connections/flush/mod.rs` |
 //! | Upload limits and backpressure | `connections/receive_budget.rs`, `connections/backpressure.rs` |
 //! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_memory_scan.rs`, `connections/flush/memory_limited.rs` |
 //! | Handling a new subscription before a publish request that arrives with it | `connections/publish_ordering/mod.rs` |
@@ -43,6 +43,7 @@
 //! | Compression and the write delay | `compression/mod.rs`, `connections/flush/compressed.rs`, `connections/write_delay.rs` |
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
 //! | Batched sends through io_uring | `connections/flush/batch.rs`, `socket/ring.rs` |
+//! | Large broadcasts through `sendfile` | `delivery_blocks/lending.rs` |
 //! | Messages from background threads to the cores | `mailbox/external_sender/` |
 
 mod clock;
@@ -268,6 +269,12 @@ impl<M: Mail> BoundEngine<M> {
     pub fn use_io_uring(&mut self) -> Result<(), Error> {
         self.rings = self.core_io.iter().map(|_| SendRing::new()).collect::<Result<_, _>>()?;
         Ok(())
+    }
+
+    /// Lets the cores send large broadcasts with `sendfile`, from files that share `descriptors` with the connections.
+    /// The process must ignore SIGPIPE, and have no limit on the size of files.
+    pub(crate) fn allow_lending(&self, descriptors: usize) {
+        self.process.allow_lending(descriptors);
     }
 
     /// Accepts `X-Forwarded-For` from `proxies`, and PROXY protocol headers if they are configured to send them.

@@ -20,6 +20,7 @@ use crate::base::mutex::lock;
 use crate::base::time::{Deadline, Now};
 use crate::engine::connection_handover::{Handover, MovedConnectionCounts};
 use crate::engine::core_signal::CoreSignal;
+use crate::engine::delivery_blocks::lending;
 use crate::engine::group_backpressure::GroupBackpressure;
 use crate::engine::limit_warnings::LimitWarnings;
 use crate::engine::mailbox::Inbox;
@@ -46,6 +47,8 @@ pub(super) struct ProcessState {
     connections: AtomicUsize,
     /// The connections that the service may admit beyond the limit. Set before the cores start.
     pub(super) connection_reserve: OnceLock<usize>,
+    /// The cores lend pages while there are fewer connections than this. It is 0 if lending is off.
+    lending_connections_max: AtomicUsize,
     receiving_bytes: AtomicUsize,
     /// The part of `receiving_bytes` whose source is known.
     pub(super) receiving_by_source: SourceCounts,
@@ -171,6 +174,7 @@ impl ProcessState {
             inboxes,
             connections: AtomicUsize::new(0),
             connection_reserve: OnceLock::new(),
+            lending_connections_max: AtomicUsize::new(0),
             receiving_bytes: AtomicUsize::new(0),
             receiving_by_source: SourceCounts::default(),
             priority_holder: AtomicU64::new(GlobalConnId(0).unused_id_on_same_core().0),
@@ -191,6 +195,18 @@ impl ProcessState {
 
     pub(super) fn cores(&self) -> usize {
         self.loads.len()
+    }
+
+    /// Lets the cores lend pages, except while connections may soon need the files' share of `descriptors`.
+    pub(super) fn allow_lending(&self, descriptors: usize) {
+        // The second half is for the connections that the cores accept before their next flush closes the files.
+        let needed = 2 * lending::FILES_MAX * self.cores();
+        self.lending_connections_max.store(descriptors.saturating_sub(needed), Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(super) fn has_descriptors_for_lending(&self) -> bool {
+        self.connections.load(Ordering::Relaxed) < self.lending_connections_max.load(Ordering::Relaxed)
     }
 
     /// Records whether a draining core is busy. Returns whether any core is. If none is, the caller sees the messages

@@ -21,6 +21,20 @@ pub(crate) fn read_proc(name: &str) -> Option<String> {
     is_linux().then(|| fs::read_to_string(format!("/proc/{name}")).ok())?
 }
 
+/// Returns whether a seccomp filter may apply. A process cannot read its filter, and the filter can answer any probe,
+/// including the `fork` for one, by killing it.
+pub(crate) fn may_have_seccomp_filter() -> bool {
+    let Some(status) = read_proc("self/status") else { return is_linux() };
+    status.lines().filter_map(|line| line.strip_prefix("Seccomp:")).any(|mode| mode.trim() != "0")
+}
+
+/// Returns whether `status`, the content of `/proc/PID/status`, lists `signal` as ignored.
+pub(crate) fn is_signal_ignored(status: &str, signal: i32) -> bool {
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask >> (signal - 1) & 1 == 1)
+}
+
 /// Returns the address at which a client on this machine reaches a listener.
 pub(crate) fn local_address_of(mut listener: ListenAddress) -> ListenAddress {
     // `::` also accepts IPv4, which is the only way in if the loopback interface has no IPv6 address.
@@ -42,5 +56,20 @@ pub(super) fn read_sysctl(name: &str) -> Option<u64> {
             Ctl::new(name).ok()?.value_string().ok()?.parse().ok()
         }
         _ => { None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use signal_hook::consts::{SIGHUP, SIGINT};
+
+    use super::*;
+
+    #[test]
+    fn ignored_signals_are_read_from_their_mask() {
+        let status = "Name:\taep-relay\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\nSigCgt:\t0\n";
+        assert!(
+            is_signal_ignored(status, SIGHUP) && !is_signal_ignored(status, SIGINT) && !is_signal_ignored("", SIGHUP)
+        );
     }
 }

@@ -18,7 +18,7 @@ use signal_hook::iterator::Signals;
 use signal_hook::low_level::signal_name;
 
 use crate::ops::log;
-use crate::ops::platform::read_proc;
+use crate::ops::platform::{is_signal_ignored, read_proc};
 
 /// A signal that follows the first within this time is the same request. `timeout`, for example, signals its child and
 /// then the whole process group.
@@ -70,24 +70,4 @@ fn spawn_worker_run_per_trigger(name: &str, work: impl Fn() + Send + 'static) ->
     let (demand, demands) = bounded(1);
     thread::Builder::new().name(name.to_owned()).spawn(move || demands.iter().for_each(|()| work()))?;
     Ok(demand)
-}
-
-/// Returns whether `status`, the content of `/proc/PID/status`, lists `signal` as ignored.
-fn is_signal_ignored(status: &str, signal: i32) -> bool {
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask >> (signal - 1) & 1 == 1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ignored_signals_are_read_from_their_mask() {
-        let status = "Name:\taep-relay\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\nSigCgt:\t0\n";
-        assert!(
-            is_signal_ignored(status, SIGHUP) && !is_signal_ignored(status, SIGINT) && !is_signal_ignored("", SIGHUP)
-        );
-    }
 }

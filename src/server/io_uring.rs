@@ -6,7 +6,7 @@ use tracing::{info, warn};
 
 use crate::engine::BoundEngine;
 use crate::engine::service::Mail;
-use crate::ops::platform::{is_linux, read_proc};
+use crate::ops::platform::{is_linux, may_have_seccomp_filter};
 
 /// Applies `AEP_IO_URING`, where `None` stands for `auto`.
 pub(super) fn apply_io_uring_setting<M: Mail>(engine: &mut BoundEngine<M>, setting: Option<bool>) {
@@ -36,11 +36,4 @@ fn create_rings<M: Mail>(engine: &mut BoundEngine<M>) -> io::Result<()> {
         let created = thread::Builder::new().spawn_scoped(scope, || engine.use_io_uring())?.join();
         created.unwrap_or_else(|_| Err(io::Error::other("the setup thread panicked")))
     })
-}
-
-/// Returns whether a seccomp filter may apply. A process cannot read its filter, and the filter can answer any probe,
-/// including the `fork` for one, by killing it.
-fn may_have_seccomp_filter() -> bool {
-    let Some(status) = read_proc("self/status") else { return is_linux() };
-    status.lines().filter_map(|line| line.strip_prefix("Seccomp:")).any(|mode| mode.trim() != "0")
 }

@@ -18,6 +18,7 @@ mod io_uring;
 mod preflight;
 mod reload;
 mod reload_socket;
+mod sendfile;
 mod sessions;
 mod shutdown;
 mod snapshot;
@@ -268,6 +269,7 @@ fn bind_or_adopt_sockets(
     let bound = Engine::bind(EngineConfig { port, cores: config.cores, limits, is_watched }, metrics)?;
     let mut bound = bound.with_listeners(passed)?;
     io_uring::apply_io_uring_setting(&mut bound, config.io_uring);
+    sendfile::apply_sendfile_setting(&bound, config);
 
     if let Some(warning) = config.default_host_in_container_warning()
         && !is_passed

@@ -139,6 +139,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
         &[
             "auth/jwks.rs",
             "commands/generate.rs",
+            "engine/delivery_blocks/lending.rs",
             "engine/listener.rs",
             "ops/config/",
             "ops/machine_resources.rs",
@@ -147,6 +148,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "ops/renewable_credential_file.rs",
             "server/mod.rs",
             "server/preflight.rs",
+            "server/sendfile.rs",
             "server/snapshot/mod.rs",
             "store/backup.rs",
             "store/data_directory.rs",

@@ -17,6 +17,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("aep_relay_jwks_failures_total", "each failure is logged as a warning"),
     ("aep_relay_compression_input_bytes_total", "compression is off by default, and network traffic shows its effect"),
     ("aep_relay_compression_output_bytes_total", "compression is off by default, and network traffic shows its effect"),
+    ("aep_relay_sendfile_bytes_total", "it is a part of the bytes sent, and CPU time shows its effect"),
     ("aep_relay_principal_connections", "only relays with scoped tokens have series"),
     ("aep_relay_principal_sessions", "only relays with scoped tokens have series"),
     ("aep_relay_principal_buffer_bytes", "only relays with scoped tokens have series"),

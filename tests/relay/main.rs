@@ -67,6 +67,8 @@ mod restart;
 mod restored_claims;
 mod resume;
 mod scale;
+#[cfg(target_os = "linux")]
+mod sendfile;
 mod session_affinity;
 mod slow_consumers;
 mod slow_uploads;

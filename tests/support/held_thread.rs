@@ -20,7 +20,7 @@ sys.stdin.read()
 "#;
 
 /// Waits until a thread has given itself this name, and returns its id.
-fn find_thread_id(relay: &Relay, name: &str) -> String {
+pub fn find_thread_id(relay: &Relay, name: &str) -> String {
     let mut found = None;
     wait_until("the thread is there", || {
         let tasks = std::fs::read_dir(format!("/proc/{}/task", relay.pid())).unwrap().map(|task| task.unwrap());

@@ -28,6 +28,8 @@ pub mod proxy;
 mod relay;
 #[allow(dead_code, reason = "each suite needs other programs")]
 pub mod require;
+#[allow(dead_code, reason = "only some suites filter system calls")]
+pub mod seccomp;
 #[allow(dead_code, reason = "only some suites measure sockets")]
 pub mod socket_queues;
 mod sse;

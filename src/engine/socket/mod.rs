@@ -234,6 +234,23 @@ impl Socket {
         would_block_as_zero(retry_on_interrupt(|| self.stream.write_vectored(slices)))
     }
 
+    /// Sends `len` bytes of a file from `offset` on. Returns the bytes written, which are 0 only if the socket is full.
+    #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+    pub(super) fn send_file(&mut self, file: &impl AsFd, offset: u64, len: u32) -> io::Result<usize> {
+        let send = || {
+            cfg_select! {
+                target_os = "linux" => {
+                    match rustix::fs::sendfile(&self.stream, file, Some(&mut { offset }), len as usize)? {
+                        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+                        sent => Ok(sent),
+                    }
+                }
+                _ => { Err(io::ErrorKind::Unsupported.into()) }
+            }
+        };
+        would_block_as_zero(retry_on_interrupt(send))
+    }
+
     /// Returns whether a read would return data, EOF or an error.
     pub(super) fn has_input(&self) -> bool {
         !matches!(retry_on_interrupt(|| self.stream.peek(&mut [0])), Err(error) if error.kind() == io::ErrorKind::WouldBlock)

@@ -79,6 +79,21 @@ impl WriteQueue {
         })
     }
 
+    /// Searches the first `slices_max` slices for one to lend. Returns its index and its unsent part.
+    pub(super) fn first_slice_to_lend(
+        &self,
+        blocks: &DeliveryBlocks,
+        slices_max: usize,
+    ) -> Option<(usize, BlockSlice)> {
+        if self.backlog.is_some() {
+            return None;
+        }
+
+        let first = BlockSlice { start: self.first.start + self.sent, len: self.first.len - self.sent, ..self.first };
+        let slices = std::iter::once(first).chain(self.more.iter().copied());
+        slices.take(slices_max).enumerate().find(|(_, slice)| blocks.is_worth_lending(*slice, self.bytes))
+    }
+
     /// Returns how many of [`Self::bytes`] are already encrypted or compressed, and are stored with the connection.
     pub(super) fn encrypted_or_compressed_bytes(&self) -> usize {
         self.backlog.as_ref().map_or(0, |backlog| backlog.encoded_bytes())

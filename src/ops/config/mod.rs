@@ -181,6 +181,8 @@ pub struct Config {
     pub(crate) clients: ClientLimits,
     /// Whether to use io_uring; `None` for `auto`.
     pub(crate) io_uring: Option<bool>,
+    /// Whether to send large broadcasts with `sendfile`; `None` for `auto`.
+    pub(crate) sendfile: Option<bool>,
     listed: Vec<ListedSetting>,
     files: LoadedFiles,
     /// The memory budget, in bytes.
@@ -189,7 +191,7 @@ pub struct Config {
     is_scaled: bool,
     /// The most replay memory that any release has had with these settings, and so may have saved in a snapshot.
     pub(crate) snapshot_bytes_max: usize,
-    machine: Machine,
+    pub(crate) machine: Machine,
     unknown: UnknownVariables,
     /// Warnings about values that probably do not mean what the user intended.
     pub(crate) value_warnings: Vec<String>,
@@ -385,7 +387,8 @@ impl Config {
             cluster: table::cluster::resolve_cluster_settings(&settings)?,
             history: table::history::resolve_history_settings(&settings)?,
             failover,
-            io_uring: resolve_io_uring(&settings)?,
+            io_uring: resolve_auto_switch(&settings, "io-uring")?,
+            sendfile: resolve_auto_switch(&settings, "sendfile")?,
             tls: table::tls::resolve_tls_settings(&settings)?,
             snapshot: settings.read_path("snapshot")?,
             reload_socket: settings.read_path("reload-socket")?,
@@ -659,11 +662,12 @@ fn resolve_push_url(settings: &Settings<'_>) -> Result<Option<String>, ConfigErr
     })
 }
 
-fn resolve_io_uring(settings: &Settings<'_>) -> Result<Option<bool>, ConfigError> {
+/// Resolves a setting that is `on`, `off` or `auto`, which is `None`.
+fn resolve_auto_switch(settings: &Settings<'_>, flag: &'static str) -> Result<Option<bool>, ConfigError> {
     let parse = |text: &str| {
         if text.eq_ignore_ascii_case("auto") { Some(None) } else { setting::value::parse_switch(text).map(Some) }
     };
-    Ok(settings.parse_setting_with("io-uring", "auto, on or off", parse)?.flatten())
+    Ok(settings.parse_setting_with(flag, "auto, on or off", parse)?.flatten())
 }
 
 fn parse_bundle_id(text: &str) -> Option<String> {

@@ -18,6 +18,8 @@ table! {
     compression_output_bytes: Counter,
     /// Shared compressors in use, at most AEP_COMPRESSORS per core.
     compressors: Gauge,
+    /// Bytes that were lent to sockets with sendfile instead of being copied. See AEP_SENDFILE.
+    sendfile_bytes: Counter,
     /// Kernel memory held by unacknowledged output, in sockets with at least 8 KiB. Measured about once a second.
     socket_bytes: Gauge,
     /// Connections that AEP_SESSION_AFFINITY moved to another core.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::support::seccomp::{EPERM, KILL, forbid_system_call};
 use crate::support::*;
 
 #[test]
@@ -41,28 +42,13 @@ fn assert_short_writes_lose_nothing(tls: bool) {
     }
 }
 
-/// Python that installs a seccomp filter with the action in its first argument for `io_uring_setup` (425), and then
-/// becomes the relay.
-const FILTER: &str = r#"
-import ctypes, os, struct, sys
-rules = [(0x20, 0, 0, 0), (0x15, 0, 1, 425), (6, 0, 0, int(sys.argv[1])), (6, 0, 0, 0x7FFF0000)]
-code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
-prctl = ctypes.CDLL(None).prctl
-assert prctl(38, 1, 0, 0, 0) == 0 and prctl(22, 2, struct.pack("HP", len(rules), ctypes.addressof(code))) == 0
-os.execv(sys.argv[2], sys.argv[2:])
-"#;
-
 #[test]
 #[ignore = "needs python3"]
 fn relay_falls_back_to_send_when_seccomp_forbids_io_uring() {
-    const KILL: u32 = 0x8000_0000;
-    const EPERM: u32 = 0x0005_0001;
-    require::program_path("python3");
+    const IO_URING_SETUP: u32 = 425;
     for (mode, action, reason) in [("auto", KILL, "a seccomp filter"), ("on", EPERM, "AEP_IO_URING is on, but")] {
         let relay = Relay::start(|options| {
-            options
-                .env("AEP_IO_URING", mode)
-                .run_shell_before_start(&format!("exec python3 -c '{FILTER}' {action} \"$0\""));
+            forbid_system_call(options.env("AEP_IO_URING", mode), IO_URING_SETUP, action);
         });
         wait_until("the choice is logged", || relay.stderr().contains(&format!("socket writes use send(): {reason}")));
         let mut consumer = Sse::open(&relay, "/stream");

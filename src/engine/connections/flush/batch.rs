@@ -9,7 +9,7 @@ use std::os::fd::RawFd;
 
 use smallvec::SmallVec;
 
-use super::write::store_unsent_remainder;
+use super::write::{may_lend, store_unsent_remainder};
 use crate::engine::connection::Connection;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::list_membership::WorkList;
@@ -83,6 +83,10 @@ impl SendBatch {
             && conn.close_state.phase() != ClosePhase::Over
             && conn.queue.encrypted_or_compressed_bytes() == 0;
         if !is_ready || !(1..=PLAINTEXT_BYTES_MAX).contains(&len) {
+            return BatchOutcome::NeedsOwnWrite;
+        }
+
+        if may_lend(conn) && conn.queue.first_slice_to_lend(blocks, 1).is_some() {
             return BatchOutcome::NeedsOwnWrite;
         }
 

@@ -52,7 +52,8 @@
 //!
 //! [`Connections::visit_connection`] chooses between `memory_limited.rs`, `compressed.rs`, `batch.rs` and `write.rs`.
 //! A batch submits small writes together, so a large write to a small audience can reach its socket before a small
-//! response of the same flush. A consumer whose socket is full leaves the lists (`lagging.rs`).
+//! response of the same flush. A consumer whose socket is full leaves the lists (`lagging.rs`). Only `write.rs`
+//! lends pages (`delivery_blocks/lending.rs`), and each of its calls counts towards the budget.
 
 pub(in crate::engine) mod batch;
 mod budget;
@@ -96,6 +97,9 @@ impl Connections {
     pub(in crate::engine) fn flush(&mut self, resources: &mut CoreResources, mut batch: Option<&mut SendBatch>) {
         let mut budget = FlushBudget { calls: CALLS_MAX, bytes: BYTES_MAX };
         self.release_held_writes(resources);
+
+        let may_lend = resources.process.has_descriptors_for_lending();
+        resources.output.delivery_blocks().allow_lending(may_lend, resources.limits.delivery_bytes_max);
 
         // The lists are counted first, so that a connection that rejoins one waits for the next flush.
         let (responses, waiting) = self.lists.pending_flush_counts();

@@ -12,6 +12,7 @@ use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
 use crate::engine::connections::ConnectionMut;
+use crate::engine::delivery_blocks::lending::LENT_BYTES_MIN;
 use crate::engine::service::Ending;
 
 impl FlushBudget {
@@ -33,7 +34,15 @@ impl FlushBudget {
             && sent < CONNECTION_BYTES_MAX
             && self.has_calls_and_bytes_left()
         {
-            match resources.output.write_queue_once(&mut conn.socket, &mut conn.queue) {
+            // The budget's last call is a plain write, which is not limited to one slice.
+            let written = if may_lend(conn) && self.calls > 1 {
+                let lent_bytes = &resources.feature_metrics.sendfile_bytes;
+                resources.output.lend_or_write_once(&mut conn.socket, &mut conn.queue, lent_bytes)
+            } else {
+                resources.output.write_queue_once(&mut conn.socket, &mut conn.queue)
+            };
+
+            match written {
                 Ok((taken, offered)) => {
                     conn.flags.writable = taken == offered;
                     sent += taken;
@@ -135,6 +144,12 @@ impl ConnectionMut<'_> {
         // Input may have been paused until the queue shrank.
         self.lists.schedule_input(self.id, self.conn);
     }
+}
+
+/// Returns whether an uncompressed connection's queue should be searched for a slice to lend.
+#[inline(always)]
+pub(super) fn may_lend(conn: &Connection) -> bool {
+    conn.queue.bytes() >= LENT_BYTES_MIN && conn.socket.tls().is_none()
 }
 
 /// Stores the `rest` of an encoded write, which the socket did not take.

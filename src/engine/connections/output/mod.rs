@@ -1,7 +1,7 @@
 //! Writes a queue to its socket with as few system calls and copies as possible.
 //!
 //! A contiguous queue needs one `write`. Several parts use one vectored write. Parts shorter than [`COPY_BYTES_MAX`]
-//! are joined first, because an iovec costs more than such a copy.
+//! are joined first, because an iovec costs more than such a copy. A slice that is lent takes a call of its own.
 
 mod tls;
 
@@ -14,6 +14,7 @@ use crate::engine::service::Run;
 use crate::engine::socket::Socket;
 use crate::engine::write_queue::WriteQueue;
 use crate::limits::core_settings::CoreSettings;
+use crate::ops::metrics::Counter;
 
 /// The maximum number of iovecs per call.
 const PARTS_MAX: usize = 64;
@@ -92,6 +93,36 @@ impl Output {
         Ok((taken, offered))
     }
 
+    /// Makes one write call like [`Output::write_queue_once`] on a socket without TLS. It lends the first slice, or
+    /// ends before a later slice that is worth lending.
+    #[inline(never)]
+    pub(super) fn lend_or_write_once(
+        &mut self,
+        socket: &mut Socket,
+        queue: &mut WriteQueue,
+        lent_bytes: &Counter,
+    ) -> io::Result<(usize, usize)> {
+        let (taken, offered) = match queue.first_slice_to_lend(&self.blocks, PARTS_MAX) {
+            None => self.write_without_tls(socket, queue)?,
+            Some((0, slice)) => match self.blocks.lend(slice, |file, offset| socket.send_file(file, offset, slice.len))
+            {
+                None => self.write_without_tls(socket, queue)?,
+                Some(0) => (0, slice.len as usize),
+                // A signal can end `sendfile` early, so a short write does not show that the socket is full.
+                Some(taken) => {
+                    lent_bytes.add(taken as u64);
+                    (taken, taken)
+                }
+            },
+            Some((index, _)) => {
+                write_parts(socket, queue.unsent_byte_slices(&self.blocks).take(index), &mut self.gathered)?
+            }
+        };
+
+        queue.discard_sent_bytes(&mut self.blocks, taken);
+        Ok((taken, offered))
+    }
+
     /// Makes one write call like [`Output::write_queue_once`], with at most `bytes_max` bytes from the queue.
     pub(super) fn write_at_most(
         &mut self,
@@ -114,14 +145,24 @@ impl Output {
         let mut parts = queue.unsent_byte_slices(&self.blocks);
         let Some(first) = parts.next() else { return Ok((0, 0)) };
         let Some(second) = parts.next() else { return Ok((socket.write(first)?, first.len())) };
-        with_io_slices([first, second].into_iter().chain(parts), &mut self.gathered, |slices, offered| {
-            let taken = match slices {
-                [only] => socket.write(only)?,
-                several => socket.write_vectored(several)?,
-            };
-            Ok((taken, offered))
-        })
+        write_parts(socket, [first, second].into_iter().chain(parts), &mut self.gathered)
     }
+}
+
+/// Makes one write call. Returns the bytes written and the bytes offered.
+#[inline(always)]
+fn write_parts<'a>(
+    socket: &mut Socket,
+    parts: impl Iterator<Item = &'a [u8]>,
+    gathered: &mut Vec<u8>,
+) -> io::Result<(usize, usize)> {
+    with_io_slices(parts, gathered, |slices, offered| {
+        let taken = match slices {
+            [only] => socket.write(only)?,
+            several => socket.write_vectored(several)?,
+        };
+        Ok((taken, offered))
+    })
 }
 
 /// The source of one iovec.

@@ -148,6 +148,15 @@ const TABLE: &[SettingRow] = &[
         kind: SettingKind::Custom("MODE"),
     },
     SettingRow {
+        flag: "sendfile",
+        heading: "Listening",
+        help: "Send large broadcasts with sendfile (Linux), so that they are not copied for each consumer: auto, on or \
+               off. auto avoids sendfile under a seccomp filter, which could kill the process",
+        default: Some("default auto"),
+        reloadable: false,
+        kind: SettingKind::Custom("MODE"),
+    },
+    SettingRow {
         flag: "max-connections",
         heading: "Listening",
         help: "Maximum open connections. Further clients get 503, except on /healthz and /metrics. Tokens that may \

@@ -1,7 +1,8 @@
 //! Delivery blocks: the shared memory that a core's write queues refer to.
 //!
 //! Each [`Lane`] appends to its own open block, so that its runs are contiguous. Bytes for a single connection use one
-//! further lane. Write queues hold reference-counted [`BlockSlice`]s and must release each one.
+//! further lane. Write queues hold reference-counted [`BlockSlice`]s and must release each one. `lending.rs`
+//! lets sockets refer to a block's bytes too.
 //!
 //! Invariants:
 //! - A block's `slices` counts the slices that write queues hold. Its bytes are not overwritten until the count is 0.
@@ -10,6 +11,9 @@
 //! - `bytes` is the total capacity of the blocks in use. The caller enforces its limit: queues that refer to the oldest
 //!   blocks move those bytes to their backlogs (`WriteQueue::move_to_backlog`).
 
+pub(super) mod lending;
+
+use self::lending::{BlockFile, Lending};
 use crate::engine::service::{LANES, Lane, Run};
 
 /// The size of a block. It holds a busy lane's output of one iteration, and limits what one stalled slice can pin.
@@ -44,6 +48,7 @@ pub(super) struct DeliveryBlocks {
     /// The age of the next block.
     next_age: u64,
     bytes: usize,
+    lending: Lending,
 }
 
 #[derive(Debug, Default)]
@@ -53,6 +58,11 @@ struct Block {
     slices: u32,
     open: bool,
     touched: bool,
+    /// False if the block belongs to [`PRIVATE_LANE`].
+    is_shared: bool,
+    /// The total length of the slices that were acquired since the block was last cleared.
+    queued_bytes: u64,
+    file: BlockFile,
 }
 
 impl DeliveryBlocks {
@@ -84,6 +94,7 @@ impl DeliveryBlocks {
         let valid = block.age == run.block >> INDEX_BITS && run.start as usize + run.len as usize <= block.bytes.len();
         valid.then(|| {
             block.slices += 1;
+            block.queued_bytes += u64::from(run.len);
             BlockSlice { block: index, start: run.start, len: run.len, mark }
         })
     }
@@ -135,8 +146,11 @@ impl DeliveryBlocks {
             if block.slices > 0 {
                 continue;
             }
+
+            self.lending.close_file(index, block, BlockFile::NotCreated);
             if block.open {
                 block.bytes.clear();
+                block.queued_bytes = 0;
                 block.age = self.next_age;
                 self.next_age += 1;
                 continue;
@@ -191,7 +205,7 @@ impl DeliveryBlocks {
     /// Returns the lane's open block, or a new one if `len` bytes do not fit. An oversized run gets a dedicated block.
     fn block_with_capacity(&mut self, lane: usize, len: usize) -> u32 {
         if len > BLOCK_BYTES {
-            return self.add_block(Vec::with_capacity(len), false);
+            return self.add_block(Vec::with_capacity(len), lane, false);
         }
         let open = self.open.get(lane).copied().flatten();
         if let Some(index) = open {
@@ -201,16 +215,17 @@ impl DeliveryBlocks {
             self.seal_block(index);
         }
         let memory = self.pool.pop().unwrap_or_else(|| Vec::with_capacity(BLOCK_BYTES));
-        let index = self.add_block(memory, true);
+        let index = self.add_block(memory, lane, true);
         if let Some(open) = self.open.get_mut(lane) {
             *open = Some(index);
         }
         index
     }
 
-    fn add_block(&mut self, memory: Vec<u8>, open: bool) -> u32 {
+    fn add_block(&mut self, memory: Vec<u8>, lane: usize, open: bool) -> u32 {
         self.bytes += memory.capacity();
-        let block = Block { bytes: memory, age: self.next_age, slices: 0, open, touched: false };
+        let is_shared = lane != PRIVATE_LANE;
+        let block = Block { bytes: memory, age: self.next_age, open, is_shared, ..Block::default() };
         self.next_age += 1;
         if let Some(index) = self.vacant.pop()
             && let Some(place) = self.blocks.get_mut(index as usize)
