@@ -137,7 +137,7 @@ fn public_field_counts(code: &str) -> Vec<(String, usize)> {
             inside = true;
         } else if line == "}" {
             inside = false;
-        } else if inside && line.starts_with("    pub") && line.contains(':') {
+        } else if inside && (line.starts_with("    pub ") || line.starts_with("    pub(")) && line.contains(':') {
             structs.last_mut().unwrap().1 += 1;
         }
     }

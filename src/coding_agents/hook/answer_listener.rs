@@ -23,7 +23,7 @@ use super::effective_settings::{BackgroundCommand, EffectiveSettings};
 use super::event_mapping::{DraftEvent, finish_json, read_text_member};
 use super::inherited_resources;
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
-use super::{HookResult, answer_validation, older_releases, task_privacy, time_limits, watchdog};
+use super::{HookResult, answer_validation, task_privacy, time_limits, watchdog};
 use crate::client::error::{LinkError, RelayRejection, is_timeout};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
@@ -52,7 +52,6 @@ pub(super) fn start(files: &SessionFiles, session: &str) -> HookResult<()> {
 
 /// Serves the session's commands until no question is open and no turn can be cancelled.
 pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
-    older_releases::ignore_stop_signal()?;
     let files = SessionFiles::new(command, session)?;
     let own = BackgroundCommand::new(command, config, &files)?;
     let mut listener = AnswerListener {

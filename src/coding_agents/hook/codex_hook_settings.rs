@@ -3,8 +3,10 @@
 //! No hook reports that, and the transcript goes on. Codex also rewrites these files for other reasons, as for
 //! `/model`, so only the parts count that decide whether our hooks run and what they reveal.
 
-use std::path::Path;
+use std::fs;
+use std::path::PathBuf;
 
+use serde::{Deserialize, Serialize};
 use toml::de::{DeTable, DeValue};
 
 use super::agent_differences;
@@ -15,15 +17,39 @@ use crate::ops::config::CodingAgent;
 
 const PRIVACY_FLAGS: [&str; 5] = ["--url", "--session-prefix", "--capture", "--keep-pii", "--secret-env"];
 
-/// Returns a digest of those parts.
-pub(super) fn digest() -> String {
+/// Codex's settings at one moment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CodexHookSettings {
+    /// The result of [`digest`].
+    hooks: String,
+    /// A digest of the files' modification times, which also show a change that has been undone.
+    modified: String,
+}
+
+impl CodexHookSettings {
+    pub(super) fn read() -> Self {
+        let modified = paths().map(|path| fs::metadata(path).ok()?.modified().ok());
+        Self { hooks: digest(), modified: short_hash(format!("{modified:?}").as_bytes()) }
+    }
+
+    pub(super) fn has_same_hooks(&self, other: &Self) -> bool {
+        self.hooks == other.hooks
+    }
+}
+
+/// Returns the paths of `config.toml` and `hooks.json`.
+fn paths() -> [PathBuf; 2] {
     let hooks = agent_differences::settings_path(CodingAgent::Codex).unwrap_or_default();
-    let read = |path: &Path| read_text(path).ok().flatten().unwrap_or_default();
-    let config = read(&hooks.with_file_name("config.toml"));
+    [hooks.with_file_name("config.toml"), hooks]
+}
+
+/// Returns a digest of the parts that count.
+pub(super) fn digest() -> String {
+    let [config, hooks] = paths().map(|path| read_text(&path).ok().flatten().unwrap_or_default());
 
     let mut parts = Vec::new();
     // Both files can hold commands, and a user's command can wrap ours.
-    for text in [&read(&hooks), &config] {
+    for text in [&hooks, &config] {
         for command in text.split(" hook codex").skip(1) {
             let words = command.lines().next().unwrap_or_default().split([' ', '\'', '"', '\\']);
             let words: Vec<String> = words.filter(|word| !word.is_empty()).map(str::to_owned).collect();

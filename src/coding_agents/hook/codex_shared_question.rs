@@ -153,7 +153,10 @@ pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
     let root = scan(payload.as_bytes()).map_err(|error| error.to_string())?.root;
     let mut input = HookInput::new(command, root)?;
     input.directory = call.as_ref().and_then(|call| call.directory.clone()).or(input.directory);
-    let (EffectiveSettings { command, policy, .. }, _) = EffectiveSettings::for_hook(command, config, &input);
+    let current_settings = |input: &HookInput<'_>| EffectiveSettings::for_hook(command, config, input).0;
+    let EffectiveSettings { command, policy, restricted_ms, disconnection: None, .. } = current_settings(&input) else {
+        return Ok(());
+    };
     let command = &command;
 
     let mut question = if let Some(message) = codex_input::message_to_user(&input) {
@@ -174,7 +177,14 @@ pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
     let Ok(mut daemon) = CodexDaemon::connect_and_subscribe_to_thread(&socket, &shared.input, DAEMON_TIMEOUT) else {
         return shared.publish_as_terminal_only(NO_DAEMON);
     };
-    match shared.await_matching_daemon_request(&mut daemon)? {
+    let search = shared.await_matching_daemon_request(&mut daemon)?;
+
+    // Another hook can delay the request for long, and the question was masked before that.
+    if current_settings(&shared.input).restricted_ms > restricted_ms {
+        return Ok(());
+    }
+
+    match search {
         RequestSearch::Found(request) => shared.publish_and_forward_answer(&mut daemon, request.as_ref()),
         RequestSearch::Unmatched(requests) => shared.publish_until_requests_end(&mut daemon, &requests),
         RequestSearch::Disconnected => shared.publish_as_terminal_only(NO_DAEMON),

@@ -17,6 +17,9 @@ use crate::client::installation::read_token;
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
 
+/// How much two readings of a process's start time can differ. `ps` prints whole seconds.
+const START_TIME_ERROR_MS: u64 = 1000;
+
 /// Why a session publishes only a warning and its end.
 #[derive(Clone, Copy)]
 pub(super) struct Disconnection {
@@ -53,10 +56,8 @@ impl EffectiveSettings {
         let begins_session = input.name == "SessionStart" && !input.is_compaction();
         let mut loaded_ms = begins_session.then(|| earliest_load_time_ms(input));
 
-        let stored = || SessionFiles::new(command, &input.session).ok()?.lock(false).ok()?.commands_loaded_ms();
-        let settings = Self::find(command, config, || {
-            *loaded_ms.get_or_insert_with(|| stored().unwrap_or_else(|| earliest_load_time_ms(input)))
-        });
+        let settings =
+            Self::find(command, config, || *loaded_ms.get_or_insert_with(|| open_session_load_time_ms(command, input)));
         (settings, loaded_ms)
     }
 
@@ -64,24 +65,24 @@ impl EffectiveSettings {
     pub(super) fn find(own: &HookCommand, config: &Config, mut loaded_ms: impl FnMut() -> u64) -> Self {
         let arguments: Vec<String> = env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
         let replaced = replaced_commands(own.agent);
-        let applies = |entry: &&RecordedCommand| entry.matches(&arguments) && loaded_ms() < entry.replaced_ms;
+        let applies = |entry: &&RecordedCommand| entry.matches(&arguments) && loaded_ms() < entry.replaced_ms();
 
         let mut command = own.clone();
         let mut tokens = Vec::new();
         let mut disconnection = None;
         let mut restricted_ms = None;
         for entry in replaced.iter().filter(applies) {
-            let (successor, token_file) = entry.successor.as_deref().and_then(HookCommand::parse_installed).unzip();
+            let (successor, token_file) = entry.successor().and_then(HookCommand::parse_installed).unzip();
             tokens.extend(token_file.flatten().and_then(|file| read_token(&file)));
 
             match successor.as_ref().map(|successor| command.restricted_by(successor)) {
                 Some(Some(restricted)) => command = restricted,
                 Some(None) => disconnection = Some(MOVED),
-                None if entry.arguments.is_some() && entry.successor.is_none() => disconnection = Some(REMOVED),
+                None if entry.is_removed() => disconnection = Some(REMOVED),
                 None => disconnection = Some(UNKNOWN),
             }
             if disconnection.is_some() || command.privacy_flags() != own.privacy_flags() {
-                restricted_ms = restricted_ms.max(Some(entry.restricted_ms));
+                restricted_ms = restricted_ms.max(Some(entry.restricted_ms()));
             }
         }
 
@@ -125,24 +126,38 @@ pub(super) fn unset_secret_variables(command: &HookCommand) -> impl Iterator<Ite
     command.secret_variables.iter().filter(|name| !name.is_empty() && env::var(name).unwrap_or_default().is_empty())
 }
 
-/// Returns the earliest time at which a hook's session can have loaded its commands, or 0 if nothing shows it.
-///
-/// An agent keeps its commands across `/clear` and `/resume`, but Codex's server loads them for each session. Codex
-/// runs `SessionStart` only with the first prompt, so only the session's id shows when it was opened.
-fn earliest_load_time_ms(input: &HookInput<'_>) -> u64 {
-    let id = input.identifier_member("session_id").filter(|_| input.agent == CodingAgent::Codex);
-    let created = id.and_then(|id| Uuid::try_parse(&id).ok()?.get_timestamp());
-    let created_ms =
-        created.map(|time| time.to_unix()).map(|(seconds, nanos)| seconds * 1000 + u64::from(nanos) / 1_000_000);
+/// Returns [`earliest_load_time_ms`] for a hook that does not begin its session.
+fn open_session_load_time_ms(command: &HookCommand, input: &HookInput<'_>) -> u64 {
+    let stored = || SessionFiles::new(command, &input.session).ok()?.lock(false).ok()?.commands_loaded_ms();
+    let Some(stored_ms) = stored() else { return earliest_load_time_ms(input) };
 
-    let agent = AgentProcess::find(input);
-    let is_server = agent.as_ref().is_some_and(AgentProcess::is_codex_server);
+    // A second agent may have resumed the session, and stored its own time.
+    load_time_by_process_ms(input).filter(|own_ms| own_ms + START_TIME_ERROR_MS < stored_ms).unwrap_or(stored_ms)
+}
+
+/// Returns the earliest time at which a hook's session can have loaded its commands, or 0 if nothing shows it.
+fn earliest_load_time_ms(input: &HookInput<'_>) -> u64 {
     let source = input.identifier_member("source");
     let is_first_hook = input.name == "SessionStart" && !matches!(source.as_deref(), Some("clear" | "compact"));
 
-    match agent.and_then(|agent| agent.start_time_ms()) {
-        Some(started_ms) if is_server => started_ms.max(created_ms.unwrap_or(0)),
-        Some(started_ms) => started_ms,
-        None => created_ms.or_else(|| is_first_hook.then(now_ms)).unwrap_or(0),
-    }
+    let known_ms = load_time_by_process_ms(input).or_else(|| codex_session_creation_ms(input));
+    known_ms.or_else(|| is_first_hook.then(now_ms)).unwrap_or(0)
+}
+
+/// Returns that time if the agent's process is recognized. An agent keeps its commands across `/clear` and `/resume`,
+/// but Codex's server loads them for each session.
+fn load_time_by_process_ms(input: &HookInput<'_>) -> Option<u64> {
+    let agent = AgentProcess::find(input)?;
+    let started_ms = agent.start_time_ms()?;
+
+    let opened_ms = codex_session_creation_ms(input).filter(|_| agent.is_codex_server());
+    Some(started_ms.max(opened_ms.unwrap_or(0)))
+}
+
+/// Returns the time in a Codex session's id. Codex runs `SessionStart` only with the first prompt.
+fn codex_session_creation_ms(input: &HookInput<'_>) -> Option<u64> {
+    let id = input.identifier_member("session_id").filter(|_| input.agent == CodingAgent::Codex)?;
+    let (seconds, nanos) = Uuid::try_parse(&id).ok()?.get_timestamp()?.to_unix();
+
+    Some(seconds * 1000 + u64::from(nanos) / 1_000_000)
 }

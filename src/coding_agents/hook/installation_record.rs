@@ -5,13 +5,14 @@
 
 use std::env;
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::path::{self, Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 
 use super::settings_file::{HookSettingsFile, command_words};
-use super::{HookResult, directory_from_env_or_home, older_releases};
+use super::{HookResult, directory_from_env_or_home};
 use crate::base::time::whole_ms;
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::print_notice;
@@ -19,7 +20,7 @@ use crate::client::user_files::{create_directory, read_text};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
 
-/// Commands that are recorded per agent. Above this, one entry for all commands replaces the oldest ones.
+/// The most replaced commands, and the most installed ones, that are recorded per agent.
 const COMMANDS_MAX: usize = 64;
 
 /// A command that is or was installed.
@@ -29,13 +30,13 @@ pub(super) struct RecordedCommand {
     /// The first hook that had the command.
     hook: String,
     /// The command's arguments. `None` stands for every command whose entry is lost.
-    pub(super) arguments: Option<Vec<String>>,
+    arguments: Option<Vec<String>>,
     /// The arguments of the command that the hook has now, if it has one.
-    pub(super) successor: Option<Vec<String>>,
+    successor: Option<Vec<String>>,
     /// When the command was replaced or removed, or 0 while it is installed.
-    pub(super) replaced_ms: u64,
+    replaced_ms: u64,
     /// When a successor last allowed less than the one before it.
-    pub(super) restricted_ms: u64,
+    restricted_ms: u64,
 }
 
 impl RecordedCommand {
@@ -44,15 +45,29 @@ impl RecordedCommand {
         Self { replaced_ms: time_ms, restricted_ms: time_ms, ..Self::default() }
     }
 
+    pub(super) fn successor(&self) -> Option<&[String]> {
+        self.successor.as_deref()
+    }
+
+    pub(super) const fn is_removed(&self) -> bool {
+        self.arguments.is_some() && self.successor.is_none()
+    }
+
+    pub(super) const fn replaced_ms(&self) -> u64 {
+        self.replaced_ms
+    }
+
+    pub(super) const fn restricted_ms(&self) -> u64 {
+        self.restricted_ms
+    }
+
     /// Returns whether a process with these arguments runs this command, or was started by it.
     pub(super) fn matches(&self, arguments: &[String]) -> bool {
         const BACKGROUND_FLAGS: [&str; 4] = ["--monitor=", "--listen-for=", "--share-question", "--send-backlog"];
         let Some(recorded) = &self.arguments else { return true };
 
         let given = arguments.iter().filter(|word| !BACKGROUND_FLAGS.iter().any(|flag| word.starts_with(flag)));
-        // In a command that the user has edited, the shell expands such words.
-        let is_same = |(word, given): (&String, &String)| word == given || word.contains('$') || word.starts_with('~');
-        given.clone().count() == recorded.len() && recorded.iter().zip(given).all(is_same)
+        may_expand_to(recorded, &given.collect::<Vec<_>>())
     }
 
     fn set_successor(&mut self, successor: Option<Vec<String>>, now_ms: u64) {
@@ -67,6 +82,19 @@ impl RecordedCommand {
         }
         self.successor = successor;
     }
+}
+
+/// Returns whether a shell may turn the `words` of a command that the user has edited into the `given` arguments.
+fn may_expand_to(words: &[String], given: &[&String]) -> bool {
+    let Some((word, later_words)) = words.split_first() else { return given.is_empty() };
+
+    let may_be_list = word.starts_with('$') && !word.contains('/');
+    if may_be_list {
+        return (0..=given.len()).any(|count| may_expand_to(later_words, &given[count..]));
+    }
+
+    let Some((argument, later_arguments)) = given.split_first() else { return false };
+    (word == *argument || word.contains('$') || word.starts_with('~')) && may_expand_to(later_words, later_arguments)
 }
 
 /// Returns whether the command `new` may forbid something that `old` allows.
@@ -92,8 +120,12 @@ pub(in crate::coding_agents) fn record_paths(agent: CodingAgent) -> Vec<PathBuf>
 
 /// Reads a record. An unreadable one counts as the removal of every command, at the time when it was written.
 fn read_record(path: &Path) -> Vec<RecordedCommand> {
-    let Ok(modified) = fs::metadata(path).and_then(|file| file.modified()) else { return Vec::new() };
-    let modified_ms = modified.duration_since(UNIX_EPOCH).map_or(0, whole_ms);
+    let metadata = match (fs::metadata(path), path.parent()) {
+        (Err(error), Some(directory)) if error.kind() == ErrorKind::PermissionDenied => fs::metadata(directory),
+        (result, _) => result,
+    };
+    let Ok(modified) = metadata.and_then(|file| file.modified()) else { return Vec::new() };
+    let modified_ms = modified.duration_since(UNIX_EPOCH).map_or(0, whole_ms).min(now_ms());
 
     let text = read_text(path).ok().flatten().unwrap_or_default();
     simd_json::from_slice(&mut text.into_bytes())
@@ -170,17 +202,24 @@ fn update_record(path: &Path, before: &HookSettingsFile) -> HookResult<bool> {
         entry.set_successor(successor, now);
     }
 
-    entries.sort_by_key(|entry| (entry.replaced_ms == 0, entry.replaced_ms));
-    if let Some(excess @ 1..) = entries.len().checked_sub(COMMANDS_MAX) {
-        let latest_ms = entries[..=excess].iter().map(|entry| entry.replaced_ms).max();
-        let lost = RecordedCommand::for_lost_entries(latest_ms.unwrap_or_default());
-        entries.splice(..=excess, [lost]);
-    }
-    replace_atomically(path, simd_json::to_string(&entries)?, FileKind::Settings { mode: None })?;
-
-    entries.retain(|entry| entry.replaced_ms > 0 && entry.restricted_ms == now);
-    older_releases::stop_background_processes(&entries);
+    let text = simd_json::to_string(&limit_entries(entries))?;
+    replace_atomically(path, text, FileKind::Settings { mode: None })?;
     Ok(is_changed)
+}
+
+/// Drops the oldest entries above [`COMMANDS_MAX`]. One entry for all commands stands for the replaced ones among them.
+fn limit_entries(entries: Vec<RecordedCommand>) -> Vec<RecordedCommand> {
+    let (mut replaced, mut installed): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.replaced_ms > 0);
+    installed.drain(..installed.len().saturating_sub(COMMANDS_MAX));
+
+    replaced.sort_by_key(|entry| entry.replaced_ms);
+    if let Some(excess @ 1..) = replaced.len().checked_sub(COMMANDS_MAX) {
+        let lost = RecordedCommand::for_lost_entries(replaced[excess].replaced_ms);
+        replaced.splice(..=excess, [lost]);
+    }
+
+    replaced.extend(installed);
+    replaced
 }
 
 fn arguments_by_hook(file: &HookSettingsFile) -> HookResult<Vec<(String, Vec<String>)>> {

@@ -42,7 +42,6 @@ mod install;
 pub(super) mod installation_record;
 mod monitor_credentials;
 mod monitor_socket;
-mod older_releases;
 mod payload_reader;
 mod private_files;
 mod process;

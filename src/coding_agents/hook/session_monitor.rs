@@ -26,9 +26,7 @@ use super::monitor_credentials::{self, RenewingLink};
 use super::process::{AgentProcess, SessionProcesses};
 use super::session::{LockedSession, SavedEvents, SessionFiles};
 use super::user_presence::AgentTerminals;
-use super::{
-    HookResult, answer_listener, codex_subagent, monitor_socket, older_releases, send_backlog_and_own_events, watchdog,
-};
+use super::{HookResult, answer_listener, codex_subagent, monitor_socket, send_backlog_and_own_events, watchdog};
 use crate::client::print_notice;
 use crate::ops::config::{Config, HookCommand};
 use crate::ops::platform::is_linux;
@@ -79,7 +77,6 @@ pub(super) fn start(
 
 /// Monitors a session until it has ended.
 pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
-    older_releases::ignore_stop_signal()?;
     let files = SessionFiles::new(command, session)?;
     let lock = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let own = BackgroundCommand::new(command, config, &files)?;

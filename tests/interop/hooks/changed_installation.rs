@@ -1,7 +1,6 @@
 //! Open sessions keep their commands when `hook install`, `hook uninstall` or `setup` changes an installation.
 
-use std::os::unix::process::ExitStatusExt;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::codex_transcript::{Transcript, commentary};
 use super::simulated_agent::{AgentInput, SimulatedAgent};
@@ -218,13 +217,18 @@ fn the_flags_of_setup_reach_an_open_session() {
 
 #[test]
 fn a_change_reaches_an_edited_command_and_one_with_another_state_directory() {
-    for case in ["edited before loading", "edited after loading", "state directory"] {
+    for case in ["edited before loading", "edited after loading", "flags in a variable", "state directory"] {
         let setup = HookFixture::new("codex");
         let mut line = setup.load(REDACTED);
-        let edited = line.replace(&format!("'{}", setup.home.0.join(".config").display()), "~/'.config");
+        let mut edited = line.replace(&format!("'{}", setup.home.0.join(".config").display()), "~/'.config");
         assert_ne!(edited, line);
         match case {
             "edited before loading" => line = edited.replace("redacted", "full"),
+            "flags in a variable" => {
+                edited = line.replace("--capture redacted", "$FLAGS");
+                assert_ne!(edited, line);
+                line = format!("FLAGS='--capture full --keep-pii'; {edited}");
+            }
             "state directory" => line = format!("XDG_STATE_HOME=\"$HOME/other\" {line}"),
             _ => {}
         }
@@ -335,19 +339,21 @@ fn an_unset_secret_variable_is_named_once_per_session() {
 }
 
 #[test]
-fn a_monitor_of_an_older_release_is_stopped_only_by_a_restriction() {
-    for (change, is_stopped) in [(None, true), (Some("--capture=metadata"), true), (Some("--capture=full"), false)] {
-        let setup = HookFixture::new("codex");
-        let line = setup.load(REDACTED);
-        // Like such a monitor, this shell has the command's arguments and handles no signal.
-        let monitor = format!("exec sh -c 'echo; read line' {}", line.replace("|| exit 1", "--monitor=s"));
-        let mut shell = Command::new("/bin/sh");
-        let mut monitor = shell.args(["-c", &monitor]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        std::io::Read::read_exact(monitor.stdout.as_mut().unwrap(), &mut [0]).unwrap();
-
-        setup.install_or_remove(change);
-        assert_eq!(monitor.wait().unwrap().signal().is_some(), is_stopped, "{change:?}");
+fn many_installations_elsewhere_cost_an_open_session_nothing() {
+    let (setup, line) = open_session(REDACTED);
+    let path = setup.home.0.join(RECORD);
+    let mut record: Vec<Value> = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    let mut elsewhere = record[0].clone();
+    for number in 0..100 {
+        elsewhere["settings_file"] = format!("/worktree-{number}/hooks.json").into();
+        record.push(elsewhere.clone());
     }
+    fs::write(&path, json!(record).to_string()).unwrap();
+
+    setup.install_or_remove(Some("--capture=redacted --wait=9s"));
+    setup.finish_session(&line, "ordinary");
+    assert_eq!(setup.wait_for_event("run.finished")["data"]["summary"], "ordinary");
+    assert_eq!(serde_json::from_slice::<Vec<Value>>(&fs::read(&path).unwrap()).unwrap().len(), 64 + 1);
 }
 
 /// Starts Codex with these flags in its settings, and a turn whose prompt has the secret.
@@ -409,6 +415,24 @@ fn a_restarted_agent_resumes_in_full_although_the_old_monitor_is_alive() {
         transcript.append(&[failure("next", "Limit")]);
         assert_eq!(setup.wait_for_event("run.failed")["data"]["error"]["message"], "Limit");
     }
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn the_old_agent_stays_restricted_after_another_has_resumed_its_session() {
+    let (setup, mut old_agent, transcript) = start_turn(REDACTED);
+    setup.install_or_remove(Some("--capture=metadata"));
+
+    // Start times that are closer than a second count as the same.
+    std::thread::sleep(Duration::from_millis(1100));
+    let mut new_agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    new_agent.start_hook(&transcript.hook_input("SessionStart", ""), "--capture=metadata").wait_for_output();
+
+    let mut input = transcript.hook_input("UserPromptSubmit", "next");
+    input["prompt"] = PIN.into();
+    old_agent.start_hook(&input, REDACTED).wait_for_output();
+    assert_eq!(setup.wait_for_event("run.started")["run"], "next");
+    assert!(!setup.published_from(1).contains(PIN), "{}", setup.published_from(1));
 }
 
 /// Returns an id with the current time, as Codex gives a session when it is opened.

@@ -141,24 +141,20 @@ fn a_last_turn_with_disabled_hooks_stays_private_when_the_session_ends() {
     setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
 
     transcript.append(&[goal("PRIVATE", 1), turn_start("t", "goal"), commentary("t", "PRIVATE"), turn_end("t")]);
-    disable_hooks(&setup.home);
+    change_codex_settings(&setup.home);
 
     setup.run_hook(&transcript.hook_input("SessionEnd", ""), REDACTED);
     assert_eq!(setup.event_types(), ["session.started", "session.ended"]);
 }
 
+/// Leaves the settings as they are after the user has disabled the hooks and enabled them again.
+fn change_codex_settings(home: &TempHome) {
+    write_codex_file(home, "config.toml", "");
+}
+
 fn write_codex_file(home: &TempHome, name: &str, text: &str) {
     fs::create_dir_all(home.0.join(".codex")).unwrap();
     fs::write(home.0.join(".codex").join(name), text).unwrap();
-}
-
-fn disable_hooks(home: &TempHome) {
-    write_codex_file(home, "config.toml", "[features]\nhooks = false\n");
-}
-
-/// Rewrites Codex's settings as `/model` does.
-fn choose_model(home: &TempHome) {
-    write_codex_file(home, "config.toml", "model = \"other\"\n");
 }
 
 /// Returns a hook that belongs to no turn of the main transcript.
@@ -179,25 +175,37 @@ fn hook_outside_a_turn(kind: &str, home: &TempHome, transcript: &Transcript) -> 
 }
 
 #[test]
-fn a_turn_stays_private_if_the_hooks_were_disabled_but_not_after_another_model() {
-    for kind in ["review", "subagent", "compaction", "own turn"] {
-        for (change, expected) in [(disable_hooks as fn(&TempHome), &[][..]), (choose_model, &["/goal Text", "Text"])] {
-            let (setup, transcript) = start_fixture();
-            setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
-            change(&setup.home);
-            transcript.append(&[goal("Text", 1), turn_start("t", "goal"), commentary("t", "Text"), turn_end("t")]);
+fn after_new_settings_a_hook_keeps_only_a_whole_unread_turn_private() {
+    let turn = [goal("Text", 1), turn_start("t", "goal"), commentary("t", "Text"), turn_end("t")];
 
-            let hook = match kind {
-                "own turn" => transcript.hook_input("Interrupt", "t"),
-                _ => hook_outside_a_turn(kind, &setup.home, &transcript),
-            };
-            setup.run_hook(&hook, REDACTED);
-            setup.run_hook(&transcript.hook_input("SessionEnd", ""), REDACTED);
-
-            let mut texts = published_texts(&setup);
-            texts.retain(|text| !text.starts_with("/review"));
-            assert_eq!(texts, expected, "{kind}");
+    for (kind, has_new_settings, unread_records, is_published) in [
+        ("review", true, 4, false),
+        ("subagent", true, 4, false),
+        ("compaction", true, 4, false),
+        ("own turn", true, 4, true),
+        ("subagent", false, 4, true),
+        ("subagent", true, 3, true),
+        ("subagent", true, 0, true),
+    ] {
+        let (setup, transcript) = start_fixture();
+        setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
+        transcript.append(&turn[..unread_records]);
+        if has_new_settings {
+            change_codex_settings(&setup.home);
         }
+
+        let hook = match kind {
+            "own turn" => transcript.hook_input("Interrupt", "t"),
+            _ => hook_outside_a_turn(kind, &setup.home, &transcript),
+        };
+        setup.run_hook(&hook, REDACTED);
+        transcript.append(&turn[unread_records..]);
+        setup.run_hook(&transcript.hook_input("SessionEnd", ""), REDACTED);
+
+        let mut texts = published_texts(&setup);
+        texts.retain(|text| !text.starts_with("/review"));
+        let expected: &[&str] = if is_published { &["/goal Text", "Text"] } else { &[] };
+        assert_eq!(texts, expected, "{kind}, {has_new_settings}, {unread_records}");
     }
 }
 
@@ -207,7 +215,7 @@ fn a_goal_of_a_skipped_turn_stays_private_when_it_continues() {
         let (setup, transcript) = start_fixture();
         setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
         transcript.append(&[turn_start("old", "goal"), tool_output(output_bytes), goal("PRIVATE", 1), turn_end("old")]);
-        disable_hooks(&setup.home);
+        change_codex_settings(&setup.home);
         if has_subagent {
             setup.run_hook(&hook_outside_a_turn("subagent", &setup.home, &transcript), REDACTED);
         }
@@ -243,7 +251,7 @@ fn a_goal_of_an_unobserved_turn_stays_private_wherever_the_turn_before_it_ends()
             let mut unread = written.to_vec();
             unread.insert(position, turn_end("first"));
             transcript.append(&unread);
-            choose_model(&setup.home);
+            change_codex_settings(&setup.home);
             setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
 
             assert_eq!(published_texts(&setup), ["/goal G", EARLIER_GOAL], "{unread:?}");
@@ -290,37 +298,38 @@ fn a_goal_after_an_unread_review_is_published() {
 }
 
 #[test]
-fn after_disabled_hooks_a_goal_before_an_unread_review_stays_private() {
+fn after_new_settings_a_goal_before_an_unread_review_stays_private() {
     let (setup, transcript) = start_fixture();
     setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
     transcript.append(&[goal("PRIVATE", 1), review_turn()]);
-    disable_hooks(&setup.home);
+    change_codex_settings(&setup.home);
     setup.run_hook(&hook_outside_a_turn("compaction", &setup.home, &transcript), REDACTED);
 
-    transcript.append(&[goal("PRIVATE", 2), turn_start("t", "goal")]);
+    transcript.append(&[turn_start("t", "goal")]);
     setup.run_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED);
 
     assert_eq!(published_texts(&setup), [EARLIER_GOAL]);
 }
 
 #[test]
-fn after_another_model_an_open_run_finishes_despite_a_large_output() {
+fn after_new_settings_an_open_run_finishes_despite_a_large_output() {
     let skipped_turn = [turn_start("t", "goal"), commentary("t", "PRIVATE"), turn_end("t")].concat();
 
     for output_bytes in [0, 3 << 20] {
         for (unread, next_hook) in [
             ([tool_output(output_bytes), turn_end("first"), String::new()], "compaction"),
             ([tool_output(output_bytes), turn_end("first"), String::new()], "SessionEnd"),
+            ([turn_end("first"), tool_output(output_bytes), skipped_turn.clone()], "subagent"),
             ([turn_end("first"), skipped_turn.clone(), turn_start("next", "user")], "UserPromptSubmit"),
         ] {
             let (setup, transcript) = start_fixture();
             transcript.append(&[goal("G", 1), turn_start("first", "goal")]);
             setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
             transcript.append(&unread);
-            choose_model(&setup.home);
+            change_codex_settings(&setup.home);
 
             let hook = match next_hook {
-                "compaction" => hook_outside_a_turn(next_hook, &setup.home, &transcript),
+                "compaction" | "subagent" => hook_outside_a_turn(next_hook, &setup.home, &transcript),
                 _ => transcript.hook_input(next_hook, "next"),
             };
             setup.run_hook(&hook, REDACTED);
@@ -335,7 +344,7 @@ fn after_another_model_an_open_run_finishes_despite_a_large_output() {
 }
 
 #[test]
-fn after_another_model_a_running_turn_is_published_despite_a_large_output() {
+fn after_new_settings_a_running_turn_is_published_despite_a_large_output() {
     for output_bytes in [0, 3 << 20] {
         let output = tool_output(output_bytes);
         for (unread, turn, texts) in [
@@ -356,7 +365,7 @@ fn after_another_model_a_running_turn_is_published_despite_a_large_output() {
             transcript.append(&[goal("G", 1), turn_start("first", "goal")]);
             setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
             transcript.append(&unread);
-            choose_model(&setup.home);
+            change_codex_settings(&setup.home);
 
             setup.run_hook(&transcript.hook_input("PostToolUse", turn), REDACTED);
 
@@ -373,7 +382,7 @@ fn beyond_the_read_limit_an_open_run_keeps_its_latest_commentary_and_its_end() {
         setup.run_hook(&transcript.hook_input("SessionStart", ""), REDACTED);
         transcript.append(&[commentary("t", "Omitted"), tool_output(EXCESS_BYTES), commentary("t", "Latest")]);
         transcript.append(&[turn_end("t")]);
-        choose_model(&setup.home);
+        change_codex_settings(&setup.home);
 
         let hook = match next_hook {
             "compaction" => hook_outside_a_turn(next_hook, &setup.home, &transcript),
@@ -418,7 +427,7 @@ fn a_run_that_failed_before_a_skipped_turn_ends_as_failed() {
         setup.run_hook(&transcript.hook_input(first_hook, "first"), REDACTED);
         transcript.append(&[record(&json!({"type": "task_complete", "turn_id": "first", "error": error}))]);
         transcript.append(&[turn_start("t", "goal"), turn_end("t")]);
-        choose_model(&setup.home);
+        change_codex_settings(&setup.home);
 
         setup.run_hook(&transcript.hook_input(next_hook, "next"), REDACTED);
 
@@ -597,4 +606,18 @@ fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
         let expected: &[&str] = if is_published { &["Working", "Later", "/goal Later"] } else { &["Working"] };
         assert_eq!(published_texts(&setup), expected, "{change:?}");
     }
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn after_a_change_to_another_hook_the_next_hook_publishes_its_goal() {
+    let (setup, transcript) = start_fixture();
+    let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    agent.start_hook(&transcript.hook_input("SessionStart", ""), REDACTED[0]).wait_for_output();
+
+    write_codex_file(&setup.home, "config.toml", "[hooks.state.other]\ntrusted_hash = \"1\"\n");
+    transcript.append(&[goal("G", 1), turn_start("t", "goal"), commentary("t", "Working")]);
+    agent.start_hook(&transcript.hook_input("PreToolUse", "t"), REDACTED[0]).wait_for_output();
+
+    wait_until("the goal is published", || published_texts(&setup) == ["/goal G", "Working"]);
 }

@@ -162,20 +162,11 @@ impl SessionProcesses {
     }
 }
 
-/// Returns the id of each process that may run `aep-relay hook`, with its arguments from `hook` on.
-pub(super) fn command_lines() -> impl Iterator<Item = (u32, Vec<String>)> {
-    table::processes(|_| true).into_iter().map(|entry| {
-        let arguments = entry.arguments.into_iter().skip_while(|word| word != "hook").filter(|word| !word.is_empty());
-        (entry.identity.pid, arguments.collect())
-    })
-}
-
 /// Returns the ids of an agent's child processes that do not run `aep-relay hook`.
 fn children_except_hooks(agent: u32) -> Vec<u32> {
     let hooks = CodingAgent::ALL.map(|agent| format!(" hook {} ", agent.name()));
     let is_hook = |child: &ProcessEntry| hooks.iter().any(|words| child.arguments.join(" ").contains(words));
-    let children = table::processes(|entry| entry.parent == agent);
-    children.into_iter().filter(|child| !is_hook(child)).map(|child| child.identity.pid).collect()
+    table::children(agent).into_iter().filter(|child| !is_hook(child)).map(|child| child.identity.pid).collect()
 }
 
 /// Returns whether a command line starts the agent, directly or through a JavaScript runtime.

@@ -86,12 +86,13 @@ pub(super) fn terminal_processes() -> Vec<ProcessEntry> {
     own.map(add_arguments_and_check_terminal).filter(has_terminal).collect()
 }
 
-/// Returns the processes that meet a `condition`, which must not depend on their arguments.
-pub(super) fn processes(condition: impl Fn(&ProcessEntry) -> bool) -> Vec<ProcessEntry> {
+/// Returns the children of a process.
+pub(super) fn children(parent: u32) -> Vec<ProcessEntry> {
+    let is_child = |entry: &ProcessEntry| entry.parent == parent;
     if !is_linux() {
-        return run_ps(&["-x"]).unwrap_or_default().into_iter().filter(condition).collect();
+        return run_ps(&["-x"]).unwrap_or_default().into_iter().filter(is_child).collect();
     }
-    read_all_stats().filter(condition).map(add_arguments_and_check_terminal).collect()
+    read_all_stats().filter(is_child).map(add_arguments_and_check_terminal).collect()
 }
 
 fn read_all_stats() -> impl Iterator<Item = ProcessEntry> {

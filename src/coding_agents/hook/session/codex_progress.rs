@@ -1,8 +1,8 @@
 //! Publishes what only Codex's transcript shows: the turns of a `/goal`, and commentary.
 //!
 //! The hooks and the monitor share one cursor under the session's lock, so each record is published once. The cursor
-//! begins at the transcript's end, and again whenever a session is resumed, its flags change, or its hooks change
-//! in Codex's settings. What was said before that stays private.
+//! begins at the transcript's end, and again whenever a session is resumed or its flags change. What was said before
+//! that stays private.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ use super::{LockedSession, OpenRun};
 use crate::coding_agents::hook::codex_activity::{
     AgentMessage, CodexActivity, CodexGoal, CompletedItem, ReportedError, read_activity, read_latest_activity,
 };
-use crate::coding_agents::hook::codex_hook_settings;
+use crate::coding_agents::hook::codex_hook_settings::CodexHookSettings;
 use crate::coding_agents::hook::codex_transcript::codex_transcript_path;
 use crate::coding_agents::hook::content_filter::{ContentFilter, ContentPolicy};
 use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json, slash_command_event};
@@ -28,9 +28,8 @@ pub(super) struct TranscriptCursor {
     offset: u64,
     /// The [`ContentPolicy::digest`] of the hook that created the cursor.
     flags: String,
-    /// The [`codex_hook_settings::digest`] at that time.
-    #[serde(default)]
-    codex_settings: String,
+    /// The latest settings under which the hooks are known to run. Without them, only a hook may publish text.
+    codex_settings: Option<CodexHookSettings>,
     /// The creation time of the latest goal whose text may be published.
     known_goal: Option<u64>,
     /// The `run.started` for a goal whose turn has not begun.
@@ -67,10 +66,13 @@ impl LockedSession<'_> {
         let filter = policy.event_filter();
         let flags = policy.digest();
         let begins_session = input.name == "SessionStart" && !input.is_compaction();
-        let codex_settings = codex_hook_settings::digest();
+        let codex_settings = Some(CodexHookSettings::read());
 
-        let is_outdated = |cursor: &TranscriptCursor| cursor.flags != flags || cursor.codex_settings != codex_settings;
-        self.state.cursor.take_if(|cursor| begins_session || is_outdated(cursor));
+        self.state.cursor.take_if(|cursor| begins_session || cursor.flags != flags);
+        if let Some(cursor) = self.state.cursor.as_mut().filter(|cursor| cursor.codex_settings != codex_settings) {
+            cursor.codex_settings.clone_from(&codex_settings);
+            self.skip_unobserved_last_turn(input, filter);
+        }
 
         // An event before a question would take a request of its own. The call's `PreToolUse` has just read them all.
         if !input.subagent_id().is_empty() || input.name == "PermissionRequest" || self.is_hook_of_review(input) {
@@ -103,11 +105,17 @@ impl LockedSession<'_> {
     /// Adds the events for new records, if no hook has read up to the transcript's `previous_length`, which it updates.
     /// A hook usually follows a record at once, and would have to wait while the monitor sends.
     pub(crate) fn publish_overdue_activity(&mut self, previous_length: &mut u64, policy: &ContentPolicy) {
-        // The hooks may be disabled now, so only a hook may create the next cursor.
-        let outdated = self.state.cursor.take_if(|cursor| cursor.codex_settings != codex_hook_settings::digest());
-        self.is_changed |= outdated.is_some();
+        let Some(cursor) = &mut self.state.cursor else { return };
+        let Some(known) = &cursor.codex_settings else { return };
 
-        let Some(cursor) = self.state.cursor.as_ref().filter(|cursor| cursor.flags == policy.digest()) else { return };
+        // After a change to the hooks, only the next hook shows that they still run.
+        let current = Some(CodexHookSettings::read()).filter(|current| current.has_same_hooks(known));
+        self.is_changed |= current != cursor.codex_settings;
+        cursor.codex_settings = current;
+        if cursor.codex_settings.is_none() || cursor.flags != policy.digest() {
+            return;
+        }
+
         let is_overdue = cursor.offset < *previous_length;
         *previous_length = fs::metadata(&cursor.path).map_or(0, |file| file.len());
 
@@ -151,6 +159,21 @@ impl LockedSession<'_> {
                 _ => cursor.goal_start = Some(slash_command_event("/goal", EARLIER_GOAL, filter)),
             }
             self.start_goal_run(&mut cursor, &turn.turn_id, filter);
+        }
+        self.state.cursor = Some(cursor);
+    }
+
+    /// Skips all unread records if the hooks may have been disabled during the last turn. Only the first hook after a
+    /// change to Codex's settings can find that out, even if it publishes nothing from this transcript.
+    fn skip_unobserved_last_turn(&mut self, input: &HookInput<'_>, filter: ContentFilter<'_>) {
+        let Some(mut cursor) = self.state.cursor.take() else { return };
+
+        if let Some((activity, end)) = read_activity(&cursor.path, cursor.offset)
+            && may_end_unobserved(&activity, input, self.main_run().as_deref())
+        {
+            self.skip_records(&mut cursor, &activity, filter);
+            cursor.offset = end;
+            self.is_changed = true;
         }
         self.state.cursor = Some(cursor);
     }
@@ -303,4 +326,21 @@ fn take_unobserved_turns(activity: &mut Vec<CodexActivity>) -> Vec<CodexActivity
     let end = earlier.iter().rposition(|record| turn_ending(record).is_some()).filter(|end| *end > start);
     let length = end.map_or(earlier.len(), |end| end + 1);
     activity.drain(..length).collect()
+}
+
+/// Returns whether the session ends, or the last turn has begun and ended unread and the hook is not that turn's own.
+fn may_end_unobserved(activity: &[CodexActivity], input: &HookInput<'_>, open_run: Option<&str>) -> bool {
+    if input.name == "SessionEnd" {
+        return true;
+    }
+
+    let own_turn = input.turn_id();
+    let mut ended = activity.iter().filter_map(turn_ending).map(|(turn, _)| turn);
+    let is_own = |turn: &str| own_turn.as_deref() == Some(turn);
+    match activity.iter().rfind(|record| may_start_turn(record)) {
+        Some(CodexActivity::TaskStarted(last)) => ended.any(|turn| last.ids().any(|id| id == turn) && !is_own(turn)),
+        // Any turn except the open run's may have begun among the omitted records.
+        Some(_) => ended.any(|turn| open_run != Some(turn) && !is_own(turn)),
+        None => false,
+    }
 }
