@@ -67,6 +67,9 @@ fn verdict_from_error(error: LinkError, is_token_given: bool) -> TokenVerdict {
         LinkError::Refused(refusal) if matches!(refusal.status, 401 | 403) && is_token_given => {
             TokenVerdict::Refused(format!("refuses the hooks' requests with {refusal}"))
         }
+        LinkError::Refused(refusal) if matches!(refusal.status, 401 | 403) => {
+            TokenVerdict::Unknown(format!("the hooks cannot publish yet, because their requests get {refusal}"))
+        }
         _ => TokenVerdict::Unknown(error.to_string()),
     }
 }

@@ -8,6 +8,10 @@ use std::thread;
 
 use crate::base::mutex::lock;
 
+/// The thread pauses while this much input is pending, so a pipe's batches stay below 256 KiB. With batches of 512 KiB,
+/// the reference relay drops events of its live consumers.
+const PENDING_BYTES_MAX: usize = 192 << 10;
+
 /// A reader that returns all the input that has arrived, and blocks only while there is none.
 pub(super) struct ReadAhead(Arc<Shared>);
 
@@ -26,13 +30,13 @@ struct PendingInput {
 }
 
 impl ReadAhead {
-    /// Starts reading `source`. The thread pauses while at least `capacity` bytes are pending.
-    pub(super) fn start(source: impl Read + Send + 'static, capacity: usize) -> io::Result<Self> {
+    /// Starts reading `source`, at most `read_bytes` at a time.
+    pub(super) fn start(source: impl Read + Send + 'static, read_bytes: usize) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let reader = Self(Arc::clone(&shared));
 
         thread::Builder::new().name("input".to_owned()).spawn(move || {
-            let error = shared.fill_from(source, capacity).err();
+            let error = shared.fill_from(source, read_bytes).err();
 
             let mut input = lock(&shared.input);
             input.has_ended = true;
@@ -44,8 +48,8 @@ impl ReadAhead {
 }
 
 impl Shared {
-    fn fill_from(&self, mut source: impl Read, capacity: usize) -> io::Result<()> {
-        let mut buffer = vec![0; capacity];
+    fn fill_from(&self, mut source: impl Read, read_bytes: usize) -> io::Result<()> {
+        let mut buffer = vec![0; read_bytes];
         loop {
             let count = match source.read(&mut buffer) {
                 Ok(0) => return Ok(()),
@@ -57,7 +61,7 @@ impl Shared {
             input.bytes.extend_from_slice(&buffer[..count]);
             self.changed.notify_all();
 
-            drop(self.changed.wait_while(input, |input| input.bytes.len() >= capacity));
+            drop(self.changed.wait_while(input, |input| input.bytes.len() >= PENDING_BYTES_MAX));
         }
     }
 }

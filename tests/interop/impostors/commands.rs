@@ -162,7 +162,8 @@ fn commands_work_if_a_proxy_answers_200_for_the_optional_routes() {
         scene.intercept(*impostor, |request| {
             request.starts_with("GET /history") || request.starts_with("GET /questions")
         });
-        scene.start(RETRYING[4], "").wait_for_output("watching the relay");
+        let notify = format!("{} --state={}", RETRYING[4], scratch_path("notify.json").display());
+        scene.start(&notify, "").wait_for_output("cannot list the open questions");
     }
 }
 

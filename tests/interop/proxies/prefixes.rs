@@ -1,6 +1,7 @@
 //! Both pages at an address without a final slash: a prefix such as `/relay`, or a file's name.
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::json;
 
@@ -112,6 +113,27 @@ fn the_watch_page_works_under_a_file_name() {
     for (name, below) in [("watch.html", 404), ("watch", 200)] {
         proxy.set_script(under_file_name(relay.address(), name, below));
         open_link(&mut page, &proxy.url(&format!("/relay/{name}#token=sesame")));
+        page.wait_for_text("#sessions .name", "mine");
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn one_failed_probe_does_not_make_the_watch_page_choose_the_wrong_root() {
+    let relay = start_relay_with_session("mine");
+    let neighbour = start_relay_with_session("other");
+    let [address, other] = [relay.address(), neighbour.address()];
+    let proxy = ScriptedProxy::start(|_| respond(404, "", ""));
+    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
+
+    for link in ["/relay", "/relay/watch.html"] {
+        let has_failed = AtomicBool::new(false);
+        proxy.set_script(move |request| match request.target.as_str() {
+            "/relay/healthz" if !has_failed.swap(true, Ordering::Relaxed) => respond(502, "", ""),
+            "/healthz" => request.forward_to(other),
+            _ => under_file_name(address, "watch.html", 404)(request),
+        });
+        open_link(&mut page, &proxy.url(&format!("{link}#token=sesame")));
         page.wait_for_text("#sessions .name", "mine");
     }
 }

@@ -150,6 +150,38 @@ fn an_open_websocket_still_carries_questions_and_answers_while_the_page_is_signe
 
 #[test]
 #[ignore = "needs Chromium"]
+fn a_signed_out_page_reconnects_if_the_proxy_exempts_its_websocket() {
+    let mut site = Site::open(FORWARD, "/#token=sesame");
+    site.expect_live("the start");
+
+    site.set_script(|request, relay| match request.target.starts_with("/socket") {
+        true => request.forward_to(relay),
+        false => redirect(&format!("http://{relay}/login")),
+    });
+    site.proxy.wire.disconnect_all();
+    site.expect_signed_out("the redirect");
+
+    site.proxy.wire.disconnect_all();
+    site.ask("later");
+    site.page.wait_for_text("#questions pre", "later");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_probe_without_a_response_does_not_count_as_a_sign_in() {
+    let mut site = Site::open(ADD_TOKEN, "/");
+    site.expect_live("the start");
+    site.set_script(SIGN_OUTS[0].1);
+    site.proxy.wire.disconnect_all();
+    site.expect_signed_out("the redirect");
+
+    site.page.evaluate_js("window.failures = 0; window.fetch = async () => { failures++; throw new TypeError(); }; 0");
+    site.page.wait_until_true("two rounds of probes have failed", "failures >= 8");
+    site.expect_signed_out("the failures");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
 fn a_signed_out_page_only_asks_for_json_and_pauses_while_the_user_signs_in() {
     let mut site = Site::open(ADD_TOKEN, "/");
     site.expect_live("the start");

@@ -210,8 +210,8 @@ fn count_round_trips_of_piped_events(relay: &Relay) -> usize {
 fn pub_sends_more_than_a_pipe_holds_in_each_round_trip() {
     let round_trips = count_round_trips_of_piped_events(&start_relay());
 
-    // One request for each 64 KiB would take 80.
-    assert!(round_trips < 40, "{round_trips} round trips");
+    // One request for each 64 KiB would take 80. Fewer than 20 would have batches above 256 KiB.
+    assert!((20..40).contains(&round_trips), "{round_trips} round trips");
 }
 
 #[test]

@@ -376,6 +376,7 @@ window.addEventListener("scroll", () => (inbox.open.size || follower.loader) && 
 followAddress(showAddress);
 pacing.onFrame = draw;
 signOn.route = { root: base, path: "history?limit=0", member: "sessions" };
+signOn.socketUrl = `${base}socket`;
 signOn.onChange = () => follower.onSignOnChange();
 setInterval(tick, 1000);
 

@@ -5,11 +5,11 @@
 // has a limit. Content from events is only ever inserted as text.
 import { RelayClient } from "../../client.js";
 import { signOn } from "../shared/link.js";
-import { PREFIX_ROOT, locateRelay } from "../shared/location.js";
+import { FILE_ROOT, PREFIX_ROOT, locateRelay } from "../shared/location.js";
 /** @import { SessionView } from "../sessions/view.js" */
 
 /** The root of the relay's routes, with a final slash. */
-export const base = await locateRelay(PREFIX_ROOT);
+export const base = await locateRelay(/\.\w+$/.test(location.pathname) ? FILE_ROOT : PREFIX_ROOT);
 /** Milliseconds without an event after which a session counts as idle, even if its run never ended. */
 export const STALE_MS = 15 * 60_000;
 
@@ -33,7 +33,7 @@ export const state = {
 
 /** Returns the token for a request or a connection. While the page is signed out, it throws, so that the client sends nothing. */
 function tokenForRequest() {
-  if (signOn.isSignedOut) throw new Error("you are signed out");
+  if (signOn.isSignedOut && !signOn.isSocketExempt) throw new Error("you are signed out");
   return state.token;
 }
 

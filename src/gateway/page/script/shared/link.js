@@ -3,7 +3,7 @@
 //
 // The user signs in in a new tab, so this one keeps its cursor and its typed text. A sign-on proxy starts a new sign-in
 // for each request that it redirects, which breaks the one in progress. A page that is signed out therefore makes no
-// request but this file's probe.
+// request but this file's probes, unless the proxy exempts its WebSocket.
 import { ForeignAnswer, isAdmitted, probeRelay, relayJson, tokenHeader } from "./answers.js";
 import { $, setText } from "./elements.js";
 import { admittedToken } from "./token.js";
@@ -26,6 +26,10 @@ export function showLink(kind, text) {
 export const signOn = {
   /** The page sets these: the relay's root, and a route that needs a token, with a member of its response. */
   route: { root: "", path: "", member: "" },
+  /** The address of the page's WebSocket, if it has one. */
+  socketUrl: "",
+  /** Whether the proxy lets a signed-out page open that WebSocket. */
+  isSocketExempt: false,
   /** Called when `isSignedOut` has changed. */
   onChange() {},
   isSignedOut: false,
@@ -49,8 +53,11 @@ export async function checkSignOn() {
   return signOn.isSignedOut;
 }
 
-/** Returns the answer of a server that asks for a sign-in or claims success. An outage is neither. */
-async function findForeignAnswer() {
+/**
+ * Returns the answer of a server that asks for a sign-in or claims success. An outage is neither.
+ * @param {ForeignAnswer} [previous] The result if no server answers.
+ */
+async function findForeignAnswer(previous) {
   const { root, path, member } = signOn.route;
   const token = admittedToken();
   // oauth2-proxy and others refuse a request for JSON without starting a sign-in.
@@ -60,16 +67,29 @@ async function findForeignAnswer() {
     // A proxy may leave `/healthz` open. It may also replace the body of the relay's 401, so that must not be provoked.
     if (isTokenGood || token === "") await relayJson(await probeRelay(root + path, headers), member);
   } catch (error) {
-    if (error instanceof ForeignAnswer && (error.asksForSignIn || error.ok)) return error;
+    if (!(error instanceof ForeignAnswer)) return previous;
+    if (error.asksForSignIn || error.ok) return error;
   }
   return undefined;
+}
+
+/** Returns whether a request for the WebSocket reaches the relay, which then refuses it only for its lack of an upgrade. */
+async function reachesSocket() {
+  try {
+    const response = await probeRelay(signOn.socketUrl, { ...tokenHeader(admittedToken()), accept: "application/json" });
+    return (await relayJson(response)).error !== "unauthorized";
+  } catch {
+    return false;
+  }
 }
 
 /** @param {ForeignAnswer | undefined} answer */
 async function waitForRelay(answer) {
   const isSigningIn = () => !document.hasFocus() && Date.now() - signOn.pressedAt < SIGN_IN_TIME;
-  for (; answer; answer = await findForeignAnswer()) {
+  for (; answer; answer = await findForeignAnswer(answer)) {
     showForeignAnswer(answer);
+    signOn.isSocketExempt = !!signOn.socketUrl && answer.asksForSignIn && (await reachesSocket());
+
     do await new Promise((resolve) => setTimeout(resolve, PROBE_INTERVAL));
     while (isSigningIn());
   }

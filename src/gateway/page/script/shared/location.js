@@ -19,7 +19,10 @@ export async function locateRelay(fallback) {
 
   // If the page itself is unavailable now, its relay is down, and the one that has answered is another.
   const page = await probeRelay(PAGE_ADDRESS, { accept: "text/html" }).catch(() => undefined);
-  return page?.ok && !page.redirected ? FILE_ROOT : fallback;
+  if (!page?.ok || page.redirected) return fallback;
+
+  // The first probe may have met the end of an outage.
+  return (await hasRelay(PREFIX_ROOT)) ? PREFIX_ROOT : FILE_ROOT;
 }
 
 /**
