@@ -107,11 +107,16 @@ impl<'a> PartEvents<'a> {
     /// Returns the events that the next part has without backpressure.
     pub(super) fn iter(self) -> impl Iterator<Item = &'a SessionEvent> {
         let mut bytes = 0;
-        self.0.iter().take(PART_EVENTS).map(|(_, event)| &**event).take_while(move |event| {
+        self.upcoming().take_while(move |event| {
             let is_first = bytes == 0;
             bytes += event.weight();
             is_first || bytes <= PART_BYTES
         })
+    }
+
+    /// Returns as many events as a part can have, whatever their size.
+    pub(super) fn upcoming(self) -> impl Iterator<Item = &'a SessionEvent> {
+        self.0.iter().take(PART_EVENTS).map(|(_, event)| &**event)
     }
 }
 

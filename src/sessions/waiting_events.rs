@@ -107,9 +107,12 @@ impl WaitingEvents {
         let bytes = *passed_bytes + part.iter().map(SessionEvent::weight).sum::<usize>();
         let tenant = session.tenant.clone().or_else(|| lock(&self.tenants).get(&session.name).cloned());
 
+        // The copies of a worker share their source, and one's large output must not cost the others their leases.
+        let is_from_worker = part.upcoming().any(is_report_on_task);
         let would_wait = |event: &SessionEvent| {
             let tenant = tenant.as_deref().or_else(|| event.member(EventMember::TenantId));
-            self.has_waiting_type(tenant, event) || self.has_waiting_publisher(tenant, &session.name, event)
+            self.has_waiting_type(tenant, event)
+                || (!is_from_worker && self.has_waiting_publisher(tenant, &session.name, event))
         };
 
         // The other half is for small events, and for the parts that are already on their way.
@@ -169,6 +172,12 @@ impl WaitingEvents {
     fn session_hash(&self, name: &str) -> u32 {
         self.hasher.hash_one(name) as u32
     }
+}
+
+/// Returns whether an event is an ack, or a task's progress or result.
+fn is_report_on_task(event: &SessionEvent) -> bool {
+    let kind = event.kind();
+    kind == "event.acknowledged" || (kind.starts_with("task.") && kind != "task.submitted")
 }
 
 impl Drop for WaitingMark {

@@ -24,8 +24,8 @@ pub(super) fn withhold_descriptors_from_children() {
 }
 
 fn named_descriptor(setting: OsString) -> Option<RawFd> {
-    let (_, number) = setting.to_str()?.rsplit_once("/fd/")?;
-    number.parse::<u16>().ok().map(RawFd::from)
+    let (_, rest) = setting.to_str()?.rsplit_once("/fd/")?;
+    rest.split('/').next()?.parse::<u16>().ok().map(RawFd::from)
 }
 
 /// Changes to the root directory, unless a relative path needs the current one. The process must start no other

@@ -113,6 +113,7 @@ fn a_sender_still_finds_files_that_are_named_by_a_relative_path_or_a_descriptor(
     for (preparation, flags) in [
         ("true", "--token-file=token"),
         ("exec 7<token", "--token-file=/dev/fd/7"),
+        ("exec 7<.", "--token-file=/dev/fd/7/token"),
         ("exec 7<token; export AEP_TOKEN_FILE=/dev/fd/7", ""),
         (r#"export XDG_STATE_HOME=state AEP_TOKEN_FILE="$HOME/token""#, ""),
     ] {

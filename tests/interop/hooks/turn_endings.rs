@@ -40,7 +40,9 @@ fn a_turn_without_a_final_hook_ends_as_its_transcript_says() {
         setup.run_hook(&transcript.hook_input("UserPromptSubmit", "next"), REDACTED);
 
         assert_eq!(setup.event_types(), ["run.started", kind, "run.started"]);
-        assert_eq!(setup.published_events()[1]["run"], "t");
+        let end = &setup.published_events()[1];
+        assert_eq!(end["run"], "t");
+        assert_eq!(end["data"]["by"].as_str(), (kind == "run.cancelled").then_some("user"));
     }
 }
 

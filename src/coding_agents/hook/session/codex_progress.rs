@@ -263,7 +263,8 @@ impl LockedSession<'_> {
         }
 
         if let Some(run) = self.take_open_run(turn) {
-            self.end_run(run, kind, "{}".to_owned(), filter.level.as_str());
+            let data = if kind == "run.cancelled" { r#"{"by":"user"}"# } else { "{}" };
+            self.end_run(run, kind, data.to_owned(), filter.level.as_str());
         }
     }
 

@@ -126,3 +126,28 @@ fn waiting_results_do_not_hold_their_workers() {
         assert_eq!(count, passing, "{subscription}, with a task: {has_task}");
     }
 }
+
+#[test]
+fn reports_on_tasks_pass_their_publishers_waiting_events_in_any_session() {
+    let ack = json!({"type": "event.acknowledged", "payload": {"acknowledged_event_id": "e0"}});
+    let large = |kind| event(kind, "test", HUGE * 3 / 5);
+
+    for session in ["a", "local"] {
+        for (events, is_held) in [
+            (vec![large("task.completed")], false),
+            (vec![large("task.failed")], false),
+            (vec![large("task.progress")], false),
+            (vec![large("task.output")], false),
+            (vec![large(TYPES[1]), ack.clone()], false),
+            (vec![large(TYPES[1])], true),
+            (vec![large("task.submitted")], true),
+        ] {
+            let mut scenario = with_full_window();
+            scenario.post(session, event(TYPES[0], "test", HUGE));
+
+            let case = format!("{} of {} events in {session}", events[0]["type"], events.len());
+            scenario.post_batch(session, events);
+            assert_eq!(scenario.has_held_post(), is_held, "{case}");
+        }
+    }
+}
