@@ -22,7 +22,7 @@ use crate::engine::connection_handover::{Handover, MovedConnectionCounts};
 use crate::engine::core_signal::CoreSignal;
 use crate::engine::delivery_blocks::lending;
 use crate::engine::group_backpressure::GroupBackpressure;
-use crate::engine::limit_warnings::LimitWarnings;
+use crate::engine::limit_warnings::{LimitWarnings, ProcessLimit};
 use crate::engine::mailbox::Inbox;
 use crate::engine::mailbox::wakeup::{WakeCondition, adjust_total_and_check_eased, wake_waiting_cores};
 use crate::engine::receive_buffer::GrowthBudget;
@@ -199,9 +199,20 @@ impl ProcessState {
 
     /// Lets the cores lend pages, except while connections may soon need the files' share of `descriptors`.
     pub(super) fn allow_lending(&self, descriptors: usize) {
+        self.lending_connections_max.store(self.connections_beside_lending(descriptors), Ordering::Relaxed);
+    }
+
+    /// Records that a connection has found no descriptor. The current connections then show how many there really are.
+    pub(super) fn on_descriptors_exhausted(&self, now: Now) {
+        self.limit_warnings.record_limit_hit(ProcessLimit::Descriptors, now);
+
+        let descriptors = self.connections.load(Ordering::Relaxed);
+        self.lending_connections_max.fetch_min(self.connections_beside_lending(descriptors), Ordering::Relaxed);
+    }
+
+    fn connections_beside_lending(&self, descriptors: usize) -> usize {
         // The second half is for the connections that the cores accept before their next flush closes the files.
-        let needed = 2 * lending::FILES_MAX * self.cores();
-        self.lending_connections_max.store(descriptors.saturating_sub(needed), Ordering::Relaxed);
+        descriptors.saturating_sub(2 * lending::FILES_MAX * self.cores())
     }
 
     #[inline]

@@ -1,6 +1,7 @@
 //! Large broadcasts whose pages are lent to sockets. Every consumer gets the same bytes, whether lending works or not.
 
 use std::fs;
+use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
@@ -51,6 +52,10 @@ fn connect_crowd(relay: &Relay) -> Vec<Ws> {
     (0..CROWD).map(|_| Ws::connect_consumer(relay, "{}")).collect()
 }
 
+fn open_streams(relay: &Relay) -> Vec<Sse> {
+    (0..CROWD).map(|_| Sse::open(relay, "/stream")).collect()
+}
+
 fn lent_bytes(relay: &Relay) -> u64 {
     relay.metric_sum("sendfile_bytes", "")
 }
@@ -68,7 +73,7 @@ fn open_block_files(relay: &Relay) -> usize {
 fn check_delivery(relay: &Relay, seed: u64) -> u64 {
     let mut source = EventSource::new(seed);
     let mut sockets = connect_crowd(relay);
-    let mut streams: Vec<Sse> = (0..CROWD).map(|_| Sse::open(relay, "/stream")).collect();
+    let mut streams = open_streams(relay);
     let mut stalled = Vec::new();
     let mut events = Vec::new();
     let mut slow_position = 0;
@@ -126,6 +131,60 @@ fn nothing_is_lent_if_the_size_of_files_is_limited() {
 fn nothing_is_lent_if_connections_may_need_the_descriptors() {
     let relay = start_relay(|options| _ = options.descriptor_limit(220));
     assert_eq!(check_delivery(&relay, 5), 0);
+}
+
+fn set_limit(relay: &Relay, limit: &str) {
+    let mut prlimit = Command::new(require::program_path("prlimit"));
+    program::expect_success(prlimit.arg(format!("--pid={}", relay.pid())).arg(limit));
+}
+
+/// Publishes events until a stalled consumer keeps several lent blocks, and returns that consumer and the events.
+fn stall_on_lent_blocks(relay: &Relay, source: &mut EventSource, crowd: &mut [Sse]) -> (Sse, Vec<String>) {
+    let stalled = Sse::open_with_small_buffer(relay, &[]);
+    let events: Vec<String> = (0..16).map(|_| source.next_event(60_000)).collect();
+
+    for batch in events.chunks(1) {
+        relay.publish(batch);
+        crowd.iter_mut().for_each(|consumer| consumer.expect_events(batch));
+    }
+    assert!(open_block_files(relay) > 1);
+    (stalled, events)
+}
+
+#[test]
+#[ignore = "needs prlimit"]
+fn a_file_size_limit_that_is_set_later_ends_lending_and_loses_nothing() {
+    let relay = start_relay(|_| {});
+    let mut source = EventSource::new(9);
+    let mut crowd = open_streams(&relay);
+    let (mut stalled, mut events) = stall_on_lent_blocks(&relay, &mut source, &mut crowd);
+    let lent_before = lent_bytes(&relay);
+
+    set_limit(&relay, "--fsize=20000:");
+    for bytes in [9_000, 60_000, 140_000] {
+        let batch = [source.next_event(bytes)];
+        relay.publish(&batch);
+        crowd.iter_mut().for_each(|consumer| consumer.expect_events(&batch));
+        events.extend(batch);
+    }
+
+    assert!(lent_bytes(&relay) < lent_before + 60_000 * CROWD as u64);
+    stalled.expect_events(&events);
+}
+
+#[test]
+#[ignore = "needs prlimit"]
+fn the_files_are_closed_when_descriptors_run_out_below_the_limit_of_the_start() {
+    let relay = start_relay(|_| {});
+    let mut crowd = open_streams(&relay);
+    let (mut stalled, events) = stall_on_lent_blocks(&relay, &mut EventSource::new(10), &mut crowd);
+
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", relay.pid())).unwrap().count();
+    set_limit(&relay, &format!("--nofile={}:", descriptors + 8));
+    let _flood: Vec<_> = (0..16).map(|_| TcpStream::connect(relay.address()).unwrap()).collect();
+
+    wait_until("the files are closed", || open_block_files(&relay) == 0);
+    stalled.expect_events(&events);
 }
 
 #[test]

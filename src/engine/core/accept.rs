@@ -126,11 +126,11 @@ impl AcceptState {
         match self.acceptor.accept(now) {
             Accepted::Nothing => return false,
             Accepted::OnReservedDescriptor(stream) => {
-                process.limit_warnings.record_limit_hit(ProcessLimit::Descriptors, now);
+                process.on_descriptors_exhausted(now);
                 self.register_over_limit_connection(host, reader, registry, stream);
             }
             Accepted::OnLastDescriptor(stream) => {
-                process.limit_warnings.record_limit_hit(ProcessLimit::Descriptors, now);
+                process.on_descriptors_exhausted(now);
                 self.close_oldest_over_limit_connection(host, reader);
                 host.remove_ended_connections();
                 self.acceptor.refill_reserved_fds();

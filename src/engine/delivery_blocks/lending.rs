@@ -7,11 +7,11 @@
 //! - **A lent byte never changes.** A file is only appended to, and then closed. Overwriting, truncating or punching a
 //!   hole would change bytes that are still in flight, so no file is ever reused.
 //! - A file holds a prefix of its block, from [`FILE_OFFSET`] on. It is closed when the block is cleared or freed.
-//! - Until then, a block gets at most one file. After any failure, or if its file is closed early, it is sent by copy.
+//! - Until then, a block gets at most one file. After a failure of that file, or if it is closed early, it is sent by copy.
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 
 use tracing::debug;
@@ -85,6 +85,8 @@ impl DeliveryBlocks {
 
         match self.file_with_slice(slice).and_then(|file| send_file(file, offset)) {
             Ok(sent) => Some(sent),
+            // The consumer has left, which is no reason to copy the block for the others.
+            Err(error) if matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => None,
             Err(error) => {
                 debug!(%error, "cannot use sendfile for a block, so it is copied to each socket");
                 self.stop_lending_block(slice.block);
@@ -107,6 +109,11 @@ impl DeliveryBlocks {
             return Err(io::Error::other("the block may not have a file"));
         };
         if *len < slice.start as usize + slice.len as usize {
+            // The limit can be lowered at any time, and a write beyond it raises SIGXFSZ.
+            if rlimit::Resource::FSIZE.get_soft()? != rlimit::INFINITY {
+                return Err(ErrorKind::FileTooLarge.into());
+            }
+
             file.write_all_at(&bytes[*len..], FILE_OFFSET + *len as u64)?;
             *len = bytes.len();
         }
@@ -149,7 +156,7 @@ fn create_memory_file() -> io::Result<File> {
         target_os = "linux" => {
             Ok(rustix::fs::memfd_create("aep-relay-block", rustix::fs::MemfdFlags::CLOEXEC)?.into())
         }
-        _ => { Err(io::ErrorKind::Unsupported.into()) }
+        _ => { Err(ErrorKind::Unsupported.into()) }
     }
 }
 
@@ -256,6 +263,19 @@ mod tests {
         let second = broadcast(&mut blocks, &[2; LENT_BYTES_MIN])[0];
         assert_eq!(blocks.lend(second, |_, _| Ok(1)), None);
         assert!(!is_lent_alone(&blocks, first) && !is_lent_alone(&blocks, second));
+    }
+
+    #[test]
+    fn a_consumer_that_has_left_does_not_end_the_lending_of_its_block() {
+        for (kind, is_lent) in
+            [(ErrorKind::BrokenPipe, true), (ErrorKind::ConnectionReset, true), (ErrorKind::PermissionDenied, false)]
+        {
+            let mut blocks = lending_blocks();
+            let slice = broadcast(&mut blocks, &[1; LENT_BYTES_MIN])[0];
+
+            assert_eq!(blocks.lend(slice, |_, _| Err(kind.into())), None);
+            assert_eq!(is_lent_alone(&blocks, slice), is_lent, "{kind}");
+        }
     }
 
     #[test]
