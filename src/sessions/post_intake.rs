@@ -71,6 +71,8 @@ struct PendingPost {
     opens: bool,
     /// The events that have not been sent to the owner.
     events: VecDeque<(u32, Arc<SessionEvent>)>,
+    /// Whether the body has an ack, or a task's progress or result.
+    reports_on_task: bool,
     /// The response to a malformed body, unless the owner reports an error.
     refusal: Option<Response>,
     /// Whether the owner has handled a part.
@@ -96,27 +98,30 @@ struct PendingPost {
     unmatched: Vec<u32>,
 }
 
+/// The types of event with which a worker reports on a task.
+const TASK_REPORTS: [&str; 4] = ["event.acknowledged", "task.progress", "task.completed", "task.failed"];
+
 /// An event with its index in the body.
 type IndexedEvent = (u32, Arc<SessionEvent>);
 
 /// The unsent events of a POST, from which its next part is taken.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct PartEvents<'a>(&'a VecDeque<IndexedEvent>);
+pub(super) struct PartEvents<'a>(&'a PendingPost);
 
 impl<'a> PartEvents<'a> {
     /// Returns the events that the next part has without backpressure.
     pub(super) fn iter(self) -> impl Iterator<Item = &'a SessionEvent> {
         let mut bytes = 0;
-        self.upcoming().take_while(move |event| {
+        self.0.events.iter().take(PART_EVENTS).map(|(_, event)| &**event).take_while(move |event| {
             let is_first = bytes == 0;
             bytes += event.weight();
             is_first || bytes <= PART_BYTES
         })
     }
 
-    /// Returns as many events as a part can have, whatever their size.
-    pub(super) fn upcoming(self) -> impl Iterator<Item = &'a SessionEvent> {
-        self.0.iter().take(PART_EVENTS).map(|(_, event)| &**event)
+    /// Returns whether any event of the whole POST shows that a worker has sent it.
+    pub(super) const fn is_from_worker(self) -> bool {
+        self.0.reports_on_task
     }
 }
 
@@ -202,6 +207,7 @@ impl PostIntake {
         let (events, rejected) = if refusal.is_some() { (VecDeque::new(), Vec::new()) } else { (events, rejected) };
         let opens = refusal.is_none() && opens == Some(true);
         let posting = PendingPost {
+            reports_on_task: events.iter().any(|(_, event)| TASK_REPORTS.contains(&event.kind())),
             to_check: events.iter().cloned().collect(),
             overflowed: Vec::new(),
             duplicates: Vec::new(),
@@ -237,7 +243,7 @@ impl PostIntake {
         for _ in 0..self.ready.len() {
             let Some(number) = self.ready.pop_front() else { break };
             let Some(posting) = self.posts.get_mut(&number) else { continue };
-            let least = match room(&posting.session, PartEvents(&posting.events)) {
+            let least = match room(&posting.session, PartEvents(posting)) {
                 Admits::Everything => PART_BYTES,
                 Admits::Little => SMALL_PART_BYTES,
                 Admits::Nothing => 0,

@@ -108,7 +108,7 @@ impl WaitingEvents {
         let tenant = session.tenant.clone().or_else(|| lock(&self.tenants).get(&session.name).cloned());
 
         // The copies of a worker share their source, and one's large output must not cost the others their leases.
-        let is_from_worker = part.upcoming().any(is_report_on_task);
+        let is_from_worker = part.is_from_worker();
         let would_wait = |event: &SessionEvent| {
             let tenant = tenant.as_deref().or_else(|| event.member(EventMember::TenantId));
             self.has_waiting_type(tenant, event)
@@ -172,12 +172,6 @@ impl WaitingEvents {
     fn session_hash(&self, name: &str) -> u32 {
         self.hasher.hash_one(name) as u32
     }
-}
-
-/// Returns whether an event is an ack, or a task's progress or result.
-fn is_report_on_task(event: &SessionEvent) -> bool {
-    let kind = event.kind();
-    kind == "event.acknowledged" || (kind.starts_with("task.") && kind != "task.submitted")
 }
 
 impl Drop for WaitingMark {

@@ -1,7 +1,7 @@
 //! Notices when the user disables, removes or restricts our hooks in Codex's own settings.
 //!
 //! No hook reports that, and the transcript goes on. Codex also rewrites these files for other reasons, as for
-//! `/model`, so only the parts count that decide whether our hooks run and what they reveal.
+//! `/model`, so the parts do not count that cannot affect whether our hooks run and what they reveal.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,6 +16,11 @@ use crate::client::user_files::read_text;
 use crate::ops::config::CodingAgent;
 
 const PRIVACY_FLAGS: [&str; 5] = ["--url", "--session-prefix", "--capture", "--keep-pii", "--secret-env"];
+/// The settings that `/model` and similar commands write, also within a profile.
+const MODEL_KEYS: [&str; 5] =
+    ["model", "model_reasoning_effort", "plan_mode_reasoning_effort", "service_tier", "personality"];
+/// The tables in which Codex remembers its theme, and the notices that it has shown.
+const INTERFACE_TABLES: [&str; 2] = [".tui", ".notice"];
 
 /// Codex's settings at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,38 +52,44 @@ fn paths() -> [PathBuf; 2] {
 pub(super) fn digest() -> String {
     let [config, hooks] = paths().map(|path| read_text(&path).ok().flatten().unwrap_or_default());
 
-    let mut parts = Vec::new();
-    // Both files can hold commands, and a user's command can wrap ours.
-    for text in [&hooks, &config] {
-        for command in text.split(" hook codex").skip(1) {
-            let words = command.lines().next().unwrap_or_default().split([' ', '\'', '"', '\\']);
-            let words: Vec<String> = words.filter(|word| !word.is_empty()).map(str::to_owned).collect();
-            let flags = InstalledFlag::parse_all(&words).into_iter();
-            parts.push(
-                flags.filter(|flag| PRIVACY_FLAGS.contains(&&*flag.name)).flat_map(|flag| flag.to_words()).collect(),
-            );
-        }
-    }
+    // A user's command can wrap ours.
+    let commands: Vec<_> = hooks.split(" hook codex").skip(1).map(privacy_flags).collect();
 
-    let mut switches = Vec::new();
-    if let Ok(table) = DeTable::parse(&config) {
-        collect_hook_switches("", table.get_ref(), &mut switches);
+    let mut settings = Vec::new();
+    match DeTable::parse(&config) {
+        Ok(table) => collect_settings("", &DeValue::Table(table.into_inner()), &mut settings),
+        Err(_) => settings.push(config.clone()),
     }
-    switches.sort();
-    parts.push(switches);
+    settings.sort();
 
-    short_hash(format!("{parts:?}").as_bytes())
+    short_hash(format!("{commands:?} {settings:?}").as_bytes())
 }
 
-/// Adds each boolean setting about hooks, such as `features.hooks` or a hook's `enabled`, and each trusted hook.
-fn collect_hook_switches(parent: &str, table: &DeTable<'_>, switches: &mut Vec<String>) {
-    for (key, value) in table {
-        let name = format!("{parent}.{}", key.get_ref());
-        match value.get_ref() {
-            DeValue::Table(table) => collect_hook_switches(&name, table, switches),
-            DeValue::Boolean(value) if name.contains("hooks") => switches.push(format!("{name}={value}")),
-            _ if name.ends_with(".trusted_hash") => switches.push(name),
-            _ => {}
+/// Returns the flags about privacy in the first line of `text`.
+fn privacy_flags(text: &str) -> Vec<String> {
+    let words = text.lines().next().unwrap_or_default().split([' ', '\'', '"', '\\']);
+    let words: Vec<String> = words.filter(|word| !word.is_empty()).map(str::to_owned).collect();
+
+    let flags = InstalledFlag::parse_all(&words).into_iter();
+    flags.filter(|flag| PRIVACY_FLAGS.contains(&&*flag.name)).flat_map(|flag| flag.to_words()).collect()
+}
+
+/// Adds every setting of `config.toml` within `value`, except those that are known not to stop a hook.
+fn collect_settings(name: &str, value: &DeValue<'_>, settings: &mut Vec<String>) {
+    let key = name.rsplit('.').next().unwrap_or_default();
+
+    match value {
+        _ if INTERFACE_TABLES.contains(&name) => {}
+        DeValue::Table(table) => {
+            for (key, value) in table {
+                collect_settings(&format!("{name}.{}", key.get_ref()), value.get_ref(), settings);
+            }
         }
+        DeValue::Array(items) => items.iter().for_each(|item| collect_settings(name, item.get_ref(), settings)),
+        _ if MODEL_KEYS.contains(&key) => {}
+        DeValue::String(level) if key == "trust_level" && level == "trusted" => {}
+        // Any change to a command changes its hash.
+        _ if key == "trusted_hash" => settings.push(name.to_owned()),
+        _ => settings.push(format!("{name}={value:?}")),
     }
 }

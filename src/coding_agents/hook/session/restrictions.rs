@@ -50,11 +50,10 @@ impl LockedSession<'_> {
         self.is_changed = true;
     }
 
-    /// Forgets the task unless it was masked as the `settings` would mask it.
+    /// After a change of the installation, forgets the task unless it was masked as the `settings` would mask it.
     pub(crate) fn forget_task_with_other_masks(&mut self, settings: &EffectiveSettings) {
         let masks = settings.policy.masks_digest();
-        // Releases up to 0.8.0 stored no digest.
-        let is_outdated = self.state.masks.as_ref().map_or(settings.has_installation_changed, |old| *old != masks);
+        let is_outdated = settings.has_installation_changed && self.state.masks.as_ref() != Some(&masks);
 
         if is_outdated && self.state.task.take().is_some() {
             self.is_changed = true;
