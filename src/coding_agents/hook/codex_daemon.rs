@@ -80,6 +80,19 @@ impl CodexDaemon {
         Self::connect(path, &json!({"experimentalApi": true}), timeout)
     }
 
+    /// Returns the ids of the threads that the daemon has not unloaded. Asking keeps none of them loaded.
+    pub(super) fn list_loaded_threads(path: &Path, timeout: Duration) -> HookResult<Vec<String>> {
+        #[derive(Deserialize)]
+        struct LoadedThreads {
+            data: Vec<String>,
+        }
+
+        let deadline = Instant::now() + timeout;
+        let mut daemon = Self::connect(path, &json!({}), timeout)?;
+        let result = daemon.send_request_and_wait("thread/loaded/list", &json!({}), deadline)?;
+        Ok(simd_json::serde::from_owned_value::<LoadedThreads>(result)?.data)
+    }
+
     /// Connects and subscribes to a hook's thread, within `timeout`. The daemon then repeats its pending requests.
     pub(super) fn connect_and_subscribe_to_thread(
         path: &Path,

@@ -18,6 +18,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::backlog_delivery::BacklogDelivery;
+use super::codex_daemon::CodexDaemon;
 use super::content_filter::ContentPolicy;
 use super::effective_settings::{BackgroundCommand, EffectiveSettings};
 use super::event_mapping::HookInput;
@@ -178,7 +179,8 @@ fn watch_until_session_ends<'a>(
         }
 
         // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
-        let is_gone = is_session_abandoned(&session);
+        let is_gone =
+            is_session_abandoned(&session) || (settings.disconnection.is_some() && is_unloaded(&session, files));
         if is_gone && was_gone {
             session.end_session_of_exited_agent(policy.event_filter());
         }
@@ -242,6 +244,16 @@ fn save_session_if_changed(session: &mut LockedSession<'_>) -> io::Result<bool> 
 /// `SessionEnd` itself once a session without one is idle.
 fn is_session_abandoned(session: &LockedSession<'_>) -> bool {
     session.monitored_processes().is_some_and(SessionProcesses::has_agent_exited)
+}
+
+/// Returns whether Codex's daemon has ended the session. Once the daemon has reloaded changed hooks, no `SessionEnd`
+/// reaches this installation.
+fn is_unloaded(session: &LockedSession<'_>, files: &SessionFiles) -> bool {
+    // The session's hooks wait for its lock meanwhile.
+    const TIMEOUT: Duration = Duration::from_millis(250);
+
+    let loaded = session.daemon_socket().and_then(|socket| CodexDaemon::list_loaded_threads(socket, TIMEOUT).ok());
+    loaded.is_some_and(|threads| !threads.iter().any(|id| files.session.ends_with(id)))
 }
 
 /// Ends this installation's sessions that are gone and have no monitor. Returns whether there were any. A session that

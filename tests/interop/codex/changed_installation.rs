@@ -1,8 +1,9 @@
 //! An open session of the real Codex after a change to its installation or to Codex's own settings.
 
-use std::fs;
+use std::os::unix::net::UnixStream;
+use std::{fs, iter};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::daemon::{
     escalated_command_arguments, final_model_reply, next_question_in_relay_and_terminal, start_codex_with_daemon,
@@ -41,15 +42,55 @@ fn a_goal_of_the_real_codex_is_published_after_the_model_has_changed() {
         codex.next_event_of_type("run.finished");
         wait_for_completed_turns(&codex, 1);
 
-        let path = codex.home.0.join(".codex/config.toml");
-        let config = fs::read_to_string(&path).unwrap();
-        type_line(&mut codex, "/model");
-        codex.wait_for_terminal_text("Select Model");
-        press_enter_until(&mut codex, || fs::read_to_string(&path).unwrap() != config);
-
+        choose_model(&mut codex);
         type_line(&mut codex, "/goal Move all users");
         assert_eq!(codex.next_event_of_type("run.started")["data"]["prompt"], "/goal Move all users");
     });
+}
+
+#[test]
+#[ignore = "needs Codex and network namespaces"]
+fn a_session_of_the_real_codex_ends_although_it_has_reloaded_its_settings_without_our_hooks() {
+    run_in_network_namespace(|| {
+        let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
+        model.queue_reply(final_model_reply());
+        codex.next_event_of_type("run.finished");
+        wait_for_completed_turns(&codex, 1);
+
+        assert!(codex.home.aep_relay_command(&["hook", "uninstall", "codex"]).output().unwrap().status.success());
+        assert_eq!(codex.next_event_of_type("error.raised")["data"]["code"], "hook-disconnected");
+        reload_settings_in_daemon(&codex.home);
+
+        type_line(&mut codex, "/quit");
+        assert_eq!(codex.next_event_of_type("session.ended")["data"]["reason"], "killed");
+    });
+}
+
+/// Makes the daemon reload the hooks of its open sessions, as it does when the user trusts new hooks.
+fn reload_settings_in_daemon(home: &TempHome) {
+    let stream = UnixStream::connect(home.0.join(".codex/app-server-control/app-server-control.sock")).unwrap();
+    let (mut socket, _) = tungstenite::client("ws://localhost/", stream).unwrap();
+    let edit = json!({"keyPath": "hooks.state.other.enabled", "value": true, "mergeStrategy": "upsert"});
+
+    for (method, params) in [
+        ("initialize", json!({"clientInfo": {"name": "test", "version": "1"}})),
+        ("config/batchWrite", json!({"edits": [edit], "reloadUserConfig": true})),
+    ] {
+        socket.send(json!({"id": method, "method": method, "params": params}).to_string().into()).unwrap();
+
+        let mut read = || serde_json::from_str::<Value>(socket.read().unwrap().to_text().unwrap()).ok();
+        let response = iter::from_fn(&mut read).find(|message| message["id"] == method).unwrap();
+        assert!(response.get("result").is_some(), "{response}");
+    }
+}
+
+fn choose_model(codex: &mut TerminalAgent) {
+    let path = codex.home.0.join(".codex/config.toml");
+    let config = fs::read_to_string(&path).unwrap();
+
+    type_line(codex, "/model");
+    codex.wait_for_terminal_text("Select Model");
+    press_enter_until(codex, || fs::read_to_string(&path).unwrap() != config);
 }
 
 fn check_planted_secrets(next_session: &str, configure: fn(&TempHome)) {
@@ -89,7 +130,7 @@ fn check_planted_secrets(next_session: &str, configure: fn(&TempHome)) {
     if next_session == "/fork" {
         codex.wait_for_terminal_text("current Git worktree");
         codex.press_keys("\r");
-        codex.next_event_of_type("session.ended");
+        codex.wait_for_terminal_text("Fork created");
         type_line(&mut codex, &format!("{PLANTED} third prompt"));
     }
     let content = json!([{"type": "output_text", "text": format!("{PLANTED} lastreply")}]);
