@@ -202,7 +202,8 @@ impl ProcessState {
         self.lending_connections_max.store(self.connections_beside_lending(descriptors), Ordering::Relaxed);
     }
 
-    /// Records that a connection has found no descriptor. The current connections then show how many there really are.
+    /// Records that a connection has found no descriptor. From then on, lending assumes that the process has only as
+    /// many descriptors as it has connections now.
     pub(super) fn on_descriptors_exhausted(&self, now: Now) {
         self.limit_warnings.record_limit_hit(ProcessLimit::Descriptors, now);
 

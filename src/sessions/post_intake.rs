@@ -98,8 +98,11 @@ struct PendingPost {
     unmatched: Vec<u32>,
 }
 
-/// The types of event with which a worker reports on a task.
-const TASK_REPORTS: [&str; 4] = ["event.acknowledged", "task.progress", "task.completed", "task.failed"];
+/// Returns whether a worker reports on a task with this event.
+fn is_task_report(event: &SessionEvent) -> bool {
+    event.is_progress_event()
+        || matches!(event.kind(), "event.acknowledged" | "event.rejected" | "task.completed" | "task.failed")
+}
 
 /// An event with its index in the body.
 type IndexedEvent = (u32, Arc<SessionEvent>);
@@ -207,7 +210,7 @@ impl PostIntake {
         let (events, rejected) = if refusal.is_some() { (VecDeque::new(), Vec::new()) } else { (events, rejected) };
         let opens = refusal.is_none() && opens == Some(true);
         let posting = PendingPost {
-            reports_on_task: events.iter().any(|(_, event)| TASK_REPORTS.contains(&event.kind())),
+            reports_on_task: events.iter().any(|(_, event)| is_task_report(event)),
             to_check: events.iter().cloned().collect(),
             overflowed: Vec::new(),
             duplicates: Vec::new(),

@@ -1,12 +1,13 @@
 //! Notices when the user disables, removes or restricts our hooks in Codex's own settings.
 //!
 //! No hook reports that, and the transcript goes on. Codex also rewrites these files for other reasons, as for
-//! `/model`, so the parts do not count that cannot affect whether our hooks run and what they reveal.
+//! `/model`, so the digest ignores the settings that cannot affect whether our hooks run or what they reveal.
 
 use std::fs;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use simd_json::OwnedValue;
 use toml::de::{DeTable, DeValue};
 
 use super::agent_differences;
@@ -52,17 +53,38 @@ fn paths() -> [PathBuf; 2] {
 pub(super) fn digest() -> String {
     let [config, hooks] = paths().map(|path| read_text(&path).ok().flatten().unwrap_or_default());
 
-    // A user's command can wrap ours.
-    let commands: Vec<_> = hooks.split(" hook codex").skip(1).map(privacy_flags).collect();
-
     let mut settings = Vec::new();
+    match simd_json::to_owned_value(&mut hooks.clone().into_bytes()) {
+        Ok(value) => collect_hooks("hooks.json", &value, &mut settings),
+        Err(_) => settings.push(hooks),
+    }
     match DeTable::parse(&config) {
         Ok(table) => collect_settings("", &DeValue::Table(table.into_inner()), &mut settings),
         Err(_) => settings.push(config.clone()),
     }
     settings.sort();
 
-    short_hash(format!("{commands:?} {settings:?}").as_bytes())
+    short_hash(format!("{settings:?}").as_bytes())
+}
+
+/// Adds every member of `hooks.json` within `value`, except timeouts and our flags that do not concern privacy.
+fn collect_hooks(name: &str, value: &OwnedValue, settings: &mut Vec<String>) {
+    match value {
+        OwnedValue::Object(members) => {
+            for (key, value) in members.iter().filter(|(key, _)| *key != "timeout") {
+                collect_hooks(&format!("{name}.{key}"), value, settings);
+            }
+        }
+        OwnedValue::Array(items) => items.iter().for_each(|item| collect_hooks(name, item, settings)),
+        OwnedValue::String(text) => {
+            // A user's command can wrap ours.
+            let mut parts = text.split(" hook codex");
+            let program = parts.next().unwrap_or_default();
+            let flags: Vec<_> = parts.map(privacy_flags).collect();
+            settings.push(format!("{name}={program} {flags:?}"));
+        }
+        OwnedValue::Static(value) => settings.push(format!("{name}={value}")),
+    }
 }
 
 /// Returns the flags about privacy in the first line of `text`.
@@ -87,9 +109,8 @@ fn collect_settings(name: &str, value: &DeValue<'_>, settings: &mut Vec<String>)
         }
         DeValue::Array(items) => items.iter().for_each(|item| collect_settings(name, item.get_ref(), settings)),
         _ if MODEL_KEYS.contains(&key) => {}
-        DeValue::String(level) if key == "trust_level" && level == "trusted" => {}
         // Any change to a command changes its hash.
-        _ if key == "trusted_hash" => settings.push(name.to_owned()),
+        DeValue::String(hash) if key == "trusted_hash" && !hash.is_empty() => settings.push(name.to_owned()),
         _ => settings.push(format!("{name}={value:?}")),
     }
 }

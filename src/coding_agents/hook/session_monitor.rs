@@ -15,7 +15,7 @@ use std::io::{self, PipeReader};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::backlog_delivery::BacklogDelivery;
 use super::codex_daemon::CodexDaemon;
@@ -146,6 +146,9 @@ fn is_replaced(lock: &File) -> bool {
     lock.metadata().is_ok_and(|file| file.nlink() == 0)
 }
 
+/// How often a disconnected session's monitor asks Codex's daemon about it. The daemon logs ten lines for each query.
+const DAEMON_QUERY_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Checks the session at intervals, and calls `send` after adding events. Returns the session, still locked, once it
 /// has ended or has another monitor.
 fn watch_until_session_ends<'a>(
@@ -158,6 +161,7 @@ fn watch_until_session_ends<'a>(
     let interval = Duration::from_secs(if is_linux() { 1 } else { 3 });
 
     let mut was_gone = false;
+    let mut last_daemon_query = Instant::now();
     let mut presence_watch = None;
     let mut transcript_length = 0;
     loop {
@@ -178,9 +182,13 @@ fn watch_until_session_ends<'a>(
             report_presence(&mut session, &mut presence_watch, command);
         }
 
+        let mut is_gone = is_session_abandoned(&session);
+        if settings.disconnection.is_some() && (was_gone || last_daemon_query.elapsed() >= DAEMON_QUERY_INTERVAL) {
+            last_daemon_query = Instant::now();
+            is_gone = is_gone || is_unloaded(&session, files);
+        }
+
         // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
-        let is_gone =
-            is_session_abandoned(&session) || (settings.disconnection.is_some() && is_unloaded(&session, files));
         if is_gone && was_gone {
             session.end_session_of_exited_agent(policy.event_filter());
         }

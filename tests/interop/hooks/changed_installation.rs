@@ -154,6 +154,20 @@ fn a_stored_task_outlasts_only_a_change_that_does_not_concern_it() {
 }
 
 #[test]
+fn a_stored_task_is_forgotten_although_one_hook_already_had_the_new_flags() {
+    let (setup, old) = open_session(REDACTED);
+    setup.run_line(&old, &prompt(PIN));
+    let call = hook_input("PreToolUse", json!({"tool_name": "Bash", "tool_input": {"command": "ls"}}));
+    setup.run_line(&format!("{old} --secret-env=DEPLOY_PIN"), &call);
+
+    let new = setup.load("--capture=redacted --secret-env=DEPLOY_PIN");
+    setup.run_line(&new, &hook_input("Stop", json!({})));
+
+    let published = setup.published_from(2);
+    assert!(published.contains("run.finished") && !published.contains(PIN), "{published}");
+}
+
+#[test]
 fn an_open_session_masks_the_new_token_and_keeps_publishing_with_its_own() {
     for level in [REDACTED, "--capture=full"] {
         let (setup, line) = open_session(level);

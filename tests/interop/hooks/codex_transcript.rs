@@ -573,19 +573,23 @@ fn a_goal_that_is_set_during_a_turn_replaces_the_task_in_a_state_without_a_curso
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
-    const HOOKS: &str = r#"{"command":"aep-relay hook codex --capture redacted --wait 9s"}"#;
-    const TRUSTED: &str =
-        "[[hooks.Stop]]\ncommand = \"aep-relay hook codex\"\n[hooks.state.ours]\ntrusted_hash = \"1\"\n";
+    const HOOKS: &str = r#"{"command":"aep-relay hook codex --capture redacted --wait 9s","timeout":9}"#;
+    const TRUSTED: &str = "[projects.p]\ntrust_level = \"trusted\"\n\
+        [[hooks.Stop]]\ncommand = \"aep-relay hook codex\"\n[hooks.state.ours]\ntrusted_hash = \"1\"\n";
 
     for (change, is_published) in [
         (None, false),
         (Some(("hooks.json", "{}".to_owned())), false),
         (Some(("hooks.json", HOOKS.replace("redacted", "metadata"))), false),
-        (Some(("hooks.json", HOOKS.replace("9s", "5s"))), true),
+        (Some(("hooks.json", HOOKS.replace('9', "5"))), true),
+        (Some(("hooks.json", HOOKS.replace("aep-relay", "# aep-relay"))), false),
+        (Some(("hooks.json", HOOKS.replace("command", "unused"))), false),
+        (Some(("hooks.json", format!("// {HOOKS}"))), false),
         (Some(("config.toml", String::new())), false),
         (Some(("config.toml", format!("{TRUSTED}enabled = false"))), false),
-        (Some(("config.toml", format!("{TRUSTED}[projects.p]\ntrust_level = \"untrusted\""))), false),
-        (Some(("config.toml", format!("{TRUSTED}[projects.p]\ntrust_level = \"trusted\""))), true),
+        (Some(("config.toml", TRUSTED.replace("\"trusted\"", "\"untrusted\""))), false),
+        (Some(("config.toml", TRUSTED.replace("trust_level", "# trust_level"))), false),
+        (Some(("config.toml", TRUSTED.replace('1', ""))), false),
         (Some(("config.toml", TRUSTED.replace("command =", "# command ="))), false),
         (Some(("config.toml", format!("features.hooks = false\n{TRUSTED}"))), false),
         (Some(("config.toml", format!("model = \"other\"\n{}", TRUSTED.replace('1', "2")))), true),

@@ -111,7 +111,7 @@ impl SessionFiles {
             source: Some(self.source.clone()),
             ..HookState::default()
         });
-        Ok(LockedSession { files: self, file, saved, state, events: Vec::new(), is_changed: false })
+        Ok(LockedSession { files: self, file, saved, state, events: Vec::new(), is_changed: false, own_masks: None })
     }
 
     /// Takes the listener's lock, or returns `None` if a listener is running.
@@ -248,6 +248,8 @@ pub(super) struct LockedSession<'a> {
     events: Vec<String>,
     /// Whether the monitor has changed the state without adding an event.
     is_changed: bool,
+    /// The digest of the masks that this process applies.
+    own_masks: Option<String>,
 }
 
 impl LockedSession<'_> {

@@ -56,6 +56,7 @@ impl LockedSession<'_> {
             excerpt.push('…');
         }
         self.state.task = Some(SessionTask { excerpt, capture: started.capture.clone() });
+        self.state.masks.clone_from(&self.own_masks);
     }
 
     /// Remembers an answer that Codex will receive as a message, and report as a prompt of this `turn`.

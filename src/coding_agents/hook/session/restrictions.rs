@@ -58,7 +58,7 @@ impl LockedSession<'_> {
         if is_outdated && self.state.task.take().is_some() {
             self.is_changed = true;
         }
-        self.state.masks = Some(masks);
+        self.own_masks = Some(masks);
     }
 
     /// Leaves the questions that await an answer and meet a `condition` to the terminal, without publishing their text.

@@ -130,6 +130,7 @@ fn waiting_results_do_not_hold_their_workers() {
 #[test]
 fn reports_on_tasks_pass_their_publishers_waiting_events_in_any_session() {
     let ack = json!({"type": "event.acknowledged", "payload": {"acknowledged_event_id": "e0"}});
+    let nack = json!({"type": "event.rejected", "payload": {"rejected_event_id": "e0"}});
     let large = |kind| event(kind, "test", HUGE * 3 / 5);
 
     for session in ["a", "local"] {
@@ -137,6 +138,8 @@ fn reports_on_tasks_pass_their_publishers_waiting_events_in_any_session() {
             (vec![large("task.completed")], false),
             (vec![large("task.failed")], false),
             (vec![large("task.progress")], false),
+            (vec![large("tool.call.progress")], false),
+            (vec![large(TYPES[1]), nack.clone()], false),
             (vec![large("task.output")], true),
             (vec![ack.clone(), large(TYPES[1])], false),
             (vec![large(TYPES[1]), ack.clone()], false),
