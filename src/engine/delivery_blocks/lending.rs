@@ -18,11 +18,9 @@ use tracing::debug;
 
 use super::{Block, BlockSlice, DeliveryBlocks};
 
-/// The smallest slice that is lent if it is the whole queue. Over loopback, `sendfile` saves nothing at 4 kB per write,
-/// and 14 % of the CPU time at 8 kB.
-pub(in crate::engine) const LENT_BYTES_MIN: usize = 8 << 10;
-/// The smallest slice that is lent if that adds a system call, because the queue has other slices.
-const OWN_CALL_BYTES_MIN: usize = 32 << 10;
+/// The smallest slice that is lent. Over loopback on AMD Zen 3, `sendfile` takes about 15 % more CPU time than `send` at
+/// 15 kB per write, the same at about 30 kB, and 18 % less at 60 kB.
+pub(in crate::engine) const LENT_BYTES_MIN: usize = 30 << 10;
 /// The fewest queues that must share a block. With 20 consumers of 16 kB events, the file costs what lending saves.
 const SHARING_QUEUES_MIN: u32 = 16;
 /// The open files per core. A further one closes the oldest, which stalled consumers may hold for long. The files cover
@@ -66,12 +64,11 @@ impl DeliveryBlocks {
         }
     }
 
-    /// Returns whether to lend the unsent part of a slice, from a queue of `queue_bytes`.
-    pub(in crate::engine) fn is_worth_lending(&self, slice: BlockSlice, queue_bytes: usize) -> bool {
-        let len = slice.len as usize;
-        let len_min = if len == queue_bytes { LENT_BYTES_MIN } else { OWN_CALL_BYTES_MIN };
-
-        self.lending.is_allowed && len >= len_min && self.blocks.get(slice.block as usize).is_some_and(Block::can_lend)
+    /// Returns whether to lend the unsent part of a slice.
+    pub(in crate::engine) fn is_worth_lending(&self, slice: BlockSlice) -> bool {
+        self.lending.is_allowed
+            && slice.len as usize >= LENT_BYTES_MIN
+            && self.blocks.get(slice.block as usize).is_some_and(Block::can_lend)
     }
 
     /// Passes the file that holds a slice, and the slice's offset in it, to `send_file`. Returns the bytes sent. After a
@@ -182,10 +179,6 @@ mod tests {
         queue_for(blocks, run, SHARING_QUEUES_MIN)
     }
 
-    fn is_lent_alone(blocks: &DeliveryBlocks, slice: BlockSlice) -> bool {
-        blocks.is_worth_lending(slice, slice.len as usize)
-    }
-
     /// Lends a slice, and keeps its pages as a socket would.
     fn borrow(blocks: &mut DeliveryBlocks, slice: BlockSlice) -> (File, u64) {
         let mut kept = None;
@@ -199,17 +192,15 @@ mod tests {
 
     #[test]
     fn only_large_slices_that_many_queues_share_are_lent() {
-        for (len, queues, other_bytes, is_lent) in [
-            (LENT_BYTES_MIN, SHARING_QUEUES_MIN, 0, true),
-            (LENT_BYTES_MIN - 1, SHARING_QUEUES_MIN, 0, false),
-            (LENT_BYTES_MIN, SHARING_QUEUES_MIN - 1, 0, false),
-            (OWN_CALL_BYTES_MIN, SHARING_QUEUES_MIN, 1, true),
-            (OWN_CALL_BYTES_MIN - 1, SHARING_QUEUES_MIN, 1, false),
+        for (len, queues, is_lent) in [
+            (LENT_BYTES_MIN, SHARING_QUEUES_MIN, true),
+            (LENT_BYTES_MIN - 1, SHARING_QUEUES_MIN, false),
+            (LENT_BYTES_MIN, SHARING_QUEUES_MIN - 1, false),
         ] {
             let mut blocks = lending_blocks();
             let run = blocks.append_shared(Lane(0), &vec![1; len]);
             let slice = queue_for(&mut blocks, run, queues)[0];
-            assert_eq!(blocks.is_worth_lending(slice, len + other_bytes), is_lent, "{len} {queues} {other_bytes}");
+            assert_eq!(blocks.is_worth_lending(slice), is_lent, "{len} {queues}");
         }
     }
 
@@ -219,12 +210,12 @@ mod tests {
         let runs: Vec<Run> =
             (0..SHARING_QUEUES_MIN).map(|_| blocks.append_shared(Lane(0), &[1; LENT_BYTES_MIN])).collect();
         let slices: Vec<BlockSlice> = runs.iter().map(|run| blocks.acquire_slice(*run, 0).unwrap()).collect();
-        assert!(!is_lent_alone(&blocks, slices[0]));
+        assert!(!blocks.is_worth_lending(slices[0]));
 
         for len in [LENT_BYTES_MIN, 2 * BLOCK_BYTES] {
             let run = blocks.append_for_one_connection(&vec![1; len]);
             let slice = queue_for(&mut blocks, run, SHARING_QUEUES_MIN)[0];
-            assert!(!is_lent_alone(&blocks, slice));
+            assert!(!blocks.is_worth_lending(slice));
         }
     }
 
@@ -262,7 +253,7 @@ mod tests {
 
         let second = broadcast(&mut blocks, &[2; LENT_BYTES_MIN])[0];
         assert_eq!(blocks.lend(second, |_, _| Ok(1)), None);
-        assert!(!is_lent_alone(&blocks, first) && !is_lent_alone(&blocks, second));
+        assert!(!blocks.is_worth_lending(first) && !blocks.is_worth_lending(second));
     }
 
     #[test]
@@ -274,7 +265,7 @@ mod tests {
             let slice = broadcast(&mut blocks, &[1; LENT_BYTES_MIN])[0];
 
             assert_eq!(blocks.lend(slice, |_, _| Err(kind.into())), None);
-            assert_eq!(is_lent_alone(&blocks, slice), is_lent, "{kind}");
+            assert_eq!(blocks.is_worth_lending(slice), is_lent, "{kind}");
         }
     }
 
@@ -284,7 +275,7 @@ mod tests {
         let slices: Vec<BlockSlice> = (0..=FILES_MAX).map(|_| broadcast(&mut blocks, &[1; BLOCK_BYTES])[0]).collect();
         slices.iter().for_each(|slice| drop(borrow(&mut blocks, *slice)));
         assert_eq!(blocks.lending.blocks.len(), FILES_MAX);
-        assert!(!is_lent_alone(&blocks, slices[0]) && is_lent_alone(&blocks, slices[1]));
+        assert!(!blocks.is_worth_lending(slices[0]) && blocks.is_worth_lending(slices[1]));
 
         blocks.allow_lending(true, 2 * blocks.bytes_in_use());
         assert_eq!(blocks.lending.blocks.len(), FILES_MAX);

@@ -91,7 +91,7 @@ impl WriteQueue {
 
         let first = BlockSlice { start: self.first.start + self.sent, len: self.first.len - self.sent, ..self.first };
         let slices = std::iter::once(first).chain(self.more.iter().copied());
-        slices.take(slices_max).enumerate().find(|(_, slice)| blocks.is_worth_lending(*slice, self.bytes))
+        slices.take(slices_max).enumerate().find(|(_, slice)| blocks.is_worth_lending(*slice))
     }
 
     /// Returns how many of [`Self::bytes`] are already encrypted or compressed, and are stored with the connection.
