@@ -13,10 +13,15 @@ use toml::de::{DeTable, DeValue};
 use super::agent_differences;
 use super::content_filter::short_hash;
 use super::flag_list::InstalledFlag;
+use super::settings::shell_command::FAILURE_GUARD;
 use crate::client::user_files::read_text;
 use crate::ops::config::CodingAgent;
 
 const PRIVACY_FLAGS: [&str; 5] = ["--url", "--session-prefix", "--capture", "--keep-pii", "--secret-env"];
+/// The members of a hook in `hooks.json` that follow the flags about waiting.
+const WAITING_KEYS: [&str; 2] = ["timeout", "statusMessage"];
+/// The characters with which a shell can end a command, or hide or add one of its flags.
+const SHELL_SYNTAX: [char; 9] = ['\n', '#', ';', '&', '|', '<', '>', '$', '`'];
 /// The settings that `/model` and similar commands write, also within a profile.
 const MODEL_KEYS: [&str; 5] =
     ["model", "model_reasoning_effort", "plan_mode_reasoning_effort", "service_tier", "personality"];
@@ -67,11 +72,11 @@ pub(super) fn digest() -> String {
     short_hash(format!("{settings:?}").as_bytes())
 }
 
-/// Adds every member of `hooks.json` within `value`, except timeouts and our flags that do not concern privacy.
+/// Adds every member of `hooks.json` within `value`, except [`WAITING_KEYS`] and our flags that do not concern privacy.
 fn collect_hooks(name: &str, value: &OwnedValue, settings: &mut Vec<String>) {
     match value {
         OwnedValue::Object(members) => {
-            for (key, value) in members.iter().filter(|(key, _)| *key != "timeout") {
+            for (key, value) in members.iter().filter(|(key, _)| !WAITING_KEYS.contains(&key.as_str())) {
                 collect_hooks(&format!("{name}.{key}"), value, settings);
             }
         }
@@ -87,9 +92,14 @@ fn collect_hooks(name: &str, value: &OwnedValue, settings: &mut Vec<String>) {
     }
 }
 
-/// Returns the flags about privacy in the first line of `text`.
+/// Returns the flags about privacy in `text`, or all of `text` if it is more than a list of flags.
 fn privacy_flags(text: &str) -> Vec<String> {
-    let words = text.lines().next().unwrap_or_default().split([' ', '\'', '"', '\\']);
+    let text = text.strip_suffix(FAILURE_GUARD).unwrap_or(text);
+    if text.contains(SHELL_SYNTAX) {
+        return vec![text.to_owned()];
+    }
+
+    let words = text.split([' ', '\'', '"', '\\']);
     let words: Vec<String> = words.filter(|word| !word.is_empty()).map(str::to_owned).collect();
 
     let flags = InstalledFlag::parse_all(&words).into_iter();

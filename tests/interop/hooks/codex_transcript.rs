@@ -573,7 +573,7 @@ fn a_goal_that_is_set_during_a_turn_replaces_the_task_in_a_state_without_a_curso
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
-    const HOOKS: &str = r#"{"command":"aep-relay hook codex --capture redacted --wait 9s","timeout":9}"#;
+    const HOOKS: &str = r#"{"command":"aep-relay hook codex --capture redacted --wait 9s || exit 1","timeout":9}"#;
     const TRUSTED: &str = "[projects.p]\ntrust_level = \"trusted\"\n\
         [[hooks.Stop]]\ncommand = \"aep-relay hook codex\"\n[hooks.state.ours]\ntrusted_hash = \"1\"\n";
 
@@ -582,6 +582,10 @@ fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
         (Some(("hooks.json", "{}".to_owned())), false),
         (Some(("hooks.json", HOOKS.replace("redacted", "metadata"))), false),
         (Some(("hooks.json", HOOKS.replace('9', "5"))), true),
+        (Some(("hooks.json", HOOKS.replace(":9}", r#":9,"statusMessage":"Waiting"}"#))), true),
+        (Some(("hooks.json", HOOKS.replace("9s", r"9s \\\n --secret-env PIN"))), false),
+        (Some(("hooks.json", HOOKS.replace("--capture", "# --capture"))), false),
+        (Some(("hooks.json", HOOKS.replace("--capture", "; true --capture"))), false),
         (Some(("hooks.json", HOOKS.replace("aep-relay", "# aep-relay"))), false),
         (Some(("hooks.json", HOOKS.replace("command", "unused"))), false),
         (Some(("hooks.json", format!("// {HOOKS}"))), false),
