@@ -12,7 +12,7 @@ use crate::support::*;
 /// Enough for a block to be lent.
 const CROWD: usize = 18;
 const ROUNDS: usize = 24;
-/// The sizes of events: those that are never lent, those around both thresholds, and one that exceeds a block.
+/// The sizes of events: those that are not lent alone, those around the threshold, and one that exceeds a block.
 const SIZES: [usize; 8] = [10, 900, 9_000, 17_000, 29_000, 33_000, 60_000, 140_000];
 
 /// Generates events whose every part differs from the same part of any other.

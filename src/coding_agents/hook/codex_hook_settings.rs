@@ -17,7 +17,19 @@ use super::settings::shell_command::FAILURE_GUARD;
 use crate::client::user_files::read_text;
 use crate::ops::config::CodingAgent;
 
-const PRIVACY_FLAGS: [&str; 5] = ["--url", "--session-prefix", "--capture", "--keep-pii", "--secret-env"];
+/// Our flags that change neither what is published nor who can read it.
+const HARMLESS_FLAGS: [&str; 10] = [
+    "--allow-cancel",
+    "--away-after",
+    "--interactive-only",
+    "--machine",
+    "--send-in-background",
+    "--timeout",
+    "--tls-ca",
+    "--wait",
+    "--wait-unattended",
+    "--wait-while-away",
+];
 /// The members of a hook in `hooks.json` that follow the flags about waiting.
 const WAITING_KEYS: [&str; 2] = ["timeout", "statusMessage"];
 /// The characters with which a shell can end a command, or hide or add one of its flags.
@@ -72,7 +84,7 @@ pub(super) fn digest() -> String {
     short_hash(format!("{settings:?}").as_bytes())
 }
 
-/// Adds every member of `hooks.json` within `value`, except [`WAITING_KEYS`] and our flags that do not concern privacy.
+/// Adds every member of `hooks.json` within `value`, except [`WAITING_KEYS`] and [`HARMLESS_FLAGS`].
 fn collect_hooks(name: &str, value: &OwnedValue, settings: &mut Vec<String>) {
     match value {
         OwnedValue::Object(members) => {
@@ -85,25 +97,25 @@ fn collect_hooks(name: &str, value: &OwnedValue, settings: &mut Vec<String>) {
             // A user's command can wrap ours.
             let mut parts = text.split(" hook codex");
             let program = parts.next().unwrap_or_default();
-            let flags: Vec<_> = parts.map(privacy_flags).collect();
+            let flags: Vec<_> = parts.map(relevant_words).collect();
             settings.push(format!("{name}={program} {flags:?}"));
         }
         OwnedValue::Static(value) => settings.push(format!("{name}={value}")),
     }
 }
 
-/// Returns the flags about privacy in `text`, or all of `text` if it is more than a list of flags.
-fn privacy_flags(text: &str) -> Vec<String> {
+/// Returns the words of `text` without [`HARMLESS_FLAGS`], or all of `text` if it is more than a list of flags.
+fn relevant_words(text: &str) -> Vec<String> {
     let text = text.strip_suffix(FAILURE_GUARD).unwrap_or(text);
     if text.contains(SHELL_SYNTAX) {
         return vec![text.to_owned()];
     }
 
-    let words = text.split([' ', '\'', '"', '\\']);
+    let words = text.split([' ', '\t', '\'', '"', '\\']);
     let words: Vec<String> = words.filter(|word| !word.is_empty()).map(str::to_owned).collect();
 
     let flags = InstalledFlag::parse_all(&words).into_iter();
-    flags.filter(|flag| PRIVACY_FLAGS.contains(&&*flag.name)).flat_map(|flag| flag.to_words()).collect()
+    flags.filter(|flag| !HARMLESS_FLAGS.contains(&&*flag.name)).flat_map(|flag| flag.to_words()).collect()
 }
 
 /// Adds every setting of `config.toml` within `value`, except those that are known not to stop a hook.

@@ -21,7 +21,8 @@ use super::{Block, BlockSlice, DeliveryBlocks};
 /// The smallest slice that is lent. Over loopback on AMD Zen 3, `sendfile` takes about 15 % more CPU time than `send` at
 /// 15 kB per write, the same at about 30 kB, and 18 % less at 60 kB.
 pub(in crate::engine) const LENT_BYTES_MIN: usize = 30 << 10;
-/// The fewest queues that must share a block. With 20 consumers of 16 kB events, the file costs what lending saves.
+/// The fewest queues that must share a block. With 20 consumers of 16 kB events at full rate, the file costs what
+/// lending saves.
 const SHARING_QUEUES_MIN: u32 = 16;
 /// The open files per core. A further one closes the oldest, which stalled consumers may hold for long. The files cover
 /// 8 MiB of blocks, several times what a crowd can have queued before its publishers get backpressure.
