@@ -40,6 +40,12 @@ struct DaemonMessage {
     result: Option<OwnedValue>,
 }
 
+/// The result of `thread/loaded/list`.
+#[derive(Deserialize)]
+struct LoadedThreads {
+    data: Vec<String>,
+}
+
 /// A connection that follows at most one thread.
 pub(super) struct CodexDaemon {
     socket: WebSocket<TcpStream>,
@@ -82,11 +88,6 @@ impl CodexDaemon {
 
     /// Returns the ids of the threads that the daemon has not unloaded. Asking keeps none of them loaded.
     pub(super) fn list_loaded_threads(path: &Path, timeout: Duration) -> HookResult<Vec<String>> {
-        #[derive(Deserialize)]
-        struct LoadedThreads {
-            data: Vec<String>,
-        }
-
         let deadline = Instant::now() + timeout;
         let mut daemon = Self::connect(path, &json!({}), timeout)?;
         let result = daemon.send_request_and_wait("thread/loaded/list", &json!({}), deadline)?;
