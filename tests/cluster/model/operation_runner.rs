@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::operation::*;
-use super::reference::{MEMORY_EVENTS, MEMORY_SESSIONS, Model};
+use super::reference::{MEMORY_EVENTS, MEMORY_SESSIONS, Model, Record};
 use super::response_checks::{CheckResult, ExpectedReplay, check_equal, check_history_pages, received_events};
 use super::store_deployment::{Deployment, Store};
 use super::subscription_reader::{ReceivedItem, SubscriptionReader};
 use crate::support::DEADLINE;
+use crate::support::operator_view::admin_list;
 
 const BODY_BYTES: usize = 32 << 10;
 /// A run continues after a wrong answer, until it has found this many.
@@ -119,7 +120,7 @@ impl ModelComparison {
         }
         let began = Instant::now();
         loop {
-            match self.check_expired_events_are_gone() {
+            match self.check_expired_events_are_gone().and_then(|()| self.check_expired_events_left_cluster_cache()) {
                 Err(_) if began.elapsed() < DEADLINE => thread::sleep(Duration::from_millis(200)),
                 verdict => return verdict,
             }
@@ -139,6 +140,28 @@ impl ModelComparison {
         starts
             .map(|start| Subscription { view: View::default(), start, transport: Transport::Sse })
             .try_for_each(|subscription| self.check_replay(&subscription).map(drop))
+    }
+
+    /// A cluster relay drops expired events from its memory with a later heartbeat. Until then, only a live subscription
+    /// from `all` receives them, because every other replay reads NATS.
+    fn check_expired_events_left_cluster_cache(&self) -> CheckResult {
+        if self.deployment.store != Store::Nats {
+            return Ok(());
+        }
+
+        let begins_with_expired_event = |entry: &Value| {
+            let records = self.model.all_session_records(entry["session"].as_str().unwrap());
+            let (lost, kept): (Vec<_>, Vec<_>) = records.partition(|record| record.is_lost);
+            let is_lowest = |record: &&Record| {
+                record.event.position.is_some_and(|(epoch, seq)| entry["lowest"] == format!("{epoch}:{seq}"))
+            };
+
+            entry["events"] != 0 && (kept.is_empty() || lost.iter().any(is_lowest) && !kept.iter().any(is_lowest))
+        };
+
+        let mut cached = admin_list(&self.deployment.relay, "sessions", "limit=1000");
+        cached.retain(begins_with_expired_event);
+        check_equal("the cached sessions with expired events", cached, Vec::new())
     }
 
     fn cursor_for_subscription(&self, subscription: &Subscription) -> SavedCursor {
