@@ -84,7 +84,9 @@ fn check_planted_secrets(flags: &[&str]) {
     let first_session = &question["session"];
     assert_eq!(&agent.next_event_of_type("session.ended")["session"], first_session);
     assert_ne!(&agent.next_event_of_type("error.raised")["session"], first_session);
-    wait_for_new_output(&agent, shown, "Tips:");
+    // Qwen Code loses keys until it has drawn the new session, and then replaced the footer with its status line.
+    wait_for_new_output(&agent, shown, "? for shortcuts");
+    wait_for_new_output(&agent, agent.terminal_output().rfind("? for shortcuts").unwrap(), "git:(main)");
     type_line(&mut agent, &format!("{PLANTED} third prompt"));
     model.queue_reply(qwen_reply(&json!({"content": format!("{PLANTED} thirdend")}), "stop"));
     agent.wait_for_terminal_text("thirdend");
