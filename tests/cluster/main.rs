@@ -26,7 +26,6 @@ mod nginx;
 mod operator_view;
 mod purge_safety;
 mod questions;
-mod random;
 mod remaining_events;
 mod restarts;
 mod stream_identity;

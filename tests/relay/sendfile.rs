@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::support::held_thread::find_thread_id;
+use crate::support::random::Random;
 use crate::support::seccomp::{ENOSPC, EPERM, KILL, forbid_system_call};
 use crate::support::*;
 
@@ -17,19 +18,18 @@ const SIZES: [usize; 8] = [10, 900, 9_000, 17_000, 29_000, 33_000, 60_000, 140_0
 
 /// Generates events whose every part differs from the same part of any other.
 struct EventSource {
-    state: u64,
+    random: Random,
     seq: u64,
 }
 
 impl EventSource {
     fn new(seed: u64) -> Self {
         println!("seed {seed}");
-        Self { state: seed, seq: 0 }
+        Self { random: Random::new(seed), seq: 0 }
     }
 
     fn next_below(&mut self, end: usize) -> usize {
-        self.state = self.state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.state >> 33) as usize % end
+        self.random.number_below(end as u64) as usize
     }
 
     fn next_event(&mut self, bytes: usize) -> String {

@@ -10,6 +10,7 @@ use crate::harness::{
     Server, Stream, StreamMessage, ack_event, nack_event, new_event, new_task_event, run_on_one_and_four_cores,
     task_with_retry_policy,
 };
+use crate::support::random::Random;
 use crate::support::wait_until;
 
 #[test]
@@ -123,11 +124,10 @@ fn a_repeatedly_disconnected_client_sees_the_log_without_gaps_or_duplicates() {
         thread::scope(|scope| {
             scope.spawn(|| own.chunks(9).for_each(|batch| server.post_expecting_accepted("s", batch)));
             scope.spawn(|| foreign.chunks(7).for_each(|batch| server.post_expecting_accepted("source", batch)));
-            let mut random = 7u64;
+            let mut random = Random::new(7);
             while heard.len() < 1501 {
-                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 let mut stream = Stream::resume(&server, "s", &last);
-                let until = 1501.min(heard.len() + (random >> 33) as usize % 150);
+                let until = 1501.min(heard.len() + random.number_below(150) as usize);
                 while heard.len() < until {
                     // Each resume redelivers the unacknowledged events out of order. Skip those.
                     let event = stream.next_event_in_log_order();

@@ -25,6 +25,8 @@ pub mod preloaded_history;
 pub mod program;
 #[allow(dead_code, unused_imports, reason = "each suite injects only some faults")]
 pub mod proxy;
+#[allow(dead_code, reason = "only some suites have seeded tests")]
+pub mod random;
 mod relay;
 #[allow(dead_code, reason = "each suite needs other programs")]
 pub mod require;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use crate::is_ready;
 use crate::nats::{Nats, NatsProxy, set_cluster_options, start_clustered_relay};
-use crate::random::{Random, number_from_env};
 use crate::support::Relay;
+use crate::support::random::{Random, number_from_env};
 use client_workload::Workload;
 
 /// Three relays. Each keeps its port across restarts, as under socket activation, and has its own links to NATS.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::operation::*;
-use crate::random::Random;
+use crate::support::random::Random;
 
 pub const FIRST_SHAPE: ProcessSettings =
     ProcessSettings { cores: 2, cached_events: 5, cached_sessions: 4, has_few_bytes: false };

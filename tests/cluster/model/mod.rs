@@ -16,7 +16,7 @@ mod subscription_reader;
 
 use std::thread;
 
-use crate::random::number_from_env;
+use crate::support::random::number_from_env;
 use store_deployment::{Deployment, Store};
 
 #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::random::Random;
+use crate::support::random::Random;
 use crate::support::{Http, Relay, event_without_seq, path_with_query, request_bytes};
 
 /// An epoch and a sequence number.

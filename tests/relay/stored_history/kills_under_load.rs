@@ -12,6 +12,7 @@ use tungstenite::Message as SocketMessage;
 use tungstenite::client::IntoClientRequest;
 
 use super::*;
+use crate::support::random::{Random, number_from_env};
 
 const PUBLISHERS: usize = 6;
 const SESSIONS_EACH: u64 = 5;
@@ -108,13 +109,9 @@ impl ResumingConsumer {
 #[test]
 fn seeded_kills_lose_no_confirmed_event_and_leave_no_gap() {
     assert!(std::env::var_os("TEST_TLS").is_none(), "the clients of this test do not support TEST_TLS");
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let rounds = number("HISTORY_ROUNDS", 4);
-    let mut state = number("HISTORY_SEED", 1);
-    let mut below = |bound: u64| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        ((state >> 33) % bound) as usize
-    };
+    let rounds = number_from_env("HISTORY_ROUNDS", 4);
+    let mut random = Random::new(number_from_env("HISTORY_SEED", 1));
+    let mut below = |bound: u64| random.number_below(bound) as usize;
     let directory = scratch_path("history");
     let mut publishers: Vec<_> = (0..PUBLISHERS).map(|index| RetryingPublisher { index, confirmed: 0 }).collect();
     let first = current_cursor(&start_history_relay(&directory, 2, &[]));

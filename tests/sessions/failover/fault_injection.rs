@@ -15,6 +15,7 @@ use super::{database_url, list_all_records, start_active_relay, start_relay};
 use crate::harness::{ack_event, at_least_once_subscription, nack_event, new_event, with_json_member};
 use crate::support::port::free_address;
 use crate::support::postgres::Postgres;
+use crate::support::random::{Random, number_from_env};
 use crate::support::{require, wait_until};
 
 /// The clients' pause before a retry and between two batches.
@@ -199,14 +200,9 @@ fn seeded_faults_lose_no_accepted_task_and_redeliver_no_acknowledged_one() {
     const FAULTS: [InjectedFault; 6] = [Kill, Pause, Terminate, Partition, CrashDatabase, FreezeWorker];
     require::program_path("haproxy");
     let postgres = Postgres::start();
-    let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
-    let rounds: u64 = setting("FAILOVER_ROUNDS", 6);
-    let seed: u64 = setting("FAILOVER_SEED", 1);
-    let mut state = seed;
-    let mut random = |below: u64| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 33) % below
-    };
+    let rounds = number_from_env("FAILOVER_ROUNDS", 6);
+    let seed = number_from_env("FAILOVER_SEED", 1);
+    let mut random = Random::new(seed);
 
     let links = [(); 2].map(|()| DatabaseProxy::start(postgres.port));
     let addresses = [(); 2].map(|()| free_address());
@@ -249,17 +245,18 @@ fn seeded_faults_lose_no_accepted_task_and_redeliver_no_acknowledged_one() {
         // Each fault first lasts until the standby has taken over. Later ones also end at random times around the end
         // of the lease, and some hit the standby.
         let is_first_cycle = round < FAULTS.len() as u64;
-        let fault = FAULTS[if is_first_cycle { round } else { random(FAULTS.len() as u64) } as usize];
-        let awaits_takeover = (is_first_cycle || random(3) == 0) && !matches!(fault, CrashDatabase | FreezeWorker);
-        let victim = holder.unwrap() ^ usize::from(random(6) == 0 && !awaits_takeover);
-        let time = Duration::from_millis(random(1500));
-        let directions = random(3);
+        let fault = FAULTS[if is_first_cycle { round } else { random.number_below(FAULTS.len() as u64) } as usize];
+        let awaits_takeover =
+            (is_first_cycle || random.number_below(3) == 0) && !matches!(fault, CrashDatabase | FreezeWorker);
+        let victim = holder.unwrap() ^ usize::from(random.number_below(6) == 0 && !awaits_takeover);
+        let time = Duration::from_millis(random.number_below(1500));
+        let directions = random.number_below(3);
         let length = if awaits_takeover { "until the takeover".to_owned() } else { format!("for {time:?}") };
         eprintln!("seed {seed}, round {round}: {fault:?} (relay {victim}) {length}");
         // In every round one worker reconnects. In some, one is also frozen during the relay's fault.
-        let [reconnecting, frozen] = [(); 2].map(|()| random(WORKERS as u64) as usize);
+        let [reconnecting, frozen] = [(); 2].map(|()| random.number_below(WORKERS as u64) as usize);
         workload.reconnecting[reconnecting].store(true, Ordering::SeqCst);
-        workload.frozen[frozen].store(fault == FreezeWorker || random(3) == 0, Ordering::SeqCst);
+        workload.frozen[frozen].store(fault == FreezeWorker || random.number_below(3) == 0, Ordering::SeqCst);
         match fault {
             // Its leases run out, and the other workers go on.
             FreezeWorker => {

@@ -9,7 +9,7 @@ use super::reference::{NAMING_TYPES, RUN_ENDS, STEPS, TERMINAL_AGENTS, string_me
 use crate::model::operation::{
     AttributeRules, ListRequest, Position, ProcessSettings, Token, View, rfc3339_time_at_second,
 };
-use crate::random::Random;
+use crate::support::random::Random;
 
 /// These sessions ask on every day, so that their questions expire at different times.
 const LASTING_SESSIONS: [&str; 3] = ["a-0", "b-3", "a-8"];

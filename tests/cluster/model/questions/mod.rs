@@ -18,7 +18,7 @@ use super::response_checks::{CheckResult, check_equal, received_events};
 use super::store_deployment::{Deployment, Settings, Store};
 use super::subscription_reader::{ReceivedItem, SubscriptionReader};
 use crate::large_events;
-use crate::random::number_from_env;
+use crate::support::random::number_from_env;
 use crate::support::{DEADLINE, Relay, event, wait_until};
 use generator::{Operation, OperationGenerator, Query};
 use reference::{Model, string_member};
