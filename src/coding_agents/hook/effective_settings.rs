@@ -53,8 +53,14 @@ pub(super) struct EffectiveSettings {
 impl EffectiveSettings {
     /// Returns the settings of a hook, and when its session loaded its commands if that had to be found out.
     pub(super) fn for_hook(command: &HookCommand, config: &Config, input: &HookInput<'_>) -> (Self, Option<u64>) {
-        let begins_session = input.name == "SessionStart" && !input.is_compaction();
-        let mut loaded_ms = begins_session.then(|| earliest_load_time_ms(input));
+        let mut loaded_ms = if input.starts_new_session() {
+            Some(earliest_load_time_ms(input))
+        } else if input.name == "SessionStart" && !input.is_compaction() {
+            // Only the process shows whether the agent was restarted, or resumes with the commands that it had.
+            load_time_by_process_ms(input)
+        } else {
+            None
+        };
 
         let settings =
             Self::find(command, config, || *loaded_ms.get_or_insert_with(|| open_session_load_time_ms(command, input)));
@@ -126,19 +132,23 @@ pub(super) fn unset_secret_variables(command: &HookCommand) -> impl Iterator<Ite
     command.secret_variables.iter().filter(|name| !name.is_empty() && env::var(name).unwrap_or_default().is_empty())
 }
 
-/// Returns [`earliest_load_time_ms`] for a hook that does not begin its session.
+/// Returns [`earliest_load_time_ms`] for a hook that does not start a new session.
 fn open_session_load_time_ms(command: &HookCommand, input: &HookInput<'_>) -> u64 {
-    let stored = || SessionFiles::new(command, &input.session).ok()?.lock(false).ok()?.commands_loaded_ms();
-    let Some(stored_ms) = stored() else { return earliest_load_time_ms(input) };
+    let own_ms = load_time_by_process_ms(input);
+    let files = SessionFiles::new(command, &input.session).ok();
+    let session = files.as_ref().and_then(|files| files.lock(false).ok());
 
     // A second agent may have resumed the session, and stored its own time.
-    load_time_by_process_ms(input).filter(|own_ms| own_ms + START_TIME_ERROR_MS < stored_ms).unwrap_or(stored_ms)
+    let stored_ms = session.and_then(|session| match own_ms {
+        Some(own_ms) => session.commands_loaded_ms().filter(|stored_ms| *stored_ms <= own_ms + START_TIME_ERROR_MS),
+        None => session.first_commands_loaded_ms(),
+    });
+    stored_ms.or(own_ms).or_else(|| codex_session_creation_ms(input)).unwrap_or(0)
 }
 
-/// Returns the earliest time at which a hook's session can have loaded its commands, or 0 if nothing shows it.
+/// Returns the earliest time at which a new session can have loaded its commands, or 0 if nothing shows it.
 fn earliest_load_time_ms(input: &HookInput<'_>) -> u64 {
-    let source = input.identifier_member("source");
-    let is_first_hook = input.name == "SessionStart" && !matches!(source.as_deref(), Some("clear" | "compact"));
+    let is_first_hook = input.identifier_member("source").as_deref() == Some("startup");
 
     let known_ms = load_time_by_process_ms(input).or_else(|| codex_session_creation_ms(input));
     known_ms.or_else(|| is_first_hook.then(now_ms)).unwrap_or(0)

@@ -158,7 +158,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
         session.repair_backlog(policy.event_filter());
     }
 
-    session.set_commands_loaded_ms(loaded_ms);
+    session.set_commands_loaded_ms(&input, loaded_ms);
     session.restrict(&settings);
     if is_connected {
         record_hook(&mut session, &settings, &input, event);

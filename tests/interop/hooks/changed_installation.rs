@@ -264,6 +264,7 @@ fn another_command_and_a_later_session_of_the_same_command_are_not_restricted() 
         let (setup, mut line) = open_session(REDACTED);
         setup.install_or_remove(None);
         if is_same_command {
+            setup.run_line(&line, &session_start("startup"));
             setup.run_line(&line, &session_start("resume"));
         } else {
             line = line.replace(" || exit 1", " --keep-pii");
@@ -296,7 +297,7 @@ fn a_damaged_or_overfull_record_disconnects_only_earlier_sessions() {
         assert_eq!(setup.event_types(), DISCONNECTED);
         assert_eq!(setup.published_events()[1]["data"]["error"]["type"], "hooks_unknown");
 
-        setup.run_line(&setup.load(REDACTED), &session_start("resume"));
+        setup.run_line(&setup.load(REDACTED), &session_start("startup"));
         setup.finish_session(&line, "ordinary");
         assert_eq!(setup.wait_for_event("run.finished")["data"]["summary"], "ordinary");
     }
@@ -447,6 +448,38 @@ fn the_old_agent_stays_restricted_after_another_has_resumed_its_session() {
     old_agent.start_hook(&input, REDACTED).wait_for_output();
     assert_eq!(setup.wait_for_event("run.started")["run"], "next");
     assert!(!setup.published_from(1).contains(PIN), "{}", setup.published_from(1));
+}
+
+#[test]
+fn no_resume_lifts_the_restriction_of_an_unrecognized_agent() {
+    for (has_start, resumes_itself) in [(true, false), (true, true), (false, false), (false, true)] {
+        let setup = HookFixture::new("codex");
+        let old_line = setup.load(REDACTED);
+        setup.run_line(&old_line, &if has_start { session_start("startup") } else { prompt("ordinary") });
+        let new_line = setup.load("--capture=metadata");
+
+        setup.run_line(if resumes_itself { &old_line } else { &new_line }, &session_start("resume"));
+        setup.finish_session(&old_line, PIN);
+
+        let published = setup.published_from(0);
+        assert!(published.contains("run.finished") && !published.contains(PIN), "{published}");
+    }
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn an_unrecognized_agent_stays_restricted_after_a_recognized_one_has_resumed_its_session() {
+    let (setup, old_line) = open_session(REDACTED);
+    setup.install_or_remove(Some("--capture=metadata"));
+
+    // A process's start time is rounded down, and must follow the change.
+    std::thread::sleep(Duration::from_millis(1100));
+    let mut new_agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    new_agent.start_hook(&session_start("resume"), "--capture=metadata").wait_for_output();
+    setup.finish_session(&old_line, PIN);
+
+    setup.wait_for_event("run.finished");
+    assert!(!setup.published_from(0).contains(PIN), "{}", setup.published_from(0));
 }
 
 /// Returns an id with the current time, as Codex gives a session when it is opened.

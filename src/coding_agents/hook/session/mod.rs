@@ -200,6 +200,8 @@ struct HookState {
     review: Option<CodexReview>,
     /// The earliest time at which the agent can have loaded its hooks' commands.
     commands_loaded_ms: Option<u64>,
+    /// That time for the agent that started the session. Another agent may have resumed it since.
+    first_commands_loaded_ms: Option<u64>,
     /// The time of the change for which the session has published `hook-disconnected`.
     disconnected_ms: Option<u64>,
     /// The digest of the masks that the task has.

@@ -3,7 +3,7 @@
 use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage};
 use crate::coding_agents::hook::content_filter::ContentPolicy;
 use crate::coding_agents::hook::effective_settings::{EffectiveSettings, unset_secret_variables};
-use crate::coding_agents::hook::event_mapping::{DraftEvent, finish_json};
+use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json};
 use crate::relay::event::Capture;
 use crate::wire::json::ObjectWriter;
 
@@ -15,8 +15,16 @@ impl LockedSession<'_> {
         self.state.commands_loaded_ms
     }
 
-    pub(crate) fn set_commands_loaded_ms(&mut self, loaded_ms: Option<u64>) {
+    /// Returns [`Self::commands_loaded_ms`] of the agent that started the session.
+    pub(crate) const fn first_commands_loaded_ms(&self) -> Option<u64> {
+        self.state.first_commands_loaded_ms
+    }
+
+    pub(crate) fn set_commands_loaded_ms(&mut self, input: &HookInput<'_>, loaded_ms: Option<u64>) {
         self.state.commands_loaded_ms = loaded_ms.or(self.state.commands_loaded_ms);
+        if input.starts_new_session() {
+            self.state.first_commands_loaded_ms = loaded_ms;
+        }
     }
 
     /// Keeps later events from repeating content that the `settings` no longer allow.
