@@ -48,19 +48,20 @@ pub(super) struct EffectiveSettings {
     pub(super) restricted_ms: Option<u64>,
     /// Whether any of the agent's commands has been replaced.
     pub(super) has_installation_changed: bool,
+    /// Whether this process's command is among those, even if its session is too new to be restricted.
+    pub(super) is_command_replaced: bool,
 }
 
 impl EffectiveSettings {
     /// Returns the settings of a hook, and when its session loaded its commands if that had to be found out.
     pub(super) fn for_hook(command: &HookCommand, config: &Config, input: &HookInput<'_>) -> (Self, Option<u64>) {
-        let mut loaded_ms = if input.starts_new_session() {
-            Some(earliest_load_time_ms(input))
-        } else if input.name == "SessionStart" && !input.is_compaction() {
-            // Only the process shows whether the agent was restarted, or resumes with the commands that it had.
-            load_time_by_process_ms(input)
-        } else {
-            None
-        };
+        let begins_session = input.name == "SessionStart" && !input.is_compaction();
+        let mut loaded_ms = begins_session.then(|| load_time_by_process_ms(input)).flatten();
+
+        // After `/clear`, `/resume` or a fork, only the process can show that the agent has reloaded its commands.
+        if input.is_startup() {
+            loaded_ms = loaded_ms.or_else(|| codex_session_creation_ms(input)).or_else(|| Some(now_ms()));
+        }
 
         let settings =
             Self::find(command, config, || *loaded_ms.get_or_insert_with(|| open_session_load_time_ms(command, input)));
@@ -100,7 +101,9 @@ impl EffectiveSettings {
         command.allows_cancel &= disconnection.is_none();
 
         let policy = ContentPolicy::with_further_tokens(&command, config, tokens);
-        Self { command, policy, disconnection, restricted_ms, has_installation_changed: !replaced.is_empty() }
+        let has_installation_changed = !replaced.is_empty();
+        let is_command_replaced = replaced.iter().any(|entry| entry.matches(&arguments));
+        Self { command, policy, disconnection, restricted_ms, has_installation_changed, is_command_replaced }
     }
 
     /// Returns whether a change has ended the answers through the relay.
@@ -132,7 +135,7 @@ pub(super) fn unset_secret_variables(command: &HookCommand) -> impl Iterator<Ite
     command.secret_variables.iter().filter(|name| !name.is_empty() && env::var(name).unwrap_or_default().is_empty())
 }
 
-/// Returns [`earliest_load_time_ms`] for a hook that does not start a new session.
+/// Returns the earliest time at which a hook's session can have loaded its commands, or 0 if nothing shows it.
 fn open_session_load_time_ms(command: &HookCommand, input: &HookInput<'_>) -> u64 {
     let own_ms = load_time_by_process_ms(input);
     let files = SessionFiles::new(command, &input.session).ok();
@@ -141,17 +144,9 @@ fn open_session_load_time_ms(command: &HookCommand, input: &HookInput<'_>) -> u6
     // A second agent may have resumed the session, and stored its own time.
     let stored_ms = session.and_then(|session| match own_ms {
         Some(own_ms) => session.commands_loaded_ms().filter(|stored_ms| *stored_ms <= own_ms + START_TIME_ERROR_MS),
-        None => session.first_commands_loaded_ms(),
+        None => session.replaced_command_loaded_ms(),
     });
-    stored_ms.or(own_ms).or_else(|| codex_session_creation_ms(input)).unwrap_or(0)
-}
-
-/// Returns the earliest time at which a new session can have loaded its commands, or 0 if nothing shows it.
-fn earliest_load_time_ms(input: &HookInput<'_>) -> u64 {
-    let is_first_hook = input.identifier_member("source").as_deref() == Some("startup");
-
-    let known_ms = load_time_by_process_ms(input).or_else(|| codex_session_creation_ms(input));
-    known_ms.or_else(|| is_first_hook.then(now_ms)).unwrap_or(0)
+    stored_ms.or(own_ms).unwrap_or(0)
 }
 
 /// Returns that time if the agent's process is recognized. An agent keeps its commands across `/clear` and `/resume`,

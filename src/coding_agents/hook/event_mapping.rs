@@ -131,6 +131,11 @@ impl<'a> HookInput<'a> {
     pub(super) fn starts_new_session(&self) -> bool {
         self.name == "SessionStart" && matches!(self.identifier_member("source").as_deref(), Some("startup" | "clear"))
     }
+
+    /// Returns whether this hook begins the first session of an agent's process.
+    pub(super) fn is_startup(&self) -> bool {
+        self.name == "SessionStart" && matches!(self.identifier_member("source").as_deref(), Some("startup") | None)
+    }
 }
 
 /// Returns a member that is a non-empty string.

@@ -158,8 +158,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
         session.repair_backlog(policy.event_filter());
     }
 
-    session.set_commands_loaded_ms(&input, loaded_ms);
-    session.restrict(&settings);
+    session.restrict_for_hook(&input, &settings, loaded_ms);
     if is_connected {
         record_hook(&mut session, &settings, &input, event);
     } else if let Some(end) = event.filter(|event| event.kind == "session.ended") {

@@ -467,6 +467,41 @@ fn no_resume_lifts_the_restriction_of_an_unrecognized_agent() {
 }
 
 #[test]
+fn an_unrecognized_agent_stays_restricted_in_a_session_that_it_opens_after_the_change() {
+    for source in ["resume", "clear", "fork", "branch"] {
+        let (setup, old_line) = open_session(REDACTED);
+        let new_line = setup.load("--capture=metadata");
+        let session = new_session_id();
+        let run = |line: &str, mut input: Value| {
+            input["session_id"] = session.as_str().into();
+            setup.run_line(line, &input);
+        };
+
+        if source == "resume" {
+            run(&new_line, session_start("startup"));
+        }
+        run(&old_line, session_start(source));
+        run(&old_line, prompt(PIN));
+
+        let published = setup.published_from(0);
+        assert!(published.contains("run.started") && !published.contains(PIN), "{source}: {published}");
+    }
+}
+
+#[test]
+fn a_disconnected_session_warns_whenever_it_is_resumed_after_its_end() {
+    let (setup, line) = open_session(REDACTED);
+    setup.run_line(&line, &hook_input("SessionEnd", json!({})));
+    setup.install_or_remove(None);
+
+    for _ in 0..2 {
+        setup.run_line(&line, &session_start("resume"));
+        setup.finish_session(&line, PIN);
+    }
+    assert_eq!(setup.event_types()[2..], DISCONNECTED[1..].repeat(2));
+}
+
+#[test]
 #[ignore = "needs bash, script, setsid and ps"]
 fn an_unrecognized_agent_stays_restricted_after_a_recognized_one_has_resumed_its_session() {
     let (setup, old_line) = open_session(REDACTED);

@@ -200,8 +200,9 @@ struct HookState {
     review: Option<CodexReview>,
     /// The earliest time at which the agent can have loaded its hooks' commands.
     commands_loaded_ms: Option<u64>,
-    /// That time for the agent that started the session. Another agent may have resumed it since.
-    first_commands_loaded_ms: Option<u64>,
+    /// That time at the session's startup, if its command had been replaced in another settings file by then. Without
+    /// it, an unrecognized agent's replaced command counts as loaded before the change.
+    replaced_command_loaded_ms: Option<u64>,
     /// The time of the change for which the session has published `hook-disconnected`.
     disconnected_ms: Option<u64>,
     /// The digest of the masks that the task has.

@@ -15,16 +15,29 @@ impl LockedSession<'_> {
         self.state.commands_loaded_ms
     }
 
-    /// Returns [`Self::commands_loaded_ms`] of the agent that started the session.
-    pub(crate) const fn first_commands_loaded_ms(&self) -> Option<u64> {
-        self.state.first_commands_loaded_ms
+    /// Returns [`Self::commands_loaded_ms`] of the session's startup, if its command had been replaced by then.
+    pub(crate) const fn replaced_command_loaded_ms(&self) -> Option<u64> {
+        self.state.replaced_command_loaded_ms
     }
 
-    pub(crate) fn set_commands_loaded_ms(&mut self, input: &HookInput<'_>, loaded_ms: Option<u64>) {
+    /// Stores when a hook's agent loaded its commands, and [restricts](Self::restrict) the session.
+    pub(crate) fn restrict_for_hook(
+        &mut self,
+        input: &HookInput<'_>,
+        settings: &EffectiveSettings,
+        loaded_ms: Option<u64>,
+    ) {
         self.state.commands_loaded_ms = loaded_ms.or(self.state.commands_loaded_ms);
-        if input.starts_new_session() {
-            self.state.first_commands_loaded_ms = loaded_ms;
+        if input.is_startup() {
+            self.state.replaced_command_loaded_ms = loaded_ms.filter(|_| settings.is_command_replaced);
         }
+
+        // A session that is resumed after its end gets a warning and an end again.
+        if settings.disconnection.is_some() && input.name == "SessionStart" && self.state.has_ended {
+            self.state.has_ended = false;
+            self.state.disconnected_ms = None;
+        }
+        self.restrict(settings);
     }
 
     /// Keeps later events from repeating content that the `settings` no longer allow.
