@@ -57,6 +57,12 @@ class Server:
         """Return the exact CPU time of the threads that still exist."""
         return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{self.pid}").glob("task/*/schedstat"))
 
+    def total_cpu_ns(self) -> int:
+        """Return the exact CPU time of all threads, including those that have ended."""
+        # The id that clock_getcpuclockid(3) returns on Linux. Python does not wrap that function.
+        clock = (~self.pid << 3) | 2
+        return time.clock_gettime_ns(clock)
+
     def shut_down(self) -> None:
         """Stop the server gracefully, and fail unless its exit status is 0."""
         if status := stop(self.process):

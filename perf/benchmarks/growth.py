@@ -1,0 +1,115 @@
+"""Measure whether an event costs more when the relay has ten times the workers, subscriptions or tokens (Linux only).
+
+Each row runs at a usual size and at ten times that size, each time on a new relay with one core, and fails unless the
+expected events arrive. Several binaries take turns within each round. Values are medians of the rounds.
+
+CPU time is that of all the relay's threads, per item. The longest event-loop iteration is that of either size. It is
+the upper bound of a bucket of aep_relay_turn_seconds, and includes any time in which another process had the CPU.
+
+The exit status is 1 if a binary's CPU time per item more than doubles, or if its longest iteration exceeds 20 ms.
+
+    perf/compare growth target/release/aep-relay
+    perf/compare growth target/release/aep-relay OLDER_RELAY --only busy progress
+"""
+
+import argparse
+import statistics
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from benchmarks.growth_rows import subscriptions, tokens, workers
+from benchmarks.growth_rows.trial import Trial, WorkNotDone
+from harness.figures import summary
+
+GROWTH = 10
+RATIO_MAX = 2.0
+ITERATION_MS_MAX = 20
+
+
+@dataclass
+class Row:
+    run: Callable[[Trial, int], None]
+    usual_size: int
+    item: str
+    description: str
+
+
+ROWS = {
+    "busy": Row(workers.post_to_busy_fleet, 50, "task", "busy workers, and a queue for every 10"),
+    "busy-tmpfs": Row(workers.post_to_busy_fleet_on_tmpfs, 50, "task", "workers as in busy, with the data in memory"),
+    "busy-queues": Row(
+        partial(workers.post_to_busy_fleet, workers_per_queue=4), 100, "task", "busy workers, and a queue for every 4"
+    ),
+    "progress": Row(workers.report_progress, 30, "report", "workers that report progress"),
+    "freeze": Row(workers.freeze_fleet, 100, "worker", "workers that freeze at once"),
+    "fleet": Row(workers.complete_tasks, 100, "task", "workers that take tasks, report progress and post results"),
+    "tenants": Row(subscriptions.publish_beside_tenants, 500, "event", "subscriptions of other tenants"),
+    "targets": Row(subscriptions.publish_beside_targets, 500, "event", "subscriptions to other targets of one topic"),
+    "replay": Row(subscriptions.replay, 400, "subscription", "subscriptions that replay on one WebSocket"),
+    "unsubscribe": Row(subscriptions.unsubscribe, 400, "subscription", "subscriptions that end on one WebSocket"),
+    "check-config": Row(tokens.check_config, 800, "token", "named tokens in check-config"),
+    "start": Row(tokens.start, 800, "token", "named tokens at a start"),
+    "reload": Row(tokens.reload, 800, "token", "named tokens at a reload"),
+}
+
+
+def run_trial(binary: Path, row: Row, size: int) -> Trial:
+    with tempfile.TemporaryDirectory(prefix="aep-growth-") as directory, ExitStack() as stack:
+        trial = Trial(binary.resolve(), Path(directory), stack)
+        row.run(trial, size)
+    return trial
+
+
+def report(binary: Path, row: Row, rounds: list[tuple[Trial, Trial]]) -> bool:
+    """Print one binary's results for a row. Return whether they meet the targets."""
+    usual_us = statistics.median(usual.cpu_us_per_item for usual, _ in rounds)
+    grown_us = statistics.median(grown.cpu_us_per_item for _, grown in rounds)
+    ratios = [grown.cpu_us_per_item / usual.cpu_us_per_item for usual, grown in rounds]
+    figures = f"{usual_us:,.1f} -> {grown_us:,.1f} µs of CPU per {row.item}, ratio {summary(ratios, 2)}"
+    meets_targets = statistics.median(ratios) <= RATIO_MAX
+
+    longest_ms = [max(usual.longest_iteration_ms, grown.longest_iteration_ms) for usual, grown in rounds]
+    # check-config and a start end before there is an iteration to measure.
+    if any(longest_ms):
+        figures += f", longest iteration at most {summary(longest_ms, 1)} ms"
+        meets_targets &= statistics.median(longest_ms) <= ITERATION_MS_MAX
+
+    print(f"  {binary}: {figures}{'' if meets_targets else ', MISSES A TARGET'}", flush=True)
+    return meets_targets
+
+
+def compare(binaries: list[Path], name: str, round_count: int) -> bool:
+    """Measure a row with each binary, and print the results. Return whether all of them meet the targets."""
+    row = ROWS[name]
+    grown_size = GROWTH * row.usual_size
+    print(f"{name}: {row.usual_size:,} -> {grown_size:,} {row.description}", flush=True)
+
+    # Alternating between the sizes and the binaries spreads the machine's noise over all of them.
+    results: list[list[tuple[Trial, Trial]]] = [[] for _ in binaries]
+    for _ in range(round_count):
+        for binary, rounds in zip(binaries, results, strict=True):
+            try:
+                rounds.append((run_trial(binary, row, row.usual_size), run_trial(binary, row, grown_size)))
+            except (WorkNotDone, ConnectionError, TimeoutError) as error:
+                sys.exit(f"{name} failed with {binary}: {error}")
+
+    verdicts = [report(binary, row, rounds) for binary, rounds in zip(binaries, results, strict=True)]
+    return all(verdicts)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binaries", type=Path, nargs="+", metavar="BINARY", help="release builds of aep-relay")
+    parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), metavar="ROW", help=", ".join(ROWS))
+    parser.add_argument("--rounds", type=int, default=3, help="number of interleaved rounds")
+    args = parser.parse_args()
+    if args.rounds < 1:
+        parser.error("--rounds must be at least 1")
+
+    verdicts = [compare(args.binaries, name, args.rounds) for name in args.only]
+    sys.exit(not all(verdicts))

@@ -1,0 +1,1 @@
+"""The rows of `perf/compare growth`."""
