@@ -3,6 +3,9 @@
 Each row runs at a usual size and at ten times that size, each time on a new relay with one core, and fails unless the
 expected events arrive. Several binaries take turns within each round. Values are medians of the rounds.
 
+The rows busy and busy-queues keep the relay's data in TMPDIR. The others keep it in /dev/shm, so that they wait for no
+disk. Workers open their streams with worker_events=own, which a relay without that parameter ignores.
+
 CPU time is that of all the relay's threads, per item. The longest event-loop iteration is that of either size. It is
 the upper bound of a bucket of aep_relay_turn_seconds, and includes any time in which another process had the CPU.
 
@@ -19,7 +22,6 @@ import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from benchmarks.growth_rows import subscriptions, tokens, workers
@@ -29,6 +31,7 @@ from harness.figures import summary
 GROWTH = 10
 RATIO_MAX = 2.0
 ITERATION_MS_MAX = 20
+TMPFS = "/dev/shm"
 
 
 @dataclass
@@ -37,14 +40,13 @@ class Row:
     usual_size: int
     item: str
     description: str
+    is_on_disk: bool = False
 
 
 ROWS = {
-    "busy": Row(workers.post_to_busy_fleet, 50, "task", "busy workers, and a queue for every 10"),
-    "busy-tmpfs": Row(workers.post_to_busy_fleet_on_tmpfs, 50, "task", "workers as in busy, with the data in memory"),
-    "busy-queues": Row(
-        partial(workers.post_to_busy_fleet, workers_per_queue=4), 100, "task", "busy workers, and a queue for every 4"
-    ),
+    "busy": Row(workers.post_to_busy_fleet, 50, "task", "busy workers, a queue for every 10", is_on_disk=True),
+    "busy-tmpfs": Row(workers.post_to_busy_fleet, 50, "task", "busy workers, a queue for every 10, without a disk"),
+    "busy-queues": Row(workers.post_to_many_queues, 100, "task", "busy workers, a queue for every 4", is_on_disk=True),
     "progress": Row(workers.report_progress, 30, "report", "workers that report progress"),
     "freeze": Row(workers.freeze_fleet, 100, "worker", "workers that freeze at once"),
     "fleet": Row(workers.complete_tasks, 100, "task", "workers that take tasks, report progress and post results"),
@@ -59,7 +61,8 @@ ROWS = {
 
 
 def run_trial(binary: Path, row: Row, size: int) -> Trial:
-    with tempfile.TemporaryDirectory(prefix="aep-growth-") as directory, ExitStack() as stack:
+    parent = None if row.is_on_disk else TMPFS
+    with tempfile.TemporaryDirectory(prefix="aep-growth-", dir=parent) as directory, ExitStack() as stack:
         trial = Trial(binary.resolve(), Path(directory), stack)
         row.run(trial, size)
     return trial

@@ -29,9 +29,13 @@ def event(kind: str, payload: Event, **members: object) -> Event:
     }
 
 
+def ndjson(events: list[Event]) -> str:
+    return "\n".join(map(json.dumps, events))
+
+
 def post(trial: Trial, query: str, events: list[Event]) -> None:
     """Post events. Fail if the response lists any as rejected, unmatched or reporting on a lost lease."""
-    outcome = json.loads(trial.request(f"/aep/events?{query}", "\n".join(map(json.dumps, events))))
+    outcome = json.loads(trial.request(f"/aep/events?{query}", ndjson(events)))
     expected = {"accepted": len(events), "rejected": 0, "errors": []}
     require(outcome == expected, f"the relay did not take every event: {outcome!s:.500}")
 
@@ -39,18 +43,6 @@ def post(trial: Trial, query: str, events: list[Event]) -> None:
 def open_session(trial: Trial, query: str, *subscriptions: Event) -> None:
     requests = [event("subscription.requested", subscription) for subscription in subscriptions]
     post(trial, query, [event("session.opened", {}), *requests])
-
-
-def require_subscriptions(trial: Trial, count: int) -> None:
-    """Check the number of subscriptions, because a POST succeeds even if its subscription is rejected."""
-    target = "/aep/api/subscriptions?limit=1000"
-    page = json.loads(trial.request(target))
-    found = len(page["subscriptions"])
-    while page.get("next"):
-        page = json.loads(trial.request(f"{target}&after={page['next']}"))
-        found += len(page["subscriptions"])
-
-    require(found == count, f"the relay has {found} of {count} subscriptions")
 
 
 class Streams:

@@ -1,27 +1,54 @@
 """The rows whose size is the number of subscriptions."""
 
+import asyncio
 import json
 from collections import Counter
-from collections.abc import Callable
 
-from benchmarks.growth_rows.sessions import RELAY_FLAGS, Event, Streams, event, open_session, post, require_subscriptions
+from benchmarks.growth_rows.sessions import RELAY_FLAGS, Event, Streams, event, ndjson, open_session, post
 from benchmarks.growth_rows.trial import Trial, require
+from harness import async_http
 from harness.timed_websocket import TEXT, Json, WebSocket, frame
 
+CONCURRENT_POSTS = 50
 BATCHES = 40
 BATCH_EVENTS = 100
 # The WebSocket rows use as many connections, one after another, as this number of subscriptions needs.
 WEBSOCKET_SUBSCRIPTIONS = 4000
 
 
-def publish_to_one_agent(trial: Trial, others: int, tenant: Callable[[int], str], wanted: Callable[[int], Event]) -> None:
-    """Measure events for agent 0. Each agent has a session in its `tenant`, and subscribes to what is `wanted`."""
-    trial.start_relay(*RELAY_FLAGS)
-    for agent in range(others + 1):
-        open_session(trial, f"session_id=agent-{agent}&tenant_id={tenant(agent)}", wanted(agent))
-    require_subscriptions(trial, others + 1)
+async def subscribe_agents(trial: Trial, agents: list[tuple[str, Event]]) -> None:
+    """Open the agents' sessions concurrently, because each POST waits for a commit."""
+    slots = asyncio.Semaphore(CONCURRENT_POSTS)
 
-    producer = f"session_id=producer&tenant_id={tenant(0)}"
+    async def subscribe(index: int, tenant: str, subscription: Event) -> None:
+        target = f"/aep/events?session_id=agent-{index}&tenant_id={tenant}"
+        body = ndjson([event("session.opened", {}), event("subscription.requested", subscription)])
+        async with slots:
+            await async_http.post(trial.relay.port, target, trial.headers, body)
+
+    await asyncio.gather(*(subscribe(index, *agent) for index, agent in enumerate(agents)))
+
+
+def require_subscriptions(trial: Trial, count: int) -> None:
+    """Check the number of subscriptions, because a POST succeeds even if its subscription is rejected."""
+    target = "/aep/api/subscriptions?limit=1000"
+    page = json.loads(trial.request(target))
+    found = len(page["subscriptions"])
+    while page.get("next"):
+        page = json.loads(trial.request(f"{target}&after={page['next']}"))
+        found += len(page["subscriptions"])
+
+    require(found == count, f"the relay has {found} of {count} subscriptions")
+
+
+def publish_to_first_agent(trial: Trial, agents: list[tuple[str, Event]]) -> None:
+    """Measure events that only the first agent receives. Each agent is a session with a tenant and a filter."""
+    trial.start_relay(*RELAY_FLAGS)
+    asyncio.run(subscribe_agents(trial, agents))
+    require_subscriptions(trial, len(agents))
+
+    first_tenant, _ = agents[0]
+    producer = f"session_id=producer&tenant_id={first_tenant}"
     open_session(trial, producer)
     receiver = Streams(trial, "task.submitted")
     receiver.open("agent-0", "session_id=agent-0")
@@ -34,11 +61,13 @@ def publish_to_one_agent(trial: Trial, others: int, tenant: Callable[[int], str]
 
 
 def publish_beside_tenants(trial: Trial, others: int) -> None:
-    publish_to_one_agent(trial, others, lambda agent: f"tenant-{agent}", lambda _: {"types": "task.submitted"})
+    agents = [(f"tenant-{index}", {"types": "task.submitted"}) for index in range(others + 1)]
+    publish_to_first_agent(trial, agents)
 
 
 def publish_beside_targets(trial: Trial, others: int) -> None:
-    publish_to_one_agent(trial, others, lambda _: "shared", lambda agent: {"topic": "jobs", "target": f"agent-{agent}"})
+    agents = [("shared", {"topic": "jobs", "target": f"agent-{index}"}) for index in range(others + 1)]
+    publish_to_first_agent(trial, agents)
 
 
 def start_with_sessions(trial: Trial, count: int) -> None:
@@ -47,7 +76,7 @@ def start_with_sessions(trial: Trial, count: int) -> None:
     envelope = {"aep": "0.1", "type": "progress.step", "time": "2026-01-01T00:00:00Z", "source": "bench", "agent": "a"}
     for seq in range(2):
         events = [envelope | {"id": f"e{index}-{seq}", "session": f"s{index}", "seq": seq} for index in range(count)]
-        trial.request("/events", "\n".join(map(json.dumps, events)))
+        trial.request("/events", ndjson(events))
 
 
 def connect(trial: Trial) -> WebSocket:
@@ -71,11 +100,12 @@ def exchange(client: WebSocket, requests: list[Json], reply_types: list[str]) ->
 
 def subscribe_to_sessions(client: WebSocket, count: int) -> None:
     """Subscribe to each session separately, with a replay of its second event."""
-    names = [f"s{index}" for index in range(count)]
-    requests: list[Json] = [
-        {"type": "subscribe", "id": name, "filter": {"session": name}, "from": [{"session": name, "epoch": 0, "seq": 0}]}
-        for name in names
-    ]
+    requests: list[Json] = []
+    for index in range(count):
+        session = f"s{index}"
+        position = {"session": session, "epoch": 0, "seq": 0}
+        requests.append({"type": "subscribe", "id": session, "filter": {"session": session}, "from": [position]})
+
     exchange(client, requests, ["subscribed", "progress.step"])
 
 

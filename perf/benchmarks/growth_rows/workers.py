@@ -1,8 +1,6 @@
 """The rows whose size is the number of workers. The workers share one session, and each runs one task at a time."""
 
 import json
-import tempfile
-from pathlib import Path
 
 from benchmarks.growth_rows.sessions import RELAY_FLAGS, Event, Streams, event, open_session, post
 from benchmarks.growth_rows.trial import Trial, require
@@ -82,10 +80,8 @@ def post_to_busy_fleet(trial: Trial, workers: int, workers_per_queue: int = 10) 
     require(not fleet.received, "a busy worker got a second task")
 
 
-def post_to_busy_fleet_on_tmpfs(trial: Trial, workers: int) -> None:
-    """Measure a POST of tasks that must all wait, with commits that wait for no disk."""
-    trial.directory = Path(trial.stack.enter_context(tempfile.TemporaryDirectory(prefix="aep-growth-", dir="/dev/shm")))
-    post_to_busy_fleet(trial, workers)
+def post_to_many_queues(trial: Trial, workers: int) -> None:
+    post_to_busy_fleet(trial, workers, workers_per_queue=4)
 
 
 def report_progress(trial: Trial, workers: int) -> None:
@@ -109,6 +105,8 @@ def freeze_fleet(trial: Trial, workers: int) -> None:
     first_attempts = fleet.take(workers)
 
     with trial.measuring(workers):
+        fleet.drain()
+        require(not fleet.received, "a task timed out before the measurement began; the machine is too busy")
         retries = fleet.take(workers)
 
     retried_ids = {task["id"] for _, task in retries}
