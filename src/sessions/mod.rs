@@ -153,6 +153,7 @@ impl Sessions {
                         self.streams.confirm_when_drained(out, &mut self.sent, from, session);
                     }
                 }
+                MailForClients::ReportFollows { session } => self.streams.expect_report(from, session),
                 MailForClients::Page { conn, page } => {
                     self.unwritten.on_text_received(&page.text, now, || Some(conn));
                     self.streams.write_page(out, conn, page);
@@ -295,6 +296,10 @@ impl Sessions {
         let options = endpoints::parse_stream_options(request.target)?;
         self.streams.register_unattached_stream(conn, StreamFraming::for_version(request.head.version));
         self.streams.record_requested_session(conn, &session.name);
+        if options.own_reports_only {
+            self.streams.skip_broadcast_reports(conn);
+        }
+
         let last_event_id = request.head.field("last-event-id").map(Box::from);
         let to = self.shared.owners.owner_of(session.name.as_bytes());
         if options != StreamOptions::default() {

@@ -36,6 +36,15 @@ struct SessionAddress {
 struct SessionStream {
     framing: StreamFraming,
     stage: StreamStage,
+    /// It has `worker_events=own`, so the owner sends it its own reports separately.
+    skips_reports: bool,
+}
+
+impl SessionStream {
+    /// Returns the index of its group in [`LocalStreams`].
+    const fn group_index(&self) -> usize {
+        group_index_for_framing(self.framing) + if self.skips_reports { FRAMINGS.len() } else { 0 }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -48,12 +57,15 @@ enum StreamStage {
     Live(SessionAddress, u32),
 }
 
-/// One session's streams on this core. The live ones are grouped by framing.
+/// One session's streams on this core.
 #[derive(Debug, Default)]
 struct LocalStreams {
     /// The session's name, for the log and the admin API.
     name: Option<Arc<str>>,
-    groups: [BroadcastGroup<ConnId>; 2],
+    /// The live streams by framing: first those that get all reports, then those that skip them.
+    groups: [BroadcastGroup<ConnId>; 2 * FRAMINGS.len()],
+    /// The next live text is a worker's report.
+    expects_report: bool,
     /// The number of streams, live or not.
     streams: usize,
     /// The live streams that must empty their write queues before the owner gets `Taken`.
@@ -78,8 +90,22 @@ pub struct Streams {
 impl Streams {
     /// Registers a stream that waits for the owner to attach it.
     pub fn register_unattached_stream(&mut self, conn: ConnId, framing: StreamFraming) {
-        self.streams.insert(conn, SessionStream { framing, stage: StreamStage::Attaching });
+        self.streams.insert(conn, SessionStream { framing, stage: StreamStage::Attaching, skips_reports: false });
         self.attaching += 1;
+    }
+
+    /// Keeps reports from a stream that has just been registered.
+    pub(super) fn skip_broadcast_reports(&mut self, conn: ConnId) {
+        if let Some(stream) = self.streams.get_mut(conn) {
+            stream.skips_reports = true;
+        }
+    }
+
+    /// Records that a session's next live text is a worker's report.
+    pub(super) fn expect_report(&mut self, owner: CoreId, session: SessionRef) {
+        if let Some(local) = self.by_session.get_mut(&SessionAddress { owner, session }) {
+            local.expects_report = true;
+        }
     }
 
     /// Keeps the name of a stream's session until the owner has attached or rejected the stream.
@@ -124,6 +150,7 @@ impl Streams {
         let Some(stream) = self.streams.get_mut(conn) else { return };
         let StreamStage::Reading(address, _) = stream.stage else { return };
         let framing = stream.framing;
+        let group = stream.group_index();
 
         if !page.text.is_empty() {
             let mut framed = Vec::with_capacity(page.text.len() + 16);
@@ -144,7 +171,7 @@ impl Streams {
 
         self.flush_session_sse_text(out, address);
         let Some(local) = self.by_session.get_mut(&address) else { return };
-        let place = local.groups[group_index_for_framing(framing)].join(conn, conn);
+        let place = local.groups[group].join(conn, conn);
         if let Some(stream) = self.streams.get_mut(conn) {
             stream.stage = StreamStage::Live(address, place);
         }
@@ -210,12 +237,14 @@ impl Streams {
         let address = SessionAddress { owner, session };
         let Some(local) = self.by_session.get_mut(&address) else { return 0 };
 
+        let groups = if std::mem::take(&mut local.expects_report) { FRAMINGS.len() } else { local.groups.len() };
         let mut listeners = 0;
-        for (framing, group) in FRAMINGS.into_iter().zip(&mut local.groups) {
+        for (index, group) in local.groups[..groups].iter_mut().enumerate() {
             if group.members().is_empty() {
                 continue;
             }
 
+            let framing = FRAMINGS[index % FRAMINGS.len()];
             let mut framed = Vec::with_capacity(text.len() + 16);
             framing.encode(&mut framed, text);
             let run = out.write_run(SESSIONS.lane(group_index_for_framing(framing)), &framed);
@@ -292,7 +321,7 @@ impl Streams {
         conn: ConnId,
         order: StreamOrder,
     ) {
-        let Some(&mut SessionStream { framing, stage }) = self.streams.get_mut(conn) else { return };
+        let Some(&mut SessionStream { framing, stage, .. }) = self.streams.get_mut(conn) else { return };
         match order {
             StreamOrder::Send(text) => {
                 let StreamStage::Live(address, _) = stage else { return };
@@ -339,8 +368,8 @@ impl Streams {
 
     /// Removes a stream, and notifies the owner if it was attached.
     pub fn remove(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId) {
-        let Some(SessionStream { framing, stage }) = self.streams.remove(conn) else { return };
-        let address = match stage {
+        let Some(stream) = self.streams.remove(conn) else { return };
+        let address = match stream.stage {
             StreamStage::Attaching => {
                 self.attaching -= 1;
                 return;
@@ -348,7 +377,7 @@ impl Streams {
             StreamStage::Reading(address, _) => address,
             StreamStage::Live(address, place) => {
                 self.flush_session_sse_text(out, address);
-                self.remove_from_framing_group(address, framing, place);
+                self.remove_from_group(address, stream.group_index(), place);
                 self.mark_stream_drained(sent, address, conn);
                 address
             }
@@ -362,9 +391,9 @@ impl Streams {
         }
     }
 
-    fn remove_from_framing_group(&mut self, address: SessionAddress, framing: StreamFraming, place: u32) {
+    fn remove_from_group(&mut self, address: SessionAddress, group: usize, place: u32) {
         let Some(local) = self.by_session.get_mut(&address) else { return };
-        let moved = local.groups[group_index_for_framing(framing)].leave(place);
+        let moved = local.groups[group].leave(place);
         if let Some(stream) = moved.and_then(|conn| self.streams.get_mut(conn)) {
             stream.stage = StreamStage::Live(address, place);
         }

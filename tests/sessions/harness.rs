@@ -178,6 +178,10 @@ pub enum StreamMessage {
 pub struct Stream {
     http: Http,
     pending: VecDeque<StreamMessage>,
+    /// It has `worker_events=own`, so an `id:` line may hold the event's cursor.
+    has_cursor_ids: bool,
+    /// The last `id:` line that has arrived, which may belong to a message that the test has not taken yet.
+    pub last_event_id: String,
 }
 
 impl Stream {
@@ -209,7 +213,8 @@ impl Stream {
         let head = http.read_response_head();
         assert_eq!(head.status, 200, "a stream opens: {head:?} {}", http.unread_text());
         assert_eq!(head.header("content-type"), Some("text/event-stream"));
-        let mut stream = Self { http, pending: VecDeque::new() };
+        let has_cursor_ids = String::from_utf8_lossy(request).contains("worker_events=own");
+        let mut stream = Self { http, pending: VecDeque::new(), has_cursor_ids, last_event_id: String::new() };
         assert_eq!(stream.next_message(), Some(StreamMessage::Comment("open".to_owned())), "the first message");
         stream
     }
@@ -261,7 +266,10 @@ impl Stream {
             let block = String::from_utf8(self.http.read_chunk()?).expect("a stream is UTF-8");
             assert!(!block.contains('\r'), "lines end in a lone LF: {block:?}");
             let block = block.strip_suffix("\n\n").unwrap_or_else(|| panic!("whole messages, not {block:?}"));
-            self.pending.extend(block.split("\n\n").map(parse_stream_message));
+            self.pending.extend(block.split("\n\n").map(|text| parse_stream_message(text, self.has_cursor_ids)));
+            if let Some(id) = block.lines().rev().find_map(|line| line.strip_prefix("id: ")) {
+                id.clone_into(&mut self.last_event_id);
+            }
         }
         self.pending.pop_front()
     }
@@ -378,7 +386,7 @@ impl Stream {
 
 /// Parses an SSE message. Panics unless it has exactly the form that the protocol specifies.
 #[track_caller]
-fn parse_stream_message(text: &str) -> StreamMessage {
+fn parse_stream_message(text: &str, has_cursor_ids: bool) -> StreamMessage {
     let field = |line: &str, name: &str| line.strip_prefix(name).map(str::to_owned);
     let lines: Vec<&str> = text.split('\n').collect();
     let (id, rest) = match lines[..] {
@@ -398,7 +406,8 @@ fn parse_stream_message(text: &str) -> StreamMessage {
             let is_copy = kind == "session.ready" && event["delivery"]["sequence"].is_null();
             assert!(!is_copy || id.is_some(), "a copy must carry the position: {text:?}");
             let id = if is_copy { None } else { id };
-            assert!(id.as_ref().is_none_or(|id| event["id"] == **id), "the id is the event's: {text:?}");
+            let is_its_id = |id: &str| event["id"] == id || (has_cursor_ids && event["delivery"]["cursor"] == id);
+            assert!(id.as_deref().is_none_or(is_its_id), "the id is the event's: {text:?}");
             StreamMessage::Event { placed: id.is_some(), data }
         }
         _ => panic!("not a message of the contract: {text:?}"),

@@ -45,6 +45,7 @@ mod stored_history;
 mod streams;
 mod subscriptions;
 mod task_leases;
+mod worker_events;
 mod worker_failures;
 mod worker_fleet;
 mod workers;

@@ -106,7 +106,12 @@ pub(super) fn parse_stream_options(target: Target<'_>) -> Result<StreamOptions, 
             .and_then(|number| EnvelopeVersion::parse(&number))
             .ok_or_else(|| error::error_response(400, "spec_version: must be 0.1 or 0.2"))
     });
-    Ok(StreamOptions { worker, version: version.transpose()?, resumed: resumed.transpose()? })
+    let own_reports_only = match target.first("worker_events") {
+        None => false,
+        Some(Ok(which)) if which == "own" && worker.is_some() => true,
+        Some(_) => return Err(error::error_response(400, "worker_events: must be own, and needs a worker_id")),
+    };
+    Ok(StreamOptions { worker, version: version.transpose()?, resumed: resumed.transpose()?, own_reports_only })
 }
 
 fn parse_sorted_sequences(list: &str) -> Option<Vec<u64>> {

@@ -32,6 +32,7 @@ pub(in crate::sessions) enum MailForOwner {
 #[derive(Debug)]
 pub(in crate::sessions) enum MailForClients {
     Live { session: SessionRef, text: Arc<Vec<u8>>, is_paced: bool },
+    ReportFollows { session: SessionRef },
     Page { conn: ConnId, page: LogPage },
     Attached { conn: ConnId, attached: Result<AttachReply, PostRejection> },
     Heartbeat { session: SessionRef, interval: Duration },
@@ -66,8 +67,10 @@ impl<M: Send + 'static> Mail for SizedMessage<M> {
 impl SessionMail {
     pub(in crate::sessions) fn decode(mut self) -> DecodedMail {
         use DecodedMail::{Clients, Owner};
-        if let Some(notice) = self.take_notice() {
-            return Owner(MailForOwner::Notice(notice));
+        match self.take_notice() {
+            Some(SessionNotice::ReportFollows { session }) => return Clients(MailForClients::ReportFollows { session }),
+            Some(notice) => return Owner(MailForOwner::Notice(notice)),
+            None => {}
         }
 
         match self {

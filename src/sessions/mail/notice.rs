@@ -13,22 +13,27 @@ pub(crate) struct StreamOptions {
     /// The sorted sequences of the tasks that a reconnecting worker still holds.
     pub(crate) resumed: Option<Vec<u64>>,
     pub(crate) version: Option<EnvelopeVersion>,
+    /// Whether the stream has `worker_events=own`.
+    pub(crate) own_reports_only: bool,
 }
 
-/// A message for an owner. `into()` makes it a `SessionMail`, which is sent and queued in order with all others. For a
-/// message to a core's clients, add a variant here too, and route it in `mail_decoding.rs`.
+/// A message that `into()` makes a `SessionMail`, which is sent and queued in order with all others. It goes to the owner,
+/// unless `mail_decoding.rs` routes it to the core's clients.
 #[derive(Debug)]
 pub(in crate::sessions) enum SessionNotice {
     /// Core → owner: a stream's options. Precedes `SessionMail::Attach`.
     Options { conn: ConnId, options: StreamOptions },
     /// Core → owner: the relay itself is closing a stream. Precedes `SessionMail::Detach`.
     Dismissed { conn: ConnId, session: SessionRef },
+    /// Owner → core: the session's next `SessionMail::Live` is a report, which streams with `worker_events=own` skip.
+    ReportFollows { session: SessionRef },
 }
 
 impl SessionNotice {
     pub(in crate::sessions) const fn lane(&self) -> SendLane {
         match self {
             Self::Options { .. } | Self::Dismissed { .. } => SendLane::IngestReserved,
+            Self::ReportFollows { .. } => SendLane::Fanout,
         }
     }
 
@@ -38,7 +43,7 @@ impl SessionNotice {
             Self::Options { options, .. } => {
                 options.worker.as_deref().map_or(0, str::len) + options.resumed.as_deref().map_or(0, size_of_val)
             }
-            Self::Dismissed { .. } => 0,
+            Self::Dismissed { .. } | Self::ReportFollows { .. } => 0,
         };
         size_of::<Self>() + payload
     }

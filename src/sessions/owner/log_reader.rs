@@ -150,14 +150,21 @@ impl LogReader {
             Some(LogRead::Available(newest)) => Some(newest),
             Some(LogRead::Loading | LogRead::Missing) | None => None,
         };
-        if let Some(newest) = &newest {
+        let cursor = self.session_if_own_reports_only(state).map(|open| open.cursor(next - 1));
+        let newest = newest.as_ref().map(|newest| cursor.as_deref().unwrap_or(newest.event.id()));
+        if let Some(text) = newest {
             // An id without data sets a browser's resume position but fires no event.
-            let id = EventId { text: newest.event.id(), numbers: &[] };
+            let id = EventId { text, numbers: &[] };
             sse::encode_id(&mut self.text, StreamFraming::UntilClose, id);
         }
 
         self.place = LogPosition::beginning(next);
-        self.write_session_ready(state, at, newest.as_ref().map(|newest| newest.event.id()));
+        self.write_session_ready(state, at, newest);
+    }
+
+    /// Returns the session if this stream has `worker_events=own` (`session_table/worker_reports.rs`).
+    fn session_if_own_reports_only<'a>(&self, state: &'a OwnerState) -> Option<&'a OpenSession> {
+        state.book.get(self.session).filter(|open| open.viewers.name_if_own_reports_only(self.conn()).is_some())
     }
 
     /// Writes the `replay-exhausted` comment, with the oldest event's id if it is available.
@@ -195,14 +202,18 @@ impl LogReader {
     }
 
     /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains a cursor, so it
-    /// needs no search.
+    /// needs no search. A stream with `worker_events=own` may also give a plain cursor.
     fn find_last_event_id(&self, state: &mut OwnerState, at: Moment, id: &str) -> IdLookup {
-        let sequence = relay_events::cursor_from_event_id(id)
-            .and_then(|cursor| state.book.get(self.session)?.parse_cursor(cursor));
+        let plain = self.session_if_own_reports_only(state).and_then(|open| open.parse_cursor(id));
+        let embedded = relay_events::cursor_from_event_id(id);
+        let sequence = plain.or_else(|| state.book.get(self.session)?.parse_cursor(embedded?));
         match sequence.map(|sequence| log_lookup::is_sequence_missing_from_log(state, at, self.session, sequence)) {
             Some(None) => return IdLookup::Loading,
             Some(Some(true)) => return IdLookup::NotFound,
             Some(Some(false)) | None => {}
+        }
+        if let Some(sequence) = plain {
+            return IdLookup::At(sequence);
         }
         if let Some(open) = state.book.get_mut(self.session)
             && let Some(sequence) = sequence
@@ -211,7 +222,12 @@ impl LogReader {
             attached.skips_settled_below = open.log.next();
             return IdLookup::At(sequence);
         }
-        log_lookup::find_event_by_id(state, at, self.session, id)
+
+        let found = log_lookup::find_event_by_id(state, at, self.session, id);
+        if found == IdLookup::NotFound && self.session_if_own_reports_only(state).is_some() {
+            return state.book.sequence_before_run(self.session, id).map_or(found, IdLookup::At);
+        }
+        found
     }
 
     /// Writes the retries that became due for events which this stream has passed, until the page is full.
@@ -338,8 +354,19 @@ impl LogReader {
         let first = state.book.get(self.session).map_or(0, OpenSession::oldest);
         if sequence < first {
             // Trimmed while the stream was reading.
-            self.write_replay_exhausted(state, at);
+            let notes = self.session_if_own_reports_only(state).and_then(|open| open.personal_events.as_ref());
+            if !notes.is_some_and(|notes| notes.covers_gap(sequence, first)) {
+                self.write_replay_exhausted(state, at);
+            }
             self.place.log_from = first;
+            return PageProgress::On;
+        }
+
+        let is_own_report = state.book.is_own_report(self.session, self.conn(), sequence);
+        // A replay from a cursor may have made the report a pending delivery.
+        let is_pending = |open: &OpenSession| open.deliveries.next_broadcast_sequence(sequence) == Some(sequence);
+        if is_own_report == Some(false) && !state.book.get(self.session).is_some_and(is_pending) {
+            self.place = LogPosition { pending_from: sequence + 1, log_from: sequence + 1 };
             return PageProgress::On;
         }
 
@@ -353,10 +380,11 @@ impl LogReader {
                 {
                     let cursor = open.cursor(sequence);
                     let stamp = DeliveryStamp { mode: logged.mode, place: Some((sequence, &cursor)) };
+                    let id = if is_own_report == Some(true) { &cursor } else { logged.event.id() };
                     write_event_with_attempt(
                         &mut self.text,
                         &logged.event,
-                        Some(logged.event.id()),
+                        Some(id),
                         &stamp,
                         attempt,
                         open.version,

@@ -173,6 +173,8 @@ impl SessionOwner {
             MailForOwner::Notice(SessionNotice::Dismissed { conn, session }) => {
                 self.record_relay_initiated_disconnect(from, conn, session)
             }
+            // `SessionMail::decode` gives this notice to the core's clients.
+            MailForOwner::Notice(SessionNotice::ReportFollows { .. }) => {}
         }
 
         self.route_queued_relay_events(at, sent);

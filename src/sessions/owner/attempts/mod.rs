@@ -186,9 +186,11 @@ pub(super) fn send_attempt(
             }));
         }
 
+        let own_reports_only = session.viewers.name_if_own_reports_only(stream).is_some();
+        let id = if own_reports_only { &cursor } else { logged.event.id() };
         let mut text = Vec::new();
         messages.for_each(|(event, has_id, stamp, lease)| {
-            write_event_with_attempt(&mut text, event, has_id.then(|| event.id()), &stamp, lease, session.version)
+            write_event_with_attempt(&mut text, event, has_id.then_some(id), &stamp, lease, session.version)
         });
         session.viewers.record_sent_bytes(text.len());
         state.book.queue_stream_instruction(of, stream, StreamOrder::Send(text));

@@ -22,6 +22,13 @@ pub(crate) fn attach_stream(
 ) {
     let Some(session) = state.book.get_mut(of) else { return };
     let (worker, replaced) = session.viewers.attach_worker(stream, options.worker, session.wait_clock.read(at.now));
+    if options.own_reports_only
+        && let Some(attached) = session.viewers.get_mut(stream)
+    {
+        attached.own_reports_only = true;
+        session.personal_events.get_or_insert_default();
+    }
+
     let lost = session.deliveries.handle_worker_attach(worker, options.resumed.as_deref(), at.now);
     revoke_leases(state, at, of, lost, Departure::Declared);
     if let Some(replaced) = replaced {

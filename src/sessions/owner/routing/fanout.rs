@@ -17,6 +17,7 @@ use crate::sessions::owner::ledger::rows;
 use crate::sessions::owner::matching::{MatchedSubscription, Origin, subject};
 use crate::sessions::owner::session_table::batch_append::{self, PreparedEvent};
 use crate::sessions::owner::session_table::session_log::LogEntryMetadata;
+use crate::sessions::owner::session_table::worker_reports::report_author;
 use crate::sessions::owner::state::OwnerState;
 use crate::store::Edit;
 
@@ -53,10 +54,14 @@ impl BatchFanout {
             return None;
         }
 
+        // A batch goes to every stream of a session, but a report may not.
+        let has_notes = origin.session.and_then(|own| state.book.get(own)).is_some_and(|own| own.personal_events.is_some());
+        let may_join = |event: &SessionEvent| is_batchable(event, origin) && !(has_notes && report_author(event).is_some());
+
         let mut groups: Vec<(Subject<'_>, Vec<MatchedSubscription>, EventBits)> = Vec::new();
         let mut count = 0;
         let mut matches = 0;
-        for (_, event) in events.iter().take(EventBits::BITS as usize).take_while(|(_, one)| is_batchable(one, origin))
+        for (_, event) in events.iter().take(EventBits::BITS as usize).take_while(|(_, one)| may_join(one))
         {
             let subject = subject(event);
             if let Some((_, _, bits)) = groups.iter_mut().find(|(other, ..)| *other == subject) {

@@ -54,13 +54,12 @@ pub(super) fn send_event_to_live_streams(
     if !is_queued {
         session.last_shown = sequence;
         let cursor = session.cursor(sequence);
-        state.book.queue_live_event_with_attempt(
-            to,
-            event,
-            true,
-            &DeliveryStamp { mode, place: Some((sequence, &cursor)) },
-            highest,
-        );
+        let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
+        if session.is_report(sequence) {
+            state.book.queue_live_report(to, event, &stamp);
+        } else {
+            state.book.queue_live_event_with_attempt(to, event, true, &stamp, highest);
+        }
     }
 }
 
@@ -91,7 +90,7 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
     {
         let is_withdrawn = session.held.has_commit_failed(sequence);
         let delay = session.wait_clock.delay_since(session.viewers.live_delayed_from(), at.now);
-        let has_pending = !session.deliveries.is_empty();
+        let needs_window = !session.deliveries.is_empty() || session.is_report(sequence);
         // A paused stream reads the log, which may have evicted the events that waited for a turn.
         let needs_live_stream = has_waited && !is_withdrawn && (!mode.is_tracked() || sequence < session.log.first());
 
@@ -101,9 +100,9 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
                 if (is_paced || has_waited) && !is_withdrawn && !state.book.admit_live_output(of, bytes, at.now) {
                     break;
                 }
-                if has_pending && needs_live_stream {
+                if needs_window && needs_live_stream {
                     state.book.pause_streams_if_write_queue_full(of, bytes);
-                } else if has_pending {
+                } else if needs_window {
                     state.book.pause_streams_before_new_event(of, bytes, is_paced);
                 }
             }

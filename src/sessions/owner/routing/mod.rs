@@ -27,6 +27,7 @@ use super::ledger::rows;
 use super::matching::{MatchedSubscription, Origin, SubscriptionRef, subject};
 use super::session_table::held_events::LoggedDelivery;
 use super::session_table::output_turns::needs_pacing;
+use super::session_table::worker_reports::report_author;
 use super::state::OwnerState;
 use crate::protocol::moment::{Moment, unix_millis};
 pub use crate::sessions::compat::owner_routing::*;
@@ -195,12 +196,22 @@ fn append_to_log_and_send(
     let is_queued =
         mode.is_tracked() && tracked.all(|matched| deliveries.queues().options(matched.by.number).is_some());
 
-    let has_pending = mode.is_tracked() || !deliveries.is_empty();
+    // An event that matches no subscription was posted into this session.
+    let has_notes = session.personal_events.is_some();
+    let author = if has_notes && matched.is_empty() { report_author(event) } else { None };
+    let is_shared = |one: &MatchedSubscription| deliveries.queues().options(one.by.number).is_some_and(|queue| queue.is_shared);
+    let is_personal = author.is_some() || (has_notes && is_queued && matched.iter().all(is_shared));
+
+    // Only the window limits the copies that a report's author has yet to read.
+    let needs_window = mode.is_tracked() || !deliveries.is_empty() || author.is_some();
     if is_paced && !is_queued && !is_held {
         is_held = !state.book.admit_live_output(to, event.json().len(), at.now);
     }
-    if has_pending && !is_queued && !is_held {
+    if needs_window && !is_queued && !is_held {
         state.book.pause_streams_before_new_event(to, event.json().len(), is_paced);
+    }
+    if is_personal {
+        state.book.note_next_event_as_personal(to, author.as_deref());
     }
     let Some(sequence) = state.book.append(to, event, mode, expires_at) else { return };
 

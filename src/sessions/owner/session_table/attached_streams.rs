@@ -29,6 +29,8 @@ pub(crate) struct AttachedStream {
     /// Its `worker_id` parameter.
     pub(crate) name: Option<Arc<str>>,
     pub(crate) worker: WorkerId,
+    /// It has `worker_events=own`.
+    pub(crate) own_reports_only: bool,
     /// Tracked events below this sequence are sent to it only if they are still pending.
     pub(crate) skips_settled_below: u64,
     /// The first sequence that became readable after it attached.
@@ -95,6 +97,7 @@ impl AttachedStreams {
             is_dismissed: false,
             name,
             worker,
+            own_reports_only: false,
             skips_settled_below: 0,
             attached_at_sequence: 0,
             delayed_from,
@@ -148,6 +151,17 @@ impl AttachedStreams {
 
     pub(crate) fn stream_by_name_mut(&mut self, name: &str) -> Option<&mut AttachedStream> {
         self.streams.get_mut(&self.names.get(name)?.1?)
+    }
+
+    /// Returns a stream's `worker_id`, if the stream has `worker_events=own`.
+    pub(crate) fn name_if_own_reports_only(&self, stream: StreamAddress) -> Option<&str> {
+        self.streams.get(&stream).filter(|attached| attached.own_reports_only)?.name.as_deref()
+    }
+
+    /// Returns a named worker's stream, if it is live and has `worker_events=own`.
+    pub(super) fn live_stream_if_own_reports_only(&self, name: &str) -> Option<StreamAddress> {
+        let stream = self.names.get(name)?.1?;
+        self.streams.get(&stream).is_some_and(|one| one.is_live && one.own_reports_only).then_some(stream)
     }
 
     pub(crate) fn workers(&self) -> impl Iterator<Item = WorkerId> + Clone {
@@ -311,7 +325,11 @@ impl AttachedStreams {
         self.cores_with_live_streams()
     }
 
-    fn cores_with_live_streams(&self) -> CoreMask {
+    pub(super) fn has_queued_text(&self) -> bool {
+        !self.fresh.is_empty()
+    }
+
+    pub(super) fn cores_with_live_streams(&self) -> CoreMask {
         let mut cores = CoreMask::NONE;
         self.live.iter().for_each(|(core, _)| cores.insert(*core));
         cores

@@ -19,6 +19,7 @@ pub mod session;
 pub mod session_log;
 pub mod sse_message;
 pub(crate) mod wait_clock;
+pub(crate) mod worker_reports;
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -264,6 +265,9 @@ impl SessionTable {
     pub fn refresh_session_timer_and_accounting(&mut self, at: SessionRef) {
         if let Some(session) = self.sessions.get_mut(at) {
             session::drop_unneeded_expiry_notes(session);
+            if let Some(notes) = &mut session.personal_events {
+                notes.forget_before(session.log.first());
+            }
         }
         self.recount_dormant_subscriptions(at);
         let Some(session) = self.sessions.get_mut(at) else { return };

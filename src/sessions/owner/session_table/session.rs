@@ -16,6 +16,7 @@ use super::expiry_notes::ExpiryNotes;
 use super::held_events::HeldEvents;
 use super::session_log::SessionLog;
 use super::wait_clock::WaitClock;
+use super::worker_reports::PersonalEvents;
 use crate::protocol::moment::{Moment, unix_millis};
 pub use crate::sessions::compat::owner_session_table_session::*;
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -121,6 +122,8 @@ pub struct OpenSession {
     /// The time that it has spent waiting for output turns.
     pub(crate) wait_clock: WaitClock,
     pub(crate) expiry_notes: ExpiryNotes,
+    /// Set once it has had a stream with `worker_events=own`.
+    pub(crate) personal_events: Option<Box<PersonalEvents>>,
     /// Oldest first.
     pub(crate) superseded: Vec<SupersededRequest>,
 }
@@ -246,6 +249,7 @@ impl OpenSession {
             held: HeldEvents::default(),
             wait_clock: WaitClock::default(),
             expiry_notes: ExpiryNotes::default(),
+            personal_events: None,
             superseded: Vec::new(),
         }
     }
@@ -311,6 +315,11 @@ impl OpenSession {
         self.expiry_notes.has_dead_letter(sequence) || !self.deliveries.page(before, sequence, 1).is_empty()
     }
 
+    /// Returns whether a logged event is a report that streams with `worker_events=own` may skip.
+    pub(crate) fn is_report(&self, sequence: u64) -> bool {
+        self.personal_events.as_ref().is_some_and(|notes| notes.is_report(sequence))
+    }
+
     /// Returns whether due deliveries must wait for the database or for an output turn.
     pub(crate) const fn is_waiting_to_read(&self) -> bool {
         self.fetched.is_coming || self.awaits_output_turn()
@@ -368,6 +377,7 @@ impl OpenSession {
     pub fn retained_bytes(&self) -> usize {
         self.deliveries.len() * PENDING_BYTES
             + self.expiry_notes.bytes()
+            + self.personal_events.as_ref().map_or(0, |notes| notes.bytes())
             + self.subscription_bytes
             + self.dormancy.map_or(0, |_| SESSION_BYTES)
     }

@@ -125,6 +125,11 @@ impl SessionLog {
         index.and_then(|index| self.records.record_metadata(index)).is_some_and(|note| !note.mode.is_tracked())
     }
 
+    /// Returns the hash of the newest event's id, if that event is in memory.
+    pub(super) fn newest_id_hash(&self) -> Option<u32> {
+        self.records.record_metadata(self.event_count().checked_sub(1)?).map(|note| note.id)
+    }
+
     /// Iterates over the sequences of events whose id has this hash, oldest first.
     pub fn with_hash(&self, id: u32) -> impl Iterator<Item = u64> {
         let notes = (0..self.event_count()).filter_map(|index| self.records.record_metadata(index));
