@@ -457,3 +457,40 @@ pub fn disconnect_slow_stream(out: &mut dyn Outbox, conn: ConnId) {
     // An event stream has no close code.
     out.cut(conn, b"", WebSocketClose { code: 0, reason: "" }, Ending::SlowConsumer);
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicUsize;
+
+    use super::*;
+    use crate::limits::Limits;
+    use crate::protocol::simulation::outbox::SimOutbox;
+
+    /// Returns how many streams a report and then another event visit, if one stream gets all reports and `skipping`
+    /// streams do not.
+    fn visited_streams(skipping: u32) -> [usize; 2] {
+        let owner = CoreId(0);
+        let session = SessionRef { slot: 0, generation: 0 };
+        let mut out = SimOutbox::<SessionMail>::new(owner, Limits::default(), Arc::new([AtomicUsize::new(0)]));
+        let mut streams = Streams::default();
+        for slot in 0..=skipping {
+            let conn = ConnId { slot, generation: 0 };
+            streams.register_unattached_stream(conn, FRAMINGS[slot as usize % FRAMINGS.len()]);
+            if slot > 0 {
+                streams.skip_broadcast_reports(conn);
+            }
+
+            let reply = AttachReply { session, heartbeat: Duration::from_secs(1) };
+            streams.attach(&mut out, &mut Outbound::new(), owner, conn, reply);
+            streams.write_page(&mut out, conn, LogPage::default());
+        }
+
+        streams.expect_report(owner, session);
+        [b"report", b"others"].map(|text| streams.frame_sse_text_for_live_streams(&mut out, owner, session, text))
+    }
+
+    #[test]
+    fn a_report_visits_no_stream_that_skips_it() {
+        assert_eq!([100, 1000].map(visited_streams), [[1, 101], [1, 1001]]);
+    }
+}

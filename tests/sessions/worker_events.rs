@@ -113,7 +113,11 @@ fn a_worker_skips_only_the_reports_of_others_and_other_streams_skip_nothing() {
         // With two watchers, consecutive events are delivered as a batch.
         let mut watchers = ["x", "y"].map(|session| {
             let mut stream = Stream::open_for_new_session(&server, session);
-            server.subscribe(session, &mut stream, json!({"source": "agent:tester", "types": ["task.*", "tool.*", "context.*"]}));
+            server.subscribe(
+                session,
+                &mut stream,
+                json!({"source": "agent:tester", "types": ["task.*", "tool.*", "context.*"]}),
+            );
             stream
         });
 
@@ -270,6 +274,36 @@ fn a_crash_of_the_relay_reports_the_loss_and_keeps_the_task() {
 }
 
 #[test]
+fn a_cursor_resumes_a_replayable_log_after_a_restart() {
+    let mut server = start_with_queue(&[]);
+    let mut worker = open(&server, "a");
+    server.subscribe("s", &mut worker, json!({"types": "task.cancel.requested", "delivery_mode": "replayable"}));
+    server.post_expecting_accepted("s", &[progress("a")]);
+    worker.expect_event("task.progress");
+    let position = worker.last_event_id.clone();
+
+    let missed = [new_event("context.updated", json!({}))];
+    server.post_expecting_accepted("s", &missed);
+    server.crash_and_restart();
+    reconnect(&server, "a", &position).expect_events(&missed);
+}
+
+#[test]
+fn a_report_that_a_replay_has_made_pending_is_not_skipped() {
+    let server = start_with_queue(&[]);
+    let mut worker = open(&server, "a");
+    let start = worker.last_event_id.clone();
+    let replayed = progress("b");
+    server.post_expecting_accepted("s", from_ref(&replayed));
+    let replay = json!({"types": "task.progress", "delivery_mode": "at_least_once", "from_cursor": start});
+    server.subscribe("s", &mut worker, replay);
+    worker.skip_to_event_type("event.replayed");
+
+    let mut worker = reconnect(&server, "a", &start);
+    assert_eq!(worker.next_event_in_log_order()["id"], replayed["id"]);
+}
+
+#[test]
 fn workers_that_read_late_get_their_own_large_reports_in_order() {
     let server = start_with_queue(&[("AEP_MAX_BODY", 1 << 16)]);
     let mut workers = ["a", "b"].map(|name| (name, open(&server, name)));
@@ -286,7 +320,12 @@ fn workers_that_read_late_get_their_own_large_reports_in_order() {
 #[test]
 fn an_unknown_value_or_a_missing_worker_id_gets_400() {
     let server = Server::start_default();
-    for query in ["worker_id=a&worker_events=all", "worker_id=a&worker_events=", "worker_id=a&worker_events=%zz", "worker_events=own"] {
+    for query in [
+        "worker_id=a&worker_events=all",
+        "worker_id=a&worker_events=",
+        "worker_id=a&worker_events=%zz",
+        "worker_events=own",
+    ] {
         let message = expect_error_response(&server.get(&format!("/aep/events?{query}")), 400, "protocol_error");
         assert!(message.starts_with("worker_events: "), "{query}: {message}");
     }

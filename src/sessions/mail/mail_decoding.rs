@@ -68,7 +68,9 @@ impl SessionMail {
     pub(in crate::sessions) fn decode(mut self) -> DecodedMail {
         use DecodedMail::{Clients, Owner};
         match self.take_notice() {
-            Some(SessionNotice::ReportFollows { session }) => return Clients(MailForClients::ReportFollows { session }),
+            Some(SessionNotice::ReportFollows { session }) => {
+                return Clients(MailForClients::ReportFollows { session });
+            }
             Some(notice) => return Owner(MailForOwner::Notice(notice)),
             None => {}
         }

@@ -381,14 +381,7 @@ impl LogReader {
                     let cursor = open.cursor(sequence);
                     let stamp = DeliveryStamp { mode: logged.mode, place: Some((sequence, &cursor)) };
                     let id = if is_own_report == Some(true) { &cursor } else { logged.event.id() };
-                    write_event_with_attempt(
-                        &mut self.text,
-                        &logged.event,
-                        Some(id),
-                        &stamp,
-                        attempt,
-                        open.version,
-                    );
+                    write_event_with_attempt(&mut self.text, &logged.event, Some(id), &stamp, attempt, open.version);
                 }
             }
             LogRead::Missing => {}

@@ -55,14 +55,15 @@ impl BatchFanout {
         }
 
         // A batch goes to every stream of a session, but a report may not.
-        let has_notes = origin.session.and_then(|own| state.book.get(own)).is_some_and(|own| own.personal_events.is_some());
-        let may_join = |event: &SessionEvent| is_batchable(event, origin) && !(has_notes && report_author(event).is_some());
+        let has_notes =
+            origin.session.and_then(|own| state.book.get(own)).is_some_and(|own| own.personal_events.is_some());
+        let may_join =
+            |event: &SessionEvent| is_batchable(event, origin) && !(has_notes && report_author(event).is_some());
 
         let mut groups: Vec<(Subject<'_>, Vec<MatchedSubscription>, EventBits)> = Vec::new();
         let mut count = 0;
         let mut matches = 0;
-        for (_, event) in events.iter().take(EventBits::BITS as usize).take_while(|(_, one)| may_join(one))
-        {
+        for (_, event) in events.iter().take(EventBits::BITS as usize).take_while(|(_, one)| may_join(one)) {
             let subject = subject(event);
             if let Some((_, _, bits)) = groups.iter_mut().find(|(other, ..)| *other == subject) {
                 *bits |= 1 << count;

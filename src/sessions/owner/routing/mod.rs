@@ -199,7 +199,8 @@ fn append_to_log_and_send(
     // An event that matches no subscription was posted into this session.
     let has_notes = session.personal_events.is_some();
     let author = if has_notes && matched.is_empty() { report_author(event) } else { None };
-    let is_shared = |one: &MatchedSubscription| deliveries.queues().options(one.by.number).is_some_and(|queue| queue.is_shared);
+    let is_shared =
+        |one: &MatchedSubscription| deliveries.queues().options(one.by.number).is_some_and(|queue| queue.is_shared);
     let is_personal = author.is_some() || (has_notes && is_queued && matched.iter().all(is_shared));
 
     // Only the window limits the copies that a report's author has yet to read.
