@@ -154,6 +154,7 @@ impl Sessions {
                     }
                 }
                 MailForClients::ReportFollows { session } => self.streams.expect_report(from, session),
+                MailForClients::OwnReport { conn, text } => self.streams.write_own_report(out, conn, &text),
                 MailForClients::Page { conn, page } => {
                     self.unwritten.on_text_received(&page.text, now, || Some(conn));
                     self.streams.write_page(out, conn, page);

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::engine::service::{ConnId, CoreId, Ending, Outbox, WebSocketClose, Work};
+use crate::engine::service::{ConnId, CoreId, Ending, Outbox, Pushed, WebSocketClose, Work};
 use crate::limits::QueueShare;
 use crate::protocol::broadcast_group::BroadcastGroup;
 use crate::protocol::conn_map::ConnMap;
@@ -321,13 +321,13 @@ impl Streams {
         conn: ConnId,
         order: StreamOrder,
     ) {
-        let Some(&mut SessionStream { framing, stage, .. }) = self.streams.get_mut(conn) else { return };
+        if self.streams.get(conn).is_none() {
+            return;
+        }
+
         match order {
             StreamOrder::Send(text) => {
-                let StreamStage::Live(address, _) = stage else { return };
-                self.flush_session_sse_text(out, address);
-                let mut framed = Vec::with_capacity(text.len() + 16);
-                framing.encode(&mut framed, &text);
+                let Some(framed) = self.frame_after_live_text(out, conn, &text) else { return };
                 // The owner limits how much of this is queued (`owner/session_table/flow_control.rs`).
                 out.push_always(conn, &framed, 0);
             }
@@ -338,6 +338,26 @@ impl Streams {
             }
             StreamOrder::TolerateStalls(tolerate) => out.tolerate_stalls(conn, tolerate),
         }
+    }
+
+    /// Queues a worker's own report within the write queue's limit, like the text for all live streams.
+    pub(super) fn write_own_report(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8]) {
+        let Some(framed) = self.frame_after_live_text(out, conn, text) else { return };
+        if out.push(conn, &framed, 0) == Pushed::Full {
+            disconnect_slow_stream(out, conn);
+        }
+    }
+
+    /// Frames `text` for one stream if it is live, and flushes the session's text that must precede it.
+    fn frame_after_live_text(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8]) -> Option<Vec<u8>> {
+        let SessionStream { framing, stage: StreamStage::Live(address, _), .. } = *self.streams.get(conn)? else {
+            return None;
+        };
+        self.flush_session_sse_text(out, address);
+
+        let mut framed = Vec::with_capacity(text.len() + 16);
+        framing.encode(&mut framed, text);
+        Some(framed)
     }
 
     /// Moves this iteration's live text to the streams' write queues.

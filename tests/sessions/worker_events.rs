@@ -8,6 +8,7 @@ use crate::harness::{
     Server, Stream, StreamMessage, ack_event, expect_error_response, new_event, run_on_one_and_four_cores,
     task_with_retry_policy, with_json_member,
 };
+use crate::support::wait_until;
 use crate::task_leases::{open_worker_stream, prefetch_subscription};
 
 /// The number of events that the log keeps in the tests of eviction.
@@ -44,6 +45,10 @@ fn report(kind: &str, worker: &str) -> Value {
 
 fn progress(worker: &str) -> Value {
     report("task.progress", worker)
+}
+
+fn large_report(worker: &str) -> Value {
+    new_event("task.output", json!({"worker_id": worker, "text": "x".repeat(60_000)}))
 }
 
 fn task() -> Value {
@@ -304,11 +309,67 @@ fn a_report_that_a_replay_has_made_pending_is_not_skipped() {
 }
 
 #[test]
-fn workers_that_read_late_get_their_own_large_reports_in_order() {
+fn a_worker_with_the_option_costs_another_stream_no_event_of_a_burst() {
+    let server = start_with_queue(&[("AEP_BUFFER", SHORT_LOG)]);
+    let _worker = open(&server, "a");
+    let mut plain = open_worker_stream(&server, "plain");
+
+    // The burst exceeds the window of flow control, but not the write queue.
+    let burst = [(); 10].map(|()| large_report("b"));
+    let burst = [&burst[..], &[(); 2 * SHORT_LOG].map(|()| cancellation())].concat();
+    server.post_expecting_accepted("s", &burst);
+    plain.expect_events(&burst);
+}
+
+#[test]
+fn a_worker_that_never_reads_its_own_reports_is_disconnected() {
+    let server = start_with_queue(&[("AEP_MAX_BODY", 1 << 16)]);
+    let _worker = open(&server, "a");
+
+    (0..600).for_each(|_| server.post_expecting_accepted("s", &[large_report("a")]));
+    wait_until("the worker is disconnected", || server.metric_sum("endings", "slow-consumer") == 1);
+}
+
+#[test]
+fn a_held_report_that_has_left_the_log_is_still_skipped() {
+    let server = start_with_queue(&[("AEP_BUFFER", SHORT_LOG)]);
+    let mut worker = open(&server, "a");
+    server.subscribe("s", &mut worker, json!({"types": "task.cancel.requested", "delivery_mode": "at_least_once"}));
+
+    let events = [&[cancellation()][..], &[(); 3 * SHORT_LOG].map(|()| progress("b"))].concat();
+    server.post_expecting_accepted("s", &events);
+    worker.expect_events(&events[..1]);
+    expect_nothing_more(&server, &mut [&mut worker]);
+}
+
+#[test]
+fn a_shared_task_that_an_untracked_subscription_matches_too_is_no_loss_to_other_workers() {
+    let server = start_with_queue(&[("AEP_BUFFER", SHORT_LOG)]);
+    let mut busy = open(&server, "b");
+    server.subscribe("s", &mut busy, json!({"types": "task.submitted"}));
+    server.post_from_publisher_session(&[task()]);
+    busy.skip_to_event_type("task.submitted");
+    let worker = open(&server, "a");
+    let drain = new_event("session.heartbeat", json!({"worker_id": "a", "draining": true}));
+    server.post_expecting_accepted("s", &[drain]);
+
+    let queued = task();
+    server.post_from_publisher_session(from_ref(&queued));
+    fill_log_with_reports(&server);
+
+    let mut worker = reconnect(&server, "a", &worker.last_event_id);
+    assert_eq!(worker.expect_out_of_order_event("task.submitted")["id"], queued["id"]);
+    expect_nothing_more(&server, &mut [&mut worker]);
+}
+
+#[test]
+fn busy_workers_that_read_late_get_their_own_large_reports_in_order() {
     let server = start_with_queue(&[("AEP_MAX_BODY", 1 << 16)]);
     let mut workers = ["a", "b"].map(|name| (name, open(&server, name)));
-    let large = |worker| new_event("task.output", json!({"worker_id": worker, "text": "x".repeat(60_000)}));
-    let reports: Vec<Value> = ["a", "b"].into_iter().cycle().take(300).map(large).collect();
+    server.post_from_publisher_session(&[task(), task()]);
+    workers.iter_mut().for_each(|(_, stream)| drop(stream.expect_event("task.submitted")));
+
+    let reports: Vec<Value> = ["a", "b"].into_iter().cycle().take(300).map(large_report).collect();
     reports.chunks(1).for_each(|one| server.post_expecting_accepted("s", one));
 
     for (name, stream) in &mut workers {

@@ -33,6 +33,7 @@ pub(in crate::sessions) enum MailForOwner {
 pub(in crate::sessions) enum MailForClients {
     Live { session: SessionRef, text: Arc<Vec<u8>>, is_paced: bool },
     ReportFollows { session: SessionRef },
+    OwnReport { conn: ConnId, text: Vec<u8> },
     Page { conn: ConnId, page: LogPage },
     Attached { conn: ConnId, attached: Result<AttachReply, PostRejection> },
     Heartbeat { session: SessionRef, interval: Duration },
@@ -71,6 +72,7 @@ impl SessionMail {
             Some(SessionNotice::ReportFollows { session }) => {
                 return Clients(MailForClients::ReportFollows { session });
             }
+            Some(SessionNotice::OwnReport { conn, text }) => return Clients(MailForClients::OwnReport { conn, text }),
             Some(notice) => return Owner(MailForOwner::Notice(notice)),
             None => {}
         }

@@ -27,13 +27,15 @@ pub(in crate::sessions) enum SessionNotice {
     Dismissed { conn: ConnId, session: SessionRef },
     /// Owner → core: the session's next `SessionMail::Live` is a report, which streams with `worker_events=own` skip.
     ReportFollows { session: SessionRef },
+    /// Owner → core: the copy of a report for its author's stream, which has `worker_events=own`.
+    OwnReport { conn: ConnId, text: Vec<u8> },
 }
 
 impl SessionNotice {
     pub(in crate::sessions) const fn lane(&self) -> SendLane {
         match self {
             Self::Options { .. } | Self::Dismissed { .. } => SendLane::IngestReserved,
-            Self::ReportFollows { .. } => SendLane::Fanout,
+            Self::ReportFollows { .. } | Self::OwnReport { .. } => SendLane::Fanout,
         }
     }
 
@@ -43,6 +45,7 @@ impl SessionNotice {
             Self::Options { options, .. } => {
                 options.worker.as_deref().map_or(0, str::len) + options.resumed.as_deref().map_or(0, size_of_val)
             }
+            Self::OwnReport { text, .. } => text.len(),
             Self::Dismissed { .. } | Self::ReportFollows { .. } => 0,
         };
         size_of::<Self>() + payload

@@ -174,7 +174,7 @@ impl SessionOwner {
                 self.record_relay_initiated_disconnect(from, conn, session)
             }
             // `SessionMail::decode` gives this notice to the core's clients.
-            MailForOwner::Notice(SessionNotice::ReportFollows { .. }) => {}
+            MailForOwner::Notice(SessionNotice::ReportFollows { .. } | SessionNotice::OwnReport { .. }) => {}
         }
 
         self.route_queued_relay_events(at, sent);

@@ -90,7 +90,7 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
     {
         let is_withdrawn = session.held.has_commit_failed(sequence);
         let delay = session.wait_clock.delay_since(session.viewers.live_delayed_from(), at.now);
-        let needs_window = !session.deliveries.is_empty() || session.is_report(sequence);
+        let has_pending = !session.deliveries.is_empty();
         // A paused stream reads the log, which may have evicted the events that waited for a turn.
         let needs_live_stream = has_waited && !is_withdrawn && (!mode.is_tracked() || sequence < session.log.first());
 
@@ -100,9 +100,9 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
                 if (is_paced || has_waited) && !is_withdrawn && !state.book.admit_live_output(of, bytes, at.now) {
                     break;
                 }
-                if needs_window && needs_live_stream {
+                if has_pending && needs_live_stream {
                     state.book.pause_streams_if_write_queue_full(of, bytes);
-                } else if needs_window {
+                } else if has_pending {
                     state.book.pause_streams_before_new_event(of, bytes, is_paced);
                 }
             }

@@ -201,14 +201,14 @@ fn append_to_log_and_send(
     let author = if has_notes && matched.is_empty() { report_author(event) } else { None };
     let is_shared =
         |one: &MatchedSubscription| deliveries.queues().options(one.by.number).is_some_and(|queue| queue.is_shared);
-    let is_personal = author.is_some() || (has_notes && is_queued && matched.iter().all(is_shared));
+    let is_shared_task = has_notes && is_queued && matched.iter().filter(|one| one.mode.is_tracked()).all(is_shared);
+    let is_personal = author.is_some() || is_shared_task;
 
-    // Only the window limits the copies that a report's author has yet to read.
-    let needs_window = mode.is_tracked() || !deliveries.is_empty() || author.is_some();
+    let has_pending = mode.is_tracked() || !deliveries.is_empty();
     if is_paced && !is_queued && !is_held {
         is_held = !state.book.admit_live_output(to, event.json().len(), at.now);
     }
-    if needs_window && !is_queued && !is_held {
+    if has_pending && !is_queued && !is_held {
         state.book.pause_streams_before_new_event(to, event.json().len(), is_paced);
     }
     if is_personal {

@@ -265,9 +265,7 @@ impl SessionTable {
     pub fn refresh_session_timer_and_accounting(&mut self, at: SessionRef) {
         if let Some(session) = self.sessions.get_mut(at) {
             session::drop_unneeded_expiry_notes(session);
-            if let Some(notes) = &mut session.personal_events {
-                notes.forget_before(session.log.first());
-            }
+            worker_reports::drop_unneeded_notes(session);
         }
         self.recount_dormant_subscriptions(at);
         let Some(session) = self.sessions.get_mut(at) else { return };

@@ -12,10 +12,11 @@ use std::hash::BuildHasher;
 
 use super::SessionTable;
 use super::attached_streams::StreamAddress;
+use super::session::OpenSession;
 use super::sse_message::write_event_with_attempt;
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
+use crate::sessions::mail::SessionRef;
 use crate::sessions::mail::notice::SessionNotice;
-use crate::sessions::mail::{SessionRef, StreamOrder};
 use crate::sessions::owner::control_events::worker_name;
 
 /// The notes about a session's personal events, in log order.
@@ -56,7 +57,7 @@ impl PersonalEvents {
     }
 
     /// Drops the notes about evicted events, except the newest, which describes the gap before the log's `first`.
-    pub(super) fn forget_before(&mut self, first: u64) {
+    fn forget_before(&mut self, first: u64) {
         while self.0.pop_front_if(|event| event.sequence + 1 < first).is_some() {}
         if self.0.len() < self.0.capacity() / 4 {
             self.0.shrink_to_fit();
@@ -66,6 +67,16 @@ impl PersonalEvents {
     pub(super) fn bytes(&self) -> usize {
         self.0.capacity() * size_of::<PersonalEvent>()
     }
+}
+
+pub(super) fn drop_unneeded_notes(session: &mut OpenSession) {
+    if session.personal_events.is_none() {
+        return;
+    }
+
+    // A held report can outlast its event in the log.
+    let first = session.log.first().min(session.first_unreadable_sequence());
+    session.personal_events.iter_mut().for_each(|notes| notes.forget_before(first));
 }
 
 impl SessionTable {
@@ -114,10 +125,10 @@ impl SessionTable {
         self.queue_live_event_with_attempt(to, report, true, stamp, None);
         self.move_queued_sse_text_to_mail(to);
 
-        if let Some(stream) = author {
+        if let Some((core, conn)) = author {
             let mut text = Vec::new();
             write_event_with_attempt(&mut text, report, stamp.place.map(|(_, cursor)| cursor), stamp, None, version);
-            self.queue_stream_instruction(to, stream, StreamOrder::Send(text));
+            self.outgoing.push_back((core, SessionNotice::OwnReport { conn, text }.into()));
         }
     }
 }
