@@ -5,7 +5,7 @@
 //! - Repeated values count toward the limit.
 //! - A pattern with an empty segment (`task.`, `a..b`) is malformed.
 //!
-//! Invariant: rules ascend strictly, so those of one member are adjacent, and the most selective member is first.
+//! Invariant: rules ascend strictly, so those of one member are adjacent.
 
 pub mod index;
 
@@ -38,7 +38,7 @@ pub struct Subject<'a> {
     pub task_id: Option<&'a str>,
 }
 
-/// The members of a filter, most selective first.
+/// The members of a filter. If the index must leave out lists, it keeps those of earlier members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum FilterMember {
     TaskId,
@@ -121,7 +121,7 @@ impl SessionFilter {
     /// Returns whether the event matches.
     #[must_use]
     pub fn matches(&self, subject: &Subject<'_>) -> bool {
-        self.members_by_selectivity().all(|(member, any)| {
+        self.members().all(|(member, any)| {
             member.value_in_event(subject).is_some_and(|value| match member {
                 FilterMember::Types => any.iter().any(|(_, pattern)| pattern::matches_type(pattern, value)),
                 _ => any.iter().any(|(_, wanted)| wanted.as_ref() == value),
@@ -129,8 +129,8 @@ impl SessionFilter {
         })
     }
 
-    /// Iterates over the filter's members with their values, most selective first.
-    fn members_by_selectivity(&self) -> impl Iterator<Item = (FilterMember, &[(FilterMember, Arc<str>)])> {
+    /// Iterates over the filter's members with their values, in the order of [`FilterMember`].
+    fn members(&self) -> impl Iterator<Item = (FilterMember, &[(FilterMember, Arc<str>)])> {
         let same = |one: &(FilterMember, _), other: &(FilterMember, _)| one.0 == other.0;
         self.rules.chunk_by(same).filter_map(|any| Some((any.first()?.0, any)))
     }

@@ -84,7 +84,7 @@ fn build_index(payloads: &[&str]) -> FilterIndex<usize> {
 }
 
 #[test]
-fn index_finds_candidates_by_each_filters_most_selective_member_only() {
+fn index_finds_only_filters_whose_members_all_match() {
     let index = build_index(&[
         r#"{"types":"*","task_id":"task_02"}"#,
         r#"{"types":"no","task_id":"task_01"}"#,
@@ -94,19 +94,111 @@ fn index_finds_candidates_by_each_filters_most_selective_member_only() {
         r#"{"types":["task.failed","memory.*"]}"#,
         r#"{"types":"*.failed"}"#,
         r#"{"topic":"news"}"#,
+        r#"{"types":"*.created","task_id":"task_01"}"#,
+        r#"{"types":"task.*","source":["agent:planner","agent:writer"]}"#,
     ]);
+    assert_eq!(find_candidates(&index, &EVENT), [4, 8, 9]);
+}
+
+fn find_candidates(index: &FilterIndex<usize>, event: &Subject<'_>) -> Vec<usize> {
     let mut found = Vec::new();
-    index.candidates(&EVENT, &mut found);
-    assert_eq!(found, [1, 3, 4, 6]);
+    index.candidates(event, &mut found);
+    found
+}
+
+/// An event that has the value `v7` for every member, and in both segments of its type.
+const SEVENTH: Subject<'_> = Subject {
+    kind: "v7.v7",
+    source: "v7",
+    target: Some("v7"),
+    topic: Some("v7"),
+    session_id: Some("v7"),
+    conversation_id: Some("v7"),
+    task_id: Some("v7"),
+};
+
+/// Returns a rule of every form, as a member and its value. Only the rules for the number 7 match [`SEVENTH`].
+fn rules_for(number: usize) -> Vec<(&'static str, Json)> {
+    let value = format!("v{number}");
+    let exact = ["source", "target", "topic", "session_id", "conversation_id", "task_id"];
+    let types = [format!("{value}.{value}"), format!("{value}.*"), format!("*.{value}")];
+
+    let alone = exact.map(|name| (name, value.clone())).into_iter().chain(types.map(|kind| ("types", kind)));
+    alone.flat_map(|(name, value)| [(name, json!(value)), (name, json!([value, "all", "others"]))]).collect()
+}
+
+/// Checks that [`SEVENTH`] has exactly the matching filters as candidates, however they arrive and leave.
+fn assert_only_matches_are_candidates(payloads: &[Json]) {
+    let filters: Vec<_> = payloads.iter().map(|payload| parse_filter(&payload.to_string()).unwrap()).collect();
+    let matching: Vec<_> = (0..filters.len()).filter(|key| filters[*key].matches(&SEVENTH)).collect();
+    assert!(!matching.is_empty(), "{}", payloads[0]);
+
+    let forward: Vec<_> = filters.iter().enumerate().collect();
+    let backward = forward.iter().copied().rev().collect();
+    for order in [forward, backward] {
+        let mut index = FilterIndex::default();
+        for &(key, filter) in &order {
+            index.insert(filter, key);
+        }
+        assert_eq!(find_candidates(&index, &SEVENTH), matching, "{}", payloads[0]);
+
+        for &(key, filter) in &order {
+            index.remove(filter, key);
+            index.insert(filter, key);
+        }
+        assert_eq!(find_candidates(&index, &SEVENTH), matching, "{}", payloads[0]);
+    }
+}
+
+#[test]
+fn any_member_narrows_filters_that_share_any_other() {
+    for (shared, value) in rules_for(7) {
+        for (form, (own, _)) in rules_for(0).into_iter().enumerate().filter(|(_, (own, _))| *own != shared) {
+            let payload = |number| {
+                // Not every pair of members is a valid filter by itself.
+                let mut payload = json!({ "types": "*" });
+                payload[shared] = value.clone();
+                payload[own] = rules_for(number).swap_remove(form).1;
+                payload
+            };
+            assert_only_matches_are_candidates(&(0..10).map(payload).collect::<Vec<_>>());
+        }
+    }
+}
+
+#[test]
+fn members_narrow_together_when_each_value_is_shared() {
+    let payload = |number| json!({ "topic": format!("v{}", number / 20), "target": format!("v{}", number % 20) });
+    assert_only_matches_are_candidates(&(0..400).map(payload).collect::<Vec<_>>());
+}
+
+#[test]
+fn list_with_too_many_combinations_is_not_indexed_but_later_members_are() {
+    let values = |count| (0..count).map(|number| format!("v{number}")).collect::<Vec<_>>();
+    let payload = |count| json!({ "topic": values(count), "target": values(count), "source": "v7" }).to_string();
+    let index = build_index(&[&payload(8), &payload(9)]);
+
+    assert_eq!(find_candidates(&index, &SEVENTH), [0, 1]);
+    assert_eq!(find_candidates(&index, &Subject { target: Some("no"), ..SEVENTH }), [1]);
+    assert!(find_candidates(&index, &Subject { topic: Some("no"), ..SEVENTH }).is_empty());
+    assert!(find_candidates(&index, &Subject { source: "no", ..SEVENTH }).is_empty());
+}
+
+#[test]
+fn pattern_with_more_segments_than_are_indexed_is_found() {
+    let head = "a.".repeat(40);
+    let index = build_index(&[&json!({ "types": format!("{head}*.b") }).to_string()]);
+    assert_eq!(find_candidates(&index, &Subject { kind: &format!("{head}c.b"), ..EVENT }), [0]);
 }
 
 #[test]
 fn removing_a_subscription_keeps_the_others() {
     let mut index = build_index(&[r#"{"types":["task.*","task.created"]}"#, r#"{"types":"task.*"}"#]);
-    index.remove(&parse_filter(r#"{"types":["task.created","task.*"]}"#).unwrap(), 0);
-    let mut found = Vec::new();
-    index.candidates(&EVENT, &mut found);
-    assert_eq!(found, [1]);
+    // A subscription that ends and is then rolled back is removed twice.
+    for _ in 0..2 {
+        index.remove(&parse_filter(r#"{"types":["task.created","task.*"]}"#).unwrap(), 0);
+        assert_eq!(find_candidates(&index, &EVENT), [1]);
+    }
     index.remove(&parse_filter(r#"{"types":"task.*"}"#).unwrap(), 1);
     assert!(index.is_empty());
 }
@@ -114,7 +206,9 @@ fn removing_a_subscription_keeps_the_others() {
 /// Generates filters from few values, so that they often match and overlap.
 fn filter_payload_strategy() -> impl Strategy<Value = Json> {
     let patterns = prop::collection::vec("([ab*]\\.){0,3}[ab*]", 1..4);
-    let values = || prop::option::weighted(0.3, prop::collection::vec("[ab]", 1..3));
+    // Several long lists have more combinations than the index stores.
+    let list = || prop_oneof![prop::collection::vec("[ab]", 1..3), prop::collection::vec("[a-h]", 6..12)];
+    let values = || prop::option::weighted(0.3, list());
     (prop::option::weighted(0.8, patterns), prop::array::uniform6(values())).prop_map(|(types, values)| {
         let [source, target, topic, session_id, conversation_id, task_id] = values;
         json!({
@@ -128,7 +222,8 @@ proptest! {
     #[test]
     fn index_agrees_with_a_linear_search(
         payloads in prop::collection::vec(filter_payload_strategy(), 0..30),
-        gone in prop::collection::vec(any::<bool>(), 30),
+        mut gone in prop::collection::vec(any::<bool>(), 30),
+        returning in prop::collection::vec(0..30_usize, 0..10),
         kind in "([ab]\\.){0,3}[ab]",
         source in "[ab]",
         values in prop::array::uniform5(prop::option::weighted(0.8, "[ab]")),
@@ -144,9 +239,13 @@ proptest! {
         for (key, filter) in filters.iter().enumerate().filter(|(key, _)| gone[*key]) {
             index.remove(filter, key);
         }
+        for key in returning.into_iter().filter(|key| *key < filters.len()) {
+            if std::mem::take(&mut gone[key]) {
+                index.insert(&filters[key], key);
+            }
+        }
 
-        let mut found = Vec::new();
-        index.candidates(&event, &mut found);
+        let mut found = find_candidates(&index, &event);
         prop_assert!(found.is_sorted_by(|one, next| one < next), "{found:?}");
 
         found.retain(|key| filters[*key].matches(&event));
