@@ -3,12 +3,14 @@
 //! Invariant: this core is in `SessionsShared::subscribing` while it has a subscription, from before the first one is
 //! confirmed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::engine::service::CoreId;
 
 use super::session_table::SessionTable;
 use super::session_table::admin_indexes::TenantIndex;
+use super::session_table::session::OpenSession;
 pub use crate::sessions::compat::owner_matching::*;
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::{EventMember, SessionEvent};
@@ -51,7 +53,8 @@ pub struct MatchedSubscription {
 pub struct Subscribers {
     core: CoreId,
     shared: Arc<SessionsShared>,
-    index: FilterIndex<SubscriptionRef>,
+    /// The subscriptions of each tenant that has any.
+    by_tenant: BTreeMap<Option<Arc<str>>, FilterIndex<SubscriptionRef>>,
     /// The same subscriptions by id, including the ids of their superseded requests. Ids sort by age.
     by_id: TenantIndex<Arc<str>, SubscriptionRef>,
     /// A reused buffer for index lookups.
@@ -62,7 +65,7 @@ impl Subscribers {
     /// Creates an empty index.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<SessionsShared>) -> Self {
-        Self { core, shared, index: FilterIndex::default(), by_id: TenantIndex::default(), candidates: Vec::new() }
+        Self { core, shared, by_tenant: BTreeMap::new(), by_id: TenantIndex::default(), candidates: Vec::new() }
     }
 
     /// Adds a subscription, which from now on matches events posted on any core.
@@ -70,7 +73,7 @@ impl Subscribers {
         let Some(session) = table.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
         self.update_id_index(table, of, true);
-        self.index.insert(&subscription.filter, of);
+        self.by_tenant.entry(session.tenant.clone()).or_default().insert(&subscription.filter, of);
         self.shared.subscribing.set(self.core, true);
     }
 
@@ -79,17 +82,24 @@ impl Subscribers {
         let Some(session) = table.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
         self.update_id_index(table, of, false);
-        self.index.remove(&subscription.filter, of);
-        if self.index.is_empty() {
+
+        let Some(index) = self.by_tenant.get_mut(&session.tenant) else { return };
+        index.remove(&subscription.filter, of);
+        if index.is_empty() {
+            self.by_tenant.remove(&session.tenant);
+        }
+        if self.by_tenant.is_empty() {
             self.shared.subscribing.set(self.core, false);
         }
     }
 
     /// Replaces a subscription's filter. Other cores keep sending their events to this one meanwhile.
-    pub(crate) fn replace_filter(&mut self, of: SubscriptionRef, current: &mut SessionFilter, new: SessionFilter) {
-        self.index.remove(current, of);
-        self.index.insert(&new, of);
-        *current = new;
+    pub(crate) fn replace_filter(&mut self, of: SubscriptionRef, session: &mut OpenSession, new: SessionFilter) {
+        let Some(subscription) = session.subscriptions.get_mut(&of.number) else { return };
+        let index = self.by_tenant.entry(session.tenant.clone()).or_default();
+        index.remove(&subscription.filter, of);
+        index.insert(&new, of);
+        subscription.filter = new;
     }
 
     /// Adds all ids of a subscription to the index, or removes them.
@@ -113,12 +123,10 @@ impl Subscribers {
         event: &SessionEvent,
         origin: &Origin,
     ) -> Vec<MatchedSubscription> {
-        if self.index.is_empty() {
-            return Vec::new();
-        }
-        let subject = subject(event);
         self.candidates.clear();
-        self.index.candidates(&subject, &mut self.candidates);
+        let Some(index) = self.by_tenant.get(&origin.tenant) else { return Vec::new() };
+        let subject = subject(event);
+        index.candidates(&subject, &mut self.candidates);
         let is_trackable = event.is_trackable();
         let matches = |&by: &SubscriptionRef| {
             let session = table.get(by.session).filter(|session| session.tenant == origin.tenant)?;
@@ -132,7 +140,7 @@ impl Subscribers {
 
     #[cfg(test)]
     pub(super) fn assert_empty(&self) {
-        assert!(self.index.is_empty(), "{self:?}");
+        assert!(self.by_tenant.is_empty(), "{self:?}");
     }
 }
 
@@ -147,5 +155,118 @@ pub fn subject(event: &SessionEvent) -> Subject<'_> {
         session_id: event.member(EventMember::SessionId),
         conversation_id: event.member(EventMember::ConversationId),
         task_id: event.member(EventMember::TaskId),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use serde_json::{Value as Json, json};
+
+    use super::*;
+    use crate::base::time::Now;
+    use crate::limits::Limits;
+    use crate::ops::metrics::Metrics;
+    use crate::protocol::moment::Moment;
+    use crate::sessions::event::{EventReader, TypeRule};
+    use crate::sessions::mail::SessionName;
+    use crate::sessions::owner::session_table::session::SessionSubscription;
+    use crate::wire::json::scan;
+
+    struct Core {
+        table: SessionTable,
+        subscribers: Subscribers,
+    }
+
+    fn parse_filter(filter: &Json) -> SessionFilter {
+        SessionFilter::read(scan(filter.to_string().as_bytes()).unwrap().root).unwrap()
+    }
+
+    impl Core {
+        fn new() -> Self {
+            let shared = Arc::new(SessionsShared::new(Limits::default(), TypeRule::Standard, 1, Metrics::new(1)));
+            let table = SessionTable::new(CoreId(0), Arc::clone(&shared));
+            Self { table, subscribers: Subscribers::new(CoreId(0), shared) }
+        }
+
+        /// Opens a session with one subscription.
+        fn subscribe(&mut self, name: &str, tenant: Option<&str>, filter: &Json) -> SubscriptionRef {
+            let at = Moment { now: Now(0), time: SystemTime::UNIX_EPOCH };
+            let wanted = SessionName { name: name.into(), tenant: tenant.map(Arc::from) };
+            let mut session = OpenSession::new(wanted, Duration::from_secs(30), 1, at);
+            let subscription = SessionSubscription {
+                id: name.into(),
+                source: "agent:worker".into(),
+                filter: parse_filter(filter),
+                posted: filter.to_string().into(),
+                mode: DeliveryMode::BestEffort,
+                created_at_ms: 0,
+                last_sequence: 0,
+                is_over: false,
+            };
+            session.subscriptions.insert(1, subscription);
+
+            let of = SubscriptionRef { session: self.table.insert(session), number: 1 };
+            self.subscribers.insert(&self.table, of);
+            of
+        }
+
+        /// Returns the subscriptions that get a job for `target`, and the number of filters that were examined.
+        fn match_job(&mut self, tenant: Option<&str>, target: &str) -> (Vec<SubscriptionRef>, usize) {
+            let line = json!({
+                "aep_version": "0.1", "id": "e1", "type": "task.submitted", "source": "agent:planner",
+                "created_at": "2026-07-09T10:00:00Z", "payload": {}, "topic": "jobs", "target": target,
+            });
+            let event = EventReader::new(TypeRule::Standard).read(line.to_string().as_bytes()).unwrap();
+            let origin = Origin { session: None, tenant: tenant.map(Arc::from), is_logged: true };
+
+            let matched = self.subscribers.matching(&self.table, &event, &origin);
+            (matched.iter().map(|one| one.by).collect(), self.subscribers.candidates.len())
+        }
+    }
+
+    #[test]
+    fn an_event_examines_no_filter_of_another_tenant() {
+        let mut core = Core::new();
+        let filter = json!({ "topic": "jobs" });
+        let without_tenant = core.subscribe("plain", None, &filter);
+        let names = (0..500).map(|number| format!("t{number}"));
+        let all: Vec<_> = names.map(|name| core.subscribe(&name, Some(&name), &filter)).collect();
+
+        assert_eq!(core.match_job(Some("t7"), "a"), (vec![all[7]], 1));
+        assert_eq!(core.match_job(None, "a"), (vec![without_tenant], 1));
+        assert_eq!(core.match_job(Some("unknown"), "a"), (vec![], 0));
+    }
+
+    #[test]
+    fn an_event_examines_no_filter_of_another_agent_on_its_topic() {
+        let mut core = Core::new();
+        let names = (0..500).map(|number| format!("a{number}"));
+        let all: Vec<_> =
+            names.map(|name| core.subscribe(&name, None, &json!({ "topic": "jobs", "target": name }))).collect();
+
+        assert_eq!(core.match_job(None, "a7"), (vec![all[7]], 1));
+        assert_eq!(core.match_job(None, "unknown"), (vec![], 0));
+    }
+
+    #[test]
+    fn replacing_or_removing_a_filter_affects_only_its_tenant() {
+        let mut core = Core::new();
+        let [one, other] = ["one", "other"].map(|name| core.subscribe(name, Some(name), &json!({ "target": "a" })));
+
+        let session = core.table.get_mut(one.session).unwrap();
+        core.subscribers.replace_filter(one, session, parse_filter(&json!({ "target": "b" })));
+        assert_eq!(core.match_job(Some("one"), "a"), (vec![], 0));
+        assert_eq!(core.match_job(Some("one"), "b"), (vec![one], 1));
+
+        core.subscribers.remove(&core.table, one);
+        assert_eq!(core.match_job(Some("one"), "b"), (vec![], 0));
+        assert_eq!(core.match_job(Some("other"), "a"), (vec![other], 1));
+        assert!(!core.subscribers.shared.subscribing.get().is_empty());
+
+        core.subscribers.remove(&core.table, other);
+        core.subscribers.assert_empty();
+        assert!(core.subscribers.shared.subscribing.get().is_empty());
     }
 }

@@ -61,11 +61,7 @@ pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc
         let end = session.log.next();
         if !wanted.is_unchanged {
             let subscription = SubscriptionRef { session: of, number };
-            state.subscribers.replace_filter(
-                subscription,
-                &mut session.subscriptions.get_mut(&number)?.filter,
-                wanted.filter,
-            );
+            state.subscribers.replace_filter(subscription, session, wanted.filter);
             updates::update_options(state, at, subscription, event);
         }
         state.ledger.add_entry_awaiting_commit(LedgerEntry::Resubscribed(of, number, Arc::clone(event)));
