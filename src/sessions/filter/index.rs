@@ -57,6 +57,11 @@ impl<K: Copy + Ord> FilterIndex<K> {
         self.tables.is_empty()
     }
 
+    /// Returns the most lookups that one event needs.
+    pub(crate) fn lookup_count(&self) -> usize {
+        self.tables.len()
+    }
+
     /// Adds a subscription.
     pub fn insert(&mut self, filter: &SessionFilter, key: K) {
         self.insert_or_remove_filter(filter, key, RefCountChange::Insert);

@@ -59,13 +59,22 @@ pub struct Subscribers {
     by_id: TenantIndex<Arc<str>, SubscriptionRef>,
     /// A reused buffer for index lookups.
     candidates: Vec<SubscriptionRef>,
+    /// The index lookups and candidates of the last event.
+    steps: usize,
 }
 
 impl Subscribers {
     /// Creates an empty index.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<SessionsShared>) -> Self {
-        Self { core, shared, by_tenant: BTreeMap::new(), by_id: TenantIndex::default(), candidates: Vec::new() }
+        Self {
+            core,
+            shared,
+            by_tenant: BTreeMap::new(),
+            by_id: TenantIndex::default(),
+            candidates: Vec::new(),
+            steps: 0,
+        }
     }
 
     /// Adds a subscription, which from now on matches events posted on any core.
@@ -124,9 +133,12 @@ impl Subscribers {
         origin: &Origin,
     ) -> Vec<MatchedSubscription> {
         self.candidates.clear();
+        self.steps = 0;
         let Some(index) = self.by_tenant.get(&origin.tenant) else { return Vec::new() };
         let subject = subject(event);
         index.candidates(&subject, &mut self.candidates);
+        self.steps = index.lookup_count() + self.candidates.len();
+
         let is_trackable = event.is_trackable();
         let matches = |&by: &SubscriptionRef| {
             let session = table.get(by.session).filter(|session| session.tenant == origin.tenant)?;
@@ -136,6 +148,11 @@ impl Subscribers {
             (is_for_it && subscription.filter.matches(&subject)).then_some(MatchedSubscription { by, mode })
         };
         self.candidates.iter().filter_map(matches).collect()
+    }
+
+    /// Returns the number of index lookups and candidates in the last call of [`Self::matching`].
+    pub(super) const fn last_step_count(&self) -> usize {
+        self.steps
     }
 
     #[cfg(test)]
@@ -172,11 +189,12 @@ mod tests {
     use crate::sessions::event::{EventReader, TypeRule};
     use crate::sessions::mail::SessionName;
     use crate::sessions::owner::session_table::session::SessionSubscription;
+    use crate::sessions::owner::state::{OwnerState, match_subscriptions};
+    use crate::store::SteppedStore;
     use crate::wire::json::scan;
 
     struct Core {
-        table: SessionTable,
-        subscribers: Subscribers,
+        state: OwnerState,
     }
 
     fn parse_filter(filter: &Json) -> SessionFilter {
@@ -186,8 +204,7 @@ mod tests {
     impl Core {
         fn new() -> Self {
             let shared = Arc::new(SessionsShared::new(Limits::default(), TypeRule::Standard, 1, Metrics::new(1)));
-            let table = SessionTable::new(CoreId(0), Arc::clone(&shared));
-            Self { table, subscribers: Subscribers::new(CoreId(0), shared) }
+            Self { state: OwnerState::new(CoreId(0), shared, SteppedStore::new().store_handle()) }
         }
 
         /// Opens a session with one subscription.
@@ -207,8 +224,8 @@ mod tests {
             };
             session.subscriptions.insert(1, subscription);
 
-            let of = SubscriptionRef { session: self.table.insert(session), number: 1 };
-            self.subscribers.insert(&self.table, of);
+            let of = SubscriptionRef { session: self.state.book.insert(session), number: 1 };
+            self.state.subscribers.insert(&self.state.book, of);
             of
         }
 
@@ -221,8 +238,8 @@ mod tests {
             let event = EventReader::new(TypeRule::Standard).read(line.to_string().as_bytes()).unwrap();
             let origin = Origin { session: None, tenant: tenant.map(Arc::from), is_logged: true };
 
-            let matched = self.subscribers.matching(&self.table, &event, &origin);
-            (matched.iter().map(|one| one.by).collect(), self.subscribers.candidates.len())
+            let matched = match_subscriptions(&mut self.state, &event, &origin);
+            (matched.iter().map(|one| one.by).collect(), self.state.subscribers.candidates.len())
         }
     }
 
@@ -251,22 +268,37 @@ mod tests {
     }
 
     #[test]
+    fn only_filters_that_are_examined_in_vain_are_charged_to_the_iteration() {
+        let mut core = Core::new();
+        // The index leaves out the targets, because there are too many combinations.
+        let values = ["jobs", "a", "b", "c", "d", "e", "f", "g", "h"];
+        for number in 0..80 {
+            core.subscribe(&format!("s{number}"), None, &json!({ "topic": values, "target": values }));
+        }
+
+        assert_eq!(core.match_job(None, "a").0.len(), 80);
+        assert_eq!(core.state.spent, 0);
+        assert_eq!(core.match_job(None, "unknown"), (vec![], 80));
+        assert_eq!(core.state.spent, 10);
+    }
+
+    #[test]
     fn replacing_or_removing_a_filter_affects_only_its_tenant() {
         let mut core = Core::new();
         let [one, other] = ["one", "other"].map(|name| core.subscribe(name, Some(name), &json!({ "target": "a" })));
 
-        let session = core.table.get_mut(one.session).unwrap();
-        core.subscribers.replace_filter(one, session, parse_filter(&json!({ "target": "b" })));
+        let session = core.state.book.get_mut(one.session).unwrap();
+        core.state.subscribers.replace_filter(one, session, parse_filter(&json!({ "target": "b" })));
         assert_eq!(core.match_job(Some("one"), "a"), (vec![], 0));
         assert_eq!(core.match_job(Some("one"), "b"), (vec![one], 1));
 
-        core.subscribers.remove(&core.table, one);
+        core.state.subscribers.remove(&core.state.book, one);
         assert_eq!(core.match_job(Some("one"), "b"), (vec![], 0));
         assert_eq!(core.match_job(Some("other"), "a"), (vec![other], 1));
-        assert!(!core.subscribers.shared.subscribing.get().is_empty());
+        assert!(!core.state.subscribers.shared.subscribing.get().is_empty());
 
-        core.subscribers.remove(&core.table, other);
-        core.subscribers.assert_empty();
-        assert!(core.subscribers.shared.subscribing.get().is_empty());
+        core.state.subscribers.remove(&core.state.book, other);
+        core.state.subscribers.assert_empty();
+        assert!(core.state.subscribers.shared.subscribing.get().is_empty());
     }
 }

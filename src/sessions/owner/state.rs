@@ -7,11 +7,15 @@ use crate::ops::metrics::CoreMetrics;
 use crate::store::StoreHandle;
 
 use super::ledger::Ledger;
-use super::matching::Subscribers;
+use super::matching::{MatchedSubscription, Origin, Subscribers};
 use super::session_table::SessionTable;
 pub use crate::sessions::compat::owner_state::*;
+use crate::sessions::event::SessionEvent;
 use crate::sessions::relay_events::Announcer;
 use crate::sessions::shared::SessionsShared;
+
+/// This many index lookups or filter checks cost as much as one delivery.
+const MATCHING_STEPS_PER_DELIVERY: usize = 8;
 
 /// The owner's state: sessions, subscription index, uncommitted changes and the relay's own queued events.
 #[derive(Debug)]
@@ -54,4 +58,15 @@ impl OwnerState {
     pub(super) fn count_skipped_expired_event(&self) {
         self.shared.metrics.core_feature_metrics(self.core.0.into()).session_expired_skipped.increment();
     }
+}
+
+/// Returns the subscriptions that match an event, sorted by session. Adds the work that found no match to `spent`.
+pub(super) fn match_subscriptions(
+    state: &mut OwnerState,
+    event: &SessionEvent,
+    origin: &Origin,
+) -> Vec<MatchedSubscription> {
+    let matched = state.subscribers.matching(&state.book, event, origin);
+    state.spent += (state.subscribers.last_step_count() - matched.len()) / MATCHING_STEPS_PER_DELIVERY;
+    matched
 }

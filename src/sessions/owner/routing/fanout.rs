@@ -18,7 +18,7 @@ use crate::sessions::owner::matching::{MatchedSubscription, Origin, subject};
 use crate::sessions::owner::session_table::batch_append::{self, PreparedEvent};
 use crate::sessions::owner::session_table::session_log::LogEntryMetadata;
 use crate::sessions::owner::session_table::worker_reports::report_author;
-use crate::sessions::owner::state::OwnerState;
+use crate::sessions::owner::state::{OwnerState, match_subscriptions};
 use crate::store::Edit;
 
 /// Bytes delivered per event-loop iteration: few enough to be in the CPU cache when they are sent.
@@ -49,8 +49,10 @@ impl BatchFanout {
         events: &VecDeque<(u32, Arc<SessionEvent>)>,
         origin: &Origin,
     ) -> Option<Self> {
-        let is_stored = |of| state.book.get(of).is_none_or(|one| one.has_ended() || one.replayable_since.is_some());
-        if events.len() < 2 || origin.session.is_some_and(is_stored) {
+        let is_stored = |state: &OwnerState, of| {
+            state.book.get(of).is_none_or(|one| one.has_ended() || one.replayable_since.is_some())
+        };
+        if events.len() < 2 || origin.session.is_some_and(|of| is_stored(state, of)) {
             return None;
         }
 
@@ -68,9 +70,9 @@ impl BatchFanout {
             if let Some((_, _, bits)) = groups.iter_mut().find(|(other, ..)| *other == subject) {
                 *bits |= 1 << count;
             } else if matches < MATCHES_MAX {
-                let matched = state.subscribers.matching(&state.book, event, origin);
+                let matched = match_subscriptions(state, event, origin);
                 matches += matched.len();
-                if matches < 2 || matched.iter().any(|one| one.mode.is_tracked() || is_stored(one.by.session)) {
+                if matches < 2 || matched.iter().any(|one| one.mode.is_tracked() || is_stored(state, one.by.session)) {
                     break;
                 }
                 groups.push((subject, matched, 1 << count));

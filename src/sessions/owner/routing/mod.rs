@@ -28,7 +28,7 @@ use super::matching::{MatchedSubscription, Origin, SubscriptionRef, subject};
 use super::session_table::held_events::LoggedDelivery;
 use super::session_table::output_turns::needs_pacing;
 use super::session_table::worker_reports::report_author;
-use super::state::OwnerState;
+use super::state::{OwnerState, match_subscriptions};
 use crate::protocol::moment::{Moment, unix_millis};
 pub use crate::sessions::compat::owner_routing::*;
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
@@ -69,7 +69,7 @@ impl<'a> SharedEvent<'a> {
 /// # Errors
 /// The event must be stored and cannot be. No session has received it.
 pub fn deliver(state: &mut OwnerState, at: Moment, event: &SessionEvent, origin: &Origin) -> Result<(), NotStored> {
-    let mut matched = state.subscribers.matching(&state.book, event, origin);
+    let mut matched = match_subscriptions(state, event, origin);
     let own = match origin.session {
         Some(own) if origin.is_logged => state.book.get(own),
         _ => None,
@@ -105,12 +105,7 @@ pub fn redrive(
 
     let matched: Vec<MatchedSubscription> = if is_afresh {
         let origin = Origin { session: None, tenant: letter.tenant.as_deref().map(Arc::from), is_logged: true };
-        state
-            .subscribers
-            .matching(&state.book, event, &origin)
-            .into_iter()
-            .filter(|matched| matched.mode.is_tracked())
-            .collect()
+        match_subscriptions(state, event, &origin).into_iter().filter(|matched| matched.mode.is_tracked()).collect()
     } else {
         find_redrive_subscription(state, letter, event).into_iter().collect()
     };
@@ -402,7 +397,7 @@ pub fn route_relay_events(state: &mut OwnerState, at: Moment, sent: &mut Outboun
     while let Some(QueuedRelayEvent { session, event, is_logged }) = state.announcer.dequeue() {
         let Some(tenant) = state.book.get(session).map(|session| session.tenant.clone()) else { continue };
         let origin = Origin { session: Some(session), tenant, is_logged };
-        let matched = state.subscribers.matching(&state.book, &event, &origin);
+        let matched = match_subscriptions(state, &event, &origin);
         append_to_logs(state, at, &event, &origin, &matched);
         asked += route(state, sent, PostRef { core: state.core, post: None }, &origin.tenant, &[(0, event)]);
     }
