@@ -25,6 +25,9 @@ use crate::wire::json::ObjectWriter;
 
 const SESSION: &str = "aep-relay-check";
 const FILTER: &str = r#"{"session":"aep-relay-check"}"#;
+/// The grants of a scoped token that the steps need, as in a configuration file.
+const NEEDED_GRANTS: &str =
+    r#"publish = [{ session = "aep-relay-check" }] and read = [{ filter = { session = "aep-relay-check" } }]"#;
 const VERDICTS: [&str; 4] = ["OK", "WARNING", "CRITICAL", "UNKNOWN"];
 
 /// Runs the check. `thresholds` holds the step durations above which the verdict is WARNING and CRITICAL.
@@ -114,7 +117,7 @@ impl CheckRun {
     ) -> Result<T, LinkError> {
         let begun = Instant::now();
         let done = work();
-        let error = done.as_ref().err().map(|error| escape_unprintable(&error.to_string()).into_owned());
+        let error = done.as_ref().err().map(|error| escape_unprintable(&describe_step_error(error)).into_owned());
         self.steps.push(CheckStep { name, took: begun.elapsed(), error });
         done
     }
@@ -163,6 +166,16 @@ impl CheckRun {
     }
 }
 
+/// Describes a step's error. If the token lacks a grant, the description names all that the check needs.
+fn describe_step_error(error: &LinkError) -> String {
+    match error {
+        LinkError::Refused(refusal) if refusal.status == 403 && refusal.code == "unauthorized" => {
+            format!("{error}; check needs the grants {NEEDED_GRANTS}")
+        }
+        _ => error.to_string(),
+    }
+}
+
 fn to_millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
@@ -208,5 +221,10 @@ fn wait_for_event(feed: &mut Feed, id: &str) -> Result<(), LinkError> {
             return Err(failed_check_error("the relay ended the stream"));
         }
     }
-    Err(failed_check_error("the test event did not arrive; check whether a proxy buffers the stream"))
+
+    // A relay opens the stream for any `read` grant, and leaves out the events that the grant does not match.
+    Err(LinkError::Failed(format!(
+        "the test event did not arrive; check whether a proxy buffers the stream, and that a scoped token has the \
+         grants {NEEDED_GRANTS}"
+    )))
 }
