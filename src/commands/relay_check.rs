@@ -96,7 +96,13 @@ impl CheckRun {
 
         let second = self.run_timed_step("seen_by_stream", || {
             let second = publish_test_event(link, seq + 1)?;
-            wait_for_event(&mut stream, &second).map(|()| second)
+            match wait_for_event(&mut stream, &second) {
+                // A relay opens the stream for any `read` grant, and omits the events that the grant does not match.
+                Err(error) if link.has_token() => {
+                    Err(LinkError::Failed(format!("{error}; a scoped token needs the grants {NEEDED_GRANTS}")))
+                }
+                arrival => arrival.map(|()| second),
+            }
         })?;
         self.run_timed_step("seen_by_websocket", || wait_for_event(&mut socket, &second))?;
 
@@ -221,10 +227,5 @@ fn wait_for_event(feed: &mut Feed, id: &str) -> Result<(), LinkError> {
             return Err(failed_check_error("the relay ended the stream"));
         }
     }
-
-    // A relay opens the stream for any `read` grant, and leaves out the events that the grant does not match.
-    Err(LinkError::Failed(format!(
-        "the test event did not arrive; check whether a proxy buffers the stream, and that a scoped token has the \
-         grants {NEEDED_GRANTS}"
-    )))
+    Err(failed_check_error("the test event did not arrive; check whether a proxy buffers the stream"))
 }

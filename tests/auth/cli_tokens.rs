@@ -58,3 +58,34 @@ fn pub_assigns_sequence_numbers_with_the_documented_publish_only_token() {
     }
     assert_eq!(publish("--session=other").unwrap().status.code(), Some(1));
 }
+
+/// Runs `check` with a named token that has these grants. Returns the exit status and the first line.
+fn run_check_with_grants(grants: &str) -> (Option<i32>, String) {
+    let server = AuthRelay::start(&named_token_config("one", grants));
+    let output = client_command(&server, "one", &["check"]).output().unwrap();
+
+    (output.status.code(), String::from_utf8(output.stdout).unwrap().lines().next().unwrap().to_owned())
+}
+
+#[test]
+fn check_names_the_documented_grants_that_let_it_pass() {
+    let publish = r#"publish = [{ session = "aep-relay-check" }]"#;
+    let read = r#"read = [{ filter = { session = "aep-relay-check" } }]"#;
+    let team_read = "read = [{ filter = { session = 'pay-*' } }]";
+
+    for (grants, status, step) in [
+        (format!("publish = [{{ session = 'pay-*' }}]\n{team_read}"), 3, "publish"),
+        (read.to_owned(), 3, "publish"),
+        (publish.to_owned(), 3, "stream"),
+        (format!("{publish}\n{team_read}"), 2, "seen_by_stream"),
+    ] {
+        let (code, line) = run_check_with_grants(&grants);
+        assert_eq!(code, Some(status), "{line}");
+        assert!(line.contains(&format!("step {step} failed")), "{line}");
+        assert!(line.contains(&format!("needs the grants {publish} and {read}")), "{line}");
+    }
+
+    let needed = format!("{publish}\n{read}");
+    assert_eq!(run_check_with_grants(&needed).0, Some(0));
+    assert!(include_str!("../../docs/reference/commands.md").contains(&needed));
+}
