@@ -7,18 +7,21 @@ use crate::engine::service::{ClientReport, ConnId, ConnName};
 use crate::ops::auth::AUDIT_TARGET;
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
-use crate::relay::filter::grants::{ActivityGrants, publish_refusal_detail};
+use crate::relay::filter::grant_refusal::{command_refusal_detail, publish_refusal_detail};
+use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::shared::Shared;
 
 pub(super) const WATCH_ONLY: &str = "this relay is watch-only; set AEP_TOKEN on the relay to enable commands";
-pub(super) const NOT_GRANTED: &str = "the token does not have permission to send this command";
 
 /// Returns a connection's client. It is called only for a line of the log.
 pub(super) type ClientLookup<'a> = &'a dyn Fn(ConnId) -> ClientReport;
 
-/// Returns whether the sender's grants allow a command.
-pub(super) fn is_command_granted(event: &Event<'_>, principal: Option<&Principal>) -> bool {
-    principal.is_none_or(|principal| ActivityGrants::for_principal(principal).command.allows_event(event))
+/// Checks that the sender's grants allow a command. The error is the refusal's detail.
+pub(super) fn check_command_grant(event: &Event<'_>, principal: Option<&Principal>) -> Result<(), String> {
+    match principal.map(ActivityGrants::for_principal) {
+        Some(grants) if !grants.command.allows_event(event) => Err(command_refusal_detail(grants, event)),
+        _ => Ok(()),
+    }
 }
 
 /// Checks that a principal may publish an event, and logs a refused dismissal. The error is the refusal's detail.
@@ -31,15 +34,16 @@ pub(super) fn check_publish_grant(
     client_of: ClientLookup<'_>,
     event: &Event<'_>,
     principal: &Principal,
-) -> Result<(), &'static str> {
-    if ActivityGrants::for_principal(principal).may_publish(event) {
+) -> Result<(), String> {
+    let grants = ActivityGrants::for_principal(principal);
+    if grants.may_publish(event) {
         return Ok(());
     }
 
     if event.is_dismissal() {
         log_command(shared, conn, client_of, event, Some(principal), false);
     }
-    Err(publish_refusal_detail(event))
+    Err(publish_refusal_detail(grants, event))
 }
 
 /// Logs who sent a command or a dismissal. Allowed ones have their own log rate limit, which other lines cannot use up.

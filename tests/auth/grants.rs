@@ -183,3 +183,49 @@ fn the_admin_listener_shows_principals_and_refuses_their_tokens() {
     assert_eq!(get("secret-two").json()["connections"][0]["principal"], "token:one");
     assert_eq!(get("secret-one").status, 401);
 }
+
+#[test]
+fn a_refusal_names_the_failed_attributes_but_no_allowed_value_on_both_bindings() {
+    let server = AuthRelay::start(&format!("post-commands = true\n{HS256}"));
+    let plain = || event("s", 1).agent("a");
+    let cancel = || command_event("control.cancel", "s");
+    let mut cases = vec![
+        (json!({"read": true}), plain(), "the token has no publish grant".to_owned()),
+        (json!({"publish": true}), cancel(), "the token has no command grant".to_owned()),
+        (json!({"publish": true}), plain().kind("control.unheard_of"), "the token has no command grant".to_owned()),
+    ];
+
+    for (entries, sent, failed) in [
+        (json!([{"session": "hidden-*"}]), plain(), "session"),
+        (json!([{"session": "hidden-*"}]), agent_event("agent.registered"), "session"),
+        (json!([{"session": "s", "type": "x.hidden.*"}]), plain(), "type"),
+        (json!([{"severity": "critical"}]), plain(), "severity"),
+        (json!([{"capture": "none"}]), plain().capture("full"), "capture"),
+        (json!([{"epoch": 7}]), plain(), "epoch"),
+        (json!([{"epoch": 0}]), plain().string_field("epoch", "soon"), "epoch"),
+        (json!([{"agent": "hidden"}]), plain(), "agent"),
+        (json!([{"agent": "a", "source": "hidden", "run": "hidden"}]), plain(), "source, run"),
+        (json!([{"team": "hidden"}]), plain().string_field("team", "other"), "team"),
+        (json!([{"sesion": "hidden"}]), plain(), "sesion"),
+        (json!([{"session": "hidden", "agent": "hidden"}, {"session": "s", "run": "hidden"}]), plain(), "run"),
+    ] {
+        cases.push((json!({"publish": entries}), sent, format!("the publish grant does not match its {failed}")));
+    }
+
+    for sent in [cancel(), plain().kind("control.unheard_of"), dismissal_event("s", "q")] {
+        let grants = json!({"publish": true, "command": [{"session": "hidden"}]});
+        cases.push((grants, sent, "the command grant does not match its session".to_owned()));
+    }
+
+    for (grants, sent, cause) in cases {
+        let sent = sent.build();
+        let token = token_with_grants(grants);
+        let refusal = server.request_and_read_response(&token, "POST /events", &sent).expect_error(403, "unauthorized");
+        let detail = refusal["detail"].as_str().unwrap();
+        assert!(detail.ends_with(&cause) && !detail.contains("hidden"), "{sent}: {detail}");
+
+        let mut ws = server.open_websocket(&token, "a");
+        ws.send_text(sent);
+        assert_eq!(ws.expect_error("unauthorized")["detail"], detail);
+    }
+}

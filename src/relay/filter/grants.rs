@@ -12,14 +12,8 @@ use crate::wire::json::{Kind, Value};
 
 pub(crate) const NO_READ: &str = "the token has no read permission";
 
-/// Explains why [`ActivityGrants::may_publish`] has refused an event.
-#[cold]
-pub(crate) fn publish_refusal_detail(event: &Event<'_>) -> &'static str {
-    match event.is_dismissal() {
-        true => "a dismissal needs permission to answer the question, and may have no other extension attribute",
-        false => "the token does not have permission to publish this event",
-    }
-}
+/// The type of a question's answer. A dismissal needs the grant for it.
+pub(super) const ANSWER_TYPE: &str = "control.attention.respond";
 
 /// Maximum entries in one list. An event may be checked against each of them.
 const ENTRIES_MAX: usize = 256;
@@ -62,10 +56,10 @@ impl ActivityGrants {
             return false;
         }
 
-        self.command.0.iter().any(|entry| {
-            entry.matches_session_and_epoch(event)
-                && entry.filter.matches_as_type(event, || "control.attention.respond")
-        })
+        self.command
+            .0
+            .iter()
+            .any(|entry| entry.matches_session_and_epoch(event) && entry.filter.matches_as_type(event, || ANSWER_TYPE))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

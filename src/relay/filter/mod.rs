@@ -12,6 +12,7 @@
 //! - Level operators and duplicates count toward the scalar limit, which applies to the input.
 //! - An any-of list may mix scalar types. Values that the attribute cannot have match nothing.
 
+pub(crate) mod grant_refusal;
 pub(crate) mod grants;
 pub mod index;
 pub(crate) mod partial_attribute_match;

@@ -8,7 +8,7 @@ use crate::engine::service::{ConnName, Response};
 use crate::limits::RECEIVE_BYTES_FREE;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
-use crate::relay::command_access::{ClientLookup, NOT_GRANTED, is_command_granted, log_command};
+use crate::relay::command_access::{ClientLookup, check_command_grant, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event};
 use crate::relay::mail::byte_count::{ByteCharge, SharedByteCount};
@@ -42,11 +42,10 @@ impl CommandPolicy {
         match self {
             Self::Disabled => Err(Refusal::new(ErrorCode::ControlRequiresDuplex, DISABLED)),
             Self::ForeignOrigin => Err(Refusal::new(ErrorCode::NotGranted, FOREIGN)),
-            Self::Enabled(_) if is_command_granted(command, principal) => Ok(()),
-            Self::Enabled(conn) => {
+            Self::Enabled(conn) => check_command_grant(command, principal).map_err(|detail| {
                 log_command(shared, conn, client_of, command, principal, false);
-                Err(Refusal::new(ErrorCode::NotGranted, NOT_GRANTED))
-            }
+                Refusal::new(ErrorCode::NotGranted, detail)
+            }),
         }
     }
 }

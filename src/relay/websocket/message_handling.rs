@@ -23,7 +23,7 @@ use crate::wire::json;
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::Relay;
-use crate::relay::command_access::{NOT_GRANTED, WATCH_ONLY, check_publish_grant, is_command_granted, log_command};
+use crate::relay::command_access::{WATCH_ONLY, check_command_grant, check_publish_grant, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::event::{EventError, IncrementalParse, Scope};
@@ -163,7 +163,7 @@ impl Relay {
                     && let Err(detail) =
                         check_publish_grant(&self.shared, ConnName(self.core, conn), &client_of, &event, principal)
                 {
-                    let error = message::encode_event_error(Some(event.id()), ErrorCode::NotGranted, detail);
+                    let error = message::encode_event_error(Some(event.id()), ErrorCode::NotGranted, &detail);
                     self.metrics.rejected.increment(ErrorCode::NotGranted.into());
                     return self.reject_message(out.outbox(), conn, ErrorCode::NotGranted, error);
                 }
@@ -255,12 +255,13 @@ impl Relay {
 
     fn handle_command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
         let event = batch.event(0);
-        let allowed = is_command_granted(&event, principal);
+        let refusal = check_command_grant(&event, principal).err();
+        let allowed = refusal.is_none();
         let client_of = |conn| out.client_report(conn);
         log_command(&self.shared, ConnName(out.core(), conn), &client_of, &event, principal, allowed);
         if !self.shared.control || !allowed {
             self.metrics.commands.increment(CommandOutcome::Unauthorized);
-            let detail = if allowed { WATCH_ONLY } else { NOT_GRANTED };
+            let detail = refusal.as_deref().unwrap_or(WATCH_ONLY);
             let error = message::encode_event_error(Some(event.id()), ErrorCode::Unauthorized, detail);
             // No reply is pending before a command, so this one cannot fill the window.
             let _continues = self.reject_message(out, conn, ErrorCode::Unauthorized, error);
