@@ -16,10 +16,12 @@ use crate::auth::{jwks, jwt};
 use crate::base::text_encoding;
 use crate::base::time::whole_ms;
 use crate::client::terminal_escaping::escape_unprintable;
-use crate::ops::auth::JWT_BYTES_MAX;
-use crate::ops::auth_settings::KeySource;
+use crate::ops::auth::{JWT_BYTES_MAX, hash_token};
+use crate::ops::auth_settings::{KeySource, NamedToken};
 use crate::ops::config::{Config, JwtCommand};
 use crate::wire::json;
+
+const UNKNOWN_TOKEN: &str = "the input is not a JWT, and matches no [[auth.token]] entry in the file of --config";
 
 #[derive(Serialize)]
 struct IssuedClaims<'a> {
@@ -46,7 +48,14 @@ pub(super) fn run(command: &JwtCommand, config: &Config, out: &mut dyn Write) ->
             let token = token
                 .clone()
                 .map_or_else(|| text_encoding::read_and_decode(io::stdin(), 4 * JWT_BYTES_MAX as u64), Ok)?;
-            print_token_inspection(policy, text_encoding::trim_bom_and_whitespace(&token).as_bytes(), now, out)
+            let token = text_encoding::trim_bom_and_whitespace(&token).as_bytes();
+
+            // The relay also tries named tokens first, so one may look like a JWT.
+            let hash = hash_token(token);
+            match config.auth.iter().flat_map(|auth| &auth.tokens).find(|named| named.hash == hash) {
+                Some(named) => Ok(print_named_token(named, out)?),
+                None => print_jwt_inspection(policy, token, now, out),
+            }
         }
     }
 }
@@ -87,7 +96,13 @@ fn sign_token(
     Ok(token)
 }
 
-fn print_token_inspection(
+fn print_named_token(token: &NamedToken, out: &mut dyn Write) -> io::Result<()> {
+    writeln!(out, "principal: token:{}", escape_unprintable(&token.name))?;
+    writeln!(out, "grants: {}", escape_unprintable(&token.grants))?;
+    writeln!(out, "valid: does not expire")
+}
+
+fn print_jwt_inspection(
     mut policy: AccessPolicy,
     token: &[u8],
     now: Duration,
@@ -95,7 +110,7 @@ fn print_token_inspection(
 ) -> Result<(), Box<dyn Error>> {
     for (index, label) in ["header", "claims"].into_iter().enumerate() {
         let part = jwt::decode_unverified_part(token, index).unwrap_or_default();
-        let object = json::scan(&part).map_err(|_| "the input is not a JWT")?.root;
+        let object = json::scan(&part).map_err(|_| UNKNOWN_TOKEN)?.root;
         writeln!(out, "{label}: {}", escape_unprintable(object.text))?;
         if policy.issuers().is_empty()
             && let Some(grants) = object.member("aep")

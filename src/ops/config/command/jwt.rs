@@ -18,7 +18,7 @@ pub enum JwtCommand {
         /// How long the token is valid.
         lifetime: Duration,
     },
-    /// Decodes and checks this JWT, or the one on standard input.
+    /// Decodes and checks this JWT or named token, or the one on standard input.
     Inspect(Option<String>),
 }
 
@@ -62,12 +62,13 @@ pub(super) fn add_subcommands(group: Command) -> Command {
         .after_help("Example:\n  aep-relay token sign --config relay.toml --sub ann --grants '{\"read\":true}'");
 
     let inspect = Command::new("inspect")
-        .about("Show a JWT's claims, its matching rules and grants, or why the relay would refuse it")
-        .arg(Arg::new("jwt").value_name("JWT").help("The token [default: read from standard input]"))
+        .about("Show the grants of a named token or a JWT, or why the relay would refuse it")
+        .arg(Arg::new("jwt").value_name("TOKEN").help("The token [default: read from standard input]"))
         .after_help(
-            "The token is verified if the configuration has [auth.jwt]. The exit status is 1 if it is invalid.\n\n\
+            "For a JWT, the output includes its claims and matching rules. It is verified if the configuration has \
+             [auth.jwt]. The exit status is 1 if the token is invalid.\n\n\
              Example:\n  aep-relay token inspect --config relay.toml < ann.jwt",
         );
 
-    group.about("Sign and inspect JWTs, and manage device relay tokens").subcommands([sign, inspect])
+    group.about("Sign JWTs, inspect scoped tokens, and manage device relay tokens").subcommands([sign, inspect])
 }
