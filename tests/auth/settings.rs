@@ -145,3 +145,65 @@ fn the_documented_named_tokens_get_their_grants_in_one_configuration() {
     coder.expect_messages(&[answer]);
     assert_eq!(["pay-1", "s1"].map(|session| server.may_publish("payments", session)), [true, false]);
 }
+
+#[test]
+fn inspecting_a_named_token_shows_its_principal_and_grants_but_not_the_token() {
+    let files = AuthFiles::new();
+    let jwt = signed_token(json!({}));
+    std::fs::write(files.0.join("two"), &jwt).unwrap();
+    let named =
+        named_token_config("one", "publish = [{ session = 'pay-*' }]") + &named_token_config("two", "read = true");
+
+    for config in [named.clone(), format!("{named}{HS256}")] {
+        files.write_config(&config);
+
+        for (token, name, grants) in
+            [("secret-one\r\n", "one", r#"{"publish":[{"session":"pay-*"}]}"#), (&jwt, "two", r#"{"read":true}"#)]
+        {
+            let expected = format!("principal: token:{name}\ngrants: {grants}\nvalid: does not expire\n");
+            assert_eq!(run_cli_with_config(&files, &["token", "inspect", token]), (0, expected));
+        }
+
+        let (status, text) = run_cli_with_config(&files, &["token", "inspect", "secret-three"]);
+        assert!(status == 1 && text.contains("matches no [[auth.token]]") && !text.contains("secret-"), "{text}");
+    }
+}
+
+/// Runs `check-config` with the files' configuration and `AEP_TOKEN`. Returns its output in a pipe and in a terminal.
+fn check_config_in_pipe_and_terminal(files: &AuthFiles, flags: &str) -> [String; 2] {
+    let line = format!("'{}' check-config relay.toml {flags}", env!("CARGO_BIN_EXE_aep-relay"));
+    let run = |command: &mut Command| {
+        command.env_clear().env("AEP_TOKEN", "secret-main-0123456789abcdef").current_dir(&files.0);
+
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap().replace("\r\n", "\n")
+    };
+
+    let piped = run(Command::new("/bin/sh").args(["-c", &line]));
+    [piped, run(Command::new(require::program_path("script")).args(["-qec", &line, "/dev/null"]))]
+}
+
+#[test]
+#[ignore = "needs script"]
+fn check_config_ends_with_a_summary_only_in_a_terminal() {
+    let files = AuthFiles::new();
+    files.write_config(&format!("port = 9000\n{HS256}"));
+
+    for (flags, changed, verdict) in [
+        ("", &["port 9000 file", "token set environment"][..], "usable\n"),
+        ("--data-dir data", &["port 9000 file", "data-dir data flag", "token set environment"], "1 warning\n"),
+        ("--data-dir secret", &["port 9000 file", "data-dir secret flag", "token set environment"], "2 warnings\n"),
+    ] {
+        let [piped, terminal] = check_config_in_pipe_and_terminal(&files, flags);
+        let (table, summary) = terminal.split_once("\nChanged settings:\n").unwrap();
+        let (settings, ending) = summary.split_once("Named tokens: 0. JWT issuers: 1.\n\n").unwrap();
+        let (warnings, last_line) = ending.split_once("OK: the configuration is ").unwrap();
+
+        let rows = settings.lines().skip(1).map(|row| row.split_whitespace().take(3).collect::<Vec<_>>().join(" "));
+        assert_eq!(rows.filter(|row| !row.starts_with("config ")).collect::<Vec<_>>(), changed);
+        assert!(last_line.ends_with(verdict), "{ending}");
+        assert_eq!(piped, format!("{table}{warnings}"));
+        assert!(!terminal.contains("secret-main") && !terminal.contains(SECRET), "{terminal}");
+    }
+}
