@@ -4,6 +4,8 @@ use std::env;
 
 use ureq::{Proxy, ProxyProtocol};
 
+use crate::ops::relay_url::has_invalid_port;
+
 /// Parses the value of `--proxy`.
 pub(crate) fn parse_proxy(url: &str) -> Result<Proxy, &'static str> {
     let is_valid = |proxy: &Proxy| {
@@ -15,7 +17,24 @@ pub(crate) fn parse_proxy(url: &str) -> Result<Proxy, &'static str> {
     Proxy::new(url)
         .ok()
         .filter(is_valid)
-        .ok_or("the proxy is not a valid URL; expected http://[USER:PASSWORD@]HOST:PORT")
+        .filter(|proxy| !proxy.uri().authority().is_some_and(|authority| has_invalid_port(authority.as_str())))
+        .ok_or("the proxy is not a valid URL; expected http://[USER:PASSWORD@]HOST:PORT, with a port of up to 65535")
+}
+
+/// Describes a failed `CONNECT`. `reason` is the HTTP client's message, such as `proxy server responded 403/403`.
+pub(crate) fn describe_tunnel_failure(reason: &str) -> String {
+    const CHECK_RULES: &str = "check that it allows CONNECT to the destination's host and port";
+
+    let Some(status) = reason.rsplit_once('/').and_then(|(_, status)| status.parse::<u16>().ok()) else {
+        return format!("the proxy opened no tunnel ({CHECK_RULES})");
+    };
+
+    let advice = match status {
+        407 => "check its user name and password",
+        502..=504 => "check that it can reach the destination",
+        _ => CHECK_RULES,
+    };
+    format!("the proxy answered with status {status} ({advice})")
 }
 
 /// Returns whether the environment names a proxy for HTTPS. The commands never use that proxy.

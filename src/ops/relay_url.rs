@@ -35,7 +35,8 @@ impl RelayUrl {
         let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
         let is_address = |rest: &str| {
             let is_plain = rest.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte));
-            is_plain && !rest.starts_with(['/', ':'])
+            let authority = rest.split('/').next().unwrap_or_default();
+            is_plain && !rest.starts_with(['/', ':']) && !has_invalid_port(authority)
         };
         rest.filter(|rest| !rest.is_empty() && is_address(rest))
             .map(|_| Self(text.trim_end_matches('/').to_owned()))
@@ -82,6 +83,14 @@ impl fmt::Display for RelayUrl {
     }
 }
 
+/// Returns whether `[USER:PASSWORD@]HOST[:PORT]` has a port that is not a 16-bit number. The HTTP client would use the
+/// scheme's default port in its place.
+pub(crate) fn has_invalid_port(authority: &str) -> bool {
+    // Credentials and an IPv6 address contain colons too.
+    let end = authority.rsplit(['@', ']']).next().unwrap_or_default();
+    end.rsplit_once(':').is_some_and(|(_, port)| !port.is_empty() && port.parse::<u16>().is_err())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -102,5 +111,21 @@ mod tests {
         {
             assert!(RelayUrl::parse(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_port_is_invalid_unless_it_is_absent_or_fits_16_bits() {
+        for valid in ["h", "h:", "h:65535", "[::1]", "[::1]:80", "u:pw@h", "u:80800@h:80"] {
+            assert!(!has_invalid_port(valid), "{valid}");
+        }
+        for invalid in ["h:65536", "h:80800", "h:http", "h:-1", "[::1]:80800", "u:pw@h:80800"] {
+            assert!(has_invalid_port(invalid), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn a_port_above_65535_is_refused_but_a_path_may_look_like_one() {
+        assert!(RelayUrl::parse("http://relay:80800/aep").is_err());
+        assert!(RelayUrl::parse("http://relay/aep:80800").is_ok());
     }
 }

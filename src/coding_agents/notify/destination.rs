@@ -13,7 +13,7 @@ use ureq::http::Uri;
 use super::message::NotificationMessage;
 use crate::base::text_encoding;
 use crate::client::backoff::Backoff;
-use crate::client::forward_proxy::{is_https_proxy_set, parse_proxy};
+use crate::client::forward_proxy::{describe_tunnel_failure, is_https_proxy_set, parse_proxy};
 use crate::client::http_client::{HttpClient, HttpSendError, RelayRequest};
 use crate::client::print_notice;
 use crate::ops::clock::now_ms;
@@ -222,12 +222,7 @@ fn describe_send_error(error: &HttpSendError, has_proxy: bool) -> String {
             format!("{} host name does not resolve", if has_proxy { "the proxy's" } else { "its" })
         }
         HttpSendError::Transport(ureq::Error::Io(error)) => error.kind().to_string(),
-        HttpSendError::Transport(ureq::Error::ConnectProxyFailed(reason)) if reason.contains("407") => {
-            "the proxy answered with status 407 (check its user name and password)".to_owned()
-        }
-        HttpSendError::Transport(ureq::Error::ConnectProxyFailed(_)) => {
-            "the proxy opened no tunnel (check that it allows CONNECT to the destination's host and port)".to_owned()
-        }
+        HttpSendError::Transport(ureq::Error::ConnectProxyFailed(reason)) => describe_tunnel_failure(reason),
         _ => "the request failed".to_owned(),
     };
 

@@ -55,7 +55,13 @@ fn notify_tunnels_tls_to_its_destination_and_reaches_the_relay_directly() {
 
 #[test]
 fn a_refusal_by_the_proxy_is_explained() {
-    for (status, advice) in [(407, "user name and password"), (403, "allows CONNECT")] {
+    for (status, advice) in [
+        (407, "user name and password"),
+        (403, "allows CONNECT"),
+        (429, "allows CONNECT"),
+        (502, "can reach"),
+        (504, "can reach"),
+    ] {
         let proxy = Proxy::with_handler(move |mut client| {
             read_http_head(&mut client.reader)?;
             client.respond_and_close(&format!("HTTP/1.1 {status} Not for alice\r\n\r\n"))
@@ -65,6 +71,7 @@ fn a_refusal_by_the_proxy_is_explained() {
         let relay = Relay::start_default();
         let notify = forward_one_event(&relay, &format!("https://{}/", free_address()), |command| command.arg(flag));
         expect_notice_without_credentials(&notify, advice);
+        expect_notice_without_credentials(&notify, &format!("the proxy answered with status {status}"));
     }
 }
 
@@ -96,5 +103,25 @@ fn an_invalid_proxy_is_refused_without_quoting_it() {
 
         assert_eq!(notify.wait_for_exit_code(), Some(2), "{start}");
         expect_notice_without_credentials(&notify, "the proxy is not a valid URL");
+    }
+}
+
+#[test]
+fn a_proxy_or_destination_whose_port_does_not_fit_16_bits_is_refused() {
+    let address = free_address();
+    let to = format!("--to=http://{address}/topic");
+
+    for port in ["80800", "65536", "80a"] {
+        let proxy = format!("--proxy=http://alice:walnut@127.0.0.1:{port}");
+        let wrong_to = format!("--to=http://alice:walnut@127.0.0.1:{port}/topic");
+
+        for (flags, message) in [([&to, &proxy].as_slice(), "up to 65535"), (&[&wrong_to], "not a valid URL")] {
+            let mut command = client_command(address, None, &["notify", "--format=ntfy"]);
+            command.args(flags);
+
+            let mut notify = RunningCommand::start(command);
+            assert_eq!(notify.wait_for_exit_code(), Some(2), "{flags:?}");
+            expect_notice_without_credentials(&notify, message);
+        }
     }
 }
