@@ -33,6 +33,7 @@ pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
     let mut roots = None;
     let mut prepared_statements = false;
     let mut login_file = None;
+    let mut keepalives_count = 0;
     // A later parameter overrides these defaults. The keepalives stop a NAT from forgetting an idle connection.
     let mut common = String::from("?target_session_attrs=read-write&keepalives_idle=60");
     let mut addresses = String::new();
@@ -48,11 +49,21 @@ pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
             Some(("prepared_statements", value)) => {
                 prepared_statements = value.parse().map_err(|_| "prepared_statements must be true or false")?;
             }
+            Some(("keepalives_count", value)) => {
+                let count = percent_decode_parameter(value)?.parse::<i32>();
+                keepalives_count = count.map_err(|_| "keepalives_count must be a whole number")?;
+            }
             Some(("target_session_attrs", "primary")) => {}
             Some(("host" | "hostaddr" | "port", _)) => addresses.extend(["&", pair]),
             _ => common.extend(["&", pair]),
         }
     }
+
+    // The driver has another name for this libpq parameter, and does not take 0 to mean the system's default.
+    if keepalives_count > 0 {
+        common.extend(["&keepalives_retries=", &keepalives_count.to_string()]);
+    }
+
     let config = |url: String| url.parse::<Config>().map_err(|error| describe_error(&error));
     let all = config(format!("{login}{location}{common}{addresses}"))?;
     let hosts = config_per_host(&all, &config(format!("{login}{database}{common}"))?)?;
@@ -103,4 +114,41 @@ fn config_per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'stati
         config
     };
     Ok((0..count).map(host).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn parse_query(query: &str) -> Result<Vec<Config>, String> {
+        parse(&format!("postgres://u@a,b/d?sslmode=disable&{query}")).map(|url| url.hosts)
+    }
+
+    #[test]
+    fn every_keepalive_parameter_of_libpq_reaches_each_host() {
+        let query = "keepalives=1&keepalives_idle=30&keepalives_interval=10&keepalives_count=3&tcp_user_timeout=9000";
+
+        for host in parse_query(query).unwrap() {
+            assert_eq!(host.get_keepalives_idle(), Duration::from_secs(30));
+            assert_eq!(host.get_keepalives_interval(), Some(Duration::from_secs(10)));
+            assert_eq!(host.get_keepalives_retries(), Some(3));
+            assert_eq!(host.get_tcp_user_timeout(), Some(&Duration::from_secs(9)));
+        }
+        assert!(!parse_query("keepalives=0").unwrap()[0].get_keepalives());
+    }
+
+    #[test]
+    fn a_keepalives_count_below_one_means_the_default_and_text_is_refused() {
+        for (query, retries) in [
+            ("keepalives_count=0", None),
+            ("keepalives_count=-1", None),
+            ("keepalives_count=3&keepalives_count=0", None),
+            ("keepalives_retries=4", Some(4)),
+        ] {
+            assert_eq!(parse_query(query).unwrap()[0].get_keepalives_retries(), retries, "{query}");
+        }
+        assert!(parse_query("keepalives_count=many").unwrap_err().starts_with("keepalives_count"));
+    }
 }
