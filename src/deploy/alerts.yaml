@@ -162,11 +162,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot use a changed certificate, key or token file, and still uses its previous content. The log names the file."
+      # Renewal is usually due when a third of the lifetime is left, which for a short-lived certificate is under 14 days.
       - alert: AepRelayCertificateExpiring
-        expr: (aep_relay_tls_certificate_expiry_seconds > 0) - time() < 14 * 86400
+        expr: |
+          (aep_relay_tls_certificate_expiry_seconds > 0) - time() < 14 * 86400
+            unless aep_relay_tls_certificate_expiry_seconds - time() > aep_relay_tls_certificate_lifetime_seconds / 4
         labels: { severity: warning }
         annotations:
-          summary: "The TLS certificate of {{ $labels.instance }} has under 14 days left. Renew it and reload the relay."
+          summary: "The TLS certificate of {{ $labels.instance }} is overdue for renewal. Renew it and reload the relay."
       # Some refusals are normal, because uninstalling the app invalidates its push token.
       - alert: AepRelayPushesRefused
         expr: |

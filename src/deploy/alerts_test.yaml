@@ -324,7 +324,26 @@ tests:
         eval_time: 15m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "The TLS certificate of r has under 14 days left. Renew it and reload the relay." }
+            exp_annotations: { summary: "The TLS certificate of r is overdue for renewal. Renew it and reload the relay." }
+  - interval: 1m
+    input_series:
+      # Certificates for six days: a new one, and one that has 36 hours and 10 minutes left.
+      - { series: 'aep_relay_tls_certificate_expiry_seconds{job="aep-relay", instance="new"}', values: 518400x30 }
+      - { series: 'aep_relay_tls_certificate_lifetime_seconds{job="aep-relay", instance="new"}', values: 518400x30 }
+      - { series: 'aep_relay_tls_certificate_expiry_seconds{job="aep-relay", instance="short"}', values: 130200x30 }
+      - { series: 'aep_relay_tls_certificate_lifetime_seconds{job="aep-relay", instance="short"}', values: 518400x30 }
+      # A certificate for 90 days that has 14 days and 10 minutes left.
+      - { series: 'aep_relay_tls_certificate_expiry_seconds{job="aep-relay", instance="long"}', values: 1210200x30 }
+      - { series: 'aep_relay_tls_certificate_lifetime_seconds{job="aep-relay", instance="long"}', values: 7776000x30 }
+    alert_rule_test:
+      - { alertname: AepRelayCertificateExpiring, eval_time: 5m }
+      - alertname: AepRelayCertificateExpiring
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: short }
+            exp_annotations: { summary: "The TLS certificate of short is overdue for renewal. Renew it and reload the relay." }
+          - exp_labels: { severity: warning, job: aep-relay, instance: long }
+            exp_annotations: { summary: "The TLS certificate of long is overdue for renewal. Renew it and reload the relay." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_lease_role{job="aep-relay", instance="r", role="standby"}', values: 1x30 }

@@ -7,7 +7,7 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CipherSuite, ServerConfig};
 
-use crate::ops::metrics::CoreMetrics;
+use crate::ops::metrics::{CoreMetrics, FeatureMetrics, Metrics};
 use crate::ops::tls::TlsIdentity;
 
 /// The cheapest suites on processors with AES instructions. Each event is encrypted once per consumer.
@@ -23,13 +23,15 @@ pub(super) struct ServerTls {
     config: Arc<ServerConfig>,
     certificate: Arc<CurrentCertificate>,
     metrics: Arc<CoreMetrics>,
+    feature_metrics: Arc<FeatureMetrics>,
 }
 
 #[derive(Debug)]
 struct CurrentCertificate(RwLock<Arc<CertifiedKey>>);
 
 impl ServerTls {
-    pub(super) fn new(identity: &TlsIdentity, metrics: Arc<CoreMetrics>) -> Result<Self, rustls::Error> {
+    /// `thread` names the thread that replaces the certificate, and so writes its metrics.
+    pub(super) fn new(identity: &TlsIdentity, metrics: &Metrics, thread: &str) -> Result<Self, rustls::Error> {
         let certificate = Arc::new(CurrentCertificate(RwLock::new(Arc::clone(&identity.key))));
         #[expect(deprecated, reason = "the recommended provider takes minutes and a C++ toolchain to build")]
         let mut provider = ring::default_provider();
@@ -44,8 +46,15 @@ impl ServerTls {
         config.ignore_client_order = true;
         config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         config.ticketer = Ticketer::new()?;
-        metrics.tls_certificate_expiry_seconds.set(identity.expiry.as_secs());
-        Ok(Self { config: Arc::new(config), certificate, metrics })
+
+        let tls = Self {
+            config: Arc::new(config),
+            certificate,
+            metrics: metrics.thread(thread),
+            feature_metrics: metrics.thread_feature_metrics(thread),
+        };
+        tls.report_validity(identity);
+        Ok(tls)
     }
 
     pub(super) fn config(&self) -> Arc<ServerConfig> {
@@ -55,7 +64,12 @@ impl ServerTls {
     /// Presents `identity` in all later handshakes.
     pub(super) fn replace(&self, identity: &TlsIdentity) {
         *self.certificate.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&identity.key);
+        self.report_validity(identity);
+    }
+
+    fn report_validity(&self, identity: &TlsIdentity) {
         self.metrics.tls_certificate_expiry_seconds.set(identity.expiry.as_secs());
+        self.feature_metrics.tls_certificate_lifetime_seconds.set(identity.lifetime().as_secs());
     }
 }
 

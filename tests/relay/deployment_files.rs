@@ -45,6 +45,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("aep_relay_bytes_out_total", "its new name is there"),
     ("aep_relay_config_reloads_total", "an alert tells of those that are refused"),
     ("aep_relay_tls_certificate_expiry_seconds", "an alert covers it"),
+    ("aep_relay_tls_certificate_lifetime_seconds", "an alert covers it"),
     ("aep_relay_tls_handshakes_total", "accepted connections show the same rate"),
     ("aep_relay_tls_resumptions_total", "it matters only when tuning clients"),
     ("aep_relay_tls_handshake_failures_total", "they are among the closed connections"),

@@ -34,6 +34,8 @@ table! {
     jwt_issuers_without_keys: Gauge,
     /// Changed or missing certificate, key and token files that the relay cannot use. It keeps their previous content.
     unusable_files: Gauge,
+    /// Whole validity period of the certificate that expires first in the TLS chain; 0 without TLS.
+    tls_certificate_lifetime_seconds: Gauge,
 
     /// Sessions that AEP_MAX_SESSIONS evicted within about a minute of an event. Not counted with AEP_HISTORY.
     active_sessions_evicted: Counter,

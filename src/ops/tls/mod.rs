@@ -77,6 +77,12 @@ impl TlsIdentity {
         Ok(Self { key: Arc::new(identity), expiry, periods })
     }
 
+    /// Returns the length of the validity period of the certificate that expires first.
+    pub(crate) fn lifetime(&self) -> Duration {
+        let first_to_expire = self.periods.iter().find(|[_, end]| *end == self.expiry);
+        first_to_expire.map_or(Duration::ZERO, |[start, end]| end.saturating_sub(*start))
+    }
+
     /// Returns a message if a certificate of the chain has expired or is not valid yet.
     pub(crate) fn validity_problem(&self) -> Option<String> {
         let now = SystemTime::now();

@@ -69,6 +69,7 @@ fn concatenated_pem_serves_the_whole_chain_and_a_truncated_one_is_rejected() {
         let relay = start_tls_relay_with_certificate(&chain.certificate_and_key("all", "all"), &[]);
         assert_eq!(connect_with_handshake(&relay).conn.peer_certificates().unwrap().len(), 2);
         assert_eq!(days_until_expiry(&relay), 5, "the intermediate expires first");
+        assert_eq!(relay.metric_sum("tls_certificate_lifetime_seconds", "") / 86_400, 5);
     }
     for first in [&*cert, cert.trim()] {
         for cut in [3, 10, 11, 20, 200, middle.len() - 8, middle.len() - 2] {

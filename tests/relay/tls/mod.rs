@@ -311,6 +311,7 @@ fn reload_replaces_the_certificate_keeps_connections_and_refuses_a_bad_pair() {
         assert_eq!(&connect_with_handshake(&relay).conn.peer_certificates().unwrap()[0], served);
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
         assert_eq!((relay.metric_sum("tls_certificate_expiry_seconds", "") - now).div_ceil(86_400), days);
+        assert_eq!(relay.metric_sum("tls_certificate_lifetime_seconds", "") / 86_400, days);
     }
     let events = [event("s", 1).build()];
     relay.publish(&events);
