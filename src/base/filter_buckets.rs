@@ -139,6 +139,10 @@ impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
         self.0.capacity()
     }
 
+    pub(crate) fn target_count(&self, key: &K) -> usize {
+        self.0.get(key).map_or(0, |bucket| bucket.targets().len())
+    }
+
     /// Calls `found` for each target under `key`.
     pub fn for_each_target<Q: Eq + Hash + ?Sized>(&self, key: &Q, found: &mut impl FnMut(T))
     where
@@ -172,6 +176,10 @@ impl<T: Copy + Ord> PrefixBuckets<T> {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    pub(crate) fn target_count(&self, prefix: &str) -> usize {
+        self.0.get(prefix).map_or(0, |bucket| bucket.targets().len())
     }
 
     /// Changes a target's reference count under `prefix`, which must end with a dot.

@@ -211,7 +211,7 @@ impl DeliveryClasses {
             log_footprint: 0,
         });
 
-        self.index.insert(&key.filter, id);
+        self.index.insert_only_filter(&key.filter, id);
         let count = self.interests.entry(Arc::clone(&key.filter)).or_insert(0);
         *count += 1;
         let new = (*count == 1).then(|| Arc::clone(&key.filter));
@@ -232,7 +232,7 @@ impl DeliveryClasses {
         self.restricted -= usize::from(class.key.filter.grants().is_some());
         self.by_key.remove(&class.key);
         shrink_if_sparse(&mut self.by_key);
-        self.index.remove(&class.key.filter, id);
+        self.index.remove_only_filter(&class.key.filter, id);
         let count = self.interests.get_mut(&class.key.filter)?;
         *count -= 1;
         if *count > 0 {

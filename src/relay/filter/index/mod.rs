@@ -10,9 +10,12 @@
 //! Targets are delivery classes on consumer cores, and cores on owners. A target with filters under different keys may
 //! be found several times.
 //!
-//! A filter is indexed by its read grants if they are more selective, and may then be found once per grant.
+//! A filter is indexed by its read grants if they are more selective, and may then be found once per grant. A
+//! delivery class is indexed by another restriction if many filters share that one (`crowding.rs`).
 
 mod compat;
+mod crowding;
+mod keys;
 mod prefixes;
 
 use std::collections::HashMap;
@@ -20,24 +23,13 @@ use std::sync::Arc;
 
 use crate::base::filter_buckets::{Bucket, Buckets, PrefixBuckets, RefCountChange, shrink_if_sparse};
 use crate::base::memory_footprint;
-use crate::relay::filter::grants::{GrantEntry, GrantList};
+use crate::relay::filter::grants::GrantEntry;
 
-use crate::relay::event::{Attribute, Event, Scalar};
+use crate::relay::event::{Event, Scalar};
 use crate::relay::filter::{Filter, Scalars};
 
+use keys::{INDEXED_ATTRIBUTES, IndexKey, grants_if_more_selective};
 use prefixes::SessionPrefixes;
-
-/// The indexed string attributes, most selective first.
-const INDEXED_ATTRIBUTES: [Attribute; 8] = [
-    Attribute::Session,
-    Attribute::Id,
-    Attribute::Cause,
-    Attribute::Run,
-    Attribute::Source,
-    Attribute::Agent,
-    Attribute::Step,
-    Attribute::Subject,
-];
 
 /// An index from events to the targets whose filters may match them.
 #[derive(Debug)]
@@ -119,35 +111,25 @@ impl<T: Copy + Ord> Index<T> {
     }
 
     fn insert_or_remove_filter(&mut self, filter: &Filter, target: T, change: RefCountChange) {
-        if filter.is_unsatisfiable() {
-            return;
+        if let Some(key) = IndexKey::preferred(filter) {
+            self.insert_or_remove_key(key, target, change);
         }
+    }
 
-        if let Some(grants) = grants_if_more_selective(filter) {
-            return grants.entries().iter().for_each(|grant| self.insert_or_remove_grant(grant, target, change));
-        }
-
-        for (attribute, table) in INDEXED_ATTRIBUTES.into_iter().zip(&mut self.attributes) {
-            if let Some(any) = filter.texts(attribute) {
-                for value in any {
-                    table.update_ref_count(value, target, change);
-                }
-                return;
+    fn insert_or_remove_key(&mut self, key: IndexKey<'_>, target: T, change: RefCountChange) {
+        match key {
+            IndexKey::Attribute(at, any) => {
+                any.iter().for_each(|value| self.attributes[at].update_ref_count(value, target, change))
             }
-        }
-
-        if let Some((name, any)) = filter.extensions().next() {
-            return self.insert_or_remove_extension_rule(name, any, target, change);
-        }
-
-        let Some(kinds) = filter.kinds() else {
-            return self.everything.update_ref_count(target, change);
-        };
-        for kind in kinds.exact() {
-            self.kinds.update_ref_count(kind, target, change);
-        }
-        for prefix in kinds.prefixes() {
-            self.prefixes.update_ref_count(prefix, target, change);
+            IndexKey::Extension(name, any) => self.insert_or_remove_extension_rule(name, any, target, change),
+            IndexKey::Kinds(any) => {
+                any.exact().iter().for_each(|kind| self.kinds.update_ref_count(kind, target, change));
+                any.prefixes().iter().for_each(|prefix| self.prefixes.update_ref_count(prefix, target, change));
+            }
+            IndexKey::Grants(grants) => {
+                grants.entries().iter().for_each(|grant| self.insert_or_remove_grant(grant, target, change))
+            }
+            IndexKey::Everything => self.everything.update_ref_count(target, change),
         }
     }
 
@@ -249,16 +231,6 @@ impl<T> Default for ExtensionTable<T> {
     fn default() -> Self {
         Self { texts: Buckets::default(), integers: Buckets::default(), booleans: Buckets::default() }
     }
-}
-
-/// Returns a filter's read grants if each of them has a more selective key than the filter itself.
-fn grants_if_more_selective(filter: &Filter) -> Option<&GrantList> {
-    let rank = |filter: &Filter| {
-        let keys = INDEXED_ATTRIBUTES.into_iter().map(|attribute| filter.texts(attribute).is_some());
-        keys.chain([filter.extensions().next().is_some(), filter.kinds().is_some()]).take_while(|has| !has).count()
-    };
-    let rank_of_grant = |grant: &GrantEntry| if grant.sessions.is_some() { 0 } else { rank(&grant.filter) };
-    filter.grants().filter(|grants| grants.entries().iter().all(|grant| rank_of_grant(grant) < rank(filter)))
 }
 
 #[cfg(test)]

@@ -34,6 +34,10 @@ impl<T: Copy + Ord> SessionPrefixes<T> {
         self.shapes.is_empty()
     }
 
+    pub(super) fn target_count(&self, prefix: &Arc<str>) -> usize {
+        self.targets.target_count(prefix)
+    }
+
     pub(super) fn insert_or_remove(&mut self, prefix: &Arc<str>, target: T, change: RefCountChange) {
         // Removing an absent entry must not decrement the count of a shape that another prefix has.
         if change == RefCountChange::Remove {

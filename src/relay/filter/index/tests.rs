@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 
+use super::crowding::CROWDED_TARGETS;
 use super::*;
 use crate::relay::event::testing::{with_event_from_members, with_parsed_event};
 use crate::relay::filter::tests::{arbitrary_events, arbitrary_filters, restricted_filter};
@@ -197,7 +198,81 @@ fn removing_all_filters_frees_the_index() {
     assert_eq!(index.everything.capacity(), 0);
 }
 
+#[test]
+fn an_event_has_few_candidates_among_filters_that_share_one_restriction() {
+    // `#` stands for the filter's number. The event has every value of number 500.
+    const RULES: [&str; 8] = [
+        r#""session":"s#""#,
+        r#""run":"r#""#,
+        r#""agent":["a#","b#"]"#,
+        r#""user":"u#""#,
+        r#""n":#"#,
+        r#""type":"tool.t#.a""#,
+        r#""type":"tool.t#.*""#,
+        r#""session":"s#*""#,
+    ];
+    let event = r#""type":"tool.t500.a","session":"s500","seq":1,"agent":"a500","run":"r500","user":"u500","n":500"#;
+    let name = |rule: &str| rule.split(':').next().map(str::to_owned);
+
+    for (shared, own) in RULES.iter().flat_map(|shared| RULES.map(|own| (*shared, own))) {
+        let filter = |number: usize, granted: Option<usize>| {
+            let rules = [shared.replace('#', "500"), own.replace('#', &number.to_string())];
+            match granted {
+                Some(at) => restricted_filter(&format!("{{{}}}", rules[1 - at]), &format!("{{{}}}", rules[at])),
+                None => parse_filter(&format!("{{{}}}", rules.join(","))),
+            }
+        };
+
+        for granted in [None, Some(0), Some(1)] {
+            // Only a grant can have a prefix of sessions.
+            let is_misplaced = |at: usize| [shared, own][at] == RULES[7] && granted != Some(at);
+            if name(shared) == name(own) || is_misplaced(0) || is_misplaced(1) {
+                continue;
+            }
+
+            let mut index = Index::default();
+            (100..1000).for_each(|number| index.insert_only_filter(&filter(number, granted), number));
+            let found = find_candidates(&index, event);
+            assert!(
+                found.contains(&500) && found.len() <= CROWDED_TARGETS + 1,
+                "{shared} {own} {granted:?}: {found:?}"
+            );
+
+            (100..1000).for_each(|number| index.remove_only_filter(&filter(number, granted), number));
+            assert!(index.is_empty(), "{shared} {own} {granted:?}");
+        }
+    }
+}
+
 proptest! {
+    #[test]
+    fn every_matching_filter_of_a_crowded_index_is_a_candidate_exactly_once(
+        entered in prop::collection::vec(arbitrary_filters(), 1..6),
+        gone in prop::collection::vec(any::<bool>(), 200),
+        event in arbitrary_events(),
+    ) {
+        // Each filter has enough targets to crowd one key after another.
+        let distinct: Vec<Filter> = entered.iter().map(|text| parse_filter(&text.to_string())).collect();
+        let filters = || distinct.iter().cycle().take(gone.len()).enumerate();
+        let mut index = Index::default();
+        filters().for_each(|(target, filter)| index.insert_only_filter(filter, target));
+        filters().filter(|(target, _)| gone[*target]).for_each(|(target, filter)| index.remove_only_filter(filter, target));
+
+        with_parsed_event(event.to_string().as_bytes(), |event| {
+            let mut targets = Vec::new();
+            index.candidates(&event, &mut |target: usize| targets.push(target));
+            targets.sort_unstable();
+            targets.retain(|target| distinct[target % distinct.len()].matches(&event));
+
+            let expected = filters().filter(|(target, filter)| !gone[*target] && filter.matches(&event));
+            prop_assert_eq!(targets, expected.map(|(target, _)| target).collect::<Vec<_>>());
+            Ok(())
+        })?;
+
+        filters().filter(|(target, _)| !gone[*target]).for_each(|(target, filter)| index.remove_only_filter(filter, target));
+        prop_assert!(index.is_empty());
+    }
+
     #[test]
     fn every_matching_filter_is_a_candidate_exactly_once(
         entered in prop::collection::vec(arbitrary_filters(), 0..12),
