@@ -138,7 +138,9 @@ pub(crate) fn recover_with_state<E>(
 
     for (core, of) in owners.into_values() {
         routing::trim_history(cores[core].owner.state_mut(), at, of);
-        cores[core].owner.state_mut().book.refresh_session_timer_and_accounting(of);
+        let book = &mut cores[core].owner.state_mut().book;
+        book.refresh_session_timer_and_accounting(of);
+        book.refresh_stale_timers();
     }
 
     Ok(())

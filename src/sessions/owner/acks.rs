@@ -15,6 +15,8 @@ use crate::sessions::pending::{Nack, Pending, PendingKey};
 
 /// Scanning this many ledger entries costs as much as one delivery.
 const ENTRIES_PER_DELIVERY: usize = 64;
+/// Examining this many workers costs as much as one delivery.
+const WORKERS_PER_DELIVERY: usize = 16;
 
 /// Settles the event that an ack names, whatever its attempt. An ack that comes too late removes the dead letter.
 pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, target: AckTarget<'_>) {
@@ -24,7 +26,8 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
     if settled.is_empty() && live_streams::begin_attempts_of_acked_held_event(session, target, at) {
         settled = session.deliveries.apply_ack(target);
     }
-    session.deliveries.record_late_response_as_activity(target, settled.is_empty(), at.now);
+    let examined = session.deliveries.record_late_response_as_activity(target, settled.is_empty(), at.now);
+    state.spent += examined / WORKERS_PER_DELIVERY;
 
     if settled.is_empty() {
         // An earlier ack's commit may fail while this one succeeds, so its edits are repeated.
@@ -91,11 +94,9 @@ pub(super) fn renew_lease(state: &mut OwnerState, at: Moment, of: SessionRef, pr
         session.deliveries.record_worker_activity(worker, at.now);
     } else if worker.is_none() && !renewal.is_held {
         for event_id in causation_id.into_iter().chain(task_id) {
-            session.deliveries.record_late_response_as_activity(
-                AckTarget { event_id, sequence: None, attempt: None },
-                true,
-                at.now,
-            );
+            let target = AckTarget { event_id, sequence: None, attempt: None };
+            let examined = session.deliveries.record_late_response_as_activity(target, true, at.now);
+            state.spent += examined / WORKERS_PER_DELIVERY;
         }
     }
 
@@ -126,7 +127,8 @@ pub(super) fn handle_nack(state: &mut OwnerState, at: Moment, of: SessionRef, ta
     let Some(session) = state.book.get_mut(of) else { return };
     live_streams::begin_attempts_of_acked_held_event(session, target, at);
     let refused = session.deliveries.apply_nack(target, nack, at.now);
-    session.deliveries.record_late_response_as_activity(target, refused.is_empty(), at.now);
+    let examined = session.deliveries.record_late_response_as_activity(target, refused.is_empty(), at.now);
+    state.spent += examined / WORKERS_PER_DELIVERY;
 
     for (key, before) in refused {
         session.deliveries.record_ack_or_nack(&before, at.now);

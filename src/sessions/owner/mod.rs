@@ -53,7 +53,8 @@ use super::mail::{AttachReply, AttachRequest, Outbound, PostRejection, SessionMa
 use super::output_window::CHECK_INTERVAL;
 use super::pending::worker_tracking::Departure;
 use super::shared::SessionsShared;
-use attempts::timer_budget::TimerBudget;
+use attempts::queue_dispatch::EXAMINED_PER_TURN;
+use attempts::timer_budget::{DELIVERIES_PER_TURN, TimerBudget};
 use attempts::{HELD_TIME, queue_dispatch, worker_leases};
 use ledger::{CommitWaiter, LedgerEntry};
 use lifecycle::SessionEnding;
@@ -245,6 +246,7 @@ impl SessionOwner {
         self.window_check_at = self.state.book.has_sessions_awaiting_turn().then(|| at.now.after(CHECK_INTERVAL));
         self.publish_spare_held_bytes();
 
+        self.state.book.refresh_stale_timers();
         self.timers.end_iteration(!self.is_draining && self.state.book.session_with_due_timer(at.now).is_some());
         self.state.ledger.commit();
         work
@@ -367,6 +369,7 @@ impl SessionOwner {
 
     /// Runs the due timers of sessions, within the work limit `left`.
     fn run_timers(&mut self, at: Moment, sent: &mut Outbound, mut left: usize) {
+        self.state.book.refresh_stale_timers();
         while left > 0
             && let Some(session) = self.state.book.session_with_due_timer(at.now)
         {
@@ -376,6 +379,9 @@ impl SessionOwner {
     }
 
     fn run_session_timers(&mut self, at: Moment, sent: &mut Outbound, session: SessionRef, left: &mut usize) {
+        let examined = |state: &OwnerState| state.book.get(session).map_or(0, |open| open.deliveries.examined());
+        let before = examined(&self.state);
+
         if log_lookup::retry_failed_read(&mut self.state, at, session) {
             self.resume_waiting_streams(at, sent, session);
         }
@@ -385,6 +391,10 @@ impl SessionOwner {
         routing::trim_history(&mut self.state, at, session);
         self.check_timeouts(at, sent, session);
         self.state.book.refresh_session_timer_and_accounting(session);
+        self.state.book.refresh_stale_timers();
+
+        let cost = examined(&self.state).saturating_sub(before) / (EXAMINED_PER_TURN / DELIVERIES_PER_TURN);
+        *left = left.saturating_sub(cost);
     }
 
     /// Advances the replays that are not blocked.

@@ -12,8 +12,9 @@ pub(crate) mod lease;
 mod lease_renewals;
 pub(crate) mod queue;
 pub mod retry;
-mod scheduler;
+pub(crate) mod scheduler;
 pub(crate) mod worker_eligibility;
+mod worker_loads;
 pub(crate) mod worker_tracking;
 
 use std::cmp::Reverse;

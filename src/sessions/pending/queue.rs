@@ -138,6 +138,7 @@ impl WorkQueues {
             && entry.is_leased()
             && let Some(worker) = fleet.workers.get_mut(&id)
         {
+            fleet.loads.remove(id, worker);
             worker.leases.insert((entry.order, key));
             worker.last_order = worker.last_order.max(entry.order);
             if entry.lease == QueueLease::Held {
@@ -146,6 +147,7 @@ impl WorkQueues {
                     .entry((key.subscription, entry.dead_letter_risk_of_attempt(entry.attempts())))
                     .or_default() += 1;
             }
+            fleet.loads.insert(id, worker);
         }
     }
 
@@ -157,16 +159,18 @@ impl WorkQueues {
         {
             queue.ready.remove(&lane);
         }
-        if let Some(worker) = entry.worker.and_then(|id| fleet.workers.get_mut(&id))
-            && worker.leases.remove(&(entry.order, key))
-            && entry.lease == QueueLease::Held
-        {
+
+        let Some(id) = entry.worker else { return };
+        let Some(worker) = fleet.workers.get_mut(&id) else { return };
+        fleet.loads.remove(id, worker);
+        if worker.leases.remove(&(entry.order, key)) && entry.lease == QueueLease::Held {
             worker
                 .held
                 .entry((key.subscription, entry.dead_letter_risk_of_attempt(entry.attempts())))
                 .and_modify(|count| *count -= 1);
             worker.held.retain(|_, count| *count > 0);
         }
+        fleet.loads.insert(id, worker);
     }
 }
 

@@ -112,6 +112,10 @@ impl QueueWorker {
         self.held.iter().filter(|((queue, risk), _)| matches(*queue, *risk)).map(|(_, count)| count).sum()
     }
 
+    pub(super) fn holds_suspect(&self) -> bool {
+        self.held.keys().any(|(_, risk)| risk.is_suspect)
+    }
+
     /// Returns whether it holds fewer than `prefetch` tasks of a queue, and fewer than `total` of all queues.
     pub(super) fn has_prefetch_credit(&self, subscription: u32, prefetch: usize, total: usize) -> bool {
         let total = if self.has_missed_several { 1 } else { total };

@@ -1,10 +1,12 @@
 //! Keeps or takes back the leases of workers that disconnect, reconnect or stop answering (protocol §5).
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::lease::AckTarget;
 use super::worker_eligibility::{COUNTED_FAILURES_MAX, EXIT_TIME, QueueWorker, WorkerHealth, WorkerId};
+use super::worker_loads::WorkerLoads;
 use super::{AT_ONCE, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease};
 use crate::base::time::{Deadline, Now};
 
@@ -31,6 +33,9 @@ pub(crate) enum Departure {
 pub(super) struct WorkerFleet {
     /// A stream has no entry until there is something to record.
     pub(super) workers: BTreeMap<WorkerId, QueueWorker>,
+    pub(super) loads: WorkerLoads,
+    /// A wrapping count of the workers and lanes that searches have examined. A `Cell` would make sessions `!Sync`.
+    examined: AtomicUsize,
     /// When workers are removed. A worker with a grace period is removed whatever it holds, and a worker without one
     /// only once it holds nothing.
     pub(super) removals: BTreeMap<WorkerId, (Deadline, Option<Duration>)>,
@@ -45,6 +50,10 @@ pub(super) struct WorkerFleet {
 }
 
 impl WorkerFleet {
+    pub(super) fn count_examined(&self, count: usize) {
+        self.examined.store(self.examined.load(Ordering::Relaxed).wrapping_add(count), Ordering::Relaxed);
+    }
+
     /// Iterates over the disconnected workers whose reconnect time has not ended.
     pub(super) fn workers_awaiting_reconnect(&self) -> impl Iterator<Item = WorkerId> + Clone {
         self.removals.iter().filter(|(_, (_, grace))| grace.is_some()).map(|(id, _)| *id)
@@ -71,11 +80,34 @@ impl Deliveries {
         self.fleet.workers.contains_key(&worker)
     }
 
+    /// Returns a wrapping count of the workers and lanes that searches have examined. Work limits use its increase.
+    pub(crate) fn examined(&self) -> usize {
+        self.fleet.examined.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn worker_health(&self, id: WorkerId) -> WorkerHealth {
+        self.fleet.count_examined(1);
+        self.fleet.workers.get(&id).map_or(WorkerHealth::Healthy, QueueWorker::health)
+    }
+
+    /// Iterates over the running removal timers, in no particular order.
+    fn worker_removals(&self) -> impl Iterator<Item = (Deadline, WorkerId)> {
+        self.fleet.count_examined(self.fleet.removals.len());
+        let is_idle = |id| self.fleet.workers.get(id).is_none_or(|worker| worker.leases.is_empty());
+        let running = self.fleet.removals.iter().filter(move |(id, (_, grace))| grace.is_some() || is_idle(*id));
+        running.map(|(id, (at, _))| (*at, *id))
+    }
+
     pub(crate) fn next_worker_removal(&self) -> Option<(Deadline, WorkerId)> {
         self.fleet.removals.first_key_value()?;
-        let is_idle = |id| self.fleet.workers.get(id).is_none_or(|worker| worker.leases.is_empty());
-        let running = self.fleet.removals.iter().filter(|(id, (_, grace))| grace.is_some() || is_idle(*id));
-        running.map(|(id, (at, _))| (*at, *id)).min()
+        self.worker_removals().min()
+    }
+
+    /// Returns the workers whose removal is due, earliest first.
+    pub(crate) fn due_worker_removals(&self, now: Now) -> Vec<(Deadline, WorkerId)> {
+        let mut due: Vec<_> = self.worker_removals().filter(|(at, _)| at.is_due(now)).collect();
+        due.sort_unstable();
+        due
     }
 
     pub(crate) fn postpone_worker_removal(&mut self, worker: WorkerId, now: Now) {
@@ -119,8 +151,17 @@ impl Deliveries {
     }
 
     /// Records life for a worker that answers too late. Another worker may have the task by now, so the answer must
-    /// name the missed attempt, or be one that no attempt was waiting for (`is_unexpected`).
-    pub(crate) fn record_late_response_as_activity(&mut self, target: AckTarget<'_>, is_unexpected: bool, now: Now) {
+    /// name the missed attempt, or be one that no attempt was waiting for (`is_unexpected`). Returns how many workers it
+    /// examined.
+    pub(crate) fn record_late_response_as_activity(
+        &mut self,
+        target: AckTarget<'_>,
+        is_unexpected: bool,
+        now: Now,
+    ) -> usize {
+        let examined = self.fleet.removals.len();
+        self.fleet.count_examined(examined);
+
         let is_named = |(id, attempt): &(Box<str>, u32)| {
             **id == *target.event_id && (is_unexpected || target.attempt == Some(*attempt))
         };
@@ -128,6 +169,7 @@ impl Deliveries {
         while let Some(&id) = self.fleet.removals.keys().find(|id| self.fleet.workers.get(id).is_some_and(is_late)) {
             self.record_worker_activity(id, now);
         }
+        examined
     }
 
     /// Counts a due delivery against its worker, if the worker let the lease run out.
@@ -183,6 +225,7 @@ impl Deliveries {
     /// process. Returns the deliveries that it never received.
     pub(crate) fn handle_worker_attach(&mut self, id: WorkerId, resumed: Option<&[u64]>, now: Now) -> Vec<PendingKey> {
         self.fleet.removals.remove(&id);
+        self.fleet.loads.insert(id, self.fleet.workers.get(&id).unwrap_or(&QueueWorker::default()));
         let leases = self.leases_held_by(id);
         // Each crash in a loop needs a new task, so a lease that was kept before is no sign of one.
         let was_busy = leases.iter().any(|(_, key)| !self.is_lease_kept_after_reconnect(*key));
@@ -224,7 +267,9 @@ impl Deliveries {
     pub(crate) fn remove_worker(&mut self, worker: WorkerId) -> Vec<PendingKey> {
         self.apply_renewals_of_worker(worker);
         self.fleet.removals.remove(&worker);
-        self.fleet.workers.remove(&worker).iter().flat_map(|worker| &worker.leases).map(|(_, key)| *key).collect()
+        let record = self.fleet.workers.remove(&worker).unwrap_or_default();
+        self.fleet.loads.remove(worker, &record);
+        record.leases.into_iter().map(|(_, key)| key).collect()
     }
 
     /// Makes a leased delivery ready for any worker at once. If it may have started, that uses its attempt.

@@ -8,16 +8,22 @@ use crate::sessions::owner::matching::subject;
 use crate::sessions::owner::routing::cost;
 use crate::sessions::owner::session_table::session::OpenSession;
 use crate::sessions::owner::state::OwnerState;
+use crate::sessions::pending::scheduler::FleetHealth;
 
 /// Small deliveries that one call may send.
 const DELIVERIES_PER_CALL: usize = 64;
+/// Once the scheduler has examined this many workers and lanes, further deliveries wait for the next iteration.
+pub(crate) const EXAMINED_PER_TURN: usize = 16 << 10;
 
 /// Sends queued deliveries while the session has a live stream and its queues have capacity.
 pub(crate) fn send_queued_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef) {
+    let Some(before) = state.book.get(of).map(|session| session.deliveries.examined()) else { return };
+    let health = FleetHealth::default();
     let mut spent = 0;
     while spent < DELIVERIES_PER_CALL
         && let Some(session) = state.book.get_mut(of)
-        && let Some((from, key, worker)) = session.next_queued_delivery(at.now)
+        && session.deliveries.examined().wrapping_sub(before) < EXAMINED_PER_TURN
+        && let Some((from, key, worker)) = session.next_queued_delivery(&health, at.now)
         && from.is_due(at.now)
     {
         spent += 1;

@@ -1,14 +1,16 @@
 //! Keeps or releases a worker's leases when its stream attaches, drains, falls silent or ends (protocol §5).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::base::time::Deadline;
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::mail::notice::StreamOptions;
 use crate::sessions::mail::{SessionRef, StreamOrder};
 use crate::sessions::owner::session_table::attached_streams::StreamAddress;
 use crate::sessions::owner::state::OwnerState;
 use crate::sessions::pending::PendingKey;
-use crate::sessions::pending::worker_eligibility::WorkerHealth;
+use crate::sessions::pending::worker_eligibility::{WorkerHealth, WorkerId};
 use crate::sessions::pending::worker_tracking::Departure;
 use crate::store::{DeliveryEdit, Edit, RejectionRow, ReleaseRow};
 
@@ -87,25 +89,45 @@ pub(crate) fn detach_stream(
 
 /// Removes the workers that have not reconnected in time, or have stopped answering.
 pub(crate) fn remove_timed_out_workers(state: &mut OwnerState, at: Moment, of: SessionRef) {
-    while let Some(session) = state.book.get_mut(of)
-        && let Some((_, worker)) = session.deliveries.next_worker_removal().filter(|(due, _)| due.is_due(at.now))
+    // A dismissed worker is due again once its stream has ended.
+    while let Some(session) = state.book.get(of)
+        && let due = session.deliveries.due_worker_removals(at.now)
+        && !due.is_empty()
     {
-        let best = session.deliveries.best_worker_health(session.viewers.assignable_workers());
+        remove_workers(state, at, of, &due);
+    }
+}
+
+fn remove_workers(state: &mut OwnerState, at: Moment, of: SessionRef, due: &[(Deadline, WorkerId)]) {
+    let Some(session) = state.book.get(of) else { return };
+    let mut remaining: BTreeSet<_> =
+        session.deliveries.health_of_workers(session.viewers.assignable_workers()).collect();
+    let mut gone = BTreeSet::new();
+
+    for &(_, worker) in due {
+        let Some(session) = state.book.get_mut(of) else { return };
+        let health = session.deliveries.worker_health(worker);
         match session.viewers.worker_stream(worker) {
             None => {
-                session.viewers.forget_worker_name(worker);
+                gone.insert(worker);
                 let held = session.deliveries.remove_worker(worker);
                 revoke_leases(state, at, of, held, Departure::Failure);
             }
             // A client without a name may not reconnect, and nothing could replace it.
-            Some((_, false)) if best >= Some(WorkerHealth::MissedOne) => {
+            Some((_, false)) if remaining.first().is_some_and(|(best, _)| *best >= WorkerHealth::MissedOne) => {
                 session.deliveries.postpone_worker_removal(worker, at.now);
+                continue;
             }
             Some((stream, _)) => {
                 state.book.queue_stream_instruction(of, stream, StreamOrder::End);
                 detach_stream(state, at, of, stream, Departure::Orderly, Duration::ZERO);
             }
         }
+        remaining.remove(&(health, worker));
+    }
+
+    if let Some(session) = state.book.get_mut(of) {
+        session.viewers.forget_worker_names(&gone);
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariants: `live` counts the live streams. `fresh` is empty if no stream is live.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,6 +43,8 @@ pub(crate) struct AttachedStream {
 #[derive(Debug, Default)]
 pub struct AttachedStreams {
     streams: HashMap<StreamAddress, AttachedStream>,
+    /// The keys of `streams`, by worker.
+    addresses: BTreeMap<WorkerId, StreamAddress>,
     /// The named workers and their streams. A worker that keeps leases while it is disconnected has none.
     names: HashMap<Arc<str>, (WorkerId, Option<StreamAddress>)>,
     /// The number of live streams on each core that has any.
@@ -103,6 +105,7 @@ impl AttachedStreams {
             delayed_from,
         };
         self.streams.insert(stream, attached);
+        self.addresses.insert(worker, stream);
         (worker, known.and_then(|(_, replaced)| replaced))
     }
 
@@ -125,9 +128,9 @@ impl AttachedStreams {
         self.names.extend(named);
     }
 
-    /// Forgets the name of a disconnected worker.
-    pub(crate) fn forget_worker_name(&mut self, gone: WorkerId) {
-        self.names.retain(|_, (worker, _)| *worker != gone);
+    /// Forgets the names of disconnected workers.
+    pub(crate) fn forget_worker_names(&mut self, gone: &BTreeSet<WorkerId>) {
+        self.names.retain(|_, (worker, _)| !gone.contains(worker));
     }
 
     /// Returns the id of the worker with this name, whether or not it is connected.
@@ -137,8 +140,8 @@ impl AttachedStreams {
 
     /// Returns a worker's stream, and whether the worker has a name.
     pub(crate) fn worker_stream(&self, worker: WorkerId) -> Option<(StreamAddress, bool)> {
-        let found = self.streams.iter().find(|(_, attached)| attached.worker == worker);
-        found.map(|(stream, attached)| (*stream, attached.name.is_some()))
+        let stream = self.addresses.get(&worker)?;
+        Some((*stream, self.streams.get(stream)?.name.is_some()))
     }
 
     /// Iterates over the workers that take tasks, or will once their streams have caught up.
@@ -164,8 +167,10 @@ impl AttachedStreams {
         self.streams.get(&stream).is_some_and(|one| one.is_live && one.own_reports_only).then_some(stream)
     }
 
-    pub(crate) fn workers(&self) -> impl Iterator<Item = WorkerId> + Clone {
-        self.streams.values().filter(|one| one.is_live && !one.is_draining && !one.is_dismissed).map(|one| one.worker)
+    /// Returns whether a worker takes tasks and its stream has caught up.
+    pub(crate) fn is_live_worker(&self, worker: WorkerId) -> bool {
+        let attached = self.addresses.get(&worker).and_then(|stream| self.streams.get(stream));
+        attached.is_some_and(|one| one.is_live && !one.is_draining && !one.is_dismissed)
     }
 
     pub(crate) fn get_mut(&mut self, stream: StreamAddress) -> Option<&mut AttachedStream> {
@@ -174,9 +179,7 @@ impl AttachedStreams {
 
     /// Returns all streams, sorted by worker id.
     pub(crate) fn streams_sorted_by_worker(&self) -> Vec<(StreamAddress, WorkerId)> {
-        let mut all: Vec<_> = self.streams.iter().map(|(stream, attached)| (*stream, attached.worker)).collect();
-        all.sort_unstable_by_key(|(_, worker)| *worker);
-        all
+        self.addresses.iter().map(|(worker, stream)| (*stream, *worker)).collect()
     }
 
     /// Returns how many bytes a live stream may still have to write.
@@ -267,9 +270,10 @@ impl AttachedStreams {
 
     /// Removes a stream. Returns whether it was attached.
     pub fn detach(&mut self, core: CoreId, conn: ConnId) -> bool {
-        let Some(AttachedStream { is_live: was_live, name, .. }) = self.streams.remove(&(core, conn)) else {
+        let Some(AttachedStream { is_live: was_live, name, worker, .. }) = self.streams.remove(&(core, conn)) else {
             return false;
         };
+        self.addresses.remove(&worker);
         if let Some(name) = name {
             self.names.remove(&name);
         }

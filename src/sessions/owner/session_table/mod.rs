@@ -85,6 +85,8 @@ pub struct SessionTable {
     /// Messages for streams, in order, until the next flush.
     outgoing: Outbound,
     due: BTreeSet<(Deadline, SessionRef)>,
+    /// The sessions with work queues whose entries in `due` and `waiting` may be out of date.
+    stale_timers: BTreeSet<SessionRef>,
     /// The sessions with ready tasks, under their `oldest_task_waiting_since_ms`.
     waiting: BTreeSet<(u64, SessionRef)>,
     sizes: BTreeSet<(usize, SessionRef)>,
@@ -114,6 +116,7 @@ impl SessionTable {
             busy: SessionsWithPendingDeliveries::default(),
             outgoing: Outbound::new(),
             due: BTreeSet::new(),
+            stale_timers: BTreeSet::new(),
             waiting: BTreeSet::new(),
             sizes: BTreeSet::new(),
             fresh: Vec::new(),
@@ -261,30 +264,22 @@ impl SessionTable {
         }
     }
 
-    /// Updates a changed session's timer, metrics and memory accounting.
+    /// Updates a changed session's timer, metrics and memory accounting. The timer of a session with work queues needs
+    /// the scheduler, so the owner updates it only once for all of an iteration's messages.
     pub fn refresh_session_timer_and_accounting(&mut self, at: SessionRef) {
         if let Some(session) = self.sessions.get_mut(at) {
             session::drop_unneeded_expiry_notes(session);
             worker_reports::drop_unneeded_notes(session);
         }
         self.recount_dormant_subscriptions(at);
+
+        if self.sessions.get(at).is_some_and(|session| !session.deliveries.queues().is_empty()) {
+            self.stale_timers.insert(at);
+        } else {
+            self.refresh_timer(at);
+        }
+
         let Some(session) = self.sessions.get_mut(at) else { return };
-
-        let next = session.next_at(&self.shared.limits);
-        if next != session.wakes_at {
-            if let Some(before) = std::mem::replace(&mut session.wakes_at, next) {
-                self.due.remove(&(before, at));
-            }
-            self.due.extend(next.map(|next| (next, at)));
-        }
-
-        let since =
-            if session.deliveries.queues().is_empty() { None } else { session.deliveries.oldest_queued_since_ms() };
-        if since != session.waiting_since_ms {
-            self.waiting.remove(&(std::mem::replace(&mut session.waiting_since_ms, since).unwrap_or(0), at));
-            self.waiting.extend(since.map(|since| (since, at)));
-        }
-
         let after = session.retained_bytes();
         let pending = session.deliveries.len();
         let before = session.counted_bytes;
@@ -302,6 +297,33 @@ impl SessionTable {
         let is_counted = self.pool.charge(counted).is_ok();
         if let Some(session) = self.sessions.get_mut(at) {
             session.counted_bytes = after - more + if is_counted { counted } else { 0 };
+        }
+    }
+
+    /// Updates the timers of the sessions with work queues that have changed.
+    pub(crate) fn refresh_stale_timers(&mut self) {
+        while let Some(at) = self.stale_timers.pop_first() {
+            self.refresh_timer(at);
+        }
+    }
+
+    #[inline]
+    fn refresh_timer(&mut self, at: SessionRef) {
+        let Some(session) = self.sessions.get_mut(at) else { return };
+
+        let next = session.next_at(&self.shared.limits);
+        if next != session.wakes_at {
+            if let Some(before) = std::mem::replace(&mut session.wakes_at, next) {
+                self.due.remove(&(before, at));
+            }
+            self.due.extend(next.map(|next| (next, at)));
+        }
+
+        let since =
+            if session.deliveries.queues().is_empty() { None } else { session.deliveries.oldest_queued_since_ms() };
+        if since != session.waiting_since_ms {
+            self.waiting.remove(&(std::mem::replace(&mut session.waiting_since_ms, since).unwrap_or(0), at));
+            self.waiting.extend(since.map(|since| (since, at)));
         }
     }
 

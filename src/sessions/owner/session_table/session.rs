@@ -24,6 +24,7 @@ use crate::sessions::endpoints::LOCAL;
 use crate::sessions::event::{AttemptStamp, EnvelopeVersion, SessionEvent};
 use crate::sessions::filter::SessionFilter;
 use crate::sessions::mail::SessionName;
+use crate::sessions::pending::scheduler::FleetHealth;
 use crate::sessions::pending::worker_eligibility::WorkerId;
 use crate::sessions::pending::{Attempt, Deliveries, PendingKey};
 use crate::sessions::relay_events::REPLAY_WINDOW;
@@ -335,7 +336,7 @@ impl OpenSession {
         if self.has_ended() {
             return self.fetched.again_at;
         }
-        let queued = match self.next_queued_delivery(self.last_traffic) {
+        let queued = match self.next_queued_delivery(&FleetHealth::default(), self.last_traffic) {
             Some((at, ..)) if !self.is_waiting_to_read() => Some(at),
             _ => None,
         };
@@ -351,11 +352,16 @@ impl OpenSession {
     }
 
     /// Returns the next delivery that a work queue can send to a live stream, and from when.
-    pub(crate) fn next_queued_delivery(&self, now: Now) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
+    pub(crate) fn next_queued_delivery(
+        &self,
+        health: &FleetHealth,
+        now: Now,
+    ) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
         if !self.viewers.has_live() || self.deliveries.queues().is_empty() {
             return None;
         }
-        self.deliveries.next_queued_dispatch(self.viewers.workers(), self.viewers.assignable_workers(), now)
+        let is_live = |worker| self.viewers.is_live_worker(worker);
+        self.deliveries.next_queued_dispatch(is_live, self.viewers.assignable_workers(), health, now)
     }
 
     /// Returns when a dormant session ends. Without subscriptions, it ends at once.

@@ -4,6 +4,7 @@
 mod cancelled_queue;
 mod failed_commit;
 mod fleet;
+mod large_fleets;
 mod requests;
 mod responses;
 mod restarts;
