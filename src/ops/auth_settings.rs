@@ -31,8 +31,9 @@ impl AuthSettings {
 
     /// Returns a warning for each limit that names neither a configured token nor a subject of a configured issuer.
     fn unused_limit_warnings(&self) -> impl Iterator<Item = String> {
-        let is_possible = |name: &str| {
-            self.tokens.iter().any(|token| name.strip_prefix("token:") == Some(&token.name))
+        let token_names: BTreeSet<&str> = self.tokens.iter().map(|token| token.name.as_str()).collect();
+        let is_possible = move |name: &str| {
+            name.strip_prefix("token:").is_some_and(|name| token_names.contains(name))
                 || self.issuers.iter().any(|issuer| name.starts_with(&issuer.principal_prefix))
         };
         self.limits.keys().filter(move |name| !is_possible(name)).map(|name| {

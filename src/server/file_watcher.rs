@@ -3,6 +3,7 @@
 //! The thread polls, because file notifications miss network file systems and swapped symbolic links. Each group of
 //! files has its own timer and its own error, so a file that is missing, invalid or still changing delays no other.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,8 +62,11 @@ pub(super) fn start(reloader: &Arc<ConfigReloader>) -> io::Result<Option<Sender<
 
 /// Matches the files that differ now with those of the previous poll.
 fn track_changes(changed: Vec<FileGroup>, previous: &[PendingChange]) -> Vec<PendingChange> {
+    let by_paths: HashMap<Vec<_>, _> =
+        previous.iter().map(|earlier| (earlier.files.paths().collect(), earlier)).collect();
+
     let change = |files: FileGroup| {
-        let earlier = previous.iter().find(|earlier| earlier.files.paths().eq(files.paths()));
+        let earlier = by_paths.get(&files.paths().collect::<Vec<_>>()).copied();
         PendingChange {
             quiet_polls: earlier.filter(|earlier| earlier.files == files).map_or(0, |same| same.quiet_polls + 1),
             refusal: earlier.and_then(|earlier| earlier.refusal.clone()),

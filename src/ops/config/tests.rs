@@ -438,6 +438,22 @@ impl Drop for TomlFile {
 }
 
 #[test]
+fn ten_times_the_named_tokens_cost_at_most_twice_as_much_each_and_errors_keep_their_line() {
+    let token = TomlFile::with_text("token", "0123456789abcdef0123456789abcdef");
+    let entry = |path: &str| format!("[[auth.token]]\nname = \"a\"\nfile = {path:?}\n");
+
+    let searched_bytes = |count: usize| {
+        let file = TomlFile::with_text("tokens", &(entry(token.path()).repeat(count) + &entry("/missing")));
+        let error = resolve_error_message(&["--config", file.path()], &[]);
+        assert!(error.contains(&format!("{}:{}: file", file.path(), 3 * count + 1)), "{error}");
+        file::line_index::SEARCHED_BYTES.take()
+    };
+
+    let [few, many] = [80, 800].map(searched_bytes);
+    assert!(many <= 20 * few, "{few} bytes searched for line breaks, then {many}");
+}
+
+#[test]
 fn flags_override_variables_and_variables_override_the_file() {
     let file = TomlFile::with_text("order", "buffer = 1\nmax-batch = 1\nport = 1\nmax-body = 1048576\n");
     let config = resolve_with(

@@ -5,7 +5,7 @@
 //! it was not asked to read.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read};
@@ -74,7 +74,7 @@ pub(super) struct LoadedFiles {
     files: Vec<LoadedFile>,
     tls_paths: Vec<PathBuf>,
     /// The files to read again, if a reload of this configuration is a renewal.
-    renewed: Option<Vec<PathBuf>>,
+    renewed: Option<HashSet<PathBuf>>,
 }
 
 impl fmt::Debug for LoadedFiles {

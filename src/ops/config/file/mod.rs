@@ -4,12 +4,14 @@
 //! repeated keys are errors. These errors give the file and line but not the value, which could be a misplaced secret.
 
 mod auth;
+pub(super) mod line_index;
 
 use std::collections::HashMap;
 
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
+use self::line_index::LineIndex;
 use super::setting::{ConfigError, Setting, Settings, Source, variable_to_flag};
 use super::table::{SettingRow, all_setting_rows};
 use super::unknown_variables::closest_setting_name;
@@ -33,13 +35,10 @@ pub(super) fn read_config_file(
     ))
 }
 
-fn line_number_at(text: &str, offset: usize) -> usize {
-    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
-}
-
 /// Parses the top-level keys. `path` is used only in messages.
 fn parse_top_level_keys(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, ConfigError> {
-    let line_at = |at: usize| line_number_at(text, at);
+    let lines = LineIndex::new(text);
+    let line_at = |at: usize| lines.line_number_at(at);
     let refusal = |at, problem: &str| ConfigError::at_line(path, line_at(at), problem);
 
     let table = DeTable::parse(text)

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use super::line_index::LineIndex;
 use crate::base::text_encoding;
 use crate::ops::auth::{Token, hash_token};
 use crate::ops::auth_settings::{AuthSettings, NamedToken, PrincipalLimits};
@@ -24,7 +25,7 @@ type TomlNode<'a> = Spanned<DeValue<'a>>;
 struct AuthReader<'a> {
     settings: &'a Settings<'a>,
     path: &'a str,
-    text: &'a str,
+    lines: LineIndex,
 }
 
 /// Reads `[auth]` from the text of the configuration file, if it has that table.
@@ -35,7 +36,7 @@ pub(super) fn read_auth_table(
 ) -> Result<Option<AuthSettings>, ConfigError> {
     let file = DeTable::parse(text).map_err(|error| ConfigError::new(error.message()))?;
     let Some(auth) = file.get_ref().get("auth") else { return Ok(None) };
-    let reader = AuthReader { settings, path, text };
+    let reader = AuthReader { settings, path, lines: LineIndex::new(text) };
     let table = reader.read_table(auth, "[auth]", &["token", "jwt", "limit"])?;
     let tokens = reader
         .read_list(table.get("token"), "auth.token must be an array of tables; start each entry with [[auth.token]]")?;
@@ -169,7 +170,7 @@ impl AuthReader<'_> {
     }
 
     fn error_at(&self, node: &TomlNode<'_>, problem: &str) -> ConfigError {
-        ConfigError::at_line(self.path, super::line_number_at(self.text, node.span().start), problem)
+        ConfigError::at_line(self.path, self.lines.line_number_at(node.span().start), problem)
     }
 }
 
