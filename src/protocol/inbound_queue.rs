@@ -128,6 +128,11 @@ impl<M: Mail> InboundQueue<M> {
         self.budget.item = 0;
     }
 
+    /// Charges work to this iteration's budget.
+    pub(crate) fn spend(&mut self, looks: usize) {
+        self.budget.spend(looks);
+    }
+
     /// Records that a stage has processed an item of `bytes` bytes. A large item uses up the budget.
     pub fn record_processed_bytes(&mut self, bytes: usize) {
         if bytes >= self.pace.large_bytes {

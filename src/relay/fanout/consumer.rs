@@ -161,8 +161,9 @@ impl Consumer {
         self.weight += weight;
     }
 
-    pub fn remove_subscription(&mut self, sub: SubRef, weight: usize) {
-        self.subs.retain(|other| *other != sub);
+    /// Removes the subscription at `position` in [`Consumer::subscriptions`].
+    pub fn remove_subscription(&mut self, position: usize, weight: usize) {
+        self.subs.remove(position);
         self.weight -= weight;
     }
 

@@ -4,6 +4,7 @@
 //! subscriptions into classes and fills their write queues, [`live_delivery`] delivers live events, and [`replay`]
 //! delivers buffered events. Requests to owners are appended to [`RelayMailQueue`].
 
+mod connection_index;
 pub mod consumer;
 pub mod consumers;
 mod cursor_replay;
@@ -146,8 +147,11 @@ impl Fanout {
     /// Handles an owner's confirmation of a subscription.
     pub fn on_subscription_registered(&mut self, owner: CoreId, sub: SubRef, arrival: u64) {
         self.advance_cursor(owner, arrival);
-        let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub) else { return };
-        if subscription.on_registered(owner, arrival) {
+        let subscriptions = self.consumers.subscriptions_mut();
+        let is_complete = subscriptions.update(sub, |subscription| subscription.on_registered(owner, arrival));
+        if is_complete == Some(true)
+            && let Some(subscription) = subscriptions.get(sub)
+        {
             self.shared.counts.streams.fetch_add(usize::from(subscription.id().is_none()), Ordering::Relaxed);
             // Count it only now, so that a client that sees the count can rely on the next event being delivered.
             self.shared.counts.subscribers.fetch_add(1, Ordering::Relaxed);
@@ -166,7 +170,6 @@ impl Fanout {
             self.consumers.start_cursor_replay(out, sub);
         }
         self.consumers.update_class_membership(out, sub);
-        // Finding the next replay visits all subscriptions of the connection, which may have thousands.
         if has_replay {
             self.continue_replay(out, sent, conn);
         }
@@ -274,7 +277,8 @@ impl Fanout {
         self.replays.abandon_page_request(out, &mut self.consumers, sent, sub);
     }
 
-    /// Handles a replay page, or the result of an owner's check while it registered a cursor subscription.
+    /// Handles a replay page, or the result of an owner's check while it registered a cursor subscription. Returns the
+    /// work spent on finding duplicates, for the iteration's budget.
     pub fn on_page(
         &mut self,
         out: &mut dyn Outbox,
@@ -283,18 +287,19 @@ impl Fanout {
         owner: CoreId,
         sub: SubRef,
         page: Page,
-    ) {
+    ) -> usize {
         self.advance_cursor(owner, page.arrival);
         if let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub)
             && !subscription.is_registered()
         {
-            return match page.items[..] {
+            match page.items[..] {
                 [PageItem::Gap(reason)] => subscription.record_gap(reason),
                 [PageItem::Uncached] => subscription.mark_needs_archive(),
                 _ => subscription.mark_owner_up_to_date(owner),
-            };
+            }
+            return 0;
         }
-        self.replays.on_page(out, &mut self.consumers, &mut self.frames, sent, parser, owner, sub, page);
+        self.replays.on_page(out, &mut self.consumers, &mut self.frames, sent, parser, owner, sub, page)
     }
 
     pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {

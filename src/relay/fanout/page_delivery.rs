@@ -202,6 +202,11 @@ impl<'a> PageDelivery<'a> {
         gap_checks
     }
 
+    /// Returns the work spent on finding duplicates. See [`ReplayDedup::work`].
+    pub(super) fn dedup_work(&self) -> usize {
+        self.coverage.iter().flat_map(BTreeMap::values).map(ReplayDedup::work).sum()
+    }
+
     /// Advances the consumer's cursor to `arrival`, and sends it if many events have come without one.
     fn advance_cursor(&mut self, arrival: u64) {
         self.covered = arrival;

@@ -100,7 +100,7 @@ impl ReplayDelivery {
 
             match replay.paging.next_step() {
                 PageStep::Ask(owner, progress) => {
-                    replay.turn = ReplayPriority::Running;
+                    consumers.subscriptions_mut().update(sub, |own| own.set_replay_priority(ReplayPriority::Running));
                     let Some(class) = consumers.delivery_classes().class(class) else { return };
                     return request_page(
                         sent,
@@ -134,6 +134,7 @@ impl ReplayDelivery {
     }
 
     /// Queues a page's frames for its subscription. The owner's next page is requested once they have drained.
+    /// Returns the work spent on finding duplicates.
     #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the fan-out's state")]
     pub fn on_page(
         &mut self,
@@ -145,7 +146,7 @@ impl ReplayDelivery {
         owner: CoreId,
         sub: SubRef,
         mut page: Page,
-    ) {
+    ) -> usize {
         let mut next = page.next.take();
         let subscription = consumers.subscriptions().get(sub);
 
@@ -159,17 +160,20 @@ impl ReplayDelivery {
             && let Some(progress) = next.take_if(|next| next.next_owner().is_some_and(|next| next != owner))
         {
             let memory = PageBuffers { items: page.items, bytes: page.bytes };
-            return request_page(sent, owner, (sub, &class.key().filter), progress, memory);
+            request_page(sent, owner, (sub, &class.key().filter), progress, memory);
+            return 0;
         }
 
         self.turns.release(sub);
         // The owner has already counted the page's deferred gap checks. Those that are not stored are subtracted again.
         let mut unstored = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
+        let mut dedup_work = 0;
         if subscription.is_some() {
             let owners = &self.shared.owners;
             if let Some(mut delivery) = PageDelivery::new(out, consumers, &mut self.frames, &page, (owner, owners), sub)
             {
                 unstored -= delivery.queue_page_frames(frames, parser, &self.metrics);
+                dedup_work = delivery.dedup_work();
             }
             self.continue_after_page(out, consumers, sent, owner, sub, next);
         }
@@ -184,6 +188,8 @@ impl ReplayDelivery {
         while let Some(conn) = self.turns.admit_next_waiting_connection() {
             self.continue_replay(out, consumers, sent, conn);
         }
+
+        dedup_work
     }
 
     /// Ends the turn of a subscription whose page will not arrive.
@@ -217,14 +223,11 @@ impl ReplayDelivery {
         let has_ended_round = next.as_ref().is_some_and(ReadProgress::is_between_replay_rounds);
         let uses_cursors = replay.cursors.is_some();
         let has_more = replay.paging.on_page(next);
+        let yields = has_ended_round && replay.can_yield_to_other_replays();
 
         // An owner that gets events faster than the consumer reads must not keep the others waiting.
         if has_ended_round {
             replay.paging.move_current_core_to_back();
-            if replay.can_yield_to_other_replays() {
-                self.yields += 1;
-                replay.turn = ReplayPriority::Yielded(self.yields);
-            }
         }
 
         // After a joint read, each owner still has to catch up.
@@ -233,6 +236,12 @@ impl ReplayDelivery {
         }
         if has_ended_round || (uses_cursors && !has_more) {
             subscription.queue_next_owner(&self.newest_live);
+        }
+
+        if yields {
+            self.yields += 1;
+            let priority = ReplayPriority::Yielded(self.yields);
+            consumers.subscriptions_mut().update(sub, |own| own.set_replay_priority(priority));
         }
 
         consumers.update_replay_memory_charge(sub);

@@ -1,13 +1,16 @@
 //! Lets a replay skip events that another subscription on the same connection delivers (protocol §3, §6.3).
 //!
 //! A connection may have thousands of subscriptions and a page thousands of events, so checking every pair would be too
-//! slow. A [`ReplayDedup`] is built once per page and groups the subscriptions by class. Each group's filter is matched
-//! once per event, and its lowest resume position is looked up once per session. If there are many groups, the class
+//! slow. A [`ReplayDedup`] lasts for one page and groups the subscriptions by class. A class's filter is matched once
+//! per event, and a group's lowest resume position is looked up once per session. If there are many classes, the class
 //! index selects the candidates.
+//!
+//! A class's subscriptions are collected only when an event matches it, and only until one of them delivers that event.
+//! The subscriptions that match no event of the page therefore cost nothing.
 //!
 //! Invariant: while a page is being delivered, no subscription of its connection begins, ends or goes live.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
@@ -15,17 +18,16 @@ use smallvec::SmallVec;
 use crate::engine::service::{ConnId, CoreId};
 
 use crate::relay::cursor::ResumePoint;
-use crate::relay::event::{Event, Position};
+use crate::relay::event::{Capture, Event, Position};
 use crate::relay::fanout::consumer::Consumer;
 use crate::relay::fanout::consumers::Consumers;
-use crate::relay::fanout::delivery_class::{ClassId, ClassKey};
+use crate::relay::fanout::delivery_class::{ClassId, ClassKey, DeliveryClass};
 use crate::relay::fanout::subscription::{CoveredEvents, ReplayedEvents};
 use crate::relay::fanout::subscriptions::Subscriptions;
-use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
 
-/// Up to this many groups are scanned without the index. It is small in tests, so that they cover both paths.
-const LINEAR_SCAN_GROUPS_MAX: usize = if cfg!(test) { 1 } else { 8 };
+/// Up to this many classes are scanned without the index. It is small in tests, so that they cover both paths.
+const LINEAR_SCAN_CLASSES_MAX: usize = if cfg!(test) { 2 } else { 8 };
 
 /// An event's place in its owner's order and in its session's order.
 #[derive(Debug, Clone, Copy)]
@@ -38,16 +40,38 @@ pub struct EventOrder {
 /// The events of one owner that a connection's other subscriptions deliver.
 #[derive(Debug)]
 pub struct ReplayDedup {
-    /// A class has several groups if its subscriptions have fallen behind at different events.
-    groups: HashMap<ClassId, SmallVec<[FilterGroup; 1]>>,
+    scope: DedupScope,
+    classes: BTreeMap<ClassId, ClassCoverage>,
     /// The number of the page's current session.
     session: u64,
+    /// The classes to check for an event. If `uses_index` is false, these are always the connection's classes.
     candidates: Vec<ClassId>,
+    uses_index: bool,
+    work: usize,
+}
+
+/// The subscriptions that a replay may rely on.
+#[derive(Debug)]
+struct DedupScope {
+    conn: ConnId,
+    except: SubRef,
+    owner: CoreId,
+    needs_cursors: bool,
+    ceiling_min: Option<Capture>,
+}
+
+/// The events that the connection's oldest subscriptions in one class deliver.
+#[derive(Debug, Default)]
+struct ClassCoverage {
+    /// A class has several groups if its subscriptions have fallen behind at different events.
+    groups: SmallVec<[FilterGroup; 1]>,
+    /// The number of subscriptions that have been collected.
+    collected: usize,
+    is_complete: bool,
 }
 
 #[derive(Debug)]
 struct FilterGroup {
-    filter: Arc<Filter>,
     /// Events with a higher arrival number are covered.
     since: u64,
     /// Events with a higher arrival number are not covered, because the subscriptions have fallen behind there.
@@ -58,13 +82,12 @@ struct FilterGroup {
     resumed: Vec<SubRef>,
     /// The cursors that the group's subscriptions replayed from, each with the owner whose sessions are being read.
     cursors: Vec<(Arc<ResumePoint>, CoreId)>,
-    /// A cache: a session's number, and the lowest position that `resumed` requested in it.
+    /// A cache: a session's number, and the lowest position that `resumed` requested in it. No session has number 0.
     lowest: (u64, Option<Option<Position>>),
 }
 
 impl ReplayDedup {
-    /// Collects the connection's subscriptions, other than `except`, that are or were live on this owner. One that has
-    /// yet to replay some of this owner's events will itself skip those delivered now.
+    /// Prepares to check an owner's events against the connection's subscriptions other than `except`.
     #[must_use]
     pub fn new(consumers: &Consumers, conn: ConnId, except: SubRef, owner: CoreId) -> Self {
         let subscriptions = consumers.subscriptions();
@@ -76,28 +99,16 @@ impl ReplayDedup {
         let ceiling_min = was_live
             .and_then(|own| consumers.delivery_classes().class(own.delivery_class_id()))
             .map(|own| own.key().ceiling);
-        let is_reliable =
-            |key: &ClassKey| (key.cursors.is_some() || !needs_cursors) && Some(key.ceiling) >= ceiling_min;
+        let scope = DedupScope { conn, except, owner, needs_cursors, ceiling_min };
 
-        let mut groups: HashMap<ClassId, SmallVec<[FilterGroup; 1]>> = HashMap::new();
-        for &sub in subscriptions.for_connection(conn).iter().filter(|sub| **sub != except) {
-            let Some(other) = subscriptions.get(sub) else { continue };
-            let Some((until, covered)) = other.last_delivered_arrival(owner).zip(other.covered_events_for_dedup())
-            else {
-                continue;
-            };
-            let class = consumers.delivery_classes().class(other.delivery_class_id());
-            let Some(class) = class.filter(|class| is_reliable(class.key())) else { continue };
+        let candidates = subscriptions.classes(conn, LINEAR_SCAN_CLASSES_MAX + 1);
+        let uses_index = candidates.len() > LINEAR_SCAN_CLASSES_MAX;
+        Self { scope, classes: BTreeMap::new(), session: 0, candidates, uses_index, work: 0 }
+    }
 
-            let of_class = groups.entry(other.delivery_class_id()).or_default();
-            let at = of_class.iter().position(|group| group.until == until).unwrap_or(of_class.len());
-            if at == of_class.len() {
-                of_class.push(FilterGroup::new(&class.key().filter, until));
-            }
-            of_class[at].add_subscription(sub, covered, owner);
-        }
-
-        Self { groups, session: 0, candidates: Vec::new() }
+    /// Returns the number of classes and subscriptions that the events so far were checked against.
+    pub(super) fn work(&self) -> usize {
+        self.work
     }
 
     pub fn begin_next_session(&mut self) {
@@ -106,27 +117,77 @@ impl ReplayDedup {
 
     /// Returns whether another subscription has delivered this event or will deliver it.
     pub fn is_duplicate(&mut self, consumers: &Consumers, event: &Event<'_>, stored: EventOrder) -> bool {
-        let Self { groups, session, candidates } = self;
-        let mut covers = |of_class: &mut SmallVec<[FilterGroup; 1]>| {
-            of_class
-                .iter_mut()
-                .any(|group| group.any_subscription_delivers(consumers.subscriptions(), *session, event, stored))
-        };
-        if groups.len() <= LINEAR_SCAN_GROUPS_MAX {
-            return groups.values_mut().any(covers);
+        if self.uses_index {
+            self.candidates.clear();
+            consumers.delivery_classes().collect_candidate_classes(event, &mut self.candidates);
         }
-        candidates.clear();
-        consumers.delivery_classes().collect_candidate_classes(event, candidates);
-        candidates.iter().any(|class| groups.get_mut(class).is_some_and(&mut covers))
+        self.work += self.candidates.len();
+
+        self.candidates.iter().any(|&id| {
+            let coverage = self.classes.entry(id).or_default();
+            if coverage.is_complete && coverage.groups.is_empty() {
+                return false;
+            }
+
+            let Some(key) = consumers.delivery_classes().class(id).map(DeliveryClass::key) else { return false };
+            if !self.scope.can_rely_on(key) || !key.filter.matches(event) {
+                return false;
+            }
+
+            let all = consumers.subscriptions();
+            loop {
+                self.work += coverage.collected;
+                if coverage
+                    .groups
+                    .iter_mut()
+                    .any(|group| group.any_subscription_delivers(all, self.session, event, stored))
+                {
+                    return true;
+                }
+                if coverage.is_complete {
+                    return false;
+                }
+                coverage.collect_more(all, &self.scope, id);
+            }
+        })
+    }
+}
+
+impl DedupScope {
+    fn can_rely_on(&self, key: &ClassKey) -> bool {
+        (key.cursors.is_some() || !self.needs_cursors) && Some(key.ceiling) >= self.ceiling_min
+    }
+}
+
+impl ClassCoverage {
+    /// Doubles the collected subscriptions, and groups those that are or were live on the owner. One that has yet to
+    /// replay some of the owner's events will itself skip those delivered now.
+    fn collect_more(&mut self, all: &Subscriptions, scope: &DedupScope, class: ClassId) {
+        let count = 2 * self.collected.max(1);
+        let oldest = all.oldest_in_class(scope.conn, class, count);
+
+        for &sub in oldest.iter().skip(self.collected).filter(|sub| **sub != scope.except) {
+            let Some(other) = all.get(sub) else { continue };
+            let Some(until) = other.last_delivered_arrival(scope.owner) else { continue };
+            let Some(covered) = other.covered_events_for_dedup() else { continue };
+
+            let at = self.groups.iter().position(|group| group.until == until).unwrap_or(self.groups.len());
+            if at == self.groups.len() {
+                self.groups.push(FilterGroup::new(until));
+            }
+            self.groups[at].add_subscription(sub, covered, scope.owner);
+        }
+
+        self.collected = oldest.len();
+        self.is_complete = oldest.len() < count;
     }
 }
 
 impl FilterGroup {
-    fn new(filter: &Arc<Filter>, until: u64) -> Self {
-        let filter = Arc::clone(filter);
+    fn new(until: u64) -> Self {
         let resumed = Vec::new();
         let cursors = Vec::new();
-        Self { filter, since: u64::MAX, until, everything: false, resumed, cursors, lowest: (0, None) }
+        Self { since: u64::MAX, until, everything: false, resumed, cursors, lowest: (0, None) }
     }
 
     fn add_subscription(&mut self, sub: SubRef, covered: &CoveredEvents, owner: CoreId) {
@@ -136,7 +197,10 @@ impl FilterGroup {
         match &covered.past {
             ReplayedEvents::Nothing => {}
             ReplayedEvents::Everything => self.everything = true,
-            ReplayedEvents::After(_) => self.resumed.push(sub),
+            ReplayedEvents::After(_) => {
+                self.resumed.push(sub);
+                self.lowest = (0, None);
+            }
             ReplayedEvents::Cursor(point) => self.cursors.push((Arc::clone(point), owner)),
         }
     }
@@ -153,7 +217,7 @@ impl FilterGroup {
             || stored.arrival > self.since
             || self.cursors.iter().any(|(point, owner)| stored.arrival > point.last_read_arrival(*owner, name))
             || self.any_resume_covers_event(all, session, event, stored);
-        is_past && stored.arrival <= self.until && self.filter.matches(event)
+        is_past && stored.arrival <= self.until
     }
 
     fn any_resume_covers_event(

@@ -127,7 +127,9 @@ impl Relay {
             }
             RelayMail::Page(page) => match page.requester {
                 PageRequester::Subscription(sub) => {
-                    self.fanout.on_page(out.outbox(), &mut self.sent, &mut self.replay_parser, from, sub, *page);
+                    let work =
+                        self.fanout.on_page(out.outbox(), &mut self.sent, &mut self.replay_parser, from, sub, *page);
+                    self.inflow.spend(work);
                 }
                 PageRequester::History(number) => {
                     if let Some(progress) = page.next {

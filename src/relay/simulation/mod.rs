@@ -8,6 +8,7 @@ mod cursors;
 mod disk;
 mod fanout_budget;
 mod isolation;
+mod many_subscriptions;
 mod reference_model;
 mod replay;
 mod reply_window;

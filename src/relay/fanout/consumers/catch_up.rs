@@ -94,12 +94,11 @@ impl Consumers {
 
     /// Makes a subscription with a cursor replay an event, and the later ones of its owner, once its queue has drained.
     fn postpone_event_to_replay(&mut self, out: &mut dyn Outbox, sub: SubRef, (owner, arrival): EventArrival) {
-        let uses_cursors = self.uses_cursors(sub);
-        let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        if uses_cursors && subscription.is_live_for_owner(owner) {
+        let Some(subscription) = self.subscriptions.get(sub) else { return };
+        if subscription.uses_cursors() && subscription.is_live_for_owner(owner) {
             self.metrics.replays.add(u64::from(subscription.is_live()));
-            subscription.start_catch_up(owner, arrival - 1);
             out.notify_drained(subscription.conn());
+            self.subscriptions.update(sub, |subscription| subscription.start_catch_up(owner, arrival - 1));
             self.update_replay_memory_charge(sub);
         }
     }

@@ -30,7 +30,7 @@ impl Consumers {
     }
 
     pub(crate) fn uses_cursors(&self, sub: SubRef) -> bool {
-        self.class_cursor_scope(sub).is_some()
+        self.subscriptions.get(sub).is_some_and(Subscription::uses_cursors)
     }
 
     fn class_cursor_scope(&self, sub: SubRef) -> Option<CursorScope> {
@@ -105,12 +105,9 @@ impl Consumers {
     /// Queues the core's cursor for a consumer with a live cursor subscription. The consumer must have no events
     /// pending in its class. If the consumer is too slow, it gets a cursor once its queue has drained.
     pub(crate) fn send_cursor(&mut self, out: &mut dyn Outbox, conn: ConnId) {
-        let subs = || {
-            self.subscriptions.for_connection(conn).iter().filter_map(|sub| Some((*sub, self.subscriptions.get(*sub)?)))
-        };
+        let totals = self.subscriptions.totals(conn);
         // The client applies this cursor to every subscription whose first replay has ended.
-        let is_due = subs().any(|(sub, subscription)| subscription.is_live() && self.uses_cursors(sub))
-            && !subs().any(|(_, subscription)| subscription.is_catching_up());
+        let is_due = totals.live_with_cursor > 0 && totals.catching_up == 0;
         let scope = self.cursor_scope(conn);
         if is_due && let Some(consumer) = self.subscriptions.consumer_mut(conn) {
             self.cursor_frame.clear();

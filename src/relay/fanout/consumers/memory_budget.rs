@@ -8,53 +8,23 @@
 use crate::base::time::Now;
 use crate::engine::service::{ConnId, Outbox};
 use crate::relay::fanout::consumers::{Consumers, SubscriptionSpec};
-use crate::relay::fanout::subscription::SubscriptionFootprint;
+use crate::relay::fanout::subscription::{Subscription, SubscriptionFootprint};
 use crate::relay::mail::SubRef;
 
 /// The exempt bytes of each connection. A cursor of 64 cores fits, or about twenty positions.
 const EXEMPT_BYTES: usize = 12 << 10;
-/// Each subscription of a connection adds its weight, divided by this, to the connection's exempt bytes.
-const EXEMPT_SHARE: usize = 4;
-/// One subscription adds at most this many exempt bytes. Its weight includes its class, which is charged only once if
-/// it is shared, so repeating a large filter would otherwise add far more than it is charged.
-const EXEMPT_SHARE_BYTES_MAX: usize = 1 << 10;
 /// An exempt resume may exceed the budget by the budget divided by this. Consumers come back on other cores, where they
 /// may share fewer classes than before.
 const RESUME_HEADROOM_SHARE: usize = 16;
 
-/// The sums over a connection's subscriptions, in bytes.
-#[derive(Debug, Clone, Copy)]
-struct BudgetExemptUsage {
-    allowed: usize,
-    /// Held until replays end.
-    replays: usize,
-    /// Held after that.
-    kept: usize,
-}
-
 impl Consumers {
-    fn memory_exempt_from_budget(&self, conn: ConnId) -> BudgetExemptUsage {
-        let mut sums = BudgetExemptUsage { allowed: EXEMPT_BYTES, replays: 0, kept: 0 };
-        for subscription in
-            self.subscriptions.for_connection(conn).iter().filter_map(|sub| self.subscriptions.get(*sub))
-        {
-            let SubscriptionFootprint { whole, resume, .. } = subscription.footprint();
-            sums.allowed += (whole / EXEMPT_SHARE).min(EXEMPT_SHARE_BYTES_MAX);
-            if resume.is_exempt {
-                sums.replays += resume.bytes_freed_after_replay();
-                sums.kept += resume.kept;
-            }
-        }
-        sums
-    }
-
     /// Returns the memory that a new subscription of `conn` would use.
     pub(crate) fn subscription_footprint(&self, conn: ConnId, spec: &SubscriptionSpec) -> SubscriptionFootprint {
         let mut weight = spec.footprint(self.shared.owners.cores());
         let resume = &mut weight.resume;
         resume.is_exempt = (1..=EXEMPT_BYTES).contains(&resume.bytes()) && {
-            let used = self.memory_exempt_from_budget(conn);
-            used.kept + resume.kept <= used.allowed
+            let used = self.subscriptions.totals(conn);
+            used.exempt_kept_bytes + resume.kept <= EXEMPT_BYTES + used.exempt_share_bytes
         };
         weight
     }
@@ -94,12 +64,12 @@ impl Consumers {
 
     /// Makes a subscription live once every owner has been read, and releases the memory of its replay.
     pub(crate) fn end_replay(&mut self, out: &mut dyn Outbox, sub: SubRef) {
-        let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
+        let Some(subscription) = self.subscriptions.get(sub) else { return };
         self.shared.update_replay_bytes(&self.metrics, subscription.extra_replay_memory_bytes(), 0);
-        subscription.end_replay();
         let conn = subscription.conn();
+        self.subscriptions.update(sub, Subscription::end_replay);
         self.release_resume_memory(sub);
-        if self.paused.contains(&conn) && self.memory_exempt_from_budget(conn).replays == 0 {
+        if self.paused.contains(&conn) && self.subscriptions.totals(conn).exempt_replay_bytes == 0 {
             self.paused.remove(&conn);
             out.resume(conn);
         }
@@ -107,9 +77,9 @@ impl Consumers {
 
     /// Releases the part of a resume's memory that a subscription no longer needs.
     pub(super) fn release_resume_memory(&mut self, sub: SubRef) {
-        let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        let released = subscription.release_resume_memory();
-        let is_exempt = subscription.footprint().resume.is_exempt;
+        let Some(released) = self.subscriptions.update(sub, Subscription::release_resume_memory) else { return };
+        let is_exempt =
+            self.subscriptions.get(sub).is_some_and(|subscription| subscription.footprint().resume.is_exempt);
         self.charge_resume_memory(is_exempt, released, 0);
     }
 
@@ -117,7 +87,7 @@ impl Consumers {
     pub(crate) fn pause_if_replay_memory_high(&mut self, conn: ConnId) -> bool {
         let must_wait = !self.is_draining
             && self.shared.is_replay_memory_high()
-            && self.memory_exempt_from_budget(conn).replays > EXEMPT_BYTES;
+            && self.subscriptions.totals(conn).exempt_replay_bytes > EXEMPT_BYTES;
         if must_wait {
             self.paused.insert(conn);
         }

@@ -197,6 +197,7 @@ impl Consumers {
             Box::new(CoveredEvents { since, past: ReplayedEvents::from_start(from, replay.as_deref()) })
         });
         let mut subscription = Subscription::new(conn, class, id, weight, (watched, confirming), replay, covered);
+        subscription.set_uses_cursors(cursors.is_some());
         subscription.set_warnings(warnings);
         if ignores_last_event_id {
             subscription.ignore_last_event_id();
@@ -651,6 +652,7 @@ impl Consumers {
                 }
             }
         }
+        self.subscriptions.check_indexes();
         self.classes.assert_all_flushed();
     }
 

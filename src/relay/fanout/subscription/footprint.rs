@@ -8,11 +8,18 @@ use crate::protocol::broadcast_group::GroupMember;
 use crate::protocol::core_ownership::PerCoreNumbers;
 use crate::protocol::paging::Paging;
 
-use super::{CoveredEvents, PendingGap, Replay, Subscription, SubscriptionStart};
+use super::{CoveredEvents, PendingGap, Replay, ReplayPriority, Subscription, SubscriptionStart};
 use crate::relay::cursor::{CursorStart, ResumePoint};
 use crate::relay::fanout::cursor_replay::CursorReplay;
+use crate::relay::fanout::delivery_class::ClassId;
 use crate::relay::mail::SubRef;
 use crate::relay::mail::read_progress::{ReadProgress, ResumePosition};
+
+/// Each subscription of a connection adds its weight, divided by this, to the connection's exempt bytes.
+const EXEMPT_SHARE: usize = 4;
+/// One subscription adds at most this many exempt bytes. Its weight includes its class, which is charged only once if
+/// it is shared, so repeating a large filter would otherwise add far more than it is charged.
+const EXEMPT_SHARE_BYTES_MAX: usize = 1 << 10;
 
 /// The memory that a subscription uses, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +29,13 @@ pub struct SubscriptionFootprint {
     /// Excluding its class and its resume.
     pub own: usize,
     pub(crate) resume: ResumeFootprint,
+}
+
+impl SubscriptionFootprint {
+    /// Returns the bytes that the subscription adds to its connection's limit for exempt resumes.
+    pub(in crate::relay::fanout) fn exempt_share_bytes(self) -> usize {
+        (self.whole / EXEMPT_SHARE).min(EXEMPT_SHARE_BYTES_MAX)
+    }
 }
 
 /// The memory that a subscription uses because it does not begin with the next event, in bytes.
@@ -57,8 +71,8 @@ pub(in crate::relay::fanout) fn base_footprint(id: Option<&str>, watched: usize)
     let named = id.map_or(0, |id| {
         let covered =
             memory_footprint::allocation_bytes(size_of::<CoveredEvents>()) + PerCoreNumbers::memory_bytes(watched);
-        let indexed = memory_footprint::table_entry_bytes::<(Arc<str>, Vec<SubRef>)>()
-            + memory_footprint::allocation_bytes(4 * size_of::<SubRef>());
+        let indexed = memory_footprint::collection_item_bytes::<(Arc<str>, u64, SubRef)>()
+            + memory_footprint::collection_item_bytes::<(ClassId, u64, SubRef)>();
         memory_footprint::arc_str_bytes(id.len()) + indexed + covered
     });
     FIXED + named
@@ -108,5 +122,8 @@ pub(in crate::relay::fanout) fn resume_footprint(
         }
     };
 
-    ResumeFootprint { cursor, replay, kept, is_exempt: false }
+    let is_indexed = is_socket && replay > 0;
+    let indexed =
+        if is_indexed { memory_footprint::collection_item_bytes::<(ReplayPriority, u64, SubRef)>() } else { 0 };
+    ResumeFootprint { cursor, replay: replay + indexed, kept, is_exempt: false }
 }

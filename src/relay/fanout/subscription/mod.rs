@@ -84,6 +84,8 @@ pub enum PendingGap {
 #[derive(Debug)]
 pub struct Subscription {
     conn: ConnId,
+    /// Rises with each subscription that this core creates.
+    serial: u64,
     class: ClassId,
     membership: ClassMembership,
     stage: SubscriptionStage,
@@ -96,6 +98,7 @@ pub struct Subscription {
     gap_checks: Option<Box<HashMap<Arc<str>, PendingGap>>>,
     /// Set on WebSockets, where a connection may have several subscriptions.
     covered: Option<Box<CoveredEvents>>,
+    uses_cursors: bool,
     ignores_last_event_id: bool,
     /// Sent to the client with the confirmation.
     warnings: QueryWarnings,
@@ -116,6 +119,7 @@ impl Subscription {
         let stage = SubscriptionStage::Registering { waiting, replay };
         Self {
             conn,
+            serial: 0,
             class,
             membership: ClassMembership::Unlisted,
             stage,
@@ -124,9 +128,26 @@ impl Subscription {
             weight,
             gap_checks: None,
             covered,
+            uses_cursors: false,
             ignores_last_event_id: false,
             warnings: QueryWarnings::default(),
         }
+    }
+
+    pub(super) fn set_serial(&mut self, serial: u64) {
+        self.serial = serial;
+    }
+
+    pub(super) fn serial(&self) -> u64 {
+        self.serial
+    }
+
+    pub(super) fn set_uses_cursors(&mut self, uses_cursors: bool) {
+        self.uses_cursors = uses_cursors;
+    }
+
+    pub(super) fn uses_cursors(&self) -> bool {
+        self.uses_cursors
     }
 
     /// Records that the client must be told that its `Last-Event-ID` header could not be used.
@@ -360,6 +381,12 @@ impl Subscription {
             SubscriptionStage::Registering { replay, .. } => replay.as_ref().map(|replay| replay.turn),
             SubscriptionStage::Replaying { replay, .. } => Some(replay.turn),
             SubscriptionStage::Live => None,
+        }
+    }
+
+    pub(super) fn set_replay_priority(&mut self, priority: ReplayPriority) {
+        if let Some(replay) = self.replay_mut() {
+            replay.turn = priority;
         }
     }
 

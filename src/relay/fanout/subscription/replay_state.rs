@@ -41,7 +41,7 @@ pub struct Replay {
     /// The last gap reported in each session, to avoid repeating it.
     pub announced: HashMap<Box<str>, Position>,
     pub(crate) cursors: Option<Box<CursorReplay>>,
-    pub(crate) turn: ReplayPriority,
+    pub(super) turn: ReplayPriority,
 }
 
 /// A replay's place among those of its connection, which run one at a time. The lowest is next.
