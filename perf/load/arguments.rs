@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use aep_relay::ops::relay_url::RelayUrl;
 use clap::builder::ArgPredicate;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Arg, Args, Parser, Subcommand, ValueEnum};
 
 use super::event::trace::Trace;
 use super::event::{Attributes, EVENT_BYTES_MAX, event_bytes_min, session_workload};
@@ -18,6 +18,8 @@ use super::progress::Progress;
 use super::values::{parse_duration, parse_latency, parse_size};
 
 pub(crate) const CONSUMERS_MAX: u32 = 100_000;
+/// The highest rate that `capacity` tries, in events per second.
+pub(crate) const RATE_MAX: u32 = 100_000_000;
 /// Maximum of consumers × followed sessions. Tracking each pair takes memory.
 const TRACKED_PAIRS_MAX: u64 = 20_000_000;
 
@@ -175,6 +177,7 @@ pub(crate) enum Command {
     #[command(mut_arg("warmup", |it| it.default_value("500ms")))]
     #[command(mut_arg("rate", |it| it.help("Keep this many events per second, and raise the number of consumers")))]
     #[command(mut_args(|it| if NOT_FOR_CAPACITY.contains(&it.get_id().as_str()) { it.hide(true) } else { it }))]
+    #[command(mut_arg("consumers", allow_only_dashboards))]
     Capacity {
         #[command(flatten)]
         consumers: ConsumerArgs,
@@ -183,12 +186,17 @@ pub(crate) enum Command {
         /// Number of additional consumers that follow every session and have their own latency figures
         #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=i64::from(CONSUMERS_MAX)))]
         dashboards: u32,
+        /// Events per second in the first step (default: 10 times --batch)
+        #[arg(long, value_name = "RATE", conflicts_with = "rate")]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(RATE_MAX)))]
+        start_rate: Option<u32>,
         /// End the search within this time, even if its result is then less precise
         #[arg(long, default_value = "5m", value_parser = parse_duration, value_name = "TIME")]
         time_limit: Duration,
     },
     /// Measure delivery rate, latency and CPU use with many consumers
     #[command(after_help = "Example:\n  aep-load fanout --consumers 1000 --rate 100 --duration 10s")]
+    #[command(mut_arg("consumers", allow_only_dashboards))]
     Fanout {
         #[command(flatten)]
         consumers: ConsumerArgs,
@@ -289,6 +297,12 @@ pub(crate) enum Command {
     /// Print the manual page
     #[command(hide = true)]
     Man,
+}
+
+/// Lets `--consumers` be 0, for a scenario that has `--dashboards`.
+fn allow_only_dashboards(consumers: Arg) -> Arg {
+    let parser = clap::value_parser!(u32).range(..=i64::from(CONSUMERS_MAX));
+    consumers.value_parser(parser).help("Number of consumers; may be 0 with --dashboards")
 }
 
 /// Subscriber options of the `sessions` scenario.

@@ -358,6 +358,9 @@ impl<'a> Harness<'a> {
         publishers.merge_thread_stats();
         let read_pass = Duration::from_nanos(self.shared.longest_read_pass.load(Ordering::Relaxed));
         span.schedule = congestion.map(|congestion| ScheduleStats {
+            sent: span.sent,
+            planned_seconds: pace.rate.map_or(pace.duration.as_secs_f64(), |rate| span.sent as f64 / rate),
+            taken_seconds: span.seconds,
             not_sent: publishers.stats.not_sent,
             is_stalled: ended.is_some() || span.excused > 0 || !self.shared.is_delivery_complete(),
             is_interrupted: ended.as_ref().is_some_and(|end| !end.is_overload() && !matches!(end, Failure::Stuck(_))),

@@ -26,6 +26,10 @@ const RESPONSE_DELAY_MIN: Duration = Duration::from_millis(100);
 /// The measurements of a phase in which events were due at set times.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ScheduleStats {
+    /// Events that were sent, the time in which they were due, and the time until the last one had arrived.
+    pub(crate) sent: u64,
+    pub(crate) planned_seconds: f64,
+    pub(crate) taken_seconds: f64,
     /// Events that were due but never sent.
     pub(crate) not_sent: u64,
     /// Whether events were still undelivered at the end, or had been dropped.

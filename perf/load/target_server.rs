@@ -5,6 +5,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::str::FromStr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -580,8 +581,13 @@ impl Target {
 
 /// Returns the sum of the samples in `metrics` that start with `name`, if there are any.
 pub(crate) fn metric_sum(metrics: &str, name: &str) -> Option<u64> {
-    let samples = metrics.lines().filter(|line| line.starts_with(name));
-    samples.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).reduce(u64::saturating_add)
+    metric_samples(metrics, name).reduce(u64::saturating_add)
+}
+
+/// Returns the values of the samples in `metrics` that start with `name`.
+pub(crate) fn metric_samples<T: FromStr>(metrics: &str, name: &str) -> impl Iterator<Item = T> {
+    let samples = metrics.lines().filter(move |line| line.starts_with(name));
+    samples.filter_map(|line| line.rsplit(' ').next()?.parse().ok())
 }
 
 fn session_path(session: &str) -> String {

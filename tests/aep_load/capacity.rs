@@ -157,3 +157,18 @@ fn a_step_interrupted_by_a_server_restart_is_repeated() {
     let load = |step: &str| step.split_once("events/s").unwrap().0.to_owned();
     assert!(next.contains("passed") && load(&next) == load(&failed), "{failed}\n{next}");
 }
+
+#[test]
+fn the_search_starts_at_the_given_rate_or_at_ten_batches_per_second() {
+    let relay = Relay::start_default();
+    for (more, first) in [("--start-rate 7", 7), ("--start-rate 7 --batch 2", 7), ("", 10), ("--batch 2", 20)] {
+        let search = format!("capacity --consumers 1 --duration 100ms --warmup 0s --p99 1ns {more}");
+        assert_eq!(run_expecting_status(&search, &relay, 3)["steps"][0]["load"], first, "{more}");
+    }
+
+    for more in ["--start-rate 0", "--start-rate 7 --rate 7"] {
+        let mut command = command_from_words(&format!("capacity {more}"), relay.address());
+        let (status, _, stderr) = run_and_parse_report(&mut command);
+        assert!(status == Some(2) && stderr.contains("--start-rate"), "{more}: {stderr}");
+    }
+}

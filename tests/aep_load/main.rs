@@ -11,6 +11,7 @@ mod faulty_proxy;
 mod histograms;
 mod impossible_loads;
 mod preload;
+mod provision;
 mod publisher_threads;
 mod reference;
 mod restart;
@@ -282,6 +283,7 @@ fn assert_run_ends_incomplete(child: Child, why: &str) {
     let figures = &report["figures"];
     assert!(figures["delivered"].as_u64().unwrap() > 0 && figures["latency_p99_us"].is_number(), "{figures:#}");
     assert!(report["sound"].is_null() && figures["lost"].is_null(), "{report:#}");
+    assert!(report["provision"].is_null(), "{report:#}");
     let has_died = why != "interrupted";
     assert!(!(has_died && report["notes"].to_string().contains("more --publishers")), "{report:#}");
 }

@@ -51,6 +51,9 @@ fn reference_relay_passes_fanout_and_resume_over_sse_and_websocket() {
         assert_eq!(status, Some(0), "{scenario}: {stderr}{report:#}");
         assert_eq!(report["figures"]["delivered"], delivered, "{scenario}");
         assert!(report["figures"]["replay_exhausted"].is_null(), "the marker session's gap must not be counted");
+        if scenario.starts_with("fanout") {
+            assert!(report["provision"]["cpus"]["explanation"].to_string().contains("no metrics"), "{report:#}");
+        }
     }
     // The buffer size comes from the discovery document, which the reference sends in chunks.
     let (_, _, stderr) =

@@ -219,3 +219,49 @@ fn every_latency_scenario_enforces_the_p99_limit_and_reports_per_second_results(
         }
     }
 }
+
+#[test]
+fn a_run_that_sends_every_event_but_misses_its_rate_passes_with_a_warning() {
+    let relay = Relay::start(|options| _ = options.env("AEP_SESSIONS", "on"));
+    // Ten events are due within 0.1 s and can all be in flight, but the server needs 1 s for them.
+    let shape = ShapingOptions { service_time: Duration::from_millis(100), ..ShapingOptions::default() };
+    let server = shaping_proxy::start_shaping_proxy(relay.address(), shape);
+    for scenario in [
+        "fanout --consumers 2",
+        "fanout --consumers 0 --dashboards 2",
+        "ingest",
+        "resume --consumers 2",
+        "slow --consumers 2 --stalled 0.5",
+        "sessions",
+        "idle-match --subscriptions 5",
+    ] {
+        let mut command = command_from_words(&format!("{scenario} --rate 100 --events 10"), server);
+        let (status, report, stderr) = run_and_parse_report(&mut command);
+        assert_eq!((status, &report["verdict"]), (Some(0), &"PASSED".into()), "{scenario}: {stderr}{report:#}");
+        let why = report["explanation"].as_str().unwrap();
+        assert!(
+            why.starts_with("WARNING: the rate was not reached") && why.contains("of 100 events/s"),
+            "{scenario}: {why}"
+        );
+    }
+
+    let report = run_expecting_status("fanout --consumers 2 --rate 0.01 --events 1", &relay, 0);
+    assert!(!report["explanation"].to_string().contains("WARNING"), "{report:#}");
+}
+
+#[test]
+fn a_device_run_whose_replies_arrive_long_after_its_end_passes_with_a_warning() {
+    let directory = support::scratch_path("late-devices");
+    let relay = Relay::start(|options| {
+        options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
+    });
+    // No phone makes a second call, so none has to wait for a reply before it can send.
+    let scenario =
+        format!("devices --accounts 1 --phones 40 --calls 10 --duration 3s --data-dir {}", directory.display());
+    let registered = OnceCell::new();
+    let is_time =
+        || relay.metric_sum("device_routes", "") == 41 && registered.get_or_init(Instant::now).elapsed().as_secs() >= 1;
+    let (status, report) = run_scenario_with_relay_freeze(&scenario, &relay, is_time, Duration::from_secs(5));
+    assert_eq!(status, Some(0), "{report:#}");
+    assert!(report["explanation"].to_string().contains("WARNING: the rate was not reached"), "{report:#}");
+}

@@ -50,3 +50,13 @@ fn the_session_limit_is_named_only_if_it_cost_events_of_this_run() {
     drop(relay);
     std::fs::remove_dir_all(directory).unwrap();
 }
+
+#[test]
+fn the_memory_after_the_load_is_divided_among_consumers_and_publishers() {
+    let relay = Relay::start_default();
+    let words = format!("fanout --consumers 1 --publishers 199 --publish ws --events 199 --pid {}", relay.pid());
+    let report = run_expecting_status(&words, &relay, 0);
+    let [total, each] =
+        ["final_server_memory_bytes", "final_memory_per_connection_bytes"].map(|name| report_figure(&report, name));
+    assert!(each > 0.0 && each * 200.0 <= total, "{report:#}");
+}

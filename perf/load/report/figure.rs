@@ -110,7 +110,7 @@ fn unit_from_name(name: &str) -> &'static str {
 }
 
 /// Converts a value to JSON, as an integer if it is whole.
-fn json_number(value: f64) -> Value {
+pub(super) fn json_number(value: f64) -> Value {
     if value.fract() == 0.0 && value.abs() < 9e15 { json!(value as i64) } else { json!(value) }
 }
 

@@ -50,7 +50,7 @@ impl Report {
     pub(crate) fn histogram_log(&self) -> io::Result<Vec<u8>> {
         let mut log = Vec::new();
         let mut serializer = V2DeflateSerializer::new();
-        let title = self.times.as_ref().map_or("Nothing", |times| times.title);
+        let title = self.times.as_ref().or(self.dashboard_times.as_ref()).map_or("Nothing", |times| times.title);
         let mut writer = IntervalLogWriterBuilder::new()
             .add_comment(&format!("aep-load {VERSION} {}: {title} in nanoseconds", self.scenario))
             .add_comment(&format!("{SUMMARY_PREFIX}{}", serde_json::to_string(&self.run_summary())?))

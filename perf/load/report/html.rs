@@ -39,10 +39,13 @@ impl Report {
         let unit = self.steps.as_ref().map_or("", |search| search.unit);
         let steps = self.steps.iter().flat_map(|search| &search.steps).map(SearchStep::table_cells);
         let steps = render_table("Steps of the search", [unit, "p50", "p99", "Result"], steps);
+        let provision = self.provision.as_ref().map_or(String::new(), |provision| {
+            render_table(&provision.title(), ["Resource", "Amount", "Basis", "Explanation"], provision.table_rows())
+        });
         let seconds = render_table(
             "Each second",
             SecondStats::HEADINGS,
-            self.per_second_stats().iter().map(SecondStats::table_cells),
+            self.displayed_seconds().iter().map(SecondStats::table_cells),
         );
         let target: String = self.target.iter().map(|urls| format!("Target: {}<br>", escape_html(urls))).collect();
         let rows: String = self.figures.iter().map(render_row).collect();
@@ -56,7 +59,7 @@ impl Report {
              <dl class=\"tiles\">\n{tiles}</dl>\n{ratios}\
              <p class=\"about\">{target}<code>aep-load {arguments}</code><br>{date}, aep-load {VERSION}, {machine}</p>\n\
              </header>\n{notes}<main>\n{charts}</main>\n\
-             {steps}<h2>All results</h2>\n<table>\n{rows}</table>\n{seconds}</body></html>\n",
+             {provision}{steps}<h2>All results</h2>\n<table>\n{rows}</table>\n{seconds}</body></html>\n",
             scenario = escape_html(self.scenario),
             dark = palette::dark_mode_css(),
             why = escape_html(&why),
@@ -69,11 +72,18 @@ impl Report {
 
     /// Renders a headline figure, or the reason why it is missing.
     fn render_tile(&self, name: &str, title: &str) -> String {
+        let (name, samples) = match name {
+            "latency_p99_us" if self.has_only_dashboards() => ("dashboard_latency_p99_us", "dashboard_latencies"),
+            _ => (name, "latencies"),
+        };
         let (value, unit, below) = match self.figures.iter().find(|figure| figure.name == name) {
             Some(figure) => {
                 let (value, unit) = figure.display_value_and_unit();
-                let samples = self.figures.iter().find(|figure| figure.name == "latencies");
+                let samples = self.figures.iter().find(|figure| figure.name == samples);
                 let below = match samples {
+                    Some(samples) if name.starts_with("dashboard") => {
+                        format!("of {} deliveries to dashboards", samples.display_value_and_unit().0)
+                    }
                     Some(samples) if name.starts_with("latency") => {
                         let dashboards = self.figure_value("dashboard_latency_p99_us");
                         let dashboards =
@@ -120,9 +130,10 @@ impl Report {
             .map(|picture| (picture, "Throughput over time".into()));
         let titled = |title: String, draw: &dyn Fn(&str) -> Option<Chart>| Some((draw(&title)?, title));
         let by_load = titled("Latency against load".into(), &|title| plot_latency_by_step(title, self.steps.as_ref()?));
-        let by_second = self.times.as_ref().map(|times| format!("{} over time", times.title));
         let by_second =
-            by_second.and_then(|title| titled(title, &|title| plot_latency_by_second(title, &self.per_second_stats())));
+            self.times.as_ref().or(self.dashboard_times.as_ref()).map(|times| format!("{} over time", times.title));
+        let by_second = by_second
+            .and_then(|title| titled(title, &|title| plot_latency_by_second(title, &self.displayed_seconds())));
         [by_load, times, by_second, rates]
             .into_iter()
             .flatten()

@@ -26,11 +26,14 @@ impl Report {
         let first = intervals().map(|interval| interval.start).min().unwrap_or_default();
         let (dashboards, consumers): (Vec<_>, Vec<_>) = intervals().partition(|interval| interval.is_of_dashboards);
         let times = merge_intervals(&consumers, first);
-        let count = times.whole.len();
+        let dashboard_times = merge_intervals(&dashboards, first);
+        let count = if consumers.is_empty() { &dashboard_times } else { &times }.whole.len();
         report.began = UNIX_EPOCH.checked_add(first).unwrap_or(UNIX_EPOCH);
-        report.add_figure("latencies", count as f64);
-        report.set_main_timings("latency", times);
-        report.set_dashboard_timings(merge_intervals(&dashboards, first));
+        if !consumers.is_empty() {
+            report.add_figure("latencies", count as f64);
+            report.set_main_timings("latency", times);
+        }
+        report.set_dashboard_timings(dashboard_times);
 
         report.log_problem = report.notes.first().cloned();
         let caveat = if report.notes.is_empty() { "" } else { ", but see the notes" };

@@ -10,6 +10,7 @@ mod histogram_log;
 mod html;
 mod merge;
 mod per_second;
+mod provision;
 mod restart;
 mod verdict;
 
@@ -33,6 +34,7 @@ pub(crate) use capacity_steps::{SearchStep, SearchSteps};
 use chart::NamedRun;
 use figure::Figure;
 use per_second::Timings;
+pub(crate) use provision::{Amount, Provision};
 pub(crate) use verdict::Verdict;
 
 /// The report warns if the generator's p99 send delay exceeds this fraction of the p99 latency.
@@ -93,6 +95,7 @@ pub(crate) struct Report {
     /// The first problem with the logs that this report merges.
     log_problem: Option<String>,
     pub(crate) steps: Option<SearchSteps>,
+    pub(crate) provision: Option<Provision>,
 }
 
 impl Report {
@@ -126,6 +129,7 @@ impl Report {
             dashboard_times: None,
             log_problem: None,
             steps: None,
+            provision: None,
         }
     }
 
@@ -512,6 +516,7 @@ impl Report {
         for note in self.notes_and_bottleneck() {
             text.push_str(&format!("note: {note}\n"));
         }
+        text.extend(self.provision.iter().map(Provision::to_text));
         let (word, why) = self.verdict_text();
         text.push_str(&format!("{word}: {why}\n"));
         text
@@ -548,6 +553,7 @@ impl Report {
             "bottleneck": self.bottleneck.as_ref().map(|(part, _)| part),
             "seconds": self.per_second_stats(),
             "steps": self.steps.as_ref().map(|search| &search.steps),
+            "provision": self.provision.as_ref().map(Provision::to_json),
         })
     }
 }

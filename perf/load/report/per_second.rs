@@ -67,6 +67,22 @@ impl Report {
         }
         seconds.into_values().collect()
     }
+
+    /// Returns the seconds for a table or chart, which shows the dashboards' latencies if there are no others.
+    pub(super) fn displayed_seconds(&self) -> Vec<SecondStats> {
+        let mut seconds = self.per_second_stats();
+        if self.has_only_dashboards() {
+            for row in &mut seconds {
+                [row.p50_us, row.p99_us, row.max_us] =
+                    [row.dashboard_p50_us, row.dashboard_p99_us, row.dashboard_max_us];
+            }
+        }
+        seconds
+    }
+
+    pub(super) fn has_only_dashboards(&self) -> bool {
+        self.times.is_none() && self.dashboard_times.is_some()
+    }
 }
 
 impl SecondStats {

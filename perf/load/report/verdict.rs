@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use super::Report;
-use crate::load::schedule_stats::p99;
-use crate::load::unit_format::format_duration;
+use crate::load::schedule_stats::{ScheduleStats, p99};
+use crate::load::unit_format::{format_duration, format_number};
 
 /// Without `--p99`, a run has fallen behind if its p99 latency exceeds the round trip by more than this.
 const ACCEPTABLE_DELAY: Duration = Duration::from_millis(100);
+/// A run that has fallen behind gets a warning if it carried less than this fraction of its rate.
+const CARRIED_SHARE_MIN: f64 = 0.9;
 
 /// The overall result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,11 +36,16 @@ impl Report {
                 self.mark_too_slow(format!("{name} {} exceeds {}", format_duration(p99), format_duration(max)));
             }
         }
-        if main.is_none() && p99_max.is_some() && self.verdict() == Verdict::Sound {
+
+        let measured = main.max(dashboards);
+        if measured.is_none() && p99_max.is_some() && self.verdict() == Verdict::Sound {
             self.incomplete = Some("--p99 cannot be checked, because this run measured no latency".into());
         }
 
-        let measured = main.max(dashboards);
+        if self.verdict() == Verdict::Sound && self.warning.is_none() {
+            self.warning = self.schedule.as_ref().and_then(describe_missed_rate);
+        }
+
         self.bottleneck = self.schedule.as_ref().and_then(|schedule| {
             schedule.bottleneck(measured.unwrap_or_default(), p99_max.unwrap_or(schedule.round_trip + ACCEPTABLE_DELAY))
         });
@@ -102,6 +109,18 @@ impl Report {
     }
 }
 
+/// Returns a warning if the events took much longer to arrive than their schedule allowed.
+fn describe_missed_rate(schedule: &ScheduleStats) -> Option<String> {
+    let ScheduleStats { sent, planned_seconds, taken_seconds, round_trip, .. } = *schedule;
+    let is_late = taken_seconds > planned_seconds + (round_trip + ACCEPTABLE_DELAY).as_secs_f64();
+    let [carried, planned] = [taken_seconds, planned_seconds].map(|seconds| sent as f64 / seconds);
+
+    (is_late && carried < planned * CARRIED_SHARE_MIN).then(|| {
+        let [carried, planned] = [carried, planned].map(format_number);
+        format!("the rate was not reached: the run carried {carried} of {planned} events/s")
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -123,6 +142,21 @@ mod tests {
         assert_eq!(text(DeliveryCounts { lost: 1, ..seen }, Some("interrupted")), early);
         let both = text(DeliveryCounts { duplicated: 1, ..seen }, Some("interrupted"));
         assert!(both.starts_with("INCOMPLETE and FAILED: interrupted;") && both.ends_with("1 duplicated"), "{both}");
+    }
+
+    #[test]
+    fn only_a_run_that_ends_late_and_well_below_its_rate_gets_a_warning() {
+        let warning = |sent, planned_seconds, taken_seconds| {
+            let round_trip = Duration::from_millis(200);
+            let schedule =
+                ScheduleStats { sent, planned_seconds, taken_seconds, round_trip, ..ScheduleStats::default() };
+            describe_missed_rate(&schedule)
+        };
+        let missed = "the rate was not reached: the run carried 290 of 1 000 events/s";
+        assert_eq!(warning(2900, 2.9, 10.0).as_deref(), Some(missed));
+        assert_eq!(warning(10_000, 10.0, 11.0), None, "91 % of the rate");
+        assert_eq!(warning(100, 0.1, 0.35), None, "a short run over a long distance");
+        assert_eq!(warning(0, 0.0, 1.0), None, "no events");
     }
 
     #[test]

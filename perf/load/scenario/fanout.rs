@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use super::provision;
 use crate::load::arguments::{BackgroundConsumerArgs, CommonArgs, ConsumerArgs, LoadArgs};
 use crate::load::consumers::{
     ConsumerThreads, plan_consumers, plan_dashboards, plan_numbered_consumers, plan_quiet_consumers,
@@ -18,6 +19,10 @@ pub(super) fn run(
     background: &BackgroundConsumerArgs,
     preload: u64,
 ) -> Result<Report, Failure> {
+    if consumers.consumers == 0 && background.dashboards == 0 {
+        return Err(Failure::Usage("--consumers: must be at least 1 without --dashboards; or run `ingest`".into()));
+    }
+
     let rig = Harness::from_load_args(common, load, Some(consumers))?;
     consumers.validate(rig.sessions, background.dashboards)?;
     let mut report = Report::new("fanout");
@@ -39,6 +44,8 @@ pub(super) fn run(
     let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
 
+    let metrics_before = (!rig.has_ended_early()).then(|| provision::scrape_metrics(&rig.target));
+
     let joining =
         consumers.consumers..consumers.consumers.saturating_add(background.joining_consumer_count(&load.pace));
     let late = background
@@ -49,8 +56,14 @@ pub(super) fn run(
     let span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
     // A server may allocate a connection's compressor only when it first sends to it.
     if let (Some(before), Some(after)) = (memory, rig.server_memory_bytes()) {
-        let connections = rig.shared.open.load(Ordering::SeqCst) as f64;
+        let connections = rig.shared.open.load(Ordering::SeqCst) as f64 + f64::from(load.pace.publishers);
         report.add_figure("final_memory_per_connection_bytes", after.saturating_sub(before) as f64 / connections);
+    }
+
+    // The relay's memory must be read while the clients are connected. After an early end, it may not answer.
+    if let Some(before) = metrics_before.filter(|_| !rig.has_ended_early()) {
+        let after = provision::scrape_metrics(&rig.target);
+        report.provision = Some(provision::estimate(&span, publishers.stats.bytes, before, after));
     }
 
     let late = late.map(ConsumerThreads::finish);

@@ -7,6 +7,7 @@ mod fanout;
 mod feasibility;
 mod idle_subscriptions;
 mod ingest;
+mod provision;
 mod resume;
 mod sessions;
 mod slow_consumers;
@@ -47,8 +48,8 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
 
     let outcome = match command {
         // The search runs and judges each of its steps as a scenario.
-        Command::Capacity { consumers, load, dashboards, time_limit } => {
-            return capacity::run(common, consumers, load, *dashboards, *time_limit, &|step, common| {
+        Command::Capacity { consumers, load, dashboards, start_rate, time_limit } => {
+            return capacity::run(common, consumers, load, *dashboards, *start_rate, *time_limit, &|step, common| {
                 run(step, common, descriptors)
             });
         }

@@ -7,7 +7,7 @@ mod search;
 use std::time::{Duration, Instant};
 
 use crate::load::arguments::{
-    BackgroundConsumerArgs, CONSUMERS_MAX, Command, CommonArgs, ConsumerArgs, Filter, LoadArgs,
+    BackgroundConsumerArgs, CONSUMERS_MAX, Command, CommonArgs, ConsumerArgs, Filter, LoadArgs, RATE_MAX,
 };
 use crate::load::failure::{Failure, is_out_of_ports};
 use crate::load::process_stats;
@@ -19,9 +19,8 @@ use crate::load::unit_format::{format_duration, format_number};
 use search::{Search, Trial};
 
 const DEFAULT_P99: Duration = Duration::from_millis(50);
-/// The first rate, in batches per second, and the highest, in events per second.
+/// The first rate without `--start-rate`, in batches per second.
 const FIRST_RATE: u32 = 10;
-const RATE_MAX: u32 = 100_000_000;
 /// A confirmation takes this many times `--duration`.
 const CONFIRMATION_FACTOR: u32 = 4;
 /// The pause in which the server can finish with a step that failed, and close its connections.
@@ -45,6 +44,7 @@ pub(super) fn run(
     consumers: &ConsumerArgs,
     load: &LoadArgs,
     dashboards: u32,
+    start_rate: Option<u32>,
     time_limit: Duration,
     run_scenario: RunScenario<'_>,
 ) -> Result<Report, Failure> {
@@ -63,7 +63,7 @@ pub(super) fn run(
     let common = CommonArgs { p99: Some(p99), deadline: Instant::now().checked_add(time_limit), ..common.clone() };
     let (unit, search) = match load.pace.rate {
         Some(_) => ("consumers", Search::new(consumers.consumers, CONSUMERS_MAX)),
-        None => ("events/s", Search::new(FIRST_RATE * load.pace.batch, RATE_MAX)),
+        None => ("events/s", Search::new(start_rate.unwrap_or(FIRST_RATE * load.pace.batch), RATE_MAX)),
     };
     let mut capacity = CapacitySearch {
         common: &common,
@@ -210,7 +210,7 @@ impl CapacitySearch<'_> {
             Err(failure) if self.is_fatal_failure(&failure) => return Err(failure),
             Err(failure) => failure_report(&failure),
         };
-        self.correct_memory_figures(trial, &mut report);
+        self.correct_memory_figures(trial, publishers, &mut report);
         if !trial.confirms {
             self.step_time = began.elapsed();
         }
@@ -221,13 +221,13 @@ impl CapacitySearch<'_> {
     }
 
     /// Measures a step's memory from the start of the search, because the server reuses what earlier steps have freed.
-    fn correct_memory_figures(&mut self, trial: Trial, report: &mut Report) {
+    fn correct_memory_figures(&mut self, trial: Trial, publishers: u32, report: &mut Report) {
         let Some(idle) = report.figure_value("memory_per_connection_bytes") else { return };
         report.set_figure("memory_per_connection_bytes", *self.memory_per_connection.get_or_insert(idle));
 
         if let Some(loaded) = report.figure_value("final_server_memory_bytes") {
             let growth = (loaded - self.initial_memory as f64).max(0.0);
-            let connections = self.consumer_count(trial) + self.dashboards;
+            let connections = self.consumer_count(trial) + self.dashboards + publishers;
             report.set_figure("final_memory_per_connection_bytes", growth / f64::from(connections));
         }
         report.notes.push(MEMORY_NOTE.into());
@@ -248,9 +248,10 @@ impl CapacitySearch<'_> {
     /// Returns the number of publishers that comes closest to `wanted` in this trial.
     fn nearest_publisher_count(&self, trial: Trial, wanted: u32) -> u32 {
         // Each publisher needs a session, and a session without consumers would change the workload.
+        let consumers = self.consumer_count(trial);
         let followed = match self.consumers.filter {
-            Filter::All => u32::MAX,
-            Filter::Sessions(count) => count.saturating_mul(self.consumer_count(trial)),
+            Filter::Sessions(count) if consumers > 0 => count.saturating_mul(consumers),
+            _ => u32::MAX,
         };
         wanted.min(self.publishers_max).min(self.load.sessions.unwrap_or(followed)).max(self.load.pace.publishers)
     }

@@ -213,8 +213,9 @@ impl<'a> DeviceFleet<'a> {
         self.run_until(Instant::now() + time, |_| false)
     }
 
-    /// Sends what is overdue, and waits for messages in flight. Those that time out count as lost.
-    pub(super) fn send_overdue_and_await_in_flight(&mut self) -> Result<(), Failure> {
+    /// Sends what is overdue, and waits for messages in flight. Those that time out count as lost. Returns how
+    /// long the calls and broadcasts took to finish.
+    pub(super) fn send_overdue_and_await_in_flight(&mut self) -> Result<Duration, Failure> {
         let all = self.devices.len();
         let end = Instant::now();
         self.is_working = false;
@@ -224,6 +225,8 @@ impl<'a> DeviceFleet<'a> {
         self.run_until(until, |fleet| {
             fleet.registered == all && !has_overdue(fleet) && fleet.outstanding_messages() == 0
         })?;
+        let overrun = end.elapsed();
+
         if self.arguments.updates > 0.0 {
             // Send a final update, which every phone must receive even if it missed earlier ones.
             self.run_for(2 * super::PAUSE)?;
@@ -232,7 +235,7 @@ impl<'a> DeviceFleet<'a> {
             self.seen.tally.lost += self.outdated_phone_count();
         }
         self.seen.tally.lost += self.outstanding_messages();
-        Ok(())
+        Ok(overrun)
     }
 
     /// Returns the number of unanswered calls plus outstanding deliveries of broadcasts.

@@ -55,8 +55,8 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     let mut span = measure_phase(common, &mut fleet, |fleet| fleet.run_for(arguments.duration))?;
     report.add_memory_per_connection(before, memory(), arguments.connection_count());
     let slowest = fleet.fewest_updates_received() as f64 / span.seconds;
-    fleet.send_overdue_and_await_in_flight()?;
-    span.schedule = schedule_stats(&fleet, &span);
+    let overrun = fleet.send_overdue_and_await_in_flight()?;
+    span.schedule = schedule_stats(&fleet, &span, overrun);
 
     let mut wrong = 0;
     if fleet.is_interrupted() {
@@ -87,8 +87,8 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     Ok(report)
 }
 
-/// Returns how well the run kept to its schedule, if calls or events had a rate.
-fn schedule_stats(fleet: &DeviceFleet<'_>, span: &PhaseStats) -> Option<ScheduleStats> {
+/// Returns how well the run kept to its schedule, if calls or events had a rate. They finished `overrun` after `span`.
+fn schedule_stats(fleet: &DeviceFleet<'_>, span: &PhaseStats, overrun: Duration) -> Option<ScheduleStats> {
     let has_rate =
         [fleet.arguments.calls, fleet.arguments.events].iter().any(|it| matches!(it, Frequency::PerSecond(_)));
     let period = fleet.call_period();
@@ -100,6 +100,9 @@ fn schedule_stats(fleet: &DeviceFleet<'_>, span: &PhaseStats) -> Option<Schedule
         reconnects: 0,
         read_pass: None,
         publishers_factor: None,
+        sent: fleet.seen.sent,
+        planned_seconds: fleet.arguments.duration.as_secs_f64(),
+        taken_seconds: span.seconds + overrun.as_secs_f64(),
         not_sent: fleet.seen.not_sent,
         is_stalled: fleet.seen.tally.lost > 0,
         is_interrupted: fleet.is_interrupted(),

@@ -1,0 +1,163 @@
+//! Derives what to provision from a measured phase and from the relay's metrics.
+
+use crate::load::arguments::ServerKind;
+use crate::load::phase_stats::PhaseStats;
+use crate::load::report::{Amount, Provision};
+use crate::load::target_server::{Target, metric_samples};
+use crate::load::unit_format::{format_bytes, format_number};
+
+/// The CPUs to provision for each CPU in use, so that bursts and reconnects find idle time.
+const CPU_HEADROOM: f64 = 2.0;
+/// The same factor for memory. It leaves space for the history's index and the kernel's socket buffers.
+const MEMORY_HEADROOM: f64 = 1.5;
+/// The relay updates the size of its history once a second, so a shorter phase cannot measure its growth.
+const HISTORY_SECONDS_MIN: f64 = 10.0;
+const SECONDS_PER_HOUR: f64 = 3600.0;
+
+/// The metrics of all targets at one time, or the reason why there are none.
+pub(super) type Scrape = Result<String, &'static str>;
+
+pub(super) fn scrape_metrics(target: &Target) -> Scrape {
+    if target.kind != ServerKind::Aep {
+        return Err("this kind of server has no metrics that aep-load reads");
+    }
+    let metrics: Result<String, _> = target.servers().map(Target::fetch_metrics).collect();
+    metrics.map_err(|_| "cannot read the relay's /metrics, which a scoped token needs the inspect grant for")
+}
+
+/// The metrics of the same processes before and after a phase.
+struct Metrics {
+    before: String,
+    after: String,
+}
+
+impl Metrics {
+    fn new(before: Scrape, after: Scrape) -> Result<Self, &'static str> {
+        let metrics = Self { before: before?, after: after? };
+        if metrics.growth("process_start_time_seconds").is_some_and(|seconds| seconds != 0.0) {
+            return Err("/metrics came from different processes, as after a restart or behind a load balancer");
+        }
+        Ok(metrics)
+    }
+
+    fn latest(&self, name: &str) -> Option<f64> {
+        sum(&self.after, name)
+    }
+
+    fn growth(&self, name: &str) -> Option<f64> {
+        Some(self.latest(name)? - sum(&self.before, name)?)
+    }
+}
+
+fn sum(metrics: &str, name: &str) -> Option<f64> {
+    metric_samples(metrics, name).reduce(|sum: f64, sample| sum + sample)
+}
+
+/// Returns what the load of `span` needs. `published_bytes` is the size of its events.
+pub(super) fn estimate(span: &PhaseStats, published_bytes: u64, before: Scrape, after: Scrape) -> Provision {
+    let metrics = Metrics::new(before, after);
+    let missing = metrics.as_ref().err().copied().unwrap_or("the relay's metrics lack this figure");
+    let metrics = metrics.ok();
+    let metrics = metrics.as_ref();
+
+    let unknown = || Amount::Unknown(format!("{missing}; --pid measures a server on this machine"));
+    let cpus = cpus(span, metrics).unwrap_or_else(unknown);
+    let memory = memory(span, metrics).unwrap_or_else(unknown);
+
+    let mbit_per_s = span.wire_bytes as f64 * 8.0 / 1e6 / span.seconds;
+    let outgoing = Amount::Measured(mbit_per_s, "read by all consumers, without TCP and IP headers".into());
+
+    let hourly = |bytes: f64| bytes / span.seconds * SECONDS_PER_HOUR;
+    let published = published_bytes as f64;
+    let disk = match metrics.ok_or(missing).and_then(|metrics| history_growth(metrics, span.seconds, published)) {
+        Ok(bytes) => Amount::Calculated(hourly(bytes), format!("from a measured growth of {}", format_bytes(bytes))),
+        Err(why) => Amount::Unknown(format!("{why}; the events alone take {}", format_bytes(hourly(published)))),
+    };
+
+    Provision { events_per_s: span.totals().events_per_s(), amounts: [cpus, memory, outgoing, disk] }
+}
+
+fn cpus(span: &PhaseStats, metrics: Option<&Metrics>) -> Option<Amount> {
+    let local = span.server_cpu.map(|time| time.as_secs_f64());
+    let used = local.or_else(|| metrics?.growth("process_cpu_seconds_total"))? / span.seconds;
+    let how = format!("{CPU_HEADROOM} × the measured use of {}, rounded up", format_number(used));
+    Some(Amount::Calculated((used * CPU_HEADROOM).ceil().max(1.0), how))
+}
+
+fn memory(span: &PhaseStats, metrics: Option<&Metrics>) -> Option<Amount> {
+    let latest = |name| metrics?.latest(name);
+    let used = span.server_memory.map(|bytes| bytes as f64).or_else(|| latest("process_resident_memory_bytes"))?;
+    let buffers_max = latest(r#"aep_relay_limit{what="buffer-bytes"}"#);
+    let buffers_used = latest(r#"aep_relay_limit_used{what="buffer-bytes"}"#);
+    let Some(unused) = buffers_max.zip(buffers_used).map(|(max, used)| (max - used).max(0.0)) else {
+        return Some(Amount::Measured(used, "after the load; it grows until any replay buffers are full".into()));
+    };
+
+    let bytes = (used + unused) * MEMORY_HEADROOM;
+    let [used, unused] = [used, unused].map(format_bytes);
+    let how = format!("{MEMORY_HEADROOM} × (the measured {used} + {unused} of unused AEP_BUFFER_BYTES)");
+    Some(Amount::Calculated(bytes, how))
+}
+
+/// Returns by how many bytes the stored history grew, or why that does not show what its events take.
+fn history_growth(metrics: &Metrics, seconds: f64, published_bytes: f64) -> Result<f64, &'static str> {
+    let name = "aep_relay_history_bytes";
+    let has_history = metrics.latest(name).is_some_and(|bytes| bytes > 0.0);
+    let growth = metrics.growth(name).filter(|_| has_history).ok_or("the relay has no stored history")?;
+    if seconds.round() < HISTORY_SECONDS_MIN {
+        return Err("the run took less than 10 s");
+    }
+
+    let has_removed = metrics.growth("aep_relay_history_events_removed_total").is_some_and(|events| events > 0.0);
+    if has_removed || growth < published_bytes / 2.0 {
+        return Err("the history removed events or reused free space");
+    }
+    Ok(growth)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the metrics of a relay that has run for `seconds` at 1.1 CPUs, and stores 500 bytes per second.
+    fn relay_metrics(seconds: f64) -> String {
+        format!(
+            "process_start_time_seconds 7.5\nprocess_cpu_seconds_total {}\nprocess_resident_memory_bytes 900.0\n\
+             aep_relay_limit{{what=\"buffer-bytes\"}} 300\naep_relay_limit_used{{what=\"buffer-bytes\"}} 200\n\
+             aep_relay_history_bytes {}\naep_relay_history_events_removed_total{{reason=\"size\"}} 0\n",
+            seconds * 1.1,
+            seconds * 500.0
+        )
+    }
+
+    /// Returns the amounts for a phase that publishes 300 bytes and delivers 2 Mbit per second.
+    fn amounts(seconds: u32, before: String, after: String) -> [Result<f64, String>; 4] {
+        let wire_bytes = u64::from(seconds) * 250_000;
+        let span = PhaseStats { seconds: seconds.into(), wire_bytes, ..PhaseStats::default() };
+        estimate(&span, u64::from(seconds) * 300, Ok(before), Ok(after)).amounts.map(|amount| match amount {
+            Amount::Measured(value, _) | Amount::Calculated(value, _) => Ok(value),
+            Amount::Unknown(why) => Err(why),
+        })
+    }
+
+    #[test]
+    fn amounts_follow_from_the_metrics_and_are_totals_for_a_cluster() {
+        let [before, after] = [100.0, 120.0].map(relay_metrics);
+        assert_eq!(amounts(20, before.repeat(2), after.repeat(2)), [5.0, 3000.0, 2.0, 3_600_000.0].map(Ok));
+        assert_eq!(amounts(20, before, after), [3.0, 1500.0, 2.0, 1_800_000.0].map(Ok));
+    }
+
+    #[test]
+    fn the_disk_figure_is_unknown_if_the_growth_does_not_show_what_events_take() {
+        for (seconds, after, expected) in [
+            (5, relay_metrics(105.0), "less than 10 s"),
+            (20, relay_metrics(101.0), "reused free space"),
+            (20, relay_metrics(120.0).replace("size\"} 0", "size\"} 1"), "removed events"),
+            (20, relay_metrics(120.0).replace("7.5", "9.5"), "different processes"),
+        ] {
+            let [.., disk] = amounts(seconds, relay_metrics(100.0), after);
+            let why = disk.unwrap_err();
+            assert!(why.contains(expected) && why.ends_with("the events alone take 1.03 MiB"), "{why}");
+        }
+    }
+}
