@@ -151,6 +151,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         if is_header_ignored && self.needs_auth_header(head, target, auth) {
             return refused(HttpCode::ForbiddenOrigin, AMBIENT_TOKEN);
         }
+        if matches!(handler, Handler::Own(routes::OwnEndpoint::Metrics))
+            && self.config.access.is_metrics_token(head.field("authorization"))
+        {
+            return Ok(AdmittedRequest { handler, segment, principal: None });
+        }
+
         let token =
             if self.guard.is_some() { self.verify_scoped_token(out.outbox(), conn, head, target, auth)? } else { None };
         if token.is_none() {

@@ -118,17 +118,29 @@ impl PaddedToken {
     }
 }
 
-/// Access control by one optional token.
+/// Access control by one optional token, and by a second one that reads only the metrics.
 #[derive(Debug, Clone)]
 pub struct Access {
     token: Option<Token>,
+    metrics_token: Option<Token>,
 }
 
 impl Access {
     /// Requires `token`. Without one, any client may read and publish, and commands are refused.
     #[must_use]
     pub fn new(token: Option<Token>) -> Self {
-        Self { token }
+        Self { token, metrics_token: None }
+    }
+
+    /// Adds the token that reads only the metrics.
+    pub(crate) fn with_metrics_token(self, metrics_token: Option<Token>) -> Self {
+        Self { metrics_token, ..self }
+    }
+
+    /// Returns whether an `Authorization` header carries the metrics token.
+    pub(crate) fn is_metrics_token(&self, authorization: Option<&[u8]>) -> bool {
+        let presented = presented_token(authorization, None);
+        self.metrics_token.as_ref().zip(presented).is_some_and(|(token, presented)| token.matches(presented))
     }
 
     /// Returns whether control commands are routed. They need a configured token, even for local clients.

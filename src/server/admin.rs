@@ -118,21 +118,21 @@ pub(super) fn start_admin_listener(
 
     let hosts = admin.hosts.clone();
     let metrics = metrics.clone();
-    let gateway = move |token: Option<Token>| GatewayConfig {
-        access: Access::new(token),
+    let gateway = move |config: &Config| GatewayConfig {
+        access: Access::new(config.admin_token.clone()).with_metrics_token(config.metrics_token.clone()),
         origins: Origins::Own,
         hosts: Some(hosts.clone()),
         exposition: Some(metrics.clone()),
         // The admin listener serves a different page.
         page: false,
     };
-    let live = Arc::new(LiveSettings::new(gateway(config.admin_token.clone()), listener_limits(admin)));
+    let live = Arc::new(LiveSettings::new(gateway(config), listener_limits(admin)));
 
     let renewed = Arc::clone(&live);
     let own_limits = listener_limits(admin);
     let core = bound.handle();
-    reloader.set_admin_token_callback(move |token| {
-        renewed.replace(gateway(Some(token)), own_limits.clone());
+    reloader.set_admin_callback(move |config| {
+        renewed.replace(gateway(config), own_limits.clone());
         core.reload();
     });
 

@@ -311,7 +311,7 @@ fn create_metrics(config: &Config) -> Metrics {
 
 fn gateway_config(config: &Config, metrics: &Metrics) -> GatewayConfig {
     GatewayConfig {
-        access: Access::new(config.full_access_token().cloned()),
+        access: Access::new(config.full_access_token().cloned()).with_metrics_token(config.metrics_token.clone()),
         origins: config.origins.clone(),
         hosts: config.hosts.clone(),
         exposition: config.metrics.then(|| metrics.clone()),

@@ -11,7 +11,6 @@ use super::{auth, gateway_config};
 use crate::engine::EngineHandle;
 use crate::gateway::LiveSettings;
 use crate::gateway::client_guard::token_resolver::SharedAuth;
-use crate::ops::auth::Token;
 use crate::ops::config::watched_files::FileGroup;
 use crate::ops::config::{Config, ConfigError, ListedSetting, ReloadError};
 use crate::ops::log;
@@ -39,15 +38,15 @@ pub(super) struct ConfigReloader {
     metrics: Metrics,
     tls: Option<ServerTls>,
     manager: ServiceManager,
-    admin_token: OnceLock<AdminTokenSetter>,
+    admin_callback: OnceLock<AdminCallback>,
 }
 
-/// Gives the admin listener a new token.
-struct AdminTokenSetter(Box<dyn Fn(Token) + Send + Sync>);
+/// Gives the admin listener the tokens of a new configuration.
+struct AdminCallback(Box<dyn Fn(&Config) + Send + Sync>);
 
-impl fmt::Debug for AdminTokenSetter {
+impl fmt::Debug for AdminCallback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AdminTokenSetter")
+        f.write_str("AdminCallback")
     }
 }
 
@@ -72,13 +71,13 @@ impl ConfigReloader {
             metrics,
             tls,
             manager,
-            admin_token: OnceLock::new(),
+            admin_callback: OnceLock::new(),
         }
     }
 
-    /// Makes each reload that changes a setting pass the admin token to `set`.
-    pub(super) fn set_admin_token_callback(&self, set: impl Fn(Token) + Send + Sync + 'static) {
-        self.admin_token.get_or_init(|| AdminTokenSetter(Box::new(set)));
+    /// Makes each reload that changes a setting pass the new configuration to `apply`.
+    pub(super) fn set_admin_callback(&self, apply: impl Fn(&Config) + Send + Sync + 'static) {
+        self.admin_callback.get_or_init(|| AdminCallback(Box::new(apply)));
     }
 
     /// Returns the TLS configuration whose certificate reloads replace.
@@ -194,8 +193,8 @@ impl ConfigReloader {
             if let (Some(tls), Some(identity)) = (&self.tls, &config.tls.identity) {
                 tls.replace(identity);
             }
-            if let (Some(set), Some(token)) = (self.admin_token.get(), &config.admin_token) {
-                set.0(token.clone());
+            if let Some(AdminCallback(apply)) = self.admin_callback.get() {
+                apply(&config);
             }
 
             self.metrics.set_limits(&config.limits);

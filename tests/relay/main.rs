@@ -52,6 +52,7 @@ mod logging;
 mod manual_links;
 mod memory_accounting;
 mod metrics;
+mod metrics_token;
 mod openapi;
 mod opening;
 mod overload;

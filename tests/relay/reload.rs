@@ -318,6 +318,8 @@ fn every_setting_that_check_config_lists_as_reloadable_is_tested() {
     let tested = tested.chain(["write-delay", "principal-rate", "principal-byte-rate", "principal-connections"]);
     // `session_affinity.rs` tests the session affinity, and `tests/auth/posted_commands.rs` commands by POST.
     let tested = tested.chain(["session-affinity", "post-commands"]);
+    // `metrics_token.rs` tests the metrics token.
+    let tested = tested.chain(["metrics-token", "metrics-token-file"]);
     // `tls/mod.rs` tests the certificate, and `tests/auth` the `[auth]` table.
     assert_eq!(
         reloadable,

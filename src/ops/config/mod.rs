@@ -163,6 +163,8 @@ pub struct Config {
     pub admin: Option<AdminSettings>,
     /// The admin token. Without one, the admin listener is read-only.
     pub admin_token: Option<Token>,
+    /// The token that reads only `/metrics`, on either listener.
+    pub(crate) metrics_token: Option<Token>,
     /// The log filter.
     pub log: String,
     /// The log format.
@@ -353,14 +355,16 @@ impl Config {
         let BudgetedLimits { limits, memory, is_scaled, snapshot_bytes_max } =
             memory_budget::resolve_limits(&settings, args.scope, cores, machine)?;
         token::reject_named_token_equal_to_unrestricted(auth.as_ref(), [&token, &admin_token])?;
+        let (metrics_token, metrics_source) =
+            token::resolve_metrics_token(&settings, auth.as_ref(), [&token, &admin_token])?;
         token::check_required_token(&settings, token.is_some() || auth.is_some())?;
         let database_url = database_url::resolve_database_url(&settings, "database-url")?;
         let failover = FailoverSettings::resolve(&settings, &limits.released, database_url.as_ref())?;
 
-        let admin_secret = ("admin-token", admin_token.is_some(), admin_source);
         let secrets = [
             ("token", token.is_some(), token_source),
-            admin_secret,
+            ("admin-token", admin_token.is_some(), admin_source),
+            ("metrics-token", metrics_token.is_some(), metrics_source),
             database_url::settings_listing_entry("database-url", database_url.as_ref()),
             database_url::settings_listing_entry(SESSION_DATABASE, failover.session_database_url.as_ref()),
         ];
@@ -384,6 +388,7 @@ impl Config {
             token,
             admin,
             admin_token,
+            metrics_token,
             cluster: table::cluster::resolve_cluster_settings(&settings)?,
             history: table::history::resolve_history_settings(&settings)?,
             failover,

@@ -101,6 +101,9 @@ impl Config {
             changed.push("token");
         }
         changed.extend((new.admin_token != self.admin_token).then_some("admin-token"));
+        if new.metrics_token != self.metrics_token && !changed.contains(&"metrics-token") {
+            changed.push("metrics-token");
+        }
         if let (Some(old), Some(new)) = (&self.tls.identity, &new.tls.identity)
             && old.key.cert != new.key.cert
         {

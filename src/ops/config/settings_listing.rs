@@ -20,7 +20,7 @@ pub struct ListedSetting {
 /// Lists all settings. `secrets` have no flag; `found` holds values whose defaults depend on the machine.
 pub(super) fn list_settings(
     settings: &Settings<'_>,
-    secrets: [(&'static str, bool, Source); 4],
+    secrets: [(&'static str, bool, Source); 5],
     limits: &AllLimits,
     found: [(&'static str, usize); 2],
 ) -> Vec<ListedSetting> {
@@ -40,7 +40,7 @@ pub(super) fn list_settings(
 
     let secrets = secrets.into_iter().map(|(name, is_set, source)| {
         let value = if is_set { "set" } else { "unset" }.to_owned();
-        ListedSetting { name, value, source, reloadable: matches!(name, "token" | "admin-token") }
+        ListedSetting { name, value, source, reloadable: matches!(name, "token" | "admin-token" | "metrics-token") }
     });
     rows.chain(secrets).collect()
 }

@@ -583,7 +583,7 @@ fn values_are_accepted_in_common_notations() {
 
 #[test]
 fn a_blank_secret_is_refused_rather_than_treated_as_unset() {
-    for name in ["AEP_TOKEN", "AEP_TOKEN_FILE", "AEP_ADMIN_TOKEN", "AEP_CONFIG"] {
+    for name in ["AEP_TOKEN", "AEP_TOKEN_FILE", "AEP_ADMIN_TOKEN", "AEP_METRICS_TOKEN", "AEP_CONFIG"] {
         assert!(resolve_error_message(&[], &[(name, "\r\n")]).starts_with(name));
     }
 }

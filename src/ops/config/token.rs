@@ -97,6 +97,24 @@ pub(super) fn reject_named_token_equal_to_unrestricted(
     }
 }
 
+/// Reads the metrics token. Refuses one that equals another token, because a scraper would get that token's permissions.
+pub(super) fn resolve_metrics_token(
+    settings: &Settings<'_>,
+    auth: Option<&AuthSettings>,
+    unrestricted: [&Option<Token>; 2],
+) -> Result<(Option<Token>, Source), ConfigError> {
+    let (token, source) = resolve_token_setting(settings, "AEP_METRICS_TOKEN", "metrics-token-file")?;
+
+    let named = auth.iter().flat_map(|auth| &auth.tokens).map(|named| named.hash);
+    let mut others = unrestricted.into_iter().flatten().map(Token::hash).chain(named);
+    if token.as_ref().is_some_and(|token| others.any(|other| other == token.hash())) {
+        return Err(ConfigError::new(
+            "AEP_METRICS_TOKEN equals AEP_TOKEN, AEP_ADMIN_TOKEN or an auth.token; choose a different metrics token",
+        ));
+    }
+    Ok((token, source))
+}
+
 /// Returns the file from which a client command reads its token, if any.
 #[cfg(feature = "client")]
 pub(super) fn client_token_file(settings: &Settings<'_>, scope: SettingScope) -> Result<Option<PathBuf>, ConfigError> {

@@ -23,6 +23,7 @@ impl UnknownVariables {
         let others = [
             "AEP_TOKEN",
             "AEP_ADMIN_TOKEN",
+            "AEP_METRICS_TOKEN",
             "AEP_CLUSTER_PASSWORD",
             "AEP_DATABASE_URL",
             "AEP_SESSION_DATABASE_URL",

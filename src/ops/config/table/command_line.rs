@@ -47,8 +47,8 @@ BYTES is a size such as 65536, 16MiB or 1GB. SECONDS is a duration such as 0.5, 
 false, yes, no, 1 and 0.
 
 Secrets have no flags, because other local users can read a process's arguments. Set AEP_TOKEN, AEP_ADMIN_TOKEN, \
-AEP_DATABASE_URL or AEP_SESSION_DATABASE_URL (postgres://USER:PASSWORD@HOST:PORT/DATABASE), or name a file that holds \
-the secret.
+AEP_METRICS_TOKEN, AEP_DATABASE_URL or AEP_SESSION_DATABASE_URL (postgres://USER:PASSWORD@HOST:PORT/DATABASE), or \
+name a file that holds the secret.
 
 SIGHUP reloads the configuration. SIGTERM or SIGINT shuts the relay down gracefully (a drain) with exit status 0. The \
 status is 1 if the drain times out, the snapshot cannot be written or a second signal arrives.";

@@ -516,6 +516,15 @@ const TABLE: &[SettingRow] = &[
         kind: SettingKind::Custom("ON|OFF"),
     },
     SettingRow {
+        flag: "metrics-token-file",
+        heading: "Operation",
+        help: "File that holds a token for Prometheus, which reads /metrics on either listener and nothing else. It \
+               must differ from all other tokens",
+        default: Some("default: the token in AEP_METRICS_TOKEN"),
+        kind: SettingKind::Custom("PATH"),
+        reloadable: true,
+    },
+    SettingRow {
         flag: "page",
         heading: "Operation",
         help: "Serve the watch page at / and the browser client at /client.js",
