@@ -2,6 +2,7 @@
 //! manual's recipe. The tests change only addresses, paths and times. Each proxy also gets a listener without TLS.
 
 mod admin;
+mod client_addresses;
 mod prefixes;
 mod proxy_protocol;
 pub mod scripted;
@@ -33,9 +34,7 @@ impl Proxy {
     /// configuration.
     #[track_caller]
     fn start(relay: &Relay, name: &str, lines: &[(&str, &str)], command: impl FnOnce(&Path, &str) -> Command) -> Self {
-        let generated = Command::new(env!("CARGO_BIN_EXE_aep-relay")).args(["generate", name]).output().unwrap();
-        let site = String::from_utf8(generated.stdout).unwrap();
-        Self::start_with_config(relay, name, site, &[&[("120s", SILENCE)], lines].concat(), command)
+        Self::start_with_config(relay, name, generated_config(name), &[&[("120s", SILENCE)], lines].concat(), command)
     }
 
     /// Replaces the relay's address and `lines` in the configuration `site`, and starts the proxy.
@@ -105,6 +104,11 @@ impl Drop for Proxy {
         let _ = self.child.wait();
         let _ = fs::remove_dir_all(&self.directory);
     }
+}
+
+fn generated_config(name: &str) -> String {
+    let generated = Command::new(env!("CARGO_BIN_EXE_aep-relay")).args(["generate", name]).output().unwrap();
+    String::from_utf8(generated.stdout).unwrap()
 }
 
 fn start_relay() -> Relay {
@@ -203,33 +207,42 @@ pub fn require_tools() {
     require::installed_programs(&["nginx", "haproxy", "openssl", "curl"]);
 }
 
+/// The changes that make the generated nginx configuration use the test's addresses and files.
+const NGINX_CHANGES: &[(&str, &str)] = &[
+    ("listen 443", "listen TLS"),
+    ("listen [::]:443 ssl http2;", "listen ADDRESS;"),
+    ("/etc/ssl/certs/relay.example.pem", "DIRECTORY/tls.pem"),
+    ("/etc/ssl/private/relay.example.key", "DIRECTORY/tls.pem.key"),
+    ("/var/log/nginx", "DIRECTORY"),
+];
+
+/// The changes that make the generated HAProxy configuration use the test's addresses and files.
+const HAPROXY_CHANGES: &[(&str, &str)] =
+    &[("bind :443", "bind ADDRESS\n    bind TLS"), ("/etc/haproxy/relay.example.pem", "DIRECTORY/tls.pem")];
+
 pub fn start_nginx(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
-    let lines = [
-        ("listen 443", "listen TLS"),
-        ("listen [::]:443 ssl http2;", "listen ADDRESS;"),
-        ("/etc/ssl/certs/relay.example.pem", "DIRECTORY/tls.pem"),
-        ("/etc/ssl/private/relay.example.key", "DIRECTORY/tls.pem.key"),
-        ("/var/log/nginx", "DIRECTORY"),
-    ];
-    Proxy::start(relay, "nginx", &[&lines, changes].concat(), |directory, site| {
-        let own = "daemon off; master_process off; pid nginx.pid; events {}";
-        let bodies = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path {of}; "));
-        fs::write(directory.join("nginx.conf"), format!("{own} http {{ {}{site} }}", bodies.concat())).unwrap();
-        let mut command = Command::new("nginx");
-        command.arg("-p").arg(directory).arg("-c").arg(directory.join("nginx.conf")).args(["-e", "stderr"]);
-        command
-    })
+    Proxy::start(relay, "nginx", &[NGINX_CHANGES, changes].concat(), nginx_command)
+}
+
+fn nginx_command(directory: &Path, site: &str) -> Command {
+    let own = "daemon off; master_process off; pid nginx.pid; events {}";
+    let bodies = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path {of}; "));
+    fs::write(directory.join("nginx.conf"), format!("{own} http {{ {}{site} }}", bodies.concat())).unwrap();
+    let mut command = Command::new("nginx");
+    command.arg("-p").arg(directory).arg("-c").arg(directory.join("nginx.conf")).args(["-e", "stderr"]);
+    command
 }
 
 pub fn start_haproxy(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
-    let lines = [("bind :443", "bind ADDRESS\n    bind TLS"), ("/etc/haproxy/relay.example.pem", "DIRECTORY/tls.pem")];
-    Proxy::start(relay, "haproxy", &[&lines, changes].concat(), |directory, site| {
-        let path = directory.join("haproxy.cfg");
-        fs::write(&path, format!("global\n    log stdout format raw local0\n\n{site}")).unwrap();
-        let mut command = Command::new("haproxy");
-        command.arg("-db").arg("-f").arg(path);
-        command
-    })
+    Proxy::start(relay, "haproxy", &[HAPROXY_CHANGES, changes].concat(), haproxy_command)
+}
+
+fn haproxy_command(directory: &Path, site: &str) -> Command {
+    let path = directory.join("haproxy.cfg");
+    fs::write(&path, format!("global\n    log stdout format raw local0\n\n{site}")).unwrap();
+    let mut command = Command::new("haproxy");
+    command.arg("-db").arg("-f").arg(path);
+    command
 }
 
 fn start_caddy(relay: &Relay) -> Proxy {
