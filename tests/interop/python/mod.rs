@@ -298,3 +298,53 @@ fn a_send_only_websocket_keeps_its_events_after_the_idle_timeout() {
         .read_remaining_lines();
     wait_until("the relay has all events", || relay.get("/history").json()["sessions"][0]["events"] == 4);
 }
+
+/// The manual warns of this behaviour of the SDK.
+#[test]
+#[ignore = "needs Python"]
+fn an_sdk_consumer_that_got_429_continues_without_its_history() {
+    let python = python_with_sdk();
+    let relay = Relay::start(|options| {
+        options.env("AEP_ADDRESS_CONNECTIONS", 1);
+    });
+    publish(&relay, "s", 1..=3);
+    let other_consumer = Sse::open(&relay, "/stream");
+
+    let mut consumer = Program::start(&mut consumer_command(&python, &relay, "blocking", 1, Some(&json!("all"))));
+    assert!(consumer.expect_line().contains("429"));
+    drop(other_consumer);
+
+    // The consumer prints nothing when it has connected, so publish until it receives an event.
+    let mut seq = 3;
+    let mut first_event = None;
+    wait_until("the consumer receives an event", || {
+        seq += 1;
+        publish(&relay, "s", seq..=seq);
+        first_event = consumer.lines_printed_so_far().find(|line| line.starts_with(r#"{"event""#));
+        first_event.is_some()
+    });
+    let first_event: Value = serde_json::from_str(&first_event.unwrap()).unwrap();
+    assert!(first_event["event"]["seq"].as_u64().unwrap() > 3, "{first_event}");
+}
+
+/// The manual gives this advice for `requests`.
+#[test]
+#[ignore = "needs Python"]
+fn requests_reads_text_outside_ascii_only_with_an_explicit_encoding() {
+    let python = require::python_with_modules(&["requests"]);
+    let relay = Relay::start_default();
+    let sent = event("s", 1).data("{\"text\":\"naïve\u{2028}text\"}").build();
+    relay.publish(&[&sent]);
+
+    for (advice, is_intact) in [("pass", false), ("response.encoding = 'utf-8'", true)] {
+        let script = format!(
+            "import os, requests
+response = requests.get(os.environ['RELAY_URL'] + '/stream?live=0', stream=True)
+{advice}
+print(*response.iter_lines(decode_unicode=True, delimiter='\\n'), sep='\\n')"
+        );
+        let mut command = tool::command_with_relay_env(&python, &relay);
+        let printed = program::expect_success(command.args(["-X", "utf8", "-c", &script]));
+        assert_eq!(printed.contains(&sent), is_intact, "{printed}");
+    }
+}
