@@ -2,7 +2,7 @@
 #
 #   scrape_configs:
 #     - job_name: aep-relay
-#       authorization: { credentials_file: /etc/prometheus/aep-relay.token }
+#       authorization: { credentials_file: /etc/prometheus/aep-relay.token }  # a copy of --metrics-token-file
 #       static_configs: [{ targets: ["127.0.0.1:8787"] }]
 #
 # A `critical` alert needs immediate action. A `warning` can wait until the next working day.

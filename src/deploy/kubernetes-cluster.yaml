@@ -5,7 +5,8 @@
 #
 # Create the tokens first:
 #   kubectl create secret generic aep-relay \
-#     --from-literal=token="$(openssl rand -hex 32)" --from-literal=admin-token="$(openssl rand -hex 32)"
+#     --from-literal=token="$(openssl rand -hex 32)" --from-literal=admin-token="$(openssl rand -hex 32)" \
+#     --from-literal=metrics-token="$(openssl rand -hex 32)"
 #
 # To upgrade from the manifests of 0.4.0, label the running pods first. Otherwise the service accepts no new connections
 # until a new pod is ready:
@@ -65,6 +66,10 @@ spec:
             - {name: AEP_ADMIN, value: "[::]:8788"}
             - {name: AEP_TOKEN_FILE, value: /secrets/token}
             - {name: AEP_ADMIN_TOKEN_FILE, value: /secrets/admin-token}
+            # Give Prometheus this token, which reads only /metrics. A pod also starts if the secret lacks it.
+            - name: AEP_METRICS_TOKEN
+              valueFrom:
+                secretKeyRef: {name: aep-relay, key: metrics-token, optional: true}
             - {name: AEP_LOG_FORMAT, value: json}
             # The RuntimeDefault seccomp profile allows the system calls that this needs.
             - {name: AEP_SENDFILE, value: "on"}

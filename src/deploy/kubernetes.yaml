@@ -5,7 +5,8 @@
 #
 # Create the tokens first:
 #   kubectl create secret generic aep-relay \
-#     --from-literal=token="$(openssl rand -hex 32)" --from-literal=admin-token="$(openssl rand -hex 32)"
+#     --from-literal=token="$(openssl rand -hex 32)" --from-literal=admin-token="$(openssl rand -hex 32)" \
+#     --from-literal=metrics-token="$(openssl rand -hex 32)"
 apiVersion: v1
 kind: Service
 metadata:
@@ -59,6 +60,10 @@ spec:
             - {name: AEP_ADMIN, value: "[::]:8788"}
             - {name: AEP_TOKEN_FILE, value: /secrets/token}
             - {name: AEP_ADMIN_TOKEN_FILE, value: /secrets/admin-token}
+            # Give Prometheus this token, which reads only /metrics. A pod also starts if the secret lacks it.
+            - name: AEP_METRICS_TOKEN
+              valueFrom:
+                secretKeyRef: {name: aep-relay, key: metrics-token, optional: true}
             - {name: AEP_LOG_FORMAT, value: json}
             # The RuntimeDefault seccomp profile allows the system calls that this needs.
             - {name: AEP_SENDFILE, value: "on"}

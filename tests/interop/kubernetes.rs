@@ -20,6 +20,7 @@ const POD_IPV4: &str = "127.0.0.77";
 const POD_IPV6: &str = "fd00::77";
 const TOKEN: (&str, &str) = ("Authorization", "Bearer secret-token");
 const ADMIN_TOKEN: (&str, &str) = ("Authorization", "Bearer secret-admin-token");
+const METRICS_TOKEN: (&str, &str) = ("Authorization", "Bearer secret-metrics-token");
 
 /// A child process that is killed when dropped.
 struct Process(Child);
@@ -64,7 +65,7 @@ impl Pod {
         for mount in pod.container_spec()["volumeMounts"].as_array().unwrap() {
             fs::create_dir(pod.host_path(mount["mountPath"].as_str().unwrap())).unwrap();
         }
-        for key in ["token", "admin-token"] {
+        for key in ["token", "admin-token", "metrics-token"] {
             fs::write(pod.host_path(&format!("/secrets/{key}")), format!("secret-{key}")).unwrap();
         }
         pod
@@ -92,10 +93,15 @@ impl Pod {
         let mut command = Command::new(Relay::binary_path());
         command.env_clear().current_dir(&self.root).stdout(Stdio::null());
         for variable in self.container_spec()["env"].as_array().unwrap() {
-            let value = match variable["value"].as_str() {
-                Some(path) if path.starts_with('/') => self.host_path(path),
-                Some(value) => value.replace("//nats:", "//127.0.0.1:"),
-                None => "aep-relay-5d8f7c9b64-x2k4q".to_owned(),
+            let secret = &variable["valueFrom"]["secretKeyRef"];
+            let value = match (variable["value"].as_str(), secret["key"].as_str()) {
+                (Some(path), _) if path.starts_with('/') => self.host_path(path),
+                (Some(value), _) => value.replace("//nats:", "//127.0.0.1:"),
+                (None, Some(key)) => match fs::read_to_string(self.host_path(&format!("/secrets/{key}"))) {
+                    Err(_) if secret["optional"] == true => continue,
+                    value => value.unwrap(),
+                },
+                (None, None) => "aep-relay-5d8f7c9b64-x2k4q".to_owned(),
             };
             command.env(variable["name"].as_str().unwrap(), value);
         }
@@ -134,7 +140,10 @@ impl Pod {
         for probe in ["startupProbe", "readinessProbe", "livenessProbe"] {
             wait_until(probe, || self.passes_probe(probe));
         }
-        assert_eq!(self.send_request(&"admin".into(), "GET /metrics", &[ADMIN_TOKEN], "").read_response().status, 200);
+        let admin_status = |line, token| self.send_request(&"admin".into(), line, &[token], "").read_response().status;
+        assert_eq!(admin_status("GET /metrics", ADMIN_TOKEN), 200);
+        assert_eq!(admin_status("GET /metrics", METRICS_TOKEN), 200);
+        assert_eq!(admin_status("GET /state", METRICS_TOKEN), 401);
         assert_eq!(self.send_request(&"http".into(), "GET /history", &[TOKEN], "").read_response().status, 200);
 
         // The guide's BackendConfig for GKE repeats the readiness probe.
@@ -172,6 +181,8 @@ impl Pod {
         wait_with_timeout(grace, "the relay exits before it is killed", || relay.0.try_wait().unwrap().is_some());
         assert!(relay.0.wait().unwrap().success());
 
+        // The secret of an earlier release has no metrics token.
+        fs::remove_file(self.host_path("/secrets/metrics-token")).unwrap();
         let _successor = self.start();
         wait_until("the next pod is ready", || self.passes_probe("readinessProbe"));
         let history = self.send_request(&"http".into(), "GET /history", &[TOKEN], "").read_response().json();
@@ -241,4 +252,41 @@ fn services_select_only_their_own_pods_and_immutable_selectors_stay_as_released(
         assert!(selects(&released, &pod_labels(own)));
     }
     assert_eq!(cluster[2]["spec"]["selector"]["matchLabels"], cluster[0]["spec"]["selector"]);
+}
+
+/// Returns the word after `prefix` in the guide's recipe for GKE.
+fn gke_recipe_value(prefix: &str) -> &'static str {
+    let (_, recipe) = include_str!("../../docs/guide/deployment.md").split_once("### GKE Ingress").unwrap();
+    recipe.split_once(prefix).unwrap().1.split([' ', '\n', '}']).next().unwrap()
+}
+
+/// The test plays Google's proxy, which appends the client's address and the balancer's to the client's own header.
+#[test]
+fn the_gke_recipe_limits_each_client_address_separately() {
+    let balancer = "203.0.113.1";
+    let trusted = gke_recipe_value("AEP_TRUSTED_PROXIES=").replace("35.191.0.0/16", "127.0.0.1");
+    let relay = Relay::start(|options| {
+        options.env("AEP_TRUSTED_PROXIES", trusted.replace("$INGRESS_IP", balancer)).env("AEP_ADDRESS_CONNECTIONS", 1);
+    });
+
+    let mut streams = Vec::new();
+    for (hops, status) in [("192.0.2.1", 200), ("192.0.2.2", 200), ("192.0.2.3,192.0.2.1", 429)] {
+        let mut http = Http::connect(&relay);
+        http.send(request_bytes("GET", "/stream", &[("X-Forwarded-For", &format!("{hops},{balancer}"))], b""));
+        assert_eq!(http.read_response_head().status, status, "{hops}");
+        streams.push(http);
+    }
+}
+
+#[test]
+fn the_gke_recipe_outlasts_the_balancers_drain_and_ends_within_the_grace_period() {
+    let seconds = |prefix| gke_recipe_value(prefix).parse::<u32>().unwrap();
+    let delay = seconds("AEP_DRAIN_DELAY=");
+    Relay::start(|options| {
+        options.env("AEP_DRAIN_DELAY", delay);
+    });
+
+    // Google advises a minute for the balancer to notice, and the cluster's manifest then needs up to 25 seconds.
+    assert!(delay >= seconds("drainingTimeoutSec: ") + 60);
+    assert!(seconds("terminationGracePeriodSeconds\":") > delay + 25);
 }
