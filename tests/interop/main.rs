@@ -44,6 +44,8 @@ mod node;
 #[cfg(feature = "client")]
 mod notify;
 mod openapi;
+#[cfg(all(feature = "client", feature = "load-generator"))]
+mod production;
 mod promtool;
 #[cfg(feature = "client")]
 mod proxies;
