@@ -15,6 +15,7 @@ use crate::support::program::expect_success;
 use crate::support::*;
 use crate::tool::Program;
 
+const PAGE: &str = include_str!("../../docs/guide/production.md");
 /// The fleet that the page sizes, and the one that the test runs in its place.
 const FLEET: &str = "--publishers 5000 --dashboards 200 --rate 1000 --warmup 10s --duration 1m";
 const SMALL_FLEET: &str = "--publishers 50 --dashboards 2 --rate 100 --duration 2s";
@@ -90,13 +91,9 @@ impl Drop for Machine {
     }
 }
 
-fn page() -> String {
-    fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/guide/production.md")).unwrap()
-}
-
 /// Returns the language and the text of each code block under a heading.
 fn code_blocks(heading: &str) -> Vec<(&'static str, &'static str)> {
-    let (_, rest) = page().leak().split_once(&format!("## {heading}\n")).unwrap();
+    let (_, rest) = PAGE.split_once(&format!("## {heading}\n")).unwrap();
     let section = rest.split("\n## ").next().unwrap();
     section.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap()).collect()
 }
@@ -131,16 +128,19 @@ fn follow_the_guide() {
     let flood = numbered_events("search/flood", 0..500);
     assert!(machine.publish("search-agents", &flood).ends_with("202"));
     let printed = machine.follow("Name a flooding session");
-    assert!(printed.lines().nth(1).is_some_and(|row| row.ends_with("search/flood")), "{printed}");
+    assert!(printed.starts_with(r#"{"session":"search/flood""#), "{printed}");
 
     let printed = machine.follow("Name a filling disk");
     let principals = serde_json::from_str::<Value>(&printed).unwrap()["principals"].take();
     let search = principals.as_array().unwrap().iter().find(|entry| entry["principal"] == "token:search-agents");
     assert_eq!(search.unwrap()["rate"], 200);
 
-    assert!(page().contains(FLEET));
+    assert!(PAGE.contains(FLEET));
     let printed = machine.follow("Size it");
-    assert!(printed.contains("PASSED") && printed.contains("Mbit/s"), "{printed}");
+    let (_, advice) = printed.split_once("To provision").unwrap();
+    for figure in ["CPUs", "memory", "outgoing Mbit/s", "disk per hour of history"] {
+        assert!(advice.contains(figure), "{printed}");
+    }
 }
 
 fn check_teams_are_separate(machine: &Machine) {
@@ -185,6 +185,6 @@ fn check_prometheus_scrapes(machine: &mut Machine) {
 
 #[test]
 fn the_production_guide_fits_one_page() {
-    let words = page().split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
+    let words = PAGE.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
     assert!(words <= 1500, "{words} words");
 }
