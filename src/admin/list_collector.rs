@@ -1,7 +1,8 @@
 //! Builds the admin API's lists by querying one core after another, until all are exhausted or the list is full.
 //!
 //! Connections are in id order, so that a page can continue the previous one, or in descending order of a sort key.
-//! Sessions and disconnects are listed newest first. A core that does not reply is skipped and named in the response.
+//! Sessions are listed newest or busiest first, and disconnects newest first. A core that does not reply is skipped and
+//! named in the response.
 
 use std::borrow::Cow;
 
@@ -39,6 +40,8 @@ enum ListKind {
     Session,
     /// The most recently written sessions.
     Sessions,
+    /// The sessions with the most events per second.
+    BusiestSessions,
     /// The consumers that have most recently lost events or been disconnected.
     Slow,
     /// Connections to disconnect. With `is_named`, one connection or 404.
@@ -48,7 +51,7 @@ enum ListKind {
 impl ListKind {
     /// Returns whether the cores' entries are merged by rank, in which case every core must be queried.
     const fn is_merged_by_rank(self) -> bool {
-        matches!(self, Self::Top | Self::Sessions | Self::Slow)
+        matches!(self, Self::Top | Self::Sessions | Self::BusiestSessions | Self::Slow)
     }
 }
 
@@ -127,10 +130,13 @@ impl ListCollector {
         Ok(Self::new(ListKind::Session, which, 1, cores))
     }
 
-    /// `GET /sessions?q=&limit=`
+    /// `GET /sessions?q=&sort=&limit=`
     pub(super) fn for_sessions(target: Target<'_>, cores: usize) -> Result<Self, Response> {
+        let is_by_rate = matches!(target.first("sort"), Some(Ok(key)) if key == "events_per_second");
+        let kind = if is_by_rate { ListKind::BusiestSessions } else { ListKind::Sessions };
+
         let which = ConnectionFilter { text: query_parameter(target, "q")?, ..ConnectionFilter::default() };
-        Ok(Self::new(ListKind::Sessions, which, parse_page_size(target)?, cores))
+        Ok(Self::new(kind, which, parse_page_size(target)?, cores))
     }
 
     /// `GET /slow?q=&limit=`
@@ -180,6 +186,7 @@ impl ListCollector {
         let about = match self.kind {
             ListKind::Session => QuerySubject::Session(self.which.text.clone().unwrap_or_default()),
             ListKind::Sessions => QuerySubject::Sessions { text: self.which.text.clone(), limit },
+            ListKind::BusiestSessions => QuerySubject::for_busiest_sessions(self.which.text.clone(), self.from, limit),
             ListKind::Slow => QuerySubject::Cuts { text: self.which.text.clone(), limit },
             _ => {
                 let end = matches!(self.kind, ListKind::Disconnect { .. });
@@ -252,7 +259,7 @@ impl ListCollector {
             ListKind::Disconnect { .. } => body.number("disconnected", self.disconnected as u64),
             _ => {
                 let name = match self.kind {
-                    ListKind::Session | ListKind::Sessions => "sessions",
+                    ListKind::Session | ListKind::Sessions | ListKind::BusiestSessions => "sessions",
                     ListKind::Slow => "slow",
                     _ => "connections",
                 };

@@ -4,12 +4,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use crate::base::time::Now;
 use crate::ops::metrics::{ConnectionKind, CoreMetrics, Histogram, Label, LaggingOver};
 use crate::protocol::moment::unix_millis;
 use crate::wire::json::{ObjectWriter, array};
 
 use super::relay_handles::RelayHandles;
 use super::state_endpoint;
+use super::store_failures::StoreFailures;
 
 /// The number of samples retained.
 const SECONDS: usize = 300;
@@ -59,8 +61,14 @@ impl StatsHistory {
     }
 
     /// Records a sample, and returns its JSON.
-    pub(super) fn record_sample(&mut self, watched: &RelayHandles, now: SystemTime) -> &[u8] {
-        let at = unix_millis(now);
+    pub(super) fn record_sample(
+        &mut self,
+        watched: &RelayHandles,
+        failures: &StoreFailures,
+        now: Now,
+        time_of_day: SystemTime,
+    ) -> &[u8] {
+        let at = unix_millis(time_of_day);
         // Avoid dividing by zero if the wall clock was set back or has not advanced.
         let passed = at.saturating_sub(std::mem::replace(&mut self.at, at)).max(1);
         let mut second = ObjectWriter::with_capacity(768);
@@ -100,7 +108,7 @@ impl StatsHistory {
 
         second.raw("budget", &state_endpoint::limit_usage_json(watched));
         second.raw("ready", if watched.vitals.is_ready() { b"true" } else { b"false" });
-        second.raw("failing_stores", &state_endpoint::failing_stores_json(watched));
+        failures.write_json(&mut second, watched, now);
         second.string("phase", watched.vitals.phase().as_str());
         second.raw("hanging", &array(watched.vitals.stuck_cores().map(|core| core.to_string())));
 

@@ -18,6 +18,7 @@ mod page;
 mod principals;
 pub mod relay_handles;
 mod state_endpoint;
+mod store_failures;
 mod tail;
 
 use std::sync::Arc;
@@ -46,6 +47,7 @@ use list_collector::{ListCollector, ListStep};
 use live_stats::StatsHistory;
 use operator_actions::Action;
 use relay_handles::RelayHandles;
+use store_failures::StoreFailures;
 use tail::TailStream;
 
 /// The timeout for a core's reply, after which the core is skipped.
@@ -97,6 +99,7 @@ pub struct AdminListener {
     /// Account requests whose body is being read.
     account_calls: ConnMap<AccountCall>,
     history: StatsHistory,
+    store_failures: StoreFailures,
     /// The `/live` streams.
     live_streams: Vec<(ConnId, StreamFraming)>,
     tails: ConnMap<TailStream>,
@@ -117,6 +120,7 @@ impl AdminListener {
             accounts: None,
             account_calls: ConnMap::default(),
             history,
+            store_failures: StoreFailures::default(),
             live_streams: Vec::new(),
             tails: ConnMap::default(),
             next_second: Deadline(0),
@@ -229,7 +233,9 @@ impl AdminListener {
         }
         self.watched.own_metrics.not_ready.set(u64::from(!self.watched.vitals.is_ready()));
 
-        let second = self.history.record_sample(&self.watched, out.time_of_day());
+        self.store_failures.update(&self.watched, out.now());
+
+        let second = self.history.record_sample(&self.watched, &self.store_failures, out.now(), out.time_of_day());
         let mut message = b"event: second\ndata: ".to_vec();
         message.extend_from_slice(second);
         message.extend_from_slice(b"\n\n");
@@ -288,16 +294,15 @@ impl Protocol for AdminListener {
             AdminEndpoint::Livez => return probe(watched.vitals.is_live()),
             AdminEndpoint::Readyz => return probe(watched.vitals.is_ready()),
             AdminEndpoint::State if request.target.path == principals::PATH => {
-                let (Ok(response) | Err(response)) =
-                    principals::list_response(watched.metrics.principal_table(), request.target);
+                let (Ok(response) | Err(response)) = principals::list_response(watched, request.target);
                 return Verdict::Respond(response);
             }
             AdminEndpoint::State => {
-                let uptime = out.out().now().0 / 1000;
+                let now = out.out().now();
                 return Verdict::Respond(json_response(
                     200,
                     Vec::new(),
-                    state_endpoint::state_json(watched, uptime, self.history.busy_percent()),
+                    state_endpoint::state_json(watched, &self.store_failures, now, self.history.busy_percent()),
                 ));
             }
             AdminEndpoint::Live => {

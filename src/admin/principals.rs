@@ -3,17 +3,20 @@
 use serde::Serialize;
 
 use super::list_collector::{bad_request, parse_page_size, query_parameter};
+use super::relay_handles::RelayHandles;
 use crate::engine::service::Response;
-use crate::ops::principals::{PrincipalTable, UsageMeasure, UsageReport, top_usage_reports};
+use crate::ops::principals::{UsageMeasure, UsageReport, top_usage_reports};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::url::Target;
 
 pub(super) const PATH: &str = "/principals";
 
 /// The values of `sort`. The first is the default.
-const SORT_KEYS: [(&str, UsageMeasure); 8] = [
+const SORT_KEYS: [(&str, UsageMeasure); 10] = [
     ("bytes", |report| report.bytes),
     ("events", |report| report.events),
+    ("bytes_per_second", |report| report.bytes_per_second),
+    ("events_per_second", |report| report.events_per_second),
     ("rate_limited", |report| report.rate_limited),
     ("connections", |report| report.connections),
     ("sessions", |report| report.sessions),
@@ -28,13 +31,17 @@ struct PrincipalList<'a> {
 }
 
 /// Builds the list, or the refusal of an invalid parameter.
-pub(super) fn list_response(table: &PrincipalTable, target: Target<'_>) -> Result<Response, Response> {
+pub(super) fn list_response(watched: &RelayHandles, target: Target<'_>) -> Result<Response, Response> {
     let sort = query_parameter(target, "sort")?;
     let search = query_parameter(target, "q")?;
     let count = parse_page_size(target)?;
     let Some((_, measure)) = SORT_KEYS.iter().find(|(name, _)| sort.as_ref().is_none_or(|sort| sort == name)) else {
         return Err(bad_request(format!("sort: must be one of {}", SORT_KEYS.map(|(name, _)| name).join(", "))));
     };
+
+    let table = watched.metrics.principal_table();
+    table.set_current_time(watched.engine.now());
+
     let mut reports = table.usage_reports();
     reports.retain(|report| search.as_ref().is_none_or(|search| report.principal.contains(search)));
     let list = PrincipalList { principals: top_usage_reports(&mut reports, *measure, count) };

@@ -1,14 +1,15 @@
 //! `GET /state`: the process's identity, resource usage, limits and settings.
 
-use crate::base::write_status::FailingStore;
+use crate::base::time::Now;
 use crate::ops::metrics::{CoreMetrics, Histogram};
 use crate::protocol::moment::{format_rfc3339, unix_millis};
 use crate::wire::json::{ObjectWriter, array};
 
 use super::relay_handles::RelayHandles;
+use super::store_failures::StoreFailures;
 
 /// Builds the JSON body. `busy_percent` holds each core's utilization during the last second.
-pub(super) fn state_json(watched: &RelayHandles, uptime_s: u64, busy_percent: &[u64]) -> Vec<u8> {
+pub(super) fn state_json(watched: &RelayHandles, failures: &StoreFailures, now: Now, busy_percent: &[u64]) -> Vec<u8> {
     let vitals = &watched.vitals;
     let mut members = ObjectWriter::with_capacity(4096);
     members.string("version", env!("CARGO_PKG_VERSION"));
@@ -16,11 +17,11 @@ pub(super) fn state_json(watched: &RelayHandles, uptime_s: u64, busy_percent: &[
     members.string("address", &watched.address.to_string());
     members.raw("tls", if watched.engine.uses_tls() { b"true" } else { b"false" });
     members.string("started", &format_rfc3339(unix_millis(watched.started)));
-    members.number("uptime_s", uptime_s);
+    members.number("uptime_s", now.0 / 1000);
 
     members.string("phase", vitals.phase().as_str());
     members.raw("ready", if vitals.is_ready() { b"true" } else { b"false" });
-    members.raw("failing_stores", &failing_stores_json(watched));
+    failures.write_json(&mut members, watched, now);
     if let Some(cluster) = vitals.cluster_status().and_then(|cluster| simd_json::to_vec(&cluster).ok()) {
         members.raw("cluster", &cluster);
     }
@@ -46,21 +47,6 @@ pub(super) fn state_json(watched: &RelayHandles, uptime_s: u64, busy_percent: &[
     members.finish()
 }
 
-/// Returns the stores that refuse writes, each with its error, as a JSON array.
-pub(super) fn failing_stores_json(watched: &RelayHandles) -> Vec<u8> {
-    let mut stores = watched.metrics.write_statuses().failing_stores();
-
-    if let Some(error) = watched.vitals.lease_status().and_then(|lease| lease.error) {
-        stores.push(FailingStore { store: "lease", error });
-    }
-    if watched.vitals.cluster_status().is_some_and(|cluster| !cluster.ready) {
-        let error = "this relay cannot write to NATS or is behind in reading from it; see the log".to_owned();
-        stores.push(FailingStore { store: "cluster", error });
-    }
-
-    array(stores.iter().filter_map(|store| simd_json::to_vec(store).ok()))
-}
-
 /// Starts the JSON object for one core.
 pub(super) fn begin_core_json(metrics: &CoreMetrics, busy_percent: u64) -> ObjectWriter {
     let mut members = ObjectWriter::with_capacity(192);
@@ -72,9 +58,9 @@ pub(super) fn begin_core_json(metrics: &CoreMetrics, busy_percent: u64) -> Objec
     members
 }
 
-/// Returns the usage and maximum of each process-wide limit, as a JSON array.
+/// Returns the usage and maximum of each process-wide limit and of the disk, as a JSON array.
 pub(super) fn limit_usage_json(watched: &RelayHandles) -> Vec<u8> {
-    array(watched.metrics.limit_usage().map(|level| {
+    array(watched.metrics.limit_usage().chain(watched.metrics.storage_usage()).map(|level| {
         let mut members = ObjectWriter::with_capacity(64);
         members.string("what", level.what);
         members.number("used", level.used);

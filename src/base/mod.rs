@@ -9,6 +9,7 @@ pub mod listen_address;
 pub(crate) mod log_throttle;
 pub(crate) mod memory_footprint;
 pub(crate) mod mutex;
+pub(crate) mod recent_rate;
 pub(crate) mod segment_log;
 pub mod segment_pool;
 pub(crate) mod shared_token_bucket;

@@ -8,19 +8,20 @@ use crate::base::mutex::lock;
 
 /// Why a store refuses writes, if it does. The store's thread updates it.
 #[derive(Debug, Default)]
-pub(crate) struct WriteStatus(Mutex<Option<String>>);
+pub(crate) struct WriteStatus {
+    error: Mutex<Option<String>>,
+    /// The last error, until it is taken. A recovery does not clear it.
+    new_error: Mutex<Option<String>>,
+}
 
 impl WriteStatus {
     pub(crate) fn record_failure(&self, error: &dyn Display) {
-        *lock(&self.0) = Some(error.to_string());
+        *lock(&self.error) = Some(error.to_string());
+        *lock(&self.new_error) = Some(error.to_string());
     }
 
     pub(crate) fn record_recovery(&self) {
-        *lock(&self.0) = None;
-    }
-
-    fn error(&self) -> Option<String> {
-        lock(&self.0).clone()
+        *lock(&self.error) = None;
     }
 }
 
@@ -40,10 +41,19 @@ impl WriteStatuses {
     }
 
     pub(crate) fn failing_stores(&self) -> Vec<FailingStore> {
+        self.stores_with_error(|status| lock(&status.error).clone())
+    }
+
+    /// Returns the stores that have refused a write since the last call, even if they have recovered.
+    pub(crate) fn take_new_failures(&self) -> Vec<FailingStore> {
+        self.stores_with_error(|status| lock(&status.new_error).take())
+    }
+
+    fn stores_with_error(&self, read_error: fn(&WriteStatus) -> Option<String>) -> Vec<FailingStore> {
         let stores = lock(&self.0);
         stores
             .iter()
-            .filter_map(|(store, status)| Some(FailingStore { store, error: status.upgrade()?.error()? }))
+            .filter_map(|(store, status)| Some(FailingStore { store, error: read_error(&*status.upgrade()?)? }))
             .collect()
     }
 }

@@ -96,6 +96,7 @@ use self::process_state::ProcessState;
 use self::service::{CoreId, Mail, Service, UnprocessedBytes};
 use self::socket::ring::SendRing;
 use crate::base::listen_address::ListenAddress;
+use crate::base::time::Now;
 pub use crate::engine::compat::root::*;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
@@ -147,6 +148,11 @@ impl EngineHandle {
     pub fn reload(&self) {
         self.0.control.reloads.fetch_add(1, Ordering::Release);
         self.0.inboxes.iter().for_each(Inbox::wake_if_sleeping);
+    }
+
+    /// Returns the time on the cores' clock, which is 0 until they start.
+    pub(crate) fn now(&self) -> Now {
+        self.0.clock.get().map_or(Now(0), |clock| clock.now())
     }
 
     /// Returns whether a graceful shutdown has been requested.
@@ -328,6 +334,8 @@ impl<M: Mail> BoundEngine<M> {
         process.handover_senders.get_or_init(|| to);
 
         let clock = Clock::start();
+        process.clock.get_or_init(|| clock.engine_clock());
+
         let mut ready = Vec::with_capacity(cores);
         for (core, (core_io, handovers)) in (0..).map(CoreId).zip(core_io.into_iter().zip(incoming)) {
             let CoreIo { poll, listeners, mailbox } = core_io;

@@ -18,6 +18,7 @@ use rustls::ServerConfig;
 
 use crate::base::mutex::lock;
 use crate::base::time::{Deadline, Now};
+use crate::engine::clock::EngineClock;
 use crate::engine::connection_handover::{Handover, MovedConnectionCounts};
 use crate::engine::core_signal::CoreSignal;
 use crate::engine::delivery_blocks::lending;
@@ -80,6 +81,8 @@ pub(super) struct ProcessState {
     pub(super) proxy: ProxyPolicy,
     /// Passes connections to each core. Set when the cores start.
     pub(super) handover_senders: OnceLock<Vec<Sender<Handover>>>,
+    /// Set when the cores start.
+    pub(super) clock: OnceLock<EngineClock>,
     pub(super) moves: MovedConnectionCounts,
     /// Indexed by core.
     pub(super) opening: Vec<OpeningStatus>,
@@ -190,6 +193,7 @@ impl ProcessState {
             tls: OnceLock::new(),
             proxy: ProxyPolicy::default(),
             handover_senders: OnceLock::new(),
+            clock: OnceLock::new(),
         }
     }
 

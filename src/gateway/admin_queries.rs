@@ -4,19 +4,20 @@
 //! event loop iteration, by calling the query's `reply`.
 //!
 //! Invariants: the core keeps no state between queries. [`QUERY_BUDGET`] limits the work of a query for connections or
-//! sessions. Only a connection list can be continued with another query.
+//! sessions. Only a connection list, or a list of sessions by rate, can be continued with another query.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fmt;
 
 use crate::base::excerpt::excerpt;
-use crate::base::time::whole_ms;
+use crate::base::time::{Now, whole_ms};
 use crate::engine::service::{
     ClientIdentity, ClientReport, ConnId, ConnName, ConnectionFacts, ConnectionKind, CoreId, DisconnectRecord, Outbox,
     Post, SlowOutcome, Survey,
 };
 pub use crate::gateway::compat::admin_queries::*;
+use crate::protocol::SessionRateQuery;
 use crate::protocol::moment::{format_rfc3339, unix_millis};
 use crate::protocol::principal::TokenLapse;
 use crate::wire::json::{self, Kind, ObjectWriter, Value};
@@ -170,6 +171,7 @@ pub(super) trait Inspectable<M> {
     fn declared_identity(&self, conn: ConnId) -> ClientIdentity;
     fn find_named_session<'a>(&'a self, conn: ConnId, text: &'a str, compared: &mut usize) -> Option<&'a str>;
     fn visit_sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool);
+    fn busiest_sessions(&self, query: &SessionRateQuery<'_>, now: Now, take: &mut dyn FnMut(u64, Vec<u8>)) -> bool;
     fn describe_session(&self, name: &str) -> Option<Vec<u8>>;
     /// Ends a connection whose scoped token has lapsed.
     fn close_for_lapsed_token(&mut self, out: &mut dyn Post<M>, conn: ConnId, lapse: TokenLapse);
@@ -183,6 +185,11 @@ pub(super) fn run_admin_query<M>(
     out: &mut dyn Post<M>,
     about: QuerySubject,
 ) -> QueryResult {
+    if let Some((text, from, limit)) = about.as_busiest_sessions() {
+        let slots = from..from.saturating_add(QUERY_BUDGET as u32);
+        return list_busiest_sessions(watched, &SessionRateQuery { slots, text, limit }, out.out().now());
+    }
+
     match about {
         QuerySubject::Connections { which, from, limit, end } => {
             let (report, found) = list_connections(watched, out.out(), &which, from, limit, end);
@@ -223,6 +230,13 @@ pub(super) fn run_admin_query<M>(
             QueryResult { rows: rows.collect(), next: None }
         }
     }
+}
+
+fn list_busiest_sessions<M>(watched: &dyn Inspectable<M>, query: &SessionRateQuery<'_>, now: Now) -> QueryResult {
+    let mut rows = Vec::new();
+    let has_more = watched.busiest_sessions(query, now, &mut |rank, json| rows.push(QueryRow { rank, json }));
+
+    QueryResult { rows, next: has_more.then_some(query.slots.end) }
 }
 
 fn slow_consumer_json(cut: &DisconnectRecord, client: &ClientReport, outcome: SlowOutcome, core: CoreId) -> Vec<u8> {

@@ -1,4 +1,4 @@
-//! Released names that only other programs use, and the sort key that the released `ConnectionSortKey` lacks.
+//! Released names that only other programs use, and the admin queries that the released types have no place for.
 
 #![allow(missing_docs, reason = "each method is documented under its current name")]
 
@@ -6,7 +6,7 @@ use crossbeam_channel::Receiver;
 
 use crate::engine::service::ConnId;
 use crate::gateway::Gateway;
-use crate::gateway::admin_queries::{AdminQuery, ConnectionFilter, ConnectionSortKey};
+use crate::gateway::admin_queries::{AdminQuery, ConnectionFilter, ConnectionSortKey, QuerySubject};
 use crate::protocol::Protocol;
 
 pub mod root {
@@ -43,5 +43,23 @@ impl ConnectionFilter {
 
     pub(crate) fn is_sorted_by_input(&self) -> bool {
         self.only == BY_INPUT && self.most.is_some()
+    }
+}
+
+/// The value of `only` that turns a query for connections into one for the busiest sessions. No other released query
+/// can be continued at a slot.
+const BUSIEST_SESSIONS: Option<ConnId> = Some(ConnId { slot: u32::MAX, generation: u32::MAX - 1 });
+
+impl QuerySubject {
+    /// Asks for the `limit` busiest sessions whose name contains `text`, in the slots that begin at `from`.
+    pub(crate) fn for_busiest_sessions(text: Option<String>, from: u32, limit: usize) -> Self {
+        let which = ConnectionFilter { only: BUSIEST_SESSIONS, text, ..ConnectionFilter::default() };
+        Self::Connections { which, from, limit, end: false }
+    }
+
+    /// Returns the arguments of [`Self::for_busiest_sessions`], if that made this query.
+    pub(crate) fn as_busiest_sessions(&self) -> Option<(&str, u32, usize)> {
+        let Self::Connections { which, from, limit, end: false } = self else { return None };
+        (which.only == BUSIEST_SESSIONS).then(|| (which.text.as_deref().unwrap_or_default(), *from, *limit))
     }
 }

@@ -5,14 +5,14 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
     ClientIdentity, ConnId, CoreId, Ending, Flow, Group, LateInput, Mail, Message, Post, Response, Verdict, Work,
 };
 use crate::limits::Limits;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
-use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
+use crate::protocol::{AccessRefusal, Protocol, Refused, Request, SessionRateQuery};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
@@ -136,6 +136,10 @@ impl<P: Protocol> Protocol for Option<P> {
 
     fn sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
         self.iter().for_each(|protocol| protocol.sessions(budget, take));
+    }
+
+    fn busiest_sessions(&self, query: &SessionRateQuery<'_>, now: Now, take: &mut dyn FnMut(u64, Vec<u8>)) -> bool {
+        self.as_ref().is_some_and(|protocol| protocol.busiest_sessions(query, now, take))
     }
 
     fn session(&self, name: &str) -> Option<Vec<u8>> {

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
     Admits, ClientIdentity, ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, MovedState,
     Outbox, Post, Response, Verdict, Work,
@@ -16,7 +16,7 @@ use crate::protocol::conn_map::ConnMap;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::refusal::access_denied_response;
 use crate::protocol::routes::{self, Match, Path};
-use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
+use crate::protocol::{AccessRefusal, Protocol, Refused, Request, SessionRateQuery};
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
@@ -407,6 +407,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Inspectable<MailOf<A, B, C>> for Pro
 
     fn visit_sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
         self.first.sessions(budget, take);
+    }
+
+    fn busiest_sessions(&self, query: &SessionRateQuery<'_>, now: Now, take: &mut dyn FnMut(u64, Vec<u8>)) -> bool {
+        self.first.busiest_sessions(query, now, take)
     }
 
     fn describe_session(&self, name: &str) -> Option<Vec<u8>> {

@@ -351,13 +351,14 @@ pub mod shares;
 pub(crate) mod simulation;
 pub(crate) mod transport_binding;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 #[cfg(doc)]
 use crate::engine::service::Service;
 
 use crate::base::excerpt::excerpt;
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
     ClientIdentity, ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, MovedState, Post,
     Response, Verdict, WebSocketClose, Work,
@@ -370,6 +371,17 @@ use crate::wire::websocket::close::CloseCode;
 
 use principal::{Principal, TokenLapse};
 use routes::Path;
+
+/// Selects the sessions for [`Protocol::busiest_sessions`].
+#[doc(hidden)]
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct SessionRateQuery<'a> {
+    pub(crate) slots: Range<u32>,
+    /// Text that a session's name must contain.
+    pub(crate) text: &'a str,
+    pub(crate) limit: usize,
+}
 
 /// One core's instance of a protocol.
 ///
@@ -447,6 +459,13 @@ pub trait Protocol {
     /// Passes each session's recency rank, name and JSON entry to `take`. Stops when `take` returns false, or
     /// after `looks` sessions.
     fn sessions(&self, _looks: usize, _take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {}
+
+    /// Passes the events per second and the JSON entry of the busiest sessions in some slots to `take`. Returns whether
+    /// more slots follow.
+    #[doc(hidden)]
+    fn busiest_sessions(&self, _query: &SessionRateQuery<'_>, _now: Now, _take: &mut dyn FnMut(u64, Vec<u8>)) -> bool {
+        false
+    }
 
     /// Returns a session's full JSON entry for the admin API, if this core owns the session.
     fn session(&self, _name: &str) -> Option<Vec<u8>> {

@@ -53,7 +53,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
     Admits, ClientIdentity, ConnId, CoreId, Ending, Flow, Group, Message, MovedState, Post, Response, Verdict,
     WebSocketClose, WebSocketRules, Work,
@@ -67,7 +67,7 @@ use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
 use crate::protocol::shares::ACTIVITY;
 use crate::protocol::transport_binding::Binding;
-use crate::protocol::{Protocol, Refused, Request};
+use crate::protocol::{Protocol, Refused, Request, SessionRateQuery};
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
@@ -501,6 +501,10 @@ impl Protocol for Relay {
 
     fn sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
         self.owner.list_sessions(count_max, take);
+    }
+
+    fn busiest_sessions(&self, query: &SessionRateQuery<'_>, now: Now, take: &mut dyn FnMut(u64, Vec<u8>)) -> bool {
+        self.owner.list_busiest_sessions(query, now, take)
     }
 
     fn session(&self, name: &str) -> Option<Vec<u8>> {

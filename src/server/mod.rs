@@ -306,7 +306,8 @@ fn create_metrics(config: &Config) -> Metrics {
         (true, RELOAD),
     ];
     let threads: Vec<&str> = threads.into_iter().filter(|(runs, _)| *runs).map(|(_, thread)| thread).collect();
-    Metrics::with_threads(config.cores, &threads).with_limits(&config.limits)
+    let history_bytes_max = config.history.map_or(0, |history| history.bytes as u64);
+    Metrics::with_threads(config.cores, &threads).with_limits(&config.limits).with_history_limit(history_bytes_max)
 }
 
 fn gateway_config(config: &Config, metrics: &Metrics) -> GatewayConfig {

@@ -11,14 +11,18 @@ use uuid::Uuid;
 
 use crate::base::listen_address::ListenAddress;
 use crate::ops::config::Config;
+use crate::store::DiskSpace;
 use crate::store::backup::{ACCOUNTS_FILE, DELIVERY_FILE};
-use crate::store::history::HISTORY_FILE;
+use crate::store::history::{HISTORY_FILE, RetentionLimits, SIZED_FILES};
 
-/// Checks the data directory and the snapshot path. Returns a warning if the directory is unusable but not needed.
+const MIB: u64 = 1 << 20;
+
+/// Checks the data directory and the snapshot path. Returns a warning if the directory is unusable but not needed, or
+/// is too small for the history.
 pub(super) fn check_storage(config: &Config) -> Result<Option<String>, String> {
     let warning = if database_files(config).next().is_some() {
         check_data_directory(config)?;
-        None
+        history_space_warning(config)
     } else {
         config.is_explicitly_set("data-dir").then(|| check_data_directory(config)).and_then(Result::err)
     };
@@ -56,10 +60,7 @@ pub(super) fn database_files(config: &Config) -> impl Iterator<Item = &'static s
 
 fn check_data_directory(config: &Config) -> Result<(), String> {
     let directory = &config.data_dir;
-    // Startup creates the missing part of the path.
-    let is_missing = |path: &Path| fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
-    let existing = directory.ancestors().find(|path| !is_missing(path)).unwrap_or(Path::new("."));
-    check_writable(existing)
+    check_writable(existing_ancestor(directory))
         .map_err(|error| unusable_path_message("AEP_DATA_DIR", directory, &error, "choose a writable directory"))?;
     for path in database_files(config).map(|name| directory.join(name)).filter(|path| !is_missing(path)) {
         let opened = File::options().read(true).write(true).open(&path);
@@ -68,6 +69,46 @@ fn check_data_directory(config: &Config) -> Result<(), String> {
         })?;
     }
     Ok(())
+}
+
+fn is_missing(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+}
+
+/// Returns the part of a directory's path that exists. Startup creates the rest.
+fn existing_ancestor(directory: &Path) -> &Path {
+    directory.ancestors().find(|path| !is_missing(path)).unwrap_or(Path::new("."))
+}
+
+/// Returns a warning if the disk would be full before the history reaches its size limit.
+fn history_space_warning(config: &Config) -> Option<String> {
+    let history = config.history?;
+    let directory = &config.data_dir;
+
+    let files = SIZED_FILES.iter().filter_map(|name| fs::metadata(directory.join(name)).ok());
+    let occupied: u64 = files.map(|file| file.len()).sum();
+    let available = DiskSpace::measure(existing_ancestor(directory))?.free_bytes.saturating_add(occupied);
+
+    let required_for = |bytes| RetentionLimits { bytes, age: history.age }.required_disk_bytes();
+    let required = required_for(history.bytes as u64);
+    if required <= available {
+        return None;
+    }
+
+    // A smaller history needs no more working space than one of the available size.
+    let working_space = required_for(available) - available;
+    let remedy = match available.saturating_sub(working_space) / MIB {
+        0 => "use a larger volume".to_owned(),
+        fitting => format!("set AEP_HISTORY_BYTES to {fitting}MiB or less, or use a larger volume"),
+    };
+
+    Some(format!(
+        "the history needs {} MiB for AEP_HISTORY_BYTES and its working space, but {} has room for {} MiB, so all \
+         publishers will get 503 when the disk is full; {remedy}",
+        required.div_ceil(MIB),
+        directory.display(),
+        available / MIB,
+    ))
 }
 
 /// Checks that a file can be created at `path`, replacing nothing but a file of the expected type.

@@ -84,6 +84,18 @@ fn expect_log_line_naming_principal(server: &AuthRelay, text: &str, principal: &
 }
 
 #[test]
+fn principals_are_listed_by_their_recent_events_or_bytes_per_second() {
+    let server = start_relay("", 4);
+    publish_large_events(&server, LIGHT, 0..20, 1);
+    publish_with_token(&server, HEAVY, &first_events_of_sessions(0..400));
+
+    let by_events = heaviest_principal(&server, "events_per_second");
+    assert_eq!([&by_events["principal"], &by_events["events"]], [&json!("token:one"), &json!(400)]);
+    assert!((1..400).contains(&by_events["events_per_second"].as_u64().unwrap()), "{by_events}");
+    assert_eq!(heaviest_principal(&server, "bytes_per_second")["principal"], "token:two");
+}
+
+#[test]
 fn many_sessions_of_one_token_do_not_evict_the_question_of_another() {
     for cores in [1, 8] {
         let server = start_relay("", cores);

@@ -269,6 +269,8 @@ fn top_names_the_slow_consumer_and_the_heaviest_publisher_and_escapes_their_text
     let first_row = |title| screen.iter().skip_while(|line| !line.starts_with(title)).nth(2).unwrap();
     assert!([ANN, "jwt:ann", "red\\u009b31m"].iter().all(|text| first_row("slow cons").contains(text)), "{screen:#?}");
     assert!([BOB, "jwt:bob"].iter().all(|text| first_row("most input").contains(text)), "{screen:#?}");
-    assert!(screen.iter().any(|line| line.starts_with("input by principal") && line.contains("jwt:bob 195.")));
+
+    let bob: Vec<&str> = screen.iter().find(|line| line.starts_with("jwt:bob")).unwrap().split_whitespace().collect();
+    assert!(matches!(bob[..], [_, "1", "1", _, "KiB", total, "KiB"] if total.starts_with("195.")), "{screen:#?}");
     await_line_about_ann(&server, &[FIRST_DROP, "red\\u{9b}31m"]);
 }

@@ -166,6 +166,10 @@ fn the_page_names_a_slow_consumer_a_heavy_publisher_and_a_failing_store() {
 
     drop(lock);
     wait_until("the relay accepts events again", || relay.post_event(event("probe", 1).build()).status == 202);
-    page.wait_until_true("the warning clears", "document.querySelector('#alarm').hidden");
+    page.wait_for_text("#alarm", "The history store refused writes");
+    page.wait_until_true("it is past", "!document.querySelector('#alarm').textContent.includes('refuses')");
+    page.wait_for_text("#busiest", "coderprobe");
+    page.wait_for_text("#budget", "history");
+    page.wait_for_text("#budget", "iB free)");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }

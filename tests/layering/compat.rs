@@ -20,6 +20,8 @@ const BRIDGES: &[(&str, &[&str])] = &[
     ("deleted_device", &["devices/api/mod.rs"]),
     ("sorted_by_input", &["admin/list_collector.rs"]),
     ("is_sorted_by_input", &["admin/list_collector.rs", "gateway/admin_queries.rs"]),
+    ("for_busiest_sessions", &["admin/list_collector.rs"]),
+    ("as_busiest_sessions", &["gateway/admin_queries.rs"]),
     // The conversion of the subcommand to and from the released field `Config::command`.
     ("compat::released_command", &["ops/config/mod.rs"]),
     ("CliCommand", &["ops/config/mod.rs"]),

@@ -18,6 +18,8 @@ mod admin;
 #[cfg(feature = "client")]
 mod admin_commands;
 mod batch_formats;
+#[cfg(feature = "client")]
+mod busiest_sessions;
 mod capture_ceiling;
 mod cli;
 #[cfg(feature = "client")]
@@ -42,6 +44,8 @@ mod fair_writes;
 mod filters;
 mod gzip_uploads;
 mod history;
+#[cfg(all(feature = "client", target_os = "linux"))]
+mod history_space;
 mod http;
 mod http_framing;
 mod ingest;

@@ -2,7 +2,7 @@
 
 use crate::disk_failures::set_disk_full;
 use crate::harness::{Server, Stream, at_least_once_subscription, new_task_event};
-use crate::support::operator_view::{admin_list, await_failing_stores};
+use crate::support::operator_view::{admin_list, await_failing_stores, await_recent_failures};
 use crate::support::postgres::{Postgres, app_role_url};
 use crate::support::wait_until;
 
@@ -29,6 +29,7 @@ fn a_full_disk_is_reported_until_it_has_space() {
 
     set_disk_full(&server, false);
     await_failing_stores(&server, &[]);
+    await_recent_failures(&server, &["sessions"]);
 }
 
 #[test]

@@ -26,9 +26,20 @@ pub fn admin_list(relay: &Relay, name: &str, query: &str) -> Vec<Value> {
 /// Waits until exactly these stores are reported to refuse writes.
 #[track_caller]
 pub fn await_failing_stores(relay: &Relay, names: &[&str]) {
-    wait_until(&format!("the failing stores are {names:?}"), || {
+    await_listed_stores(relay, "failing_stores", names);
+}
+
+/// Waits until exactly these stores are reported to have recovered in the last minute.
+#[track_caller]
+pub fn await_recent_failures(relay: &Relay, names: &[&str]) {
+    await_listed_stores(relay, "recent_failures", names);
+}
+
+#[track_caller]
+fn await_listed_stores(relay: &Relay, list: &str, names: &[&str]) {
+    wait_until(&format!("{list} has {names:?}"), || {
         let state = admin_json(relay, "/state");
-        state["failing_stores"].as_array().unwrap().iter().map(|store| &store["store"]).eq(names)
+        state[list].as_array().unwrap().iter().map(|store| &store["store"]).eq(names)
     });
 }
 

@@ -182,13 +182,15 @@ function draw() {
     const say = of.what.endsWith("bytes") ? bytes : short, bar = row.querySelector("meter") ?? el("meter", { max: 1, high: 0.9 });
     bar.value = of.used / of.max;
     bar.title = bar.ariaLabel = `${Math.round((100 * of.used) / of.max)} % of ${words(of.what)}`;
-    return [words(of.what), say(of.used), say(of.max), bar];
+    const free = of.what === "disk-bytes" ? ` (${bytes(of.max - of.used)} free)` : "";
+    return [words(of.what) + free, say(of.used), say(of.max), bar];
   });
   latency();
   $("about").textContent = `version ${about.version} · ${now.phase} · up ${time((Date.now() - began) / 1000)} · ${about.address}`;
-  const full = now.budget.filter((row) => row.used > 0.9 * row.max && row.what !== "buffer-bytes" && row.what !== "max-sessions");
+  const full = now.budget.filter((row) => row.used > 0.9 * row.max && !["buffer-bytes", "max-sessions", "history-bytes"].includes(row.what));
   say([
     ...now.failing_stores.map(({ store, error }) => `The ${store} store refuses writes: ${error}.`),
+    ...now.recent_failures.map((f) => `The ${f.store} store refused writes ${time(f.age_s)} ago: ${f.error}.`),
     ...now.hanging.map((core) => `Core ${core} is not responding.`),
     ...full.map((row) => `Over 90 % of the ${row.what} limit is in use.`),
     ...(now.phase === "draining" ? ["The relay is draining and will then exit."] : []),
@@ -253,9 +255,13 @@ async function refresh() {
   fill("slow", slow.connections, (c) => c.id, (c) => [...who(c), bytes(c.queue_bytes), time(c.lag_ms / 1000), time(c.quiet_ms / 1000), ending(c.id)]);
   const cuts = await ask("slow?limit=50", "slow");
   fill("cuts", cuts.slow, (c) => c.id, (c) => [new Date(c.at).toLocaleString(), ...who(c), c.dropped.toLocaleString(), outcome(c), c.filter ?? "", bytes(c.queue_bytes), time(c.lag_ms / 1000)]);
-  const senders = (await ask("principals?limit=10", "principals")).principals.filter((p) => p.bytes);
+  const busiest = await ask("sessions?sort=events_per_second&limit=10", "sessions");
+  fill("busiest", busiest.sessions, (s) => s.session, (s) => [short(s.events_per_second), s.agent, s.session]);
+  const heaviest = async (key) => (await ask(`principals?sort=${key}&limit=10`, "principals")).principals.filter((p) => p[key]);
+  const ranked = [...await heaviest("events_per_second"), ...await heaviest("bytes")];
+  const senders = [...new Map(ranked.map((p) => [p.principal, p])).values()];
   $("senders").hidden = !senders.length;
-  fill("principals", senders, (p) => p.principal, (p) => [p.principal, bytes(p.bytes), short(p.events), short(p.rate_limited)]);
+  fill("principals", senders, (p) => p.principal, (p) => [p.principal, short(p.events_per_second), short(p.events), bytes(p.bytes_per_second), bytes(p.bytes), short(p.rate_limited)]);
   const { sessions } = await ask(`sessions?limit=50&q=${encodeURIComponent($("session").value)}`, "sessions");
   fill("sessions", sessions, (s) => s.session, (s) => [s.session, short(s.events), bytes(s.bytes), s.highest ?? ""]);
 }

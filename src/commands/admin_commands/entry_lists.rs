@@ -114,11 +114,20 @@ pub(super) const TOP_CONNECTIONS: EntryList<11> = EntryList(
     ],
 );
 
+pub(super) const TOP_PRINCIPALS: EntryList<5> = EntryList(
+    "principals",
+    ["PRINCIPAL", "EVENTS/S", "EVENTS", "IN/S", "IN"],
+    ["principal", "events_per_second", "events", "bytes_per_second", "bytes"],
+);
+
 pub(super) const SESSIONS: EntryList<6> = EntryList(
     "sessions",
     ["SESSION", "CORE", "EVENTS", "SIZE", "LOWEST", "HIGHEST"],
     ["session", "core", "events", "bytes", "lowest", "highest"],
 );
+
+pub(super) const BUSIEST_SESSIONS: EntryList<3> =
+    EntryList("sessions", ["EVENTS/S", "AGENT", "SESSION"], ["events_per_second", "agent", "session"]);
 
 impl<const N: usize> EntryList<N> {
     pub(super) fn new_text_table(&self) -> TextTable<N> {
@@ -127,6 +136,10 @@ impl<const N: usize> EntryList<N> {
 
     pub(super) fn entries_in_response<'a>(&self, answer: Value<'a>) -> impl Iterator<Item = Value<'a>> + use<'a, N> {
         answer.member(self.0).into_iter().flat_map(|list| list.elements())
+    }
+
+    pub(super) fn has_first_column(&self, entry: Value<'_>) -> bool {
+        entry.member(self.2[0]).is_some()
     }
 
     pub(super) fn table_cells_for_entry(&self, entry: Value<'_>) -> [String; N] {

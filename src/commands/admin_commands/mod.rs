@@ -45,6 +45,9 @@ pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Writ
             entry_lists::print_list(&link, &entry_lists::CONNECTIONS, which, format, out)
         }
         OperatorAction::Slow(which) => entry_lists::print_list(&link, &entry_lists::SLOW, which, format, out),
+        OperatorAction::Sessions(which) if which.which.iter().any(|(name, _)| *name == "sort") => {
+            entry_lists::print_list(&link, &entry_lists::BUSIEST_SESSIONS, which, format, out)
+        }
         OperatorAction::Sessions(which) => entry_lists::print_list(&link, &entry_lists::SESSIONS, which, format, out),
         OperatorAction::DisconnectOne(id) => act(&format!("/connections/{}/disconnect", percent_encode(id)), b"{}"),
         OperatorAction::Disconnect(which) => act("/disconnect", &disconnect_request_body(which)),

@@ -5,7 +5,10 @@ use std::io::{self, Write};
 
 use rustix::termios::tcgetwinsize;
 
-use super::entry_lists::{EntryList, TOP_CONNECTIONS, TOP_QUEUES, TOP_SLOW, format_cell, format_number_with_unit};
+use super::entry_lists::{
+    BUSIEST_SESSIONS, EntryList, TOP_CONNECTIONS, TOP_PRINCIPALS, TOP_QUEUES, TOP_SLOW, format_cell,
+    format_number_with_unit,
+};
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::event_output::OutputFormat;
 use crate::client::interrupt;
@@ -26,6 +29,7 @@ const RATES: [(&str, &str); 6] = [
 
 /// Cores shown per line.
 const CORES_IN_LINE: usize = 4;
+const PRINCIPALS_MAX: usize = 3;
 const BAR_WIDTH: usize = 10;
 /// The lines that a list keeps on a small screen: its title, its headings and its first row.
 const LIST_LINES_MIN: usize = 3;
@@ -105,19 +109,32 @@ fn render_lists(link: &RelayLink) -> Vec<String> {
     let queues = render_list(link, &TOP_QUEUES, "/connections?sort=queue&limit=10", "largest queues")
         .unwrap_or_else(|| "no connection has queued data".to_owned());
 
-    [Some(queues), slow, senders, heaviest_principals_line(link)].into_iter().flatten().collect()
+    let target = "/sessions?sort=events_per_second&limit=3";
+    let sessions = render_list(link, &BUSIEST_SESSIONS, target, "busiest sessions");
+
+    [Some(queues), slow, sessions, render_principals(link), senders].into_iter().flatten().collect()
 }
 
-/// Names the principals that have sent the most, on any connection. Returns `None` if none has sent anything.
-fn heaviest_principals_line(link: &RelayLink) -> Option<String> {
-    let answer = link.get("/principals?limit=3").ok()?;
-    let principals = value_at(&answer, 0)?.member("principals")?.elements();
+/// Returns the table of the principals that publish the most now, and then of those that have sent the most in total.
+/// Returns `None` if none has sent anything.
+fn render_principals(link: &RelayLink) -> Option<String> {
+    let mut rows: Vec<[String; 5]> = Vec::new();
 
-    let senders: String = principals
-        .filter(|entry| entry.member("bytes").is_some_and(|bytes| bytes.text != "0"))
-        .map(|entry| format!("   {} {}", format_cell(entry, "principal"), format_cell(entry, "bytes")))
-        .collect();
-    (!senders.is_empty()).then(|| format!("input by principal, in total{}\n", escape_unprintable(&senders)))
+    for key in ["events_per_second", "bytes"] {
+        // An older relay refuses to sort by rate.
+        let Ok(answer) = link.get(&format!("/principals?sort={key}&limit={PRINCIPALS_MAX}")) else { continue };
+
+        for entry in TOP_PRINCIPALS.entries_in_response(value_at(&answer, 0)?) {
+            let row = TOP_PRINCIPALS.table_cells_for_entry(entry);
+            let has_sent = entry.member(key).is_some_and(|amount| amount.text != "0");
+            if has_sent && rows.iter().all(|listed| listed[0] != row[0]) {
+                rows.push(row);
+            }
+        }
+    }
+
+    rows.truncate(PRINCIPALS_MAX);
+    (!rows.is_empty()).then(|| TOP_PRINCIPALS.new_text_table().format_page(rows.into_iter()))
 }
 
 /// Returns `title` with the table of a list, or with the error. Returns `None` if the list is empty.
@@ -127,7 +144,9 @@ fn render_list<const N: usize>(link: &RelayLink, list: &EntryList<N>, target: &s
         Err(error) => return Some(format!("{title}: {error}\n")),
     };
 
-    let mut entries = list.entries_in_response(value_at(&answer, 0)?).peekable();
+    // An older relay lists its latest sessions, without rates, in place of the busiest.
+    let mut entries =
+        list.entries_in_response(value_at(&answer, 0)?).filter(|entry| list.has_first_column(*entry)).peekable();
     entries.peek()?;
     let table = list.new_text_table().format_page(entries.map(|entry| list.table_cells_for_entry(entry)));
     Some(format!("{title}\n{table}"))
@@ -136,6 +155,14 @@ fn render_list<const N: usize>(link: &RelayLink, list: &EntryList<N>, target: &s
 fn failing_store_line(store: Value<'_>) -> String {
     let line = format!("the {} store refuses writes: {}", format_cell(store, "store"), format_cell(store, "error"));
     format!("FAILING: {}\n", escape_unprintable(&line))
+}
+
+fn recent_failure_line(failure: Value<'_>) -> String {
+    let age = failure.member("age_s").map_or("", |age| age.text);
+    let [store, error] = ["store", "error"].map(|name| format_cell(failure, name));
+
+    let line = format!("{age} s ago: the {store} store refused writes: {error}");
+    format!("FAILED {}\n", escape_unprintable(&line))
 }
 
 fn render_screen(second: Value<'_>) -> String {
@@ -153,30 +180,31 @@ fn render_screen(second: Value<'_>) -> String {
         format!("core {index:<2} {}{} {load}{end}", "█".repeat(full), "░".repeat(BAR_WIDTH - full))
     });
     let cores: String = cores.collect();
-    let mut limits = elements("budget").filter_map(limit_row_if_over_half_used).peekable();
+    let mut limits = elements("budget").filter_map(notable_limit_row).peekable();
     let limits = match limits.peek() {
         Some(_) => TextTable::new(["LIMIT", "USED", "MAX", ""]).format_page(limits),
         None => "no limit is more than half used\n".to_owned(),
     };
-    let failures: String = elements("failing_stores").map(failing_store_line).collect();
+    let failing = elements("failing_stores").map(failing_store_line);
+    let failures: String = failing.chain(elements("recent_failures").map(recent_failure_line)).collect();
     format!("{failures}{}, {ready}{kinds}\n{rates}\n\n{}\n\n{limits}", format_cell(second, "phase"), cores.trim_end())
 }
 
-/// Returns the table row of a limit that is more than half used.
-fn limit_row_if_over_half_used(row: Value<'_>) -> Option<[String; 4]> {
+/// Returns the table row of the history, of the disk, or of a limit that is more than half used.
+fn notable_limit_row(row: Value<'_>) -> Option<[String; 4]> {
     let number = |name| row.member(name)?.text.parse::<f64>().ok();
     let used = number("used")?;
     let max = number("max")?;
     let what = format_cell(row, "what");
     let percent = 100.0 * used / max;
-    (percent > 50.0).then(|| {
-        [
-            what.clone(),
-            format_number_with_unit(&what, used),
-            format_number_with_unit(&what, max),
-            format!("{percent:.0} %"),
-        ]
-    })
+    let with_unit = |number| format_number_with_unit(&what, number);
+
+    let share = match what.as_str() {
+        "disk-bytes" => format!("{percent:.0} %, {} free", with_unit(max - used)),
+        what if what == "history-bytes" || percent > 50.0 => format!("{percent:.0} %"),
+        _ => return None,
+    };
+    Some([what.clone(), with_unit(used), with_unit(max), share])
 }
 
 #[cfg(test)]
@@ -195,5 +223,16 @@ mod tests {
                         core 0  ████████░░  71 %   core 1  ░░░░░░░░░░ stuck\n\n\
                         LIMIT         USED  MAX\nmax-sessions  3     4    75 %\n";
         assert_eq!(render_screen(value_at(second, 0).unwrap()), expected);
+    }
+
+    #[test]
+    fn a_recent_failure_is_escaped_and_storage_is_shown_below_half_use() {
+        let second = r#"{"recent_failures":[{"store":"history","error":"full\n\u001b[2J","age_s":12}],
+            "budget":[{"what":"history-bytes","used":1,"max":100},{"what":"disk-bytes","used":50,"max":200}]}"#;
+        let screen = render_screen(value_at(second, 0).unwrap());
+        let lines: Vec<&str> = screen.lines().collect();
+
+        assert_eq!(lines[0], r"FAILED 12 s ago: the history store refused writes: full\n\u001b[2J");
+        assert!(screen.ends_with("history-bytes  1 B   100 B  1 %\ndisk-bytes     50 B  200 B  25 %, 150 B free\n"));
     }
 }

@@ -67,7 +67,11 @@ impl OperatorCommand {
                 OperatorAction::Connections(selection)
             }
             "slow" => OperatorAction::Slow(take_entry_selection(args, &["q"])),
-            "sessions" => OperatorAction::Sessions(take_entry_selection(args, &["q"])),
+            "sessions" => {
+                let mut selection = take_entry_selection(args, &["q"]);
+                selection.which.extend(args.get_flag("busiest").then(|| ("sort", "events_per_second".to_owned())));
+                OperatorAction::Sessions(selection)
+            }
             "disconnect" => match args.remove_one("id") {
                 Some(id) => OperatorAction::DisconnectOne(id),
                 None => OperatorAction::Disconnect(take_entry_selection(args, &["q", "kind"])),
@@ -120,7 +124,11 @@ pub(super) fn define_admin_commands() -> [Command; 9] {
         define_admin_command("slow", "List slow consumers that lost events or were disconnected", "--limit 20")
             .args([find(), limit()]),
         define_admin_command("sessions", "List the sessions held in memory, most recently active first", "--limit 20")
-            .args([find(), limit()]),
+            .args([find(), limit()])
+            .arg(switch_argument(
+                "busiest",
+                "List only sessions with an event in the last 10 seconds, most events per second first",
+            )),
         define_admin_command(
             "disconnect",
             "Close streams and WebSockets so that clients reconnect",

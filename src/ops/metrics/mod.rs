@@ -258,6 +258,8 @@ pub struct Metrics {
     cores: usize,
     threads: Arc<[&'static str]>,
     limit_rows: Arc<[LimitRow]>,
+    /// `AEP_HISTORY_BYTES`, or 0 without a stored history.
+    history_bytes_max: u64,
     principals: Arc<PrincipalTable>,
     write_statuses: Arc<WriteStatuses>,
 }
@@ -280,6 +282,7 @@ impl Metrics {
             cores,
             threads: threads.into(),
             limit_rows: Arc::default(),
+            history_bytes_max: 0,
             principals: Arc::default(),
             write_statuses: Arc::default(),
         }
@@ -289,6 +292,11 @@ impl Metrics {
     #[must_use]
     pub fn with_limits(self, limits: &Limits) -> Self {
         Self { limit_rows: limit_usage::exported_limit_rows(limits, self.cores).into(), ..self }
+    }
+
+    /// Sets the limit that [`Self::storage_usage`] reports for the stored history.
+    pub(crate) fn with_history_limit(self, history_bytes_max: u64) -> Self {
+        Self { history_bytes_max, ..self }
     }
 
     /// Returns a named thread's set. The values of an unknown thread are not reported.
@@ -344,6 +352,20 @@ impl Metrics {
             used: self.sum(row.used),
             max: row.max.load(Ordering::Relaxed) as u64,
         })
+    }
+
+    /// Returns the last measured usage of the stored history and of the disk, if the relay has them.
+    ///
+    /// These are not among the exported limits, whose alert would fire for a history that has reached its normal size.
+    pub(crate) fn storage_usage(&self) -> impl Iterator<Item = LimitUsage> {
+        let sum = |value: fn(&FeatureMetrics) -> u64| self.feature_sets.iter().map(|set| value(set)).sum::<u64>();
+        let history_bytes = sum(|set| set.history_bytes.value());
+        let size = sum(|set| set.disk_size_bytes.value());
+        let free = sum(|set| set.disk_free_bytes.value());
+
+        let history = LimitUsage { what: "history-bytes", used: history_bytes, max: self.history_bytes_max };
+        let disk = LimitUsage { what: "disk-bytes", used: size.saturating_sub(free), max: size };
+        [history, disk].into_iter().filter(|usage| usage.max > 0)
     }
 
     fn per_core_metrics(&self) -> impl Iterator<Item = &CoreMetrics> {

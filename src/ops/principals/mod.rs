@@ -6,6 +6,7 @@
 //! The table keeps a principal only while a token, a session, stored events or an unpaid rate refers to it.
 
 mod eviction_order;
+mod published;
 mod rate_limiter;
 mod usage;
 
@@ -208,11 +209,13 @@ impl PrincipalTable {
         lock(&self.registry).by_name.values().chain([&self.main]).find(|usage| usage.name_hash() == key).cloned()
     }
 
-    /// Returns the counters of all principals, in no order.
+    /// Returns the counters of all principals, in no order. Their rates are those at [`Self::set_current_time`].
     pub(crate) fn usage_reports(&self) -> Vec<UsageReport> {
         let registry = lock(&self.registry);
         let all = registry.by_name.values().chain(self.is_enabled().then_some(&self.main));
-        all.map(|usage| usage.to_report(registry.history_bytes.get(&usage.name_hash()).copied().unwrap_or(0))).collect()
+        let history_bytes = |usage: &PrincipalUsage| registry.history_bytes.get(&usage.name_hash()).copied();
+        let now = Now(self.now.load(Ordering::Relaxed));
+        all.map(|usage| usage.to_report(history_bytes(usage).unwrap_or(0), now)).collect()
     }
 }
 

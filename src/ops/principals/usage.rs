@@ -9,6 +9,7 @@ use siphasher::sip::SipHasher13;
 use tracing::warn;
 
 use super::eviction_order::OldestSessions;
+use super::published::PublishedCount;
 use super::rate_limiter::RateLimiter;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now};
@@ -24,8 +25,8 @@ pub(crate) struct PrincipalUsage {
     key: u64,
     event_rate: RateLimiter,
     byte_rate: RateLimiter,
-    events: AtomicU64,
-    bytes: AtomicU64,
+    events: PublishedCount,
+    bytes: PublishedCount,
     rate_limited: AtomicU64,
     evictions: AtomicU64,
     /// The open streams and WebSockets.
@@ -47,6 +48,8 @@ pub(crate) struct UsageReport {
     pub(crate) principal: String,
     pub(crate) events: u64,
     pub(crate) bytes: u64,
+    pub(crate) events_per_second: u64,
+    pub(crate) bytes_per_second: u64,
     pub(crate) rate_limited: u64,
     pub(crate) connections: u64,
     pub(crate) sessions: u64,
@@ -121,7 +124,7 @@ impl PrincipalUsage {
         };
         charged.inspect_err(|_| self.report_rate_limited(now))?;
         self.byte_rate.charge(bytes, now);
-        self.record_published(events, bytes);
+        self.record_published(events, bytes, now);
         Ok(())
     }
 
@@ -137,13 +140,13 @@ impl PrincipalUsage {
 
     /// Charges one event unconditionally. Returns the time until which it must wait, or `None` if it may proceed.
     pub(crate) fn force_charge_one_event(&self, bytes: usize, now: Now) -> Option<Deadline> {
-        self.record_published(1, bytes);
+        self.record_published(1, bytes, now);
         self.event_rate.charge(1, now).max(self.byte_rate.charge(bytes, now)).inspect(|_| self.report_rate_limited(now))
     }
 
-    fn record_published(&self, events: usize, bytes: usize) {
-        self.events.fetch_add(events as u64, Ordering::Relaxed);
-        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    fn record_published(&self, events: usize, bytes: usize, now: Now) {
+        self.events.add(events, now);
+        self.bytes.add(bytes, now);
     }
 
     #[cold]
@@ -165,13 +168,15 @@ impl PrincipalUsage {
         self.evictions.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn to_report(&self, history_bytes: u64) -> UsageReport {
+    pub(super) fn to_report(&self, history_bytes: u64, now: Now) -> UsageReport {
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let [sessions, buffer_bytes] = self.held.each_ref().map(value);
         UsageReport {
             principal: self.name.to_string(),
-            events: value(&self.events),
-            bytes: value(&self.bytes),
+            events: self.events.total(),
+            bytes: self.bytes.total(),
+            events_per_second: self.events.per_second(now),
+            bytes_per_second: self.bytes.per_second(now),
             rate_limited: value(&self.rate_limited),
             connections: value(&self.connections),
             sessions,

@@ -24,7 +24,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 
+use crate::base::recent_rate::RecentRate;
 use crate::base::segment_pool::{PoolFull, SegmentPool};
+use crate::base::time::Now;
 use crate::limits::{TOMBSTONES_MAX, TOMBSTONES_SHARE};
 use crate::ops::principals::{PrincipalTable, PrincipalUsage};
 use crate::relay::buffer::{Admission, Marks, NewEvent, ScanOrder, SessionBuffer, StoredEvent};
@@ -100,6 +102,7 @@ struct Session {
     generation: u64,
     name: Arc<str>,
     buffer: SessionBuffer,
+    event_rate: RecentRate,
 }
 
 /// The sessions of one owner core.
@@ -228,6 +231,29 @@ impl Directory {
 
     pub(crate) fn timeline_at_shutdown(&self) -> Option<&(Arc<CursorTimeline>, u64)> {
         self.ending.as_ref()
+    }
+
+    // ── Rates ──
+
+    /// Counts an event toward its session's rate.
+    #[inline]
+    pub(crate) fn count_event(&mut self, id: Option<SessionId>, now: Now) {
+        if let Some(session) = id.and_then(|id| session_in_slot(&mut self.slots, id)) {
+            session.event_rate.add(1, now);
+        }
+    }
+
+    /// Returns the events per second, id and name of each session in `slots` that has had an event recently.
+    pub(crate) fn active_sessions(&self, slots: Range<u32>, now: Now) -> impl Iterator<Item = (u64, SessionId, &str)> {
+        slots.filter_map(move |slot| {
+            let session = self.slots.get(slot as usize)?.as_ref()?;
+            let rate = session.event_rate.per_second(now);
+            (rate > 0).then(|| (rate, SessionId { slot, generation: session.generation }, &*session.name))
+        })
+    }
+
+    pub(crate) fn has_slot(&self, slot: u32) -> bool {
+        (slot as usize) < self.slots.len()
     }
 
     // ── Principals ──
@@ -596,7 +622,8 @@ impl Directory {
         });
         self.generation += 1;
         let id = SessionId { slot, generation: self.generation };
-        self.slots[slot as usize] = Some(Session { generation: id.generation, name: name.clone(), buffer });
+        let event_rate = RecentRate::default();
+        self.slots[slot as usize] = Some(Session { generation: id.generation, name: name.clone(), buffer, event_rate });
         self.by_name.insert(name.clone(), id);
         self.names.insert(name, id);
         self.recency.insert(slot, tick);

@@ -254,3 +254,11 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_sessions_rate_takes_at_most_16_bytes_of_the_budget() {
+    let without_rate = size_of::<Option<(u64, Arc<str>, SessionBuffer)>>();
+
+    // `SESSION_BYTES` counts a slot twice, for the spare capacity of its table.
+    assert!(2 * (size_of::<Option<Session>>() - without_rate) <= 16);
+}

@@ -53,7 +53,7 @@ pub(super) fn describe_session(
     Some(members.finish())
 }
 
-fn session_json_fields(core: CoreId, name: &str, buffer: Option<&SessionBuffer>) -> ObjectWriter {
+pub(super) fn session_json_fields(core: CoreId, name: &str, buffer: Option<&SessionBuffer>) -> ObjectWriter {
     let mut members = ObjectWriter::with_capacity(128 + name.len());
     members.string("session", name);
     members.number("core", u64::from(core.0));

@@ -17,6 +17,7 @@ mod active_evictions;
 mod admin_json;
 mod archive_cache;
 mod archiving;
+mod busiest_sessions;
 pub mod claims;
 pub(crate) mod commands;
 mod cpu_prefetch;
@@ -138,6 +139,7 @@ pub struct Owner {
     sweeps: SweepSchedule,
     /// The time of the current iteration. `None` before the first.
     time_of_day: Option<SystemTime>,
+    now: Now,
     interest: Index<CoreId>,
     inputs: VecDeque<(CoreId, OwnerInput)>,
     waiting_bytes: usize,
@@ -178,6 +180,7 @@ impl Owner {
             questions: shared.new_question_table(),
             sweeps: SweepSchedule::default(),
             time_of_day: None,
+            now: Now::default(),
             shared,
             commands: OwnerCommands::new(Arc::clone(&metrics)),
             activity: SessionActivity::default(),
@@ -450,13 +453,17 @@ impl Owner {
             let session = event.session();
             match session {
                 // A duplicate of a stored event is delivered live, but must not be replayed twice.
-                Some(_) if !owned.stored_before.is_empty() && owned.is_stored_duplicate(index) => {
+                Some(session) if !owned.stored_before.is_empty() && owned.is_stored_duplicate(index) => {
                     self.arrival += 1;
                     self.metrics.duplicates.increment();
+                    self.directory.count_event(self.directory.session(session), self.now);
                 }
                 Some(session) => {
                     match self.write_event(session, &event, owned.publisher(index), owned.first_tick + ordinal, owed) {
-                        Ok(outcome) => written = Some(outcome),
+                        Ok(outcome) => {
+                            self.directory.count_event(outcome.session, self.now);
+                            written = Some(outcome);
+                        }
                         Err(RemoteEviction(core, tick)) => {
                             // `next` stays at this event, so its write is retried when that core has replied.
                             sent.push_back((core, RelayMail::Evict { tick, cause: EvictionCause::Bytes }));
@@ -596,6 +603,7 @@ impl Owner {
     #[inline]
     pub(crate) fn set_time(&mut self, now: Now, time_of_day: SystemTime) {
         self.time_of_day = Some(time_of_day);
+        self.now = now;
         if self.directory.tracks_principals() {
             self.sweep_abandoned_sessions_if_due(now, time_of_day);
         }

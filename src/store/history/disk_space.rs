@@ -4,12 +4,27 @@
 //! are therefore refused while there is still room to copy the log into the database and to drop a segment.
 
 use super::rows::{HistoryError, HistoryResult};
-use super::{HISTORY_FILE, HistoryDatabase, LOG_FILE};
+use super::{HISTORY_FILE, HistoryDatabase, LOG_FILE, RetentionLimits};
 
 /// The most that one step of indexing, sweeping or shrinking writes.
 const STEP_BYTES: u64 = 4 << 20;
 /// Room for the pages that every commit rewrites.
 const COMMIT_BYTES: u64 = 256 << 10;
+
+/// The files that count toward the size limit.
+pub(crate) const SIZED_FILES: [&str; 2] = [HISTORY_FILE, LOG_FILE];
+
+impl RetentionLimits {
+    /// Returns the disk space with which a history of the full size still accepts events.
+    pub(crate) fn required_disk_bytes(self) -> u64 {
+        self.bytes + 2 * self.wal_checkpoint_bytes() + self.removal_bytes().min(self.bytes) + COMMIT_BYTES
+    }
+
+    /// Returns the most that one removal writes. Dropping a segment logs all of its pages, which can be half empty.
+    fn removal_bytes(self) -> u64 {
+        2 * self.target_segment_bytes() + STEP_BYTES
+    }
+}
 
 impl HistoryDatabase {
     /// Returns whether `bytes` of events can be written without using the space that removals need.
@@ -17,8 +32,7 @@ impl HistoryDatabase {
         let Some(free) = self.directory.free_bytes() else { return true };
         let log = self.directory.file_bytes(LOG_FILE);
         let file = self.directory.file_bytes(HISTORY_FILE);
-        // Dropping a segment logs all of its pages, which can be half empty.
-        let removal = (2 * self.limits.target_segment_bytes() + STEP_BYTES).min(file + log + bytes);
+        let removal = self.limits.removal_bytes().min(file + log + bytes);
         free >= log + 2 * bytes + removal + COMMIT_BYTES
     }
 

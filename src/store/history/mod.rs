@@ -47,6 +47,7 @@ use super::data_directory::{self, DataDirectory};
 use crate::base::mutex::lock;
 pub(super) use backup::{force_gap_notices_in_backup, open_source_database};
 pub(crate) use checksum::StoredText;
+pub(crate) use disk_space::SIZED_FILES;
 use erase::Erasure;
 pub(crate) use erase::OwnerId;
 use index::{AppendedEvent, EventIndex, EventLabeller, IndexReader};
