@@ -12,7 +12,7 @@ use super::conn_map::ConnMap;
 use super::principal::{Principal, TokenLapse};
 use super::refusal::retry_after_header;
 use super::routes::{self, Auth, Path};
-use super::{AccessRefusal, Protocol, Refused, Request};
+use super::{AccessRefusal, Protocol, Refused, Request, SessionRateQuery};
 use crate::base::lease_term::LeaseTerm;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
@@ -435,6 +435,10 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
 
     fn sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
         self.running_protocol().into_iter().for_each(|protocol| protocol.sessions(count_max, take));
+    }
+
+    fn busiest_sessions(&self, query: &SessionRateQuery<'_>, now: Now, take: &mut dyn FnMut(u64, Vec<u8>)) -> bool {
+        self.running_protocol().is_some_and(|protocol| protocol.busiest_sessions(query, now, take))
     }
 
     fn session(&self, name: &str) -> Option<Vec<u8>> {
