@@ -115,11 +115,23 @@ impl ReplayDedup {
         self.session += 1;
     }
 
+    /// Asks the index for an event's candidates. It has the classes of all connections, so the rest of the page scans
+    /// the connection's own classes if those are fewer.
+    fn select_candidates(&mut self, consumers: &Consumers, event: &Event<'_>) {
+        self.candidates.clear();
+        consumers.delivery_classes().collect_candidate_classes(event, &mut self.candidates);
+
+        let subscriptions = consumers.subscriptions();
+        if subscriptions.for_connection(self.scope.conn).len() < self.candidates.len() {
+            self.candidates = subscriptions.classes(self.scope.conn, usize::MAX);
+            self.uses_index = false;
+        }
+    }
+
     /// Returns whether another subscription has delivered this event or will deliver it.
     pub fn is_duplicate(&mut self, consumers: &Consumers, event: &Event<'_>, stored: EventOrder) -> bool {
         if self.uses_index {
-            self.candidates.clear();
-            consumers.delivery_classes().collect_candidate_classes(event, &mut self.candidates);
+            self.select_candidates(consumers, event);
         }
         self.work += self.candidates.len();
 

@@ -118,6 +118,36 @@ fn ten_times_the_subscriptions_with_one_filter_cost_at_most_twice_as_much_each()
     assert_cost_per_subscription_at_most_doubles(|_| r#""filter":{"session":"s0"},"from":"all""#.into());
 }
 
+/// Returns the iterations until a WebSocket with several subscriptions has replayed ten events, while another has
+/// `foreign` filters that match them.
+fn iterations_of_a_replay(foreign: usize) -> usize {
+    let mut world = OneCoreWorld::new(Budgets { looks: 10 * FEW, ..Budgets::default() });
+    (0..10).for_each(|seq| world.publish(0, seq));
+    (0..foreign).for_each(|n| world.send(format!(r#"{{"type":"subscribe","filter":{{"session":["s0","u{n}"]}}}}"#)));
+
+    let clients = [(); 2].map(|()| {
+        let client = world.connect_another_client();
+        (0..4).for_each(|n| world.send(format!(r#"{{"type":"subscribe","filter":{{"session":"other{n}"}}}}"#)));
+        client
+    });
+    for client in clients {
+        let replay = r#"{"type":"subscribe","filter":{"session":"s0"},"from":"all"}"#;
+        world.machine.socket(client).unwrap().inbox.push_back(replay.into());
+        assert!(world.machine.deliver_next_input(client));
+    }
+
+    let is_complete = |_: &usize| {
+        world.machine.run_mail_only_iteration(&mut world.random);
+        world.machine.cores[0].protocol.metrics.deliveries.value() == 20
+    };
+    (1..100).find(is_complete).unwrap()
+}
+
+#[test]
+fn the_filters_of_other_connections_spend_none_of_a_replays_budget() {
+    assert_eq!(iterations_of_a_replay(5 * FEW), iterations_of_a_replay(0));
+}
+
 #[test]
 fn a_page_that_is_checked_against_many_subscriptions_spends_the_iterations_budget() {
     let mut world = OneCoreWorld::new(Budgets { looks: FEW, ..Budgets::default() });
