@@ -4,7 +4,7 @@
 //! therefore narrows the search, and a filter's place does not depend on the other filters. An event costs one lookup
 //! per [`Shape`] in use, plus its candidates.
 //!
-//! A filter with lists has one entry per combination of their values, up to [`ENTRIES_PER_VALUE`]. The caller must still
+//! A filter with lists has one entry per combination of their values, up to [`COMBINATIONS_MAX`]. The caller must still
 //! evaluate each candidate's filter, because a list may be left out and hashes may collide.
 //!
 //! Invariant: no table is empty, and memory use is proportional to the current entries (`base/filter_buckets.rs`).
@@ -16,8 +16,11 @@ use std::hash::{BuildHasher, RandomState};
 use super::{FilterMember, SessionFilter, Subject};
 use crate::base::filter_buckets::{Buckets, RefCountChange};
 
-/// The most entries for a filter, as a multiple of its number of values. A list that would exceed it is not indexed.
-const ENTRIES_PER_VALUE: usize = 4;
+/// The most entries for a filter, unless it has more values than that. A list that would exceed it is not indexed, so a
+/// filter's entries stay in proportion to the memory that is charged for it.
+const COMBINATIONS_MAX: usize = 16;
+/// A segment that follows a `*` is indexed only among this many first segments. That limits the number of shapes.
+const FREE_SEGMENTS: usize = 3;
 
 /// A set of an event's attributes, one bit each: every [`FilterMember`], then the first segments of the type.
 type Shape = u16;
@@ -104,7 +107,7 @@ impl<K: Copy + Ord> FilterIndex<K> {
 
     /// Returns a filter's entries. Every event that matches the filter meets one of them.
     fn entries(&self, filter: &SessionFilter) -> Vec<Requirement> {
-        let entries_max = ENTRIES_PER_VALUE * filter.rules.len();
+        let entries_max = COMBINATIONS_MAX.max(filter.rules.len());
         let mut entries = vec![Requirement::default()];
         for (member, any) in filter.members() {
             if entries.len() * any.len() <= entries_max {
@@ -121,8 +124,9 @@ impl<K: Copy + Ord> FilterIndex<K> {
             return self.require(member as usize, value);
         }
 
+        let leading = value.split('.').take_while(|segment| *segment != "*").count();
         (FIRST_SEGMENT..ATTRIBUTES)
-            .zip(value.split('.'))
+            .zip(value.split('.').take(leading.max(FREE_SEGMENTS)))
             .filter(|(_, segment)| *segment != "*")
             .map(|(attribute, segment)| self.require(attribute, segment))
             .fold(Requirement::default(), Requirement::and)

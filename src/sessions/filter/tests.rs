@@ -174,14 +174,25 @@ fn members_narrow_together_when_each_value_is_shared() {
 
 #[test]
 fn list_with_too_many_combinations_is_not_indexed_but_later_members_are() {
-    let values = |count| (0..count).map(|number| format!("v{number}")).collect::<Vec<_>>();
+    let values = |count| (0..count).map(|number| format!("v{}", number + 7)).collect::<Vec<_>>();
     let payload = |count| json!({ "topic": values(count), "target": values(count), "source": "v7" }).to_string();
-    let index = build_index(&[&payload(8), &payload(9)]);
+    let index = build_index(&[&payload(4), &payload(5)]);
 
     assert_eq!(find_candidates(&index, &SEVENTH), [0, 1]);
     assert_eq!(find_candidates(&index, &Subject { target: Some("no"), ..SEVENTH }), [1]);
     assert!(find_candidates(&index, &Subject { topic: Some("no"), ..SEVENTH }).is_empty());
     assert!(find_candidates(&index, &Subject { source: "no", ..SEVENTH }).is_empty());
+}
+
+#[test]
+fn patterns_with_a_wildcard_in_every_position_need_few_lookups() {
+    let pattern =
+        |stars: u32| (0..9).map(|at| if stars >> at & 1 == 1 { "*" } else { "a" }).collect::<Vec<_>>().join(".");
+    let payloads: Vec<_> = (1..512).map(|stars| json!({ "types": pattern(stars) }).to_string()).collect();
+    let index = build_index(&payloads.iter().map(String::as_str).collect::<Vec<_>>());
+
+    assert_eq!(index.lookup_count(), 13);
+    assert_eq!(find_candidates(&index, &Subject { kind: &pattern(0), ..EVENT }).len(), payloads.len());
 }
 
 #[test]

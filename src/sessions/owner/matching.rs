@@ -19,6 +19,12 @@ use crate::sessions::filter::{SessionFilter, Subject};
 use crate::sessions::mail::SessionRef;
 use crate::sessions::shared::SessionsShared;
 
+#[cfg(test)]
+thread_local! {
+    /// This thread's calls of [`Subscribers::matching`], by which tests measure work.
+    pub(in crate::sessions) static MATCHED_EVENTS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// A handle to a subscription on this core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SubscriptionRef {
@@ -132,6 +138,8 @@ impl Subscribers {
         event: &SessionEvent,
         origin: &Origin,
     ) -> Vec<MatchedSubscription> {
+        #[cfg(test)]
+        MATCHED_EVENTS.set(MATCHED_EVENTS.get() + 1);
         self.candidates.clear();
         self.steps = 0;
         let Some(index) = self.by_tenant.get(&origin.tenant) else { return Vec::new() };

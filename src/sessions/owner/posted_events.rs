@@ -307,30 +307,34 @@ impl SessionOwner {
         may_batch: &mut bool,
     ) -> Option<usize> {
         events.front().filter(|(_, event)| *may_batch && is_batchable(event, origin))?;
+        let spent_before = self.state.spent;
         let batch = BatchFanout::plan_for_untracked_events(&mut self.state, events, origin);
         *may_batch = batch.is_some();
         let mut batch = batch?;
         if let Some(of) = origin.session {
-            self.renew_leases(at, of, events, &mut batch);
+            // Ending the batch for the cost of its plan would only make the next iteration match its events again.
+            let spent_max = DELIVERIES_PER_PART + (self.state.spent - spent_before);
+            self.renew_leases(at, of, events, &mut batch, spent_max);
         }
         let count = batch.event_count();
         self.fanout = batch.deliver_to_next_sessions(&mut self.state, at);
         Some(count)
     }
 
-    /// Renews the leases that a batch's progress events name, and ends the batch at this iteration's work limit.
+    /// Renews the leases that a batch's progress events name, and ends the batch once `spent` reaches `spent_max`.
     fn renew_leases(
         &mut self,
         at: Moment,
         of: SessionRef,
         events: &VecDeque<(u32, Arc<SessionEvent>)>,
         batch: &mut BatchFanout,
+        spent_max: usize,
     ) {
         for (count, (_, event)) in (1..=batch.event_count()).zip(events) {
             if event.is_progress_event() {
                 acks::renew_lease(&mut self.state, at, of, event);
             }
-            if self.state.spent >= DELIVERIES_PER_PART {
+            if self.state.spent >= spent_max {
                 return batch.truncate(count);
             }
         }

@@ -23,8 +23,8 @@ use crate::store::Edit;
 
 /// Bytes delivered per event-loop iteration: few enough to be in the CPU cache when they are sent.
 const BYTES_PER_TURN: usize = 128 << 10;
-/// Once this many matches have been computed, a batch ends at the next event that would need matching.
-const MATCHES_MAX: usize = 8192;
+/// Once matching has taken this many steps, a batch ends at the next event that would need matching.
+const MATCHING_STEPS_MAX: usize = 8192;
 
 /// A subset of a batch's events, one bit each.
 type EventBits = u64;
@@ -65,13 +65,15 @@ impl BatchFanout {
         let mut groups: Vec<(Subject<'_>, Vec<MatchedSubscription>, EventBits)> = Vec::new();
         let mut count = 0;
         let mut matches = 0;
+        let mut steps = 0;
         for (_, event) in events.iter().take(EventBits::BITS as usize).take_while(|(_, one)| may_join(one)) {
             let subject = subject(event);
             if let Some((_, _, bits)) = groups.iter_mut().find(|(other, ..)| *other == subject) {
                 *bits |= 1 << count;
-            } else if matches < MATCHES_MAX {
+            } else if steps < MATCHING_STEPS_MAX {
                 let matched = match_subscriptions(state, event, origin);
                 matches += matched.len();
+                steps += state.subscribers.last_step_count();
                 if matches < 2 || matched.iter().any(|one| one.mode.is_tracked() || is_stored(state, one.by.session)) {
                     break;
                 }

@@ -10,6 +10,7 @@ use crate::limits::Limits;
 use crate::protocol::simulation::machine::SimConn;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::mail::SessionName;
+use crate::sessions::owner::matching::MATCHED_EVENTS;
 use crate::sessions::pending::Deliveries;
 
 const ACK_TIMEOUT_MS: u64 = 600_000;
@@ -124,6 +125,31 @@ fn a_post_of_1000_tasks_to_busy_workers_examines_each_queue_only_a_few_times() {
         assert_eq!((fleet.deliveries().len(), fleet.take_received_task_count()), (workers + 1000, 0));
         assert!(examined <= 10 * queues, "{examined} for {queues} queues and {workers} workers");
     }
+}
+
+#[test]
+fn a_batch_is_matched_once_although_that_takes_more_than_one_iterations_budget() {
+    let mut fleet = LargeFleet::busy(1, 1);
+    let topics = ["jobs", "a", "b", "c", "d"];
+    for session in 0..4 {
+        // The index leaves out the targets, so every event is checked against these filters in vain.
+        let filter = |number: usize| {
+            let targets = topics.map(|topic| format!("{topic}-{number}"));
+            worker_event_json("subscription.requested", "s", json!({"topic": topics, "target": targets}))
+        };
+        let matching = worker_event_json("subscription.requested", "s", json!({"topic": "jobs"}));
+        fleet.post(&format!("other{session}"), &(0..200).map(filter).chain([matching]).collect::<Vec<_>>());
+    }
+
+    let event = |number: usize| {
+        let mut event = worker_event_json("context.updated", &number.to_string(), json!({}));
+        event["topic"] = json!("jobs");
+        event["task_id"] = json!(number.to_string());
+        event
+    };
+    MATCHED_EVENTS.take();
+    fleet.post("boss", &(0..200).map(event).collect::<Vec<_>>());
+    assert!((200..220).contains(&MATCHED_EVENTS.get()), "{}", MATCHED_EVENTS.get());
 }
 
 #[test]
