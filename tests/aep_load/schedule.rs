@@ -222,7 +222,8 @@ fn every_latency_scenario_enforces_the_p99_limit_and_reports_per_second_results(
 
 #[test]
 fn a_run_that_sends_every_event_but_misses_its_rate_passes_with_a_warning() {
-    let relay = Relay::start(|options| _ = options.env("AEP_SESSIONS", "on"));
+    let directory = support::scratch_path("missed-rate");
+    let relay = Relay::start(|options| _ = options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display()));
     // Ten events are due within 0.1 s and can all be in flight, but the server needs 1 s for them.
     let shape = ShapingOptions { service_time: Duration::from_millis(100), ..ShapingOptions::default() };
     let server = shaping_proxy::start_shaping_proxy(relay.address(), shape);
@@ -247,6 +248,8 @@ fn a_run_that_sends_every_event_but_misses_its_rate_passes_with_a_warning() {
 
     let report = run_expecting_status("fanout --consumers 2 --rate 0.01 --events 1", &relay, 0);
     assert!(!report["explanation"].to_string().contains("WARNING"), "{report:#}");
+    drop(relay);
+    std::fs::remove_dir_all(directory).unwrap();
 }
 
 #[test]
