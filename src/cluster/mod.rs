@@ -146,6 +146,7 @@ impl ClusterThread {
             oversized_posts: Mutex::default(),
             is_available: AtomicBool::new(stream.is_some()),
             is_ready: AtomicBool::new(false),
+            first_live_tick: AtomicU64::new(u64::MAX),
             disordered: AtomicU64::new(0),
             suspect_jumps: SuspectJumps::default(),
         });

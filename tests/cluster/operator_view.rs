@@ -33,3 +33,18 @@ fn a_flood_through_one_relay_is_named_by_another() {
     let first = &busiest()[0];
     assert_eq!([&first["session"], &first["agent"]], ["flood", "loop"]);
 }
+
+#[test]
+#[ignore = "needs nats-server"]
+fn events_from_before_a_relays_start_have_no_rate_on_it() {
+    let nats = Nats::start();
+    let first = nats.start_ready_relay(&[]);
+    first.publish(&(0..5000).map(|seq| event("old", seq).build()).collect::<Vec<_>>());
+
+    let second = nats.start_ready_relay(&[]);
+    second.publish(&[event("new", 1).build()]);
+
+    wait_until("both sessions are buffered", || admin_list(&second, "sessions", "").len() == 2);
+    let busiest = admin_list(&second, "sessions", "sort=events_per_second");
+    assert_eq!(busiest.iter().map(|row| &row["session"]).collect::<Vec<_>>(), ["new"]);
+}

@@ -176,6 +176,8 @@ impl ClusterNode {
             if node.view.has_read_join && !node.view.has_joined {
                 node.cores.wait_until_cores_applied_all().await;
                 node.view.has_joined = true;
+                // Only the first join sets the tick, because the ticks of later ones are higher.
+                node.context.link.first_live_tick.fetch_min(node.context.shared.take_ticks(0), Ordering::Relaxed);
                 if let Some(server) = copy_server.take() {
                     tokio::spawn(server);
                 }

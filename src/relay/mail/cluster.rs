@@ -37,6 +37,8 @@ pub(crate) struct ClusterLink {
     pub is_available: AtomicBool,
     /// Whether the relay is connected and up to date.
     pub is_ready: AtomicBool,
+    /// The first recency tick after the events that the relay read while starting. `u64::MAX` until it has read them.
+    pub first_live_tick: AtomicU64,
     /// An arrival number after which every event is known to be new and in order.
     pub disordered: AtomicU64,
     pub suspect_jumps: SuspectJumps,

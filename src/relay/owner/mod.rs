@@ -432,6 +432,9 @@ impl Owner {
     fn buffer_remaining_events(&mut self, sent: &mut RelayMailQueue, current: &mut BatchInProgress) -> BatchOutcome {
         let has_gap_checks = self.shared.counts.judgements.load(Ordering::Relaxed) > 0;
         let is_multi_core = self.shared.owners.cores() > 1;
+        // The events that a starting relay reads from NATS are old, so they must not look like a flood.
+        let first_live_tick = self.store.cluster_link().map_or(0, |link| link.first_live_tick.load(Ordering::Relaxed));
+        let counts_rates = current.batch.first_tick >= first_live_tick;
         let BatchInProgress { from, batch: owned, next, owed, notes, interested } = current;
 
         while *next < owned.batch.len() {
@@ -461,7 +464,9 @@ impl Owner {
                 Some(session) => {
                     match self.write_event(session, &event, owned.publisher(index), owned.first_tick + ordinal, owed) {
                         Ok(outcome) => {
-                            self.directory.count_event(outcome.session, self.now);
+                            if counts_rates {
+                                self.directory.count_event(outcome.session, self.now);
+                            }
                             written = Some(outcome);
                         }
                         Err(RemoteEviction(core, tick)) => {
