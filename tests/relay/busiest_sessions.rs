@@ -1,5 +1,8 @@
 //! The admin API, `sessions --busiest` and `top` name the session that floods the relay.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+
 use serde_json::{Value, json};
 
 use crate::support::operator_view::{admin_list, top_screen};
@@ -73,6 +76,15 @@ fn one_query_reads_a_limited_amount_of_large_events_for_their_agents() {
 }
 
 #[test]
+fn the_agent_is_that_of_the_highest_position_even_if_a_lower_one_arrives_later() {
+    let relay = Relay::start(|options| _ = options.env("AEP_ADMIN", 0));
+    relay.publish(&[event("shared", 9).agent("ahead").build()]);
+    relay.publish(&[event("shared", 2).agent("late").build()]);
+
+    assert_eq!(sessions_and_agents(&busiest(&relay, "")), json!([["shared", "ahead"]]));
+}
+
+#[test]
 fn events_from_a_snapshot_have_no_rate() {
     let snapshot = scratch_path("snapshot");
     let start = || Relay::start(|options| _ = options.env("AEP_ADMIN", 0).env("AEP_SNAPSHOT", snapshot.display()));
@@ -96,6 +108,24 @@ fn the_sessions_command_lists_the_busiest_first() {
     let printed = program::expect_success(Options::default().build_command().args(arguments));
 
     assert_eq!(sessions_and_agents(&[serde_json::from_str(&printed).unwrap()]), json!([["flood", "loop"]]));
+}
+
+#[test]
+fn the_sessions_command_fails_if_the_relay_reports_no_rates() {
+    // Release 0.8.0 ignores `sort`, and lists its latest sessions.
+    let body = r#"{"sessions":[{"session":"quiet","core":0,"events":1,"bytes":200,"lowest":"0:1","highest":"0:1"}]}"#;
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("--admin-url=http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty);
+        write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    });
+
+    let output = Options::default().build_command().args(["sessions", "--busiest", &url]).output().unwrap();
+
+    assert!(output.status.code() == Some(1) && output.stdout.is_empty(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("too old for --busiest"), "{output:?}");
 }
 
 #[test]

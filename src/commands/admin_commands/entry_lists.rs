@@ -142,6 +142,11 @@ impl<const N: usize> EntryList<N> {
         entry.member(self.2[0]).is_some()
     }
 
+    /// Returns whether an older relay has ignored `sort`, and listed its latest sessions in place of the busiest.
+    fn lacks_rates(&self, page: Value<'_>) -> bool {
+        self.2[0] == BUSIEST_SESSIONS.2[0] && self.entries_in_response(page).any(|entry| !self.has_first_column(entry))
+    }
+
     pub(super) fn table_cells_for_entry(&self, entry: Value<'_>) -> [String; N] {
         self.2.map(|member| match member {
             "disconnected_at" if slow_consumer_state(entry) == "disconnected" => format_cell(entry, "at"),
@@ -181,6 +186,9 @@ pub(super) fn print_list<const N: usize>(
         let answer = link.get(&format!("/{}?limit={}{which}{after}", list.0, left.min(PAGE_MAX)))?;
         let page = value_at(&answer, 0)
             .ok_or("the response is not JSON; check that --admin-url points to an admin listener")?;
+        if list.lacks_rates(page) {
+            return Err("the relay is too old for --busiest and reports no rates; upgrade it, or omit --busiest".into());
+        }
 
         let text = match format {
             OutputFormat::Json => list.entries_in_response(page).map(|entry| format!("{}\n", entry.text)).collect(),

@@ -32,7 +32,7 @@ impl Owner {
             let mut members = session_json_fields(self.core, name, self.directory.buffer(id));
             members.number("events_per_second", rate);
             if searched_bytes < AGENT_SEARCH_BYTES {
-                members.optional("agent", self.agent_of_last_event(id, &mut searched_bytes).as_deref());
+                members.optional("agent", self.agent_of_highest_event(id, &mut searched_bytes).as_deref());
             }
             take(rate, members.finish());
         }
@@ -40,8 +40,8 @@ impl Owner {
         self.directory.has_slot(query.slots.end)
     }
 
-    /// Reads the agent from the session's last buffered event, because a session stores only a hash of it.
-    fn agent_of_last_event(&self, id: SessionId, searched_bytes: &mut usize) -> Option<String> {
+    /// Reads the agent from the buffered event with the highest position, because a session stores only a hash of it.
+    fn agent_of_highest_event(&self, id: SessionId, searched_bytes: &mut usize) -> Option<String> {
         let mut agent = None;
         let _stopped = self.directory.scan_session_events(id, ScanOrder::Before(None), &mut |event| {
             *searched_bytes += event.raw.len();
