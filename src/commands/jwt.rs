@@ -21,6 +21,7 @@ use crate::ops::auth_settings::{KeySource, NamedToken};
 use crate::ops::config::{Config, JwtCommand};
 use crate::wire::json;
 
+const NOT_A_JWT: &str = "the input is not a JWT";
 const UNKNOWN_TOKEN: &str = "the input is not a JWT, and matches no [[auth.token]] entry in the file of --config";
 
 #[derive(Serialize)]
@@ -54,7 +55,10 @@ pub(super) fn run(command: &JwtCommand, config: &Config, out: &mut dyn Write) ->
             let hash = hash_token(token);
             match config.auth.iter().flat_map(|auth| &auth.tokens).find(|named| named.hash == hash) {
                 Some(named) => Ok(print_named_token(named, out)?),
-                None => print_jwt_inspection(policy, token, now, out),
+                None if config.is_explicitly_set("config") => {
+                    print_jwt_inspection(policy, token, now, UNKNOWN_TOKEN, out)
+                }
+                None => print_jwt_inspection(policy, token, now, NOT_A_JWT, out),
             }
         }
     }
@@ -106,11 +110,12 @@ fn print_jwt_inspection(
     mut policy: AccessPolicy,
     token: &[u8],
     now: Duration,
+    error_if_malformed: &'static str,
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
     for (index, label) in ["header", "claims"].into_iter().enumerate() {
         let part = jwt::decode_unverified_part(token, index).unwrap_or_default();
-        let object = json::scan(&part).map_err(|_| UNKNOWN_TOKEN)?.root;
+        let object = json::scan(&part).map_err(|_| error_if_malformed)?.root;
         writeln!(out, "{label}: {}", escape_unprintable(object.text))?;
         if policy.issuers().is_empty()
             && let Some(grants) = object.member("aep")

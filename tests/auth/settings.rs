@@ -169,6 +169,15 @@ fn inspecting_a_named_token_shows_its_principal_and_grants_but_not_the_token() {
     }
 }
 
+#[test]
+fn inspecting_an_unknown_token_without_a_configuration_mentions_no_file() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+    let output = command.env_clear().args(["token", "inspect", "nope"]).output().unwrap();
+
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).ends_with("the input is not a JWT\n"), "{output:?}");
+}
+
 /// Runs `check-config` with the files' configuration and `AEP_TOKEN`. Returns its output in a pipe and in a terminal.
 fn check_config_in_pipe_and_terminal(files: &AuthFiles, flags: &str) -> [String; 2] {
     let line = format!("'{}' check-config relay.toml {flags}", env!("CARGO_BIN_EXE_aep-relay"));
