@@ -85,6 +85,49 @@ fn without_metrics_cpus_and_memory_are_unknown_unless_the_server_is_local() {
 }
 
 #[test]
+fn a_relay_without_metrics_is_not_blamed_on_the_token() {
+    let relay = Relay::start(|options| _ = options.env("AEP_METRICS", "off"));
+    let why = run_expecting_status(SHORT_RUN, &relay, 0)["provision"]["cpus"]["explanation"].to_string();
+    assert!(why.contains("--metrics off") && !why.contains("inspect"), "{why}");
+}
+
+#[test]
+fn with_the_memory_figure_as_its_containers_limit_the_relay_admits_the_load_without_a_warning() {
+    for (cores, sessions, dashboards) in [("1", "off", 2), ("2", "on", 2), ("1", "off", 400)] {
+        let directory = scratch_directory("load-memory");
+        let settings = [
+            ("AEP_HISTORY", "on"),
+            ("AEP_DATA_DIR", directory.to_str().unwrap()),
+            ("AEP_BUFFER_BYTES", "128MiB"),
+            ("AEP_CORES", cores),
+            ("AEP_SESSIONS", sessions),
+        ];
+        let relay = Relay::start(|options| {
+            for (name, value) in settings {
+                options.env(name, value);
+            }
+        });
+        let words = format!("fanout --consumers 0 --dashboards {dashboards} --events 10");
+        let report = run_expecting_status(&words, &relay, 0);
+        let memory = &report["provision"]["memory_bytes"];
+        let how = memory["explanation"].as_str().unwrap();
+        assert!(how.contains(" measured + ") && how.contains("MiB of buffer-bytes"), "{how}");
+
+        // The default budget is three quarters of the container's limit.
+        let budget = format!("--memory={:.0}", memory["value"].as_f64().unwrap() * 0.75);
+        let mut check = Command::new(Relay::binary_path());
+        let printed =
+            support::program::expect_success(check.env_clear().envs(settings).args(["check-config", &budget]));
+        assert!(!printed.contains("warning: AEP_MEMORY"), "{memory}: {printed}");
+        let connections = printed.lines().find_map(|line| line.strip_prefix("max-connections")).unwrap();
+        assert!(connections.split_whitespace().next().unwrap().parse::<u32>().unwrap() > dashboards, "{printed}");
+
+        drop(relay);
+        std::fs::remove_dir_all(directory).unwrap();
+    }
+}
+
+#[test]
 fn a_search_says_what_to_provision_for_its_result() {
     let relay = Relay::start(|options| _ = options.env("AEP_MAX_CONNECTIONS", 20));
     let search = "capacity --consumers 8 --rate 20 --p99 10s --duration 100ms --warmup 0s";

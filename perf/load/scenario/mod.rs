@@ -2,6 +2,7 @@
 
 mod capacity;
 mod connect;
+mod container_limit;
 mod devices;
 mod fanout;
 mod feasibility;

@@ -1,6 +1,8 @@
 //! Derives what to provision from a measured phase and from the relay's metrics.
 
+use super::container_limit::container_limit;
 use crate::load::arguments::ServerKind;
+use crate::load::failure::Failure;
 use crate::load::phase_stats::PhaseStats;
 use crate::load::report::{Amount, Provision};
 use crate::load::target_server::{Target, metric_samples};
@@ -8,6 +10,8 @@ use crate::load::unit_format::{format_bytes, format_number};
 
 /// The CPUs to provision for each CPU in use, so that bursts and reconnects find idle time.
 const CPU_HEADROOM: f64 = 2.0;
+/// The same factor for connections, because a client can reconnect before its old connection is closed.
+const CONNECTION_HEADROOM: f64 = 1.2;
 /// The same factor for memory. It leaves space for the history's index and the kernel's socket buffers.
 const MEMORY_HEADROOM: f64 = 1.5;
 /// The relay updates the size of its history once a second, so a shorter phase cannot measure its growth.
@@ -22,7 +26,13 @@ pub(super) fn scrape_metrics(target: &Target) -> Scrape {
         return Err("this kind of server has no metrics that aep-load reads");
     }
     let metrics: Result<String, _> = target.servers().map(Target::fetch_metrics).collect();
-    metrics.map_err(|_| "cannot read the relay's /metrics, which a scoped token needs the inspect grant for")
+    metrics.map_err(|failure| match failure {
+        Failure::Unauthorized { .. } | Failure::Refused { status: 403, .. } => {
+            "cannot read the relay's /metrics, which a scoped token needs the inspect grant for"
+        }
+        Failure::WrongProtocol(_) => "the relay has --metrics off, or a proxy does not forward /metrics",
+        _ => "the request for the relay's /metrics failed",
+    })
 }
 
 /// The metrics of the same processes before and after a phase.
@@ -87,15 +97,29 @@ fn cpus(span: &PhaseStats, metrics: Option<&Metrics>) -> Option<Amount> {
 fn memory(span: &PhaseStats, metrics: Option<&Metrics>) -> Option<Amount> {
     let latest = |name| metrics?.latest(name);
     let used = span.server_memory.map(|bytes| bytes as f64).or_else(|| latest("process_resident_memory_bytes"))?;
-    let buffers_max = latest(r#"aep_relay_limit{what="buffer-bytes"}"#);
-    let buffers_used = latest(r#"aep_relay_limit_used{what="buffer-bytes"}"#);
-    let Some(unused) = buffers_max.zip(buffers_used).map(|(max, used)| (max - used).max(0.0)) else {
-        return Some(Amount::Measured(used, "after the load; it grows until any replay buffers are full".into()));
-    };
+    let measured = || Amount::Measured(used, "after the load; it grows until any replay buffers are full".into());
+    Some(metrics.and_then(|metrics| container_memory(used, metrics)).unwrap_or_else(measured))
+}
 
-    let bytes = (used + unused) * MEMORY_HEADROOM;
-    let [used, unused] = [used, unused].map(format_bytes);
-    let how = format!("{MEMORY_HEADROOM} × (the measured {used} + {unused} of unused AEP_BUFFER_BYTES)");
+/// Returns the sum of the containers' limits for relays that use `used` bytes in all, and are set up alike.
+fn container_memory(used: f64, metrics: &Metrics) -> Option<Amount> {
+    const BUFFER_BYTES: &str = r#"aep_relay_limit{what="buffer-bytes"}"#;
+    let samples = |name| metric_samples::<f64>(&metrics.after, name).count();
+    let buffers_max = metrics.latest(BUFFER_BYTES)?;
+    let unused = (buffers_max - metrics.latest(r#"aep_relay_limit_used{what="buffer-bytes"}"#)?).max(0.0);
+    let connections = metrics.latest(r#"aep_relay_limit_used{what="max-connections"}"#)?;
+
+    let relays = samples(BUFFER_BYTES);
+    let cores = samples("aep_relay_core_busy_seconds_total").div_ceil(relays);
+    let [buffers_max, connections] = [buffers_max, connections * CONNECTION_HEADROOM].map(|all| all / relays as f64);
+    let is_positive = |name: &str| metrics.latest(name).is_some_and(|value| value > 0.0);
+    let reserved = container_limit(cores, buffers_max, connections, is_positive) * relays as f64;
+    let bytes = reserved.max(used * MEMORY_HEADROOM + unused).ceil();
+
+    let [reserve, used, unused] = [bytes - used - unused, used, unused].map(format_bytes);
+    let how = format!(
+        "{used} measured + {unused} of buffer-bytes still unused + {reserve} for headroom and the relay's reserves"
+    );
     Some(Amount::Calculated(bytes, how))
 }
 
@@ -122,8 +146,9 @@ mod tests {
     /// Returns the metrics of a relay that has run for `seconds` at 1.1 CPUs, and stores 500 bytes per second.
     fn relay_metrics(seconds: f64) -> String {
         format!(
-            "process_start_time_seconds 7.5\nprocess_cpu_seconds_total {}\nprocess_resident_memory_bytes 900.0\n\
-             aep_relay_limit{{what=\"buffer-bytes\"}} 300\naep_relay_limit_used{{what=\"buffer-bytes\"}} 200\n\
+            "process_start_time_seconds 7.5\nprocess_cpu_seconds_total {}\nprocess_resident_memory_bytes 1073741824\n\
+             aep_relay_limit{{what=\"buffer-bytes\"}} 268435456\naep_relay_limit_used{{what=\"buffer-bytes\"}} 0\n\
+             aep_relay_limit_used{{what=\"max-connections\"}} 9\naep_relay_core_busy_seconds_total{{core=\"0\"}} 1\n\
              aep_relay_history_bytes {}\naep_relay_history_events_removed_total{{reason=\"size\"}} 0\n",
             seconds * 1.1,
             seconds * 500.0
@@ -143,8 +168,10 @@ mod tests {
     #[test]
     fn amounts_follow_from_the_metrics_and_are_totals_for_a_cluster() {
         let [before, after] = [100.0, 120.0].map(relay_metrics);
-        assert_eq!(amounts(20, before.repeat(2), after.repeat(2)), [5.0, 3000.0, 2.0, 3_600_000.0].map(Ok));
-        assert_eq!(amounts(20, before, after), [3.0, 1500.0, 2.0, 1_800_000.0].map(Ok));
+        // 1.5 times the measured GiB, and the unused buffers.
+        let memory = f64::from((1536 + 256) << 20);
+        assert_eq!(amounts(20, before.repeat(2), after.repeat(2)), [5.0, 2.0 * memory, 2.0, 3_600_000.0].map(Ok));
+        assert_eq!(amounts(20, before, after), [3.0, memory, 2.0, 1_800_000.0].map(Ok));
     }
 
     #[test]
