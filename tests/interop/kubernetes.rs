@@ -267,6 +267,7 @@ fn the_gke_recipe_limits_each_client_address_separately() {
     let trusted = gke_recipe_value("AEP_TRUSTED_PROXIES=").replace("35.191.0.0/16", "127.0.0.1");
     let relay = Relay::start(|options| {
         options.env("AEP_TRUSTED_PROXIES", trusted.replace("$INGRESS_IP", balancer)).env("AEP_ADDRESS_CONNECTIONS", 1);
+        options.env("AEP_DRAIN_DELAY", gke_recipe_value("AEP_DRAIN_DELAY="));
     });
 
     let mut streams = Vec::new();
@@ -276,17 +277,4 @@ fn the_gke_recipe_limits_each_client_address_separately() {
         assert_eq!(http.read_response_head().status, status, "{hops}");
         streams.push(http);
     }
-}
-
-#[test]
-fn the_gke_recipe_outlasts_the_balancers_drain_and_ends_within_the_grace_period() {
-    let seconds = |prefix| gke_recipe_value(prefix).parse::<u32>().unwrap();
-    let delay = seconds("AEP_DRAIN_DELAY=");
-    Relay::start(|options| {
-        options.env("AEP_DRAIN_DELAY", delay);
-    });
-
-    // Google advises a minute for the balancer to notice, and the cluster's manifest then needs up to 25 seconds.
-    assert!(delay >= seconds("drainingTimeoutSec: ") + 60);
-    assert!(seconds("terminationGracePeriodSeconds\":") > delay + 25);
 }

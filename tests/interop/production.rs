@@ -125,15 +125,23 @@ fn follow_the_guide() {
     machine.follow("4. Scrape it");
     check_prometheus_scrapes(&mut machine);
 
-    let flood = numbered_events("search/flood", 0..500);
-    assert!(machine.publish("search-agents", &flood).ends_with("202"));
+    // The history attributes bytes to principals once a segment of 32 MiB is full. The flood has 40 MB.
+    let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(100_000));
+    let flood: Vec<String> = (0..400).map(|seq| event("search/flood", seq).data(&data).build()).collect();
+    for batch in flood.chunks(40) {
+        assert!(machine.publish("search-agents", batch).ends_with("202"));
+    }
     let printed = machine.follow("Name a flooding session");
     assert!(printed.starts_with(r#"{"session":"search/flood""#), "{printed}");
 
-    let printed = machine.follow("Name a filling disk");
-    let principals = serde_json::from_str::<Value>(&printed).unwrap()["principals"].take();
-    let search = principals.as_array().unwrap().iter().find(|entry| entry["principal"] == "token:search-agents");
-    assert_eq!(search.unwrap()["rate"], 200);
+    let mut principals = Value::Null;
+    wait_until("the first principal holds most of the flood", || {
+        let printed = machine.follow("Name a filling disk");
+        principals = serde_json::from_str::<Value>(&printed).unwrap()["principals"].take();
+        principals[0]["history_bytes"].as_u64().unwrap() > 20_000_000
+    });
+    assert_eq!(principals[0]["principal"], "token:search-agents", "{principals:#}");
+    assert_eq!(principals[0]["rate"], 200);
 
     assert!(PAGE.contains(FLEET));
     let printed = machine.follow("Size it");
@@ -141,6 +149,7 @@ fn follow_the_guide() {
     for figure in ["CPUs", "memory", "outgoing Mbit/s", "disk per hour of history"] {
         assert!(advice.contains(figure), "{printed}");
     }
+    assert!(advice.contains("MiB of buffer-bytes"), "{printed}");
 }
 
 fn check_teams_are_separate(machine: &Machine) {
