@@ -12,7 +12,6 @@ use std::hash::BuildHasher;
 
 use super::SessionTable;
 use super::attached_streams::StreamAddress;
-use super::session::OpenSession;
 use super::sse_message::write_event_with_attempt;
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
 use crate::sessions::mail::SessionRef;
@@ -57,7 +56,7 @@ impl PersonalEvents {
     }
 
     /// Drops the notes about evicted events, except the newest, which describes the gap before the log's `first`.
-    fn forget_before(&mut self, first: u64) {
+    pub(super) fn forget_before(&mut self, first: u64) {
         while self.0.pop_front_if(|event| event.sequence + 1 < first).is_some() {}
         if self.0.len() < self.0.capacity() / 4 {
             self.0.shrink_to_fit();
@@ -67,16 +66,6 @@ impl PersonalEvents {
     pub(super) fn bytes(&self) -> usize {
         self.0.capacity() * size_of::<PersonalEvent>()
     }
-}
-
-pub(super) fn drop_unneeded_notes(session: &mut OpenSession) {
-    if session.personal_events.is_none() {
-        return;
-    }
-
-    // A held report can outlast its event in the log.
-    let first = session.log.first().min(session.first_unreadable_sequence());
-    session.personal_events.iter_mut().for_each(|notes| notes.forget_before(first));
 }
 
 impl SessionTable {
