@@ -20,7 +20,7 @@ use crate::base::filter_buckets::{Buckets, RefCountChange};
 /// filter's entries stay in proportion to the memory that is charged for it.
 const COMBINATIONS_MAX: usize = 16;
 /// A segment that follows a `*` is indexed only among this many first segments. That limits the number of shapes.
-const FREE_SEGMENTS: usize = 3;
+const FREE_SEGMENTS: usize = 4;
 
 /// A set of an event's attributes, one bit each: every [`FilterMember`], then the first segments of the type.
 type Shape = u16;

@@ -191,7 +191,7 @@ fn patterns_with_a_wildcard_in_every_position_need_few_lookups() {
     let payloads: Vec<_> = (1..512).map(|stars| json!({ "types": pattern(stars) }).to_string()).collect();
     let index = build_index(&payloads.iter().map(String::as_str).collect::<Vec<_>>());
 
-    assert_eq!(index.lookup_count(), 13);
+    assert_eq!(index.lookup_count(), 20);
     assert_eq!(find_candidates(&index, &Subject { kind: &pattern(0), ..EVENT }).len(), payloads.len());
 }
 

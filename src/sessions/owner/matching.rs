@@ -287,7 +287,7 @@ mod tests {
         assert_eq!(core.match_job(None, "a").0.len(), 80);
         assert_eq!(core.state.spent, 0);
         assert_eq!(core.match_job(None, "unknown"), (vec![], 80));
-        assert_eq!(core.state.spent, 10);
+        assert_eq!(core.state.spent, 2);
     }
 
     #[test]

@@ -14,8 +14,9 @@ use crate::sessions::event::SessionEvent;
 use crate::sessions::relay_events::Announcer;
 use crate::sessions::shared::SessionsShared;
 
-/// This many index lookups or filter checks cost as much as one delivery.
-const MATCHING_STEPS_PER_DELIVERY: usize = 8;
+/// This many index lookups or filter checks are charged as one delivery. Each iteration may match one event twice, to
+/// plan a batch, so a smaller number would repeat that work more often.
+const MATCHING_STEPS_PER_DELIVERY: usize = 32;
 
 /// The owner's state: sessions, subscription index, uncommitted changes and the relay's own queued events.
 #[derive(Debug)]
