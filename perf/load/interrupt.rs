@@ -1,4 +1,7 @@
 //! Handles the signals that stop a run. The first ends it with partial results, and a later one exits immediately.
+//!
+//! SIGINT and SIGTERM stop a run. On Linux, so do SIGHUP, SIGQUIT, SIGALRM, SIGUSR1, SIGUSR2 and SIGXCPU, unless they
+//! are ignored, as under `nohup`. A second Ctrl-C exits at once, and so does a SIGTERM that is repeated after a second.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,12 @@
 //! The `capacity` scenario: repeats `fanout` at different loads, to find the highest that stays within a latency limit.
+//!
+//! The search starts at 10 batches per second, narrows the range down to 5 %, and confirms the result with a run that
+//! is four times as long. Each step connects the whole fleet again. Publishers are added if there are too few, up to
+//! 256 or `--sessions`. A step is repeated once if it ends early, or misses the p99 although its median is low, because
+//! a pause of either machine can cause that.
+//!
+//! Near `--time-limit`, the search confirms the best load so far. The report then says that the server may carry more,
+//! as it does if rechecks keep passing.
 
 #[cfg(test)]
 mod noise_tests;
