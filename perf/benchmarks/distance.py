@@ -1,6 +1,6 @@
 """Measure clients that are far from a relay, and a relay that is far from PostgreSQL or NATS. Print a Markdown table.
 
-A proxy on loopback adds the delay. docs/reference/benchmarks.md describes each row. The benchmark needs openssl and
+A proxy on loopback adds the delay. perf/stress.md describes each row. The benchmark needs openssl and
 nats-server. With --database, it also needs psql and the right to create schemas. The exit status is 1 if a row cannot
 be measured. A row that reaches its time limit reports how far it got.
 

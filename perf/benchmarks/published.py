@@ -1,4 +1,4 @@
-"""Repeat the main measurements of docs/reference/benchmarks.md with one build. Writes published.md and two charts.
+"""Repeat the main measurements of perf/README.md with one build. Writes published.md and two charts.
 
 That page lists the programs that this needs. A measurement that fails does not stop the others, but the exit status
 is then 1.

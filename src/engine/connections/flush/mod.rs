@@ -11,7 +11,7 @@
 //! # The rules
 //!
 //! Each rule names the scenario of `perf/compare --only` that gets worse without it. The figures are in
-//! docs/reference/benchmarks.md#flush-rules.
+//! perf/flush-rules.md.
 //!
 //! 1. **Budget** (`budget.rs`). A flush ends after 256 writes or 8 MiB. The remaining connections stay on their lists,
 //!    and the next iteration starts without sleeping. This protects every client with unread input, which would
