@@ -24,11 +24,40 @@ fn linked_pages_headings_and_named_files_exist() {
 }
 
 #[test]
-fn readme_links_to_every_page() {
-    let linked = repository_link_targets(&read_page("README.md"));
+fn summary_lists_every_page() {
+    let listed = repository_link_targets(&read_page("docs/SUMMARY.md"));
+    let is_unlisted = |page: &str| page != "SUMMARY.md" && !listed.iter().any(|link| link == page);
     let unlisted: Vec<_> =
-        manual_pages().into_keys().filter(|path| path != "README.md" && !linked.contains(path)).collect();
-    assert!(unlisted.is_empty(), "{unlisted:?}");
+        manual_pages().into_keys().filter(|path| path.strip_prefix("docs/").is_some_and(is_unlisted)).collect();
+    assert!(unlisted.is_empty(), "add these pages to docs/SUMMARY.md: {unlisted:?}");
+}
+
+/// The pages that the packages and the API documentation of 0.4.0 and later name. Those files cannot be corrected.
+const PAGES_NAMED_BY_RELEASES: &[&str] = &[
+    "docs/changelog.md",
+    "docs/contributing/architecture.md",
+    "docs/contributing/development.md",
+    "docs/guide/clients.md",
+    "docs/guide/cluster.md",
+    "docs/guide/durability.md",
+    "docs/guide/security.md",
+    "docs/reference/access-control.md",
+    "docs/reference/admin-api.md",
+    "docs/reference/benchmarks.md",
+    "docs/reference/history.md",
+    "docs/reference/javascript-client.md",
+    "docs/reference/metrics.md",
+    "docs/reference/protocol-activity.md",
+    "docs/reference/protocol-devices.md",
+    "docs/reference/protocol-sessions.md",
+    "docs/reference/settings.md",
+];
+
+#[test]
+fn pages_that_releases_name_still_exist() {
+    for page in PAGES_NAMED_BY_RELEASES {
+        assert!(link_resolves("README.md", page), "{page} must stay, if only to link to its successor");
+    }
 }
 
 /// Checks that a link on the page `from` leads to an existing file and, if it has an anchor, to a heading in that file.
