@@ -21,6 +21,7 @@ vite_version=8.4.6
 conda_packages=(caddy=2.11.2 traefik=3.7.1 oauth2-proxy=7.15.1 ntfy=2.21.0
     actionlint=1.7.12 cargo-deny=0.19.0 shellcheck=0.11.0 cargo-nextest=0.9.132)
 firefox_packages=(firefox=157.0 geckodriver=0.37.1)
+mdbook_version=0.5.2
 cargo_deb_version=3.8.0
 cargo_semver_checks_version=0.51.0
 
@@ -115,6 +116,11 @@ debian_mirror() {
 
 install_firefox() {
     conda_install firefox "${firefox_packages[@]}"
+}
+
+install_mdbook() {
+    conda_install mdbook "mdbook=$mdbook_version"
+    export PATH=$PWD/target/ci/mdbook/bin:$PATH
 }
 
 reference_relay() {

@@ -10,7 +10,8 @@ format() {
 lint_scripts() {
     steps python node_packages node_clients
     "$AEP_PYTHON" -m ruff check --no-cache
-    "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/compare perf/*/*.py docs/examples/*.py
+    "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/compare perf/*/*.py docs/examples/*.py \
+        .ci/book/*.py
     local modules=$PWD/target/ci/axe/node_modules
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs src/{gateway,admin}/page perf/peers
     "$modules/.bin/tsc" -p src/gateway/page
@@ -18,7 +19,7 @@ lint_scripts() {
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs tests/auth/provider.mjs \
         tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/interop/codex/login.mjs \
-        tests/sessions/cut_early.mjs tests/interop/node docs/examples
+        tests/sessions/cut_early.mjs tests/interop/node docs/examples .ci/book
     # The script is checked beside the packages that it imports.
     cp tests/auth/provider.mjs target/ci/oidc/
     (cd target/ci/oidc && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
@@ -38,6 +39,13 @@ lint_ci() {
     steps conda_programs
     actionlint
     grep -rlE '^#(!/usr/bin/env | shellcheck shell=)bash' .ci tests/reference | xargs shellcheck --external-sources
+}
+
+# Builds the manual in target/book, and checks its links and its length.
+book() {
+    steps install_mdbook
+    .ci/book/build.py target/book
+    .ci/book/length.py
 }
 
 dependencies() {
