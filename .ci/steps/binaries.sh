@@ -69,7 +69,7 @@ static_binary() {
 
 # Packs and checks a release of the unoptimised static binary.
 packaging() {
-    steps build_static cargo_deb
+    steps build_static cargo_deb install_mdbook
     .ci/package dev target/ci/dist "$(uname -m)"
     .ci/check-release target/ci/dist
 }

@@ -76,6 +76,9 @@ jobs:
       - uses: actions/setup-node@v6
         with:
           node-version: 20
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          init-shell: none
       - name: Check that the tag matches the version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Install the tools
@@ -91,6 +94,10 @@ jobs:
           name: dist
           path: target/dist
           if-no-files-found: error
+      - if: vars.PUBLISH_BOOK == 'true'
+        uses: actions/upload-pages-artifact@v4
+        with:
+          path: target/archive/book
 
   # Only this job can write to the repository. It runs none of the project's code or dependencies.
   release:
@@ -112,3 +119,19 @@ jobs:
           changelog=$GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/docs/changelog.md
           gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --title "aep-relay ${GITHUB_REF_NAME#v}" \
             --notes "Read the [changelog]($changelog) before you upgrade."
+
+  # Publishes the archive's book on GitHub Pages.
+  pages:
+    if: vars.PUBLISH_BOOK == 'true'
+    needs: release
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      pages: write
+      id-token: write
+    environment:
+      name: github-pages
+      url: ${{ steps.deploy.outputs.page_url }}
+    steps:
+      - id: deploy
+        uses: actions/deploy-pages@v4
