@@ -114,6 +114,17 @@ fn dashboard_and_alerts_name_metrics_that_are_served() {
     }
 }
 
+/// `manual_links.rs` checks that the pages and their headings exist.
+#[test]
+fn every_alert_names_a_page_of_the_manual() {
+    let alerts: Vec<_> = ALERTS.split("- alert: ").skip(1).collect();
+    assert!(alerts.len() > 30, "only {} alerts were found", alerts.len());
+    for alert in alerts {
+        let runbook = alert.lines().find_map(|line| line.trim_start().strip_prefix("runbook: docs/"));
+        assert!(runbook.is_some_and(|page| page.contains(".md")), "no runbook in {alert}");
+    }
+}
+
 #[test]
 fn every_metric_is_on_the_dashboard_or_left_out_for_a_reason() {
     let metrics = Relay::start_default().fetch_metrics_text();
