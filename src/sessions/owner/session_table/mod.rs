@@ -269,7 +269,7 @@ impl SessionTable {
     pub fn refresh_session_timer_and_accounting(&mut self, at: SessionRef) {
         if let Some(session) = self.sessions.get_mut(at) {
             session::drop_unneeded_expiry_notes(session);
-            session.drop_unneeded_personal_notes();
+            session::drop_unneeded_personal_notes(session);
         }
         self.recount_dormant_subscriptions(at);
 

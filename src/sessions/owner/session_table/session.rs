@@ -316,16 +316,6 @@ impl OpenSession {
         self.expiry_notes.has_dead_letter(sequence) || !self.deliveries.page(before, sequence, 1).is_empty()
     }
 
-    pub(super) fn drop_unneeded_personal_notes(&mut self) {
-        if self.personal_events.is_none() {
-            return;
-        }
-
-        // A held report can outlast its event in the log.
-        let first = self.log.first().min(self.first_unreadable_sequence());
-        self.personal_events.iter_mut().for_each(|notes| notes.forget_before(first));
-    }
-
     /// Returns whether a logged event is a report that streams with `worker_events=own` may skip.
     pub(crate) fn is_report(&self, sequence: u64) -> bool {
         self.personal_events.as_ref().is_some_and(|notes| notes.is_report(sequence))
@@ -443,6 +433,16 @@ pub(super) fn drop_unneeded_expiry_notes(session: &mut OpenSession) {
     } else {
         session.expiry_notes.forget_before(session.oldest());
     }
+}
+
+pub(super) fn drop_unneeded_personal_notes(session: &mut OpenSession) {
+    if session.personal_events.is_none() {
+        return;
+    }
+
+    // A held report can outlast its event in the log.
+    let first = session.log.first().min(session.first_unreadable_sequence());
+    session.personal_events.iter_mut().for_each(|notes| notes.forget_before(first));
 }
 
 /// Ends the delay of the live streams (`wait_clock.rs`), unless events are still held back from them.
