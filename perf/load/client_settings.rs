@@ -2,19 +2,6 @@
 //!
 //! `AEP_URL` and `AEP_CONFIG` never select the target, because they may name a production relay. An unreadable
 //! `AEP_TOKEN_FILE` or `AEP_CONFIG` causes only a warning, because it may be meant for another program.
-//!
-//! `AEP_TOKEN` goes to any target, and overrides `AEP_TOKEN_FILE` and the configured `token-file`. Those two files and
-//! the configured `tls-ca` are meant for the relay in `AEP_URL`. Without that variable, they are meant for the relay
-//! that `AEP_CONFIG` describes, which has the default address if its settings give none.
-//!
-//! - If that relay is a target, the three files apply to all targets.
-//! - If it is not, or is unknown because `AEP_CONFIG` is unusable, they are ignored with a warning, so that a token
-//!   does not reach another server. A run without `--target` also warns that it tests a different relay.
-//! - If `AEP_URL` is unset, and `AEP_CONFIG` is unset or has no settings, `AEP_TOKEN_FILE` applies to any relay.
-//! - With `--kind nats` or `nchan`, only `AEP_TOKEN` and `--token-file` set a token.
-//!
-//! If one of the files is needed but unusable, the run warns and continues without it. The configured `tls-ca` must be
-//! a regular file. Without it, `--tls-ca` or `AEP_TLS_CA`, HTTPS uses the system's CAs.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -42,6 +29,19 @@ pub(crate) struct TargetSummary {
 }
 
 /// Sets the token and the CA file of `common`.
+///
+/// `AEP_TOKEN` goes to any target, and overrides `AEP_TOKEN_FILE` and the configured `token-file`. Those two files and
+/// the configured `tls-ca` are meant for the relay in `AEP_URL`. Without that variable, they are meant for the relay
+/// that `AEP_CONFIG` describes, which has the default address if its settings give none.
+///
+/// - If that relay is a target, the three files apply to all targets.
+/// - If it is not, or is unknown because `AEP_CONFIG` is unusable, they are ignored with a warning, so that a token
+///   does not reach another server. A run without `--target` also warns that it tests a different relay.
+/// - If `AEP_URL` is unset, and `AEP_CONFIG` is unset or has no settings, `AEP_TOKEN_FILE` applies to any relay.
+/// - With `--kind nats`, `nchan` or `bare`, only `AEP_TOKEN` and `--token-file` set a token.
+///
+/// If one of the three files is needed but unusable, the run warns and continues without it. The configured `tls-ca`
+/// must be a regular file. Without it, `--tls-ca` or `AEP_TLS_CA`, HTTPS uses the system's CAs.
 pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Result<TargetSummary, Failure> {
     let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
     let targets: Result<Vec<String>, String> = split_list(common.target()).into_iter().map(canonical_url).collect();

@@ -107,7 +107,7 @@ fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdic
 
     let printed = report.print(common.json);
     if common.has_received_signal() && !report.has_measurements() {
-        // The files may hold the results of an earlier run.
+        // Skip `--report` and `--histograms`, because the files may hold the results of an earlier run.
         return printed.map(|()| report.verdict());
     }
 

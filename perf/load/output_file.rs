@@ -1,7 +1,4 @@
 //! The files that a run writes besides its printed report.
-//!
-//! A run that is stopped before it has measured anything writes neither `--report` nor `--histograms`, because the
-//! files may hold the results of an earlier run.
 
 use std::fs::{self, OpenOptions};
 use std::io;

@@ -3,7 +3,7 @@
 //! One local address reaches one server address through at most one connection per ephemeral port, which is about
 //! 28,000 on Linux. Each further address adds as many.
 //!
-//! Every address in `127.0.0.0/8` reaches a local server without setup.
+//! On Linux, every address in `127.0.0.0/8` reaches a local server without setup.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -6,8 +6,8 @@
 //! A run may need more sessions or events than the trace has. Plain copies would compress far better than real data,
 //! so each repetition substitutes other characters in the text that is particular to its recorded session.
 //!
-//! The sessions take turns, each in file order. Each gets a random name, `epoch` 0 and a `seq` from 1. A repetition
-//! also gets new timestamps.
+//! Without `--recorded-timing`, the sessions take turns. Each keeps the file's order, and gets a random name, `epoch` 0
+//! and a `seq` from 1. A repetition also gets new timestamps.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io::Write as _;

@@ -4,8 +4,6 @@
 //! Events are then stamped with their due time however late they are sent, so backpressure shows up as latency (no
 //! coordinated omission), and events that are never sent are counted. The generator's own delay, from when a batch
 //! could be sent, is recorded separately to show whether the generator was the bottleneck.
-//!
-//! With `--window`, or with both `--trace` and `--events`, the publishers share one thread despite `--threads`.
 
 pub(crate) mod connection;
 mod phase;

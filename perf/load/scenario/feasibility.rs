@@ -1,9 +1,6 @@
 //! Refuses a load that cannot work, before anything is allocated for it.
 //!
 //! Sizes are estimated from below, so that a load that might work is tried. They are floats, which cannot overflow.
-//!
-//! A load is refused if it needs more memory or file descriptors than the generator has. So is a POST batch above
-//! 16 MiB that exceeds the relay's `AEP_MAX_BODY`.
 
 use crate::load::arguments::{
     Command, CommonArgs, ConsumerArgs, DeviceArgs, Filter, Frequency, LoadArgs, PaceArgs, PublishTransport, ServerKind,

@@ -1,6 +1,6 @@
 //! The `sessions` scenario: sessions subscribe to events and acknowledge tracked ones, skipping some to force retries.
 //!
-//! Its streams check every event, so they do not use `worker_events=own`. Like `devices`, it takes only one `--target`.
+//! Its streams check every event, so they do not use `worker_events=own`.
 
 use std::sync::Arc;
 

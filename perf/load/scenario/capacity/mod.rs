@@ -1,12 +1,4 @@
 //! The `capacity` scenario: repeats `fanout` at different loads, to find the highest that stays within a latency limit.
-//!
-//! The search starts at 10 batches per second, narrows the range down to 5 %, and confirms the result with a run that
-//! is four times as long. Each step connects the whole fleet again. Publishers are added if there are too few, up to
-//! 256 or `--sessions`. A step is repeated once if it ends early, or misses the p99 although its median is low, because
-//! a pause of either machine can cause that.
-//!
-//! Near `--time-limit`, the search confirms the best load so far. The report then says that the server may carry more,
-//! as it does if rechecks keep passing.
 
 #[cfg(test)]
 mod noise_tests;
@@ -205,7 +197,7 @@ impl CapacitySearch<'_> {
         if ended_early && self.await_server_recovery() { self.run_step(trial, publishers) } else { Ok(outcome) }
     }
 
-    /// Runs and prints one step. Returns `None` if it was interrupted.
+    /// Runs and prints one step, which connects the whole fleet again. Returns `None` if it was interrupted.
     fn run_step(&mut self, trial: Trial, publishers: u32) -> Result<Option<(SearchStep, Report)>, Failure> {
         let began = Instant::now();
         let outcome = (self.run_scenario)(&self.trial_command(trial, publishers), self.common);
@@ -246,7 +238,8 @@ impl CapacitySearch<'_> {
         self.steps.steps.is_empty() && !(failure.is_overload() && self.load.pace.rate.is_some())
     }
 
-    /// Returns whether another run would leave too little time for a confirmation.
+    /// Returns whether another run would leave too little time for a confirmation. The search then confirms the best
+    /// load so far, and the report says that the server may carry more.
     fn is_short_of_time(&self) -> bool {
         // A run that fails can take twice as long, because its backlog must drain.
         let needed = self.step_time.saturating_mul(3).saturating_add(self.load.pace.duration * CONFIRMATION_FACTOR);
