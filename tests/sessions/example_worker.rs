@@ -1,5 +1,8 @@
 //! The unchanged example worker of the manual, with long tasks, poison tasks, full queues, cut streams, deploys and
 //! relay restarts.
+//!
+//! The worker acknowledges a task only after the relay has accepted its results. Its `post` retries while the result's
+//! queue is full, and fails the attempt if the relay can never accept the result, such as one that is too large.
 
 use std::slice::from_ref;
 
