@@ -1,4 +1,6 @@
 //! The output and errors of `aep-relay account`, `token`, `key` and `device`.
+//!
+//! If `accounts.db` is missing, `account add` creates it and prints where, and the other commands fail.
 
 use std::path::PathBuf;
 use std::process::{Output, Stdio};

@@ -1,4 +1,6 @@
 //! Generates and hashes secrets, and compares hashes in constant time.
+//!
+//! The database stores only a secret's SHA-256 hash, so a secret can be shown only when it is issued.
 
 use std::fmt::{self, Write as _};
 
