@@ -1,4 +1,7 @@
 //! The guarantees of the device relay for devices that sign in with JWTs. `postgres.rs` runs them on PostgreSQL too.
+//!
+//! A logout stops a phone's pushes even if the phone set its push token with an earlier JWT. If no device has used the
+//! JWT, the relay cannot tell which is logging out, so it stops the pushes of all phones that signed in with a JWT.
 
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -2,6 +2,12 @@
 //!
 //! Status 200 does not mean success. Gorush skips a disabled platform and reports `counts: 0`. In sync mode it lists
 //! the tokens that APNs or FCM rejected in `logs`, with the error's text but not its status.
+//!
+//! Statuses 408, 429 and 5xx except 504 are temporary, as is an unreachable server. Other 4xx statuses and unrecognized
+//! errors are permanent. A timeout or 504 is retried only once, because the push may have been delivered.
+//!
+//! Gorush's own `max_retry` must be 0: it reports a failure even if its retry succeeded, so the relay would send the
+//! push again.
 
 use std::time::Duration;
 

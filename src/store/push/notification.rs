@@ -1,4 +1,7 @@
 //! Builds the body of a Gorush request.
+//!
+//! On the phone, a push replaces an earlier one with the same *collapse id* (the tag on Android). Each alert has its
+//! own id, which its retries reuse, so that it appears once. All silent pushes share one id.
 
 use serde::Serialize;
 
