@@ -5,6 +5,8 @@
 //! ```
 //! Only registered connections are in `members` and receive an account's frames. The owner's commands are applied in
 //! order.
+//!
+//! The first WebSocket ping is sent 15 to 30 seconds after the upgrade. A client's silence is checked at each ping.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

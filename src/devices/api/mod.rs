@@ -2,6 +2,10 @@
 //!
 //! Identifying the caller takes a database query, so a request is kept as an [`UncheckedRequest`] and validated once
 //! the caller is known.
+//!
+//! Errors take precedence in this order: path or method (404, 405), no credential (401), the body's type and size (415,
+//! 413), an invalid credential (401), scopes (403), an invalid body (400), an unknown device (404), a conflict (409),
+//! the database (503).
 
 use std::borrow::Cow;
 

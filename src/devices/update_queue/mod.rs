@@ -1,6 +1,9 @@
 //! A phone's queue of session updates, which keeps the newest update per thread and paces sending
 //! (`docs/reference/protocol-devices.md` §5). Performs no I/O.
 //!
+//! An update is normally held for 250 ms, or longer while the previous one is being written. The pause grows with the
+//! size of the last update: 250 ms after up to 512 KiB, 500 ms after up to 1 MiB, and so on.
+//!
 //! Invariants:
 //! - A newer update of a thread takes over the queued one's position.
 //! - Small updates stay within `updates_max` and `updates_bytes_max`. At most one large update is queued in addition.
