@@ -1,5 +1,20 @@
 //! The tables of `delivery.db`. Opens the file, checks its integrity and migrates it.
 //!
+//! Times are milliseconds since 1970. These tables are useful in an operator's queries:
+//!
+//! - `session`: an open or dormant session. Its key `incarnation` is a random number, to which `session` refers in the
+//!   next three.
+//! - `subscription`: a subscription, with its `filter` as posted, keyed by `session` and its `number` within the
+//!   session. A row whose `mode` is `superseded` is an earlier request for the subscription whose number is in
+//!   `last_sequence`. A row whose `mode` is `version` has the session's envelope version in `id`.
+//! - `whole_event`: a pending or replayable event, keyed by `session` and `sequence`. Some events are split between
+//!   `event` and `event_tail`, and this view joins the parts.
+//! - `pending`: an unacknowledged delivery, with the `worker` that last received it, keyed by `session`, `sequence` and
+//!   the `subscription` number.
+//! - `dead_letter`: a dead letter, with the `payload` of its `event.dead_lettered`, keyed by `id`.
+//!
+//! If another process holds the write lock for five seconds, the relay's writes fail.
+//!
 //! Invariants: a damaged or newer file is left unchanged, byte for byte; a released step of [`MIGRATIONS`] never
 //! changes.
 

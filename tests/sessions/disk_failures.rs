@@ -1,4 +1,8 @@
 //! A temporarily full disk, and data directories on which the relay must refuse to start (protocol §5).
+//!
+//! On a full disk, an ack that cannot be stored gets 500 too, while untracked events and an activity relay without
+//! `--history` keep working. The relay retries every second, and `dlq drop` shrinks the file. A refused start has
+//! status 1, and a second relay prints the first one's address.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};

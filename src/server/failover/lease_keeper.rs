@@ -2,6 +2,11 @@
 //!
 //! A term's expiry counts from before the statement that took or renewed the lease was sent. It therefore passes before
 //! the database lets another relay take the lease.
+//!
+//! The active relay renews the lease five times per lease time, so that one failed renewal does not end it. At SIGTERM
+//! it finishes requests for at most a second and releases the lease. If it loses the lease, it answers requests in
+//! flight with 503, and may take the lease again later. If it cannot load the store, it logs the error and releases the
+//! lease, so that another relay can try.
 
 use std::sync::Arc;
 use std::time::Duration;

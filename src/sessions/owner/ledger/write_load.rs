@@ -1,4 +1,7 @@
 //! Counts the unwritten bytes that one event can multiply into: its rows for many sessions, and their dead letters.
+//!
+//! Until they are written, an event's rows share one copy in memory on each core. While a core's further rows would
+//! take 64 MiB on disk, POSTs of large events wait.
 
 use std::collections::VecDeque;
 
