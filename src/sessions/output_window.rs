@@ -9,6 +9,10 @@
 //!
 //! A text counts while it is mail, and then until its stream has written it. A stream that stalls stops counting, so
 //! that it cannot block the others. The engine's backlog limit then bounds its memory.
+//!
+//! A stream stalls if it reads nothing for 2 s, or does not catch up in 15 s, which a burst extends to at most two
+//! minutes. These times shrink when many streams stall, and the wait ends if the waiting events fill their part of
+//! `AEP_SESSION_BYTES`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

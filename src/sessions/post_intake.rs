@@ -5,6 +5,9 @@
 //! event. An error about the session takes precedence over a syntax error, so the owner is consulted even if there are
 //! no events.
 //!
+//! A 500 for a failed commit and a 503 for a lost lease close the connection, so that no pipelined POST overtakes the
+//! failed one.
+//!
 //! Invariants: a POST has one part in flight, which keeps its events in order. A POST runs to completion even if its
 //! client disconnects, and gets exactly one response.
 

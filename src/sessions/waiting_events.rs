@@ -5,6 +5,10 @@
 //! type of a waiting event. It also holds the large events of a publisher whose earlier ones wait, because that
 //! publisher could otherwise queue one event of each type. Any other event may turn out to wait too, so it passes only
 //! while every owner has memory for it.
+//!
+//! A publisher is a `source` in a session. Its rule spares workers, so that they keep their leases: it holds no POST
+//! with an ack, a nack, progress, `task.completed` or `task.failed`, and counts no event of a session with a work queue
+//! or a pending delivery. The price is that many large events in such POSTs or sessions can make others' events expire.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};

@@ -1,4 +1,7 @@
 //! Handles acks, nacks and progress events, and rolls them back if their commit fails (protocol §5).
+//!
+//! An ack that finds no pending delivery deletes the session's dead letters with its id and sequence, but only those
+//! that were ever sent. A nack during the backoff has no effect, because the attempt has already failed.
 
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::store::{DeliveryEdit, Edit, RejectionRow};

@@ -4,6 +4,11 @@
 //! retries that became due meanwhile. An event sent out of log order has no id, so that the client's position never
 //! moves back.
 //!
+//! If `Last-Event-ID` names an event that is not in the log, such as `event.redelivered` or a repeated `session.ready`,
+//! the stream skips acknowledged and dead-lettered events. Events that follow a tracked one wait until it is on disk,
+//! to keep the log's order, unless it is a work queue's task. Resending pending events to a new stream changes no
+//! timeout or backoff.
+//!
 //! Invariants: live text is flushed before a page is built, so the last page ends where live text starts. A page that
 //! waits for the database blocks no other session.
 

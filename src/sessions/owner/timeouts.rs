@@ -3,6 +3,8 @@
 //! A session that times out becomes dormant if it has tracked subscriptions and `AEP_SUBSCRIPTION_EXPIRY` is not 0.
 //! Otherwise it ends. A dormant session loses its streams and best-effort subscriptions, but keeps collecting events
 //! until a client reopens it or it expires.
+//!
+//! A session with a stream and a subscription is never idle, so the stream of a vanished client ends by TCP timeout.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,6 +6,9 @@
 //! - A new worker may freeze, or do one task and exit. It is on *probation*, and gets a last attempt only while it
 //!   holds no task and has answered none. Probation ends [`EXIT_TIME`] after its first answer, at its second answer,
 //!   or with progress on two tasks.
+//!
+//! A *silent* worker posted nothing during a task's ack timeout. After a second timeout it gets one task at a time, and
+//! no last attempts if it has a `worker_id`. Health is not stored, so every worker is new and healthy after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;

@@ -1,4 +1,14 @@
 //! Keeps or takes back the leases of workers that disconnect, reconnect or stop answering (protocol §5).
+//!
+//! A disconnected worker may be unable to report progress. Its attempts therefore last at least for the reconnect time,
+//! plus that time again or their ack timeout, whichever is shorter.
+//!
+//! A worker that reconnects without `resume` may have restarted, so a task takes none of its capacity until it reports
+//! progress on it. No other worker gets the task before its ack timeout, unless this one crashes. Tasks that the relay
+//! interrupted stay as they are.
+//!
+//! The stream of a silent worker is ended only while it holds no task. A stream without a `worker_id` stays open while
+//! all workers are silent.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -4,6 +4,11 @@
 //! Whether a full subscription gets a dead letter depends on the other cores. If no tracked subscription on any core
 //! took the event, the response asks the producer to retry. Otherwise the core that serves the POST sends the event
 //! here again, for [`dead_letter_for_subscriptions_at_capacity`].
+//!
+//! A redrive counts as taking the event. A subscription for which the event became a dead letter takes it again, even
+//! after a late ack. Other sessions' `best_effort` subscriptions, and the log of a publisher that does not track the
+//! event, get every copy. A full subscription beyond the 64 that a response names gets its dead letter even if the
+//! event is rejected.
 
 use std::sync::Arc;
 

@@ -1,6 +1,13 @@
 //! The index of dormant sessions: those that timed out and are kept for their tracked subscriptions.
 //!
 //! A dormant session neither counts as open nor reserves its name, so several tenants may have one of the same name.
+//!
+//! Another tenant can thus take the name of a timed-out session. A request without `tenant_id` reopens the session of
+//! that name that has no tenant, or gets 400 if the name is ambiguous.
+//!
+//! Dormant sessions may fill seven eighths of a core's memory, so that connected workers can continue. Beyond that,
+//! their subscriptions count as full. Above `AEP_SESSION_MAX_DORMANT`, each core expires those of its own subscriptions
+//! that have been dormant longest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //! Live streams get each event as it arrives, which would overflow the write queue of a slow worker. So a session with
 //! pending deliveries gives its live streams only one window of unconfirmed bytes. Beyond that, they are paused: each
 //! reads pages at the pace of its socket and becomes live again when it has caught up.
+//!
+//! While tasks are pending, this visits every stream about once per 128 KiB of tasks and reports, including the streams
+//! with `worker_events=own`.
 
 use std::sync::Arc;
 

@@ -48,6 +48,8 @@ use session::{OpenSession, SessionStage};
 use session_log::LogEntryMetadata;
 use sse_message::write_event_with_attempt;
 
+/// How long the name of an ended session gets 410. To bound memory, it is forgotten sooner once about
+/// `AEP_SESSION_MAX_OPEN` later sessions have ended.
 const REMEMBERED_TIME: Duration = Duration::from_millis(ENDED_KEPT_MS);
 
 /// How a session has ended.

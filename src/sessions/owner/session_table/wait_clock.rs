@@ -3,6 +3,9 @@
 //! Nothing reports the expiry of an untracked event, so these waits must not cause it. Each stream and replay keeps the
 //! clock's reading from when it began or last caught up. The waits since then are its *delay*, and it gets the
 //! untracked events that had not expired that long ago. Time lost to its own slow reading is not part of the delay.
+//!
+//! A resuming stream likewise gets an acknowledged event that expired during the wait. Backpressure on a POST also
+//! postpones the expiry of its untracked events, for the streams that are open when it is accepted (`expiry_notes.rs`).
 
 use std::time::Duration;
 

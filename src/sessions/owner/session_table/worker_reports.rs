@@ -4,6 +4,12 @@
 //! events are *personal*: the reports, and the tasks of shared queues. Such a stream may have seen none of a *run* of
 //! consecutive personal events, so the eviction of a run must not look like a loss.
 //!
+//! Such a stream's `id:` lines hold a cursor at its start, for its own reports and for its tasks from a shared queue.
+//! Having no notes, the reports that a `replayable` log reads from disk, and those from before the session's first such
+//! stream since the relay started, reach it while it catches up.
+//!
+//! Without the option, the cost of reports grows with the square of the fleet.
+//!
 //! Invariant: an event without a note is treated as on any other stream.
 
 use std::borrow::Cow;

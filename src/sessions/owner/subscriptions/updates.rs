@@ -6,6 +6,10 @@
 //!
 //! A superseded request is stored as a subscription row with the mode [`SUPERSEDED`], and with its subscription's
 //! number in `last_sequence`.
+//!
+//! The sender, `from_cursor` and the order of filter values do not make a request different. The admin API lists only
+//! the current id, and deleting that ends the subscription. A nameless request with the filter and mode of a named
+//! queue gets the queue's id and changes nothing.
 
 use std::borrow::Cow;
 
