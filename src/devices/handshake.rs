@@ -1,8 +1,4 @@
 //! Parses a device's upgrade request and `register` frame (`docs/reference/protocol-devices.md` §2).
-//!
-//! An upgrade is refused for the first of these errors: a credential that a proxy added for a page of another origin
-//! (403), no credential (401), an invalid handshake (426 or 400), a disallowed `Origin` (403) and an invalid credential
-//! (401).
 
 use crate::protocol::Request;
 use crate::store::accounts::ids::DeviceId;

@@ -371,6 +371,11 @@ impl Devices {
         self.questions.submit_with_jwt(out.now(), pending, login.question, login.jwt);
     }
 
+    /// Checks the handshake and starts the lookup of the credential.
+    ///
+    /// Here and in the gateway, an upgrade is refused for the first of these errors: a credential that a proxy added
+    /// for a page of another origin (403), no credential (401), an invalid handshake (426 or 400), a disallowed
+    /// `Origin` (403) and an invalid credential (401).
     fn begin_upgrade(
         &mut self,
         out: &mut dyn Outbox,

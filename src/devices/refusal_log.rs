@@ -1,4 +1,6 @@
 //! Logs refused registrations, with a rate limit that all cores share. A line contains no text from the client.
+//!
+//! Each kind of refusal is logged once a minute.
 
 use std::sync::Mutex;
 

@@ -26,7 +26,7 @@ pub(crate) struct RecoveredState {
 }
 
 /// Events of a session that arrived at about the same time. For a replayable log, these are up to 16,384 events of the
-/// same quarter of an hour.
+/// same quarter of an hour, so its old events are deleted in steps of up to 15 minutes.
 #[derive(Debug)]
 pub(crate) struct HistorySpanRow {
     pub(crate) session: u64,

@@ -1,8 +1,7 @@
 //! Grants and ends leases, notifies desktops, and forwards session updates (`docs/reference/protocol-devices.md` §5).
 //!
 //! A session's `authorizationGeneration` changes with each first subscriber, so that late updates for an earlier lease
-//! can be dropped. Once half of `--device-waiting-bytes` is used, each phone's queue limit falls to
-//! `--device-event-bytes`, and additional updates that do not fit are dropped.
+//! can be dropped.
 
 use std::sync::Arc;
 

@@ -1,8 +1,6 @@
 //! Validates, throttles and completes registrations (`docs/reference/protocol-devices.md` §2).
 //!
-//! A failure reports the first code that applies, in the order of the protocol's table. Each kind of refusal is logged
-//! once a minute. Of several throttled registrations of one device, the newest is accepted and the others close with
-//! 4001.
+//! Of several throttled registrations of one device, the newest is accepted and the others close with 4001.
 
 use crate::base::time::Deadline;
 use crate::store::accounts::ids::DeviceId;

@@ -3,8 +3,7 @@
 //! The gateway has checked the path, method and token. This module checks tenant grants, query parameters, and the
 //! body's type, encoding and size.
 //!
-//! The first of repeated query values applies. Failures take precedence in the order of the protocol's table of
-//! statuses.
+//! The first of repeated query values applies.
 
 use std::borrow::Cow;
 use std::sync::Arc;

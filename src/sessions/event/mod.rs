@@ -231,7 +231,8 @@ impl SessionEvent {
     }
 
     /// Returns whether the event's deliveries may be tracked. Control events (`capabilities.*`, `event.*`, `session.*`
-    /// and `subscription.*`) are never tracked, except for `event.dead_lettered`.
+    /// and `subscription.*`) are never tracked, because every ack would then need another. The exception is
+    /// `event.dead_lettered`, whose own dead letter causes no further notice, so that notices cannot loop.
     #[must_use]
     pub fn is_trackable(&self) -> bool {
         let family = self.kind().split('.').next();

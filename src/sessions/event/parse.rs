@@ -1,6 +1,7 @@
 //! Validates an envelope (protocol §1) with one pass of the strict JSON scanner.
 //!
 //! The checks run in this order, and the first error is reported: JSON syntax, envelope, credentials, version, type.
+//! The tenant is checked afterwards, against the session.
 
 use std::borrow::Cow;
 use std::collections::HashSet;

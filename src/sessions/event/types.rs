@@ -1,8 +1,4 @@
 //! The accepted event types (protocol §1).
-//!
-//! The types `capabilities.*`, `event.*`, `session.*` and `subscription.*` are never tracked, because every ack would
-//! then need another. The exception is `event.dead_lettered`. A dead letter of such a notice causes no further notice,
-//! which could loop forever.
 
 /// Which values of `type` are accepted (`AEP_SESSION_TYPES`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

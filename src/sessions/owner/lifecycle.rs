@@ -3,10 +3,6 @@
 //! An ending session or subscription may have a hundred thousand pending deliveries, so they become dead letters over
 //! several iterations. It receives no new events meanwhile.
 //!
-//! `session.opened` sets the envelope version only if the session has no subscriptions, because producers post it too.
-//! While streams are open, it can only replace 0.1, and only if no client has asked for 0.1 or resumed with
-//! `Last-Event-ID` since all streams last closed.
-//!
 //! Invariant: a session's first event is `session.ready`, and the last one on its streams is the event that ended it.
 
 use std::sync::Arc;

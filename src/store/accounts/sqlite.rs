@@ -1,7 +1,6 @@
 //! The SQLite engine. CLI commands may open the file while a relay runs.
 //!
-//! A relay locks `accounts.lock`, which keeps a second relay out of the data directory. After a clean exit,
-//! `accounts.db` holds all data.
+//! After a clean exit, `accounts.db` holds all data.
 
 use std::path::Path;
 use std::time::Duration;

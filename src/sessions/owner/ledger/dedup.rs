@@ -1,5 +1,7 @@
 //! The events that this core's tracked subscriptions took recently, so that a producer's retry is delivered once.
 //!
+//! All tenants share the capacity, so one busy tenant can shorten the window of the others.
+//!
 //! Invariant: every fingerprint in `known` is in `order` with the same deadline. `order` never exceeds the capacity.
 
 use std::collections::hash_map::Entry;

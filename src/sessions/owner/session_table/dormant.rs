@@ -2,9 +2,6 @@
 //!
 //! A dormant session neither counts as open nor reserves its name, so several tenants may have one of the same name.
 //!
-//! Another tenant can thus take the name of a timed-out session. A request without `tenant_id` reopens the session of
-//! that name that has no tenant, or gets 400 if the name is ambiguous.
-//!
 //! Dormant sessions may fill seven eighths of a core's memory, so that connected workers can continue. Beyond that,
 //! their subscriptions count as full. Above `AEP_SESSION_MAX_DORMANT`, each core expires those of its own subscriptions
 //! that have been dormant longest.
@@ -64,7 +61,7 @@ impl SessionTable {
     }
 
     /// Returns up to two dormant sessions that a request could mean. As with open sessions, a request without a tenant
-    /// may mean the session of any tenant.
+    /// may mean the session of any tenant. The one without a tenant takes precedence, and two results mean 400.
     pub(crate) fn dormant_sessions_matching(&self, wanted: &SessionName) -> Vec<SessionRef> {
         let key = (Arc::clone(&wanted.name), wanted.tenant.clone());
         let exact = self.dormant.by_name.get(&key);

@@ -5,8 +5,8 @@
 //! consecutive personal events, so the eviction of a run must not look like a loss.
 //!
 //! Such a stream's `id:` lines hold a cursor at its start, for its own reports and for its tasks from a shared queue.
-//! Having no notes, the reports that a `replayable` log reads from disk, and those from before the session's first such
-//! stream since the relay started, reach it while it catches up.
+//! While it catches up, it still gets the reports that have no note. Those are the ones that a `replayable` log reads
+//! from disk, and those from before the session's first such stream since the relay started.
 //!
 //! Without the option, the cost of reports grows with the square of the fleet.
 //!
