@@ -1,5 +1,10 @@
 //! Failures are visible, name their cause, and heal.
 
+// Relays must be stopped while a NATS backup is restored, because a running relay creates a deleted stream again at
+// once. NATS reuses sequence numbers after a restore or a power failure. The record `aep-cluster restored` reports
+// that, and works before the relays start or while they run. Running relays tell their consumers to reconnect. Every
+// earlier cursor then gets a `gap` notice, followed by the buffered events.
+
 use std::io::Write;
 use std::time::Duration;
 

@@ -1,5 +1,15 @@
 //! Cursors after an older database is put back: the client is told of the loss, and receives every new event.
 
+// What a backup and a restore guarantee:
+// - `backup` prints the path of each copy, and skips databases that do not exist. Each copy is consistent, and
+//   contains everything committed before the command started.
+// - `restore` creates a missing data directory for the user who runs it, so a service must create its own first.
+// - Restored sessions must not reuse event numbers. `restore` moves them far ahead in SQLite, and the manual's
+//   statement does so in PostgreSQL.
+// - A session client that resumes from a lost event gets `: replay-exhausted`, or `"gap":true` in `event.replayed`,
+//   and all later events. After a second restore, a `from_cursor` from between the two can be rejected instead.
+// - Every earlier activity cursor gets a `gap` notice, even if it missed nothing, and then the backup's later events.
+
 use std::fs;
 use std::process::Command;
 
