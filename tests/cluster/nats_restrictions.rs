@@ -1,5 +1,11 @@
 //! NATS as a provider runs it: with account limits, narrow permissions, leaf nodes and a late start.
 
+// The relay logs each permission violation with its subject.
+// The manual's move from a single relay omits past commands, which must not be delivered again. It adds the open
+// questions whose requests the old relay has evicted. Events keep their `epoch` and `seq`, and replays omit the
+// duplicates of a repeated copy. If an event is too large for NATS, `pub` stops and names its line. An old relay that
+// has already stopped can be started on a private port, with its snapshot or data directory.
+
 use std::net::TcpListener;
 use std::process::Command;
 

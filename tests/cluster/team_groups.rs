@@ -1,5 +1,10 @@
 //! The manual's recipe for one cluster per group of teams, with two relays in each group behind nginx.
 
+// Every relay reads every event of its stream, so only groups raise the publishing rate. Below the rate that one
+// stream can carry, they save little CPU time. Each group has its own sessions, roster and cursors, and a cursor from
+// another group gets a gap notice. With `hosts`, a relay answers 421 to a request for another group. Scoped tokens
+// separate the teams within a group. Shared NATS servers reserve `AEP_CLUSTER_BYTES` for each group's stream.
+
 use std::fs;
 use std::net::SocketAddr;
 
