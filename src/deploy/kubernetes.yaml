@@ -7,6 +7,9 @@
 #   kubectl create secret generic aep-relay \
 #     --from-literal=token="$(openssl rand -hex 32)" --from-literal=admin-token="$(openssl rand -hex 32)" \
 #     --from-literal=metrics-token="$(openssl rand -hex 32)"
+#
+# Prometheus can scrape each pod's port `admin` with metrics-token. Restart the pods after you add or change that
+# token. The relay notices changes to the other two, unless you mount the secret with subPath.
 apiVersion: v1
 kind: Service
 metadata:

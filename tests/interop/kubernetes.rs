@@ -2,6 +2,17 @@
 //!
 //! No Kubernetes takes part. The test does what a kubelet would, in a network namespace that has only loopback.
 
+// The manifests are validated against the schemas of Kubernetes 1.28 and 1.37. Their command, probes and shutdown run
+// as plain processes.
+// The reasons for the guide's GKE recipe:
+// - The balancer ignores a readiness probe on another port. It requests `/` instead, and gets 404.
+// - It keeps idle connections for 600 seconds, so `AEP_IDLE_TIME` must be longer.
+// - The two trusted networks are those of Google's proxies. Unless the relay also trusts the balancer's address, all
+//   clients appear to have that address, and share one limit.
+// - The balancer keeps sending requests to a stopping pod for longer than the manifests' drain delay, so a cluster
+//   uses the times that Google advises. A single relay keeps the short delay: its next pod starts only after it has
+//   stopped, so a delay prolongs the outage.
+
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};

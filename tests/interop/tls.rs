@@ -1,5 +1,8 @@
 //! curl, Chromium and the Python SDK against the relay's own TLS.
 
+// Without `CA:FALSE`, OpenSSL marks a self-signed certificate as a CA, and the commands refuse it as a server's. A
+// renewal may replace the two files, or swap a symbolic link to them.
+
 use std::process::Command;
 
 use crate::chromium::Chromium;

@@ -1,5 +1,9 @@
 //! Tests `aep-relay generate`, and checks that the dashboard and the alerts use only metrics that exist.
 
+// The Debian package does not start the service, because the operator must create a token first. Commands can run as
+// root while the service runs: new files get the data directory's owner, so the service's temporary user can write to
+// them.
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
