@@ -1,6 +1,18 @@
 //! nginx and HAProxy in front of the relay with the configuration that `aep-relay generate` prints, and Caddy with the
 //! manual's recipe. The tests change only addresses, paths and times. Each proxy also gets a listener without TLS.
 
+// The reasons for the manual's requirements and its Caddy recipe:
+// - The watch page, the browser client, commands to agents and devices need WebSocket upgrades.
+// - Buffering delays events, so the relay sends `X-Accel-Buffering: no`. The relay compresses streams itself, and
+//   shares that work among consumers.
+// - Heartbeats can be 30 seconds apart. A resume by position lists its sessions in the URL.
+// - A request that is sent just as the relay closes an idle connection gets 502.
+// - Caddy logs each failed request with its URL. Its filter keeps tokens and the page key out of the log.
+// - By default, Caddy and Traefik request gzip for a client that did not, and spend CPU time inflating it.
+//   `compression off` prevents that, and clients that accept gzip still get it.
+// - A Unix socket takes less CPU than TCP for single events. Its connections have no peer address, hence
+//   `--trusted-proxies unix`. A socket unit can create the socket with narrower permissions.
+
 mod admin;
 mod client_addresses;
 mod prefixes;

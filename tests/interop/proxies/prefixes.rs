@@ -1,5 +1,8 @@
 //! Both pages at an address without a final slash: a prefix such as `/relay`, or a file's name.
 
+// The watch page and the admin page work with or without the prefix's final slash. They also work under a file's
+// name, such as `/relay/watch.html`, if the relay's routes are beside it.
+
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 

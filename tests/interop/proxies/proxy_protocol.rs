@@ -1,5 +1,9 @@
 //! The PROXY protocol, with HAProxy as a TCP load balancer.
 
+// The header works with or without TLS. A trusted peer may omit it, so that probes can connect directly. A header
+// from another peer, or one above 16 KiB, ends the connection, and the relay logs `refused a connection with a PROXY
+// protocol header` with the cause.
+
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -1,5 +1,13 @@
 //! The nginx and HAProxy recipes in `docs/guide/proxies.md`, applied to the generated files and run.
 
+// HAProxy moves activity traffic to the second relay while the first is down. When the first returns, HAProxy
+// disconnects those clients, so that they reconnect to it.
+// nginx has no active health checks, so it repeats a request on another relay after a 503. A standby sends that
+// status, and so does a clustered relay that is cut off from NATS. Repeating a POST is safe, because the events keep
+// their ids. nginx may try the standby first, which takes a second while that machine is down. Its reload leaves open
+// streams where they are.
+// Several stores are routed by host name, because `tenant_id` is optional in most requests.
+
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpStream};
