@@ -1,5 +1,8 @@
 //! The manual's Python agent, `docs/examples/ask.py`, and its approval bot, `docs/examples/approve.mjs`.
 
+// `ask.py` stays answerable when the relay restarts or the link goes silent, because it pings, reconnects with the
+// same `identity` and repeats its question. `approve.mjs` needs no saved state, so it survives its own restart.
+
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;

@@ -1,5 +1,8 @@
 //! Tests the AEP Python SDK: publishing, consuming, replay, commands, and resuming after either side is killed.
 
+// The Python and TypeScript SDKs take any 4xx response to a resume as a refusal of their positions. They send half as
+// many in the next request, drop `from="all"` at once, and report only the status.
+
 mod sdk_pending_questions;
 
 use std::path::PathBuf;
