@@ -3,6 +3,21 @@
 //!
 //! No provider is contacted: each recipe gets a `jwks-url` on loopback, which turns discovery off.
 
+// The reasons for the recipes:
+// - oauth2-proxy forwards the ID token, whose audience is the client ID and whose claims differ from the access
+//   token's. It forwards expired tokens if `cookie_refresh` exceeds their lifetime. `offline_access` and `prompt`
+//   request the refresh token.
+// - Auth0's issuer ends with a slash, and its ID tokens have no `permissions`.
+// - Entra's issuer contains the tenant ID. It omits `groups` for a user in many groups.
+// - Google's audience is the OAuth client ID.
+// - A Cognito access token has an `aud` only if it was requested for a `resource`, so the recipe accepts both kinds
+//   and requires the app client's ID. A user pool has either the original issuer or one that starts with `issuer-`,
+//   and discovery uses the first in the list. Clerk's session tokens also lack `aud`.
+// - The relay uses only the `jwt-svid` keys of a SPIFFE bundle.
+// - A GitHub organization's name can pass to someone else, but its ID cannot.
+// - The Kubernetes API server serves the keys even if the issuer is a public URL. `ca-file` replaces the public CAs,
+//   so discovery at a public issuer would fail with `UnknownIssuer`.
+
 use serde_json::{Value, json};
 
 use crate::fixture::*;

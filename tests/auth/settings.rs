@@ -1,5 +1,9 @@
 //! Mistakes in `[auth]`, the `token` commands, and the recipes in `docs/guide/security.md`.
 
+// General settings must precede the `[auth]` entries, or TOML reads them as part of an entry. Even an empty `[auth]`
+// table refuses anonymous clients, and makes `AEP_TOKEN` optional. Publishing outside a grant, or reading without a
+// `read` grant, gets 403 `unauthorized`.
+
 use std::process::Command;
 
 use serde_json::json;
