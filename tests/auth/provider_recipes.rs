@@ -3,21 +3,6 @@
 //!
 //! No provider is contacted: each recipe gets a `jwks-url` on loopback, which turns discovery off.
 
-// The reasons for the recipes:
-// - oauth2-proxy forwards the ID token, whose audience is the client ID and whose claims differ from the access
-//   token's. It forwards expired tokens if `cookie_refresh` exceeds their lifetime. `offline_access` and `prompt`
-//   request the refresh token.
-// - Auth0's issuer ends with a slash, and its ID tokens have no `permissions`.
-// - Entra's issuer contains the tenant ID. It omits `groups` for a user in many groups.
-// - Google's audience is the OAuth client ID.
-// - A Cognito access token has an `aud` only if it was requested for a `resource`, so the recipe accepts both kinds
-//   and requires the app client's ID. A user pool has either the original issuer or one that starts with `issuer-`,
-//   and discovery uses the first in the list. Clerk's session tokens also lack `aud`.
-// - The relay uses only the `jwt-svid` keys of a SPIFFE bundle.
-// - A GitHub organization's name can pass to someone else, but its ID cannot.
-// - The Kubernetes API server serves the keys even if the issuer is a public URL. `ca-file` replaces the public CAs,
-//   so discovery at a public issuer would fail with `UnknownIssuer`.
-
 use serde_json::{Value, json};
 
 use crate::fixture::*;
@@ -61,6 +46,7 @@ fn provider_recipe_cases(key: &RsaKey) -> [Recipe; 8] {
                 (json!({"typ": "Refresh"}), 401),
             ],
         },
+        // Auth0's ID tokens have no `permissions`, so oauth2-proxy, which forwards them, needs a custom claim.
         Recipe {
             heading: "Auth0",
             jwk: json!({"alg": "RS256", "use": "sig", "x5c": key.x5c_certificate_chain(), "x5t": "t"}),
@@ -73,6 +59,7 @@ fn provider_recipe_cases(key: &RsaKey) -> [Recipe; 8] {
             sessions: ["pay-1", "ops-1"],
             variants: vec![(json!({"permissions": []}), 403), (json!({"aud": "client"}), 401)],
         },
+        // The recipe matches `roles`, because Entra omits `groups` for a user in many groups.
         Recipe {
             heading: "Microsoft Entra ID",
             jwk: json!({
@@ -109,6 +96,9 @@ fn provider_recipe_cases(key: &RsaKey) -> [Recipe; 8] {
                 (json!({"sub": "100000000000000000002"}), 403),
             ],
         },
+        // An access token has an `aud` only if it was requested for a `resource`, so the recipe accepts both kinds and
+        // requires the app client's ID. A user pool has either the original issuer or one that starts with `issuer-`.
+        // Discovery uses the first in the list.
         Recipe {
             heading: "Amazon Cognito",
             jwk: json!({"alg": "RS256", "use": "sig", "kid": "a+b/c="}),
@@ -156,6 +146,7 @@ fn provider_recipe_cases(key: &RsaKey) -> [Recipe; 8] {
                 (json!({"iss": "https://other.example.org"}), 401),
             ],
         },
+        // The recipe requires the organization's ID, because its name can pass to someone else.
         Recipe {
             heading: "GitHub Actions",
             jwk: json!({"alg": "RS256", "use": "sig", "x5c": key.x5c_certificate_chain(), "x5t": "t"}),
@@ -210,6 +201,7 @@ fn each_provider_recipe_admits_its_own_users_only() {
 
 #[test]
 fn a_spiffe_bundles_certificate_authorities_do_not_verify_jwts() {
+    // The relay uses only the bundle's `jwt-svid` keys.
     let files = AuthFiles::new();
     let [authority, signer] = [None, Some("k1")].map(EdKey::new);
     let keys = [

@@ -1,9 +1,5 @@
 //! Mistakes in `[auth]`, the `token` commands, and the recipes in `docs/guide/security.md`.
 
-// General settings must precede the `[auth]` entries, or TOML reads them as part of an entry. Even an empty `[auth]`
-// table refuses anonymous clients, and makes `AEP_TOKEN` optional. Publishing outside a grant, or reading without a
-// `read` grant, gets 403 `unauthorized`.
-
 use std::process::Command;
 
 use serde_json::json;
@@ -124,6 +120,8 @@ fn a_signed_token_passes_inspection_and_works() {
 
 #[test]
 fn the_documented_named_tokens_get_their_grants_in_one_configuration() {
+    // The guide adds entries at the end of the file, because TOML would read a later general setting as part of the
+    // entry. The agent's token receives its sessions' commands, but cannot subscribe.
     let blocks =
         include_str!("../../docs/guide/security.md").split("```").filter_map(|block| block.strip_prefix("toml\n"));
     let config: String = blocks.filter(|block| block.starts_with("[[auth.token]]")).collect();

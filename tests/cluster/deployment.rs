@@ -1,7 +1,5 @@
 //! Credentials, TLS, monitoring, the documented quick start, and other clients behind a balancer.
 
-// A stopping relay stores its remaining events in NATS, and a cursor from one relay resumes on any other.
-
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,10 +1,5 @@
 //! Failures are visible, name their cause, and heal.
 
-// Relays must be stopped while a NATS backup is restored, because a running relay creates a deleted stream again at
-// once. NATS reuses sequence numbers after a restore or a power failure. The record `aep-cluster restored` reports
-// that, and works before the relays start or while they run. Running relays tell their consumers to reconnect. Every
-// earlier cursor then gets a `gap` notice, followed by the buffered events.
-
 use std::io::Write;
 use std::time::Duration;
 
@@ -189,6 +184,8 @@ fn records_discarded_before_a_relay_read_them_are_announced_as_a_gap() {
 #[test]
 #[ignore = "needs nats-server"]
 fn deleted_stream_is_recreated_and_reported() {
+    // A running relay creates a deleted stream again at once, so operators must stop all relays to restore a NATS
+    // backup.
     let nats = Nats::start();
     let relay = nats.start_relay();
     let sent = events("s", 0..11);

@@ -1,11 +1,5 @@
 //! NATS as a provider runs it: with account limits, narrow permissions, leaf nodes and a late start.
 
-// The relay logs each permission violation with its subject.
-// The manual's move from a single relay omits past commands, which must not be delivered again. It adds the open
-// questions whose requests the old relay has evicted. Events keep their `epoch` and `seq`, and replays omit the
-// duplicates of a repeated copy. If an event is too large for NATS, `pub` stops and names its line. An old relay that
-// has already stopped can be started on a private port, with its snapshot or data directory.
-
 use std::net::TcpListener;
 use std::process::Command;
 
@@ -184,6 +178,7 @@ fn account_limits_on_streams_and_pulls_are_reported_or_respected() {
 #[test]
 #[ignore = "needs nats-server"]
 fn relay_works_with_only_the_documented_nats_permissions() {
+    // The relay logs each permission violation with its subject.
     let users =
         format!("authorization {{ users: [{{ user: relay, password: hunter2, {} }}] }}", manual_code_block("conf"));
     let nats = Nats::start_with(ServerSandbox::new(), &format!("{JETSTREAM}\n{users}"));
@@ -276,6 +271,9 @@ fn slow_startup_read_from_nats_logs_its_progress_and_no_outage() {
 #[test]
 #[ignore = "needs nats-server, curl and jq"]
 fn documented_commands_move_a_lone_relays_history_into_a_cluster() {
+    // The commands omit past control commands, which must not be delivered again. They add the open questions whose
+    // requests the old relay has evicted. Events keep their `epoch` and `seq`, so replays omit the duplicates of a
+    // repeated copy. If an event is too large for NATS, `pub` stops and names its line.
     let nats = Nats::start();
     require::program_path("curl");
     require::program_path("jq");

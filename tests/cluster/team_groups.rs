@@ -1,10 +1,5 @@
 //! The manual's recipe for one cluster per group of teams, with two relays in each group behind nginx.
 
-// Every relay reads every event of its stream, so only groups raise the publishing rate. Below the rate that one
-// stream can carry, they save little CPU time. Each group has its own sessions, roster and cursors, and a cursor from
-// another group gets a gap notice. With `hosts`, a relay answers 421 to a request for another group. Scoped tokens
-// separate the teams within a group. Shared NATS servers reserve `AEP_CLUSTER_BYTES` for each group's stream.
-
 use std::fs;
 use std::net::SocketAddr;
 
@@ -172,6 +167,9 @@ impl Groups {
 #[test]
 #[ignore = "needs nats-server and nginx"]
 fn events_reach_both_relays_of_their_group_and_no_other() {
+    // Every relay reads every event of its stream, so only groups raise the publishing rate. Below the rate that one
+    // stream can carry, they save little CPU time. Shared NATS servers reserve `AEP_CLUSTER_BYTES` for each group's
+    // stream.
     let groups = Groups::start();
     let streams = GROUPS.map(|group| [(); 2].map(|()| groups.open_stream(group)));
     assert!(groups.relays.iter().flatten().all(|relay| connection_count(relay, "sse") == 1));
@@ -234,6 +232,7 @@ fn a_cursor_resumes_in_its_group_after_a_relay_stops_and_gets_a_gap_in_another()
 #[test]
 #[ignore = "needs nats-server and nginx"]
 fn a_group_refuses_the_tokens_and_the_host_name_of_another() {
+    // With `hosts`, a relay answers 421 to a request for another group.
     let groups = Groups::start();
     let sent = events("s", 0..1);
     for (group, other) in [("payments", "search"), ("search", "payments")] {

@@ -2,17 +2,6 @@
 //!
 //! No Kubernetes takes part. The test does what a kubelet would, in a network namespace that has only loopback.
 
-// The manifests are validated against the schemas of Kubernetes 1.28 and 1.37. Their command, probes and shutdown run
-// as plain processes.
-// The reasons for the guide's GKE recipe:
-// - The balancer ignores a readiness probe on another port. It requests `/` instead, and gets 404.
-// - It keeps idle connections for 600 seconds, so `AEP_IDLE_TIME` must be longer.
-// - The two trusted networks are those of Google's proxies. Unless the relay also trusts the balancer's address, all
-//   clients appear to have that address, and share one limit.
-// - The balancer keeps sending requests to a stopping pod for longer than the manifests' drain delay, so a cluster
-//   uses the times that Google advises. A single relay keeps the short delay: its next pod starts only after it has
-//   stopped, so a delay prolongs the outage.
-
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -204,6 +193,8 @@ impl Pod {
 #[test]
 #[ignore = "needs Python, network namespaces and nats-server"]
 fn the_manifests_are_valid_and_their_pods_start_pass_their_probes_and_stop_without_loss() {
+    // The manifests are validated against the schemas of Kubernetes 1.28 and 1.37. Their command, probes and shutdown
+    // run as plain processes.
     python::python_with_sdk();
     require::program_path("nats-server");
     network_namespace::run_isolated(check_generated_pods_restart);
@@ -274,6 +265,14 @@ fn gke_recipe_value(prefix: &str) -> &'static str {
 /// The test plays Google's proxy, which appends the client's address and the balancer's to the client's own header.
 #[test]
 fn the_gke_recipe_limits_each_client_address_separately() {
+    // The reasons for the recipe's values:
+    // - The balancer ignores a readiness probe on another port. It requests `/` instead, and gets 404.
+    // - It keeps idle connections for 600 seconds, so `AEP_IDLE_TIME` must be longer.
+    // - The two trusted networks are those of Google's proxies. Unless the relay also trusts the balancer's address,
+    //   all clients appear to have that address, and share one limit.
+    // - The balancer keeps sending requests to a stopping pod for longer than the manifests' drain delay, so a cluster
+    //   uses the times that Google advises. A single relay keeps the short delay: its next pod starts only after it has
+    //   stopped, so a delay prolongs the outage.
     let balancer = "203.0.113.1";
     let trusted = gke_recipe_value("AEP_TRUSTED_PROXIES=").replace("35.191.0.0/16", "127.0.0.1");
     let relay = Relay::start(|options| {

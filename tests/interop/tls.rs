@@ -1,8 +1,5 @@
 //! curl, Chromium and the Python SDK against the relay's own TLS.
 
-// Without `CA:FALSE`, OpenSSL marks a self-signed certificate as a CA, and the commands refuse it as a server's. A
-// renewal may replace the two files, or swap a symbolic link to them.
-
 use std::process::Command;
 
 use crate::chromium::Chromium;
@@ -13,6 +10,8 @@ use crate::tool::{self, Program};
 
 /// Starts a relay and returns it with its URL.
 fn start_tls_relay() -> (Relay, String) {
+    // A self-signed certificate needs `CA:FALSE`. Otherwise OpenSSL marks it as a CA, and the commands refuse it as a
+    // server's.
     let relay = Relay::start(|options| {
         options.tls(Certificate::shared_for_all_tests());
     });

@@ -1,9 +1,5 @@
 //! Tests `aep-relay generate`, and checks that the dashboard and the alerts use only metrics that exist.
 
-// The Debian package does not start the service, because the operator must create a token first. Commands can run as
-// root while the service runs: new files get the data directory's owner, so the service's temporary user can write to
-// them.
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
@@ -188,6 +184,8 @@ fn run_documented_shell_example(heading: &str, root: &Path) -> String {
 #[test]
 #[ignore = "needs root"]
 fn the_documented_root_recipes_leave_data_that_a_dynamic_user_can_write() {
+    // Commands can run as root while the service runs, because new files get the data directory's owner. `restore`
+    // creates a missing data directory for the user who runs it, so the service must create its own first.
     const USER: u32 = 61_234;
     // systemd's layout: a link to a directory whose owner has no passwd entry.
     let root = crate::support::system_scratch_path("recipes");

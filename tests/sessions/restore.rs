@@ -1,15 +1,5 @@
 //! Cursors after an older database is put back: the client is told of the loss, and receives every new event.
 
-// What a backup and a restore guarantee:
-// - `backup` prints the path of each copy, and skips databases that do not exist. Each copy is consistent, and
-//   contains everything committed before the command started.
-// - `restore` creates a missing data directory for the user who runs it, so a service must create its own first.
-// - Restored sessions must not reuse event numbers. `restore` moves them far ahead in SQLite, and the manual's
-//   statement does so in PostgreSQL.
-// - A session client that resumes from a lost event gets `: replay-exhausted`, or `"gap":true` in `event.replayed`,
-//   and all later events. After a second restore, a `from_cursor` from between the two can be rejected instead.
-// - Every earlier activity cursor gets a `gap` notice, even if it missed nothing, and then the backup's later events.
-
 use std::fs;
 use std::process::Command;
 
@@ -52,6 +42,8 @@ fn deliver_and_ack_tasks(server: &Server) -> [(Value, Value); 2] {
 /// Submits more tasks than were lost, and resumes each session in every way from the lost position.
 /// `may_be_ahead` is set if the lost position can lie beyond the end of the log, where no replay can start.
 fn expect_data_loss_notices(server: &Server, lost: &[(Value, Value); 2], may_be_ahead: bool) {
+    // A client that resumes from a lost event gets `: replay-exhausted`, or `"gap":true` in `event.replayed`, and all
+    // later events. After a second restore, a `from_cursor` from between the two can be rejected instead.
     let new: Vec<_> = (0..20).map(|_| new_task_event()).collect();
     server.post_from_publisher_session(&new);
     for (mode, (last, ready)) in MODES.into_iter().zip(lost) {
@@ -179,6 +171,7 @@ fn a_refused_restore_changes_nothing() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn a_restored_postgresql_dump_reuses_no_cursor_after_the_manuals_statement() {
+    // Restored sessions must not reuse event numbers. The statement moves them far ahead, as `restore` does in SQLite.
     let postgres = Postgres::start();
     let database = app_role_url(&[postgres.port], "plain?sslmode=disable");
     let admin = postgres.admin_url("plain");

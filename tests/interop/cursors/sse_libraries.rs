@@ -1,8 +1,5 @@
 //! npm's `eventsource`, LaunchDarkly's Python client and `httpx-sse`, used as the manual describes.
 
-// Python's `requests` decodes a stream as Latin-1 by default. Ruby's `Net::HTTP` asks for gzip, and holds events back
-// in its decompression buffer.
-
 use std::path::{Path, PathBuf};
 
 use super::{ClientView, RestartableRelay, assert_clients_survive_all_faults};

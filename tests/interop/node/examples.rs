@@ -1,8 +1,5 @@
 //! The manual's Python agent, `docs/examples/ask.py`, and its approval bot, `docs/examples/approve.mjs`.
 
-// `ask.py` stays answerable when the relay restarts or the link goes silent, because it pings, reconnects with the
-// same `identity` and repeats its question. `approve.mjs` needs no saved state, so it survives its own restart.
-
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
@@ -65,6 +62,7 @@ fn relay_with_history(port: u16, directory: &Path) -> Relay {
 #[test]
 #[ignore = "needs the Python SDK"]
 fn the_agent_is_answered_or_cancelled_after_a_restart_and_a_crash() {
+    // `ask.py` stays answerable because it reconnects with the same `identity` and repeats its question.
     let port = free_port();
     let directory = scratch_directory("ask");
     let mut relay = relay_with_history(port, &directory);
@@ -122,6 +120,7 @@ fn the_agent_asks_again_after_a_relay_without_history_has_crashed() {
 #[test]
 #[ignore = "needs the Python SDK"]
 fn the_agent_reconnects_after_a_nat_has_forgotten_its_connection() {
+    // `ask.py` pings, so it notices a silent link.
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let nat = proxy::Proxy::forward_to(relay.address());
     let mut command = tool::command_with_relay_env(python::python_with_sdk(), &relay);
@@ -148,6 +147,7 @@ fn the_agent_reconnects_after_a_nat_has_forgotten_its_connection() {
 #[test]
 #[ignore = "needs the Python SDK, Node.js 22, npm and TypeScript"]
 fn the_approval_bot_keeps_approving_tools_after_it_or_the_relay_restarts() {
+    // `approve.mjs` needs no saved state, so it survives its own restart.
     let node = node_22_path();
     let project = scratch_directory("approve");
     let script = project.join("approve.mjs");

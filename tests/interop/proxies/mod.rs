@@ -1,18 +1,6 @@
 //! nginx and HAProxy in front of the relay with the configuration that `aep-relay generate` prints, and Caddy with the
 //! manual's recipe. The tests change only addresses, paths and times. Each proxy also gets a listener without TLS.
 
-// The reasons for the manual's requirements and its Caddy recipe:
-// - The watch page, the browser client, commands to agents and devices need WebSocket upgrades.
-// - Buffering delays events, so the relay sends `X-Accel-Buffering: no`. The relay compresses streams itself, and
-//   shares that work among consumers.
-// - Heartbeats can be 30 seconds apart. A resume by position lists its sessions in the URL.
-// - A request that is sent just as the relay closes an idle connection gets 502.
-// - Caddy logs each failed request with its URL. Its filter keeps tokens and the page key out of the log.
-// - By default, Caddy and Traefik request gzip for a client that did not, and spend CPU time inflating it.
-//   `compression off` prevents that, and clients that accept gzip still get it.
-// - A Unix socket takes less CPU than TCP for single events. Its connections have no peer address, hence
-//   `--trusted-proxies unix`. A socket unit can create the socket with narrower permissions.
-
 mod admin;
 mod client_addresses;
 mod prefixes;
@@ -133,6 +121,9 @@ fn start_relay() -> Relay {
 /// Checks the requirements that the manual lists for a proxy.
 #[track_caller]
 fn check_proxy_requirements(mut relay: Relay, proxy: &Proxy) {
+    // The watch page, the browser client, commands to agents and devices need WebSocket upgrades. Buffering delays
+    // events, so the relay sends `X-Accel-Buffering: no`. A proxy need not compress: the relay does, and shares that
+    // work among consumers.
     // A batch of 2 MiB passes.
     let padding = format!("{{\"text\":{:?}}}", "x".repeat(2000));
     let batch: Vec<String> = (1..=1000).map(|seq| event("s", seq).json_field("data", &padding).build()).collect();
@@ -258,6 +249,9 @@ fn haproxy_command(directory: &Path, site: &str) -> Command {
 }
 
 fn start_caddy(relay: &Relay) -> Proxy {
+    // Caddy logs each failed request with its URL, so the recipe's filter removes tokens and the page key. By default,
+    // Caddy and Traefik request gzip for a client that did not, and spend CPU time inflating it. `compression off`
+    // prevents that, and clients that accept gzip still get it.
     let lines = [(
         "relay.example {",
         "http://ADDRESS {\n import site\n}\nhttps://TLS {\n import site\n tls tls.pem tls.pem.key\n}\nSITE",

@@ -1,8 +1,5 @@
 //! Both pages at an address without a final slash: a prefix such as `/relay`, or a file's name.
 
-// The watch page and the admin page work with or without the prefix's final slash. They also work under a file's
-// name, such as `/relay/watch.html`, if the relay's routes are beside it.
-
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -109,6 +106,7 @@ fn a_page_whose_relay_has_just_stopped_does_not_show_the_relay_above_it() {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_watch_page_works_under_a_file_name() {
+    // The page works under a name such as `/relay/watch.html` if the relay's routes are beside it.
     let relay = start_relay_with_session("mine");
     let proxy = ScriptedProxy::start(|_| respond(404, "", ""));
     let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");

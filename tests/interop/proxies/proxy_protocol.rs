@@ -1,9 +1,5 @@
 //! The PROXY protocol, with HAProxy as a TCP load balancer.
 
-// The header works with or without TLS. A trusted peer may omit it, so that probes can connect directly. A header
-// from another peer, or one above 16 KiB, ends the connection, and the relay logs `refused a connection with a PROXY
-// protocol header` with the cause.
-
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -92,6 +88,7 @@ fn both_versions_give_the_clients_address_with_and_without_tls() {
 #[test]
 #[ignore = "needs nginx, HAProxy, openssl and curl"]
 fn unexpected_header_is_refused_and_the_log_names_the_setting() {
+    // Only a trusted peer may send the header. It may also omit it, so that probes can connect directly.
     require_tools();
     let untrusted = [SETTINGS[0], ("AEP_TRUSTED_PROXIES", "127.0.0.9")];
     for (settings, advice) in
@@ -114,6 +111,7 @@ fn unexpected_header_is_refused_and_the_log_names_the_setting() {
 #[test]
 #[ignore = "needs openssl"]
 fn header_may_be_split_and_a_bad_or_truncated_one_ends_only_its_connection() {
+    // A header above 16 KiB also ends its connection.
     let relay = start_relay(false, &SETTINGS);
     let exchange = |input: &[u8], piece: usize| {
         let mut socket = TcpStream::connect(relay.address()).unwrap();

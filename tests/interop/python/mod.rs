@@ -1,8 +1,5 @@
 //! Tests the AEP Python SDK: publishing, consuming, replay, commands, and resuming after either side is killed.
 
-// The Python and TypeScript SDKs take any 4xx response to a resume as a refusal of their positions. They send half as
-// many in the next request, drop `from="all"` at once, and report only the status.
-
 mod sdk_pending_questions;
 
 use std::path::PathBuf;
@@ -306,6 +303,8 @@ fn a_send_only_websocket_keeps_its_events_after_the_idle_timeout() {
 #[test]
 #[ignore = "needs Python"]
 fn an_sdk_consumer_that_got_429_continues_without_its_history() {
+    // The Python and TypeScript SDKs take any 4xx response to a resume as a refusal of their positions. They send half
+    // as many in the next request, drop `from="all"` at once, and report only the status.
     let python = python_with_sdk();
     let relay = Relay::start(|options| {
         options.env("AEP_ADDRESS_CONNECTIONS", 1);
@@ -334,6 +333,7 @@ fn an_sdk_consumer_that_got_429_continues_without_its_history() {
 #[test]
 #[ignore = "needs Python"]
 fn requests_reads_text_outside_ascii_only_with_an_explicit_encoding() {
+    // By default, `requests` decodes a stream as Latin-1.
     let python = require::python_with_modules(&["requests"]);
     let relay = Relay::start_default();
     let sent = event("s", 1).data("{\"text\":\"naïve\u{2028}text\"}").build();

@@ -1,13 +1,5 @@
 //! The nginx and HAProxy recipes in `docs/guide/proxies.md`, applied to the generated files and run.
 
-// HAProxy moves activity traffic to the second relay while the first is down. When the first returns, HAProxy
-// disconnects those clients, so that they reconnect to it.
-// nginx has no active health checks, so it repeats a request on another relay after a 503. A standby sends that
-// status, and so does a clustered relay that is cut off from NATS. Repeating a POST is safe, because the events keep
-// their ids. nginx may try the standby first, which takes a second while that machine is down. Its reload leaves open
-// streams where they are.
-// Several stores are routed by host name, because `tenant_id` is optional in most requests.
-
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpStream};
@@ -189,12 +181,17 @@ fn expect_balancer_routes_to_active_relay(program: &str) {
 #[test]
 #[ignore = "needs PostgreSQL and haproxy"]
 fn the_haproxy_recipe_sends_sessions_to_the_active_relay() {
+    // The recipe also moves activity traffic to the second relay while the first is down. When the first returns,
+    // HAProxy disconnects those clients, so that they reconnect to it.
     expect_balancer_routes_to_active_relay("haproxy");
 }
 
 #[test]
 #[ignore = "needs PostgreSQL and nginx"]
 fn the_nginx_recipe_sends_sessions_to_the_active_relay() {
+    // nginx has no active health checks, so it repeats a request on the other relay after a standby's 503. Repeating a
+    // POST is safe, because the events keep their ids. nginx may try the standby first, which takes a second while that
+    // machine is down.
     expect_balancer_routes_to_active_relay("nginx");
 }
 

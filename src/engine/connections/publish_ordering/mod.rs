@@ -10,6 +10,8 @@
 //!
 //! The wait consists of *rounds*. In a round, each such core runs a whole event-loop iteration and answers the stream
 //! requests that it has read. Publishes that arrive together share their rounds.
+//!
+//! The event can still come first with keep-alive connections, a proxy, a cluster, or many clients connecting at once.
 
 pub(in crate::engine) mod state;
 
