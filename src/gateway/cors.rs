@@ -1,4 +1,8 @@
 //! CORS headers, preflights and origin checks (`docs/reference/protocol-activity.md` §4, §6).
+//!
+//! Every response has `Date` and, by default, `Access-Control-Allow-Origin: *`. With `AEP_ORIGINS`, only a request from
+//! a listed origin gets that header, with its origin in place of `*`, and responses have `Vary: Origin`. `OPTIONS` on a
+//! known path returns 204 with the allowed methods and headers.
 
 use std::borrow::Cow;
 

@@ -2,6 +2,9 @@
 //!
 //! The checks run in this order: host, origin, path, method, token and connection limits. Scoped tokens and connection
 //! limits apply only if the gateway has a [`ClientGuard`](super::client_guard::ClientGuard).
+//!
+//! A token can be in `Authorization` or in `access_token`. If a request has both, `AEP_TOKEN` is accepted in either
+//! place, and otherwise the header decides.
 
 use std::borrow::Cow;
 use std::sync::Arc;

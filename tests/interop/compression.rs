@@ -1,5 +1,8 @@
 //! Compression with third-party clients, directly and through nginx. Each client must decode a replay, then each live
 //! event before the next one is published, across a heartbeat, a reset for a second consumer and a long event.
+//!
+//! Browsers, Node's `fetch` and `WebSocket`, and Python's `requests`, `httpx` and `websockets` offer compression by
+//! default, and curl needs `--compressed`.
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};

@@ -2,6 +2,10 @@
 //!
 //! Lenient parsing enables request smuggling. An ambiguous request must therefore get a 400 and close the connection,
 //! and no request after it may be answered.
+//!
+//! Lines must end with CR LF, and at most one empty line may precede a request. A repeated `Content-Length` gets 400,
+//! even with equal values, and so does a request line without a version. Paths are not normalized, so `/%65vents` is
+//! unknown.
 
 use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};

@@ -1,4 +1,7 @@
 //! Event validation for POST: byte-exact delivery, atomic batches, and reporting of the first error (protocol §2, §3).
+//!
+//! An oversized body gets its 413 as soon as the size is known. The relay reads and discards the rest of the upload, so
+//! that the client receives the response.
 
 use crate::support::*;
 

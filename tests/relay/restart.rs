@@ -1,4 +1,7 @@
 //! State that survives a restart: the snapshot of the replay buffers, and a listener held by a service manager.
+//!
+//! The directory of `AEP_SNAPSHOT` must be writable, and an existing snapshot must be a regular file, or the relay does
+//! not start. If writing fails, the relay exits with status 1.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};

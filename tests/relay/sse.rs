@@ -1,4 +1,6 @@
 //! The SSE binding: headers, framing, ids, comments and query parameters (protocol §4).
+//!
+//! A message is never split across HTTP chunks. For HTTP/1.0, the body is not chunked.
 
 use std::time::Duration;
 

@@ -1,4 +1,9 @@
 //! Messages on a WebSocket: hello, events, subscriptions, pings, and what is ignored (protocol §6).
+//!
+//! The log reports oversized and invalid messages, each at most once a minute. A message may have up to 33,554,432
+//! fragments of any size.
+//!
+//! A violation of RFC 6455 gets the close code that the RFC specifies.
 
 use crate::support::*;
 use serde_json::{Value, json};

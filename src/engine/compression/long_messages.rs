@@ -6,6 +6,9 @@
 //! can decode the frame.
 //!
 //! Invariant: a frame is kept while a [`FrameTicket`] for it exists.
+//!
+//! Short replies and messages over 4 MiB are sent uncompressed. So is a message over 32 KiB while the core's 8 MiB for
+//! such messages are in use. A small memory budget lowers these sizes. SSE compresses events of any size.
 
 use std::sync::Arc;
 

@@ -14,6 +14,8 @@
 //! Invariant: a consumer gets a logged piece only in place of the very bytes, in the same delivery block, that the
 //! piece was made from. Marks serve only to find the piece. The one exception is a logged heartbeat, which a consumer
 //! may get before its own heartbeat is due.
+//!
+//! The device relay's WebSockets are never compressed, because they carry secrets.
 
 mod long_messages;
 mod shared_stream;

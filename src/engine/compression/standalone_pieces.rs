@@ -1,4 +1,14 @@
 //! Compresses pieces without history, and caches them for other consumers that need the same bytes.
+//!
+//! In these cases the relay compresses each write on its own, which shrinks a single event only to about two thirds:
+//!
+//! - The subscription has no compressor.
+//! - The WebSocket has several subscriptions, or asked for `server_no_context_takeover`.
+//! - The consumer is replaying or far behind the others. Its events are compressed in pieces of up to 32 KiB.
+//! - The consumer has just connected, finished a replay or had events dropped. This lasts for up to 64 KiB of events.
+//!
+//! Under load, the relay sends some of these live events uncompressed. On a fast network, a compressed replay is slower
+//! than an uncompressed one. Queue limits count uncompressed bytes.
 
 use std::collections::HashMap;
 

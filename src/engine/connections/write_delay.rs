@@ -8,6 +8,15 @@
 //! causes backpressure, and they are written before their delivery blocks would be copied into backlogs.
 //!
 //! Invariant: a connection that is on [`WorkList::Held`] has exactly one entry in the wheel.
+//!
+//! Delayed events keep their order, do not count towards the queue limit, and cause no backpressure.
+//!
+//! These are written at once, together with any delayed events:
+//!
+//! - The first event after a quiet period of at least the delay
+//! - Commands, `attention.*` events, and events of severity `warning` or above
+//! - Protocol replies, notices and replays
+//! - Delayed events that together exceed 64 KiB, or a sixteenth of `AEP_QUEUE_BYTES` if that is less
 
 use std::collections::BTreeSet;
 

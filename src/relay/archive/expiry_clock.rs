@@ -3,6 +3,14 @@
 //! Deletion cannot be undone, so a wall clock that jumps ahead counts only once the new time has lasted an hour.
 //! Meanwhile the earlier time continues at the pace of the monotonic clock. A suspended machine and a long stop look
 //! like such a jump.
+//!
+//! An event's age counts from its arrival, by the system clock. The hour lets an operator correct a wrong clock. The
+//! log warns if the wait delays a removal.
+//!
+//! - A restart begins the wait again, unless the relay stored an event with the new time at least an hour before.
+//! - Events that were stored while the clock was behind look older than they are, so they expire early.
+//! - After the clock is set back, events that seem to be from the future age only while the relay runs, and later
+//!   events expire after them.
 
 use std::time::Duration;
 

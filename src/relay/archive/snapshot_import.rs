@@ -3,6 +3,13 @@
 //! In a snapshot, events of different owners can share an arrival number, so each number is spread over a range
 //! ([`stored_range_for_snapshot_arrival`]). Cursors are translated in the same way. A database that is already in use has given those
 //! numbers out, so it appends the events, and the snapshot's cursors get a gap notice.
+//!
+//! With a stored history, the relay imports the snapshot at startup and deletes it. If that added events, it deletes
+//! `FILE.read` too. It never imports `FILE.read`, so the user must rename that file first after a crash. Later
+//! snapshots hold no events, but still let agents get their claims back.
+//!
+//! The import keeps all open questions, including those whose events were evicted. If such a question is `truncated`,
+//! it loses its `expires_at`.
 
 use std::ops::ControlFlow;
 

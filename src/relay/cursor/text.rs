@@ -8,6 +8,9 @@
 //!
 //! In a cluster, the low 16 bits of the base are the tag of the relay that made the cursor. The base can be any number
 //! up to the lowest entry, so a relay that knows no tags reads the same entries.
+//!
+//! A cursor has up to 36 characters with two cores, and 470 with 64. It has at most 25 if the connection has one
+//! subscription, whose filter or grants name one session, and any replay has ended.
 
 use super::StreamCursor;
 use super::numbers::{Entry, NO_TAG, TAG_MIN, TIMELINE_ID_BITS, TaggedId};

@@ -18,6 +18,10 @@
 //!
 //! If the archive is needed, each pass begins with a joint read of all owners, because an archive holds their events in
 //! one order.
+//!
+//! The replay of `start` may send long stretches without a cursor, for example if a session's events arrived out of
+//! order. Events that are evicted before it reaches their session cause no gap. If it is interrupted and resumed, the
+//! rest comes in arrival order, and an earlier eviction can count as a gap.
 
 use std::sync::Arc;
 

@@ -9,6 +9,8 @@
 //! The subscriptions that match no event of the page therefore cost nothing.
 //!
 //! Invariant: while a page is being delivered, no subscription of its connection begins, ends or goes live.
+//!
+//! After a `dropped` notice, a subscription with a cursor may repeat events that one without a cursor delivered.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,11 @@
 //! The messages of cursor subscriptions, framed for SSE or a WebSocket (`docs/reference/protocol-activity.md` §10).
+//!
+//! SSE clients should always set `cursor_events=1`. Without it, a `cursor` notice is a message with only an `id`, the
+//! replay ends with `: live`, and a blank line follows `: ping`. Firefox and several libraries ignore an `id` without
+//! data, so they lose events if they are disconnected before their first one.
+//!
+//! An `EventSource` gets 200 with `closing` in place of 503 or 429, except for requests that the relay has not read:
+//! those incomplete at a shutdown, and those that arrive when it is far above `AEP_MAX_CONNECTIONS`.
 
 use memchr::memchr2;
 

@@ -3,6 +3,9 @@
 //! `owner/question_list.rs` the open questions.
 //!
 //! An archive lists the sessions of all owners in one query, once each owner has reported its arrival number.
+//!
+//! `recent_cursor` lets a dashboard replay recent activity without reading the whole disk. In a cluster, a list of
+//! sessions has one too: the point from which that relay has every event in memory.
 
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;

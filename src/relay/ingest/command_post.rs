@@ -1,4 +1,11 @@
 //! Collects the commands of one `POST /events`, and builds the response from their outcomes (protocol §7).
+//!
+//! - A delivered command counts as accepted even if the history could not store it.
+//! - When the relay shuts down, it lists the commands that it has not sent yet as `no-route`.
+//!
+//! The relay validates the whole body and stores its other events first. It then forwards the commands one at a time,
+//! in order. Disconnecting does not cancel them. A request that the relay refuses has sent no command. While many
+//! posted commands are waiting, a request with more than 16 KiB of commands gets 503 `busy`.
 
 use std::sync::Arc;
 

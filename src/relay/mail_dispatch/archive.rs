@@ -1,4 +1,7 @@
 //! Handles the history thread's answers, and tells publishers about events that could not be stored.
+//!
+//! One write holds many clients' events, so a failed write refuses them all. The relay closes their connections and
+//! drops their later events. On a slow disk, a WebSocket's command or subscription can wait for earlier events.
 
 use std::collections::BTreeSet;
 

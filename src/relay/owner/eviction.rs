@@ -2,6 +2,8 @@
 //!
 //! The least recently written session goes first. If several principals hold sessions, only those of the heaviest one
 //! are considered, and older ones that yield to them (`ops/principals/`).
+//!
+//! `AEP_MAX_SESSIONS` evicts sessions after the whole batch is stored, and before it is confirmed.
 
 use std::sync::Arc;
 

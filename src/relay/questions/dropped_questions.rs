@@ -1,4 +1,12 @@
 //! Remembers that questions were dropped, and roughly in which sessions, so that only their readers are warned.
+//!
+//! Pages have `"incomplete":true` for up to a week in these cases:
+//!
+//! - A limit of the table has dropped a question that has not expired yet. Until a restart, only tokens that may read
+//!   the dropped sessions' common prefix see the flag.
+//! - The relay has restarted after `AEP_HISTORY_BYTES` removed an open question's request.
+//! - The relay has built its list from a full NATS stream, whose discarded records may have held questions.
+//! - NATS has lost records.
 
 use std::collections::BTreeMap;
 

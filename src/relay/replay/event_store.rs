@@ -2,6 +2,8 @@
 //!
 //! A store reports facts: its events, and what it knows of those that are gone. It neither applies a filter exactly nor
 //! decides who gets a gap notice. Each call does at most about one page of work, or asks its visitor whether to go on.
+//!
+//! Clients get the same responses from all three stores, within the documented limits of a cluster.
 
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;

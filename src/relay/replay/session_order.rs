@@ -1,4 +1,6 @@
 //! Reads sessions one after another, each sorted by position.
+//!
+//! Sessions that were last written by the same request come in either order.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;

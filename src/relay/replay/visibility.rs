@@ -1,4 +1,8 @@
 //! Decides what a subscriber's filter and grants let it see of buffered and evicted sessions.
+//!
+//! A scoped token gets `replay-exhausted` at once only if its grant names the session, or allows all events of the
+//! agent that began it. Otherwise the notice waits for a delivered event of that session, so as not to reveal that the
+//! session exists. Such a token should use a cursor, whose gap notices name no session.
 
 use crate::relay::buffer::{StoredEvent, agent_hash};
 use crate::relay::event::Attribute;

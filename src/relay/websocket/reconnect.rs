@@ -2,6 +2,8 @@
 //!
 //! The connection's core adds the claims to the client's list, and tells each session's owner, or the cluster. There a
 //! restored claim counts only while the session has no other claimant.
+//!
+//! The roster lists both a restored claim and the claim to which it yields. Publishing makes a restored claim regular.
 
 use std::sync::Arc;
 

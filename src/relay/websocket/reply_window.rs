@@ -12,6 +12,8 @@
 //!
 //! Replies therefore keep the order of the messages. Reading also pauses when the connection's or the core's window
 //! is full, until that connection has no pending reply.
+//!
+//! A connection's window has 256 replies. When many publishers wait, the core's window fills before that.
 
 use crate::engine::service::{ConnId, Flow, Outbox};
 use crate::protocol::conn_map::ConnMap;

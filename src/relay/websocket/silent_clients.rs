@@ -5,6 +5,14 @@
 //! the peer has vanished.
 //!
 //! A connection with a sibling (`relay/sibling_connections.rs`) keeps its claims, which would otherwise be restored to the sibling.
+//!
+//! A quiet client is pinged first after 15 to 30 seconds, and then every 30 seconds. Suspended claims are restored to
+//! the client's newest connection or, if that has closed, to its next one.
+//!
+//! The relay also pings a *claimant* (a connection with claims) when the same client connects again, when another
+//! connection claims its session, and when a command is `ambiguous`. After 10 seconds without a response, its claims
+//! are suspended. On Linux, the connection is also closed if TCP retransmissions are unanswered. An agent that changes
+//! networks therefore receives commands about 10 seconds after it reconnects, also in a cluster.
 
 use std::sync::Arc;
 use std::time::Duration;

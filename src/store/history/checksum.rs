@@ -2,6 +2,8 @@
 //!
 //! A row has one checksum for its text and one for its other columns, so that an event whose text is damaged still has
 //! a session and a position. It also has its distance from the row before it, which shows a scan that rows are missing.
+//!
+//! Every read verifies each event's checksum. Startup reads only the newest events, so it misses most damage.
 
 use rusqlite::Row;
 

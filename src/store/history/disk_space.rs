@@ -2,6 +2,16 @@
 //!
 //! Removing events takes space before it frees any, because every change passes through the write-ahead log. New events
 //! are therefore refused while there is still room to copy the log into the database and to drop a segment.
+//!
+//! With the default limits, the relay leaves the last 36 to 56 MiB of the disk free, because it needs them to remove
+//! events. If another program takes that space, expiry and erasure fail too. The relay does not remove events early to
+//! make room. It accepts events again as soon as space is free. The generated alerts warn below 20% of free space, and
+//! an hour before a steadily filling disk is full.
+//!
+//! Startup and `check-config` warn if the history cannot reach `AEP_HISTORY_BYTES` on its disk, and suggest a limit
+//! that fits. They add working space to the limit, 68 MiB by default, and count what the history already occupies as
+//! free. They do not allow for the growth of other files. `top` and the status page show the history's size and the
+//! free space.
 
 use super::rows::{HistoryError, HistoryResult};
 use super::{HISTORY_FILE, HistoryDatabase, LOG_FILE, RetentionLimits};

@@ -7,6 +7,8 @@
 //! `secure_delete` alone is not enough: when SQLite moves rows between pages, it leaves copies in their unused space.
 //! Rows of a retained segment never move, because they are only appended, and overwritten with zeros of the same
 //! length.
+//!
+//! After a crash, the next start finishes the erasure.
 
 use rusqlite::{Connection, OptionalExtension, params};
 

@@ -1,4 +1,6 @@
 //! Runs the steps of an erasure (`erase.rs`), each in its own commit, and reports their progress.
+//!
+//! An erasure takes up to about 5 µs for each session in the stored history, or half a second with 100,000 sessions.
 
 use super::HistoryDatabase;
 use super::erase::{OwnerId, PendingErasure, hide_session, may_have_erased_unread_events};

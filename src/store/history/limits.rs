@@ -1,4 +1,11 @@
 //! The size and age limits of `history.db`, and how they are divided.
+//!
+//! The size limit covers the database and its write-ahead log. The files can exceed it by the requests that are being
+//! written, and while a backup or another program reads the database.
+//!
+//! A lowered limit applies from the next start, or up to an hour later if the start looks like a clock jump. Stored
+//! events are still removed in steps of the old size. Some can stay until the new age limit has passed since the
+//! restart. A step that exceeds the new size limit is removed whole when the next event arrives.
 
 use std::time::Duration;
 

@@ -2,6 +2,10 @@
 //!
 //! The history lacks their events, so earlier cursors need a gap notice. A process adds its id before it accepts an
 //! event, because it may crash. Each line has one id in hexadecimal.
+//!
+//! With the history off, the relay starts empty, and lists the history's questions only once it is on again. It cannot
+//! erase sessions from `history.db`. It records its runs only if `AEP_DATA_DIR` still names the directory. When the
+//! history is on again, earlier cursors get `gap` if one of those runs received events or crashed.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -1,4 +1,11 @@
 //! The npm client takes success and blame only from a relay's own responses.
+//!
+//! A refused request throws a `RelayError` with `status` and `code`. So does a 2xx response that is not the relay's,
+//! such as a login page. `isForeign` is true if the response came from another server, so a 401 or 403 then says
+//! nothing about the token. A response that has the form of the relay's errors counts as the relay's. A redirect that
+//! the browser may not follow throws `fetch`'s own `TypeError`.
+//!
+//! `dismiss` throws a `RelayError` if the response is neither a 202 nor another 2xx with `accepted`.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,8 @@
 //! The client's live list of open questions, `watchQuestions`.
+//!
+//! A check downloads the list only if it has changed. A failed request is reported as `reconnecting` with an `error`,
+//! or as `failed` if the relay lacks the route or refuses the filter. With `follow: false`, the caller calls
+//! `refresh(session)` when its own stream shows a change, or `refresh()` after a gap.
 
 use std::fs;
 use std::io::Write;

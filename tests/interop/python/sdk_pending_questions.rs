@@ -1,4 +1,7 @@
 //! Compares `GET /questions` with the pending requests of the SDK's `StateProjection`.
+//!
+//! The Python SDK's `StateProjection` differs from the relay: it keeps the sessions of different sources apart, and
+//! closes a question exactly when a later `attention.resolved` or `attention.timeout` names it in `subject`.
 
 use serde_json::Value;
 

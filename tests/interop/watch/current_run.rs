@@ -1,4 +1,7 @@
 //! The latest message and the outcome of a cancellation belong to the current run.
+//!
+//! Cancelling stops the main agent's run, or else a subagent's run, or else the session. Until the next run, the page
+//! shows whether the run has stopped, or why cancelling failed (`error.raised` with the `code` `cancel-failed`).
 
 use serde_json::{Value, json};
 

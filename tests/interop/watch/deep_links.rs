@@ -1,4 +1,7 @@
 //! The links that open the watch page on a phone: those of notifications, and the one that signs it in.
+//!
+//! A link to a question shows it first, or its outcome if it has closed. Browsers do not send the part after `#` to the
+//! server.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,16 @@
 //! The watch page with many sessions, long histories and recorded agents.
+//!
+//! A session is named by the `label` of its `session.started` event, or else by its `cwd`, its task or its id. Agents
+//! omit the first three at the capture level `metadata`. The page lists 200 sessions at a time, and hides the test
+//! sessions of `doctor`. **Find a session** searches all names, ids, directories, tasks, first prompts and states. In
+//! older sessions, it can miss a task that a short prompt or a subagent has followed. An erased session stays until a
+//! reload.
+//!
+//! With a filter, the session list shows only sessions with a matching event or an open question. A filter never hides
+//! a question or a row of the timeline.
+//!
+//! The events of all sessions, and those of the selected one, may each have 64 million characters. Beyond that, the
+//! oldest are removed. A list has at most 5,000 rows, and a search reaches older ones.
 
 use std::fs;
 

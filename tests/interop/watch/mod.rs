@@ -1,4 +1,7 @@
 //! Tests the watch page in a browser.
+//!
+//! Times are in the browser's zone, and today's have no date. A `time` without a zone is read as UTC. The event list
+//! starts with the five most recently active sessions, and adds all new events.
 
 mod client;
 #[cfg(feature = "client")]

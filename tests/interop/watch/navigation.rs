@@ -1,4 +1,7 @@
 //! Moving between the list and a session with Back, Forward and the keyboard.
+//!
+//! After a session is selected, the browser's Back button returns to the list. The keyboard's focus moves to the
+//! session, and back to its row.
 
 use serde_json::json;
 

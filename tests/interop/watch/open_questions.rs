@@ -1,4 +1,17 @@
 //! The watch page agrees with `GET /questions` through gaps, restarts, overflows and events that arrive out of order.
+//!
+//! The page closes questions by the relay's rules, except that it reads an `expires_at` without a zone in the browser's
+//! zone.
+//!
+//! If no agent is connected, or the question cannot be answered on the page, **Dismiss** asks for confirmation, and
+//! then closes it for all users. If the token may not answer the question, or a proxy refuses `POST /events` while the
+//! user is signed in, the button only hides it in this browser.
+//!
+//! After a disconnect, the page resumes by cursor. The event list shows gaps. The page reloads the questions after a
+//! gap, and checks every 30 seconds whether they have changed.
+//!
+//! If the token expires or is revoked, the title changes to *Signed out*. With **Notify me**, the page also notifies
+//! the user once.
 
 use std::fs;
 

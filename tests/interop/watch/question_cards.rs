@@ -1,4 +1,15 @@
 //! What a card shows of a hook's question, and what the event list leaves out.
+//!
+//! In a request's data, `command_range` marks a command within the `prompt`, as `[start, end]` in code points with
+//! `end` excluded. It applies only at the capture levels `redacted` and `full`.
+//!
+//! A hook passes text to its agent only with a denial. On its permission requests, the field reads *Deny because…*, and
+//! **Allow** is disabled while the field has text other than the word `allow`. The page recognizes such a request by
+//! the options `allow` and `deny`, and the `agent` `codex`, `claude-code`, `qwen-code` or `gemini-cli`.
+//!
+//! A `label`'s later lines are shown as a description. Answers with typed text have `capture: "full"`, so only
+//! consumers with that ceiling see the text. With `"needs_hold":true`, the page sends a hold, which the event list
+//! leaves out.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,8 @@
 //! Answering an agent's questions and sending commands from the watch page.
+//!
+//! The user can answer again if the agent rejects an answer, or does not acknowledge it within 10 seconds or its
+//! `ack_window_ms` (at most 60 seconds). A repeated unacknowledged answer keeps its command id, so the agent can
+//! recognize it.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,13 @@
 //! The state that the watch page shows after each hook in the recordings of real agents.
+//!
+//! The states mean:
+//!
+//! - *1 question waiting*: a question is open.
+//! - *Waiting in the terminal*: the page cannot answer, and the card shows the `terminal_reason`.
+//! - *Silent*: applies only to a question without `expires_at`, which appears once the session is selected.
+//! - *Working*: a run or subagent is in progress, or the latest event is a tool call or progress.
+//! - *Failed*: the latest run failed.
+//! - *Ended*: the agent published `session.ended`.
 
 use std::collections::BTreeMap;
 use std::io::Write;

@@ -1,4 +1,16 @@
 //! What a selected session shows first: its task, its agent's latest message, and the button that cancels its run.
+//!
+//! A session opens with its task and its agent's latest message, as plain text. Both need the capture level `redacted`
+//! or `full`, and leave out subagents' runs. The list shows the same task. A card shows the task for which its agent
+//! asked.
+//!
+//! The latest message is the `summary` of `run.finished`, the error of `run.failed`, the `message` of `progress.status`
+//! (such as Codex's commentary), or Codex's `send_message_to_user_async`. Until the latest run has a message, the
+//! previous one appears as *Earlier message*. A task or message shows 40,000 characters, and the rest is in its event.
+//!
+//! On a small screen, only the session's commands and its own questions come before the task and the message.
+//!
+//! In the timeline, *no end* means that the agent reported no result.
 
 use std::fs;
 

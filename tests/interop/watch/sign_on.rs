@@ -1,4 +1,18 @@
 //! The watch page while a proxy answers in place of the relay: sign-outs, outages and false successes.
+//!
+//! After a failed connection or request, the page reads `/healthz` and `/history` to find out which server answers. The
+//! admin page does the same, with `/state`. The relay's own refusal of the token shows the token prompt. *Signed out*
+//! also appears in the title and by **Notify me**. *relay unreachable* replaces *reconnecting* before the first
+//! connection.
+//!
+//! **Sign in** opens the page in a new tab, where the proxy can run its sign-in. The first tab keeps its token and any
+//! typed text, and resumes by cursor afterwards. A WebSocket that is still open keeps carrying questions and answers.
+//! With such a connection, the page notices the sign-out at its next request, within about 30 seconds.
+//!
+//! A proxy may start a new sign-in for each request, which breaks the one in progress. A signed-out page therefore
+//! sends only probes, every 2 seconds and with `Accept: application/json`. After the user presses **Sign in**, it sends
+//! none until the user returns to the tab, or for at most 2 minutes. If the proxy exempts `/socket` from its sign-on,
+//! the page also keeps reconnecting.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

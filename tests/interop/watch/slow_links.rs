@@ -1,4 +1,11 @@
 //! `/client.js` and the watch page on links that are slow, or that go silent without a FIN or a reset.
+//!
+//! The delay between attempts doubles from 0.25 to 10 seconds, with jitter, unless a stopping relay asks for a
+//! different delay. The client replaces a connection that is silent for about 11 seconds. A large event on a slow link
+//! looks like silence, so if the next replay also times out, the client downloads the missed events from `GET /stream`.
+//!
+//! A request that stalls for 10 seconds is repeated with twice the timeout, until it succeeds, fails or is aborted.
+//! Before each repeat, the client probes `/healthz` to make the browser close connections that a NAT has forgotten.
 
 use std::path::Path;
 use std::thread;

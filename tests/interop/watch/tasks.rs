@@ -1,4 +1,9 @@
 //! The list, its search, the cards and the summary agree on a session's task.
+//!
+//! The task is the latest `prompt` of `run.started` that has at least 30 bytes or starts with `/goal` or `/review`, or
+//! else the first. A coding agent's prompt that starts with `<` does not replace it. The task that a hook quotes in a
+//! later event takes precedence. Any other prompt after it appears below. The search for the task covers about 1,000
+//! starts and ends of runs and subagents, so an older task is not found.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,13 @@
 //! A `history.db` that is damaged, truncated or emptied: no event is lost without a notice.
+//!
+//! - A damaged event causes a gap notice even with `from=all`. `tail --last` and the watch page report a page's
+//!   `damaged`. A list of sessions may count the event without setting `damaged`.
+//! - If SQLite cannot read a page, the reads that need it fail. A file that lacks whole pages stops the startup.
+//! - An empty `history.db` causes a warning. If `history.db-wal` is not empty, the relay exits with status 1 instead,
+//!   and `backup` fails.
+//! - If an index entry is changed, the relay reads the events instead, or reports them as damaged.
+//! - If an index row is missing or its key is changed, lists, filtered reads, reads of one session and replays from the
+//!   start can miss events without a notice.
 
 use super::*;
 

@@ -1,4 +1,6 @@
 //! `--history`: events on disk, through crashes, eviction, retention, a full disk and a restored backup.
+//!
+//! `/healthz` counts the stored sessions. `aep_relay_sessions` and the admin API cover only those in memory.
 
 mod clock_jumps;
 mod damaged_database;

@@ -3,6 +3,13 @@
 //! If a session event does not fit in the write queue, the subscription stops live delivery from that event's owner.
 //! Once the queue has drained, a replay reads the owner's events from there on (`cursor_replay.rs`). The events wait in
 //! the owner's buffers, so a subscription that is behind holds only its progress.
+//!
+//! While a subscription catches up:
+//!
+//! - An event that is published twice arrives once.
+//! - A command reaches its agent at once, ahead of the missing events. To avoid repeating it, the relay remembers it
+//!   until the agent has caught up. If those commands exceed `AEP_SUBSCRIPTION_BYTES` or the connection's share of it,
+//!   the next gets `no-route` and the agent is disconnected.
 
 use std::sync::Arc;
 

@@ -3,6 +3,11 @@
 //! A snapshot that was written with the same settings can exceed `AEP_BUFFER_BYTES`: earlier releases had larger
 //! defaults, and each process packs the events differently. The buffers get an *overdraft* for the excess. Evictions
 //! repay it gradually, so that consumers can still resume after the first new events have arrived.
+//!
+//! A user who raises `AEP_BUFFER_BYTES` for a snapshot must raise `AEP_MEMORY` with it, or other defaults shrink.
+//! Recovering `FILE.read` afterwards discards the events that have arrived since.
+//!
+//! The overdraft is at most about a quarter of `AEP_MEMORY`.
 
 use std::sync::Arc;
 

@@ -7,6 +7,9 @@
 //! events 3, 8 and 12, and all events up to 10 expire. Its row still begins at 3, which shows that it is out of date.
 //! Both a query and the sweep then subtract 3 and 8, and get a session that begins at 12 with a `removed_arrival` of 8.
 //! A consumer that had read up to 8 has missed nothing of it.
+//!
+//! A tombstone lets `pub` continue the session's `seq`, and spares consumers of other sessions a gap notice. Tombstones
+//! survive restarts. Their 16 MiB hold about 80,000 sessions. Erasing a session removes its tombstone too.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 

@@ -14,6 +14,10 @@
 //! For example, a segment has the events 11, 12 and 14 of a heavy principal's session, and event 13 of another
 //! principal's. Step 2 raises the first session's `removed_arrival` to 14. Step 3 copies each row that is above its own
 //! session's `removed_arrival`, here only 13. The loss is thus recorded before any row disappears.
+//!
+//! The copy lets the files exceed the size limit by about 1/32. If the heaviest principal's events are spread thinly,
+//! most of the history is copied, which slows publishers. Events that are removed in this way stay readable while
+//! memory holds them.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

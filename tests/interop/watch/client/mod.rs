@@ -1,4 +1,13 @@
 //! Dashboards in Chromium: the three lines with `EventSource`, and the module at `/client.js`.
+//!
+//! While the `token` function throws, the client opens no connection and makes no request for data.
+//!
+//! While the state is `replaying`, `reason` is `behind` if a replay or a ping has taken over 4 seconds, which can also
+//! happen after `live`. While it is `reconnecting`, `reason` is `cannot-connect`, `connection-lost`, `timeout`, the
+//! `token` function's error, or the relay's reason, such as `token-expired`.
+//!
+//! A command's acknowledgement also reaches `connect`'s `onEvent` regardless of the filter, and can overtake earlier
+//! events on a filtered stream that is behind.
 
 mod bundled;
 
