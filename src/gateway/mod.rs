@@ -9,17 +9,6 @@
 //! format of the protocol that serves the path.
 //!
 //! For each connection, the gateway remembers which protocol serves it and which scoped token it used (`client_guard/mod.rs`).
-//!
-//! The relay serves HTTP/1.1 and HTTP/1.0, and reports the first of these failures:
-//!
-//! 1. Invalid syntax or framing (400), another HTTP version (505), an oversized URL or headers (414, 431), or an
-//!    unsupported `Expect` (417).
-//! 2. A shutdown in progress (503 `draining`).
-//! 3. A `Host` that `AEP_HOSTS` does not allow (421 `misdirected`). Except for GET, HEAD and OPTIONS, an `Origin` that
-//!    `AEP_ORIGINS` does not allow (403 `forbidden-origin`).
-//! 4. An unknown path (404), a wrong method (405 with `Allow`), or a missing or invalid token (401 with
-//!    `WWW-Authenticate: Bearer`).
-//! 5. The endpoint's own checks. A WebSocket upgrade checks `Origin` last.
 
 pub mod admin_queries;
 pub(crate) mod client_guard;

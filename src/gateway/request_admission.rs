@@ -5,6 +5,8 @@
 //!
 //! A token can be in `Authorization` or in `access_token`. If a request has both, `AEP_TOKEN` is accepted in either
 //! place, and otherwise the header decides.
+//!
+//! A 405 has `Allow`, and a 401 has `WWW-Authenticate: Bearer`.
 
 use std::borrow::Cow;
 use std::sync::Arc;

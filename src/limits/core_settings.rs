@@ -10,6 +10,8 @@ use std::time::Duration;
 use super::{Limits, MemoryBudget, STORE_ITEM};
 
 /// The memory of one shared compressor, with the log of its recent output.
+///
+/// The default number of compressors shrinks if compression would take more than a quarter of the memory budget.
 const COMPRESSOR_BYTES: usize = 704 << 10;
 /// The memory that each core needs for compression without history: a compressor, a cache and buffers.
 const CORE_COMPRESSION_BYTES: usize = 2 << 20;

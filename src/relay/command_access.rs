@@ -1,7 +1,4 @@
 //! Checks and logs who sends a command, over a WebSocket or by POST (protocol §7). A dismissal is logged like one.
-//!
-//! A relay up to 0.5.0 treats a dismissal as a plain `attention.routed` event. It requires a `publish` grant for it,
-//! also in a cluster with newer relays.
 
 use tracing::info;
 

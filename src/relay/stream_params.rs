@@ -92,6 +92,9 @@ pub(crate) fn has_cursor(target: Target<'_>) -> bool {
 
 /// Returns the response to a cursor stream that is refused temporarily. It has status 200, because `EventSource` never
 /// reconnects after any other.
+///
+/// A request that the relay has not read cannot get this response. That applies to one that is incomplete at a
+/// shutdown, or that arrives when the relay is far above `AEP_MAX_CONNECTIONS`.
 pub(crate) fn retry_later_response(is_draining: bool) -> Response {
     let body = cursor::encode_closing(
         if is_draining { REASON_SHUTDOWN } else { "busy" },

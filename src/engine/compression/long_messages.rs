@@ -7,8 +7,9 @@
 //!
 //! Invariant: a frame is kept while a [`FrameTicket`] for it exists.
 //!
-//! Short replies and messages over 4 MiB are sent uncompressed. So is a message over 32 KiB while the core's 8 MiB for
-//! such messages are in use. A small memory budget lowers these sizes. SSE compresses events of any size.
+//! The frames of a core share a limit, 8 MiB unless the memory budget is small. A message is sent uncompressed if it
+//! exceeds half of that limit, or while the limit is reached. SSE needs no length in advance, so it compresses events
+//! of any size.
 
 use std::sync::Arc;
 

@@ -6,10 +6,8 @@
 //!
 //! Events compress well only by referring to earlier events, which normally takes one compressor per consumer. Here,
 //! consumers on one core with the same filter, grants, ceiling and framing share a compressor, so each event is
-//! compressed once. A core has `AEP_COMPRESSORS` of them, for the subscriptions that recently sent the most bytes. The
-//! achieved ratio is `aep_relay_compression_output_bytes_total` divided by `aep_relay_compression_input_bytes_total`. A
-//! compressor takes up to 704 KiB of the memory budget, and a core another 10 MiB. If that would exceed a quarter of
-//! the budget, the default number of compressors shrinks.
+//! compressed once. A core has `AEP_COMPRESSORS` of them, for the subscriptions that recently sent the most bytes.
+//! The achieved ratio is `aep_relay_compression_output_bytes_total` over `aep_relay_compression_input_bytes_total`.
 
 use std::collections::VecDeque;
 

@@ -6,9 +6,6 @@
 //! stream gets a heartbeat at once.
 //!
 //! A delivery only records its time. The heartbeat timer is moved when it fires.
-//!
-//! In all three protocols, the first heartbeat or WebSocket ping of a quiet period comes up to half an interval early,
-//! so that clients that connected together do not cause bursts.
 
 use std::time::Duration;
 

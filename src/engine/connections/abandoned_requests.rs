@@ -6,10 +6,8 @@
 //!
 //! The service still processes the body. `ProcessState::has_too_many_abandoned_requests` limits such requests.
 //!
-//! An HTTP client may shut down only its sending side. To tell that from a full close, the relay writes `: ping` to an
-//! idle stream, or one `100 Continue` during a long HTTP/1.1 `GET /history`. If a POST still waits half a second after
-//! the shutdown, the relay writes the start of its response, `HTTP/1.1`, early. It closes the connection if such a
-//! write fails, and still processes the POST.
+//! Other requests have their own probes: an idle stream gets `: ping`, and a long HTTP/1.1 `GET /history` gets one `100
+//! Continue`.
 
 use std::time::Duration;
 

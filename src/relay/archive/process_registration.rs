@@ -1,6 +1,4 @@
 //! Records each relay process in the database, so that later processes can resume its cursors.
-//!
-//! The history remembers the cursors of the relay's last 1,024 starts. An older cursor gets a gap notice.
 
 use crate::limits::CORES_MAX;
 use crate::protocol::core_ownership::Owners;

@@ -1,11 +1,4 @@
 //! The messages of cursor subscriptions, framed for SSE or a WebSocket (`docs/reference/protocol-activity.md` §10).
-//!
-//! SSE clients should always set `cursor_events=1`. Without it, a `cursor` notice is a message with only an `id`, the
-//! replay ends with `: live`, and a blank line follows `: ping`. Firefox and several libraries ignore an `id` without
-//! data, so they lose events if they are disconnected before their first one.
-//!
-//! An `EventSource` gets 200 with `closing` in place of 503 or 429, except for requests that the relay has not read:
-//! those incomplete at a shutdown, and those that arrive when it is far above `AEP_MAX_CONNECTIONS`.
 
 use memchr::memchr2;
 
@@ -42,6 +35,9 @@ pub(crate) fn append_sse_event(out: &mut Vec<u8>, framing: StreamFraming, cursor
 
 /// Appends a cursor on its own. `sub` is the JSON text of a subscription's id, or empty if the message is for all live
 /// subscriptions of a connection. `ends_replay` adds the marker that live events follow.
+///
+/// On SSE, this is the form without `cursor_events=1`: a message with only an `id`. Firefox and several libraries
+/// ignore it, so they lose events if they are disconnected before their first one.
 pub(crate) fn append_cursor_message(out: &mut Vec<u8>, binding: Binding, sub: &str, cursor: &[u8], ends_replay: bool) {
     if binding == Binding::WebSocket {
         let sub_name: &[u8] = if sub.is_empty() { b"" } else { b",\"sub\":" };

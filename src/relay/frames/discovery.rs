@@ -1,7 +1,5 @@
 //! The discovery document and the relay's `hello`, which share their capabilities
 //! (docs/reference/protocol-activity.md §4, §6.1).
-//!
-//! The discovery document's `replay.buffer` is `AEP_BUFFER`, or 2147483647 with a stored history or a cluster.
 
 /// The relay's agent name in its `hello`.
 const AGENT: &str = "aep-relay";

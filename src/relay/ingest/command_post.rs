@@ -1,11 +1,10 @@
 //! Collects the commands of one `POST /events`, and builds the response from their outcomes (protocol §7).
 //!
-//! - A delivered command counts as accepted even if the history could not store it.
-//! - When the relay shuts down, it lists the commands that it has not sent yet as `no-route`.
+//! The whole body is validated and its other events are stored first, so a refused request has sent no command. The
+//! commands are then forwarded one at a time, in order, even if the client disconnects.
 //!
-//! The relay validates the whole body and stores its other events first. It then forwards the commands one at a time,
-//! in order. Disconnecting does not cancel them. A request that the relay refuses has sent no command. While many
-//! posted commands are waiting, a request with more than 16 KiB of commands gets 503 `busy`.
+//! A delivered command counts as accepted even if the history could not store it. At a shutdown, the commands that have
+//! not been sent are listed as `no-route`.
 
 use std::sync::Arc;
 

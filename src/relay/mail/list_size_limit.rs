@@ -6,7 +6,7 @@
 //! Sizes are counted in power-of-two buckets, so that the message has a fixed size. The computed limit may therefore be
 //! too low, but never too high.
 //!
-//! A truncated connection loses its newest sessions. Session names over 64 KiB are always omitted.
+//! A truncated connection loses its newest sessions.
 
 /// A histogram of the sizes of connections' list entries.
 #[derive(Debug, Clone, PartialEq, Eq)]

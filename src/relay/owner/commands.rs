@@ -6,11 +6,6 @@
 //!
 //! Invariant: the sender's core gets exactly one answer per command, either a refusal from here or the owner's
 //! acknowledgement after buffering.
-//!
-//! If more than 128 KiB is queued for the agent, the command overtakes the queued events, except for one that is partly
-//! sent.
-//!
-//! A command reaches its agent before it is stored.
 
 use std::collections::HashMap;
 use std::sync::Arc;

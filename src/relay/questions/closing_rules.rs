@@ -1,7 +1,5 @@
 //! One open question, and the rules by which a later event of its session ends it or moves it to the terminal
 //! (`docs/reference/protocol-activity.md` §12). `notify` applies the same rules to its own questions.
-//!
-//! An `expires_at` without a zone is read as UTC−12, so that a question never closes early.
 
 use std::cmp::Reverse;
 

@@ -3,7 +3,7 @@
 //! A store reports facts: its events, and what it knows of those that are gone. It neither applies a filter exactly nor
 //! decides who gets a gap notice. Each call does at most about one page of work, or asks its visitor whether to go on.
 //!
-//! Clients get the same responses from all three stores, within the documented limits of a cluster.
+//! A client must get the same responses from every store, within the limits that `docs/reference/cluster.md` gives.
 
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;

@@ -44,6 +44,8 @@
 //! that arrive meanwhile, which are checked as for a cursor. If such a loss has no session to name, the consumer is
 //! told to reconnect instead. A token that may not know of a session (`visibility.rs`) gets its notice only with an
 //! event of that session (`PendingGap::Before`).
+//! Case 3 gives an unknown session's notice the position after the consumer's. It cannot notice that a restarted
+//! session has reused the position, nor a forgotten event that arrived before 3 or 4 but has a higher `seq` or none.
 //!
 //! A read from the beginning of a session or an epoch has seen no position, so the three cases do not apply.
 //!
@@ -84,14 +86,6 @@
 //!
 //! If NATS loses records before a running relay has read them, or the stream goes back, the relay disconnects its
 //! consumers, so that their resume is checked (`src/cluster/node/gaps.rs`).
-//!
-//! # Resuming a session that may be forgotten or erased
-//!
-//! - The notice comes at once if the relay has neither the consumer's position nor the next. For an unknown session, it
-//!   gives the position after the consumer's.
-//! - The relay cannot notice that a restarted session has reused the position. Nor can it notice a forgotten event that
-//!   arrived before that position or the next, but has a higher `seq` or none. Cursors are not affected.
-//! - If a session gets events during a replay and is forgotten before they are sent, the consumer is told to reconnect.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -2,11 +2,8 @@
 //!
 //! Each call examines a limited number of bytes and leaves its progress in the query.
 //!
-//! Unless an index on disk or in a cluster covers the filter, grants and times, the relay examines every event of the
-//! listed sessions. That does not block other clients, and stops when an HTTP/1.1 client disconnects.
-//!
-//! A page's `last` is the highest position that the session has had. For a forgotten session with open questions, it is
-//! the highest position of those questions.
+//! Unless an index on disk or in a cluster covers the filter, grants and times, a list examines every event of its
+//! sessions. That does not block other clients, and stops when an HTTP/1.1 client disconnects.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

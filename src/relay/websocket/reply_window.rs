@@ -12,8 +12,6 @@
 //!
 //! Replies therefore keep the order of the messages. Reading also pauses when the connection's or the core's window
 //! is full, until that connection has no pending reply.
-//!
-//! A connection's window has 256 replies. When many publishers wait, the core's window fills before that.
 
 use crate::engine::service::{ConnId, Flow, Outbox};
 use crate::protocol::conn_map::ConnMap;
@@ -21,6 +19,8 @@ use crate::relay::Relay;
 use crate::relay::websocket::message_handling::DeferredMessage;
 
 /// The pending replies at which a connection is no longer read.
+///
+/// When many publishers wait, the core's window fills before that.
 pub(in crate::relay) const WINDOW_REPLIES: u32 = 256;
 /// The memory of a pending reply's queue entry, without its frame and the barrier's counters.
 const ENTRY_BYTES: usize = 192;

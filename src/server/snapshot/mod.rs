@@ -133,6 +133,10 @@ pub(super) fn spawn_cleanup_on_session_erasure(path: &Path, relays: &mut [Relay]
 }
 
 /// Forgets the restored cursors if a later process has run since they were saved. Then records this process.
+///
+/// `PATH.started` is the only evidence. An outdated snapshot therefore goes unnoticed if both files are restored
+/// together, if it is moved to another machine, or if the later process did not write that file, for example because it
+/// ran without `AEP_SNAPSHOT`.
 fn discard_superseded_cursors(started: &Path, owners: &mut [&mut Owner], will_serve: bool) {
     let Some(timeline) = owners.first().map(|owner| Arc::clone(owner.timeline())) else { return };
     let is_newest = match read_process_id_file(started) {

@@ -3,15 +3,9 @@
 //! Removing events takes space before it frees any, because every change passes through the write-ahead log. New events
 //! are therefore refused while there is still room to copy the log into the database and to drop a segment.
 //!
-//! With the default limits, the relay leaves the last 36 to 56 MiB of the disk free, because it needs them to remove
-//! events. If another program takes that space, expiry and erasure fail too. The relay does not remove events early to
-//! make room. It accepts events again as soon as space is free. The generated alerts warn below 20% of free space, and
-//! an hour before a steadily filling disk is full.
-//!
-//! Startup and `check-config` warn if the history cannot reach `AEP_HISTORY_BYTES` on its disk, and suggest a limit
-//! that fits. They add working space to the limit, 68 MiB by default, and count what the history already occupies as
-//! free. They do not allow for the growth of other files. `top` and the status page show the history's size and the
-//! free space.
+//! With the default limits, that keeps the last 36 to 56 MiB of the disk free. If another program takes that space,
+//! expiry and erasure fail too. Events are not removed early to make room, and are accepted again as soon as space is
+//! free.
 
 use super::rows::{HistoryError, HistoryResult};
 use super::{HISTORY_FILE, HistoryDatabase, LOG_FILE, RetentionLimits};
@@ -26,6 +20,10 @@ pub(crate) const SIZED_FILES: [&str; 2] = [HISTORY_FILE, LOG_FILE];
 
 impl RetentionLimits {
     /// Returns the disk space with which a history of the full size still accepts events.
+    ///
+    /// That is 68 MiB more than the default limit. `server/preflight.rs` warns if the disk has less, and suggests a
+    /// limit that fits. It counts the history's own files as free space, and does not allow for the growth of other
+    /// files.
     pub(crate) fn required_disk_bytes(self) -> u64 {
         self.bytes + 2 * self.wal_checkpoint_bytes() + self.removal_bytes().min(self.bytes) + COMMIT_BYTES
     }

@@ -1,8 +1,6 @@
 //! The inbox: questions of several sessions, the link to one question, and what becomes of a question.
 //!
-//! Arrows in the margin mark wrapped lines. The selected session's questions come first, then those that expire
-//! soonest. Buttons ignore clicks for 0.8 seconds after they appear or move. A card shows its session's task, how long
-//! its question has waited, and the time left once that is under 15 minutes.
+//! The selected session's questions come first, then those that expire soonest.
 
 use serde_json::{Value, json};
 

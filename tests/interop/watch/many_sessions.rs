@@ -1,16 +1,4 @@
 //! The watch page with many sessions, long histories and recorded agents.
-//!
-//! A session is named by the `label` of its `session.started` event, or else by its `cwd`, its task or its id. Agents
-//! omit the first three at the capture level `metadata`. The page lists 200 sessions at a time, and hides the test
-//! sessions of `doctor`. **Find a session** searches all names, ids, directories, tasks, first prompts and states. In
-//! older sessions, it can miss a task that a short prompt or a subagent has followed. An erased session stays until a
-//! reload.
-//!
-//! With a filter, the session list shows only sessions with a matching event or an open question. A filter never hides
-//! a question or a row of the timeline.
-//!
-//! The events of all sessions, and those of the selected one, may each have 64 million characters. Beyond that, the
-//! oldest are removed. A list has at most 5,000 rows, and a search reaches older ones.
 
 use std::fs;
 
@@ -36,6 +24,8 @@ fn session_rows(page: &mut Page) -> Value {
     )
 }
 
+/// The page lists 200 sessions at a time. With a filter, it lists only those with a matching event or an open question.
+/// A filter never hides a question or a row of the timeline.
 #[test]
 #[ignore = "needs Chromium"]
 fn every_session_and_open_question_is_listed_however_long_the_history() {
@@ -146,6 +136,8 @@ fn checkouts_with_one_name_show_their_machine_and_branch() {
     page.wait_for_text("#line-title", "laptop");
 }
 
+/// The events of all sessions, and those of the selected one, may each have 64 million characters. Beyond that, the
+/// oldest are removed. A list has at most 5,000 rows, and a search reaches older ones.
 #[test]
 #[ignore = "needs Chromium and axe-core"]
 fn old_events_load_on_demand_and_can_be_searched_opened_and_downloaded() {

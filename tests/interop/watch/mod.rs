@@ -1,7 +1,4 @@
 //! Tests the watch page in a browser.
-//!
-//! Times are in the browser's zone, and today's have no date. A `time` without a zone is read as UTC. The event list
-//! starts with the five most recently active sessions, and adds all new events.
 
 mod client;
 #[cfg(feature = "client")]
@@ -111,6 +108,7 @@ fn accept_next_command(agent: &mut Ws, run: &RunEvents, seq: u64) -> Value {
     command
 }
 
+/// The event list starts with the five most recently active sessions, and adds all new events.
 #[test]
 #[ignore = "needs Chromium, axe-core and curl"]
 fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {

@@ -1,17 +1,4 @@
 //! The watch page agrees with `GET /questions` through gaps, restarts, overflows and events that arrive out of order.
-//!
-//! The page closes questions by the relay's rules, except that it reads an `expires_at` without a zone in the browser's
-//! zone.
-//!
-//! If no agent is connected, or the question cannot be answered on the page, **Dismiss** asks for confirmation, and
-//! then closes it for all users. If the token may not answer the question, or a proxy refuses `POST /events` while the
-//! user is signed in, the button only hides it in this browser.
-//!
-//! After a disconnect, the page resumes by cursor. The event list shows gaps. The page reloads the questions after a
-//! gap, and checks every 30 seconds whether they have changed.
-//!
-//! If the token expires or is revoked, the title changes to *Signed out*. With **Notify me**, the page also notifies
-//! the user once.
 
 use std::fs;
 
@@ -58,6 +45,7 @@ fn expect_cards(page: &mut Page, prompts: &[&str]) {
     );
 }
 
+/// The page reloads the questions after a gap, and checks every 30 seconds whether they have changed.
 #[test]
 #[ignore = "needs Chromium"]
 fn after_a_gap_the_page_closes_and_adds_the_questions_whose_events_were_evicted() {
@@ -144,6 +132,7 @@ fn the_page_goes_live_only_with_the_question_list_and_applies_earlier_answers() 
     expect_cards(&mut page, &["stays"]);
 }
 
+/// One rule differs: the page reads an `expires_at` without a zone in the browser's zone.
 #[test]
 #[ignore = "needs Chromium"]
 fn live_events_open_and_close_the_same_questions_as_on_the_relay() {
@@ -296,6 +285,8 @@ fn start_relay_with_viewer() -> (Relay, std::path::PathBuf) {
     (Relay::start(|options| _ = options.token("sesame").env("AEP_CONFIG", config.display())), file)
 }
 
+/// **Dismiss** asks for confirmation. It also only hides the question if a proxy refuses `POST /events` while the user
+/// is signed in.
 #[test]
 #[ignore = "needs Chromium"]
 fn dismiss_closes_a_question_on_every_page_unless_the_token_may_not_answer() {
@@ -343,6 +334,7 @@ fn dismiss_closes_a_question_on_every_page_unless_the_token_may_not_answer() {
     }
 }
 
+/// A deadline is near when less than 15 minutes are left.
 #[test]
 #[ignore = "needs Chromium and axe-core"]
 fn a_card_shows_how_long_it_has_waited_until_its_deadline_is_near() {

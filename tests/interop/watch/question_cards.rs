@@ -1,15 +1,4 @@
 //! What a card shows of a hook's question, and what the event list leaves out.
-//!
-//! In a request's data, `command_range` marks a command within the `prompt`, as `[start, end]` in code points with
-//! `end` excluded. It applies only at the capture levels `redacted` and `full`.
-//!
-//! A hook passes text to its agent only with a denial. On its permission requests, the field reads *Deny because…*, and
-//! **Allow** is disabled while the field has text other than the word `allow`. The page recognizes such a request by
-//! the options `allow` and `deny`, and the `agent` `codex`, `claude-code`, `qwen-code` or `gemini-cli`.
-//!
-//! A `label`'s later lines are shown as a description. Answers with typed text have `capture: "full"`, so only
-//! consumers with that ceiling see the text. With `"needs_hold":true`, the page sends a hold, which the event list
-//! leaves out.
 
 use serde_json::{Value, json};
 
@@ -225,6 +214,7 @@ fn a_form_shows_its_tool_arguments_only_if_they_add_information() {
     wait_for_element_count(&mut page, "#questions .request > dl", 1);
 }
 
+/// The page sends a hold for a question with `"needs_hold":true`.
 #[test]
 #[ignore = "needs Chromium"]
 fn hold_commands_and_their_acknowledgements_are_hidden_from_the_event_list() {
@@ -268,6 +258,9 @@ fn hold_commands_and_their_acknowledgements_are_hidden_from_the_event_list() {
     }
 }
 
+/// A hook passes text to its agent only with a denial, so the field reads *Deny because…*, and any text but the word
+/// `allow` disables **Allow**. The page recognizes a hook's request by the options `allow` and `deny`, and the `agent`
+/// `codex`, `claude-code`, `qwen-code` or `gemini-cli`.
 #[test]
 #[ignore = "needs Chromium"]
 fn typed_text_disables_allow_only_on_the_card_of_a_hook() {

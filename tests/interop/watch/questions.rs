@@ -75,6 +75,7 @@ fn wait_for_enabled_button_count(page: &mut Page, count: usize) {
     wait_for_element_count(page, ".choices button:enabled", count);
 }
 
+/// Arrows in the margin mark wrapped lines. Buttons ignore clicks for 0.8 seconds after they appear or move.
 #[test]
 #[ignore = "needs Chromium, Python and test data"]
 fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
@@ -284,6 +285,7 @@ fn a_question_that_cannot_be_answered_says_why() {
     expect(&mut page, "the relay has no token");
 }
 
+/// A `label`'s later lines are shown as a description.
 #[test]
 #[ignore = "needs Chromium and axe-core"]
 fn the_card_shows_every_part_of_the_question_and_its_tool_call() {

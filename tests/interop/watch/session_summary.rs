@@ -210,6 +210,7 @@ fn a_token_limited_to_metadata_sees_why_there_is_no_task() {
     assert_eq!(page.evaluate_js("document.querySelector('main').innerHTML.includes('private')"), false);
 }
 
+/// Times are shown in the browser's zone. A `time` without a zone is read as UTC.
 #[test]
 #[ignore = "needs Chromium"]
 fn a_time_has_no_date_until_its_day_has_ended() {

@@ -135,6 +135,8 @@ fn a_card_never_shows_the_task_of_a_later_run() {
     }
 }
 
+/// **Find a session** searches all names, ids, directories, tasks, first prompts and states. In older sessions, it can
+/// miss a task that a short prompt or a subagent has followed.
 #[test]
 #[ignore = "needs Chromium"]
 fn a_search_finds_the_tasks_of_unlisted_sessions_without_a_request_for_each() {

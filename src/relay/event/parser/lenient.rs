@@ -4,8 +4,9 @@
 //! This pass runs only after the schema check has failed, so valid events do not pay for it. It records which
 //! attributes the schema does not allow, because a capture ceiling must remove them.
 //!
-//! A `time` may be ISO 8601, or a Unix time of 10, 13, 16 or 19 digits. Any other `time` sorts as early as its
-//! session's order allows. Strings with unpaired surrogates are compared undecoded, so `"\ud800"` differs from
+//! A `time` that `wire/timestamp.rs` cannot parse is accepted, and sorts as early as its session's order allows.
+//!
+//! A string with an unpaired surrogate cannot be decoded, so it is compared as written: `"\ud800"` differs from
 //! `"\uD800"`.
 
 use super::{AttributeReader, CoreAttribute, EMPTY, EventRule, REPEATED, REQUIRED, RuleViolation, TEXT};

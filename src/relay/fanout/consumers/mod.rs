@@ -9,10 +9,6 @@
 //!   [`Subscriptions::can_receive_shared_class_frames`] held at the last check.
 //! - The memory of subscriptions, classes and position logs is charged ([`Shared::update_reserved_bytes`]) until they
 //!   are removed.
-//!
-//! A consumer loses `debug` and `info` events when less than 64 KiB of its queue is free, or half of a queue under 128
-//! KiB. When all queues together exceed `AEP_BACKLOG_BYTES`, the first consumer to be disconnected is the one with the
-//! highest product of queued bytes and (1 + seconds since it last read).
 
 mod catch_up;
 mod cursors;

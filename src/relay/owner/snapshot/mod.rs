@@ -18,13 +18,6 @@
 //! current limits, so the oldest sessions are evicted if the snapshot no longer fits (`capacity.rs`).
 //!
 //! Invariant: a resume has the same result before and after a restart, except for events that the new limits evict.
-//!
-//! If the snapshot is damaged or has an unknown format, the relay logs that and starts empty. The next shutdown renames
-//! the file to `FILE.unreadable`, with a number if that name is taken. Like a backup, that file keeps erased sessions.
-//!
-//! The relay detects an outdated snapshot from `FILE.started`, which names the last process that started. That fails if
-//! both files are restored together, if an outdated snapshot is moved to another machine, or if a relay has since run
-//! that does not write the file, such as one without `AEP_SNAPSHOT`.
 
 pub(crate) mod capacity;
 

@@ -1,7 +1,4 @@
 //! Adds events to the newest segment. These functions must run inside a write transaction.
-//!
-//! A repeated event is stored once. The history recognizes it by `source` and `id`, if it has the original's position
-//! or the original is among the session's latest 32 events. An older id with a new position can count as a new event.
 
 use rusqlite::Connection;
 

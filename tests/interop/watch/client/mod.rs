@@ -1,13 +1,4 @@
 //! Dashboards in Chromium: the three lines with `EventSource`, and the module at `/client.js`.
-//!
-//! While the `token` function throws, the client opens no connection and makes no request for data.
-//!
-//! While the state is `replaying`, `reason` is `behind` if a replay or a ping has taken over 4 seconds, which can also
-//! happen after `live`. While it is `reconnecting`, `reason` is `cannot-connect`, `connection-lost`, `timeout`, the
-//! `token` function's error, or the relay's reason, such as `token-expired`.
-//!
-//! A command's acknowledgement also reaches `connect`'s `onEvent` regardless of the filter, and can overtake earlier
-//! events on a filtered stream that is behind.
 
 mod bundled;
 
@@ -149,6 +140,7 @@ fn the_client_delivers_a_backlog_once_over_a_link_that_keeps_breaking() {
     assert!(relay.metric_sum("replays", "") >= 10, "the replay was cut");
 }
 
+/// While the `token` function throws, the client opens no connection and makes no request for data.
 #[test]
 #[ignore = "needs Chromium"]
 fn the_client_asks_for_a_token_until_one_works_and_stops_on_a_bad_filter() {
@@ -226,6 +218,7 @@ fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
     assert_eq!(agent.read_json()["type"], "control.pause");
 }
 
+/// An acknowledgement can overtake earlier events on a filtered stream that is behind.
 #[test]
 #[ignore = "needs Chromium"]
 fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
