@@ -1,4 +1,14 @@
 //! How the coding agents differ in their settings and in the names of their hooks.
+//!
+//! Qwen Code's `TodoCreated` and `TodoCompleted` count as tasks. Its version 0.24 asks before it announces a call, so a
+//! denied call has no `tool.*` event there.
+//!
+//! Gemini CLI's `BeforeAgent` and `AfterAgent` delimit a run, and `BeforeTool` and `AfterTool` a tool call. A denied
+//! call has no end, and a repeated `SessionEnd` publishes nothing. Two mappings differ from the protocol's annex. A
+//! `ToolPermission` notification becomes `attention.requested`, because the agent is blocked. Only a manual
+//! `PreCompress` becomes `session.compacted`, because the automatic one precedes every model call.
+//!
+//! Only Codex can be cancelled, because the other agents' hooks cannot stop a running command.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -8,6 +8,11 @@
 //!
 //! With `--wait-unattended`, a question ends early unless a client *holds* it. A hold is an answer command with the
 //! attribute `"hold":true`, so it arrives only from a client whose grants and route would also carry an answer.
+//! A hold is acknowledged with `control.accepted`, and never counts as an answer. The default wait for one excludes the
+//! time to connect.
+//!
+//! On a link that has gone silent, a question survives until its wait ends. If the relay's `Date` header is ahead of
+//! the agent's clock, a question's `expires_at` is that much later.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;

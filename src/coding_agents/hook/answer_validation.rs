@@ -1,4 +1,6 @@
 //! Validates an answer against its question (AEP-0002, AEP-0008), and turns it into the agent's decision.
+//!
+//! An answer that does not fit is rejected, and the question stays open.
 
 use serde::Deserialize;
 

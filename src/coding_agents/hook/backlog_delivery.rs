@@ -1,6 +1,11 @@
 //! Publishes a backlog's events, in order within each session, and decides which refused events to drop.
 //!
 //! A hook sends only its own session, so no session waits for another. A background process sends what is left.
+//!
+//! If all of a session's events get 403, they are kept and retried, and other sessions are sent. After other refusals
+//! that drop nothing, such as 401 and 429, the session's later events wait behind them. Events keep their times and
+//! order, so the first question after a long outage may go to the terminal. A question that ended before it was sent
+//! never appears as open. The relay stores a retried event once.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

@@ -2,6 +2,11 @@
 //!
 //! Accepting a command only marks turns in the session's state. They are stopped afterwards and without any lock,
 //! because the daemon runs the `Interrupt` hook before it responds.
+//!
+//! Each turn is announced with `x.aep-relay.run.cancellable`, and the listener reconnects after any outage while it
+//! runs. A stopped turn ends with `run.cancelled`, which has `"by":"control"`. That event and `cancel-failed` have the
+//! command's id as `cause`. A command for an ended run gets `control.rejected`, or the relay's `no-route` if the
+//! session is idle or has ended. Repeating a recent command only repeats its acknowledgement.
 
 use std::time::Duration;
 

@@ -2,6 +2,11 @@
 //!
 //! No hook reports that, and the transcript goes on. Codex also rewrites these files for other reasons, as for
 //! `/model`, so the digest ignores the settings that cannot affect whether our hooks run or what they reveal.
+//!
+//! After a change that could stop a hook, goals and commentary wait for the next hook, and a review ends without its
+//! verdict. A turn that begins and ends in that time is published only if the next hook belongs to it, because the
+//! hooks may have been disabled. Earlier text that still waits is skipped with it. If the next hook is `SessionEnd`,
+//! all waiting text is skipped. The model and the theme count only if the session has no monitor.
 
 use std::fs;
 use std::path::PathBuf;

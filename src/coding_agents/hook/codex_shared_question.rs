@@ -4,6 +4,10 @@
 //! exits without a decision. That process publishes the question once Codex's daemon asks the same, and then does what
 //! a waiting hook does, except that it gives the answer to the daemon. If another hook decides, nothing is published.
 //! If the daemon waits but does not ask the same, the question is published without buttons until that wait ends.
+//!
+//! Sharing covers commands, their input (`write_stdin`), patches, MCP tools and multiple-choice questions, which get
+//! `"respond_via":["control","oob"]`. An answer in the terminal gives `attention.resolved` with `"via":"oob"`. A
+//! denial's text is forwarded only while the turn runs. Codex lists a denied command as "Ran".
 
 use std::io::{self, Write};
 use std::path::PathBuf;

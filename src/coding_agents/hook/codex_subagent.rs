@@ -2,6 +2,7 @@
 //!
 //! The daemon passes no denial's text to a subagent, and the terminal keeps a subagent's prompt open after another
 //! client has answered it. So the hook itself waits first, and only a request that moves to the terminal is shared.
+//! It is then published as a new question.
 
 use std::time::Instant;
 

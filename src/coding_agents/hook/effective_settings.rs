@@ -2,6 +2,17 @@
 //!
 //! A hook checks once. A monitor and a listener check whenever they lock their session. A replaced command restricts
 //! only the sessions that loaded it before the change, because another settings file may still have it.
+//!
+//! An open session follows a lower `--capture`, a new `--secret-env`, `--wait 0`, and the removal of `--keep-pii` or
+//! `--allow-cancel`. After a change of the token file, it masks the new token too, and publishes with its own. Other
+//! changes wait for a restart. Installing the session's own command again lifts the restriction.
+//!
+//! Commands are recognized by their arguments, and a word such as `$FLAGS` stands for any arguments. An identical
+//! command in another settings file or within the user's own command is therefore restricted too, if its agent was
+//! started before the change. In Codex's daemon, the time at which the session was first opened counts. If the agent's
+//! process is not recognized, a session counts as earlier unless it began after the change, at an agent's startup and
+//! with a replaced command. If the record is unreadable or has dropped its oldest command, all sessions from before
+//! that time are disconnected.
 
 use std::env;
 use std::io;

@@ -1,5 +1,14 @@
 //! Maps hooks to events (AEP-0002 Annex A). Hooks that ask the user something are in `question/mod.rs` and
 //! `terminal_question.rs`.
+//!
+//! The next prompt, an `idle_prompt` notification or the session's end also cancels an open run. `ElicitationResult`
+//! closes its question, and `PreCompact` has no event. A dialog's notification is no new question if one is already
+//! open. A question's `cause` is its call's `tool.requested`, if the agent has announced the call. A denial through the
+//! relay ends the call with `tool.denied`.
+//!
+//! In Claude Code and Qwen Code, a subagent's `run` is its id, and has no `run.started`. A Codex subagent's run ends
+//! with `run.finished`. If Claude Code has used subagents and calls a tool without a prompt, a run starts with
+//! `"trigger":"agent"`.
 
 use serde::{Deserialize, Serialize};
 

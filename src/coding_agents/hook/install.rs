@@ -1,4 +1,9 @@
 //! `aep-relay hook install` and `hook uninstall`: edit an agent's settings file and provide the token file.
+//!
+//! Hooks read the token file each time they run. `AEP_TOKEN` is copied to `~/.config/aep-relay/AGENT.token`, so that
+//! the settings hold no secret. Only the refusal of a token that the user gave stops the installation. An unreachable
+//! relay causes a warning, as does a refusal of the default token, of some types of event, or of the WebSocket for
+//! answers. Each flag that the new command lacks is named.
 
 use std::io::{self, Write};
 use std::path::PathBuf;

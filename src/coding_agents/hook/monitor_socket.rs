@@ -3,6 +3,10 @@
 //! A connection is the whole request, and the monitor closes it after its next attempt to send. The hook that starts a
 //! monitor binds the socket and passes it on as standard output, so requests can queue before the monitor runs.
 //! The monitor's lock file holds the digest of its credentials.
+//!
+//! `Stop`, `StopFailure`, `Interrupt` and `SessionEnd` still wait for delivery, and report an outage or a refused
+//! token. Each hook sends its own event if its session has no monitor, or began without the flag or with another
+//! `--token-file`.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, PipeReader};

@@ -9,6 +9,10 @@
 //!
 //! A resume replaces the monitor, and so does a prompt with other privacy settings. That hook removes the monitor's
 //! lock file, and the monitor exits once it sees that.
+//!
+//! The monitor checks every second whether the agent is alive. If not, it dismisses the questions, cancels the runs and
+//! ends the session. A session in Codex's daemon outlives its terminal. It ends with the daemon, or once it has been
+//! idle without a terminal for a minute.
 
 use std::fs::{self, File};
 use std::io::{self, PipeReader};

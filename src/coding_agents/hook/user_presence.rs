@@ -2,6 +2,10 @@
 //!
 //! The kernel sets a terminal's access time when a program reads input from it, as `w` shows. Linux does that at most
 //! once in each period of 8 seconds, which is why `--away-after` has a minimum.
+//! The last input can therefore be dated up to 9 seconds too early.
+//!
+//! Mouse and focus reports count as input. With Codex's daemon, input in any Codex terminal counts, and the user is
+//! away once the last one has closed.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -1,6 +1,10 @@
 //! Posts to the destination of `notify`, signs webhooks, and decides when to retry.
 //!
 //! The URL is a secret, and a response or a transport error may quote it. Errors therefore have fixed wording.
+//!
+//! `USER:PASSWORD@` in the URL becomes basic authentication. `webhook-id` is a hash of the event's `source` and `id`.
+//! Several signing secrets are separated by whitespace. Only the destination is reached through `--proxy`, and the log
+//! has the status of a proxy's refusal. Without `Retry-After`, a retry follows after 1 to 11 seconds.
 
 use std::fs::File;
 use std::time::{Duration, Instant, SystemTime};

@@ -2,6 +2,7 @@
 //!
 //! Agents' text appears only in the body. It stays out of the title, because ntfy treats a title as a header and
 //! decodes RFC 2047 words in it.
+//! Agents' text is escaped, so it cannot format a message or mention anyone. On ntfy, questions have high priority.
 
 use serde::Serialize;
 

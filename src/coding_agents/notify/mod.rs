@@ -12,6 +12,9 @@
 //! stays in the relay.
 //!
 //! Invariant: no log line or error contains the destination's URL, its response, the proxy's URL or a signing secret.
+//!
+//! A crash can repeat a message. The command exits with status 1 if the relay refuses its token or filter, or if
+//! `--state` is unusable.
 
 mod alert;
 mod alert_tracker;

@@ -2,6 +2,8 @@
 //!
 //! This has its own thread, so that a slow or failing request cannot delay a message. ntfy counts these requests
 //! against the same rate limit as messages, so they are spaced out, and none is made while a message is due.
+//!
+//! Only a message that has nothing but questions is cleared, after a day at the latest.
 
 use std::collections::HashSet;
 use std::io;

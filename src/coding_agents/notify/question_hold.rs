@@ -1,6 +1,9 @@
 //! Holds questions: tells a hook with `--wait-unattended` that a person is being notified, so that it keeps waiting.
 //!
 //! The WebSocket stays open between questions, because a hook may wait only a second for its hold.
+//!
+//! A question is not held if it expires within `--after`, or if the last message failed, because a hold delays the
+//! agent's own prompt.
 
 use std::error::Error;
 use std::io;

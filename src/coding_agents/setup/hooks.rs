@@ -1,4 +1,8 @@
 //! Finds the user's coding agents, and plans the changes to their hooks.
+//!
+//! By default, every agent whose program or settings directory exists is connected. Hooks that publish to another relay
+//! are left alone. Existing hooks keep their flags unless `--hook-flags` is given, and each flag that is removed is
+//! named, because it may have kept something private.
 
 use std::path::{self, Path, PathBuf};
 

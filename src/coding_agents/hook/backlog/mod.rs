@@ -6,6 +6,9 @@
 //! The first line names the format's version. Every other line holds an event's CRC-32 in hex, a space and the event.
 //! The file is only appended to, replaced by a rename or removed, always under a lock that is never held during a
 //! request. `backlog_delivery.rs` publishes the events.
+//!
+//! A damaged line is dropped, and a file of an unknown version is renamed to end in `.unreadable`. The file is not
+//! synced.
 
 mod drain;
 mod lock;

@@ -1,4 +1,7 @@
 //! Filters the content of one question, and words the warning about whatever that masks.
+//!
+//! The warning is the prompt's last line, and starts with `Warning: `. With several masks, it says how many different
+//! values they hide, so that the approver notices an edit that changes a secret.
 
 use std::collections::HashSet;
 

@@ -3,6 +3,22 @@
 //! The hooks and the monitor share one cursor under the session's lock, so each record is published once. The cursor
 //! begins at the transcript's end, and again whenever a session is resumed or its flags change. What was said before
 //! that stays private.
+//!
+//! Setting, editing or resuming a goal gives `run.started` with the `prompt` `/goal OBJECTIVE`. A goal that stays
+//! private appears as `/goal (set earlier)`, as does one that the model created and the user resumes. A goal's further
+//! turns start with `"trigger":"agent"`. So does the run after a `Stop` that the user's own hook refuses, which can be
+//! cancelled from its next tool call on. A prompt that such a hook blocks gives `run.finished`. Commentary becomes
+//! `progress.status` with the `phase` `commentary` and a `message`, only at `redacted` and `full`. All text is masked
+//! like a prompt. If the user edits the flags by hand, a failure's message follows them from the first prompt that has
+//! them.
+//!
+//! A turn is skipped if the next one begins before its start was read. After more unread transcript than one read
+//! takes, a turn can lack its `run.started` or its text, and a run can end as `run.cancelled`. So does a failed run
+//! whose failure Codex records only after the next prompt. An unpublished goal from before or during such a gap appears
+//! as `/goal (set earlier)`.
+//!
+//! `/init` and `/plan` are ordinary prompts, and `/side` begins another session. `/compact`, `/recap` and `!COMMAND`
+//! are not runs.
 
 use std::fs;
 

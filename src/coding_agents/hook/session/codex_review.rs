@@ -2,6 +2,8 @@
 //!
 //! A review runs in a separate thread, within a turn of the main agent. Its hooks look like the main agent's, but it
 //! has no `Stop`, and its `Interrupt` names the outer turn.
+//!
+//! The run starts with the `prompt` `/review INSTRUCTIONS`, and its `run.finished` has the verdict as `summary`.
 
 use serde::{Deserialize, Serialize};
 

@@ -9,6 +9,9 @@
 //! that an agent no longer asks, `prompts.rs` remembers the task, and `turns.rs` the turns that can be cancelled.
 //! `codex_progress.rs` and `codex_review.rs` report what Codex does without a hook. `restrictions.rs` applies changed
 //! settings to all of this.
+//!
+//! The file also holds unpublished commentary until the session ends. A session whose file was removed continues in a
+//! new epoch.
 
 mod codex_progress;
 mod codex_review;

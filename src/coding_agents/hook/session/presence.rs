@@ -2,6 +2,10 @@
 //!
 //! Input is no proof of an answer: it can be a key for another question, a focus report, or the terminal's reply to a
 //! query, which Gemini CLI sends every minute. So input only puts the notification off until the user has left again.
+//!
+//! The first input after a question publishes `x.aep-relay.attention.presence` with `{"at_desk":true}`. After
+//! `--away-after` without input, `{"at_desk":false}` follows, unless the question has closed or the agent started a
+//! command after the input.
 
 use std::mem;
 use std::time::{Duration, SystemTime};

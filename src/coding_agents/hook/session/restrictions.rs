@@ -1,4 +1,10 @@
 //! Applies a process's [`EffectiveSettings`] to what its session has stored, and publishes the warnings about them.
+//!
+//! A restriction moves the waiting questions to the terminal, and later events leave out a task that was masked
+//! differently. A disconnected session dismisses its questions and takes no answers. It publishes one
+//! `hook-disconnected`, and later its `session.ended`, with the reason `killed` if Codex has reloaded its hooks
+//! meanwhile. `hook-secret-unset` is published once per session, with the variable's name as `subject`. Codex's daemon
+//! has the environment in which it was started, so it can lack a variable that the user's shell has.
 
 use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage};
 use crate::coding_agents::hook::content_filter::ContentPolicy;

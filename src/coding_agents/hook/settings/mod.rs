@@ -2,6 +2,8 @@
 //! its bytes, and removing the handlers restores the earlier text.
 //!
 //! Codex remembers which handlers are trusted or disabled by their positions, so no edit may move one of the user's.
+//! Removing a handler that precedes one of the user's therefore leaves an empty entry. The user's own commands that
+//! wrap the hook are preserved.
 
 mod comments;
 pub(super) mod shell_command;
