@@ -1,6 +1,11 @@
 //! Tells a relay's responses from those of a proxy, firewall or sign-in page, and describes the latter.
 //!
 //! The rules hold for every release of aep-relay and for the reference relay.
+//!
+//! Publishing succeeds with 202, or another 2xx whose JSON has `accepted`. An SSE subscription needs 200 with
+//! `text/event-stream`, and a WebSocket the relay's `hello`. Other requests need what the relay returns on that route.
+//! An error status has the same effect whichever server sent it, but the message blames the relay or the token only if
+//! the response has a relay's error code.
 
 use ureq::http::{HeaderMap, Response};
 

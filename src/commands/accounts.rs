@@ -1,6 +1,9 @@
 //! The account commands: `aep-relay account`, `token`, `key` and `device`.
 //!
 //! They open the database directly, whether or not a relay is using it. A running relay polls for revocations.
+//!
+//! They upgrade the tables unless an older relay uses them. On PostgreSQL, they recognize a relay only if it has their
+//! role and `application_name`, and that role may read `pg_stat_activity`.
 
 use std::error::Error;
 use std::io::{self, Write};

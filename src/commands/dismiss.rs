@@ -1,4 +1,7 @@
 //! `aep-relay dismiss`: closes a session's open questions for all users, without answering them.
+//!
+//! The status is 1 if no such question is open. Each question that was answerable gets a warning, because its agent may
+//! keep waiting. It can still be answered by its id.
 
 use std::error::Error;
 use std::io::Write;

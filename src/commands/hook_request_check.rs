@@ -1,4 +1,7 @@
 //! Makes the kinds of request that hooks make and `check`'s steps do not, to find a proxy that blocks them.
+//!
+//! These are `GET /events`, `GET /healthz`, and a `POST` of NDJSON whose invalid last line keeps it from being
+//! published. They are made only if no step has failed.
 
 use std::time::Duration;
 

@@ -2,6 +2,9 @@
 //!
 //! [`crate::ops::config`] parses the command line, and [`dispatch`] executes the chosen subcommand. Each
 //! subcommand has a module here, except `hook`, `notify`, `setup` and `doctor`, which are in `coding_agents/`.
+//!
+//! A command accepts only the flags in its `--help`, and only one address flag. It ignores variables and keys that it
+//! does not need, even invalid ones.
 
 mod accounts;
 #[cfg(feature = "client")]

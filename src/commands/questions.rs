@@ -1,4 +1,6 @@
 //! `aep-relay questions`: lists the open questions, the newest first.
+//!
+//! Each JSON line is one item of `/questions`. An incomplete list gets a notice and status 0.
 
 use std::error::Error;
 use std::io::{self, Write};

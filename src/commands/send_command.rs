@@ -1,4 +1,8 @@
 //! `aep-relay send`: sends a command to the agent that claims a session, and waits for its acknowledgement.
+//!
+//! The type may also be `x.VENDOR.control.NAME`. A `scope` in `--data` takes precedence over the one that `--run`
+//! implies. Text and form values are labelled `"capture":"full"`, which hides them only from consumers: the agent
+//! always receives the whole command.
 
 use std::error::Error;
 use std::io::Write;

@@ -1,4 +1,8 @@
 //! `aep-relay top`: shows a relay's statistics every second, as a screen on a terminal and as JSON lines otherwise.
+//!
+//! The screen has the stores that refused writes in the last minute, traffic, load per core, the history's size, the
+//! free disk, and limits that are over half used. It then lists lagging and past slow consumers, the busiest sessions,
+//! and the principals and connections with the most input. A small terminal gets shorter lists.
 
 use std::error::Error;
 use std::io::{self, Write};

@@ -2,6 +2,13 @@
 //!
 //! They use a running relay's API (`http_client.rs`) or read the database (`database.rs`). Both return pages in the
 //! API's format.
+//!
+//! The commands never create a database. With PostgreSQL, `drop` deletes from the database if no relay is active. The
+//! active relay is contacted at its listen address, with its host name in place of `0.0.0.0` or `::`. `--url` needs no
+//! database.
+//!
+//! A session's dead letters are sent in order and in batches. After a 429 or 503, the rest are sent singly, and each is
+//! repeated for up to 10 seconds. An ambiguous session name needs `--tenant-id`.
 
 mod database;
 mod http_client;

@@ -2,6 +2,9 @@
 //! objects: NDJSON, pretty-printed events or the output of `jq`.
 //!
 //! An event on one line keeps its bytes. An event that spans lines loses only the whitespace between its tokens.
+//!
+//! Blank lines, CRLF and byte order marks are accepted. UTF-16 input is read completely before it is published, and is
+//! limited to 256 MiB.
 
 use std::io::{self, Cursor, Read};
 use std::mem;

@@ -2,6 +2,8 @@
 //!
 //! Invariants: events are published in order, and a retry keeps their ids. The first invalid event ends the command,
 //! after every event before it has been published.
+//!
+//! With commands by POST, `pub` also fails after a batch with an undelivered command.
 
 mod input;
 mod next_seq;

@@ -1,6 +1,8 @@
 //! Finds the latest events for `tail --last`.
 //!
 //! Relays order events only within a session, so events of different sessions are compared by their `time`.
+//!
+//! If the relay has no cursors or its list of sessions is incomplete, this may download all matching events.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

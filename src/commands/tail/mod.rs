@@ -5,6 +5,15 @@
 //! (`catch_up.rs`), provided that an unknown session is certain to be new. That holds with `--from all` or `--last`,
 //! after the relay was restarted or replaced, and with `--positions`, whose first run records the sessions that already
 //! exist. An event that arrives twice is printed once (`client/dedup.rs`).
+//!
+//! A 404 is an error before the first connection, and an outage afterwards, because some proxies answer 404 while their
+//! relay is down. If `tail` starts before its relay, it prints everything that the relay holds once it is up. It works
+//! without `/.well-known/aep`. `--ws` avoids the reference relay's delay of up to 25 seconds before its SSE headers.
+//!
+//! If a relay with cursors replaces one without them, or the reverse, `tail` reports a `gap`. It resumes the sessions
+//! that it knows, and prints all events of the others. That also happens if a proxy begins or ceases to forward
+//! `/.well-known/aep`. If an agent restarts `seq` meanwhile without increasing its `epoch`, that gap includes its
+//! events up to the known position.
 
 mod catch_up;
 mod feed_printer;

@@ -10,6 +10,12 @@
 //! A thread also merges the journal every few seconds, because a copy of `FILE` usually loses that time.
 //!
 //! If `FILE` is a symbolic link, the cursor and the journal are stored beside its target.
+//! The link itself is replaced only if the target is not a regular file, or the target's directory is missing or
+//! read-only.
+//!
+//! `FILE` may be UTF-8 or UTF-16. Without the cursor, `tail` downloads all matching events to discover new sessions,
+//! and commands and `attention.routed` events may repeat. If the relay refuses to resume that many sessions
+//! (`AEP_MAX_FROM`), `tail` retries with the most recently active half.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
