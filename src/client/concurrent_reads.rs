@@ -1,8 +1,4 @@
 //! Sends independent `GET` requests concurrently, so that they share their round trips.
-//!
-//! `tail` and `notify` read the history of many sessions this way. If one of the connections fails, they read the
-//! remaining sessions one at a time. They repeat a read that gets 429 or 503 for up to 10 seconds, or until `notify`
-//! has a message to send.
 
 use std::time::{Duration, Instant};
 use std::{iter, thread};

@@ -1,9 +1,6 @@
 //! Chooses the token and the CAs with which a command connects to a relay.
 //!
 //! `ops/config/command/target_url.rs` chooses the address.
-//!
-//! `hook` and `dlq` use the token of `setup` only for `127.0.0.1`, not for `localhost`. `dlq` adds a CA from a variable
-//! or configuration file to the system's.
 
 #[cfg(feature = "client")]
 use std::path::PathBuf;

@@ -1,6 +1,4 @@
 //! Escapes characters that could move a terminal's cursor, reorder its text or hide part of it.
-//!
-//! This applies only on a terminal, but there also to `--json` and `--raw`.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};

@@ -1,6 +1,4 @@
 //! `aep-relay backup DIR` and `aep-relay restore DIR`: copy the databases and print the path of each copy.
-//!
-//! `restore` gives each database the directory's owner.
 
 use std::error::Error;
 use std::io::{self, Write};

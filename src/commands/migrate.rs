@@ -1,7 +1,4 @@
 //! `aep-relay migrate`: creates or upgrades the tables of every configured database.
-//!
-//! Without `AEP_SESSION_DATABASE_URL`, it upgrades `delivery.db` if that is not in use, and creates the session and
-//! lease tables at `AEP_DATABASE_URL`, for device failover. Finding no database is a failure.
 
 use std::error::Error;
 use std::io::Write;

@@ -5,11 +5,6 @@
 //!
 //! Every check uses the same session, so that repeated checks do not evict other sessions. Events are matched by id, so
 //! checks can run concurrently.
-//!
-//! The steps are `discovery`, `publish`, `stream`, `websocket`, `seen_by_stream`, `seen_by_websocket`, `resume` and
-//! `bad_event_refused`, and the first failure ends them. `--json` prints one object per step, with `step`, `ms` and, on
-//! failure, `fault`. If only the token's `read` grant does not match, `seen_by_stream` times out. A token that the
-//! relay does not require causes a warning. Warnings do not change the status.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

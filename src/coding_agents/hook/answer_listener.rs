@@ -8,11 +8,7 @@
 //!
 //! With `--wait-unattended`, a question ends early unless a client *holds* it. A hold is an answer command with the
 //! attribute `"hold":true`, so it arrives only from a client whose grants and route would also carry an answer.
-//! A hold is acknowledged with `control.accepted`, and never counts as an answer. The default wait for one excludes the
-//! time to connect.
-//!
-//! On a link that has gone silent, a question survives until its wait ends. If the relay's `Date` header is ahead of
-//! the agent's clock, a question's `expires_at` is that much later.
+//! A hold is acknowledged with `control.accepted`, and never counts as an answer.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
@@ -180,6 +176,7 @@ struct AnswerListener<'a> {
     /// How long it took to open the current connection.
     connect_time: Duration,
     /// How far the relay's clock was ahead of this machine's when the current connection was opened.
+    /// A question's `expires_at` is that much later.
     relay_clock_lead: Duration,
 }
 

@@ -1,13 +1,11 @@
 //! The tools with which Codex asks its user questions or reports a blocker. None has a `PermissionRequest`.
 //!
 //! The default model asks with `request_user_input_async`, and keeps working. That question closes at its first answer,
-//! the next prompt or the end of the turn, and is not published for `codex exec`. Choices have the ids `option-1`,
-//! `option-2` and so on, and any other value reaches Codex as typed.
+//! the next prompt or the end of the turn, and is not published for `codex exec`. A value that is not a choice's id
+//! reaches Codex as typed.
 //!
 //! `send_message_to_user_async` becomes a question of the kind `input`, whose `text` answer reaches Codex as a user
-//! message. It closes in the same way. A message without a question mark also closes at Codex's first tool call after
-//! five minutes, unless that call is `sleep`. If the turn ends before the user has replied or reacted in the terminal,
-//! its `run.finished` has `"unread_message":true`, which `notify` reports even without `--finished`.
+//! message. It closes in the same way. `session/obsolete_questions.rs` also closes old messages that ask nothing.
 
 use std::collections::BTreeMap;
 

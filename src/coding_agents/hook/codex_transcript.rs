@@ -57,6 +57,7 @@ pub(super) fn codex_transcript_path(input: &HookInput<'_>) -> Option<String> {
 }
 
 /// Returns whether the hook is a permission request that Codex's own reviewer decides instead of a person.
+/// Such a request is not a question, so nothing waits or notifies.
 pub(super) fn is_decided_by_auto_reviewer(input: &HookInput<'_>) -> bool {
     #[derive(Deserialize)]
     struct TurnContext {

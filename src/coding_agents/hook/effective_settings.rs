@@ -4,8 +4,9 @@
 //! only the sessions that loaded it before the change, because another settings file may still have it.
 //!
 //! An open session follows a lower `--capture`, a new `--secret-env`, `--wait 0`, and the removal of `--keep-pii` or
-//! `--allow-cancel`. After a change of the token file, it masks the new token too, and publishes with its own. Other
-//! changes wait for a restart. Installing the session's own command again lifts the restriction.
+//! `--allow-cancel`. After a change of the token file, it masks the new token too, and publishes with its own. A new
+//! `--machine` names the sessions that the agent begins afterwards. Other changes wait for a restart. Installing the
+//! session's own command again lifts the restriction.
 //!
 //! Commands are recognized by their arguments, and a word such as `$FLAGS` stands for any arguments. An identical
 //! command in another settings file or within the user's own command is therefore restricted too, if its agent was

@@ -2,7 +2,6 @@
 //!
 //! A process that retries the backlog outlives its session by ten minutes or more. It would keep a lock such as that
 //! of `flock FILE codex`, and keep the project's file system from being unmounted.
-//! A file or directory is kept only if a setting needs them, as `/dev/fd/3` or a relative path does.
 
 use std::env;
 use std::ffi::OsString;

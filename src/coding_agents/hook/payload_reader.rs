@@ -1,8 +1,6 @@
 //! Reads a hook's payload, which is the first JSON value of its standard input.
 //!
 //! An agent may leave the input open, so reading stops at the end of that value.
-//!
-//! UTF-16 input is read to its end.
 
 use std::io::{BufRead, ErrorKind};
 

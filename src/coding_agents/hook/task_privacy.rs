@@ -3,8 +3,6 @@
 //! The task's key is named like a child of a sensitive field. aep-relay removes such a key with its field, but the
 //! reference relay matches keys exactly. The check is made when an event is sent, because the backlog can outlive the
 //! relay at a URL.
-//!
-//! A relay counts as aep-relay by its `hello` or its response to `GET /events`.
 
 use std::borrow::Cow;
 use std::time::Duration;

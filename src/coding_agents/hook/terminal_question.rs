@@ -1,8 +1,4 @@
 //! Recognizes the questions that a hook reports, but for which the agent takes no answer from that hook.
-//!
-//! These are all of Gemini CLI's, Claude Code's `agent_needs_input`, Qwen Code's `ask_user_question`, `exit_plan_mode`,
-//! `propose_goal`, `subscribe_mcp_event` and `video_gen`, and Codex's multiple-choice questions and messages without
-//! its daemon.
 
 use super::codex_input;
 use super::content_filter::ContentPolicy;

@@ -2,9 +2,6 @@
 //!
 //! Most hooks can leave their events to a background process, so they give up early. A question and the end of a turn
 //! get the time that a distant relay needs. The URL does not show the distance, because a tunnel can begin on loopback.
-//!
-//! The time to publish a question counts towards `--wait`. Once a session's events are stuck in an outage, every hook
-//! gets the shortest limit.
 
 use std::time::Duration;
 

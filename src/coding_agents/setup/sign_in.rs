@@ -1,7 +1,4 @@
 //! Shows the links that sign a browser in. They hold the token, so they go only to a terminal and never to a log.
-//!
-//! The QR code holds the token, so it is shown only in a terminal, and only after `setup` has reached the relay through
-//! that address.
 
 use std::io::{self, IsTerminal, Write};
 

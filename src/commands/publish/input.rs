@@ -3,8 +3,7 @@
 //!
 //! An event on one line keeps its bytes. An event that spans lines loses only the whitespace between its tokens.
 //!
-//! Blank lines, CRLF and byte order marks are accepted. UTF-16 input is read completely before it is published, and is
-//! limited to 256 MiB.
+//! Blank lines, CRLF and byte order marks are accepted.
 
 use std::io::{self, Cursor, Read};
 use std::mem;
@@ -46,6 +45,7 @@ pub(super) fn read_events(
 }
 
 /// Passes UTF-8 through as a stream. Input in any other encoding is read to its end and decoded.
+/// Such input fails if it exceeds [`MESSAGE_BYTES_MAX`].
 fn as_utf8<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut start = Vec::new();
     source.by_ref().take(4).read_to_end(&mut start)?;

@@ -1,8 +1,6 @@
 //! Decides whether an event that `pub --type` builds must be labelled as sensitive.
 //!
 //! A relay removes content for a consumer only if the event's `capture` label is above the consumer's ceiling.
-//!
-//! For a type without a schema, every field is sensitive.
 
 use crate::relay::capture::sensitive_fields;
 use crate::wire::json::{Value, unescape};

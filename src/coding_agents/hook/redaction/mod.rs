@@ -7,8 +7,9 @@
 //! keeps masks off its separators, substitutions and programs. Where a text could be either a secret or something that
 //! runs, it is masked and the result is marked as doubtful. `source_code.rs` keeps masks off the identifiers in an
 //! edit.
-//! In a command, `TOKEN=$(reboot)` stays as it is, also within `sh -c` and `ssh`. `TOKEN=reboot; $TOKEN` and
-//! `rm -r token: src` are masked and doubtful.
+//!
+//! For example, `TOKEN=$(reboot)` stays as it is, while `TOKEN=reboot; $TOKEN` and `rm -r token: src` are masked and
+//! doubtful. Masks also stop at separators within `sh -c` and `ssh`.
 //!
 //! These stay visible: a path, a reference to a variable, a command's evident target (`curl auth:8080`,
 //! `ssh deploy@files.example.net`), and the host of a URL after a name such as `secret: ` in a settings file.

@@ -2,8 +2,6 @@
 //!
 //! Only a file's name shows that a text is source code: `token: abc` is an identifier in JavaScript, and a secret in
 //! YAML. An edit may lie wholly within a string that it does not show, so the value must also read like code.
-//!
-//! Ruby and PHP are masked as plain text.
 
 use std::ops::Range;
 

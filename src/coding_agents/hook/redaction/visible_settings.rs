@@ -2,9 +2,8 @@
 //!
 //! A person may choose any of these values as a password, so the name and the value must both fit.
 //!
-//! Examples are `SKIP_AUTH=1`, `AUTH=off`, `"jsonwebtoken": "8.5.1"` and `cost_per_token = 0.002`. The values `true`,
-//! `false`, `null`, `none`, `required`, `optional`, `enabled` and `disabled` stay visible after any name, and `read`,
-//! `write`, `include` and `omit` unless the name is a password's.
+//! Examples are `SKIP_AUTH=1`, `AUTH=off`, `"jsonwebtoken": "8.5.1"` and `cost_per_token = 0.002`.
+//! `value_masker.rs` has the values that stay visible after any name.
 
 use super::secret_names::{is_password_name, split_words};
 use super::shell::is_in_word_list;

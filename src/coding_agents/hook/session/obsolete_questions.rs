@@ -148,6 +148,7 @@ impl LockedSession<'_> {
     }
 
     /// Closes Codex's old messages that ask nothing, if a hook shows that they have not blocked it.
+    /// A message without a question mark counts as asking nothing.
     fn close_old_statements(&mut self, input: &HookInput<'_>) {
         // Codex calls its tool `sleep` to wait for a reply.
         if input.name != "PreToolUse" || input.tool_name().ends_with("sleep") {

@@ -1,8 +1,5 @@
 //! What a session remembers about prompts: the user's task, and the messages that only look like the user's prompts.
 //!
-//! The task is the session's first prompt, on one line. A later turn's prompt replaces it, unless it is short or starts
-//! with `<`. A `/goal` or a `/review` always replaces it.
-//!
 //! An answer that is forwarded to Codex as a user message closes no other question and starts no run.
 //! `attention.answered` has the answer, and `progress.status` with the `phase` `user_message` follows when Codex reads
 //! it.

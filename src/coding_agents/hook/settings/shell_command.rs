@@ -1,6 +1,4 @@
 //! Tells the shell commands that we install from the user's own.
-//!
-//! Installed commands end in `|| exit 1`, so a missing or damaged program only causes a warning in the agent.
 
 use crate::ops::config::CodingAgent;
 
