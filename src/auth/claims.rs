@@ -1,4 +1,8 @@
 //! Finds claims by name, and tests conditions on them.
+//!
+//! Spaces around the parts of a separated string are ignored. A placeholder such as `{NAME}` is an error in a
+//! condition, because conditions insert no claims. `{{NAME}}` is that literal text, and a UUID in braces needs no
+//! escaping.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

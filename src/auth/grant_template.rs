@@ -3,6 +3,10 @@
 //! An inserted value is written as `{"exact": text}` or `{"prefix": text}`, so a `*` in it is never a wildcard. A claim
 //! with several values gives a list of alternatives. An entry is dropped as a whole if one of its rules has no value
 //! left, because dropping only that rule would widen the entry.
+//!
+//! A claim that is missing, empty or contains a control character gives no alternative. An `exact` or `prefix` value
+//! without a placeholder is wholly literal. Placeholders in keys, `capture`, `severity` or `epoch` are errors. In
+//! `default-grants` and named tokens, braces are literal, and the relay warns if they look like a placeholder.
 
 use std::borrow::Cow;
 

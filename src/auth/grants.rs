@@ -1,4 +1,7 @@
 //! Parses the grants of a token. Any unknown, repeated or malformed member is an error.
+//!
+//! An unknown capture level or severity is an error too. An unknown filter key is not, because it could be an extension
+//! attribute. A named token may group its grants under `grants`, as a table or a string of JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

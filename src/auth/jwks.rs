@@ -1,4 +1,8 @@
 //! Downloads an identity provider's keys, from a configured URL or through OpenID discovery.
+//!
+//! Discovery reads `/.well-known/openid-configuration` under the issuer's first spelling, and that document must name
+//! the same issuer. `ca-file` applies to both requests. While `bearer-token-file` is unusable, fetches fail, so the
+//! relay does not learn of withdrawn keys.
 
 use std::fs::File;
 use std::path::Path;

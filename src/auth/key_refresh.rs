@@ -3,6 +3,10 @@
 //! It fetches at regular intervals, on an operator's reload, and for a token that none of the keys verifies (a
 //! *lookup*). Anyone can send such a token, so lookups are rate-limited. While the rate limit prevents a lookup, a
 //! token that could have been signed with a newer key gets "retry later" rather than a final refusal.
+//!
+//! During that time, a token with a known or no `kid` gets 401 instead, unless its `iat` is after the last fetch. A
+//! failed fetch keeps the previous keys and logs a warning. A changed `jwks-url`, or a switch to discovery, discards
+//! the issuer's keys. Its clients get `token-revoked`, and can reconnect if the new source serves the same key.
 
 use std::collections::VecDeque;
 use std::io;

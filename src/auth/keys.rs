@@ -1,4 +1,7 @@
 //! Reads the keys that verify JWTs. Each key determines its algorithm family, so a token cannot choose another.
+//!
+//! A JWK can use RS256 to RS512, PS256 to PS512, ES256, ES384 or `EdDSA`, and may be given only as a certificate in
+//! `x5c`. A PEM key is RSA (RS256), P-256, P-384 or Ed25519. A secret is text, without surrounding whitespace.
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,29 @@
 //! A sign-on proxy turns the user's cookie into a bearer token, and browsers send that cookie whichever page makes the
 //! request. The token then identifies the user, but does not show that the user trusts the page
 //! (`docs/reference/access-control.md`).
+//!
+//! The check covers all three protocols. `/healthz` is not refused, but answers as it does without a token. With
+//! `AEP_ORIGINS=*`:
+//!
+//! - A program's header is accepted, unless the request could be a page's: an HTTP request with another `Origin` and a
+//!   cookie, or one with a browser's user agent and headers.
+//! - An Electron app's WebSocket passes if it has no cookie, and comes from `localhost` or the app's own scheme.
+//! - A link that the user follows passes, except to `/aep/events`.
+//!
+//! Without `Sec-Fetch-Site`, `Origin` (or `Referer` on `/aep/events`) is compared with what the proxy reports. A port
+//! in `X-Forwarded-Host` overrides `Host`. Without any port, a page on the default port counts as the relay's own.
+//! Without `X-Forwarded-Proto: https`, so does an `http://` page of the same host. The generated proxy configurations
+//! send both headers. The watch page and the browser client need neither, because they send the page key.
+//!
+//! Unless `AEP_ORIGINS` is set, another origin's page can still do this:
+//!
+//! - If the relay has no token: read and publish events.
+//! - If the proxy removes `Cookie`: send a POST without a body, such as `/api/logout` or a dead letter's `redrive`, and
+//!   open `/aep/events` without reading it.
+//! - If the proxy identifies users by network address: use every HTTP endpoint, but no WebSocket.
+//!
+//! Over plain HTTP and without a cookie, an image's request for `/aep/events` looks like a program's, whatever
+//! `AEP_ORIGINS` says.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -2,6 +2,9 @@
 //!
 //! A token is 1 to [`TOKEN_BYTES_MAX`] visible ASCII characters. `Debug` and errors never show it. Comparisons take
 //! constant time, so they reveal neither the token's length nor how much of a guess was right.
+//!
+//! The metrics token reads `/metrics` on both ports, and every other route treats it as a wrong token. A reload can
+//! add, change or remove it. A listener that has no other token stays open to every client.
 
 use std::fmt;
 use std::sync::LazyLock;

@@ -1,4 +1,7 @@
 //! The `tenant` grant on the session transport.
+//!
+//! With `inspect`, a tenant's `stats` reports only `pending` and `deadLettered`. Tenants share session names, so one
+//! can take a name that another needs, or learn that it has been used.
 
 use serde_json::json;
 

@@ -2,6 +2,15 @@
 //! (expired, been revoked or lost grants).
 //!
 //! A gateway has a [`ClientGuard`] only once scoped tokens or an address limit are configured.
+//!
+//! A request without the required grant gets 403 with `error="insufficient_scope"` in `WWW-Authenticate`.
+//!
+//! A lapsed token's connection closes after the data that is already queued. On `/socket`, a `closing` frame says where
+//! to resume with a new token. A request whose body is still being uploaded gets 401. `token-revoked` also covers a
+//! withdrawn key, and a JWT that fails a changed `issuer`, `audience` or `require`.
+//!
+//! An issuer's JWTs without `sub` are one principal. Behind trusted proxies, a client's address is the last untrusted
+//! one in `X-Forwarded-For`.
 
 #[cfg(test)]
 mod tests;

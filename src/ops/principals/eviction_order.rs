@@ -1,4 +1,16 @@
 //! Decides when an older session of any principal is evicted in place of the heaviest principal's.
+//!
+//! A memory limit normally evicts the least recently written session of the principal with the most sessions
+//! (`AEP_MAX_SESSIONS`) or bytes (`AEP_BUFFER_BYTES`). If that session is being written, the byte limit takes its
+//! lowest positions instead. No request is refused, and a principal that is alone can use the whole capacity. The
+//! exceptions:
+//!
+//! - An ended session yields to one that has not ended, while the heaviest principal holds up to three quarters of the
+//!   limit.
+//! - A session without an open question yields to one with a question, while it holds up to half.
+//! - While no principal exceeds 1/64 of the limit, the least recently written session of all is evicted.
+//!
+//! A session keeps its principal after a restart. In a cluster these limits lose nothing, because NATS has the events.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};

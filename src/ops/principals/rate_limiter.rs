@@ -1,4 +1,9 @@
 //! A rate limit that all cores share and that a reload can change.
+//!
+//! Rates count the events on `/events`, `/aep/events` and `/socket`, except commands on `/socket`. A new rate also
+//! applies to open connections. A batch above the burst of one second is accepted, but delays later events: at 10 per
+//! second, a client that sends 50 must then wait about 4 seconds. Meanwhile, a POST gets 429 with `Retry-After`. If a
+//! WebSocket disconnects while its event is delayed, the relay discards the event and logs a warning.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

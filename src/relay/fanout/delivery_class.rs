@@ -8,6 +8,9 @@
 //! - A subscription is in at most one of its class's two lists.
 //! - Membership changes only while the class has no pending frames.
 //! - Every class has a subscription, and the index contains exactly the filters of existing classes.
+//!
+//! Consumers share a compressor only if they have the same filter, grants and capture ceiling. An event therefore never
+//! affects the bytes sent to a consumer that may not read it. Headers and tokens are never compressed.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,6 +1,10 @@
 //! Explains why a token's grants do not allow an event or a command.
 //!
 //! An explanation names attributes from the sender's own grants, and never the values that a grant allows.
+//!
+//! It is the `detail` of a 403 and of a WebSocket's `unauthorized`. If the grant has several entries, it names the
+//! attributes of the first entry with the fewest failures. A rule on `epoch` also fails for any event that only lenient
+//! validation accepts.
 
 use super::grants::{ANSWER_TYPE, ActivityGrants, GrantEntry, GrantList};
 use super::{Filter, contains_text};

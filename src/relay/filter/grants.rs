@@ -2,6 +2,13 @@
 //!
 //! Read grants become part of a subscription's [`Filter`]. Live delivery and replay therefore enforce them wherever
 //! they match events, and consumers with equal filters and grants share a delivery class.
+//!
+//! - A refused POST gets 403 with the `line` of the event that did not match. On a WebSocket, that event claims no
+//!   session.
+//! - A `control.*` event of an unknown type needs both `command` and `publish`, because an agent might obey it.
+//! - The right to answer also stores a dismissal with any payload, even if no such question or session exists.
+//! - An `erase` entry has no key but `session`, because a session is erased whole.
+//! - Only grants have `exact`, `prefix` and a final `*` for sessions. Subscription filters do not.
 
 use std::sync::{Arc, LazyLock};
 

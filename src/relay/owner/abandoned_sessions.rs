@@ -5,6 +5,9 @@
 //!
 //! Silence is measured by the wall clock, so that it includes a restart or a suspend. A clock that jumps changes only
 //! which session is evicted next.
+//!
+//! The sweep runs once a minute, and begins a minute after the start so that agents can reconnect. For a session from a
+//! snapshot, the silence counts from the `time` of its last event.
 
 use std::time::{Duration, SystemTime};
 
