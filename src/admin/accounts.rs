@@ -1,4 +1,7 @@
 //! The account API: turns HTTP requests into account operations, and their results into JSON.
+//!
+//! A name has 1 to 256 bytes without control characters. `expires_in_s` is at most 100 years. A body with unknown
+//! members is rejected. Each change is committed before the response, and concurrent requests share a commit.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -3,6 +3,11 @@
 //! Connections are in id order, so that a page can continue the previous one, or in descending order of a sort key.
 //! Sessions are listed newest or busiest first, and disconnects newest first. A core that does not reply is skipped and
 //! named in the response.
+//!
+//! A page also ends at 1 MiB. A sorted list has only one page, and `queue` and `lag` omit connections with nothing to
+//! send. `q` searches string values, or a session's name. If a connection follows thousands of sessions, only a whole
+//! name finds it. A session transport stream is found by its own session; `GET /aep/api/subscriptions` on the main port
+//! lists the filters of its subscriptions.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,6 @@
 //! Operator actions: POST requests with a JSON body, which are logged and counted.
+//!
+//! An empty body counts as `{}`. A disconnect closes a connection as a shutdown does.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

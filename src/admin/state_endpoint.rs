@@ -1,4 +1,12 @@
 //! `GET /state`: the process's identity, resource usage, limits and settings.
+//!
+//! - In `budget`, `history-bytes` is the size of `history.db` against `AEP_HISTORY_BYTES`. With any database in the
+//!   data directory, `disk-bytes` describes its file system, measured every five seconds: `max` less `used` is the free
+//!   space.
+//! - `lease` has the `store`, the `role` (`active` or `standby`), the `holder`'s address or null, and `remaining_ms`.
+//!   Its `term` grows each time a relay takes the lease. Its `error` is null, or says why the last check failed.
+//! - `cluster` has `ready` and `members`. Each member has its process's `instance`, its `id`, its `lag_ms`, and
+//!   `local`, which is true for the relay that responds.
 
 use crate::base::time::Now;
 use crate::ops::metrics::{CoreMetrics, Histogram};

@@ -1,6 +1,16 @@
 //! Reports the stores that refuse writes, and those that did so in the last minute.
 //!
 //! On a full disk, a small write can succeed between failing batches. The current state alone would hide that outage.
+//!
+//! A store is listed as failing until:
+//!
+//! - `history`: a write succeeds, or a full disk has space again.
+//! - `sessions`: the relay's own retry succeeds.
+//! - `accounts`: a write succeeds, or an unreachable server answers again.
+//! - `lease`: a check of the lease succeeds.
+//! - `cluster`: the relay writes to NATS and has caught up.
+//!
+//! An outage of `lease` or `cluster` that is shorter than a second can be missed.
 
 use std::collections::BTreeMap;
 

@@ -6,6 +6,9 @@
 //!
 //! Headers, query strings and bodies are never logged, because they contain tokens and payloads. The exception is
 //! the address that a trusted proxy forwards.
+//!
+//! A PROXY protocol header replaces the peer's address and port. In the admin API, a connection has a `principal` only
+//! after a valid scoped token or JWT. Its `agent` is the name in a WebSocket's hello, or a device's id and account.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,14 @@
 //! Logs and lists the consumers that have lost events or were disconnected.
 //!
 //! Invariant: a connection has at most one entry in the lists.
+//!
+//! Each core keeps the last 256 consumers that it disconnected, and the last 256 that left after a loss. `dropped`
+//! counts events or phone updates. With the reason `dropped-events`, `connected` says whether the consumer is still
+//! there, `at` is the time of its latest loss, and the queue's figures are those of its first. `/slow?q=slow-consumer`
+//! selects those that were disconnected for reading too slowly.
+//!
+//! The log lines `dropping events for a consumer` and `a consumer that lost events has left` have the fields of `slow
+//! consumer disconnected`, as they were at the first loss. A consumer's last line has its total in `dropped`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
