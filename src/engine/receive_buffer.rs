@@ -11,6 +11,9 @@
 //! Buffers shrink at no other time, because the kernel then drops data that it has invited the peer to send. An idle
 //! peer must retransmit its next burst if that outruns the relay, which costs 200 ms nearby and over a second at a
 //! distance. A busy one would stall for seconds.
+//!
+//! From Linux 5.15, a socket holds about 128 KiB of unread input, and all together about `AEP_RECEIVE_BYTES` more.
+//! Older kernels apply only `net.ipv4.tcp_rmem`.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;

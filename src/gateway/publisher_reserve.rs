@@ -2,6 +2,10 @@
 //!
 //! A publisher is a client whose token may publish, which includes the session transport's workers. An operator is a
 //! client whose token may send commands. `relay/websocket/reserve.rs` keeps an operator's WebSocket from watching.
+//!
+//! The reserve serves `/socket`, and one request per connection to `/events` and `/.well-known/aep`. Publishers may
+//! also use `/history` and `/aep/events`, and operators `/questions`. One scoped principal can keep only half of the
+//! reserve open. A relay without tokens has no reserve, because it cannot recognize publishers.
 
 use super::{Gateway, routes};
 use crate::engine::service::{ConnId, HttpError, Outbox, Response};

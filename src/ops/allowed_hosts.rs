@@ -3,6 +3,9 @@
 //! If a hostile site's name resolves to the relay, browsers treat its requests as same-origin, but still send that name
 //! in `Host`. Names must match in full, ignoring case. IP addresses are compared by value. The port is ignored, because
 //! proxies and port mappings change it.
+//!
+//! The check also applies to `/healthz` and `/metrics`, so a probe of a pod's IP address needs that address in the
+//! list. HTTP/1.0 requests without `Host` are allowed, because they cannot come from a browser.
 
 use std::net::IpAddr;
 

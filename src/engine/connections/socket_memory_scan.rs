@@ -4,6 +4,10 @@
 //!
 //! The kernel goes on sending a closed socket's output, which can no longer be measured. It counts until the kernel's
 //! timeout has passed.
+//!
+//! While socket memory is short, the relay resets the slow or silent consumers that it disconnects, and WebSockets that
+//! their clients have closed. Near the limit, it also resets heavily buffered connections that have delivered nothing
+//! for 30 seconds, except session workers that still answer packets.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -6,6 +6,17 @@
 //! and turns that refusal into a warning.
 //!
 //! The device relay's fixed costs can leave few connections. It pays for more from the phones' queues.
+//!
+//! Each core needs several buffers of `AEP_MAX_BODY`, so a small budget lowers that too. With 192 MiB, the default is
+//! 12 of 64 cores. `AEP_DEVICE_WAITING_BYTES` takes at most a third of the budget, and does not pay for connections if
+//! `AEP_MAX_CONNECTIONS` is set.
+//!
+//! A large budget raises the defaults: with 64 GiB, replay buffers get 8 GiB. `AEP_MAX_SESSIONS`, `AEP_QUEUE_BYTES`,
+//! `AEP_DELIVERY_BYTES` and `AEP_CLUSTER_PUBLISH_BYTES` do not grow.
+//!
+//! Resumes may exceed `AEP_SUBSCRIPTION_BYTES`, so that admitted consumers can return after a restart. That allowance
+//! is outside the budget. It covers any cursor, or about 20 positions in `from`. Equal filters share memory only within
+//! a core: `{"agent":"a"}` needs 1.6 KB on 2 cores and 9.4 KB on 64.
 
 use super::command::setting_scope::SettingScope;
 use super::setting::{ConfigError, Settings};

@@ -2,6 +2,13 @@
 //!
 //! A successful reload never changes a setting that needs a restart. If such a setting's default depends on other
 //! settings, it keeps its running value, and changes that conflict with that value are refused.
+//!
+//! Flags and variables still override the file. A change applies at once or from the next request, except:
+//!
+//! - `heartbeat` applies to new streams, and the TLS files to new connections.
+//! - `max-body`, `hello-bytes` and `hello-time` do not change for open WebSockets.
+//! - A lower `buffer` applies gradually: each new event evicts up to 1,000 old events of its session.
+//! - `queue-bytes` and `delivery-bytes` are fixed at startup, and must stay at least `max-body` plus 64 KiB.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -3,6 +3,16 @@
 //! The gateway admits a connection to the reserve by its token (`gateway/publisher_reserve.rs`), but viewers often have
 //! the same token as operators. A connection that watches is therefore closed. An idle one is closed only to free a
 //! slot, because the SDK's `ControlClient` neither reconnects nor reliably notices that it was closed.
+//!
+//! These rules apply to a WebSocket with the role `consumer`, or whose token may not publish, for as long as it lasts.
+//! It is closed with code 1013 and the reason `busy` if:
+//!
+//! - Its token may not send commands, or such WebSockets already hold a quarter of the reserve.
+//! - It subscribes to a replay, or to types other than `control.accepted` and `control.rejected`. A live subscription
+//!   to one session is allowed if it has no cursor and its `id` is the session's name.
+//! - It has a subscription but has sent no command, at two checks that are `AEP_HELLO_TIME` apart.
+//! - Another was refused for lack of a slot, and it is the next to be found idle: without a command for
+//!   `AEP_HELLO_TIME` since its hello, or for 60 seconds since its last.
 
 use std::time::Duration;
 
