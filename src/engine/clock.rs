@@ -2,6 +2,8 @@
 //!
 //! Each core has a copy, which it reads before and after polling. Other modules receive the time as [`Now`]. All copies
 //! count from the same instant. No deadline depends on the wall clock, which can jump.
+//!
+//! A pause of the process does not disconnect healthy clients. One of at least two seconds is logged.
 
 use std::time::{Duration, Instant, SystemTime};
 

@@ -6,6 +6,10 @@
 //!
 //! The drain and the reload each run on their own thread, because they may wait for startup or for a file. Any number
 //! of SIGHUPs that arrive during a reload cause one more reload.
+//!
+//! A signal during startup ends any wait for NATS, and takes effect when startup ends. Before it drains, a relay waits
+//! for the device relay's pending database queries (up to `--device-drain-time`) and queued pushes (one second), and
+//! releases its lease.
 
 use std::io;
 use std::process;

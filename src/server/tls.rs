@@ -1,4 +1,11 @@
 //! The listeners' TLS configuration. A reload replaces only the certificate, so session tickets stay valid.
+//!
+//! Tickets work neither after a restart nor on another relay, and their keys rotate every six hours.
+//!
+//! A renewal is refused if a file is unreadable, the key does not match, or a certificate of the chain is outside its
+//! validity period. The relay keeps checking, even while an invalid token file makes reloads fail. At startup there is
+//! no old certificate to keep, so a wrong validity period causes only a warning. The generated alerts fire when less
+//! than 14 days and less than a quarter of the lifetime are left, which is 36 hours for a six-day certificate.
 
 use std::sync::{Arc, PoisonError, RwLock};
 

@@ -8,6 +8,9 @@
 //!
 //! Other requests have their own probes: an idle stream gets `: ping`, and a long HTTP/1.1 `GET /history` gets one `100
 //! Continue`.
+//!
+//! The connection is released within about a second. An upload that has not been read keeps its connection until it is
+//! read or refused. The limit applies to each protocol's further POSTs.
 
 use std::time::Duration;
 

@@ -5,6 +5,8 @@
 //!
 //! An upload is refused once its source has made no progress for the body timeout. A burst can therefore take longer
 //! than that timeout, which matters to clients that never retry.
+//!
+//! Sizes count after decompression. Principals above their rate limits do not block other principals' messages.
 
 use std::collections::VecDeque;
 use std::time::Duration;

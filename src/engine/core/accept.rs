@@ -6,6 +6,8 @@
 //! request. Requests that [`Service::answers_guests`] allows are served, so that a full relay can still be monitored.
 //! Other requests, and guests that send none, are rejected. If there are too many guests, the oldest gets its response
 //! and is closed. The service can also admit a guest from a reserve, and it then counts as a connection.
+//!
+//! A guest has one second for its TLS handshake and its request.
 
 use std::collections::VecDeque;
 

@@ -2,6 +2,10 @@
 //!
 //! Records are decrypted and encrypted in buffers that belong to the core. A session keeps bytes in only two cases: a
 //! record has arrived in part, or the socket has not taken all that was encrypted. It never keeps plaintext.
+//!
+//! A slow consumer holds up to about 64 KiB of ciphertext, which counts towards `AEP_BACKLOG_BYTES`. TLS 1.2 cannot
+//! change keys, and an AES-GCM key is safe for only a limited amount of data, so such a connection is closed after 2^24
+//! records.
 
 use std::sync::Arc;
 use std::{fmt, io};

@@ -1,4 +1,7 @@
 //! Reads certificates and keys from PEM or DER files. For other formats, the error says how to convert the file.
+//!
+//! One PEM file may hold both. A key can be in PKCS #8, PKCS #1 or SEC 1 form. The errors recognize PKCS #12, PKCS #7,
+//! Java keystores, `OpenSSH` keys and keys with a passphrase.
 
 use std::sync::Arc;
 
