@@ -1,6 +1,17 @@
 //! Detects what the operating system offers, and chooses between Linux's interfaces and the fallbacks for other systems.
 //!
 //! Branch on [`is_linux`] wherever both branches compile, so that tests on Linux can run the fallbacks too.
+//!
+//! On macOS, the fallbacks have these effects, which follow from the code and have not been checked on a Mac:
+//!
+//! - File locations are as on Linux.
+//! - Without a free descriptor, a new client gets no response.
+//! - A consumer receives at most one send buffer of 256 KiB per round trip.
+//! - A vanished, idle SSE consumer stays connected until the kernel stops retransmitting.
+//! - A Unix socket whose accept queue is full looks unused, so a second relay would replace it.
+//! - The only `process_` metric is `process_max_fds`.
+//! - SIGHUP reloads even under `nohup`.
+//! - `pub --type` shares one lock among all sessions, so one waiting command delays the others.
 
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::LazyLock;
