@@ -8,6 +8,14 @@
 //! - After a broken connection or a cancelled wait for a replica, its number shows whether the commit was applied.
 //! - It fails if the database has lost commits, as after a failover to an asynchronous replica. The relay then ends its
 //!   term and loads the store again, so that its memory never differs from the database.
+//!
+//! If `synchronous_commit` is off, the relay turns it on for its commits. It respects `local`. Cancelling a `COMMIT`
+//! that waits for the replica, or ending its server process, produces no 202: the relay waits again, and eventually
+//! gives up the lease. A commit on a connection that a firewall has forgotten waits for `--lease-time` (at least 5
+//! seconds), and then continues on a new one.
+//!
+//! With the same role, a new holder can end its predecessor's open transaction. Otherwise, that transaction times out
+//! after the lease time (at least 5 seconds).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

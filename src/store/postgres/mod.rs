@@ -6,6 +6,13 @@
 //! Invariants: every connection attempt, query and transaction has a timeout; a connection that timed out or became
 //! read-only is not reused; a commit that the synchronous replica has not confirmed never counts as a success;
 //! errors contain neither the password nor values from a row.
+//!
+//! Accounts use one connection. Sessions use two on the active relay and one on a standby. Devices that connect at the
+//! same time share their round trips, so the database may be in another region. An idle connection for accounts notices
+//! a read-only server within `--device-look-interval`. The client reconnects after an `idle_session_timeout`.
+//!
+//! PgBouncer reports a wrong password with the error code of a connection failure, so the relay starts as if the
+//! database were unreachable, and `check-config` exits with status 0.
 
 mod connection;
 pub(super) mod privilege_and_setting_checks;

@@ -1,4 +1,8 @@
 //! Finds the privileges and settings of a PostgreSQL database that keep a store from working or endanger its data.
+//!
+//! A missing privilege, another program's table of the same name, or row-level security without a policy makes
+//! `check-config` exit with status 2. It also stops startup, unless it concerns an account database that can still be
+//! opened. For the session database, a wrong URL, a refused login or a newer schema stops startup too, with status 1.
 
 use tokio_postgres::types::Type;
 use tracing::debug;

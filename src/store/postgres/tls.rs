@@ -1,4 +1,8 @@
 //! TLS for PostgreSQL connections. `sslmode` and `sslrootcert` follow libpq.
+//!
+//! `allow` encrypts only if an unencrypted connection fails, and `prefer` falls back to plaintext. Those two and
+//! `require` check the issuer only if `sslrootcert` is set. `verify-ca` requires it, and `verify-full` also checks the
+//! host name. `sslrootcert=system` names the system's CAs. The file is read again at each connection.
 
 use std::fs::File;
 use std::sync::Arc;

@@ -2,6 +2,14 @@
 //!
 //! The driver knows only three `sslmode` values, and its connect timeout covers only the TCP handshake. The relay
 //! therefore handles the TLS parameters and the list of hosts itself.
+//!
+//! A URL's file is read again at each connection, but only its user and password may change without a restart. The URL
+//! takes libpq's `keepalives`, `keepalives_idle` (60 seconds by default), `keepalives_interval`, `keepalives_count` and
+//! `tcp_user_timeout`. Without PgBouncer, `options=-csearch_path%3Daep` selects a schema.
+//!
+//! `connect_timeout` limits DNS, TLS and login together. With one host, it defaults to the query timeout, which is
+//! `--device-validation-time` for accounts and depends on `--lease-time` for sessions. Commands such as `aep-relay
+//! account` wait 30 seconds.
 
 use tokio_postgres::Config;
 use tokio_postgres::config::Host;
