@@ -1,6 +1,8 @@
 //! Tracks which connections claim which sessions, for routing commands and for the roster.
 //!
 //! Each relay limits its own connections' claims (`AEP_SUBSCRIPTION_BYTES`), which limits this table.
+//!
+//! The table is outside the memory budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

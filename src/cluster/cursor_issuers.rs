@@ -15,6 +15,9 @@
 //! accepted.
 //!
 //! The result depends only on the records read, so relays that start later reach it too.
+//!
+//! An outdated cursor escapes detection by chance about once in 49,152 for each relay process that has started since.
+//! After a relay crashes, a cursor from its last second can get a needless notice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};

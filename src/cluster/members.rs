@@ -2,6 +2,9 @@
 //!
 //! Silence is counted in this relay's own heartbeats that have come back, not in seconds. An outage of NATS or a pause
 //! of this process therefore makes no other relay look dead.
+//!
+//! After about 7 s of silence, the relays stop routing to a member until it recovers. Until then, a newly started relay
+//! delays commands and roster requests, because it waits for that member's list of agents.
 
 use std::collections::BTreeMap;
 

@@ -6,6 +6,10 @@
 //! The stream only discards its oldest records, so sequence numbers are consecutive: a jump means that records were
 //! discarded unread, unless an erasure accounts for them. After a reconnect, the last record is read again. If it has
 //! changed, the stream was replaced.
+//!
+//! The refill covers the newest `AEP_BUFFER_BYTES`, up to a million records. A running relay detects the loss of the
+//! newest records within about a second. A starting relay cannot tell a loss from a purge with the NATS tools, so it
+//! counts the loss only when it loads an affected session.
 
 use std::ops::Range;
 use std::sync::Arc;

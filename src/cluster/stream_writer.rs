@@ -8,6 +8,12 @@
 //!
 //! If a limit in NATS is lowered, a record may never fit. Its lines are then packed again into smaller records, and a
 //! line that is too large by itself is dropped, so that it fails only its own request.
+//!
+//! That POST gets 413 and its connection is closed, although its other events may be stored. If the event came by
+//! WebSocket, the core that received it tells all its streams and WebSockets to reconnect.
+//!
+//! A POST that times out gets 503. The relay closes its connection and drops its later requests, so the events that are
+//! still stored keep their order.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;

@@ -1,4 +1,11 @@
 //! The stream goes back to older data, and new records take the sequence numbers that cursors refer to.
+//!
+//! If no operator announces the change, these cursors get a gap notice:
+//!
+//! - All earlier ones, on every relay, if a relay that had read a lost record keeps running, or the stream is created
+//!   again.
+//! - Only those ahead of the remaining data, if every such relay stops or restarts.
+//! - Those that precede a purged event, if the stream is purged.
 
 use std::fs::{self, File};
 use std::net::TcpStream;

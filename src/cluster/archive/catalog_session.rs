@@ -12,6 +12,10 @@
 //!
 //! Invariant: an unverified event does not raise the session's rank, because it may be a copy. It does count as lost
 //! when it expires, because it may be new.
+//!
+//! With the default `AEP_CLUSTER_COLD_BYTES`, an entry knows about 130,000 duplicates. Beyond that, a cursor can get
+//! all but the newest 65,000 again. A cursor from before the stream's first record can get a needless `gap` if NATS
+//! discarded a retry that was still unverified.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

@@ -4,6 +4,9 @@
 //! event outside the part's tail (`part_losses.rs`). It is then *owed* one notice.
 //!
 //! A *place* is the position after which a notice stands. The notice names the next position.
+//!
+//! If a lost record leaves no jump, its notice comes one event early, so that a reconnect cannot skip it. After a loss,
+//! even in another session, a notice can also stand where a publisher skipped a `seq`, sent one late or began an epoch.
 
 use super::chunk::StreamChunk;
 use super::irregular_events::preceding_position;

@@ -12,6 +12,9 @@
 //!
 //! The functions here take a session's unexpired parts, of which there must be at least one. The first of them counts
 //! as having no lower bound.
+//!
+//! A part normally has about 1 MiB. A session is one part if the catalog has dropped it, or if it began before the
+//! stream lost a record. One load holds 64 MiB by default. In a larger part, a cursor can get a repeated event again.
 
 use std::ops::RangeInclusive;
 

@@ -5,6 +5,10 @@
 //! 3. NATS purges those records.
 //!
 //! If an erasure is interrupted, no relay serves the remaining records, and repeating the erasure purges them.
+//!
+//! Consumers stay connected. A relay that is cut off forgets the session's events and questions when it reconnects,
+//! before it answers a read. A refused erasure changes nothing. A purge by hand leaves no notes, so each start reads
+//! the whole stream until the surrounding records expire.
 
 pub(super) mod log;
 

@@ -1,4 +1,8 @@
 //! The starting relay's side of a copy.
+//!
+//! The relay reads the whole stream instead if no relay of a compatible version answers within about 6 s, if reads from
+//! NATS keep failing for 30 s, if NATS has lost records, or if the running relay's memory limits make its index
+//! unsuitable.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};

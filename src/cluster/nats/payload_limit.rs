@@ -3,6 +3,9 @@
 //! The server, the account, the user and the stream can each limit it. NATS closes the connection of a client that
 //! exceeds one of the first three. It announces the limit of the account and the user in a second `INFO`, which
 //! async-nats discards, so this module reads it on a separate, short-lived connection.
+//!
+//! If `max_connections` allows no second connection, the relay halves its event size limit until NATS stops refusing
+//! records as too large. The limit applies to single events, so a batch may be larger.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 

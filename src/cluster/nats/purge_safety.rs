@@ -3,6 +3,10 @@
 //! A restarting replica replays its recent operations. Before nats-server 2.9.18, it replays any purge as a purge of
 //! all subjects (nats-io/nats-server issue 4196). Before 2.9.21, some replays can still purge everything (pull request
 //! 4357). One such replica is enough, because it can become the leader.
+//!
+//! Before each erasure, the relay waits up to 2 s for the versions of the servers in `AEP_CLUSTER_URL` and those that
+//! NATS advertises. It also refuses if the stream's leader runs 2.9 and it reaches no replica of that series, as behind
+//! a leaf node.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,6 +2,13 @@
 //!
 //! This module sends the pull requests itself. The client's message stream cannot pass a record that is larger than its
 //! byte limit, and it needs the permission for `CONSUMER.INFO` after each reconnect.
+//!
+//! A pull asks for 3 MiB. If `max_pending` is below 4 MB, or the link cannot carry that within the server's
+//! `write_deadline`, NATS can disconnect the relay as a slow consumer again and again. Under `max_request_batch`, a
+//! pull asks for at most 16 records.
+//!
+//! A relay needs three consumers: one follows the stream, one loads history, and one erases or is a spare, because NATS
+//! keeps an abandoned consumer for 30 s.
 
 use std::time::{Duration, Instant};
 

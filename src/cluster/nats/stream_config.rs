@@ -1,4 +1,13 @@
 //! Decides the stream's configuration, and checks it against an existing stream and the account's limits.
+//!
+//! The relay refuses to start unless the account's storage holds every replica of the full stream, plus twice
+//! `max_payload`. NATS would otherwise refuse all writes once the stream is full. The error gives the largest size that
+//! fits. Other streams and `max_file_store` cannot be checked. While NATS is out of storage, publishers get 503 and the
+//! log names the cause.
+//!
+//! `max_streams`, a limit on the stream's size or replicas, wrong credentials and disabled JetStream also stop startup,
+//! with status 1 and the cause. One replica on clustered servers causes a warning, unless `AEP_CLUSTER_REPLICAS` is 1.
+//! So does a replicated stream on nats-server before 2.12, whose replicas can diverge.
 
 use std::collections::HashMap;
 use std::time::Duration;

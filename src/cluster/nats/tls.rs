@@ -1,4 +1,7 @@
 //! The TLS settings for NATS. Their files are read again for every handshake, so a renewal needs no restart.
+//!
+//! The files may have the same formats and encodings as `AEP_TLS_CERT` and `AEP_TLS_KEY`. However, if one of the
+//! system's own CA files is unreadable, they must be plain PEM without a byte order mark.
 
 use std::sync::Arc;
 

@@ -2,6 +2,8 @@
 //!
 //! A heartbeat is written every second, so the lag grows whether NATS is unreachable, has no leader or is out of
 //! storage, or this relay reads too slowly.
+//!
+//! A long start logs every 2 s how many records are left, and reports a lag of 0 while it advances.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};

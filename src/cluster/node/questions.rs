@@ -2,6 +2,10 @@
 //!
 //! The owners see only the records of the refill and later ones. This thread builds their tables from the records
 //! before those. It also tells them which principal asked, and which claims can carry an answer.
+//!
+//! A relay that starts on a full stream and copies no index says `incomplete` for up to `AEP_CLUSTER_AGE`, or at most a
+//! week. So do the relays that copy from it meanwhile. If a full stream is purged by hand while relays run, its
+//! questions stay listed, because the relays take the purge for the size limit.
 
 use std::collections::HashMap;
 
