@@ -1,6 +1,6 @@
 //! Calculates a container's memory limit that covers what a relay reserves in its memory budget.
 //!
-//! The sizes are upper bounds for those under "Memory" in `docs/reference/configuration.md`.
+//! The sizes are upper bounds for those in `Limits::memory_budget`.
 
 use aep_relay::limits::Limits;
 

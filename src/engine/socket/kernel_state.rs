@@ -5,15 +5,15 @@
 //! empty socket from one that holds 256 KiB, nor a peer that reads slowly from one that has vanished. `SO_RCVBUF` cannot
 //! replace the third, because it shrinks a buffer to `net.core.rmem_max`, and cannot unlock it again.
 //!
+//! Linux can abort a healthy connection behind a full traffic shaper. When the shaper drops a packet of a connection
+//! that has nothing else in flight, the kernel retries every half second. It gives up after `net.ipv4.tcp_retries2`
+//! failures in a row, which takes about 8 seconds by default.
+//!
 //! # Safety argument
 //!
 //! `getsockopt` writes at most `len` bytes to the array, and the number written to `len`. Both are local variables that
 //! outlive the call, and every bit pattern is a valid `u32`. `setsockopt` only reads a local integer, whose size it is
 //! given. The descriptor is borrowed, so it stays open.
-//!
-//! Linux can abort a healthy connection behind a full traffic shaper. When the shaper drops a packet of a connection
-//! that has nothing else in flight, the kernel retries every half second. It gives up after `net.ipv4.tcp_retries2`
-//! failures in a row, which takes about 8 seconds by default.
 
 #![allow(unsafe_code, reason = "socket options take raw pointers; see the safety argument")]
 

@@ -5,7 +5,7 @@
 //!
 //! A batch never reports a loss. It leaves out each chunk that it cannot prove complete, which is then loaded alone.
 //!
-//! That excludes sessions that the catalog has dropped, and those whose last event precedes a lost record. With
+//! It omits sessions that the catalog has dropped, and those whose last event precedes a lost record. With
 //! nats-server 2.12 or later, a batch can select just its sessions. An older server also sends the records in between,
 //! so sessions that are spread over much of the stream are read one by one.
 
