@@ -1,7 +1,4 @@
 //! The account API: turns HTTP requests into account operations, and their results into JSON.
-//!
-//! A name has 1 to 256 bytes without control characters. `expires_in_s` is at most 100 years. A body with unknown
-//! members is rejected. Each change is committed before the response, and concurrent requests share a commit.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -101,6 +98,8 @@ impl AccountCall {
     }
 
     /// Queues the operation. Unless this fails, the response arrives later as [`AdminMail::Answer`].
+    ///
+    /// A change is committed before its response, and concurrent requests share a commit.
     pub(super) fn submit(
         self,
         body: Vec<u8>,

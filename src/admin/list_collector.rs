@@ -3,11 +3,6 @@
 //! Connections are in id order, so that a page can continue the previous one, or in descending order of a sort key.
 //! Sessions are listed newest or busiest first, and disconnects newest first. A core that does not reply is skipped and
 //! named in the response.
-//!
-//! A page also ends at 1 MiB. A sorted list has only one page, and `queue` and `lag` omit connections with nothing to
-//! send. `q` searches string values, or a session's name. If a connection follows thousands of sessions, only a whole
-//! name finds it. A session transport stream is found by its own session; `GET /aep/api/subscriptions` on the main port
-//! lists the filters of its subscriptions.
 
 use std::borrow::Cow;
 
@@ -101,6 +96,10 @@ impl ListCollector {
     }
 
     /// `GET /connections?kind=&q=&sort=&after=&limit=`
+    ///
+    /// A sorted list has only one page, and `queue` and `lag` omit connections with nothing to send. If a connection
+    /// follows thousands of sessions, `q` finds it only by a whole name. A session transport stream is found by its own
+    /// session, not by the filters of its subscriptions.
     pub(super) fn for_connections(target: Target<'_>, cores: usize) -> Result<Self, Response> {
         let kind = query_parameter(target, "kind")?.map(|word| parse_connection_kind(&word)).transpose()?;
         let which = ConnectionFilter { only: None, kind, most: None, text: query_parameter(target, "q")? };

@@ -1,12 +1,4 @@
 //! `GET /state`: the process's identity, resource usage, limits and settings.
-//!
-//! - In `budget`, `history-bytes` is the size of `history.db` against `AEP_HISTORY_BYTES`. With any database in the
-//!   data directory, `disk-bytes` describes its file system, measured every five seconds: `max` less `used` is the free
-//!   space.
-//! - `lease` has the `store`, the `role` (`active` or `standby`), the `holder`'s address or null, and `remaining_ms`.
-//!   Its `term` grows each time a relay takes the lease. Its `error` is null, or says why the last check failed.
-//! - `cluster` has `ready` and `members`. Each member has its process's `instance`, its `id`, its `lag_ms`, and
-//!   `local`, which is true for the relay that responds.
 
 use crate::base::time::Now;
 use crate::ops::metrics::{CoreMetrics, Histogram};
@@ -67,6 +59,9 @@ pub(super) fn begin_core_json(metrics: &CoreMetrics, busy_percent: u64) -> Objec
 }
 
 /// Returns the usage and maximum of each process-wide limit and of the disk, as a JSON array.
+///
+/// `history-bytes` is the size of `history.db` against `AEP_HISTORY_BYTES`. With any database in the data directory,
+/// `disk-bytes` describes its file system, measured every five seconds: `max` less `used` is the free space.
 pub(super) fn limit_usage_json(watched: &RelayHandles) -> Vec<u8> {
     array(watched.metrics.limit_usage().chain(watched.metrics.storage_usage()).map(|level| {
         let mut members = ObjectWriter::with_capacity(64);

@@ -1,7 +1,4 @@
 //! Decides whether the claims of an authentic JWT admit it, and which grants they give it.
-//!
-//! A public issuer signs tokens for anyone, often with an audience of the caller's choice. The relay therefore warns of
-//! an issuer that has `default-grants`, or a rule without `when`, but no `require`.
 
 use std::fmt;
 

@@ -1,8 +1,4 @@
 //! Downloads an identity provider's keys, from a configured URL or through OpenID discovery.
-//!
-//! Discovery reads `/.well-known/openid-configuration` under the issuer's first spelling, and that document must name
-//! the same issuer. `ca-file` applies to both requests. While `bearer-token-file` is unusable, fetches fail, so the
-//! relay does not learn of withdrawn keys.
 
 use std::fs::File;
 use std::path::Path;
@@ -45,6 +41,9 @@ pub(crate) fn fetch(remote: &RemoteKeys) -> Result<Vec<JwtKey>, String> {
 }
 
 /// Returns the URL of an issuer's key set.
+///
+/// The document must name the same issuer, which is the first of the configured spellings. `ca-file` applies to this
+/// request too.
 fn discover_jwks_url(remote: &RemoteKeys, issuer: &str) -> Result<String, String> {
     let body = http_get(remote, &format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
     let mut body = body.strip_prefix(text_encoding::UTF8_BOM).unwrap_or(&body).to_vec();
@@ -97,6 +96,7 @@ fn parse_proxy(url: &str) -> Result<Proxy, String> {
     Ok(Proxy::new(url).ok().filter(is_http).ok_or("proxy must be a URL such as http://proxy.example.com:3128")?)
 }
 
+/// Reads `bearer-token-file`. While it is unusable, fetches fail, so the relay does not learn of withdrawn keys.
 fn read_authorization_header(path: &Path) -> Result<String, String> {
     let content = File::open(path).and_then(|file| text_encoding::read_and_decode(file, 4 * JWT_BYTES_MAX as u64));
     let content = content.map_err(|error| format!("cannot read bearer-token-file {}: {error}", path.display()))?;

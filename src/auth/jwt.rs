@@ -1,6 +1,4 @@
 //! Decodes, verifies and signs JWTs. Expiry and revocation can change later, so `policy.rs` checks those.
-//!
-//! A token with `cnf` is refused, because the relay cannot check that the client holds the bound key.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -3,8 +3,6 @@
 //! It passes a token that no key verifies to the thread of its issuer's key set (`key_refresh.rs`). A slow provider
 //! therefore delays neither tokens whose key is known nor other issuers' tokens. All queues are bounded, and every job
 //! gets a reply.
-//!
-//! A JWT gets 503 with `Retry-After` if 2,048 others already await verification.
 
 use std::io;
 use std::sync::{Arc, Mutex};

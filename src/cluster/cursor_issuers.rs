@@ -15,9 +15,6 @@
 //! accepted.
 //!
 //! The result depends only on the records read, so relays that start later reach it too.
-//!
-//! An outdated cursor escapes detection by chance about once in 49,152 for each relay process that has started since.
-//! After a relay crashes, a cursor from its last second can get a needless notice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -34,6 +31,9 @@ const ISSUERS_MAX: usize = 4096;
 const WITNESS_SILENCE_MS_MAX: u64 = 3000;
 
 /// Returns a random tag that differs from `previous`.
+///
+/// There are 49,152 tags, so an outdated cursor escapes detection about once in that many, for each relay process that
+/// has started since.
 pub(super) fn new_random_cursor_tag(previous: u16) -> u16 {
     loop {
         let tag = RandomState::new().hash_one(previous) as u16;
@@ -107,6 +107,8 @@ impl CursorIssuerTable {
     }
 
     /// Handles the `Join` of the relay `instance`, which is stored at `sequence`.
+    ///
+    /// After a relay crashes, a cursor from its last second can get a needless notice.
     fn on_join(&mut self, instance: u64, sequence: u64) {
         for (_, other) in self.issuers.iter_mut().filter(|(other, _)| **other != instance) {
             other.end.get_or_insert(sequence);

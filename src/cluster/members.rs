@@ -2,9 +2,6 @@
 //!
 //! Silence is counted in this relay's own heartbeats that have come back, not in seconds. An outage of NATS or a pause
 //! of this process therefore makes no other relay look dead.
-//!
-//! After about 7 s of silence, the relays stop routing to a member until it recovers. Until then, a newly started relay
-//! delays commands and roster requests, because it waits for that member's list of agents.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +9,8 @@ use crate::base::excerpt::excerpt;
 use crate::ops::health::MemberStatus;
 
 /// A relay is declared gone after more than this many heartbeats without a record from it.
+///
+/// That takes about 7 s. No commands are routed to the relay until it recovers.
 const SILENT_BEATS_MAX: u32 = 6;
 
 #[derive(Default)]
@@ -55,6 +54,8 @@ impl MemberTable {
         self.members.remove(&instance);
     }
 
+    /// Returns whether every member has listed its agents. Until then, a newly started relay delays commands and roster
+    /// requests, so a silent member delays them until it is declared gone.
     pub(super) fn have_all_announced_claims(&self) -> bool {
         self.members.values().all(|member| member.has_announced)
     }

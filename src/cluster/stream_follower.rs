@@ -6,10 +6,6 @@
 //! The stream only discards its oldest records, so sequence numbers are consecutive: a jump means that records were
 //! discarded unread, unless an erasure accounts for them. After a reconnect, the last record is read again. If it has
 //! changed, the stream was replaced.
-//!
-//! The refill covers the newest `AEP_BUFFER_BYTES`, up to a million records. A running relay detects the loss of the
-//! newest records within about a second. A starting relay cannot tell a loss from a purge with the NATS tools, so it
-//! counts the loss only when it loads an affected session.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -249,6 +245,8 @@ impl StreamFollower {
     }
 
     /// Decides where the refill begins. If that is not the first record ever stored, tries to copy the index.
+    ///
+    /// The refill covers the newest `AEP_BUFFER_BYTES`, up to [`REFILL_RECORDS_MAX`] records.
     async fn plan_start(&mut self, state: &stream::State) -> Result<Option<IndexCopy>, String> {
         let mean_bytes = (state.bytes / state.messages.max(1)).max(1);
         let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
@@ -289,6 +287,9 @@ impl StreamFollower {
     }
 
     /// Reports that records are missing after the sequence number `last`.
+    ///
+    /// A running relay detects the loss of the newest records within about a second. A starting relay cannot tell a
+    /// loss from a purge with the NATS tools, so it counts the loss only when it loads an affected session.
     async fn report_missing_records(&mut self, last: u64, has_expired: bool, is_old: bool) -> Result<(), String> {
         let is_indexing = last < self.refill_from;
         match (is_indexing, has_expired) {

@@ -8,12 +8,6 @@
 //!
 //! If a limit in NATS is lowered, a record may never fit. Its lines are then packed again into smaller records, and a
 //! line that is too large by itself is dropped, so that it fails only its own request.
-//!
-//! That POST gets 413 and its connection is closed, although its other events may be stored. If the event came by
-//! WebSocket, the core that received it tells all its streams and WebSockets to reconnect.
-//!
-//! A POST that times out gets 503. The relay closes its connection and drops its later requests, so the events that are
-//! still stored keep their order.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -242,6 +236,9 @@ impl<T> StreamWriter<T> {
     }
 
     /// Queues events of one topic, in runs that each fit in a record.
+    ///
+    /// If a POST's events time out, it gets 503. The relay closes its connection and drops its later requests, so the
+    /// events that are still stored keep their order.
     pub(super) fn queue_events(&mut self, topic: RecordTopic, batch: &Arc<Batch>, mut rest: Range<usize>) {
         while !rest.is_empty() {
             let (count, bytes) =
@@ -369,6 +366,9 @@ impl<T> StreamWriter<T> {
 
     /// Packs the records again that are too large for NATS, once reading up to `sequence` has shown that they are not
     /// stored. Returns the ticket of each request that lost an event.
+    ///
+    /// Such a POST gets 413 and its connection is closed, although its other events may be stored. If the event came by
+    /// WebSocket, the core that received it tells all its streams and WebSockets to reconnect.
     pub(super) fn repack_oversized(&mut self, sequence: u64) -> Vec<&T> {
         let bytes_max = self.context.stream.record_content_bytes_max();
         let mut dropped = Vec::new();

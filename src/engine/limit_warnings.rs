@@ -1,6 +1,4 @@
 //! Warns when a process-wide limit rejects or disconnects clients, at most once a minute per limit.
-//!
-//! Each limit is logged at most once a minute, and the line's `times` counts the occurrences.
 
 use tracing::warn;
 

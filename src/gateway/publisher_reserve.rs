@@ -2,10 +2,6 @@
 //!
 //! A publisher is a client whose token may publish, which includes the session transport's workers. An operator is a
 //! client whose token may send commands. `relay/websocket/reserve.rs` keeps an operator's WebSocket from watching.
-//!
-//! The reserve serves `/socket`, and one request per connection to `/events` and `/.well-known/aep`. Publishers may
-//! also use `/history` and `/aep/events`, and operators `/questions`. One scoped principal can keep only half of the
-//! reserve open. A relay without tokens has no reserve, because it cannot recognize publishers.
 
 use super::{Gateway, routes};
 use crate::engine::service::{ConnId, HttpError, Outbox, Response};
@@ -29,6 +25,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
 
     /// Admits a request from the reserve if its client needs the route as a publisher or an operator.
     /// Returns whether it did.
+    ///
+    /// An HTTP connection gets one request. One scoped principal can keep only half of the reserve open.
     pub(super) fn admit_from_reserve(
         &self,
         out: &mut dyn Outbox,

@@ -3,9 +3,6 @@
 //! If a hostile site's name resolves to the relay, browsers treat its requests as same-origin, but still send that name
 //! in `Host`. Names must match in full, ignoring case. IP addresses are compared by value. The port is ignored, because
 //! proxies and port mappings change it.
-//!
-//! The check also applies to `/healthz` and `/metrics`, so a probe of a pod's IP address needs that address in the
-//! list. HTTP/1.0 requests without `Host` are allowed, because they cannot come from a browser.
 
 use std::net::IpAddr;
 
@@ -50,6 +47,10 @@ impl Hosts {
     }
 
     /// Returns whether a `Host` header names an allowed host.
+    ///
+    /// The check also applies to `/healthz` and `/metrics`. On the main listener, a probe of a pod's IP address
+    /// therefore needs that address in the list. HTTP/1.0 requests without `Host` are allowed, because no browser sends
+    /// them.
     #[must_use]
     pub fn allows(&self, field: &[u8]) -> bool {
         let host = std::str::from_utf8(field).ok().and_then(|text| AllowedHost::parse(without_port(text)));

@@ -2,9 +2,6 @@
 //!
 //! A token is 1 to [`TOKEN_BYTES_MAX`] visible ASCII characters. `Debug` and errors never show it. Comparisons take
 //! constant time, so they reveal neither the token's length nor how much of a guess was right.
-//!
-//! The metrics token reads `/metrics` on both ports, and every other route treats it as a wrong token. A reload can
-//! add, change or remove it. A listener that has no other token stays open to every client.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -141,6 +138,9 @@ impl Access {
     }
 
     /// Returns whether an `Authorization` header carries the metrics token.
+    ///
+    /// That token reads `/metrics` on both listeners, and every other route treats it as a wrong token. It does not
+    /// turn authentication on.
     pub(crate) fn is_metrics_token(&self, authorization: Option<&[u8]>) -> bool {
         let presented = presented_token(authorization, None);
         self.metrics_token.as_ref().zip(presented).is_some_and(|(token, presented)| token.matches(presented))

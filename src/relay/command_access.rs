@@ -1,10 +1,4 @@
 //! Checks and logs who sends a command, over a WebSocket or by POST (protocol §7). A dismissal is logged like one.
-//!
-//! With `[auth]`, the sender's relay logs `command received`, with the sender and whether it was allowed. Lines for
-//! allowed commands are limited to 8 KiB per second after a burst of 1 MiB. Refused ones have a separate limit, so that
-//! they cannot hide the others. In a POST, an allowed command is logged when it is routed, and a dismissal once the
-//! whole body is valid, before it is stored. A dismissal's line has `command="dismissal"` and the event's `id`, not the
-//! question's.
 
 use tracing::info;
 
@@ -53,6 +47,10 @@ pub(super) fn check_publish_grant(
 }
 
 /// Logs who sent a command or a dismissal. Allowed ones have their own log rate limit, which other lines cannot use up.
+///
+/// Only the sender's relay logs, and only with `[auth]`. In a POST, an allowed command is logged when it is routed, and
+/// a dismissal once the whole body is valid, before it is stored. A dismissal's line has `command="dismissal"` and the
+/// event's `id`, not the question's.
 #[cold]
 pub(super) fn log_command(
     shared: &Shared,

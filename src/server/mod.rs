@@ -3,10 +3,6 @@
 //! Startup checks the configured paths, opens the databases, binds the port and starts the cores. At shutdown the
 //! engine drains its connections, and then the snapshot is written and the databases are closed. The binary
 //! (`standalone.rs`) and an embedded relay (`embedded.rs`) both start and stop through this file.
-//!
-//! The startup message has the address and the number of cores. It says `control enabled` if a token is set, and
-//! `watch-only` otherwise. During a drain, a new request gets 503 `draining`. So does an upload that takes more than
-//! half of `AEP_DRAIN_TIME`, or stalls for 2% of it.
 
 mod admin;
 mod auth;

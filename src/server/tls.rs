@@ -1,11 +1,4 @@
 //! The listeners' TLS configuration. A reload replaces only the certificate, so session tickets stay valid.
-//!
-//! Tickets work neither after a restart nor on another relay, and their keys rotate every six hours.
-//!
-//! A renewal is refused if a file is unreadable, the key does not match, or a certificate of the chain is outside its
-//! validity period. The relay keeps checking, even while an invalid token file makes reloads fail. At startup there is
-//! no old certificate to keep, so a wrong validity period causes only a warning. The generated alerts fire when less
-//! than 14 days and less than a quarter of the lifetime are left, which is 36 hours for a six-day certificate.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -38,6 +31,8 @@ struct CurrentCertificate(RwLock<Arc<CertifiedKey>>);
 
 impl ServerTls {
     /// `thread` names the thread that replaces the certificate, and so writes its metrics.
+    ///
+    /// Session tickets work neither after a restart nor on another relay. Their keys rotate every six hours.
     pub(super) fn new(identity: &TlsIdentity, metrics: &Metrics, thread: &str) -> Result<Self, rustls::Error> {
         let certificate = Arc::new(CurrentCertificate(RwLock::new(Arc::clone(&identity.key))));
         #[expect(deprecated, reason = "the recommended provider takes minutes and a C++ toolchain to build")]
@@ -69,6 +64,10 @@ impl ServerTls {
     }
 
     /// Presents `identity` in all later handshakes.
+    ///
+    /// The caller refuses a renewal if a file is unreadable, the key does not match, or a certificate of the chain is
+    /// outside its validity period. At startup there is no old certificate to keep, so a wrong validity period causes
+    /// only a warning.
     pub(super) fn replace(&self, identity: &TlsIdentity) {
         *self.certificate.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&identity.key);
         self.report_validity(identity);

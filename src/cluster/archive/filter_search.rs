@@ -17,6 +17,9 @@ use crate::relay::event::Parser;
 use crate::relay::filter::Filter;
 
 /// The consecutive sessions without a match after which a list reads a slice.
+///
+/// A filter on only `agent`, `severity`, `capture`, `since` or `until` needs no search: the list loads only the
+/// sessions that have both matching and other events. Other filters search the stream at most once.
 pub(super) const MISSES_PER_SLICE: usize = 8;
 /// The approximate size of a slice. Other loads wait for it.
 const SLICE_BYTES: u64 = 32 << 20;

@@ -2,8 +2,6 @@
 //!
 //! The feed shows only which sequence numbers are missing. A later record that links to one of them shows its session.
 //! `relay/mail/suspect_jumps.rs` explains what follows for that session's resumes.
-//!
-//! At most 16,384 sessions are tracked. Beyond that, a late or repeated event can hide a loss.
 
 use std::collections::HashMap;
 use std::ops::Range;

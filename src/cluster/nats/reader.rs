@@ -2,13 +2,6 @@
 //!
 //! This module sends the pull requests itself. The client's message stream cannot pass a record that is larger than its
 //! byte limit, and it needs the permission for `CONSUMER.INFO` after each reconnect.
-//!
-//! A pull asks for 3 MiB. If `max_pending` is below 4 MB, or the link cannot carry that within the server's
-//! `write_deadline`, NATS can disconnect the relay as a slow consumer again and again. Under `max_request_batch`, a
-//! pull asks for at most 16 records.
-//!
-//! A relay needs three consumers: one follows the stream, one loads history, and one erases or is a spare, because NATS
-//! keeps an abandoned consumer for 30 s.
 
 use std::time::{Duration, Instant};
 
@@ -27,6 +20,9 @@ use crate::cluster::record::RecordTopic;
 /// How long a reader waits for a record. Heartbeats arrive every second, so a longer silence means a broken consumer.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The bytes that one pull asks for. A larger record gets a pull to itself, and enlarges that reader's later ones.
+///
+/// If `max_pending` is below 4 MB, or the link cannot carry a pull within the server's `write_deadline`, NATS can
+/// disconnect the relay as a slow consumer again and again.
 const PULL_BYTES: usize = 3 << 20;
 /// The bytes of the first pull in a slow start.
 const SLOW_START_BYTES: usize = 256 << 10;
@@ -169,6 +165,9 @@ impl NatsStream {
 }
 
 /// Returns the configuration of a temporary consumer that delivers `selection`.
+///
+/// A relay needs three consumers: one follows the stream, one loads history, and one erases or is a spare, because NATS
+/// keeps an abandoned consumer for 30 s.
 pub(super) fn temporary_consumer(selection: pull::Config) -> pull::Config {
     pull::Config {
         ack_policy: AckPolicy::None,

@@ -1,13 +1,4 @@
 //! Decides the stream's configuration, and checks it against an existing stream and the account's limits.
-//!
-//! The relay refuses to start unless the account's storage holds every replica of the full stream, plus twice
-//! `max_payload`. NATS would otherwise refuse all writes once the stream is full. The error gives the largest size that
-//! fits. Other streams and `max_file_store` cannot be checked. While NATS is out of storage, publishers get 503 and the
-//! log names the cause.
-//!
-//! `max_streams`, a limit on the stream's size or replicas, wrong credentials and disabled JetStream also stop startup,
-//! with status 1 and the cause. One replica on clustered servers causes a warning, unless `AEP_CLUSTER_REPLICAS` is 1.
-//! So does a replicated stream on nats-server before 2.12, whose replicas can diverge.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -97,6 +88,9 @@ impl AccountInfo {
     /// NATS checks the account's limit before it discards a full stream's oldest record, and counts every replica. A
     /// stream that fills its account would refuse all writes from then on. Since NATS 2.10, a tier's limit applies to
     /// each replica (`has_limit_per_replica`).
+    ///
+    /// The error gives the largest size that fits. Other streams' storage and `max_file_store` cannot be checked. While
+    /// NATS is out of storage, publishers get 503 and the log names the cause.
     pub(super) fn check_stream_fits(
         &self,
         stream: &Config,

@@ -1,14 +1,6 @@
 //! Logs and lists the consumers that have lost events or were disconnected.
 //!
 //! Invariant: a connection has at most one entry in the lists.
-//!
-//! Each core keeps the last 256 consumers that it disconnected, and the last 256 that left after a loss. `dropped`
-//! counts events or phone updates. With the reason `dropped-events`, `connected` says whether the consumer is still
-//! there, `at` is the time of its latest loss, and the queue's figures are those of its first. `/slow?q=slow-consumer`
-//! selects those that were disconnected for reading too slowly.
-//!
-//! The log lines `dropping events for a consumer` and `a consumer that lost events has left` have the fields of `slow
-//! consumer disconnected`, as they were at the first loss. A consumer's last line has its total in `dropped`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
@@ -119,6 +111,9 @@ impl SlowConsumers {
     }
 
     /// Logs the new losses and disconnects. `identify` returns the identity that a client has declared.
+    ///
+    /// The lines about dropped events have the fields of `slow consumer disconnected`, as they were at the first loss.
+    /// A consumer's last line has its total in `dropped`.
     #[cold]
     pub(in crate::engine) fn log_new(&mut self, core: CoreId, identify: &dyn Fn(ConnId) -> ClientIdentity) {
         for (mut consumer, outcome) in std::mem::take(&mut self.unlogged) {
@@ -152,6 +147,8 @@ impl SlowConsumers {
         &self.cuts
     }
 
+    /// With the reason `dropped-events`, `connected` says whether the consumer is still there, `at` is the time of its
+    /// latest loss, and the queue's figures are those of its first. `dropped` counts events or phone updates.
     pub(super) fn list(&self) -> Vec<(&DisconnectRecord, &ClientReport, SlowOutcome)> {
         let cuts =
             self.cuts.iter().zip(&self.cut_clients).map(|(cut, client)| (cut, client, SlowOutcome::Disconnected));

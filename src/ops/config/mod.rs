@@ -6,11 +6,6 @@
 //!
 //! A [`Config`] satisfies every relation between limits that `limits/mod.rs` states. A value that breaks one is refused
 //! with exit status 2, never adjusted. Errors never contain a secret.
-//!
-//! The last of a repeated flag counts. A flag without effect, such as `--device-rate` without `--devices`, causes a
-//! warning. `~` in a path means `$HOME`, unless that path exists under `./~`. Configuration and secret files can be
-//! UTF-8 or UTF-16, with a byte order mark, CRLF line endings or trailing blank lines. The configuration file has at
-//! most 1 MiB, and no duplicate keys. A missing or empty token file stops startup.
 
 mod account_command_args;
 #[cfg(feature = "client")]
@@ -330,6 +325,12 @@ impl Config {
     }
 
     /// Resolves a command line, with `variable` as the environment.
+    ///
+    /// The last of a repeated flag counts. `~` in a path means `$HOME`, unless that path exists under `./~`.
+    ///
+    /// Configuration and secret files can be UTF-8 or UTF-16, with a byte order mark, CRLF line endings or trailing
+    /// blank lines. The configuration file has at most 1 MiB, and no duplicate keys. A missing or empty token file is
+    /// an error.
     ///
     /// # Errors
     /// The first invalid setting.

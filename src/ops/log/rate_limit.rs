@@ -2,8 +2,6 @@
 //!
 //! Each level has its own limit, so a flood at one level cannot hide the others. The number of dropped lines is
 //! reported before the level's next line.
-//!
-//! The limit is 8 KiB per second after a burst of 1 MiB.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};

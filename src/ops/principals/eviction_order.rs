@@ -7,7 +7,7 @@
 //!
 //! - An ended session yields to one that has not ended, while the heaviest principal holds up to three quarters of the
 //!   limit.
-//! - A session without an open question yields to one with a question, while it holds up to half.
+//! - A session without an open question yields to one with a question, while that principal holds up to half.
 //! - While no principal exceeds 1/64 of the limit, the least recently written session of all is evicted.
 //!
 //! A session keeps its principal after a restart. In a cluster these limits lose nothing, because NATS has the events.

@@ -2,13 +2,6 @@
 //!
 //! Read grants become part of a subscription's [`Filter`]. Live delivery and replay therefore enforce them wherever
 //! they match events, and consumers with equal filters and grants share a delivery class.
-//!
-//! - A refused POST gets 403 with the `line` of the event that did not match. On a WebSocket, that event claims no
-//!   session.
-//! - A `control.*` event of an unknown type needs both `command` and `publish`, because an agent might obey it.
-//! - The right to answer also stores a dismissal with any payload, even if no such question or session exists.
-//! - An `erase` entry has no key but `session`, because a session is erased whole.
-//! - Only grants have `exact`, `prefix` and a final `*` for sessions. Subscription filters do not.
 
 use std::sync::{Arc, LazyLock};
 
@@ -43,6 +36,8 @@ impl ActivityGrants {
         principal.activity.downcast_ref::<Self>().unwrap_or_else(|| &NOTHING)
     }
 
+    /// Returns whether the token may publish an event. A refusal fails a whole POST with 403 and the event's `line`. On
+    /// a WebSocket, the refused event claims no session.
     pub(crate) fn may_publish(&self, event: &Event<'_>) -> bool {
         if event.is_dismissal() {
             return self.may_dismiss(event);
@@ -56,6 +51,8 @@ impl ActivityGrants {
     }
 
     /// Returns whether the token may send an answer that has a dismissal's attributes.
+    ///
+    /// The relay then stores the dismissal with any payload, even if no such question or session exists.
     #[cold]
     fn may_dismiss(&self, event: &Event<'_>) -> bool {
         // A grant can require an attribute that limits an answer's effect, such as `hold`. It would not limit a dismissal.
@@ -75,6 +72,9 @@ impl ActivityGrants {
 
     /// Returns the list that decides, through [`GrantList::may_reveal_session`], which sessions the roster shows: those that
     /// the token may read or command.
+    ///
+    /// A `command` entry without `session` adds all sessions, or those of the agents that it names. It adds none if it
+    /// also tests an attribute such as `source` or a custom one.
     pub(crate) fn grants_for_roster_visibility(&self) -> GrantList {
         let commanded = self.command.0.iter().map(|entry| {
             // Rules on a command's type or levels do not limit which sessions it can target. If the entry has a session
@@ -246,6 +246,8 @@ impl GrantEntry {
     }
 
     /// Parses a filter, and refuses the mistakes that a subscription's filter tolerates.
+    ///
+    /// Unlike in a subscription, `session` may end in `*`, or be an `exact` or `prefix` object.
     fn parse_filter(value: Value<'_>) -> Result<Self, String> {
         let (sessions, filter) = parse::parse_grant_filter(value, SCALARS_MAX).map_err(|fault| fault.to_string())?;
         let has_unknown = |name, is_level: fn(&str) -> bool| {

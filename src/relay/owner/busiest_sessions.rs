@@ -1,11 +1,4 @@
 //! Lists this core's sessions by their recent events per second, for the admin API.
-//!
-//! The rate is a moving average, in which each second weighs a quarter less than the next. It includes duplicates, but
-//! not refused events. In a cluster, it includes the events of all relays, except those read while this one was
-//! starting.
-//!
-//! An entry's `agent` is cut at 200 bytes. To limit the work, a core reads about 1 MiB of events for every 4,096
-//! sessions, busiest first, and omits `agent` from further entries.
 
 use std::cmp::Reverse;
 use std::ops::ControlFlow;
@@ -24,6 +17,10 @@ const AGENT_SEARCH_BYTES: usize = 1 << 20;
 
 impl Owner {
     /// See [`Protocol::busiest_sessions`](crate::protocol::Protocol::busiest_sessions).
+    ///
+    /// The rate is a moving average, in which each second weighs a quarter less than the next. It includes duplicates,
+    /// but not refused events. In a cluster, it includes the events of all relays, except those read while this one was
+    /// starting.
     pub(in crate::relay) fn list_busiest_sessions(
         &self,
         query: &SessionRateQuery<'_>,

@@ -3,13 +3,6 @@
 //! A scoped token gets `replay-exhausted` at once only if its grant names the session, or allows all events of the
 //! agent that began it. Otherwise the notice waits for a delivered event of that session, so as not to reveal that the
 //! session exists. Such a token should use a cursor, whose gap notices name no session.
-//!
-//! A session's name can be sensitive. A notice for a session that the token may not know of therefore waits until the
-//! client receives one of its events. Waiting notices count towards `AEP_SUBSCRIPTION_BYTES`, above which the client is
-//! disconnected as `slow-consumer`.
-//!
-//! In the roster, a `command` filter without `session` adds all sessions, or those of the agents that it names. It adds
-//! none if it also tests an attribute such as `source` or a custom one.
 
 use crate::relay::buffer::{StoredEvent, agent_hash};
 use crate::relay::event::Attribute;
@@ -27,6 +20,9 @@ pub(crate) fn grants_reveal_session(grants: &GrantList, session: &str, agent: u6
 }
 
 /// Returns whether a subscriber with this filter may be told about a session, as in [`grants_reveal_session`].
+///
+/// If not, the session's notices wait until the client receives one of its events. Waiting notices count towards
+/// `AEP_SUBSCRIPTION_BYTES`, above which the client is disconnected as `slow-consumer`.
 pub(crate) fn filter_reveals_session(filter: &Filter, session: &str, agent: u64) -> bool {
     filter.grants().is_none_or(|grants| grants_reveal_session(grants, session, agent))
 }

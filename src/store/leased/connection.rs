@@ -1,8 +1,4 @@
 //! Runs statements for one named store. In every statement, `$1` is the store's id.
-//!
-//! Transactions replace the role's isolation level, `statement_timeout`, `transaction_timeout`, `lock_timeout` and
-//! `idle_in_transaction_session_timeout`, without affecting a pool's other clients. Each query that loads a store may
-//! take 120 seconds. Only short statements, such as lease renewals, keep the role's timeouts.
 
 use std::time::Duration;
 

@@ -10,9 +10,6 @@
 //! Accounts use one connection. Sessions use two on the active relay and one on a standby. Devices that connect at the
 //! same time share their round trips, so the database may be in another region. An idle connection for accounts notices
 //! a read-only server within `--device-look-interval`. The client reconnects after an `idle_session_timeout`.
-//!
-//! PgBouncer reports a wrong password with the error code of a connection failure, so the relay starts as if the
-//! database were unreachable, and `check-config` exits with status 0.
 
 mod connection;
 pub(super) mod privilege_and_setting_checks;
@@ -43,6 +40,9 @@ const HOST_TIME: Duration = Duration::from_secs(2);
 /// timeouts for idle transactions, whole transactions and locks.
 const UNREACHABLE: [&str; 8] = ["08", "53", "57", "25006", "40001", "25P03", "25P04", "55P03"];
 /// PgBouncer reports these permanent errors with the SQLSTATE of a connection failure.
+///
+/// It reports a wrong password in the same way. The relay then starts as if the database were unreachable, and
+/// `check-config` exits with status 0.
 const POOLER_REFUSALS: [&str; 2] = ["in statement pooling mode", "unsupported startup parameter"];
 
 /// The value and type of a statement's parameter.
@@ -278,6 +278,9 @@ impl PostgresEngine {
 }
 
 /// Returns the statements that begin a transaction with the timeout `time`.
+///
+/// They replace the role's isolation level and timeouts. `SET LOCAL` keeps that from a pool's other clients. Statements
+/// outside a transaction, such as lease renewals, keep the role's timeouts.
 fn begin_statements(connection: &PostgresConnection, time: Duration) -> String {
     let ms = time.as_millis().min(i32::MAX as u128);
     let unlimited = if connection.has_transaction_timeout() { "SET LOCAL transaction_timeout = 0;" } else { "" };

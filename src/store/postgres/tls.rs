@@ -1,8 +1,4 @@
 //! TLS for PostgreSQL connections. `sslmode` and `sslrootcert` follow libpq.
-//!
-//! `allow` encrypts only if an unencrypted connection fails, and `prefer` falls back to plaintext. Those two and
-//! `require` check the issuer only if `sslrootcert` is set. `verify-ca` requires it, and `verify-full` also checks the
-//! host name. `sslrootcert=system` names the system's CAs. The file is read again at each connection.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -34,6 +30,9 @@ pub(super) struct PostgresTls {
 
 impl PostgresTls {
     /// Validates `sslmode` and `sslrootcert`.
+    ///
+    /// `prefer` and `allow` can connect in plaintext. As in libpq, they and `require` check the issuer only if
+    /// `sslrootcert` is set. Only `verify-full` checks the host name.
     pub(super) fn new(mode: Option<&str>, roots: Option<&str>) -> Result<Self, String> {
         let uses_system = roots == Some(SYSTEM_ROOTS);
         let mode = mode.unwrap_or(if uses_system { "verify-full" } else { "prefer" });

@@ -18,9 +18,6 @@
 //! The copy lets the files exceed the size limit by about 1/32. If the heaviest principal's events are spread thinly,
 //! most of the history is copied, which slows publishers. Events that are removed in this way stay readable while
 //! memory holds them.
-//!
-//! If the heaviest principal holds less than a quarter of the history, the next heaviest lose their oldest events too,
-//! until they hold a quarter together.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
