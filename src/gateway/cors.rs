@@ -1,8 +1,4 @@
 //! CORS headers, preflights and origin checks (`docs/reference/protocol-activity.md` §4, §6).
-//!
-//! Every response has `Date` and, by default, `Access-Control-Allow-Origin: *`. With `AEP_ORIGINS`, only a request from
-//! a listed origin gets that header, with its origin in place of `*`, and responses have `Vary: Origin`. `OPTIONS` on a
-//! known path returns 204 with the allowed methods and headers.
 
 use std::borrow::Cow;
 
@@ -32,6 +28,9 @@ impl Cors {
 
     /// Adds the CORS headers for any response to a request, including errors. `head` is `None` if the request cannot be
     /// parsed.
+    ///
+    /// By default, any origin is allowed with `*`. With a list in `AEP_ORIGINS`, only a listed origin gets the header,
+    /// so responses have `Vary: Origin`. The admin listener sends neither.
     pub(super) fn add_headers(&self, head: Option<&RequestHead<'_>>, fields: &mut Fields) {
         if self.origins == Origins::Own {
             return;

@@ -3,9 +3,6 @@
 //! The checks run in this order: host, origin, path, method, token and connection limits. Scoped tokens and connection
 //! limits apply only if the gateway has a [`ClientGuard`](super::client_guard::ClientGuard).
 //!
-//! A token can be in `Authorization` or in `access_token`. If a request has both, `AEP_TOKEN` is accepted in either
-//! place, and otherwise the header decides.
-//!
 //! A 405 has `Allow`, and a 401 has `WWW-Authenticate: Bearer`.
 
 use std::borrow::Cow;
@@ -199,6 +196,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     ///
     /// Returns `None` if the request has no scoped token or needs none. An open route ignores an invalid token. A route
     /// that authenticates clients itself takes only the JWTs that sign in to an account.
+    ///
+    /// If a request has a token in both `Authorization` and `access_token`, `AEP_TOKEN` is accepted in either place,
+    /// and otherwise the header decides.
     #[inline(never)]
     fn verify_scoped_token(
         &mut self,

@@ -61,7 +61,8 @@ pub(crate) struct AccountGrant {
 pub enum TokenLapse {
     /// Its `exp` has passed.
     Expired,
-    /// It was removed or revoked, or its key is no longer trusted.
+    /// It was removed or revoked, or its key is no longer trusted, or it is a JWT that fails a changed `issuer`,
+    /// `audience` or `require`.
     Revoked,
     /// A reload took away some of its grants.
     Narrowed,

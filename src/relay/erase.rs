@@ -1,8 +1,5 @@
 //! `DELETE /history` on the client's core: checks the request, sends it to the session's owner and responds
 //! (`docs/reference/protocol-activity.md` §11).
-//!
-//! Each core lets 8 erasures wait, and answers further ones with 503. A running backup or a full disk can also cause
-//! that status.
 
 use std::borrow::Cow;
 

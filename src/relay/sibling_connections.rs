@@ -3,9 +3,8 @@
 //! Both open a new connection with the same identity, while an older one may be silent. A reconnected client waits for
 //! its claims, or publishes to the same sessions again. A *sibling* connection claims sessions of its own.
 //!
-//! A client may use one WebSocket per session. A silent connection always loses claims that were only restored. If it
-//! has itself published, and another connection of the client has claimed a session since it opened, it keeps its
-//! claims, except in two cases:
+//! A silent connection always loses claims that were only restored. If it has itself published, and another connection
+//! of the client has claimed a session since it opened, it keeps its claims, except in two cases:
 //!
 //! - Another connection publishes to one of its sessions.
 //! - The client seems to have reconnected: it has an open connection that is at least 10 seconds old, and newer than

@@ -2,15 +2,6 @@
 //! (expired, been revoked or lost grants).
 //!
 //! A gateway has a [`ClientGuard`] only once scoped tokens or an address limit are configured.
-//!
-//! A request without the required grant gets 403 with `error="insufficient_scope"` in `WWW-Authenticate`.
-//!
-//! A lapsed token's connection closes after the data that is already queued. On `/socket`, a `closing` frame says where
-//! to resume with a new token. A request whose body is still being uploaded gets 401. `token-revoked` also covers a
-//! withdrawn key, and a JWT that fails a changed `issuer`, `audience` or `require`.
-//!
-//! An issuer's JWTs without `sub` are one principal. Behind trusted proxies, a client's address is the last untrusted
-//! one in `X-Forwarded-For`.
 
 #[cfg(test)]
 mod tests;
@@ -179,6 +170,8 @@ impl ClientGuard {
     }
 
     /// Counts a stream or WebSocket for its address and its principal.
+    ///
+    /// An issuer's JWTs without `sub` count as one principal.
     fn acquire_permits(
         &mut self,
         out: &dyn Outbox,
@@ -209,6 +202,8 @@ impl ClientGuard {
     }
 
     /// Checks that the token is still valid after an upload, and charges the body's lines and bytes to its principal.
+    ///
+    /// A token that has lapsed during the upload gets 401.
     pub(super) fn recheck_token_and_charge_body(
         &mut self,
         out: &dyn Outbox,
@@ -297,6 +292,9 @@ impl ClientGuard {
     }
 
     /// Resumes deferred requests. Returns the streams and WebSockets to end because their tokens have lapsed.
+    ///
+    /// A lapsed token's connection closes after the data that is already queued. On `/socket`, a `closing` frame says
+    /// where to resume with a new token.
     pub(super) fn resume_deferred_and_find_lapsed(&mut self, out: &mut dyn Outbox) -> Vec<(ConnId, TokenLapse)> {
         self.tokens.resume_verified_requests(out);
 

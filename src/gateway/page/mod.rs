@@ -3,8 +3,6 @@
 //! The page is one response with its markup, style and script. Its Content Security Policy names the hashes of exactly
 //! that style and script, so nothing else runs on the page, whatever an event contains.
 //!
-//! `/` and `/client.js` respond 404 if `AEP_PAGE` is `off`. So does `/` if `Accept` lacks `text/html`.
-//!
 //! The page shows event content only as text, and loads nothing from other sites.
 
 pub(crate) mod bundle;

@@ -4,12 +4,8 @@
 //! ([`stored_range_for_snapshot_arrival`]). Cursors are translated in the same way. A database that is already in use has given those
 //! numbers out, so it appends the events, and the snapshot's cursors get a gap notice.
 //!
-//! With a stored history, the relay imports the snapshot at startup and deletes it. If that added events, it deletes
-//! `FILE.read` too. It never imports `FILE.read`, so the user must rename that file first after a crash. Later
-//! snapshots hold no events, but still let agents get their claims back.
-//!
-//! The import keeps all open questions, including those whose events were evicted. If such a question is `truncated`,
-//! it loses its `expires_at`.
+//! `server/history.rs` runs the import at startup and deletes the snapshot. If that added events, it deletes
+//! `FILE.read` too. Later snapshots hold no events, but still let agents get their claims back.
 
 use std::ops::ControlFlow;
 
@@ -122,6 +118,8 @@ pub(crate) fn import_buffered_events(
 }
 
 /// Stores those of a question's events that the buffers have evicted. Returns how many were new.
+///
+/// A `truncated` question has no payload, so its stored request lacks `expires_at`.
 fn import_question(
     database: &mut HistoryDatabase,
     owner: &Owner,

@@ -13,9 +13,6 @@
 //! A client's cursor is parsed (`text.rs`) and checked against this relay's timeline (`timeline.rs`), which gives a
 //! [`ResumePoint`]. The cursors that the relay sends come from a [`LiveCursor`]. `numbers.rs` says how their entries
 //! relate to arrival numbers, ticks and NATS sequences.
-//!
-//! A forged cursor yields at most the events of `from=all`, because the filter, grants and ceiling come from the
-//! request.
 
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;

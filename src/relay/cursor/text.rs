@@ -9,6 +9,9 @@
 //! In a cluster, the low 16 bits of the base are the tag of the relay that made the cursor. The base can be any number
 //! up to the lowest entry, so a relay that knows no tags reads the same entries.
 //!
+//! The text is not authenticated. A forged cursor yields at most the events of `from=all`, because the filter, grants
+//! and ceiling come from the request.
+//!
 //! A cursor has up to 36 characters with two cores, and 470 with 64. It has at most 25 if the connection has one
 //! subscription, whose filter or grants name one session, and any replay has ended.
 

@@ -3,9 +3,6 @@
 //! `owner/question_list.rs` the open questions.
 //!
 //! An archive lists the sessions of all owners in one query, once each owner has reported its arrival number.
-//!
-//! `recent_cursor` lets a dashboard replay recent activity without reading the whole disk. In a cluster, a list of
-//! sessions has one too: the point from which that relay has every event in memory.
 
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;
@@ -50,7 +47,8 @@ const PAGE_BYTES: usize = 1 << 20;
 const RUNNING_MAX: usize = 8;
 /// After this many steps, a request checks at each further one whether its client has left.
 const UNCHECKED_STEPS: usize = 16;
-/// How many arrival numbers `recent_cursor` precedes `cursor` by, on disk.
+/// How many arrival numbers `recent_cursor` precedes `cursor` by, on disk. It lets a dashboard replay recent activity
+/// without reading the whole history.
 const RECENT_EVENTS: u64 = 100_000;
 
 const UNTIL_RULE: &str = "until: must be an RFC 3339 time such as 2026-02-10T10:00:00Z; write a + as %2B";

@@ -1,7 +1,6 @@
 //! Handles the history thread's answers, and tells publishers about events that could not be stored.
 //!
-//! One write holds many clients' events, so a failed write refuses them all. The relay closes their connections and
-//! drops their later events. On a slow disk, a WebSocket's command or subscription can wait for earlier events.
+//! On a slow disk, a WebSocket's command or subscription can wait for its earlier events to be stored.
 
 use std::collections::BTreeSet;
 
@@ -26,6 +25,9 @@ impl Relay {
     }
 
     /// Handles an owner's notice that it will acknowledge a batch without having stored it.
+    ///
+    /// One write holds many clients' events, so a failed write refuses them all. The relay closes their connections and
+    /// drops their later events.
     #[cold]
     pub(super) fn on_batch_not_stored(&mut self, out: &mut dyn Outbox, owner: CoreId, receipt: BatchReceipt) {
         if let BatchReceipt::Post(job) = receipt {

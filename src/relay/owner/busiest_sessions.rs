@@ -18,9 +18,8 @@ const AGENT_SEARCH_BYTES: usize = 1 << 20;
 impl Owner {
     /// See [`Protocol::busiest_sessions`](crate::protocol::Protocol::busiest_sessions).
     ///
-    /// The rate is a moving average, in which each second weighs a quarter less than the next. It includes duplicates,
-    /// but not refused events. In a cluster, it includes the events of all relays, except those read while this one was
-    /// starting.
+    /// The rate is a moving average (`base/recent_rate.rs`). It includes duplicates, but not refused events. In a
+    /// cluster, it includes the events of all relays, except those read while this one was starting.
     pub(in crate::relay) fn list_busiest_sessions(
         &self,
         query: &SessionRateQuery<'_>,

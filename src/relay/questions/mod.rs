@@ -5,9 +5,8 @@
 //! (`relay/archive/question_recovery.rs`) or from the NATS stream (`cluster/node/questions.rs`).
 //!
 //! A principal may fill half of the bytes that the others leave. Beyond that, a new question replaces the principal's own
-//! questions, first those of unclaimed sessions, and never those of another.
-//!
-//! A principal's questions that have been unclaimed for longest are replaced first, and then its oldest claimed ones.
+//! questions, and never those of another. Those that have been unclaimed for longest go first, and then the oldest
+//! claimed ones.
 
 pub(crate) mod closing_rules;
 mod dropped_questions;

@@ -34,6 +34,9 @@
 //! 2. The session's lowest position ever is later, and not the next: 5 or a higher epoch, but not 4.
 //! 3. The store has any forgotten or unattributed loss, and knows neither 3 nor 4 of this session.
 //!
+//! Case 3 gives an unknown session's notice the position after the consumer's. It cannot notice that a restarted
+//! session has reused the position, nor a forgotten event that arrived before 3 or 4 but has a higher `seq` or none.
+//!
 //! A jump alone is not a gap: if an agent published 3 and then 7, the relay has lost nothing. A jump gets a notice
 //! only where NATS may have lost one of the session's records.
 //!
@@ -44,8 +47,6 @@
 //! that arrive meanwhile, which are checked as for a cursor. If such a loss has no session to name, the consumer is
 //! told to reconnect instead. A token that may not know of a session (`visibility.rs`) gets its notice only with an
 //! event of that session (`PendingGap::Before`).
-//! Case 3 gives an unknown session's notice the position after the consumer's. It cannot notice that a restarted
-//! session has reused the position, nor a forgotten event that arrived before 3 or 4 but has a higher `seq` or none.
 //!
 //! A read from the beginning of a session or an epoch has seen no position, so the three cases do not apply.
 //!

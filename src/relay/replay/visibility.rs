@@ -1,8 +1,4 @@
 //! Decides what a subscriber's filter and grants let it see of buffered and evicted sessions.
-//!
-//! A scoped token gets `replay-exhausted` at once only if its grant names the session, or allows all events of the
-//! agent that began it. Otherwise the notice waits for a delivered event of that session, so as not to reveal that the
-//! session exists. Such a token should use a cursor, whose gap notices name no session.
 
 use crate::relay::buffer::{StoredEvent, agent_hash};
 use crate::relay::event::Attribute;
@@ -11,6 +7,9 @@ use crate::relay::filter::grants::GrantList;
 
 /// Returns whether a token may be told about a session without having received one of its events. `agent` is the
 /// [`agent_hash`] of the agent that began the session, or 0 if that is unknown.
+///
+/// A grant must name the session, or allow all events of that agent. Otherwise a notice such as `replay-exhausted`
+/// would reveal that the session exists.
 pub(crate) fn grants_reveal_session(grants: &GrantList, session: &str, agent: u64) -> bool {
     let mut agents = grants.filters().filter_map(|entry| entry.texts(Attribute::Agent)).flatten();
     grants.may_reveal_session(session, None)

@@ -1,9 +1,6 @@
 //! The sessions that one connection claims, for the roster, `/connections` and the claim limits (protocol §6.2).
 //!
 //! The owners keep the reverse mapping, from session to connections (`owner/claims.rs`).
-//!
-//! A client loses its oldest claims when it exceeds `AEP_MAX_CLAIMS`, when its claims exceed 16 MiB (or `AEP_MAX_BODY`,
-//! if larger), or when it publishes while `AEP_SUBSCRIPTION_BYTES` is exhausted. It always keeps the newest.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

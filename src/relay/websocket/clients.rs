@@ -143,6 +143,9 @@ impl WebSocketClients {
     }
 
     /// Removes the client's oldest claim if a per-connection or process-wide limit on claims is exceeded.
+    ///
+    /// The limits per connection are `AEP_MAX_CLAIMS`, and 16 MiB or `AEP_MAX_BODY` if that is larger. While
+    /// `AEP_SUBSCRIPTION_BYTES` is exhausted, the limit is one claim. The newest claim always stays.
     pub fn pop_excess_claim(&mut self, conn: ConnId) -> Option<Arc<str>> {
         let limits = &self.shared.limits;
         let max = if self.shared.would_exceed_subscription_limit(0) { 1 } else { limits.claims_per_connection_max };

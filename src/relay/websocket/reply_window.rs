@@ -19,8 +19,6 @@ use crate::relay::Relay;
 use crate::relay::websocket::message_handling::DeferredMessage;
 
 /// The pending replies at which a connection is no longer read.
-///
-/// When many publishers wait, the core's window fills before that.
 pub(in crate::relay) const WINDOW_REPLIES: u32 = 256;
 /// The memory of a pending reply's queue entry, without its frame and the barrier's counters.
 const ENTRY_BYTES: usize = 192;

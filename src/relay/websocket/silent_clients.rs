@@ -11,8 +11,8 @@
 //!
 //! The relay also pings a *claimant* (a connection with claims) when the same client connects again, when another
 //! connection claims its session, and when a command is `ambiguous`. After 10 seconds without a response, its claims
-//! are suspended. On Linux, the connection is also closed if TCP retransmissions are unanswered. An agent that changes
-//! networks therefore receives commands about 10 seconds after it reconnects, also in a cluster.
+//! are suspended. An agent that changes networks therefore receives commands about 10 seconds after it reconnects, also
+//! in a cluster. On Linux, the probed connection is also closed if TCP retransmissions are unanswered.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -21,8 +21,8 @@ pub(crate) const SIZED_FILES: [&str; 2] = [HISTORY_FILE, LOG_FILE];
 impl RetentionLimits {
     /// Returns the disk space with which a history of the full size still accepts events.
     ///
-    /// That is 68 MiB more than the default limit. `server/preflight.rs` warns if the disk has less, and suggests a
-    /// limit that fits. It counts the history's own files as free space, and does not allow for the growth of other
+    /// With the default limit, that is 68 MiB extra. `server/preflight.rs` warns if the disk has less, and suggests
+    /// a limit that fits. It counts the history's own files as free space, and does not allow for the growth of other
     /// files.
     pub(crate) fn required_disk_bytes(self) -> u64 {
         self.bytes + 2 * self.wal_checkpoint_bytes() + self.removal_bytes().min(self.bytes) + COMMIT_BYTES

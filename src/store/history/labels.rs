@@ -4,8 +4,8 @@
 //! first line, or else no label. A query must then read the event. A label is deleted with its last event.
 //!
 //! The indexes cover the session, type, agent, severity, capture level and time. To test any other attribute, the relay
-//! reads every event that matches the indexed ones. Reads also slow down beyond 8,192 combinations of type, agent,
-//! severity and capture level.
+//! reads every event that matches the indexed ones. Reads also slow down beyond `WHOLE_LABELS_MAX` combinations of
+//! type, agent, severity and capture level.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -3,11 +3,6 @@
 //! A snapshot that was written with the same settings can exceed `AEP_BUFFER_BYTES`: earlier releases had larger
 //! defaults, and each process packs the events differently. The buffers get an *overdraft* for the excess. Evictions
 //! repay it gradually, so that consumers can still resume after the first new events have arrived.
-//!
-//! A user who raises `AEP_BUFFER_BYTES` for a snapshot must raise `AEP_MEMORY` with it, or other defaults shrink.
-//! Recovering `FILE.read` afterwards discards the events that have arrived since.
-//!
-//! The overdraft is at most about a quarter of `AEP_MEMORY`.
 
 use std::sync::Arc;
 
@@ -24,6 +19,8 @@ const SESSION_BYTES: usize = 1 << 10;
 const EVENT_INDEX_BYTES: usize = 256;
 
 /// Runs `restore` with enough memory for the snapshot of a relay whose `AEP_BUFFER_BYTES` was `writer_bytes_max`.
+///
+/// The overdraft is at most about a quarter of `AEP_MEMORY`.
 pub(crate) fn restore_with_overdraft<T>(
     owners: &mut [&mut Owner],
     writer_bytes_max: usize,

@@ -3,10 +3,9 @@
 //! One small commit marks the oldest segments as expired, which hides their events from every query. Their rows are
 //! then deleted in steps.
 //!
-//! The relay removes the oldest events in steps of 1/64 of `--history-age` or `--history-bytes`, and at most 32 MiB. An
-//! event can therefore outlive the age limit by 1/64 of it, which is 11 hours by default. Expired events disappear from
-//! all reads at once, and from memory too. If `aep_relay_history_span_seconds` stays well below the age limit, the size
-//! limit is removing events first. The log line `removed events from the history` gives the reason and the amount.
+//! A segment spans up to 1/64 of each limit (`limits.rs`), so an event can outlive the age limit by that share: 11
+//! hours by default. Expired events disappear from memory too. The log line `removed events from the history` gives the
+//! reason and the amount.
 
 mod fair_eviction;
 mod principal_usage;
