@@ -21,6 +21,7 @@ use crate::limits::RECEIVE_BYTES_FREE;
 use crate::ops::relay_url::RelayUrl;
 
 /// The default timeout for connecting, and for each read and write.
+/// It allows for a distant relay: over TLS, the first response takes three round trips.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kernel probes a connection that has been silent for this long, and repeats the probe at this interval.

@@ -1,7 +1,6 @@
 //! The commands' HTTP client, over TCP or a Unix socket.
 //!
 //! It ignores proxy variables and follows no redirects, so the token reaches only the named relay.
-//! It asks for no compression, but accepts gzip.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;

@@ -1,10 +1,6 @@
 //! Reads from Claude Code's transcript whether the user has pressed Esc, for which there is no hook.
 //!
 //! The format is not documented, so a transcript in another format tells nothing.
-//!
-//! The main agent's question closes once the transcript shows the interrupt, or else with the `idle_prompt`
-//! notification or the next prompt. An interrupted subagent's question closes with `idle_prompt`, with the next prompt,
-//! or when a turn ends without background tasks.
 
 use serde::Deserialize;
 

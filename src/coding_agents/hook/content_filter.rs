@@ -1,8 +1,7 @@
 //! Decides how much of a hook's content an event carries: capture levels, truncation and digests (AEP-0003, section 9).
 //!
-//! A digest is the first 16 bytes of the SHA-256 of the original value's canonical JSON. Each cut is marked in the
-//! text, and a payload with truncated arguments or results has `"truncated":true`. At `metadata`, a question names only
-//! its tool, and a form's labels are ids. A given `--capture` applies to questions too.
+//! A digest is computed from the original value, before masking. Each cut is marked in the text, and a payload with
+//! truncated arguments or results has `"truncated":true`. At `metadata`, a question names only its tool.
 
 use std::collections::BTreeSet;
 use std::env;

@@ -1,7 +1,6 @@
 //! Compares and edits the flags of installed hooks and of the notifier, given as the words of a command line.
 //!
-//! An added value replaces the old one, except that those of `--secret-env` and of the notifier's `--session` and
-//! `--agent` add up. A flag's name is enough to remove it.
+//! An added value replaces the old one, unless the flag is repeatable. A flag's name is enough to remove it.
 
 /// The only flag whose value may be a comma-separated list.
 const SECRET_ENV: &str = "--secret-env";

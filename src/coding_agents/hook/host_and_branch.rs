@@ -1,9 +1,9 @@
 //! Finds the machine and the Git branch that a hook runs on. Git's files are read directly, because starting `git`
 //! would take a large part of a hook's time.
 //!
-//! The machine appears in `source`, as in `aep://laptop/agent/codex`, or `aep://localhost/aep-relay` at `none`. A
-//! session keeps its first `source`. The branch, or else the commit, appears in permission requests and in the `label`
-//! of `session.started`, as in `api (fix-login)`. A repository in Git's reftable format shows neither.
+//! The machine appears in `source`, as in `aep://laptop/agent/codex`, or `aep://localhost/aep-relay` at `none`. The
+//! branch, or else the commit, appears in permission requests and in the `label` of `session.started`, as in
+//! `api (fix-login)`.
 
 use std::fs::File;
 use std::path::Path;

@@ -1,8 +1,6 @@
 //! Decides where a question can be answered: through the relay, in the agent's terminal, or in both places.
 //!
-//! Qwen Code ignores an approval if the user's own `PreToolUse` hook has returned `ask`, and a new question then points
-//! to the terminal. While our hook waits, Codex does not yet apply a decision of the user's own `PermissionRequest`
-//! hook.
+//! While our hook waits, Codex does not yet apply a decision of the user's own `PermissionRequest` hook.
 
 use std::time::SystemTime;
 

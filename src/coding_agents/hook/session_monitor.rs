@@ -10,9 +10,8 @@
 //! A resume replaces the monitor, and so does a prompt with other privacy settings. That hook removes the monitor's
 //! lock file, and the monitor exits once it sees that.
 //!
-//! The monitor checks every second whether the agent is alive. If not, it dismisses the questions, cancels the runs and
-//! ends the session. A session in Codex's daemon outlives its terminal. It ends with the daemon, or once it has been
-//! idle without a terminal for a minute.
+//! The monitor checks whether the agent is alive, every second on Linux and every 3 seconds elsewhere. If not, it
+//! dismisses the questions, cancels the runs and ends the session.
 
 use std::fs::{self, File};
 use std::io::{self, PipeReader};
@@ -253,7 +252,7 @@ fn save_session_if_changed(session: &mut LockedSession<'_>) -> io::Result<bool> 
 }
 
 /// Returns whether a session has lost its agent. Codex's daemon continues a turn without a terminal, and runs
-/// `SessionEnd` itself once a session without one is idle.
+/// `SessionEnd` itself once a session without one has been idle for a minute.
 fn is_session_abandoned(session: &LockedSession<'_>) -> bool {
     session.monitored_processes().is_some_and(SessionProcesses::has_agent_exited)
 }

@@ -4,8 +4,7 @@
 //! while it is open, so that its move to the terminal is not reported as a new question.
 //!
 //! An alert's age follows the event's `time` if that is a Unix time or has a zone. Any other event counts as new when
-//! it arrives. After a 3xx or 4xx response without `Retry-After`, except 408, an alert is put off, so that others go
-//! first.
+//! it arrives.
 //!
 //! Telling which of Qwen Code 0.24's questions a call answers needs `--capture redacted` on the hooks, and with
 //! `--format json` also on `notify`.

@@ -2,9 +2,8 @@
 //!
 //! The URL is a secret, and a response or a transport error may quote it. Errors therefore have fixed wording.
 //!
-//! `USER:PASSWORD@` in the URL becomes basic authentication. `webhook-id` is a hash of the event's `source` and `id`.
-//! Several signing secrets are separated by whitespace. Only the destination is reached through `--proxy`, and the log
-//! has the status of a proxy's refusal. Without `Retry-After`, a retry follows after 1 to 11 seconds.
+//! `USER:PASSWORD@` in the URL becomes basic authentication. Only the destination is reached through `--proxy`, and the
+//! log has the status of a proxy's refusal. Without `Retry-After`, a retry follows after 1 to 11 seconds.
 
 use std::fs::File;
 use std::time::{Duration, Instant, SystemTime};
@@ -61,6 +60,7 @@ pub(super) enum PostOutcome {
         why: String,
         retry_after: Option<Duration>,
         /// Whether the destination has objected to the request itself, so that an early retry is unlikely to succeed.
+        /// That is a 3xx or 4xx response without `Retry-After`, except 408.
         is_refusal: bool,
     },
     /// The destination wants no further requests.

@@ -3,7 +3,8 @@
 //! This has its own thread, so that a slow or failing request cannot delay a message. ntfy counts these requests
 //! against the same rate limit as messages, so they are spaced out, and none is made while a message is due.
 //!
-//! Only a message that has nothing but questions is cleared, after a day at the latest.
+//! Only a message that has nothing but questions is cleared. A question that never closes stops counting when the
+//! tracker forgets it: a day after it expired or began, or at `--max-age` if that is later.
 
 use std::collections::HashSet;
 use std::io;

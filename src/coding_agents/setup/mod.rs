@@ -8,8 +8,7 @@
 //! Invariants: nothing changes before the whole plan is known to be valid. The token is printed only to a terminal, and
 //! no service file or hook command contains it or the destination's URL.
 //!
-//! The command passes `SSL_CERT_FILE` and `SSL_CERT_DIR` to the notifier. It asks before it changes anything, unless it
-//! has `--yes` or no terminal. Without systemd or launchd, it prints the commands to start. It never changes the user's
+//! The command asks before it changes anything, unless it has `--yes` or no terminal. It never changes the user's
 //! `relay.toml`, but refuses settings there that conflict with its own, such as `port`. `--remove` keeps the token,
 //! `relay.toml`, the history, an idle launcher and the record of replaced commands, which open sessions still need.
 

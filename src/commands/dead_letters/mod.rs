@@ -7,8 +7,8 @@
 //! active relay is contacted at its listen address, with its host name in place of `0.0.0.0` or `::`. `--url` needs no
 //! database.
 //!
-//! A session's dead letters are sent in order and in batches. After a 429 or 503, the rest are sent singly, and each is
-//! repeated for up to 10 seconds. An ambiguous session name needs `--tenant-id`.
+//! A session's dead letters are sent in order and in batches (`client/http_pipeline.rs`), so some after a failed one
+//! may succeed. An ambiguous session name needs `--tenant-id`.
 
 mod database;
 mod http_client;

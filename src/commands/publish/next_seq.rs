@@ -1,8 +1,7 @@
 //! Chooses the `seq` of an event that `pub --type` builds.
 //!
 //! The protocol has no atomic increment, so `pub` reads the session's last position and publishes the next one. A
-//! machine-wide lock keeps two processes from choosing the same number.
-//! The lock covers one network namespace.
+//! lock keeps two processes in one network namespace from choosing the same number.
 //!
 //! The last position counts even if its event was evicted. A new or forgotten session starts at 0. A token that may
 //! only publish is enough, and so is a relay without `/history`.

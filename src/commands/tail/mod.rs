@@ -8,7 +8,7 @@
 //!
 //! A 404 is an error before the first connection, and an outage afterwards, because some proxies answer 404 while their
 //! relay is down. If `tail` starts before its relay, it prints everything that the relay holds once it is up. It works
-//! without `/.well-known/aep`. `--ws` avoids the reference relay's delay of up to 25 seconds before its SSE headers.
+//! without `/.well-known/aep`.
 //!
 //! If a relay with cursors replaces one without them, or the reverse, `tail` reports a `gap`. It resumes the sessions
 //! that it knows, and prints all events of the others. That also happens if a proxy begins or ceases to forward

@@ -1,7 +1,4 @@
 //! Filters the content of one question, and words the warning about whatever that masks.
-//!
-//! The warning is the prompt's last line, and starts with `Warning: `. With several masks, it says how many different
-//! values they hide, so that the approver notices an edit that changes a secret.
 
 use std::collections::HashSet;
 
@@ -43,6 +40,7 @@ impl<'a> QuestionText<'a> {
     }
 
     /// Returns the warning if anything was masked. Masks look alike, so it also says whether their values differ.
+    /// The approver then notices an edit that changes a secret. The warning becomes the prompt's last line.
     pub(super) fn masking_warning(&self) -> Option<String> {
         let warning = if self.is_doubtful { DOUBTFUL_MASK } else { ANY_MASK };
         match (self.hidden.len(), self.hidden.iter().collect::<HashSet<_>>().len()) {

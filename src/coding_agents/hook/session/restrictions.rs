@@ -3,8 +3,7 @@
 //! A restriction moves the waiting questions to the terminal, and later events leave out a task that was masked
 //! differently. A disconnected session dismisses its questions and takes no answers. It publishes one
 //! `hook-disconnected`, and later its `session.ended`, with the reason `killed` if Codex has reloaded its hooks
-//! meanwhile. `hook-secret-unset` is published once per session, with the variable's name as `subject`. Codex's daemon
-//! has the environment in which it was started, so it can lack a variable that the user's shell has.
+//! meanwhile.
 
 use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage};
 use crate::coding_agents::hook::content_filter::ContentPolicy;
@@ -100,6 +99,7 @@ impl LockedSession<'_> {
     }
 
     /// Adds a warning that names the unset variables of `--secret-env`, unless the session has had it.
+    /// Codex's daemon has the environment in which it was started, so it can lack a variable that the user's shell has.
     pub(crate) fn warn_about_unset_secrets(&mut self, settings: &EffectiveSettings) {
         let mut unset: Vec<String> = unset_secret_variables(&settings.command).cloned().collect();
         unset.retain(|name| !self.state.unset_secrets.contains(name));

@@ -85,7 +85,8 @@ impl LockedSession<'_> {
     }
 
     /// Returns whether Qwen Code's notice of a prompt is about a call that no question shows as waiting in the terminal.
-    /// Qwen Code ignores a hook's approval of some calls, for example if another hook has demanded the prompt.
+    /// Qwen Code ignores a hook's approval of some calls, for example if the user's own `PreToolUse` hook has returned
+    /// `ask`. A new question then points to the terminal.
     pub(super) fn is_unreported_prompt(&self, input: &HookInput<'_>) -> bool {
         let (turn, subagent) = (input.turn_id(), input.subagent_id());
         let is_reported = |open: &OpenQuestion| {
