@@ -19,8 +19,9 @@
 //! - `index_copy` spares a starting relay from reading the whole stream.
 //! - `erasure` removes a session from every relay and from NATS.
 //!
-//! Clustering needs the Cargo feature `cluster`, which is on by default. Different sessions may interleave differently
-//! for different consumers. A new consumer may receive a few events from just before it subscribed.
+//! Clustering needs the Cargo feature `cluster`, which is on by default.
+//!
+//! A new consumer may receive a few events from just before it subscribed.
 
 mod archive;
 mod claims;

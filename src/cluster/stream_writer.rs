@@ -236,9 +236,6 @@ impl<T> StreamWriter<T> {
     }
 
     /// Queues events of one topic, in runs that each fit in a record.
-    ///
-    /// If a POST's events time out, it gets 503. The relay closes its connection and drops its later requests, so the
-    /// events that are still stored keep their order.
     pub(super) fn queue_events(&mut self, topic: RecordTopic, batch: &Arc<Batch>, mut rest: Range<usize>) {
         while !rest.is_empty() {
             let (count, bytes) =

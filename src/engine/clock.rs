@@ -2,8 +2,6 @@
 //!
 //! Each core has a copy, which it reads before and after polling. Other modules receive the time as [`Now`]. All copies
 //! count from the same instant. No deadline depends on the wall clock, which can jump.
-//!
-//! A pause of the process does not disconnect healthy clients. One of at least two seconds is logged.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -62,7 +60,7 @@ impl Clock {
         self.started.elapsed().saturating_sub(then)
     }
 
-    /// Returns when the core last resumed after a stall.
+    /// Returns when the core last resumed after a stall, so that a pause does not disconnect healthy clients.
     pub(super) const fn last_stall_end(&self) -> Now {
         self.awake_since
     }

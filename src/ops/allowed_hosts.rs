@@ -49,8 +49,7 @@ impl Hosts {
     /// Returns whether a `Host` header names an allowed host.
     ///
     /// The check also applies to `/healthz` and `/metrics`. On the main listener, a probe of a pod's IP address
-    /// therefore needs that address in the list. HTTP/1.0 requests without `Host` are allowed, because no browser sends
-    /// them.
+    /// therefore needs that address in the list.
     #[must_use]
     pub fn allows(&self, field: &[u8]) -> bool {
         let host = std::str::from_utf8(field).ok().and_then(|text| AllowedHost::parse(without_port(text)));

@@ -18,6 +18,8 @@ use crate::ops::test_timeouts::test_override_or_default;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Changed files are read once they have stayed the same for this many polls, so that their writer can finish.
+///
+/// A change thus applies after 4 to 6 seconds.
 const SETTLE_POLLS: u64 = 2;
 /// Refused files are read again, because a certificate can become valid without changing. The interval doubles up to
 /// this many polls.

@@ -31,8 +31,6 @@ struct CurrentCertificate(RwLock<Arc<CertifiedKey>>);
 
 impl ServerTls {
     /// `thread` names the thread that replaces the certificate, and so writes its metrics.
-    ///
-    /// Session tickets work neither after a restart nor on another relay. Their keys rotate every six hours.
     pub(super) fn new(identity: &TlsIdentity, metrics: &Metrics, thread: &str) -> Result<Self, rustls::Error> {
         let certificate = Arc::new(CurrentCertificate(RwLock::new(Arc::clone(&identity.key))));
         #[expect(deprecated, reason = "the recommended provider takes minutes and a C++ toolchain to build")]
@@ -47,6 +45,7 @@ impl ServerTls {
             .with_cert_resolver(certificate.clone());
         config.ignore_client_order = true;
         config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+        // Session tickets work neither after a restart nor on another relay. Their keys rotate every six hours.
         config.ticketer = Ticketer::new()?;
 
         let tls = Self {

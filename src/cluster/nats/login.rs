@@ -1,6 +1,4 @@
 //! The credentials for NATS. Their files are read again for every connection, so a renewal needs no restart.
-//!
-//! While a file is missing or empty, its last content is used.
 
 use std::sync::{Mutex, PoisonError};
 

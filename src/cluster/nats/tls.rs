@@ -1,7 +1,6 @@
 //! The TLS settings for NATS. Their files are read again for every handshake, so a renewal needs no restart.
 //!
-//! The files may have the same formats and encodings as `AEP_TLS_CERT` and `AEP_TLS_KEY`. However, if one of the
-//! system's own CA files is unreadable, they must be plain PEM without a byte order mark.
+//! The files may have the same formats and encodings as `AEP_TLS_CERT` and `AEP_TLS_KEY`.
 
 use std::sync::Arc;
 
@@ -33,7 +32,7 @@ pub(super) fn add_tls_files(mut options: ConnectOptions, settings: &ClusterSetti
     }
 
     // The client refuses a custom configuration if one of the system's CAs is unreadable, although it uses none of
-    // them. Its own parser still works, but accepts only plain PEM.
+    // them. Its own parser still works, but accepts only plain PEM without a byte order mark.
     if let Some(file) = &settings.ca {
         options = options.add_root_certificates(file.path().to_owned());
     }

@@ -75,6 +75,9 @@ impl HealthMonitor {
     }
 
     /// Updates readiness and metrics, and makes the cores refuse or end clients if necessary.
+    ///
+    /// A POST that still waits at `publish_time` gets 503. Its connection is closed and its later requests are dropped,
+    /// so those of its events that NATS stores afterwards keep their order.
     pub(super) fn check<T>(&mut self, writer: &StreamWriter<T>, view: &StreamView, cores: &CoreDispatch) {
         let ClusterContext { instance, settings, stream, shared, link, metrics, vitals, .. } = &*self.context;
         let lag = writer.oldest_pending_write_age();

@@ -6,11 +6,11 @@
 //!
 //! The service still processes the body. `ProcessState::has_too_many_abandoned_requests` limits such requests.
 //!
-//! Other requests have their own probes: an idle stream gets `: ping`, and a long HTTP/1.1 `GET /history` gets one `100
-//! Continue`.
+//! Other requests have their own probes: an idle stream gets `: ping`, and a long HTTP/1.1 `GET /history` gets one
+//! `100 Continue`.
 //!
 //! The connection is released within about a second. An upload that has not been read keeps its connection until it is
-//! read or refused. The limit applies to each protocol's further POSTs.
+//! read or refused. Above the limit of abandoned requests, further POSTs to that protocol get 503.
 
 use std::time::Duration;
 

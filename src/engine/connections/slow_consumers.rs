@@ -147,6 +147,8 @@ impl SlowConsumers {
         &self.cuts
     }
 
+    /// Returns the entries of `GET /slow`.
+    ///
     /// With the reason `dropped-events`, `connected` says whether the consumer is still there, `at` is the time of its
     /// latest loss, and the queue's figures are those of its first. `dropped` counts events or phone updates.
     pub(super) fn list(&self) -> Vec<(&DisconnectRecord, &ClientReport, SlowOutcome)> {

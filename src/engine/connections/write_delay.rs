@@ -9,9 +9,7 @@
 //!
 //! Invariant: a connection that is on [`WorkList::Held`] has exactly one entry in the wheel.
 //!
-//! Delayed events keep their order, do not count towards the queue limit, and cause no backpressure.
-//!
-//! These are written at once, together with any delayed events:
+//! Delayed events keep their order. These are written at once, together with any delayed events:
 //!
 //! - The first event after a quiet period of at least the delay
 //! - Commands, `attention.*` events, and events of severity `warning` or above

@@ -6,8 +6,6 @@
 //! request. Requests that [`Service::answers_guests`] allows are served, so that a full relay can still be monitored.
 //! Other requests, and guests that send none, are rejected. If there are too many guests, the oldest gets its response
 //! and is closed. The service can also admit a guest from a reserve, and it then counts as a connection.
-//!
-//! A guest has one second for its TLS handshake and its request.
 
 use std::collections::VecDeque;
 
@@ -174,6 +172,7 @@ impl AcceptState {
         }
         if let Some(id) = register_socket(host, registry, stream) {
             self.guests.push_back(id);
+            // This second must cover a guest's TLS handshake and its request.
             let until = host.now().after(CLOSE_TIME);
             if let Some(mut conn) = host.find_connection(id) {
                 conn.flags.is_above_limit = true;

@@ -9,10 +9,8 @@
 //! - A file holds a prefix of its block, from [`FILE_OFFSET`] on. It is closed when the block is cleared or freed.
 //! - Until then, a block gets at most one file. After a failure of that file, or if it is closed early, it is sent by copy.
 //!
-//! The startup log says whether lending is on. Blocks are sent by copy if the size of files is limited (`ulimit -f`),
-//! SIGPIPE is not ignored, shared memory may get transparent huge pages, or a system call fails. They also are while
-//! fewer than 128 descriptors per core are left for connections. After the process has run out of descriptors, it
-//! assumes that lower limit until it restarts.
+//! `server/sendfile.rs` decides whether lending is on. Even then, blocks are sent by copy while fewer than 128
+//! descriptors per core are left for connections (`ProcessState::has_descriptors_for_lending`).
 
 use std::collections::VecDeque;
 use std::fs::File;

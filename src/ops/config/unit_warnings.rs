@@ -1,7 +1,6 @@
 //! Warns of a duration or size whose unit is probably not the intended one, such as `--history-age 30` or `1M`.
 //!
-//! A plain number is suspect if it is far from the default, and a unit silences the warning. `M` in a duration is
-//! always suspect, because it means minutes here but months in `--expires-in`.
+//! A plain number is suspect if it is far from the default, and a unit silences the warning.
 
 use std::time::Duration;
 

@@ -3,8 +3,6 @@
 //! A renewal is a reload that reads only some of the watched files again. For all other files it reuses the earlier
 //! content. It therefore neither applies an unfinished edit of the configuration file, nor fails because of a file that
 //! it was not asked to read.
-//!
-//! A change applies once the file has been stable for 4 to 6 seconds, so that a partly written file is rarely read.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, HashSet};

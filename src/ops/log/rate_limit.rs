@@ -13,7 +13,8 @@ use crate::base::shared_token_bucket::SharedTokenBucket;
 use crate::base::time::{Now, whole_ms};
 use crate::limits::{LOG_BURST_BYTES, LOG_BYTES_PER_SECOND};
 
-/// One for each level, and one for the audit target.
+/// One for each level, and one for the audit target. Only allowed commands have that target, so a flood of refused ones
+/// cannot hide them.
 static LIMITERS: LazyLock<[LogRateLimiter; 6]> = LazyLock::new(|| std::array::from_fn(|_| LogRateLimiter::new()));
 
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);

@@ -2,13 +2,8 @@
 //!
 //! A memory limit normally evicts the least recently written session of the principal with the most sessions
 //! (`AEP_MAX_SESSIONS`) or bytes (`AEP_BUFFER_BYTES`). If that session is being written, the byte limit takes its
-//! lowest positions instead. No request is refused, and a principal that is alone can use the whole capacity. The
-//! exceptions:
-//!
-//! - An ended session yields to one that has not ended, while the heaviest principal holds up to three quarters of the
-//!   limit.
-//! - A session without an open question yields to one with a question, while that principal holds up to half.
-//! - While no principal exceeds 1/64 of the limit, the least recently written session of all is evicted.
+//! lowest positions instead. No request is refused, and a principal that is alone can use the whole capacity. While no
+//! principal exceeds 1/64 of the limit, the least recently written session of all is evicted.
 //!
 //! A session keeps its principal after a restart. In a cluster these limits lose nothing, because NATS has the events.
 
@@ -32,6 +27,9 @@ impl SessionStage {
 
     /// Returns whether a session in this stage goes before a newer one of the heaviest principal, which holds `held` of
     /// `capacity`. The shares keep a flood of sessions from displacing everything that the other principals have.
+    ///
+    /// An ended session yields to one that has not ended, while that principal holds up to three quarters. A session
+    /// without an open question yields to one with a question, while it holds up to half.
     pub(crate) const fn is_evicted_before(self, newer: Self, held: u64, capacity: u64) -> bool {
         match (self, newer) {
             (Self::Ended, Self::Open | Self::Asking) => held <= capacity - capacity / 4,

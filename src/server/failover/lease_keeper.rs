@@ -3,10 +3,9 @@
 //! A term's expiry counts from before the statement that took or renewed the lease was sent. It therefore passes before
 //! the database lets another relay take the lease.
 //!
-//! The active relay renews the lease five times per lease time, so that one failed renewal does not end it. At SIGTERM
-//! it finishes requests for at most a second and releases the lease. If it loses the lease, it answers requests in
-//! flight with 503, and may take the lease again later. If it cannot load the store, it logs the error and releases the
-//! lease, so that another relay can try.
+//! At SIGTERM, the active relay finishes requests for at most a second and releases the lease. If it loses the lease,
+//! it answers requests in flight with 503, and may take the lease again later. If it cannot load the store, it logs the
+//! error and releases the lease, so that another relay can try.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +21,7 @@ use crate::store::leased::{LeaseGrant, LeaseSnapshot, SqlError, StoreLease};
 
 /// How often a standby checks whether the lease is free.
 const POLL_TIME: Duration = Duration::from_millis(250);
-/// How often the lease is renewed within one lease time.
+/// How often the lease is renewed within one lease time, so that one failed renewal does not end it.
 const RENEWALS: u32 = 5;
 
 pub(super) struct LeaseKeeper {

@@ -1,7 +1,7 @@
 //! Submits work to the accounts thread, within a limit that accounts share fairly. Only `close` waits for the database.
 //!
-//! Authentication and registration are limited per credential instead of per account. `GET /api/devices` has a separate
-//! pool of the same size, so that reconnecting devices cannot crowd it out. The metrics count both pools together.
+//! Authentication and registration are limited per credential instead of per account. The metrics count both pools
+//! of slots together.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

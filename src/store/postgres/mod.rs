@@ -279,8 +279,8 @@ impl PostgresEngine {
 
 /// Returns the statements that begin a transaction with the timeout `time`.
 ///
-/// They replace the role's isolation level and timeouts. `SET LOCAL` keeps that from a pool's other clients. Statements
-/// outside a transaction, such as lease renewals, keep the role's timeouts.
+/// They use `SET LOCAL`, so that a pool's other clients are not affected. Statements outside a transaction, such as
+/// lease renewals, keep the role's timeouts.
 fn begin_statements(connection: &PostgresConnection, time: Duration) -> String {
     let ms = time.as_millis().min(i32::MAX as u128);
     let unlimited = if connection.has_transaction_timeout() { "SET LOCAL transaction_timeout = 0;" } else { "" };
