@@ -17,7 +17,7 @@ fn require_reference_relay() -> PathBuf {
 #[test]
 #[ignore = "needs Python and the reference relay"]
 fn sdk_smoke_suites_give_the_same_results_as_on_the_reference_relay() {
-    // To run the comparisons:
+    // To run this file's comparisons:
     //   pip install agenteventprotocol-sdk==0.1.0.dev1
     //   tests/reference/install
     //   cargo test --test interop reference:: -- --ignored

@@ -10,8 +10,6 @@ use crate::tool::{self, Program};
 
 /// Starts a relay and returns it with its URL.
 fn start_tls_relay() -> (Relay, String) {
-    // A self-signed certificate needs `CA:FALSE`. Otherwise OpenSSL marks it as a CA, and the commands refuse it as a
-    // server's.
     let relay = Relay::start(|options| {
         options.tls(Certificate::shared_for_all_tests());
     });

@@ -124,6 +124,7 @@ fn check_proxy_requirements(mut relay: Relay, proxy: &Proxy) {
     // The watch page, the browser client, commands to agents and devices need WebSocket upgrades. Buffering delays
     // events, so the relay sends `X-Accel-Buffering: no`. A proxy need not compress: the relay does, and shares that
     // work among consumers.
+
     // A batch of 2 MiB passes.
     let padding = format!("{{\"text\":{:?}}}", "x".repeat(2000));
     let batch: Vec<String> = (1..=1000).map(|seq| event("s", seq).json_field("data", &padding).build()).collect();

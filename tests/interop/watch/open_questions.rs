@@ -132,7 +132,7 @@ fn the_page_goes_live_only_with_the_question_list_and_applies_earlier_answers() 
     expect_cards(&mut page, &["stays"]);
 }
 
-/// One rule differs: the page reads an `expires_at` without a zone in the browser's zone.
+/// The page differs from the relay in one rule: it reads an `expires_at` without a zone in the browser's zone.
 #[test]
 #[ignore = "needs Chromium"]
 fn live_events_open_and_close_the_same_questions_as_on_the_relay() {
@@ -285,8 +285,8 @@ fn start_relay_with_viewer() -> (Relay, std::path::PathBuf) {
     (Relay::start(|options| _ = options.token("sesame").env("AEP_CONFIG", config.display())), file)
 }
 
-/// **Dismiss** asks for confirmation. It also only hides the question if a proxy refuses `POST /events` while the user
-/// is signed in.
+/// **Dismiss** asks for confirmation. If a proxy refuses `POST /events` while the user is signed in, it hides the
+/// question on that page only.
 #[test]
 #[ignore = "needs Chromium"]
 fn dismiss_closes_a_question_on_every_page_unless_the_token_may_not_answer() {

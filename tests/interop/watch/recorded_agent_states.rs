@@ -4,7 +4,8 @@
 //!
 //! - *1 question waiting*: a question is open.
 //! - *Waiting in the terminal*: the page cannot answer, and the card shows the `terminal_reason`.
-//! - *Silent*: applies only to a question without `expires_at`, which appears once the session is selected.
+//! - *Silent*: the session has had no event for 12 hours, is not in the roster, and has no deadline to come.
+//!   Its questions appear once it is selected.
 //! - *Working*: a run or subagent is in progress, or the latest event is a tool call or progress.
 //! - *Failed*: the latest run failed.
 //! - *Ended*: the agent published `session.ended`.

@@ -147,6 +147,7 @@ fn reload_refuses_an_expired_intermediate_and_a_certificate_that_is_not_valid_ye
 #[ignore = "needs openssl"]
 fn the_error_for_a_plain_self_signed_certificate_gives_the_cause_and_a_working_command() {
     let chain = CertificateChain::new("self-signed");
+    // Without `CA:FALSE`, OpenSSL marks a self-signed certificate as a CA, and the commands refuse it as a server's.
     chain.run_shell("cp key key.pem; openssl req -x509 -key key.pem -out cert.pem -subj /CN=localhost");
     let check = || {
         let files = chain.certificate_and_key("cert.pem", "key.pem");
