@@ -14,7 +14,7 @@ use super::state::OwnerState;
 use crate::sessions::event::{EventMember, SessionEvent};
 use crate::sessions::mail::{SessionRef, StreamOrder};
 use crate::sessions::pending::lease::{AckTarget, ProgressReport};
-use crate::sessions::pending::{Nack, Pending, PendingKey};
+use crate::sessions::pending::{Deliveries, Nack, Pending, PendingKey};
 
 /// Scanning this many ledger entries costs as much as one delivery.
 const ENTRIES_PER_DELIVERY: usize = 64;
@@ -29,8 +29,7 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
     if settled.is_empty() && live_streams::begin_attempts_of_acked_held_event(session, target, at) {
         settled = session.deliveries.apply_ack(target);
     }
-    let examined = session.deliveries.record_late_response_as_activity(target, settled.is_empty(), at.now);
-    state.spent += examined / WORKERS_PER_DELIVERY;
+    state.spent += record_late_response(&mut session.deliveries, target, settled.is_empty(), at);
 
     if settled.is_empty() {
         // An earlier ack's commit may fail while this one succeeds, so its edits are repeated.
@@ -98,8 +97,7 @@ pub(super) fn renew_lease(state: &mut OwnerState, at: Moment, of: SessionRef, pr
     } else if worker.is_none() && !renewal.is_held {
         for event_id in causation_id.into_iter().chain(task_id) {
             let target = AckTarget { event_id, sequence: None, attempt: None };
-            let examined = session.deliveries.record_late_response_as_activity(target, true, at.now);
-            state.spent += examined / WORKERS_PER_DELIVERY;
+            state.spent += record_late_response(&mut session.deliveries, target, true, at);
         }
     }
 
@@ -112,6 +110,13 @@ pub(super) fn renew_lease(state: &mut OwnerState, at: Moment, of: SessionRef, pr
     if renewal.examined > 0 {
         update_stall_timeout(state, at, of);
     }
+}
+
+/// Calls [`Deliveries::record_late_response_as_activity`], and returns the cost of its search in deliveries.
+fn record_late_response(deliveries: &mut Deliveries, target: AckTarget<'_>, is_unexpected: bool, at: Moment) -> usize {
+    let before = deliveries.examined();
+    deliveries.record_late_response_as_activity(target, is_unexpected, at.now);
+    deliveries.examined_since(before) / WORKERS_PER_DELIVERY
 }
 
 /// Turns the stall timeout of a session's streams off while its client works through a backlog, and back on afterwards.
@@ -130,8 +135,7 @@ pub(super) fn handle_nack(state: &mut OwnerState, at: Moment, of: SessionRef, ta
     let Some(session) = state.book.get_mut(of) else { return };
     live_streams::begin_attempts_of_acked_held_event(session, target, at);
     let refused = session.deliveries.apply_nack(target, nack, at.now);
-    let examined = session.deliveries.record_late_response_as_activity(target, refused.is_empty(), at.now);
-    state.spent += examined / WORKERS_PER_DELIVERY;
+    state.spent += record_late_response(&mut session.deliveries, target, refused.is_empty(), at);
 
     for (key, before) in refused {
         session.deliveries.record_ack_or_nack(&before, at.now);

@@ -90,9 +90,14 @@ impl Deliveries {
         self.fleet.workers.contains_key(&worker)
     }
 
-    /// Returns a wrapping count of the workers and lanes that searches have examined. Work limits use its increase.
+    /// Returns a wrapping count of the workers and lanes that searches have examined.
     pub(crate) fn examined(&self) -> usize {
         self.fleet.examined.load(Ordering::Relaxed)
+    }
+
+    /// Returns the increase of [`Self::examined`], which work limits use. It is 0 if the count has restarted.
+    pub(crate) fn examined_since(&self, before: usize) -> usize {
+        self.examined().saturating_sub(before)
     }
 
     pub(crate) fn worker_health(&self, id: WorkerId) -> WorkerHealth {
@@ -161,16 +166,9 @@ impl Deliveries {
     }
 
     /// Records life for a worker that answers too late. Another worker may have the task by now, so the answer must
-    /// name the missed attempt, or be one that no attempt was waiting for (`is_unexpected`). Returns how many workers it
-    /// examined.
-    pub(crate) fn record_late_response_as_activity(
-        &mut self,
-        target: AckTarget<'_>,
-        is_unexpected: bool,
-        now: Now,
-    ) -> usize {
-        let examined = self.fleet.removals.len();
-        self.fleet.count_examined(examined);
+    /// name the missed attempt, or be one that no attempt was waiting for (`is_unexpected`).
+    pub(crate) fn record_late_response_as_activity(&mut self, target: AckTarget<'_>, is_unexpected: bool, now: Now) {
+        self.fleet.count_examined(self.fleet.removals.len());
 
         let is_named = |(id, attempt): &(Box<str>, u32)| {
             **id == *target.event_id && (is_unexpected || target.attempt == Some(*attempt))
@@ -179,7 +177,6 @@ impl Deliveries {
         while let Some(&id) = self.fleet.removals.keys().find(|id| self.fleet.workers.get(id).is_some_and(is_late)) {
             self.record_worker_activity(id, now);
         }
-        examined
     }
 
     /// Counts a due delivery against its worker, if the worker let the lease run out.

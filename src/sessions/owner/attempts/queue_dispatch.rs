@@ -22,7 +22,7 @@ pub(crate) fn send_queued_deliveries(state: &mut OwnerState, at: Moment, of: Ses
     let mut spent = 0;
     while spent < DELIVERIES_PER_CALL
         && let Some(session) = state.book.get_mut(of)
-        && session.deliveries.examined().wrapping_sub(before) < EXAMINED_PER_TURN
+        && session.deliveries.examined_since(before) < EXAMINED_PER_TURN
         && let Some((from, key, worker)) = session.next_queued_delivery(&health, at.now)
         && from.is_due(at.now)
     {
