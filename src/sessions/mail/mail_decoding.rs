@@ -1,11 +1,11 @@
 //! Sorts each received [`SessionMail`] into a message for the owner or for the core's clients.
 //!
-//! A variant means the same as the variant of `SessionMail` with its name.
+//! A variant means the same as the variant of `SessionMail` or [`SessionNotice`] with its name.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::notice::SessionNotice;
+use super::notice::{SessionNotice, StreamOptions};
 use super::{
     AttachReply, AttachRequest, LogPage, LogPosition, PartOutcome, PostPart, PostRejection, RoutedEvents, SessionMail,
     SessionRef, StreamOrder,
@@ -26,7 +26,8 @@ pub(in crate::sessions) enum MailForOwner {
     Detach { conn: ConnId, session: SessionRef },
     Ask(AdminQuery),
     Store(StoreResponse),
-    Notice(SessionNotice),
+    Options { conn: ConnId, options: StreamOptions },
+    Dismissed { conn: ConnId, session: SessionRef },
 }
 
 #[derive(Debug)]
@@ -68,13 +69,13 @@ impl<M: Send + 'static> Mail for SizedMessage<M> {
 impl SessionMail {
     pub(in crate::sessions) fn decode(mut self) -> DecodedMail {
         use DecodedMail::{Clients, Owner};
-        match self.take_notice() {
-            Some(SessionNotice::ReportFollows { session }) => {
-                return Clients(MailForClients::ReportFollows { session });
-            }
-            Some(SessionNotice::OwnReport { conn, text }) => return Clients(MailForClients::OwnReport { conn, text }),
-            Some(notice) => return Owner(MailForOwner::Notice(notice)),
-            None => {}
+        if let Some(notice) = self.take_notice() {
+            return match notice {
+                SessionNotice::Options { conn, options } => Owner(MailForOwner::Options { conn, options }),
+                SessionNotice::Dismissed { conn, session } => Owner(MailForOwner::Dismissed { conn, session }),
+                SessionNotice::ReportFollows { session } => Clients(MailForClients::ReportFollows { session }),
+                SessionNotice::OwnReport { conn, text } => Clients(MailForClients::OwnReport { conn, text }),
+            };
         }
 
         match self {
@@ -114,7 +115,8 @@ impl From<MailForOwner> for SessionMail {
             MailForOwner::Detach { conn, session } => Self::Detach { conn, session },
             MailForOwner::Ask(ask) => Self::Ask(ask),
             MailForOwner::Store(answer) => Self::Store(answer),
-            MailForOwner::Notice(notice) => notice.into(),
+            MailForOwner::Options { conn, options } => SessionNotice::Options { conn, options }.into(),
+            MailForOwner::Dismissed { conn, session } => SessionNotice::Dismissed { conn, session }.into(),
         }
     }
 }

@@ -17,8 +17,7 @@ pub(crate) struct StreamOptions {
     pub(crate) own_reports_only: bool,
 }
 
-/// A message that `into()` makes a `SessionMail`, which is sent and queued in order with all others. It goes to the owner,
-/// unless `mail_decoding.rs` routes it to the core's clients.
+/// A message that `into()` makes a `SessionMail`, which is sent and queued in order with all others.
 #[derive(Debug)]
 pub(in crate::sessions) enum SessionNotice {
     /// Core → owner: a stream's options. Precedes `SessionMail::Attach`.

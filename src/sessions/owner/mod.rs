@@ -48,7 +48,7 @@ use crate::store::{QueryResult, StoreHandle, StoreResponse};
 
 use super::admin::queries::AdminPart;
 use super::mail::mail_decoding::MailForOwner;
-use super::mail::notice::{SessionNotice, StreamOptions};
+use super::mail::notice::StreamOptions;
 use super::mail::{AttachReply, AttachRequest, Outbound, PostRejection, SessionMail, SessionRef};
 use super::output_window::CHECK_INTERVAL;
 use super::pending::worker_tracking::Departure;
@@ -168,14 +168,8 @@ impl SessionOwner {
                 self.endings.extend(admin_queries::handle_admin_query(&mut self.state, at, sent, from, &ask))
             }
             MailForOwner::Store(answer) => self.on_store_response(at, sent, answer),
-            MailForOwner::Notice(SessionNotice::Options { conn, options }) => {
-                _ = self.stream_options.insert((from, conn), options)
-            }
-            MailForOwner::Notice(SessionNotice::Dismissed { conn, session }) => {
-                self.record_relay_initiated_disconnect(from, conn, session)
-            }
-            // `SessionMail::decode` gives this notice to the core's clients.
-            MailForOwner::Notice(SessionNotice::ReportFollows { .. } | SessionNotice::OwnReport { .. }) => {}
+            MailForOwner::Options { conn, options } => _ = self.stream_options.insert((from, conn), options),
+            MailForOwner::Dismissed { conn, session } => self.record_relay_initiated_disconnect(from, conn, session),
         }
 
         self.route_queued_relay_events(at, sent);
@@ -379,8 +373,7 @@ impl SessionOwner {
     }
 
     fn run_session_timers(&mut self, at: Moment, sent: &mut Outbound, session: SessionRef, left: &mut usize) {
-        let examined = |state: &OwnerState| state.book.get(session).map_or(0, |open| open.deliveries.examined());
-        let before = examined(&self.state);
+        let before = self.state.book.get(session).map_or(0, |open| open.deliveries.examined());
 
         if log_lookup::retry_failed_read(&mut self.state, at, session) {
             self.resume_waiting_streams(at, sent, session);
@@ -393,8 +386,8 @@ impl SessionOwner {
         self.state.book.refresh_session_timer_and_accounting(session);
         self.state.book.refresh_stale_timers();
 
-        let cost = examined(&self.state).saturating_sub(before) / (EXAMINED_PER_TURN / DELIVERIES_PER_TURN);
-        *left = left.saturating_sub(cost);
+        let examined = self.state.book.get(session).map_or(0, |open| open.deliveries.examined_since(before));
+        *left = left.saturating_sub(examined / (EXAMINED_PER_TURN / DELIVERIES_PER_TURN));
     }
 
     /// Advances the replays that are not blocked.
