@@ -43,10 +43,7 @@ pub(super) fn list_response(watched: &RelayHandles, target: Target<'_>) -> Resul
         return Err(bad_request(format!("sort: must be one of {}", SORT_KEYS.map(|(name, _)| name).join(", "))));
     };
 
-    let table = watched.metrics.principal_table();
-    table.set_current_time(watched.engine.now());
-
-    let mut reports = table.usage_reports();
+    let mut reports = watched.metrics.principal_table().usage_reports(watched.engine.now());
     reports.retain(|report| search.as_ref().is_none_or(|search| report.principal.contains(search)));
     let list = PrincipalList { principals: top_usage_reports(&mut reports, *measure, count) };
     Ok(json_response(200, Vec::new(), simd_json::to_vec(&list).expect("a report has only strings and integers")))

@@ -15,6 +15,7 @@ use super::features::FEATURE_ROWS;
 use super::process::process_metrics;
 use super::value::{BUCKETS, MetricKind};
 use super::{CoreMetrics, MetricRow, Metrics, ROWS, Sample};
+use crate::base::time::Now;
 use crate::ops::log;
 use crate::ops::principals::{UsageMeasure, top_usage_reports};
 
@@ -201,7 +202,8 @@ fn encode_busy_seconds(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -
 
 /// Encodes the usage of the heaviest principals.
 fn encode_principals(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
-    let mut reports = metrics.principal_table().usage_reports();
+    // No metric is a rate, so the time does not matter.
+    let mut reports = metrics.principal_table().usage_reports(Now(0));
     for (name, help, measure) in PRINCIPAL_GAUGES {
         let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for report in top_usage_reports(&mut reports, measure, PRINCIPALS_MAX) {

@@ -209,12 +209,11 @@ impl PrincipalTable {
         lock(&self.registry).by_name.values().chain([&self.main]).find(|usage| usage.name_hash() == key).cloned()
     }
 
-    /// Returns the counters of all principals, in no order. Their rates are those at [`Self::set_current_time`].
-    pub(crate) fn usage_reports(&self) -> Vec<UsageReport> {
+    /// Returns the counters of all principals, in no order. Their rates are those at `now`.
+    pub(crate) fn usage_reports(&self, now: Now) -> Vec<UsageReport> {
         let registry = lock(&self.registry);
         let all = registry.by_name.values().chain(self.is_enabled().then_some(&self.main));
         let history_bytes = |usage: &PrincipalUsage| registry.history_bytes.get(&usage.name_hash()).copied();
-        let now = Now(self.now.load(Ordering::Relaxed));
         all.map(|usage| usage.to_report(history_bytes(usage).unwrap_or(0), now)).collect()
     }
 }
@@ -244,7 +243,7 @@ mod tests {
         table.set_history_bytes([(table.usage_for_principal("stored").name_hash(), 1)].into());
         assert_eq!(table.usage_for_principal("owes").try_charge_rate_limits(9, 0, Now(0)), Ok(()));
         (0..20 * SWEEP_MIN).for_each(|subject| drop(table.usage_for_principal(&format!("jwt:{subject}"))));
-        let reports = table.usage_reports();
+        let reports = table.usage_reports(Now(0));
         assert!(reports.len() <= SWEEP_MIN, "{}", reports.len());
         assert_eq!(reports.iter().filter(|report| !report.principal.starts_with("jwt:")).count(), 3);
     }

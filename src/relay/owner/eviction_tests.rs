@@ -97,7 +97,7 @@ proptest! {
             prop_assert_eq!(after.len(), written.len().min(SESSIONS_MAX));
             check_evicted(written, &after, EvictionCause::Sessions, ("", "", 0));
 
-            for report in shared.principals().usage_reports() {
+            for report in shared.principals().usage_reports(Now(0)) {
                 let expected = [EvictionCause::Sessions, EvictionCause::Bytes]
                     .map(|cause| principal_usage(&after, &report.principal, cause));
                 prop_assert_eq!([report.sessions, report.buffer_bytes], expected);
