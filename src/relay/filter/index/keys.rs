@@ -72,7 +72,7 @@ impl<'a> IndexKey<'a> {
 }
 
 /// Returns a filter's read grants if each of them has a more selective key than the filter itself.
-pub(super) fn grants_if_more_selective(filter: &Filter) -> Option<&GrantList> {
+fn grants_if_more_selective(filter: &Filter) -> Option<&GrantList> {
     let rank = |filter: &Filter| {
         let keys = INDEXED_ATTRIBUTES.into_iter().map(|attribute| filter.texts(attribute).is_some());
         keys.chain([filter.extensions().next().is_some(), filter.kinds().is_some()]).take_while(|has| !has).count()

@@ -28,7 +28,7 @@ use crate::relay::filter::grants::GrantEntry;
 use crate::relay::event::{Event, Scalar};
 use crate::relay::filter::{Filter, Scalars};
 
-use keys::{INDEXED_ATTRIBUTES, IndexKey, grants_if_more_selective};
+use keys::{INDEXED_ATTRIBUTES, IndexKey};
 use prefixes::SessionPrefixes;
 
 /// An index from events to the targets whose filters may match them.
@@ -63,26 +63,18 @@ impl<T: Copy + Ord> Index<T> {
     #[must_use]
     pub fn footprint(filter: &Filter) -> usize {
         let entry = Buckets::<Arc<str>, T>::bytes_per_entry();
-        if let Some(grants) = grants_if_more_selective(filter) {
-            let of_grant = |grant: &GrantEntry| match &grant.sessions {
-                Some(any) => any.exact().len() * entry + any.prefixes().len() * SessionPrefixes::<T>::entry_footprint(),
-                None => Self::footprint(&grant.filter),
-            };
-            return grants.entries().iter().map(of_grant).sum();
-        }
-        if filter.is_unsatisfiable() {
-            return 0;
-        }
-        if let Some(any) = INDEXED_ATTRIBUTES.into_iter().find_map(|attribute| filter.texts(attribute)) {
-            return any.len() * entry;
-        }
-        if let Some((_, any)) = filter.extensions().next() {
-            let values = any.texts().len() + any.integers().len() + any.booleans().len();
-            return memory_footprint::table_entry_bytes::<(Arc<str>, ExtensionTable<T>)>() + values * entry;
-        }
-        match filter.kinds() {
-            Some(kinds) => (kinds.exact().len() + kinds.prefixes().len()) * entry,
-            None => memory_footprint::collection_item_bytes::<(T, u32)>(),
+        let of_grant = |grant: &GrantEntry| match &grant.sessions {
+            Some(any) => any.exact().len() * entry + any.prefixes().len() * SessionPrefixes::<T>::entry_footprint(),
+            None => Self::footprint(&grant.filter),
+        };
+        let extension_table = memory_footprint::table_entry_bytes::<(Arc<str>, ExtensionTable<T>)>();
+
+        match IndexKey::preferred(filter) {
+            None => 0,
+            Some(IndexKey::Grants(grants)) => grants.entries().iter().map(of_grant).sum(),
+            Some(key @ IndexKey::Extension(..)) => extension_table + key.entry_count() * entry,
+            Some(key @ (IndexKey::Attribute(..) | IndexKey::Kinds(_))) => key.entry_count() * entry,
+            Some(IndexKey::Everything) => memory_footprint::collection_item_bytes::<(T, u32)>(),
         }
     }
 
