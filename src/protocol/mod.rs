@@ -346,12 +346,12 @@ pub mod principal;
 pub mod refusal;
 pub mod routes;
 pub(crate) mod scatter_gather;
+mod session_rate_query;
 pub mod shares;
 #[cfg(test)]
 pub(crate) mod simulation;
 pub(crate) mod transport_binding;
 
-use std::ops::Range;
 use std::sync::Arc;
 
 #[cfg(doc)]
@@ -371,17 +371,7 @@ use crate::wire::websocket::close::CloseCode;
 
 use principal::{Principal, TokenLapse};
 use routes::Path;
-
-/// Selects the sessions for [`Protocol::busiest_sessions`].
-#[doc(hidden)]
-#[derive(Debug)]
-#[non_exhaustive]
-pub struct SessionRateQuery<'a> {
-    pub(crate) slots: Range<u32>,
-    /// Text that a session's name must contain.
-    pub(crate) text: &'a str,
-    pub(crate) limit: usize,
-}
+pub(crate) use session_rate_query::SessionRateQuery;
 
 /// One core's instance of a protocol.
 ///
