@@ -16,8 +16,9 @@ pub(crate) struct WriteStatus {
 
 impl WriteStatus {
     pub(crate) fn record_failure(&self, error: &dyn Display) {
-        *lock(&self.error) = Some(error.to_string());
-        *lock(&self.new_error) = Some(error.to_string());
+        let error = Some(error.to_string());
+        lock(&self.error).clone_from(&error);
+        *lock(&self.new_error) = error;
     }
 
     pub(crate) fn record_recovery(&self) {
