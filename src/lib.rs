@@ -41,6 +41,8 @@
 //! The crate's other public modules are hidden from this documentation. Their released items keep working. To read
 //! them, start with `docs/contributing/architecture.md` and run `cargo doc --features internal-docs`.
 
+// `pub` marks what other crates can use, which must keep working after a release.
+#![warn(unreachable_pub)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
 
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
@@ -70,7 +72,7 @@ pub mod protocol;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod relay;
 #[cfg(test)]
-#[allow(dead_code, reason = "these tests use a part of it")]
+#[allow(dead_code, unreachable_pub, reason = "shared with the integration tests")]
 #[path = "../tests/support/require.rs"]
 mod require;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
@@ -80,7 +82,7 @@ pub mod sessions;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod store;
 #[cfg(test)]
-#[allow(dead_code, reason = "these tests use a part of it")]
+#[allow(dead_code, unreachable_pub, reason = "shared with the integration tests")]
 #[path = "../tests/support/subprocess.rs"]
 mod subprocess;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]

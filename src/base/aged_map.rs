@@ -11,7 +11,7 @@ use super::memory_footprint;
 
 /// A map that is ordered both by name and by insertion.
 #[derive(Debug)]
-pub struct AgedMap<V> {
+pub(crate) struct AgedMap<V> {
     by_name: BTreeMap<Arc<str>, (u64, V)>,
     by_age: BTreeMap<u64, Arc<str>>,
     next: u64,
@@ -25,11 +25,11 @@ impl<V> Default for AgedMap<V> {
 
 impl<V> AgedMap<V> {
     /// The memory per entry, without the text of its name.
-    pub const ENTRY_BYTES: usize = memory_footprint::collection_item_bytes::<(u64, Arc<str>)>()
+    pub(crate) const ENTRY_BYTES: usize = memory_footprint::collection_item_bytes::<(u64, Arc<str>)>()
         + memory_footprint::collection_item_bytes::<(Arc<str>, (u64, V))>();
 
     /// Inserts a value as the newest. The name must not be in the map.
-    pub fn insert(&mut self, name: Arc<str>, value: V) {
+    pub(crate) fn insert(&mut self, name: Arc<str>, value: V) {
         self.by_age.insert(self.next, Arc::clone(&name));
         let replaced = self.by_name.insert(name, (self.next, value));
         debug_assert!(replaced.is_none(), "the name is already in the map");
@@ -37,18 +37,18 @@ impl<V> AgedMap<V> {
     }
 
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<&V> {
+    pub(crate) fn get(&self, name: &str) -> Option<&V> {
         self.by_name.get(name).map(|(_, value)| value)
     }
 
-    pub fn remove(&mut self, name: &str) -> Option<V> {
+    pub(crate) fn remove(&mut self, name: &str) -> Option<V> {
         let (age, value) = self.by_name.remove(name)?;
         self.by_age.remove(&age);
         Some(value)
     }
 
     /// Removes the oldest entry and returns its name.
-    pub fn pop_oldest(&mut self) -> Option<Arc<str>> {
+    pub(crate) fn pop_oldest(&mut self) -> Option<Arc<str>> {
         self.pop_oldest_entry().map(|(name, _)| name)
     }
 
@@ -60,22 +60,22 @@ impl<V> AgedMap<V> {
     }
 
     #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.by_name.len()
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.by_name.is_empty()
     }
 
     /// Iterates in name order, starting at `name`.
-    pub fn iter_by_name_from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &V)> {
+    pub(crate) fn iter_by_name_from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &V)> {
         self.by_name.range::<str, _>((name, Bound::Unbounded)).map(|(name, (_, value))| (name, value))
     }
 
     /// Iterates over ages and names in insertion order, starting at `age`.
-    pub fn iter_by_age_from(&self, age: u64) -> impl Iterator<Item = (u64, &str)> {
+    pub(crate) fn iter_by_age_from(&self, age: u64) -> impl Iterator<Item = (u64, &str)> {
         self.by_age.range(age..).map(|(age, name)| (*age, &**name))
     }
 }

@@ -4,7 +4,7 @@ const BYTES_MAX: usize = 200;
 
 /// Truncates `text` to [`BYTES_MAX`] and marks the cut with an ellipsis. The caller must escape the result.
 #[must_use]
-pub fn excerpt(text: &str) -> String {
+pub(crate) fn excerpt(text: &str) -> String {
     let (beginning, rest) = text.split_at(text.floor_char_boundary(BYTES_MAX));
     if rest.is_empty() { beginning.to_owned() } else { format!("{beginning}…") }
 }

@@ -17,7 +17,7 @@ const SLACK: usize = 4;
 
 /// A change to a target's reference count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RefCountChange {
+pub(crate) enum RefCountChange {
     Insert,
     /// Does nothing if the target is absent.
     Remove,
@@ -25,7 +25,7 @@ pub enum RefCountChange {
 
 /// Sorted targets with their reference counts.
 #[derive(Debug, Clone)]
-pub struct Bucket<T>(Targets<T>);
+pub(crate) struct Bucket<T>(Targets<T>);
 
 #[derive(Debug, Clone)]
 enum Targets<T> {
@@ -36,12 +36,12 @@ enum Targets<T> {
 
 /// Buckets by exact value.
 #[derive(Debug)]
-pub struct Buckets<K, T>(HashMap<K, Bucket<T>>);
+pub(crate) struct Buckets<K, T>(HashMap<K, Bucket<T>>);
 
 /// Buckets by prefix of a dotted name, including the trailing dot. The map is ordered, so a lookup visits only stored
 /// prefixes, and a hostile name with many dots causes no extra steps.
 #[derive(Debug)]
-pub struct PrefixBuckets<T>(BTreeMap<Arc<str>, Bucket<T>>);
+pub(crate) struct PrefixBuckets<T>(BTreeMap<Arc<str>, Bucket<T>>);
 
 impl<T> Default for Bucket<T> {
     fn default() -> Self {
@@ -74,7 +74,7 @@ impl<T: Copy + Ord> Bucket<T> {
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.targets().is_empty()
     }
 
@@ -87,13 +87,13 @@ impl<T: Copy + Ord> Bucket<T> {
     }
 
     /// Calls `found` for each target, in ascending order.
-    pub fn for_each_target(&self, found: &mut impl FnMut(T)) {
+    pub(crate) fn for_each_target(&self, found: &mut impl FnMut(T)) {
         for (target, _) in self.targets() {
             found(*target);
         }
     }
 
-    pub fn update_ref_count(&mut self, target: T, change: RefCountChange) {
+    pub(crate) fn update_ref_count(&mut self, target: T, change: RefCountChange) {
         let mut targets = match std::mem::take(self).0 {
             Targets::One(only) => vec![only],
             Targets::List(targets) => targets,
@@ -125,12 +125,12 @@ impl<T: Copy + Ord> Bucket<T> {
 impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
     /// Returns the memory for a key with one target, without the key's heap data.
     #[must_use]
-    pub const fn bytes_per_entry() -> usize {
+    pub(crate) const fn bytes_per_entry() -> usize {
         memory_footprint::table_entry_bytes::<(K, Bucket<T>)>()
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -144,7 +144,7 @@ impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
     }
 
     /// Calls `found` for each target under `key`.
-    pub fn for_each_target<Q: Eq + Hash + ?Sized>(&self, key: &Q, found: &mut impl FnMut(T))
+    pub(crate) fn for_each_target<Q: Eq + Hash + ?Sized>(&self, key: &Q, found: &mut impl FnMut(T))
     where
         K: Borrow<Q>,
     {
@@ -155,7 +155,7 @@ impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
         }
     }
 
-    pub fn update_ref_count(&mut self, key: &K, target: T, change: RefCountChange) {
+    pub(crate) fn update_ref_count(&mut self, key: &K, target: T, change: RefCountChange) {
         match (self.0.get_mut(key), change) {
             (Some(bucket), _) => {
                 bucket.update_ref_count(target, change);
@@ -174,7 +174,7 @@ impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
 
 impl<T: Copy + Ord> PrefixBuckets<T> {
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -183,7 +183,7 @@ impl<T: Copy + Ord> PrefixBuckets<T> {
     }
 
     /// Changes a target's reference count under `prefix`, which must end with a dot.
-    pub fn update_ref_count(&mut self, prefix: &Arc<str>, target: T, change: RefCountChange) {
+    pub(crate) fn update_ref_count(&mut self, prefix: &Arc<str>, target: T, change: RefCountChange) {
         match (self.0.get_mut(prefix), change) {
             (Some(bucket), _) => {
                 bucket.update_ref_count(target, change);
@@ -199,7 +199,7 @@ impl<T: Copy + Ord> PrefixBuckets<T> {
     }
 
     /// Calls `found` for each target under a prefix of `name`, longest prefix first.
-    pub fn for_each_prefix_match(&self, name: &str, found: &mut impl FnMut(T)) {
+    pub(crate) fn for_each_prefix_match(&self, name: &str, found: &mut impl FnMut(T)) {
         if self.0.is_empty() {
             return;
         }
@@ -221,7 +221,7 @@ impl<T: Copy + Ord> PrefixBuckets<T> {
 }
 
 /// Shrinks a table that is mostly empty.
-pub fn shrink_if_sparse<K: Eq + Hash, V>(map: &mut HashMap<K, V>) {
+pub(crate) fn shrink_if_sparse<K: Eq + Hash, V>(map: &mut HashMap<K, V>) {
     if map.capacity() > SLACK * map.len() {
         map.shrink_to(2 * map.len());
     }

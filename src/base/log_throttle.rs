@@ -10,7 +10,7 @@ use super::time::Now;
 const INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub struct LogThrottle {
+pub(crate) struct LogThrottle {
     /// The occurrences since the last line.
     times: AtomicU64,
     /// The earliest time of the next line, in milliseconds.
@@ -19,7 +19,7 @@ pub struct LogThrottle {
 
 impl LogThrottle {
     /// Counts an occurrence. If a line is due, returns the occurrences since the last line, at least 1.
-    pub fn record_and_count_if_due(&self, now: Now) -> Option<u64> {
+    pub(crate) fn record_and_count_if_due(&self, now: Now) -> Option<u64> {
         self.times.fetch_add(1, Ordering::Relaxed);
         let next = self.next.load(Ordering::Relaxed);
         let is_mine = next <= now.0

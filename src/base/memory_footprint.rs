@@ -9,7 +9,7 @@ const ALIGNMENT_BYTES: usize = 16;
 
 /// Returns the memory that an allocation of `bytes` takes.
 #[must_use]
-pub const fn allocation_bytes(bytes: usize) -> usize {
+pub(crate) const fn allocation_bytes(bytes: usize) -> usize {
     if bytes == 0 {
         return 0;
     }
@@ -19,25 +19,25 @@ pub const fn allocation_bytes(bytes: usize) -> usize {
 
 /// Returns the memory of an `Arc<str>` of `len` bytes.
 #[must_use]
-pub const fn arc_str_bytes(len: usize) -> usize {
+pub(crate) const fn arc_str_bytes(len: usize) -> usize {
     allocation_bytes(2 * size_of::<usize>() + len)
 }
 
 /// Returns the memory per hash table entry, with its control byte, at the load factor of 7/16 after growth.
 #[must_use]
-pub const fn table_entry_bytes<T>() -> usize {
+pub(crate) const fn table_entry_bytes<T>() -> usize {
     (size_of::<T>() + 1) * 16 / 7 + 1
 }
 
 /// Returns the memory of a hash table with this `capacity`, at the maximum load factor of 7/8.
 #[must_use]
-pub const fn hash_table_bytes<T>(capacity: usize) -> usize {
+pub(crate) const fn hash_table_bytes<T>(capacity: usize) -> usize {
     capacity.div_ceil(7) * 8 * (size_of::<T>() + 1)
 }
 
 /// Returns the memory per item of a vector or B-tree, which may be half empty.
 #[must_use]
-pub const fn collection_item_bytes<T>() -> usize {
+pub(crate) const fn collection_item_bytes<T>() -> usize {
     2 * size_of::<T>()
 }
 

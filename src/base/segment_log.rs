@@ -21,7 +21,7 @@ const SLACK: usize = 4;
 
 /// Records, oldest first, each with a note.
 #[derive(Debug)]
-pub struct SegmentLog<M> {
+pub(crate) struct SegmentLog<M> {
     records: PoolChargedQueue<LogRecord<M>>,
     pieces: PoolChargedQueue<LogPiece>,
     /// The position after the newest record.
@@ -116,13 +116,13 @@ impl<M> Default for SegmentLog<M> {
 
 impl<M: Copy> SegmentLog<M> {
     #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.records.items.len()
     }
 
     /// Returns the pool memory held: whole segments and the indexes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes_before_position(self.last_segment_end_position())
             + self.records.capacity_bytes()
             + self.pieces.capacity_bytes()
@@ -132,7 +132,7 @@ impl<M: Copy> SegmentLog<M> {
     ///
     /// # Errors
     /// [`PoolFull`] if the pool is full. The records are then unchanged.
-    pub fn push(&mut self, pool: &mut SegmentPool, note: M, parts: &[&[u8]]) -> Result<(), PoolFull> {
+    pub(crate) fn push(&mut self, pool: &mut SegmentPool, note: M, parts: &[&[u8]]) -> Result<(), PoolFull> {
         self.reserve(pool, 1, parts.iter().map(|part| part.len()).sum())?;
         self.records.items.push_back(LogRecord { start: self.end, note });
         parts.iter().for_each(|part| self.copy_into_reserved_segments(pool, part));
@@ -161,7 +161,7 @@ impl<M: Copy> SegmentLog<M> {
     }
 
     /// Removes the oldest record and returns its note.
-    pub fn pop(&mut self, pool: &mut SegmentPool) -> Option<M> {
+    pub(crate) fn pop(&mut self, pool: &mut SegmentPool) -> Option<M> {
         let record = self.records.items.pop_front()?;
         self.release_unused(pool);
         Some(record.note)
@@ -185,7 +185,7 @@ impl<M: Copy> SegmentLog<M> {
         self.shrink_indexes(pool);
     }
 
-    pub fn clear(&mut self, pool: &mut SegmentPool) {
+    pub(crate) fn clear(&mut self, pool: &mut SegmentPool) {
         self.records.items.clear();
         self.pieces.items.drain(..).for_each(|piece| pool.put(piece.segment));
         self.shrink_indexes(pool);
@@ -193,17 +193,17 @@ impl<M: Copy> SegmentLog<M> {
 
     /// Returns a record's note. Index 0 is the oldest.
     #[must_use]
-    pub fn record_metadata(&self, index: usize) -> Option<M> {
+    pub(crate) fn record_metadata(&self, index: usize) -> Option<M> {
         self.records.items.get(index).map(|record| record.note)
     }
 
     #[must_use]
-    pub fn record_len(&self, index: usize) -> Option<usize> {
+    pub(crate) fn record_len(&self, index: usize) -> Option<usize> {
         self.record_range(index).map(|range| (range.end - range.start) as usize)
     }
 
     /// Appends a record to `out` and returns its note. Index 0 is the oldest.
-    pub fn read(&self, pool: &SegmentPool, index: usize, out: &mut Vec<u8>) -> Option<M> {
+    pub(crate) fn read(&self, pool: &SegmentPool, index: usize, out: &mut Vec<u8>) -> Option<M> {
         out.reserve(self.record_len(index)?);
         for (segment, range) in self.segment_ranges(self.record_range(index)?) {
             out.extend_from_slice(&pool.bytes(segment)[range]);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use crate::base::time::{Deadline, Now};
 
 #[derive(Debug)]
-pub struct SharedTokenBucket {
+pub(crate) struct SharedTokenBucket {
     per_second: u64,
     burst: i64,
     /// Negative when overdrawn.
@@ -18,26 +18,26 @@ pub struct SharedTokenBucket {
 impl SharedTokenBucket {
     /// Creates a full bucket of `burst` tokens.
     #[must_use]
-    pub fn new(per_second: u64, burst: usize) -> Self {
+    pub(crate) fn new(per_second: u64, burst: usize) -> Self {
         let burst = signed_token_count(burst);
         Self { per_second, burst, tokens: AtomicI64::new(burst), refilled: AtomicU64::new(0) }
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.tokens.load(Ordering::Relaxed) <= 0
     }
 
     /// Returns the number of overdrawn tokens.
     #[must_use]
-    pub fn debt(&self) -> u64 {
+    pub(crate) fn debt(&self) -> u64 {
         self.tokens.load(Ordering::Relaxed).min(0).unsigned_abs()
     }
 
     /// Returns when the debt will be at most `owed_max`, if no more tokens are taken. For 0, returns when a token will
     /// be available.
     #[must_use]
-    pub fn time_when_debt_falls_to(&self, owed_max: u64) -> Deadline {
+    pub(crate) fn time_when_debt_falls_to(&self, owed_max: u64) -> Deadline {
         let wanted = if owed_max == 0 { 1 } else { -i64::try_from(owed_max).unwrap_or(i64::MAX) };
         let missing = wanted.saturating_sub(self.tokens.load(Ordering::Relaxed)).max(0).unsigned_abs();
         let wait_ms = missing.saturating_mul(1000).div_ceil(self.per_second.max(1));
@@ -45,12 +45,12 @@ impl SharedTokenBucket {
     }
 
     /// Takes tokens, even if that overdraws the bucket.
-    pub fn take(&self, count: usize) {
+    pub(crate) fn take(&self, count: usize) {
         self.tokens.fetch_sub(signed_token_count(count), Ordering::Relaxed);
     }
 
     /// Adds the tokens earned since the last refill by any thread.
-    pub fn refill(&self, now: Now) {
+    pub(crate) fn refill(&self, now: Now) {
         let before = self.refilled.load(Ordering::Relaxed);
         let due = now.0.saturating_sub(before).saturating_mul(self.per_second) / 1000;
         if due == 0 || self.refilled.compare_exchange(before, now.0, Ordering::Relaxed, Ordering::Relaxed).is_err() {

@@ -10,13 +10,13 @@
 
 use std::marker::PhantomData;
 
-pub const CHUNK_ENTRIES: usize = 1024;
+pub(crate) const CHUNK_ENTRIES: usize = 1024;
 
 /// Ends the free list, so no slot has this index.
 const NO_SLOT: u32 = u32::MAX;
 
 #[derive(Debug)]
-pub struct Slab<K, T> {
+pub(crate) struct Slab<K, T> {
     chunks: Vec<Vec<SlabEntry<T>>>,
     /// The number of slots ever used.
     slots: u32,
@@ -50,7 +50,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Default for Slab<K, T> {
 
 impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
     #[must_use]
-    pub const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self { chunks: Vec::new(), slots: 0, free: NO_SLOT, live: 0, keys: PhantomData }
     }
 
@@ -58,7 +58,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
     ///
     /// # Panics
     /// If 2^32 − 1 slots are in use.
-    pub fn insert(&mut self, value: T) -> K {
+    pub(crate) fn insert(&mut self, value: T) -> K {
         self.live += 1;
         let slot = self.free;
         if let Some(entry) = entry_mut(&mut self.chunks, slot)
@@ -74,7 +74,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
         K::from((slot, 0))
     }
 
-    pub fn remove(&mut self, key: K) -> Option<T> {
+    pub(crate) fn remove(&mut self, key: K) -> Option<T> {
         let (slot, generation) = key.into();
         let entry = entry_mut(&mut self.chunks, slot)?;
         if entry.generation != generation || !matches!(entry.state, SlotState::Live(_)) {
@@ -93,7 +93,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
     }
 
     #[must_use]
-    pub fn get(&self, key: K) -> Option<&T> {
+    pub(crate) fn get(&self, key: K) -> Option<&T> {
         let (slot, generation) = key.into();
         let (chunk, index) = chunk_and_offset(slot);
         match self.chunks.get(chunk)?.get(index)? {
@@ -103,7 +103,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
     }
 
     #[must_use]
-    pub fn get_mut(&mut self, key: K) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, key: K) -> Option<&mut T> {
         let (slot, generation) = key.into();
         match entry_mut(&mut self.chunks, slot)? {
             SlabEntry { generation: g, state: SlotState::Live(value) } if *g == generation => Some(value),
@@ -112,7 +112,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
     }
 
     /// Iterates over the keys and values, in slot order.
-    pub fn iter(&self) -> impl Iterator<Item = (K, &T)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (K, &T)> {
         (0..self.slots).zip(self.chunks.iter().flatten()).filter_map(|(slot, entry)| match &entry.state {
             SlotState::Live(value) => Some((K::from((slot, entry.generation)), value)),
             SlotState::Free { .. } | SlotState::Retired => None,
@@ -121,20 +121,20 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
 
     /// Returns the number of slots, including unused ones.
     #[must_use]
-    pub const fn slot_count(&self) -> u32 {
+    pub(crate) const fn slot_count(&self) -> u32 {
         self.slots
     }
 
     /// Returns the key of the value in `slot`, if there is one.
     #[must_use]
-    pub fn key_in_slot(&self, slot: u32) -> Option<K> {
+    pub(crate) fn key_in_slot(&self, slot: u32) -> Option<K> {
         let (chunk, index) = chunk_and_offset(slot);
         let entry = self.chunks.get(chunk)?.get(index)?;
         matches!(entry.state, SlotState::Live(_)).then(|| K::from((slot, entry.generation)))
     }
 
     #[must_use]
-    pub const fn len(&self) -> usize {
+    pub(crate) const fn len(&self) -> usize {
         self.live
     }
 

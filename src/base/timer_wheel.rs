@@ -24,7 +24,7 @@ const SLOT_ENTRIES_KEPT: usize = 64;
 
 /// A timer wheel with keys of type `K`. The resolution `TICK_MS` is a constant, which avoids a division per deadline.
 #[derive(Debug)]
-pub struct TimerWheel<K, const TICK_MS: u64> {
+pub(crate) struct TimerWheel<K, const TICK_MS: u64> {
     levels: Vec<WheelLevel<K>>,
     /// The last expired tick. Every entry in a slot is later.
     present: u64,
@@ -61,21 +61,21 @@ impl<K: Copy, const TICK_MS: u64> Default for TimerWheel<K, TICK_MS> {
 
 impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
     #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         const { assert!(TICK_MS > 0, "a tick must last at least 1 ms") };
         let level = || WheelLevel { slots: (0..SLOTS).map(|_| Vec::new()).collect(), occupied: 0 };
         Self { levels: (0..LEVELS).map(|_| level()).collect(), present: 0, due: Vec::new(), len: 0 }
     }
 
     /// Adds a timer. A deadline at or before the present tick expires in the next [`Self::advance`].
-    pub fn insert(&mut self, deadline: Deadline, key: K) {
+    pub(crate) fn insert(&mut self, deadline: Deadline, key: K) {
         self.len += 1;
         self.insert_entry(TimerEntry { tick: deadline.0.div_ceil(TICK_MS).min(TICK_LAST), key });
     }
 
     /// Appends the keys that have expired by `now` to `due`: first those that were already due when inserted, then the
     /// others by tick. The wheel's time never goes backwards.
-    pub fn advance(&mut self, now: Now, due: &mut Vec<K>) {
+    pub(crate) fn advance(&mut self, now: Now, due: &mut Vec<K>) {
         let first = due.len();
         due.append(&mut self.due);
         let now = (now.0 / TICK_MS).min(TICK_LAST);
@@ -91,7 +91,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
     /// Returns when [`Self::advance`] next has work. This is early for a distant entry, which must first move to a
     /// lower level, but is never late.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<Deadline> {
+    pub(crate) fn next_deadline(&self) -> Option<Deadline> {
         if !self.due.is_empty() {
             return Some(Deadline(self.present * TICK_MS));
         }
@@ -99,7 +99,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
     }
 
     #[cfg(test)]
-    pub const fn len(&self) -> usize {
+    pub(crate) const fn len(&self) -> usize {
         self.len
     }
 

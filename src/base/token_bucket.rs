@@ -10,16 +10,16 @@ const PARTS: u64 = 1000;
 
 /// The refill rate and capacity of a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TokenRate {
+pub(crate) struct TokenRate {
     /// At least 1.
-    pub per_second: u32,
+    pub(crate) per_second: u32,
     /// The capacity; at least 1.
-    pub burst: u32,
+    pub(crate) burst: u32,
 }
 
 /// A token bucket, which is full by default.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct TokenBucket {
+pub(crate) struct TokenBucket {
     /// When the bucket will be full, measured in parts earned since time 0.
     full_at: u64,
 }
@@ -27,22 +27,22 @@ pub struct TokenBucket {
 impl TokenBucket {
     /// Returns whether less than one token is available.
     #[must_use]
-    pub fn is_empty(self, rate: TokenRate, now: Now) -> bool {
+    pub(crate) fn is_empty(self, rate: TokenRate, now: Now) -> bool {
         self.deficit(rate, now) > rate.max_deficit()
     }
 
     #[must_use]
-    pub fn is_full(self, rate: TokenRate, now: Now) -> bool {
+    pub(crate) fn is_full(self, rate: TokenRate, now: Now) -> bool {
         self.deficit(rate, now) == 0
     }
 
     /// Takes tokens, even if that overdraws the bucket.
-    pub fn take(&mut self, count: u32, rate: TokenRate, now: Now) {
+    pub(crate) fn take(&mut self, count: u32, rate: TokenRate, now: Now) {
         self.full_at = self.full_at.max(rate.refill_since_time_zero(now)) + u64::from(count) * PARTS;
     }
 
     /// Takes one token. Returns false if there is none.
-    pub fn try_take(&mut self, rate: TokenRate, now: Now) -> bool {
+    pub(crate) fn try_take(&mut self, rate: TokenRate, now: Now) -> bool {
         let has_one = !self.is_empty(rate, now);
         if has_one {
             self.take(1, rate, now);
@@ -52,7 +52,7 @@ impl TokenBucket {
 
     /// Returns when a token will be available, if no more are taken.
     #[must_use]
-    pub fn next_token_at(self, rate: TokenRate) -> Deadline {
+    pub(crate) fn next_token_at(self, rate: TokenRate) -> Deadline {
         Deadline(self.full_at.saturating_sub(rate.max_deficit()).div_ceil(u64::from(rate.per_second)))
     }
 

@@ -32,9 +32,9 @@ pub(super) const HEAD_BYTES_MAX: usize = 256;
 /// Names an earlier record of the same topic, as `SEQUENCE:INSTANCE:NUMBER`.
 #[derive(Clone, Copy)]
 pub(super) struct RecordLink {
-    pub sequence: u64,
-    pub instance: u64,
-    pub number: u64,
+    pub(super) sequence: u64,
+    pub(super) instance: u64,
+    pub(super) number: u64,
 }
 
 impl RecordLink {
@@ -71,9 +71,9 @@ impl ConnKey {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct QuestionOrigin {
     /// The key of its principal. 0 stands for the questions that have no note.
-    pub principal: u64,
+    pub(super) principal: u64,
     /// The key of the client that claims its session.
-    pub client: Option<String>,
+    pub(super) client: Option<String>,
 }
 
 /// A statement by the relay that wrote the record.
@@ -184,11 +184,11 @@ pub(super) enum RecordError {
 
 pub(super) struct ParsedRecord<'a> {
     /// The relay that wrote it.
-    pub instance: u64,
+    pub(super) instance: u64,
     /// Unique among that relay's records.
-    pub number: u64,
+    pub(super) number: u64,
     /// All of that relay's records with a lower number are earlier in the stream.
-    pub floor: u64,
+    pub(super) floor: u64,
     links: [Option<RecordLink>; LINKS_MAX],
     body: &'a [u8],
 }

@@ -34,8 +34,8 @@ const FAST_ROUND_TRIP: Duration = Duration::from_millis(100);
 
 /// Consecutive events of a batch. They stay parsed while they are in flight.
 pub(super) struct EventRun {
-    pub batch: Arc<Batch>,
-    pub range: Range<usize>,
+    pub(super) batch: Arc<Batch>,
+    pub(super) range: Range<usize>,
 }
 
 impl EventRun {

@@ -5,11 +5,11 @@
 use crate::engine::service::{Admits, CoreId, Group, Mail};
 use crate::engine::{EngineHandle, Poster};
 
-pub mod root {
+pub(super) mod root {
     pub use crate::engine::BoundEngine as Bound;
 }
 
-pub mod service {
+pub(super) mod service {
     pub use crate::engine::service::ClientIdentity as Who;
     pub use crate::engine::service::DisconnectRecord as CutConnection;
     pub use crate::engine::service::HttpError as HttpFault;

@@ -9,12 +9,12 @@ use crate::gateway::Gateway;
 use crate::gateway::admin_queries::{AdminQuery, ConnectionFilter, ConnectionSortKey, QuerySubject};
 use crate::protocol::Protocol;
 
-pub mod root {
+pub(super) mod root {
     pub use crate::gateway::DisabledProtocol as Absent;
     pub use crate::gateway::admin_queries as watch;
 }
 
-pub mod admin_queries {
+pub(super) mod admin_queries {
     pub use crate::gateway::admin_queries::AdminQuery as Inquiry;
     pub use crate::gateway::admin_queries::ConnectionFilter as Selection;
     pub use crate::gateway::admin_queries::ConnectionSortKey as Ranking;

@@ -4,7 +4,7 @@
 
 use crate::limits::{Limits, MemoryBudget, QueueShare};
 
-pub mod root {
+pub(super) mod root {
     pub use crate::limits::QueueShare as Room;
 }
 

@@ -12,15 +12,15 @@ use crate::ops::log::LogQueue;
 use crate::ops::metrics::{Format, LimitUsage, Metrics, StatusClass};
 use crate::ops::relay_url::RelayUrl;
 
-pub mod root {
+pub(super) mod root {
     pub use crate::ops::health as vitals;
 }
 
-pub mod auth {
+pub(super) mod auth {
     pub use crate::ops::auth::presented_token as presented;
 }
 
-pub mod config {
+pub(super) mod config {
     pub use crate::ops::config::EarlyExit as Stop;
     #[cfg(feature = "client")]
     pub use crate::ops::config::GeneratedFilesKind as KitKind;
@@ -32,18 +32,18 @@ pub mod config {
     pub use crate::ops::config::TailArgs as TailWish;
 }
 
-pub mod health {
+pub(super) mod health {
     pub use crate::ops::health::RelayHealth as Vitals;
 }
 
-pub mod log {
+pub(super) mod log {
     pub use crate::ops::log::LogQueue as Lines;
     pub use crate::ops::log::dropped_lines as left_out;
     pub use crate::ops::log::set_filter as refilter;
     pub use crate::ops::log::write_unfiltered as say;
 }
 
-pub mod metrics {
+pub(super) mod metrics {
     pub use crate::ops::metrics::LimitUsage as BoundLevel;
 }
 

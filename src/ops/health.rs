@@ -51,37 +51,37 @@ pub struct RelayHealth {
 /// The store's lease as this relay last saw it.
 #[derive(Debug, Clone, serde::Serialize)]
 pub(crate) struct LeaseStatus {
-    pub store: String,
+    pub(crate) store: String,
     /// `active` or `standby`.
-    pub role: &'static str,
+    pub(crate) role: &'static str,
     /// How often the lease has been taken.
-    pub term: u64,
+    pub(crate) term: u64,
     /// The address of the relay that holds the lease.
-    pub holder: Option<String>,
-    pub remaining_ms: u64,
+    pub(crate) holder: Option<String>,
+    pub(crate) remaining_ms: u64,
     /// Why the last check failed.
-    pub error: Option<String>,
+    pub(crate) error: Option<String>,
 }
 
 /// The cluster as this relay sees it.
 #[derive(Debug, Clone, Default, serde::Serialize)]
 pub(crate) struct ClusterStatus {
     /// Whether this relay is connected to NATS and up to date.
-    pub ready: bool,
-    pub members: Vec<MemberStatus>,
+    pub(crate) ready: bool,
+    pub(crate) members: Vec<MemberStatus>,
 }
 
 /// One relay of the cluster.
 #[derive(Debug, Clone, serde::Serialize)]
 pub(crate) struct MemberStatus {
     /// Identifies the process.
-    pub instance: String,
+    pub(crate) instance: String,
     /// `AEP_RELAY_ID`
-    pub id: String,
+    pub(crate) id: String,
     /// Whether this is the relay that reports.
-    pub local: bool,
+    pub(crate) local: bool,
     /// The time between this member writing a record to the NATS stream and reading it back.
-    pub lag_ms: u64,
+    pub(crate) lag_ms: u64,
 }
 
 impl Default for RelayHealth {

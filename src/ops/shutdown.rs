@@ -39,7 +39,7 @@ pub(crate) fn is_sighup_ignored() -> Option<bool> {
 ///
 /// # Errors
 /// The handlers or a thread could not be set up.
-pub fn install_signal_handlers(
+pub(crate) fn install_signal_handlers(
     drain: impl Fn() + Send + 'static,
     reload: impl Fn() + Send + 'static,
 ) -> io::Result<()> {

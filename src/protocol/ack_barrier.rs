@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 /// Counts the items sent to a fixed set of receivers, and queues the waiters (`W`).
 #[derive(Debug)]
-pub struct AckBarrier<W> {
+pub(crate) struct AckBarrier<W> {
     sent: Vec<u64>,
     acknowledged: Vec<u64>,
     waiting: VecDeque<QueuedWaiter<W>>,
@@ -27,19 +27,19 @@ struct QueuedWaiter<W> {
 impl<W> AckBarrier<W> {
     /// Creates a barrier whose receivers are numbered from 0.
     #[must_use]
-    pub fn new(receivers: usize) -> Self {
+    pub(crate) fn new(receivers: usize) -> Self {
         Self { sent: vec![0; receivers], acknowledged: vec![0; receivers], waiting: VecDeque::new() }
     }
 
     /// Records an item sent to a receiver.
-    pub fn record_sent(&mut self, receiver: usize) {
+    pub(crate) fn record_sent(&mut self, receiver: usize) {
         if let Some(count) = self.sent.get_mut(receiver) {
             *count += 1;
         }
     }
 
     /// Records a receiver's acknowledgement of its oldest outstanding item.
-    pub fn record_ack(&mut self, receiver: usize) {
+    pub(crate) fn record_ack(&mut self, receiver: usize) {
         if let Some(count) = self.acknowledged.get_mut(receiver) {
             *count += 1;
             debug_assert!(
@@ -50,7 +50,7 @@ impl<W> AckBarrier<W> {
     }
 
     /// Queues `waiter` until everything sent so far is acknowledged.
-    pub fn push_waiter(&mut self, waiter: W) {
+    pub(crate) fn push_waiter(&mut self, waiter: W) {
         self.waiting.push_back(QueuedWaiter { until: SmallVec::from_slice(&self.sent), waiter });
     }
 
@@ -58,7 +58,7 @@ impl<W> AckBarrier<W> {
     ///
     /// After a merge, that waiter waits for everything sent so far. The first waiter is never extended, because a
     /// steady stream of items would then delay it forever.
-    pub fn try_merge_into_last_waiter(&mut self, merge: impl FnOnce(&mut W) -> bool) -> bool {
+    pub(crate) fn try_merge_into_last_waiter(&mut self, merge: impl FnOnce(&mut W) -> bool) -> bool {
         if self.waiting.len() == 1 {
             return false;
         }
@@ -72,7 +72,7 @@ impl<W> AckBarrier<W> {
     }
 
     /// Removes the first waiter if its wait is over.
-    pub fn pop_ready_waiter(&mut self) -> Option<W> {
+    pub(crate) fn pop_ready_waiter(&mut self) -> Option<W> {
         let mut counts = self.waiting.front()?.until.iter().zip(&self.acknowledged);
         let reached = counts.all(|(until, acknowledged)| acknowledged >= until);
         if reached { self.waiting.pop_front().map(|wait| wait.waiter) } else { None }
@@ -80,7 +80,7 @@ impl<W> AckBarrier<W> {
 
     /// Returns whether everything is acknowledged and no waiter is queued.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.sent == self.acknowledged
     }
 }

@@ -6,7 +6,7 @@ use crate::engine::service::ConnId;
 ///
 /// Lookups compare the generation, so a connection never sees the value of another that used the same slot.
 #[derive(Debug)]
-pub struct ConnMap<T> {
+pub(crate) struct ConnMap<T> {
     slots: Vec<Option<(u32, T)>>,
     len: usize,
 }
@@ -19,7 +19,7 @@ impl<T> Default for ConnMap<T> {
 
 impl<T> ConnMap<T> {
     /// Inserts a value, replacing the slot's previous value of any generation.
-    pub fn insert(&mut self, conn: ConnId, value: T) {
+    pub(crate) fn insert(&mut self, conn: ConnId, value: T) {
         let slot = conn.slot as usize;
         if slot >= self.slots.len() {
             self.slots.resize_with(slot + 1, || None);
@@ -30,45 +30,45 @@ impl<T> ConnMap<T> {
     }
 
     #[must_use]
-    pub fn get(&self, conn: ConnId) -> Option<&T> {
+    pub(crate) fn get(&self, conn: ConnId) -> Option<&T> {
         match self.slots.get(conn.slot as usize) {
             Some(Some((generation, value))) if *generation == conn.generation => Some(value),
             _ => None,
         }
     }
 
-    pub fn get_mut(&mut self, conn: ConnId) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, conn: ConnId) -> Option<&mut T> {
         match self.slots.get_mut(conn.slot as usize) {
             Some(Some((generation, value))) if *generation == conn.generation => Some(value),
             _ => None,
         }
     }
 
-    pub fn remove(&mut self, conn: ConnId) -> Option<T> {
+    pub(crate) fn remove(&mut self, conn: ConnId) -> Option<T> {
         self.get(conn)?;
         self.len -= 1;
         self.slots.get_mut(conn.slot as usize)?.take().map(|(_, value)| value)
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// Returns the number of slots, including vacant ones.
     #[must_use]
-    pub fn slot_count(&self) -> u32 {
+    pub(crate) fn slot_count(&self) -> u32 {
         u32::try_from(self.slots.len()).unwrap_or(u32::MAX)
     }
 
     /// Returns a slot's connection and value, if it is occupied.
     #[must_use]
-    pub fn get_by_slot(&self, slot: u32) -> Option<(ConnId, &T)> {
+    pub(crate) fn get_by_slot(&self, slot: u32) -> Option<(ConnId, &T)> {
         let (generation, value) = self.slots.get(slot as usize)?.as_ref()?;
         Some((ConnId { slot, generation: *generation }, value))
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (ConnId, &T)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnId, &T)> {
         (0u32..).zip(&self.slots).filter_map(|(slot, entry)| {
             entry.as_ref().map(|(generation, value)| (ConnId { slot, generation: *generation }, value))
         })

@@ -18,16 +18,16 @@ use crate::engine::service::{CoreId, Mail};
 
 /// The work limits of one event loop iteration.
 #[derive(Debug, Clone, Copy)]
-pub struct IterationLimits {
+pub(crate) struct IterationLimits {
     /// The budget, in units such as items processed and subscriptions checked.
-    pub work_per_iteration: usize,
+    pub(crate) work_per_iteration: usize,
     /// An item of at least this many bytes needs a separate iteration for each stage.
-    pub large_bytes: usize,
+    pub(crate) large_bytes: usize,
 }
 
 /// An iteration's remaining budget, and the progress through the first queued message.
 #[derive(Debug)]
-pub struct IterationBudget {
+pub(crate) struct IterationBudget {
     looks: usize,
     /// The index of the message's first unprocessed item.
     item: usize,
@@ -35,7 +35,7 @@ pub struct IterationBudget {
 
 impl IterationBudget {
     /// Returns the next index below `items`, or `None` if the items or the budget are exhausted.
-    pub fn next_item_index(&mut self, items: usize) -> Option<usize> {
+    pub(crate) fn next_item_index(&mut self, items: usize) -> Option<usize> {
         if self.looks == 0 || self.item >= items {
             return None;
         }
@@ -45,11 +45,11 @@ impl IterationBudget {
 
     /// Returns whether all `items` have been processed.
     #[must_use]
-    pub fn are_all_items_processed(&self, items: usize) -> bool {
+    pub(crate) fn are_all_items_processed(&self, items: usize) -> bool {
         self.item >= items
     }
 
-    pub fn spend(&mut self, looks: usize) {
+    pub(crate) fn spend(&mut self, looks: usize) {
         self.looks = self.looks.saturating_sub(looks);
     }
 }
@@ -64,7 +64,7 @@ struct WaitingMail<M> {
 
 /// A FIFO queue of messages and the cores that sent them.
 #[derive(Debug)]
-pub struct InboundQueue<M> {
+pub(crate) struct InboundQueue<M> {
     waiting: VecDeque<WaitingMail<M>>,
     bytes: usize,
     pace: IterationLimits,
@@ -74,24 +74,24 @@ pub struct InboundQueue<M> {
 
 impl<M: Mail> InboundQueue<M> {
     #[must_use]
-    pub fn new(pace: IterationLimits) -> Self {
+    pub(crate) fn new(pace: IterationLimits) -> Self {
         let budget = IterationBudget { looks: pace.work_per_iteration, item: 0 };
         Self { waiting: VecDeque::new(), bytes: 0, pace, budget, had_large: false }
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
     #[inline]
-    pub fn push(&mut self, from: CoreId, mail: M) {
+    pub(crate) fn push(&mut self, from: CoreId, mail: M) {
         let waiting = self.add_message_to_queued_bytes(from, mail);
         self.waiting.push_back(waiting);
     }
 
     /// Removes the next message if the budget allows it, and lends the budget for processing it.
-    pub fn take(&mut self) -> Option<(CoreId, M, &mut IterationBudget)> {
+    pub(crate) fn take(&mut self) -> Option<(CoreId, M, &mut IterationBudget)> {
         if self.budget.looks == 0 {
             return None;
         }
@@ -112,19 +112,19 @@ impl<M: Mail> InboundQueue<M> {
     }
 
     /// Returns a partly processed message to the front of the queue.
-    pub fn put_back(&mut self, from: CoreId, mail: M) {
+    pub(crate) fn put_back(&mut self, from: CoreId, mail: M) {
         let waiting = self.add_message_to_queued_bytes(from, mail);
         self.waiting.push_front(waiting);
     }
 
     /// Returns a message that is not ready to the front of the queue, and ends this iteration's work.
-    pub fn put_back_and_end_iteration(&mut self, from: CoreId, mail: M) {
+    pub(crate) fn put_back_and_end_iteration(&mut self, from: CoreId, mail: M) {
         self.put_back(from, mail);
         self.budget.looks = 0;
     }
 
     /// Resets the item index after a message with several items has been fully processed.
-    pub fn finish_message(&mut self) {
+    pub(crate) fn finish_message(&mut self) {
         self.budget.item = 0;
     }
 
@@ -134,7 +134,7 @@ impl<M: Mail> InboundQueue<M> {
     }
 
     /// Records that a stage has processed an item of `bytes` bytes. A large item uses up the budget.
-    pub fn record_processed_bytes(&mut self, bytes: usize) {
+    pub(crate) fn record_processed_bytes(&mut self, bytes: usize) {
         if bytes >= self.pace.large_bytes {
             self.budget.looks = 0;
             self.had_large = true;
@@ -143,19 +143,19 @@ impl<M: Mail> InboundQueue<M> {
 
     /// Returns whether this iteration has processed a large item.
     #[must_use]
-    pub fn has_processed_large_item(&self) -> bool {
+    pub(crate) fn has_processed_large_item(&self) -> bool {
         self.had_large
     }
 
     /// Resets the budget for the next iteration.
-    pub fn begin_iteration(&mut self) {
+    pub(crate) fn begin_iteration(&mut self) {
         self.budget.looks = self.pace.work_per_iteration;
         self.had_large = false;
     }
 
     /// Returns the total size of the queued messages.
     #[must_use]
-    pub const fn bytes(&self) -> usize {
+    pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 }

@@ -14,7 +14,7 @@ use crate::engine::service::CoreId;
 
 /// The next step of a replay.
 #[derive(Debug, PartialEq, Eq)]
-pub enum PageStep<C> {
+pub(crate) enum PageStep<C> {
     /// Request the page for this progress from this core.
     Ask(CoreId, C),
     /// A page is outstanding, or the write queue has not emptied.
@@ -25,7 +25,7 @@ pub enum PageStep<C> {
 
 /// The progress of one replay.
 #[derive(Debug)]
-pub struct Paging<C> {
+pub(crate) struct Paging<C> {
     /// The unfinished cores. The first is being read, and its progress is `None` while a page is outstanding.
     cores: VecDeque<(CoreId, Option<C>)>,
     /// Whether the next request must wait for the write queue to empty.
@@ -33,7 +33,7 @@ pub struct Paging<C> {
 }
 
 impl<C> Paging<C> {
-    pub fn new(cores: impl IntoIterator<Item = (CoreId, C)>) -> Self {
+    pub(crate) fn new(cores: impl IntoIterator<Item = (CoreId, C)>) -> Self {
         Self { cores: cores.into_iter().map(|(core, progress)| (core, Some(progress))).collect(), awaits_drain: false }
     }
 
@@ -73,17 +73,17 @@ impl<C> Paging<C> {
 
     /// Returns the heap size in bytes of a replay from `cores` cores.
     #[must_use]
-    pub const fn footprint(cores: usize) -> usize {
+    pub(crate) const fn footprint(cores: usize) -> usize {
         memory_footprint::allocation_bytes(cores * size_of::<(CoreId, Option<C>)>())
     }
 
     /// Returns a core's progress, unless the core is finished or its page is outstanding.
-    pub fn progress_mut(&mut self, core: CoreId) -> Option<&mut C> {
+    pub(crate) fn progress_mut(&mut self, core: CoreId) -> Option<&mut C> {
         self.cores.iter_mut().find(|(other, _)| *other == core)?.1.as_mut()
     }
 
     /// Returns the next step. After [`PageStep::Ask`], the page counts as outstanding.
-    pub fn next_step(&mut self) -> PageStep<C> {
+    pub(crate) fn next_step(&mut self) -> PageStep<C> {
         if self.awaits_drain {
             return PageStep::Wait;
         }
@@ -97,7 +97,7 @@ impl<C> Paging<C> {
     ///
     /// Returns true if its core has more pages, which must wait for [`Paging::on_queue_drained`]. Otherwise that core is live,
     /// and the replay moves to the next core.
-    pub fn on_page(&mut self, next: Option<C>) -> bool {
+    pub(crate) fn on_page(&mut self, next: Option<C>) -> bool {
         let Some((_, progress)) = self.cores.front_mut() else { return false };
         debug_assert!(progress.is_none(), "a page arrived that was not requested");
         self.awaits_drain = next.is_some();
@@ -109,7 +109,7 @@ impl<C> Paging<C> {
     }
 
     /// Records that the write queue has emptied. Returns whether the replay was waiting for that.
-    pub fn on_queue_drained(&mut self) -> bool {
+    pub(crate) fn on_queue_drained(&mut self) -> bool {
         std::mem::take(&mut self.awaits_drain)
     }
 }

@@ -13,7 +13,7 @@ use crate::engine::service::ConnId;
 use super::conn_map::ConnMap;
 
 /// A response that is being collected from all cores.
-pub trait ScatterGather {
+pub(crate) trait ScatterGather {
     /// The query sent to every core.
     type Query;
     /// One core's reply.
@@ -31,7 +31,7 @@ pub trait ScatterGather {
 
 /// The step that follows a completed round.
 #[derive(Debug)]
-pub enum GatherStep<G: ScatterGather> {
+pub(crate) enum GatherStep<G: ScatterGather> {
     /// Send this query to every core.
     Ask(G::Query),
     /// Respond to the connection, which may have closed.
@@ -48,7 +48,7 @@ struct ActiveGather<G> {
 
 /// One core's gatherings. A connection is paused while it awaits its response, so it has at most one gathering.
 #[derive(Debug)]
-pub struct GatherQueue<G> {
+pub(crate) struct GatherQueue<G> {
     open: Option<ActiveGather<G>>,
     waiting: ConnMap<G>,
     /// The FIFO order of `waiting`. Connections that have been removed from `waiting` are skipped.
@@ -63,24 +63,24 @@ impl<G> Default for GatherQueue<G> {
 
 impl<G: ScatterGather> GatherQueue<G> {
     /// Queues a gathering. The connection must not already have one.
-    pub fn push(&mut self, conn: ConnId, gathering: G) {
+    pub(crate) fn push(&mut self, conn: ConnId, gathering: G) {
         self.waiting.insert(conn, gathering);
         self.order.push_back(conn);
     }
 
     /// Drops a closed connection's gathering, unless it has started.
-    pub fn cancel_queued_gather(&mut self, conn: ConnId) {
+    pub(crate) fn cancel_queued_gather(&mut self, conn: ConnId) {
         self.waiting.remove(conn);
     }
 
     /// Returns whether a queued gathering can start.
     #[must_use]
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.open.is_none() && !self.waiting.is_empty()
     }
 
     /// Starts the next gathering unless one is in progress. Returns the query to send to all `cores`.
-    pub fn start_next_gather(&mut self, cores: usize) -> Option<G::Query> {
+    pub(crate) fn start_next_gather(&mut self, cores: usize) -> Option<G::Query> {
         if self.open.is_some() {
             return None;
         }
@@ -94,7 +94,7 @@ impl<G: ScatterGather> GatherQueue<G> {
     }
 
     /// Merges one core's reply. Returns the next step once all `cores` have replied.
-    pub fn merge_reply(&mut self, part: G::Part, cores: usize) -> Option<GatherStep<G>> {
+    pub(crate) fn merge_reply(&mut self, part: G::Part, cores: usize) -> Option<GatherStep<G>> {
         let open = self.open.as_mut()?;
         open.gathering.merge_reply(part);
         open.missing -= 1;
@@ -110,7 +110,7 @@ impl<G: ScatterGather> GatherQueue<G> {
 
     /// Returns whether no gathering is queued or in progress.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.open.is_none() && self.waiting.is_empty()
     }
 }

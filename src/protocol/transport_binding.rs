@@ -16,7 +16,7 @@ use crate::wire::{sse, websocket};
 
 /// A connection's message framing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Binding {
+pub(crate) enum Binding {
     /// An SSE stream, chunked or unchunked according to the request's HTTP version.
     Stream(StreamFraming),
     WebSocket,
@@ -25,7 +25,11 @@ pub enum Binding {
 /// Returns the start of an SSE response: headers that stop proxies from caching, transforming or buffering it, and a
 /// comment that tells the client that the stream is open.
 #[must_use]
-pub fn sse_response_start(group: Group, heartbeat: &'static [u8], heartbeat_interval: Duration) -> EventStreamOpen {
+pub(crate) fn sse_response_start(
+    group: Group,
+    heartbeat: &'static [u8],
+    heartbeat_interval: Duration,
+) -> EventStreamOpen {
     EventStreamOpen {
         group,
         fields: vec![
@@ -43,7 +47,7 @@ pub fn sse_response_start(group: Group, heartbeat: &'static [u8], heartbeat_inte
 ///
 /// # Errors
 /// Returns a response with status 426, 400 or 403.
-pub fn accept_websocket(request: &Request<'_>) -> Result<[u8; 28], Response> {
+pub(crate) fn accept_websocket(request: &Request<'_>) -> Result<[u8; 28], Response> {
     let refused = |code, detail: &'static str, fields| Err(Refusal::new(code, detail).response(fields));
     let upgrade = ("upgrade", Cow::Borrowed("websocket"));
     match Handshake::from_request(request.head) {
@@ -65,12 +69,12 @@ pub fn accept_websocket(request: &Request<'_>) -> Result<[u8; 28], Response> {
 }
 
 /// The number of distinct [`Binding`] values.
-pub const BINDINGS: usize = 3;
+pub(crate) const BINDINGS: usize = 3;
 
 impl Binding {
     /// Returns a unique index below [`BINDINGS`].
     #[must_use]
-    pub const fn index(self) -> usize {
+    pub(crate) const fn index(self) -> usize {
         match self {
             Self::Stream(StreamFraming::Chunked) => 0,
             Self::Stream(StreamFraming::UntilClose) => 1,
@@ -79,7 +83,7 @@ impl Binding {
     }
 
     /// Appends one SSE event or WebSocket text frame to `out`. A text frame omits `id` and `kind`.
-    pub fn append(self, out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, data: &[u8]) {
+    pub(crate) fn append(self, out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, data: &[u8]) {
         match self {
             Self::Stream(framing) => sse::encode_event(out, framing, id, kind, data),
             Self::WebSocket => websocket::frame::encode_text(out, data),

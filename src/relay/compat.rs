@@ -13,11 +13,11 @@ use crate::relay::directory::{BufferOrTombstone, SessionId, WriteOutcome};
 use crate::relay::event::Position;
 use crate::relay::{Directory, RelayMail, Shared};
 
-pub mod buffer {
+pub(super) mod buffer {
     pub use crate::relay::buffer::StoredEvent as Stored;
 }
 
-pub mod capture {
+pub(super) mod capture {
     pub use crate::relay::capture::FieldRewrite as Below;
     pub use crate::relay::capture::sensitive_fields as fields;
 
@@ -27,12 +27,12 @@ pub mod capture {
     }
 }
 
-pub mod event {
+pub(super) mod event {
     pub use crate::relay::event::EventError as EventFault;
     pub use crate::relay::event::IncrementalParse as SlicedParse;
 }
 
-pub mod filter {
+pub(super) mod filter {
     pub use crate::relay::filter::FilterError as FilterFault;
     pub use crate::relay::filter::NamePatterns as Kinds;
 }

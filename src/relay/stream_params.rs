@@ -24,14 +24,14 @@ use crate::relay::mail::read_progress::ResumePosition;
 
 /// Limits on the size of a subscription request.
 #[derive(Debug, Clone, Copy)]
-pub struct SubscriptionLimits {
-    pub filter_scalars_max: usize,
-    pub from_positions_max: usize,
+pub(crate) struct SubscriptionLimits {
+    pub(crate) filter_scalars_max: usize,
+    pub(crate) from_positions_max: usize,
 }
 
 impl SubscriptionLimits {
     #[must_use]
-    pub fn from_limits(limits: &Limits) -> Self {
+    pub(crate) fn from_limits(limits: &Limits) -> Self {
         Self { filter_scalars_max: limits.filter_scalars_max, from_positions_max: limits.from_positions_max }
     }
 }
@@ -40,7 +40,7 @@ impl SubscriptionLimits {
 ///
 /// # Errors
 /// `filter`, `cursor` or `from` is invalid. They are checked in that order.
-pub fn parse_subscription(
+pub(crate) fn parse_subscription(
     target: Target<'_>,
     last_event_id: Option<&[u8]>,
     bounds: SubscriptionLimits,
@@ -115,7 +115,7 @@ fn is_session_filter_a_single_string(filter: &str) -> bool {
 ///
 /// # Errors
 /// `invalid-filter`, or `limit-exceeded` naming the limit.
-pub fn parse_filter(text: &[u8], bounds: SubscriptionLimits) -> Result<Filter, Refusal<ErrorCode>> {
+pub(crate) fn parse_filter(text: &[u8], bounds: SubscriptionLimits) -> Result<Filter, Refusal<ErrorCode>> {
     Filter::parse(text, bounds.filter_scalars_max).map_err(|fault| match fault {
         FilterError::Invalid(detail) => Refusal::new(ErrorCode::InvalidFilter, detail),
         FilterError::TooManyScalars { max } => {
@@ -126,7 +126,7 @@ pub fn parse_filter(text: &[u8], bounds: SubscriptionLimits) -> Result<Filter, R
 
 /// Parses a capture ceiling. An unknown level means `none`, so that a typing error reveals nothing.
 #[must_use]
-pub fn parse_capture_ceiling(level: &str) -> Capture {
+pub(crate) fn parse_capture_ceiling(level: &str) -> Capture {
     level.parse().unwrap_or(Capture::None)
 }
 
@@ -150,7 +150,10 @@ fn parse_from_parameter(text: &str, bounds: SubscriptionLimits) -> Result<Subscr
 ///
 /// # Errors
 /// `invalid-from` naming the rule, or `limit-exceeded` naming `AEP_MAX_FROM`.
-pub fn parse_positions(value: Value<'_>, bounds: SubscriptionLimits) -> Result<SubscriptionStart, Refusal<ErrorCode>> {
+pub(crate) fn parse_positions(
+    value: Value<'_>,
+    bounds: SubscriptionLimits,
+) -> Result<SubscriptionStart, Refusal<ErrorCode>> {
     let invalid = |rule: &'static str| Refusal::new(ErrorCode::InvalidFrom, rule);
     if value.kind != Kind::Array {
         return Err(invalid(FROM_RULE));
@@ -197,10 +200,10 @@ pub fn parse_positions(value: Value<'_>, bounds: SubscriptionLimits) -> Result<S
 /// The range of the random reconnect delay for refused cursor streams, in milliseconds.
 const RETRY_SPREAD_MS: u64 = 2000;
 /// The error detail for a subscription that has both `cursor` and `from`.
-pub const CURSOR_WITH_FROM: &str = "cursor: cannot be combined with from";
+pub(crate) const CURSOR_WITH_FROM: &str = "cursor: cannot be combined with from";
 const LAST_EVENT_ID_RULE: &str = "Last-Event-ID: must be an id from an earlier stream with the cursor parameter";
 
-pub const FROM_RULE: &str = "from: must be the word all, or a JSON array of objects with session and seq";
+pub(crate) const FROM_RULE: &str = "from: must be the word all, or a JSON array of objects with session and seq";
 const SEQ_RULE: &str = "from: seq must be a number; use -1 to replay from the start";
 const EPOCH_RULE: &str = "from: epoch must be a number";
 

@@ -9,33 +9,33 @@ use crate::wire::http1::{RequestHead, StreamFraming, Version};
 use crate::wire::json::{Kind, Value, ValueWalk};
 use crate::wire::websocket::{CloseCode, Handshake, MessageDecoder};
 
-pub mod http1 {
+pub(super) mod http1 {
     pub use crate::wire::http1::head_error as fault;
     pub use crate::wire::http1::response_value as answer;
 }
 
-pub mod http1_body {
+pub(super) mod http1_body {
     pub use crate::wire::http1::body::BodyError as BodyFault;
 }
 
-pub mod http1_head_error {
+pub(super) mod http1_head_error {
     pub use crate::wire::http1::head_error::HeadError as HeadFault;
 }
 
-pub mod json {
+pub(super) mod json {
     pub use crate::wire::json::JsonError as JsonFault;
     pub use crate::wire::json::JsonErrorKind as JsonFaultKind;
 }
 
-pub mod url {
+pub(super) mod url {
     pub use crate::wire::url::QueryError as QueryFault;
 }
 
-pub mod websocket {
+pub(super) mod websocket {
     pub use crate::wire::websocket::WebSocketError as Fault;
 }
 
-pub mod websocket_frame {
+pub(super) mod websocket_frame {
     use crate::wire::Decoded;
     use crate::wire::websocket::WebSocketError;
     use crate::wire::websocket::frame::{FrameHead, Opcode, decode_head_with_compression};
@@ -50,7 +50,7 @@ pub mod websocket_frame {
     }
 }
 
-pub mod websocket_close {
+pub(super) mod websocket_close {
     pub use crate::wire::websocket::close::WebSocketError as Fault;
 }
 

@@ -8,13 +8,13 @@
 use memchr::memchr;
 
 /// The fixed budget cost of each line, in parsed bytes.
-pub const LINE_COST: usize = 8;
+pub(crate) const LINE_COST: usize = 8;
 /// The number of bytes whose search for a newline costs as much as parsing one byte.
 const BYTES_PER_COST: usize = 8;
 
 /// The progress of counting non-blank lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct LineCount {
+pub(crate) struct LineCount {
     at: usize,
     lines: usize,
     /// Whether the current line is already known to be non-blank.
@@ -23,7 +23,7 @@ pub struct LineCount {
 
 impl LineCount {
     /// Continues counting while `budget` lasts. Returns the count at the end of the body, or when it reaches `enough`.
-    pub fn count_within_budget(&mut self, body: &[u8], enough: usize, budget: &mut usize) -> Option<usize> {
+    pub(crate) fn count_within_budget(&mut self, body: &[u8], enough: usize, budget: &mut usize) -> Option<usize> {
         while self.lines < enough && self.at < body.len() {
             if *budget == 0 {
                 return None;
@@ -53,7 +53,7 @@ impl LineCount {
 }
 
 #[must_use]
-pub fn is_blank(line: &[u8]) -> bool {
+pub(crate) fn is_blank(line: &[u8]) -> bool {
     line.iter().all(|b| matches!(b, b' ' | b'\t' | b'\r' | b'\n'))
 }
 

@@ -2,13 +2,13 @@
 
 /// Returns whether `text` is a `date-time` with a real calendar date and a zone. Allows `t`, `z` and second 60.
 #[must_use]
-pub fn is_date_time(text: &str) -> bool {
+pub(crate) fn is_date_time(text: &str) -> bool {
     parse_date_time(text.as_bytes()).is_some()
 }
 
 /// Parses a `date-time` to milliseconds since 1970, truncating finer digits. A leap second equals the next second.
 #[must_use]
-pub fn parse_unix_ms(text: &str) -> Option<i64> {
+pub(crate) fn parse_unix_ms(text: &str) -> Option<i64> {
     let DateTime { year, month, day, second, fraction } = parse_date_time(text.as_bytes())?;
     // Count from 1 March of the year 0, so that a leap day is the last day of its year.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };

@@ -15,8 +15,8 @@ pub(super) const CACHE_TIME: Duration = Duration::from_secs(30);
 pub(super) const PIN_TIME: Duration = Duration::from_millis(250);
 
 pub(super) struct CachedChunk {
-    pub chunk: StreamChunk,
-    pub is_half_read: Cell<bool>,
+    pub(super) chunk: StreamChunk,
+    pub(super) is_half_read: Cell<bool>,
     used: Cell<Instant>,
     bytes: usize,
 }

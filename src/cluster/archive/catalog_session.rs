@@ -47,8 +47,8 @@ pub(super) enum EventOrder {
 /// A session's first and latest event by position, as they were published. One that is not kept is empty.
 #[derive(Debug, Default, Clone)]
 pub(super) struct SessionEnds {
-    pub first: Vec<u8>,
-    pub latest: Vec<u8>,
+    pub(super) first: Vec<u8>,
+    pub(super) latest: Vec<u8>,
 }
 
 impl SessionEnds {
@@ -60,8 +60,8 @@ impl SessionEnds {
 /// The memory that a session takes in the catalog.
 pub(super) struct SessionBytes {
     /// Everything but the [`SessionEnds`], which the catalog can free separately.
-    pub entry: usize,
-    pub ends: usize,
+    pub(super) entry: usize,
+    pub(super) ends: usize,
 }
 
 /// A session's entry. Relays exchange it (`cluster/index_copy/`), so the names of its fields, and of theirs, are part

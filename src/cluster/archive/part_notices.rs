@@ -19,13 +19,13 @@ use crate::relay::replay::page_writer::next_position;
 /// What a read by position has asked for, and has been told.
 #[derive(Clone, Copy, Default)]
 pub(super) struct PositionRead {
-    pub from: Option<Position>,
+    pub(super) from: Option<Position>,
     /// The position at which the last page ended, or else `from`.
-    pub reached: Option<Position>,
+    pub(super) reached: Option<Position>,
     /// Whether the consumer has seen the event at `from`.
-    pub is_resume: bool,
+    pub(super) is_resume: bool,
     /// Whether an earlier page had a notice for the session.
-    pub has_notice: bool,
+    pub(super) has_notice: bool,
 }
 
 impl PositionRead {
@@ -44,13 +44,13 @@ impl PositionRead {
 /// A loaded part in its session.
 #[derive(Clone, Copy)]
 pub(super) struct PartView<'a> {
-    pub chunk: &'a StreamChunk,
-    pub excerpt: Option<&'a MemoryExcerpt>,
+    pub(super) chunk: &'a StreamChunk,
+    pub(super) excerpt: Option<&'a MemoryExcerpt>,
     /// The part's lowest possible position, and that of the next part.
-    pub start: Option<Position>,
-    pub next_start: Option<Position>,
+    pub(super) start: Option<Position>,
+    pub(super) next_start: Option<Position>,
     /// The position at which the part should end, if that is known.
-    pub end: Option<Position>,
+    pub(super) end: Option<Position>,
 }
 
 impl PartView<'_> {

@@ -19,15 +19,15 @@ struct Candidate<'a> {
 }
 
 pub(super) struct PartScan<'a> {
-    pub part: PartView<'a>,
-    pub read: PositionRead,
-    pub range: KeyRange,
+    pub(super) part: PartView<'a>,
+    pub(super) read: PositionRead,
+    pub(super) range: KeyRange,
     /// The arrival numbers of the wanted events.
-    pub arrivals: RangeInclusive<u64>,
+    pub(super) arrivals: RangeInclusive<u64>,
     /// Whether the consumer may not know of the session, and so gets a notice only with a later event.
-    pub is_hidden: bool,
+    pub(super) is_hidden: bool,
     /// Whether the next part begins with a notice that also stands for the end of this one.
-    pub defers_last_notice: bool,
+    pub(super) defers_last_notice: bool,
 }
 
 impl<'a> PartScan<'a> {

@@ -31,12 +31,12 @@ pub(super) const UNDIVIDED: &[SessionPart] = &[SessionPart { after: 0, position:
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct SessionPart {
     /// The arrival number after which the part begins, and its lowest possible position: 0 and `None` at first.
-    pub after: u64,
-    pub position: Option<Position>,
+    pub(super) after: u64,
+    pub(super) position: Option<Position>,
     /// Includes the unverified events and those that have expired.
-    pub events: u64,
+    pub(super) events: u64,
     /// From the first to the last event that may be a duplicate (`catalog_session.rs`).
-    pub unverified: Option<ArrivalSpan>,
+    pub(super) unverified: Option<ArrivalSpan>,
 }
 
 impl SessionPart {
@@ -58,8 +58,8 @@ impl SessionPart {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(from = "(u64, u64)", into = "(u64, u64)")]
 pub(super) struct ArrivalSpan {
-    pub first: u64,
-    pub last: u64,
+    pub(super) first: u64,
+    pub(super) last: u64,
 }
 
 impl From<(u64, u64)> for ArrivalSpan {

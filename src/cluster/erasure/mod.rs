@@ -33,10 +33,10 @@ const NOTES_IN_FLIGHT_MAX: usize = 32;
 
 pub(super) struct ErasureJob {
     /// The client's core.
-    pub core: CoreId,
-    pub request: Box<EraseRequest>,
+    pub(super) core: CoreId,
+    pub(super) request: Box<EraseRequest>,
     /// Gets the id of a member that cannot erase, or `None`, once this relay is up to date.
-    pub older_member: oneshot::Receiver<Option<String>>,
+    pub(super) older_member: oneshot::Receiver<Option<String>>,
 }
 
 /// Runs one job at a time until the channel closes. The cores limit the number of jobs.

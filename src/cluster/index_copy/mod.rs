@@ -41,10 +41,10 @@ struct CopyHeader {
 
 /// What a relay had learned from the records up to `sequence`.
 pub(super) struct IndexCopy {
-    pub sequence: u64,
+    pub(super) sequence: u64,
     /// When NATS stored that record, in Unix milliseconds.
-    pub time_ms: u64,
-    pub catalog: StreamCatalog,
-    pub issuers: CursorIssuerTable,
-    pub questions: Vec<TableCopy>,
+    pub(super) time_ms: u64,
+    pub(super) catalog: StreamCatalog,
+    pub(super) issuers: CursorIssuerTable,
+    pub(super) questions: Vec<TableCopy>,
 }

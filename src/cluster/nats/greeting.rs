@@ -22,14 +22,14 @@ pub(super) type ProbeResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 #[derive(Deserialize)]
 pub(super) struct ServerGreeting {
     #[serde(default)]
-    pub server_name: String,
+    pub(super) server_name: String,
     #[serde(default)]
-    pub version: String,
-    pub max_payload: i64,
+    pub(super) version: String,
+    pub(super) max_payload: i64,
     #[serde(default)]
-    pub nonce: String,
+    pub(super) nonce: String,
     #[serde(default)]
-    pub tls_required: bool,
+    pub(super) tls_required: bool,
 }
 
 /// Returns a server's greeting, without logging in.

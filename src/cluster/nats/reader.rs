@@ -37,13 +37,13 @@ const FIRST_PULL_DELAY: Duration = Duration::from_millis(150);
 
 /// A message in the stream.
 pub(in crate::cluster) struct StoredRecord {
-    pub sequence: u64,
-    pub topic: Option<RecordTopic>,
+    pub(in crate::cluster) sequence: u64,
+    pub(in crate::cluster) topic: Option<RecordTopic>,
     /// When NATS stored it, in Unix milliseconds.
-    pub time_ms: u64,
+    pub(in crate::cluster) time_ms: u64,
     /// How many records follow it.
-    pub pending: u64,
-    pub payload: Bytes,
+    pub(in crate::cluster) pending: u64,
+    pub(in crate::cluster) payload: Bytes,
 }
 
 /// A request to `CONSUMER.MSG.NEXT`, or the part of it that NATS has yet to deliver.

@@ -34,52 +34,52 @@ use crate::store::accounts::query::{AccountQuery, AccountQueryResult};
 use crate::store::accounts::rows::{Caller, DeviceStateChange};
 use crate::wire::json::{Document, MemberSpan, Value};
 
-pub mod root {
+pub(super) mod root {
     pub use crate::devices::pending_queries as questions;
     pub use crate::devices::update_queue as timeline;
 }
 
-pub mod api {
+pub(super) mod api {
     pub use super::endpoints::DeviceEndpoint;
     pub use crate::devices::api::request_kind_for_query as kind_of;
     pub use crate::devices::api::to_device_mail as mail_of;
     pub use crate::devices::api::unavailable_response as busy;
 }
 
-pub mod error {
+pub(super) mod error {
     pub use crate::devices::error::CallError as CallFault;
     pub use crate::devices::error::FrameErrorCode as FrameFault;
     pub use crate::devices::error::RegistrationError as RegistrationFault;
 }
 
-pub mod frame {
+pub(super) mod frame {
     pub use crate::devices::frame::rate_limited_call_id as limited_call;
 }
 
-pub mod frame_event {
+pub(super) mod frame_event {
     pub use crate::devices::frame::event::UpdateMetadata as UpdateHead;
 }
 
-pub mod frame_object {
+pub(super) mod frame_object {
     pub use crate::devices::frame::object::decode_string as characters;
 }
 
-pub mod owner {
+pub(super) mod owner {
     pub use crate::devices::owner::registration as registering;
     pub use crate::devices::owner::unsaved_changes as notes;
 }
 
-pub mod owner_unsaved_changes {
+pub(super) mod owner_unsaved_changes {
     pub use crate::devices::owner::unsaved_changes::ChangeTicket as NoteTicket;
     pub use crate::devices::owner::unsaved_changes::UnsavedChanges as Notes;
 }
 
-pub mod pending_queries {
+pub(super) mod pending_queries {
     pub use crate::devices::pending_queries::PendingQueries as Questions;
     pub use crate::devices::pending_queries::PendingQuery as PendingQuestion;
 }
 
-pub mod update_queue {
+pub(super) mod update_queue {
     pub use crate::devices::update_queue::QueuedByteCounter as WaitingBytes;
 }
 

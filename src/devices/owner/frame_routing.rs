@@ -16,7 +16,7 @@ use super::account::{Account, KnownDevice};
 use super::{leases, presence};
 
 /// Handles a frame from a device's current connection. Returns false for a reply that matches no open call.
-pub fn handle_frame(
+pub(super) fn handle_frame(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     (device, from): (DeviceId, Address),

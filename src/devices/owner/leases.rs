@@ -17,7 +17,7 @@ use super::account::Account;
 use super::lease_table::{LeaseEnd, LeaseState};
 
 /// Grants or renews a phone's lease on `session`, or ends it if `is_active` is false.
-pub fn grant_or_end_lease(
+pub(super) fn grant_or_end_lease(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     phone: DeviceId,
@@ -50,7 +50,7 @@ pub fn grant_or_end_lease(
 }
 
 /// Ends a phone's lease, if any.
-pub fn end_lease(context: &mut OwnerContext<'_>, account: &mut Account, phone: DeviceId) {
+pub(super) fn end_lease(context: &mut OwnerContext<'_>, account: &mut Account, phone: DeviceId) {
     let Some(route) = account.devices.get_mut(&phone).and_then(|known| known.route.as_mut()) else { return };
     let (at, Some(desktop), Some(session)) = (route.at, route.target, route.shows.take()) else { return };
     context.send_command(at, SocketCommand::Lease(None));
@@ -91,7 +91,11 @@ fn encode_lease_state(
 }
 
 /// Encodes the lease state of each of a desktop's leased sessions.
-pub fn encode_all_lease_states(context: &OwnerContext<'_>, account: &mut Account, desktop: DeviceId) -> Vec<Vec<u8>> {
+pub(super) fn encode_all_lease_states(
+    context: &OwnerContext<'_>,
+    account: &mut Account,
+    desktop: DeviceId,
+) -> Vec<Vec<u8>> {
     let leased = account.leases.leased_sessions(desktop, context.now());
     let leased: Vec<(String, LeaseState)> =
         leased.map(|(session, lease_state)| (session.to_owned(), lease_state)).collect();
@@ -99,7 +103,7 @@ pub fn encode_all_lease_states(context: &OwnerContext<'_>, account: &mut Account
 }
 
 /// Forwards a desktop's update to the subscribed phones, or drops it if the account has used its share of the memory.
-pub fn forward_update(
+pub(super) fn forward_update(
     context: &mut OwnerContext<'_>,
     account: &Account,
     desktop: DeviceId,

@@ -17,7 +17,7 @@ use super::leases;
 use super::unsaved_changes::ChangeTicket;
 
 /// Sets and saves a device's presence. A desktop's presence is also broadcast.
-pub fn set_presence(
+pub(super) fn set_presence(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     device: DeviceId,
@@ -34,7 +34,7 @@ pub fn set_presence(
 }
 
 /// Saves a state change. The frame in `said` is broadcast afterwards, or at once while the database is failing.
-pub fn save_state_change(
+pub(super) fn save_state_change(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     device: DeviceId,
@@ -61,14 +61,14 @@ fn submit_save_query(context: &mut OwnerContext<'_>, account: &Account, ticket: 
 }
 
 /// Retries up to `most` failed saves.
-pub fn retry_saves(context: &mut OwnerContext<'_>, account: &mut Account, most: usize) {
+pub(super) fn retry_saves(context: &mut OwnerContext<'_>, account: &mut Account, most: usize) {
     for (ticket, note) in account.notes.retry(most) {
         submit_save_query(context, account, ticket, note);
     }
 }
 
 /// Broadcasts a state change, and disconnects a desktop that made itself invisible.
-pub fn broadcast_state_change(
+pub(super) fn broadcast_state_change(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     ticket: &ChangeTicket,
@@ -84,7 +84,7 @@ pub fn broadcast_state_change(
 
 /// Cleans up after a device's connection: fails a desktop's unfinished calls, or ends a phone's lease. Does not change
 /// the device's status.
-pub fn clean_up_connection(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
+pub(super) fn clean_up_connection(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     leases::end_lease(context, account, device);
     let Some(known) = account.devices.get_mut(&device) else { return };
     let Some(route) = known.route.take() else { return };
@@ -97,7 +97,7 @@ pub fn clean_up_connection(context: &mut OwnerContext<'_>, account: &mut Account
 }
 
 /// Handles a disconnect. Returns the end of the grace period, if one starts.
-pub fn handle_disconnect(
+pub(super) fn handle_disconnect(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     device: DeviceId,
@@ -121,7 +121,7 @@ pub fn handle_disconnect(
 }
 
 /// Marks a desktop offline if its latest grace period is over.
-pub fn end_grace_period(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
+pub(super) fn end_grace_period(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let is_away = |known: &KnownDevice| known.presence == Presence::Reconnecting && known.back_by.is_due(context.now());
     if account.devices.get(&device).is_some_and(is_away) {
         set_presence(context, account, device, Presence::Offline, None);
@@ -130,7 +130,7 @@ pub fn end_grace_period(context: &mut OwnerContext<'_>, account: &mut Account, d
 
 /// Closes the connections of a device and of its listeners, including those that wait to register. Their state is
 /// removed once they have closed.
-pub fn close_device_connections(
+pub(super) fn close_device_connections(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     device: DeviceId,
@@ -162,7 +162,7 @@ fn close_registered_connection(
 }
 
 /// Announces a device's deletion, disconnects the device and ends its resume session.
-pub fn handle_device_deletion(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
+pub(super) fn handle_device_deletion(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let text = Arc::new(message::device_unlinked(device));
     context.broadcast(account.user, account.cores.iter(), None, &text);
     close_device_connections(context, account, device, DeviceClose::Forgotten);
@@ -192,7 +192,11 @@ fn remove_deleted_device(context: &mut OwnerContext<'_>, account: &mut Account, 
 }
 
 /// Closes the connections and resume sessions of a revoked token or key.
-pub fn close_revoked_connections(context: &mut OwnerContext<'_>, account: &mut Account, credential: CredentialId) {
+pub(super) fn close_revoked_connections(
+    context: &mut OwnerContext<'_>,
+    account: &mut Account,
+    credential: CredentialId,
+) {
     let devices: Vec<DeviceId> = account.devices.keys().copied().collect();
     for device in devices {
         let Some(known) = account.devices.get_mut(&device) else { continue };

@@ -104,7 +104,7 @@ pub(super) mod routes {
 
     labels! {
         /// The `endpoint` label of a route that the released `Endpoint` has no member for.
-        RouteLabel as "endpoint" {
+        pub RouteLabel as "endpoint" {
             /// `/history`.
             History => "history",
             /// `/questions`.
@@ -118,7 +118,7 @@ pub(super) mod removals {
 
     labels! {
         /// Why events were removed from the stored history.
-        RemovalReason as "reason" {
+        pub(crate) RemovalReason as "reason" {
             /// They were older than `AEP_HISTORY_AGE`.
             Age => "age",
             /// The history had reached `AEP_HISTORY_BYTES`.
@@ -134,7 +134,7 @@ pub(super) mod roles {
 
     labels! {
         /// A relay's role on a store's lease.
-        LeaseRole as "role" {
+        pub(crate) LeaseRole as "role" {
             /// The relay holds the lease and serves the store.
             Active => "active",
             /// The relay waits to take over.
@@ -148,7 +148,7 @@ pub(super) mod refusals {
 
     labels! {
         /// Why a scoped token was refused.
-        TokenRefusal as "reason" {
+        pub(crate) TokenRefusal as "reason" {
             /// Neither a configured token nor a JWT.
             Unknown => "unknown",
             /// A JWT that cannot be decoded, or has an invalid standard claim.

@@ -14,17 +14,21 @@ pub trait Label: Copy {
 
 /// Declares an enum whose members are the values of one label.
 macro_rules! labels {
-    ($(#[$meta:meta])* $name:ident as $key:literal { $($(#[$doc:meta])* $member:ident => $word:literal,)+ }) => {
+    (
+        $(#[$meta:meta])* $vis:vis $name:ident as $key:literal {
+            $($(#[$doc:meta])* $member:ident => $word:literal,)+
+        }
+    ) => {
         $(#[$meta])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-        pub enum $name { $($(#[$doc])* $member,)+ }
+        $vis enum $name { $($(#[$doc])* $member,)+ }
 
         impl $name {
             const MEMBERS: &'static [Self] = &[$(Self::$member,)+];
 
             /// Returns the label value.
             #[must_use]
-            pub fn word(self) -> &'static str {
+            $vis fn word(self) -> &'static str {
                 match self { $(Self::$member => $word,)+ }
             }
         }
@@ -49,7 +53,7 @@ pub(super) use labels;
 
 labels! {
     /// A connection's protocol.
-    ConnectionKind as "kind" {
+    pub ConnectionKind as "kind" {
         /// Plain HTTP requests.
         Http => "http",
         /// An event stream.
@@ -61,7 +65,7 @@ labels! {
 
 labels! {
     /// Why a connection ended.
-    Ending as "reason" {
+    pub Ending as "reason" {
         /// The peer closed it.
         Peer => "peer",
         /// A read or write failed.
@@ -91,7 +95,7 @@ labels! {
 
 labels! {
     /// A request's endpoint.
-    Endpoint as "endpoint" {
+    pub Endpoint as "endpoint" {
         /// `POST /events`.
         Events => "events",
         /// `GET /stream`.
@@ -123,7 +127,7 @@ labels! {
 
 labels! {
     /// The class of a response's status.
-    StatusClass as "status" {
+    pub StatusClass as "status" {
         /// 101.
         Switched => "1xx",
         /// 200 to 399.
@@ -187,7 +191,7 @@ impl Label for RequestLabels {
 
 labels! {
     /// Why an event or a batch was rejected.
-    RejectionCode as "code" {
+    pub RejectionCode as "code" {
         /// Invalid JSON.
         InvalidJson => "invalid-json",
         /// An invalid event.
@@ -207,7 +211,7 @@ labels! {
 
 labels! {
     /// The limit that evicted a session.
-    EvictionCause as "cause" {
+    pub EvictionCause as "cause" {
         /// The number of sessions.
         Sessions => "sessions",
         /// The bytes of all replay buffers.
@@ -217,7 +221,7 @@ labels! {
 
 labels! {
     /// The outcome of a control command.
-    CommandOutcome as "outcome" {
+    pub CommandOutcome as "outcome" {
         /// Handed to its target.
         Routed => "routed",
         /// No token is configured, or the sender's grants do not allow the command.
@@ -233,7 +237,7 @@ labels! {
 
 labels! {
     /// An action of the admin API.
-    AdminAction as "action" {
+    pub AdminAction as "action" {
         /// Close connections.
         Disconnect => "disconnect",
         /// Shut down.
@@ -251,7 +255,7 @@ labels! {
 
 labels! {
     /// The outcome of an admin action.
-    AdminOutcome as "outcome" {
+    pub AdminOutcome as "outcome" {
         /// It was done.
         Done => "done",
         /// It was refused.
@@ -284,7 +288,7 @@ impl Label for AdminLabels {
 
 labels! {
     /// The outcome of a push notification.
-    PushOutcome as "outcome" {
+    pub PushOutcome as "outcome" {
         /// The push server accepted it.
         Sent => "sent",
         /// It failed permanently.
@@ -298,7 +302,7 @@ labels! {
 
 labels! {
     /// A threshold of bytes queued for a connection whose socket is full.
-    LaggingOver as "over" {
+    pub LaggingOver as "over" {
         /// 64 KiB.
         Kibibytes64 => "64KiB",
         /// 1 MiB.
@@ -325,7 +329,7 @@ impl LaggingOver {
 
 labels! {
     /// The outcome of a configuration reload.
-    ReloadOutcome as "outcome" {
+    pub ReloadOutcome as "outcome" {
         /// It took effect.
         Applied => "applied",
         /// A setting was invalid or needs a restart. Nothing changed.

@@ -82,7 +82,7 @@ fn media_type(field: &[u8]) -> &[u8] {
 
 /// A cursor over the lines of a body. A [`BodyKind::Single`] body is one line.
 #[derive(Debug)]
-pub struct BodyLines {
+pub(crate) struct BodyLines {
     kind: BodyKind,
     body: Vec<u8>,
     /// The state of counting the lines, or `None` once they are counted.
@@ -95,7 +95,7 @@ pub struct BodyLines {
 
 impl BodyLines {
     #[must_use]
-    pub fn new(kind: BodyKind, body: Vec<u8>) -> Self {
+    pub(crate) fn new(kind: BodyKind, body: Vec<u8>) -> Self {
         let mut lines = Self { kind, body, count: Some(LineCount::default()), line: 0..0, number: 1 };
         lines.seek_to_line_at(0);
         lines
@@ -103,7 +103,7 @@ impl BodyLines {
 
     /// Counts non-blank lines while `budget` lasts, stopping at `most + 1`, or at 1 for a single value. Returns the
     /// count only from the call that finishes it.
-    pub fn count(&mut self, most: usize, budget: &mut usize) -> Option<usize> {
+    pub(crate) fn count(&mut self, most: usize, budget: &mut usize) -> Option<usize> {
         let enough = match self.kind {
             BodyKind::Single => 1,
             BodyKind::Lines => most.saturating_add(1),
@@ -114,13 +114,13 @@ impl BodyLines {
     }
 
     #[must_use]
-    pub const fn is_line_counting_finished(&self) -> bool {
+    pub(crate) const fn is_line_counting_finished(&self) -> bool {
         self.count.is_none()
     }
 
     /// Returns the current line and its 1-based number, or `None` after the last line.
     #[must_use]
-    pub fn current_line(&self) -> Option<(u64, &[u8])> {
+    pub(crate) fn current_line(&self) -> Option<(u64, &[u8])> {
         let line = self.body.get(self.line.clone())?;
         (self.line.start < self.body.len()).then_some((self.number, line))
     }
@@ -155,7 +155,7 @@ impl BodyLines {
         self.body
     }
 
-    pub fn advance_to_next_line(&mut self) {
+    pub(crate) fn advance_to_next_line(&mut self) {
         self.number += 1;
         self.seek_to_line_at((self.line.end + 1).min(self.body.len()));
     }

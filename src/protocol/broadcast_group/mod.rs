@@ -24,52 +24,52 @@ const RETAINED_PIECES: usize = 4;
 const FIRST_MEMBERS: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GroupMember<K> {
-    pub conn: ConnId,
+pub(crate) struct GroupMember<K> {
+    pub(crate) conn: ConnId,
     /// The protocol's key for the member.
-    pub key: K,
+    pub(crate) key: K,
 }
 
 /// One frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PendingFrame {
-    pub run: Run,
+pub(crate) struct PendingFrame {
+    pub(crate) run: Run,
     /// How much of a write queue's capacity the frame may use.
-    pub room: QueueShare,
+    pub(crate) room: QueueShare,
     /// The frame's end offset in the group's stream.
-    pub end: u64,
+    pub(crate) end: u64,
 }
 
 impl PendingFrame {
     /// Returns the frame's start offset in the group's stream.
     #[must_use]
-    pub fn start(&self) -> u64 {
+    pub(crate) fn start(&self) -> u64 {
         self.end - u64::from(self.run.len)
     }
 }
 
 /// A member whose write queue could not take all frames. It remains a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BackloggedMember<K> {
-    pub member: GroupMember<K>,
+pub(crate) struct BackloggedMember<K> {
+    pub(crate) member: GroupMember<K>,
     /// The index of the first frame that was not queued. No later frame was queued either.
-    pub first: usize,
+    pub(crate) first: usize,
 }
 
 /// The result of [`BroadcastGroup::flush`].
 #[derive(Debug)]
-pub struct GroupFlushResult<K> {
+pub(crate) struct GroupFlushResult<K> {
     /// The frames, valid until the iteration ends. Return the vector with [`BroadcastGroup::recycle_frame_vector`].
-    pub pieces: Vec<PendingFrame>,
+    pub(crate) pieces: Vec<PendingFrame>,
     /// The number of frames queued, summed over all members.
-    pub queued: usize,
+    pub(crate) queued: usize,
     /// The members whose queues were full, in member order.
-    pub behind: Vec<BackloggedMember<K>>,
+    pub(crate) behind: Vec<BackloggedMember<K>>,
 }
 
 /// A set of connections and their pending frames.
 #[derive(Debug)]
-pub struct BroadcastGroup<K> {
+pub(crate) struct BroadcastGroup<K> {
     members: Vec<GroupMember<K>>,
     /// The frames that have not been pushed yet.
     pieces: Vec<PendingFrame>,
@@ -91,41 +91,41 @@ impl<K> Default for BroadcastGroup<K> {
 
 impl<K: Copy> BroadcastGroup<K> {
     /// The heap size in bytes of a group with one member.
-    pub const FOOTPRINT: usize = memory_footprint::allocation_bytes(FIRST_MEMBERS * size_of::<GroupMember<K>>())
+    pub(crate) const FOOTPRINT: usize = memory_footprint::allocation_bytes(FIRST_MEMBERS * size_of::<GroupMember<K>>())
         + memory_footprint::allocation_bytes(RETAINED_PIECES * size_of::<PendingFrame>());
 
     #[must_use]
-    pub fn members(&self) -> &[GroupMember<K>] {
+    pub(crate) fn members(&self) -> &[GroupMember<K>] {
         &self.members
     }
 
     /// Returns the stream's end offset, including pending frames.
     #[must_use]
-    pub fn end_offset(&self) -> u64 {
+    pub(crate) fn end_offset(&self) -> u64 {
         self.bytes
     }
 
     /// Returns the stream's end offset, excluding pending frames.
     #[must_use]
-    pub fn flushed_offset(&self) -> u64 {
+    pub(crate) fn flushed_offset(&self) -> u64 {
         self.pieces.first().map_or(self.bytes, PendingFrame::start)
     }
 
     /// Returns whether no frames are pending.
     #[must_use]
-    pub fn is_flushed(&self) -> bool {
+    pub(crate) fn is_flushed(&self) -> bool {
         self.pieces.is_empty()
     }
 
     /// Adds a member and returns its index, which only [`BroadcastGroup::leave`] can change.
-    pub fn join(&mut self, conn: ConnId, key: K) -> u32 {
+    pub(crate) fn join(&mut self, conn: ConnId, key: K) -> u32 {
         debug_assert!(self.is_flushed(), "a member joined while frames were pending, and would receive them");
         self.members.push(GroupMember { conn, key });
         u32::try_from(self.members.len() - 1).unwrap_or(u32::MAX)
     }
 
     /// Removes the member at index `place`. Returns the key of the member that moves to that index, if any.
-    pub fn leave(&mut self, place: u32) -> Option<K> {
+    pub(crate) fn leave(&mut self, place: u32) -> Option<K> {
         debug_assert!(self.is_flushed(), "a member left while frames were pending, and would miss them");
         let was_last_reported = self.reported as usize == self.members.len();
         self.reported = if was_last_reported { self.reported - 1 } else { self.reported.min(place) };
@@ -134,7 +134,7 @@ impl<K: Copy> BroadcastGroup<K> {
     }
 
     /// Adds a frame that was stored in this iteration. Returns its range in the stream.
-    pub fn add_frame(&mut self, run: Run, room: QueueShare) -> Range<u64> {
+    pub(crate) fn add_frame(&mut self, run: Run, room: QueueShare) -> Range<u64> {
         let start = self.bytes;
         self.bytes += u64::from(run.len);
         self.pieces.push(PendingFrame { run, room, end: self.bytes });
@@ -150,7 +150,7 @@ impl<K: Copy> BroadcastGroup<K> {
     ///
     /// Frames are first pushed merged, without using a write queue's reserve. A member that cannot take them that way
     /// gets them one by one, each with its own [`QueueShare`].
-    pub fn flush(&mut self, out: &mut dyn Outbox) -> GroupFlushResult<K> {
+    pub(crate) fn flush(&mut self, out: &mut dyn Outbox) -> GroupFlushResult<K> {
         let pieces = std::mem::take(&mut self.pieces);
         let joined = merge_adjacent_frames(&pieces);
         let joined = joined.as_slice();
@@ -203,7 +203,7 @@ impl<K: Copy> BroadcastGroup<K> {
     }
 
     /// Takes back [`GroupFlushResult::pieces`] to reuse its allocation.
-    pub fn recycle_frame_vector(&mut self, mut pieces: Vec<PendingFrame>) {
+    pub(crate) fn recycle_frame_vector(&mut self, mut pieces: Vec<PendingFrame>) {
         debug_assert!(self.is_flushed(), "pending frames must be released before new ones are added");
         pieces.clear();
         pieces.shrink_to(RETAINED_PIECES);

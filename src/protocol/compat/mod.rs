@@ -4,17 +4,17 @@ mod adapters;
 
 pub(crate) use adapters::{released_route_table, released_routing, unused_methods};
 
-pub mod moment {
+pub(crate) mod moment {
     pub use crate::protocol::moment::format_rfc3339 as date_time;
     pub use crate::protocol::moment::unix_millis as milliseconds;
 }
 
-pub mod refusal {
+pub(crate) mod refusal {
     pub use crate::protocol::refusal::http_error_response as fault_response;
     pub use crate::protocol::refusal::rejection_response as refused_response;
     pub use crate::protocol::refusal::retry_after_header as come_back_later;
 }
 
-pub mod routes {
+pub(crate) mod routes {
     pub use crate::protocol::routes::metric_label as label;
 }

@@ -20,7 +20,7 @@ use crate::wire::json::{ObjectWriter, Value};
 
 /// An event's sort key within its session: placement, then arrival number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EventSortKey {
+pub(crate) struct EventSortKey {
     /// The event's position, or the one it follows if it has none. `None` sorts first.
     pub(super) placement: Option<Position>,
     pub(super) arrival: u64,

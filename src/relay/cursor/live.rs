@@ -28,7 +28,7 @@ impl CursorScope {
 /// The cursor of all live consumers on one core, or of one replay. Its text is updated in place, because it changes
 /// with every event.
 #[derive(Debug)]
-pub struct LiveCursor {
+pub(crate) struct LiveCursor {
     timeline: TaggedId,
     offset: ArrivalOffset,
     /// For each owner, the arrival number up to which this core has delivered its events.

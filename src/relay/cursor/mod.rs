@@ -37,7 +37,7 @@ pub(crate) const CURSOR_RULE: &str = "cursor: must be now, start, or a cursor fr
 
 /// Where a cursor subscription begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CursorStart {
+pub(crate) enum CursorStart {
     /// With the next event.
     Now,
     /// With all retained events.
@@ -59,7 +59,7 @@ impl CursorStart {
 
 /// A cursor as a client holds it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StreamCursor {
+pub(crate) struct StreamCursor {
     timeline: TaggedId,
     /// One entry for each owner, or a single one for all sessions.
     entries: Box<[Entry]>,

@@ -37,12 +37,12 @@ pub(crate) enum StreamAlias {
 #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
 pub(crate) struct CursorTags {
     /// The tag of this relay's cursors.
-    pub own: u16,
+    pub(crate) own: u16,
     /// Each valid tag, with the lowest entry that its cursors cannot have.
-    pub valid: Vec<(u16, u64)>,
-    pub aliases: BTreeSet<StreamAlias>,
+    pub(crate) valid: Vec<(u16, u64)>,
+    pub(crate) aliases: BTreeSet<StreamAlias>,
     /// This relay has not seen the records up to this cursor entry.
-    pub unseen: u64,
+    pub(crate) unseen: u64,
 }
 
 impl CursorTags {

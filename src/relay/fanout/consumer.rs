@@ -36,12 +36,12 @@ use crate::relay::mail::SubRef;
 const SUBSCRIPTIONS_LOGGED: usize = 16;
 
 /// Returns the part of a write queue that an event may fill. `debug` and `info` events may not use the reserve.
-pub fn queue_limit_for(event: &Event<'_>) -> QueueShare {
+pub(crate) fn queue_limit_for(event: &Event<'_>) -> QueueShare {
     if event.severity() <= Severity::Info { QueueShare::Unreserved } else { QueueShare::Whole }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PushOutcome {
+pub(crate) enum PushOutcome {
     Queued,
     /// The event was dropped, and will be counted in a `dropped` notice.
     Shed,
@@ -53,7 +53,7 @@ pub enum PushOutcome {
 
 /// An SSE stream, or a WebSocket that has sent its hello.
 #[derive(Debug)]
-pub struct Consumer {
+pub(crate) struct Consumer {
     conn: ConnId,
     binding: Binding,
     subs: SmallVec<[SubRef; 1]>,
@@ -77,7 +77,7 @@ pub struct Consumer {
 
 impl Consumer {
     #[must_use]
-    pub fn new(conn: ConnId, binding: Binding) -> Self {
+    pub(crate) fn new(conn: ConnId, binding: Binding) -> Self {
         let subs = SmallVec::new();
         let weight = 0;
         let dropped = 0;
@@ -99,7 +99,7 @@ impl Consumer {
     }
 
     #[must_use]
-    pub fn transport_binding(&self) -> Binding {
+    pub(crate) fn transport_binding(&self) -> Binding {
         self.binding
     }
 
@@ -147,39 +147,39 @@ impl Consumer {
 
     /// Returns the subscriptions in order of creation.
     #[must_use]
-    pub fn subscriptions(&self) -> &[SubRef] {
+    pub(crate) fn subscriptions(&self) -> &[SubRef] {
         &self.subs
     }
 
     #[must_use]
-    pub fn subscription_bytes(&self) -> usize {
+    pub(crate) fn subscription_bytes(&self) -> usize {
         self.weight
     }
 
-    pub fn add_subscription(&mut self, sub: SubRef, weight: usize) {
+    pub(crate) fn add_subscription(&mut self, sub: SubRef, weight: usize) {
         self.subs.push(sub);
         self.weight += weight;
     }
 
     /// Removes the subscription at `position` in [`Consumer::subscriptions`].
-    pub fn remove_subscription(&mut self, position: usize, weight: usize) {
+    pub(crate) fn remove_subscription(&mut self, position: usize, weight: usize) {
         self.subs.remove(position);
         self.weight -= weight;
     }
 
     /// Returns whether delivery has ended, because the connection is being closed.
     #[must_use]
-    pub fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.ended
     }
 
     /// Ends delivery. Returns false if it had already ended.
-    pub fn end_delivery(&mut self) -> bool {
+    pub(crate) fn end_delivery(&mut self) -> bool {
         !std::mem::replace(&mut self.ended, true)
     }
 
     #[must_use]
-    pub fn has_unreported_drops(&self) -> bool {
+    pub(crate) fn has_unreported_drops(&self) -> bool {
         self.dropped > 0
     }
 
@@ -188,7 +188,7 @@ impl Consumer {
     }
 
     /// Queues an event after any pending `dropped` notice, or drops it if `room` allows that.
-    pub fn push_event(&mut self, out: &mut dyn Outbox, run: Run, room: QueueShare) -> PushOutcome {
+    pub(crate) fn push_event(&mut self, out: &mut dyn Outbox, run: Run, room: QueueShare) -> PushOutcome {
         match self.try_push_event(out, run, room) {
             PushOutcome::NoRoom if room == QueueShare::Unreserved => {
                 self.has_dropped_events = true;
@@ -232,7 +232,7 @@ impl Consumer {
     }
 
     /// Queues a frame that must not be dropped, such as a reply or a comment.
-    pub fn push_frame(&mut self, out: &mut dyn Outbox, bytes: &[u8]) -> PushOutcome {
+    pub(crate) fn push_frame(&mut self, out: &mut dyn Outbox, bytes: &[u8]) -> PushOutcome {
         let mark = self.advance_offset_for_push(message::length_as_u32(bytes));
         match out.push(self.conn, bytes, mark) {
             Pushed::Queued => PushOutcome::Queued,
@@ -256,19 +256,19 @@ impl Consumer {
 
     /// Queues replay frames that were counted with [`Consumer::advance_position_log_offset`]. They may exceed the
     /// queue's limit, since an owner's next page is requested only after the previous one has drained.
-    pub fn push_replay_frames(&mut self, out: &mut dyn Outbox, frames: &[u8]) {
+    pub(crate) fn push_replay_frames(&mut self, out: &mut dyn Outbox, frames: &[u8]) {
         let mark = self.advance_offset_for_push(0);
         out.push_always(self.conn, frames, mark);
     }
 
     /// Advances the position log's offset by `len` bytes that will be pushed later.
-    pub fn advance_position_log_offset(&mut self, len: u32) {
+    pub(crate) fn advance_position_log_offset(&mut self, len: u32) {
         self.advance_offset_for_push(len);
     }
 
     /// Queues the `dropped` notice with `push`, which decides whether the queue's limit applies. Returns whether it was
     /// queued.
-    pub fn push_dropped_notice(&mut self, push: impl FnOnce(ConnId, &[u8], u64) -> Pushed) -> bool {
+    pub(crate) fn push_dropped_notice(&mut self, push: impl FnOnce(ConnId, &[u8], u64) -> Pushed) -> bool {
         let announcement = match self.binding {
             Binding::Stream(framing) if self.uses_cursors => cursor::encode_dropped(framing, self.dropped),
             binding => message::encode_dropped(binding, self.dropped),
@@ -295,12 +295,12 @@ impl Consumer {
     }
 
     #[must_use]
-    pub fn position_log(&self) -> Option<&ConsumerPositionLog> {
+    pub(crate) fn position_log(&self) -> Option<&ConsumerPositionLog> {
         self.positions.as_deref()
     }
 
     /// Returns a WebSocket's own position log, creating it if needed. Returns `None` for SSE.
-    pub fn ensure_position_log(&mut self, sessions_max: usize) -> Option<&mut ConsumerPositionLog> {
+    pub(crate) fn ensure_position_log(&mut self, sessions_max: usize) -> Option<&mut ConsumerPositionLog> {
         if self.binding == Binding::WebSocket {
             let new = || Box::new(ConsumerPositionLog::new(sessions_max.saturating_mul(SUBSCRIPTIONS_LOGGED)));
             self.positions.get_or_insert_with(new);
@@ -309,7 +309,7 @@ impl Consumer {
     }
 
     /// Records that the last `len` bytes counted are the frame of an event for each of `subs`.
-    pub fn record_position(
+    pub(crate) fn record_position(
         &mut self,
         subs: impl Iterator<Item = SubRef>,
         len: u32,
@@ -323,17 +323,17 @@ impl Consumer {
 
     /// Compacts the position log, all of whose frames must have been pushed. Returns its size in bytes before and
     /// after.
-    pub fn compact_positions(&mut self, out: &dyn Outbox) -> (usize, usize) {
+    pub(crate) fn compact_positions(&mut self, out: &dyn Outbox) -> (usize, usize) {
         let conn = self.conn;
         self.positions.as_mut().map_or((0, 0), |positions| positions.compact(|| out.queued_bytes(conn)))
     }
 
-    pub fn record_delivered_command(&mut self, fingerprint: u128) {
+    pub(crate) fn record_delivered_command(&mut self, fingerprint: u128) {
         self.commands.get_or_insert_default().insert(fingerprint);
     }
 
     #[must_use]
-    pub fn delivered_commands(&self) -> Option<&HashSet<u128>> {
+    pub(crate) fn delivered_commands(&self) -> Option<&HashSet<u128>> {
         self.commands.as_deref()
     }
 
@@ -342,7 +342,7 @@ impl Consumer {
         self.delivered_commands().map_or(0, HashSet::len) * memory_footprint::table_entry_bytes::<u128>()
     }
 
-    pub fn clear_delivered_commands(&mut self) {
+    pub(crate) fn clear_delivered_commands(&mut self) {
         self.commands = None;
     }
 }

@@ -32,11 +32,11 @@ use crate::relay::frames::EventArrival;
 use crate::relay::mail::SubRef;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct ClassKey {
-    pub filter: Arc<Filter>,
+pub(crate) struct ClassKey {
+    pub(crate) filter: Arc<Filter>,
     /// The highest capture level to deliver.
-    pub ceiling: Capture,
-    pub binding: Binding,
+    pub(crate) ceiling: Capture,
+    pub(crate) binding: Binding,
     /// The scope that follows from the filter, or `None` for a class without cursors.
     pub(crate) cursors: Option<CursorScope>,
 }
@@ -50,7 +50,7 @@ pub struct ClassId {
 slab_key!(ClassId);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClassMembership {
+pub(crate) enum ClassMembership {
     /// In neither list, because it is still registering or is being moved.
     Unlisted,
     /// Receives the class's shared frames.
@@ -67,7 +67,7 @@ pub enum ClassMembership {
 pub(crate) type EventOrigin = Option<EventArrival>;
 
 #[derive(Debug)]
-pub struct DeliveryClass {
+pub(crate) struct DeliveryClass {
     key: ClassKey,
     /// See [`Filter::whole_session`]. In a fleet, each event has a different class, so reading the filter and looking
     /// up the session's interned name would miss the CPU cache several times. The index has just compared this name.
@@ -89,7 +89,7 @@ pub struct DeliveryClass {
 
 impl DeliveryClass {
     #[must_use]
-    pub fn key(&self) -> &ClassKey {
+    pub(crate) fn key(&self) -> &ClassKey {
         &self.key
     }
 
@@ -112,17 +112,17 @@ impl DeliveryClass {
     }
 
     #[must_use]
-    pub fn members(&self) -> &[GroupMember<SubRef>] {
+    pub(crate) fn members(&self) -> &[GroupMember<SubRef>] {
         self.group.members()
     }
 
     #[must_use]
-    pub fn individual_subscriptions(&self) -> &[SubRef] {
+    pub(crate) fn individual_subscriptions(&self) -> &[SubRef] {
         &self.individuals
     }
 
     #[must_use]
-    pub fn position_log(&self) -> Option<&PositionLog<Arc<str>>> {
+    pub(crate) fn position_log(&self) -> Option<&PositionLog<Arc<str>>> {
         self.log.as_deref()
     }
 
@@ -133,7 +133,7 @@ impl DeliveryClass {
 
     /// Returns the offset in the class's byte stream up to which frames have been pushed to the members.
     #[must_use]
-    pub fn flushed_stream_offset(&self) -> u64 {
+    pub(crate) fn flushed_stream_offset(&self) -> u64 {
         self.group.flushed_offset()
     }
 
@@ -160,7 +160,7 @@ const INDIVIDUALS_CAPACITY: usize = 4;
 const ORIGINS_CAPACITY: usize = 4;
 
 #[derive(Debug, Default)]
-pub struct DeliveryClasses {
+pub(crate) struct DeliveryClasses {
     slab: Slab<ClassId, DeliveryClass>,
     by_key: HashMap<ClassKey, ClassId>,
     index: Index<ClassId>,
@@ -175,7 +175,7 @@ pub struct DeliveryClasses {
 impl DeliveryClasses {
     /// Returns the bytes that a class with this filter uses on all cores, including its table and index entries.
     #[must_use]
-    pub fn footprint(filter: &Filter, cores: usize) -> usize {
+    pub(crate) fn footprint(filter: &Filter, cores: usize) -> usize {
         const FIXED: usize = size_of::<DeliveryClass>()
             + 2 * size_of::<usize>()
             + memory_footprint::table_entry_bytes::<(ClassKey, ClassId)>()
@@ -189,7 +189,7 @@ impl DeliveryClasses {
     }
 
     /// Adds a subscription to the class for `key`. Returns the class, and its filter if that is new on this core.
-    pub fn join(&mut self, key: ClassKey, sessions_max: usize, cores: usize) -> (ClassId, Option<Arc<Filter>>) {
+    pub(crate) fn join(&mut self, key: ClassKey, sessions_max: usize, cores: usize) -> (ClassId, Option<Arc<Filter>>) {
         if let Some(&id) = self.by_key.get(&key) {
             if let Some(class) = self.class_mut(id) {
                 class.subscriptions += 1;
@@ -223,7 +223,7 @@ impl DeliveryClasses {
     }
 
     /// Removes a subscription that is in neither list. Returns the filter if no class uses it any more.
-    pub fn leave(&mut self, id: ClassId) -> Option<Arc<Filter>> {
+    pub(crate) fn leave(&mut self, id: ClassId) -> Option<Arc<Filter>> {
         let class = self.class_mut(id)?;
         class.subscriptions -= 1;
         if class.subscriptions > 0 {
@@ -247,7 +247,7 @@ impl DeliveryClasses {
     }
 
     /// Lists a registered subscription as a member or as an individual. The class must have no pending frames.
-    pub fn add_subscription_to_class(
+    pub(crate) fn add_subscription_to_class(
         &mut self,
         id: ClassId,
         conn: ConnId,
@@ -265,7 +265,7 @@ impl DeliveryClasses {
 
     /// Removes a subscription from its list. The class must have no pending frames. Returns the subscription that moved
     /// into the freed index, and that index.
-    pub fn remove_subscription_from_class(
+    pub(crate) fn remove_subscription_from_class(
         &mut self,
         id: ClassId,
         membership: ClassMembership,
@@ -282,7 +282,13 @@ impl DeliveryClasses {
     }
 
     /// Adds a pending frame for a class's members, and logs the event's session and position `at`.
-    pub fn add_pending_frame(&mut self, id: ClassId, run: Run, room: QueueShare, at: Option<(Arc<str>, Position)>) {
+    pub(crate) fn add_pending_frame(
+        &mut self,
+        id: ClassId,
+        run: Run,
+        room: QueueShare,
+        at: Option<(Arc<str>, Position)>,
+    ) {
         let Some(class) = self.slab.get_mut(id) else { return };
         if class.group.is_flushed() {
             self.unflushed.push(id);
@@ -315,19 +321,19 @@ impl DeliveryClasses {
     }
 
     /// Returns the next class that had pending frames. They may have been pushed since.
-    pub fn pop_unflushed_class(&mut self) -> Option<ClassId> {
+    pub(crate) fn pop_unflushed_class(&mut self) -> Option<ClassId> {
         self.unflushed.pop()
     }
 
     /// Pushes a class's pending frames, if any, to its members. The result must be passed to
     /// [`DeliveryClasses::recycle_flushed_frames`].
-    pub fn flush(&mut self, id: ClassId, out: &mut dyn Outbox) -> Option<GroupFlushResult<SubRef>> {
+    pub(crate) fn flush(&mut self, id: ClassId, out: &mut dyn Outbox) -> Option<GroupFlushResult<SubRef>> {
         let class = self.class_mut(id)?;
         (!class.group.is_flushed()).then(|| class.group.flush(out))
     }
 
     /// Takes back the memory of pushed frames and compacts the log. Returns the log's size in bytes before and after.
-    pub fn recycle_flushed_frames(
+    pub(crate) fn recycle_flushed_frames(
         &mut self,
         id: ClassId,
         settled: GroupFlushResult<SubRef>,
@@ -348,12 +354,12 @@ impl DeliveryClasses {
     }
 
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     #[must_use]
-    pub fn class(&self, id: ClassId) -> Option<&DeliveryClass> {
+    pub(crate) fn class(&self, id: ClassId) -> Option<&DeliveryClass> {
         self.slab.get(id)
     }
 
@@ -363,7 +369,7 @@ impl DeliveryClasses {
 
     /// Collects the classes whose filter may match the event, without duplicates.
     #[inline]
-    pub fn collect_candidate_classes(&self, event: &Event<'_>, into: &mut Vec<ClassId>) {
+    pub(crate) fn collect_candidate_classes(&self, event: &Event<'_>, into: &mut Vec<ClassId>) {
         self.index.candidates(event, &mut |id| into.push(id));
         if self.restricted > 0 {
             into.sort_unstable();

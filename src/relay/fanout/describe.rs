@@ -16,7 +16,7 @@ const NAMES_SCANNED: usize = 8192;
 
 /// Returns an excerpt of a consumer's first filter, or `None` if there is none or it is too large.
 #[must_use]
-pub fn first_filter_excerpt(consumers: &Consumers, conn: ConnId) -> Option<String> {
+pub(crate) fn first_filter_excerpt(consumers: &Consumers, conn: ConnId) -> Option<String> {
     filter_text(consumers, *consumers.subscriptions().consumer(conn)?.subscriptions().first()?)
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn find_followed_session<'a>(
 
 /// Returns a JSON array with the id, filter, capture ceiling and state of a consumer's first subscriptions.
 #[must_use]
-pub fn subscriptions_json(consumers: &Consumers, conn: ConnId) -> Vec<u8> {
+pub(crate) fn subscriptions_json(consumers: &Consumers, conn: ConnId) -> Vec<u8> {
     let all = consumers.subscriptions();
     let subs = all.consumer(conn).map_or(&[][..], |consumer| consumer.subscriptions());
     let described = subs.iter().take(SUBSCRIPTIONS_SHOWN).filter_map(|&sub| {

@@ -37,7 +37,7 @@ struct IndividualMatch {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FanoutProgress {
+pub(crate) enum FanoutProgress {
     Complete,
     /// The budget is spent. The `IterationBudget` records where to continue.
     Partial,
@@ -45,7 +45,7 @@ pub enum FanoutProgress {
 
 /// One core's live delivery, with buffers that are reused for each event.
 #[derive(Debug)]
-pub struct LiveDelivery {
+pub(crate) struct LiveDelivery {
     core: CoreId,
     candidates: Vec<ClassId>,
     hits: Vec<IndividualMatch>,
@@ -55,12 +55,12 @@ pub struct LiveDelivery {
 
 impl LiveDelivery {
     #[must_use]
-    pub fn new(core: CoreId) -> Self {
+    pub(crate) fn new(core: CoreId) -> Self {
         Self { core, candidates: Vec::new(), hits: Vec::new(), members: 0 }
     }
 
     /// Continues delivering a batch of live events, within the budget `slice`.
-    pub fn fan_out(
+    pub(crate) fn fan_out(
         &mut self,
         out: &mut dyn Outbox,
         consumers: &mut Consumers,
@@ -298,7 +298,7 @@ fn position_for_closing_frame(consumers: &mut Consumers, event: &Event<'_>) -> O
 
 /// Strips sensitive content from up to `bytes` more bytes of a large event, for each ceiling that needs it. Returns
 /// whether all versions are ready.
-pub fn continue_redaction(
+pub(crate) fn continue_redaction(
     consumers: &Consumers,
     frames: &mut FrameEncoder,
     fanout: &FanoutBatch,

@@ -5,21 +5,21 @@
 //! delivers buffered events. Requests to owners are appended to [`RelayMailQueue`].
 
 mod connection_index;
-pub mod consumer;
-pub mod consumers;
+pub(crate) mod consumer;
+pub(crate) mod consumers;
 mod cursor_replay;
-pub mod delivery_class;
-pub mod describe;
+pub(crate) mod delivery_class;
+pub(crate) mod describe;
 mod heartbeat;
-pub mod live_delivery;
+pub(crate) mod live_delivery;
 mod page_delivery;
 mod page_limiter;
-pub mod positions;
+pub(crate) mod positions;
 pub(crate) mod registration;
-pub mod replay;
-pub mod replay_dedup;
-pub mod subscription;
-pub mod subscriptions;
+pub(crate) mod replay;
+pub(crate) mod replay_dedup;
+pub(crate) mod subscription;
+pub(crate) mod subscriptions;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ use subscription::Subscription;
 use subscriptions::Subscriptions;
 
 #[derive(Debug)]
-pub struct Fanout {
+pub(crate) struct Fanout {
     core: CoreId,
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
@@ -63,7 +63,7 @@ pub struct Fanout {
 
 impl Fanout {
     #[must_use]
-    pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
+    pub(crate) fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         Self {
             consumers: Consumers::new(Arc::clone(&shared), Arc::clone(&metrics)),
             live: LiveDelivery::new(core),
@@ -77,7 +77,7 @@ impl Fanout {
         }
     }
 
-    pub fn reload(&mut self, shared: &Arc<Shared>) {
+    pub(crate) fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
         self.consumers.reload(shared);
         self.replays.reload(shared);
@@ -85,25 +85,25 @@ impl Fanout {
 
     /// Returns the next subscription that its owners have registered. The caller must confirm it to the client, then
     /// call [`Fanout::begin_delivery`].
-    pub fn take_registered_subscription(&mut self) -> Option<SubRef> {
+    pub(crate) fn take_registered_subscription(&mut self) -> Option<SubRef> {
         self.registered.pop_front()
     }
 
-    pub fn pop_disconnected_consumer(&mut self) -> Option<ConnId> {
+    pub(crate) fn pop_disconnected_consumer(&mut self) -> Option<ConnId> {
         self.consumers.pop_disconnected_consumer()
     }
 
-    pub fn add_consumer(&mut self, conn: ConnId, binding: Binding) {
+    pub(crate) fn add_consumer(&mut self, conn: ConnId, binding: Binding) {
         self.consumers.subscriptions_mut().add_consumer(conn, binding);
     }
 
     #[must_use]
-    pub fn subscriptions(&self) -> &Subscriptions {
+    pub(crate) fn subscriptions(&self) -> &Subscriptions {
         self.consumers.subscriptions()
     }
 
     #[must_use]
-    pub const fn consumers(&self) -> &Consumers {
+    pub(crate) const fn consumers(&self) -> &Consumers {
         &self.consumers
     }
 
@@ -112,29 +112,29 @@ impl Fanout {
         self.consumers.pause_if_replay_memory_high(conn)
     }
 
-    pub fn next_deadline(&self) -> Option<Deadline> {
+    pub(crate) fn next_deadline(&self) -> Option<Deadline> {
         self.heartbeat.next_deadline()
     }
 
     /// Returns whether no heartbeat query is in flight.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.heartbeat.is_idle()
     }
 
     /// Advances the cursors of quiet consumers. Call this right after [`Fanout::flush_delivery_classes`].
-    pub fn send_heartbeats(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
+    pub(crate) fn send_heartbeats(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
         if self.heartbeat.next_deadline().is_some() {
             self.heartbeat.send_due_heartbeats(out, sent, &mut self.consumers, &self.shared);
         }
     }
 
-    pub fn on_drain(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
+    pub(crate) fn on_drain(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
         self.heartbeat.on_drain(sent, &self.shared);
         self.consumers.on_drain(out);
     }
 
     /// Handles an owner's reply to a heartbeat query.
-    pub fn on_heartbeat_response(&mut self, now: Now, owner: CoreId, arrival: u64) {
+    pub(crate) fn on_heartbeat_response(&mut self, now: Now, owner: CoreId, arrival: u64) {
         self.advance_cursor(owner, arrival);
         self.heartbeat.on_owner_response(now, &mut self.consumers, &self.shared);
     }
@@ -145,7 +145,7 @@ impl Fanout {
     }
 
     /// Handles an owner's confirmation of a subscription.
-    pub fn on_subscription_registered(&mut self, owner: CoreId, sub: SubRef, arrival: u64) {
+    pub(crate) fn on_subscription_registered(&mut self, owner: CoreId, sub: SubRef, arrival: u64) {
         self.advance_cursor(owner, arrival);
         let subscriptions = self.consumers.subscriptions_mut();
         let is_complete = subscriptions.update(sub, |subscription| subscription.on_registered(owner, arrival));
@@ -161,7 +161,7 @@ impl Fanout {
     }
 
     /// Starts delivery for a subscription that has been confirmed to its client.
-    pub fn begin_delivery(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
+    pub(crate) fn begin_delivery(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
         let Some(subscription) = self.consumers.mark_subscription_confirmed(sub) else { return };
         let conn = subscription.conn();
         let has_replay = subscription.replay_priority().is_some();
@@ -200,7 +200,7 @@ impl Fanout {
     }
 
     /// Ends a subscription, and starts the connection's next replay if one was waiting.
-    pub fn unsubscribe(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
+    pub(crate) fn unsubscribe(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
         let Some(conn) = self.remove_subscription(out, sent, sub) else { return };
         self.consumers.update_first_subscription_class_membership(out, conn);
         self.continue_replay(out, sent, conn);
@@ -217,7 +217,7 @@ impl Fanout {
         Some(subscription.conn())
     }
 
-    pub fn remove_consumer(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
+    pub(crate) fn remove_consumer(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
         // Remove the consumer first, so that removing its subscriptions does not carry over positions that can no
         // longer be reported.
         let Some(consumer) = self.consumers.subscriptions_mut().remove_consumer(conn) else { return };
@@ -235,7 +235,7 @@ impl Fanout {
 
     /// Handles an empty write queue: sends any `dropped` notice or missed cursor, lets the subscription become a class
     /// member again, and continues a replay.
-    pub fn on_write_queue_drained(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
+    pub(crate) fn on_write_queue_drained(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
         let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(conn) else { return };
         if consumer.has_ended() {
             return;
@@ -253,7 +253,7 @@ impl Fanout {
         }
     }
 
-    pub fn deliver_batch(
+    pub(crate) fn deliver_batch(
         &mut self,
         out: &mut dyn Outbox,
         fanout: &FanoutBatch,
@@ -264,11 +264,11 @@ impl Fanout {
     }
 
     /// Continues stripping sensitive content from a large event. Returns whether all needed versions are ready.
-    pub fn continue_redaction(&mut self, fanout: &FanoutBatch) -> bool {
+    pub(crate) fn continue_redaction(&mut self, fanout: &FanoutBatch) -> bool {
         live_delivery::continue_redaction(&self.consumers, &mut self.frames, fanout, self.shared.budgets.lowered_bytes)
     }
 
-    pub fn flush_delivery_classes(&mut self, out: &mut dyn Outbox) {
+    pub(crate) fn flush_delivery_classes(&mut self, out: &mut dyn Outbox) {
         self.consumers.flush_delivery_classes(out);
     }
 
@@ -279,7 +279,7 @@ impl Fanout {
 
     /// Handles a replay page, or the result of an owner's check while it registered a cursor subscription. Returns the
     /// work spent on finding duplicates, for the iteration's budget.
-    pub fn on_page(
+    pub(crate) fn on_page(
         &mut self,
         out: &mut dyn Outbox,
         sent: &mut RelayMailQueue,
@@ -302,13 +302,13 @@ impl Fanout {
         self.replays.on_page(out, &mut self.consumers, &mut self.frames, sent, parser, owner, sub, page)
     }
 
-    pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
+    pub(crate) fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
         self.consumers.push_frame(out, conn, bytes)
     }
 
     /// Queues a command for its target, after the target's pending events unless it is far behind (§7). Returns whether
     /// it was queued.
-    pub fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> bool {
+    pub(crate) fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> bool {
         if self.consumers.is_delivered_command_memory_full(conn) {
             self.consumers.disconnect_slow_consumer(out, conn);
             return false;
@@ -328,17 +328,17 @@ impl Fanout {
         taken
     }
 
-    pub fn disconnect_slow_consumer(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+    pub(crate) fn disconnect_slow_consumer(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         self.consumers.disconnect_slow_consumer(out, conn);
     }
 
     /// Closes a consumer after its queued data, telling it when to reconnect.
-    pub fn close_gracefully(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+    pub(crate) fn close_gracefully(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         self.consumers.close_gracefully(out, conn, true);
     }
 
     /// Closes a limited number of consumers for shutdown, each after its queued data.
-    pub fn close_for_shutdown(&mut self, out: &mut dyn Outbox) -> Work {
+    pub(crate) fn close_for_shutdown(&mut self, out: &mut dyn Outbox) -> Work {
         self.consumers.flush_delivery_classes(out);
         let most = self.shared.budgets.goodbyes;
         let open = self.consumers.subscriptions().consumers().filter(|(_, consumer)| !consumer.has_ended());

@@ -28,7 +28,7 @@ const PAGE_MEMORY_KEPT: usize = 4;
 
 /// One core's replay delivery, with buffers that are reused for each page.
 #[derive(Debug)]
-pub struct ReplayDelivery {
+pub(crate) struct ReplayDelivery {
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
     frames: Vec<u8>,
@@ -43,7 +43,7 @@ pub struct ReplayDelivery {
 
 impl ReplayDelivery {
     #[must_use]
-    pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         let turns = PageRequestLimiter::new(shared.budgets.max_pages_in_flight());
         let newest_live = vec![0; shared.owners.cores()].into();
         Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0, turns, newest_live }
@@ -61,12 +61,12 @@ impl ReplayDelivery {
         self.turns.is_idle()
     }
 
-    pub fn reload(&mut self, shared: &Arc<Shared>) {
+    pub(crate) fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
     }
 
     /// Advances a connection's current replay, if any: requests the next page when it is due, or ends the replay.
-    pub fn continue_replay(
+    pub(crate) fn continue_replay(
         &mut self,
         out: &mut dyn Outbox,
         consumers: &mut Consumers,
@@ -136,7 +136,7 @@ impl ReplayDelivery {
     /// Queues a page's frames for its subscription. The owner's next page is requested once they have drained.
     /// Returns the work spent on finding duplicates.
     #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the fan-out's state")]
-    pub fn on_page(
+    pub(crate) fn on_page(
         &mut self,
         out: &mut dyn Outbox,
         consumers: &mut Consumers,

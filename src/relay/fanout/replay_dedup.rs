@@ -33,15 +33,15 @@ const LINEAR_SCAN_CLASSES_MAX: usize = if cfg!(test) { 2 } else { 8 };
 
 /// An event's place in its owner's order and in its session's order.
 #[derive(Debug, Clone, Copy)]
-pub struct EventOrder {
-    pub arrival: u64,
+pub(crate) struct EventOrder {
+    pub(crate) arrival: u64,
     /// The event's position or, if it has none, the position that it was placed after.
-    pub placement: Option<Position>,
+    pub(crate) placement: Option<Position>,
 }
 
 /// The events of one owner that a connection's other subscriptions deliver.
 #[derive(Debug)]
-pub struct ReplayDedup {
+pub(crate) struct ReplayDedup {
     scope: DedupScope,
     classes: BTreeMap<ClassId, ClassCoverage>,
     /// The number of the page's current session.
@@ -91,7 +91,7 @@ struct FilterGroup {
 impl ReplayDedup {
     /// Prepares to check an owner's events against the connection's subscriptions other than `except`.
     #[must_use]
-    pub fn new(consumers: &Consumers, conn: ConnId, except: SubRef, owner: CoreId) -> Self {
+    pub(crate) fn new(consumers: &Consumers, conn: ConnId, except: SubRef, owner: CoreId) -> Self {
         let subscriptions = consumers.subscriptions();
         // A cursor subscription must not rely on one that may have dropped the event.
         let needs_cursors =
@@ -113,7 +113,7 @@ impl ReplayDedup {
         self.work
     }
 
-    pub fn begin_next_session(&mut self) {
+    pub(crate) fn begin_next_session(&mut self) {
         self.session += 1;
     }
 
@@ -131,7 +131,7 @@ impl ReplayDedup {
     }
 
     /// Returns whether another subscription has delivered this event or will deliver it.
-    pub fn is_duplicate(&mut self, consumers: &Consumers, event: &Event<'_>, stored: EventOrder) -> bool {
+    pub(crate) fn is_duplicate(&mut self, consumers: &Consumers, event: &Event<'_>, stored: EventOrder) -> bool {
         if self.uses_index {
             self.select_candidates(consumers, event);
         }

@@ -30,7 +30,7 @@ thread_local! {
 }
 
 #[derive(Debug, Default)]
-pub struct Subscriptions {
+pub(crate) struct Subscriptions {
     consumers: ConnMap<Consumer>,
     slab: Slab<SubRef, Subscription>,
     indexes: HashMap<ConnId, ConnectionIndex>,
@@ -38,38 +38,38 @@ pub struct Subscriptions {
 }
 
 impl Subscriptions {
-    pub fn add_consumer(&mut self, conn: ConnId, binding: Binding) {
+    pub(crate) fn add_consumer(&mut self, conn: ConnId, binding: Binding) {
         self.consumers.insert(conn, Consumer::new(conn, binding));
     }
 
     /// Removes a consumer. The caller must then remove its subscriptions.
-    pub fn remove_consumer(&mut self, conn: ConnId) -> Option<Consumer> {
+    pub(crate) fn remove_consumer(&mut self, conn: ConnId) -> Option<Consumer> {
         self.indexes.remove(&conn);
         self.consumers.remove(conn)
     }
 
     #[must_use]
-    pub fn consumer(&self, conn: ConnId) -> Option<&Consumer> {
+    pub(crate) fn consumer(&self, conn: ConnId) -> Option<&Consumer> {
         self.consumers.get(conn)
     }
 
-    pub fn consumer_mut(&mut self, conn: ConnId) -> Option<&mut Consumer> {
+    pub(crate) fn consumer_mut(&mut self, conn: ConnId) -> Option<&mut Consumer> {
         self.consumers.get_mut(conn)
     }
 
-    pub fn consumers(&self) -> impl Iterator<Item = (ConnId, &Consumer)> {
+    pub(crate) fn consumers(&self) -> impl Iterator<Item = (ConnId, &Consumer)> {
         self.consumers.iter()
     }
 
     #[must_use]
-    pub fn get(&self, sub: SubRef) -> Option<&Subscription> {
+    pub(crate) fn get(&self, sub: SubRef) -> Option<&Subscription> {
         #[cfg(test)]
         LOOKUPS.set(LOOKUPS.get() + 1);
         self.slab.get(sub)
     }
 
     /// Returns a subscription for a change that does not need [`Subscriptions::update`].
-    pub fn get_mut(&mut self, sub: SubRef) -> Option<&mut Subscription> {
+    pub(crate) fn get_mut(&mut self, sub: SubRef) -> Option<&mut Subscription> {
         self.slab.get_mut(sub)
     }
 
@@ -84,7 +84,7 @@ impl Subscriptions {
         Some(result)
     }
 
-    pub fn insert(&mut self, mut subscription: Subscription) -> SubRef {
+    pub(crate) fn insert(&mut self, mut subscription: Subscription) -> SubRef {
         subscription.set_serial(self.next_serial);
         self.next_serial += 1;
 
@@ -107,7 +107,7 @@ impl Subscriptions {
     }
 
     /// Removes a subscription, also from its consumer if that still exists.
-    pub fn remove(&mut self, sub: SubRef) -> Option<Subscription> {
+    pub(crate) fn remove(&mut self, sub: SubRef) -> Option<Subscription> {
         let (conn, serial) = self.get(sub).map(|subscription| (subscription.conn(), subscription.serial()))?;
         let serial_of = |other: &SubRef| self.get(*other).map(Subscription::serial);
         let position = self.for_connection(conn).binary_search_by_key(&Some(serial), serial_of);
@@ -124,7 +124,7 @@ impl Subscriptions {
 
     /// Returns the connection's subscriptions with that id. A client may use one id several times.
     #[must_use]
-    pub fn find_by_id(&self, conn: ConnId, id: &str) -> Vec<SubRef> {
+    pub(crate) fn find_by_id(&self, conn: ConnId, id: &str) -> Vec<SubRef> {
         if let Some(index) = self.indexes.get(&conn) {
             return index.with_id(id).collect();
         }
@@ -163,13 +163,13 @@ impl Subscriptions {
     }
 
     #[must_use]
-    pub fn for_connection(&self, conn: ConnId) -> &[SubRef] {
+    pub(crate) fn for_connection(&self, conn: ConnId) -> &[SubRef] {
         self.consumers.get(conn).map(Consumer::subscriptions).unwrap_or_default()
     }
 
     /// Returns whether a subscription can receive its class's shared frames without a check per event.
     #[must_use]
-    pub fn can_receive_shared_class_frames(&self, subscription: &Subscription) -> bool {
+    pub(crate) fn can_receive_shared_class_frames(&self, subscription: &Subscription) -> bool {
         subscription.is_live()
             && subscription.pending_gap_checks() == 0
             && self
@@ -180,7 +180,7 @@ impl Subscriptions {
 
     /// Returns the connection's subscription whose replay is running or is next. Only that one may request pages.
     #[must_use]
-    pub fn current_replay(&self, conn: ConnId) -> Option<SubRef> {
+    pub(crate) fn current_replay(&self, conn: ConnId) -> Option<SubRef> {
         if let Some(index) = self.indexes.get(&conn) {
             return index.current_replay();
         }
@@ -190,7 +190,7 @@ impl Subscriptions {
     }
 
     /// Handles an empty write queue. Returns whether the connection has a replay, which may have been waiting for it.
-    pub fn on_write_queue_drained(&mut self, conn: ConnId) -> bool {
+    pub(crate) fn on_write_queue_drained(&mut self, conn: ConnId) -> bool {
         let replay = self.current_replay(conn).and_then(|sub| self.slab.get_mut(sub)?.replay_mut());
         replay.map(|replay| replay.paging.on_queue_drained()).is_some()
     }

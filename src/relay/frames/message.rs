@@ -16,7 +16,7 @@ use crate::relay::event::{Position, js_coercion};
 
 /// A client's protocol message.
 #[derive(Debug)]
-pub enum ClientFrame<'a> {
+pub(crate) enum ClientFrame<'a> {
     /// `subscribe`
     Subscribe(Value<'a>),
     /// `unsubscribe`
@@ -32,7 +32,7 @@ pub enum ClientFrame<'a> {
 impl<'a> ClientFrame<'a> {
     /// Classifies an object by its first `type` member.
     #[must_use]
-    pub fn classify(object: Value<'a>) -> Self {
+    pub(crate) fn classify(object: Value<'a>) -> Self {
         let Some(kind) = object.member("type").and_then(Value::string) else { return Self::Other };
         match &*kind {
             "subscribe" => Self::Subscribe(object),
@@ -46,7 +46,7 @@ impl<'a> ClientFrame<'a> {
 
 /// Returns the length of queued bytes as `u32`. Queue limits are far below 4 GiB.
 #[must_use]
-pub fn length_as_u32(bytes: &[u8]) -> u32 {
+pub(crate) fn length_as_u32(bytes: &[u8]) -> u32 {
     debug_assert!(u32::try_from(bytes.len()).is_ok(), "a queued message must be shorter than 4 GiB");
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
@@ -75,7 +75,7 @@ fn begin_typed_object(kind: &str) -> ObjectWriter {
 /// Returns the `id` of a client's frame as JSON text, or an empty string if it has none. Any JSON value is a valid id.
 /// The encoders below take request and subscription ids in this form.
 #[must_use]
-pub fn request_id(frame: Value<'_>) -> String {
+pub(crate) fn request_id(frame: Value<'_>) -> String {
     let Some(id) = frame.member("id") else { return String::new() };
     match (id.string(), js_coercion::parse_whole_number(id.text)) {
         (Some(text), _) => String::from_utf8_lossy(&json::quoted(&text)).into_owned(),
@@ -92,7 +92,7 @@ fn write_id_unless_empty(frame: &mut ObjectWriter, name: &str, id: &str) {
 
 /// Frames the JSON from `discovery::hello_json`.
 #[must_use]
-pub fn encode_hello(json: &str) -> Vec<u8> {
+pub(crate) fn encode_hello(json: &str) -> Vec<u8> {
     encode_text_frame(json.as_bytes())
 }
 
@@ -107,7 +107,7 @@ pub(crate) fn encode_subscribed(id: &str, warnings: QueryWarnings) -> Vec<u8> {
 
 /// Encodes `unsubscribed`.
 #[must_use]
-pub fn encode_unsubscribed(id: &str) -> Vec<u8> {
+pub(crate) fn encode_unsubscribed(id: &str) -> Vec<u8> {
     let mut frame = begin_typed_object("unsubscribed");
     write_id_unless_empty(&mut frame, "id", id);
     encode_text_frame(&frame.finish())
@@ -115,7 +115,7 @@ pub fn encode_unsubscribed(id: &str) -> Vec<u8> {
 
 /// Encodes `roster`. `entries` are comma-separated JSON objects, and `truncated` reports that some were omitted.
 #[must_use]
-pub fn encode_roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
+pub(crate) fn encode_roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
     let mut frame = begin_typed_object("roster");
     write_id_unless_empty(&mut frame, "id", id);
     frame.raw("entries", b"[");
@@ -133,26 +133,26 @@ pub fn encode_roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
 
 /// Returns the bytes that close a list and its enclosing object, adding `truncated` if needed.
 #[must_use]
-pub fn json_list_suffix(truncated: bool) -> &'static [u8] {
+pub(crate) fn json_list_suffix(truncated: bool) -> &'static [u8] {
     if truncated { b"],\"truncated\":true}" } else { b"]}" }
 }
 
 /// Builds the `error` frame for a request (§6). `id` is the JSON text of the request's id, or empty if it has none.
 #[must_use]
-pub fn encode_error(id: &str, code: ErrorCode, detail: &str) -> Vec<u8> {
+pub(crate) fn encode_error(id: &str, code: ErrorCode, detail: &str) -> Vec<u8> {
     encode_error_with_id("id", id, code, detail)
 }
 
 /// Encodes the `error` for an invalid event or an unroutable command. `cause` is the event's id, if it has one.
 #[must_use]
-pub fn encode_event_error(cause: Option<&str>, code: ErrorCode, detail: &str) -> Vec<u8> {
+pub(crate) fn encode_event_error(cause: Option<&str>, code: ErrorCode, detail: &str) -> Vec<u8> {
     let cause = cause.map(json::quoted).unwrap_or_default();
     encode_error_with_id("cause", &String::from_utf8_lossy(&cause), code, detail)
 }
 
 /// Encodes an `error` whose `member` holds a [`request_id`].
 #[must_use]
-pub fn encode_error_with_id(member: &str, id: &str, code: ErrorCode, detail: &str) -> Vec<u8> {
+pub(crate) fn encode_error_with_id(member: &str, id: &str, code: ErrorCode, detail: &str) -> Vec<u8> {
     let mut frame = begin_typed_object("error");
     write_id_unless_empty(&mut frame, member, id);
     frame.string("code", code.as_str());
@@ -162,7 +162,7 @@ pub fn encode_error_with_id(member: &str, id: &str, code: ErrorCode, detail: &st
 
 /// Encodes the `error` for a `hello` without a supported version.
 #[must_use]
-pub fn encode_version_unsupported(detail: &str) -> Vec<u8> {
+pub(crate) fn encode_version_unsupported(detail: &str) -> Vec<u8> {
     let mut frame = begin_typed_object("error");
     frame.string("code", ErrorCode::VersionUnsupported.as_str());
     frame.raw("versions", br#"["0.1"]"#);
@@ -173,7 +173,7 @@ pub fn encode_version_unsupported(detail: &str) -> Vec<u8> {
 /// Encodes `closing`. `delivered` lists (subscription, session, last delivered position), and `retry_ms` suggests a
 /// reconnect delay.
 #[must_use]
-pub fn encode_closing(reason: &str, delivered: &[(&str, &str, Position)], retry_ms: Option<u64>) -> Vec<u8> {
+pub(crate) fn encode_closing(reason: &str, delivered: &[(&str, &str, Position)], retry_ms: Option<u64>) -> Vec<u8> {
     let list = json::array(delivered.iter().map(|(sub, session, position)| {
         let mut entry = ObjectWriter::with_capacity(96 + sub.len() + session.len());
         write_id_unless_empty(&mut entry, "sub", sub);
@@ -193,7 +193,7 @@ pub fn encode_closing(reason: &str, delivered: &[(&str, &str, Position)], retry_
 
 /// Encodes the notice that a slow consumer missed `count` events.
 #[must_use]
-pub fn encode_dropped(binding: Binding, count: u64) -> Vec<u8> {
+pub(crate) fn encode_dropped(binding: Binding, count: u64) -> Vec<u8> {
     match binding {
         Binding::Stream(framing) => encode_sse_comment(framing, format!("dropped {count}").as_bytes()),
         Binding::WebSocket => encode_text_frame(format!("{{\"type\":\"dropped\",\"count\":{count}}}").as_bytes()),
@@ -202,7 +202,12 @@ pub fn encode_dropped(binding: Binding, count: u64) -> Vec<u8> {
 
 /// Encodes `replay-exhausted`. In an SSE comment, a session name with control characters is written as a JSON string.
 #[must_use]
-pub fn encode_replay_exhausted(binding: Binding, sub: Option<&str>, session: &str, earliest: Position) -> Vec<u8> {
+pub(crate) fn encode_replay_exhausted(
+    binding: Binding,
+    sub: Option<&str>,
+    session: &str,
+    earliest: Position,
+) -> Vec<u8> {
     let Binding::Stream(framing) = binding else {
         let mut frame = begin_typed_object("replay-exhausted");
         write_id_unless_empty(&mut frame, "sub", sub.unwrap_or_default());

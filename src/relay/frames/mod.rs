@@ -3,9 +3,9 @@
 //! Each live frame is built at most once per event and core, however many consumers receive it. A large event is
 //! lowered incrementally before it is delivered.
 
-pub mod cursor;
-pub mod discovery;
-pub mod message;
+pub(crate) mod cursor;
+pub(crate) mod discovery;
+pub(crate) mod message;
 pub(crate) mod ping;
 
 use crate::engine::service::{CoreId, Lane, Outbox, Run};
@@ -58,11 +58,11 @@ impl LoweredForm {
 }
 
 /// An event's owner core and arrival number.
-pub type EventArrival = (CoreId, u64);
+pub(crate) type EventArrival = (CoreId, u64);
 
 /// An encoder that caches the current event's frames and reuses its buffers.
 #[derive(Debug, Default)]
-pub struct FrameEncoder {
+pub(crate) struct FrameEncoder {
     to_none: LoweredForm,
     to_metadata: LoweredForm,
     frame: Vec<u8>,
@@ -76,7 +76,7 @@ pub struct FrameEncoder {
 impl FrameEncoder {
     /// Clears the cache for a new event. Lowered forms are kept if `continue_capture_lowering` built them for
     /// `arrived`.
-    pub fn reset_for_new_event(&mut self, arrived: Option<EventArrival>) {
+    pub(crate) fn reset_for_new_event(&mut self, arrived: Option<EventArrival>) {
         if self.prepared.take().is_none_or(|prepared| Some(prepared) != arrived) {
             self.to_none.clear();
             self.to_metadata.clear();
@@ -87,7 +87,7 @@ impl FrameEncoder {
 
     /// Continues lowering an event to `ceiling` within `budget`. Returns whether it is done. The result is kept only if
     /// this event is the next to be framed.
-    pub fn continue_capture_lowering(
+    pub(crate) fn continue_capture_lowering(
         &mut self,
         arrived: EventArrival,
         event: &Event<'_>,
@@ -121,7 +121,7 @@ impl FrameEncoder {
     }
 
     /// Returns the event's shared frame for this binding and ceiling, writing it on first use.
-    pub fn get_or_write_shared_frame(
+    pub(crate) fn get_or_write_shared_frame(
         &mut self,
         out: &mut dyn Outbox,
         event: &Event<'_>,
@@ -181,7 +181,7 @@ impl FrameEncoder {
     }
 
     /// Appends the event's frame to `out`.
-    pub fn append(&mut self, out: &mut Vec<u8>, event: &Event<'_>, binding: Binding, ceiling: Capture) {
+    pub(crate) fn append(&mut self, out: &mut Vec<u8>, event: &Event<'_>, binding: Binding, ceiling: Capture) {
         append_frame(
             out,
             binding,
@@ -214,7 +214,7 @@ fn skips_write_delay(event: &Event<'_>) -> bool {
 }
 
 /// Appends a frame that contains `data`. `at`, the session and position, becomes the SSE id.
-pub fn append_frame(out: &mut Vec<u8>, binding: Binding, at: Option<(&str, Position)>, kind: &str, data: &[u8]) {
+pub(crate) fn append_frame(out: &mut Vec<u8>, binding: Binding, at: Option<(&str, Position)>, kind: &str, data: &[u8]) {
     let at = at.map(|(session, Position { epoch, seq })| (session, [epoch, seq]));
     let id = at.as_ref().map(|(text, numbers)| EventId { text, numbers });
     binding.append(out, id, kind, data);

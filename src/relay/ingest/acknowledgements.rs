@@ -39,7 +39,7 @@ impl UnacknowledgedPost {
 impl Ingest {
     /// Handles an owner's acknowledgement of a batch that created `owed` sessions above the limit. After a POST's last
     /// batch, returns the evictions and the response that are due.
-    pub fn on_batch_acknowledged(
+    pub(crate) fn on_batch_acknowledged(
         &mut self,
         owner: CoreId,
         receipt: BatchReceipt,
@@ -105,12 +105,12 @@ impl Ingest {
     }
 
     /// Schedules the evictions for a command that created `owed` sessions above the limit.
-    pub fn on_command_admitted(&mut self, owed: usize) {
+    pub(crate) fn on_command_admitted(&mut self, owed: usize) {
         self.schedule_evictions(owed);
     }
 
     /// Schedules a frame for when all WebSocket events received so far are buffered and their evictions are done.
-    pub fn reply_after_websocket_events(&mut self, conn: ConnId, frame: Vec<u8>) {
+    pub(crate) fn reply_after_websocket_events(&mut self, conn: ConnId, frame: Vec<u8>) {
         self.replies.push((conn, frame));
         if self.websocket_events.event_count() == 0 {
             self.queue_replies_behind_sent_events();
@@ -124,7 +124,7 @@ impl Ingest {
     }
 
     /// Returns the next evictions or frame whose preceding WebSocket events are all buffered.
-    pub fn pop_ready_evictions_or_reply(&mut self) -> Option<PendingEvictions> {
+    pub(crate) fn pop_ready_evictions_or_reply(&mut self) -> Option<PendingEvictions> {
         self.barrier.pop_ready_waiter()
     }
 

@@ -19,7 +19,7 @@ use crate::engine::service::{Admits, ConnId};
 const SWEEP_MIN: usize = 64;
 
 #[derive(Debug)]
-pub struct PublishAllowances {
+pub(crate) struct PublishAllowances {
     /// The rate in bytes per second, and the burst size.
     bytes: u32,
     buckets: HashMap<ConnId, TokenBucket>,
@@ -30,24 +30,24 @@ pub struct PublishAllowances {
 
 impl PublishAllowances {
     #[must_use]
-    pub fn new(bytes: usize) -> Self {
+    pub(crate) fn new(bytes: usize) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         Self { bytes, buckets: HashMap::new(), sweep_at: SWEEP_MIN, next_at: None }
     }
 
     /// Clears the retry deadline. Publishers that are still blocked set it again in this iteration.
-    pub fn begin_iteration(&mut self) {
+    pub(crate) fn begin_iteration(&mut self) {
         self.next_at = None;
     }
 
     /// Returns the earliest time at which a publisher blocked in this iteration has some allowance again.
     #[must_use]
-    pub const fn retry_deadline(&self) -> Option<Deadline> {
+    pub(crate) const fn retry_deadline(&self) -> Option<Deadline> {
         self.next_at
     }
 
     /// Returns whether a connection may send an item of `bytes` bytes now, and charges its allowance if needed.
-    pub fn try_admit(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
+    pub(crate) fn try_admit(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
         match admits {
             Admits::Everything => true,
             Admits::Nothing => false,
@@ -62,7 +62,7 @@ impl PublishAllowances {
     }
 
     /// Charges for an item that has already been accepted. Returns whether the connection may keep publishing.
-    pub fn charge_for_accepted_item(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
+    pub(crate) fn charge_for_accepted_item(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
         if admits != Admits::Everything {
             self.charge(conn, bytes, now);
         }
@@ -70,7 +70,7 @@ impl PublishAllowances {
     }
 
     /// Returns whether the connection may publish another item, of any size.
-    pub fn may_publish(&mut self, admits: Admits, conn: ConnId, now: Now) -> bool {
+    pub(crate) fn may_publish(&mut self, admits: Admits, conn: ConnId, now: Now) -> bool {
         match admits {
             Admits::Everything => true,
             Admits::Little => self.has_allowance(conn, now),

@@ -18,14 +18,14 @@
 //! connection closes.
 
 mod acknowledgements;
-pub mod allowance;
-pub mod backpressure;
+pub(crate) mod allowance;
+pub(crate) mod backpressure;
 mod batches;
 pub(super) mod command_post;
 mod merged_posts;
 mod parsing;
 mod publisher_affinity;
-pub mod session_cap;
+pub(crate) mod session_cap;
 
 use std::collections::{HashMap, VecDeque};
 
@@ -55,7 +55,7 @@ const OFFERS_PER_TURN: usize = 1024;
 
 /// Tries to send a publisher's batch to an owner. Returns the batch if backpressure prevents that. A batch of
 /// merged POSTs has no single publisher, and must be sent.
-pub type TrySendBatch<'a> = dyn FnMut(Option<ConnId>, CoreId, Box<OwnerBatch>) -> Option<Box<OwnerBatch>> + 'a;
+pub(crate) type TrySendBatch<'a> = dyn FnMut(Option<ConnId>, CoreId, Box<OwnerBatch>) -> Option<Box<OwnerBatch>> + 'a;
 
 /// A validated POST with batches left to send.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ struct ValidatedPost {
 
 /// The events that one core has received and that their owners have not acknowledged yet.
 #[derive(Debug)]
-pub struct Ingest {
+pub(crate) struct Ingest {
     core: CoreId,
     jobs: VecDeque<ParsingPost>,
     ready: VecDeque<ValidatedPost>,
@@ -97,7 +97,7 @@ pub struct Ingest {
 
 impl Ingest {
     #[must_use]
-    pub fn new(core: CoreId, cores: usize) -> Self {
+    pub(crate) fn new(core: CoreId, cores: usize) -> Self {
         Self {
             core,
             jobs: VecDeque::new(),
@@ -120,7 +120,7 @@ impl Ingest {
 
     /// Returns whether the owners have acknowledged all received events.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.jobs.is_empty()
             && self.ready.is_empty()
             && self.waiting.is_empty()
@@ -131,17 +131,17 @@ impl Ingest {
     }
 
     #[must_use]
-    pub fn has_posts_to_parse(&self) -> bool {
+    pub(crate) fn has_posts_to_parse(&self) -> bool {
         !self.jobs.is_empty()
     }
 
     #[must_use]
-    pub fn has_batches_to_send(&self) -> bool {
+    pub(crate) fn has_batches_to_send(&self) -> bool {
         !self.ready.is_empty()
     }
 
     #[must_use]
-    pub fn unsent_websocket_bytes(&self) -> usize {
+    pub(crate) fn unsent_websocket_bytes(&self) -> usize {
         self.websocket_events.bytes()
     }
 
@@ -205,7 +205,7 @@ impl Ingest {
 
     /// Offers batches round-robin, until none is accepted in a full round or the budget is spent. A batch that `offer`
     /// returns stays first in its queue.
-    pub fn try_send_batches(&mut self, offer: &mut TrySendBatch<'_>) {
+    pub(crate) fn try_send_batches(&mut self, offer: &mut TrySendBatch<'_>) {
         let mut refused = 0;
         for _ in 0..OFFERS_PER_TURN {
             if refused >= self.ready.len() {
@@ -223,7 +223,7 @@ impl Ingest {
     }
 
     /// Adds a WebSocket event to its owner's batch, and sets the event index in `claim`.
-    pub fn push_websocket_event(
+    pub(crate) fn push_websocket_event(
         &mut self,
         shared: &Shared,
         sender: ConnId,
@@ -241,7 +241,7 @@ impl Ingest {
     }
 
     /// Passes the batches of WebSocket events to `take`.
-    pub fn flush_websocket_events(&mut self, shared: &Shared, take: &mut dyn FnMut(CoreId, OwnerInput)) {
+    pub(crate) fn flush_websocket_events(&mut self, shared: &Shared, take: &mut dyn FnMut(CoreId, OwnerInput)) {
         if self.websocket_events.event_count() == 0 {
             return;
         }

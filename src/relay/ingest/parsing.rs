@@ -60,13 +60,13 @@ enum ParseProgress {
 }
 
 #[derive(Debug)]
-pub struct PostParseOutcome {
+pub(crate) struct PostParseOutcome {
     /// The code is `None` for a valid POST that the relay is too busy for.
-    pub refused: Vec<(ConnId, Option<ErrorCode>, Response)>,
+    pub(crate) refused: Vec<(ConnId, Option<ErrorCode>, Response)>,
     /// Connections whose NDJSON body contained no event.
-    pub empty: Vec<ConnId>,
+    pub(crate) empty: Vec<ConnId>,
     /// The size of the largest line in bytes.
-    pub largest: usize,
+    pub(crate) largest: usize,
 }
 
 impl Ingest {

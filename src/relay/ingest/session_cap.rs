@@ -34,11 +34,11 @@ use crate::engine::service::{ConnId, CoreId, Response};
 use crate::relay::shared::Shared;
 
 /// The connections of the POSTs that shared a batch.
-pub type PublisherConns = SmallVec<[ConnId; 4]>;
+pub(crate) type PublisherConns = SmallVec<[ConnId; 4]>;
 
 /// A deferred reply to a client.
 #[derive(Debug, PartialEq, Eq)]
-pub enum DeferredReply {
+pub(crate) enum DeferredReply {
     Response(ConnId, Response),
     /// The 202 for each of several POSTs of one event.
     Accepted(PublisherConns),
@@ -50,14 +50,14 @@ pub enum DeferredReply {
 
 /// The evictions that buffered events require, and the reply that waits for them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PendingEvictions {
+pub(crate) struct PendingEvictions {
     /// The number of sessions created above the limit.
-    pub owed: usize,
-    pub answer: Option<DeferredReply>,
+    pub(crate) owed: usize,
+    pub(crate) answer: Option<DeferredReply>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum SessionCapAction {
+pub(crate) enum SessionCapAction {
     /// Ask the core to evict its oldest session if that has this tick, then call [`SessionCap::on_eviction_result`].
     Evict(CoreId, u64),
     Answer(DeferredReply),
@@ -65,30 +65,30 @@ pub enum SessionCapAction {
 
 /// One core's queue of evictions and of the replies that wait for them.
 #[derive(Debug, Default)]
-pub struct SessionCap {
+pub(crate) struct SessionCap {
     due: VecDeque<PendingEvictions>,
     /// Whether an eviction for the first entry is reserved and in flight.
     claimed: bool,
 }
 
 impl SessionCap {
-    pub fn push(&mut self, settlement: PendingEvictions) {
+    pub(crate) fn push(&mut self, settlement: PendingEvictions) {
         self.due.push_back(settlement);
     }
 
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.due.is_empty()
     }
 
     #[must_use]
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.due.is_empty() && !self.claimed
     }
 
     /// Returns the next action. Returns `None` if nothing is due, if an eviction is in flight, or if another core has
     /// evicted a session but not yet counted it, in which case the next iteration retries.
-    pub fn next_action(&mut self, shared: &Shared) -> Option<SessionCapAction> {
+    pub(crate) fn next_action(&mut self, shared: &Shared) -> Option<SessionCapAction> {
         while !self.claimed {
             let first = self.due.front_mut()?;
             if first.owed > 0 && shared.claim_eviction() {
@@ -108,7 +108,7 @@ impl SessionCap {
     }
 
     /// Records whether the requested eviction took place.
-    pub fn on_eviction_result(&mut self, shared: &Shared, done: bool) {
+    pub(crate) fn on_eviction_result(&mut self, shared: &Shared, done: bool) {
         debug_assert!(self.claimed, "an eviction was reported that was not requested");
         self.claimed = false;
         if !done {

@@ -24,24 +24,24 @@ use crate::store::history::StoreRemoval;
 /// State that the cores share with the cluster thread.
 pub(crate) struct ClusterLink {
     /// Sends a core's request to the thread. It never blocks.
-    pub send: Box<dyn Fn(CoreId, ClusterRequest) + Send + Sync>,
+    pub(crate) send: Box<dyn Fn(CoreId, ClusterRequest) + Send + Sync>,
     /// The bytes of published events that have not come back from the stream yet.
-    pub queued: SharedByteCount,
-    pub queued_bytes_max: usize,
+    pub(crate) queued: SharedByteCount,
+    pub(crate) queued_bytes_max: usize,
     /// The largest event that fits in a NATS message.
-    pub event_bytes_max: AtomicUsize,
+    pub(crate) event_bytes_max: AtomicUsize,
     /// POSTs, by core and number, with an event that exceeds a limit lowered after they were parsed. The core refuses
     /// them on [`ClusterMail::Unavailable`].
-    pub oversized_posts: Mutex<Vec<(CoreId, u64, ByteCharge)>>,
+    pub(crate) oversized_posts: Mutex<Vec<(CoreId, u64, ByteCharge)>>,
     /// False while requests that need the stream must be refused.
-    pub is_available: AtomicBool,
+    pub(crate) is_available: AtomicBool,
     /// Whether the relay is connected and up to date.
-    pub is_ready: AtomicBool,
+    pub(crate) is_ready: AtomicBool,
     /// The first recency tick after the events that the relay read while starting. `u64::MAX` until it has read them.
-    pub first_live_tick: AtomicU64,
+    pub(crate) first_live_tick: AtomicU64,
     /// An arrival number after which every event is known to be new and in order.
-    pub disordered: AtomicU64,
-    pub suspect_jumps: SuspectJumps,
+    pub(crate) disordered: AtomicU64,
+    pub(crate) suspect_jumps: SuspectJumps,
 }
 
 impl fmt::Debug for ClusterLink {
@@ -55,15 +55,15 @@ pub(crate) type RosterFilter = Box<dyn Fn(&str, Option<&str>) -> bool + Send>;
 
 /// A client's request for the cluster's roster.
 pub(crate) struct RosterQuery {
-    pub conn: ConnId,
+    pub(crate) conn: ConnId,
     /// The JSON text of the request's `id`.
-    pub id: Box<str>,
-    pub bytes_max: usize,
-    pub filter: RosterFilter,
+    pub(crate) id: Box<str>,
+    pub(crate) bytes_max: usize,
+    pub(crate) filter: RosterFilter,
 }
 
 /// Identifies one sending of a command: the sender's relay, and that relay's number for it.
-pub type CommandId = (u64, u64);
+pub(crate) type CommandId = (u64, u64);
 
 /// The outcome of a command on its claimant's relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -79,18 +79,18 @@ pub(crate) enum CommandDeliveryResult {
 #[derive(Debug)]
 pub(crate) struct StreamPageRequest {
     /// The consumer's core.
-    pub consumer_core: CoreId,
-    pub request: PageRequest,
-    pub cached: Option<CachedSession>,
+    pub(crate) consumer_core: CoreId,
+    pub(crate) request: PageRequest,
+    pub(crate) cached: Option<CachedSession>,
 }
 
 /// The data that other relays need about a connection that claims a session.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClaimDetails {
     /// A JSON object with the connection's members of a roster entry, or empty.
-    pub members: Arc<str>,
+    pub(crate) members: Arc<str>,
     /// Set if the claim can be restored after a reconnect.
-    pub client: Option<ClientTag>,
+    pub(crate) client: Option<ClientTag>,
 }
 
 /// A message from a core to the cluster thread.

@@ -18,40 +18,40 @@ use crate::relay::filter::grants::GrantList;
 
 /// One owner's part of a query, with the results so far.
 #[derive(Debug)]
-pub struct HistoryQuery {
+pub(crate) struct HistoryQuery {
     /// The highest capture level to return.
-    pub ceiling: Capture,
+    pub(crate) ceiling: Capture,
     /// Maximum number of items.
-    pub limit: usize,
+    pub(crate) limit: usize,
     /// Maximum bytes of all items. The first item is taken whatever its size.
-    pub bytes_max: usize,
+    pub(crate) bytes_max: usize,
     /// The data to read.
-    pub target: HistoryTarget,
+    pub(crate) target: HistoryTarget,
     /// The owner's newest arrival number when it first saw the query. Later events are left to the stream.
-    pub until: Option<u64>,
+    pub(crate) until: Option<u64>,
     /// If set, the owner replaces it with the arrival number after which its memory has every event.
-    pub cached_after: Option<u64>,
+    pub(crate) cached_after: Option<u64>,
     /// Events with another `time`, in milliseconds since 1970, are left out.
-    pub times: RangeInclusive<i64>,
+    pub(crate) times: RangeInclusive<i64>,
     /// The results.
-    pub found: HistoryItems,
+    pub(crate) found: HistoryItems,
 }
 
 /// The results of a query, newest first.
 #[derive(Debug, Default)]
-pub struct HistoryItems {
+pub(crate) struct HistoryItems {
     /// The JSON text of each item. The number is a session's rank, a question's arrival number, or 0 for an event.
-    pub items: Vec<(u64, Vec<u8>)>,
+    pub(crate) items: Vec<(u64, Vec<u8>)>,
     /// The bytes of `items`.
-    pub bytes: usize,
+    pub(crate) bytes: usize,
     /// Whether older items may exist.
-    pub has_more: bool,
+    pub(crate) has_more: bool,
     /// Whether a damaged event was left out.
-    pub has_damage: bool,
+    pub(crate) has_damage: bool,
     /// Whether a session or a question that cannot be listed may match.
     pub(crate) is_incomplete: bool,
     /// Whether the owner has nothing left to do.
-    pub is_finished: bool,
+    pub(crate) is_finished: bool,
 }
 
 /// Adds an item to the results if it is the first or fits in `bytes_max`. Returns whether it did.
@@ -75,7 +75,7 @@ pub(crate) fn render_event(event: &Event<'_>, filter: &Filter, ceiling: Capture)
 
 /// The data that a query reads on one owner.
 #[derive(Debug)]
-pub enum HistoryTarget {
+pub(crate) enum HistoryTarget {
     /// Nothing. The owner only contributes its arrival number to the response's cursor.
     Nothing,
     /// The owner's sessions.
@@ -88,7 +88,7 @@ pub enum HistoryTarget {
 
 /// The progress of a list of open questions.
 #[derive(Debug, Clone, Default)]
-pub struct QuestionListing {
+pub(crate) struct QuestionListing {
     /// The only session to list, if any.
     pub(crate) session: Option<Arc<str>>,
     /// The commands that the client may send. `None` if commands are disabled.
@@ -142,43 +142,43 @@ pub(crate) fn write_answerable_member(item: &mut Vec<u8>, reason: Option<&str>) 
 
 /// The progress of a list of sessions. A session's *rank* orders it by its latest activity.
 #[derive(Debug, Default)]
-pub struct SessionListing {
+pub(crate) struct SessionListing {
     /// The rank below which sessions have not been queued yet, or `None` if no session is left.
-    pub before: Option<u64>,
+    pub(crate) before: Option<u64>,
     /// The next sessions to read and their ranks, the next one last.
-    pub queue: Vec<(u64, Arc<str>)>,
+    pub(crate) queue: Vec<(u64, Arc<str>)>,
     /// The progress within the next session.
-    pub summary: SessionSummary,
+    pub(crate) summary: SessionSummary,
     /// The consecutive sessions whose events were examined without a match.
     pub(crate) misses: usize,
 }
 
 /// The matching events found so far in one session.
 #[derive(Debug, Default)]
-pub struct SessionSummary {
+pub(crate) struct SessionSummary {
     /// The last event examined.
-    pub after: Option<EventSortKey>,
+    pub(crate) after: Option<EventSortKey>,
     /// How many matched.
-    pub count: u64,
+    pub(crate) count: u64,
     /// The first match, as published.
-    pub first: Vec<u8>,
+    pub(crate) first: Vec<u8>,
     /// The latest match, as published.
-    pub latest: Vec<u8>,
+    pub(crate) latest: Vec<u8>,
 }
 
 /// The progress of a page of one session's events.
 #[derive(Debug)]
-pub struct EventListing {
+pub(crate) struct EventListing {
     /// The session.
-    pub session: Arc<str>,
+    pub(crate) session: Arc<str>,
     /// The publish grants of a scoped token, which also permit reading `last`.
-    pub publish: Option<GrantList>,
+    pub(crate) publish: Option<GrantList>,
     /// Events from this one on have been examined.
-    pub before: Option<EventSortKey>,
+    pub(crate) before: Option<EventSortKey>,
     /// The oldest event among the items.
-    pub oldest_item: Option<EventSortKey>,
+    pub(crate) oldest_item: Option<EventSortKey>,
     /// The session's highest position, if the client may know it.
-    pub last: Option<Position>,
+    pub(crate) last: Option<Position>,
     /// Whether events older than all items are known to be gone.
-    pub evicted: bool,
+    pub(crate) evicted: bool,
 }

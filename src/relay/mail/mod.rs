@@ -13,17 +13,17 @@
 pub(crate) mod archive;
 pub(crate) mod batch_pool;
 pub(crate) mod byte_count;
-pub mod claim;
-pub mod cluster;
+pub(crate) mod claim;
+pub(crate) mod cluster;
 mod compat;
-pub mod connection_list;
+pub(crate) mod connection_list;
 pub(crate) mod erase_request;
-pub mod history;
-pub mod list_size_limit;
+pub(crate) mod history;
+pub(crate) mod list_size_limit;
 pub(crate) mod memory_excerpt;
 pub(crate) mod notice;
 pub(crate) mod read_progress;
-pub mod replay_page;
+pub(crate) mod replay_page;
 pub(crate) mod scan_state;
 pub(crate) mod suspect_jumps;
 pub(crate) mod write_chain;
@@ -65,7 +65,7 @@ slab_key!(SubRef);
 
 /// A core's outgoing messages in order, each with its destination, which may be the same core. Components append to
 /// this queue and `relay/mail_dispatch/mod.rs` sends it, so that no component borrows another.
-pub type RelayMailQueue = VecDeque<(CoreId, RelayMail)>;
+pub(crate) type RelayMailQueue = VecDeque<(CoreId, RelayMail)>;
 
 /// A message between the relays of two cores, or between the components of one.
 ///

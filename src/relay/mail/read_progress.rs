@@ -15,24 +15,24 @@ use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 
 /// A requested resume position in one session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ResumePosition {
+pub(crate) struct ResumePosition {
     /// The session's name.
-    pub session: Arc<str>,
+    pub(crate) session: Arc<str>,
     /// The replay begins after this position, or at the session's first event if it is `None`.
-    pub position: Option<Position>,
+    pub(crate) position: Option<Position>,
 }
 
 impl ResumePosition {
     /// Returns the position just before an epoch's first event. No event has it, since `seq` is at most 2^63-1.
     #[must_use]
-    pub fn position_before_epoch(epoch: u64) -> Option<Position> {
+    pub(crate) fn position_before_epoch(epoch: u64) -> Option<Position> {
         epoch.checked_sub(1).map(|epoch| Position { epoch, seq: u64::MAX })
     }
 
     /// Returns the position of the last event that the client saw. A client that starts at the beginning of a session
     /// or an epoch has none, and gets no gap notice for events that were evicted before it subscribed.
     #[must_use]
-    pub fn last_seen_position(&self) -> Option<Position> {
+    pub(crate) fn last_seen_position(&self) -> Option<Position> {
         self.position.filter(|position| position.seq != u64::MAX)
     }
 }

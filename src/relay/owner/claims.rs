@@ -13,7 +13,7 @@ use crate::engine::service::{ConnId, CoreId};
 use crate::relay::mail::claim::Claimant;
 
 #[derive(Debug, Default)]
-pub struct Claims {
+pub(crate) struct Claims {
     by_session: HashMap<Arc<str>, Vec<Claimant>>,
     /// Restored claims, oldest first. The newest counts, and only while the session has no other claimant.
     restored: HashMap<Arc<str>, Vec<Claimant>>,
@@ -21,7 +21,7 @@ pub struct Claims {
 
 impl Claims {
     /// Adds a claim, unless the connection already has it.
-    pub fn add(&mut self, session: &Arc<str>, claimant: Claimant) {
+    pub(crate) fn add(&mut self, session: &Arc<str>, claimant: Claimant) {
         if let Some(claimants) = self.by_session.get_mut(session) {
             if !claimants.contains(&claimant) {
                 claimants.push(claimant);
@@ -35,7 +35,7 @@ impl Claims {
         self.restored.entry(session).or_default().push(claimant);
     }
 
-    pub fn remove(&mut self, session: &str, at: (CoreId, ConnId)) {
+    pub(crate) fn remove(&mut self, session: &str, at: (CoreId, ConnId)) {
         for table in [&mut self.by_session, &mut self.restored] {
             if let Some(claimants) = table.get_mut(session) {
                 claimants.retain(|claimant| claimant.at != at);
@@ -49,7 +49,7 @@ impl Claims {
 
     /// Returns the claimants of `session`, or else its newest restored claimant.
     #[must_use]
-    pub fn claimants(&self, session: &str) -> &[Claimant] {
+    pub(crate) fn claimants(&self, session: &str) -> &[Claimant] {
         let restored = || self.restored.get(session)?.last().map(std::slice::from_ref);
         self.by_session.get(session).map(Vec::as_slice).or_else(restored).unwrap_or_default()
     }

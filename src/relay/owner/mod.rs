@@ -18,14 +18,14 @@ mod admin_json;
 mod archive_cache;
 mod archiving;
 mod busiest_sessions;
-pub mod claims;
+pub(crate) mod claims;
 pub(crate) mod commands;
 mod cpu_prefetch;
 mod eviction;
 mod page_reads;
 mod question_list;
 mod questions;
-pub mod snapshot;
+pub(crate) mod snapshot;
 pub(super) mod store;
 
 pub(in crate::relay) use page_reads::send_page;

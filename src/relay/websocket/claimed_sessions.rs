@@ -19,7 +19,7 @@ fn claim_footprint(session: &str) -> usize {
 }
 
 #[derive(Debug, Default)]
-pub struct ClaimedSessions {
+pub(crate) struct ClaimedSessions {
     /// `None` without a claim, which keeps the many consumer-only connections small.
     claimed: Option<Box<ClaimedSet>>,
 }
@@ -35,7 +35,7 @@ struct ClaimedSet {
 
 impl ClaimedSessions {
     /// Claims `session`. Returns its name if the claim is new, or was only a restored one.
-    pub fn claim(&mut self, session: &str) -> Option<Arc<str>> {
+    pub(crate) fn claim(&mut self, session: &str) -> Option<Arc<str>> {
         let ClaimedSet { sessions, restored, bytes } = &mut **self.claimed.get_or_insert_default();
         if sessions.get(session).is_some() {
             return restored.take(session);
@@ -62,19 +62,19 @@ impl ClaimedSessions {
 
     /// Removes and returns the oldest claim if there are more than `max`, or if several claims exceed `bytes_max` bytes
     /// together.
-    pub fn pop_oldest_over_limit(&mut self, max: usize, bytes_max: usize) -> Option<Arc<str>> {
+    pub(crate) fn pop_oldest_over_limit(&mut self, max: usize, bytes_max: usize) -> Option<Arc<str>> {
         let ClaimedSet { sessions, bytes, .. } = &**self.claimed.as_ref()?;
         if sessions.len() <= max && (*bytes <= bytes_max || sessions.len() <= 1) { None } else { self.pop_oldest() }
     }
 
-    pub fn pop_oldest(&mut self) -> Option<Arc<str>> {
+    pub(crate) fn pop_oldest(&mut self) -> Option<Arc<str>> {
         let oldest = self.claimed.as_mut()?.sessions.pop_oldest()?;
         self.release_claim_memory(&oldest);
         Some(oldest)
     }
 
     /// Ends the claim on `session`. Returns whether it existed.
-    pub fn unclaim(&mut self, session: &str) -> bool {
+    pub(crate) fn unclaim(&mut self, session: &str) -> bool {
         let stood = self.claimed.as_mut().is_some_and(|claimed| claimed.sessions.remove(session).is_some());
         if stood {
             self.release_claim_memory(session);
@@ -95,18 +95,18 @@ impl ClaimedSessions {
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.claimed.is_none()
     }
 
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.claimed.as_ref().map_or(0, |claimed| claimed.bytes)
     }
 
     /// Returns the claims from the serial number `number` on, oldest first, each with its number. Numbers do not
     /// change.
-    pub fn iter_from_serial(&self, number: u64) -> impl Iterator<Item = (u64, &str)> {
+    pub(crate) fn iter_from_serial(&self, number: u64) -> impl Iterator<Item = (u64, &str)> {
         self.claimed.iter().flat_map(move |claimed| claimed.sessions.iter_by_age_from(number))
     }
 }

@@ -22,7 +22,7 @@ use crate::relay::websocket::claimed_sessions::ClaimedSessions;
 use crate::relay::websocket::hello::{Hello, WebSocketClient};
 
 #[derive(Debug)]
-pub struct WebSocketClients {
+pub(crate) struct WebSocketClients {
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
     by_conn: ConnMap<WebSocketClient>,
@@ -32,15 +32,15 @@ pub struct WebSocketClients {
 
 impl WebSocketClients {
     #[must_use]
-    pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         Self { shared, metrics, by_conn: ConnMap::default(), disconnected: VecDeque::new() }
     }
 
-    pub fn reload(&mut self, shared: &Arc<Shared>) {
+    pub(crate) fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
     }
 
-    pub fn add(&mut self, conn: ConnId, since: SystemTime) {
+    pub(crate) fn add(&mut self, conn: ConnId, since: SystemTime) {
         let (claims, suspended) = Default::default();
         let client = WebSocketClient {
             since,
@@ -57,22 +57,22 @@ impl WebSocketClients {
     }
 
     #[must_use]
-    pub fn get(&self, conn: ConnId) -> Option<&WebSocketClient> {
+    pub(crate) fn get(&self, conn: ConnId) -> Option<&WebSocketClient> {
         self.by_conn.get(conn)
     }
 
     #[must_use]
-    pub fn all(&self) -> &ConnMap<WebSocketClient> {
+    pub(crate) fn all(&self) -> &ConnMap<WebSocketClient> {
         &self.by_conn
     }
 
     /// Returns whether no claim is waiting to be withdrawn.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.disconnected.is_empty()
     }
 
-    pub fn set_hello(&mut self, conn: ConnId, hello: Hello) {
+    pub(crate) fn set_hello(&mut self, conn: ConnId, hello: Hello) {
         let Some(client) = self.by_conn.get_mut(conn) else { return };
         self.shared.update_reserved_bytes(&self.metrics, 0, hello.footprint());
         self.shared.counts.parties.fetch_add(1, Ordering::Relaxed);
@@ -101,7 +101,7 @@ impl WebSocketClients {
     }
 
     /// Records that a client has published an event. Returns the claim that the event begins or ends (§6.2).
-    pub fn record_published_event(&mut self, conn: ConnId, event: &Event<'_>) -> Option<ClaimChange> {
+    pub(crate) fn record_published_event(&mut self, conn: ConnId, event: &Event<'_>) -> Option<ClaimChange> {
         let client = self.by_conn.get_mut(conn)?;
         client.published = true;
         let hello = client.hello.as_ref()?;
@@ -138,7 +138,7 @@ impl WebSocketClients {
     }
 
     /// Returns whether the client has published since the last call.
-    pub fn take_has_published_flag(&mut self, conn: ConnId) -> bool {
+    pub(crate) fn take_has_published_flag(&mut self, conn: ConnId) -> bool {
         self.by_conn.get_mut(conn).is_some_and(|client| std::mem::take(&mut client.published))
     }
 
@@ -146,7 +146,7 @@ impl WebSocketClients {
     ///
     /// The limits per connection are `AEP_MAX_CLAIMS`, and 16 MiB or `AEP_MAX_BODY` if that is larger. While
     /// `AEP_SUBSCRIPTION_BYTES` is exhausted, the limit is one claim. The newest claim always stays.
-    pub fn pop_excess_claim(&mut self, conn: ConnId) -> Option<Arc<str>> {
+    pub(crate) fn pop_excess_claim(&mut self, conn: ConnId) -> Option<Arc<str>> {
         let limits = &self.shared.limits;
         let max = if self.shared.would_exceed_subscription_limit(0) { 1 } else { limits.claims_per_connection_max };
         let client = self.by_conn.get_mut(conn)?;
@@ -158,20 +158,20 @@ impl WebSocketClients {
 
     /// Marks a client as waiting for a reply. Call this before sending the request, because a request to the same core
     /// may be answered at once.
-    pub fn set_awaiting_reply(&mut self, conn: ConnId) {
+    pub(crate) fn set_awaiting_reply(&mut self, conn: ConnId) {
         if let Some(client) = self.by_conn.get_mut(conn) {
             client.awaiting = true;
         }
     }
 
     /// Clears the mark of [`WebSocketClients::set_awaiting_reply`]. Returns whether it was set.
-    pub fn take_awaiting_reply(&mut self, conn: ConnId) -> bool {
+    pub(crate) fn take_awaiting_reply(&mut self, conn: ConnId) -> bool {
         self.by_conn.get_mut(conn).is_some_and(|client| std::mem::take(&mut client.awaiting))
     }
 
     /// Ends the claims of a client that is being disconnected. It can receive no more commands, although its socket may
     /// still be open.
-    pub fn on_disconnecting(&mut self, conn: ConnId) {
+    pub(crate) fn on_disconnecting(&mut self, conn: ConnId) {
         self.drop_suspended_claims(conn);
         if let Some(client) = self.by_conn.get_mut(conn) {
             let claims = std::mem::take(&mut client.claims);
@@ -180,7 +180,7 @@ impl WebSocketClients {
     }
 
     /// Removes a closed connection and schedules the withdrawal of its claims.
-    pub fn on_closed(&mut self, conn: ConnId) {
+    pub(crate) fn on_closed(&mut self, conn: ConnId) {
         self.drop_suspended_claims(conn);
         let Some(client) = self.by_conn.remove(conn) else { return };
         if let Some(hello) = &client.hello {
@@ -228,7 +228,7 @@ impl WebSocketClients {
 
     /// Withdraws a limited number of disconnected clients' claims. Their events must already have been sent to the
     /// owners.
-    pub fn withdraw_scheduled_claims(&mut self, sent: &mut RelayMailQueue) {
+    pub(crate) fn withdraw_scheduled_claims(&mut self, sent: &mut RelayMailQueue) {
         let mut left = self.shared.budgets.claims_ended;
         while left > 0
             && let Some((conn, claims)) = self.disconnected.front_mut()

@@ -20,7 +20,7 @@ const DESCRIBED_BYTES_MAX: usize = 256;
 const DESCRIBED_CLAIMS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub(crate) enum Role {
     /// Publishes events and receives commands.
     Emitter,
     /// Subscribes to events.
@@ -30,7 +30,7 @@ pub enum Role {
 
 impl Role {
     #[must_use]
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Emitter => "emitter",
             Self::Consumer => "consumer",
@@ -40,24 +40,24 @@ impl Role {
 
     /// Returns whether the client may request the roster.
     #[must_use]
-    pub fn is_consumer(self) -> bool {
+    pub(crate) fn is_consumer(self) -> bool {
         self != Self::Emitter
     }
 
     /// Returns whether the client's events claim their sessions.
     #[must_use]
-    pub fn is_emitter(self) -> bool {
+    pub(crate) fn is_emitter(self) -> bool {
         self != Self::Consumer
     }
 }
 
 /// A client's hello. JSON members are kept verbatim, for the roster.
 #[derive(Debug)]
-pub struct Hello {
-    pub role: Role,
+pub(crate) struct Hello {
+    pub(crate) role: Role,
     identity: Option<Box<str>>,
     /// `capabilities.control`
-    pub control: ControlCapabilities,
+    pub(crate) control: ControlCapabilities,
     /// `capabilities.emits`
     emits: Option<Box<str>>,
     /// Set for a client whose claims can be restored after a reconnect.
@@ -65,9 +65,9 @@ pub struct Hello {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HelloError {
-    pub code: ErrorCode,
-    pub detail: &'static str,
+pub(crate) struct HelloError {
+    pub(crate) code: ErrorCode,
+    pub(crate) detail: &'static str,
 }
 
 const fn hello_error(code: ErrorCode, detail: &'static str) -> HelloError {
@@ -79,7 +79,7 @@ impl Hello {
     ///
     /// # Errors
     /// The message is not a hello, or it offers no supported version (§6.1).
-    pub fn parse(message: &[u8]) -> Result<Self, HelloError> {
+    pub(crate) fn parse(message: &[u8]) -> Result<Self, HelloError> {
         const REQUIRED: HelloError =
             hello_error(ErrorCode::HelloRequired, "the first message must be a JSON object whose type is \"hello\"");
         let document = json::scan(message).map_err(|_| REQUIRED)?;
@@ -115,48 +115,48 @@ impl Hello {
 
 /// A WebSocket connection of the activity relay.
 #[derive(Debug)]
-pub struct WebSocketClient {
-    pub since: SystemTime,
+pub(crate) struct WebSocketClient {
+    pub(crate) since: SystemTime,
     /// `None` until the client has sent its hello.
-    pub hello: Option<Box<Hello>>,
-    pub claims: ClaimedSessions,
+    pub(crate) hello: Option<Box<Hello>>,
+    pub(crate) claims: ClaimedSessions,
     /// The claims that route no commands while the client is silent.
-    pub suspended: ClaimedSessions,
+    pub(crate) suspended: ClaimedSessions,
     /// Identifies the connection among its client's in `SiblingTable`.
-    pub serial: u64,
+    pub(crate) serial: u64,
     /// Until this time, silence suspends the claims even beside a sibling, because one of them has a rival.
-    pub contested_until: Deadline,
+    pub(crate) contested_until: Deadline,
     /// Whether reading is paused until the previous message has been handled.
-    pub awaiting: bool,
+    pub(crate) awaiting: bool,
     /// Whether the client has published events since its last ping.
-    pub published: bool,
+    pub(crate) published: bool,
     /// Whether the client has sent an event, a command or a subscription, and so must stay on this core.
-    pub is_settled: bool,
+    pub(crate) is_settled: bool,
 }
 
 /// The JSON text around the session names in a connection's part of a list.
 #[derive(Debug)]
-pub struct ListEntryTemplate {
+pub(crate) struct ListEntryTemplate {
     /// Precedes the first name. If it is not empty, it opens a nested array for the names.
-    pub head: Vec<u8>,
+    pub(crate) head: Vec<u8>,
     /// Precedes each name.
-    pub item: &'static str,
+    pub(crate) item: &'static str,
     /// Follows each name.
-    pub suffix: Vec<u8>,
+    pub(crate) suffix: Vec<u8>,
     /// Follows the last name.
-    pub tail: Vec<u8>,
+    pub(crate) tail: Vec<u8>,
 }
 
 impl ListEntryTemplate {
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.head.len() + self.suffix.len() + self.tail.len()
     }
 }
 
 impl WebSocketClient {
     /// Writes the client's role, instance and oldest claims for the admin API.
-    pub fn describe(&self, members: &mut ObjectWriter) {
+    pub(crate) fn describe(&self, members: &mut ObjectWriter) {
         let Some(hello) = &self.hello else { return };
         members.string("role", hello.role.as_str());
         if let Some(instance) =
@@ -178,7 +178,7 @@ impl WebSocketClient {
 
     /// Returns the template for the client's part of a list: one entry per claim in the roster, or one entry in `GET
     /// /connections`. Returns `None` if the client is not listed.
-    pub fn connection_list_entry_template(
+    pub(crate) fn connection_list_entry_template(
         &self,
         list: ListKind,
         subscriptions: impl FnOnce() -> usize,
@@ -215,7 +215,7 @@ impl WebSocketClient {
 
 impl Hello {
     #[must_use]
-    pub fn footprint(&self) -> usize {
+    pub(crate) fn footprint(&self) -> usize {
         let verbatim = [&self.identity, &self.emits];
         memory_footprint::allocation_bytes(size_of::<Self>())
             + verbatim.into_iter().flatten().map(|text| memory_footprint::allocation_bytes(text.len())).sum::<usize>()
@@ -240,7 +240,7 @@ impl Hello {
 
     /// Returns an excerpt of the agent's name, for the log.
     #[must_use]
-    pub fn agent_name_for_log(&self) -> Option<String> {
+    pub(crate) fn agent_name_for_log(&self) -> Option<String> {
         Some(excerpt(&self.agent_name()?))
     }
 

@@ -24,24 +24,24 @@ use crate::relay::websocket::hello::{ListEntryTemplate, WebSocketClient};
 const BYTES_PER_WORK_UNIT: usize = 64;
 
 #[derive(Debug, Default)]
-pub struct ListPartQueue {
+pub(crate) struct ListPartQueue {
     asked: VecDeque<ListPartBuilder>,
 }
 
 impl ListPartQueue {
     /// Queues a request from the core `from` for a part of at most `bytes_max` bytes.
-    pub fn push(&mut self, from: CoreId, ask: ListPartRequest, bytes_max: usize) {
+    pub(crate) fn push(&mut self, from: CoreId, ask: ListPartRequest, bytes_max: usize) {
         self.asked.push_back(ListPartBuilder::new(from, ask, bytes_max));
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.asked.is_empty()
     }
 
     /// Does up to `budget` units of work on the first request. Once it is complete, returns the requesting core and the
     /// part.
-    pub fn continue_first_request(
+    pub(crate) fn continue_first_request(
         &mut self,
         clients: &ConnMap<WebSocketClient>,
         subscriptions: &dyn Fn(ConnId) -> usize,

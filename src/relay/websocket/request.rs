@@ -21,7 +21,7 @@ use crate::relay::stream_params::{self, SubscriptionLimits};
 use crate::relay::websocket::hello::WebSocketClient;
 
 #[derive(Debug)]
-pub enum FrameRequest {
+pub(crate) enum FrameRequest {
     Nothing,
     Refused(ErrorCode, Vec<u8>),
     /// Send this pong, after the client's earlier events are buffered.
@@ -35,21 +35,21 @@ pub enum FrameRequest {
 
 /// The client and relay state that a request is validated against.
 #[derive(Debug)]
-pub struct RequestContext<'a> {
-    pub shared: &'a Shared,
-    pub consumers: &'a Consumers,
-    pub client: &'a WebSocketClient,
-    pub conn: ConnId,
-    pub now: Now,
+pub(crate) struct RequestContext<'a> {
+    pub(crate) shared: &'a Shared,
+    pub(crate) consumers: &'a Consumers,
+    pub(crate) client: &'a WebSocketClient,
+    pub(crate) conn: ConnId,
+    pub(crate) now: Now,
     /// The client's read grants, if it has a scoped token.
-    pub grants: Option<&'a GrantList>,
+    pub(crate) grants: Option<&'a GrantList>,
     /// Whether its token may send any command. Such a client may ask for the roster without a read grant.
-    pub may_command: bool,
+    pub(crate) may_command: bool,
 }
 
 impl RequestContext<'_> {
     #[must_use]
-    pub fn parse_request(&self, text: &[u8]) -> FrameRequest {
+    pub(crate) fn parse_request(&self, text: &[u8]) -> FrameRequest {
         // The event parser has read the same text, so this cannot fail.
         let Ok(document) = json::scan(text) else { return FrameRequest::Nothing };
         match ClientFrame::classify(document.root) {

@@ -25,7 +25,7 @@ use crate::relay::websocket::list_builder::ListPartQueue;
 
 /// The lists that this core's clients have requested, and the parts that this core is building.
 #[derive(Debug)]
-pub struct ConnectionLists {
+pub(crate) struct ConnectionLists {
     shared: Arc<Shared>,
     gatherings: GatherQueue<MergedList>,
     listings: ListPartQueue,
@@ -33,30 +33,30 @@ pub struct ConnectionLists {
 
 impl ConnectionLists {
     #[must_use]
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Self { shared, gatherings: GatherQueue::default(), listings: ListPartQueue::default() }
     }
 
-    pub fn reload(&mut self, shared: &Arc<Shared>) {
+    pub(crate) fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
     }
 
     /// Queues a list request. The connection must have no other in flight.
-    pub fn queue_request(&mut self, conn: ConnId, request: ListRequest, grants: Option<GrantList>) {
+    pub(crate) fn queue_request(&mut self, conn: ConnId, request: ListRequest, grants: Option<GrantList>) {
         self.gatherings
             .push(conn, MergedList { grants, ..MergedList::new(request, self.shared.limits.listing_bytes_max()) });
     }
 
-    pub fn cancel_request(&mut self, conn: ConnId) {
+    pub(crate) fn cancel_request(&mut self, conn: ConnId) {
         self.gatherings.cancel_queued_gather(conn);
     }
 
-    pub fn on_list_part_request(&mut self, from: CoreId, ask: ListPartRequest) {
+    pub(crate) fn on_list_part_request(&mut self, from: CoreId, ask: ListPartRequest) {
         self.listings.push(from, ask, self.shared.limits.listing_bytes_max());
     }
 
     /// Adds one core's part of a list. Returns the response once the list is complete.
-    pub fn on_part(&mut self, sent: &mut RelayMailQueue, part: ListPart, now: Now) -> Option<DeferredReply> {
+    pub(crate) fn on_part(&mut self, sent: &mut RelayMailQueue, part: ListPart, now: Now) -> Option<DeferredReply> {
         match self.gatherings.merge_reply(part, self.shared.owners.cores())? {
             GatherStep::Ask(ask) => {
                 self.query_all_cores(sent, ask);
@@ -67,7 +67,7 @@ impl ConnectionLists {
     }
 
     /// Starts the next list request, and continues building this core's parts.
-    pub fn advance_list_requests(
+    pub(crate) fn advance_list_requests(
         &mut self,
         sent: &mut RelayMailQueue,
         clients: &WebSocketClients,
@@ -88,18 +88,18 @@ impl ConnectionLists {
     }
 
     #[must_use]
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.gatherings.has_work() || !self.listings.is_empty()
     }
 
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.gatherings.is_empty() && self.listings.is_empty()
     }
 }
 
 #[derive(Debug)]
-pub enum ListRequest {
+pub(crate) enum ListRequest {
     /// A `roster` frame with this request id.
     Roster(Box<str>),
     Connections,
@@ -116,7 +116,7 @@ impl ListRequest {
 
 /// A list that is being merged from the parts of all cores.
 #[derive(Debug)]
-pub struct MergedList {
+pub(crate) struct MergedList {
     request: ListRequest,
     /// Comma-separated JSON objects.
     entries: Vec<u8>,
@@ -130,7 +130,7 @@ pub struct MergedList {
 
 impl MergedList {
     #[must_use]
-    pub fn new(request: ListRequest, bytes_max: usize) -> Self {
+    pub(crate) fn new(request: ListRequest, bytes_max: usize) -> Self {
         Self { request, entries: Vec::new(), truncated: false, bytes_max, sizes: None, grants: None }
     }
 

@@ -36,113 +36,113 @@ use crate::sessions::streams::Streams;
 use crate::store::{DeliveryQuery, Edit, QueryResult};
 use crate::wire::http1::StreamFraming;
 
-pub mod root {
+pub(super) mod root {
     pub use crate::sessions::delivery_mode as mode;
     pub use crate::sessions::post_intake as intake;
     pub use crate::sessions::relay_events as announce;
 }
 
-pub mod admin {
+pub(super) mod admin {
     pub use crate::sessions::admin::PartialResponse as Gathered;
     pub use crate::sessions::admin::queries as questions;
 }
 
-pub mod admin_claims {
+pub(super) mod admin_claims {
     pub use crate::sessions::admin::claims::DeadLetterClaim as LetterClaim;
     pub use crate::sessions::admin::claims::DeadLetterClaims as LetterClaims;
 }
 
-pub mod admin_lists {
+pub(super) mod admin_lists {
     pub use crate::sessions::admin::lists::ListRequest as ListAsk;
     pub use crate::sessions::admin::lists::dead_letter_page as dead_letters;
 }
 
-pub mod admin_queries {
+pub(super) mod admin_queries {
     pub use crate::sessions::admin::queries::AdminQuery as AdminAsk;
 }
 
-pub mod error {
+pub(super) mod error {
     pub use crate::sessions::error::SessionProtocolError as SessionFault;
     pub use crate::sessions::error::error_response as refusal;
     pub use crate::sessions::error::rejection_response as refused;
 }
 
-pub mod event {
+pub(super) mod event {
     pub use crate::sessions::event::LineError as LineFault;
 }
 
-pub mod mail {
+pub(super) mod mail {
     pub use crate::sessions::mail::AttachReply as Attached;
     pub use crate::sessions::mail::AttachRequest as Attach;
     pub use crate::sessions::mail::LogPosition as LogPlace;
     pub use crate::sessions::mail::PostRejection as PostRefusal;
 }
 
-pub mod owner {
+pub(super) mod owner {
     pub use crate::sessions::owner::lifecycle as lives;
     pub use crate::sessions::owner::session_table as book;
     pub use crate::sessions::owner::state as desk;
 }
 
-pub mod owner_ledger_rows {
+pub(super) mod owner_ledger_rows {
     pub use crate::sessions::owner::ledger::rows::edits_to_delete_pending_delivery as settled;
     pub use crate::sessions::owner::ledger::rows::reserve_sequences as reserve;
 }
 
-pub mod owner_lifecycle {
+pub(super) mod owner_lifecycle {
     pub use super::uncalled::open;
     pub use crate::sessions::owner::lifecycle::final_event_if_timed_out as last_if_left;
     pub use crate::sessions::owner::lifecycle::is_removable as is_done_with;
 }
 
-pub mod owner_matching {
+pub(super) mod owner_matching {
     pub use crate::sessions::owner::matching::MatchedSubscription as Matched;
 }
 
-pub mod owner_routing {
+pub(super) mod owner_routing {
     pub use crate::sessions::owner::routing::event_expired_error as expired;
     pub use crate::sessions::owner::routing::queue_relay_event as tell;
     pub use crate::sessions::owner::routing::route_relay_events as spread_told;
     pub use crate::sessions::owner::routing::work_cost_of_copying as cost_of;
 }
 
-pub mod owner_session_table {
+pub(super) mod owner_session_table {
     pub use crate::sessions::owner::session_table::SessionLookup as SessionStanding;
     pub use crate::sessions::owner::session_table::SessionTable as SessionBook;
     pub use crate::sessions::owner::session_table::attached_streams as viewers;
     pub use crate::sessions::owner::session_table::sse_message as message;
 }
 
-pub mod owner_session_table_attached_streams {
+pub(super) mod owner_session_table_attached_streams {
     pub use crate::sessions::owner::session_table::attached_streams::AttachedStreams as Viewers;
     pub use crate::sessions::owner::session_table::attached_streams::LiveText as Fresh;
 }
 
-pub mod owner_session_table_session {
+pub(super) mod owner_session_table_session {
     pub use crate::sessions::owner::session_table::session::FetchedEvents as Fetched;
 }
 
-pub mod owner_session_table_session_log {
+pub(super) mod owner_session_table_session_log {
     pub use crate::sessions::owner::session_table::session_log::LogEntryMetadata as LogNote;
 }
 
-pub mod owner_state {
+pub(super) mod owner_state {
     pub use crate::sessions::owner::state::OwnerState as Desk;
 }
 
-pub mod pending {
+pub(super) mod pending {
     pub use crate::sessions::pending::DeadLetterReason as GivenUp;
 }
 
-pub mod pending_retry {
+pub(super) mod pending_retry {
     pub use crate::sessions::pending::retry::InvalidRetryPolicy as NoPolicy;
 }
 
-pub mod recovery {
+pub(super) mod recovery {
     pub use super::uncalled::recover;
 }
 
-pub mod relay_events {
+pub(super) mod relay_events {
     pub use super::uncalled::replayed_payload as replayed;
     pub use super::uncalled::subscription_created_payload as created;
     pub use super::uncalled::subscription_rejected_payload as rejected;
@@ -154,7 +154,7 @@ pub mod relay_events {
     pub use crate::sessions::relay_events::redelivered_payload as redelivered;
 }
 
-pub mod streams {
+pub(super) mod streams {
     pub use crate::sessions::streams::disconnect_slow_stream as cut;
 }
 

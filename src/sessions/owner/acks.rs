@@ -165,7 +165,7 @@ pub(super) fn handle_nack(state: &mut OwnerState, at: Moment, of: SessionRef, ta
 }
 
 /// Removes a delivery whose creation was rolled back or whose repeated ack was stored. Returns whether it was pending.
-pub fn remove_pending_delivery(state: &mut OwnerState, of: SessionRef, key: PendingKey) -> bool {
+pub(super) fn remove_pending_delivery(state: &mut OwnerState, of: SessionRef, key: PendingKey) -> bool {
     let session = state.book.get_mut(of);
     let was_pending = session.is_some_and(|session| session.deliveries.remove(key).is_some());
     if was_pending {
@@ -175,7 +175,7 @@ pub fn remove_pending_delivery(state: &mut OwnerState, of: SessionRef, key: Pend
 }
 
 /// Rolls back a nack, unless another attempt has begun since.
-pub fn undo_nack(state: &mut OwnerState, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
+pub(super) fn undo_nack(state: &mut OwnerState, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
     let now = state.book.get(of).and_then(|session| session.deliveries.get(key));
     if now.is_some_and(|now| now.attempts() == before.attempts()) {
         restore_delivery(state, at, of, key, before);
@@ -183,7 +183,7 @@ pub fn undo_nack(state: &mut OwnerState, at: Moment, of: SessionRef, key: Pendin
 }
 
 /// Restores a delivery's previous state, if its subscription still exists.
-pub fn restore_delivery(state: &mut OwnerState, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
+pub(super) fn restore_delivery(state: &mut OwnerState, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
     let session = state.book.get_mut(of);
     if let Some(session) = session.filter(|session| session.subscriptions.contains_key(&key.subscription)) {
         session.deliveries.restore(key, before, at.now);

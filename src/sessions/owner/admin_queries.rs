@@ -22,7 +22,7 @@ const PENDING_AT_A_TIME: usize = 256;
 
 /// Replies to an admin query from the core `from`. If it deletes a subscription, returns the ending, which replies
 /// later.
-pub fn handle_admin_query(
+pub(super) fn handle_admin_query(
     state: &mut OwnerState,
     at: Moment,
     sent: &mut Outbound,

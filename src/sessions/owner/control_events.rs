@@ -17,7 +17,7 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// What a posted event asks the relay to do.
 #[derive(Debug)]
-pub enum ControlAction<'a> {
+pub(super) enum ControlAction<'a> {
     /// An ordinary event, which is only delivered.
     Nothing,
     /// `session.heartbeat`, which keeps the session alive, with the name of the worker that sent it.
@@ -46,7 +46,7 @@ impl<'a> ControlAction<'a> {
     ///
     /// # Errors
     /// An ack or nack names no event, or a heartbeat interval is invalid.
-    pub fn from_event(event: &'a SessionEvent) -> Result<Self, SessionProtocolError> {
+    pub(super) fn from_event(event: &'a SessionEvent) -> Result<Self, SessionProtocolError> {
         let payload = event.payload();
         Ok(match event.kind() {
             "event.acknowledged" => Self::Acknowledge(referenced_event_id(event, "acknowledged_event_id")?),
@@ -86,7 +86,7 @@ impl<'a> ControlAction<'a> {
     }
 
     #[must_use]
-    pub fn is_appended_to_session_log(&self, event: &SessionEvent) -> bool {
+    pub(super) fn is_appended_to_session_log(&self, event: &SessionEvent) -> bool {
         match self {
             Self::Nothing | Self::Renew | Self::Offer(_) => true,
             Self::Reject(..) => event.kind() != "event.rejected",

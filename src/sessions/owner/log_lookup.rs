@@ -27,10 +27,10 @@ pub(super) const FETCHED_BYTES: usize = 64 << 10;
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub struct LoggedEvent {
-    pub event: SessionEvent,
-    pub mode: DeliveryMode,
-    pub is_expired: bool,
+pub(super) struct LoggedEvent {
+    pub(super) event: SessionEvent,
+    pub(super) mode: DeliveryMode,
+    pub(super) is_expired: bool,
 }
 
 impl LoggedEvent {
@@ -42,7 +42,7 @@ impl LoggedEvent {
 
 /// The result of reading a logged event.
 #[derive(Debug)]
-pub enum LogRead {
+pub(super) enum LogRead {
     Available(Box<LoggedEvent>),
     /// It is being read from the database, or waits for an output turn.
     Loading,
@@ -52,7 +52,7 @@ pub enum LogRead {
 
 /// The result of searching a session's log for an event id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IdLookup {
+pub(super) enum IdLookup {
     /// At this sequence.
     At(u64),
     NotFound,
@@ -61,7 +61,7 @@ pub enum IdLookup {
 }
 
 /// Reads the event with this sequence in order to send it, or a notice that contains it.
-pub fn read_event(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
+pub(super) fn read_event(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
     let Some(session) = state.book.get(of) else { return LogRead::Missing };
     let cached = || session.fetched.rows.iter().find(|row| row.sequence == sequence).map(|row| row.posted.len());
     let bytes = session.log.event_bytes(sequence).or_else(cached);
@@ -159,7 +159,7 @@ fn fetch_stored_event(
 
 /// Returns the next sequence that may hold an event, after `sequence` has been read. A crash leaves a gap of billions.
 #[must_use]
-pub fn next_possible_sequence(state: &OwnerState, of: SessionRef, sequence: u64) -> u64 {
+pub(super) fn next_possible_sequence(state: &OwnerState, of: SessionRef, sequence: u64) -> u64 {
     let next = sequence + 1;
     let Some(session) = state.book.get(of).filter(|session| next < session.log.first()) else { return next };
     let FetchedEvents { sequences, rows, .. } = &session.fetched;
@@ -171,7 +171,7 @@ pub fn next_possible_sequence(state: &OwnerState, of: SessionRef, sequence: u64)
 }
 
 /// Finds the oldest event with this id in a session's log.
-pub fn find_event_by_id(state: &mut OwnerState, at: Moment, of: SessionRef, id: &str) -> IdLookup {
+pub(super) fn find_event_by_id(state: &mut OwnerState, at: Moment, of: SessionRef, id: &str) -> IdLookup {
     let alike: Vec<u64> = state.book.sequences_for_event_id(of, id).collect();
     let has_this_id = |posted| matches!(posted, LogRead::Available(logged) if logged.event.id() == id);
     let in_memory = alike.into_iter().find(|sequence| has_this_id(inspect_event(state, at, of, *sequence)));
@@ -194,7 +194,7 @@ pub fn find_event_by_id(state: &mut OwnerState, at: Moment, of: SessionRef, id: 
 }
 
 /// Caches a query's result. Returns its session, unless the query failed or is repeated, or the session is gone.
-pub fn on_query_result(
+pub(super) fn on_query_result(
     state: &mut OwnerState,
     at: Moment,
     token: u64,
@@ -231,7 +231,7 @@ pub fn on_query_result(
 }
 
 /// Clears a failed query once its retry is due, so that the next read repeats it. Returns whether it did.
-pub fn retry_failed_read(state: &mut OwnerState, at: Moment, of: SessionRef) -> bool {
+pub(super) fn retry_failed_read(state: &mut OwnerState, at: Moment, of: SessionRef) -> bool {
     let Some(session) = state.book.get_mut(of) else { return false };
     let is_time = session.fetched.again_at.is_some_and(|deadline| deadline.is_due(at.now));
     if is_time {
@@ -241,7 +241,7 @@ pub fn retry_failed_read(state: &mut OwnerState, at: Moment, of: SessionRef) -> 
 }
 
 /// Removes the pending deliveries of an event that is no longer retained.
-pub fn drop_deliveries_of_lost_event(state: &mut OwnerState, of: SessionRef, sequence: u64) {
+pub(super) fn drop_deliveries_of_lost_event(state: &mut OwnerState, of: SessionRef, sequence: u64) {
     let Some(session) = state.book.get_mut(of) else { return };
     for key in session.deliveries.page(PendingKey { sequence, subscription: 0 }, sequence, usize::MAX) {
         session.deliveries.remove(key);

@@ -37,7 +37,7 @@ const EVENTS_PER_PAGE: usize = 1024;
 
 /// The state for building one stream's next page.
 #[derive(Debug)]
-pub struct LogReader {
+pub(super) struct LogReader {
     session: SessionRef,
     core: CoreId,
     conn: ConnId,
@@ -60,7 +60,7 @@ enum PageProgress {
 impl LogReader {
     /// Creates the reader for a stream that has just attached.
     #[must_use]
-    pub fn for_new_stream(
+    pub(super) fn for_new_stream(
         state: &mut OwnerState,
         at: Moment,
         session: SessionRef,
@@ -84,22 +84,22 @@ impl LogReader {
 
     /// Creates the reader for a stream that continues at `place`.
     #[must_use]
-    pub const fn from_position(session: SessionRef, (core, conn): (CoreId, ConnId), place: LogPosition) -> Self {
+    pub(super) const fn from_position(session: SessionRef, (core, conn): (CoreId, ConnId), place: LogPosition) -> Self {
         Self { session, core, conn, place, resume_id: None, text: Vec::new() }
     }
 
     #[must_use]
-    pub const fn conn(&self) -> (CoreId, ConnId) {
+    pub(super) const fn conn(&self) -> (CoreId, ConnId) {
         (self.core, self.conn)
     }
 
     #[must_use]
-    pub const fn session(&self) -> SessionRef {
+    pub(super) const fn session(&self) -> SessionRef {
         self.session
     }
 
     /// Builds the next page. Returns `None` while it waits for the database or an output turn.
-    pub fn build_next_page(&mut self, state: &mut OwnerState, at: Moment) -> Option<LogPage> {
+    pub(super) fn build_next_page(&mut self, state: &mut OwnerState, at: Moment) -> Option<LogPage> {
         if matches!(self.write_missed_retries(state, at), PageProgress::Loading) {
             return self.partial_page(state);
         }

@@ -342,7 +342,7 @@ impl SessionOwner {
 }
 
 /// Emits `event.rejected` in a session, for an event that could not be stored.
-pub fn emit_event_rejected(state: &mut OwnerState, at: Moment, of: SessionRef, event: &SessionEvent) {
+pub(super) fn emit_event_rejected(state: &mut OwnerState, at: Moment, of: SessionRef, event: &SessionEvent) {
     let payload = relay_events::event_rejected_payload(event.id(), &not_stored_error());
     routing::queue_relay_event(state, at, of, "event.rejected", Some(event), &payload);
 }

@@ -30,7 +30,7 @@ use crate::sessions::pending::{Pending, PendingKey};
 use crate::sessions::relay_events;
 
 #[derive(Debug)]
-pub struct LogReplay {
+pub(crate) struct LogReplay {
     session: SessionRef,
     /// The number of the subscription.
     subscription: u32,
@@ -59,7 +59,7 @@ pub struct LogReplay {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReplayProgress {
+pub(crate) enum ReplayProgress {
     /// It can continue at once.
     On,
     /// It waits for a stream, an ack, the database or an output turn.
@@ -113,24 +113,24 @@ impl LogReplay {
         }
     }
 
-    pub const fn target_subscription(&self) -> (SessionRef, u32) {
+    pub(crate) const fn target_subscription(&self) -> (SessionRef, u32) {
         (self.session, self.subscription)
     }
 
     /// Records that the session's streams on `core` have emptied their write queues.
-    pub fn on_streams_drained(&mut self, session: SessionRef, core: CoreId) {
+    pub(crate) fn on_streams_drained(&mut self, session: SessionRef, core: CoreId) {
         if self.session == session {
             self.undrained.remove(core);
         }
     }
 
     /// Lets the replay start if this is its subscription, which is now stored.
-    pub fn on_subscription_stored(&mut self, session: SessionRef, subscription: u32) {
+    pub(crate) fn on_subscription_stored(&mut self, session: SessionRef, subscription: u32) {
         self.is_confirmed |= (self.session, self.subscription) == (session, subscription);
     }
 
     /// Replays at most one event.
-    pub fn replay_next_event(&mut self, state: &mut OwnerState, at: Moment) -> ReplayProgress {
+    pub(crate) fn replay_next_event(&mut self, state: &mut OwnerState, at: Moment) -> ReplayProgress {
         let Some(session) = state.book.get(self.session) else { return ReplayProgress::Over };
         let is_wanted = session.subscriptions.get(&self.subscription).is_some_and(|known| !known.is_over);
         if !is_wanted {

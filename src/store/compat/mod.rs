@@ -14,18 +14,18 @@ use crate::store::accounts::secret::SecretHash;
 use crate::store::accounts::{AccountsConfig, AccountsDatabase, SqlError};
 use crate::store::{DeliveryQuery, OpenStore, QueryResult, StoreError, StoreHandle};
 
-pub mod root {
+pub(super) mod root {
     pub use crate::store::DeliveryQuery as Question;
     pub use crate::store::QueryResult as Found;
     pub use crate::store::RecoveredSessions as Recovered;
     pub use crate::store::StoreResponse as StoreAnswer;
 }
 
-pub mod accounts {
+pub(super) mod accounts {
     pub use crate::store::accounts::query as question;
 }
 
-pub mod accounts_query {
+pub(super) mod accounts_query {
     pub use crate::store::accounts::query::AccountQuery as AccountQuestion;
     pub use crate::store::accounts::query::AccountQueryError as AccountFault;
     pub use crate::store::accounts::query::AccountQueryResult as AccountAnswer;
@@ -33,13 +33,13 @@ pub mod accounts_query {
     pub use crate::store::accounts::query::PolicyError as PolicyFault;
 }
 
-pub mod accounts_rows {
+pub(super) mod accounts_rows {
     pub use crate::store::accounts::rows::Caller as Bearer;
     pub use crate::store::accounts::rows::DeviceStateChange as DeviceNote;
     pub use crate::store::accounts::rows::is_storable_text as is_keepable;
 }
 
-pub mod push {
+pub(super) mod push {
     pub use super::uncalled::start;
     pub use crate::store::push::PushJoinHandle as PushEnd;
 }

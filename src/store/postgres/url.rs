@@ -22,11 +22,11 @@ use crate::wire::url::form_decode;
 /// The settings in a database URL.
 pub(super) struct PostgresUrl {
     /// At least one.
-    pub hosts: Vec<Config>,
-    pub tls: PostgresTls,
-    pub prepared_statements: bool,
+    pub(super) hosts: Vec<Config>,
+    pub(super) tls: PostgresTls,
+    pub(super) prepared_statements: bool,
     /// A file with a URL whose user and password replace those of `hosts`.
-    pub login_file: Option<RenewableFile>,
+    pub(super) login_file: Option<RenewableFile>,
 }
 
 /// Parses a database URL. Errors never contain the password.

@@ -19,10 +19,10 @@ use super::chunk::ChunkRequest;
 use super::numbering::Sequence;
 
 pub(super) struct Batch {
-    pub members: Vec<BatchMember>,
-    pub delivery: Delivery,
+    pub(super) members: Vec<BatchMember>,
+    pub(super) delivery: Delivery,
     /// The catalog's version when the batch was planned.
-    pub chunk_cache_version: u64,
+    pub(super) chunk_cache_version: u64,
 }
 
 /// Which records NATS sends.
@@ -35,19 +35,19 @@ pub(super) enum Delivery {
 /// One chunk of a batch.
 pub(super) struct BatchMember {
     /// Its `until` is set, because the sessions may grow during the read.
-    pub request: ChunkRequest,
-    pub spans: Vec<SessionSpan>,
+    pub(super) request: ChunkRequest,
+    pub(super) spans: Vec<SessionSpan>,
     /// About how much memory the chunk takes.
-    pub bytes: u64,
+    pub(super) bytes: u64,
 }
 
 /// The records of one session that a chunk needs.
 pub(super) struct SessionSpan {
-    pub name: Arc<str>,
-    pub first: Sequence,
-    pub last: Sequence,
+    pub(super) name: Arc<str>,
+    pub(super) first: Sequence,
+    pub(super) last: Sequence,
     /// A link to an unread record from here on shows a loss.
-    pub checked_from: Sequence,
+    pub(super) checked_from: Sequence,
 }
 
 fn spans_of(members: &[BatchMember]) -> impl Iterator<Item = &SessionSpan> {

@@ -142,7 +142,7 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
 
 /// A NATS password or token. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct NatsPassword(pub String);
+pub(crate) struct NatsPassword(pub(crate) String);
 
 impl fmt::Debug for NatsPassword {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -153,27 +153,27 @@ impl fmt::Debug for NatsPassword {
 /// The resolved settings. [`CLUSTER_ROWS`] describes each.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClusterSettings {
-    pub urls: Vec<String>,
-    pub name: String,
-    pub relay_id: Option<String>,
-    pub domain: Option<String>,
-    pub waits: bool,
-    pub user: Option<String>,
+    pub(crate) urls: Vec<String>,
+    pub(crate) name: String,
+    pub(crate) relay_id: Option<String>,
+    pub(crate) domain: Option<String>,
+    pub(crate) waits: bool,
+    pub(crate) user: Option<String>,
     /// The password as it was when the settings were read.
-    pub password: Option<NatsPassword>,
-    pub password_file: Option<RenewableFile>,
-    pub creds: Option<RenewableFile>,
-    pub ca: Option<RenewableFile>,
+    pub(crate) password: Option<NatsPassword>,
+    pub(crate) password_file: Option<RenewableFile>,
+    pub(crate) creds: Option<RenewableFile>,
+    pub(crate) ca: Option<RenewableFile>,
     /// The certificate chain and its private key.
-    pub client_certificate: Option<(RenewableFile, RenewableFile)>,
-    pub is_handshake_first: bool,
+    pub(crate) client_certificate: Option<(RenewableFile, RenewableFile)>,
+    pub(crate) is_handshake_first: bool,
     /// `None` keeps an existing stream's value, as it does for `in_memory`, `stream_bytes` and `age`.
-    pub replicas: Option<usize>,
-    pub in_memory: Option<bool>,
-    pub stream_bytes: Option<usize>,
-    pub age: Option<Duration>,
-    pub publish_time: Duration,
-    pub isolation_time: Duration,
+    pub(crate) replicas: Option<usize>,
+    pub(crate) in_memory: Option<bool>,
+    pub(crate) stream_bytes: Option<usize>,
+    pub(crate) age: Option<Duration>,
+    pub(crate) publish_time: Duration,
+    pub(crate) isolation_time: Duration,
 }
 
 impl ClusterSettings {

@@ -45,25 +45,25 @@ use crate::relay::mail::SubRef;
 use crate::relay::mail::replay_page::SessionGapState;
 use crate::relay::shared::Shared;
 
-pub const REASON_SLOW: &str = "slow-consumer";
+pub(crate) const REASON_SLOW: &str = "slow-consumer";
 /// The shortest reconnect delay. An `EventSource` keeps using the last delay that it was sent.
 const RETRY_MS_MIN: u64 = 500;
 
-pub const REASON_SHUTDOWN: &str = "shutting-down";
+pub(crate) const REASON_SHUTDOWN: &str = "shutting-down";
 
 #[derive(Debug)]
-pub struct SubscriptionSpec {
-    pub filter: Filter,
-    pub ceiling: Capture,
-    pub from: SubscriptionStart,
+pub(crate) struct SubscriptionSpec {
+    pub(crate) filter: Filter,
+    pub(crate) ceiling: Capture,
+    pub(crate) from: SubscriptionStart,
     /// Whether live delivery follows the replay.
-    pub live: bool,
+    pub(crate) live: bool,
     /// The JSON text of the client's `id`, on a WebSocket.
-    pub id: Option<Arc<str>>,
+    pub(crate) id: Option<Arc<str>>,
     /// Whether the request had a `Last-Event-ID` header that could not be used.
-    pub ignores_last_event_id: bool,
+    pub(crate) ignores_last_event_id: bool,
     /// Whether an SSE stream asked for `cursor` events instead of messages with only an id.
-    pub cursor_events: bool,
+    pub(crate) cursor_events: bool,
     pub(crate) warnings: QueryWarnings,
 }
 
@@ -93,7 +93,7 @@ impl SubscriptionSpec {
 }
 
 #[derive(Debug)]
-pub struct Consumers {
+pub(crate) struct Consumers {
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
     subscriptions: Subscriptions,
@@ -117,7 +117,7 @@ pub struct Consumers {
 
 impl Consumers {
     #[must_use]
-    pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         let subscriptions = Subscriptions::default();
         let classes = DeliveryClasses::default();
         let names = SessionNames::default();
@@ -141,33 +141,33 @@ impl Consumers {
         }
     }
 
-    pub fn reload(&mut self, shared: &Arc<Shared>) {
+    pub(crate) fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
     }
 
     #[must_use]
-    pub fn subscriptions(&self) -> &Subscriptions {
+    pub(crate) fn subscriptions(&self) -> &Subscriptions {
         &self.subscriptions
     }
 
     /// Returns the subscriptions mutably. Class membership changes only in [`Consumers::update_class_membership`], when
     /// a member falls behind, or when a subscription is removed.
-    pub fn subscriptions_mut(&mut self) -> &mut Subscriptions {
+    pub(crate) fn subscriptions_mut(&mut self) -> &mut Subscriptions {
         &mut self.subscriptions
     }
 
     #[must_use]
-    pub fn delivery_classes(&self) -> &DeliveryClasses {
+    pub(crate) fn delivery_classes(&self) -> &DeliveryClasses {
         &self.classes
     }
 
-    pub fn pop_disconnected_consumer(&mut self) -> Option<ConnId> {
+    pub(crate) fn pop_disconnected_consumer(&mut self) -> Option<ConnId> {
         self.disconnected.pop()
     }
 
     /// Adds a subscription that waits for the owners in `confirming`. Also returns its filter if that is new on this
     /// core, so that the `watched` owners must be sent it.
-    pub fn add_subscription(
+    pub(crate) fn add_subscription(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
@@ -218,7 +218,7 @@ impl Consumers {
     }
 
     /// Removes a subscription. Returns it, and its filter if no class uses that any more.
-    pub fn remove_subscription(
+    pub(crate) fn remove_subscription(
         &mut self,
         out: &mut dyn Outbox,
         sub: SubRef,
@@ -244,14 +244,14 @@ impl Consumers {
 
     /// Updates the membership of a connection's first subscription. Only the first can be a member, since a member is
     /// alone on its connection.
-    pub fn update_first_subscription_class_membership(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+    pub(crate) fn update_first_subscription_class_membership(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         if let Some(sub) = self.subscriptions.for_connection(conn).first().copied() {
             self.update_class_membership(out, sub);
         }
     }
 
     /// Makes a registered subscription a member of its class if it can be one, and an individual otherwise.
-    pub fn update_class_membership(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+    pub(crate) fn update_class_membership(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get(sub) else { return };
         if !subscription.is_registered() {
             return;
@@ -321,7 +321,13 @@ impl Consumers {
         }
     }
 
-    pub fn add_pending_frame(&mut self, class: ClassId, run: Run, room: QueueShare, at: Option<(Arc<str>, Position)>) {
+    pub(crate) fn add_pending_frame(
+        &mut self,
+        class: ClassId,
+        run: Run,
+        room: QueueShare,
+        at: Option<(Arc<str>, Position)>,
+    ) {
         self.classes.add_pending_frame(class, run, room, at);
     }
 
@@ -331,7 +337,7 @@ impl Consumers {
     }
 
     /// Queues the pending frames of all classes, and any cursor frames that are due.
-    pub fn flush_delivery_classes(&mut self, out: &mut dyn Outbox) {
+    pub(crate) fn flush_delivery_classes(&mut self, out: &mut dyn Outbox) {
         if !self.owed_cursors.is_empty() {
             self.flush_cursors(out);
         }
@@ -342,7 +348,7 @@ impl Consumers {
 
     /// Queues a class's pending frames for each member. A member whose write queue cannot hold them all switches to
     /// per-event delivery.
-    pub fn flush_delivery_class(&mut self, out: &mut dyn Outbox, id: ClassId) {
+    pub(crate) fn flush_delivery_class(&mut self, out: &mut dyn Outbox, id: ClassId) {
         self.flush_class_frames(out, id, false);
     }
 
@@ -405,7 +411,7 @@ impl Consumers {
 
     /// Queues an event for one consumer under the slow-consumer policy, and logs its position `at` for each of `subs`.
     /// Returns whether it was queued.
-    pub fn deliver(
+    pub(crate) fn deliver(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
@@ -449,7 +455,7 @@ impl Consumers {
 
     /// Queues a frame that must not be dropped, or disconnects the consumer if it does not fit. Returns whether it was
     /// queued.
-    pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
+    pub(crate) fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
         let taken = self.subscriptions.consumer_mut(conn).map(|consumer| consumer.push_frame(out, bytes));
         self.disconnect_if_frame_did_not_fit(out, conn, taken)
     }
@@ -474,7 +480,7 @@ impl Consumers {
     }
 
     /// Disconnects a slow consumer. A WebSocket is sent the positions to resume from.
-    pub fn disconnect_slow_consumer(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+    pub(crate) fn disconnect_slow_consumer(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         if !consumer.end_delivery() {
             return;
@@ -493,7 +499,7 @@ impl Consumers {
 
     /// Closes a consumer after its queued data. If `with_retry_delay` is set, sends a random reconnect delay, so that
     /// clients do not all reconnect at once.
-    pub fn close_gracefully(&mut self, out: &mut dyn Outbox, conn: ConnId, with_retry_delay: bool) {
+    pub(crate) fn close_gracefully(&mut self, out: &mut dyn Outbox, conn: ConnId, with_retry_delay: bool) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         if !consumer.end_delivery() {
             return;
@@ -517,7 +523,7 @@ impl Consumers {
     }
 
     /// Resolves a subscription's pending gap check, if any, before the delivery of a session's event (§3).
-    pub fn resolve_pending_gap_check(
+    pub(crate) fn resolve_pending_gap_check(
         &mut self,
         out: &mut dyn Outbox,
         sub: SubRef,
@@ -550,7 +556,13 @@ impl Consumers {
     }
 
     /// Sends a `replay-exhausted` notice: events of the session before `earliest` are no longer available.
-    pub fn send_replay_exhausted(&mut self, out: &mut dyn Outbox, sub: SubRef, session: &str, earliest: Position) {
+    pub(crate) fn send_replay_exhausted(
+        &mut self,
+        out: &mut dyn Outbox,
+        sub: SubRef,
+        session: &str,
+        earliest: Position,
+    ) {
         let Some(subscription) = self.subscriptions.get(sub) else { return };
         let conn = subscription.conn();
         let Some(consumer) = self.subscriptions.consumer(conn) else { return };
@@ -561,11 +573,11 @@ impl Consumers {
     }
 
     /// Returns a session's interned name, or `None` if the name is too long for a `closing` frame.
-    pub fn interned_session_name(&mut self, session: &str) -> Option<Arc<str>> {
+    pub(crate) fn interned_session_name(&mut self, session: &str) -> Option<Arc<str>> {
         (session.len() <= CLOSING_NAME_BYTES_MAX).then(|| self.names.intern(session, self.shared.limits.sessions_max))
     }
 
-    pub fn compact_positions(&mut self, out: &dyn Outbox, conn: ConnId) {
+    pub(crate) fn compact_positions(&mut self, out: &dyn Outbox, conn: ConnId) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         let (before, now) = consumer.compact_positions(out);
         if now != before {

@@ -15,7 +15,7 @@ use crate::relay::fanout::positions::{OWN_MARK, PositionKey, PositionSource, Sen
 use crate::relay::mail::SubRef;
 
 #[derive(Debug)]
-pub struct ConsumerPositionLog {
+pub(crate) struct ConsumerPositionLog {
     /// The current offset in the stream that `log` follows.
     pushed: u64,
     log: PositionLog<PositionKey>,
@@ -30,25 +30,25 @@ pub struct ConsumerPositionLog {
 impl ConsumerPositionLog {
     /// Creates an empty log for `sessions_max` sessions across all subscriptions.
     #[must_use]
-    pub fn new(sessions_max: usize) -> Self {
+    pub(crate) fn new(sessions_max: usize) -> Self {
         let log = PositionLog::new(sessions_max);
         let carried = PositionLog::new(sessions_max);
         Self { pushed: 1, log, carried, carried_at: 0, counted: 0, sessions_max }
     }
 
     /// Advances the offset for a push of `len` bytes, and returns the mark for its queue entry.
-    pub fn advance_offset_for_push(&mut self, len: u32) -> u64 {
+    pub(crate) fn advance_offset_for_push(&mut self, len: u32) -> u64 {
         self.pushed += u64::from(len);
         OWN_MARK | self.pushed
     }
 
     /// Undoes [`ConsumerPositionLog::advance_offset_for_push`] after a failed push.
-    pub fn undo_offset_for_failed_push(&mut self, len: u32) {
+    pub(crate) fn undo_offset_for_failed_push(&mut self, len: u32) {
         self.pushed -= u64::from(len);
     }
 
     /// Records that the last `len` bytes counted are the frame of an event for each of `subs`.
-    pub fn record_position(
+    pub(crate) fn record_position(
         &mut self,
         subs: impl Iterator<Item = SubRef>,
         len: u32,
@@ -62,7 +62,7 @@ impl ConsumerPositionLog {
 
     /// Compacts the log if that is due. All logged frames must have been pushed, and at most `queued` bytes be unsent.
     /// Returns the memory used before and after.
-    pub fn compact(&mut self, queued: impl FnOnce() -> usize) -> (usize, usize) {
+    pub(crate) fn compact(&mut self, queued: impl FnOnce() -> usize) -> (usize, usize) {
         if self.log.needs_compaction(1) {
             // Queued bytes from other sources only make the log keep more records than needed.
             self.log.compact(self.pushed.saturating_sub(queued() as u64));
@@ -72,13 +72,13 @@ impl ConsumerPositionLog {
     }
 
     #[must_use]
-    pub fn charged_bytes(&self) -> usize {
+    pub(crate) fn charged_bytes(&self) -> usize {
         self.counted
     }
 
     /// Copies the positions of `sub`, which was a member from the offset `joined` to `before`, from its class's log.
     /// `sent` separates the sent frames from the queued ones.
-    pub fn copy_from_class_log(
+    pub(crate) fn copy_from_class_log(
         &mut self,
         sub: SubRef,
         class: &PositionLog<Arc<str>>,

@@ -28,9 +28,9 @@ const COMPACTION_RECORDS_MIN: usize = if cfg!(test) { 8 } else { 128 };
 
 /// The order of a position in its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LogOrder {
+pub(crate) struct LogOrder {
     /// The offset at which the frame ended, or at which the position was adopted.
-    pub end: u64,
+    pub(crate) end: u64,
     /// The serial number of an adopted position, otherwise 0.
     adopted: u64,
 }
@@ -43,7 +43,7 @@ struct PositionRecord<K> {
 }
 
 #[derive(Debug)]
-pub struct PositionLog<K> {
+pub(crate) struct PositionLog<K> {
     records: VecDeque<PositionRecord<K>>,
     compacted: HashMap<K, (LogOrder, Position)>,
     adopted: u64,
@@ -55,32 +55,32 @@ pub struct PositionLog<K> {
 impl<K: Hash + Ord + Clone> PositionLog<K> {
     /// Creates an empty log that retains at least the latest `keys_max` keys.
     #[must_use]
-    pub fn new(keys_max: usize) -> Self {
+    pub(crate) fn new(keys_max: usize) -> Self {
         Self { records: VecDeque::new(), compacted: HashMap::new(), adopted: 0, keys_max, uncompacted: 0 }
     }
 
     /// Records that the bytes `frame` of the stream hold the event at `position`.
-    pub fn push(&mut self, frame: Range<u64>, key: K, position: Position) {
+    pub(crate) fn push(&mut self, frame: Range<u64>, key: K, position: Position) {
         debug_assert!(self.records.back().is_none_or(|last| last.frame.start <= frame.start));
         self.records.push_back(PositionRecord { frame, key, position });
     }
 
     /// Returns whether it is time to check how far the log's `connections` have got, and to compact it.
     #[must_use]
-    pub fn needs_compaction(&self, connections: usize) -> bool {
+    pub(crate) fn needs_compaction(&self, connections: usize) -> bool {
         let least = COMPACTION_RECORDS_MIN.min(RECORDS_PER_CONNECTION * connections.max(1));
         self.records.len() >= least.max(2 * self.uncompacted)
     }
 
     /// Returns the memory used in bytes, excluding what the keys point to.
     #[must_use]
-    pub fn footprint(&self) -> usize {
+    pub(crate) fn footprint(&self) -> usize {
         self.records.capacity() * size_of::<PositionRecord<K>>()
             + memory_footprint::hash_table_bytes::<(K, (LogOrder, Position))>(self.compacted.capacity())
     }
 
     /// Compacts the records that end at or before `offset`, which every connection must have sent.
-    pub fn compact(&mut self, offset: u64) {
+    pub(crate) fn compact(&mut self, offset: u64) {
         while self.records.front().is_some_and(|record| record.frame.end <= offset) {
             let Some(PositionRecord { frame, key, position }) = self.records.pop_front() else { break };
             let is_superseded = self.records.front().is_some_and(|next| next.frame.end <= offset && next.key == key);
@@ -116,7 +116,11 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
     }
 
     /// Adds sent positions from another log, as if they had been sent at `offset` of this stream.
-    pub fn import_sent_positions(&mut self, offset: u64, sent_to: impl IntoIterator<Item = (K, (LogOrder, Position))>) {
+    pub(crate) fn import_sent_positions(
+        &mut self,
+        offset: u64,
+        sent_to: impl IntoIterator<Item = (K, (LogOrder, Position))>,
+    ) {
         let mut sent_to: Vec<_> = sent_to.into_iter().collect();
         sent_to.sort_unstable_by(|(key, (when, _)), (other, (then, _))| when.cmp(then).then_with(|| key.cmp(other)));
         for (key, (_, position)) in sent_to {
@@ -129,7 +133,7 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
 
     /// Returns each key's latest position among the frames that end after `since` and begin before `sent_to`.
     #[must_use]
-    pub fn sent_positions(&self, since: u64, sent_to: u64) -> HashMap<K, (LogOrder, Position)> {
+    pub(crate) fn sent_positions(&self, since: u64, sent_to: u64) -> HashMap<K, (LogOrder, Position)> {
         let mut newest: HashMap<K, (LogOrder, Position)> = self
             .compacted
             .iter()
@@ -144,7 +148,7 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
     }
 
     /// Returns the records of the frames that begin at or after `sent_to`.
-    pub fn unsent_records(&self, sent_to: u64) -> impl Iterator<Item = (Range<u64>, &K, Position)> {
+    pub(crate) fn unsent_records(&self, sent_to: u64) -> impl Iterator<Item = (Range<u64>, &K, Position)> {
         let first = self.records.partition_point(|record| record.frame.start < sent_to);
         self.records.iter().skip(first).map(|record| (record.frame.clone(), &record.key, record.position))
     }

@@ -33,29 +33,29 @@ use crate::relay::frames::message;
 use crate::relay::mail::SubRef;
 use log::LogOrder;
 
-pub use consumer_log::ConsumerPositionLog;
-pub use log::PositionLog;
+pub(crate) use consumer_log::ConsumerPositionLog;
+pub(crate) use log::PositionLog;
 
 /// The bit that marks an offset as belonging to the consumer's own stream, not its class's.
-pub const OWN_MARK: u64 = 1 << 63;
+pub(crate) const OWN_MARK: u64 = 1 << 63;
 
 type PositionKey = (SubRef, Arc<str>);
 
 /// The stream offsets up to which a consumer's bytes have been written to its socket. An offset is `u64::MAX` if none
 /// of that stream's bytes are queued.
 #[derive(Debug, Clone, Copy)]
-pub struct SentOffsets {
+pub(crate) struct SentOffsets {
     class: u64,
     own: u64,
 }
 
 impl SentOffsets {
     /// Treats all queued bytes as sent.
-    pub const EVERYTHING: Self = Self { class: u64::MAX, own: u64::MAX };
+    pub(crate) const EVERYTHING: Self = Self { class: u64::MAX, own: u64::MAX };
 
     /// Derives the offsets from a connection's unsent queue entries.
     #[must_use]
-    pub fn for_connection(out: &dyn Outbox, conn: ConnId) -> Self {
+    pub(crate) fn for_connection(out: &dyn Outbox, conn: ConnId) -> Self {
         let mut handed = Self::EVERYTHING;
         out.unsent(conn, &mut |Unsent { mark, bytes }| {
             // The engine's pings and pongs have no offset, and neither do frames pushed before the log existed.
@@ -90,7 +90,7 @@ struct SentPosition {
 }
 
 #[derive(Debug)]
-pub struct LastSentPositions {
+pub(crate) struct LastSentPositions {
     to: SentOffsets,
     newest: HashMap<PositionKey, SentPosition>,
 }
@@ -98,16 +98,16 @@ pub struct LastSentPositions {
 impl LastSentPositions {
     /// Creates an empty set that counts frames up to the offsets `to` as sent.
     #[must_use]
-    pub fn new(to: SentOffsets) -> Self {
+    pub(crate) fn new(to: SentOffsets) -> Self {
         Self { to, newest: HashMap::new() }
     }
 
-    pub fn add_from_consumer_log(&mut self, positions: &ConsumerPositionLog) {
+    pub(crate) fn add_from_consumer_log(&mut self, positions: &ConsumerPositionLog) {
         positions.visit_sent_positions(self.to, &mut |key, rank, at| self.record_if_later(key, rank, at));
     }
 
     /// Adds the positions from a class's log, within the offsets `pushed` during which `sub` was a member.
-    pub fn add_from_class_log(&mut self, sub: SubRef, log: &PositionLog<Arc<str>>, pushed: Range<u64>) {
+    pub(crate) fn add_from_class_log(&mut self, sub: SubRef, log: &PositionLog<Arc<str>>, pushed: Range<u64>) {
         for (session, at) in log.sent_positions(pushed.start, self.to.class.min(pushed.end)) {
             self.record_if_later((sub, session), PositionSource::Class, at);
         }
@@ -122,7 +122,7 @@ impl LastSentPositions {
     /// Builds the `closing` frame with up to `sessions_max` of each subscription's most recent sessions. `id_of` gives
     /// the client's id for a subscription.
     #[must_use]
-    pub fn build_closing_frame<'a>(
+    pub(crate) fn build_closing_frame<'a>(
         &self,
         reason: &str,
         retry_ms: Option<u64>,

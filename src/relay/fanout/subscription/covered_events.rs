@@ -10,17 +10,17 @@ use crate::relay::mail::read_progress::ResumePosition;
 
 /// The events that a subscription delivers, which other subscriptions on its connection must not repeat.
 #[derive(Debug)]
-pub struct CoveredEvents {
+pub(crate) struct CoveredEvents {
     /// For each watched owner, the arrival number after which all matching events are delivered, by catch-up or live.
     /// Valid once the subscription is live on that owner.
     pub(in crate::relay::fanout) since: PerCoreNumbers,
     /// The earlier events that its replay reads.
-    pub past: ReplayedEvents,
+    pub(crate) past: ReplayedEvents,
 }
 
 /// Which of the events buffered at registration a subscription's replay reads.
 #[derive(Debug)]
-pub enum ReplayedEvents {
+pub(crate) enum ReplayedEvents {
     Nothing,
     Everything,
     /// The events after these positions, which are sorted by session, one for each.
@@ -48,7 +48,7 @@ impl ReplayedEvents {
 
     /// Returns the shared copy of a session's name, if a position in it was requested.
     #[must_use]
-    pub fn shared_session_name(&self, session: &str) -> Option<&Arc<str>> {
+    pub(crate) fn shared_session_name(&self, session: &str) -> Option<&Arc<str>> {
         match self {
             Self::Nothing | Self::Everything | Self::Cursor(_) => None,
             Self::After(asked) => find_resume_position(asked, session).map(|asked| &asked.session),
@@ -56,7 +56,7 @@ impl ReplayedEvents {
     }
 
     #[must_use]
-    pub fn resume_position(&self, session: &str) -> Option<&ResumePosition> {
+    pub(crate) fn resume_position(&self, session: &str) -> Option<&ResumePosition> {
         match self {
             Self::Nothing | Self::Everything | Self::Cursor(_) => None,
             Self::After(asked) => find_resume_position(asked, session),

@@ -23,11 +23,11 @@ const EXEMPT_SHARE_BYTES_MAX: usize = 1 << 10;
 
 /// The memory that a subscription uses, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SubscriptionFootprint {
+pub(crate) struct SubscriptionFootprint {
     /// After its replay, including its class and [`ResumeFootprint::kept`].
-    pub whole: usize,
+    pub(crate) whole: usize,
     /// Excluding its class and its resume.
-    pub own: usize,
+    pub(crate) own: usize,
     pub(crate) resume: ResumeFootprint,
 }
 

@@ -25,16 +25,16 @@ use crate::relay::event::Position;
 use crate::relay::fanout::cursor_replay::CursorReplay;
 use crate::relay::fanout::delivery_class::{ClassId, ClassMembership};
 use crate::relay::mail::read_progress::ResumePosition;
-pub use covered_events::{CoveredEvents, ReplayedEvents};
+pub(crate) use covered_events::{CoveredEvents, ReplayedEvents};
 use footprint::ResumeFootprint;
-pub use footprint::SubscriptionFootprint;
+pub(crate) use footprint::SubscriptionFootprint;
 pub(super) use footprint::{base_footprint, resume_footprint};
-pub use replay_state::Replay;
+pub(crate) use replay_state::Replay;
 pub(crate) use replay_state::ReplayPriority;
 
 /// Where a subscription begins (`from`, §4, §6.3).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SubscriptionStart {
+pub(crate) enum SubscriptionStart {
     /// Live only.
     Now,
     /// Every buffered session, from its earliest event.
@@ -74,7 +74,7 @@ enum SubscriptionStage {
 
 /// A gap notice that waits for a session's next matching event.
 #[derive(Debug, Clone, Copy)]
-pub enum PendingGap {
+pub(crate) enum PendingGap {
     /// The session was unknown. Its first event shows whether there is a gap after this position.
     After(Position),
     /// There is a gap before this position, but only a matching event shows that the client may know of the session.
@@ -82,7 +82,7 @@ pub enum PendingGap {
 }
 
 #[derive(Debug)]
-pub struct Subscription {
+pub(crate) struct Subscription {
     conn: ConnId,
     /// Rises with each subscription that this core creates.
     serial: u64,
@@ -107,7 +107,7 @@ pub struct Subscription {
 impl Subscription {
     /// Creates a subscription that watches the owners in `watched`, and waits for those in `waiting` to confirm it.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         conn: ConnId,
         class: ClassId,
         id: Option<Arc<str>>,
@@ -208,38 +208,38 @@ impl Subscription {
     }
 
     #[must_use]
-    pub fn conn(&self) -> ConnId {
+    pub(crate) fn conn(&self) -> ConnId {
         self.conn
     }
 
     #[must_use]
-    pub fn delivery_class_id(&self) -> ClassId {
+    pub(crate) fn delivery_class_id(&self) -> ClassId {
         self.class
     }
 
     /// Returns the JSON text of a WebSocket subscription's `id`, which is empty if the client sent none. Returns `None`
     /// on SSE.
     #[must_use]
-    pub fn id(&self) -> Option<&Arc<str>> {
+    pub(crate) fn id(&self) -> Option<&Arc<str>> {
         self.id.as_ref()
     }
 
     #[must_use]
-    pub fn footprint(&self) -> SubscriptionFootprint {
+    pub(crate) fn footprint(&self) -> SubscriptionFootprint {
         self.weight
     }
 
     #[must_use]
-    pub fn class_membership(&self) -> ClassMembership {
+    pub(crate) fn class_membership(&self) -> ClassMembership {
         self.membership
     }
 
-    pub fn replace_class_membership(&mut self, membership: ClassMembership) -> ClassMembership {
+    pub(crate) fn replace_class_membership(&mut self, membership: ClassMembership) -> ClassMembership {
         std::mem::replace(&mut self.membership, membership)
     }
 
     /// Updates the subscription's index after it has moved within its class's list.
-    pub fn set_index_within_class(&mut self, to: u32) {
+    pub(crate) fn set_index_within_class(&mut self, to: u32) {
         match &mut self.membership {
             ClassMembership::Unlisted => {}
             ClassMembership::Member { at, .. } | ClassMembership::Individual(at) => *at = to,
@@ -247,12 +247,12 @@ impl Subscription {
     }
 
     #[must_use]
-    pub fn is_registered(&self) -> bool {
+    pub(crate) fn is_registered(&self) -> bool {
         !matches!(self.stage, SubscriptionStage::Registering { .. })
     }
 
     /// Records that an owner will fan out the events after `arrival`. Returns whether it was the last owner to confirm.
-    pub fn on_registered(&mut self, owner: CoreId, arrival: u64) -> bool {
+    pub(crate) fn on_registered(&mut self, owner: CoreId, arrival: u64) -> bool {
         let SubscriptionStage::Registering { waiting, replay } = &mut self.stage else { return false };
         waiting.remove(owner);
         if let Some(replay) = replay {
@@ -283,13 +283,13 @@ impl Subscription {
     }
 
     #[must_use]
-    pub fn is_live(&self) -> bool {
+    pub(crate) fn is_live(&self) -> bool {
         matches!(self.stage, SubscriptionStage::Live)
     }
 
     /// Returns whether an owner's session events are delivered live.
     #[must_use]
-    pub fn is_live_for_owner(&self, owner: CoreId) -> bool {
+    pub(crate) fn is_live_for_owner(&self, owner: CoreId) -> bool {
         match &self.stage {
             SubscriptionStage::Registering { .. } => false,
             SubscriptionStage::Replaying { live, .. } => live.contains(owner),
@@ -300,7 +300,7 @@ impl Subscription {
     /// Returns whether events without a session are delivered. They are never replayed, so they need not wait for the
     /// replay to end.
     #[must_use]
-    pub fn receives_sessionless_events(&self) -> bool {
+    pub(crate) fn receives_sessionless_events(&self) -> bool {
         match &self.stage {
             SubscriptionStage::Registering { .. } => false,
             SubscriptionStage::Replaying { replay, .. } => replay.live,
@@ -308,7 +308,7 @@ impl Subscription {
         }
     }
 
-    pub fn replay_mut(&mut self) -> Option<&mut Replay> {
+    pub(crate) fn replay_mut(&mut self) -> Option<&mut Replay> {
         match &mut self.stage {
             SubscriptionStage::Replaying { replay, .. } => Some(replay),
             SubscriptionStage::Registering { .. } | SubscriptionStage::Live => None,
@@ -339,7 +339,7 @@ impl Subscription {
     }
 
     /// Switches to live delivery for an owner that is fully replayed, unless the subscription is replay-only.
-    pub fn on_owner_replayed(&mut self, owner: CoreId) {
+    pub(crate) fn on_owner_replayed(&mut self, owner: CoreId) {
         if let SubscriptionStage::Replaying { live, replay } = &mut self.stage
             && replay.live
             && !replay.cursors.as_ref().is_some_and(|cursors| cursors.is_reading_owners_to_common_arrival())
@@ -429,19 +429,19 @@ impl Subscription {
     }
 
     /// Makes the subscription live once every owner has been read.
-    pub fn end_replay(&mut self) {
+    pub(crate) fn end_replay(&mut self) {
         self.stage = SubscriptionStage::Live;
     }
 
     /// Defers a gap notice until the session's next matching event. Returns false if one was already deferred.
-    pub fn defer_gap_check(&mut self, session: &str, gap: PendingGap) -> bool {
+    pub(crate) fn defer_gap_check(&mut self, session: &str, gap: PendingGap) -> bool {
         let shared = self.covered.as_ref().and_then(|covered| covered.past.shared_session_name(session));
         let name = shared.map_or_else(|| Arc::from(session), Arc::clone);
         self.gap_checks.get_or_insert_default().insert(name, gap).is_none()
     }
 
     #[must_use]
-    pub fn pending_gap_checks(&self) -> usize {
+    pub(crate) fn pending_gap_checks(&self) -> usize {
         self.gap_checks.as_ref().map_or(0, |gap_checks| gap_checks.len())
     }
 
@@ -449,7 +449,7 @@ impl Subscription {
         self.gap_checks.as_ref()?.get(session).copied()
     }
 
-    pub fn take_gap_check(&mut self, session: &str) -> Option<PendingGap> {
+    pub(crate) fn take_gap_check(&mut self, session: &str) -> Option<PendingGap> {
         let gap_checks = self.gap_checks.as_mut()?;
         let asked = gap_checks.remove(session)?;
         if gap_checks.is_empty() {
@@ -460,7 +460,7 @@ impl Subscription {
 
     /// Returns the events that the connection's other subscriptions must not repeat. Returns `None` on SSE.
     #[must_use]
-    pub fn covered_events_for_dedup(&self) -> Option<&CoveredEvents> {
+    pub(crate) fn covered_events_for_dedup(&self) -> Option<&CoveredEvents> {
         self.covered.as_deref()
     }
 

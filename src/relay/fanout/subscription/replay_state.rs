@@ -19,9 +19,9 @@ use crate::relay::mail::read_progress::{
 
 /// The progress of a subscription's replay across its owners.
 #[derive(Debug)]
-pub struct Replay {
+pub(crate) struct Replay {
     /// The progress of the owners that have requested positions, or whose reading has begun.
-    pub paging: Paging<ReadProgress>,
+    pub(crate) paging: Paging<ReadProgress>,
     /// The other owners that are left. Each is queued or skipped when its turn comes.
     pub(in crate::relay::fanout) unread: CoreMask,
     /// Each owner's arrival number at registration. A stream with `live=0` ends there. Empty for a catch-up.
@@ -37,9 +37,9 @@ pub struct Replay {
     /// The bytes that are charged in addition to the subscription's weight.
     pub(super) growth: usize,
     /// Whether live delivery follows.
-    pub live: bool,
+    pub(crate) live: bool,
     /// The last gap reported in each session, to avoid repeating it.
-    pub announced: HashMap<Box<str>, Position>,
+    pub(crate) announced: HashMap<Box<str>, Position>,
     pub(crate) cursors: Option<Box<CursorReplay>>,
     pub(super) turn: ReplayPriority,
 }

@@ -141,17 +141,17 @@ impl SavedTimeline {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SnapshotCounts {
+pub(crate) struct SnapshotCounts {
     /// Sessions with events.
-    pub sessions: usize,
-    pub events: usize,
+    pub(crate) sessions: usize,
+    pub(crate) events: usize,
 }
 
 /// Writes the sessions of all cores.
 ///
 /// # Errors
 /// Writing to `out` failed.
-pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<SnapshotCounts> {
+pub(crate) fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<SnapshotCounts> {
     out.write_all(&simd_json::to_vec(&SavedTimeline::from_directories(directories)).map_err(io::Error::other)?)?;
     out.write_all(b"\n")?;
 

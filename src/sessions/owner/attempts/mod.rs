@@ -25,13 +25,13 @@ use crate::sessions::pending::{DeadLetterReason, DueDelivery, Pending, PendingKe
 use crate::sessions::relay_events;
 
 /// The delay before dead letters are tried again while the store rejects writes or is busy with others.
-pub const HELD_TIME: Duration = Duration::from_millis(100);
+pub(super) const HELD_TIME: Duration = Duration::from_millis(100);
 
 /// Timers that need no event are cheap: this many count as one delivery.
 const TIMERS_PER_DELIVERY: usize = 64;
 
 /// Handles a session's due deliveries, within the work limit `left`.
-pub fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef, left: &mut usize) {
+pub(super) fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef, left: &mut usize) {
     let mut timers = 0;
     while *left > 0
         && let Some(session) = state.book.get_mut(of).filter(|session| session.held_until.is_due(at.now))

@@ -40,7 +40,12 @@ const IN_FLIGHT_RANGE: RangeInclusive<usize> = 1..=1_000_000;
 const ACK_TIMEOUT_RANGE: RangeInclusive<usize> = 10..=86_400_000;
 
 /// Handles `subscription.requested`. The confirmation follows the commit. Returns the requested replay, if any.
-pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc<SessionEvent>) -> Option<LogReplay> {
+pub(crate) fn subscribe(
+    state: &mut OwnerState,
+    at: Moment,
+    of: SessionRef,
+    event: &Arc<SessionEvent>,
+) -> Option<LogReplay> {
     let bytes = SessionSubscription::footprint_for_request(event.payload().text, event.source());
     let is_admitted = state.ledger.can_accept_edits() && state.book.evict_log_events_to_free_bytes(bytes);
     let session = state.book.get_mut(of)?;
@@ -102,7 +107,7 @@ pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc
 }
 
 /// Emits `subscription.created` for a stored subscription.
-pub fn emit_subscription_created(
+pub(crate) fn emit_subscription_created(
     state: &mut OwnerState,
     at: Moment,
     of: SessionRef,
@@ -121,7 +126,13 @@ pub fn emit_subscription_created(
 }
 
 /// Answers a repeated request, now that the first one's commit has finished.
-pub fn confirm_repeated_request(state: &mut OwnerState, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
+pub(crate) fn confirm_repeated_request(
+    state: &mut OwnerState,
+    at: Moment,
+    of: SessionRef,
+    number: u32,
+    cause: &SessionEvent,
+) {
     if state.book.get(of).is_some_and(|session| session.subscriptions.contains_key(&number)) {
         emit_subscription_created(state, at, of, number, cause);
     } else {
@@ -130,7 +141,13 @@ pub fn confirm_repeated_request(state: &mut OwnerState, at: Moment, of: SessionR
 }
 
 /// Removes a subscription whose commit failed, and emits `subscription.rejected`.
-pub fn roll_back_subscription(state: &mut OwnerState, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
+pub(crate) fn roll_back_subscription(
+    state: &mut OwnerState,
+    at: Moment,
+    of: SessionRef,
+    number: u32,
+    cause: &SessionEvent,
+) {
     state.subscribers.remove(&state.book, SubscriptionRef { session: of, number });
     updates::drop_all_superseded_requests(state, SubscriptionRef { session: of, number });
     if let Some(session) = state.book.get_mut(of) {
@@ -176,7 +193,7 @@ fn finish_reply(mut members: ObjectWriter, request: &SessionEvent) -> Vec<u8> {
 
 /// Returns the number of the subscription with this id, unless it has ended.
 #[must_use]
-pub fn find_by_id(session: &OpenSession, id: &str) -> Option<u32> {
+pub(crate) fn find_by_id(session: &OpenSession, id: &str) -> Option<u32> {
     let mut alive = session.subscriptions.iter().filter(|(_, subscription)| !subscription.is_over);
     alive.find(|(_, subscription)| *subscription.id == *id).map(|(number, _)| *number)
 }
