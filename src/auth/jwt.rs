@@ -2,14 +2,14 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use jsonwebtoken::Algorithm;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::claims::JwtClaims;
-use super::crypto_provider;
 use super::grants::is_valid_name;
 use super::keys::{self, JwtKey};
+use super::signature;
 use crate::ops::auth::{JWT_BYTES_MAX, TokenHash};
 use crate::ops::metrics::TokenRefusal;
 use crate::protocol::principal::TokenLapse;
@@ -20,6 +20,7 @@ const NBF_LEEWAY_MS: u64 = 60_000;
 /// The most keys that are tried for one token, which limits the cost of a token without a `kid`.
 const CANDIDATES_MAX: usize = 100;
 const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
+const HS256_HEADER: &str = r#"{"typ":"JWT","alg":"HS256"}"#;
 
 const MALFORMED: TokenError =
     TokenError::Invalid(TokenRefusal::Malformed, "the JWT is malformed or its algorithm is not supported");
@@ -171,11 +172,10 @@ impl<'a> UnverifiedJwt<'a> {
 
     /// Returns the key that made the signature.
     fn find_signing_key<'k>(&self, keys: &'k [JwtKey]) -> Result<&'k JwtKey, TokenError> {
-        crypto_provider::install_provider();
+        let tag = URL_SAFE_NO_PAD.decode(self.signature);
         let named = || keys.iter().filter(|key| key.id.is_none() || self.key_id.is_none() || key.id == self.key_id);
         let has_signed = |key: &&JwtKey| {
-            jsonwebtoken::crypto::verify(self.signature, self.message.as_bytes(), &key.key, self.algorithm)
-                .unwrap_or(false)
+            tag.as_ref().is_ok_and(|tag| signature::is_valid(&key.key, self.algorithm, self.message.as_bytes(), tag))
         };
         let signer = named().filter(|key| key.allows_algorithm(self.algorithm)).take(CANDIDATES_MAX).find(has_signed);
         signer.ok_or_else(|| if named().next().is_some() { WRONG_SIGNATURE } else { UNKNOWN_KEY })
@@ -183,7 +183,11 @@ impl<'a> UnverifiedJwt<'a> {
 }
 
 /// Signs claims with HS256.
-pub(crate) fn sign(claims: &impl Serialize, secret: &str) -> Result<String, jsonwebtoken::errors::Error> {
-    crypto_provider::install_provider();
-    jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, &EncodingKey::from_secret(secret.as_bytes())?)
+pub(crate) fn sign(claims: &impl Serialize, secret: &str) -> Result<String, simd_json::Error> {
+    let header = URL_SAFE_NO_PAD.encode(HS256_HEADER);
+    let payload = URL_SAFE_NO_PAD.encode(simd_json::to_vec(claims)?);
+    let message = format!("{header}.{payload}");
+
+    let tag = signature::sign_hs256(secret.as_bytes(), message.as_bytes());
+    Ok(format!("{message}.{}", URL_SAFE_NO_PAD.encode(tag)))
 }

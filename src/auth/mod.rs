@@ -9,7 +9,6 @@
 pub(crate) mod claim_rules;
 mod claims;
 pub(crate) mod client_usage;
-mod crypto_provider;
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;
 mod grant_template;
@@ -20,6 +19,7 @@ pub(crate) mod jwt;
 mod key_refresh;
 mod keys;
 pub(crate) mod policy;
+mod signature;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod verifier;

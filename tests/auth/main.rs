@@ -9,6 +9,7 @@ mod cli_tokens;
 mod credential_file_renewal;
 mod cursors;
 mod device_accounts;
+mod embedded_host;
 mod fairness;
 mod fixture;
 mod grants;

@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use jsonwebtoken::Algorithm;
 use ring::rand::SystemRandom;
 use ring::signature::{self, EcdsaKeyPair, KeyPair, RsaEncoding, RsaKeyPair, RsaPublicKeyComponents};
 use rustls::pki_types::pem::PemObject;
@@ -11,6 +12,7 @@ use serde_json::{Value, json};
 use super::fixture::*;
 use crate::auth::jwt::UnverifiedJwt;
 use crate::auth::keys::{JwtKey, from_jwks, from_jwks_file, from_pem, from_secret};
+use crate::auth::signature::{is_valid, sign_hs256};
 
 fn verifies(keys: &[JwtKey], token: &str) -> bool {
     UnverifiedJwt::decode(token.as_bytes()).unwrap().verify(keys, 0).is_ok()
@@ -116,6 +118,30 @@ fn a_secret_needs_32_bytes_and_must_not_be_a_pem_key() {
 #[test]
 fn a_public_key_does_not_serve_as_an_hmac_secret() {
     assert!(!verifies(&from_pem(CERTIFICATE).unwrap(), &hs256_token(CERTIFICATE)));
+}
+
+/// The key's own list of algorithms already excludes these, so the test calls the signature check directly.
+#[test]
+fn a_signature_is_valid_only_with_an_algorithm_of_the_keys_family() {
+    let message = b"header.claims";
+    let secret = "s".repeat(32);
+    let hmac = |secret: &[u8]| sign_hs256(secret, message).as_ref().to_vec();
+    let mut rsa_tag = vec![0; 256];
+    rsa_pair().sign(&signature::RSA_PKCS1_SHA256, &SystemRandom::new(), message, &mut rsa_tag).unwrap();
+
+    for (keys, tag, expected) in [
+        (from_secret(&secret).unwrap(), hmac(secret.as_bytes()), Some(Algorithm::HS256)),
+        (from_pem(CERTIFICATE).unwrap(), rsa_tag, Some(Algorithm::RS256)),
+        (read_key_set(&KEY.jwk()), KEY.pair().sign(message).as_ref().to_vec(), Some(Algorithm::EdDSA)),
+        (read_key_set(&KEY.jwk()), hmac(KEY.pair().public_key().as_ref()), None),
+    ] {
+        for name in "HS256 HS384 HS512 RS256 RS384 RS512 PS256 PS384 PS512 ES256 ES384 EdDSA".split(' ') {
+            let algorithm = name.parse().unwrap();
+            let is_accepted = is_valid(&keys[0].key, algorithm, message, &tag);
+
+            assert_eq!(is_accepted, Some(algorithm) == expected, "{name} for {expected:?}");
+        }
+    }
 }
 
 #[test]

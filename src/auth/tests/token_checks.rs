@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::fixture::*;
-use crate::auth::jwt::{TokenError, UnverifiedJwt, is_jwt};
+use crate::auth::jwt::{TokenError, UnverifiedJwt, is_jwt, sign};
 use crate::auth::keys::from_jwks;
 use crate::ops::auth::JWT_BYTES_MAX;
 use crate::ops::metrics::TokenRefusal::{self, Kind, Malformed, NotYetValid, Signature, UnknownKey};
@@ -37,6 +37,17 @@ fn the_header_must_describe_a_signed_bearer_token() {
         (json!({"typ": "application/Logout+JWT"}), Some(Kind)),
     ] {
         assert_eq!(refusal(&KEY.jwk(), &KEY.sign_with_header(&header, &json!({}))), expected, "{header}");
+    }
+}
+
+#[test]
+fn a_missing_or_misencoded_signature_is_a_wrong_signature() {
+    let token = KEY.sign(&json!({}));
+    let (message, _) = token.rsplit_once('.').unwrap();
+
+    for token in [format!("{message}."), format!("{message}.!"), format!("{token}==")] {
+        assert_eq!(refusal(&KEY.jwk(), &token), Some(Signature), "{token}");
+        assert_eq!(refusal(&EdKey(2).jwk(), &token), Some(UnknownKey), "{token}");
     }
 }
 
@@ -102,4 +113,13 @@ fn at_most_100_keys_are_tried_for_a_token_without_a_key_id() {
         let keys = [vec![EdKey(2).jwk(); others], vec![KEY.jwk()]].concat();
         assert_eq!(refusal(&keys.into(), &token), expected, "{others}");
     }
+}
+
+#[test]
+fn a_signed_token_has_the_standard_header_and_compact_claims() {
+    let claims = json!({"aep": {"read": true}, "exp": 1_799_082_545, "sub": ('\0'..='é').collect::<String>()});
+    let message = format!("eyJ0eXAiOiJKV1QiLCJhbGciOiJIUzI1NiJ9.{}", base64url(claims.to_string()));
+    let tag = ring::hmac::sign(&ring::hmac::Key::new(ring::hmac::HMAC_SHA256, b"secret"), message.as_bytes());
+
+    assert_eq!(sign(&claims, "secret").unwrap(), format!("{message}.{}", base64url(tag)));
 }
