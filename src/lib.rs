@@ -91,4 +91,4 @@ pub mod wire;
 #[cfg(fuzzing)]
 pub use auth::fuzzing::fuzz_claim_rules;
 #[doc(inline)]
-pub use server::{Server, ServerAddress, ServerBuilder, ServerError};
+pub use server::{Server, ServerAddress, ServerBuilder, ServerError, ServerErrorKind};

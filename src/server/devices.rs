@@ -1,9 +1,10 @@
 //! Assembles the device relay. Its account database is opened before the port is.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::AllMail;
+use super::{AllMail, ServerError};
 use crate::auth::Authority;
 use crate::base::listen_address::ListenAddress;
 use crate::devices::secrets::Secrets;
@@ -36,13 +37,13 @@ pub(super) struct PreparedDeviceRelay {
 
 impl PreparedDeviceRelay {
     /// Opens the account database and starts the push thread, if the device relay is enabled.
-    pub(super) fn open(config: &Config, metrics: &Metrics) -> Result<Option<Self>, StoreError> {
+    pub(super) fn open(config: &Config, metrics: &Metrics) -> Result<Option<Self>, Box<dyn Error>> {
         let limits = &config.limits.devices;
         if !limits.on {
             return Ok(None);
         }
         let accounts = accounts_config(config);
-        accounts.check_version_policy_file()?;
+        accounts.check_version_policy_file().map_err(ServerError::invalid_setting)?;
         let open = if config.failover.includes_devices { OpenAccounts::open_for_standby } else { OpenAccounts::open };
         let accounts = open(&accounts)?;
         metrics.write_statuses().register("accounts", accounts.handle().write_status());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::{ShutdownReport, StartedRelay, auth, start_relay};
+use super::{ServerError, ServerErrorKind, ShutdownReport, StartedRelay, auth, start_relay};
 use crate::base::listen_address::ListenAddress;
 use crate::engine::{Outcome, ThreadGroup};
 use crate::ops::config::{Config, EmbeddedSettings};
@@ -62,18 +62,22 @@ impl Server {
             running.wait_for_shutdown()
         });
         let threads_left = self.threads.wait_for_threads(THREADS_TIMEOUT);
-        let problems: Vec<String> = [
-            self.threads.has_panicked().then(|| "a thread of the relay panicked".to_owned()),
-            snapshot.err(),
+
+        let failures = [
+            self.threads
+                .has_panicked()
+                .then(|| ServerError::new(ServerErrorKind::Thread, "a thread of the relay panicked")),
+            snapshot.err().map(|message| ServerError::new(ServerErrorKind::Snapshot, message)),
             (outcome == Outcome::TimedOut).then(|| {
-                "the drain timed out and open connections were closed; consider raising drain-time".to_owned()
+                let message = "the drain timed out and open connections were closed; consider raising drain-time";
+                ServerError::new(ServerErrorKind::DrainTimeout, message)
             }),
-            (threads_left > 0).then(|| format!("{threads_left} of the relay's threads did not end in time")),
-        ]
-        .into_iter()
-        .flatten()
-        .collect();
-        if problems.is_empty() { Ok(()) } else { Err(ServerError(problems.join("; "))) }
+            (threads_left > 0).then(|| {
+                let message = format!("{threads_left} of the relay's threads did not end in time");
+                ServerError::new(ServerErrorKind::Thread, message)
+            }),
+        ];
+        failures.into_iter().flatten().reduce(ServerError::followed_by).map_or(Ok(()), Err)
     }
 }
 
@@ -134,15 +138,16 @@ impl ServerBuilder {
     /// Starts the relay, and blocks until it accepts connections.
     ///
     /// # Errors
-    /// A setting is unknown or invalid, or a port, file or database cannot be opened.
+    /// A setting is unknown or invalid, or a port, file or database cannot be opened. [`ServerError::kind`] tells
+    /// which.
     pub fn start(self) -> Result<Server, ServerError> {
-        let config = Config::from_embedded_settings(self.settings).map_err(|error| ServerError(error.to_string()))?;
-        auth::check_auth_config(&config).map_err(ServerError)?;
+        let config = Config::from_embedded_settings(self.settings).map_err(ServerError::invalid_setting)?;
+        auth::check_auth_config(&config).map_err(ServerError::invalid_setting)?;
         let threads = Arc::<ThreadGroup>::default();
         let running = threads.run_in_group(|| start_relay(config, &AtomicBool::new(false))).map_err(|error| {
             // Lets the caller retry at once with the same ports and data directory.
             threads.wait_for_threads(THREADS_TIMEOUT);
-            ServerError(error.to_string())
+            ServerError::from_start_failure(&*error)
         })?;
         let engine = running.engine.handle();
         threads.on_panic(move || engine.stop());
@@ -182,16 +187,26 @@ impl fmt::Display for ServerAddress {
     }
 }
 
-/// The reason why a relay did not start, or did not shut down cleanly.
-///
-/// The message may name a setting by its flag or variable: `--max-body` and `AEP_MAX_BODY` both mean `max-body`.
-#[derive(Debug, Clone)]
-pub struct ServerError(String);
+#[cfg(test)]
+mod tests {
+    use std::{env, fs};
 
-impl fmt::Display for ServerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+    use super::*;
+    use crate::engine::spawn;
+
+    #[test]
+    fn a_panic_decides_the_kind_of_a_shutdown_with_several_failures() {
+        let directory = env::temp_dir().join(format!("aep-panic-{}", uuid::Uuid::new_v4()));
+        fs::create_dir(&directory).unwrap();
+        let builder = Server::builder().set("port", "0").set("cores", "1");
+        let relay = builder.set("snapshot", directory.join("snapshot").to_str().unwrap()).start().unwrap();
+
+        fs::remove_dir_all(&directory).unwrap();
+        let failing = relay.threads.run_in_group(|| spawn("failing", || panic!("expected by the test")));
+        assert!(failing.unwrap().join().is_err());
+
+        let error = relay.shutdown().unwrap_err();
+        assert_eq!(error.kind(), ServerErrorKind::Thread);
+        assert!(error.to_string().starts_with("a thread of the relay panicked; cannot write the snapshot"), "{error}");
     }
 }
-
-impl std::error::Error for ServerError {}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use super::{AllMail, snapshot};
+use super::{AllMail, ServerError, snapshot};
 use crate::base::listen_address::ListenAddress;
 use crate::base::time::whole_ms;
 use crate::engine::service::CoreId;
@@ -56,13 +56,15 @@ pub(super) fn start_history_thread(
     let _unwritten = database.write_address_to_lock_file(&address.to_string());
     if let Some(path) = &config.snapshot {
         import_snapshot(&mut database, path, config, shared)
-            .map_err(|error| format!("cannot import {} into {}: {error}", path.display(), file.display()))?;
+            .map_err(|error| format!("cannot import {} into {}: {error}", path.display(), file.display()))
+            .map_err(ServerError::storage)?;
     }
     account_for_runs_without_history(&mut database, &[]);
 
     let mut worker =
         ArchiveWorker::attach_to_relays(database, relays, Arc::clone(shared), metrics.thread_feature_metrics(HISTORY))
-            .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))?;
+            .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))
+            .map_err(ServerError::storage)?;
     metrics.write_statuses().register("history", worker.write_status());
     worker.set_clock_confirmation_time(test_override_or_default("CLOCK_CONFIRMATION", CONFIRMATION_TIME));
 

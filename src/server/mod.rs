@@ -11,6 +11,7 @@ mod compat;
 mod devices;
 mod disk_monitor;
 mod embedded;
+mod error;
 mod failover;
 mod file_watcher;
 mod history;
@@ -40,7 +41,8 @@ use std::thread::JoinHandle;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
 pub use compat::run;
-pub use embedded::{Server, ServerAddress, ServerBuilder, ServerError};
+pub use embedded::{Server, ServerAddress, ServerBuilder};
+pub use error::{ServerError, ServerErrorKind};
 pub(crate) use failover::{account_store_location, lease_store_location, session_store_location};
 #[cfg(feature = "client")]
 pub(crate) use reload_socket::request_reload;
@@ -121,7 +123,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         tracing::info!("{notice}");
     }
     tracing::debug!("{}", config.budget());
-    if let Some(warning) = preflight::check_storage(&config)? {
+    if let Some(warning) = preflight::check_storage(&config).map_err(ServerError::storage)? {
         tracing::warn!("{warning}");
     }
 
@@ -129,7 +131,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
     let sessions = SessionCores::open(&config, &metrics)?;
     let devices = PreparedDeviceRelay::open(&config, &metrics)?;
     let history = history::open_history_database(&config)?;
-    let mut failover = Failover::open(&config)?;
+    let mut failover = Failover::open(&config).map_err(ServerError::storage)?;
 
     let manager = systemd::ServiceManager::from_config(&config);
     let [passed, admin_sockets] = manager.take_activated_sockets()?;

@@ -1,11 +1,13 @@
 //! Relays that run inside the test process, through the library's public API.
 
-use std::fs;
+use std::io::Read;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, thread};
 
-use aep_relay::{Server, ServerBuilder};
+use aep_relay::{Server, ServerBuilder, ServerErrorKind};
 
 use crate::support::*;
 
@@ -75,8 +77,73 @@ fn shutdown_reports_a_snapshot_that_cannot_be_written() {
     let directory = scratch_directory("unwritable");
     let relay = test_server_builder().set("snapshot", path_to_string(directory.join("snapshot"))).start().unwrap();
     fs::remove_dir_all(&directory).unwrap();
-    let error = relay.shutdown().unwrap_err().to_string();
+    let error = relay.shutdown().unwrap_err();
+    assert_eq!(error.kind(), ServerErrorKind::Snapshot);
+
+    let error = error.to_string();
     assert!(error.starts_with("cannot write the snapshot") && error.contains("No such file"), "{error}");
+}
+
+#[test]
+fn shutdown_reports_a_drain_that_timed_out() {
+    let relay = test_server_builder().set("drain-time", "2").start().unwrap();
+    let consumer = open_stream(&relay, "/stream", &[]);
+    socket2::SockRef::from(consumer.stream()).set_recv_buffer_size(64 << 10).unwrap();
+
+    let data = format!(r#"{{"t":"{}"}}"#, "x".repeat(100_000));
+    for seq in 1..=150 {
+        let event = event("s", seq).severity("notice").data(&data).build();
+        assert_eq!(send_request(server_address(&relay), "POST", "/events", &[JSON], &event).status, 202);
+    }
+
+    // The consumer keeps reading, but too slowly to finish within the drain timeout.
+    let reader = thread::spawn(move || {
+        while consumer.stream().read(&mut [0; 32 << 10]).is_ok_and(|count| count > 0) {
+            thread::sleep(Duration::from_millis(40));
+        }
+    });
+
+    assert_eq!(relay.shutdown().unwrap_err().kind(), ServerErrorKind::DrainTimeout);
+    reader.join().unwrap();
+}
+
+#[test]
+fn a_failed_start_has_the_kind_of_its_cause() {
+    use ServerErrorKind::{InvalidSetting, Listen, Storage};
+
+    let directory = scratch_directory("kinds");
+    let path = |name| path_to_string(directory.join(name));
+    let storing = |feature, name| test_server_builder().set(feature, "on").set("data-dir", path(name));
+
+    fs::write(path("short"), "too short for a secret").unwrap();
+    let jwt = format!("[auth.jwt]\nissuer = 'i'\naudience = 'a'\nsecret-file = '{}'\n", path("short"));
+    fs::write(path("relay.toml"), jwt).unwrap();
+
+    let running = storing("sessions", "locked").start().unwrap();
+    let taken_port = server_address(&running).port().to_string();
+
+    for (builder, kind, cause) in [
+        (test_server_builder().set("port", "http"), InvalidSetting, "--port"),
+        (test_server_builder().set("config", path("relay.toml")), InvalidSetting, "at least 32 bytes"),
+        (storing("devices", "devices").set("device-policy", path("short")), InvalidSetting, "--device-policy"),
+        (test_server_builder().set("port", &taken_port), Listen, "cannot listen"),
+        (test_server_builder().set("admin", &taken_port), Listen, "cannot listen"),
+        (storing("sessions", "locked"), Storage, "is in use"),
+        (storing("history", "short"), Storage, "AEP_DATA_DIR"),
+        (test_server_builder().set("snapshot", path("missing/snapshot")), Storage, "AEP_SNAPSHOT"),
+    ] {
+        let error = builder.start().unwrap_err();
+        assert!(error.kind() == kind && error.to_string().contains(cause), "{cause}: {error:?}");
+    }
+}
+
+#[test]
+fn too_few_descriptors_for_the_event_loops_are_an_error_of_kind_other() {
+    // The limit leaves a descriptor for each core's listener, but not for its event loop.
+    subprocess::run_in_child_process(&["sh", "-c", "ulimit -S -n 56; exec \"$@\"", "sh"], || {
+        let error = test_server_builder().set("cores", "32").set("memory", "4GiB").start().unwrap_err();
+        assert!(error.kind() == ServerErrorKind::Other && error.to_string().contains("event loop"), "{error:?}");
+    });
 }
 
 #[test]

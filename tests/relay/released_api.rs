@@ -1,12 +1,13 @@
 //! Compile-time checks of what `.ci/compatibility` cannot see: the parameter and return types of the embedding API, and
-//! the one item that is always hidden from the documentation. All were released in 282b774. Only add to this file.
+//! the one item that is always hidden from the documentation. All but `ServerError::kind` were released in 282b774.
+//! Only add to this file.
 
 use std::net::SocketAddr;
 use std::path::Path;
 
 #[expect(unused_imports, reason = "`benches/buffer.rs` calls its methods")]
 use aep_relay::relay::Directory;
-use aep_relay::{Server, ServerAddress, ServerBuilder, ServerError};
+use aep_relay::{Server, ServerAddress, ServerBuilder, ServerError, ServerErrorKind};
 
 const _: fn() -> ServerBuilder = Server::builder;
 const _: fn(&Server) -> &ServerAddress = Server::address;
@@ -15,6 +16,7 @@ const _: fn(Server) -> Result<(), ServerError> = Server::shutdown;
 const _: fn(ServerBuilder) -> Result<Server, ServerError> = ServerBuilder::start;
 const _: fn(&ServerAddress) -> Option<SocketAddr> = ServerAddress::socket_addr;
 const _: fn(&ServerAddress) -> Option<&Path> = ServerAddress::path;
+const _: fn(&ServerError) -> ServerErrorKind = ServerError::kind;
 
 #[expect(dead_code, reason = "it only has to compile")]
 fn setters_take_any_string<Key: Into<String>, Text: Into<String>>() {
