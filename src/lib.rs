@@ -8,13 +8,20 @@
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let relay = aep_relay::Server::builder().set("port", "0").set("cores", "1").token("secret").start()?;
-//! println!("listening on {}", relay.address());
 //!
+//! let event = r#"{"aep":"0.1","id":"e1","type":"run.started","time":"2026-01-01T12:00:00Z",
+//!     "source":"aep://laptop/agent/coder","agent":"coder","session":"s1","seq":1}"#;
 //! let mut client = std::net::TcpStream::connect(relay.address().to_string())?;
-//! client.write_all(b"GET /healthz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")?;
+//! write!(
+//!     client,
+//!     "POST /events HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer secret\r\nconnection: close\r\n\
+//!      content-type: application/json\r\ncontent-length: {}\r\n\r\n{event}",
+//!     event.len()
+//! )?;
+//!
 //! let mut response = String::new();
 //! client.read_to_string(&mut response)?;
-//! assert!(response.ends_with(r#"{"ok":true}"#));
+//! assert!(response.starts_with("HTTP/1.1 202") && response.ends_with(r#"{"accepted":1}"#), "{response}");
 //! drop(client);
 //!
 //! relay.shutdown()?; // drains, and reports a failed snapshot
@@ -35,6 +42,13 @@
 //!   memory safety. Set `io-uring` to `off` to rule that out.
 //! - It sends large broadcasts with `sendfile` only if you set `sendfile` to `on`. The process must then keep ignoring
 //!   SIGPIPE, as Rust programs do by default.
+//! - It installs *ring* as rustls's default `CryptoProvider`, unless the process has one. That happens when it starts
+//!   with a cluster or an HTTPS `push-url`, and when it fetches JWT keys over HTTPS, which a reload can enable. To
+//!   choose another provider, call its `install_default` before [`ServerBuilder::start`]. Pushes and key fetches then
+//!   use it, and the NATS client may. The relay's listeners and PostgreSQL connections always use *ring*.
+//! - It neither installs nor uses `jsonwebtoken`'s default provider.
+//! - If SQLite cannot write temporary files when the relay opens a database, the relay sets `temp_store_directory` to
+//!   that database's directory. This also affects your own `rusqlite` connections. A writable `TMPDIR` prevents it.
 //!
 //! # Internal modules
 //!
