@@ -26,6 +26,7 @@ mod nginx;
 mod operator_view;
 mod purge_safety;
 mod questions;
+mod released_index_copy;
 mod remaining_events;
 mod restarts;
 mod stream_identity;

@@ -199,16 +199,17 @@ impl Nats {
 /// The subscription ids of a [`RawClient`].
 const REPLIES: usize = 0;
 const CHUNKS: usize = 1;
+const REQUESTS: usize = 2;
 
 /// A NATS connection for binary messages.
-struct RawClient {
+pub struct RawClient {
     stream: BufReader<TcpStream>,
     /// The unread messages of each subscription. NATS may send a backup's first chunks before its reply.
     received: [VecDeque<Vec<u8>>; 2],
 }
 
 impl RawClient {
-    fn connect(nats: &Nats) -> Self {
+    pub fn connect(nats: &Nats) -> Self {
         let mut stream = TcpStream::connect(nats.address()).unwrap();
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
         write!(stream, "CONNECT {{\"verbose\":false}}\r\nSUB inbox.reply {REPLIES}\r\nSUB inbox.chunks {CHUNKS}\r\n")
@@ -221,6 +222,29 @@ impl RawClient {
         self.stream.get_mut().write_all(&[head.as_bytes(), payload, b"\r\n"].concat()).unwrap();
     }
 
+    /// Publishes a message, and returns the first reply.
+    pub fn request(&mut self, subject: &str, payload: &[u8]) -> Vec<u8> {
+        self.publish(subject, payload);
+        self.next_reply()
+    }
+
+    pub fn next_reply(&mut self) -> Vec<u8> {
+        self.next_message(REPLIES)
+    }
+
+    /// Subscribes for [`RawClient::next_request`], and waits until NATS has the subscription.
+    pub fn subscribe_to_requests(&mut self, subject: &str) {
+        write!(self.stream.get_mut(), "SUB {subject} {REQUESTS}\r\nPING\r\n").unwrap();
+        self.stream.by_ref().lines().map(Result::unwrap).find(|line| line == "PONG").unwrap();
+    }
+
+    /// Returns the reply subject and the payload of the next message, which must be a request.
+    pub fn next_request(&mut self) -> (String, Vec<u8>) {
+        let (subscription, reply, payload) = self.read_message();
+        assert_eq!(subscription, REQUESTS);
+        (reply.unwrap(), payload)
+    }
+
     /// Returns the payload of a subscription's next message.
     fn next_message(&mut self, subscription: usize) -> Vec<u8> {
         while self.received[subscription].is_empty() {
@@ -231,14 +255,22 @@ impl RawClient {
 
     /// Reads one message, and acknowledges it if it has a reply subject.
     fn read_and_ack_message(&mut self) {
+        let (subscription, reply, payload) = self.read_message();
+        if let Some(reply) = reply {
+            write!(self.stream.get_mut(), "PUB {reply} 0\r\n\r\n").unwrap();
+        }
+        self.received[subscription].push_back(payload);
+    }
+
+    /// Returns the next message's subscription id, reply subject and payload.
+    fn read_message(&mut self) -> (usize, Option<String>, Vec<u8>) {
         let head = self.stream.by_ref().lines().map(Result::unwrap).find(|line| line.starts_with("MSG ")).unwrap();
         let words: Vec<_> = head.split_ascii_whitespace().collect();
         let mut payload = vec![0; words.last().unwrap().parse().unwrap()];
         self.stream.read_exact(&mut payload).unwrap();
-        if let [_, _, _, reply, _] = words[..] {
-            write!(self.stream.get_mut(), "PUB {reply} 0\r\n\r\n").unwrap();
-        }
-        self.received[words[2].parse::<usize>().unwrap()].push_back(payload);
+
+        let reply = (words.len() == 5).then(|| words[3].to_owned());
+        (words[2].parse().unwrap(), reply, payload)
     }
 }
 
