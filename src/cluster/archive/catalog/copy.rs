@@ -8,13 +8,14 @@ use crate::cluster::archive::catalog_session::CatalogSession;
 impl StreamCatalog {
     /// Returns all sessions, the most recently written first.
     pub(in crate::cluster) fn share_sessions(&self) -> Vec<Arc<CatalogSession>> {
-        self.by_rank.values().rev().filter_map(|slot| self.slots[*slot as usize].clone()).collect()
+        self.slots_by_rank.values().rev().filter_map(|slot| self.slots[*slot as usize].clone()).collect()
     }
 
     /// Gives a copy the memory limit of `own`. Fails if reading the stream would give a better index.
     pub(in crate::cluster) fn adapt_copy_to(&mut self, own: &Self) -> Result<(), &'static str> {
         let sequence = |arrival| self.numbering.sequence_of_arrival(arrival);
-        if sequence(self.gap.max(self.hole)) > sequence(self.floor) + 1 {
+        let after_missed_records = self.arrival_after_last_gap.max(self.arrival_after_last_loss);
+        if sequence(after_missed_records) > sequence(self.last_expired_arrival) + 1 {
             return Err("that relay has missed records");
         }
         if self.has_dropped_sessions() && self.bytes_max < own.bytes_max {
@@ -33,7 +34,7 @@ impl StreamCatalog {
         let is_verified = session.are_duplicates_identified();
         let slot = self.insert_session(Arc::new(session));
         if !is_verified {
-            self.unverified.insert(slot);
+            self.unverified_slots.insert(slot);
         }
 
         self.trim_to_memory_limit();
@@ -42,10 +43,10 @@ impl StreamCatalog {
     /// Replaces the catalog, but keeps the losses that this relay has found.
     pub(in crate::cluster) fn replace_with_copy(&mut self, copy: Self) {
         *self = Self {
-            version: self.version + 1,
-            gap: self.gap.max(copy.gap),
-            hole: self.hole.max(copy.hole),
-            lost: std::mem::take(&mut self.lost),
+            chunk_cache_version: self.chunk_cache_version + 1,
+            arrival_after_last_gap: self.arrival_after_last_gap.max(copy.arrival_after_last_gap),
+            arrival_after_last_loss: self.arrival_after_last_loss.max(copy.arrival_after_last_loss),
+            lost_records: std::mem::take(&mut self.lost_records),
             ..copy
         };
     }

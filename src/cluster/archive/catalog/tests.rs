@@ -88,12 +88,12 @@ fn a_released_copy_shows_how_far_the_stream_was_read_and_what_it_lost() {
     let end_of = |sequence| numbering.arrival_at_end_of(Sequence::new(sequence));
 
     assert_eq!(catalog.stream_numbering(), numbering);
-    assert_eq!(catalog.unread, end_of(169));
-    assert_eq!(catalog.hole, before(211));
+    assert_eq!(catalog.last_unread_expired_arrival, end_of(169));
+    assert_eq!(catalog.arrival_after_last_loss, before(211));
     assert_eq!(catalog.arrival_after_last_gap(), before(345));
     assert_eq!(catalog.last_expired_arrival(), end_of(457));
     assert_eq!(catalog.last_dropped_arrival(), before(586) + 600);
-    assert_eq!(catalog.disordered, before(697) + 4);
+    assert_eq!(catalog.last_disordered_arrival, before(697) + 4);
     assert_eq!(catalog.last_read_arrival(), end_of(848));
 
     assert_eq!(catalog.chunk_cache_version(), 5);
