@@ -1,6 +1,6 @@
 //! The owner's record of a session's streams, and the text that is queued for the live ones.
 //!
-//! Invariants: `live` counts the live streams. `fresh` is empty if no stream is live.
+//! Invariants: `live` counts the live streams. `queued_text` is empty if no stream is live.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -51,18 +51,18 @@ pub struct AttachedStreams {
     live: Vec<(CoreId, usize)>,
     /// The start of the live streams' delay, which they share because they get the same text.
     live_delayed_from: WaitReading,
-    fresh: Vec<u8>,
-    /// The last size of `fresh`, which is reserved next time to avoid reallocation.
+    queued_text: Vec<u8>,
+    /// The last size of `queued_text`, which is reserved next time to avoid reallocation.
     expected_bytes: usize,
-    /// Whether `fresh` owes its size to one large write, which says nothing about the next size.
+    /// Whether `queued_text` owes its size to one large write, which says nothing about the next size.
     has_large_write: bool,
     is_paced: bool,
     /// The counter from which worker ids are made.
-    attached: u32,
+    worker_id_counter: u32,
     /// Bytes given to live streams that may still be in their write queues.
     unconfirmed: usize,
     /// The cores that have yet to confirm, and how many of the unconfirmed bytes their answer covers.
-    probe: Option<(CoreMask, usize)>,
+    pending_drain_confirmation: Option<(CoreMask, usize)>,
     has_backlog: bool,
     next_backlog_notice: Option<Deadline>,
 }
@@ -110,8 +110,8 @@ impl AttachedStreams {
     }
 
     fn allocate_worker_id(&mut self) -> WorkerId {
-        self.attached = self.attached.wrapping_add(1);
-        WorkerId::MIN.saturating_add(self.attached)
+        self.worker_id_counter = self.worker_id_counter.wrapping_add(1);
+        WorkerId::MIN.saturating_add(self.worker_id_counter)
     }
 
     /// Returns the id that the worker of this name gets when it reconnects after a restart.
@@ -184,7 +184,7 @@ impl AttachedStreams {
 
     /// Returns how many bytes a live stream may still have to write.
     pub(crate) fn outstanding_bytes(&self) -> usize {
-        self.unconfirmed + self.fresh.len()
+        self.unconfirmed + self.queued_text.len()
     }
 
     pub(crate) fn record_sent_bytes(&mut self, bytes: usize) {
@@ -198,18 +198,19 @@ impl AttachedStreams {
 
     /// Asks for a confirmation that also covers `next_bytes`, which the caller is about to write.
     pub(crate) fn request_drain_confirmation_including(&mut self, next_bytes: usize) {
-        if self.probe.is_none() {
-            self.probe = Some((self.request_write_confirmation(), self.outstanding_bytes() + next_bytes));
+        if self.pending_drain_confirmation.is_none() {
+            self.pending_drain_confirmation =
+                Some((self.request_write_confirmation(), self.outstanding_bytes() + next_bytes));
         }
     }
 
     /// Records that the live streams of `core` have emptied their write queues.
     pub(crate) fn confirm_drained(&mut self, core: CoreId) {
-        let Some((cores, bytes)) = &mut self.probe else { return };
+        let Some((cores, bytes)) = &mut self.pending_drain_confirmation else { return };
         cores.remove(core);
         if cores.is_empty() {
             self.unconfirmed = self.unconfirmed.saturating_sub(*bytes);
-            self.probe = None;
+            self.pending_drain_confirmation = None;
         }
     }
 
@@ -223,7 +224,7 @@ impl AttachedStreams {
 
         self.live.clear();
         self.unconfirmed = 0;
-        self.probe = None;
+        self.pending_drain_confirmation = None;
         cores
     }
 
@@ -284,9 +285,9 @@ impl AttachedStreams {
             }
         }
         if self.live.is_empty() {
-            self.fresh = Vec::new();
+            self.queued_text = Vec::new();
             self.unconfirmed = 0;
-            self.probe = None;
+            self.pending_drain_confirmation = None;
         }
         true
     }
@@ -313,14 +314,14 @@ impl AttachedStreams {
         if !self.has_live() {
             return false;
         }
-        let is_first = self.fresh.is_empty();
+        let is_first = self.queued_text.is_empty();
         if is_first {
-            self.fresh.reserve(self.expected_bytes);
+            self.queued_text.reserve(self.expected_bytes);
         }
-        let before = self.fresh.len();
-        write(&mut self.fresh);
-        self.has_large_write |= self.fresh.len() > before + LARGE_WRITE_BYTES;
-        is_first && !self.fresh.is_empty()
+        let before = self.queued_text.len();
+        write(&mut self.queued_text);
+        self.has_large_write |= self.queued_text.len() > before + LARGE_WRITE_BYTES;
+        is_first && !self.queued_text.is_empty()
     }
 
     /// Requests a confirmation once the queued text has been written. Returns the cores that will confirm.
@@ -330,7 +331,7 @@ impl AttachedStreams {
     }
 
     pub(super) fn has_queued_text(&self) -> bool {
-        !self.fresh.is_empty()
+        !self.queued_text.is_empty()
     }
 
     pub(super) fn cores_with_live_streams(&self) -> CoreMask {
@@ -341,7 +342,7 @@ impl AttachedStreams {
 
     /// Takes the queued text, if there is any.
     pub fn take_queued_sse_text(&mut self) -> Option<LiveText> {
-        let text = std::mem::take(&mut self.fresh);
+        let text = std::mem::take(&mut self.queued_text);
         let is_paced = std::mem::take(&mut self.is_paced);
         self.expected_bytes = if std::mem::take(&mut self.has_large_write) { 0 } else { text.len() };
         self.unconfirmed += text.len();
@@ -375,8 +376,8 @@ mod tests {
         streams.attach(one, conn(2));
         streams.go_live(one, conn(2));
         assert!(streams.write(|text| text.push(b'b')) && !streams.write(|text| text.push(b'c')));
-        let fresh = streams.take_queued_sse_text().unwrap();
-        assert_eq!((fresh.text, fresh.cores, fresh.is_paced), (b"bc".to_vec(), CoreMask::single(one), false));
+        let queued = streams.take_queued_sse_text().unwrap();
+        assert_eq!((queued.text, queued.cores, queued.is_paced), (b"bc".to_vec(), CoreMask::single(one), false));
         assert!(streams.take_queued_sse_text().is_none());
         assert_eq!(streams.cores().iter().collect::<Vec<_>>(), [one, two]);
         assert!(streams.detach(one, conn(1)) && streams.has_live() && !streams.detach(one, conn(1)));
