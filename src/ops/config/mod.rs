@@ -7,21 +7,13 @@
 //! A [`Config`] satisfies every relation between limits that `limits/mod.rs` states. A value that breaks one is refused
 //! with exit status 2, never adjusted. Errors never contain a secret.
 
-mod account_command_args;
-#[cfg(feature = "client")]
-mod admin_command_args;
 mod admin_listener;
-#[cfg(feature = "client")]
-mod client_command_args;
 mod command;
 mod compat;
 mod database_url;
-mod dead_letter_command_args;
 mod embedded;
 mod failover;
 mod file;
-#[cfg(feature = "client")]
-mod generate_command_args;
 mod memory_budget;
 mod reload;
 mod setting;
@@ -40,20 +32,25 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-pub use account_command_args::AccountCommand;
-#[cfg(feature = "client")]
-pub use admin_command_args::{EntrySelection, OperatorAction, OperatorCommand};
 pub use admin_listener::AdminSettings;
+pub use command::account::AccountCommand;
 #[cfg(feature = "client")]
-pub(crate) use client_command_args::{
+pub use command::admin::{EntrySelection, OperatorAction, OperatorCommand};
+#[cfg(feature = "client")]
+pub(crate) use command::client::{
     CheckLimits, ClientOptions, ClientTask, EventFlags, EventLines, EventSelection, PublishInput, TailOptions,
 };
 #[cfg(feature = "client")]
-pub use client_command_args::{SendArgs, TailFrom};
+pub use command::client::{SendArgs, TailFrom};
+pub(crate) use command::dead_letter::{DeadLetterAction, DeadLetterListing, DeadLetterOptions, DeadLetterSelection};
 #[cfg(feature = "client")]
 pub(crate) use command::dismiss::DismissCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::erase::EraseCommand;
+#[cfg(feature = "client")]
+pub(crate) use command::generate::KubernetesCommand;
+#[cfg(feature = "client")]
+pub use command::generate::{GenerateCommand, GeneratedFilesKind};
 #[cfg(feature = "client")]
 pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
 pub use command::jwt::JwtCommand;
@@ -68,14 +65,7 @@ pub use compat::{CliCommand, DeadLetterCommand};
 #[cfg(feature = "client")]
 pub use compat::{ClientAction, ClientCommand, PublishArgs, TailArgs};
 pub use database_url::DatabaseUrl;
-pub(crate) use dead_letter_command_args::{
-    DeadLetterAction, DeadLetterListing, DeadLetterOptions, DeadLetterSelection,
-};
 pub(crate) use embedded::EmbeddedSettings;
-#[cfg(feature = "client")]
-pub(crate) use generate_command_args::KubernetesCommand;
-#[cfg(feature = "client")]
-pub use generate_command_args::{GenerateCommand, GeneratedFilesKind};
 pub use reload::ReloadError;
 pub use setting::{ConfigError, Source};
 pub use settings_listing::ListedSetting;

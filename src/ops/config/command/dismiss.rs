@@ -3,7 +3,7 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, ArgMatches, Command};
 
-use crate::ops::config::client_command_args::define_client_command;
+use super::client::define_client_command;
 use crate::ops::relay_url::RelayUrl;
 
 #[derive(Debug, Clone)]

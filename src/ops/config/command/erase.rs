@@ -3,7 +3,7 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, ArgMatches, Command};
 
-use crate::ops::config::client_command_args::url_argument;
+use super::client::url_argument;
 use crate::ops::relay_url::RelayUrl;
 
 #[derive(Debug, Clone)]

@@ -7,7 +7,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use crate::ops::config::client_command_args::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
+use super::client::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 

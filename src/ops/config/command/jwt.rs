@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 
-use crate::ops::config::account_command_args::parse_lifetime;
+use super::account::parse_lifetime;
 
 /// A subcommand that works with JWTs.
 #[derive(Debug, Clone, PartialEq, Eq)]

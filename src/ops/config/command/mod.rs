@@ -1,9 +1,17 @@
 //! Defines the subcommands for the argument parser. `parsed.rs` has the result of parsing.
 
+pub(super) mod account;
+#[cfg(feature = "client")]
+pub(super) mod admin;
+#[cfg(feature = "client")]
+pub(super) mod client;
+pub(super) mod dead_letter;
 #[cfg(feature = "client")]
 pub(super) mod dismiss;
 #[cfg(feature = "client")]
 pub(super) mod erase;
+#[cfg(feature = "client")]
+pub(super) mod generate;
 pub(super) mod help_groups;
 #[cfg(feature = "client")]
 pub(super) mod hook;
@@ -24,9 +32,6 @@ use std::path::PathBuf;
 
 use clap::{Arg, Command, value_parser};
 
-use super::{account_command_args, dead_letter_command_args};
-#[cfg(feature = "client")]
-use super::{admin_command_args, client_command_args, generate_command_args};
 use setting_scope::SettingScope;
 
 /// Returns every subcommand with the settings that it reads. `help_groups.rs` orders them for the help.
@@ -50,19 +55,18 @@ pub(super) fn define_all_subcommands() -> impl Iterator<Item = (Command, Setting
     ]);
     #[cfg(feature = "client")]
     {
-        all.extend(client_command_args::define_client_commands().map(|command| (command, SettingScope::Client)));
-        all.extend(admin_command_args::define_admin_commands().map(|command| (command, SettingScope::Operator)));
-        all.push((generate_command_args::define_generate_command(), SettingScope::Generate));
+        all.extend(client::define_client_commands().map(|command| (command, SettingScope::Client)));
+        all.extend(admin::define_admin_commands().map(|command| (command, SettingScope::Operator)));
+        all.push((generate::define_generate_command(), SettingScope::Generate));
     }
     all.extend([
         (serve_command(), SettingScope::Server),
         (check_config_command(), SettingScope::Server),
         (backup_command(), SettingScope::Backup),
-        (dead_letter_command_args::define_dlq_command(), SettingScope::DeadLetters),
+        (dead_letter::define_dlq_command(), SettingScope::DeadLetters),
     ]);
     all.extend(
-        account_command_args::define_account_commands()
-            .map(|command| (jwt::add_subcommands(command), SettingScope::Accounts)),
+        account::define_account_commands().map(|command| (jwt::add_subcommands(command), SettingScope::Accounts)),
     );
     all.into_iter()
 }

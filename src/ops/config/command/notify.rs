@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, ArgMatches, Command, value_parser};
 
-use crate::ops::config::client_command_args::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
+use super::client::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 

@@ -5,6 +5,14 @@ use std::path::PathBuf;
 use clap::ArgMatches;
 
 use super::CHECK_CONFIG;
+use super::account::AccountCommand;
+#[cfg(feature = "client")]
+use super::admin::OperatorCommand;
+#[cfg(feature = "client")]
+use super::client::{ClientOptions, ClientTask, parse_client_command};
+use super::dead_letter::DeadLetterOptions;
+#[cfg(feature = "client")]
+use super::generate::{GenerateCommand, KUBERNETES, KubernetesCommand};
 use super::jwt::JwtCommand;
 use super::setting_scope::SettingScope;
 #[cfg(feature = "client")]
@@ -12,14 +20,6 @@ use super::{
     dismiss::DismissCommand, erase::EraseCommand, hook::HookCommand, notify::NotifyCommand,
     questions::QuestionsCommand, setup::SetupCommand,
 };
-use crate::ops::config::account_command_args::AccountCommand;
-#[cfg(feature = "client")]
-use crate::ops::config::admin_command_args::OperatorCommand;
-#[cfg(feature = "client")]
-use crate::ops::config::client_command_args::{ClientOptions, ClientTask, parse_client_command};
-use crate::ops::config::dead_letter_command_args::DeadLetterOptions;
-#[cfg(feature = "client")]
-use crate::ops::config::generate_command_args::{GenerateCommand, KUBERNETES, KubernetesCommand};
 #[cfg(feature = "client")]
 use crate::ops::relay_url::RelayUrl;
 

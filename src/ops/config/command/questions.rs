@@ -2,7 +2,7 @@
 
 use clap::{ArgMatches, Command};
 
-use crate::ops::config::client_command_args::{EventSelection, define_client_command, selection_arguments};
+use super::client::{EventSelection, define_client_command, selection_arguments};
 use crate::ops::relay_url::RelayUrl;
 
 #[derive(Debug, Clone)]

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, ArgMatches, Command, value_parser};
 
+use super::client::{switch_argument, value_argument};
 use super::hook::CodingAgent;
 use super::notify::{SecretSource, parse_link};
-use crate::ops::config::client_command_args::{switch_argument, value_argument};
 use crate::ops::relay_url::RelayUrl;
 
 /// `aep-relay setup`. A choice that is `None` keeps its earlier value.

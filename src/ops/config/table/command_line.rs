@@ -82,7 +82,7 @@ impl CommandLine {
         let mut matches = match_arguments(command_with_settings(&named), arguments.clone())
             .map_err(|error| reparse_with_all_settings(error, arguments))?;
         #[cfg(feature = "client")]
-        crate::ops::config::client_command_args::reject_ignored_arguments(&matches)?;
+        crate::ops::config::command::client::reject_ignored_arguments(&matches)?;
 
         let mut flags: HashMap<_, _> =
             named.iter().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgGroup, ArgMatches, Command, value_parser};
 
-use super::client_command_args::{json_flag, switch_argument, take_attribute_arguments, value_argument};
-use super::setting::value::{parse_duration, parse_switch};
+use super::client::{json_flag, switch_argument, take_attribute_arguments, value_argument};
+use crate::ops::config::setting::value::{parse_duration, parse_switch};
 use crate::ops::relay_url::RelayUrl;
 
 const URL_DEFAULT: &str = "http://127.0.0.1:8788";

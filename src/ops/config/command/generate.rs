@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
 
-use super::client_command_args::switch_argument;
+use super::client::switch_argument;
 
 /// The arguments of `generate`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The arguments of `aep-relay tail`, `pub`, `send`, `roster` and `check`.
 //!
-//! The server does not read `AEP_URL`, so it is an argument here. The token is a setting (`token.rs`).
+//! The server does not read `AEP_URL`, so it is an argument here. The token is a setting (`ops/config/token.rs`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -13,7 +13,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use serde::Serialize;
 
-use super::setting::value::parse_duration;
+use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
 const SEVERITIES: [&str; 6] = ["debug", "info", "notice", "warning", "error", "critical"];
@@ -174,7 +174,7 @@ pub(super) fn parse_client_command(name: &str, args: &mut ArgMatches) -> Option<
 }
 
 /// Refuses combinations of arguments in which one would be ignored, where clap cannot express the rule.
-pub(super) fn reject_ignored_arguments(matches: &ArgMatches) -> Result<(), clap::Error> {
+pub(in crate::ops::config) fn reject_ignored_arguments(matches: &ArgMatches) -> Result<(), clap::Error> {
     let Some((name, args)) = matches.subcommand() else { return Ok(()) };
     let has = |id: &str| args.value_source(id) == Some(ValueSource::CommandLine);
     let from = || args.get_many::<TailFrom>("from").into_iter().flatten();

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 
-use super::setting::value::parse_duration;
-use super::unit_warnings::has_capital_m;
+use crate::ops::config::setting::value::parse_duration;
+use crate::ops::config::unit_warnings::has_capital_m;
 
 /// An account management subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
