@@ -1,8 +1,8 @@
 //! Resolves flags, environment variables and the configuration file into a [`Config`].
 //!
 //! A flag overrides a variable, and a variable overrides the file. An empty variable counts as unset. `table/mod.rs`
-//! defines the settings, `setting/mod.rs` reads one of them, `command/mod.rs` defines the subcommands, and `reload.rs` compares
-//! a new configuration with the running one.
+//! defines the settings, `setting/mod.rs` reads one of them, `command/table.rs` lists the subcommands, and `reload.rs`
+//! compares a new configuration with the running one.
 //!
 //! A [`Config`] satisfies every relation between limits that `limits/mod.rs` states. A value that breaks one is refused
 //! with exit status 2, never adjusted. Errors never contain a secret.
@@ -56,11 +56,11 @@ pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
 pub use command::jwt::JwtCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::notify::{NotifyCommand, NotifyFormat, SecretSource};
-pub(crate) use command::parsed::Command;
 #[cfg(feature = "client")]
 pub(crate) use command::questions::QuestionsCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::setup::SetupCommand;
+pub(crate) use command::table::Command;
 pub use compat::{CliCommand, DeadLetterCommand};
 #[cfg(feature = "client")]
 pub use compat::{ClientAction, ClientCommand, PublishArgs, TailArgs};

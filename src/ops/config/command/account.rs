@@ -75,14 +75,31 @@ impl AccountCommand {
     }
 }
 
-/// Defines the four command groups, without the settings.
-pub(super) fn define_account_commands() -> [Command; 4] {
-    let noun = |name, about, example| {
-        define_command_with_example(name, about, example).subcommand_required(true).disable_help_subcommand(true)
-    };
-    let name = || Arg::new("name").value_name("NAME").required(true).help("Name of the account");
-    let id =
-        || Arg::new("id").value_name("ID").required(true).help("The id shown by `issue` or `list` (not the secret)");
+pub(super) fn define_account() -> Command {
+    let new_name = name_argument().help("A unique name of 1 to 256 bytes, without control characters");
+
+    define_group("account", "Add, list and delete device relay accounts", "account add ann").subcommands([
+        define_command("add", "Create an account", "account add ann --data-dir /var/lib/aep-relay").arg(new_name),
+        define_command("list", "List all accounts", "account list"),
+        define_command("delete", "Delete an account with its devices, tokens and keys", "account delete ann")
+            .arg(name_argument()),
+        define_command("revoke-all", "Revoke every token and key of an account", "account revoke-all ann")
+            .arg(name_argument()),
+    ])
+}
+
+pub(super) fn define_token() -> Command {
+    define_group("token", "Issue, list and revoke user tokens", "token issue ann").subcommands([
+        define_command("issue", "Create a token and print its id and secret", "token issue ann --expires-in 30d")
+            .args([name_argument(), expires_in_argument()]),
+        define_command("list", "List an account's valid tokens and their devices", "token list ann")
+            .arg(name_argument()),
+        define_command("revoke", "Revoke a token and disconnect its devices", "token revoke \"$id\"")
+            .arg(id_argument()),
+    ])
+}
+
+pub(super) fn define_key() -> Command {
     let scopes = Arg::new("scopes")
         .long("scopes")
         .value_name("SCOPES")
@@ -93,63 +110,40 @@ pub(super) fn define_account_commands() -> [Command; 4] {
             "Comma-separated permissions of the key. 'read' lists devices and receives broadcasts, and 'write' adds \
              and changes devices. Making calls or sending events needs 'read,rpc,write'",
         );
-    let new_name = name().help("A unique name of 1 to 256 bytes, without control characters");
 
-    [
-        noun("account", "Add, list and delete device relay accounts", "account add ann").subcommands([
-            define_command_with_example("add", "Create an account", "account add ann --data-dir /var/lib/aep-relay")
-                .arg(new_name),
-            define_command_with_example("list", "List all accounts", "account list"),
-            define_command_with_example(
-                "delete",
-                "Delete an account with its devices, tokens and keys",
-                "account delete ann",
-            )
-            .arg(name()),
-            define_command_with_example(
-                "revoke-all",
-                "Revoke every token and key of an account",
-                "account revoke-all ann",
-            )
-            .arg(name()),
-        ]),
-        noun("token", "Issue, list and revoke user tokens", "token issue ann").subcommands([
-            define_command_with_example(
-                "issue",
-                "Create a token and print its id and secret",
-                "token issue ann --expires-in 30d",
-            )
-            .args([name(), expires_in_argument()]),
-            define_command_with_example("list", "List an account's valid tokens and their devices", "token list ann")
-                .arg(name()),
-            define_command_with_example("revoke", "Revoke a token and disconnect its devices", "token revoke \"$id\"")
-                .arg(id()),
-        ]),
-        noun("key", "Issue, list and revoke API keys", "key list ann").subcommands([
-            define_command_with_example(
-                "issue",
-                "Create a key and print its id and secret",
-                "key issue ann --scopes read,write",
-            )
-            .args([name(), scopes, expires_in_argument()]),
-            define_command_with_example("list", "List an account's valid keys", "key list ann").arg(name()),
-            define_command_with_example("revoke", "Revoke a key and disconnect its devices", "key revoke \"$id\"")
-                .arg(id()),
-        ]),
-        noun("device", "List and delete an account's devices", "device list ann").subcommands([
-            define_command_with_example("list", "List an account's devices and their status", "device list ann")
-                .arg(name()),
-            define_command_with_example(
-                "delete",
-                "Delete a device and revoke the tokens that only it uses",
-                "device delete ann \"$id\"",
-            )
-            .args([name(), id().help("The id shown by `device list`")]),
-        ]),
-    ]
+    define_group("key", "Issue, list and revoke API keys", "key list ann").subcommands([
+        define_command("issue", "Create a key and print its id and secret", "key issue ann --scopes read,write")
+            .args([name_argument(), scopes, expires_in_argument()]),
+        define_command("list", "List an account's valid keys", "key list ann").arg(name_argument()),
+        define_command("revoke", "Revoke a key and disconnect its devices", "key revoke \"$id\"").arg(id_argument()),
+    ])
 }
 
-fn define_command_with_example(name: &'static str, about: &'static str, example: &str) -> Command {
+pub(super) fn define_device() -> Command {
+    define_group("device", "List and delete an account's devices", "device list ann").subcommands([
+        define_command("list", "List an account's devices and their status", "device list ann").arg(name_argument()),
+        define_command(
+            "delete",
+            "Delete a device and revoke the tokens that only it uses",
+            "device delete ann \"$id\"",
+        )
+        .args([name_argument(), id_argument().help("The id shown by `device list`")]),
+    ])
+}
+
+fn name_argument() -> Arg {
+    Arg::new("name").value_name("NAME").required(true).help("Name of the account")
+}
+
+fn id_argument() -> Arg {
+    Arg::new("id").value_name("ID").required(true).help("The id shown by `issue` or `list` (not the secret)")
+}
+
+fn define_group(name: &'static str, about: &'static str, example: &str) -> Command {
+    define_command(name, about, example).subcommand_required(true).disable_help_subcommand(true)
+}
+
+fn define_command(name: &'static str, about: &'static str, example: &str) -> Command {
     Command::new(name).about(about).after_help(format!("Example:\n  aep-relay {example}\n\n{AFTER_HELP}"))
 }
 

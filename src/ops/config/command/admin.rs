@@ -90,63 +90,69 @@ fn take_entry_selection(args: &mut ArgMatches, names: &[&'static str]) -> EntryS
     EntrySelection { which: take_attribute_arguments(args, names), limit: args.remove_one("limit") }
 }
 
-pub(super) fn define_admin_commands() -> [Command; 9] {
-    let find = || {
-        value_argument("q", "TEXT", "Select entries that contain TEXT, such as an agent, address or session name")
-            .long("find")
-    };
-    let kind =
-        || value_argument("kind", "KIND", "Select connections of this kind").value_parser(["http", "sse", "websocket"]);
-    let limit =
-        || value_argument("limit", "COUNT", "Select at most COUNT entries").value_parser(value_parser!(u64).range(1..));
+pub(super) fn define_top() -> Command {
+    define_admin_command(
+        "top",
+        "Show a relay's live traffic, load and lagging consumers",
+        "--admin-url http://127.0.0.1:8788",
+    )
+}
+
+pub(super) fn define_connections() -> Command {
+    define_admin_command("connections", "List open connections", "--kind websocket --find coder")
+        .args([find_argument(), kind_argument(), limit_argument()])
+        .arg(switch_argument("behind", "List only connections with queued data, largest queue first (at most 1000)"))
+        .arg(
+            value_argument("sort", "KEY", "Sort by bytes received, sent or queued, or by lag (at most 1000)")
+                .value_parser(["in", "out", "queue", "lag"])
+                .conflicts_with("behind"),
+        )
+}
+
+pub(super) fn define_slow() -> Command {
+    define_admin_command("slow", "List slow consumers that lost events or were disconnected", "--limit 20")
+        .args([find_argument(), limit_argument()])
+}
+
+pub(super) fn define_sessions() -> Command {
+    define_admin_command("sessions", "List the sessions held in memory, most recently active first", "--limit 20")
+        .args([find_argument(), limit_argument()])
+        .arg(switch_argument(
+            "busiest",
+            "List only sessions with an event in the last 10 seconds, most events per second first",
+        ))
+}
+
+pub(super) fn define_disconnect() -> Command {
     let id = Arg::new("id").value_name("ID").conflicts_with_all(["q", "kind", "limit"]);
+    define_admin_command(
+        "disconnect",
+        "Close streams and WebSockets so that clients reconnect",
+        "--kind sse --limit 100",
+    )
+    .args([
+        id.help("Connection id, as listed by `aep-relay connections`"),
+        find_argument(),
+        kind_argument(),
+        limit_argument(),
+    ])
+    .group(ArgGroup::new("whom").args(["id", "q", "kind"]).required(true).multiple(true))
+}
+
+pub(super) fn define_drain() -> Command {
+    define_admin_command("drain", "Stop a relay gracefully, as SIGTERM does", "--spread 1m")
+        .arg(seconds_argument("spread", "Disconnect clients gradually over this period [default: AEP_DRAIN_SPREAD]"))
+}
+
+pub(super) fn define_ready() -> Command {
     let switch = |text: &str| parse_switch(text).ok_or("expected on or off");
     let ready = Arg::new("ready").value_name("on|off").required(true).value_parser(switch);
-    let filter = Arg::new("filter").value_name("FILTER").required(true);
+    define_admin_command("ready", "Mark a relay as ready or not ready for load balancers", "off")
+        .arg(ready.help("'on' marks the relay as ready; 'off' marks it as not ready"))
+}
 
-    [
-        define_admin_command(
-            "top",
-            "Show a relay's live traffic, load and lagging consumers",
-            "--admin-url http://127.0.0.1:8788",
-        ),
-        define_admin_command("connections", "List open connections", "--kind websocket --find coder")
-            .args([find(), kind(), limit()])
-            .arg(switch_argument(
-                "behind",
-                "List only connections with queued data, largest queue first (at most 1000)",
-            ))
-            .arg(
-                value_argument("sort", "KEY", "Sort by bytes received, sent or queued, or by lag (at most 1000)")
-                    .value_parser(["in", "out", "queue", "lag"])
-                    .conflicts_with("behind"),
-            ),
-        define_admin_command("slow", "List slow consumers that lost events or were disconnected", "--limit 20")
-            .args([find(), limit()]),
-        define_admin_command("sessions", "List the sessions held in memory, most recently active first", "--limit 20")
-            .args([find(), limit()])
-            .arg(switch_argument(
-                "busiest",
-                "List only sessions with an event in the last 10 seconds, most events per second first",
-            )),
-        define_admin_command(
-            "disconnect",
-            "Close streams and WebSockets so that clients reconnect",
-            "--kind sse --limit 100",
-        )
-        .args([id.help("Connection id, as listed by `aep-relay connections`"), find(), kind(), limit()])
-        .group(ArgGroup::new("whom").args(["id", "q", "kind"]).required(true).multiple(true)),
-        define_admin_command("drain", "Stop a relay gracefully, as SIGTERM does", "--spread 1m").arg(seconds_argument(
-            "spread",
-            "Disconnect clients gradually over this period [default: AEP_DRAIN_SPREAD]",
-        )),
-        define_admin_command("ready", "Mark a relay as ready or not ready for load balancers", "off")
-            .arg(ready.help("'on' marks the relay as ready; 'off' marks it as not ready")),
-        define_admin_command(
-            "reload",
-            "Reload a relay's configuration, as SIGHUP does",
-            "--admin-token-file admin-token",
-        )
+pub(super) fn define_reload() -> Command {
+    define_admin_command("reload", "Reload a relay's configuration, as SIGHUP does", "--admin-token-file admin-token")
         .arg(
             Arg::new("socket")
                 .long("socket")
@@ -154,14 +160,27 @@ pub(super) fn define_admin_commands() -> [Command; 9] {
                 .value_parser(value_parser!(PathBuf))
                 .conflicts_with("json")
                 .help("Ask through the relay's AEP_RELOAD_SOCKET instead of the admin listener"),
-        ),
-        define_admin_command("log", "Change a relay's log level temporarily", "debug --for 5m")
-            .arg(filter.help("Log filter, such as debug or info,aep_relay::engine=trace"))
-            .arg(seconds_argument(
-                "for",
-                "How long to use this log filter before reverting, at most 1h [default: 10m]",
-            )),
-    ]
+        )
+}
+
+pub(super) fn define_log() -> Command {
+    let filter = Arg::new("filter").value_name("FILTER").required(true);
+    define_admin_command("log", "Change a relay's log level temporarily", "debug --for 5m")
+        .arg(filter.help("Log filter, such as debug or info,aep_relay::engine=trace"))
+        .arg(seconds_argument("for", "How long to use this log filter before reverting, at most 1h [default: 10m]"))
+}
+
+fn find_argument() -> Arg {
+    value_argument("q", "TEXT", "Select entries that contain TEXT, such as an agent, address or session name")
+        .long("find")
+}
+
+fn kind_argument() -> Arg {
+    value_argument("kind", "KIND", "Select connections of this kind").value_parser(["http", "sse", "websocket"])
+}
+
+fn limit_argument() -> Arg {
+    value_argument("limit", "COUNT", "Select at most COUNT entries").value_parser(value_parser!(u64).range(1..))
 }
 
 /// Defines one command. `example` holds the arguments of the example in its help.

@@ -281,43 +281,31 @@ pub(super) fn define_client_command(name: &'static str, about: &'static str, exa
         .after_help(format!("{examples}\n\n{AFTER_HELP}"))
 }
 
-pub(super) fn define_client_commands() -> [Command; 5] {
-    [
-        add_tail_arguments(define_client_command("tail", "Print events as they arrive", TAIL_EXAMPLES)),
-        add_publish_arguments(define_client_command(
-            "pub",
-            "Publish events from a file, standard input or flags",
-            PUB_EXAMPLES,
-        )),
-        add_send_arguments(define_client_command(
-            "send",
-            "Send a control command to the agent of a session",
-            SEND_EXAMPLES,
-        )),
-        define_client_command(
-            "roster",
-            "List connected agents and the commands they accept",
-            "Example:\n  aep-relay roster",
-        ),
-        command_with_output_flags("check", "Test a relay end to end, for use in monitoring")
-            .after_help(CHECK_HELP)
-            .args([
-                url_argument(),
-                value_argument("url-flag", "URL", "URL of the relay, as an alternative to the URL argument")
-                    .long("url")
-                    .value_parser(RelayUrl::parse),
-                milliseconds_argument(
-                    "warn",
-                    "Report WARNING if any step of the check takes longer than this (milliseconds, or a duration such \
+pub(super) fn define_roster() -> Command {
+    define_client_command(
+        "roster",
+        "List connected agents and the commands they accept",
+        "Example:\n  aep-relay roster",
+    )
+}
+
+pub(super) fn define_check() -> Command {
+    command_with_output_flags("check", "Test a relay end to end, for use in monitoring").after_help(CHECK_HELP).args([
+        url_argument(),
+        value_argument("url-flag", "URL", "URL of the relay, as an alternative to the URL argument")
+            .long("url")
+            .value_parser(RelayUrl::parse),
+        milliseconds_argument(
+            "warn",
+            "Report WARNING if any step of the check takes longer than this (milliseconds, or a duration such \
                  as 2s)",
-                ),
-                milliseconds_argument(
-                    "critical",
-                    "Report CRITICAL if any step of the check takes longer than this (milliseconds, or a duration such \
+        ),
+        milliseconds_argument(
+            "critical",
+            "Report CRITICAL if any step of the check takes longer than this (milliseconds, or a duration such \
                  as 5s)",
-                ),
-            ]),
-    ]
+        ),
+    ])
 }
 
 pub(super) fn url_argument() -> Arg {
@@ -376,7 +364,8 @@ pub(super) fn selection_arguments() -> [Arg; 6] {
     ]
 }
 
-fn add_tail_arguments(command: Command) -> Command {
+pub(super) fn define_tail() -> Command {
+    let command = define_client_command("tail", "Print events as they arrive", TAIL_EXAMPLES);
     let start = "Where to start: latest (only new events, the default), all (every retained event), or SESSION:EPOCH:SEQ \
          (after that event, such as s1:0:7; repeatable)";
     command.args(selection_arguments()).args([
@@ -400,7 +389,8 @@ fn add_tail_arguments(command: Command) -> Command {
     ])
 }
 
-fn add_publish_arguments(command: Command) -> Command {
+pub(super) fn define_pub() -> Command {
+    let command = define_client_command("pub", "Publish events from a file, standard input or flags", PUB_EXAMPLES);
     // clap waives `requires` when the required argument conflicts with a given one, so the conflicts are repeated.
     let of_event = |arg: Arg| arg.requires("type").conflicts_with_all(["file", "rate"]);
     command.args([
@@ -435,7 +425,8 @@ fn add_publish_arguments(command: Command) -> Command {
     ])
 }
 
-fn add_send_arguments(command: Command) -> Command {
+pub(super) fn define_send() -> Command {
+    let command = define_client_command("send", "Send a control command to the agent of a session", SEND_EXAMPLES);
     let timeout = |text: &str| {
         let wait = parse_duration(text).filter(|wait| !wait.is_zero() && *wait <= Duration::from_secs(86_400));
         wait.ok_or("expected a duration above 0 and up to 24h, such as 30, 30s or 5m")

@@ -72,7 +72,7 @@ fn take_selection(args: &mut ArgMatches) -> Option<DeadLetterSelection> {
 }
 
 /// Defines `dlq`, without the settings.
-pub(super) fn define_dlq_command() -> Command {
+pub(super) fn define() -> Command {
     let verb = |name: &'static str, about: &'static str, example: &str| {
         Command::new(name).about(about).after_help(format!("{AFTER_HELP}\n\nExample:\n  aep-relay dlq {example}"))
     };

@@ -27,7 +27,7 @@ impl DismissCommand {
     }
 }
 
-pub(super) fn define_dismiss_command() -> Command {
+pub(super) fn define() -> Command {
     let examples = "Examples:
   aep-relay dismiss s1 q-17
   aep-relay dismiss s1

@@ -19,7 +19,7 @@ impl EraseCommand {
     }
 }
 
-pub(super) fn define_erase_command() -> Command {
+pub(super) fn define() -> Command {
     let session = Arg::new("session").value_name("SESSION").required(true).help("Name of the session");
     Command::new("erase")
         .about("Erase a session from a relay's memory and disk, or from its whole cluster")

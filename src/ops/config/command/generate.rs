@@ -71,7 +71,7 @@ impl KubernetesCommand {
     }
 }
 
-pub(super) fn define_generate_command() -> Command {
+pub(super) fn define() -> Command {
     let verb = |name: &'static str, about: &'static str, example: &str| {
         let output = Arg::new("output").long("output").value_name("DIR").value_parser(value_parser!(PathBuf));
         let output = output.help("Write the files to this directory, creating it if necessary");

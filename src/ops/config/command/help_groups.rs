@@ -2,43 +2,31 @@
 
 use clap::Command;
 
-/// Each group's heading and subcommands, in the order of the help.
-const GROUPS: &[(&str, &[&str])] = &[
-    ("Get started", &["demo", "setup", "doctor", "serve"]),
-    ("Work with agents", &["tail", "pub", "send", "questions", "dismiss", "roster", "notify", "hook"]),
-    (
-        "Operate a relay",
-        &["check", "top", "connections", "slow", "sessions", "disconnect", "ready", "drain", "reload", "log"],
-    ),
-    ("Deploy", &["check-config", "generate"]),
-    ("Manage data", &["backup", "restore", "erase", "dlq", "migrate", "copy-sessions"]),
-    ("Manage access", &["token", "account", "key", "device"]),
-];
+use super::table::{HelpGroup, SUBCOMMANDS, SubcommandRow};
 
-/// The number of groups whose commands `-h` describes. For the other groups, it lists only the names.
-const EVERYDAY_GROUPS: usize = 2;
+/// The last group whose commands `-h` describes. For later groups, it lists only the names.
+const LAST_EVERYDAY_GROUP: HelpGroup = HelpGroup::Agents;
 
-/// Returns a subcommand's position in the help.
-#[cfg(feature = "client")]
-pub(in crate::ops::config) fn position_in_help(command: &Command) -> Option<usize> {
-    GROUPS.iter().flat_map(|(_, names)| *names).position(|name| *name == command.get_name())
+/// Returns the subcommands in the order of the help.
+pub(in crate::ops::config) fn rows_in_help_order() -> Vec<&'static SubcommandRow> {
+    let mut rows: Vec<_> = SUBCOMMANDS.iter().collect();
+    rows.sort_by_key(|row| row.place);
+    rows
 }
 
 /// Replaces clap's flat list of subcommands with the groups. `is_brief` selects the form for `-h`.
 pub(in crate::ops::config) fn with_grouped_help(parser: Command, is_brief: bool) -> Command {
     let mut sections = Vec::new();
     let mut summaries = Vec::new();
-    for (index, (heading, names)) in GROUPS.iter().enumerate() {
-        // A build without the `client` feature lacks some commands.
-        let commands: Vec<&Command> = names.iter().filter_map(|name| parser.find_subcommand(name)).collect();
-        if commands.is_empty() {
-            continue;
-        }
-        if is_brief && index >= EVERYDAY_GROUPS {
-            let names: Vec<&str> = commands.into_iter().map(Command::get_name).collect();
+    for rows in rows_in_help_order().chunk_by(|one, next| one.place.0 == next.place.0) {
+        let (group, _) = rows[0].place;
+        let heading = heading(group);
+        let commands: Vec<Command> = rows.iter().map(|row| (row.define)()).collect();
+        if is_brief && group > LAST_EVERYDAY_GROUP {
+            let names: Vec<&str> = commands.iter().map(Command::get_name).collect();
             summaries.push(format!("  {heading:<15}  {}", names.join(", ")));
         } else {
-            let lines: Vec<String> = commands.into_iter().map(subcommand_help_line).collect();
+            let lines: Vec<String> = commands.iter().map(subcommand_help_line).collect();
             sections.push(format!("{heading}:\n{}", lines.join("\n")));
         }
     }
@@ -48,6 +36,17 @@ pub(in crate::ops::config) fn with_grouped_help(parser: Command, is_brief: bool)
     let sections = sections.join("\n\n");
     let template = format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{sections}\n\n{{all-args}}{{after-help}}");
     parser.override_usage("aep-relay [OPTIONS] [COMMAND]").help_template(template).mut_subcommands(|it| it.hide(true))
+}
+
+const fn heading(group: HelpGroup) -> &'static str {
+    match group {
+        HelpGroup::Start => "Get started",
+        HelpGroup::Agents => "Work with agents",
+        HelpGroup::Operate => "Operate a relay",
+        HelpGroup::Deploy => "Deploy",
+        HelpGroup::Data => "Manage data",
+        HelpGroup::Access => "Manage access",
+    }
 }
 
 fn subcommand_help_line(command: &Command) -> String {

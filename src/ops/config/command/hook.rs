@@ -121,7 +121,7 @@ impl HookCommand {
     /// Parses the `arguments` that `hook install` writes, starting with `hook`. Also returns their token file.
     pub(crate) fn parse_installed(arguments: &[String]) -> Option<(Self, Option<PathBuf>)> {
         let file = |name: &'static str| Arg::new(name).long(name).global(true).value_parser(value_parser!(PathBuf));
-        let definition = define_hook_command().args([file("token-file"), file("tls-ca")]);
+        let definition = define().args([file("token-file"), file("tls-ca")]);
 
         let matches = definition.try_get_matches_from(arguments).ok()?;
         Some((Self::from_matches(&matches)?, optional_value(&matches, "token-file")))
@@ -319,7 +319,7 @@ fn hook_arguments() -> [Arg; 13] {
     ]
 }
 
-pub(super) fn define_hook_command() -> Command {
+pub(super) fn define() -> Command {
     let url = || url_argument().long("url");
     let publish = |agent: CodingAgent, about: &'static str| {
         let listen = Arg::new("listen-for").long("listen-for").hide(true);

@@ -38,10 +38,6 @@ impl JwtCommand {
 
 /// Adds the two subcommands to the `token` group.
 pub(super) fn add_subcommands(group: Command) -> Command {
-    if group.get_name() != "token" {
-        return group;
-    }
-
     let option = |name, value, help| Arg::new(name).long(name).value_name(value).help(help);
     let sign = Command::new("sign")
         .about("Print a JWT signed with the secret-file from the configuration's [auth.jwt] table")

@@ -1,4 +1,5 @@
-//! Defines the subcommands for the argument parser. `parsed.rs` has the result of parsing.
+//! The subcommands: `table.rs` lists them, and the files beside it define their arguments. Subcommands that need no
+//! type for their arguments are defined here.
 
 pub(super) mod account;
 #[cfg(feature = "client")]
@@ -18,62 +19,24 @@ pub(super) mod hook;
 pub(super) mod jwt;
 #[cfg(feature = "client")]
 pub(super) mod notify;
-pub(super) mod parsed;
 #[cfg(feature = "client")]
 pub(super) mod questions;
 pub(super) mod setting_scope;
 #[cfg(feature = "client")]
 pub(super) mod setup;
+pub(super) mod table;
 #[cfg(feature = "client")]
 pub(super) mod target_url;
+#[cfg(test)]
+mod tests;
 pub(super) mod value_warnings;
 
 use std::path::PathBuf;
 
 use clap::{Arg, Command, value_parser};
 
-use setting_scope::SettingScope;
-
-/// Returns every subcommand with the settings that it reads. `help_groups.rs` orders them for the help.
-pub(super) fn define_all_subcommands() -> impl Iterator<Item = (Command, SettingScope)> {
-    let mut all = Vec::new();
-    #[cfg(feature = "client")]
-    all.extend([
-        (demo_command(), SettingScope::Demo),
-        (setup::define_setup_command(), SettingScope::Setup),
-        (setup::doctor_command(), SettingScope::Generate),
-        (hook::define_hook_command(), SettingScope::Client),
-        (notify::define_notify_command(), SettingScope::Client),
-        (questions::define_questions_command(), SettingScope::Client),
-        (dismiss::define_dismiss_command(), SettingScope::Client),
-        (erase::define_erase_command(), SettingScope::Client),
-    ]);
-    all.extend([
-        (copy_sessions_command(), SettingScope::CopySessions),
-        (migrate_command(), SettingScope::Migrate),
-        (restore_command(), SettingScope::Backup),
-    ]);
-    #[cfg(feature = "client")]
-    {
-        all.extend(client::define_client_commands().map(|command| (command, SettingScope::Client)));
-        all.extend(admin::define_admin_commands().map(|command| (command, SettingScope::Operator)));
-        all.push((generate::define_generate_command(), SettingScope::Generate));
-    }
-    all.extend([
-        (serve_command(), SettingScope::Server),
-        (check_config_command(), SettingScope::Server),
-        (backup_command(), SettingScope::Backup),
-        (dead_letter::define_dlq_command(), SettingScope::DeadLetters),
-    ]);
-    all.extend(
-        account::define_account_commands().map(|command| (jwt::add_subcommands(command), SettingScope::Accounts)),
-    );
-    all.into_iter()
-}
-
 /// The subcommand that means the same as none.
 pub(super) const SERVE: &str = "serve";
-const CHECK_CONFIG: &str = "check-config";
 
 fn serve_command() -> Command {
     Command::new(SERVE)
@@ -82,7 +45,7 @@ fn serve_command() -> Command {
 }
 
 fn check_config_command() -> Command {
-    Command::new(CHECK_CONFIG)
+    Command::new("check-config")
         .about("Check the configuration and print every setting")
         .arg(Arg::new("file").value_name("FILE").help("Configuration file, as with --config"))
         .after_help(

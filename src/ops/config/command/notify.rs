@@ -91,7 +91,7 @@ pub(super) fn parse_link(text: &str) -> Result<RelayUrl, &'static str> {
     url.ok_or("expected http://HOST[:PORT][/PATH] or https://..., without credentials, a query or a fragment")
 }
 
-pub(super) fn define_notify_command() -> Command {
+pub(super) fn define() -> Command {
     let duration = |name, default: &'static str, help| {
         value_argument(name, "DURATION", help).default_value(default).value_parser(|text: &str| {
             let duration = parse_duration(text).filter(|duration| *duration <= Duration::from_secs(30 * 86_400));

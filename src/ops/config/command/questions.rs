@@ -21,7 +21,7 @@ impl QuestionsCommand {
     }
 }
 
-pub(super) fn define_questions_command() -> Command {
+pub(super) fn define() -> Command {
     let examples = "Examples:
   aep-relay questions
   aep-relay questions --agent claude-code --json

@@ -57,7 +57,7 @@ impl SetupCommand {
     }
 }
 
-pub(super) fn define_setup_command() -> Command {
+pub(super) fn define_setup() -> Command {
     let flags = |name, help| {
         let split = |text: &str| shlex::split(text).ok_or("a quotation mark is not closed");
         value_argument(name, "FLAGS", help).allow_hyphen_values(true).value_parser(split)
@@ -112,7 +112,7 @@ pub(super) fn define_setup_command() -> Command {
         )
 }
 
-pub(super) fn doctor_command() -> Command {
+pub(super) fn define_doctor() -> Command {
     Command::new("doctor").about("Check what setup installed, from the hooks to the notifications").after_help(
         "Stops at the first problem and says how to fix it. Runs each agent's hook for a test session, and sends a \
          test notification.\n\

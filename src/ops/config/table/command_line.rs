@@ -8,7 +8,8 @@ use clap::{Arg, ArgMatches, Command};
 
 use super::{SettingRow, all_setting_rows};
 use crate::ops::config::command::setting_scope::SettingScope;
-use crate::ops::config::command::{SERVE, define_all_subcommands, help_groups, parsed, value_warnings};
+use crate::ops::config::command::table::{Command as ParsedCommand, SUBCOMMANDS, SubcommandRow};
+use crate::ops::config::command::{SERVE, help_groups, value_warnings};
 #[cfg(feature = "client")]
 use crate::ops::config::setting::Source;
 
@@ -57,7 +58,7 @@ status is 1 if the drain times out, the snapshot cannot be written or a second s
 #[derive(Debug, Clone, Default)]
 pub struct CommandLine {
     flags: HashMap<&'static str, String>,
-    command: Option<parsed::Command>,
+    command: Option<ParsedCommand>,
     /// Warnings about arguments that probably do not mean what the user intended.
     pub(in crate::ops::config) warnings: Vec<String>,
     /// The settings that the subcommand reads.
@@ -86,12 +87,12 @@ impl CommandLine {
 
         let mut flags: HashMap<_, _> =
             named.iter().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
-        let name = matches.subcommand_name().unwrap_or_default();
-        let definition = define_all_subcommands().find(|(command, _)| command.get_name() == name);
-        let scope = definition.as_ref().map_or(SettingScope::Server, |(_, scope)| *scope);
-        if let (Some((command, _)), Some((_, given))) = (&definition, matches.subcommand()) {
-            warnings.extend(value_warnings::warnings(command, given));
-        }
+        let (name, mut given) =
+            matches.remove_subcommand().unwrap_or_else(|| (SERVE.to_owned(), ArgMatches::default()));
+        let unreadable = || clap::Error::raw(ErrorKind::InvalidSubcommand, format!("cannot parse 'aep-relay {name}'"));
+        let subcommand = find_subcommand(&name).ok_or_else(unreadable)?;
+        let scope = subcommand.scope;
+        warnings.extend(value_warnings::warnings(&(subcommand.define)(), &given));
 
         let applies = |flag| scope.includes(flag) || scope.relay_address_setting_names().contains(&flag);
         if let Some(row) = all_setting_rows().find(|row| flags.contains_key(row.flag) && !applies(row.flag)) {
@@ -100,11 +101,15 @@ impl CommandLine {
         }
 
         #[cfg(feature = "client")]
-        let url_source = matches.subcommand().and_then(|(_, matches)| source_of_url_argument(matches));
-        let command = parsed::Command::from_matches(matches);
-        let scope = command.as_ref().and_then(parsed::Command::own_setting_scope).unwrap_or(scope);
+        let url_source = source_of_url_argument(&given);
+        let command = (subcommand.parse)(&name, &mut given);
+        // No command means the server, which only `serve` may start.
+        if command.is_none() && name != SERVE {
+            return Err(unreadable());
+        }
+        let scope = command.as_ref().and_then(ParsedCommand::own_setting_scope).unwrap_or(scope);
 
-        if let Some(parsed::Command::CheckConfig(Some(file))) = &command
+        if let Some(ParsedCommand::CheckConfig(Some(file))) = &command
             && flags.insert("config", file.clone()).is_some_and(|other| other != *file)
         {
             let message = "--config and the FILE argument name different files; remove one of them";
@@ -125,13 +130,17 @@ impl CommandLine {
         Self { flags, ..Self::default() }
     }
 
-    pub(in crate::ops::config) fn command(&self) -> Option<&parsed::Command> {
+    pub(in crate::ops::config) fn command(&self) -> Option<&ParsedCommand> {
         self.command.as_ref()
     }
 
     pub(in crate::ops::config) fn flag_value(&self, flag: &str) -> Option<&str> {
         self.flags.get(flag).map(String::as_str)
     }
+}
+
+fn find_subcommand(name: &str) -> Option<&'static SubcommandRow> {
+    SUBCOMMANDS.iter().find(|row| (row.define)().get_name() == name)
 }
 
 /// Finds where a subcommand's URL came from. Every URL argument has `url` in its id.
@@ -158,7 +167,7 @@ pub(crate) fn is_agent_hook(arguments: impl IntoIterator<Item = OsString>) -> bo
         if word == "hook" {
             return !words.any(|word| word == "install" || word == "uninstall");
         }
-        if define_all_subcommands().any(|(command, _)| command.get_name() == word) {
+        if find_subcommand(&word).is_some() {
             break;
         }
         if all_setting_rows().any(|row| Some(row.flag) == word.strip_prefix("--") && !row.is_switch()) {
@@ -208,29 +217,27 @@ pub(in crate::ops::config) fn build_full_parser() -> Command {
 /// Builds a parser that accepts `settings` before or after any subcommand. Each subcommand gets its own definitions of
 /// them, so that its help lists those that it reads.
 fn command_with_settings(settings: &[&SettingRow]) -> Command {
-    let with_settings = |(command, scope): (Command, SettingScope)| {
+    let with_settings = |&SubcommandRow { define, scope, .. }| {
+        let command = define();
         let arguments: Vec<Arg> = settings.iter().map(|row| row.to_subcommand_argument(&command, scope)).collect();
         command.args(arguments)
     };
-    root_command()
-        .args(settings.iter().map(|row| row.to_argument()))
-        .subcommands(define_all_subcommands().map(with_settings))
+    root_command().args(settings.iter().map(|row| row.to_argument())).subcommands(SUBCOMMANDS.iter().map(with_settings))
 }
 
 /// Builds the command line for man pages and shell completions. Each subcommand has only the settings that it reads.
 #[cfg(feature = "client")]
 #[must_use]
 pub fn documented_command() -> Command {
-    let with_settings = |(command, scope): (Command, SettingScope)| {
+    let with_settings = |&SubcommandRow { define, scope, .. }| {
+        let command = define();
         let arguments: Vec<Arg> = all_setting_rows().map(|row| row.to_subcommand_argument(&command, scope)).collect();
         command.args(arguments.into_iter().filter(|setting| !setting.is_hide_set()))
     };
-    let mut subcommands: Vec<Command> = define_all_subcommands().map(with_settings).collect();
-    subcommands.sort_by_key(help_groups::position_in_help);
     let root = root_command()
         .disable_help_subcommand(true)
         .args(all_setting_rows().map(|row| row.to_argument().global(false)));
-    root.subcommands(subcommands)
+    root.subcommands(help_groups::rows_in_help_order().into_iter().map(with_settings))
 }
 
 fn root_command() -> Command {

@@ -1,0 +1,58 @@
+//! Tests the rules for the table of subcommands that the compiler does not enforce.
+
+use clap::{Arg, ArgGroup};
+
+use super::table::SUBCOMMANDS;
+use super::{Command, SERVE};
+use crate::ops::config::CommandLine;
+
+/// Returns the shortest valid command line for `command`, or one for each of its nested subcommands.
+fn shortest_lines(command: &Command) -> Vec<String> {
+    let name = command.get_name();
+    if command.has_subcommands() {
+        return command.get_subcommands().flat_map(shortest_lines).map(|line| format!("{name} {line}")).collect();
+    }
+
+    let required_groups: Vec<&ArgGroup> = command.get_groups().filter(|group| group.is_required_set()).collect();
+    let is_needed = |argument: &&Arg| {
+        argument.is_required_set() || required_groups.iter().any(|it| it.get_args().next() == Some(argument.get_id()))
+    };
+    let words: Vec<String> = command.get_arguments().filter(is_needed).map(example_word).collect();
+    vec![format!("{name} {}", words.join(" "))]
+}
+
+fn example_word(argument: &Arg) -> String {
+    let choices = argument.get_possible_values();
+    let value = match argument.get_id().as_str() {
+        "type" => "cancel",
+        "ready" => "on",
+        _ => choices.first().map_or("x", |choice| choice.get_name()),
+    };
+    argument.get_long().map_or_else(|| value.to_owned(), |flag| format!("--{flag}={value}"))
+}
+
+/// Parses a shortest command line for every subcommand, including nested ones.
+fn parse_every_subcommand() -> impl Iterator<Item = (String, CommandLine)> {
+    SUBCOMMANDS.iter().flat_map(|row| shortest_lines(&(row.define)())).map(|line| {
+        let words = ["aep-relay"].into_iter().chain(line.split_whitespace());
+        let parsed = CommandLine::parse(words).unwrap_or_else(|error| panic!("{line}: {error}"));
+        (line.trim().to_owned(), parsed)
+    })
+}
+
+#[test]
+fn every_subcommand_is_parsed_and_only_serve_starts_the_server() {
+    let servers: Vec<String> =
+        parse_every_subcommand().filter(|(_, parsed)| parsed.command().is_none()).map(|(line, _)| line).collect();
+    assert_eq!(servers, [SERVE]);
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn a_subcommand_that_accepts_address_settings_has_a_url_for_them_to_replace() {
+    for (line, parsed) in parse_every_subcommand() {
+        let accepts_address = !parsed.scope.relay_address_setting_names().is_empty();
+        let has_url = parsed.command().cloned().is_some_and(|mut command| command.url_mut().is_some());
+        assert_eq!(has_url, accepts_address, "{line}: check `with url` in its row");
+    }
+}
