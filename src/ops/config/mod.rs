@@ -56,11 +56,11 @@ pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
 pub use command::jwt::JwtCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::notify::{NotifyCommand, NotifyFormat, SecretSource};
+pub(crate) use command::parsed::Command;
 #[cfg(feature = "client")]
 pub(crate) use command::questions::QuestionsCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::setup::SetupCommand;
-pub(crate) use command::table::Command;
 pub use compat::{CliCommand, DeadLetterCommand};
 #[cfg(feature = "client")]
 pub use compat::{ClientAction, ClientCommand, PublishArgs, TailArgs};

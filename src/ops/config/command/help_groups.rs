@@ -2,27 +2,19 @@
 
 use clap::Command;
 
-use super::table::{HelpGroup, SUBCOMMANDS, SubcommandRow};
+use super::table::GROUPS;
 
-/// The last group whose commands `-h` describes. For later groups, it lists only the names.
-const LAST_EVERYDAY_GROUP: HelpGroup = HelpGroup::Agents;
-
-/// Returns the subcommands in the order of the help.
-pub(in crate::ops::config) fn rows_in_help_order() -> Vec<&'static SubcommandRow> {
-    let mut rows: Vec<_> = SUBCOMMANDS.iter().collect();
-    rows.sort_by_key(|row| row.place);
-    rows
-}
+/// The number of groups whose commands `-h` describes. For the other groups, it lists only the names.
+const EVERYDAY_GROUPS: usize = 2;
 
 /// Replaces clap's flat list of subcommands with the groups. `is_brief` selects the form for `-h`.
 pub(in crate::ops::config) fn with_grouped_help(parser: Command, is_brief: bool) -> Command {
     let mut sections = Vec::new();
     let mut summaries = Vec::new();
-    for rows in rows_in_help_order().chunk_by(|one, next| one.place.0 == next.place.0) {
-        let (group, _) = rows[0].place;
-        let heading = heading(group);
+    // A build without the `client` feature lacks some commands.
+    for (index, (heading, rows)) in GROUPS.iter().enumerate().filter(|(_, (_, rows))| !rows.is_empty()) {
         let commands: Vec<Command> = rows.iter().map(|row| (row.define)()).collect();
-        if is_brief && group > LAST_EVERYDAY_GROUP {
+        if is_brief && index >= EVERYDAY_GROUPS {
             let names: Vec<&str> = commands.iter().map(Command::get_name).collect();
             summaries.push(format!("  {heading:<15}  {}", names.join(", ")));
         } else {
@@ -36,17 +28,6 @@ pub(in crate::ops::config) fn with_grouped_help(parser: Command, is_brief: bool)
     let sections = sections.join("\n\n");
     let template = format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{sections}\n\n{{all-args}}{{after-help}}");
     parser.override_usage("aep-relay [OPTIONS] [COMMAND]").help_template(template).mut_subcommands(|it| it.hide(true))
-}
-
-const fn heading(group: HelpGroup) -> &'static str {
-    match group {
-        HelpGroup::Start => "Get started",
-        HelpGroup::Agents => "Work with agents",
-        HelpGroup::Operate => "Operate a relay",
-        HelpGroup::Deploy => "Deploy",
-        HelpGroup::Data => "Manage data",
-        HelpGroup::Access => "Manage access",
-    }
 }
 
 fn subcommand_help_line(command: &Command) -> String {

@@ -19,6 +19,7 @@ pub(super) mod hook;
 pub(super) mod jwt;
 #[cfg(feature = "client")]
 pub(super) mod notify;
+pub(super) mod parsed;
 #[cfg(feature = "client")]
 pub(super) mod questions;
 pub(super) mod setting_scope;

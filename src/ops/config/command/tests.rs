@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgGroup};
 
-use super::table::SUBCOMMANDS;
+use super::table::all_subcommand_rows;
 use super::{Command, SERVE};
 use crate::ops::config::CommandLine;
 
@@ -33,7 +33,7 @@ fn example_word(argument: &Arg) -> String {
 
 /// Parses a shortest command line for every subcommand, including nested ones.
 fn parse_every_subcommand() -> impl Iterator<Item = (String, CommandLine)> {
-    SUBCOMMANDS.iter().flat_map(|row| shortest_lines(&(row.define)())).map(|line| {
+    all_subcommand_rows().flat_map(|row| shortest_lines(&(row.define)())).map(|line| {
         let words = ["aep-relay"].into_iter().chain(line.split_whitespace());
         let parsed = CommandLine::parse(words).unwrap_or_else(|error| panic!("{line}: {error}"));
         (line.trim().to_owned(), parsed)
@@ -53,6 +53,6 @@ fn a_subcommand_that_accepts_address_settings_has_a_url_for_them_to_replace() {
     for (line, parsed) in parse_every_subcommand() {
         let accepts_address = !parsed.scope.relay_address_setting_names().is_empty();
         let has_url = parsed.command().cloned().is_some_and(|mut command| command.url_mut().is_some());
-        assert_eq!(has_url, accepts_address, "{line}: check `with url` in its row");
+        assert_eq!(has_url, accepts_address, "{line}: check its arm in `url_mut`");
     }
 }

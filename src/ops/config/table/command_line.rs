@@ -7,8 +7,9 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command};
 
 use super::{SettingRow, all_setting_rows};
+use crate::ops::config::command::parsed::Command as ParsedCommand;
 use crate::ops::config::command::setting_scope::SettingScope;
-use crate::ops::config::command::table::{Command as ParsedCommand, SUBCOMMANDS, SubcommandRow};
+use crate::ops::config::command::table::{SubcommandRow, all_subcommand_rows};
 use crate::ops::config::command::{SERVE, help_groups, value_warnings};
 #[cfg(feature = "client")]
 use crate::ops::config::setting::Source;
@@ -140,7 +141,7 @@ impl CommandLine {
 }
 
 fn find_subcommand(name: &str) -> Option<&'static SubcommandRow> {
-    SUBCOMMANDS.iter().find(|row| (row.define)().get_name() == name)
+    all_subcommand_rows().find(|row| (row.define)().get_name() == name)
 }
 
 /// Finds where a subcommand's URL came from. Every URL argument has `url` in its id.
@@ -222,7 +223,9 @@ fn command_with_settings(settings: &[&SettingRow]) -> Command {
         let arguments: Vec<Arg> = settings.iter().map(|row| row.to_subcommand_argument(&command, scope)).collect();
         command.args(arguments)
     };
-    root_command().args(settings.iter().map(|row| row.to_argument())).subcommands(SUBCOMMANDS.iter().map(with_settings))
+    root_command()
+        .args(settings.iter().map(|row| row.to_argument()))
+        .subcommands(all_subcommand_rows().map(with_settings))
 }
 
 /// Builds the command line for man pages and shell completions. Each subcommand has only the settings that it reads.
@@ -237,7 +240,7 @@ pub fn documented_command() -> Command {
     let root = root_command()
         .disable_help_subcommand(true)
         .args(all_setting_rows().map(|row| row.to_argument().global(false)));
-    root.subcommands(help_groups::rows_in_help_order().into_iter().map(with_settings))
+    root.subcommands(all_subcommand_rows().map(with_settings))
 }
 
 fn root_command() -> Command {
