@@ -56,7 +56,8 @@ impl DeadLetterOptions {
             "redrive" => {
                 DeadLetterAction::Redrive { selection: take_selection(&mut args)?, to_all: args.get_flag("to-all") }
             }
-            _ => DeadLetterAction::Drop(take_selection(&mut args)?),
+            "drop" => DeadLetterAction::Drop(take_selection(&mut args)?),
+            _ => return None,
         };
         Some(Self { relay_url: args.remove_one("url"), action })
     }

@@ -50,7 +50,8 @@ impl GenerateCommand {
             "container" => GeneratedFilesKind::Container,
             "config" => GeneratedFilesKind::Config,
             "man" => GeneratedFilesKind::Man,
-            _ => GeneratedFilesKind::Completions(args.remove_one("shell")?),
+            "completions" => GeneratedFilesKind::Completions(args.remove_one("shell")?),
+            _ => return None,
         };
         Some(Self { kind, output: args.remove_one("output") })
     }
