@@ -11,7 +11,7 @@ pub(super) fn sign_hs256(secret: &[u8], message: &[u8]) -> hmac::Tag {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), message)
 }
 
-/// Returns whether `tag` is the signature of `message`. It is not if `algorithm` is for another family of keys.
+/// Returns whether `tag` is the signature of `message`. An `algorithm` for another family of keys gives false.
 pub(super) fn is_valid(key: &DecodingKey, algorithm: Algorithm, message: &[u8], tag: &[u8]) -> bool {
     let bytes = match key.kind() {
         DecodingKeyKind::SecretOrDer(bytes) => bytes,

@@ -120,7 +120,7 @@ fn a_public_key_does_not_serve_as_an_hmac_secret() {
     assert!(!verifies(&from_pem(CERTIFICATE).unwrap(), &hs256_token(CERTIFICATE)));
 }
 
-/// The key's own list of algorithms already excludes these, so the test calls the signature check directly.
+/// A key already refuses the algorithms of other families, so the test calls the signature check directly.
 #[test]
 fn a_signature_is_valid_only_with_an_algorithm_of_the_keys_family() {
     let message = b"header.claims";

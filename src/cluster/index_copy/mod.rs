@@ -18,7 +18,8 @@ use super::archive::catalog::StreamCatalog;
 use super::cursor_issuers::CursorIssuerTable;
 use crate::relay::questions::peer_copy::TableCopy;
 
-/// Raise this whenever a copied type or its meaning changes. Relays with different formats do not answer each other.
+/// Raise this whenever a copied type or its meaning changes, except for a new member that may be absent or ignored.
+/// Relays with different formats do not answer each other.
 const FORMAT: u32 = 1;
 /// The sender handles no record while it serializes a page.
 const PAGE_BYTES_MAX: usize = 128 << 10;

@@ -95,9 +95,9 @@ impl Deliveries {
         self.fleet.examined.load(Ordering::Relaxed)
     }
 
-    /// Returns the increase of [`Self::examined`], which work limits use. It is 0 if the count has restarted.
+    /// Returns the increase of [`Self::examined`], which work limits use.
     pub(crate) fn examined_since(&self, before: usize) -> usize {
-        self.examined().saturating_sub(before)
+        self.examined().wrapping_sub(before)
     }
 
     pub(crate) fn worker_health(&self, id: WorkerId) -> WorkerHealth {

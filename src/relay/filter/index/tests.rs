@@ -90,6 +90,7 @@ fn prefix_lookup_handles_a_type_of_a_million_tokens() {
 fn unsatisfiable_filters_are_not_indexed() {
     assert!(build_index(&[r#"{"session":5}"#, r#"{"severity":"fatal"}"#]).is_empty());
     assert_eq!(Index::<usize>::footprint(&parse_filter(r#"{"session":5}"#)), 0);
+    assert_eq!(Index::<usize>::footprint(&restricted_filter(r#"{"session":5}"#, r#"{"agent":"a"}"#)), 0);
 }
 
 #[test]
