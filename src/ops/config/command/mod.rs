@@ -39,13 +39,13 @@ use clap::{Arg, Command, value_parser};
 /// The subcommand that means the same as none.
 pub(super) const SERVE: &str = "serve";
 
-fn serve_command() -> Command {
+fn define_serve() -> Command {
     Command::new(SERVE)
         .about("Run the relay, as aep-relay does without a command")
         .after_help("Examples:\n  aep-relay serve\n  aep-relay serve --history --port 9000")
 }
 
-fn check_config_command() -> Command {
+fn define_check_config() -> Command {
     Command::new("check-config")
         .about("Check the configuration and print every setting")
         .arg(Arg::new("file").value_name("FILE").help("Configuration file, as with --config"))
@@ -56,7 +56,7 @@ fn check_config_command() -> Command {
         )
 }
 
-fn backup_command() -> Command {
+fn define_backup() -> Command {
     let directory = Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf));
     Command::new("backup")
         .about("Copy the databases to a directory, even while the relay runs")
@@ -71,7 +71,7 @@ fn backup_command() -> Command {
 }
 
 #[cfg(feature = "client")]
-fn demo_command() -> Command {
+fn define_demo() -> Command {
     Command::new("demo").about("Try the relay in a browser, with simulated agents").after_help(
         "Starts a relay on 127.0.0.1 with a generated token and prints a URL that opens the watch page. One simulated \
          agent asks for permission and reacts to your answer. Nothing is stored. Press Ctrl-C to stop.\n\n\
@@ -79,7 +79,7 @@ fn demo_command() -> Command {
     )
 }
 
-fn copy_sessions_command() -> Command {
+fn define_copy_sessions() -> Command {
     Command::new("copy-sessions").about("Copy delivery.db into a PostgreSQL store").after_help(
         "Copies the sessions, tasks and dead letters in --data-dir to the database at AEP_SESSION_DATABASE_URL, in one \
          transaction. Stop the relay first. The store must be empty and have no active relay. Exit status: 0 on \
@@ -88,7 +88,7 @@ fn copy_sessions_command() -> Command {
     )
 }
 
-fn migrate_command() -> Command {
+fn define_migrate() -> Command {
     Command::new("migrate").about("Create or upgrade the database tables").after_help(
         "Creates or upgrades the tables at AEP_DATABASE_URL and AEP_SESSION_DATABASE_URL. Use the role that owns them. \
          In place of a URL that is not set, upgrades the existing file in --data-dir. An older relay cannot start on \
@@ -97,7 +97,7 @@ fn migrate_command() -> Command {
     )
 }
 
-fn restore_command() -> Command {
+fn define_restore() -> Command {
     let directory = Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf));
     Command::new("restore")
         .about("Replace the databases with those of a backup")

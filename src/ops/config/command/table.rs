@@ -40,12 +40,12 @@ const fn row(scope: Scope, define: fn() -> clap::Command, parse: Parse) -> Subco
 pub(super) const GROUPS: &[(&str, &[SubcommandRow])] = &[
     ("Get started", &[
         #[cfg(feature = "client")]
-        row(Scope::Demo, super::demo_command, |_, _| Some(Command::Demo)),
+        row(Scope::Demo, super::define_demo, |_, _| Some(Command::Demo)),
         #[cfg(feature = "client")]
         row(Scope::Setup, setup::define_setup, |_, args| Some(Command::Setup(SetupCommand::from_matches(args)))),
         #[cfg(feature = "client")]
         row(Scope::Generate, setup::define_doctor, |_, _| Some(Command::Doctor)),
-        row(Scope::Server, super::serve_command, |_, _| None),
+        row(Scope::Server, super::define_serve, |_, _| None),
     ]),
     ("Work with agents", &[
         #[cfg(feature = "client")]
@@ -88,18 +88,18 @@ pub(super) const GROUPS: &[(&str, &[SubcommandRow])] = &[
         row(Scope::Operator, admin::define_log, parse_operator),
     ]),
     ("Deploy", &[
-        row(Scope::Server, super::check_config_command, |_, args| Some(Command::CheckConfig(args.remove_one("file")))),
+        row(Scope::Server, super::define_check_config, |_, args| Some(Command::CheckConfig(args.remove_one("file")))),
         #[cfg(feature = "client")]
         row(Scope::Generate, generate::define, parse_generate),
     ]),
     ("Manage data", &[
-        row(Scope::Backup, super::backup_command, |_, args| args.remove_one("directory").map(Command::Backup)),
-        row(Scope::Backup, super::restore_command, |_, args| args.remove_one("directory").map(Command::Restore)),
+        row(Scope::Backup, super::define_backup, |_, args| args.remove_one("directory").map(Command::Backup)),
+        row(Scope::Backup, super::define_restore, |_, args| args.remove_one("directory").map(Command::Restore)),
         #[cfg(feature = "client")]
         row(Scope::Client, erase::define, |_, args| EraseCommand::from_matches(args).map(Command::Erase)),
         row(Scope::DeadLetters, dead_letter::define, parse_dlq),
-        row(Scope::Migrate, super::migrate_command, |_, _| Some(Command::Migrate)),
-        row(Scope::CopySessions, super::copy_sessions_command, |_, _| Some(Command::CopySessions)),
+        row(Scope::Migrate, super::define_migrate, |_, _| Some(Command::Migrate)),
+        row(Scope::CopySessions, super::define_copy_sessions, |_, _| Some(Command::CopySessions)),
     ]),
     ("Manage access", &[
         row(Scope::Accounts, || jwt::add_subcommands(account::define_token()), parse_account),
