@@ -1,6 +1,5 @@
 //! Large broadcasts whose pages are lent to sockets. Every consumer gets the same bytes, whether lending works or not.
 
-use std::fs;
 use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
@@ -61,9 +60,7 @@ fn lent_bytes(relay: &Relay) -> u64 {
 }
 
 fn open_block_files(relay: &Relay) -> usize {
-    let descriptors = fs::read_dir(format!("/proc/{}/fd", relay.pid())).unwrap();
-    let targets = descriptors.filter_map(|entry| fs::read_link(entry.unwrap().path()).ok());
-    targets.filter(|target| target.to_string_lossy().contains("memfd:")).count()
+    relay.descriptor_count("/memfd:")
 }
 
 /// Compares every event that fast, slow and stalled consumers receive, and returns the bytes that were lent.
@@ -179,7 +176,7 @@ fn the_files_are_closed_when_descriptors_run_out_below_the_limit_of_the_start() 
     let mut crowd = open_streams(&relay);
     let (mut stalled, events) = stall_on_lent_blocks(&relay, &mut EventSource::new(10), &mut crowd);
 
-    let descriptors = fs::read_dir(format!("/proc/{}/fd", relay.pid())).unwrap().count();
+    let descriptors = relay.descriptor_count("");
     set_limit(&relay, &format!("--nofile={}:", descriptors + 8));
     let _flood: Vec<_> = (0..16).map(|_| TcpStream::connect(relay.address()).unwrap()).collect();
 

@@ -240,6 +240,13 @@ impl Relay {
         line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).expect("a number of KiB")
     }
 
+    /// Counts the open descriptors whose target in `/proc` starts with `prefix`, such as `socket:`.
+    pub fn descriptor_count(&self, prefix: &str) -> usize {
+        let descriptors = std::fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("the relay lives");
+        let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+        targets.filter(|target| target.to_string_lossy().starts_with(prefix)).count()
+    }
+
     /// Sends a signal by name, such as `TERM`.
     pub fn signal(&self, name: &str) {
         super::program::send_signal(self.pid(), name);

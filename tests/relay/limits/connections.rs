@@ -1,6 +1,5 @@
 //! The limits of connections and file descriptors, and the timeouts that free them.
 
-use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -84,12 +83,6 @@ fn hundreds_of_connections_over_the_limit_all_get_503_without_a_reset() {
     }
 }
 
-fn open_socket_count(relay: &Relay) -> usize {
-    let descriptors = fs::read_dir(format!("/proc/{}/fd", relay.pid())).unwrap();
-    let targets = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
-    targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count()
-}
-
 #[test]
 fn relay_recovers_after_running_out_of_file_descriptors() {
     let relay = Relay::start(|options| {
@@ -98,7 +91,7 @@ fn relay_recovers_after_running_out_of_file_descriptors() {
     let mut stream = Sse::open(&relay, "/stream");
     let mut publisher = Http::connect(&relay);
     publisher.expect_still_serves_requests();
-    let sockets_before = open_socket_count(&relay);
+    let sockets_before = relay.descriptor_count("socket:");
 
     for round in 1..=3 {
         let mut crowd: Vec<Http> = (0..120).map(|_| Http::connect(&relay)).collect();
@@ -120,7 +113,9 @@ fn relay_recovers_after_running_out_of_file_descriptors() {
         assert!(served > 0, "all new connections were refused");
         drop(crowd);
         // One core can serve a connection while another still holds its part of the crowd.
-        wait_until("every core has closed the crowd's connections", || open_socket_count(&relay) <= sockets_before);
+        wait_until("every core has closed the crowd's connections", || {
+            relay.descriptor_count("socket:") <= sockets_before
+        });
         assert!(is_new_connection_served(&relay));
     }
     for _ in 0..20 {
