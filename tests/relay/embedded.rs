@@ -96,10 +96,11 @@ fn shutdown_reports_a_drain_that_timed_out() {
         assert_eq!(send_request(server_address(&relay), "POST", "/events", &[JSON], &event).status, 202);
     }
 
-    // The consumer keeps reading, but too slowly to finish within the drain timeout.
+    // The consumer reads at most 3.3 MB per second. That is too slow to finish within the drain timeout, and fast
+    // enough that the relay sees write progress well within the second that it allows a closing connection.
     let reader = thread::spawn(move || {
-        while consumer.stream().read(&mut [0; 32 << 10]).is_ok_and(|count| count > 0) {
-            thread::sleep(Duration::from_millis(40));
+        while consumer.stream().read(&mut [0; 64 << 10]).is_ok_and(|count| count > 0) {
+            thread::sleep(Duration::from_millis(20));
         }
     });
 
