@@ -52,10 +52,10 @@
 //!
 //! # Internal modules
 //!
-//! The crate's other public modules are hidden from this documentation. Their released items keep working. To read
+//! The crate's other public modules are hidden from this documentation. They can change in any release. To read
 //! them, start with `docs/contributing/architecture.md` and run `cargo doc --features internal-docs`.
 
-// `pub` marks what other crates can use, which must keep working after a release.
+// `pub` marks what other crates can use.
 #![warn(unreachable_pub)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
 

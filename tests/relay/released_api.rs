@@ -1,12 +1,9 @@
-//! Compile-time checks of what `.ci/compatibility` cannot see: the parameter and return types of the embedding API, and
-//! the one item that is always hidden from the documentation. All but `ServerError::kind` were released in 282b774.
+//! Compile-time checks of what `.ci/compatibility` cannot see: the parameter and return types of the embedding API.
 //! Only add to this file.
 
 use std::net::SocketAddr;
 use std::path::Path;
 
-#[expect(unused_imports, reason = "`benches/buffer.rs` calls its methods")]
-use aep_relay::relay::Directory;
 use aep_relay::{Server, ServerAddress, ServerBuilder, ServerError, ServerErrorKind};
 
 const _: fn() -> ServerBuilder = Server::builder;
