@@ -86,7 +86,7 @@ fn activity_events(body: &str) -> Vec<&str> {
 /// Sends a request with a group's host name.
 fn send_with_group_host(address: SocketAddr, group: &str, request: Vec<u8>) -> Http {
     let mut http = Http::connect_to(address);
-    http.send(String::from_utf8(request).unwrap().replacen("relay.test", &format!("{group}.relay.example"), 1));
+    http.send(String::from_utf8(request).unwrap().replacen("relay.internal", &format!("{group}.relay.example"), 1));
     http
 }
 

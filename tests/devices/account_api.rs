@@ -93,7 +93,7 @@ fn the_admin_api_manages_accounts_tokens_and_keys() {
 fn every_route_needs_the_admin_token() {
     let guarded = Server::start_with_admin_api("", "");
     let open = Server::start(|options| {
-        options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test");
+        options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.internal");
     });
     let user = format!("Bearer {}", guarded.create_account("a").secret);
     let lists = ["/accounts", "/accounts/a/tokens", "/accounts/a/keys"].map(|path| [("GET", path), ("POST", path)]);

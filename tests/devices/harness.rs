@@ -40,7 +40,7 @@ impl Server {
     #[track_caller]
     pub fn start_with_admin_api(database_url: &str, push_url: &str) -> Self {
         Self::start_in_directory(scratch_path("devices"), database_url, |options| {
-            options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", "operator").env("AEP_ADMIN_HOSTS", "relay.test");
+            options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", "operator").env("AEP_ADMIN_HOSTS", "relay.internal");
             options.env("AEP_DEVICE_LOOK_INTERVAL", 0.1).env("AEP_PUSH_URL", push_url);
         })
     }

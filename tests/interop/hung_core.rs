@@ -7,7 +7,7 @@ use crate::support::*;
 #[ignore = "needs python3"]
 fn the_admin_listener_reports_a_hung_core() {
     let relay = Relay::start(|options| {
-        options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test").env("AEP_CORES", 2);
+        options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.internal").env("AEP_CORES", 2);
     });
     let admin = relay.admin_address();
     let status = |target| {

@@ -18,7 +18,7 @@ impl AdminRelay {
     #[track_caller]
     fn start(configure: impl FnOnce(&mut Options)) -> Self {
         let relay = Relay::start(|options| {
-            options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", TOKEN).env("AEP_ADMIN_HOSTS", "relay.test");
+            options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", TOKEN).env("AEP_ADMIN_HOSTS", "relay.internal");
             configure(options);
         });
         Self::from_relay(relay)
@@ -75,7 +75,7 @@ fn each_invalid_admin_request_gets_its_error_status() {
 
     let token = ("Authorization", "Bearer operator");
     let json = ("Content-Type", "application/json");
-    let own = "http://relay.test";
+    let own = "http://relay.internal";
     for (method, target, fields, status) in [
         ("GET", "/state", vec![], 401),
         ("GET", "/state", vec![("Authorization", "Bearer other")], 401),
@@ -106,7 +106,7 @@ fn each_invalid_admin_request_gets_its_error_status() {
 #[test]
 fn admin_listener_without_a_token_is_read_only() {
     let relay = Relay::start(|options| {
-        options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test");
+        options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.internal");
     });
     let watched = AdminRelay::from_relay(relay);
     assert_eq!(watched.admin_request("GET", "/state", &[], "").status, 200);

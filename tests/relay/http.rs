@@ -195,8 +195,8 @@ fn unknown_paths_and_wrong_methods_get_different_errors() {
 #[test]
 fn absolute_form_request_target_is_accepted() {
     let relay = Relay::start_default();
-    assert_eq!(relay.get("http://relay.test/healthz?x=1").json()["ok"], true);
-    relay.get("http://relay.test/nowhere").expect_error(404, "not-found");
+    assert_eq!(relay.get("http://relay.internal/healthz?x=1").json()["ok"], true);
+    relay.get("http://relay.internal/nowhere").expect_error(404, "not-found");
 }
 
 #[test]
@@ -507,9 +507,9 @@ fn request_for_an_unlisted_host_gets_421() {
         ask(method, target, host).expect_error(421, "misdirected");
     }
     let upgrade = String::from_utf8(upgrade_request(&relay, &[])).unwrap();
-    assert!(upgrade.contains("Host: relay.test\r\n"));
+    assert!(upgrade.contains("Host: relay.internal\r\n"));
     Ws::expect_upgrade_rejected(&relay, &upgrade).expect_error(421, "misdirected");
-    let own = upgrade.replace("Host: relay.test", "Host: localhost:8787");
+    let own = upgrade.replace("Host: relay.internal", "Host: localhost:8787");
     let mut http = Http::connect(&relay);
     http.send(own);
     Ws::from_pending_upgrade(http).close();

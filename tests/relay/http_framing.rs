@@ -84,7 +84,7 @@ fn malformed_lines_are_refused() {
 #[test]
 fn any_host_header_value_is_accepted() {
     let relay = Relay::start_default();
-    for host in ["", "relay.test:99999", "a b", "[::1", "*"] {
+    for host in ["", "relay.internal:99999", "a b", "[::1", "*"] {
         let (mut http, response) =
             Http::send_on_new_connection(&relay, format!("GET /healthz HTTP/1.1\r\nHost: {host}\r\n\r\n"));
         assert_eq!(response.status, 200, "{host:?}");

@@ -25,7 +25,8 @@ impl Files {
     }
 
     fn write_config(&self, settings: &str) {
-        let common = "admin = 0\nadmin-hosts = 'relay.test'\nadmin-token-file = 'DIR/operator'\ndata-dir = 'DIR/data'";
+        let common =
+            "admin = 0\nadmin-hosts = 'relay.internal'\nadmin-token-file = 'DIR/operator'\ndata-dir = 'DIR/data'";
         let config = format!("{common}\n{settings}").replace("DIR", self.0.to_str().unwrap());
         fs::write(self.0.join("config.toml"), config).unwrap();
     }

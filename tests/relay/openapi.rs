@@ -86,7 +86,7 @@ fn is_account_operation(path: &str) -> bool {
 fn start_with_admin(configure: impl FnOnce(&mut Options)) -> Relay {
     Relay::start(|options| {
         options.token("sesame").env("AEP_ADMIN", "127.0.0.1:0");
-        options.env("AEP_ADMIN_TOKEN", ADMIN_TOKEN).env("AEP_ADMIN_HOSTS", "relay.test");
+        options.env("AEP_ADMIN_TOKEN", ADMIN_TOKEN).env("AEP_ADMIN_HOSTS", "relay.internal");
         configure(options.env("AEP_DATA_DIR", scratch_path("openapi").display()));
     })
 }

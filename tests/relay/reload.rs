@@ -59,7 +59,7 @@ const LIMIT_CASES: &[Case] = &[
         let answer = relay.request("GET", "/healthz", &[("Origin", "https://evil.test")], b"");
         answer.header("access-control-allow-origin").is_none()
     }),
-    ("hosts", r#""relay.test""#, r#""relay.example""#, |relay| request_status(relay, "/healthz", &[]) == 421),
+    ("hosts", r#""relay.internal""#, r#""relay.example""#, |relay| request_status(relay, "/healthz", &[]) == 421),
     ("metrics", "true", "false", |relay| request_status(relay, "/metrics", &[]) == 404),
     ("page", "true", "false", |relay| request_status(relay, "/", &[("Accept", "text/html")]) == 404),
     ("max-body", r#""1MiB""#, "300", |relay| {

@@ -45,7 +45,7 @@ fn disabled_page_is_not_served() {
 #[test]
 fn page_needs_an_allowed_host_but_no_token() {
     let relay = Relay::start(|options| {
-        options.token("sesame").env("AEP_HOSTS", "relay.test");
+        options.token("sesame").env("AEP_HOSTS", "relay.internal");
     });
     assert_eq!(request_without_token(&relay, "GET", "/", &[("Accept", ACCEPT)]).status, 200);
     let foreign = b"GET / HTTP/1.1\r\nHost: evil.test\r\nAccept: text/html\r\n\r\n";

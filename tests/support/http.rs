@@ -204,7 +204,7 @@ fn is_imf_fixdate(date: &str) -> bool {
 
 /// Builds a request. Adds `Host`, and `Content-Length` for a POST or a non-empty body.
 pub fn request_bytes(method: &str, target: &str, fields: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
-    let mut bytes = format!("{method} {target} HTTP/1.1\r\nHost: relay.test\r\n").into_bytes();
+    let mut bytes = format!("{method} {target} HTTP/1.1\r\nHost: relay.internal\r\n").into_bytes();
     for (name, value) in fields {
         bytes.extend(format!("{name}: {value}\r\n").bytes());
     }

@@ -155,7 +155,7 @@ fn messages_of_reconnecting_websockets_count_until_the_disk_responds() {
             .env("AEP_BODY_TIME", 1)
             .env("AEP_ADMIN", 0)
             .env("AEP_ADMIN_TOKEN", "admin")
-            .env("AEP_ADMIN_HOSTS", "relay.test")
+            .env("AEP_ADMIN_HOSTS", "relay.internal")
     });
     let stall = Protocol::Activity.stall_disk(&relay);
     let admin = |method, target: &str| {

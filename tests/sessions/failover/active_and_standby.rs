@@ -15,7 +15,7 @@ use crate::support::postgres::Postgres;
 use crate::support::{self, Http, Options, Sse, request_bytes, wait_until};
 
 fn enable_admin_listener(options: &mut Options) {
-    options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test");
+    options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.internal");
 }
 
 #[track_caller]
