@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use super::cross_origin;
 use crate::engine::service::Response;
 use crate::ops::origins::Origins;
 use crate::wire::http1::RequestHead;
@@ -22,20 +23,16 @@ impl Cors {
         Self { origins }
     }
 
-    fn response_varies_by_origin(&self) -> bool {
-        self.origins != Origins::Any
-    }
-
     /// Adds the CORS headers for any response to a request, including errors. `head` is `None` if the request cannot be
     /// parsed.
     ///
-    /// By default, any origin is allowed with `*`. With a list in `AEP_ORIGINS`, only a listed origin gets the header,
+    /// By default, any origin may read with `*`. With a list in `AEP_ORIGINS`, only a listed origin gets the header,
     /// so responses have `Vary: Origin`. The admin listener sends neither.
     pub(super) fn add_headers(&self, head: Option<&RequestHead<'_>>, fields: &mut Fields) {
         if self.origins == Origins::Own {
             return;
         }
-        if !self.response_varies_by_origin() {
+        if self.origins.has_wildcard_cors() {
             return fields.push(("access-control-allow-origin", Cow::Borrowed("*")));
         }
         fields.push(("vary", Cow::Borrowed("Origin")));
@@ -49,7 +46,7 @@ impl Cors {
     /// Builds the response to `OPTIONS`. A forbidden origin gets no CORS methods or headers.
     pub(super) fn preflight_response(&self, allow: String, head: &RequestHead<'_>) -> Response {
         let mut fields = Vec::new();
-        if self.allows_read(head) {
+        if self.origins.has_wildcard_cors() || self.allows_origin(head) {
             fields.push(("access-control-allow-methods", Cow::Owned(allow.clone())));
             fields.push(("access-control-allow-headers", Cow::Borrowed(ALLOW_HEADERS)));
             fields.push(("access-control-max-age", Cow::Borrowed(MAX_AGE)));
@@ -63,11 +60,11 @@ impl Cors {
     /// CORS does not prevent either: a browser may send the request and only hide the response. Browsers send `Origin`
     /// with both, so a request without it passes. Any other needs exactly one allowed `Origin`, unless all are allowed.
     pub(super) fn allows_write_or_upgrade(&self, head: &RequestHead<'_>) -> bool {
-        head.field("origin").is_none() || self.allows_read(head)
+        head.field("origin").is_none() || self.allows_origin(head)
     }
 
-    /// Returns whether the request's origin may read the response.
-    fn allows_read(&self, head: &RequestHead<'_>) -> bool {
+    /// Returns whether the request's `Origin` is allowed.
+    fn allows_origin(&self, head: &RequestHead<'_>) -> bool {
         if self.origins == Origins::Own {
             let host = head.field("host").unwrap_or_default();
             let schemes = [&b"http://"[..], b"https://"];
@@ -75,7 +72,8 @@ impl Cors {
                 .and_then(|origin| schemes.iter().find_map(|scheme| origin.strip_prefix(*scheme)));
             return own.is_some_and(|authority| authority.eq_ignore_ascii_case(host));
         }
-        !self.response_varies_by_origin()
+        self.origins == Origins::Any
+            || (self.origins == Origins::Local && cross_origin::is_from_own_page(head))
             || origin_header_if_unique(head).is_some_and(|origin| self.origins.allows(origin))
     }
 }

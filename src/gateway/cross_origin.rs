@@ -4,8 +4,8 @@
 //! request. The token then identifies the user, but does not show that the user trusts the page
 //! (`docs/reference/access-control.md`).
 //!
-//! The check covers all three protocols. `/healthz` is not refused, but answers as it does without a token. With
-//! `AEP_ORIGINS=*`:
+//! The check covers all three protocols. `/healthz` is not refused, but answers as it does without a token. Unless
+//! `AEP_ORIGINS` has a list:
 //!
 //! - A program's header is accepted, unless the request could be a page's: an HTTP request with another `Origin` and a
 //!   cookie, or one with a browser's user agent and headers.
@@ -19,7 +19,6 @@
 //!
 //! Unless `AEP_ORIGINS` is set, another origin's page can still do this:
 //!
-//! - If the relay has no token: read and publish events.
 //! - If the proxy removes `Cookie`: send a POST without a body, such as `/api/logout` or a dead letter's `redrive`, and
 //!   open `/aep/events` without reading it.
 //! - If the proxy identifies users by network address: use every HTTP endpoint, but no WebSocket.
@@ -31,6 +30,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use subtle::ConstantTimeEq;
 
+use crate::ops::allowed_hosts::is_loopback;
 use crate::ops::auth::{hash_token, presented_token};
 use crate::ops::origins::Origins;
 use crate::wire::http1::RequestHead;
@@ -76,6 +76,21 @@ fn has_token_from_unlisted_origin(head: &RequestHead<'_>, origins: &Origins, ope
     };
     let is_listed = || matches!(origins, Origins::Listed(_)) && origin.is_some_and(|origin| origins.allows(origin));
     is_foreign && !is_listed() && !has_same_origin_proof(head)
+}
+
+/// Returns whether a request with an `Origin` comes from a page of the relay's own origin.
+pub(super) fn is_from_own_page(head: &RequestHead<'_>) -> bool {
+    // The browser's word holds even if a proxy has rewritten `Host`.
+    head.field("sec-fetch-site") == Some(b"same-origin")
+        || head.field("origin").is_some_and(|origin| is_own_origin(head, origin))
+}
+
+/// Returns whether a request without an `Origin` comes from another site's page, such as from an image or a link.
+pub(super) fn is_embedded_by_other_site(head: &RequestHead<'_>) -> bool {
+    match head.field("sec-fetch-site") {
+        Some(site) => site == b"cross-site" || (site == b"none" && head.field("sec-purpose").is_some()),
+        None => may_be_browser_subresource(head) && !has_same_origin_referrer(head),
+    }
 }
 
 /// Returns whether the request loads a URL in a tab, as a link does. The linking page cannot read the response.
@@ -124,7 +139,7 @@ fn may_have_set_auth_header(head: &RequestHead<'_>, origins: &Origins) -> bool {
         return is_non_browser_websocket(head);
     }
     // Unless every origin is allowed, the page's preflight would have failed.
-    let lacks_preflight = *origins != Origins::Any && head.field("sec-fetch-site").is_some();
+    let lacks_preflight = !origins.has_wildcard_cors() && head.field("sec-fetch-site").is_some();
     // Some proxies remove their cookie, so its absence proves nothing.
     let may_be_cors = head.field("sec-fetch-mode").is_none_or(|mode| mode == b"cors");
     may_be_cors && !lacks_preflight && head.field("cookie").is_none()
@@ -139,7 +154,7 @@ fn is_non_browser_websocket(head: &RequestHead<'_>) -> bool {
     let origin = head.field("origin").unwrap_or_default();
     let is_app = match split_origin(origin) {
         // An Electron app can also show remote sites, so only a page that this machine serves counts as the app's own.
-        Some((_, authority)) => is_electron(head) && is_loopback(authority),
+        Some((_, authority)) => is_electron(head) && std::str::from_utf8(authority).is_ok_and(is_loopback),
         None => origin != b"null" && !has_fetch_site,
     };
     is_app && head.field("cookie").is_none()
@@ -147,11 +162,6 @@ fn is_non_browser_websocket(head: &RequestHead<'_>) -> bool {
 
 fn is_electron(head: &RequestHead<'_>) -> bool {
     head.field("user-agent").is_some_and(|agent| memchr::memmem::find(agent, b" Electron/").is_some())
-}
-
-fn is_loopback(authority: &[u8]) -> bool {
-    let hosts: [&[u8]; 3] = [b"localhost", b"127.0.0.1", b"[::1]"];
-    hosts.iter().filter_map(|host| authority.strip_prefix(*host)).any(|port| port.is_empty() || port.starts_with(b":"))
 }
 
 /// Returns whether `origin` has the host and port that the browser connected to. Pages cannot set these headers.

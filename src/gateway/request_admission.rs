@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::client_guard::Denial;
 use super::protocol_dispatch::MailOf;
-use super::{Gateway, Handler, HandlerOf, cross_origin, publisher_reserve, routes};
+use super::{Gateway, Handler, HandlerOf, cross_origin, page, publisher_reserve, routes};
 use crate::auth::policy::ScopedToken;
 use crate::engine::service::{ConnId, HttpError, Outbox, Post, Response, Service, Verdict};
 use crate::ops::auth::presented_token;
@@ -24,8 +24,12 @@ use crate::wire::http1::RequestHead;
 use crate::wire::url::{Target, authority};
 
 const FOREIGN_ORIGIN: &str = "AEP_ORIGINS: the request's Origin is not in the allowed list";
+const FOREIGN_SITE: &str = "a relay without a token accepts no requests from other websites or from local files; serve \
+                            the page from localhost, list its origin in AEP_ORIGINS, or set AEP_TOKEN";
 const FOREIGN_ORIGIN_ADMIN: &str = "the admin listener accepts no requests from pages of other origins";
 const MISDIRECTED: &str = "AEP_HOSTS: the request's Host is not in the allowed list";
+const PUBLIC_HOST: &str = "a relay without a token accepts only local names in the Host header; list this name in \
+                           AEP_HOSTS, or set AEP_TOKEN";
 const MISDIRECTED_ADMIN: &str = "AEP_ADMIN_HOSTS: the request's Host is not in the allowed list";
 const AMBIENT_TOKEN: &str = "the request looks like one from a page of another origin, which may not use a token that a \
                              proxy adds for the user; send your own token in the access_token parameter, or send an \
@@ -104,7 +108,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     /// Returns whether the request's origin could not open a WebSocket with the same credentials.
     fn is_foreign(&self, out: &dyn Outbox, head: &RequestHead<'_>) -> bool {
         let may_carry_commands = out.extra_limits().post_commands && head.method == "POST";
-        !self.cors.allows_write_or_upgrade(head)
+        // `origin_refusal` has applied the default without authentication to every route that it protects.
+        (self.config.origins != Origins::Local && !self.cors.allows_write_or_upgrade(head))
             || (may_carry_commands && cross_origin::is_token_refused_on_websocket(head, &self.config.origins))
     }
 
@@ -125,14 +130,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     ) -> Result<AdmittedRequest<'a, HandlerOf<A, B, C>>, Verdict> {
         let refused =
             |code, detail: &'static str| Err(Verdict::Respond(Refusal::new(code, detail).response(Vec::new())));
-        if !self.is_allowed_host(head) {
-            // Only the admin listener is limited to its own origin.
-            let detail = if self.config.origins == Origins::Own { MISDIRECTED_ADMIN } else { MISDIRECTED };
+        if let Some(detail) = self.host_refusal(head) {
             return refused(HttpCode::Misdirected, detail);
         }
-        let changes = !matches!(head.method, "GET" | "HEAD" | "OPTIONS");
-        if (changes || self.config.origins == Origins::Own) && !self.cors.allows_write_or_upgrade(head) {
-            let detail = if self.config.origins == Origins::Own { FOREIGN_ORIGIN_ADMIN } else { FOREIGN_ORIGIN };
+        if let Some(detail) = self.origin_refusal(head, target) {
             return refused(HttpCode::ForbiddenOrigin, detail);
         }
         let Some(Match { segment, route }) = self.find_route(target.path, head) else {
@@ -183,13 +184,53 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 && target.first_query_value_lossy("access_token").is_some())
     }
 
-    /// Returns whether the request's host is allowed. A request without `Host` (HTTP/1.0) passes, because browsers
-    /// always send that header.
-    fn is_allowed_host(&self, head: &RequestHead<'_>) -> bool {
-        let Some(hosts) = &self.config.hosts else { return true };
+    /// Returns why the request's host is refused, if it is. A request without `Host` (HTTP/1.0) passes, because
+    /// browsers always send that header.
+    fn host_refusal(&self, head: &RequestHead<'_>) -> Option<&'static str> {
+        let hosts = self.config.hosts.as_ref()?;
         // An absolute-form target overrides `Host` (RFC 9112 §3.2.2).
-        let host = authority(head.target).map(str::as_bytes).or_else(|| head.field("host"));
-        host.is_none_or(|host| hosts.allows(host))
+        let host = authority(head.target).map(str::as_bytes).or_else(|| head.field("host"))?;
+        if hosts.allows(host) {
+            None
+        } else if hosts.is_default() {
+            (!self.needs_no_default_protection(head)).then_some(PUBLIC_HOST)
+        } else if self.config.origins == Origins::Own {
+            // Only the admin listener is limited to its own origin.
+            Some(MISDIRECTED_ADMIN)
+        } else {
+            Some(MISDIRECTED)
+        }
+    }
+
+    /// Returns why the request's origin is refused, if it is.
+    fn origin_refusal(&self, head: &RequestHead<'_>, target: Target<'_>) -> Option<&'static str> {
+        match self.config.origins {
+            Origins::Any => None,
+            Origins::Local => self.is_from_other_website(head, target).then_some(FOREIGN_SITE),
+            Origins::Own => (!self.cors.allows_write_or_upgrade(head)).then_some(FOREIGN_ORIGIN_ADMIN),
+            // CORS hides the response to a read, and a WebSocket upgrade checks the origin itself.
+            Origins::Listed(_) if matches!(head.method, "GET" | "HEAD" | "OPTIONS") => None,
+            Origins::Listed(_) => (!self.cors.allows_write_or_upgrade(head)).then_some(FOREIGN_ORIGIN),
+        }
+    }
+
+    /// Returns whether another website asks for something that a relay without authentication must keep from it.
+    fn is_from_other_website(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
+        if head.field("origin").is_none() {
+            // The page cannot read this response, but opening a session's stream affects its deliveries.
+            return head.method == "GET"
+                && cross_origin::is_embedded_by_other_site(head)
+                && self.metric_label(head) == Some(Endpoint::SessionEvents);
+        }
+        // A page needs the preflight and the client to get as far as the refusal, which names the remedy.
+        let is_public = head.method == "OPTIONS" || target.path == page::CLIENT_PATH;
+        !(self.cors.allows_write_or_upgrade(head) || is_public || self.needs_no_default_protection(head))
+    }
+
+    /// Returns whether the route is the health check, or authenticates its clients even if the relay has no token.
+    #[cold]
+    fn needs_no_default_protection(&self, head: &RequestHead<'_>) -> bool {
+        matches!(self.metric_label(head), Some(Endpoint::Health | Endpoint::Devices | Endpoint::DeviceSocket))
     }
 
     /// Verifies the request's scoped token, which a client may present instead of `AEP_TOKEN`.

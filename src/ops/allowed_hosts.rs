@@ -6,6 +6,9 @@
 
 use std::net::IpAddr;
 
+/// The top-level domains that are reserved for one machine or one network, so that no website can have them.
+const LOCAL_DOMAINS: [&str; 3] = ["localhost", "local", "internal"];
+
 /// The allowed hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hosts(Vec<AllowedHost>);
@@ -14,6 +17,8 @@ pub struct Hosts(Vec<AllowedHost>);
 enum AllowedHost {
     Address(IpAddr),
     AnyAddress,
+    /// Every host that a website cannot point at this machine: an IP address, or a name outside the public DNS.
+    AnyLocal,
     /// In lower case.
     Name(String),
 }
@@ -26,6 +31,16 @@ impl Hosts {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         text.split(',').map(|host| AllowedHost::parse(host.trim())).collect::<Option<Vec<_>>>().map(Self)
+    }
+
+    /// Returns the hosts that cannot be used for DNS rebinding.
+    pub(crate) fn local() -> Self {
+        Self(vec![AllowedHost::AnyLocal])
+    }
+
+    /// Returns whether the list began as [`Hosts::local`], rather than as a setting.
+    pub(crate) fn is_default(&self) -> bool {
+        self.0.first() == Some(&AllowedHost::AnyLocal)
     }
 
     /// Adds a host, unless it is malformed.
@@ -48,11 +63,15 @@ impl Hosts {
 
     /// Returns whether a `Host` header names an allowed host.
     ///
-    /// The check also applies to `/healthz` and `/metrics`. On the main listener, a probe of a pod's IP address
+    /// A configured list also applies to `/healthz` and `/metrics`. On the main listener, a probe of a pod's IP address
     /// therefore needs that address in the list.
     #[must_use]
     pub fn allows(&self, field: &[u8]) -> bool {
-        let host = std::str::from_utf8(field).ok().and_then(|text| AllowedHost::parse(without_port(text)));
+        let Ok(text) = std::str::from_utf8(field).map(without_port) else { return false };
+        if self.is_default() && is_local(text) {
+            return true;
+        }
+        let host = AllowedHost::parse(text);
         let is_address = matches!(host, Some(AllowedHost::Address(_)));
         host.is_some_and(|host| self.0.contains(&host)) || (is_address && self.0.contains(&AllowedHost::AnyAddress))
     }
@@ -69,6 +88,23 @@ impl AllowedHost {
         }
         let is_name = !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
         is_name.then(|| Self::Name(text.to_ascii_lowercase()))
+    }
+}
+
+/// Returns whether a host is outside the public DNS. It allocates nothing, because it runs for every request.
+fn is_local(host: &str) -> bool {
+    let Some((_, domain)) = host.strip_suffix('.').unwrap_or(host).rsplit_once('.') else { return true };
+    // No top-level domain is a number, so a browser reads such a host as an IPv4 address. `]` ends an IPv6 address.
+    let is_address = !domain.is_empty() && domain.trim_end_matches(']').bytes().all(|byte| byte.is_ascii_digit());
+    is_address || LOCAL_DOMAINS.iter().any(|local| domain.eq_ignore_ascii_case(local))
+}
+
+/// Returns whether a host with an optional port always means this machine.
+pub(crate) fn is_loopback(authority: &str) -> bool {
+    match AllowedHost::parse(without_port(authority)) {
+        Some(AllowedHost::Address(address)) => address.is_loopback(),
+        Some(AllowedHost::Name(name)) => name == "localhost" || name.ends_with(".localhost"),
+        _ => false,
     }
 }
 

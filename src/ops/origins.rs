@@ -3,11 +3,16 @@
 //! An `Origin` must match byte for byte; a looser match could admit `https://good.example.evil.test`. A configured
 //! origin must therefore be written as browsers send it: lower case, without a path or a default port.
 
+use crate::ops::allowed_hosts::is_loopback;
+
 /// The configured origins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origins {
     /// `*`: every origin.
     Any,
+    /// The default without authentication: the relay's own origin, pages that this machine serves, and apps and
+    /// browser extensions, which have their own schemes. CORS headers allow every origin, so a page can read its refusal.
+    Local,
     /// Only the origin of the request's `Host`. No CORS headers are sent.
     Own,
     /// Only these, each in the form a browser sends; never empty.
@@ -29,16 +34,29 @@ impl Origins {
         Some(Self::Listed(origins.collect::<Option<Vec<_>>>()?))
     }
 
-    /// Returns whether `origin` is allowed. Always false for [`Self::Own`].
+    /// Returns whether `origin` is allowed. The gateway recognizes the relay's own origin, which needs `Host`.
     #[must_use]
     pub fn allows(&self, origin: &[u8]) -> bool {
         match self {
             Self::Any => true,
-            // The gateway checks this case, which needs `Host`.
+            Self::Local => std::str::from_utf8(origin).is_ok_and(is_local),
             Self::Own => false,
             Self::Listed(origins) => origins.iter().any(|allowed| allowed.as_bytes() == origin),
         }
     }
+
+    /// Returns whether every origin's preflight succeeds, and every origin may read the responses that it gets.
+    pub(crate) const fn has_wildcard_cors(&self) -> bool {
+        matches!(self, Self::Any | Self::Local)
+    }
+}
+
+/// Returns whether no website can have this origin. Any website can have `null`, through a sandboxed frame.
+fn is_local(origin: &str) -> bool {
+    origin.split_once("://").is_some_and(|(scheme, authority)| {
+        let is_website = scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https");
+        !is_website || is_loopback(authority)
+    })
 }
 
 /// Whether the text is the serialisation of a tuple origin (RFC 6454 §6.2).

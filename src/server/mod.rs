@@ -12,6 +12,7 @@ mod devices;
 mod disk_monitor;
 mod embedded;
 mod error;
+mod exposure;
 mod failover;
 mod file_watcher;
 mod history;
@@ -65,6 +66,7 @@ use crate::sessions::mail::SessionMail;
 use crate::store::history::RunWithoutHistory;
 use admin::{ADMIN, AdminEngine};
 use devices::{ACCOUNTS, DeviceThreads, PUSH, PreparedDeviceRelay};
+use exposure::Exposure;
 use failover::{Failover, LEASE, LeaseThread};
 use history::HISTORY;
 use reload::{ConfigReloader, RELOAD};
@@ -82,6 +84,7 @@ const CLUSTER: &str = "cluster";
 pub(crate) fn check(config: &Config) -> Result<Vec<String>, Box<dyn Error>> {
     auth::check_auth_config(config)?;
     let mut warnings = config.warnings();
+    warnings.extend(Exposure::new(config, &[]).check(config)?);
     warnings.extend(preflight::check_storage(config)?);
     warnings.extend(devices::check_device_config(config)?);
     warnings.extend(failover::check_lease_database(config)?);
@@ -123,6 +126,13 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         tracing::info!("{notice}");
     }
     tracing::debug!("{}", config.budget());
+
+    let manager = systemd::ServiceManager::from_config(&config);
+    let [passed, admin_sockets] = manager.take_activated_sockets()?;
+    let exposure = Exposure::new(&config, &passed);
+    if let Some(warning) = exposure.check(&config).map_err(ServerError::invalid_setting)? {
+        tracing::warn!("{warning}");
+    }
     if let Some(warning) = preflight::check_storage(&config).map_err(ServerError::storage)? {
         tracing::warn!("{warning}");
     }
@@ -133,10 +143,8 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
     let history = history::open_history_database(&config)?;
     let mut failover = Failover::open(&config).map_err(ServerError::storage)?;
 
-    let manager = systemd::ServiceManager::from_config(&config);
-    let [passed, admin_sockets] = manager.take_activated_sockets()?;
     let admin = systemd::admin_settings_for_sockets(&config, &admin_sockets)?;
-    let live = Arc::new(LiveSettings::new(gateway_config(&config, &metrics), config.limits.clone()));
+    let live = Arc::new(LiveSettings::new(gateway_config(&config, exposure, &metrics), config.limits.clone()));
     live.set_core_settings(config.core_settings.clone());
     let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, &metrics, RELOAD)).transpose()?;
     let bound = bind_or_adopt_sockets(&config, passed, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
@@ -150,8 +158,15 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         manager,
         failover.as_ref().map(Failover::stop_request_sender),
     );
-    let reloader =
-        Arc::new(ConfigReloader::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls, manager));
+    let reloader = Arc::new(ConfigReloader::new(
+        config.clone(),
+        exposure,
+        Arc::clone(&live),
+        bound.handle(),
+        metrics.clone(),
+        tls,
+        manager,
+    ));
     auth::apply_initial_auth_config(&reloader.auth, &config, &shutdown.vitals, &metrics, RELOAD)?;
     let _renewal = file_watcher::start(&reloader)?;
     let _disk_monitor = disk_monitor::is_needed(&config).then(|| disk_monitor::start(&config, &metrics)).transpose()?;
@@ -256,14 +271,6 @@ fn bind_or_adopt_sockets(
     metrics: &Metrics,
 ) -> Result<BoundEngine<AllMail>, Box<dyn Error>> {
     let is_passed = !passed.is_empty();
-    if let Some(address) = systemd::find_public_address(&passed)
-        && config.full_access_token().is_none()
-    {
-        tracing::warn!(
-            "listening on {address} without AEP_TOKEN: anyone who can reach it can publish and read all events"
-        );
-    }
-
     let mut passed = passed.into_iter();
     let port = passed.next().map_or(Port::At(config.address()), Port::Given);
     let limits = config.limits.clone();
@@ -312,11 +319,11 @@ fn create_metrics(config: &Config) -> Metrics {
     Metrics::with_threads(config.cores, &threads).with_limits(&config.limits).with_history_limit(history_bytes_max)
 }
 
-fn gateway_config(config: &Config, metrics: &Metrics) -> GatewayConfig {
+fn gateway_config(config: &Config, exposure: Exposure, metrics: &Metrics) -> GatewayConfig {
     GatewayConfig {
         access: Access::new(config.full_access_token().cloned()).with_metrics_token(config.metrics_token.clone()),
         origins: config.origins.clone(),
-        hosts: config.hosts.clone(),
+        hosts: exposure.allowed_hosts(config),
         exposition: config.metrics.then(|| metrics.clone()),
         page: config.page,
     }

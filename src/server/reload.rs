@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::SystemTime;
 
+use super::exposure::Exposure;
 use super::systemd::ServiceManager;
 use super::tls::ServerTls;
 use super::{auth, gateway_config};
@@ -28,6 +29,7 @@ const HISTORY_MAX: usize = 16;
 #[derive(Debug)]
 pub(super) struct ConfigReloader {
     config: Mutex<Arc<Config>>,
+    exposure: Exposure,
     /// Held during a reload, so that reloads do not overlap.
     reload_lock: Mutex<()>,
     /// The results of recent reloads as JSON, newest first.
@@ -53,6 +55,7 @@ impl fmt::Debug for AdminCallback {
 impl ConfigReloader {
     pub(super) fn new(
         config: Config,
+        exposure: Exposure,
         live: Arc<LiveSettings>,
         cores: EngineHandle,
         metrics: Metrics,
@@ -63,6 +66,7 @@ impl ConfigReloader {
         let config = Mutex::new(Arc::new(config));
         Self {
             config,
+            exposure,
             reload_lock: Mutex::default(),
             history: Mutex::default(),
             live,
@@ -187,7 +191,7 @@ impl ConfigReloader {
 
         if !changed.is_empty() {
             auth::apply_principal_limits(&self.auth, &config);
-            self.live.replace(gateway_config(&config, &self.metrics), config.limits.clone());
+            self.live.replace(gateway_config(&config, self.exposure, &self.metrics), config.limits.clone());
             self.live.set_core_settings(config.core_settings.clone());
             self.cores.reload();
             if let (Some(tls), Some(identity)) = (&self.tls, &config.tls.identity) {

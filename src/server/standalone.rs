@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::reload::ConfigReloader;
 use super::shutdown::ShutdownControl;
-use super::{ShutdownReport, StartedRelay, auth, reload_socket, start_relay};
+use super::{ServerError, ServerErrorKind, ShutdownReport, StartedRelay, auth, reload_socket, start_relay};
 use crate::base::listen_address::ListenAddress;
 use crate::engine::Outcome;
 use crate::ops::config::Config;
@@ -28,7 +28,7 @@ type SignalTargets = OnceLock<(Arc<ShutdownControl>, Arc<ConfigReloader>)>;
 /// Starts the log, then serves until a signal or an operator stops the relay. `on_ready` is called once clients can
 /// connect. The text that it returns is printed after the startup message; an error from it fails the startup.
 ///
-/// Returns exit status 0 after a clean shutdown, 2 if the scoped tokens are misconfigured, and 1 if startup otherwise
+/// Returns exit status 0 after a clean shutdown, 2 if a setting prevents the start, and 1 if startup otherwise
 /// failed, the drain timed out or the snapshot could not be written.
 #[must_use]
 pub fn run_with_log(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
@@ -77,7 +77,10 @@ pub(super) fn serve_until_shutdown(
         Err(error) => {
             // Printed at any log level, because the operator must learn why the process did not start.
             log::write_unfiltered(format_args!("aep-relay: {error}"));
-            ExitCode::FAILURE
+            match ServerError::from_start_failure(&*error).kind() {
+                ServerErrorKind::InvalidSetting => ExitCode::from(2),
+                _ => ExitCode::FAILURE,
+            }
         }
     }
 }

@@ -30,6 +30,7 @@ impl Chromium {
         command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]);
         command.args(["--disable-background-networking", "--disable-component-update", "--disable-sync"]);
         command.args(["--disable-dev-shm-usage", "--no-proxy-server", "--remote-debugging-port=0"]);
+        command.arg("--host-resolver-rules=MAP *.example 127.0.0.1");
         // Loading the address bar's popups takes two thirds of the CPU time of a start, even without a window.
         command.arg("--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup");
         if relay.uses_tls() {

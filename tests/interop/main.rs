@@ -44,6 +44,7 @@ mod node;
 #[cfg(feature = "client")]
 mod notify;
 mod openapi;
+mod other_websites;
 #[cfg(all(feature = "client", feature = "load-generator"))]
 mod production;
 mod promtool;

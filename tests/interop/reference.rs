@@ -39,6 +39,7 @@ fn sdk_smoke_suites_give_the_same_results_as_on_the_reference_relay() {
 fn every_difference_from_the_reference_relay_is_documented() {
     // Why aep-relay differs from the reference relay, by the names in `docs/guide/migrating.md`:
     // - `settings`: A relay without a token must not be exposed by accident.
+    // - `other-websites`: Any page in a local browser could read and publish events.
     // - `limits`: One client must not exhaust the relay's resources.
     // - `atomic-batch`: A refused batch can be corrected and sent again.
     // - `duplicate-names`: The relay could check one value while a consumer reads the other.

@@ -277,3 +277,7 @@ add(upgrade, {"sec-websocket-version": "8"}, differs=("websocket-version", lambd
 add(upgrade, {"origin": "https://other.example", "cookie": "a=b"})
 add(upgrade, {"origin": "https://other.example", "cookie": "a=b", "user-agent": "Mozilla/5.0"},
     differs=("proxy-token", lambda seen: seen[0] == 403))
+add(get, "GET", "/stream?live=0", {"origin": "https://other.example"}, settings={"AEP_TOKEN": ""},
+    differs=("other-websites", lambda seen: seen["status"] == 403))
+add(get, "GET", "/stream?live=0", {"host": "other.example"}, settings={"AEP_TOKEN": ""},
+    differs=("other-websites", lambda seen: seen["status"] == 421))

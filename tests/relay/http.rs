@@ -358,7 +358,7 @@ fn every_response_allows_any_origin_by_default() {
         assert_eq!(response.header("access-control-allow-origin"), Some("*"), "{response:?}");
     }
     let (_, head) =
-        Sse::open_with_request(&relay, &request_bytes("GET", "/stream", &[("Origin", "https://any.example")], b""));
+        Sse::open_with_request(&relay, &request_bytes("GET", "/stream", &[("Origin", "http://localhost")], b""));
     assert_eq!(head.header("access-control-allow-origin"), Some("*"));
 }
 
@@ -479,7 +479,7 @@ fn request_from_an_unlisted_origin_cannot_change_anything() {
     from("POST", "/events", &["https://good.example"]).expect_status_and_body(202, r#"{"accepted":1}"#);
     from("POST", "/events", &[]).expect_status_and_body(202, r#"{"accepted":1}"#);
 
-    let open = Relay::start_default();
+    let open = Relay::start(|options| _ = options.env("AEP_ORIGINS", "*"));
     let any = [JSON, ("Origin", "https://any.example")];
     open.request("POST", "/events", &any, sent.as_bytes()).expect_status_and_body(202, r#"{"accepted":1}"#);
 }

@@ -57,6 +57,7 @@ mod manual_links;
 mod memory_accounting;
 mod metrics;
 mod metrics_token;
+mod open_relay;
 mod openapi;
 mod opening;
 mod overload;

@@ -19,7 +19,7 @@ fn offered_extensions_and_extra_headers_do_not_fail_the_upgrade() {
     let relay = Relay::start_default();
     let offers = [
         ("Sec-WebSocket-Extensions", "permessage-deflate; client_max_window_bits"),
-        ("Origin", "https://any.example"),
+        ("Origin", "http://localhost:3000"),
         ("Cookie", "a=b"),
     ];
     let mut socket = Ws::connect_with_headers(&relay, &offers);

@@ -70,7 +70,9 @@ fn the_session_of_a_subscriber_that_vanishes_ends() {
         let ip = |arguments: &str| expect_success(Command::new("ip").args(arguments.split(' ')));
         ip("link set lo up");
         ip("address add 192.0.2.1/32 dev lo");
-        let server = Server::start(|options| _ = options.env("AEP_HOST", "0.0.0.0").env("AEP_SESSION_GRACE_TIME", 5));
+        let server = Server::start(|options| {
+            _ = options.env("AEP_HOST", "0.0.0.0").env("AEP_REQUIRE_TOKEN", "off").env("AEP_SESSION_GRACE_TIME", 5)
+        });
 
         server.open_session_and_subscribe("s", json!({"types": "task.*"}));
         let mut client = Http::connect_to(([192, 0, 2, 1], server.address().port()).into());

@@ -25,7 +25,7 @@ use crate::wire::url::Target;
 /// The page's routes. They apply only to a request that [`is_page_or_script_request`] accepts.
 pub(super) const PATHS: &[Path<OwnEndpoint>] = &[public_page_route("/"), public_page_route(CLIENT_PATH)];
 
-const CLIENT_PATH: &str = "/client.js";
+pub(super) const CLIENT_PATH: &str = "/client.js";
 const CLIENT_SOURCE: &str = include_str!("client.js");
 /// The page's modules. Each follows those that it imports.
 const MODULES: &[Module] = modules![

@@ -129,8 +129,12 @@ pub struct Config {
     pub cores: usize,
     /// Origins that browsers may use the relay from.
     pub origins: Origins,
-    /// Allowed `Host` headers, including the listen address. `None` allows all.
+    /// The `Host` headers that `AEP_HOSTS` allows, including the listen address.
     pub hosts: Option<Hosts>,
+    /// `host` as it was written, which can be a name.
+    pub(crate) host_name: String,
+    /// Whether `require-token` is explicitly off, which lets the relay serve the network without authentication.
+    pub(crate) allows_open_network: bool,
     /// Whether `GET /metrics` is served.
     pub metrics: bool,
     /// Whether browsers get the watch page.
@@ -353,7 +357,11 @@ impl Config {
         token::reject_named_token_equal_to_unrestricted(auth.as_ref(), [&token, &admin_token])?;
         let (metrics_token, metrics_source) =
             token::resolve_metrics_token(&settings, auth.as_ref(), [&token, &admin_token])?;
-        token::check_required_token(&settings, token.is_some() || auth.is_some())?;
+        let authenticates = token.is_some() || auth.is_some();
+        token::check_required_token(&settings, authenticates)?;
+        let default_origins = if authenticates { Origins::Any } else { Origins::Local };
+        let host_name =
+            settings.find_by_precedence("host").map_or_else(|| host.to_string(), |host| host.value.trim().to_owned());
         let database_url = database_url::resolve_database_url(&settings, "database-url")?;
         let failover = FailoverSettings::resolve(&settings, &limits.released, database_url.as_ref())?;
 
@@ -394,8 +402,12 @@ impl Config {
             snapshot: settings.read_path("snapshot")?,
             reload_socket: settings.read_path("reload-socket")?,
             cores,
-            origins: settings.parse_setting_with("origins", Origins::ACCEPTED, Origins::parse)?.unwrap_or(Origins::Any),
-            hosts: resolve_allowed_hosts(&settings, host)?,
+            origins: settings
+                .parse_setting_with("origins", Origins::ACCEPTED, Origins::parse)?
+                .unwrap_or(default_origins),
+            hosts: resolve_allowed_hosts(&settings, host, &host_name)?,
+            host_name,
+            allows_open_network: !settings.read_switch("require-token", true)?,
             metrics: settings.read_switch("metrics", true)?,
             page: settings.read_switch("page", true)?,
             data_dir: settings.read_path("data-dir")?.unwrap_or_else(|| PathBuf::from("./aep-relay-data")),
@@ -474,13 +486,6 @@ impl Config {
             ));
         }
 
-        if !self.address().is_local() && self.full_access_token().is_none() {
-            warnings.push(format!(
-                "listening on {} without AEP_TOKEN: anyone who can reach this port can publish and read all events{}",
-                self.host,
-                self.browser_exposure_note()
-            ));
-        }
         warnings.extend(self.auth.iter().flat_map(AuthSettings::warnings));
         warnings.extend(self.tls.identity.as_ref().and_then(TlsIdentity::validity_problem));
         if self.limits.tls && self.socket.is_some() && !self.tls.admin {
@@ -524,7 +529,8 @@ impl Config {
         let in_container = ["container", "KUBERNETES_SERVICE_HOST"].iter().any(|name| std::env::var_os(name).is_some())
             || ["/.dockerenv", "/run/.containerenv"].iter().any(|marker| Path::new(marker).exists());
         (is_default && in_container).then_some(
-            "listening on 127.0.0.1 inside a container; to accept connections from outside it, set AEP_HOST=0.0.0.0",
+            "listening on 127.0.0.1 inside a container; to accept connections from outside it, set AEP_HOST=0.0.0.0 and \
+             AEP_TOKEN",
         )
     }
 
@@ -577,12 +583,8 @@ impl Config {
     /// Returns the informational messages to log at startup.
     #[must_use]
     pub fn notices(&self) -> Vec<String> {
-        let open = (self.address().is_local() && self.full_access_token().is_none()).then(|| {
-            format!(
-                "without AEP_TOKEN, every program on this machine can publish and read all events{}",
-                self.browser_exposure_note()
-            )
-        });
+        let open = (self.address().is_local() && self.full_access_token().is_none())
+            .then(|| "without AEP_TOKEN, every program on this machine can publish and read all events".to_owned());
         let memory = (self.is_scaled && self.budget().total_bytes() <= self.memory).then(|| {
             format!(
                 "default limits were reduced to fit the memory budget of {} MiB (AEP_MEMORY); the relay will use {}",
@@ -597,22 +599,6 @@ impl Config {
             )
         });
         open.into_iter().chain(cores).chain(memory).chain(self.unknown.notice()).collect()
-    }
-
-    /// Returns a suffix for the no-token message that says what websites can do.
-    fn browser_exposure_note(&self) -> &'static str {
-        match (&self.origins, &self.hosts) {
-            // Browsers cannot reach a Unix socket.
-            _ if self.socket.is_some() => "",
-            (Origins::Any, _) => {
-                "; any website open in a browser can also publish and read events unless you set AEP_ORIGINS and \
-                 AEP_HOSTS"
-            }
-            (Origins::Listed(_) | Origins::Own, None) => {
-                "; a website can still read events through DNS rebinding unless you set AEP_HOSTS"
-            }
-            (Origins::Listed(_) | Origins::Own, Some(_)) => "",
-        }
     }
 }
 
@@ -645,10 +631,9 @@ fn listen_address(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), Co
     Ok((socket, host))
 }
 
-fn resolve_allowed_hosts(settings: &Settings<'_>, host: Host) -> Result<Option<Hosts>, ConfigError> {
+fn resolve_allowed_hosts(settings: &Settings<'_>, host: Host, name: &str) -> Result<Option<Hosts>, ConfigError> {
     let hosts = settings.parse_setting_with("hosts", Hosts::ACCEPTED, Hosts::parse)?;
-    let name = settings.find_by_precedence("host").map_or_else(|| host.to_string(), |setting| setting.value);
-    Ok(hosts.map(|hosts| hosts.with_host(name.trim()).with_host(&host.ip().to_string())))
+    Ok(hosts.map(|hosts| hosts.with_host(name).with_host(&host.ip().to_string())))
 }
 
 fn resolve_log_filter(settings: &Settings<'_>) -> Result<String, ConfigError> {

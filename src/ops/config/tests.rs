@@ -39,7 +39,7 @@ fn empty_configuration_uses_the_documented_defaults() {
     assert_eq!(config.address().to_string(), "127.0.0.1:8787");
     assert!(config.token.is_none());
     assert_eq!(config.cores, 2);
-    assert_eq!(config.origins, Origins::Any);
+    assert_eq!(config.origins, Origins::Local);
     let expected = Limits { connections_max: MACHINE.connection_capacity(2), ..Limits::default() };
     assert_eq!(config.limits, expected);
     assert!(config.warnings().is_empty());
@@ -289,13 +289,7 @@ fn two_variables_for_one_token_are_refused() {
 }
 
 #[test]
-fn an_open_port_without_a_token_and_too_few_descriptors_are_warned_of() {
-    let open = resolve_with(&["--host=::"], &[]).unwrap().warnings();
-    assert!(open.len() == 1 && open[0].contains("[::] without AEP_TOKEN"), "{open:?}");
-    assert!(resolve_with(&["--host=::"], &[("AEP_TOKEN", "t")]).unwrap().warnings().is_empty());
-    assert!(resolve_with(&["--host=::ffff:127.0.0.1"], &[]).unwrap().warnings().is_empty());
-    let open = resolve_with(&["--host=::ffff:10.1.2.3"], &[]).unwrap().warnings();
-    assert!(open.len() == 1 && open[0].contains("10.1.2.3 without AEP_TOKEN"), "{open:?}");
+fn too_few_descriptors_are_warned_of() {
     let many = resolve_with(&["--max-connections=50000"], &[]).unwrap().warnings();
     assert!(many.len() == 1 && many[0].contains("AEP_MAX_CONNECTIONS is 50000"), "{many:?}");
 }
@@ -303,14 +297,9 @@ fn an_open_port_without_a_token_and_too_few_descriptors_are_warned_of() {
 #[test]
 fn without_a_token_the_notice_says_who_has_access() {
     let notices = |arguments: &[&str]| resolve_with(arguments, &[]).unwrap().notices().concat();
-    let open = notices(&[]);
-    assert!(open.contains("every program on this machine") && open.contains("any website open in a browser"), "{open}");
-    let listed = notices(&["--origins=https://a.example"]);
-    assert!(!listed.contains("any website") && listed.contains("DNS rebinding unless you set AEP_HOSTS"), "{listed}");
-    let guarded = notices(&["--origins=https://a.example", "--hosts=localhost"]);
-    assert!(guarded.ends_with("can publish and read all events"), "{guarded}");
-    let warned = resolve_with(&["--host=0.0.0.0"], &[]).unwrap();
-    assert!(warned.notices().is_empty() && warned.warnings().concat().contains("any website open in a browser"));
+    assert!(notices(&[]).contains("every program on this machine"));
+    assert!(notices(&["--host=::ffff:127.0.0.1"]).contains("every program on this machine"));
+    assert_eq!(notices(&["--host=::ffff:10.1.2.3"]), "");
     assert!(resolve_with(&[], &[("AEP_TOKEN", "t")]).unwrap().notices().is_empty());
 }
 

@@ -41,7 +41,7 @@ fn dashboard_html_documents(sites: &[RestartableRelay]) -> Vec<String> {
 }
 
 /// Serves each document under its index until the process ends.
-fn serve_documents(documents: Vec<String>) -> SocketAddr {
+pub fn serve_documents(documents: Vec<String>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let documents = Arc::new(documents);

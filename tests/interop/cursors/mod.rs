@@ -4,7 +4,7 @@
 //! Each client runs four times at once: directly and through Caddy, with compression on and off. All of them go through
 //! the same faults together, so that the suite waits for each restart only once.
 
-mod dashboards;
+pub mod dashboards;
 mod python_example;
 mod restartable_relay;
 mod sse_libraries;

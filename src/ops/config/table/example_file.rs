@@ -71,6 +71,8 @@ impl SettingRow {
             SettingKind::Custom("BYTES") if self.flag == "principal-byte-rate" => "1MiB".to_owned(),
             SettingKind::Custom("BYTES") => "4GiB".to_owned(),
             SettingKind::Custom("NETWORKS") => "10.0.0.0/8".to_owned(),
+            SettingKind::Custom("ON|OFF") => "on".to_owned(),
+            SettingKind::Custom("ORIGINS") => "https://dashboard.example".to_owned(),
             SettingKind::Custom("HOSTS") => "relay.example".to_owned(),
             SettingKind::Custom("URL") if self.flag == "cluster-url" => "nats://127.0.0.1:4222".to_owned(),
             SettingKind::Custom("URL") => "http://127.0.0.1:8088".to_owned(),

@@ -176,8 +176,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "require-token",
         heading: "Access",
-        help: "Refuse to start without a token or an [auth] table. An empty AEP_TOKEN counts as no token",
-        default: Some("default off"),
+        help: "Refuse to start without a token or an [auth] table. An empty AEP_TOKEN counts as no token. Set it to off to serve the network without authentication",
+        default: Some("default: only on an address that other machines can reach"),
         reloadable: false,
         kind: SettingKind::Custom("ON|OFF"),
     },
@@ -194,7 +194,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Access",
         help: "Browser origins allowed to use the relay: *, or a comma-separated list such as \
                https://a.example,http://localhost:3000. Others get 403",
-        default: Some("default *"),
+        default: Some("default: * with authentication, otherwise only local pages and apps"),
         reloadable: true,
         kind: SettingKind::Custom("ORIGINS"),
     },
@@ -202,7 +202,7 @@ const TABLE: &[SettingRow] = &[
         flag: "hosts",
         heading: "Access",
         help: "Allowed Host headers, to prevent DNS rebinding: comma-separated names or addresses without ports. The listen address is always allowed. Other hosts get 421",
-        default: Some("default: no check"),
+        default: Some("default: only local names on a loopback port without authentication or TLS, otherwise no check"),
         reloadable: true,
         kind: SettingKind::Custom("HOSTS"),
     },
