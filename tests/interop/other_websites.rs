@@ -9,7 +9,7 @@ use crate::cursors::dashboards::serve_documents;
 use crate::devtools::Page;
 use crate::support::*;
 
-/// Returns a script that reads the history, publishes without a preflight, and opens a stream and a WebSocket.
+/// Returns a script that publishes, reads the history, and opens a stream and a WebSocket.
 fn use_relay_script(relay: &str, seq: u64) -> String {
     let event = json!(event("s", seq).build());
     format!(
@@ -18,8 +18,9 @@ fn use_relay_script(relay: &str, seq: u64) -> String {
                 source.onopen = () => resolve(true);
                 source.onerror = () => resolve(false);
             }}).finally(() => source.close());
-            await fetch('http://{relay}/events', {{ method: 'POST', mode: 'no-cors', body: {event} }});
+            const headers = {{ 'content-type': 'application/json' }};
             return [
+                (await fetch('http://{relay}/events', {{ method: 'POST', headers, body: {event} }})).status,
                 (await fetch('http://{relay}/history')).status,
                 await opens(new EventSource('http://{relay}/stream')),
                 await opens(new WebSocket('ws://{relay}/socket')),
@@ -41,11 +42,11 @@ fn only_a_local_page_uses_a_relay_without_a_token() {
 
     let rebound = format!("news.example:{}", relay.address().port());
     for (seq, (url, target, expected)) in (1..).zip([
-        (format!("http://localhost:{site}/0"), &address, json!([200, true, true])),
-        (format!("http://app.localhost:{site}/0"), &address, json!([200, true, true])),
-        (format!("http://news.example:{site}/0"), &address, json!([403, false, false])),
-        (format!("file://{}", file.display()), &address, json!([403, false, false])),
-        (format!("http://{rebound}/healthz"), &rebound, json!([421, false, false])),
+        (format!("http://localhost:{site}/0"), &address, json!([202, 200, true, true])),
+        (format!("http://app.localhost:{site}/0"), &address, json!([202, 200, true, true])),
+        (format!("http://news.example:{site}/0"), &address, json!([403, 403, false, false])),
+        (format!("file://{}", file.display()), &address, json!([403, 403, false, false])),
+        (format!("http://{rebound}/healthz"), &rebound, json!([421, 421, false, false])),
     ]) {
         page.navigate_to(&url);
         assert_eq!(page.evaluate_js(&use_relay_script(target, seq)), expected, "{url}");
