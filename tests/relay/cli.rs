@@ -224,6 +224,25 @@ fn invalid_config_fails_startup_and_check_config_with_the_same_error() {
 }
 
 #[test]
+#[cfg(feature = "client")]
+fn a_refused_url_is_quoted_without_its_secrets() {
+    for (url, quoted) in [
+        ("http://relay.example/?access_token=hunter2", "http://relay.example/?…"),
+        ("http://relay.example/stream&access_token=hunter2", "http://relay.example/stream&…"),
+        ("http://ann:hunter2@relay.example", "http://…@relay.example"),
+        ("http://ann:hunter2=@relay.example", "http://…"),
+    ] {
+        for line in [
+            expect_startup_error_line(&["tail", "--url", url], &[]),
+            expect_startup_error_line(&["tail"], &[("AEP_URL", url)]),
+            expect_startup_error_line(&["check-config", "--push-url", url], &[]),
+        ] {
+            assert!(line.contains(quoted) && !line.contains("hunter2"), "{line}");
+        }
+    }
+}
+
+#[test]
 fn check_config_prints_the_source_of_each_setting_and_no_secrets() {
     let file = TempFile::with_content("right.toml", b"buffer = 5\nmax-batch = 5\n");
     let output = run_relay_to_exit(

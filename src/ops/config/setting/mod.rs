@@ -29,7 +29,12 @@ impl ConfigError {
 
     /// Reports a usage error, using the first paragraph of clap's message.
     pub(super) fn from_usage_error(error: &clap::Error) -> Self {
-        let text = error.to_string();
+        let mut text = error.to_string();
+        for (_, given) in error.context() {
+            if let ContextValue::String(given) = given {
+                text = text.replace(given, &without_url_secrets(given));
+            }
+        }
         let words: Vec<&str> = text.split("\n\n").next().unwrap_or_default().split_whitespace().skip(1).collect();
         let line = words.join(" ");
         let kinds = [ContextKind::SuggestedArg, ContextKind::SuggestedSubcommand];
@@ -49,7 +54,7 @@ impl ConfigError {
     }
 
     fn invalid_value(setting: &Setting, accepted: &str) -> Self {
-        Self(format!("{} is {:?}; accepted: {accepted}", setting.name, setting.value))
+        Self(format!("{} is {:?}; accepted: {accepted}", setting.name, without_url_secrets(&setting.value)))
     }
 
     /// Reports an error at a line of a file. Unprintable characters are escaped, but quotes are not.
@@ -62,6 +67,19 @@ impl ConfigError {
     pub(super) fn invalid_secret(name: &str, problem: &str, accepted: &str) -> Self {
         Self(format!("{name} {problem}; accepted: {accepted}"))
     }
+}
+
+/// Replaces the credentials and parameters of a URL, which may be malformed, with `…`. Other text is unchanged.
+fn without_url_secrets(text: &str) -> String {
+    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
+    let (rest, parameters) = rest.find(['?', '#', '&', '=']).map_or((rest, ""), |at| rest.split_at(at));
+    // A password can contain those characters, so a later `@` leaves no part that is certainly the host.
+    if parameters.contains('@') {
+        return format!("{scheme}://…");
+    }
+    let rest = rest.rsplit_once('@').map_or_else(|| rest.to_owned(), |(_, host)| format!("…@{host}"));
+    let parameters = parameters.get(..1).map(|separator| format!("{separator}…")).unwrap_or_default();
+    format!("{scheme}://{rest}{parameters}")
 }
 
 impl fmt::Display for ConfigError {
