@@ -1,4 +1,4 @@
-//! The paths of the admin listener. Changes and the account API require a configured token.
+//! The paths of the admin listener. Changes and the account API require an admin token.
 
 use crate::ops::metrics;
 use crate::protocol::routes::{Auth, Path};

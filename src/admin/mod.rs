@@ -60,6 +60,12 @@ const TAILS_MAX: usize = 8;
 /// A stream with queued output is disconnected once its socket has accepted nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The body of a 401.
+const UNAUTHORIZED: &str = concat!(
+    r#"{"error":"unauthorized","detail":"send AEP_ADMIN_TOKEN as a bearer token, or AEP_TOKEN if the relay has no "#,
+    r#"admin token; a relay with only [auth] must be started with AEP_ADMIN_TOKEN"}"#
+);
+
 /// A message from another thread to the admin listener.
 #[derive(Debug)]
 pub enum AdminMail {
@@ -340,7 +346,10 @@ impl Protocol for AdminListener {
     }
 
     fn refusal(&self, refused: Refused) -> Response {
-        refusal::rejection_response(refused)
+        match refused {
+            Refused::Unauthorized => json_response(401, Vec::new(), UNAUTHORIZED.as_bytes()),
+            _ => refusal::rejection_response(refused),
+        }
     }
 
     fn health(&self, _: &mut ObjectWriter) {}

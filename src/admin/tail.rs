@@ -18,6 +18,7 @@ use std::time::Duration;
 use crate::base::listen_address::ListenAddress;
 use crate::engine::service::{ConnId, Outbox, Pushed};
 use crate::engine::{EngineHandle, spawn};
+use crate::ops::auth::{OWN_PROCESS_HEADER, Token};
 use crate::ops::platform;
 use crate::protocol::Request;
 use crate::wire::http1::StreamFraming;
@@ -69,7 +70,8 @@ impl TailStream {
         if let Some(authorization) = watched.steering.authorization() {
             head.extend(["Authorization: ", &authorization, "\r\n"]);
         }
-        head.push_str("\r\n");
+        // This keeps the subscription open when `AEP_TOKEN` changes.
+        head.extend([OWN_PROCESS_HEADER, ": ", &Token::random_process_token().authorization(), "\r\n\r\n"]);
 
         let state = Arc::<TailState>::default();
         let send = watched.admin_message_sender();

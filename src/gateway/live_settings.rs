@@ -3,11 +3,12 @@
 use std::sync::{Arc, Mutex};
 
 use super::GatewayConfig;
+use super::shared_token_users::TokenVersion;
 use crate::base::mutex::lock;
 use crate::limits::Limits;
 use crate::limits::core_settings::CoreSettings;
 
-type LiveValues = (Arc<GatewayConfig>, Arc<Limits>);
+type LiveValues = (Arc<GatewayConfig>, Arc<Limits>, TokenVersion);
 
 /// The current access rules and limits, shared by all cores.
 #[derive(Debug)]
@@ -20,17 +21,19 @@ impl LiveSettings {
     /// Creates the settings with their values at startup.
     #[must_use]
     pub fn new(config: GatewayConfig, limits: Limits) -> Self {
-        Self { values: Mutex::new((Arc::new(config), Arc::new(limits))), core_settings: Mutex::default() }
+        Self { values: Mutex::new((Arc::new(config), Arc::new(limits), 0)), core_settings: Mutex::default() }
     }
 
     /// Replaces the settings. The caller must then tell the cores to reload.
     pub fn replace(&self, config: GatewayConfig, limits: Limits) {
-        *lock(&self.values) = (Arc::new(config), Arc::new(limits));
+        let mut values = lock(&self.values);
+        let (previous, _, version) = &*values;
+        let version = version + TokenVersion::from(!config.access.has_same_token(&previous.access));
+        *values = (Arc::new(config), Arc::new(limits), version);
     }
 
     /// Returns the current settings.
-    #[must_use]
-    pub fn current(&self) -> LiveValues {
+    pub(super) fn current(&self) -> LiveValues {
         lock(&self.values).clone()
     }
 

@@ -8,7 +8,8 @@
 //! also sends the error response for a request that fails before it is routed. Once a request is routed, errors use the
 //! format of the protocol that serves the path.
 //!
-//! For each connection, the gateway remembers which protocol serves it and which scoped token it used (`client_guard/mod.rs`).
+//! For each connection, the gateway remembers which protocol serves it and which token it used
+//! (`client_guard/mod.rs`, `shared_token_users.rs`).
 
 pub mod admin_queries;
 pub(crate) mod client_guard;
@@ -23,11 +24,14 @@ mod protocol_dispatch;
 mod publisher_reserve;
 mod request_admission;
 pub(crate) mod routes;
+mod shared_token_users;
 
 use std::borrow::Cow;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use crossbeam_channel::Receiver;
 use tracing::info;
 
@@ -39,10 +43,10 @@ use crate::engine::service::{
 use crate::limits::Limits;
 use crate::limits::core_settings::CoreSettings;
 use crate::ops::allowed_hosts::Hosts;
-use crate::ops::auth::Access;
+use crate::ops::auth::{Access, hash_token};
 use crate::ops::metrics::{self, Metrics, RouteLabel};
 use crate::ops::origins::Origins;
-use crate::protocol::principal::Principal;
+use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::{self as route_table, Match, Path};
 use crate::protocol::{AccessRefusal, Protocol, refusal};
 use crate::wire::http1::RequestHead;
@@ -61,6 +65,10 @@ use client_guard::token_resolver::SharedAuth;
 use cors::Cors;
 use openapi::ApiDescription;
 use protocol_dispatch::{EndpointOf, MailOf};
+use shared_token_users::{SharedTokenUsers, TokenVersion};
+
+/// The header of `/healthz` by which the watch page notices that a sign-on proxy has switched to another user's token.
+const PRINCIPAL_DIGEST_HEADER: &str = "aep-principal-digest";
 
 /// The gateway settings that all cores share.
 #[derive(Debug)]
@@ -89,6 +97,7 @@ pub struct Gateway<A, B, C> {
     /// The state for verifying scoped tokens. `None` on the admin listener, which accepts none.
     auth: Option<Arc<SharedAuth>>,
     guard: Option<Box<ClientGuard>>,
+    shared_token_users: SharedTokenUsers,
     /// The source of `/openapi.json`. `None` disables that path.
     description: Option<Box<ApiDescription>>,
 }
@@ -107,6 +116,7 @@ enum Handler<E> {
 /// The gateway's state for a connection that is on its way to another core.
 struct MovedClient {
     access: Option<client_guard::MovedAccess>,
+    token_version: Option<TokenVersion>,
     protocol: Option<protocol_dispatch::MovedProtocol>,
 }
 
@@ -116,9 +126,20 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     /// Creates a core's gateway.
     #[must_use]
     pub fn new(live: Arc<LiveSettings>, protocols: Protocols<A, B, C>) -> Self {
-        let (config, _) = live.current();
+        let (config, _, token_version) = live.current();
+        let shared_token_users = SharedTokenUsers::new(token_version);
         let cors = Cors::new(config.origins.clone());
-        Self { live, config, cors, protocols, questions: None, auth: None, guard: None, description: None }
+        Self {
+            live,
+            config,
+            cors,
+            protocols,
+            questions: None,
+            auth: None,
+            guard: None,
+            shared_token_users,
+            description: None,
+        }
     }
 
     /// Makes the gateway accept scoped tokens and apply the per-client limits.
@@ -177,18 +198,39 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     fn poll_client_guard(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) {
         let Some(guard) = &mut self.guard else { return };
         for (conn, lapse) in guard.resume_deferred_and_find_lapsed(out.outbox()) {
-            let name = ConnName(out.out().core(), conn);
-            // Log filters may name this target, so it stays fixed.
-            info!(
-                target: "aep_relay::gateway::scoped",
-                conn = %name,
-                principal = guard.principal(conn),
-                reason = lapse.as_str(),
-                client = out.out().client_report(conn).address_for_log(),
-                "closing a connection because its token expired, was revoked or lost permissions"
-            );
-            self.protocols.close_for_lapsed_token(out, conn, lapse);
+            self.close_for_lapsed_token(out, conn, lapse);
         }
+    }
+
+    /// Closes the connections whose shared token has been replaced.
+    #[cold]
+    fn poll_shared_token_users(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) {
+        for conn in self.shared_token_users.take_revoked(out.out()) {
+            self.close_for_lapsed_token(out, conn, TokenLapse::Revoked);
+        }
+    }
+
+    fn close_for_lapsed_token(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId, lapse: TokenLapse) {
+        let name = ConnName(out.out().core(), conn);
+        // Log filters may name this target, so it stays fixed.
+        info!(
+            target: "aep_relay::gateway::scoped",
+            conn = %name,
+            principal = self.guard.as_ref().and_then(|guard| guard.principal(conn)),
+            reason = lapse.as_str(),
+            client = out.out().client_report(conn).address_for_log(),
+            "closing a connection because its token expired, was revoked or lost permissions"
+        );
+        self.protocols.close_for_lapsed_token(out, conn, lapse);
+    }
+
+    /// Refuses an upload whose shared token was replaced while its body arrived.
+    #[cold]
+    fn refuse_revoked_upload(&self, out: &mut dyn Outbox, conn: ConnId) {
+        let mut response = self.protocols.access_error_response(conn, None, AccessRefusal::InvalidToken);
+        response.fields.push(("www-authenticate", Cow::Borrowed("Bearer")));
+        // Closing makes the protocol forget the request that it has begun.
+        out.respond(conn, Response { close: true, ..response });
     }
 
     /// Responds to an admitted request for one of the gateway's own paths.
@@ -201,11 +243,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         principal: Option<&Principal>,
     ) -> Response {
         match (endpoint, principal.map(|principal| principal.inspect)) {
-            (routes::OwnEndpoint::Health, Some(inspect)) => self.health_response(out, head, inspect),
-            (routes::OwnEndpoint::Health, None) if self.is_authorized(head, target) => {
-                self.health_response(out, head, true)
+            (routes::OwnEndpoint::Health, _) if principal.is_some() || self.is_authorized(head, target) => {
+                self.health_response(out, head, principal)
             }
-            (routes::OwnEndpoint::Health, None) => json_response(200, Vec::new(), &b"{\"ok\":true}"[..]),
+            (routes::OwnEndpoint::Health, _) => json_response(200, Vec::new(), &b"{\"ok\":true}"[..]),
             (routes::OwnEndpoint::Metrics, Some(false)) => refusal::access_denied_response(AccessRefusal::NO_INSPECT),
             (routes::OwnEndpoint::Metrics, _) => self.metrics_response(head),
             (routes::OwnEndpoint::Page, _) => page::file_response(head),
@@ -214,16 +255,18 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     /// Builds `/healthz` for an authorized client. The web pages detect a valid token by the presence of `uptime_s`.
-    fn health_response(&self, out: &dyn Outbox, head: &RequestHead<'_>, with_counts: bool) -> Response {
+    fn health_response(&self, out: &dyn Outbox, head: &RequestHead<'_>, principal: Option<&Principal>) -> Response {
         let mut members = ObjectWriter::with_capacity(128);
         members.raw("ok", b"true");
-        if with_counts {
+        if principal.is_none_or(|principal| principal.inspect) {
             self.protocols.write_health(&mut members);
         }
         members.number("uptime_s", out.now().0 / 1000);
         let key =
             cross_origin::derive_same_origin_proof(head).map(|key| (cross_origin::PAGE_KEY_HEADER, Cow::Owned(key)));
-        json_response(200, key.into_iter().collect(), members.finish())
+        let digest = principal.map(|principal| URL_SAFE_NO_PAD.encode(hash_token(principal.name.as_bytes())));
+        let digest = digest.map(|digest| (PRINCIPAL_DIGEST_HEADER, Cow::Owned(digest)));
+        json_response(200, key.into_iter().chain(digest).collect(), members.finish())
     }
 
     fn metrics_response(&self, head: &RequestHead<'_>) -> Response {
@@ -262,6 +305,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
+        self.shared_token_users.release(conn);
         self.handle_request(out, conn, head)
     }
 
@@ -282,6 +326,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_body(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, tag: u32, body: Vec<u8>) {
+        if self.shared_token_users.is_revoked(conn) {
+            return self.refuse_revoked_upload(out.outbox(), conn);
+        }
         if let Some(guard) = &mut self.guard
             && let Err(denial) = guard.recheck_token_and_charge_body(out.out(), conn, tag, &body)
         {
@@ -320,18 +367,21 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         if self.guard.is_some() {
             self.poll_client_guard(out);
         }
+        if self.shared_token_users.next_deadline().is_some() {
+            self.poll_shared_token_users(out);
+        }
         let work = self.handle_admin_query(out);
         self.protocols.on_loop_iteration(out).and(work)
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
-        let deadline = self.protocols.next_deadline();
-        let Some(guard) = &self.guard else { return deadline };
-        deadline.into_iter().chain(guard.next_deadline()).min()
+        let guard = self.guard.as_ref().and_then(|guard| guard.next_deadline());
+        [self.protocols.next_deadline(), guard, self.shared_token_users.next_deadline()].into_iter().flatten().min()
     }
 
     fn on_reload(&mut self) -> Option<Arc<Limits>> {
-        let (config, limits) = self.live.current();
+        let (config, limits, token_version) = self.live.current();
+        self.shared_token_users.on_reload(token_version);
         self.cors = Cors::new(config.origins.clone());
         self.protocols.on_reload(&limits, config.access.control_enabled());
         self.config = config;
@@ -350,6 +400,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         if let Some(guard) = &mut self.guard {
             guard.on_closing(conn);
         }
+        self.shared_token_users.release(conn);
         self.protocols.on_closing(out, conn);
     }
 
@@ -359,7 +410,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
 
     fn on_move_out(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) -> MovedState {
         let access = self.guard.as_mut().and_then(|guard| guard.detach_for_move(conn));
-        Box::new(MovedClient { access, protocol: self.protocols.on_connection_move_out(out, conn) })
+        let token_version = self.shared_token_users.release(conn);
+        Box::new(MovedClient { access, token_version, protocol: self.protocols.on_connection_move_out(out, conn) })
     }
 
     fn on_move_in(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, state: MovedState) {
@@ -367,6 +419,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         if let Some((access, link)) = client.access.zip(self.auth.as_ref()) {
             // This core may not have seen the reload that added scoped tokens yet.
             self.guard.get_or_insert_with(|| ClientGuard::new(link)).attach_after_move(out.out(), conn, access);
+        }
+        if let Some(version) = client.token_version {
+            self.shared_token_users.attach_after_move(conn, version);
         }
         if let Some(protocol) = client.protocol {
             self.protocols.on_connection_move_in(out, conn, protocol);

@@ -155,7 +155,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             return refused(HttpCode::ForbiddenOrigin, AMBIENT_TOKEN);
         }
         if matches!(handler, Handler::Own(routes::OwnEndpoint::Metrics))
-            && self.config.access.is_metrics_token(head.field("authorization"))
+            && self.config.access.opens_metrics(head.field("authorization"))
         {
             return Ok(AdmittedRequest { handler, segment, principal: None });
         }
@@ -164,6 +164,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             if self.guard.is_some() { self.verify_scoped_token(out.outbox(), conn, head, target, auth)? } else { None };
         if token.is_none() {
             self.check_shared_token(head, target, auth).map_err(Verdict::Respond)?;
+            self.shared_token_users.record_request(conn, head, auth);
         }
         let principal = token.as_ref().map(|token| Arc::clone(&token.principal));
         if self.guard.is_some() && matches!(handler, Handler::Protocol(_)) {

@@ -11,11 +11,15 @@ use subtle::ConstantTimeEq;
 
 use crate::limits::TOKEN_BYTES_MAX;
 pub use crate::ops::compat::auth::*;
+use crate::wire::http1::RequestHead;
 
 const WORDS: usize = TOKEN_BYTES_MAX / size_of::<u64>();
 
 /// The log target of the audit lines for allowed control commands. It has its own rate limit.
 pub(crate) const AUDIT_TARGET: &str = "aep_relay::audit";
+
+/// The header in which the relay's requests to its own listener carry [`Token::random_process_token`].
+pub(crate) const OWN_PROCESS_HEADER: &str = "aep-relay-process";
 
 /// The longest JWT that is accepted.
 pub(crate) const JWT_BYTES_MAX: usize = 16 << 10;
@@ -123,13 +127,28 @@ impl PaddedToken {
 pub struct Access {
     token: Option<Token>,
     metrics_token: Option<Token>,
+    /// Whether `token` belongs to another listener, and so allows no changes on this one.
+    is_read_only: bool,
 }
 
 impl Access {
     /// Requires `token`. Without one, any client may read and publish, and commands are refused.
     #[must_use]
     pub fn new(token: Option<Token>) -> Self {
-        Self { token, metrics_token: None }
+        Self { token, metrics_token: None, is_read_only: false }
+    }
+
+    /// Requires `token` for reading anything but the metrics, and refuses all changes.
+    pub(crate) fn read_only(token: Option<Token>) -> Self {
+        Self { is_read_only: true, ..Self::new(token) }
+    }
+
+    pub(crate) fn has_token(&self) -> bool {
+        self.token.is_some()
+    }
+
+    pub(crate) fn has_same_token(&self, other: &Self) -> bool {
+        self.token == other.token
     }
 
     /// Adds the token that reads only the metrics.
@@ -137,19 +156,20 @@ impl Access {
         Self { metrics_token, ..self }
     }
 
-    /// Returns whether an `Authorization` header carries the metrics token.
+    /// Returns whether a request with this `Authorization` header may read `/metrics` without the listener's token.
     ///
-    /// That token reads `/metrics` on both listeners, and every other route treats it as a wrong token. It does not
+    /// The metrics token reads `/metrics` on both listeners, and every other route treats it as a wrong token. It does not
     /// turn authentication on.
-    pub(crate) fn is_metrics_token(&self, authorization: Option<&[u8]>) -> bool {
+    pub(crate) fn opens_metrics(&self, authorization: Option<&[u8]>) -> bool {
         let presented = presented_token(authorization, None);
-        self.metrics_token.as_ref().zip(presented).is_some_and(|(token, presented)| token.matches(presented))
+        self.is_read_only
+            || self.metrics_token.as_ref().zip(presented).is_some_and(|(token, presented)| token.matches(presented))
     }
 
     /// Returns whether control commands are routed. They need a configured token, even for local clients.
     #[must_use]
     pub fn control_enabled(&self) -> bool {
-        self.token.is_some()
+        self.has_token() && !self.is_read_only
     }
 
     /// Checks a request's `Authorization` header or its decoded `access_token` query parameter.
@@ -167,6 +187,13 @@ impl Access {
 #[must_use]
 pub fn presented_token<'a>(authorization: Option<&'a [u8]>, access_token: Option<&'a str>) -> Option<&'a [u8]> {
     authorization.and_then(parse_bearer).or(access_token.map(str::as_bytes))
+}
+
+/// Returns whether this process has sent the request. The relay sends itself only `GET` requests.
+pub(crate) fn is_own_process_request(head: &RequestHead<'_>) -> bool {
+    head.method == "GET"
+        && presented_token(head.field(OWN_PROCESS_HEADER), None)
+            .is_some_and(|presented| Token::random_process_token().matches(presented))
 }
 
 const SCHEME: &[u8] = b"bearer";

@@ -56,12 +56,12 @@ pub(crate) struct AccountGrant {
     pub(crate) jwt_id: Option<String>,
 }
 
-/// Why a scoped token stopped being valid.
+/// Why a token stopped being valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenLapse {
     /// Its `exp` has passed.
     Expired,
-    /// It was removed or revoked, or its key is no longer trusted, or it is a JWT that fails a changed `issuer`,
+    /// It was removed, replaced or revoked, or its key is no longer trusted, or it is a JWT that fails a changed `issuer`,
     /// `audience` or `require`.
     Revoked,
     /// A reload took away some of its grants.

@@ -94,6 +94,7 @@ pub(super) fn start_admin_listener(
 ) -> Result<AdminEngine, StartError> {
     let mut passed = passed.into_iter();
     let port = passed.next().map_or(Port::At(admin.address.clone()), Port::Given);
+    let is_unix_socket = matches!(port, Port::At(ListenAddress::Unix(_)));
     let engine = EngineConfig { port, cores: 1, limits: listener_limits(admin), is_watched: false };
     let bound = Engine::bind::<AllAdminMail>(engine, &Metrics::new(1))?.with_listeners(passed)?;
     let accounts = steering.accounts.clone();
@@ -119,7 +120,7 @@ pub(super) fn start_admin_listener(
     let hosts = admin.hosts.clone();
     let metrics = metrics.clone();
     let gateway = move |config: &Config| GatewayConfig {
-        access: Access::new(config.admin_token.clone()).with_metrics_token(config.metrics_token.clone()),
+        access: admin_access(config, is_unix_socket).with_metrics_token(config.metrics_token.clone()),
         origins: Origins::Own,
         hosts: Some(hosts.clone()),
         exposition: Some(metrics.clone()),
@@ -144,6 +145,17 @@ pub(super) fn start_admin_listener(
             .with_openapi(DescribedListener::Admin { has_accounts: accounts.is_some() })
     })?;
     Ok(AdminEngine { engine: Some(engine), address, uses_tls })
+}
+
+/// Chooses the token that the admin listener requires. Without an admin token, a client must not read more there than
+/// on the relay's own port.
+fn admin_access(config: &Config, is_unix_socket: bool) -> Access {
+    match &config.admin_token {
+        Some(token) => Access::new(Some(token.clone())),
+        // Only the relay's user can open the socket.
+        None if is_unix_socket => Access::read_only(None),
+        None => Access::read_only(config.full_access_token().cloned()),
+    }
 }
 
 /// Returns the admin listener's limits, which suit a few clients with small requests.

@@ -7,6 +7,7 @@ use crate::fixture::*;
 use crate::support::fake_clock::FakeClock;
 use crate::support::*;
 
+const ADMIN: &str = "admin = '127.0.0.1:0'\nadmin-token-file = 'DIR/secret'\n";
 const HEAVY: &str = "secret-one";
 const LIGHT: &str = "secret-two";
 
@@ -14,7 +15,7 @@ const LIGHT: &str = "secret-two";
 fn config_with_two_tokens(settings: &str) -> String {
     let tokens =
         ["one", "two"].map(|name| named_token_config(name, "publish = true\nread = true\ninspect = true")).concat();
-    format!("admin = '127.0.0.1:0'\n{settings}\n{tokens}{HS256}")
+    format!("{ADMIN}{settings}\n{tokens}{HS256}")
 }
 
 fn start_relay(settings: &str, cores: usize) -> AuthRelay {
@@ -67,9 +68,7 @@ fn expect_gap(server: &AuthRelay, session: &str, seq: u64) {
 }
 
 fn admin_get(server: &AuthRelay, target: &str) -> Response {
-    let mut http = Http::connect_to(server.relay.admin_address());
-    http.send(format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n"));
-    http.read_response()
+    server.send_admin_request(SECRET, &format!("GET {target}")).read_response()
 }
 
 fn heaviest_principal(server: &AuthRelay, sort: &str) -> Value {
@@ -337,7 +336,7 @@ fn a_snapshot_keeps_each_sessions_principal() {
 #[test]
 fn tokens_that_a_reload_adds_share_the_capacity_with_earlier_sessions() {
     let settings = "max-sessions = 20";
-    let server = AuthRelay::start_with(AuthFiles::new(), &format!("admin = '127.0.0.1:0'\n{settings}"), |options| {
+    let server = AuthRelay::start_with(AuthFiles::new(), &format!("{ADMIN}{settings}"), |options| {
         options.token("main");
     });
     publish_with_token(&server, "main", &first_events_of_sessions(0..20));

@@ -81,6 +81,14 @@ impl AuthRelay {
         http
     }
 
+    /// Sends a request without a body to the admin listener. An empty token sends no `Authorization` header.
+    pub fn send_admin_request(&self, token: &str, line: &str) -> Http {
+        let bearer = if token.is_empty() { String::new() } else { format!("Authorization: Bearer {token}\r\n") };
+        let mut http = Http::connect_to(self.relay.admin_address());
+        http.send(format!("{line} HTTP/1.1\r\nHost: localhost\r\n{bearer}\r\n"));
+        http
+    }
+
     pub fn request_and_read_response(&self, token: &str, line: &str, body: &str) -> Response {
         self.send_request(token, line, &[], body).read_response()
     }
@@ -99,9 +107,7 @@ impl AuthRelay {
 
     /// Returns whether `/readyz` succeeds.
     pub fn is_ready(&self) -> bool {
-        let mut http = Http::connect_to(self.relay.admin_address());
-        http.send("GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n");
-        http.read_response().status == 200
+        self.send_admin_request("", "GET /readyz").read_response().status == 200
     }
 
     #[track_caller]

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
+mod admin_reads;
 mod claim_placeholders;
 mod claim_rules;
 #[cfg(feature = "client")]
@@ -29,6 +30,7 @@ mod provider_recipes;
 mod pyjwt_tokens;
 mod questions;
 mod settings;
+mod shared_token_changes;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]
 mod support;

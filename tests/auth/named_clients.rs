@@ -13,6 +13,7 @@ const FIRST_DROP: &str = "dropping events for a consumer";
 
 fn start(settings: &[(&str, &str)]) -> AuthRelay {
     AuthRelay::start_with(AuthFiles::new(), HS256, |options| {
+        options.token("sesame");
         options.env("AEP_ADMIN", 0).env("AEP_TRUSTED_PROXIES", "127.0.0.1").env("AEP_MAX_BODY", "256KiB");
         for (name, value) in settings {
             options.env(name, value);

@@ -45,7 +45,8 @@ mod unlinked_records;
 
 use std::ops::Range;
 
-use support::{Http, Message, Relay, Response, Sse, event, numbered_events as events};
+use support::operator_view::admin_response as admin_get;
+use support::{Message, Relay, Sse, event, numbered_events as events};
 
 fn large_events(session: &str, seqs: Range<u64>, bytes: usize) -> Vec<String> {
     let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(bytes));
@@ -63,13 +64,6 @@ fn resume_after_param(sessions: &[&str], seq: u64) -> String {
 fn replay_events_and_notices(relay: &Relay, from: &str) -> Vec<String> {
     let text = |(Message::Event { data: text, .. } | Message::Comment(text))| text;
     Sse::replay(relay, &[("from", from)]).into_iter().map(text).collect()
-}
-
-#[track_caller]
-fn admin_get(relay: &Relay, path: &str) -> Response {
-    let mut http = Http::connect_to(relay.admin_address());
-    http.send(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n"));
-    http.read_response()
 }
 
 fn is_ready(relay: &Relay) -> bool {

@@ -59,6 +59,7 @@ fn start_group(nats: &Nats, site: &ServerSandbox, group: &str) -> [Relay; 2] {
     let config = file(&format!("{group}.toml"), &format!("{config}secret-file = {:?}", file("jwt", JWT_SECRET)));
     [(); 2].map(|()| {
         Relay::start(|options| {
+            options.token("operator");
             options.env("AEP_CONFIG", &config).env("AEP_CLUSTER_BYTES", "256MiB").env("AEP_ADMIN", "127.0.0.1:0");
         })
     })

@@ -158,7 +158,7 @@ fn log_level_takes_effect_on_reload() {
 }
 
 #[test]
-fn reloaded_token_is_required_but_existing_connections_continue() {
+fn reloaded_token_is_required_and_ends_the_streams_of_the_previous_one() {
     let tokens = ["first", "second"].map(|token| {
         let file = crate::support::scratch_path(token);
         fs::write(&file, token).unwrap();
@@ -176,10 +176,7 @@ fn reloaded_token_is_required_but_existing_connections_continue() {
     fs::write(&tokens[1], "third").unwrap();
     reloading.reload(&format!("token-file = {:?}", tokens[1]));
     assert_eq!([asks("second"), asks("third")], [401, 200]);
-    let sent = event("s", 1).build();
-    let fields = [("Content-Type", "application/json"), ("Authorization", &bearer("third"))];
-    assert_eq!(relay.request("POST", "/events", &fields, sent.as_bytes()).status, 202);
-    stream.expect_events(&[sent]);
+    assert_eq!(stream.remaining_messages(), [Message::Comment("token-revoked".into())]);
     tokens.iter().for_each(|file| fs::remove_file(file).unwrap());
 }
 

@@ -26,9 +26,7 @@ fn session_filter(session: &str) -> String {
 
 /// Returns the core of every open connection.
 fn connection_cores(relay: &Relay) -> Vec<String> {
-    let mut admin = Http::connect_to(relay.admin_address());
-    admin.send("GET /connections?limit=1000 HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    let list = admin.read_response().json();
+    let list = operator_view::admin_json(relay, "/connections?limit=1000");
     let ids = list["connections"].as_array().unwrap().iter().map(|connection| connection["id"].as_str().unwrap());
     ids.map(|id| id.split('-').next().unwrap().to_owned()).collect()
 }

@@ -1,18 +1,24 @@
-//! What an operator sees of a relay whose admin listener has no token: its lists, its log and the screen of `top`.
+//! What an operator sees of a relay without an admin token: its lists, its log and the screen of `top`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::{Http, Relay, require, wait_until};
+use super::{Http, Relay, Response, require, wait_until};
+
+/// Reads from the admin listener, with the relay's token if it has one.
+#[track_caller]
+pub fn admin_response(relay: &Relay, target: &str) -> Response {
+    let bearer = relay.token().map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default();
+    let mut http = Http::connect_to(relay.admin_address());
+    http.send(format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n{bearer}\r\n"));
+    http.read_response()
+}
 
 #[track_caller]
 pub fn admin_json(relay: &Relay, target: &str) -> Value {
-    let mut http = Http::connect_to(relay.admin_address());
-    http.send(format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n"));
-
-    let response = http.read_response();
+    let response = admin_response(relay, target);
     assert_eq!(response.status, 200, "{target}: {}", response.text());
     response.json()
 }
@@ -56,6 +62,7 @@ pub fn top_screen(relay: &Relay) -> Vec<String> {
     let mut script = Command::new(require::program_path("script"));
     script.args(["-qc", "exec \"$RELAY\" top", "/dev/null"]).env("RELAY", Relay::binary_path());
     script.env("AEP_ADMIN_URL", format!("http://{}", relay.admin_address()));
+    script.env("AEP_TOKEN", relay.token().unwrap_or_default());
     let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
 
     let mut output = BufReader::new(script.stdout.as_mut().unwrap());

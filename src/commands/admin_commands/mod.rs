@@ -23,10 +23,36 @@ use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 const NEEDS_ADMIN_LISTENER: &str =
     "this command needs the admin listener: start the relay with --admin 8788, or name its listener with --admin-url";
 
+const WITHOUT_ADMIN_TOKEN: &str = "; if the relay has none, set its AEP_TOKEN or --token-file and use a loopback \
+                                   address, or start a relay that has only [auth] with AEP_ADMIN_TOKEN";
+
 /// Runs an operator command and returns its exit status.
 pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
-    let link = RelayLink::new(RelayAccess::with_token(&command.url, config.admin_token.as_ref(), config));
+    let link_with = |token| RelayLink::new(RelayAccess::with_token(&command.url, token, config));
+
+    let mut done = perform(command, &link_with(config.admin_token.as_ref()), out);
+    // The relay's token may be meant for another server, so it is sent only when asked for and never leaves this machine.
+    if let Some(token) = &config.token
+        && command.url.has_loopback_host()
+        && only_reads(&command.action)
+        && let Err(error) = &done
+        && matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if refusal.status == 401 && refusal.is_from_relay())
+    {
+        done = perform(command, &link_with(Some(token)), out);
+    }
+
+    done.map(|()| 0).map_err(|error| reword_admin_error(error, &command.action))
+}
+
+const fn only_reads(action: &OperatorAction) -> bool {
+    matches!(
+        action,
+        OperatorAction::Top | OperatorAction::Connections(_) | OperatorAction::Slow(_) | OperatorAction::Sessions(_)
+    )
+}
+
+fn perform(command: &OperatorCommand, link: &RelayLink, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     let format = OutputFormat::for_stdout(command.json, true);
 
     let mut act = |target: &str, body: &[u8]| -> Result<(), Box<dyn Error>> {
@@ -39,16 +65,16 @@ pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Writ
         Ok(out.flush()?)
     };
 
-    let done = match &command.action {
-        OperatorAction::Top => top::run(&link, format, out),
+    match &command.action {
+        OperatorAction::Top => top::run(link, format, out),
         OperatorAction::Connections(which) => {
-            entry_lists::print_list(&link, &entry_lists::CONNECTIONS, which, format, out)
+            entry_lists::print_list(link, &entry_lists::CONNECTIONS, which, format, out)
         }
-        OperatorAction::Slow(which) => entry_lists::print_list(&link, &entry_lists::SLOW, which, format, out),
+        OperatorAction::Slow(which) => entry_lists::print_list(link, &entry_lists::SLOW, which, format, out),
         OperatorAction::Sessions(which) if which.which.iter().any(|(name, _)| *name == "sort") => {
-            entry_lists::print_list(&link, &entry_lists::BUSIEST_SESSIONS, which, format, out)
+            entry_lists::print_list(link, &entry_lists::BUSIEST_SESSIONS, which, format, out)
         }
-        OperatorAction::Sessions(which) => entry_lists::print_list(&link, &entry_lists::SESSIONS, which, format, out),
+        OperatorAction::Sessions(which) => entry_lists::print_list(link, &entry_lists::SESSIONS, which, format, out),
         OperatorAction::DisconnectOne(id) => act(&format!("/connections/{}/disconnect", percent_encode(id)), b"{}"),
         OperatorAction::Disconnect(which) => act("/disconnect", &disconnect_request_body(which)),
         OperatorAction::Drain(seconds) => {
@@ -61,9 +87,7 @@ pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Writ
             body.string("filter", filter);
             act("/log", &finish_json_with_optional_seconds(body, "for_s", *seconds))
         }
-    };
-
-    done.map(|()| 0).map_err(reword_admin_error)
+    }
 }
 
 /// Reloads a relay through its `AEP_RELOAD_SOCKET`. Fails if the relay refuses the configuration.
@@ -102,7 +126,7 @@ fn is_unknown_route(refusal: &RelayRejection) -> bool {
 }
 
 /// Rewords a refusal by the admin listener, which has its own token and may list settings instead of an error code.
-fn reword_admin_error(error: Box<dyn Error>) -> Box<dyn Error> {
+fn reword_admin_error(error: Box<dyn Error>, action: &OperatorAction) -> Box<dyn Error> {
     let refusal = match error.downcast_ref() {
         Some(LinkError::Refused(refusal)) if !is_unknown_route(refusal) => refusal,
         Some(LinkError::Timeout(_)) | None => return error,
@@ -114,7 +138,8 @@ fn reword_admin_error(error: Box<dyn Error>) -> Box<dyn Error> {
             return format!("the request got status 401; {PROXY_ADVICE}").into();
         }
         (401, code, _) if refusal.is_from_relay() => {
-            format!("{code} (401); set the admin token with AEP_ADMIN_TOKEN or --admin-token-file")
+            let alternative = if only_reads(action) { WITHOUT_ADMIN_TOKEN } else { "" };
+            format!("{code} (401); set the admin token with AEP_ADMIN_TOKEN or --admin-token-file{alternative}")
         }
         (403, "unauthorized", _) => "unauthorized (403); the admin listener is read-only because it has no token; \
              start the relay with AEP_ADMIN_TOKEN"

@@ -46,6 +46,9 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
     while seconds.fill_buffer().map_err(|error| format!("the connection failed: {error}"))? {
         let mut newest = None;
         while let Some(message) = seconds.next_message() {
+            if message.starts_with(b": token-revoked") {
+                return Err("the relay's token has changed; run the command again with the new one".into());
+            }
             // Skip other messages, such as the initial history.
             let Some(second) = message.strip_prefix(b"event: second\ndata: ") else { continue };
             let second = String::from_utf8_lossy(second.trim_ascii_end()).into_owned();

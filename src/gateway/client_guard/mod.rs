@@ -30,9 +30,9 @@ use crate::wire::http1::RequestHead;
 use token_resolver::{DeferredToken, SharedAuth, TokenResolver};
 
 /// How often a core compares the wall clock, which may jump, with the earliest expiry.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of connection slots that one event loop iteration checks.
-const CHECKS_PER_TURN: u32 = 1024;
+pub(super) const CHECKS_PER_TURN: u32 = 1024;
 
 const ADDRESS_FULL: &str = "AEP_ADDRESS_CONNECTIONS: too many connections from this IP address; close one and retry";
 const PRINCIPAL_FULL: &str =

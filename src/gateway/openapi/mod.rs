@@ -125,9 +125,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let is_required = match auth {
             Auth::Own => return None,
             Auth::Open => false,
+            Auth::Token if pattern == "/metrics" => !self.config.access.opens_metrics(None),
             Auth::Token | Auth::TokenOrForbidden => true,
         };
         let rule = TokenRule { is_required, allows_query: self.accepts_query_token(method, pattern) };
-        self.config.access.control_enabled().then_some(rule)
+        self.config.access.has_token().then_some(rule)
     }
 }

@@ -25,7 +25,12 @@ pub(super) fn resolve_token_setting(
     if matches!(settings.scope(), SettingScope::Client | SettingScope::DeadLetters) {
         return read_secret(settings, name, flag, Token::ACCEPTED, Token::parse_for_client_command);
     }
-    read_secret(settings, name, flag, Token::ACCEPTED, |text| Token::parse(text.as_bytes()))
+    let read = read_secret(settings, name, flag, Token::ACCEPTED, |text| Token::parse(text.as_bytes()));
+    // An operator command rarely needs the relay's token, and its user may be unable to read the relay's token file.
+    let is_optional = settings.scope() == SettingScope::Operator
+        && name == "AEP_TOKEN"
+        && settings.find_by_precedence(flag).is_none_or(|file| file.source != Source::Flag);
+    if is_optional { Ok(read.unwrap_or((None, Source::Default))) } else { read }
 }
 
 /// Reads a secret from the variable `name`, or from the file that the setting `flag` names. A secret that consists of

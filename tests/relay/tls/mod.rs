@@ -393,7 +393,7 @@ fn commands_and_the_admin_listener_work_with_a_private_ca() {
     assert!(dead_letters.status.success(), "{dead_letters:?}");
 
     let mut viewer = tls_client(admin, Certificate::client_config(&TLS13));
-    viewer.write_all(b"GET /tail HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    viewer.write_all(b"GET /tail HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer sesame\r\n\r\n").unwrap();
     // The second comment confirms the subscription.
     read_until_text(&mut viewer, ": open");
     read_until_text(&mut viewer, ": open");

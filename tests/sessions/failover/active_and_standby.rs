@@ -20,9 +20,7 @@ fn enable_admin_listener(options: &mut Options) {
 
 #[track_caller]
 fn admin_get(server: &Server, target: &str) -> support::Response {
-    let mut http = Http::connect_to(server.admin_address());
-    http.send(request_bytes("GET", target, &[], b""));
-    http.read_response()
+    support::operator_view::admin_response(server, target)
 }
 
 #[track_caller]

@@ -4,6 +4,7 @@ mod lapses;
 mod limits;
 mod outbox;
 mod resolution;
+mod shared_token;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -203,5 +203,6 @@ fn seconds_argument(name: &'static str, help: &'static str) -> Arg {
 
 const AFTER_HELP: &str = "The relay must have been started with --admin.
 Set its admin token with AEP_ADMIN_TOKEN or --admin-token-file.
+If it has none, reading needs its AEP_TOKEN or --token-file.
 Output is text on a terminal and JSON lines otherwise.
 Exit status: 0 success, 1 refused or failed, 2 invalid arguments, 130 interrupted.";

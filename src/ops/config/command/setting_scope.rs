@@ -29,7 +29,7 @@ impl SettingScope {
         let settings: &[&str] = match self {
             Self::Server => return true,
             Self::Client => &["config", "token", "token-file", "tls-ca"],
-            Self::Operator => &["config", "admin-token", "admin-token-file", "tls-ca"],
+            Self::Operator => &["config", "admin-token", "admin-token-file", "token", "token-file", "tls-ca"],
             Self::DeadLetters => &[
                 "config",
                 "sessions",

@@ -308,6 +308,9 @@ impl SettingRow {
             (SettingScope::Operator, "admin") => {
                 arg.help("Connect to the admin API at this PORT or HOST:PORT, instead of --admin-url")
             }
+            (SettingScope::Operator, "token-file") => {
+                arg.help("File that holds the relay's token, which reads from a loopback address if the relay has no admin token [AEP_TOKEN_FILE]")
+            }
             (SettingScope::Setup, "port") => arg.help("Port of the relay on 127.0.0.1 [default: 8787]"),
             (SettingScope::Demo, "port") => arg.help("Port to listen on [AEP_PORT, default: any free port]"),
             _ if scope == SettingScope::Server || self.is_switch() || !scope.includes(self.flag) => arg.hide(true),

@@ -560,7 +560,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "admin-token-file",
         heading: "Admin listener",
-        help: "File that holds the admin token, which must differ from the client token. Without a token, the admin listener is read-only and must use a loopback address or a Unix socket",
+        help: "File that holds the admin token, which must differ from the client token. Without one, the admin listener is read-only, and must use a Unix socket or a loopback address, where reading needs the client token",
         default: Some("default: the token in AEP_ADMIN_TOKEN"),
         kind: SettingKind::Custom("PATH"),
         reloadable: true,
