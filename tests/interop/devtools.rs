@@ -131,10 +131,16 @@ impl Page {
     /// Calls a method that navigates, and waits until the new document has loaded.
     #[track_caller]
     fn navigate_and_wait(&mut self, method: &str, parameters: Value) {
+        self.wait_for_new_document(|page| _ = page.call_devtools_method(method, parameters));
+    }
+
+    /// Runs an action that makes the tab load a document, and waits until that has loaded.
+    #[track_caller]
+    pub fn wait_for_new_document(&mut self, action: impl FnOnce(&mut Self)) {
         // The round trip reads the events of the current document, which could be mistaken for those of the new one.
         self.evaluate_js("0");
         let before = self.documents;
-        self.call_devtools_method(method, parameters);
+        action(self);
         wait_with_timeout(BROWSER_TIMEOUT, "the new document loads", || {
             self.call_devtools_method("Browser.getVersion", json!({}));
             self.documents > before && self.is_loaded

@@ -27,6 +27,7 @@ const MODULES: &[Module] = modules![
     "../../gateway/page/script/shared/event.js",
     "../../gateway/page/script/shared/answers.js",
     "../../gateway/page/script/shared/location.js",
+    "../../gateway/page/script/shared/user.js",
     "../../gateway/page/script/shared/token.js",
     "../../gateway/page/script/shared/elements.js",
     "../../gateway/page/script/shared/link.js",

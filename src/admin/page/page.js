@@ -7,6 +7,7 @@ import { asText, parseEvent } from "../../gateway/page/script/shared/event.js";
 import { checkSignOn, showLink, shownLink, signOn } from "../../gateway/page/script/shared/link.js";
 import { FILE_ROOT, PREFIX_ROOT, locateRelay } from "../../gateway/page/script/shared/location.js";
 import { savedToken, signIn, signOut } from "../../gateway/page/script/shared/token.js";
+import { confirmUser, hasTokenLapsed, pageEnd } from "../../gateway/page/script/shared/user.js";
 import { clock, pretty, says } from "../../gateway/page/script/shared/words.js";
 
 const SECONDS = 300, ROWS = 500;
@@ -20,7 +21,7 @@ let root = "";
 
 /** Makes a request, and returns what `read` makes of its response. While the page is signed out, it sends nothing. */
 async function request(path, init, read) {
-  if (signOn.isSignedOut) throw new Error("you are signed out");
+  if (signOn.isSignedOut || pageEnd.aborted) throw new Error("you are signed out");
 
   try {
     return await read(await fetchRelay(root + path, { ...init, headers: { ...init.headers, ...tokenHeader(token) } }));
@@ -34,7 +35,7 @@ async function request(path, init, read) {
 async function successOf(answer, member) {
   const json = await relayJson(answer, member);
   if (answer.ok) return json;
-  if (answer.status === 401) { login(); throw new Error("token"); }
+  if (answer.status === 401) { confirmUser(null); login(); throw new Error("token"); }
 
   const restart = json.needs_restart?.map((name) => `${name} needs a restart`);
   throw new Error(json.detail ?? json.error ?? (json.errors ?? restart).join("; "));
@@ -65,7 +66,7 @@ async function stream(path, take, signal) {
 function login() {
   $("panel").hidden = $("logout").hidden = true;
   $("login").hidden = false;
-  $("denied").textContent = token && "The relay rejected this admin token. Check it and try again.";
+  $("denied").textContent = token || hasTokenLapsed ? "The relay rejected this admin token. Check it and try again." : "";
   $("token").focus();
 }
 $("logout").onclick = signOut;

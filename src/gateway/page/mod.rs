@@ -34,6 +34,7 @@ const MODULES: &[Module] = modules![
     "script/shared/event.js",
     "script/shared/answers.js",
     "script/shared/location.js",
+    "script/shared/user.js",
     "script/shared/token.js",
     "script/shared/elements.js",
     "script/shared/link.js",

@@ -30,6 +30,8 @@ mod schema_members;
 mod session_summary;
 #[cfg(feature = "client")]
 mod sign_on;
+#[cfg(feature = "client")]
+mod sign_out;
 mod silent_sessions;
 mod slow_links;
 mod stored_history;

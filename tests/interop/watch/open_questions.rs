@@ -365,12 +365,12 @@ fn a_page_whose_token_is_no_longer_accepted_changes_its_title_and_notifies_once(
     expect_cards(&mut page, &["q"]);
     page.click_element_with_text("#notify", "Notify me");
     page.wait_for_text("#notify[aria-pressed=true]", "Notify me");
-    page.evaluate_js(
-        "window.raised = []; window.Notification = class { constructor(title) { raised.push(title); } }; 0",
-    );
+    let record = "window.raised = [];
+        window.Notification = class { static permission = 'granted'; constructor(title) { raised.push(title); } };";
+    page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({"source": record}));
 
     fs::write(token_file, "renewed").unwrap();
-    relay.reload();
+    page.wait_for_new_document(|_| relay.reload());
     page.wait_until_true("the title changes", "document.title === 'Signed out · aep-relay'");
     page.type_and_submit("wrong");
     page.wait_for_text("#denied", "rejected this token");

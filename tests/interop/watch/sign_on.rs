@@ -5,14 +5,13 @@
 //! also appears in the title and by **Notify me**. *relay unreachable* replaces *reconnecting* before the first
 //! connection.
 //!
-//! **Sign in** opens the page in a new tab, where the proxy can run its sign-in. The first tab keeps its token and any
-//! typed text, and resumes by cursor afterwards. A WebSocket that is still open keeps carrying questions and answers.
-//! With such a connection, the page notices the sign-out at its next request, within about 30 seconds.
+//! **Sign in** opens the page in a new tab, where the proxy can run its sign-in. The first tab hides its content and
+//! closes its WebSockets. It keeps its token and any typed text, and resumes by cursor if the same user signs in. While
+//! a WebSocket is open, the page notices the sign-out at its next request, within about 30 seconds.
 //!
 //! A proxy may start a new sign-in for each request, which breaks the one in progress. A signed-out page therefore
 //! sends only probes, every 2 seconds and with `Accept: application/json`. After the user presses **Sign in**, it sends
-//! none until the user returns to the tab, or for at most 2 minutes. If the proxy exempts `/socket` from its sign-on,
-//! the page also keeps reconnecting.
+//! none until the user returns to the tab, or for at most 2 minutes.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -20,7 +19,7 @@ use std::sync::{Arc, Mutex};
 use serde_json::json;
 
 use super::client::{open_dashboard, run_script_with_relay_client};
-use super::{ANSWERS_ONLY, permission_data, question_asked_now, wait_for_element_count};
+use super::{permission_data, question_asked_now, wait_for_element_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::proxies::scripted::{HTML, JSON, LOGIN_PAGE, Request, ScriptedProxy, Step, redirect, respond};
@@ -136,7 +135,7 @@ fn a_page_with_its_own_token_reports_each_sign_out_and_loses_nothing() {
 
 #[test]
 #[ignore = "needs Chromium and axe-core"]
-fn an_open_websocket_still_carries_questions_and_answers_while_the_page_is_signed_out() {
+fn a_page_that_is_signed_out_closes_its_websocket_and_notifies_once() {
     let mut site = Site::open(ADD_TOKEN, "/");
     site.page.call_browser_devtools_method("Browser.grantPermissions", json!({"permissions": ["notifications"]}));
     site.expect_live("the start");
@@ -147,37 +146,16 @@ fn an_open_websocket_still_carries_questions_and_answers_while_the_page_is_signe
     );
 
     site.set_script(SIGN_OUTS[0].1);
-    let mut agent = Ws::connect_with_capabilities(&site.relay, "emitter", "coder", ANSWERS_ONLY);
-    agent.send_text(question("push"));
+    site.ask("push");
     site.expect_signed_out("a failed read");
-    site.page.wait_until_true("the title counts", "document.title === '(1) Signed out · aep-relay'");
-    site.page.wait_for_text("#questions pre", "push");
+    wait_until("the WebSocket has closed", || site.relay.healthz_counter("connections") == 0);
+    assert_eq!(site.page.evaluate_js("document.title"), "Signed out · aep-relay");
     site.page.screenshot_and_check_accessibility("watch-signed-out");
-
-    site.page.click_element_with_text(".question button:enabled", "Allow");
-    assert_eq!(agent.read_json()["data"]["answer"]["option"], "allow");
 
     site.set_script(ADD_TOKEN);
     site.expect_live("the sign-in");
+    site.page.wait_for_text("#questions pre", "push");
     assert_eq!(site.page.evaluate_js("raised.filter((title) => title.startsWith('Signed out')).length"), 1);
-}
-
-#[test]
-#[ignore = "needs Chromium"]
-fn a_signed_out_page_reconnects_if_the_proxy_exempts_its_websocket() {
-    let mut site = Site::open(FORWARD, "/#token=sesame");
-    site.expect_live("the start");
-
-    site.set_script(|request, relay| match request.target.starts_with("/socket") {
-        true => request.forward_to(relay),
-        false => redirect(&format!("http://{relay}/login")),
-    });
-    site.proxy.wire.disconnect_all();
-    site.expect_signed_out("the redirect");
-
-    site.proxy.wire.disconnect_all();
-    site.ask("later");
-    site.page.wait_for_text("#questions pre", "later");
 }
 
 #[test]
@@ -300,6 +278,7 @@ fn a_token_that_the_relay_refuses_brings_the_prompt_even_if_the_proxy_replaces_t
     let lapsed_token: Script = |request, relay| request.with_token("expired").forward_to(relay);
     let replaced_refusal: Script = |request, relay| match request.target.as_str() {
         "/healthz" => Request { headers: request.headers.replace(TOKEN, "revoked"), ..request }.forward_to(relay),
+        "/" => request.forward_to(relay),
         _ => respond(401, HTML, LOGIN_PAGE),
     };
 
@@ -307,8 +286,11 @@ fn a_token_that_the_relay_refuses_brings_the_prompt_even_if_the_proxy_replaces_t
         let mut site = Site::open(before, link);
         site.expect_live("the start");
 
-        site.set_script(after);
-        site.proxy.wire.disconnect_all();
+        let (proxy, address) = (&site.proxy, site.relay.address());
+        site.page.wait_for_new_document(|_| {
+            proxy.set_script(move |request| after(request, address));
+            proxy.wire.disconnect_all();
+        });
         site.page.wait_for_text("#login", "This relay requires a token");
         site.page.wait_for_text("#link", "token required");
     }

@@ -9,7 +9,7 @@ import { ACK_TYPES, RelayError } from "../client.js";
 import { Roster } from "./base/channel.js";
 import { redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
-import { SESSIONS, base, comparePositions, isNarrowed, newClient, state } from "./base/state.js";
+import { SESSIONS, base, closeSockets, comparePositions, isNarrowed, newClient, state } from "./base/state.js";
 import { PRESENCE, RESPOND, SUBAGENT_TYPES } from "./base/types.js";
 import { readPreview } from "./events/preview.js";
 import { EventStore } from "./events/store.js";
@@ -21,6 +21,7 @@ import { $, setText } from "./shared/elements.js";
 import { parseEvent } from "./shared/event.js";
 import { checkSignOn, showLink, signOn } from "./shared/link.js";
 import { signIn } from "./shared/token.js";
+import { isUserNamed } from "./shared/user.js";
 import { count, span } from "./shared/words.js";
 /** @import { Gap, PageQuery, RelayClient, Status } from "../client.js" */
 /** @import { Notifier } from "./questions/notify.js" */
@@ -338,6 +339,7 @@ export class Follower {
     if (this.roster.isConnected && this.awaySince) {
       this.note(`Reconnected after ${span(Date.now() - this.awaySince)}. Missed events appear above.`);
       this.awaySince = 0;
+      this.checkProxyUser();
     }
     this.showDelay();
     if (link === "failed") showLink("away", `not watching: ${reason}`);
@@ -359,10 +361,17 @@ export class Follower {
     if (token !== state.token && !signal.aborted) this.handlers.onTokenRefused();
   }
 
-  /** Handles the start or the end of a sign-out by a proxy. An open connection stays, since it still brings questions. */
+  /** Finds out whether a sign-on proxy adds another user's token. No request fails if they have signed in in another tab. */
+  checkProxyUser() {
+    if (!state.token && isUserNamed()) checkSignOn();
+  }
+
+  /** Handles the start or the end of a sign-out by a proxy. */
   onSignOnChange() {
-    if (signOn.isSignedOut) this.notifier.reportSignOut("Your sign-on session has ended.");
-    else this.notifier.reportSignIn();
+    if (signOn.isSignedOut) {
+      closeSockets();
+      this.notifier.reportSignOut("Your sign-on session has ended.");
+    } else this.notifier.reportSignIn();
 
     if (!signOn.isSignedOut && this.reader?.isFailing) this.reader.readAll();
     this.announce();

@@ -5,7 +5,7 @@ import { addListEntry, addSessionEntry, followAddress, parametersOf, replaceAddr
 import { pacing, redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
 import { quotedTask } from "./base/hooks.js";
-import { base, isNarrowed, state } from "./base/state.js";
+import { base, closeSockets, isNarrowed, state } from "./base/state.js";
 import { EventList, ROWS_MAX } from "./events/list.js";
 import { Search } from "./events/search.js";
 import { Follower } from "./follow.js";
@@ -16,6 +16,7 @@ import { SessionView } from "./sessions/view.js";
 import { $, compile, el, quoted, setText } from "./shared/elements.js";
 import { checkSignOn, showLink, signOn } from "./shared/link.js";
 import { rememberToken, savedToken, signIn, signOut } from "./shared/token.js";
+import { hasTokenLapsed, pageEnd } from "./shared/user.js";
 import { count, localTime, today } from "./shared/words.js";
 /** @import { QuestionReader } from "./questions/reader.js" */
 /** @import { Session } from "./sessions/sessions.js" */
@@ -23,6 +24,8 @@ import { count, localTime, today } from "./shared/words.js";
 
 /** Milliseconds before an unreachable relay is asked again to check the token. */
 const SIGN_IN_RETRY = 2000;
+/** Milliseconds between two checks of the user whose token a sign-on proxy adds. */
+const USER_CHECK_INTERVAL = 30_000;
 /** Maximum milliseconds for which a pressed pointer holds the page still. A browser does not report every release. */
 const PRESS_MS = 2000;
 
@@ -256,7 +259,7 @@ async function enter(candidate) {
   if (accepted === undefined) await checkSignOn();
   // If this fails, the page offers commands, and shows the relay's answer to them.
   if (typeof accepted === "string") await inspectRelay().catch(() => (state.hasCommands = true));
-  if (mine !== signIns) return;
+  if (mine !== signIns || pageEnd.aborted) return;
   if (accepted === undefined) {
     showLink("away", "relay unreachable");
     if (signOn.waiting) return void signOn.waiting.then(() => mine === signIns && enter(candidate));
@@ -270,8 +273,8 @@ async function enter(candidate) {
   $("logout").hidden = !state.token;
   if (accepted === null) {
     showLink("connecting", "token required");
-    if (follower.notifier.known) follower.notifier.reportSignOut("The token has expired or was revoked.");
-    if (candidate) setText($("denied"), "The relay rejected this token. Check it and try again.");
+    if (hasTokenLapsed) follower.notifier.reportSignOut("The token has expired or was revoked.");
+    if (candidate || hasTokenLapsed) setText($("denied"), "The relay rejected this token. Check it and try again.");
     $("token").focus();
     return;
   }
@@ -376,8 +379,10 @@ window.addEventListener("scroll", () => (inbox.open.size || follower.loader) && 
 followAddress(showAddress);
 pacing.onFrame = draw;
 signOn.route = { root: base, path: "history?limit=0", member: "sessions" };
-signOn.socketUrl = `${base}socket`;
 signOn.onChange = () => follower.onSignOnChange();
+window.onfocus = () => follower.checkProxyUser();
+setInterval(() => follower.checkProxyUser(), USER_CHECK_INTERVAL);
+pageEnd.addEventListener("abort", closeSockets);
 setInterval(tick, 1000);
 
 const linked = parametersOf(location.href);

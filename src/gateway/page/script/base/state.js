@@ -6,6 +6,7 @@
 import { RelayClient } from "../../client.js";
 import { signOn } from "../shared/link.js";
 import { FILE_ROOT, PREFIX_ROOT, locateRelay } from "../shared/location.js";
+import { pageEnd } from "../shared/user.js";
 /** @import { SessionView } from "../sessions/view.js" */
 
 /** The root of the relay's routes, with a final slash. */
@@ -33,11 +34,28 @@ export const state = {
 
 /** Returns the token for a request or a connection. While the page is signed out, it throws, so that the client sends nothing. */
 function tokenForRequest() {
-  if (signOn.isSignedOut && !signOn.isSocketExempt) throw new Error("you are signed out");
+  if (signOn.isSignedOut || pageEnd.aborted) throw new Error("you are signed out");
   return state.token;
 }
 
-export const newClient = () => new RelayClient({ url: base, token: tokenForRequest, agent: "watch-page" });
+/** The WebSockets of all the page's clients. @type {Set<WebSocket>} */
+const openSockets = new Set();
+
+class TrackedSocket extends WebSocket {
+  /** @param {string | URL} url */
+  constructor(url) {
+    super(url);
+    openSockets.add(this);
+    this.addEventListener("close", () => openSockets.delete(this));
+  }
+}
+
+/** Disconnects every client. Each resumes from its cursor once it gets a token again. */
+export function closeSockets() {
+  for (const socket of openSockets) socket.close();
+}
+
+export const newClient = () => new RelayClient({ url: base, token: tokenForRequest, agent: "watch-page", WebSocket: TrackedSocket });
 
 export const relayNow = () => Date.now() + state.clockOffset;
 

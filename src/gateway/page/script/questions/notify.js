@@ -5,6 +5,7 @@ import { $ } from "../shared/elements.js";
 import { signOn } from "../shared/link.js";
 import { storageKey } from "../shared/location.js";
 import { oneLine } from "../shared/text.js";
+import { pageEnd } from "../shared/user.js";
 import { clipped } from "../shared/words.js";
 /** @import { Session } from "../sessions/sessions.js" */
 /** @import { Question } from "./questions.js" */
@@ -28,6 +29,7 @@ export class Notifier {
     } catch {
       // The browser blocks storage or has no notifications.
     }
+    pageEnd.addEventListener("abort", () => this.withdrawAll());
     this.draw();
   }
 
@@ -51,10 +53,19 @@ export class Notifier {
     $("notify").ariaPressed = String(this.isEnabled);
   }
 
+  /** Closes the notifications of all questions, which would otherwise outlast the page. */
+  withdrawAll() {
+    for (const [question, notification] of this.known ?? []) {
+      notification?.close();
+      this.known?.set(question, undefined);
+    }
+  }
+
   /** Reports once that the relay or a proxy no longer admits the page. @param {string} cause */
   reportSignOut(cause) {
     if (document.title === SIGNED_OUT_TITLE) return;
     document.title = SIGNED_OUT_TITLE;
+    this.withdrawAll();
     if (!this.isEnabled) return;
     try {
       const body = `${cause} Sign in again to be notified of questions.`;
@@ -79,8 +90,8 @@ export class Notifier {
    * @param {(session: Session) => boolean} loadName Starts to load a session's name. Returns whether that has ended.
    */
   update(waiting, loadName) {
-    const name = signOn.isSignedOut ? SIGNED_OUT_TITLE : PAGE_TITLE;
-    const title = waiting.length ? `(${waiting.length}) ${name}` : name;
+    if (signOn.isSignedOut || pageEnd.aborted) return;
+    const title = waiting.length ? `(${waiting.length}) ${PAGE_TITLE}` : PAGE_TITLE;
     if (document.title !== title) document.title = title;
     const open = new Map(waiting.flatMap((session) => session.questions.open.map((question) => [question, session])));
     // The questions that are open when the page loads are no news.

@@ -3,7 +3,7 @@
 // `QuestionReader` keeps them in line with the relay's list.
 import { comparePositions, relayNow } from "../base/state.js";
 import { asText, parseTime } from "../shared/event.js";
-import { storageKey } from "../shared/location.js";
+import { DISMISSED_KEY } from "../shared/user.js";
 import { member, says } from "../shared/words.js";
 import { firstLine, itemsOf } from "./fields.js";
 /** @import { OpenQuestion } from "../../client.js" */
@@ -13,7 +13,6 @@ import { firstLine, itemsOf } from "./fields.js";
 /** Maximum number of questions remembered per session. Closed ones are forgotten first, then the oldest. */
 const QUESTIONS = 200;
 
-const DISMISSED_KEY = storageKey("dismissed");
 const DISMISSED = "Dismissed.";
 const HIDDEN = "Dismissed only in this browser.";
 /** Maximum dismissed questions that the browser remembers. The oldest of them appears again after a reload. */

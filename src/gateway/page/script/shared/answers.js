@@ -60,12 +60,16 @@ function isRelayRefusal({ status, headers }, { error, errors, needs_restart }) {
 /** Requests a small response. @param {string} url @param {HeadersInit} headers */
 export const probeRelay = (url, headers) => fetchRelay(url, { headers, cache: "no-store", signal: AbortSignal.timeout(PROBE_TIMEOUT) });
 
-/** Returns whether the relay at `root` admits a client with these headers. Throws if no relay answers. @param {string} root @param {HeadersInit} headers */
-export async function isAdmitted(root, headers) {
+/**
+ * Returns who a client with these headers is to the relay at `root`: a digest of its principal, "" if it has no scoped
+ * token, or `null` if it is not admitted. Throws if no relay answers.
+ * @param {string} root @param {HeadersInit} headers
+ */
+export async function admittedUser(root, headers) {
   const response = await probeRelay(`${root}healthz`, headers);
   // The relay answers every client here, but includes the uptime only for an authorized one.
   if (SIGN_IN_STATUSES.includes(response.status)) throw new ForeignAnswer(response);
   const health = await relayJson(response, "ok");
   if (!response.ok) throw new Error(`HTTP ${response.status}`);
-  return "uptime_s" in health;
+  return "uptime_s" in health ? (response.headers.get("aep-principal-digest") ?? "") : null;
 }

@@ -1,12 +1,13 @@
 // @ts-check
 // Shows the state of the connection, and waits while a proxy answers in place of the relay. Both pages use this file.
 //
-// The user signs in in a new tab, so this one keeps its cursor and its typed text. A sign-on proxy starts a new sign-in
-// for each request that it redirects, which breaks the one in progress. A page that is signed out therefore makes no
-// request but this file's probes, unless the proxy exempts its WebSocket.
-import { ForeignAnswer, isAdmitted, probeRelay, relayJson, tokenHeader } from "./answers.js";
+// A page that is signed out shows nothing. The user signs in in a new tab, and if they are the same user, this one
+// continues with its cursor and its typed text. A sign-on proxy starts a new sign-in for each request that it redirects,
+// which breaks the one in progress. A page that is signed out therefore makes no request but this file's probes.
+import { ForeignAnswer, admittedUser, probeRelay, relayJson, tokenHeader } from "./answers.js";
 import { $, setText } from "./elements.js";
 import { admittedToken } from "./token.js";
+import { confirmUser } from "./user.js";
 
 /** Milliseconds between two probes while another server answers. */
 const PROBE_INTERVAL = 2000;
@@ -26,10 +27,6 @@ export function showLink(kind, text) {
 export const signOn = {
   /** The page sets these: the relay's root, and a route that needs a token, with a member of its response. */
   route: { root: "", path: "", member: "" },
-  /** The address of the page's WebSocket, if it has one. */
-  socketUrl: "",
-  /** Whether the proxy lets a signed-out page open that WebSocket. */
-  isSocketExempt: false,
   /** Called when `isSignedOut` has changed. */
   onChange() {},
   isSignedOut: false,
@@ -63,24 +60,17 @@ async function findForeignAnswer(previous) {
   // oauth2-proxy and others refuse a request for JSON without starting a sign-in.
   const headers = { ...tokenHeader(token), accept: signOn.isSignedOut ? "application/json" : "*/*" };
   try {
-    const isTokenGood = await isAdmitted(root, headers);
+    const user = await admittedUser(root, headers);
     // A proxy may leave `/healthz` open. It may also replace the body of the relay's 401, so that must not be provoked.
-    if (isTokenGood || token === "") await relayJson(await probeRelay(root + path, headers), member);
+    if (user !== null || token === "") await relayJson(await probeRelay(root + path, headers), member);
+    if (token !== null) confirmUser(user);
   } catch (error) {
     if (!(error instanceof ForeignAnswer)) return previous;
+    // Only the relay can end a sign-out, because only it can say who has signed in.
+    if (!error.asksForSignIn && signOn.isSignedOut) return previous;
     if (error.asksForSignIn || error.ok) return error;
   }
   return undefined;
-}
-
-/** Returns whether a request for the WebSocket reaches the relay, which then refuses it only for its lack of an upgrade. */
-async function reachesSocket() {
-  try {
-    const response = await probeRelay(signOn.socketUrl, { ...tokenHeader(admittedToken()), accept: "application/json" });
-    return (await relayJson(response)).error !== "unauthorized";
-  } catch {
-    return false;
-  }
 }
 
 /** @param {ForeignAnswer | undefined} answer */
@@ -88,7 +78,6 @@ async function waitForRelay(answer) {
   const isSigningIn = () => !document.hasFocus() && Date.now() - signOn.pressedAt < SIGN_IN_TIME;
   for (; answer; answer = await findForeignAnswer(answer)) {
     showForeignAnswer(answer);
-    signOn.isSocketExempt = !!signOn.socketUrl && answer.asksForSignIn && (await reachesSocket());
 
     do await new Promise((resolve) => setTimeout(resolve, PROBE_INTERVAL));
     while (isSigningIn());

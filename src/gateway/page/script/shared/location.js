@@ -2,7 +2,7 @@
 // Finds the relay's routes from the page's address. Both pages use this file.
 //
 // An address without a final slash is either a prefix, such as `/relay`, or a file's name, such as `/relay/watch.html`.
-import { isAdmitted, probeRelay } from "./answers.js";
+import { admittedUser, probeRelay } from "./answers.js";
 
 const PAGE_ADDRESS = location.href.replace(/[?#].*/, "");
 /** The root of the relay's routes if the page's address is a prefix, and if it is a file's name. */
@@ -10,7 +10,7 @@ export const PREFIX_ROOT = PAGE_ADDRESS.replace(/\/?$/, "/");
 export const FILE_ROOT = new URL(".", PAGE_ADDRESS).href;
 
 /** @param {string} root */
-const hasRelay = (root) => isAdmitted(root, {}).then(() => true, () => false);
+const hasRelay = (root) => admittedUser(root, {}).then(() => true, () => false);
 
 /** Returns the root of the relay's routes, with a final slash. @param {string} fallback Applies if no relay answers. */
 export async function locateRelay(fallback) {

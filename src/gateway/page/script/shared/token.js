@@ -1,10 +1,13 @@
 // @ts-check
 // Checks the bearer token and keeps it in `sessionStorage`, so that it survives a reload. If the user asks for it, the
 // token is also kept in `localStorage`, for the new tab that a link opens. Both pages use this file.
-import { isAdmitted, tokenHeader } from "./answers.js";
+import { admittedUser, tokenHeader } from "./answers.js";
 import { storageKey } from "./location.js";
+import { confirmUser, endSignIn, pageEnd } from "./user.js";
 
 const TOKEN_KEY = storageKey("token");
+/** Tells the other tabs of this page that the user has signed out. */
+const signOuts = new BroadcastChannel(TOKEN_KEY);
 /** The result of the latest `signIn`. @type {string | null} */
 let latestToken = null;
 
@@ -20,6 +23,7 @@ export function savedToken() {
 
 /** Saves the token, or removes the saved one if `token` is empty. @param {string} token */
 function saveToken(token) {
+  if (token && pageEnd.aborted) return;
   try {
     if (token) sessionStorage.setItem(TOKEN_KEY, token);
     else sessionStorage.removeItem(TOKEN_KEY);
@@ -30,6 +34,7 @@ function saveToken(token) {
 
 /** Keeps the token for other tabs, or removes the kept one if `token` is empty. @param {string} token */
 export function rememberToken(token) {
+  if (token && pageEnd.aborted) return;
   try {
     if (token) localStorage.setItem(TOKEN_KEY, token);
     else localStorage.removeItem(TOKEN_KEY);
@@ -40,23 +45,31 @@ export function rememberToken(token) {
 
 /**
  * Returns the token to use: "" if the server requires none, and `null` if it rejects `candidate`. Throws if the server
- * is unreachable.
+ * is unreachable. Ends the page if it has been signed in, and the server now sees another user or none.
  * @param {string} root @param {string} candidate
  */
 export async function signIn(root, candidate) {
   const fitsHeader = /^[ -\xff]+$/.test(candidate);
-  let token = null;
-  if (await isAdmitted(root, {})) token = "";
-  else if (fitsHeader && (await isAdmitted(root, tokenHeader(candidate)))) token = candidate;
+  const withoutToken = await admittedUser(root, {});
+  const user = withoutToken ?? (fitsHeader ? await admittedUser(root, tokenHeader(candidate)) : null);
+  const token = user === null ? null : withoutToken === null ? candidate : "";
   latestToken = token;
   saveToken(token ?? "");
   // With the tab's own copy gone, this is the token that a new tab would try.
   if (token === null && candidate === savedToken()) rememberToken("");
+  confirmUser(user);
   return token;
 }
 
-export function signOut() {
+function signOutThisTab() {
   saveToken("");
   rememberToken("");
-  location.reload();
+  endSignIn();
 }
+
+export function signOut() {
+  signOuts.postMessage("signed out");
+  signOutThisTab();
+}
+
+signOuts.onmessage = signOutThisTab;
