@@ -59,6 +59,15 @@ fn resolve_host(url: &RelayUrl) -> io::Result<Vec<SocketAddr>> {
     Ok(format!("{}:{port}", uri.host().unwrap_or_default()).to_socket_addrs()?.collect())
 }
 
+/// Returns whether a URL's host is a loopback address or `localhost`.
+#[cfg(feature = "client")]
+pub(crate) fn has_loopback_host(url: &RelayUrl) -> bool {
+    let Ok(uri) = url.to_string().parse::<Uri>() else { return false };
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let is_loopback = |ip: std::net::IpAddr| ip.to_canonical().is_loopback();
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
+}
+
 /// Connects to a Unix socket. `TcpStream`'s reads, writes and timeouts work on any stream socket.
 pub(crate) fn connect_unix(path: &Path) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
@@ -170,5 +179,21 @@ fn transport_error(error: io::Error, timeout: NextTimeout) -> Error {
     match error.kind() {
         ErrorKind::WouldBlock | ErrorKind::TimedOut => Error::Timeout(timeout.reason),
         _ => error.into(),
+    }
+}
+
+#[cfg(all(test, feature = "client"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_loopback_addresses_and_localhost_are_loopback_hosts() {
+        let is_loopback = |url| has_loopback_host(&RelayUrl::parse(url).unwrap());
+        for url in ["http://127.0.0.1:8788", "https://127.1.2.3/admin", "http://[::1]:1", "http://LocalHost"] {
+            assert!(is_loopback(url), "{url}");
+        }
+        for url in ["http://192.0.2.1", "http://127.0.0.1.example", "http://localhost.example", "http://a/localhost"] {
+            assert!(!is_loopback(url), "{url}");
+        }
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, ConnectionKind, Outbox};
-use crate::ops::auth::is_own_process_request;
+use crate::ops::auth::{OWN_PROCESS_HEADER, is_own_process};
 use crate::protocol::conn_map::ConnMap;
 use crate::protocol::routes::Auth;
 use crate::wire::http1::RequestHead;
@@ -42,7 +42,8 @@ impl SharedTokenUsers {
     ///
     /// The subscription behind the admin listener's `/tail` is left out, because it ends with its viewer's token.
     pub(super) fn record_request(&mut self, conn: ConnId, head: &RequestHead<'_>, auth: Auth) {
-        if matches!(auth, Auth::Token | Auth::TokenOrForbidden) && !is_own_process_request(head) {
+        let is_tail = head.method == "GET" && is_own_process(head.field(OWN_PROCESS_HEADER));
+        if matches!(auth, Auth::Token | Auth::TokenOrForbidden) && !is_tail {
             self.admitted_with.insert(conn, self.current);
         }
     }

@@ -11,7 +11,6 @@ use subtle::ConstantTimeEq;
 
 use crate::limits::TOKEN_BYTES_MAX;
 pub use crate::ops::compat::auth::*;
-use crate::wire::http1::RequestHead;
 
 const WORDS: usize = TOKEN_BYTES_MAX / size_of::<u64>();
 
@@ -189,11 +188,9 @@ pub fn presented_token<'a>(authorization: Option<&'a [u8]>, access_token: Option
     authorization.and_then(parse_bearer).or(access_token.map(str::as_bytes))
 }
 
-/// Returns whether this process has sent the request. The relay sends itself only `GET` requests.
-pub(crate) fn is_own_process_request(head: &RequestHead<'_>) -> bool {
-    head.method == "GET"
-        && presented_token(head.field(OWN_PROCESS_HEADER), None)
-            .is_some_and(|presented| Token::random_process_token().matches(presented))
+/// Returns whether the value of [`OWN_PROCESS_HEADER`] proves that this process has sent a request.
+pub(crate) fn is_own_process(field: Option<&[u8]>) -> bool {
+    presented_token(field, None).is_some_and(|presented| Token::random_process_token().matches(presented))
 }
 
 const SCHEME: &[u8] = b"bearer";

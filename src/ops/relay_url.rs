@@ -1,7 +1,6 @@
 //! Parses and builds the URLs that commands connect to.
 
 use std::fmt;
-use std::net::IpAddr;
 use std::path::Path;
 
 use crate::base::listen_address::unix_path;
@@ -72,14 +71,6 @@ impl RelayUrl {
         unix_path(&self.0)
     }
 
-    /// Returns whether the URL's host is a loopback address or `localhost`.
-    #[must_use]
-    pub fn has_loopback_host(&self) -> bool {
-        let Ok(uri) = self.0.parse::<ureq::http::Uri>() else { return false };
-        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
-    }
-
     /// Returns whether the URL uses TLS.
     #[must_use]
     pub fn is_secure(&self) -> bool {
@@ -120,23 +111,6 @@ mod tests {
             ["relay:8787", "http://", "ws://relay", "http://user:secret@relay", "http://relay?token=x", "http:// "]
         {
             assert!(RelayUrl::parse(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn only_loopback_addresses_and_localhost_are_loopback_hosts() {
-        let is_loopback = |url| RelayUrl::parse(url).unwrap().has_loopback_host();
-        for url in ["http://127.0.0.1:8788", "https://127.1.2.3/admin", "http://[::1]:1", "http://LocalHost"] {
-            assert!(is_loopback(url), "{url}");
-        }
-        for url in [
-            "http://192.0.2.1",
-            "http://127.0.0.1.example",
-            "http://localhost.example",
-            "http://a/localhost",
-            "unix:/localhost",
-        ] {
-            assert!(!is_loopback(url), "{url}");
         }
     }
 

@@ -92,6 +92,9 @@ fn time_text_strategy() -> impl Strategy<Value = Vec<(String, Option<i64>)>> {
 /// Applies a JavaScript function to each event as the watch page parses it, in a time zone other than UTC.
 fn evaluate_in_watch_page(events: &[String], function: &str) -> serde_json::Value {
     let page = "globalThis.location = new URL('http://localhost/');
+        globalThis.history = {};
+        globalThis.window = new EventTarget();
+        globalThis.BroadcastChannel = globalThis.WebSocket = class {};
         globalThis.document = { getElementById: () => ({}) };
         const { parseEvent } = await import('./shared/event.js');
         const { deadlineOf } = await import('./questions/questions.js');";

@@ -8,6 +8,7 @@ use std::error::Error;
 use std::io::Write;
 use std::path::Path;
 
+use crate::client::connection::has_loopback_host;
 use crate::client::error::{LinkError, RelayRejection};
 use crate::client::event_output::OutputFormat;
 use crate::client::http_client::percent_encode;
@@ -34,7 +35,7 @@ pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Writ
     let mut done = perform(command, &link_with(config.admin_token.as_ref()), out);
     // The relay's token may be meant for another server, so it is sent only when asked for and never leaves this machine.
     if let Some(token) = &config.token
-        && command.url.has_loopback_host()
+        && has_loopback_host(&command.url)
         && only_reads(&command.action)
         && let Err(error) = &done
         && matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if refusal.status == 401 && refusal.is_from_relay())
