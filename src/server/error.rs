@@ -5,6 +5,7 @@ use std::fmt;
 
 use crate::engine::StartError;
 use crate::store::StoreError;
+use crate::store::leased::SqlError;
 
 /// The reason why a relay did not start, or did not shut down cleanly.
 ///
@@ -19,7 +20,8 @@ pub struct ServerError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ServerErrorKind {
-    /// A setting is unknown or invalid, or names an unusable configuration, key or certificate file.
+    /// A setting is unknown or invalid, or names an unusable configuration, key or certificate file, or a PostgreSQL
+    /// server that cannot be verified.
     InvalidSetting,
     /// The main or the admin listener cannot bind its address, for example because the address is in use.
     Listen,
@@ -64,6 +66,8 @@ impl ServerError {
             classified.clone()
         } else if matches!(error.downcast_ref(), Some(StartError::Listen(..))) {
             Self::new(ServerErrorKind::Listen, error)
+        } else if matches!(error.downcast_ref(), Some(StoreError::Accounts(SqlError::Untrusted(_)))) {
+            Self::invalid_setting(error)
         } else if error.downcast_ref().is_some_and(|error| !matches!(error, &StoreError::Thread(_))) {
             Self::storage(error)
         } else {

@@ -141,7 +141,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
     let sessions = SessionCores::open(&config, &metrics)?;
     let devices = PreparedDeviceRelay::open(&config, &metrics)?;
     let history = history::open_history_database(&config)?;
-    let mut failover = Failover::open(&config).map_err(ServerError::storage)?;
+    let mut failover = Failover::open(&config)?;
 
     let admin = systemd::admin_settings_for_sockets(&config, &admin_sockets)?;
     let live = Arc::new(LiveSettings::new(gateway_config(&config, exposure, &metrics), config.limits.clone()));

@@ -18,7 +18,7 @@ pub enum StoreError {
     /// SQLite cannot open, read or write the file.
     File(PathBuf, rusqlite::Error),
     /// The account database cannot be used, for the given reason.
-    Accounts(String),
+    Accounts(SqlError),
     /// A thread cannot be started.
     Thread(io::Error),
 }
@@ -63,13 +63,16 @@ pub(crate) type SqlResult<T> = Result<T, SqlError>;
 pub enum SqlError {
     /// The database is unreachable, busy or too slow.
     Unreachable(String),
+    /// The URL requires TLS, and the server has none or an untrusted certificate. This stops a start, but a running
+    /// relay tries again, as with an unreachable database.
+    Untrusted(String),
     /// The statement failed.
     Failed(String),
 }
 
 impl fmt::Display for SqlError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Unreachable(why) | Self::Failed(why)) = self;
+        let (Self::Unreachable(why) | Self::Untrusted(why) | Self::Failed(why)) = self;
         f.write_str(why)
     }
 }

@@ -190,6 +190,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "ops/trusted_proxies.rs",
             "auth/client_usage.rs",
             "server",
+            "store/postgres/tls.rs",
             "coding_agents/hook/codex_daemon.rs",
             "client/socket.rs",
         ],

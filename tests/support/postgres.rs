@@ -40,7 +40,8 @@ fn is_root() -> bool {
     fs::metadata("/proc/self").unwrap().uid() == 0
 }
 
-/// A temporary directory with `ca.crt`, a `server.crt` signed by it, and a self-signed `other.crt`, all for 127.0.0.1.
+/// A temporary directory with `ca.crt`, a `server.crt` signed by it, and a self-signed `other.crt`, all for 127.0.0.1
+/// and `db.test`.
 pub struct Certificates(PathBuf);
 
 impl Certificates {
@@ -52,7 +53,7 @@ impl Certificates {
         for (name, more) in [("ca", ""), ("other", ""), ("server", signed)] {
             let arguments = format!(
                 "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN={name} \
-                 -keyout {name}.key -out {name}.crt -addext subjectAltName=IP:127.0.0.1 {more}"
+                 -keyout {name}.key -out {name}.crt -addext subjectAltName=IP:127.0.0.1,DNS:db.test {more}"
             );
             run_expecting_success(Command::new(&openssl).args(arguments.split_whitespace()).current_dir(&files.0));
         }

@@ -1,5 +1,6 @@
 //! Publishes the relay's role and the state of the lease: in the log, the metrics and the admin API.
 
+use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 
 use tracing::{info, warn};
@@ -15,6 +16,8 @@ pub(super) struct LeaseReporter {
     vitals: Arc<RelayHealth>,
     /// The term of another relay that was last logged.
     logged_term: Option<u64>,
+    /// The kind of the database error that was last logged.
+    logged_error: Option<Discriminant<SqlError>>,
     /// Whether the holder does not serve the store yet.
     is_loading: bool,
 }
@@ -23,7 +26,7 @@ impl LeaseReporter {
     pub(super) fn new(store: &str, metrics: Arc<FeatureMetrics>, vitals: Arc<RelayHealth>) -> Self {
         let status =
             LeaseStatus { store: store.to_owned(), role: "", term: 0, holder: None, remaining_ms: 0, error: None };
-        let mut reporter = Self { status, metrics, vitals, logged_term: None, is_loading: false };
+        let mut reporter = Self { status, metrics, vitals, logged_term: None, logged_error: None, is_loading: false };
         reporter.set_active(false);
         reporter
     }
@@ -48,10 +51,12 @@ impl LeaseReporter {
         self.record_lease_state(state);
     }
 
-    /// Records a database error. Only the first of a series is logged.
+    /// Records a database error. Of a series of errors of one kind, only the first is logged.
     pub(super) fn record_error(&mut self, error: &SqlError) {
         self.metrics.lease_errors.increment();
-        if self.status.error.replace(error.to_string()).is_none() {
+        let kind = discriminant(error);
+        let is_other_kind = self.logged_error.replace(kind) != Some(kind);
+        if self.status.error.replace(error.to_string()).is_none() || is_other_kind {
             warn!(store = self.status.store, "cannot take or renew the lease: {error}");
         }
         self.status.holder = None;

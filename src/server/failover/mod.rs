@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 
-use super::AllMail;
 use super::devices::DeviceBuilder;
 use super::shutdown::ShutdownControl;
+use super::{AllMail, ServerError};
 use crate::base::listen_address::ListenAddress;
 use crate::devices::Devices;
 use crate::engine::{Engine, Poster, spawn};
@@ -68,24 +68,26 @@ pub(crate) fn lease_store_location(config: &Config) -> Option<StoreLocation> {
 fn open_lease(
     config: &Config,
     connect: fn(&mut StoreLease) -> Result<Vec<String>, SqlError>,
-) -> Result<Option<(StoreLease, Vec<String>)>, String> {
+) -> Result<Option<(StoreLease, Vec<String>)>, ServerError> {
     let Some(location) = lease_store_location(config) else { return Ok(None) };
     let settings = &config.failover;
     let variable = location.variable;
     let mut lease = StoreLease::new(location, settings.lease_time, settings.includes_devices)
-        .map_err(|error| error.to_string())?
+        .map_err(ServerError::storage)?
         .with_sessions_enabled(config.session_database().is_some());
+    let refusal = |why| format!("cannot use the database at {variable}: {why}");
     let mut warnings = match connect(&mut lease) {
         Ok(warnings) => warnings,
         Err(SqlError::Unreachable(why)) => vec![format!("cannot reach the database at {variable}: {why}")],
-        Err(SqlError::Failed(why)) => return Err(format!("cannot use the database at {variable}: {why}")),
+        Err(SqlError::Untrusted(why)) => return Err(ServerError::invalid_setting(refusal(why))),
+        Err(SqlError::Failed(why)) => return Err(ServerError::storage(refusal(why))),
     };
     warnings.extend(ignored_sqlite_file_warning(config));
     Ok(Some((lease, warnings)))
 }
 
 /// Checks the database as startup does, without changing anything. Returns warnings.
-pub(super) fn check_lease_database(config: &Config) -> Result<Vec<String>, String> {
+pub(super) fn check_lease_database(config: &Config) -> Result<Vec<String>, ServerError> {
     Ok(open_lease(config, StoreLease::check_database)?.map(|(_, warnings)| warnings).unwrap_or_default())
 }
 
@@ -110,7 +112,7 @@ pub(super) struct Failover {
 
 impl Failover {
     /// Connects and creates the tables, if the relay uses a lease.
-    pub(super) fn open(config: &Config) -> Result<Option<Self>, String> {
+    pub(super) fn open(config: &Config) -> Result<Option<Self>, ServerError> {
         // The lease logs its own warnings, because it may first reach the database long after startup.
         let prepare = |lease: &mut StoreLease| lease.check_and_create_tables().map(|()| Vec::new());
         let Some((lease, warnings)) = open_lease(config, prepare)? else { return Ok(None) };

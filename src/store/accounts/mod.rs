@@ -118,7 +118,7 @@ impl AccountsConfig {
             DataDirectory::create(&self.data_dir)?;
         }
         let mut database = self.open_database()?;
-        database.migrate().map_err(to_store_error)?;
+        database.migrate().map_err(StoreError::Accounts)?;
         Ok(database)
     }
 
@@ -142,7 +142,7 @@ impl AccountsConfig {
         match PostgresAccounts::new(url, self.limits.validation_time).and_then(|mut sql| sql.check()) {
             Ok(warnings) => Ok(warnings.iter().map(|warning| format!("in the account database, {warning}")).collect()),
             Err(SqlError::Unreachable(why)) => Ok(vec![format!("cannot reach the account database: {why}")]),
-            Err(error) => Err(to_store_error(error)),
+            Err(error) => Err(StoreError::Accounts(error)),
         }
     }
 
@@ -150,31 +150,31 @@ impl AccountsConfig {
     pub(crate) fn check_no_relay_uses_older_schema(&self) -> Result<(), StoreError> {
         let advice = match &self.database_url {
             Some(url) => {
-                let mut sql = PostgresAccounts::new(url, self.limits.validation_time).map_err(to_store_error)?;
+                let mut sql = PostgresAccounts::new(url, self.limits.validation_time).map_err(StoreError::Accounts)?;
                 sql.has_older_relay()
-                    .map_err(to_store_error)?
+                    .map_err(StoreError::Accounts)?
                     .then_some("upgrade that relay first, or run aep-relay migrate")
             }
             None => (is_locked(&self.data_dir.join(LOCK)) && self.open_database()?.is_schema_outdated())
                 .then_some("upgrade or stop that relay first"),
         };
         advice.map_or(Ok(()), |advice| {
-            Err(StoreError::Accounts(format!(
+            Err(StoreError::Accounts(SqlError::Failed(format!(
                 "an older relay is using it, and could not restart if this command upgraded the tables; {advice}"
-            )))
+            ))))
         })
     }
 
     /// Marks every device offline, for a relay that has taken over.
     pub(crate) fn mark_all_devices_offline(&self) -> Result<(), StoreError> {
-        self.open_database()?.initialize().map(drop).map_err(to_store_error)
+        self.open_database()?.initialize().map(drop).map_err(StoreError::Accounts)
     }
 
     fn open_database(&self) -> Result<AccountsDatabase, StoreError> {
         if self.database_url.is_none() {
             create_private_file_if_missing(&self.sqlite_path())?;
         }
-        let sql = self.open_sql_engine().map_err(to_store_error)?;
+        let sql = self.open_sql_engine().map_err(StoreError::Accounts)?;
         Ok(AccountsDatabase::new(sql, VersionPolicy(self.policy.clone()), self.limits))
     }
 
@@ -236,7 +236,7 @@ impl OpenAccounts {
                 warn!("cannot reach the account database; devices cannot register until it is available: {error}");
                 None
             }
-            Err(error) => return Err(to_store_error(error)),
+            Err(error) => return Err(StoreError::Accounts(error)),
         };
         let (sender, queue) = unbounded();
         let handle = AccountsHandle::new(sender, limits.under_way_max);
@@ -271,10 +271,6 @@ impl OpenAccounts {
         let worker = AccountsWorker::new(self, metrics, on_message);
         spawn("accounts", move || worker.run()).map_err(StoreError::Thread)
     }
-}
-
-fn to_store_error(error: SqlError) -> StoreError {
-    StoreError::Accounts(error.to_string())
 }
 
 pub use crate::store::compat::accounts::*;

@@ -59,7 +59,7 @@ pub(super) trait SqlEngine: Send {
 /// Returns the error's kind, for the cores.
 pub(super) const fn classify_error(error: &SqlError) -> AccountQueryError {
     match error {
-        SqlError::Unreachable(_) => AccountQueryError::Unreachable,
+        SqlError::Unreachable(_) | SqlError::Untrusted(_) => AccountQueryError::Unreachable,
         SqlError::Failed(_) => AccountQueryError::Query,
     }
 }

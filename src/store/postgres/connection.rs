@@ -18,8 +18,9 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{AsyncMessage, Client, Config, Error, Row, SimpleQueryMessage, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::tls::PostgresTls;
-use super::{RowSets, SqlParameter, SqlStatement, combine_errors, sql_error};
+use super::tls::{PostgresTls, UNTRUSTED_ADVICE};
+use super::url::PostgresHost;
+use super::{RowSets, SqlParameter, SqlStatement, combine_errors, describe_error, sql_error};
 use crate::store::error::{SqlError, SqlResult};
 
 /// Timeout for delivering a cancel request.
@@ -40,7 +41,8 @@ pub(super) struct PostgresConnection {
 
 impl PostgresConnection {
     /// Connects to a host. The URL's `connect_timeout`, or else `default_time`, covers DNS, TLS and the login.
-    pub(super) async fn open(host: &Config, tls: &PostgresTls, default_time: Duration) -> SqlResult<Self> {
+    pub(super) async fn open(host: &PostgresHost, default_time: Duration) -> SqlResult<Self> {
+        let PostgresHost { config: host, tls } = host;
         let time = host.get_connect_timeout().copied().unwrap_or(default_time);
         let mut host = host.clone();
         // The driver applies this to each address of the host name. Leave time for a second address.
@@ -52,7 +54,8 @@ impl PostgresConnection {
     async fn connect_with_tls_negotiation(mut host: Config, tls: &PostgresTls) -> SqlResult<Self> {
         let connector = tls.connector().map_err(SqlError::Failed)?;
         // PostgreSQL offers no TLS on Unix sockets.
-        let attempts = if matches!(host.get_hosts(), [Host::Unix(_)]) { &[SslMode::Disable] } else { tls.attempts };
+        let is_unix = matches!((host.get_hosts(), host.get_hostaddrs()), ([Host::Unix(_)], []));
+        let attempts = if is_unix { &[SslMode::Disable] } else { tls.attempts };
 
         let mut errors = Vec::new();
         for mode in attempts {
@@ -69,6 +72,9 @@ impl PostgresConnection {
                         }
                     });
                     return Ok(Self { client, connector, task, prepared: HashMap::new(), version, is_unreplicated });
+                }
+                Err(error) if tls.is_untrusted_server(&error) => {
+                    return Err(SqlError::Untrusted(format!("{}; {UNTRUSTED_ADVICE}", describe_error(&error))));
                 }
                 Err(error) => errors.push(sql_error(&error)),
             }

@@ -23,11 +23,11 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::{sleep, timeout_at};
 use tokio_postgres::config::LoadBalanceHosts;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Config, Error, Row};
+use tokio_postgres::{Error, Row};
 use uuid::Uuid;
 
 use self::connection::PostgresConnection;
-use self::tls::PostgresTls;
+use self::url::PostgresHost;
 use super::error::{SqlError, SqlResult};
 use crate::ops::renewable_credential_file::RenewableFile;
 
@@ -57,8 +57,7 @@ type RowSets = Vec<Vec<Row>>;
 pub(super) struct PostgresEngine {
     runtime: Runtime,
     /// The host to try first is at the front.
-    hosts: Vec<Config>,
-    tls: PostgresTls,
+    hosts: Vec<PostgresHost>,
     prepared_statements: bool,
     login_file: Option<RenewableFile>,
     /// Timeout for a query or a whole transaction.
@@ -77,15 +76,14 @@ impl PostgresEngine {
     /// Validates the URL without connecting. `variable` names the URL in errors.
     pub(super) fn new(url: &str, variable: &str, time: Duration) -> SqlResult<Self> {
         let invalid = |why| SqlError::Failed(format!("{variable} is invalid: {why}"));
-        let url::PostgresUrl { mut hosts, tls, prepared_statements, login_file } = url::parse(url).map_err(invalid)?;
-        if hosts.iter().any(|host| host.get_load_balance_hosts() == LoadBalanceHosts::Random) {
+        let url::PostgresUrl { mut hosts, prepared_statements, login_file } = url::parse(url).map_err(invalid)?;
+        if hosts.iter().any(|host| host.config.get_load_balance_hosts() == LoadBalanceHosts::Random) {
             hosts.sort_by_cached_key(|_| Uuid::new_v4());
         }
         let runtime = Builder::new_current_thread().enable_all().build();
         Ok(Self {
             runtime: runtime.map_err(|error| SqlError::Failed(error.to_string()))?,
             hosts,
-            tls,
             prepared_statements,
             login_file,
             time,
@@ -121,7 +119,8 @@ impl PostgresEngine {
     fn reload_credentials(&mut self) {
         let renewed = self.login_file.as_ref().and_then(RenewableFile::read_again).filter(|url| url.contains('@'));
         let Some(renewed) = renewed.and_then(|url| url::parse(&url).ok()?.hosts.pop()) else { return };
-        for host in &mut self.hosts {
+        let renewed = renewed.config;
+        for PostgresHost { config: host, .. } in &mut self.hosts {
             if let Some(user) = renewed.get_user() {
                 // The database defaults to the user's name, and must not change with it.
                 if let (None, Some(database)) = (host.get_dbname(), host.get_user().map(str::to_owned)) {
@@ -146,7 +145,7 @@ impl PostgresEngine {
         let time = if self.hosts.len() > 1 { self.time.min(HOST_TIME) } else { self.time };
         let mut errors = Vec::new();
         for _ in 0..self.hosts.len() {
-            match self.runtime.block_on(PostgresConnection::open(&self.hosts[0], &self.tls, time)) {
+            match self.runtime.block_on(PostgresConnection::open(&self.hosts[0], time)) {
                 Ok(connection) => return Ok(connection),
                 Err(error) => errors.push(error),
             }
@@ -301,10 +300,14 @@ fn sql_error(error: &Error) -> SqlError {
     if is_unreachable && !is_refused { SqlError::Unreachable(text) } else { SqlError::Failed(text) }
 }
 
-/// Merges the errors of several connection attempts. The result is temporary if any of them is.
+/// Merges the errors of several connection attempts. An untrusted server decides the result, so that a host which is
+/// down does not hide it. Otherwise, the result is temporary if any of the errors is.
 fn combine_errors(mut errors: Vec<SqlError>) -> SqlError {
     errors.dedup();
     let text = errors.iter().map(SqlError::to_string).collect::<Vec<_>>().join("; ");
+    if errors.iter().any(|error| matches!(error, SqlError::Untrusted(_))) {
+        return SqlError::Untrusted(text);
+    }
     let is_temporary = errors.iter().any(|error| matches!(error, SqlError::Unreachable(_)));
     if is_temporary { SqlError::Unreachable(text) } else { SqlError::Failed(text) }
 }

@@ -1,6 +1,10 @@
-//! TLS for PostgreSQL connections. `sslmode` and `sslrootcert` follow libpq.
+//! TLS for PostgreSQL connections. `sslmode` and `sslrootcert` follow libpq, but the default for a server on another
+//! machine is `verify-full`.
 
+use std::error::Error as _;
 use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -9,7 +13,8 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_t
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
-use tokio_postgres::config::SslMode;
+use tokio_postgres::Config;
+use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::base::text_encoding;
@@ -19,7 +24,11 @@ use crate::ops::tls::{client_provider, parse_certificates};
 const SYSTEM_ROOTS: &str = "system";
 const ROOTS_BYTES_MAX: u64 = 16 << 20;
 
-/// The TLS parameters of a database URL.
+/// Follows the error of a server that has no TLS or an untrusted certificate.
+pub(super) const UNTRUSTED_ADVICE: &str = "in the URL, name the server as its certificate does and set sslrootcert to \
+    its CA file, or set sslmode=prefer to accept an unverified or unencrypted connection";
+
+/// The TLS parameters for one host of a database URL.
 pub(super) struct PostgresTls {
     /// The ways to connect, in the order in which they are tried.
     pub(super) attempts: &'static [SslMode],
@@ -29,13 +38,13 @@ pub(super) struct PostgresTls {
 }
 
 impl PostgresTls {
-    /// Validates `sslmode` and `sslrootcert`.
+    /// Validates `sslmode` and `sslrootcert`, and applies them to `host`.
     ///
     /// `prefer` and `allow` can connect in plaintext. As in libpq, they and `require` check the issuer only if
     /// `sslrootcert` is set. Only `verify-full` checks the host name.
-    pub(super) fn new(mode: Option<&str>, roots: Option<&str>) -> Result<Self, String> {
+    pub(super) fn new(mode: Option<&str>, roots: Option<&str>, host: &Config) -> Result<Self, String> {
         let uses_system = roots == Some(SYSTEM_ROOTS);
-        let mode = mode.unwrap_or(if uses_system { "verify-full" } else { "prefer" });
+        let mode = mode.unwrap_or(if is_local(host) && !uses_system { "prefer" } else { "verify-full" });
         let (attempts, roots): (&[SslMode], _) = match mode {
             "verify-full" => (&[SslMode::Require], roots.or(Some(SYSTEM_ROOTS))),
             // Anyone can get a certificate from a public CA, so only the host name proves anything.
@@ -50,6 +59,16 @@ impl PostgresTls {
         let tls = Self { attempts, roots: roots.map(str::to_owned), checks_name: mode == "verify-full" };
         tls.connector()?;
         Ok(tls)
+    }
+
+    /// Returns whether `error` shows that a server which must use TLS has responded, but has none or cannot be verified.
+    pub(super) fn is_untrusted_server(&self, error: &tokio_postgres::Error) -> bool {
+        // The driver shows the kind of an error only in its text. A connection that breaks in the handshake has the
+        // same text, but an I/O error that does not come from rustls.
+        let cause = error.source().and_then(|source| source.downcast_ref::<io::Error>());
+        self.attempts == [SslMode::Require]
+            && error.to_string() == "error performing TLS handshake"
+            && cause.is_none_or(|cause| matches!(cause.kind(), ErrorKind::InvalidData | ErrorKind::InvalidInput))
     }
 
     /// Builds a connector. The certificates are read on every call, so replacing them needs no restart.
@@ -72,6 +91,17 @@ impl PostgresTls {
     }
 }
 
+/// Returns whether `host` is a Unix socket, a loopback address or `localhost`. Any other name is remote, because a DNS
+/// server decides where it leads.
+fn is_local(host: &Config) -> bool {
+    let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();
+    match (host.get_hostaddrs(), host.get_hosts()) {
+        ([address], _) => is_loopback(*address),
+        (_, [Host::Tcp(name)]) => name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(is_loopback),
+        (_, hosts) => matches!(hosts, [Host::Unix(_)]),
+    }
+}
+
 #[derive(Debug)]
 struct TrustedCertificates {
     certificates: Vec<CertificateDer<'static>>,
@@ -91,7 +121,8 @@ impl TrustedCertificates {
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
-        if roots.is_empty() {
+        // A system without CAs trusts no server, which only matters once the server is reachable.
+        if roots.is_empty() && source != SYSTEM_ROOTS {
             return Err(format!("sslrootcert {source:?} has no certificates; set it to your provider's CA file (PEM)"));
         }
         Ok(Self { certificates, roots })

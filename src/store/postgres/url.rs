@@ -22,11 +22,16 @@ use crate::wire::url::form_decode;
 /// The settings in a database URL.
 pub(super) struct PostgresUrl {
     /// At least one.
-    pub(super) hosts: Vec<Config>,
-    pub(super) tls: PostgresTls,
+    pub(super) hosts: Vec<PostgresHost>,
     pub(super) prepared_statements: bool,
     /// A file with a URL whose user and password replace those of `hosts`.
     pub(super) login_file: Option<RenewableFile>,
+}
+
+/// One server of a database URL.
+pub(super) struct PostgresHost {
+    pub(super) config: Config,
+    pub(super) tls: PostgresTls,
 }
 
 /// Parses a database URL. Errors never contain the password.
@@ -75,12 +80,10 @@ pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
     let config = |url: String| url.parse::<Config>().map_err(|error| describe_error(&error));
     let all = config(format!("{login}{location}{common}{addresses}"))?;
     let hosts = config_per_host(&all, &config(format!("{login}{database}{common}"))?)?;
-    Ok(PostgresUrl {
-        hosts,
-        tls: PostgresTls::new(mode.as_deref(), roots.as_deref())?,
-        prepared_statements,
-        login_file,
-    })
+    let with_tls =
+        |config| PostgresTls::new(mode.as_deref(), roots.as_deref(), &config).map(|tls| PostgresHost { config, tls });
+    let hosts = hosts.into_iter().map(with_tls).collect::<Result<_, _>>()?;
+    Ok(PostgresUrl { hosts, prepared_statements, login_file })
 }
 
 fn percent_decode_parameter(value: &str) -> Result<String, &'static str> {
@@ -128,10 +131,35 @@ fn config_per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'stati
 mod tests {
     use std::time::Duration;
 
+    use tokio_postgres::config::SslMode;
+
     use super::*;
 
     fn parse_query(query: &str) -> Result<Vec<Config>, String> {
-        parse(&format!("postgres://u@a,b/d?sslmode=disable&{query}")).map(|url| url.hosts)
+        parse(&format!("postgres://u@a,b/d?sslmode=disable&{query}"))
+            .map(|url| url.hosts.into_iter().map(|host| host.config).collect())
+    }
+
+    #[test]
+    fn without_sslmode_each_host_needs_tls_unless_it_is_on_this_machine() {
+        for (rest, needs_tls) in [
+            ("db.example/d", &[true][..]),
+            ("db/d", &[true]),
+            ("192.0.2.1/d", &[true]),
+            ("[2001:db8::1]/d", &[true]),
+            ("localhost.example,127.0.0.1.example/d", &[true, true]),
+            ("localhost/d?hostaddr=192.0.2.1", &[true]),
+            ("%2Frun/d?hostaddr=192.0.2.1", &[true]),
+            ("LocalHost,127.0.0.2,[::1],[::ffff:127.0.0.1],%2Frun/d", &[false; 5]),
+            ("db.example/d?hostaddr=127.0.0.1", &[false]),
+            ("localhost,db.example/d", &[false, true]),
+            ("localhost/d?sslrootcert=system", &[true]),
+            ("db.example/d?sslmode=prefer", &[false]),
+        ] {
+            let hosts = parse(&format!("postgres://u@{rest}")).unwrap().hosts;
+            let found: Vec<_> = hosts.iter().map(|host| host.tls.attempts == [SslMode::Require]).collect();
+            assert_eq!(found, needs_tls, "{rest}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod activity_traffic;
 mod alerts;
 mod database_proxy;
 mod database_settings;
+mod database_tls;
 mod distant_database;
 mod dlq_and_copy_commands;
 mod fault_injection;

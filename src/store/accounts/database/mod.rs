@@ -87,7 +87,7 @@ impl AccountsDatabase {
         // A current schema needs no DDL, so a role without the CREATE privilege can use it.
         let has_tables = match self.query_integer(statements::SCHEMA_STEPS, &[]) {
             Ok(schema) if schema == statements::MIGRATIONS.len() as i64 => return Ok(()),
-            Err(error @ SqlError::Unreachable(_)) => return Err(error),
+            Err(error @ (SqlError::Unreachable(_) | SqlError::Untrusted(_))) => return Err(error),
             schema => schema.is_ok(),
         };
         // Another process may be migrating at the same moment.
