@@ -13,7 +13,7 @@ use super::arguments::{CommonArgs, ServerKind};
 use super::config_file::ConfigFile;
 use super::failure::Failure;
 use super::transport::check_ca_file;
-use super::url::{canonical_url, split_list};
+use super::url::{canonical_list, canonical_url};
 use crate::base::text_encoding;
 
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
@@ -44,8 +44,7 @@ pub(crate) struct TargetSummary {
 /// must be a regular file. Without it, `--tls-ca` or `AEP_TLS_CA`, HTTPS uses the system's CAs.
 pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Result<TargetSummary, Failure> {
     let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
-    let targets: Result<Vec<String>, String> = split_list(common.target()).into_iter().map(canonical_url).collect();
-    let targets = targets.map_err(|error| Failure::Usage(format!("--target: {error}")))?;
+    let targets = canonical_list(common.target()).map_err(|error| Failure::Usage(format!("--target: {error}")))?;
     let urls = targets.join(",");
     let mut warnings = Vec::new();
     let home = variable("HOME").map(PathBuf::from);

@@ -6,6 +6,7 @@
 
 mod arguments;
 mod client_settings;
+mod command_line;
 mod config_file;
 mod consumers;
 mod decode;
@@ -38,7 +39,7 @@ mod values;
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser as _};
+use clap::CommandFactory as _;
 
 use arguments::{Arguments, Command};
 use failure::Failure;
@@ -54,7 +55,7 @@ const TOO_SLOW: u8 = 3;
 
 /// Runs the command line and returns the exit status.
 pub(crate) fn run() -> ExitCode {
-    match run_and_report(Arguments::parse()) {
+    match run_and_report(command_line::parse_or_exit()) {
         Ok(Verdict::Sound) => ExitCode::SUCCESS,
         Ok(Verdict::Faulty) => ExitCode::from(FAULTY),
         Ok(Verdict::TooSlow) => ExitCode::from(TOO_SLOW),

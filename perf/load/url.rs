@@ -11,16 +11,55 @@ use ureq::http::Uri;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A URL that ends with one of these routes stands for the relay that serves it.
 const ROUTES: [&str; 3] = ["/events", "/socket", "/stream"];
+const CREDENTIALS_REFUSED: &str = "the URL must have no user name, password or query; to send a token, set AEP_TOKEN";
 
 /// Splits a comma-separated list of URLs. A Unix socket path is never split.
 pub(crate) fn split_list(urls: &str) -> Vec<&str> {
     if unix_path(urls).is_some() { vec![urls] } else { urls.split(',').map(str::trim).collect() }
 }
 
+/// Returns the [`canonical_url`] of each URL in a list.
+pub(crate) fn canonical_list(urls: &str) -> Result<Vec<String>, String> {
+    // A password may contain a comma, so the list is checked before it is split.
+    check_no_credentials(urls)?;
+    let list = split_list(urls);
+    let may_continue_fragment = |pair: &[&str]| pair[0].contains('#') && !pair[1].contains("://");
+    if list.windows(2).any(may_continue_fragment) {
+        return Err(CREDENTIALS_REFUSED.into());
+    }
+    list.into_iter().map(canonical_url).collect()
+}
+
+/// Fails if a URL may have a login or a query. That includes a mistyped query such as `/stream&access_token=…`, and a
+/// password with a `/` or `#`, which a parser would take for a port and a path.
+fn check_no_credentials(url: &str) -> Result<(), String> {
+    let has_credentials = match unix_path(url) {
+        Some(_) => url.contains(['?', '&', '#']) || url.contains("://"),
+        None => url.contains('@') || has_query(without_fragment(url)),
+    };
+    if has_credentials { Err(CREDENTIALS_REFUSED.into()) } else { Ok(()) }
+}
+
+fn has_query(url: &str) -> bool {
+    url.contains(['?', '&', '=']) || url.to_ascii_uppercase().contains("%3D")
+}
+
+fn without_fragment(url: &str) -> &str {
+    url.split_once('#').map_or(url, |(start, _)| start)
+}
+
+/// Returns a URL, or a list of them, as it was typed if it has no room for a secret. The text need not be valid.
+pub(crate) fn without_secrets(urls: &str) -> String {
+    if !urls.contains(['@', '#']) && !has_query(urls) {
+        return urls.to_owned();
+    }
+    canonical_list(urls).map_or_else(|_| "[hidden]".into(), |list| list.join(","))
+}
+
 /// Returns a URL in the form in which it is shown and compared: with its scheme and port, and without secrets.
 pub(crate) fn canonical_url(url: &str) -> Result<String, String> {
     if unix_path(url).is_some() {
-        return Ok(url.to_owned());
+        return check_no_credentials(url).map(|()| url.to_owned());
     }
     let ServerUrl { is_secure, host, port, base_path, .. } = ServerUrl::parse(url)?;
     let scheme = match is_secure {
@@ -48,6 +87,9 @@ pub(crate) struct ServerUrl {
 impl ServerUrl {
     /// Parses a URL of the relay's client commands, one with the scheme `ws`, `wss` or `nats`, or one without a scheme.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
+        check_no_credentials(url)?;
+        // The link to a relay's page has a token in its fragment.
+        let url = without_fragment(url);
         let invalid = || format!("{url} is not http://HOST[:PORT][/PATH], https://HOST[:PORT][/PATH] or unix:/PATH");
         // An empty URL is probably an unset shell variable, so it must not stand for the default.
         let with_scheme = match RelayUrl::parse_or("", url) {
@@ -64,9 +106,6 @@ impl ServerUrl {
             _ => return Err(invalid()),
         };
         let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or_else(invalid)?;
-        if authority.as_str().contains('@') || uri.query().is_some() {
-            return Err("the URL must have no user name, password or query; to send a token, set AEP_TOKEN".into());
-        }
 
         let has_port = authority.as_str() != authority.host();
         let path = uri.path().trim_end_matches('/');
@@ -136,6 +175,17 @@ mod tests {
         for url in ["http://ann:secret@h", "http://h/stream?access_token=secret"] {
             let error = ServerUrl::parse(url).unwrap_err();
             assert!(error.contains("AEP_TOKEN") && !error.contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn urls_without_credentials_are_shown() {
+        for (urls, shown) in [
+            ("h:1,https://i/a%20b", "h:1,https://i/a%20b"),
+            ("unix:/run/relay@1=a,b.sock", "unix:/run/relay@1=a,b.sock"),
+            ("http://h/#token=secret,http://i/#token=secret", "http://h:80,http://i:80"),
+        ] {
+            assert_eq!((canonical_list(urls).is_ok(), without_secrets(urls).as_str()), (true, shown));
         }
     }
 

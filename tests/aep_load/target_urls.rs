@@ -39,6 +39,62 @@ fn localhost_reaches_a_relay_on_any_of_its_addresses() {
     }
 }
 
+/// Runs `aep-load`, and expects this status and no `hunter2` in anything that it prints or saves. Returns its errors.
+#[track_caller]
+fn expect_no_secret(arguments: &str, directory: &Path, status: i32) -> String {
+    let mut errors = String::new();
+    for format in [None, Some("--json")] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
+        command.args(arguments.split(' ')).args(format).args(["--report", "page", "--patience", "20s"]);
+        let output = command.current_dir(directory).output().unwrap();
+        errors = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(status), "{arguments}: {errors}");
+        let saved = ["page", "log"].map(|name| std::fs::read_to_string(directory.join(name)).unwrap_or_default());
+        let all = [errors.clone(), String::from_utf8(output.stdout).unwrap(), saved.concat()].concat();
+        assert!(!all.contains("hunter2"), "{arguments}: {all}");
+    }
+    errors
+}
+
+#[test]
+fn a_secret_in_a_url_reaches_no_report_and_no_error() {
+    let relay = Relay::start_default();
+    let address = relay.address();
+    let directory = support::scratch_directory("load-secrets");
+    let link = format!("http://{address}/#token=hunter2");
+    for target in [format!("--target {link}"), format!("--url={link}"), format!("--target {link},{link}")] {
+        expect_no_secret(&format!("{FANOUT} --histograms log {target}"), &directory, 0);
+    }
+
+    for url in [
+        "http://ann:hunter2@HOST",
+        "http://ann:hunter2%zz^@HOST",
+        "http://ann:hunter2,x@HOST",
+        "http://HOST/hunter2@HOST",
+        "http://HOST#hunter2@HOST",
+        "ftp://ann:hunter2@HOST",
+        "nats://hunter2@HOST",
+        "htp://HOST/?access_token=hunter2",
+        "http://HOST/stream&access_token=hunter2",
+        "http://HOST/stream;access_token=hunter2",
+        "http://HOST/stream%3Faccess_token%3dhunter2",
+        "http://HOST&access_token=hunter2",
+        "http://HOST/#token=x,HOST/hunter2",
+        "http://HOST/#token=x,http://HOST/?access_token=hunter2",
+        "unix:/missing?access_token=hunter2",
+        "unix:/missing,http://ann:hunter2@HOST",
+    ] {
+        let url = url.replace("HOST", &address.to_string());
+        assert!(expect_no_secret(&format!("{FANOUT} --target {url}"), &directory, 2).contains("AEP_TOKEN"), "{url}");
+        expect_no_secret(&format!("merge log --target {url}"), &directory, 0);
+        for misplaced in [url.clone(), format!("{FANOUT} {url}"), format!("{FANOUT} --kind {url}")] {
+            expect_no_secret(&misplaced, &directory, 2);
+        }
+    }
+    expect_no_secret(&format!("{FANOUT} --target htp://{address}/#token=hunter2"), &directory, 2);
+    std::fs::remove_dir_all(directory).unwrap();
+}
+
 /// Writes a trace with one event in each of `sessions` sessions.
 fn write_trace(sessions: u32) -> String {
     let path = support::scratch_path("trace.jsonl");

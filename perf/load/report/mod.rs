@@ -20,6 +20,7 @@ use std::time::SystemTime;
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
+use super::command_line;
 use super::consumers::ConsumerStats;
 use super::delivery_check::DeliveryCounts;
 use super::failure::Failure;
@@ -102,7 +103,7 @@ impl Report {
     pub(crate) fn new(scenario: &'static str) -> Self {
         Self {
             scenario,
-            parameters: std::env::args().skip(1).collect(),
+            parameters: command_line::shown_arguments(),
             target: None,
             figures: Vec::new(),
             notes: Vec::new(),
