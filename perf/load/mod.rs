@@ -16,6 +16,7 @@ mod evictions;
 mod failure;
 mod harness;
 mod history_check;
+mod input_file;
 mod interrupt;
 mod latencies;
 mod network_probe;

@@ -383,7 +383,11 @@ impl Target {
         let mut stream = self.blocking_transport()?;
         stream.write_all(bytes).map_err(absent)?;
         let mut answer = Vec::new();
-        stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut answer).map_err(absent)?;
+        stream.take(RESPONSE_BYTES_MAX + 1).read_to_end(&mut answer).map_err(absent)?;
+        if answer.len() as u64 > RESPONSE_BYTES_MAX {
+            let limit = RESPONSE_BYTES_MAX >> 20;
+            return Err(Failure::WrongProtocol(format!("the response to {request} exceeds the limit of {limit} MiB")));
+        }
         let wrong_protocol =
             || Failure::WrongProtocol(format!("{} sent an unexpected response to {request}", self.authority));
         let (head, mut rest) = HeadReader::default().feed(&answer).ok().flatten().ok_or_else(wrong_protocol)?;

@@ -1,5 +1,6 @@
 //! A connection to the server under test, with or without TLS.
 
+use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
@@ -10,8 +11,11 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
+use crate::base::text_encoding::read_limited;
 use crate::tls_client_provider::client_provider;
 use crate::tls_formats::parse_certificates;
+
+const CA_FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// The TLS configuration and server name for connections to one server.
 #[derive(Debug, Clone)]
@@ -52,7 +56,8 @@ pub(crate) fn check_ca_file(path: &Path) -> Result<(), String> {
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let file = std::fs::read(path).map_err(|error| error.to_string())?;
+    let file =
+        File::open(path).and_then(|file| read_limited(file, CA_FILE_BYTES_MAX)).map_err(|error| error.to_string())?;
     parse_certificates(&file).or_else(|problem| {
         // Unlike the relay, aep-load accepts a bundle in which only some sections are usable.
         let usable: Vec<_> = CertificateDer::pem_slice_iter(&file).map_while(Result::ok).collect();

@@ -10,6 +10,7 @@ mod devices;
 mod faulty_proxy;
 mod histograms;
 mod impossible_loads;
+mod input_limits;
 mod preload;
 mod provision;
 mod publisher_threads;

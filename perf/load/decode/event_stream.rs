@@ -161,7 +161,7 @@ impl MessageSplitter {
 
     fn check_message_size_limit(&self) -> Result<(), ProtocolError> {
         if self.pending.len() > MESSAGE_BYTES_MAX {
-            return Err(ProtocolError::new("an SSE message is too large"));
+            return Err(ProtocolError::too_large("an SSE message", MESSAGE_BYTES_MAX));
         }
         Ok(())
     }

@@ -63,7 +63,7 @@ impl HeadReader {
         self.0.extend_from_slice(input);
         let Some(end) = memmem::find(&self.0, b"\r\n\r\n") else {
             if self.0.len() > HEAD_BYTES_MAX {
-                return Err(ProtocolError::new("the response headers are too large"));
+                return Err(ProtocolError::too_large("the head of a response", HEAD_BYTES_MAX));
             }
             return Ok(None);
         };
@@ -164,7 +164,7 @@ impl ChunkedDecoder {
                         self.line.extend_from_slice(input);
                         *input = &[];
                         if self.line.len() > SIZE_LINE_BYTES_MAX {
-                            return Err(ProtocolError::new("an HTTP chunk header is too large"));
+                            return Err(ProtocolError::too_large("an HTTP chunk header", SIZE_LINE_BYTES_MAX));
                         }
                         return Ok(&[]);
                     };

@@ -103,7 +103,7 @@ impl MessageInflater {
         let mut append = |text: &[u8]| {
             message.extend_from_slice(text);
             if message.len() > MESSAGE_BYTES_MAX {
-                Err(ProtocolError::new("a WebSocket message is too large"))
+                Err(ProtocolError::too_large("a WebSocket message", MESSAGE_BYTES_MAX))
             } else {
                 Ok(())
             }

@@ -51,6 +51,10 @@ impl ProtocolError {
     pub(crate) fn new(what: impl Into<String>) -> Self {
         Self(what.into())
     }
+
+    fn too_large(what: &str, bytes_max: usize) -> Self {
+        Self(format!("{what} exceeds the limit of {bytes_max} bytes"))
+    }
 }
 
 #[derive(Debug)]

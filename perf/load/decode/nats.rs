@@ -4,6 +4,9 @@ use memchr::memchr;
 
 use super::{MESSAGE_BYTES_MAX, MessageHandler, PartialMessage, ProtocolError, ServerMessage, excerpt};
 
+/// Maximum size of a protocol line, without its payload.
+const LINE_BYTES_MAX: usize = 1 << 20;
+
 #[derive(Debug, Default)]
 pub(crate) struct NatsDecoder {
     pending: PartialMessage,
@@ -29,7 +32,10 @@ fn decode_operations(input: &[u8], reply: &mut Vec<u8>, on: MessageHandler<'_>) 
     let mut used = 0;
     loop {
         let rest = input.get(used..).unwrap_or_default();
-        let Some(end) = memchr(b'\n', rest) else { return Ok(used) };
+        let Some(end) = memchr(b'\n', rest) else {
+            let is_too_large = rest.len() > LINE_BYTES_MAX;
+            return if is_too_large { Err(ProtocolError::too_large("a NATS line", LINE_BYTES_MAX)) } else { Ok(used) };
+        };
         let line = rest.get(..end).unwrap_or_default().trim_ascii_end();
         let after = end + 1;
 
@@ -38,8 +44,10 @@ fn decode_operations(input: &[u8], reply: &mut Vec<u8>, on: MessageHandler<'_>) 
                 .rsplit(|&byte| byte == b' ')
                 .next()
                 .and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<usize>().ok())
-                .filter(|&bytes| bytes <= MESSAGE_BYTES_MAX)
                 .ok_or_else(|| ProtocolError::new("a NATS MSG line has no length"))?;
+            if bytes > MESSAGE_BYTES_MAX {
+                return Err(ProtocolError::too_large("a NATS message", MESSAGE_BYTES_MAX));
+            }
 
             // Payload and its CRLF.
             let Some(payload) = rest.get(after..after + bytes) else { return Ok(used) };
@@ -97,5 +105,14 @@ mod tests {
         assert!(decode_in_pieces(nats_decoder(), b"HTTP/1.1 400 Bad Request\r\n", 100).2.is_err());
         assert!(decode_in_pieces(nats_decoder(), b"MSG a 1 x\r\n", 100).2.is_err());
         assert!(decode_in_pieces(nats_decoder(), b"MSG a 1 1\r\nxyz\r\n", 100).2.is_err());
+    }
+
+    #[test]
+    fn an_endless_line_and_an_oversized_message_are_refused_with_their_limits() {
+        let announced = format!("MSG load.0 1 {}\r\n", MESSAGE_BYTES_MAX + 1).into_bytes();
+        for (input, limit) in [(vec![b'x'; LINE_BYTES_MAX + 1], LINE_BYTES_MAX), (announced, MESSAGE_BYTES_MAX)] {
+            let error = NatsDecoder::default().feed(&input, &mut Vec::new(), &mut |_| {}).unwrap_err();
+            assert!(error.0.ends_with(&format!("the limit of {limit} bytes")), "{error:?}");
+        }
     }
 }

@@ -113,7 +113,7 @@ fn decode_frames(
         let bytes = usize::try_from(bytes)
             .ok()
             .filter(|&bytes| bytes <= MESSAGE_BYTES_MAX)
-            .ok_or_else(|| ProtocolError::new("a WebSocket frame is too large"))?;
+            .ok_or_else(|| ProtocolError::too_large("a WebSocket frame", MESSAGE_BYTES_MAX))?;
         let start = usize::try_from(cursor.position()).unwrap_or(usize::MAX);
         let Some(payload) = rest.get(start..start.saturating_add(bytes)) else { return Ok(used) };
 
@@ -126,7 +126,7 @@ fn decode_frames(
             _ => return Err(ProtocolError::new("a WebSocket frame has reserved bits set")),
         };
         if matches!(header.opcode, OpCode::Control(_)) && bytes > CONTROL_BYTES_MAX {
-            return Err(ProtocolError::new("a WebSocket control frame is too large"));
+            return Err(ProtocolError::too_large("a WebSocket control frame", CONTROL_BYTES_MAX));
         }
 
         match header.opcode {

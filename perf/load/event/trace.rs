@@ -11,6 +11,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
+use crate::load::input_file;
+
 /// Attributes whose values have a fixed vocabulary, and so are never scrambled.
 const FIXED_ATTRIBUTES: [&[u8]; 5] = [b"aep", b"type", b"agent", b"severity", b"capture"];
 /// Strings up to this many bytes count as identifiers or paths, whose common words are kept. Longer ones are content.
@@ -74,7 +76,7 @@ impl fmt::Debug for Trace {
 impl Trace {
     /// Reads the file that `--trace` names.
     pub(crate) fn open(path: &str) -> Result<Arc<Self>, String> {
-        let bytes = std::fs::read(path).map_err(|error| format!("cannot read the file: {error}"))?;
+        let bytes = input_file::read(path.as_ref()).map_err(|error| format!("cannot read the file: {error}"))?;
         Self::parse(&bytes).map(Arc::new)
     }
 
@@ -302,6 +304,7 @@ fn plan_replay_edits_for_event(text: &[u8], session: &str, vocabulary: &Vocabula
             _ => {}
         }
     }
+    edits.shrink_to_fit();
     edits
 }
 

@@ -1,16 +1,20 @@
 //! Writes and reads latencies in HdrHistogram's interval log format: one histogram of nanoseconds per second.
 
-use std::io;
+use std::io::{self, Read as _};
 use std::path::Path;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use flate2::read::ZlibDecoder;
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::interval_log::{IntervalLogIterator, IntervalLogWriterBuilder, LogEntry, Tag};
 use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
 use serde::{Deserialize, Serialize};
 
 use super::{Report, VERSION, Verdict};
+use crate::load::input_file;
+use crate::load::process_stats::memory_limit_bytes;
+use crate::load::unit_format::format_bytes;
 
 /// The format's tools expect each line's maximum in milliseconds.
 const NANOSECONDS_PER_MILLISECOND: f64 = 1e6;
@@ -19,6 +23,13 @@ const RELATIVE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 const DASHBOARD_TAG: &str = "dashboards";
 /// The start of the comment that holds a [`RunSummary`] as JSON.
 const SUMMARY_PREFIX: &str = "aep-load run: ";
+const INVALID: &str = "it is not an HdrHistogram log, or it is damaged";
+/// The start of a compressed histogram.
+const COMPRESSED_COOKIE: [u8; 4] = [0x1c, 0x84, 0x93, 0x14];
+/// More than the encoded counts of any histogram: at most 6.3 million, of up to 9 bytes each.
+const COUNTS_BYTES_MAX: u32 = 64 << 20;
+/// About the size of the histogram in which each second is merged.
+const MERGED_SECOND_BYTES: u64 = 10 << 10;
 
 #[derive(Debug)]
 pub(super) struct HistogramLog {
@@ -80,10 +91,47 @@ impl Report {
     }
 }
 
+/// Limits the histograms of all logs together to half of the memory. A histogram is a hundred times larger than its
+/// line, or more.
+pub(super) struct HistogramBudget {
+    used_bytes: u64,
+    bytes_max: u64,
+}
+
+impl HistogramBudget {
+    pub(super) fn new() -> Self {
+        Self { used_bytes: 0, bytes_max: memory_limit_bytes() / 2 }
+    }
+
+    fn charge(&mut self, times: &Histogram<u64>) -> Result<(), String> {
+        self.used_bytes += (times.distinct_values() * size_of::<u64>()) as u64 + MERGED_SECOND_BYTES;
+        if self.used_bytes <= self.bytes_max {
+            return Ok(());
+        }
+        Err(format!(
+            "the logs' histograms exceed the limit of {} (half of aep-load's memory); merge fewer or shorter runs",
+            format_bytes(self.bytes_max as f64)
+        ))
+    }
+}
+
+/// Decodes a histogram. The library allocates the length that the header states, so that is checked first.
+fn decode_histogram(encoded: &str) -> Option<Histogram<u64>> {
+    let bytes = BASE64_STANDARD.decode(encoded).ok()?;
+    // Each form starts with a cookie and a length, and the compressed one contains the other.
+    let mut header = *bytes.first_chunk::<8>()?;
+    if header.starts_with(&COMPRESSED_COOKIE) {
+        ZlibDecoder::new(&bytes[header.len()..]).read_exact(&mut header).ok()?;
+    }
+    if u32::from_be_bytes(*header.last_chunk()?) > COUNTS_BYTES_MAX {
+        return None;
+    }
+    Deserializer::new().deserialize(&mut bytes.as_slice()).ok()
+}
+
 /// Reads a log that has at least one histogram.
-pub(super) fn read_log(path: &Path) -> Result<HistogramLog, String> {
-    const INVALID: &str = "it is not an HdrHistogram log, or it is damaged";
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+pub(super) fn read_log(path: &Path, budget: &mut HistogramBudget) -> Result<HistogramLog, String> {
+    let text = String::from_utf8(input_file::read(path)?).map_err(|_| INVALID)?;
     // Editors add a byte order mark or blank lines, change the line endings, or remove the last one.
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty());
     let text: String = lines.flat_map(|line| [line, "\n"]).collect();
@@ -95,8 +143,8 @@ pub(super) fn read_log(path: &Path) -> Result<HistogramLog, String> {
             LogEntry::StartTime(time) => start = time,
             LogEntry::BaseTime(time) => base = Some(time),
             LogEntry::Interval(interval) => {
-                let bytes = BASE64_STANDARD.decode(interval.encoded_histogram()).map_err(|_| INVALID)?;
-                let times = Deserializer::new().deserialize(&mut bytes.as_slice()).map_err(|_| INVALID)?;
+                let times = decode_histogram(interval.encoded_histogram()).ok_or(INVALID)?;
+                budget.charge(&times)?;
                 let stamp = interval.start_timestamp();
                 let base = base.unwrap_or(if stamp < RELATIVE_MAX { start } else { Duration::ZERO });
                 intervals.push(Interval {

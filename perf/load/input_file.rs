@@ -1,0 +1,33 @@
+//! Reads a trace or a histogram log, within a limit that follows the memory of `aep-load`.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
+
+use super::process_stats::memory_limit_bytes;
+use super::unit_format::format_bytes;
+
+/// The memory that each byte of a file may need once it is parsed, with some left for the run.
+const MEMORY_PER_BYTE: u64 = 16;
+const FILE_BYTES_MAX: u64 = 1 << 30;
+
+/// Reads a whole file or pipe. Fails if it exceeds the limit, without reading the rest.
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
+    let bytes_max = (memory_limit_bytes() / MEMORY_PER_BYTE).min(FILE_BYTES_MAX);
+    let check = |bytes: u64| {
+        if bytes <= bytes_max {
+            return Ok(());
+        }
+        let [limit, highest] = [bytes_max, FILE_BYTES_MAX].map(|bytes| format_bytes(bytes as f64));
+        Err(format!(
+            "it exceeds the limit of {limit} (1/{MEMORY_PER_BYTE} of aep-load's memory, and at most {highest}); use a \
+             part of it"
+        ))
+    };
+
+    let file = File::open(path).map_err(|error| error.to_string())?;
+    check(file.metadata().map_err(|error| error.to_string())?.len())?;
+    let mut bytes = Vec::new();
+    file.take(bytes_max + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
+    check(bytes.len() as u64).map(|()| bytes)
+}
