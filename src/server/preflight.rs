@@ -11,9 +11,9 @@ use uuid::Uuid;
 
 use crate::base::listen_address::ListenAddress;
 use crate::ops::config::Config;
-use crate::store::DiskSpace;
 use crate::store::backup::{ACCOUNTS_FILE, DELIVERY_FILE};
 use crate::store::history::{HISTORY_FILE, RetentionLimits, SIZED_FILES};
+use crate::store::{DeliveryFile, DiskSpace};
 
 const MIB: u64 = 1 << 20;
 
@@ -26,6 +26,11 @@ pub(super) fn check_storage(config: &Config) -> Result<Option<String>, String> {
     } else {
         config.is_explicitly_set("data-dir").then(|| check_data_directory(config)).and_then(Result::err)
     };
+    if database_files(config).any(|name| name == DELIVERY_FILE)
+        && let Some(file) = DeliveryFile::find(&config.data_dir)
+    {
+        file.check_not_copied().map_err(|error| error.to_string())?;
+    }
     if let Some(path) = &config.snapshot {
         let checked = check_file(config, path, fs::FileType::is_file);
         checked.map_err(|error| {

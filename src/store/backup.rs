@@ -172,7 +172,7 @@ fn vacuum_into(database: &Path, copy: &Path, create: CreateFile) -> Result<(), B
     Ok(file.sync_all()?)
 }
 
-fn open_source_database(database: &Path) -> Result<Connection, Box<dyn Error>> {
+pub(super) fn open_source_database(database: &Path) -> Result<Connection, Box<dyn Error>> {
     // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE;
     if database.ends_with(HISTORY_FILE) {

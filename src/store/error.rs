@@ -15,6 +15,8 @@ pub enum StoreError {
     Newer(PathBuf, i64, i64),
     /// The file is damaged, and was left unchanged. The string describes the first problem found.
     Damaged(PathBuf, String),
+    /// The file was copied to PostgreSQL. The second path is the mark that says so.
+    Copied(PathBuf, PathBuf),
     /// SQLite cannot open, read or write the file.
     File(PathBuf, rusqlite::Error),
     /// The account database cannot be used, for the given reason.
@@ -47,6 +49,13 @@ impl fmt::Display for StoreError {
             Self::Damaged(path, what) => {
                 write!(f, "{} is damaged and was left as it is: {what}; restore a backup", path.display())
             }
+            Self::Copied(path, mark) => write!(
+                f,
+                "{} was copied to PostgreSQL, so it may hold tasks that are done; set AEP_SESSION_DATABASE_URL, or \
+                 delete {} to deliver them again",
+                path.display(),
+                mark.display()
+            ),
             Self::File(path, error) => write!(f, "cannot use {}: {error}", path.display()),
             Self::Accounts(why) => write!(f, "cannot use the account database: {why}"),
             Self::Thread(error) => write!(f, "cannot start a thread for the databases or push notifications: {error}"),

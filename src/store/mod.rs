@@ -17,6 +17,7 @@ mod error;
 mod handle;
 pub(crate) mod history;
 pub(crate) mod leased;
+mod move_to_postgres;
 mod postgres;
 pub mod push;
 mod query;
@@ -47,6 +48,7 @@ pub(crate) use data_directory::DiskSpace;
 pub(crate) use delivery_edit::{DeliveryEdit, LeaseRow, ReleaseRow};
 pub use error::StoreError;
 pub use handle::{QUEUE_BYTES_MAX, StoreHandle};
+pub(crate) use move_to_postgres::DeliveryFile;
 pub(crate) use query::{SessionDeadLetterQuery, StoreQuery};
 pub(crate) use recent_events::RecentEventsRow;
 pub(crate) use recovered_state::RecoveredState;
@@ -84,9 +86,11 @@ impl OpenStore {
     /// `sequence_reserved`; the stored value is raised by `sequence_block`.
     ///
     /// # Errors
-    /// The directory is locked or unusable, or the database is damaged, too new or inaccessible.
+    /// The directory is locked or unusable, or the database is damaged, too new, inaccessible or copied to PostgreSQL.
     pub fn open(directory: &Path, sequence_block: u64) -> Result<(Self, RecoveredSessions), StoreError> {
-        let store = Self::open_in_locked_directory(DataDirectory::create_and_lock(directory, LOCK)?)?;
+        let locked = DataDirectory::create_and_lock(directory, LOCK)?;
+        move_to_postgres::check_or_clear_mark(directory)?;
+        let store = Self::open_in_locked_directory(locked)?;
         let recovered = store.backend.recover_sessions(sequence_block)?;
         Ok((store, recovered))
     }
@@ -94,7 +98,7 @@ impl OpenStore {
     /// Opens an existing store, for queries and changes without the store thread.
     ///
     /// # Errors
-    /// As for [`Self::open`], or there is no store. In that case nothing is created.
+    /// As for [`Self::open`], but a copied database opens. If there is no store, nothing is created.
     pub fn existing(directory: &Path) -> Result<Self, StoreError> {
         let database = data_directory::require_exists(&directory.join(data_directory::DATABASE));
         if database.is_ok() {

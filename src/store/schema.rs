@@ -214,10 +214,15 @@ fn integrity_error(connection: &Connection) -> Result<String> {
 /// Sets the pragmas. The write-ahead log exceeds a few megabytes only while another process reads, which prevents
 /// complete checkpoints. `journal_size_limit` truncates it afterwards.
 fn set_pragmas(connection: &Connection) -> Result<()> {
+    const INCREMENTAL_VACUUM: i64 = 2;
+
+    // Setting the same value again would write to the file, even for a command that only reads it.
+    if connection.pragma_query_value(None, "auto_vacuum", |row| row.get::<_, i64>(0))? != INCREMENTAL_VACUUM {
+        connection.pragma_update(None, "auto_vacuum", INCREMENTAL_VACUUM)?;
+    }
     // Only macOS needs `fullfsync`: its plain fsync leaves data in the drive's cache.
     connection.execute_batch(
-        "PRAGMA auto_vacuum = INCREMENTAL;
-         PRAGMA journal_mode = WAL;
+        "PRAGMA journal_mode = WAL;
          PRAGMA synchronous = FULL;
          PRAGMA fullfsync = ON;
          PRAGMA journal_size_limit = 67108864;

@@ -152,6 +152,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "server/snapshot/mod.rs",
             "store/backup.rs",
             "store/data_directory.rs",
+            "store/move_to_postgres.rs",
             "store/history/runs_without_history.rs",
             "store/accounts/version_policy.rs",
             "store/postgres/tls.rs",

@@ -24,7 +24,7 @@ use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
 use crate::protocol::leased_protocol::{Leasable, LeaseTermOffer, LeasedProtocol};
 use crate::sessions::Sessions;
-use crate::store::backup::DELIVERY_FILE;
+use crate::store::DeliveryFile;
 use crate::store::leased::{SqlError, StoreLease, StoreLocation};
 use lease_keeper::LeaseKeeper;
 use lease_reporter::LeaseReporter;
@@ -74,7 +74,8 @@ fn open_lease(
     let variable = location.variable;
     let mut lease = StoreLease::new(location, settings.lease_time, settings.includes_devices)
         .map_err(ServerError::storage)?
-        .with_sessions_enabled(config.session_database().is_some());
+        .with_sessions_enabled(config.session_database().is_some())
+        .in_place_of_file_in(config.data_dir.clone());
     let refusal = |why| format!("cannot use the database at {variable}: {why}");
     let mut warnings = match connect(&mut lease) {
         Ok(warnings) => warnings,
@@ -91,13 +92,13 @@ pub(super) fn check_lease_database(config: &Config) -> Result<Vec<String>, Serve
     Ok(open_lease(config, StoreLease::check_database)?.map(|(_, warnings)| warnings).unwrap_or_default())
 }
 
+/// Returns a warning about a `delivery.db` that is not known to be copied. Only a never-used store is refused for it.
 fn ignored_sqlite_file_warning(config: &Config) -> Option<String> {
-    let file = config.data_dir.join(DELIVERY_FILE);
-    (config.session_database().is_some() && file.exists()).then(|| {
+    let file = DeliveryFile::find(&config.data_dir)?;
+    (config.session_database().is_some() && !file.is_copied()).then(|| {
         format!(
-            "{} is ignored, because AEP_SESSION_DATABASE_URL is set; copy it with aep-relay copy-sessions before the \
-             first start, and then move it away",
-            file.display()
+            "{} is ignored, because AEP_SESSION_DATABASE_URL is set; move it away unless you still need its data",
+            file.path().display()
         )
     })
 }

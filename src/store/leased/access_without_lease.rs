@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use super::connection::{StoreConnection, StoreLocation, cells};
 use super::{dead_letters, lease, queries, sqlite_import};
-use crate::store::OpenStore;
 use crate::store::error::{SqlError, SqlResult};
 use crate::store::query::StoreQuery;
 use crate::store::row_reader::RowReader;
 use crate::store::rows::QueryResult;
+use crate::store::{OpenStore, move_to_postgres};
 
 /// The timeout of connecting, and of each statement.
 const COMMAND_TIME: Duration = Duration::from_secs(30);
@@ -63,10 +63,15 @@ impl OfflineStore {
         })
     }
 
-    /// Copies all rows of `source` into this store, which must be empty. Returns the number of rows in each table.
+    /// Copies all rows of `source` into this store, which must be empty, and marks `source` as copied. Returns the
+    /// number of rows in each table.
     pub(crate) fn copy_from_sqlite(&mut self, source: &OpenStore) -> Result<Vec<(&'static str, u64)>, Box<dyn Error>> {
         self.run_exclusive_transaction(|connection| {
-            sqlite_import::copy_all_tables(source.backend.database().connection(), connection)
+            let counts = sqlite_import::copy_all_tables(source.backend.database().connection(), connection)?;
+            // The mark precedes the commit, so that no crash can leave a copy without it.
+            let directory = source.backend.directory().file_path(".");
+            move_to_postgres::mark_as_copied(&directory).map_err(|error| SqlError::Failed(error.to_string()))?;
+            Ok(counts)
         })
     }
 

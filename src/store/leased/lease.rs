@@ -2,13 +2,16 @@
 //!
 //! Each operation is one statement that is safe to repeat and leaves no state in the database session.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tracing::warn;
 use uuid::Uuid;
 
 use super::connection::{DURABLY, StoreConnection, StoreLocation, cells};
+use super::sqlite_import::has_been_used;
 use crate::base::time::whole_ms;
+use crate::store::DeliveryFile;
 use crate::store::error::{SqlError, SqlResult};
 use crate::store::row_reader::RowReader;
 
@@ -57,6 +60,8 @@ pub(crate) struct StoreLease {
     time: Duration,
     routes_devices: bool,
     has_sessions: bool,
+    /// The directory whose `delivery.db` the store replaces.
+    data_directory: Option<PathBuf>,
     /// Identifies this process, which need not wait for its own earlier lease to expire.
     instance: u64,
     is_prepared: bool,
@@ -74,6 +79,7 @@ impl StoreLease {
             time,
             routes_devices,
             has_sessions: true,
+            data_directory: None,
             instance: random_u64(),
             is_prepared: false,
         })
@@ -84,11 +90,25 @@ impl StoreLease {
         Self { has_sessions, ..self }
     }
 
-    /// Logs in and checks the schema version, privileges and settings, without changing anything. Returns warnings.
+    /// Makes the checks refuse a never-used store while the `delivery.db` in `directory` has pending tasks.
+    pub(crate) fn in_place_of_file_in(self, directory: PathBuf) -> Self {
+        Self { data_directory: Some(directory), ..self }
+    }
+
+    /// Logs in and checks the schema version, privileges and settings, and that no tasks stay behind in `delivery.db`.
+    /// Changes nothing. Returns warnings.
     pub(crate) fn check_database(&mut self) -> SqlResult<Vec<String>> {
-        let Self { connection, location, has_sessions, .. } = self;
+        let Self { connection, location, has_sessions, data_directory, .. } = self;
         let warnings = connection
             .with_timeout(SETUP_TIME, |connection| connection.check_privileges_and_settings(location, *has_sessions))?;
+        if *has_sessions
+            && let Some(file) = data_directory.as_deref().and_then(DeliveryFile::find)
+            && !connection.with_timeout(SETUP_TIME, has_been_used)?
+        {
+            let refusal =
+                |why| SqlError::Failed(format!("the store {:?} has never been used, and {why}", location.name));
+            file.check_no_pending_tasks().map_err(refusal)?;
+        }
         Ok(warnings.iter().map(|warning| format!("in the database at {}, {warning}", location.variable)).collect())
     }
 

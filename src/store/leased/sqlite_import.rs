@@ -1,4 +1,4 @@
-//! Copies the tables of a `delivery.db` into an empty store.
+//! Copies the tables of a `delivery.db` into an empty store, and finds a store that still lacks that copy.
 
 use rusqlite::Connection;
 use rusqlite::types::Value;
@@ -23,15 +23,22 @@ const CHUNK_BYTES: usize = 8 << 20;
 
 /// Copies every table within the current transaction. Returns the number of rows in each.
 pub(super) fn copy_all_tables(file: &Connection, store: &mut StoreConnection) -> SqlResult<Vec<(&'static str, u64)>> {
-    for (table, _) in TABLES {
-        if !store
-            .run_statement(&format!("SELECT FROM delivery_{table} WHERE store = $1 LIMIT 1"), Vec::new())?
-            .is_empty()
-        {
-            return Err(SqlError::Failed("the store is not empty; choose another --store-name".to_owned()));
-        }
+    if has_rows(store)? {
+        return Err(SqlError::Failed("the store is not empty; choose another --store-name".to_owned()));
     }
     TABLES.into_iter().map(|(table, source)| Ok((table, copy_table(file, source, store, table)?))).collect()
+}
+
+/// Returns whether a relay has ever loaded the store, or a copy has filled it. Changes nothing.
+pub(super) fn has_been_used(store: &mut StoreConnection) -> SqlResult<bool> {
+    // The lease's term does not show this, because device failover alone also takes the lease.
+    let loaded = "SELECT FROM delivery_commit WHERE store = $1 AND holder IS NOT NULL";
+    Ok(store.find_store()? && (!store.run_statement(loaded, Vec::new())?.is_empty() || has_rows(store)?))
+}
+
+fn has_rows(store: &mut StoreConnection) -> SqlResult<bool> {
+    let tests = TABLES.map(|(table, _)| format!("EXISTS (SELECT FROM delivery_{table} WHERE store = $1)"));
+    Ok(!store.run_statement(&format!("SELECT WHERE {}", tests.join(" OR ")), Vec::new())?.is_empty())
 }
 
 fn copy_table(file: &Connection, source: &str, store: &mut StoreConnection, table: &str) -> SqlResult<u64> {

@@ -98,6 +98,7 @@ fn a_copy_of_each_released_schema_serves_the_same_data_as_the_file() {
         assert!(printed.contains(&format!("\npending: {pending}\n")), "{printed}");
 
         let copied = start_active_relay(&url, |options| _ = options.env("AEP_STORE_NAME", release));
+        std::fs::remove_file(source.data_directory().join("delivery.db.copied")).unwrap();
         source.crash_and_restart_with(|options| _ = options.token(TOKEN));
         assert_eq!(
             (copied.fetch_stats_counter("pending"), stored_data_report(&copied)),

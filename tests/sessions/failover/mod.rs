@@ -13,6 +13,7 @@ mod database_tls;
 mod distant_database;
 mod dlq_and_copy_commands;
 mod fault_injection;
+mod move_from_sqlite;
 mod proxies;
 mod takeover;
 mod uncertain_commits;
