@@ -31,3 +31,25 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
     file.take(bytes_max + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
     check(bytes.len() as u64).map(|()| bytes)
 }
+
+/// Half of the memory, for the structures that input files are parsed into. They can be far larger than the files.
+pub(crate) struct MemoryShare {
+    used_bytes: u64,
+    bytes_max: u64,
+}
+
+impl MemoryShare {
+    pub(crate) fn new() -> Self {
+        Self { used_bytes: 0, bytes_max: memory_limit_bytes() / 2 }
+    }
+
+    /// Counts `bytes` as used. Fails once the share is exceeded.
+    pub(crate) fn take(&mut self, bytes: usize) -> Result<(), String> {
+        self.used_bytes += bytes as u64;
+        if self.used_bytes <= self.bytes_max {
+            return Ok(());
+        }
+        let limit = format_bytes(self.bytes_max as f64);
+        Err(format!("the parsed input exceeds the limit of {limit} (half of aep-load's memory); use a part of it"))
+    }
+}

@@ -37,6 +37,22 @@ fn an_oversized_or_endless_file_is_refused() {
 }
 
 #[test]
+fn a_smaller_trace_that_needs_too_much_memory_is_refused() {
+    let directory = support::scratch_directory("load-dense");
+    let line =
+        |data: String| format!("{{\"aep\":\"0.1\",\"type\":\"a.b\",\"session\":\"s\",\"seq\":1,\"data\":{data}}}\n");
+    for (trace, limit) in [
+        (line(format!("[{}1]", "1,".repeat(4 << 20))), "line 1 exceeds the limit of 8 MiB"),
+        (line(format!("\"{}\"", "1 ".repeat(1 << 20))).repeat(17), "the limit of 512 MiB"),
+    ] {
+        fs::write(directory.join("trace"), trace).unwrap();
+        let words = format!("fanout --target http://{} --trace trace", free_address());
+        expect_with_one_gibibyte(&words, &directory, 2, limit);
+    }
+    fs::remove_dir_all(directory).unwrap();
+}
+
+#[test]
 fn small_logs_with_oversized_histograms_are_refused() {
     /// One value in a histogram with three digits for up to 2^62 nanoseconds, which takes 432 KiB.
     const WIDE: &str = "HISTFAAAAB54nJNpmSzMwMDAxAABzFCa0QHKsP8AoTmZAEPnAsc=";

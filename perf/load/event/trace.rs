@@ -11,7 +11,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
-use crate::load::input_file;
+use crate::load::input_file::{self, MemoryShare};
+use crate::load::process_stats::memory_limit_bytes;
+use crate::load::unit_format::format_bytes;
 
 /// Attributes whose values have a fixed vocabulary, and so are never scrambled.
 const FIXED_ATTRIBUTES: [&[u8]; 5] = [b"aep", b"type", b"agent", b"severity", b"capture"];
@@ -25,6 +27,8 @@ const RANDOM_ID_BYTES: usize = 12;
 const DATE_TIME_BYTES: usize = 19;
 /// The pause between events if the trace records none.
 const DEFAULT_GAP: Duration = Duration::from_secs(1);
+/// The memory that each byte of a line may need while the line is parsed, as in a long list of digits.
+const MEMORY_PER_LINE_BYTE: u64 = 128;
 
 /// The replayable events of a trace file.
 pub(crate) struct Trace {
@@ -94,8 +98,15 @@ impl Trace {
         let mut sessions = Vec::<RecordedSession>::new();
         let mut numbers = HashMap::new();
         let mut skipped = 0;
+        let line_bytes_max = memory_limit_bytes() / MEMORY_PER_LINE_BYTE;
         let lines = (1..).zip(bytes.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii));
         for (number, line) in lines.filter(|(_, line)| !line.is_empty()) {
+            if line.len() as u64 > line_bytes_max {
+                let limit = format_bytes(line_bytes_max as f64);
+                return Err(format!(
+                    "line {number} exceeds the limit of {limit} (1/{MEMORY_PER_LINE_BYTE} of aep-load's memory)"
+                ));
+            }
             let Some((name, event)) = parse_event(line).map_err(|why| format!("line {number}: {why}"))? else {
                 skipped += 1;
                 continue;
@@ -111,7 +122,7 @@ impl Trace {
             return Err("the file has no event with both `session` and `seq`".into());
         }
 
-        plan_replay_edits_for_sessions(&mut sessions);
+        plan_replay_edits_for_sessions(&mut sessions)?;
         let untimed = sessions.iter().flat_map(|session| &session.events).filter(|event| event.time.is_none()).count();
         Ok(Self { typical_gap: typical_pause(&sessions), sessions, skipped, untimed })
     }
@@ -261,18 +272,22 @@ impl<'a> Vocabulary<'a> {
     }
 }
 
-/// Fills in the edits of every template.
-fn plan_replay_edits_for_sessions(sessions: &mut [RecordedSession]) {
+/// Fills in the edits of every template. Fails if they need too much memory, as with text of very short words.
+fn plan_replay_edits_for_sessions(sessions: &mut [RecordedSession]) -> Result<(), String> {
     let vocabulary = Vocabulary::from_sessions(sessions);
-    let planned: Vec<_> = sessions
-        .iter()
-        .flat_map(|session| {
-            session.events.iter().map(|event| plan_replay_edits_for_event(&event.text, &session.name, &vocabulary))
-        })
-        .collect();
+    let mut memory = MemoryShare::new();
+    let mut planned = Vec::new();
+    for session in sessions.iter() {
+        for event in &session.events {
+            let edits = plan_replay_edits_for_event(&event.text, &session.name, &vocabulary);
+            memory.take(size_of_val(&edits[..]))?;
+            planned.push(edits);
+        }
+    }
     for (event, edits) in sessions.iter_mut().flat_map(|session| &mut session.events).zip(planned) {
         event.edits = edits;
     }
+    Ok(())
 }
 
 /// Decides which ranges of an event of `session` a replay rewrites.

@@ -12,9 +12,7 @@ use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
 use serde::{Deserialize, Serialize};
 
 use super::{Report, VERSION, Verdict};
-use crate::load::input_file;
-use crate::load::process_stats::memory_limit_bytes;
-use crate::load::unit_format::format_bytes;
+use crate::load::input_file::{self, MemoryShare};
 
 /// The format's tools expect each line's maximum in milliseconds.
 const NANOSECONDS_PER_MILLISECOND: f64 = 1e6;
@@ -29,7 +27,7 @@ const COMPRESSED_COOKIE: [u8; 4] = [0x1c, 0x84, 0x93, 0x14];
 /// More than the encoded counts of any histogram: at most 6.3 million, of up to 9 bytes each.
 const COUNTS_BYTES_MAX: u32 = 64 << 20;
 /// About the size of the histogram in which each second is merged.
-const MERGED_SECOND_BYTES: u64 = 10 << 10;
+const MERGED_SECOND_BYTES: usize = 10 << 10;
 
 #[derive(Debug)]
 pub(super) struct HistogramLog {
@@ -91,30 +89,6 @@ impl Report {
     }
 }
 
-/// Limits the histograms of all logs together to half of the memory. A histogram is a hundred times larger than its
-/// line, or more.
-pub(super) struct HistogramBudget {
-    used_bytes: u64,
-    bytes_max: u64,
-}
-
-impl HistogramBudget {
-    pub(super) fn new() -> Self {
-        Self { used_bytes: 0, bytes_max: memory_limit_bytes() / 2 }
-    }
-
-    fn charge(&mut self, times: &Histogram<u64>) -> Result<(), String> {
-        self.used_bytes += (times.distinct_values() * size_of::<u64>()) as u64 + MERGED_SECOND_BYTES;
-        if self.used_bytes <= self.bytes_max {
-            return Ok(());
-        }
-        Err(format!(
-            "the logs' histograms exceed the limit of {} (half of aep-load's memory); merge fewer or shorter runs",
-            format_bytes(self.bytes_max as f64)
-        ))
-    }
-}
-
 /// Decodes a histogram. The library allocates the length that the header states, so that is checked first.
 fn decode_histogram(encoded: &str) -> Option<Histogram<u64>> {
     let bytes = BASE64_STANDARD.decode(encoded).ok()?;
@@ -130,7 +104,7 @@ fn decode_histogram(encoded: &str) -> Option<Histogram<u64>> {
 }
 
 /// Reads a log that has at least one histogram.
-pub(super) fn read_log(path: &Path, budget: &mut HistogramBudget) -> Result<HistogramLog, String> {
+pub(super) fn read_log(path: &Path, memory: &mut MemoryShare) -> Result<HistogramLog, String> {
     let text = String::from_utf8(input_file::read(path)?).map_err(|_| INVALID)?;
     // Editors add a byte order mark or blank lines, change the line endings, or remove the last one.
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty());
@@ -144,7 +118,7 @@ pub(super) fn read_log(path: &Path, budget: &mut HistogramBudget) -> Result<Hist
             LogEntry::BaseTime(time) => base = Some(time),
             LogEntry::Interval(interval) => {
                 let times = decode_histogram(interval.encoded_histogram()).ok_or(INVALID)?;
-                budget.charge(&times)?;
+                memory.take(times.distinct_values() * size_of::<u64>() + MERGED_SECOND_BYTES)?;
                 let stamp = interval.start_timestamp();
                 let base = base.unwrap_or(if stamp < RELATIVE_MAX { start } else { Duration::ZERO });
                 intervals.push(Interval {

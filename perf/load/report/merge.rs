@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::Report;
-use super::histogram_log::{HistogramBudget, HistogramLog, Interval, read_log};
+use super::histogram_log::{HistogramLog, Interval, read_log};
 use super::per_second::Timings;
 use crate::load::failure::Failure;
+use crate::load::input_file::MemoryShare;
 use crate::load::latencies::{add_histogram, compact_histogram};
 use crate::load::unit_format::format_number;
 
@@ -44,11 +45,11 @@ impl Report {
     /// Reads the logs without their copies. Adds a note for each copy and for each log that has a problem.
     fn read_distinct_logs(&mut self, files: &[PathBuf]) -> Result<Vec<HistogramLog>, Failure> {
         let mut logs: Vec<(&PathBuf, HistogramLog)> = Vec::new();
-        let mut budget = HistogramBudget::new();
+        let mut memory = MemoryShare::new();
         for path in files {
             let name = path.display();
             let log =
-                read_log(path, &mut budget).map_err(|why| Failure::Usage(format!("cannot read {name}: {why}")))?;
+                read_log(path, &mut memory).map_err(|why| Failure::Usage(format!("cannot read {name}: {why}")))?;
             if let Some((original, _)) = logs.iter().find(|(_, other)| other.intervals == log.intervals) {
                 self.notes.push(format!("{name} holds the same run as {}, which is counted once", original.display()));
                 continue;
