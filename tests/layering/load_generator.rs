@@ -7,7 +7,7 @@ const LAYERS: &[&[&str]] = &[
     &["decode", "failure", "process_stats", "progress", "transport", "unit_format", "url", "values"],
     &["config_file", "event", "interrupt", "output_file", "restart", "source_addresses"],
     &["arguments", "delivery_check", "run_state"],
-    &["client_settings", "target_server"],
+    &["client_settings", "command_line", "target_server"],
     &["network_probe"],
     &["schedule_stats"],
     &["phase_stats"],
