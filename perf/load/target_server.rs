@@ -396,6 +396,10 @@ impl Target {
         while !rest.is_empty() && !framing.is_done() {
             body.extend_from_slice(framing.next_content(&mut rest).map_err(|_| wrong_protocol())?);
         }
+        if (200..300).contains(&head.status) {
+            head.check_not_intercepted(&body)
+                .map_err(|error| Failure::WrongProtocol(format!("{request}: {}", error.0)))?;
+        }
         let body = String::from_utf8_lossy(&body);
         match head.status {
             200..=202 if body.contains(expected) => Ok(body.into_owned()),

@@ -37,6 +37,20 @@ impl ResponseHead {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
+    /// Fails if a successful response is AWS WAF's challenge or an HTML page, so that the server never saw the request.
+    /// `body` is the body's start. A proxy may label JSON or an empty body as HTML.
+    pub(crate) fn check_not_intercepted(&self, body: &[u8]) -> Result<(), ProtocolError> {
+        let is_html = |kind: &str| kind.get(..9).is_some_and(|kind| kind.eq_ignore_ascii_case("text/html"));
+        let is_page = match body.trim_ascii_start().first() {
+            None | Some(b'{') => false,
+            Some(first) => *first == b'<' || self.header("content-type").is_some_and(is_html),
+        };
+        if is_page || self.header("x-amzn-waf-action").is_some() {
+            return Err(ProtocolError::new("a firewall's challenge or an HTML page answered in place of the server"));
+        }
+        Ok(())
+    }
+
     pub(crate) fn body_decoder(&self) -> Result<BodyDecoder, ProtocolError> {
         if self.header("transfer-encoding").is_some_and(|coding| coding.eq_ignore_ascii_case("chunked")) {
             return Ok(BodyDecoder::Chunked(ChunkedDecoder { line: Vec::new(), left: 0, place: ChunkPart::Size }));

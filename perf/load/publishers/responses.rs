@@ -1,7 +1,7 @@
 //! Decodes the pipelined HTTP responses to a publisher's requests.
 
 use crate::load::decode::ProtocolError;
-use crate::load::decode::http::{BodyDecoder, HeadReader};
+use crate::load::decode::http::{BodyDecoder, HeadReader, ResponseHead};
 
 /// The part of an error response that is kept.
 const TEXT_BYTES_MAX: usize = 1024;
@@ -26,9 +26,10 @@ pub(super) struct HttpResponseDecoder {
 
 #[derive(Debug)]
 struct PartialResponse {
-    status: u16,
-    is_last: bool,
+    head: ResponseHead,
     body: BodyDecoder,
+    /// The first byte of the body that is not whitespace.
+    first_byte: Option<u8>,
     text: Vec<u8>,
 }
 
@@ -39,19 +40,16 @@ impl HttpResponseDecoder {
             if self.response.is_none() {
                 let Some((head, after)) = self.head.feed(input)? else { break };
                 input = after;
-                let is_last = head.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
-                self.response = Some(PartialResponse {
-                    status: head.status,
-                    is_last,
-                    body: head.body_decoder()?,
-                    text: Vec::new(),
-                });
+                let body = head.body_decoder()?;
+                self.response = Some(PartialResponse { head, body, first_byte: None, text: Vec::new() });
             }
 
-            let Some(PartialResponse { status, is_last, body, text }) = &mut self.response else { break };
-            let is_accepted = (200..300).contains(status);
+            let Some(PartialResponse { head, body, first_byte, text }) = &mut self.response else { break };
+            let status = head.status;
+            let is_accepted = (200..300).contains(&status);
             while !input.is_empty() && !body.is_done() {
                 let piece = body.next_content(&mut input)?;
+                *first_byte = first_byte.or_else(|| piece.trim_ascii_start().first().copied());
                 if !is_accepted && text.len() < TEXT_BYTES_MAX {
                     text.extend_from_slice(piece);
                 }
@@ -59,11 +57,13 @@ impl HttpResponseDecoder {
 
             // A proxy's error page may have no length, and then ends with the connection.
             if body.is_done() || matches!(body, BodyDecoder::UntilClose) {
-                answers.is_closing = *is_last || *status == REQUEST_TIMEOUT;
+                let is_last = head.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
+                answers.is_closing = is_last || status == REQUEST_TIMEOUT;
                 if is_accepted {
+                    head.check_not_intercepted(first_byte.as_slice())?;
                     answers.accepted += 1;
-                } else if *status != REQUEST_TIMEOUT {
-                    answers.refused.get_or_insert_with(|| (*status, String::from_utf8_lossy(text).trim().to_owned()));
+                } else if status != REQUEST_TIMEOUT {
+                    answers.refused.get_or_insert_with(|| (status, String::from_utf8_lossy(text).trim().to_owned()));
                 }
                 self.response = None;
             }
@@ -96,6 +96,25 @@ mod tests {
         let empty = "HTTP/1.1 204 No Content\r\n\r\n";
         let expected = ResponseSummary { accepted: 3, refused: Some((400, "wrong".to_owned())), is_closing: false };
         assert_response_summary(&[ACCEPTED, empty, refused, ACCEPTED], &expected);
+    }
+
+    #[test]
+    fn a_firewalls_challenge_or_a_page_is_not_accepted() {
+        for (header, body, is_accepted) in [
+            ("X-Amzn-Waf-Action: challenge", "", false),
+            ("Content-Type: Text/HTML; charset=utf-8", "Sign in", false),
+            ("Server: proxy", "\n<!doctype html>", false),
+            ("Content-Type: text/html", " {\"accepted\":1}", true),
+            ("Content-Type: text/html", "", true),
+            ("Content-Type: text/plain", "queued messages: 1", true),
+        ] {
+            let response = format!("HTTP/1.1 202 Accepted\r\n{header}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+            for piece in 1..=response.len() {
+                let (mut responses, mut answers) = (HttpResponseDecoder::default(), ResponseSummary::default());
+                let fed = response.as_bytes().chunks(piece).try_for_each(|cut| responses.feed(cut, &mut answers));
+                assert_eq!((fed.is_ok(), answers.accepted), (is_accepted, is_accepted.into()), "{response}");
+            }
+        }
     }
 
     #[test]
