@@ -11,7 +11,8 @@ use ureq::http::Uri;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A URL that ends with one of these routes stands for the relay that serves it.
 const ROUTES: [&str; 3] = ["/events", "/socket", "/stream"];
-const CREDENTIALS_REFUSED: &str = "the URL must have no user name, password or query; to send a token, set AEP_TOKEN";
+const CREDENTIALS_REFUSED: &str = "the URL must have no user name, password or query; to send a token, set AEP_TOKEN, \
+                                   and write an @ in the path as %40";
 
 /// Splits a comma-separated list of URLs. A Unix socket path is never split.
 pub(crate) fn split_list(urls: &str) -> Vec<&str> {
@@ -34,14 +35,18 @@ pub(crate) fn canonical_list(urls: &str) -> Result<Vec<String>, String> {
 /// password with a `/` or `#`, which a parser would take for a port and a path.
 fn check_no_credentials(url: &str) -> Result<(), String> {
     let has_credentials = match unix_path(url) {
-        Some(_) => url.contains(['?', '&', '#']) || url.contains("://"),
+        // `unix:///run/relay.sock` is a path, but a later `://` starts a second URL.
+        Some(path) => has_query(url) || path.to_string_lossy().contains("://"),
         None => url.contains('@') || has_query(without_fragment(url)),
     };
     if has_credentials { Err(CREDENTIALS_REFUSED.into()) } else { Ok(()) }
 }
 
+/// Returns whether a URL has a query, even one without its `?`. A path such as `/env=test` or `/r&d` is not one.
 fn has_query(url: &str) -> bool {
-    url.contains(['?', '&', '=']) || url.to_ascii_uppercase().contains("%3D")
+    let url = url.to_ascii_lowercase().replace("%3d", "=");
+    let has_parameter = url.split_once('&').is_some_and(|(_, rest)| rest.contains('='));
+    has_parameter || url.contains('?') || url.contains("token=")
 }
 
 fn without_fragment(url: &str) -> &str {
@@ -182,6 +187,8 @@ mod tests {
     fn urls_without_credentials_are_shown() {
         for (urls, shown) in [
             ("h:1,https://i/a%20b", "h:1,https://i/a%20b"),
+            ("http://h/env=test/r&d/%40team", "http://h/env=test/r&d/%40team"),
+            ("unix:///run/r&d/#1.sock", "unix:///run/r&d/#1.sock"),
             ("unix:/run/relay@1=a,b.sock", "unix:/run/relay@1=a,b.sock"),
             ("http://h/#token=secret,http://i/#token=secret", "http://h:80,http://i:80"),
         ] {
