@@ -14,6 +14,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::data_directory::{self, DataDirectory};
 use super::history::{self, HISTORY_FILE};
+use super::move_to_postgres::{DeliveryFile, mark_as_copied};
 use super::temporary_files::ensure_temporary_directory;
 use super::{LOCK, StoreError, accounts, schema};
 
@@ -37,7 +38,7 @@ pub(crate) fn copy_databases(source: &Path, target: &Path) -> Result<Vec<PathBuf
     check_target_has_no_database(target)?;
     write_partial_copies(&names, source, target, data_directory::create_for_current_user)
         .map_err(|error| format!("{error}; no backup was made"))?;
-    let finished = rename_partial_copies(&names, target)
+    let finished = rename_partial_copies(&names, source, target)
         .map_err(|error| format!("cannot finish the backup in {}: {error}; do not use this backup", target.display()));
     Ok(finished?)
 }
@@ -62,7 +63,7 @@ pub(crate) fn restore(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<
     }
     write_partial_copies(&names, source, target, data_directory::create_new_private_file)
         .map_err(|error| format!("{error}; nothing was restored"))?;
-    let finished = rename_partial_copies(&names, target).map_err(|error| {
+    let finished = rename_partial_copies(&names, source, target).map_err(|error| {
         format!("cannot finish the restore in {}: {error}; repeat it before you start the relay", target.display())
     });
     Ok(finished?)
@@ -125,14 +126,17 @@ fn write_partial_copies(names: &[&str], source: &Path, target: &Path, create: Cr
     })
 }
 
-/// Gives the copies their final names, and returns their paths.
-fn rename_partial_copies(names: &[&str], target: &Path) -> std::io::Result<Vec<PathBuf>> {
+/// Gives the copies their final names, and returns their paths. The copy of a marked `delivery.db` is marked too.
+fn rename_partial_copies(names: &[&str], source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
+    if DeliveryFile::find(source).is_some_and(|file| file.is_copied()) {
+        mark_as_copied(target)?;
+    }
     let directory = File::open(target)?;
     for name in names {
         // SQLite would apply the replaced database's log to the copy, so the log must be gone first.
         for suffix in ["-wal", "-shm", "-journal"] {
             match fs::remove_file(target.join(format!("{name}{suffix}"))) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
                 _ => {}
             }
         }
@@ -172,7 +176,7 @@ fn vacuum_into(database: &Path, copy: &Path, create: CreateFile) -> Result<(), B
     Ok(file.sync_all()?)
 }
 
-pub(super) fn open_source_database(database: &Path) -> Result<Connection, Box<dyn Error>> {
+fn open_source_database(database: &Path) -> Result<Connection, Box<dyn Error>> {
     // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE;
     if database.ends_with(HISTORY_FILE) {

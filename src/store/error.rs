@@ -52,7 +52,7 @@ impl fmt::Display for StoreError {
             Self::Copied(path, mark) => write!(
                 f,
                 "{} was copied to PostgreSQL, so it may hold tasks that are done; set AEP_SESSION_DATABASE_URL, or \
-                 delete {} to deliver them again",
+                 delete {} to use the file anyway",
                 path.display(),
                 mark.display()
             ),

@@ -8,8 +8,10 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{self, Path, PathBuf};
 
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, OpenFlags};
+
 use super::StoreError;
-use super::backup::open_source_database;
 use super::data_directory::{DATABASE, create_private_file_if_missing};
 
 /// The empty file that marks a `delivery.db` as copied.
@@ -54,12 +56,16 @@ impl DeliveryFile {
         } else {
             "copy them with aep-relay copy-sessions"
         };
-        Err(format!("{} {problem}; {remedy}, or move the file away to start without them", self.path.display()))
+        // After a crash, the tasks may be in `delivery.db-wal`.
+        Err(format!("{} {problem}; {remedy}, or move {DATABASE}* away to start without them", self.path.display()))
     }
 
-    /// Reads a file of any schema, without migrating or locking it.
+    /// Reads a file of any schema, without changing it or locking its directory.
     fn has_pending_tasks(&self) -> Result<bool, Box<dyn Error>> {
-        let file = open_source_database(&path::absolute(&self.path)?)?;
+        let has_log = self.path.with_extension("db-wal").exists();
+        // A read-only connection would leave new `-wal` and `-shm` files behind.
+        let file = Connection::open_with_flags(path::absolute(&self.path)?, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+        file.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_log)?;
         Ok(file.table_exists(None, "pending")? && file.prepare("SELECT 1 FROM pending")?.exists([])?)
     }
 }

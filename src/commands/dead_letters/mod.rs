@@ -22,7 +22,7 @@ use crate::ops::config::{Config, DeadLetterAction, DeadLetterListing, DeadLetter
 use crate::ops::relay_url::RelayUrl;
 use crate::server::session_store_location;
 use crate::store::leased::OfflineStore;
-use crate::store::{OpenStore, StoreError};
+use crate::store::{DeliveryFile, OpenStore, StoreError};
 use crate::wire::json::{Value, value_at};
 use database::{PostgresDeadLetters, SqliteDeadLetters};
 use http_client::DeadLetterClient;
@@ -118,7 +118,10 @@ fn open_source(url: Option<&RelayUrl>, config: &Config) -> Result<Box<dyn DeadLe
         return Ok(Box::new(PostgresDeadLetters { store: store.into(), active }));
     }
     match OpenStore::existing(&config.data_dir) {
-        Ok(store) => Ok(Box::new(SqliteDeadLetters(store))),
+        Ok(store) => {
+            DeliveryFile::find(&config.data_dir).map_or(Ok(()), |file| file.check_not_copied())?;
+            Ok(Box::new(SqliteDeadLetters(store)))
+        }
         Err(StoreError::Locked(_, address)) if !address.is_empty() => {
             Ok(Box::new(DeadLetterClient::new(&address, config)))
         }

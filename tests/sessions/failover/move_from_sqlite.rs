@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::active_and_standby::expect_startup_failure;
-use super::dlq_and_copy_commands::run_copy_sessions;
+use super::dlq_and_copy_commands::{run_cli, run_copy_sessions};
 use super::{await_active, await_log, database_url, is_active, start_active_relay, start_relay};
 use crate::harness::{Server, Stream, ack_event, at_least_once_subscription, new_task_event};
 use crate::restarts::stopped_relay_with_fixture;
@@ -62,12 +62,16 @@ fn a_never_used_store_is_refused_beside_a_file_with_pending_tasks() {
     await_log(&devices, "took the lease");
     assert!(devices.terminate().success());
     let source = stopped_relay_with_pending_task();
+    let read_files = || ["delivery.db", "delivery.db-wal"].map(|name| fs::read(file_path(&source, name)).ok());
+    let after_crash = read_files();
     expect_pending(&source);
+    assert!(read_files() == after_crash, "the files are unchanged");
     assert_eq!(postgres.run_as_superuser("plain", "SELECT term FROM delivery_store"), "1");
 
     run_copy_sessions(&url, &source, "elsewhere").unwrap();
     expect_refusal(&source, &url, "copied to another store");
     let file = file_path(&source, "delivery.db");
+    assert!(read_files()[1].is_none(), "the check leaves no log behind");
     fs::write(&file, "not a database").unwrap();
     expect_refusal(&source, &url, "may have pending tasks");
     fs::remove_file(file).unwrap();
@@ -131,7 +135,15 @@ fn a_copied_file_is_refused_until_its_mark_or_the_file_is_gone() {
     await_log(&moved, "took the lease");
     assert!(!moved.stderr().contains("delivery.db"), "{}", moved.stderr());
     expect_refusal(&source, "", &format!("delete {mark}"));
+    let directory = source.data_directory().to_str().unwrap();
+    assert!(run_cli("", &["dlq", "list", "--data-dir", directory]).unwrap_err().contains(&mark));
     assert!(fs::read(&file).unwrap() == before, "the file is unchanged");
+
+    let backup = file_path(&source, "backup");
+    run_cli("", &["backup", &backup, "--data-dir", directory]).unwrap();
+    fs::remove_file(&mark).unwrap();
+    run_cli("", &["restore", &backup, "--data-dir", directory]).unwrap();
+    expect_refusal(&source, "", &format!("delete {mark}"));
 
     fs::remove_file(&mark).unwrap();
     run_copy_sessions(&url, &source, "default").unwrap_err();
