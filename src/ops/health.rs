@@ -61,6 +61,9 @@ pub(crate) struct LeaseStatus {
     pub(crate) remaining_ms: u64,
     /// Why the last check failed.
     pub(crate) error: Option<String>,
+    /// Whether that error would have stopped the start, had the database been reachable then.
+    #[serde(skip)]
+    pub(crate) is_refused: bool,
 }
 
 /// The cluster as this relay sees it.
@@ -155,6 +158,7 @@ impl RelayHealth {
             && self.phase() == LifePhase::Serving
             && self.wanted.load(Ordering::Relaxed)
             && !self.lacks_keys.load(Ordering::Relaxed)
+            && self.lease_status().is_none_or(|lease| !lease.is_refused)
             && self.cluster_status().is_none_or(|cluster| cluster.ready)
     }
 

@@ -55,6 +55,7 @@ impl LeaseKeeper {
             match self.try_acquire() {
                 Ok(Some((grant, expires_at))) => self.run_lease_term(&grant, expires_at),
                 Ok(None) => {}
+                Err(error) if !self.lease.is_prepared() => self.reporter.record_startup_error(&error),
                 Err(error) => self.reporter.record_error(&error),
             }
             self.starting = None;

@@ -24,8 +24,15 @@ pub(super) struct LeaseReporter {
 
 impl LeaseReporter {
     pub(super) fn new(store: &str, metrics: Arc<FeatureMetrics>, vitals: Arc<RelayHealth>) -> Self {
-        let status =
-            LeaseStatus { store: store.to_owned(), role: "", term: 0, holder: None, remaining_ms: 0, error: None };
+        let status = LeaseStatus {
+            store: store.to_owned(),
+            role: "",
+            term: 0,
+            holder: None,
+            remaining_ms: 0,
+            error: None,
+            is_refused: false,
+        };
         let mut reporter = Self { status, metrics, vitals, logged_term: None, logged_error: None, is_loading: false };
         reporter.set_active(false);
         reporter
@@ -36,6 +43,7 @@ impl LeaseReporter {
         if self.status.error.take().is_some() {
             info!(store = self.status.store, "the lease's database works again");
         }
+        self.status.is_refused = false;
         self.status.term = state.term;
         self.status.holder = state.address;
         self.status.remaining_ms = whole_ms(state.remaining);
@@ -62,6 +70,12 @@ impl LeaseReporter {
         self.status.holder = None;
         self.status.remaining_ms = 0;
         self.publish_lease_status();
+    }
+
+    /// Records an error of the checks that the start had to skip. Unless it is an outage, the relay is not ready.
+    pub(super) fn record_startup_error(&mut self, error: &SqlError) {
+        self.status.is_refused = !matches!(error, SqlError::Unreachable(_));
+        self.record_error(error);
     }
 
     pub(super) fn record_activation(&mut self) {

@@ -123,6 +123,11 @@ impl StoreLease {
         Ok(())
     }
 
+    /// Returns whether [`Self::check_and_create_tables`] has succeeded.
+    pub(crate) const fn is_prepared(&self) -> bool {
+        self.is_prepared
+    }
+
     /// Reads the lease. Also returns whether this process may take it.
     pub(crate) fn read_state(&mut self) -> SqlResult<(LeaseSnapshot, bool)> {
         self.check_and_create_tables()?;

@@ -7,7 +7,7 @@ use std::process::Output;
 
 use super::{await_active, await_log, is_active, start_active_relay, start_relay};
 use crate::support::postgres::{Postgres, app_role_url};
-use crate::support::{Options, require, wait_until};
+use crate::support::{Http, Options, request_bytes, require, wait_until};
 
 /// Makes `db.test` and `misnamed.test` lead to loopback, for one process.
 fn resolve_test_names(options: &mut Options, postgres: &Postgres) {
@@ -84,17 +84,26 @@ fn an_unreachable_remote_server_makes_a_standby_that_verifies_it_later() {
     fs::write(&roots, "").unwrap();
     postgres.run_pg_ctl("stop -D primary");
     let server = start_relay(&remote_url(&[postgres.port], "secure"), |options| {
+        options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test");
         // These variables replace the system's CAs.
         resolve_test_names(options.env("SSL_CERT_FILE", &roots).env("SSL_CERT_DIR", ""), &postgres);
     });
+    let readiness = || {
+        let mut http = Http::connect_to(server.admin_address());
+        http.send(request_bytes("GET", "/readyz", &[], b""));
+        http.read_response().status
+    };
     await_log(&server, "cannot take or renew the lease");
+    assert_eq!(readiness(), 200);
 
     fs::copy(other, &roots).unwrap();
     postgres.run_pg_ctl(&format!("start -D primary -o -p{}", postgres.port));
     await_log(&server, "sslmode=prefer");
+    wait_until("the relay is not ready", || readiness() == 503);
     assert!(!is_active(&server));
     fs::copy(ca, &roots).unwrap();
     await_active(&server);
+    assert_eq!(readiness(), 200);
 }
 
 #[test]
