@@ -149,7 +149,17 @@ impl Transport for SocketTransport {
         }
         self.request_bytes += amount;
         let output = self.buffers.output().get(..amount).unwrap_or_default();
-        self.stream.write_all(output).map_err(|error| transport_error(error, timeout.for_write()))
+        match self.stream.write_all(output) {
+            // A server that refuses an upload may close the connection before its end. The response says why, and the
+            // HTTP client reads it only if the writes succeed.
+            Err(error)
+                if matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
+                    && self.stream.peek(&mut [0]).is_ok_and(|count| count > 0) =>
+            {
+                Ok(())
+            }
+            written => written.map_err(|error| transport_error(error, timeout.for_write())),
+        }
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {

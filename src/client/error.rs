@@ -7,6 +7,7 @@ use ureq::http::Response;
 
 use super::forward_proxy::is_https_proxy_set;
 use super::relay_response::{PROXY_ADVICE, describe_foreign_error, relay_error_code};
+use super::sse_reader::MESSAGE_BYTES_MAX;
 use crate::ops::relay_url::RelayUrl;
 use crate::ops::tls::advice::explain_certificate_error;
 use crate::wire::json::value_at;
@@ -24,7 +25,8 @@ pub(crate) enum LinkError {
 /// An error response or error frame, from a relay or from a server in front of it.
 ///
 /// It also holds a 2xx response to a `GET` that is not a relay's. Like a 404, that may mean that a proxy does not
-/// forward this one route, and the caller may be able to do without it.
+/// forward this one route, and the caller may be able to do without it. It also holds a message that is too large to
+/// send or read, because a retry would fail in the same way.
 #[derive(Debug, Default)]
 pub(crate) struct RelayRejection {
     /// The HTTP status, or 0 for a WebSocket frame.
@@ -33,6 +35,19 @@ pub(crate) struct RelayRejection {
     pub(crate) code: String,
     pub(crate) detail: String,
     pub(crate) retry_after: Option<Duration>,
+    pub(crate) kind: RejectionKind,
+}
+
+/// What a [`RelayRejection`] stands for. Except for `Error`, its `detail` is the whole message.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RejectionKind {
+    /// An error response or error frame.
+    #[default]
+    Error,
+    /// Another server's 2xx response, or a firewall's challenge.
+    ForeignSuccess,
+    /// A message above a size limit of the relay or of this program.
+    TooLarge,
 }
 
 impl RelayRejection {
@@ -41,9 +56,9 @@ impl RelayRejection {
         self.status == 0 || !self.code.is_empty()
     }
 
-    /// Returns whether a server that is not the relay has responded with 2xx.
+    /// Returns whether a server that is not the relay has responded with 2xx or a challenge.
     pub(crate) fn is_foreign_success(&self) -> bool {
-        matches!(self.status, 200..300)
+        self.kind == RejectionKind::ForeignSuccess
     }
 
     /// Returns whether repeating the same request may succeed.
@@ -66,7 +81,7 @@ impl RelayRejection {
         let code = if status == 0 { word("error").or_else(|| word("code")) } else { object.and_then(relay_error_code) };
         let detail = word("detail").or_else(|| code.is_none().then(|| text.trim().to_owned()));
 
-        Self { status, code: code.unwrap_or_default(), detail: detail.unwrap_or_default(), retry_after: None }
+        Self { status, code: code.unwrap_or_default(), detail: detail.unwrap_or_default(), ..Self::default() }
     }
 
     /// Parses an HTTP response whose status is not 2xx.
@@ -83,7 +98,7 @@ impl RelayRejection {
 impl fmt::Display for RelayRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.status, self.code.as_str()) {
-            _ if self.is_foreign_success() => return f.write_str(&self.detail),
+            _ if self.kind != RejectionKind::Error => return f.write_str(&self.detail),
             (0, code) => f.write_str(code)?,
             (status, "") => write!(f, "status {status}")?,
             (status, code) => write!(f, "{code} ({status})")?,
@@ -109,6 +124,18 @@ impl fmt::Display for RelayRejection {
 }
 
 impl LinkError {
+    /// Reports a message above a size limit, which `detail` names.
+    pub(super) fn too_large(detail: String) -> Self {
+        let code = "limit-exceeded".to_owned();
+        Self::Refused(RelayRejection { code, detail, kind: RejectionKind::TooLarge, ..RelayRejection::default() })
+    }
+
+    /// Reports a response or an event above [`MESSAGE_BYTES_MAX`].
+    pub(super) fn received_too_much() -> Self {
+        let limit = MESSAGE_BYTES_MAX >> 20;
+        Self::too_large(format!("the server sent an event or a response above this command's limit of {limit} MiB"))
+    }
+
     /// Describes a failure to connect to `url` or to read its response.
     pub(crate) fn unreachable(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
         if let Some(message) = explain_certificate_error(&url.to_string(), &reason.to_string()) {
@@ -139,8 +166,8 @@ impl fmt::Display for LinkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Failed(why) | Self::Timeout(why) => f.write_str(why),
+            Self::Refused(refusal) if refusal.kind != RejectionKind::Error => write!(f, "{refusal}"),
             Self::Refused(refusal) if refusal.is_from_relay() => write!(f, "the relay refused the request: {refusal}"),
-            Self::Refused(refusal) if refusal.is_foreign_success() => write!(f, "{refusal}"),
             Self::Refused(refusal) => write!(f, "the request got {refusal}"),
         }
     }

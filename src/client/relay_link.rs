@@ -10,11 +10,13 @@ use ureq::http::Response;
 use ureq::{Body, BodyReader};
 
 use super::connection::DEFAULT_TIMEOUT;
-use super::error::{LinkError, RelayRejection};
+use super::error::{LinkError, RejectionKind, RelayRejection};
 use super::http_client::{HttpClient, HttpSendError, IDLE_MAX, RelayRequest};
 use super::installation::read_token;
 use super::relay_access::RelayAccess;
-use super::relay_response::{describe_foreign_success, is_event_stream, is_relay_success};
+use super::relay_response::{
+    describe_foreign_success, is_challenge_or_page, is_event_stream, is_firewall_challenge, is_relay_success,
+};
 use super::socket::{CONSUMER_HELLO, RelaySocket};
 use super::sse_reader::{MESSAGE_BYTES_MAX, SseReader};
 use crate::ops::auth::Token;
@@ -25,6 +27,8 @@ pub(crate) const FEED_READ_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Maximum bytes that are read of an error response.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
+/// The longest URL that the `http` crate accepts.
+const URL_BYTES_MAX: usize = 65_534;
 
 #[derive(Debug)]
 pub(crate) struct RelayLink {
@@ -172,7 +176,7 @@ impl RelayLink {
         })
     }
 
-    /// Sends a request. Any status other than 2xx is an error.
+    /// Sends a request. Any status other than 2xx is an error, except that of a firewall's challenge.
     fn send(&self, request: RelayRequest<'_>) -> Result<Response<Body>, LinkError> {
         self.request_with_token_retry(|authorization| self.send_with_authorization(request, authorization))
     }
@@ -183,12 +187,15 @@ impl RelayLink {
         authorization: Option<&str>,
     ) -> Result<Response<Body>, LinkError> {
         let mut response = self.http.send(request, authorization).map_err(|error| match error {
+            HttpSendError::Invalid(_) if self.http.url().join(request.target).len() > URL_BYTES_MAX => {
+                LinkError::too_large(format!("the request's URL is above the limit of {URL_BYTES_MAX} bytes"))
+            }
             HttpSendError::Invalid(error) => LinkError::Failed(error.to_string()),
             HttpSendError::Transport(error) => self.unreachable_error(&error),
         })?;
         self.record_clock_lead(&response);
 
-        if response.status().is_success() {
+        if response.status().is_success() || is_firewall_challenge(response.headers()) {
             return Ok(response);
         }
         let field = response.headers().get("retry-after").and_then(|value| value.to_str().ok()?.trim().parse().ok());
@@ -207,13 +214,14 @@ impl RelayLink {
         let bytes = response.body_mut().with_config().limit(MESSAGE_BYTES_MAX as u64).read_to_vec();
         let body = String::from_utf8(bytes.map_err(|error| self.unreachable_error(&error))?)
             .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
-        if is_relay_success(&request, status, &body) {
+        if is_relay_success(&request, status, &body) && !is_challenge_or_page(response.headers(), &body) {
             return Ok(body);
         }
 
         let detail = describe_foreign_success(self.http.url(), &request, &response, Some(&body));
+        let kind = RejectionKind::ForeignSuccess;
         Err(match request.method {
-            "GET" => LinkError::Refused(RelayRejection { status, detail, ..RelayRejection::default() }),
+            "GET" => LinkError::Refused(RelayRejection { status, detail, kind, ..RelayRejection::default() }),
             _ => LinkError::Failed(detail),
         })
     }
@@ -221,6 +229,7 @@ impl RelayLink {
     fn unreachable_error(&self, error: &ureq::Error) -> LinkError {
         match error {
             ureq::Error::Io(error) => LinkError::from_io(self.http.url(), error),
+            ureq::Error::BodyExceedsLimit(_) => LinkError::received_too_much(),
             ureq::Error::Timeout(_) => LinkError::timed_out(self.http.url(), error),
             error => LinkError::unreachable(self.http.url(), error),
         }

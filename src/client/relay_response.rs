@@ -2,7 +2,8 @@
 //!
 //! The rules hold for every release of aep-relay and for the reference relay.
 //!
-//! Publishing succeeds with 202, or another 2xx whose JSON has `accepted`. An SSE subscription needs 200 with
+//! Publishing succeeds with 202, or another 2xx whose JSON has `accepted`. An HTML page is never a success, and a
+//! firewall's challenge is an outage whatever its status. An SSE subscription needs 200 with
 //! `text/event-stream`, and a WebSocket the relay's `hello`. Other requests need what the relay returns on that route.
 //! An error status has the same effect whichever server sent it, but the message blames the relay or the token only if
 //! the response has a relay's error code.
@@ -18,7 +19,25 @@ use crate::wire::json::{Kind, Value, value_at};
 pub(crate) const PROXY_ADVICE: &str =
     "a proxy, firewall or sign-in page may have answered, so check the URL and what is in front of the relay";
 
-/// Returns whether a 2xx response to `request` is a relay's.
+/// Returns whether AWS WAF has stopped the request to test for a browser. Its challenge has the status 202, and its
+/// CAPTCHA 405. Both have a body only if the request accepts HTML.
+pub(crate) fn is_firewall_challenge(headers: &HeaderMap) -> bool {
+    headers.contains_key("x-amzn-waf-action")
+}
+
+/// Returns whether a response is a firewall's challenge or an HTML page. A proxy may label a relay's JSON as HTML, and
+/// some web frameworks label an empty body so.
+pub(crate) fn is_challenge_or_page(headers: &HeaderMap, body: &str) -> bool {
+    let body = body.trim_start();
+    is_firewall_challenge(headers) || (!body.is_empty() && !body.starts_with('{') && is_html(headers, body))
+}
+
+/// Returns whether a response is labelled as HTML, or begins like it.
+pub(crate) fn is_html(headers: &HeaderMap, body: &str) -> bool {
+    media_type(headers) == "text/html" || body.trim_start().starts_with('<')
+}
+
+/// Returns whether a 2xx response to `request` is a relay's, provided that [`is_challenge_or_page`] does not hold.
 pub(crate) fn is_relay_success(request: &RelayRequest<'_>, status: u16, body: &str) -> bool {
     let root = value_at(body.trim_start(), 0).filter(|root| root.kind == Kind::Object);
     let member = |name| root?.member(name);
@@ -63,7 +82,7 @@ pub(crate) fn relay_error_code(body: Value<'_>) -> Option<String> {
     (has_relay_syntax && is_distinctive).then(|| code.into_owned())
 }
 
-/// Explains a 2xx response to `request` that is not a relay's. `body` is `None` if it has not been read.
+/// Explains a challenge, or a 2xx response to `request` that is not a relay's. `body` is `None` if it has not been read.
 ///
 /// The body is not quoted, because some servers echo the request, with its token.
 pub(crate) fn describe_foreign_success<T>(
@@ -75,7 +94,7 @@ pub(crate) fn describe_foreign_success<T>(
     let headers = response.headers();
     let is_empty = body.map_or(response.status() == 204 || header(headers, "content-length") == "0", str::is_empty);
     let content = match (describe_unquotable_body(headers, body.unwrap_or_default()), media_type(headers).as_str()) {
-        _ if is_empty => "an empty body".to_owned(),
+        _ if is_empty && !is_firewall_challenge(headers) => "an empty body".to_owned(),
         (Some(description), _) => description,
         (None, "") => "a body without a content type".to_owned(),
         (None, other) => format!("an unexpected body of type {other:.100}"),
@@ -108,12 +127,15 @@ pub(crate) fn describe_foreign_error<T>(response: &Response<T>, body: &str) -> S
     describe_unquotable_body(headers, body).unwrap_or_else(|| body.trim().to_owned())
 }
 
-/// Describes a body that is compressed or HTML.
+/// Describes a firewall's challenge, or a body that is compressed or HTML.
 fn describe_unquotable_body(headers: &HeaderMap, body: &str) -> Option<String> {
+    if is_firewall_challenge(headers) {
+        return Some("a challenge from AWS WAF that only a browser can pass".to_owned());
+    }
     if let Some(encoding) = content_encoding(headers) {
         return Some(format!("a body in the unsupported encoding {encoding}"));
     }
-    if media_type(headers) != "text/html" && !body.trim_start().starts_with('<') {
+    if !is_html(headers, body) {
         return None;
     }
 

@@ -16,13 +16,14 @@ use tungstenite::error::Error;
 use tungstenite::handshake::HandshakeError;
 use tungstenite::http::HeaderValue;
 use tungstenite::protocol::WebSocketConfig;
+use tungstenite::protocol::frame::coding::CloseCode;
 use tungstenite::stream::MaybeTlsStream;
 use tungstenite::{Bytes, Connector, Message, Utf8Bytes, WebSocket, client_tls_with_config};
 
 use super::connection::{DEFAULT_TIMEOUT, connect_to_relay, ignore_peer_closed_error};
 use super::error::{LinkError, RelayRejection, is_timeout};
 use super::http_client::RelayRequest;
-use super::relay_response::describe_foreign_success;
+use super::relay_response::{describe_foreign_success, is_firewall_challenge};
 use super::sse_reader::MESSAGE_BYTES_MAX;
 use crate::ops::https_client_tls::rustls_config_with_roots;
 use crate::ops::relay_url::RelayUrl;
@@ -46,6 +47,8 @@ pub(crate) struct RelaySocket {
     /// When the link counts as dead, unless a byte arrives.
     dead_at: Option<Instant>,
     relay_hello: Utf8Bytes,
+    /// An error that [`Self::try_receive`] has left for the next read.
+    unreported: Option<Error>,
 }
 
 /// A socket that reports when it has read bytes, and then reads no more until its owner has cleared `has_read`. That
@@ -101,7 +104,8 @@ impl RelaySocket {
 
         let connection = stream.try_clone().map_err(|error| failed(&error))?;
 
-        let bounds = WebSocketConfig::default().max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(None);
+        let bytes_max = Some(MESSAGE_BYTES_MAX);
+        let bounds = WebSocketConfig::default().max_message_size(bytes_max).max_frame_size(bytes_max);
         let tls = Some(Connector::Rustls(rustls_config_with_roots(roots).map_err(|error| failed(&error))?));
 
         let has_read = Arc::new(AtomicBool::new(false));
@@ -115,7 +119,9 @@ impl RelaySocket {
         };
 
         let (socket, _) = handshake.map_err(|error| match error {
-            HandshakeError::Failure(Error::Http(answer)) if answer.status().is_success() => {
+            HandshakeError::Failure(Error::Http(answer))
+                if answer.status().is_success() || is_firewall_challenge(answer.headers()) =>
+            {
                 LinkError::Failed(describe_foreign_success(url, &RelayRequest::new("GET", "/socket"), &answer, None))
             }
             HandshakeError::Failure(Error::Http(answer)) => {
@@ -133,6 +139,7 @@ impl RelaySocket {
             next_ping: Instant::now() + PING_INTERVAL,
             dead_at: None,
             relay_hello: Utf8Bytes::default(),
+            unreported: None,
         };
         this.send(hello)?;
         this.relay_hello = this.expect_frame("hello")?;
@@ -240,7 +247,7 @@ impl RelaySocket {
     }
 
     fn read(&mut self) -> Result<SocketInput, Error> {
-        let result = self.socket.read();
+        let result = self.unreported.take().map_or_else(|| self.socket.read(), Err);
         let has_read = self.has_read.swap(false, Ordering::Relaxed);
         if has_read {
             self.dead_at = None;
@@ -249,6 +256,9 @@ impl RelaySocket {
             Ok(Message::Text(text)) => Ok(SocketInput::Message(text)),
             Ok(Message::Close(Some(close))) if close.reason == "busy" => {
                 Err(Error::Io(io::Error::other("the relay has reached AEP_MAX_CONNECTIONS; retry later")))
+            }
+            Ok(Message::Close(Some(close))) if close.code == CloseCode::Size => {
+                Err(Error::Io(ErrorKind::FileTooLarge.into()))
             }
             Ok(_) => Ok(SocketInput::Incomplete),
             Err(Error::Io(error)) if error.kind() == ErrorKind::Interrupted => Ok(SocketInput::Incomplete),
@@ -274,7 +284,11 @@ impl RelaySocket {
             match self.read() {
                 Ok(SocketInput::Message(text)) => break Some(text),
                 Ok(SocketInput::Incomplete) => {}
-                Ok(SocketInput::TimedOut) | Err(_) => break None,
+                Ok(SocketInput::TimedOut) => break None,
+                Err(error) => {
+                    self.unreported = Some(error);
+                    break None;
+                }
             }
         };
         self.connection.set_nonblocking(false).ok()?;
@@ -287,6 +301,10 @@ fn connection_error(error: &Error) -> LinkError {
         Error::Io(error) if is_timeout(error) => {
             return LinkError::Timeout("timed out waiting for the relay".to_owned());
         }
+        Error::Io(error) if error.kind() == ErrorKind::FileTooLarge => {
+            return LinkError::too_large("the relay refused a message above its size limit, AEP_MAX_BODY".to_owned());
+        }
+        Error::Capacity(_) => return LinkError::received_too_much(),
         Error::ConnectionClosed => "the relay closed the connection".to_owned(),
         error => format!("the connection failed: {error}"),
     })

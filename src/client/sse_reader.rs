@@ -28,7 +28,11 @@ impl<R: Read> SseReader<R> {
     /// Returns the next complete message in the buffer, including its final blank line.
     pub(crate) fn next_message(&mut self) -> Option<&[u8]> {
         loop {
-            let end = self.scanned + memchr(b'\n', &self.bytes[self.scanned..])? + 1;
+            let Some(offset) = memchr(b'\n', &self.bytes[self.scanned..]) else {
+                self.scanned = self.bytes.len();
+                return None;
+            };
+            let end = self.scanned + offset + 1;
             let rest = &self.bytes[end..];
             let blank = match rest {
                 [b'\n', ..] => 1,
@@ -47,7 +51,8 @@ impl<R: Read> SseReader<R> {
         }
     }
 
-    /// Blocks until more input arrives. Returns false at the end of the stream.
+    /// Blocks until more input arrives. Returns false at the end of the stream. Fails with `FileTooLarge` if a message
+    /// exceeds [`MESSAGE_BYTES_MAX`].
     pub(crate) fn fill_buffer(&mut self) -> io::Result<bool> {
         self.bytes.drain(..self.begin);
         self.scanned -= self.begin;
@@ -55,7 +60,7 @@ impl<R: Read> SseReader<R> {
         let held = self.bytes.len();
         if held > MESSAGE_BYTES_MAX {
             return Err(io::Error::new(
-                ErrorKind::InvalidData,
+                ErrorKind::FileTooLarge,
                 format!("the relay sent an event larger than this command's limit of {} MiB", MESSAGE_BYTES_MAX >> 20),
             ));
         }

@@ -113,7 +113,7 @@ impl<'a> TailSubscription<'a> {
                         status: 503,
                         code,
                         retry_after,
-                        detail: String::new(),
+                        ..RelayRejection::default()
                     }));
                 }
                 Some((received, parsed)) => {

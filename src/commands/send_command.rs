@@ -41,7 +41,10 @@ pub(super) fn run(
     socket.send(&command)?;
 
     let end = Instant::now() + *wait;
-    let lost = |error| format!("{error}; the agent may still act on {kind}, so check with `tail`");
+    let lost = |error| match error {
+        LinkError::Refused(_) => error.to_string(),
+        _ => format!("{error}; the agent may still act on {kind}, so check with `tail`"),
+    };
     while let Some(message) = socket.receive_until(end).map_err(lost)? {
         let attrs = EventAttributes::read(&message);
         // The command is the only request in flight, so any error frame refers to it.

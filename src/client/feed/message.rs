@@ -14,7 +14,7 @@ const TOKEN_LAPSED: &str = "the token has expired, was revoked or lost some of i
 pub(crate) enum ServerMessage<'a> {
     /// An event's JSON.
     Event(Cow<'a, str>),
-    /// The session's events before `earliest` were evicted.
+    /// Events of the session before `earliest` may be missing.
     Gap { session: Cow<'a, str>, earliest: EventPosition },
     /// Events after the cursor are or may be missing.
     CursorGap(GapReason),
@@ -37,7 +37,7 @@ pub(crate) enum GapReason {
 impl fmt::Display for GapReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Evicted => "some of the missed events are no longer retained",
+            Self::Evicted => "events may be missing, because some are no longer retained",
             Self::UnknownCursor => "events may be missing, because the relay has lost its buffers or was replaced",
         })
     }

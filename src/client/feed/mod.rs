@@ -2,6 +2,8 @@
 
 pub(crate) mod message;
 
+use std::io::ErrorKind;
+
 use tungstenite::Utf8Bytes;
 use ureq::BodyReader;
 
@@ -42,9 +44,10 @@ impl Feed {
     /// Blocks until more input arrives. Returns false if the relay has ended the feed.
     pub(crate) fn wait_for_input(&mut self) -> Result<bool, LinkError> {
         match self {
-            Self::Stream(stream) => {
-                stream.fill_buffer().map_err(|error| LinkError::Failed(format!("the connection failed: {error}")))
-            }
+            Self::Stream(stream) => stream.fill_buffer().map_err(|error| match error.kind() {
+                ErrorKind::FileTooLarge => LinkError::received_too_much(),
+                _ => LinkError::Failed(format!("the connection failed: {error}")),
+            }),
             Self::Socket { socket, waiting, .. } => {
                 *waiting = socket.wait_for_message()?;
                 Ok(waiting.is_some())

@@ -19,6 +19,7 @@ use crate::client::backoff::Backoff;
 use crate::client::forward_proxy::{describe_tunnel_failure, is_https_proxy_set, parse_proxy};
 use crate::client::http_client::{HttpClient, HttpSendError, RelayRequest};
 use crate::client::print_notice;
+use crate::client::relay_response::{is_firewall_challenge, is_html};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{NotifyCommand, NotifyFormat, SecretSource};
 use crate::ops::https_client_tls;
@@ -36,6 +37,7 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(86_400);
 const SECRET_FILE_BYTES_MAX: u64 = 64 << 10;
 
+const CHALLENGED: &str = "AWS WAF answered for the destination with a challenge that only a browser can pass";
 const INVALID_URL: &str = "the destination is not a valid URL; expected https://[USER:PASSWORD@]HOST[:PORT]/PATH";
 
 pub(super) struct Destination {
@@ -130,7 +132,12 @@ impl Destination {
         // Some proxies refuse a PUT without `Content-Length`.
         let request = RelayRequest { body: Some(("text/plain", b"")), ..RelayRequest::new("PUT", &target) };
         let response = self.http.send(request, self.authorization.as_deref());
-        response.map(|response| response.status().as_u16()).map_err(|error| describe_send_error(&error, self.has_proxy))
+        let response = response.map_err(|error| describe_send_error(&error, self.has_proxy))?;
+        if is_firewall_challenge(response.headers()) {
+            Err(CHALLENGED.to_owned())
+        } else {
+            Ok(response.status().as_u16())
+        }
     }
 
     /// Posts an event with the headers of Standard Webhooks.
@@ -160,6 +167,11 @@ impl Destination {
 
         let status = response.status().as_u16();
         let advice = match status {
+            _ if is_firewall_challenge(response.headers()) => {
+                return PostOutcome::failed_without_response(CHALLENGED.to_owned());
+            }
+            // Slack and many webhooks label their own confirmation as HTML.
+            200..=299 if self.topic.is_some() && is_html(response.headers(), "") => " and an HTML page, unlike ntfy",
             200..=299 => return PostOutcome::Delivered,
             410 => return PostOutcome::Gone,
             413 => return PostOutcome::Rejected(status),

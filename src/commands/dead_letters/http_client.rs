@@ -10,7 +10,8 @@ use crate::client::http_client::{
 use crate::client::http_pipeline::{BufferedResponse, HttpPipeline, RESPONSE_TIMEOUT};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_response::{
-    PROXY_ADVICE, describe_foreign_error, describe_foreign_success, is_relay_success, relay_error_code,
+    PROXY_ADVICE, describe_foreign_error, describe_foreign_success, is_challenge_or_page, is_relay_success,
+    relay_error_code,
 };
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
@@ -95,7 +96,7 @@ impl DeadLetterClient {
         let body = String::from_utf8_lossy(response.body());
 
         let is_confirmed = match request.method {
-            "POST" => status == 202,
+            "POST" => status == 202 && !is_challenge_or_page(response.headers(), &body),
             "DELETE" => status == 204,
             _ => is_relay_success(request, status.as_u16(), &body),
         };

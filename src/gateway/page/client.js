@@ -597,7 +597,7 @@ export class RelayClient {
     try {
       const response = await fetch(this.#address("events", {}), { method: "POST", headers, body, signal });
       // The specification confirms with 202 and an optional body.
-      await acceptedBodyOf(response, (reply) => response.status === 202 || "accepted" in reply);
+      await acceptedBodyOf(response, (reply, text) => "accepted" in reply || (response.status === 202 && !isChallengeOrPage(response, text)));
     } finally {
       if (signal.aborted) closeDeadConnections(this.#url);
     }
@@ -1004,7 +1004,7 @@ function isPermanent(error) {
 
 /**
  * Returns a response's body as text and parsed. Throws if the request was refused, or the success is not the relay's.
- * @param {Response} response @param {(json: Message) => boolean} isExpected
+ * @param {Response} response @param {(json: Message, text: string) => boolean} isExpected
  * @returns {Promise<{body: string, page: any}>}
  */
 async function acceptedBodyOf(response, isExpected) {
@@ -1012,8 +1012,14 @@ async function acceptedBodyOf(response, isExpected) {
 
   const body = await response.text();
   const page = objectOf(body);
-  if (!isExpected(page)) throw new RelayError(response.status, {});
+  if (!isExpected(page, body)) throw new RelayError(response.status, {});
   return { body, page };
+}
+
+/** Returns whether a response is a challenge of AWS WAF or an HTML page. @param {Response} response @param {string} body */
+function isChallengeOrPage({ headers }, body) {
+  const isLabelledHtml = /^text\/html/i.test(headers.get("content-type") ?? "");
+  return headers.has("x-amzn-waf-action") || (isLabelledHtml ? /^\s*[^\s{]/ : /^\s*</).test(body);
 }
 
 /** Parses JSON. Returns an empty object if the text is not JSON. @param {string} text @returns {Message} */

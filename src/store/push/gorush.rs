@@ -161,6 +161,10 @@ impl Gorush {
             Err(error) => return Err(PushError::Unavailable(error.to_string())),
         };
 
+        if response.headers().contains_key("x-amzn-waf-action") {
+            return Err(PushError::Unavailable("AWS WAF answered for the push server with a challenge".to_owned()));
+        }
+
         let status = response.status().as_u16();
         let reason = format!("the push server returned status {status}");
         match (status, response.body_mut().read_to_vec()) {

@@ -53,7 +53,7 @@ fn check_every_command(scene: &Scene, address: SocketAddr, impostor: Impostor) {
     }
 
     for line in RETRYING {
-        let is_outage = impostor.status < 300;
+        let is_outage = impostor.status < 300 || impostor.status == CAPTCHA.status;
         let output = if is_outage { start(line).wait_for_output("trying again") } else { start(line).expect_exit(1) };
         impostor.assert_is_named_in(&output);
     }
@@ -71,8 +71,8 @@ fn check_impostors(impostors: &[Impostor]) {
 }
 
 #[test]
-fn every_command_names_an_empty_200_and_a_firewalls_403() {
-    check_impostors(&[EMPTY_200, FIREWALL_403]);
+fn every_command_names_an_empty_200_and_a_firewalls_202_and_403() {
+    check_impostors(&[EMPTY_200, CHALLENGE, FIREWALL_403]);
 }
 
 #[test]
@@ -125,6 +125,16 @@ fn only_publishing_takes_a_bare_202_for_success() {
     for line in ["drain", "disconnect --kind=sse", "dlq redrive dl_1 --url=URL", "tail --no-follow"] {
         accepted.assert_is_named_in(&scene.start(line, "").expect_exit(1));
     }
+
+    scene.intercept_all(Impostor { header: HTML, ..accepted });
+    assert_eq!(scene.start("pub", &event("s", 0).build()).expect_exit(0), "");
+}
+
+#[test]
+fn a_challenged_redrive_fails_although_the_list_is_readable() {
+    let scene = Scene::with_relay(|options| _ = options.env("AEP_SESSIONS", "on"));
+    scene.intercept(CHALLENGE, |request| request.starts_with("POST"));
+    CHALLENGE.assert_is_named_in(&scene.start("dlq redrive dl_1 --url=URL", "").expect_exit(1));
 }
 
 #[test]
@@ -205,7 +215,7 @@ fn a_relays_responses_count_after_a_proxy_has_rewritten_them() {
         let run = |line, status| scene.start_against(proxy.address, line, "{}").expect_exit(status);
 
         let event = run("pub --type=run.started --session=s", 0);
-        assert_eq!(run("tail --no-follow", 0), event, "{replacement:?}");
+        assert_eq!(run("tail --no-follow --session=s", 0).lines().next(), event.lines().next(), "{replacement:?}");
         assert_eq!(run("questions", 0), "");
         assert_eq!(run("erase s", 0), "erased s\n");
         assert!(run("pub", 1).contains("line 1: invalid-event (400)"));

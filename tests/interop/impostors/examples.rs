@@ -18,7 +18,7 @@ fn the_examples_retry_after_another_servers_200_and_do_not_blame_the_relay_for_i
     let scene = Scene::new();
 
     for line in ["follow.py cursor", "ask.py s test", "worker.py"] {
-        for impostor in &SUCCESSES[..2] {
+        for impostor in SUCCESSES[..2].iter().chain(&[CHALLENGE, CAPTCHA]) {
             scene.intercept_all(*impostor);
             start_example(&scene, &python, line).wait_for_output("retrying: ");
         }
@@ -38,6 +38,8 @@ fn the_worker_repeats_a_post_that_another_server_has_answered() {
 
     let worker = start_example(&scene, &python, "worker.py");
     worker.wait_for_output("retrying: status 200 did not come from a relay");
+    scene.intercept(CHALLENGE, |request| request.starts_with("POST"));
+    worker.wait_for_output("retrying: status 202 did not come from a relay");
 
     scene.forward_all();
     wait_until("the worker subscribes", || scene.relay.get("/aep/api/subscriptions").text().contains("task.submitted"));

@@ -32,13 +32,21 @@ const PAGE: &str = "<html><head><title>Sign in</title></head></html>";
 const EMPTY_200: Impostor = Impostor { status: 200, header: "Server: Caddy", body: "", cause: "an empty body" };
 const FIREWALL_403: Impostor = Impostor { status: 403, header: HTML, body: PAGE, cause: "an HTML page" };
 
-const SUCCESSES: [Impostor; 7] = [
+const CHALLENGE: Impostor =
+    Impostor { status: 202, header: "x-amzn-waf-action: challenge", body: "", cause: "AWS WAF" };
+const CAPTCHA: Impostor = Impostor { status: 405, header: "x-amzn-waf-action: captcha", ..CHALLENGE };
+
+/// The responses that count as an outage.
+const SUCCESSES: [Impostor; 10] = [
     EMPTY_200,
     Impostor { status: 200, header: HTML, body: PAGE, cause: "an HTML page" },
     Impostor { status: 200, header: "Content-Type: text/plain", body: "OK\n\n", cause: "text/plain" },
     Impostor { status: 200, header: JSON, body: r#"{"status":"ok"}"#, cause: "application/json" },
     Impostor { status: 200, header: JSON, body: r#"{"accepted":false}"#, cause: "application/json" },
     Impostor { status: 201, header: "Server: x", body: r#"["accepted"]"#, cause: "without a content type" },
+    CHALLENGE,
+    CAPTCHA,
+    Impostor { status: 202, ..FIREWALL_403 },
     Impostor { status: 204, header: "Server: x", body: "", cause: "an empty body" },
 ];
 

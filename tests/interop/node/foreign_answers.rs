@@ -5,7 +5,8 @@
 //! nothing about the token. A response that has the form of the relay's errors counts as the relay's. A redirect that
 //! the browser may not follow throws `fetch`'s own `TypeError`.
 //!
-//! `dismiss` throws a `RelayError` if the response is neither a 202 nor another 2xx with `accepted`.
+//! `dismiss` throws a `RelayError` if the response is neither a 202 nor another 2xx with `accepted`, or if it
+//! is a firewall's challenge or an HTML page.
 
 use serde_json::{Value, json};
 
@@ -45,6 +46,11 @@ fn a_request_that_another_server_answers_throws_a_foreign_error() {
     ] {
         proxy.set_script(move |_| respond(status, JSON, body));
         assert_eq!(request_results(&relay, &proxy), foreign(status), "{status} {body}");
+    }
+
+    for (headers, body) in [("x-amzn-waf-action: challenge\r\n", ""), (HTML, "Wait"), (JSON, LOGIN_PAGE)] {
+        proxy.set_script(move |_| respond(202, headers, body));
+        assert_eq!(request_results(&relay, &proxy), foreign(202), "{headers} {body}");
     }
 }
 
