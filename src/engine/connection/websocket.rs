@@ -224,8 +224,7 @@ impl WebSocket {
                 %conn,
                 client,
                 principal,
-                "closed a WebSocket: {}; the limit is AEP_MAX_BODY, or for a device AEP_DEVICE_FRAME_BYTES and \
-                 AEP_DEVICE_MAX_FRAGMENTS",
+                "closed a WebSocket: {}",
                 fault.reason
             );
         } else {

@@ -265,7 +265,7 @@ fn verify_and_read_snapshot(
     let mut sum = ChecksumWriter { inner: io::sink(), sum: Hasher::new() };
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, file);
     let mut first = Vec::new();
-    reader.read_until(b'\n', &mut first)?;
+    reader.by_ref().take(BUFFER_BYTES as u64).read_until(b'\n', &mut first)?;
     if first != FIRST_LINE && first != FIRST_LINE_1 {
         return Err(invalid_data_error("the file is not a snapshot in a known format"));
     }

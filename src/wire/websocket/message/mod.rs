@@ -23,6 +23,9 @@ use super::reassembly::{NOT_UTF8, ReassemblyBuffer};
 use crate::wire::Decoded;
 use crate::wire::deflate::SYNC_TAIL;
 
+const TOO_BIG: &str = "message too big; the limit is AEP_MAX_BODY, or for a device AEP_DEVICE_FRAME_BYTES";
+const TOO_MANY_FRAGMENTS: &str = "message has too many fragments; for a device, the limit is AEP_DEVICE_MAX_FRAGMENTS";
+
 /// Compressed bytes that are inflated at once. They yield at most about 128 KiB.
 const INFLATE_STEP_BYTES: usize = 128;
 /// The decoder pauses after this much work, counted as bytes read and written by the decompressor.
@@ -378,7 +381,7 @@ impl MessageDecoder {
         if let (Opcode::Continuation, Some(message)) = (head.opcode, message)
             && message.increment_fragment_count() > self.fragments_max
         {
-            return Err(WebSocketError::message_too_big("message has too many fragments").into());
+            return Err(WebSocketError::message_too_big(TOO_MANY_FRAGMENTS).into());
         }
         let left = usize::try_from(head.payload_bytes).unwrap_or(usize::MAX);
         Ok(OpenFrame { opcode: head.opcode, fin: head.fin, mask: head.mask, taken: 0, left })
@@ -462,11 +465,7 @@ impl MessageDecoder {
         self.inflate_work += (piece.len() + message.len() - before) as u32;
         if !fits {
             let is_first = self.next_bytes_max < self.message_bytes_max;
-            return Err(if is_first {
-                DecodeStop::TooLarge
-            } else {
-                WebSocketError::message_too_big("message too big").into()
-            });
+            return Err(if is_first { DecodeStop::TooLarge } else { WebSocketError::message_too_big(TOO_BIG).into() });
         }
 
         if !ends {
@@ -538,7 +537,7 @@ impl FrameRules {
         // size is checked while inflating. The sum cannot overflow, because both terms are below 2^63.
         let bytes = if is_compressed { (payload_bytes / 8 * 7).saturating_sub(16) } else { before + payload_bytes };
         if bytes > self.message_bytes_max.into() {
-            return Err(WebSocketError::message_too_big("message too big").into());
+            return Err(WebSocketError::message_too_big(TOO_BIG).into());
         }
         if bytes > self.next_bytes_max.into() { Err(DecodeStop::TooLarge) } else { Ok(()) }
     }
