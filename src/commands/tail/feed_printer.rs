@@ -58,6 +58,8 @@ pub(super) struct FeedPrinter<'a> {
     phase: CursorPhase,
     /// Whether a resume from `cursor` would repeat no printed event.
     is_cursor_exact: bool,
+    /// The first session whose first printed event had a `seq` above 1, and that event's position.
+    late_start: Option<(String, EventPosition)>,
 }
 
 impl<'a> FeedPrinter<'a> {
@@ -86,6 +88,7 @@ impl<'a> FeedPrinter<'a> {
             retry: None,
             phase: CursorPhase::Unused,
             is_cursor_exact: true,
+            late_start: None,
         }
     }
 
@@ -125,8 +128,16 @@ impl<'a> FeedPrinter<'a> {
         self.left -= 1;
         self.is_cursor_exact = false;
         if let Some(position) = printed.position {
-            self.sessions.advance_position(&printed.session, position);
+            let is_new = self.sessions.advance_position(&printed.session, position);
+            if is_new && position.seq > 1 && self.late_start.is_none() {
+                self.late_start = Some((printed.session.to_string(), position));
+            }
         }
+    }
+
+    /// Returns a session that was not printed from its beginning, and its first printed position.
+    pub(super) const fn late_start(&self) -> Option<&(String, EventPosition)> {
+        self.late_start.as_ref()
     }
 
     pub(super) fn followed_sessions(&self) -> &FollowedSessions {
@@ -180,7 +191,7 @@ impl<'a> FeedPrinter<'a> {
                 observe(&text, &attrs);
                 match attrs.position {
                     _ if self.sessions.position(&attrs.session).is_some() => {}
-                    Some(position) => skipped.advance_position(&attrs.session, position),
+                    Some(position) => _ = skipped.advance_position(&attrs.session, position),
                     None => _ = self.recent.insert(&attrs.source, &attrs.id),
                 }
             }
@@ -194,7 +205,7 @@ impl<'a> FeedPrinter<'a> {
 
     /// Marks the events up to each position as seen.
     pub(super) fn mark_seen_up_to(&mut self, positions: &[(String, EventPosition)]) {
-        positions.iter().for_each(|(session, position)| self.sessions.advance_position(session, *position));
+        positions.iter().for_each(|(session, position)| _ = self.sessions.advance_position(session, *position));
     }
 
     /// Reads a feed to its end and prints the events that `is_wanted` selects.
@@ -237,6 +248,8 @@ impl<'a> FeedPrinter<'a> {
             match feed.wait_for_input() {
                 Ok(true) => {}
                 Ok(false) => return Ok(why.map_or(FeedEnd::Ended, |why| FeedEnd::Broken(why.to_owned()))),
+                // A reconnect would bring the same oversized event.
+                Err(error @ LinkError::Refused(_)) => return Err(io::Error::other(error)),
                 Err(error) => return Ok(FeedEnd::Broken(why.map_or_else(|| error.to_string(), str::to_owned))),
             }
         }
@@ -260,11 +273,12 @@ impl<'a> FeedPrinter<'a> {
                 }
             }
             ServerMessage::Gap { session, earliest } => {
-                let after =
-                    self.sessions.position(session).map(|last| format!(" after {last} and")).unwrap_or_default();
-                self.print_notice(&format!(
-                    "gap in {session}: events{after} before {earliest} are no longer retained"
-                ))?;
+                let range = match self.sessions.position(session) {
+                    Some(last) if last < *earliest => format!("after {last} and before {earliest}"),
+                    Some(last) => format!("after {last}"),
+                    None => format!("before {earliest}"),
+                };
+                self.print_notice(&format!("gap in {session}: events {range} may be missing"))?;
             }
             ServerMessage::Dropped(count) => {
                 self.print_notice(&format!(

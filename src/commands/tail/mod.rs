@@ -19,6 +19,7 @@ mod catch_up;
 mod feed_printer;
 mod history;
 mod latest_events;
+mod older_events;
 mod positions;
 mod positions_file;
 mod positions_journal;
@@ -71,7 +72,7 @@ pub(super) fn run(
     let mut sessions = saved.unwrap_or_default();
     if let (0, TailFrom::Positions(positions)) = (sessions.count(), &args.from) {
         positions.iter().for_each(|(session, epoch, seq)| {
-            sessions.advance_position(session, EventPosition { epoch: *epoch, seq: *seq })
+            sessions.advance_position(session, EventPosition { epoch: *epoch, seq: *seq });
         });
     }
 
@@ -89,7 +90,13 @@ pub(super) fn run(
         was_connected: false,
         is_relay_replaced: false,
     };
+    let follower = &tail.follower;
+    let has_starting_point =
+        args.last.is_some() || follower.cursor().is_some() || follower.followed_sessions().count() > 0;
     tail.follow_with_reconnects()?;
+    if args.no_follow && !has_starting_point {
+        older_events::report_if_missing(&tail.subscription, &tail.follower);
+    }
     Ok(0)
 }
 

@@ -43,8 +43,8 @@ impl FollowedSessions {
         }
     }
 
-    /// Records that `session` was followed up to `position`.
-    pub(super) fn advance_position(&mut self, session: &str, position: EventPosition) {
+    /// Records that `session` was followed up to `position`. Returns whether the session was unknown.
+    pub(super) fn advance_position(&mut self, session: &str, position: EventPosition) -> bool {
         let session = &*session_key(session);
         self.seen += 1;
         if let Some(changed) = self.changed.as_mut().filter(|changed| !changed.contains(session)) {
@@ -54,12 +54,13 @@ impl FollowedSessions {
         if let Some((highest, seen)) = self.positions.get_mut(session) {
             *highest = position.max(*highest);
             *seen = self.seen;
-            return;
+            return false;
         }
         if self.positions.len() >= SESSIONS_MAX {
             self.evict_older_half();
         }
         self.positions.insert(session.to_owned(), (position, self.seen));
+        true
     }
 
     fn evict_older_half(&mut self) {

@@ -101,6 +101,49 @@ fn no_follow_exports_what_is_retained_and_continues_from_a_positions_file() {
 }
 
 #[test]
+fn an_export_says_when_older_events_are_gone() {
+    let relay = Relay::start(|options| {
+        options.env("AEP_BUFFER", 3).env("AEP_MAX_SESSIONS", 4);
+    });
+    let export = |address, flags: &str| {
+        let arguments: Vec<&str> = ["tail", "--no-follow"].into_iter().chain(flags.split_whitespace()).collect();
+        let output = client_command(address, None, &arguments).output().unwrap();
+        (expect_stdout(&output, 0).lines().count(), String::from_utf8(output.stderr).unwrap())
+    };
+
+    relay.publish(&numbered_events("evicted", 0..3));
+    assert_eq!(export(relay.address(), ""), (3, String::new()));
+    assert_eq!(export(relay.address(), "--session=unknown"), (0, String::new()));
+
+    // `late` is what a relay holds after a restart without a store.
+    for (session, range) in [("whole", 1..4), ("one-lost", 0..4), ("long", 0..9), ("late", 5..7)] {
+        relay.publish(&numbered_events(session, range));
+    }
+    let kind = serde_json::from_str::<Value>(&event("s", 0).build()).unwrap()["type"].as_str().unwrap().to_owned();
+    let positions = format!("--session=long --positions={}", scratch_path("export").display());
+    for (flags, count, has_notice) in [
+        ("--session=whole", 3, false),
+        ("--session=one-lost", 3, true),
+        ("--session=long", 3, true),
+        ("--session=late", 2, true),
+        ("--session=evicted", 0, true),
+        (&format!("--type={kind}"), 11, true),
+        ("", 11, true),
+        ("--session=long --last=2", 2, false),
+        ("--session=long --from=long:0:6", 2, false),
+        (&positions, 3, true),
+        (&positions, 0, false),
+    ] {
+        let (printed, notices) = export(relay.address(), flags);
+        assert_eq!((printed, notices.lines().count()), (count, usize::from(has_notice)), "{flags}: {notices}");
+        assert_eq!(notices.contains("older events"), has_notice, "{flags}: {notices}");
+    }
+
+    let (_, notices) = export(proxy_without_extensions(&relay), "--session=long");
+    assert_eq!(notices, "aep-relay: gap in long: older events, before 6, are gone or never arrived\n");
+}
+
+#[test]
 fn a_saved_cursor_repeats_no_event_and_reports_a_session_evicted_between_runs() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_SESSIONS", 1);
