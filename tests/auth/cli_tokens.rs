@@ -12,6 +12,7 @@ use crate::support::*;
 fn client_command(server: &AuthRelay, token_file: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
     command.env_clear().args(arguments).arg(format!("--url=http://{}", server.relay.address()));
+    command.env("XDG_STATE_HOME", server.files.0.join("state"));
     command.arg("--token-file").arg(server.files.0.join(token_file));
     command
 }

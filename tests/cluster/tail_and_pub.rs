@@ -10,6 +10,7 @@ use crate::support::{Relay, wait_until};
 pub fn client_command(relay: &Relay, arguments: &[&str]) -> Command {
     let mut command = Command::new(Relay::binary_path());
     command.env_clear().env("AEP_TOKEN", TOKEN).args(arguments).arg(format!("--url=http://{}", relay.address()));
+    command.env("XDG_STATE_HOME", crate::support::scratch_path("state"));
     command
 }
 

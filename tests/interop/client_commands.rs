@@ -24,6 +24,7 @@ impl Cli {
     fn command_with_relay_env(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new(program);
         command.env_clear().env("AEP_URL", &self.url).env("AEP_TOKEN", &self.token).env("NO_COLOR", "1");
+        command.env("XDG_STATE_HOME", crate::support::scratch_path("state"));
         command
     }
 

@@ -9,6 +9,7 @@ mod input;
 mod next_seq;
 mod pacer;
 mod read_ahead;
+mod remembered_position;
 mod sensitivity;
 
 use std::error::Error;
@@ -28,6 +29,7 @@ use crate::client::relay_link::RelayLink;
 use crate::ops::config::{EventFlags, EventLines, PublishInput};
 use input::InputEvent;
 use pacer::Pacer;
+use remembered_position::RememberedPosition;
 
 /// How long a failing request is retried, from its first failure.
 const RETRY_TIME: Duration = Duration::from_secs(60);
@@ -80,11 +82,22 @@ pub(super) fn run(
             let session =
                 if kind == "attention.routed" { None } else { attributes.iter().find(|(name, _)| *name == "session") };
             let lock = session.map(|(_, session)| next_seq::lock_session(session)).transpose()?;
-            let position = session.map(|(_, session)| next_seq::next_position(link, session)).transpose()?;
+            let remembered = session.map(|(_, session)| RememberedPosition::load(session));
+            let fallback = remembered.as_ref().and_then(RememberedPosition::position);
+            let position = session.map(|(_, session)| next_seq::next_position(link, session, fallback)).transpose()?;
             let event = event_builder::finish_event(event, attributes, position, data.as_deref())?;
 
-            let response = retry_request(RETRY_TIME, || link.publish(event.as_bytes(), "application/json"))?;
-            check_commands_delivered(response).map_err(|(_, message)| message)?;
+            // The relay may accept the event although this process never learns that.
+            if let Some((remembered, position)) = remembered.as_ref().zip(position) {
+                remembered.advance(position);
+            }
+            let response = retry_request(RETRY_TIME, || link.publish(event.as_bytes(), "application/json"));
+            if let (Some(remembered), Err(LinkError::Refused(refusal))) = (&remembered, &response)
+                && !refusal.is_temporary()
+            {
+                remembered.restore();
+            }
+            check_commands_delivered(response?).map_err(|(_, message)| message)?;
             drop(lock);
 
             format.print_event(out, &event, &EventAttributes::read(&event))?;

@@ -3,8 +3,9 @@
 //! The protocol has no atomic increment, so `pub` reads the session's last position and publishes the next one. A
 //! lock keeps two processes in one network namespace from choosing the same number.
 //!
-//! The last position counts even if its event was evicted. A new or forgotten session starts at 0. A token that may
-//! only publish is enough, and so is a relay without `/history`.
+//! The last position counts even if its event was evicted. If the relay knows none, the session continues from the
+//! one that this user has last published (`remembered_position.rs`), or else starts at 0. A token that may only publish
+//! is enough, and so is a relay without `/history`.
 
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
@@ -65,8 +66,12 @@ fn try_lock_session(session: &str) -> io::Result<OwnedFd> {
     Ok(directory.into())
 }
 
-/// Returns the position after the last event of `session`.
-pub(super) fn next_position(link: &RelayLink, session: &str) -> Result<EventPosition, LinkError> {
+/// Returns the position after the last event of `session`, or after `remembered` if the relay knows no event.
+pub(super) fn next_position(
+    link: &RelayLink,
+    session: &str,
+    remembered: Option<EventPosition>,
+) -> Result<EventPosition, LinkError> {
     // `/history` also reports evicted sessions, and accepts a token that may only publish.
     let last = match link.get(&format!("/history?limit=0&session={}", percent_encode(session))) {
         Ok(page) => match value_at(page.trim_start(), 0).and_then(|page| page.member("last")) {
@@ -78,7 +83,9 @@ pub(super) fn next_position(link: &RelayLink, session: &str) -> Result<EventPosi
         }
         Err(error) => return Err(error),
     };
-    Ok(last.map_or(EventPosition { epoch: 0, seq: 0 }, |last| EventPosition { seq: last.seq + 1, ..last }))
+    Ok(last
+        .or(remembered)
+        .map_or(EventPosition { epoch: 0, seq: 0 }, |last| EventPosition { seq: last.seq + 1, ..last }))
 }
 
 /// Returns the highest position in a replay of `session`.

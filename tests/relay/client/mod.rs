@@ -1,5 +1,6 @@
 //! The client subcommands: their output and exit statuses, and that `tail` reconnects without gaps or duplicates.
 
+mod limits;
 mod notify_proxy;
 mod private_ca;
 mod publish;
@@ -31,13 +32,14 @@ const ENCODINGS: [fn(&str) -> Vec<u8>; 4] = [
     |text| text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
 ];
 
-/// Builds a command whose only `AEP_*` variables are the relay's URL and token.
+/// Builds a command whose only `AEP_*` variables are the relay's URL and token. It has a new state directory.
 fn client_command(address: SocketAddr, token: Option<&str>, arguments: &[&str]) -> Command {
     let mut command = Command::new(Relay::binary_path());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
         command.env_remove(name);
     }
     command.env("AEP_URL", format!("http://{address}")).args(arguments).stdin(Stdio::null());
+    command.env("XDG_STATE_HOME", scratch_path("state"));
     command.envs(token.map(|token| ("AEP_TOKEN", token)));
     command
 }
@@ -262,7 +264,7 @@ fn tail_prints_a_readable_gap_notice() {
         let output = run_client_command(&relay, &[&["tail", "-n", "2", "--from", "s:0:4"], ws].concat());
         assert_eq!(expect_stdout(&output, 0).lines().collect::<Vec<_>>(), events[7..]);
         let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(said, "aep-relay: gap in s: events after 4 and before 7 are no longer retained\n");
+        assert_eq!(said, "aep-relay: gap in s: events after 4 and before 7 may be missing\n");
     }
 }
 

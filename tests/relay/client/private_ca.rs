@@ -113,7 +113,7 @@ impl PrivateRelay {
         let mut hook = RunningCommand::start(hook);
         posts.recv_timeout(DEADLINE).expect("notify reports the question");
 
-        let asked = program::expect_success(&mut self.client("tail --no-follow --type=attention.requested"));
+        let asked = expect_stdout(&self.client("tail --no-follow --type=attention.requested").output().unwrap(), 0);
         let asked: Value = serde_json::from_str(&asked).unwrap();
         let answer = format!("send asks respond --option=allow --subject={}", asked["id"].as_str().unwrap());
         program::expect_success(&mut self.client(&answer));

@@ -125,6 +125,59 @@ fn parallel_publishers_number_their_events_in_arrival_order() {
     }
 }
 
+/// Runs `pub --type` with the state directory `state`. Returns its output.
+fn publish_with_state(relay: &Relay, state: &Path, kind: &str, session: &str) -> Output {
+    let mut command = client_command(relay.address(), None, &["pub", "--type", kind, "--session", session]);
+    command.env("XDG_STATE_HOME", state).output().unwrap()
+}
+
+#[track_caller]
+fn published_position(relay: &Relay, state: &Path, session: &str) -> (u64, u64) {
+    let output = publish_with_state(relay, state, "run.started", session);
+    let event: Value = serde_json::from_str(&expect_stdout(&output, 0)).unwrap();
+    (event["epoch"].as_u64().unwrap_or(0), event["seq"].as_u64().unwrap())
+}
+
+#[test]
+fn a_session_continues_from_its_remembered_position_only_if_the_relay_knows_none() {
+    let state = scratch_path("state");
+    let [first, empty, behind, last] = [(); 4].map(|()| Relay::start_default());
+    first.publish(&[event("s", 7).epoch(2).build()]);
+    behind.publish(&[event("s", 3).build()]);
+
+    assert_eq!(published_position(&first, &state, "s"), (2, 8));
+    assert_eq!(published_position(&empty, &state, "s"), (2, 9));
+    assert_eq!(published_position(&behind, &state, "s"), (0, 4));
+    assert_eq!(published_position(&last, &state, "s"), (2, 10));
+
+    expect_stdout(&publish_with_state(&last, &state, "invalid", "../other"), 1);
+    assert_eq!(published_position(&last, &state, "../other"), (0, 0), "a refused event uses no number");
+}
+
+#[test]
+fn the_state_directory_is_bounded_and_may_be_damaged_or_unwritable() {
+    let relay = Relay::start_default();
+    let state = scratch_path("state");
+    let positions = state.join("aep-relay/positions");
+    let files = || fs::read_dir(&positions).unwrap().map(|file| file.unwrap().path());
+
+    published_position(&relay, &state, "damaged");
+    files().for_each(|file| fs::write(file, "{\"seq\":").unwrap());
+    assert_eq!(published_position(&relay, &state, "damaged"), (0, 1));
+
+    for number in 0..2000 {
+        File::create(positions.join(number.to_string())).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
+    published_position(&relay, &state, "new");
+    assert_eq!(files().count(), 2000);
+    assert_eq!(published_position(&Relay::start_default(), &state, "damaged"), (0, 2), "the oldest are forgotten");
+
+    let output = publish_with_state(&relay, &files().next().unwrap(), "run.started", "unwritable");
+    assert!(expect_stdout(&output, 0).contains(r#""seq":0"#));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("cannot remember"), "{output:?}");
+    fs::remove_dir_all(state).unwrap();
+}
+
 #[test]
 fn an_event_from_flags_gets_the_capture_level_that_its_data_needs() {
     let relay = Relay::start_default();

@@ -45,6 +45,7 @@ fn a_lock_held_by_pub_does_not_keep_a_relay_from_binding_a_unix_socket_in_tmp() 
     silent.set_nonblocking(true).unwrap();
     let mut command =
         Options::default().env("AEP_URL", format!("http://{}", silent.local_addr().unwrap())).build_command();
+    command.env("XDG_STATE_HOME", scratch_path("state"));
     let mut publisher = command.args(["pub", "--type=run.started", "--session=waits-for-a-relay"]).spawn().unwrap();
     let mut connections = Vec::new();
     wait_until("the publisher to take its lock and connect", || silent.accept().map(|c| connections.push(c)).is_ok());

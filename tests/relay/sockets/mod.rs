@@ -45,6 +45,7 @@ impl UnixSocketRelay {
     fn run_for_stdout(&self, arguments: &[&str]) -> String {
         let mut options = Options::default();
         options.env("AEP_URL", self.socket_url("relay")).env("AEP_ADMIN_URL", self.socket_url("admin"));
+        options.env("XDG_STATE_HOME", scratch_path("state").display());
         let output: Output = options.build_command().args(arguments).output().unwrap();
         assert!(output.status.success(), "{arguments:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
