@@ -83,7 +83,8 @@ pub(super) struct Alert {
     pub(super) task: String,
     /// The event, for the `json` format only.
     pub(super) event: String,
-    /// When the event happened, or when the user last left the desk. `--max-age` counts from here.
+    /// When the event happened, the user last left the desk, or the relay last listed the question as answerable.
+    /// `--max-age` counts from here.
     pub(super) began_ms: u64,
     pub(super) due_ms: u64,
     pub(super) expires_ms: Option<u64>,

@@ -4,7 +4,7 @@
 //! while it is open, so that its move to the terminal is not reported as a new question.
 //!
 //! An alert's age follows the event's `time` if that is a Unix time or has a zone. Any other event counts as new when
-//! it arrives.
+//! it arrives. Without an explicit `--max-age`, a question is never too old while it is answerable or has yet to expire.
 //!
 //! Telling which of Qwen Code 0.24's questions a call answers needs `--capture redacted` on the hooks, and with
 //! `--format json` also on `notify`.
@@ -60,14 +60,12 @@ pub(super) struct AlertTracker {
     late: usize,
     /// The tool calls that have ended a wait in the terminal whose own call was unknown.
     closing_calls: RecentEvents,
-    /// A list adds no question from before this time, because an earlier process may have reported it.
-    listed_from_ms: u64,
-    /// Whether the user has left a question open that the tracker lacks.
+    /// Whether a question that the tracker lacks may have to be reported.
     needs_list: bool,
 }
 
 impl AlertTracker {
-    pub(super) fn new(command: &NotifyCommand, alerts: Vec<Alert>, now_ms: u64) -> Self {
+    pub(super) fn new(command: &NotifyCommand, alerts: Vec<Alert>) -> Self {
         Self {
             command: command.clone(),
             alerts,
@@ -78,7 +76,6 @@ impl AlertTracker {
             dropped: 0,
             late: 0,
             closing_calls: RecentEvents::default(),
-            listed_from_ms: if command.state.is_some() { 0 } else { now_ms },
             needs_list: false,
         }
     }
@@ -103,11 +100,13 @@ impl AlertTracker {
 
     /// Applies an event of the feed.
     pub(super) fn apply_event(&mut self, text: &str, now_ms: u64) {
-        if let Some(alert) =
-            self.update_or_create_alert(text, now_ms).filter(|alert| !self.exceeds_max_age(alert.began_ms, now_ms))
-        {
-            self.add(alert);
+        let Some(alert) = self.update_or_create_alert(text, now_ms) else { return };
+        if !self.is_too_old(&alert, now_ms) {
+            return self.add(alert);
         }
+        self.late += usize::from(self.phase == FeedPhase::Live);
+        // Only the relay knows whether a question is answerable.
+        self.needs_list |= self.command.reports_old_questions && alert.kind == AlertKind::Question;
     }
 
     /// Applies an event to the known alerts. Returns the new alert that it describes, if any.
@@ -145,7 +144,6 @@ impl AlertTracker {
 
         let stated_ms = parse_zoned_time_ms(&attrs.time);
         let began_ms = self.local_event_time_ms(stated_ms, now_ms);
-        self.late += usize::from(self.phase == FeedPhase::Live && self.exceeds_max_age(began_ms, now_ms));
         let name = self.names.get(&*session_key(&attrs.session)).map(|(name, _)| name.as_str());
         Some(Alert::from_event(&event, kind, name, began_ms, &self.command))
     }
@@ -216,17 +214,20 @@ impl AlertTracker {
         };
         let presence = presence.iter().filter(is_own).max_by_key(|presence| presence.position);
 
+        let is_current = self.command.reports_old_questions && question.reason.is_none();
         let is_known = self.alerts.iter().any(is_same);
         for text in question.events().skip(usize::from(is_known)) {
             let Some(mut alert) = self.update_or_create_alert(text, now_ms) else { continue };
             if let Some(presence) = presence {
                 set_presence(&mut alert, presence, self.local_event_time_ms(presence.time_ms, now_ms));
             }
-            if alert.is_silenced
-                || (alert.began_ms >= self.listed_from_ms && !self.exceeds_max_age(alert.began_ms, now_ms))
-            {
+            if alert.is_silenced || is_current || !self.is_too_old(&alert, now_ms) {
                 self.add(alert);
             }
+        }
+
+        if is_current && let Some(alert) = self.alerts.iter_mut().find(|alert| is_same(alert)) {
+            alert.began_ms = now_ms;
         }
 
         if let Some(presence) = presence {
@@ -320,13 +321,18 @@ impl AlertTracker {
         now_ms.saturating_sub(began_ms) > whole_ms(self.command.max_age)
     }
 
+    fn is_too_old(&self, alert: &Alert, now_ms: u64) -> bool {
+        let has_yet_to_expire = alert.expires_ms.is_some_and(|expiry| expiry > now_ms);
+        self.exceeds_max_age(alert.began_ms, now_ms) && !(self.command.reports_old_questions && has_yet_to_expire)
+    }
+
     /// Drops the alerts that are too old, and logs every alert that was dropped unreported.
     pub(super) fn drop_old_alerts(&mut self, now_ms: u64) {
         let mut alerts = std::mem::take(&mut self.alerts);
         let is_kept = |alert: &Alert| {
             !alert.is_unsent() && now_ms.saturating_sub(alert.expires_ms.unwrap_or(alert.began_ms)) <= REPORTED_MS
         };
-        let old = alerts.extract_if(.., |alert| self.exceeds_max_age(alert.began_ms, now_ms) && !is_kept(alert));
+        let old = alerts.extract_if(.., |alert| self.is_too_old(alert, now_ms) && !is_kept(alert));
         let unsent = old.filter(|alert| alert.is_unsent() && !alert.is_expired(now_ms)).count();
         let unsent = unsent + std::mem::take(&mut self.late);
         self.alerts = alerts;
@@ -446,13 +452,14 @@ mod tests {
             link: None,
             after: Duration::from_secs(5),
             max_age: Duration::from_secs(3600),
+            reports_old_questions: true,
             reports_finished: false,
             having: Vec::new(),
             filter: None,
             capture: "metadata".to_owned(),
             state: None,
         };
-        let mut tracker = AlertTracker::new(&command, Vec::new(), 0);
+        let mut tracker = AlertTracker::new(&command, Vec::new());
         tracker.set_feed_phase(phase);
         events.iter().for_each(|members| tracker.apply_event(&event_json_with_defaults(members), NOW));
         tracker
@@ -553,6 +560,33 @@ mod tests {
         let mut tracker = tracker_with_events(FeedPhase::Live, &[ASK]);
         tracker.add_listed_questions(&question_page(ASK, &[], Some("terminal")), &[], NOW);
         assert_eq!(due_alert_kinds(&tracker), [AlertKind::HandedOver]);
+    }
+
+    #[test]
+    fn an_old_question_is_reported_if_it_is_answerable_or_has_yet_to_expire_unless_max_age_is_given() {
+        let (old, recent) = ("2025-12-31T22:00:00Z", "2025-12-31T23:30:00Z");
+        let (ahead, past) = (r#"{"expires_at":"2026-01-01T01:00:00Z"}"#, r#"{"expires_at":"2025-12-31T23:00:00Z"}"#);
+        for (time, data, reason, by_default, with_max_age) in [
+            (old, "{}", None, true, false),
+            (old, ahead, Some("unauthorized"), true, false),
+            (old, past, Some("no-route"), false, false),
+            (old, "{}", Some("no-route"), false, false),
+            (recent, "{}", Some("no-route"), true, true),
+        ] {
+            for (is_default, expected) in [(true, by_default), (false, with_max_age)] {
+                let ask = format!(r#"{ASK},"time":"{time}","data":{data}"#);
+                let mut tracker = tracker_with_events(FeedPhase::Replaying, &[]);
+                tracker.command.reports_old_questions = is_default;
+
+                tracker.apply_event(&event_json_with_defaults(&ask), NOW);
+                if tracker.take_needs_question_list_flag() || !is_default {
+                    tracker.add_listed_questions(&question_page(&ask, &[], reason), &[], NOW);
+                }
+                tracker.set_feed_phase(FeedPhase::Live);
+                tracker.drop_old_alerts(NOW + 5000);
+                assert_eq!(due_alert_kinds(&tracker).len(), usize::from(expected), "{ask} {reason:?} {is_default}");
+            }
+        }
     }
 
     fn presence_event(seq: u64, at_desk: &str) -> String {

@@ -5,8 +5,7 @@
 //! retry, so a question that is answered during an outage of the destination is never sent. A third thread holds
 //! questions (`question_hold.rs`). A fourth clears the ntfy messages of closed questions (`ntfy_clear.rs`).
 //!
-//! The relay's list of open questions corrects the tracker after a gap, and at a first start with `--state`
-//! (`open_questions.rs`).
+//! The relay's list of open questions corrects the tracker at every start and after a gap (`open_questions.rs`).
 //!
 //! With `--filter` there is no tracker. The first thread posts each event before it reads the next, so the backlog
 //! stays in the relay.
@@ -96,12 +95,8 @@ pub(crate) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dy
         return Ok(0);
     }
 
-    let progress = NotifyProgress {
-        tracker: AlertTracker::new(command, alerts, now_ms()),
-        state,
-        is_failing: false,
-        has_test: false,
-    };
+    let progress =
+        NotifyProgress { tracker: AlertTracker::new(command, alerts), state, is_failing: false, has_test: false };
     let test = DeliveryTestFile::for_command(command);
     let notifier = Arc::new(Notifier { progress: Mutex::new(progress), changed: Condvar::new(), test });
     let holds =
@@ -117,6 +112,7 @@ pub(crate) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dy
                 notifier: feed_notifier,
                 holds,
                 lister: QuestionLister::new(&subscription, selection.capture.as_deref().unwrap_or_default()),
+                needs_list: true,
                 names_from: wants_names.then_some(&*feed_link),
                 recent: RecentEvents::default(),
             };
@@ -293,6 +289,8 @@ struct AlertSink<'a> {
     /// `None` if messages have no link through which to answer.
     holds: Option<Sender<HoldRequest>>,
     lister: QuestionLister<'a>,
+    /// Whether the tracker may lack open questions, so that they must be listed.
+    needs_list: bool,
     /// The relay, until the names of its recent sessions have been read. `None` if messages show no names.
     names_from: Option<&'a RelayLink>,
     /// Identifies events by their [`alert::hash_event_source_and_id`] alone.
@@ -302,7 +300,7 @@ struct AlertSink<'a> {
 impl AlertSink<'_> {
     /// Applies the relay's list of open questions if one is needed. Returns the cursor of a list that it has read.
     fn list_questions(&mut self) -> Option<String> {
-        if !self.notifier.lock_progress().state.needs_question_list() {
+        if !self.needs_list {
             return None;
         }
         let outcome = self.lister.list_open_questions();
@@ -310,7 +308,7 @@ impl AlertSink<'_> {
             return None;
         }
         let mut progress = self.notifier.lock_progress();
-        progress.state.set_needs_question_list(false);
+        self.needs_list = false;
         let ListOutcome::Listed(list, presence) = outcome else { return None };
         // An agent may publish a question again that the relay has lost.
         progress.tracker.remove_unlisted_questions(&list).iter().for_each(|key| self.recent.remove(key, ""));
@@ -335,10 +333,9 @@ impl EventSink for AlertSink<'_> {
     }
 
     fn on_gap(&mut self, reason: GapReason) {
-        let mut progress = self.notifier.lock_progress();
-        progress.state.set_needs_question_list(true);
+        self.needs_list = true;
         if reason == GapReason::UnknownCursor {
-            progress.tracker.record_relay_event_loss();
+            self.notifier.lock_progress().tracker.record_relay_event_loss();
         }
     }
 
@@ -347,14 +344,12 @@ impl EventSink for AlertSink<'_> {
             self.notifier.lock_progress().has_test = true;
         }
         let key = alert::hash_event_source_and_id(text);
-        let NotifyProgress { tracker, state, .. } = &mut *self.notifier.lock_progress();
+        let tracker = &mut self.notifier.lock_progress().tracker;
         tracker.mark_event_received(&key);
         if self.recent.insert(&key, "") {
             tracker.apply_event(text, now_ms());
         }
-        if tracker.take_needs_question_list_flag() {
-            state.set_needs_question_list(true);
-        }
+        self.needs_list |= tracker.take_needs_question_list_flag();
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Reads the relay's list of open questions, which `notify` needs at its first start and after a gap.
+//! Reads the relay's list of open questions, which `notify` needs at its start and after a gap.
 //! It adds what the list lacks from `/history`: large payloads, and whether the user is at the desk.
 //!
 //! A failure never stops `notify`, because some proxies answer 503 for every path that they do not forward.

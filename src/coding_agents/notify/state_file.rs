@@ -32,8 +32,6 @@ struct SavedNotifyState<'a> {
     alerts: Cow<'a, [Alert]>,
     #[serde(default)]
     uncleared: Cow<'a, [String]>,
-    #[serde(default)]
-    needs_list: bool,
 }
 
 pub(super) struct StateFile {
@@ -42,27 +40,14 @@ pub(super) struct StateFile {
     cursor: Option<String>,
     /// The sequence ids of the ntfy messages that are still to be cleared, oldest first.
     uncleared: Vec<String>,
-    /// Whether events before the cursor were missed, and the open questions have not been listed since.
-    needs_list: bool,
     saved_at: Option<Instant>,
 }
 
 impl StateFile {
-    /// Returns whether the open questions must be listed.
-    pub(super) const fn needs_question_list(&self) -> bool {
-        self.needs_list
-    }
-
-    pub(super) const fn set_needs_question_list(&mut self, needs_list: bool) {
-        self.needs_list = needs_list;
-    }
-
     /// Opens the file, and returns its alerts. A missing or empty file means that this is the first run.
     pub(super) fn load(path: Option<PathBuf>, settings: String) -> io::Result<(Self, Vec<Alert>)> {
         let saved = path.as_deref().map(read_saved_state).transpose()?.flatten();
-        // Without a file, every start would report the same questions again.
-        let needs_list = saved.as_ref().map_or(path.is_some(), |saved| saved.needs_list);
-        let mut this = Self { path, settings, cursor: None, uncleared: Vec::new(), needs_list, saved_at: None };
+        let mut this = Self { path, settings, cursor: None, uncleared: Vec::new(), saved_at: None };
         let Some(saved) = saved else { return Ok((this, Vec::new())) };
         this.cursor = Some(saved.cursor);
         if saved.settings == this.settings {
@@ -108,14 +93,7 @@ impl StateFile {
         let (Some(path), Some(cursor)) = (&self.path, self.cursor.clone()) else { return Ok(()) };
         let settings = self.settings.clone();
         let uncleared = self.uncleared.as_slice().into();
-        let saved = SavedNotifyState {
-            version: VERSION,
-            cursor,
-            settings,
-            alerts: alerts.into(),
-            uncleared,
-            needs_list: self.needs_list,
-        };
+        let saved = SavedNotifyState { version: VERSION, cursor, settings, alerts: alerts.into(), uncleared };
         let json = simd_json::to_vec(&saved).map_err(io::Error::other)?;
         replace_atomically(path, json, FileKind::PrivateProgress).map_err(|error| progress_error(path, &error))?;
         self.saved_at = Some(Instant::now());

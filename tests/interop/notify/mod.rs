@@ -321,12 +321,13 @@ fn a_state_file_from_an_earlier_release_still_loads() {
     let to = format!("http://{address}/agents");
     let state = format!("--state={}", file.display());
     let start = || NotifyProcess::start(&relay, &to, &["--format=ntfy", &state]);
+    relay.publish(&[agent_event("s", 0, "attention.requested", json!({"id": "q"}))]);
     start().stop();
     let saved: Value = serde_json::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
     let now = u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
     let alert = json!({
         "key": "msg_1", "kind": "question", "id": "q", "session": "s", "run": "", "call": "", "epoch": 0,
-        "who": "coder in s", "detail": "", "event": "", "began_ms": now, "due_ms": 0, "expires_ms": null,
+        "who": "saved in s", "detail": "", "event": "", "began_ms": now, "due_ms": 0, "expires_ms": null,
         "needs_hold": false, "is_reported": false,
     });
     let settings =
@@ -334,7 +335,7 @@ fn a_state_file_from_an_earlier_release_still_loads() {
     let old = json!({"version": 1, "cursor": saved["cursor"], "settings": settings, "alerts": [alert]});
     fs::write(&file, old.to_string()).unwrap();
     let _notify = start();
-    assert_eq!(respond_to_next_post(&posts, "200 OK").json()["message"], "coder in s is waiting for an answer");
+    assert_eq!(respond_to_next_post(&posts, "200 OK").json()["message"], "saved in s is waiting for an answer");
 }
 
 #[test]
@@ -446,6 +447,22 @@ fn an_event_that_the_webhook_refuses_does_not_hold_up_later_ones() {
     let ids = ["422 Unprocessable", "200 OK", "200 OK"]
         .map(|status| respond_to_next_post(&posts, status).json()["id"].clone());
     assert_eq!(ids, ["s-0", "s-1", "s-0"]);
+}
+
+#[test]
+fn a_message_is_sent_again_if_a_firewall_or_a_web_page_has_answered_for_the_destination() {
+    for (format, response) in [
+        ("--format=json", "202 Accepted\r\nx-amzn-waf-action: challenge"),
+        ("--format=ntfy", "200 OK\r\nContent-Type: text/html"),
+    ] {
+        let relay = start_relay();
+        let (address, posts) = start_webhook_receiver();
+        let _notify = NotifyProcess::start(&relay, &format!("http://{address}/agents"), &[format]);
+        relay.publish(&[run_failed_event("s", 0)]);
+
+        let first = respond_to_next_post(&posts, response);
+        assert_eq!(respond_to_next_post(&posts, "200 OK").body, first.body);
+    }
 }
 
 #[test]

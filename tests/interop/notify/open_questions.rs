@@ -1,4 +1,4 @@
-//! How `notify` uses `/questions` at its first start and after a gap, and how it works without that route.
+//! How `notify` uses `/questions` at its start and after a gap, and how it works without that route.
 
 use std::sync::{Arc, Mutex};
 
@@ -237,7 +237,7 @@ fn a_question_that_is_published_again_after_a_crash_is_reported_once() {
 }
 
 #[test]
-fn without_a_state_file_questions_from_before_the_start_are_never_reported() {
+fn without_a_state_file_questions_from_before_the_start_are_reported_once() {
     let mut scene = NotifyFixture::new();
     scene.relay.publish(&[
         question_event("earlier", 0),
@@ -247,10 +247,36 @@ fn without_a_state_file_questions_from_before_the_start_are_never_reported() {
     ]);
     let url = format!("--url=http://{}", scene.proxy.address);
     let notify = NotifyProcess::start(&scene.relay, &scene.to, &["--format=json", "--after=0", &url]);
-    assert!(scene.collect_notified_event_ids().is_empty());
+    assert_eq!(scene.collect_notified_event_ids(), ["earlier-0", "terminal-0"]);
     scene.proxy.simulate_outage(|| scene.publish_and_evict(question_event("missed", 0)));
     wait_until("notify reconnects", || notify.read_log().matches("watching the relay").count() == 2);
     assert_eq!(scene.collect_notified_event_ids(), ["missed-0"]);
+}
+
+#[test]
+fn an_old_question_is_reported_while_its_agent_waits_unless_max_age_is_given() {
+    let old = |session, data| {
+        agent_event(session, 0, "attention.requested", json!({"time": "2020-01-01T00:00:00Z", "data": data}))
+    };
+
+    for (flags, expected) in [(&[][..], &["answerable-0", "unexpired-0"][..]), (&["--max-age=1h"], &[])] {
+        let mut scene = NotifyFixture::new();
+        let accepts = r#"{"control":{"accepts":["control.attention.respond"]}}"#;
+        let mut agent = Ws::connect_with_capabilities(&scene.relay, "emitter", "coder", accepts);
+        agent.send_text(old("answerable", json!({})));
+        agent.sync_with_ping();
+        scene
+            .relay
+            .publish(&[old("abandoned", json!({})), old("unexpired", json!({"expires_at": "2200-01-01T00:00:00Z"}))]);
+
+        let flags = [&["--format=json", "--after=0"], flags].concat();
+        let notify = scene.start_notify(&flags);
+        assert_eq!(scene.collect_notified_event_ids(), expected);
+        notify.stop();
+
+        let _notify = scene.start_notify(&flags);
+        assert!(scene.collect_notified_event_ids().is_empty(), "a restart repeats none");
+    }
 }
 
 #[test]

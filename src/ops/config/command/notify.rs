@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Command, value_parser};
 
 use super::client::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
@@ -26,6 +27,8 @@ pub(crate) struct NotifyCommand {
     pub(crate) after: Duration,
     /// Older questions and runs are not reported.
     pub(crate) max_age: Duration,
+    /// Whether `max_age` spares a question that is answerable or has yet to expire. It does unless the user has set it.
+    pub(crate) reports_old_questions: bool,
     pub(crate) reports_finished: bool,
     /// The accepted values of `session` and `agent`.
     pub(crate) having: Vec<(&'static str, Vec<String>)>,
@@ -76,6 +79,7 @@ impl NotifyCommand {
             link: given.get_one("link").cloned(),
             after: *given.get_one("after")?,
             max_age: *given.get_one("max-age")?,
+            reports_old_questions: given.value_source("max-age") == Some(ValueSource::DefaultValue),
             reports_finished: given.get_flag("finished"),
             having: ["session", "agent"].into_iter().filter_map(values).collect(),
             filter: given.get_one("filter").cloned(),
@@ -121,7 +125,12 @@ pub(super) fn define() -> Command {
             )
             .value_parser(parse_link),
             duration("after", "5s", "Report a question once it has been open for this long"),
-            duration("max-age", "1h", "Do not report questions and runs that are older than this"),
+            duration(
+                "max-age",
+                "1h",
+                "Do not report questions and runs that are older than this. The default spares questions that are \
+                 answerable or have yet to expire",
+            ),
             switch_argument("finished", "Also report runs that have finished"),
             value_argument("session", "SESSION", "Report only this session (repeatable)").action(ArgAction::Append),
             value_argument("agent", "AGENT", "Report only this agent (repeatable)").action(ArgAction::Append),
