@@ -21,6 +21,7 @@ from http.client import HTTPException
 from queue import SimpleQueue
 from typing import Any
 from urllib.error import HTTPError
+from urllib.parse import urlsplit
 from urllib.request import Request, urlopen
 
 Event = dict[str, Any]
@@ -233,6 +234,7 @@ def stop(*_: object) -> None:
 
 
 def main() -> None:
+    _ = urlsplit(URL).port  # Raises above 65535, where urlopen would use another port.
     signal.signal(signal.SIGTERM, stop)
     threading.Thread(target=stay_connected, daemon=True).start()
     finished = None

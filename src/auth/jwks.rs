@@ -13,6 +13,7 @@ use crate::base::text_encoding;
 use crate::ops::auth::JWT_BYTES_MAX;
 use crate::ops::auth_settings::{KeyLocation, RemoteKeys, is_https_or_loopback, parse_bearer_token_file};
 use crate::ops::https_client_tls;
+use crate::ops::relay_url::has_invalid_port;
 use crate::wire::json;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,10 +57,10 @@ fn discover_jwks_url(remote: &RemoteKeys, issuer: &str) -> Result<String, String
         return Err(format!("the provider calls itself {named:?}; set issuer to exactly that, or set jwks-url"));
     }
     let url = document.jwks_uri;
-    if url.starts_with("https://") || (is_https_or_loopback(&url) && !issuer.starts_with("https://")) {
+    if is_https_or_loopback(&url) && (url.starts_with("https://") || !issuer.starts_with("https://")) {
         Ok(url)
     } else {
-        Err(format!("jwks_uri must use https://, but is {:?}", excerpt(&url)))
+        Err(format!("jwks_uri must use https:// and a port of up to 65535, but is {:?}", excerpt(&url)))
     }
 }
 
@@ -93,7 +94,9 @@ fn http_get(remote: &RemoteKeys, url: &str) -> Result<Vec<u8>, String> {
 
 fn parse_proxy(url: &str) -> Result<Proxy, String> {
     let is_http = |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
-    Ok(Proxy::new(url).ok().filter(is_http).ok_or("proxy must be a URL such as http://proxy.example.com:3128")?)
+    let has_valid_port = |proxy: &Proxy| proxy.uri().authority().is_some_and(|it| !has_invalid_port(it.as_str()));
+    let proxy = Proxy::new(url).ok().filter(is_http).filter(has_valid_port);
+    Ok(proxy.ok_or("proxy must be a URL such as http://proxy.example.com:3128, with a port of up to 65535")?)
 }
 
 /// Reads `bearer-token-file`. While it is unusable, fetches fail, so the relay does not learn of withdrawn keys.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 
 use super::auth::TokenHash;
+use super::relay_url::has_invalid_port;
 use super::trusted_proxies::TrustedProxies;
 use crate::base::text_encoding;
 
@@ -198,6 +199,7 @@ pub(crate) enum KeyLocation {
 }
 
 /// Returns whether the URL uses HTTPS or a loopback address, so that keys fetched from it cannot be altered in transit.
+/// Its port must be valid.
 pub(crate) fn is_https_or_loopback(url: &str) -> bool {
     let is_local = |origin| {
         let port = url.strip_prefix(origin).and_then(|rest| rest.split('/').next());
@@ -205,7 +207,9 @@ pub(crate) fn is_https_or_loopback(url: &str) -> bool {
             port.is_empty() || port.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok())
         })
     };
-    url.starts_with("https://") || ["http://localhost", "http://127.0.0.1", "http://[::1]"].into_iter().any(is_local)
+    let authority = url.strip_prefix("https://").and_then(|rest| rest.split(['/', '?', '#']).next());
+    authority.is_some_and(|authority| !has_invalid_port(authority))
+        || ["http://localhost", "http://127.0.0.1", "http://[::1]"].into_iter().any(is_local)
 }
 
 /// The events and bytes that a principal may publish per second, and its streams and WebSockets. `None` means that no
@@ -242,9 +246,14 @@ mod tests {
                 .all(is_https_or_loopback)
         );
         assert!(
-            !["http://a.example", "http://localhost.example", "http://127.0.0.1:1@a.example/"]
-                .into_iter()
-                .any(is_https_or_loopback)
+            ![
+                "http://a.example",
+                "http://localhost.example",
+                "http://127.0.0.1:1@a.example/",
+                "https://a.example:80800/"
+            ]
+            .into_iter()
+            .any(is_https_or_loopback)
         );
     }
 }

@@ -88,8 +88,13 @@ impl fmt::Display for RelayUrl {
 /// scheme's default port in its place.
 pub(crate) fn has_invalid_port(authority: &str) -> bool {
     // Credentials and an IPv6 address contain colons too.
-    let end = authority.rsplit(['@', ']']).next().unwrap_or_default();
-    end.rsplit_once(':').is_some_and(|(_, port)| !port.is_empty() && port.parse::<u16>().is_err())
+    let host = authority.rsplit('@').next().unwrap_or_default();
+    let port = match host.rsplit_once(']') {
+        Some((_, rest)) if !rest.is_empty() && !rest.starts_with(':') => return true,
+        Some((_, rest)) => rest.strip_prefix(':'),
+        None => host.rsplit_once(':').map(|(_, port)| port),
+    };
+    port.is_some_and(|port| !port.is_empty() && port.parse::<u16>().is_err())
 }
 
 #[cfg(test)]
@@ -119,7 +124,7 @@ mod tests {
         for valid in ["h", "h:", "h:65535", "[::1]", "[::1]:80", "u:pw@h", "u:80800@h:80"] {
             assert!(!has_invalid_port(valid), "{valid}");
         }
-        for invalid in ["h:65536", "h:80800", "h:http", "h:-1", "[::1]:80800", "u:pw@h:80800"] {
+        for invalid in ["h:65536", "h:80800", "h:http", "h:-1", "[::1]:80800", "[::1]8787", "u:pw@h:80800"] {
             assert!(has_invalid_port(invalid), "{invalid}");
         }
     }

@@ -40,6 +40,8 @@ fn mistakes_in_the_configuration_stop_the_start() {
         (format!("{HS256}ca-file = 'DIR/one'"), "ca-file is for fetching keys"),
         (format!("{remote}ca-file = 'DIR/one'"), "contains no certificate"),
         (format!("{remote}proxy = 'socks5://u:secret-one@127.0.0.1'"), "proxy must be a URL"),
+        (format!("{remote}proxy = 'http://u:secret-one@127.0.0.1:80800'"), "a port of up to 65535"),
+        (remote.replace(":1/", ":80800/"), "a port of up to 65535"),
         (format!("{remote}bearer-token-file = 'DIR/missing'"), "bearer-token-file is"),
         (format!("{remote}bearer-token-file = 'DIR/relay.toml'"), "must hold one token"),
         (format!("{HS256}separators = {{ groups = '' }}"), "separators must be a table"),

@@ -27,12 +27,15 @@ fn discovery_must_name_its_issuer_and_must_not_weaken_the_transport() {
     // A URL with a user name does not count as loopback.
     let not_loopback = plain.url.replace("//", "//user@");
 
+    let bad_port = "https://127.0.0.1:80800".to_owned();
+
     for (provider, named_issuer, keys_origin, problem) in [
         (&plain, &plain.url, &plain.url, None),
         (&plain, &plain.url, &secure.url, None),
         (&secure, &secure.url, &secure.url, None),
         (&secure, &secure.url, &plain.url, Some("must use https://")),
         (&plain, &plain.url, &not_loopback, Some("must use https://")),
+        (&secure, &secure.url, &bad_port, Some("a port of up to 65535")),
         (&plain, &secure.url, &plain.url, Some("calls itself")),
     ] {
         let document = json!({"issuer": named_issuer, "jwks_uri": format!("{keys_origin}/keys")});

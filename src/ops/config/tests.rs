@@ -271,6 +271,13 @@ fn a_token_that_cannot_be_sent_is_refused_without_being_shown() {
     assert!(!format!("{config:?}").contains("hunter2"));
 }
 
+#[cfg(feature = "cluster")]
+#[test]
+fn a_cluster_url_needs_a_valid_port() {
+    assert!(resolve_with(&["--cluster-url", "nats://a:65535,tls://[::1]"], &[]).is_ok());
+    assert!(resolve_with(&["--cluster-url", "nats://a:4222,nats://b:80800"], &[]).is_err());
+}
+
 #[test]
 fn a_push_url_is_http_or_https_without_a_path() {
     let push_url = |url: &str| resolve_with(&["--push-url", url], &[]).map(|config| config.push_url);

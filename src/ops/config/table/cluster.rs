@@ -6,12 +6,13 @@ use std::time::Duration;
 use super::{BYTES_MAX, DURATION_OR_ZERO_RANGE, SettingKind, SettingRow};
 use crate::ops::config::setting::{ConfigError, Settings};
 use crate::ops::config::token;
+use crate::ops::relay_url::has_invalid_port;
 use crate::ops::renewable_credential_file::RenewableFile;
 
 pub(in crate::ops::config) const CLUSTER: &str = "Cluster";
 
-const URL_ACCEPTED: &str = "nats://HOST[:PORT] or tls://HOST[:PORT], or several separated by commas; put credentials in \
-                            AEP_CLUSTER_USER and AEP_CLUSTER_PASSWORD";
+const URL_ACCEPTED: &str = "nats://HOST[:PORT] or tls://HOST[:PORT], with a port of up to 65535, or several separated by \
+                            commas; put credentials in AEP_CLUSTER_USER and AEP_CLUSTER_PASSWORD";
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -268,7 +269,7 @@ fn resolve_urls(settings: &Settings<'_>) -> Result<Vec<String>, ConfigError> {
     let parse = |url: &str| {
         let url = url.trim().trim_end_matches('/').to_ascii_lowercase();
         let host = url.strip_prefix("nats://").or_else(|| url.strip_prefix("tls://"))?;
-        is_alphanumeric_or_given_punctuation(host, b"-_.:[]").then_some(url)
+        (is_alphanumeric_or_given_punctuation(host, b"-_.:[]") && !has_invalid_port(host)).then_some(url)
     };
     // The error omits the value, which may contain a password.
     let urls: Option<_> = setting.value.split(',').map(parse).collect();

@@ -35,7 +35,7 @@ const JWT_KEYS: &[&str] = &[
 ];
 const KEY_SOURCES: [&str; 4] = ["jwks-url", "jwks-file", "public-key-file", "secret-file"];
 const FETCH_OPTIONS: [&str; 3] = ["ca-file", "proxy", "bearer-token-file"];
-const URL_RULE: &str = "must use https://, or http:// with localhost, 127.0.0.1 or [::1]";
+const URL_RULE: &str = "must use https://, or http:// with localhost, 127.0.0.1 or [::1], and a port of up to 65535";
 const SHARED_ACCOUNTS: &str = "two issuers with devices = true have the same account-prefix, so their users would \
     share accounts; leave the issuer whose users already have accounts unchanged, and give the other one a prefix, \
     such as account-prefix = \"partner:\"";
