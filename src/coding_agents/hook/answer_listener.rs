@@ -11,6 +11,7 @@
 //! A hold is acknowledged with `control.accepted`, and never counts as an answer.
 
 use std::collections::{HashMap, VecDeque};
+use std::error::Error;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
@@ -25,7 +26,7 @@ use super::event_mapping::{DraftEvent, finish_json, read_text_member};
 use super::inherited_resources;
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
 use super::{HookResult, answer_validation, task_privacy, time_limits, watchdog};
-use crate::client::error::{LinkError, RelayRejection, is_timeout};
+use crate::client::error::{LinkError, RejectionKind, RelayRejection, is_timeout};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::client::socket::RelaySocket;
@@ -84,7 +85,8 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         // An accepted command is carried out even if the relay has gone.
         listener.stop_cancelled_turns()?;
 
-        let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_outage(true));
+        let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_outage(true))
+            && !is_too_large(&*error);
         let (lost, went_silent) = listener.lost.get_or_insert_with(|| (Instant::now(), false));
         *went_silent |=
             matches!(error.downcast_ref(), Some(LinkError::Timeout(_))) || error.downcast_ref().is_some_and(is_timeout);
@@ -121,6 +123,11 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
 
     // After an outage the agent waits at its prompt, so no later hook would report that.
     listener.backlog_delivery().send_all_sessions()
+}
+
+/// Returns whether one message was too large, which says nothing about the session's other questions.
+fn is_too_large(error: &(dyn Error + 'static)) -> bool {
+    matches!(error.downcast_ref(), Some(LinkError::Refused(RelayRejection { kind: RejectionKind::TooLarge, .. })))
 }
 
 /// Returns the first frame of a connection that receives answers and these `other_commands`.
@@ -325,7 +332,7 @@ impl<'a> AnswerListener<'a> {
         if let Err(error) = sent {
             let mut session = files.lock(false)?;
             for id in &published {
-                if session.question(id).is_some_and(|open| !open.is_shared) {
+                if session.question(id).is_some_and(|open| !open.is_shared || is_too_large(&*error)) {
                     session.close_question(id, &QuestionEnd::Unreachable(&error.to_string()));
                 }
             }

@@ -58,6 +58,22 @@ fn several_open_questions_are_answered_in_any_order_with_a_publish_only_token() 
 }
 
 #[test]
+fn a_question_above_the_relays_size_limit_leaves_the_other_questions_open() {
+    let setup = HookFixture::with_options("codex", |options| {
+        options.token(TOKEN).env("AEP_MAX_BODY", 4096);
+    });
+    let (waiting, question) = setup.ask_question(&permission_request_input("ls"), &[]);
+
+    setup.start_hook(&permission_request_input(&"x ".repeat(4000)), &[]).expect_no_decision("AEP_MAX_BODY");
+
+    let allow = json!({"option": "allow"});
+    wait_until("the listener has reconnected", || {
+        setup.send_answer_and_read_reply(&question, &allow)["type"] == "control.accepted"
+    });
+    assert_eq!(waiting.wait_for_json_output()["decision"]["behavior"], "allow");
+}
+
+#[test]
 fn a_text_that_is_cut_inside_an_emoji_is_unescaped_and_masked() {
     let setup = HookFixture::new("claude-code");
     let text = "echo \"a\"\ntoken=abc CUT";
