@@ -25,11 +25,9 @@ pub(crate) fn is_firewall_challenge(headers: &HeaderMap) -> bool {
     headers.contains_key("x-amzn-waf-action")
 }
 
-/// Returns whether a response is a firewall's challenge or an HTML page. A proxy may label a relay's JSON as HTML, and
-/// some web frameworks label an empty body so.
+/// Returns whether a response is a firewall's challenge or an HTML page. A proxy may label a relay's JSON as HTML.
 pub(crate) fn is_challenge_or_page(headers: &HeaderMap, body: &str) -> bool {
-    let body = body.trim_start();
-    is_firewall_challenge(headers) || (!body.is_empty() && !body.starts_with('{') && is_html(headers, body))
+    is_firewall_challenge(headers) || (is_html(headers, body) && !body.trim_start().starts_with('{'))
 }
 
 /// Returns whether a response is labelled as HTML, or begins like it.
@@ -94,7 +92,7 @@ pub(crate) fn describe_foreign_success<T>(
     let headers = response.headers();
     let is_empty = body.map_or(response.status() == 204 || header(headers, "content-length") == "0", str::is_empty);
     let content = match (describe_unquotable_body(headers, body.unwrap_or_default()), media_type(headers).as_str()) {
-        _ if is_empty && !is_firewall_challenge(headers) => "an empty body".to_owned(),
+        _ if is_empty && !is_challenge_or_page(headers, "") => "an empty body".to_owned(),
         (Some(description), _) => description,
         (None, "") => "a body without a content type".to_owned(),
         (None, other) => format!("an unexpected body of type {other:.100}"),

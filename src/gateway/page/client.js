@@ -1019,7 +1019,7 @@ async function acceptedBodyOf(response, isExpected) {
 /** Returns whether a response is a challenge of AWS WAF or an HTML page. @param {Response} response @param {string} body */
 function isChallengeOrPage({ headers }, body) {
   const isLabelledHtml = /^text\/html/i.test(headers.get("content-type") ?? "");
-  return headers.has("x-amzn-waf-action") || (isLabelledHtml ? /^\s*[^\s{]/ : /^\s*</).test(body);
+  return headers.has("x-amzn-waf-action") || (isLabelledHtml ? !/^\s*\{/.test(body) : /^\s*</.test(body));
 }
 
 /** Parses JSON. Returns an empty object if the text is not JSON. @param {string} text @returns {Message} */

@@ -125,9 +125,6 @@ fn only_publishing_takes_a_bare_202_for_success() {
     for line in ["drain", "disconnect --kind=sse", "dlq redrive dl_1 --url=URL", "tail --no-follow"] {
         accepted.assert_is_named_in(&scene.start(line, "").expect_exit(1));
     }
-
-    scene.intercept_all(Impostor { header: HTML, ..accepted });
-    assert_eq!(scene.start("pub", &event("s", 0).build()).expect_exit(0), "");
 }
 
 #[test]

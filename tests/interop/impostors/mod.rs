@@ -37,7 +37,7 @@ const CHALLENGE: Impostor =
 const CAPTCHA: Impostor = Impostor { status: 405, header: "x-amzn-waf-action: captcha", ..CHALLENGE };
 
 /// The responses that count as an outage.
-const SUCCESSES: [Impostor; 10] = [
+const SUCCESSES: [Impostor; 11] = [
     EMPTY_200,
     Impostor { status: 200, header: HTML, body: PAGE, cause: "an HTML page" },
     Impostor { status: 200, header: "Content-Type: text/plain", body: "OK\n\n", cause: "text/plain" },
@@ -47,6 +47,7 @@ const SUCCESSES: [Impostor; 10] = [
     CHALLENGE,
     CAPTCHA,
     Impostor { status: 202, ..FIREWALL_403 },
+    Impostor { status: 202, body: "", ..FIREWALL_403 },
     Impostor { status: 204, header: "Server: x", body: "", cause: "an empty body" },
 ];
 

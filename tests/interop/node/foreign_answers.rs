@@ -48,7 +48,7 @@ fn a_request_that_another_server_answers_throws_a_foreign_error() {
         assert_eq!(request_results(&relay, &proxy), foreign(status), "{status} {body}");
     }
 
-    for (headers, body) in [("x-amzn-waf-action: challenge\r\n", ""), (HTML, "Wait"), (JSON, LOGIN_PAGE)] {
+    for (headers, body) in [("x-amzn-waf-action: challenge\r\n", ""), (HTML, "Wait"), (HTML, ""), (JSON, LOGIN_PAGE)] {
         proxy.set_script(move |_| respond(202, headers, body));
         assert_eq!(request_results(&relay, &proxy), foreign(202), "{headers} {body}");
     }
