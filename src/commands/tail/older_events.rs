@@ -2,28 +2,36 @@
 //!
 //! A replay of all retained events gets no notice for evictions. A resume does, so `tail` also resumes from the cursor
 //! at which such a replay opens. A relay that has restarted without a store, or has no cursors, reports nothing that
-//! way. The only sign is then a session whose events do not begin at `seq` 0 or 1.
+//! way. The only signs are then a session whose events do not begin at `seq` 0 or 1, and a named session without any.
 
 use super::feed_printer::FeedPrinter;
 use crate::client::concurrent_reads::retry_while_throttled;
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::LinkError;
+use crate::client::event_attributes::EventAttributes;
 use crate::client::feed::message::ServerMessage;
+use crate::client::http_client::percent_encode;
 use crate::client::print_notice;
 use crate::client::subscription::TailSubscription;
-use crate::wire::json::value_at;
+use crate::wire::json::{array, quoted, value_at};
+
+/// How many of the most recently active sessions are checked if the filter names none.
+const CHECKED_SESSIONS: usize = 100;
 
 /// Prints a notice if events from before those that `printer` has exported may be gone.
 pub(super) fn report_if_missing(subscription: &TailSubscription<'_>, printer: &FeedPrinter<'_>) {
-    if let Some((session, first)) = printer.late_start().filter(|_| selects_whole_sessions(&subscription.filter)) {
+    let is_whole = selects_whole_sessions(&subscription.filter);
+    if let Some((session, first)) = printer.late_start().filter(|_| is_whole) {
         let others = if printer.followed_sessions().count() > 1 { "; other sessions may lack some too" } else { "" };
         print_notice(&format!("gap in {session}: older events, before {first}, are gone or never arrived{others}"));
         return;
     }
 
-    match retry_while_throttled(DEFAULT_TIMEOUT, || has_relay_lost_events(subscription)) {
-        Ok(false) => {}
-        Ok(true) => print_notice("gap: older events are gone from the relay, so the output may be incomplete"),
+    let named = subscription.sessions_named_in_filter().unwrap_or_default();
+    let has_seen_beginnings = is_whole && named.iter().all(|name| printer.followed_sessions().position(name).is_some());
+    match retry_while_throttled(DEFAULT_TIMEOUT, || ask_relay_for_loss(subscription, has_seen_beginnings)) {
+        Ok(None) => {}
+        Ok(Some(notice)) => print_notice(&notice),
         Err(error) => print_notice(&format!("cannot tell whether older events are gone: {error}")),
     }
 }
@@ -33,12 +41,47 @@ fn selects_whole_sessions(filter: &str) -> bool {
     value_at(filter, 0).is_some_and(|filter| filter.members().all(|member| member.name == "session"))
 }
 
-/// Returns whether the relay reports a loss, at any time, in a session that the filter allows.
-fn has_relay_lost_events(subscription: &TailSubscription<'_>) -> Result<bool, LinkError> {
+/// Returns a notice if the relay may have lost events that the filter selects.
+fn ask_relay_for_loss(
+    subscription: &TailSubscription<'_>,
+    has_seen_beginnings: bool,
+) -> Result<Option<String>, LinkError> {
     if !subscription.relay_offers_cursors()? {
-        return Ok(false);
+        return Ok(None);
+    }
+    if has_relay_lost_events(subscription)? {
+        return Ok(Some("gap: older events are gone from the relay, so the output may be incomplete".to_owned()));
     }
 
+    let session = if has_seen_beginnings { None } else { find_session_without_beginning(subscription)? };
+    Ok(session.map(|session| format!("gap in {session}: older events are gone or never arrived")))
+}
+
+/// Returns a session whose first events the relay lacks. Of the filter, only the sessions' names apply.
+fn find_session_without_beginning(subscription: &TailSubscription<'_>) -> Result<Option<String>, LinkError> {
+    let named = subscription.sessions_named_in_filter();
+    let query = named.as_ref().map_or(format!("limit={CHECKED_SESSIONS}"), |names| {
+        let list = array(names.iter().map(|name| quoted(name)));
+        let filter = format!(r#"{{"session":{}}}"#, String::from_utf8_lossy(&list));
+        format!("limit={}&filter={}", names.len(), percent_encode(&filter))
+    });
+    let text = subscription.link.get(&format!("/history?capture=none&{query}"))?;
+    let Some(page) = value_at(text.trim_start(), 0) else { return Ok(None) };
+
+    let mut unlisted = named.unwrap_or_default();
+    let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
+    for first in entries.filter_map(|entry| entry.member("first")) {
+        let first = EventAttributes::read(first.text);
+        if first.position.is_some_and(|position| position.seq > 1) {
+            return Ok(Some(first.session.into_owned()));
+        }
+        unlisted.retain(|name| *name != first.session);
+    }
+    Ok(unlisted.pop())
+}
+
+/// Returns whether the relay reports a loss, at any time, in a session that the filter allows.
+fn has_relay_lost_events(subscription: &TailSubscription<'_>) -> Result<bool, LinkError> {
     let (_, earliest) = subscription.open_at_cursor("start", false)?;
     let (mut replay, _) = subscription.open_at_cursor(&earliest, false)?;
     loop {

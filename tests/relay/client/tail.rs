@@ -113,10 +113,21 @@ fn an_export_says_when_older_events_are_gone() {
 
     relay.publish(&numbered_events("evicted", 0..3));
     assert_eq!(export(relay.address(), ""), (3, String::new()));
-    assert_eq!(export(relay.address(), "--session=unknown"), (0, String::new()));
 
-    // `late` is what a relay holds after a restart without a store.
-    for (session, range) in [("whole", 1..4), ("one-lost", 0..4), ("long", 0..9), ("late", 5..7)] {
+    // `late` and `unknown` are what a relay holds after a restart without a store.
+    relay.publish(&numbered_events("late", 5..7));
+    for (flags, session) in [
+        ("--session=unknown", Some("unknown")),
+        ("--session=evicted --session=unknown", Some("unknown")),
+        ("--session=late --type=run.failed", Some("late")),
+        ("--type=run.failed", Some("late")),
+        ("--session=evicted --type=run.failed", None),
+    ] {
+        let notice = session.map(|name| format!("aep-relay: gap in {name}: older events are gone or never arrived\n"));
+        assert_eq!(export(relay.address(), flags).1, notice.unwrap_or_default(), "{flags}");
+    }
+
+    for (session, range) in [("whole", 1..4), ("one-lost", 0..4), ("long", 0..9)] {
         relay.publish(&numbered_events(session, range));
     }
     let kind = serde_json::from_str::<Value>(&event("s", 0).build()).unwrap()["type"].as_str().unwrap().to_owned();
