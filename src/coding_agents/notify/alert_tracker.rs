@@ -333,8 +333,11 @@ impl AlertTracker {
             !alert.is_unsent() && now_ms.saturating_sub(alert.expires_ms.unwrap_or(alert.began_ms)) <= REPORTED_MS
         };
         let old = alerts.extract_if(.., |alert| self.is_too_old(alert, now_ms) && !is_kept(alert));
-        let unsent = old.filter(|alert| alert.is_unsent() && !alert.is_expired(now_ms)).count();
-        let unsent = unsent + std::mem::take(&mut self.late);
+        let unsent: Vec<_> = old.filter(|alert| alert.is_unsent() && !alert.is_expired(now_ms)).collect();
+        // A question may still be answerable after a long outage of the destination.
+        self.needs_list |=
+            self.command.reports_old_questions && unsent.iter().any(|alert| alert.kind == AlertKind::Question);
+        let unsent = unsent.len() + std::mem::take(&mut self.late);
         self.alerts = alerts;
         if unsent > 0 {
             print_notice(&format!("dropped {unsent} unsent notifications that are older than --max-age"));
@@ -587,6 +590,19 @@ mod tests {
                 assert_eq!(due_alert_kinds(&tracker).len(), usize::from(expected), "{ask} {reason:?} {is_default}");
             }
         }
+    }
+
+    #[test]
+    fn a_question_that_grows_old_unsent_is_reported_if_it_is_still_answerable() {
+        let later = NOW + 7_200_000;
+        let mut tracker = tracker_with_events(FeedPhase::Live, &[ASK]);
+
+        tracker.drop_old_alerts(later);
+        assert!(tracker.take_needs_question_list_flag());
+
+        tracker.add_listed_questions(&question_page(ASK, &[], None), &[], later);
+        tracker.drop_old_alerts(later);
+        assert_eq!(tracker.unreported_alerts(later).count(), 1);
     }
 
     fn presence_event(seq: u64, at_desk: &str) -> String {

@@ -300,6 +300,7 @@ struct AlertSink<'a> {
 impl AlertSink<'_> {
     /// Applies the relay's list of open questions if one is needed. Returns the cursor of a list that it has read.
     fn list_questions(&mut self) -> Option<String> {
+        self.needs_list |= self.notifier.lock_progress().tracker.take_needs_question_list_flag();
         if !self.needs_list {
             return None;
         }
@@ -349,7 +350,6 @@ impl EventSink for AlertSink<'_> {
         if self.recent.insert(&key, "") {
             tracker.apply_event(text, now_ms());
         }
-        self.needs_list |= tracker.take_needs_question_list_flag();
         Ok(())
     }
 

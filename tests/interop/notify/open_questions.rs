@@ -280,6 +280,27 @@ fn an_old_question_is_reported_while_its_agent_waits_unless_max_age_is_given() {
 }
 
 #[test]
+fn a_token_that_may_only_hold_questions_reports_an_old_one_whose_agent_waits() {
+    let directory = scratch_directory("notifier");
+    let (token, config) = (directory.join("token"), directory.join("relay.toml"));
+    let grants = "read = [{ capture = 'redacted' }]\ncommand = [{ type = 'control.attention.respond', hold = true }]";
+    fs::write(&token, "notifier-secret").unwrap();
+    fs::write(&config, format!("[[auth.token]]\nname = 'notifier'\nfile = '{}'\n{grants}", token.display())).unwrap();
+    let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CONFIG", config.display()));
+
+    let accepts = r#"{"control":{"accepts":["control.attention.respond"]}}"#;
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", accepts);
+    agent.send_text(agent_event("s", 0, "attention.requested", json!({"time": "2020-01-01T00:00:00Z"})));
+    agent.sync_with_ping();
+
+    let (address, posts) = start_webhook_receiver();
+    let flags = ["--format=json", "--after=0", &format!("--token-file={}", token.display())];
+    let _notify = NotifyProcess::start(&relay, &format!("http://{address}/agents"), &flags);
+    assert_eq!(respond_to_next_post(&posts, "200 OK").json()["id"], "s-0");
+    fs::remove_dir_all(directory).unwrap();
+}
+
+#[test]
 fn a_request_that_is_too_large_for_the_list_is_reported_with_its_payload() {
     let relay = Relay::start(|options| {
         options.token(TOKEN).env("AEP_MAX_BODY", "256KiB").env("AEP_BUFFER_BYTES", "4MiB").env("AEP_CORES", 1);
