@@ -16,6 +16,8 @@ use crate::support::DEADLINE;
 
 /// A scripted "status" that closes the connection without a response.
 pub const NO_RESPONSE: u16 = 0;
+/// A scripted status whose response is a challenge of AWS WAF.
+pub const CHALLENGE: u16 = 202;
 
 #[derive(Default)]
 pub struct PushServerBehaviour {
@@ -71,7 +73,10 @@ impl PushServer {
                     let (status, body) = build_response(&mut behaviour.lock().unwrap(), all);
                     all.iter().for_each(|notification| drop(sender.send(notification.clone())));
                     gate.lock().unwrap().as_ref().map(Receiver::recv);
-                    if status != NO_RESPONSE {
+                    if status == CHALLENGE {
+                        let head = "HTTP/1.1 202 S\r\nx-amzn-waf-action: challenge\r\nConnection: close";
+                        let _ = write!(stream, "{head}\r\nContent-Length: 0\r\n\r\n");
+                    } else if status != NO_RESPONSE {
                         let head =
                             format!("HTTP/1.1 {status} S\r\nContent-Length: {}\r\nConnection: close", body.len());
                         let _ = stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes());

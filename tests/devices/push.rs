@@ -8,7 +8,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
 use crate::harness::{Account, DeviceConnection, Server, expect_no_pending_frames, new_device_id, register_frame};
-use crate::mock_push_server::{NO_RESPONSE, PushServer, PushServerBehaviour, apns_payload_bytes};
+use crate::mock_push_server::{CHALLENGE, NO_RESPONSE, PushServer, PushServerBehaviour, apns_payload_bytes};
 use crate::support::postgres::Certificates;
 use crate::support::{Http, request_bytes, wait_until};
 
@@ -137,6 +137,19 @@ fn rejected_pushes_are_dropped_and_push_server_failures_are_retried() {
         assert_eq!(pushes.next_notification()["title"], title);
     }
     assert_eq!(pushes.next_notification()["title"], "failed");
+}
+
+#[test]
+fn a_push_that_a_firewall_has_challenged_is_retried() {
+    let pushes = PushServer::start(&[CHALLENGE]);
+    let server = server_with_push_url(&pushes.url);
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    add_phone_with_push_token(&ann, "ios", "apple");
+
+    request_notification(&mut desktop, "t", "b");
+    assert_eq!(pushes.next_notification(), pushes.next_notification());
+    await_push_outcome_count(&server, "sent", 1);
 }
 
 #[test]

@@ -319,3 +319,17 @@ impl<W: Write> Write for ChecksumWriter<W> {
         self.inner.flush()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_with_a_long_first_line_is_refused_without_being_read() {
+        let mut file = io::Cursor::new("x".repeat(4 * BUFFER_BYTES) + "\n");
+
+        let error = verify_and_read_snapshot(&mut file, &mut [], &LapsedClaims::default()).err().unwrap();
+        assert!(error.to_string().contains("not a snapshot"), "{error}");
+        assert!(file.position() <= BUFFER_BYTES as u64);
+    }
+}

@@ -4,10 +4,14 @@ use super::*;
 use crate::python;
 
 fn start_example(scene: &Scene, python: &std::path::Path, line: &str) -> Run {
+    start_example_on_port(scene, python, line, scene.proxy.address.port().into())
+}
+
+fn start_example_on_port(scene: &Scene, python: &std::path::Path, line: &str, port: u32) -> Run {
     let mut command = scene.home.command_in_home(python);
     let (script, arguments) = line.split_once(' ').unwrap_or((line, ""));
     command.arg(format!("{}/docs/examples/{script}", env!("CARGO_MANIFEST_DIR"))).args(arguments.split_whitespace());
-    command.env("AEP_URL", format!("http://{}", scene.proxy.address)).env("AEP_TOKEN", TOKEN);
+    command.env("AEP_URL", format!("http://{}:{port}", scene.proxy.address.ip())).env("AEP_TOKEN", TOKEN);
     Run::start(command, "")
 }
 
@@ -43,4 +47,15 @@ fn the_worker_repeats_a_post_that_another_server_has_answered() {
 
     scene.forward_all();
     wait_until("the worker subscribes", || scene.relay.get("/aep/api/subscriptions").text().contains("task.submitted"));
+}
+
+#[test]
+#[ignore = "needs Python"]
+fn the_worker_refuses_a_port_above_65535() {
+    let scene = Scene::new();
+    // Python would drop the high bits, and so reach the proxy.
+    let port = u32::from(scene.proxy.address.port()) + 65536;
+
+    let output = start_example_on_port(&scene, &python::python_with_sdk(), "worker.py", port).expect_exit(1);
+    assert!(output.contains("65535"), "{output}");
 }
