@@ -1,5 +1,6 @@
 //! The files of `aep-relay setup`, and the choices that it has saved.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::ffi::OsStr;
 use std::path::{self, Path, PathBuf};
@@ -26,6 +27,12 @@ pub(crate) struct SetupChoices {
     pub(crate) agents: Vec<String>,
     /// Each connected agent's name and settings file. A variable such as `CODEX_HOME` may differ in a later run.
     pub(crate) settings_files: Vec<(String, PathBuf)>,
+    /// Whether any run has connected an agent. Releases up to 0.9.0 show that only in `settings_files`.
+    #[serde(default)]
+    pub(crate) has_connected: bool,
+    /// The hooks that the latest run's release had for each connected agent. Any other hook is new.
+    #[serde(default)]
+    pub(crate) known_hooks: BTreeMap<String, Vec<String>>,
     /// The flags of hooks that are added from now on. `None` stands for the default.
     pub(crate) hook_flags: Option<Vec<String>>,
     /// The address at which a phone reaches the relay.
@@ -44,6 +51,8 @@ impl SetupChoices {
             port,
             agents: Vec::new(),
             settings_files: Vec::new(),
+            has_connected: false,
+            known_hooks: BTreeMap::new(),
             hook_flags: None,
             link: None,
             notify_flags: None,

@@ -55,7 +55,7 @@ const GEMINI_CLI_HOOKS: &[&str] = &[
 ];
 
 /// Returns the hooks that `hook install` adds.
-pub(super) fn hooks_to_install(agent: CodingAgent) -> Vec<&'static str> {
+pub(in crate::coding_agents) fn hooks_to_install(agent: CodingAgent) -> Vec<&'static str> {
     match agent {
         CodingAgent::ClaudeCode => [COMMON_HOOKS, CLAUDE_CODE_HOOKS].concat(),
         CodingAgent::Codex => [COMMON_HOOKS, CODEX_HOOKS].concat(),

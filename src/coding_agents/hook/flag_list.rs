@@ -6,6 +6,8 @@
 const SECRET_ENV: &str = "--secret-env";
 /// The flags whose values add up.
 const REPEATABLE: [&str; 3] = [SECRET_ENV, "--session", "--agent"];
+/// The flags that hide something or decide who receives it, besides those that limit the content.
+const RESTRICTING: [&str; 3] = ["--machine", "--session-prefix", "--tls-ca"];
 
 /// A flag with at most one value.
 #[derive(Clone, PartialEq, Eq)]
@@ -40,6 +42,15 @@ impl InstalledFlag {
         flags
     }
 
+    pub(super) fn value(&self) -> Option<&str> {
+        self.value.as_deref()
+    }
+
+    /// Returns whether a hook with this flag publishes less content than one without it.
+    pub(super) fn limits_content(&self) -> bool {
+        self.name == SECRET_ENV || (self.name == "--capture" && matches!(self.value(), Some("none" | "metadata")))
+    }
+
     /// Returns whether this flag is `pattern`. A pattern without a value matches every value.
     pub(in crate::coding_agents) fn matches(&self, pattern: &Self) -> bool {
         self.name == pattern.name && (pattern.value.is_none() || self.value == pattern.value)
@@ -53,6 +64,18 @@ impl InstalledFlag {
             Some(value) => vec![self.name.clone(), value.clone()],
         }
     }
+}
+
+/// Returns a hook's `given` flags, followed by the `installed` ones that restrict it and were not given again.
+pub(in crate::coding_agents) fn replace_flags(installed: &[String], given: &[String]) -> Vec<String> {
+    let given_flags = InstalledFlag::parse_all(given);
+    let is_given = |old: &InstalledFlag| {
+        given_flags.iter().any(|new| new == old || (new.name == old.name && old.name != SECRET_ENV))
+    };
+
+    let mut kept = InstalledFlag::parse_all(installed);
+    kept.retain(|flag| (flag.limits_content() || RESTRICTING.contains(&flag.name.as_str())) && !is_given(flag));
+    given.iter().cloned().chain(kept.iter().flat_map(InstalledFlag::to_words)).collect()
 }
 
 /// Returns `words` without the `removed` flags and with the `added` ones.

@@ -114,6 +114,8 @@ fn default_hook_command(agent: CodingAgent) -> HookCommand {
         action: HookAction::Publish,
         agent,
         url: RelayUrl::parse("").expect("the default URL is valid"),
+        url_source: None,
+        removed_flags: Vec::new(),
         tls_ca: None,
         settings: None,
         capture: None,

@@ -3,35 +3,45 @@
 //! Hooks read the token file each time they run. `AEP_TOKEN` is copied to `~/.config/aep-relay/AGENT.token`, so that
 //! the settings hold no secret. Only the refusal of a token that the user gave stops the installation. An unreachable
 //! relay causes a warning, as does a refusal of the default token, of some types of event, or of the WebSocket for
-//! answers. Each flag that the new command lacks is named.
+//! answers. `reinstallation.rs` decides which installed flags stay, and each one that goes is named.
 
+use std::fs;
 use std::io::{self, Write};
-use std::path::PathBuf;
 
+use super::command_builder::CommandBuilder;
 use super::installation_record::record_change;
-use super::settings_file::{HookSettingsFile, describe_where_to_answer};
+use super::reinstallation::{Reinstallation, TokenFile};
+use super::settings_file::{HookSettingsFile, command_arguments, describe_where_to_answer};
 use super::token_probe::{self, TokenVerdict};
 use super::{HookResult, agent_differences, answer_listener};
-use crate::client::atomic_file::{FileKind, replace_atomically};
-use crate::client::installation::{Installation, new_token, read_token, stable_program_path};
+use crate::client::installation::stable_program_path;
 use crate::client::print_notice;
 use crate::client::terminal_escaping::escape_unprintable;
 use crate::client::user_files::shell_quote_path;
-use crate::ops::auth::Token;
-use crate::ops::config::{CodingAgent, Config, HookCommand};
+use crate::ops::config::{Config, HookCommand};
 use crate::ops::relay_url::RelayUrl;
+use crate::ops::tls::parse_certificates;
 
 /// Adds the hooks, and prints the next steps.
-pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> {
-    let token = TokenFile::choose(command.agent, config)?;
+pub(super) fn install(given: &HookCommand, config: &Config) -> HookResult<()> {
+    let file = HookSettingsFile::read(given.agent, given.settings.clone())?;
+    let reinstallation = Reinstallation::new(given, &file)?;
+    let token = reinstallation.choose_token_file(config)?;
     let token_path = shell_quote_path(&token.path)?;
-    let file = HookSettingsFile::read(command.agent, command.settings.clone())?;
-    let installed = file.text_with_hooks(&stable_program_path()?, &token.path, |_| Ok(command.clone()))?;
-    let is_accepted = !command.skips_check && check_token_may_publish(command, config, &token)?;
+    let builder = CommandBuilder::new(&file, &stable_program_path()?, &token.path)?;
+    let installed = file.text_with_hooks(|hook| {
+        let command = reinstallation.command_for_hook(hook)?;
+        let line = builder.line(&command)?;
+        Ok(Some((command, line)))
+    })?;
+
+    // Every agent has this hook.
+    let command = &reinstallation.command_for_hook("SessionStart")?;
+    let is_accepted = !given.skips_check && check_token_may_publish(command, config, &token)?;
     token.write()?;
     let path = &file.path;
     let is_changed = file.write(installed.as_deref())?;
-    let note_on_open_sessions = record_change(&file);
+    let note_on_open_sessions = record_change(&file, Some(&command_arguments(&builder.line(command)?)));
     if let Some(text) = &installed
         && let Some(note) = file.note_on_removed_flags(text)?
     {
@@ -74,9 +84,17 @@ fn check_token_may_publish(command: &HookCommand, config: &Config, file: &TokenF
     let token = config.token.clone().or_else(|| file.token());
     let url = &command.url;
 
+    let mut config = config.clone();
+    if let Some(kept) = command.tls_ca.as_ref().filter(|_| config.tls.ca.is_none()) {
+        let cas = fs::read(kept).map_err(|error| error.to_string()).and_then(|pem| Ok(parse_certificates(pem)?));
+        let remedy = "give --tls-ca again, or name it in --remove-hook-flags";
+        config.tls.ca =
+            Some(cas.map_err(|why| format!("cannot use the installed {}: {why}; {remedy}", kept.display()))?);
+    }
+
     match token_probe::check_token(
         command,
-        config,
+        &config,
         token.as_ref(),
         answer_listener::hello_frame(command.agent, "install", &[]),
     )? {
@@ -107,41 +125,7 @@ pub(super) fn uninstall(command: &HookCommand) -> HookResult<()> {
     let outcome = if is_changed { "Removed the hooks from" } else { "There are no aep-relay hooks in" };
 
     let mut lines = vec![format!("{outcome} {}.", path.display())];
-    lines.extend(record_change(&file));
+    lines.extend(record_change(&file, None));
     lines.extend(file.note_on_user_wrapped_hooks()?);
     Ok(lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", escape_unprintable(line)))?)
-}
-
-/// The file from which the hooks read their token.
-struct TokenFile {
-    path: PathBuf,
-    /// The token to store in it, unless it is there already.
-    content: Option<String>,
-}
-
-impl TokenFile {
-    /// Chooses the given token file if there is one. A token from another source is stored in a file for this agent.
-    /// Without a token, uses the shared `aep-relay/token` file, with a random token if that file is missing.
-    fn choose(agent: CodingAgent, config: &Config) -> HookResult<Self> {
-        if let Some(path) = config.client_token_file.clone().filter(|path| path.is_file()) {
-            return Ok(Self { path, content: None });
-        }
-        let path = Installation::locate()?.token;
-        if let Some(token) = &config.token {
-            let content = token.authorization().split_once(' ').map(|(_, token)| token.to_owned());
-            return Ok(Self { path: path.with_file_name(format!("{}.token", agent.name())), content });
-        }
-        Ok(Self { content: (!path.exists()).then(new_token), path })
-    }
-
-    /// Returns the token that the file will hold.
-    fn token(&self) -> Option<Token> {
-        self.content.as_deref().map_or_else(|| read_token(&self.path), Token::parse_for_client_command)
-    }
-
-    fn write(&self) -> Result<(), String> {
-        let Some(token) = &self.content else { return Ok(()) };
-        replace_atomically(&self.path, format!("{token}\n"), FileKind::Settings { mode: None })
-            .map_err(|error| format!("cannot write the token to {}: {error}", self.path.display()))
-    }
 }

@@ -1,17 +1,18 @@
 //! Records the hook commands that `hook install`, `hook uninstall` and `setup` have replaced or removed.
 //!
-//! An agent keeps the commands that it has loaded, so `effective_settings.rs` looks each command up here. Entries never
-//! expire, because a session can stay open for any time.
+//! An agent keeps the commands that it has loaded, so `effective_settings/mod.rs` looks each command up here. Entries
+//! never expire, because a session can stay open for any time. Of the oldest ones, only a digest stays.
 
 use std::env;
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::path::{self, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 
-use super::settings_file::{HookSettingsFile, command_words};
+use super::content_filter::short_hash;
+use super::settings_file::{HookSettingsFile, command_arguments};
 use super::{HookResult, directory_from_env_or_home};
 use crate::base::time::whole_ms;
 use crate::client::atomic_file::{FileKind, replace_atomically};
@@ -20,8 +21,10 @@ use crate::client::user_files::{create_directory, read_text};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
 
-/// The most replaced commands, and the most installed ones, that are recorded per agent.
+/// The most replaced commands that are recorded in full per agent, and the most installed ones of deleted files.
 const COMMANDS_MAX: usize = 64;
+/// The most digests of older commands. Above it, one entry for all commands takes their place.
+const DIGESTS_MAX: usize = 4096;
 
 /// A command that is or was installed.
 #[derive(Default, Serialize, Deserialize)]
@@ -29,8 +32,11 @@ pub(super) struct RecordedCommand {
     settings_file: PathBuf,
     /// The first hook that had the command.
     hook: String,
-    /// The command's arguments. `None` stands for every command whose entry is lost.
+    /// The command's arguments. `None` stands for commands whose entries are lost.
     arguments: Option<Vec<String>>,
+    /// The digests of those commands' arguments. Without any, they can be any command.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    digests: Vec<String>,
     /// The arguments of the command that the hook has now, if it has one.
     successor: Option<Vec<String>>,
     /// When the command was replaced or removed, or 0 while it is installed.
@@ -43,6 +49,18 @@ impl RecordedCommand {
     /// Returns an entry that disconnects all sessions from before `time_ms`.
     fn for_lost_entries(time_ms: u64) -> Self {
         Self { replaced_ms: time_ms, restricted_ms: time_ms, ..Self::default() }
+    }
+
+    pub(super) fn settings_file(&self) -> &Path {
+        &self.settings_file
+    }
+
+    pub(super) fn arguments(&self) -> Option<&[String]> {
+        self.arguments.as_deref()
+    }
+
+    pub(super) const fn is_replaced(&self) -> bool {
+        self.replaced_ms > 0
     }
 
     pub(super) fn successor(&self) -> Option<&[String]> {
@@ -64,10 +82,23 @@ impl RecordedCommand {
     /// Returns whether a process with these arguments runs this command, or was started by it.
     pub(super) fn matches(&self, arguments: &[String]) -> bool {
         const BACKGROUND_FLAGS: [&str; 4] = ["--monitor=", "--listen-for=", "--share-question", "--send-backlog"];
-        let Some(recorded) = &self.arguments else { return true };
 
-        let given = arguments.iter().filter(|word| !BACKGROUND_FLAGS.iter().any(|flag| word.starts_with(flag)));
-        may_expand_to(recorded, &given.collect::<Vec<_>>())
+        let mut given = arguments.to_vec();
+        given.retain(|word| !BACKGROUND_FLAGS.iter().any(|flag| word.starts_with(flag)));
+        self.names(&given) || (self.arguments.is_none() && self.digests.is_empty())
+    }
+
+    /// Returns whether this entry was made for a command with these arguments.
+    pub(super) fn names(&self, arguments: &[String]) -> bool {
+        match &self.arguments {
+            Some(recorded) => may_expand_to(recorded, arguments),
+            None => self.digests.contains(&digest(arguments)),
+        }
+    }
+
+    /// Returns the arguments, unless a shell may change them.
+    fn literal_arguments(&self) -> Option<&[String]> {
+        self.arguments().filter(|words| !words.iter().any(|word| may_expand(word)))
     }
 
     fn set_successor(&mut self, successor: Option<Vec<String>>, now_ms: u64) {
@@ -84,8 +115,16 @@ impl RecordedCommand {
     }
 }
 
+fn digest(arguments: &[String]) -> String {
+    format!("{:.12}", short_hash(arguments.join("\0").as_bytes()))
+}
+
+fn may_expand(word: &str) -> bool {
+    word.contains('$') || word.starts_with('~')
+}
+
 /// Returns whether a shell may turn the `words` of a command that the user has edited into the `given` arguments.
-fn may_expand_to(words: &[String], given: &[&String]) -> bool {
+fn may_expand_to(words: &[String], given: &[String]) -> bool {
     let Some((word, later_words)) = words.split_first() else { return given.is_empty() };
 
     let may_be_list = word.starts_with('$') && !word.contains('/');
@@ -94,7 +133,7 @@ fn may_expand_to(words: &[String], given: &[&String]) -> bool {
     }
 
     let Some((argument, later_arguments)) = given.split_first() else { return false };
-    (word == *argument || word.contains('$') || word.starts_with('~')) && may_expand_to(later_words, later_arguments)
+    (word == argument || may_expand(word)) && may_expand_to(later_words, later_arguments)
 }
 
 /// Returns whether the command `new` may forbid something that `old` allows.
@@ -132,19 +171,25 @@ fn read_record(path: &Path) -> Vec<RecordedCommand> {
         .unwrap_or_else(|_| vec![RecordedCommand::for_lost_entries(modified_ms.max(1))])
 }
 
-/// Returns the commands that an agent's settings no longer have.
-pub(super) fn replaced_commands(agent: CodingAgent) -> Vec<RecordedCommand> {
-    record_paths(agent).iter().flat_map(|path| read_record(path)).filter(|entry| entry.replaced_ms > 0).collect()
+/// Returns the commands that an agent's settings files have or had.
+pub(super) fn recorded_commands(agent: CodingAgent) -> Vec<RecordedCommand> {
+    record_paths(agent).iter().flat_map(|path| read_record(path)).collect()
 }
 
 /// Records how a settings file has changed since it was read, and returns the note for the user if a command was
 /// replaced. The file must be written first, or an agent could load the old commands after the recorded time.
-pub(in crate::coding_agents) fn record_change(before: &HookSettingsFile) -> Option<String> {
+///
+/// `requested` holds the arguments that the user has asked to install. They succeed the old ones if the file has none
+/// of our commands, because the user's own commands run every hook.
+pub(in crate::coding_agents) fn record_change(
+    before: &HookSettingsFile,
+    requested: Option<&[String]>,
+) -> Option<String> {
     let name = before.agent.name();
     let mut failure = "there is no home directory".to_owned();
 
     for path in record_paths(before.agent) {
-        match update_record(&path, before) {
+        match update_record(&path, before, requested) {
             Ok(false) => return None,
             Ok(true) => {
                 return Some(format!(
@@ -161,7 +206,7 @@ pub(in crate::coding_agents) fn record_change(before: &HookSettingsFile) -> Opti
 }
 
 /// Updates the entries of one settings file. Returns whether any command has a new successor.
-fn update_record(path: &Path, before: &HookSettingsFile) -> HookResult<bool> {
+fn update_record(path: &Path, before: &HookSettingsFile, requested: Option<&[String]>) -> HookResult<bool> {
     let old = arguments_by_hook(before)?;
     let new = arguments_by_hook(&HookSettingsFile::read(before.agent, Some(before.path.clone()))?)?;
     if old.is_empty() && new.is_empty() && !path.exists() {
@@ -175,7 +220,7 @@ fn update_record(path: &Path, before: &HookSettingsFile) -> HookResult<bool> {
     let mut entries = read_record(path);
 
     // Installed commands are recorded too, because a session may still have one after the user has edited the file.
-    let settings_file = fs::canonicalize(&before.path).or_else(|_| path::absolute(&before.path))?;
+    let settings_file = before.resolved_path()?;
     for (hook, arguments) in old.iter().chain(&new) {
         let arguments = Some(arguments.clone());
         match entries.iter_mut().find(|entry| entry.settings_file == settings_file && entry.arguments == arguments) {
@@ -196,7 +241,8 @@ fn update_record(path: &Path, before: &HookSettingsFile) -> HookResult<bool> {
     for entry in entries.iter_mut().filter(|entry| entry.settings_file == settings_file) {
         let same_hook = || new.iter().filter(|(hook, _)| *hook == entry.hook).map(|(_, arguments)| arguments);
         let kept = same_hook().find(|arguments| Some(*arguments) == entry.arguments.as_ref());
-        let successor = kept.or_else(|| same_hook().next()).or(new.first().map(|(_, arguments)| arguments)).cloned();
+        let successor = kept.or_else(|| same_hook().next()).or(new.first().map(|(_, arguments)| arguments));
+        let successor = successor.map(Vec::as_slice).or(requested).map(<[String]>::to_vec);
 
         is_changed |= successor != entry.successor;
         entry.set_successor(successor, now);
@@ -207,22 +253,39 @@ fn update_record(path: &Path, before: &HookSettingsFile) -> HookResult<bool> {
     Ok(is_changed)
 }
 
-/// Drops the oldest entries above [`COMMANDS_MAX`]. One entry for all commands stands for the replaced ones among them.
+/// Drops the oldest entries above [`COMMANDS_MAX`]. A replaced command leaves its digest, which disconnects only its
+/// own sessions. If a digest cannot stand for it, all sessions from before its replacement are disconnected.
 fn limit_entries(entries: Vec<RecordedCommand>) -> Vec<RecordedCommand> {
-    let (mut replaced, mut installed): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.replaced_ms > 0);
-    installed.drain(..installed.len().saturating_sub(COMMANDS_MAX));
+    let (mut replaced, installed): (Vec<_>, Vec<_>) = entries.into_iter().partition(RecordedCommand::is_replaced);
+    let (installed, mut deleted): (Vec<_>, Vec<_>) =
+        installed.into_iter().partition(|entry| entry.settings_file.exists());
+    deleted.drain(..deleted.len().saturating_sub(COMMANDS_MAX));
 
-    replaced.sort_by_key(|entry| entry.replaced_ms);
-    if let Some(excess @ 1..) = replaced.len().checked_sub(COMMANDS_MAX) {
-        let lost = RecordedCommand::for_lost_entries(replaced[excess].replaced_ms);
-        replaced.splice(..=excess, [lost]);
+    let digested = replaced.iter().position(|entry| !entry.digests.is_empty());
+    let mut digested = digested.map(|index| replaced.remove(index)).unwrap_or_default();
+    let mut lost_ms = 0;
+
+    replaced.sort_by_key(|entry| (entry.literal_arguments().is_none(), entry.replaced_ms));
+    for entry in replaced.drain(..replaced.len().saturating_sub(COMMANDS_MAX)) {
+        if let Some(arguments) = entry.literal_arguments() {
+            digested.digests.push(digest(arguments));
+            digested.replaced_ms = digested.replaced_ms.max(entry.replaced_ms);
+            digested.restricted_ms = digested.replaced_ms;
+        } else {
+            lost_ms = lost_ms.max(entry.replaced_ms);
+        }
     }
 
-    replaced.extend(installed);
-    replaced
+    if digested.digests.len() > DIGESTS_MAX {
+        lost_ms = lost_ms.max(digested.replaced_ms);
+    } else if !digested.digests.is_empty() {
+        replaced.push(digested);
+    }
+    replaced.extend((lost_ms > 0).then(|| RecordedCommand::for_lost_entries(lost_ms)));
+    replaced.into_iter().chain(deleted).chain(installed).collect()
 }
 
 fn arguments_by_hook(file: &HookSettingsFile) -> HookResult<Vec<(String, Vec<String>)>> {
     let commands = file.all_our_commands()?.into_iter();
-    Ok(commands.map(|(hook, line)| (hook, command_words(&line).into_iter().skip(1).collect())).collect())
+    Ok(commands.map(|(hook, line)| (hook, command_arguments(&line))).collect())
 }

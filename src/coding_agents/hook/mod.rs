@@ -9,7 +9,7 @@
 //! from the input that `user_presence.rs` sees. `codex_shared_question.rs` lets Codex ask in both places.
 //! `session_monitor.rs` ends the sessions of agents that were killed. `codex_cancel.rs` stops a turn for the listener.
 //! `monitor_socket.rs` lets the monitor send for the hooks, and `time_limits.rs` decides how long they wait.
-//! `effective_settings.rs` restricts a process whose command `installation_record.rs` lists as replaced.
+//! `effective_settings/mod.rs` restricts a process whose command `installation_record.rs` lists as replaced.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
 //! Locks are taken in this order: the session's sender, the session's state, the backlog's file. Only the first is held
@@ -30,6 +30,7 @@ mod codex_input;
 mod codex_shared_question;
 mod codex_subagent;
 mod codex_transcript;
+pub(super) mod command_builder;
 mod content_filter;
 mod effective_settings;
 mod event_mapping;
@@ -40,6 +41,7 @@ mod host_and_branch;
 mod inherited_resources;
 mod install;
 pub(super) mod installation_record;
+pub(super) mod installed_hook;
 mod monitor_credentials;
 mod monitor_socket;
 mod payload_reader;
@@ -48,6 +50,7 @@ mod process;
 mod question;
 mod question_routing;
 mod redaction;
+mod reinstallation;
 mod session;
 mod session_monitor;
 mod settings;
@@ -105,7 +108,7 @@ pub(crate) fn run(command: &HookCommand, config: &Config) -> HookResult<u8> {
         HookAction::SendBacklog => {
             let link = RelayLink::new(RelayAccess::find(&command.url, config));
             let backlog = EventBacklog::new(command)?;
-            let policy = EffectiveSettings::find(command, config, || 0).policy;
+            let policy = EffectiveSettings::for_this_process(command, config, || 0).policy;
             inherited_resources::leave_working_directory(config);
             BacklogDelivery { backlog: &backlog, link: &link, command, policy: &policy }.send_all_sessions()?;
         }

@@ -1,20 +1,23 @@
 //! Reads an agent's settings file, and computes its text with or without our hooks.
 
-use std::path::{Path, PathBuf};
+use std::path::{self, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use super::flag_list::InstalledFlag;
+use super::installed_hook::InstalledHook;
 use super::settings::AgentSettings;
 use super::settings::shell_command::{FAILURE_GUARD, command_without_comments_or_guard};
 use super::{HookResult, agent_differences};
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::installation::stable_program_path;
-use crate::client::user_files::{absolute_path_string, read_text, shell_join, shell_quote, shell_quote_path};
-use crate::ops::config::{CodingAgent, HookAction, HookCommand};
+use crate::client::user_files::{absolute_path_string, read_text, shell_join};
+use crate::ops::config::{CodingAgent, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::quoted;
 
-pub(in crate::coding_agents) use super::settings::shell_command::{command_words, has_exit_status_guard};
+pub(super) use super::settings::shell_command::command_arguments;
+pub(in crate::coding_agents) use super::settings::shell_command::has_exit_status_guard;
 
 /// What the agent allows a question's hook beyond the hook's own limits, before it kills the hook.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
@@ -36,6 +39,17 @@ impl HookSettingsFile {
             text: read_text(&missing.path).map_err(|error| missing.error_message(&error.to_string()))?,
             ..missing
         })
+    }
+
+    /// Returns the absolute path without symbolic links, as far as it exists.
+    pub(super) fn resolved_path(&self) -> io::Result<PathBuf> {
+        let path = path::absolute(&self.path)?;
+        let resolve = |start: &path::Path| {
+            let mut resolved = fs::canonicalize(start).ok()?;
+            resolved.extend(path.strip_prefix(start).ok()?);
+            Some(resolved)
+        };
+        Ok(path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone()))
     }
 
     fn error_message(&self, reason: &str) -> String {
@@ -61,24 +75,21 @@ impl HookSettingsFile {
         })
     }
 
-    /// Returns the text with hooks that run `program`, or `None` if the file has them already. `command_of` returns the
-    /// `hook install` command whose flags a hook gets.
+    /// Returns the text with our hooks, or `None` if the file has them already. `command_of` returns the `hook install`
+    /// command whose flags a hook gets with its shell command, or `None` to leave that hook out.
     pub(in crate::coding_agents) fn text_with_hooks(
         &self,
-        program: &Path,
-        token: &Path,
-        command_of: impl Fn(&str) -> HookResult<HookCommand>,
+        command_of: impl Fn(&str) -> HookResult<Option<(HookCommand, String)>>,
     ) -> HookResult<Option<String>> {
-        let handlers = self.installed_commands()?.into_iter().map(|(hook, installed)| {
-            let command = command_of(hook)?;
-            let bare = command_line(&command, program, token)?;
+        let mut handlers = Vec::new();
+        for (hook, installed) in self.installed_commands()? {
+            let Some((command, bare)) = command_of(hook)? else { continue };
             // Codex stops trusting a command that changes. Of all failures, only status 2 blocks it.
             let is_safe = |line: &String| self.agent == CodingAgent::Codex || has_exit_status_guard(line);
             let kept = installed.filter(|line| command_without_comments_or_guard(line) == bare && is_safe(line));
             let line = kept.unwrap_or_else(|| bare + FAILURE_GUARD);
-            Ok((hook, handler_json(hook, &command, &line)?))
-        });
-        let handlers: Vec<_> = handlers.collect::<HookResult<_>>()?;
+            handlers.push((hook, handler_json(hook, &command, &line)?));
+        }
         self.edited_text_if_changed(|settings| {
             handlers.iter().try_for_each(|(hook, handler)| settings.set_handler(hook, handler))
         })
@@ -104,6 +115,27 @@ impl HookSettingsFile {
         })
     }
 
+    /// Returns those of the hooks that `hook install` adds which the file has.
+    pub(in crate::coding_agents) fn installed_hooks(&self) -> HookResult<Vec<InstalledHook>> {
+        let commands = self.installed_commands()?.into_iter();
+        Ok(commands.filter_map(|(hook, line)| InstalledHook::parse(hook, line?, self.agent)).collect())
+    }
+
+    /// Returns the installed hooks, or if there are none, those that the user's own commands run.
+    pub(super) fn installed_or_wrapped_hooks(&self) -> HookResult<Vec<InstalledHook>> {
+        let installed = self.installed_hooks()?;
+        if !installed.is_empty() {
+            return Ok(installed);
+        }
+        let wrapping = self.with_parsed_settings(|settings| Ok(settings.wrapping_commands()))?;
+        Ok(wrapping.into_iter().filter_map(|(hook, line)| InstalledHook::parse(&hook, line, self.agent)).collect())
+    }
+
+    /// Returns the hooks that `hook install` adds and the file lacks.
+    pub(in crate::coding_agents) fn missing_hooks(&self) -> HookResult<Vec<&'static str>> {
+        Ok(self.installed_commands()?.into_iter().filter(|(_, line)| line.is_none()).map(|(hook, _)| hook).collect())
+    }
+
     /// Returns the hook and the command of each of our handlers, including those that the user has added.
     pub(super) fn all_our_commands(&self) -> HookResult<Vec<(String, String)>> {
         self.with_parsed_settings(|settings| Ok(settings.all_our_commands()))
@@ -126,9 +158,11 @@ impl HookSettingsFile {
         let edited = Self { agent: self.agent, path: self.path.clone(), text: Some(new_text.to_owned()) };
         let mut removed = Vec::new();
 
-        for ((_, old), (_, new)) in self.installed_commands()?.into_iter().zip(edited.installed_commands()?) {
-            let kept = optional_flags(&new.unwrap_or_default());
-            for flag in optional_flags(&old.unwrap_or_default()) {
+        let new_hooks = edited.installed_hooks()?;
+        for old in self.installed_hooks()? {
+            let kept = new_hooks.iter().filter(|new| new.name == old.name);
+            let kept: Vec<_> = kept.flat_map(|new| InstalledFlag::parse_all(&new.flags)).collect();
+            for flag in InstalledFlag::parse_all(&old.flags) {
                 if !kept.contains(&flag) && !removed.contains(&flag) {
                     removed.push(flag);
                 }
@@ -151,27 +185,6 @@ impl HookSettingsFile {
             text.map(|text| replace_atomically(&self.path, text, FileKind::Settings { mode: None })).transpose();
         written.map(|written| written.is_some()).map_err(|error| self.error_message(&error.to_string()))
     }
-}
-
-/// Returns the flags of an installed command, except those that every installation sets.
-fn optional_flags(line: &str) -> Vec<InstalledFlag> {
-    let words: Vec<String> = command_words(line).into_iter().skip(["PROGRAM", "hook", "AGENT"].len()).collect();
-    let mut flags = InstalledFlag::parse_all(&words);
-    flags.retain(|flag| !matches!(flag.name.as_str(), "--url" | "--token-file"));
-    flags
-}
-
-/// Returns the shell command that `command` installs, without its guard.
-fn command_line(command: &HookCommand, program: &Path, token: &Path) -> HookResult<String> {
-    let mut line = format!("{} hook {}", shell_quote_path(program)?, command.agent.name());
-    line += &format!(" --url {} --token-file {}", shell_quote(&command.url.to_string()), shell_quote_path(token)?);
-    if let Some(file) = &command.tls_ca {
-        line += &format!(" --tls-ca {}", shell_quote_path(file)?);
-    }
-    if let HookAction::Install(flags) = &command.action {
-        line.extend(flags.iter().map(|word| format!(" {}", shell_quote(word))));
-    }
-    Ok(line)
 }
 
 /// Returns the JSON of the handler that runs `line` for `hook`.

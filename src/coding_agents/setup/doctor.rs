@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::hooks::{self, InstalledHook};
+use super::connected_agents::{advice_on_connecting, advice_on_missing_hooks, chosen_settings_files, is_connected};
+use super::hooks;
 use super::service_manager::{UserServiceManager, run_for_output};
 use super::services::UserService;
 use super::{SetupResult, codex_hook_trust, launcher, notification_check, notifier, print_lines, reachability};
@@ -129,21 +130,17 @@ impl SetupChecks {
     }
 
     fn check_agents(&self) -> SetupResult<()> {
-        let connected = &self.choices.settings_files;
-        let is_connected = |(_, path): &(CodingAgent, PathBuf)| connected.iter().any(|(_, file)| file == path);
-        let (mut files, others): (Vec<_>, Vec<_>) =
-            hooks::chosen_settings_files(&self.choices).into_iter().partition(is_connected);
-        for (agent, path) in others {
-            if files.iter().any(|(connected, _)| *connected == agent) {
-                print_skipped(&format!("{} is not connected; to connect it, run setup in this shell", path.display()))?;
-            } else {
-                files.push((agent, path));
-            }
-        }
+        let files = chosen_settings_files(&self.choices);
         if files.is_empty() {
             return Err(hooks::NO_AGENT.into());
         }
-        files.into_iter().try_for_each(|(agent, path)| self.check_agent(agent, path))
+
+        let (connected, others): (Vec<_>, Vec<_>) =
+            files.into_iter().partition(|(agent, path)| is_connected(*agent, path));
+        for (agent, path) in others {
+            print_skipped(&advice_on_connecting(agent, &path, &self.choices))?;
+        }
+        connected.into_iter().try_for_each(|(agent, path)| self.check_agent(agent, path))
     }
 
     fn check_agent(&self, agent: CodingAgent, path: PathBuf) -> SetupResult<()> {
@@ -154,17 +151,15 @@ impl SetupChecks {
         if let Some(note) = file.note_on_user_wrapped_hooks()? {
             print_lines(&format!("note     {note}"))?;
         }
-        if file.installed_commands()?.is_empty() {
+        let Some(hook) = file.installed_hooks()?.into_iter().next() else {
             return print_skipped(&format!("{name} runs aep-relay only through your own commands"));
-        }
-
-        let hook = InstalledHook::find(&file)?.ok_or_else(|| format!("{name} has no hooks in {path}. {RUN_SETUP}"))?;
-        if !hook.belongs_to_installation(&self.installation, Some(&self.choices)) {
+        };
+        if !hooks::belongs_to_installation(&hook, &self.installation, Some(&self.choices)) {
             return print_skipped(&format!("{name} publishes to another relay, {}", hook.url));
         }
 
-        if let Some((missing, _)) = file.installed_commands()?.into_iter().find(|(_, command)| command.is_none()) {
-            return Err(format!("{name} lacks the hook {missing} in {path}. {RUN_SETUP}").into());
+        if let Some(advice) = advice_on_missing_hooks(agent, &file.missing_hooks()?, &self.choices) {
+            print_lines(&format!("note     {advice}"))?;
         }
         if let Some(setting) = file.setting_that_disables_hooks()? {
             return Err(format!("{name} runs no hooks. Remove the setting {setting} from {path}").into());

@@ -1,21 +1,25 @@
-//! Finds the user's coding agents, and plans the changes to their hooks.
+//! Plans the changes to the hooks of the user's coding agents.
 //!
-//! By default, every agent whose program or settings directory exists is connected. Hooks that publish to another relay
-//! are left alone. Existing hooks keep their flags unless `--hook-flags` is given, and each flag that is removed is
-//! named, because it may have kept something private.
+//! Hooks that publish to another relay are left alone. Existing hooks keep their flags unless `--hook-flags` is given,
+//! and their restricting flags even then. Each flag that is removed is named.
 
-use std::path::{self, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use super::SetupResult;
 use super::arguments::parse_command;
+use super::connected_agents::{
+    self, advice_on_missing_hooks, chosen_settings_files, is_connected, is_new_hook, known_settings_files,
+    may_have_hooks,
+};
 use super::plan::SetupPlan;
-use crate::client::installation::{Installation, SetupChoices, find_programs_in_path};
+use crate::client::installation::{Installation, SetupChoices};
 use crate::client::user_files::{shell_join, shell_quote_path};
-use crate::coding_agents::hook::agent_differences::{post_install_advice, program_name, settings_path};
-use crate::coding_agents::hook::flag_list::{InstalledFlag, edit_flags};
-use crate::coding_agents::hook::settings_file::{HookSettingsFile, command_words};
+use crate::coding_agents::hook::agent_differences::post_install_advice;
+use crate::coding_agents::hook::command_builder::CommandBuilder;
+use crate::coding_agents::hook::flag_list::{InstalledFlag, edit_flags, replace_flags};
+use crate::coding_agents::hook::installed_hook::{InstalledHook, flags_of_hook};
+use crate::coding_agents::hook::settings_file::HookSettingsFile;
 use crate::ops::config::{CodingAgent, Command, HookCommand, SetupCommand};
-use crate::ops::relay_url::RelayUrl;
 
 pub(super) const NO_AGENT: &str =
     "found none of claude, codex, qwen and gemini. Install one, and run `aep-relay setup` again";
@@ -24,69 +28,13 @@ const DEFAULT_FLAGS: [&str; 4] = ["--capture", "redacted", "--wait-while-away", 
 /// A further flag of new hooks for Codex. Adding it to existing hooks would end Codex's trust in them.
 const CANCEL_FLAG: &str = "--allow-cancel";
 
-/// The command of a hook that an agent has now.
-pub(super) struct InstalledHook {
-    /// The whole shell command.
-    pub(super) line: String,
-    program: String,
-    pub(super) url: String,
-    /// The flags other than `--url` and `--token-file`.
-    flags: Vec<String>,
-}
-
-impl InstalledHook {
-    /// Returns the first of the agent's hooks.
-    pub(super) fn find(file: &HookSettingsFile) -> SetupResult<Option<Self>> {
-        Ok(file.installed_commands()?.into_iter().find_map(|(_, line)| line).map(Self::parse))
-    }
-
-    fn parse(line: String) -> Self {
-        let mut words = command_words(&line).into_iter();
-        let program = words.next().unwrap_or_default();
-        let mut hook = Self { line, program, url: RelayUrl::DEFAULT.to_owned(), flags: Vec::new() };
-        let mut words = words.skip(["hook", "AGENT"].len());
-        while let Some(word) = words.next() {
-            let (name, value) = word.split_once('=').map_or((word.as_str(), None), |(name, value)| (name, Some(value)));
-            let mut value = || value.map(str::to_owned).or_else(|| words.next()).unwrap_or_default();
-            match name {
-                "--url" => hook.url = value(),
-                "--token-file" => drop(value()),
-                _ => hook.flags.push(word),
-            }
-        }
-        hook
-    }
-
-    /// Returns whether the hooks depend on what `setup` installs, or publish to its relay.
-    pub(super) fn belongs_to_installation(&self, installation: &Installation, choices: Option<&SetupChoices>) -> bool {
-        Path::new(&self.program) == installation.launcher
-            || choices.is_some_and(|choices| choices.is_relay_url(&self.url))
-    }
-}
-
-/// Returns each agent's settings file according to this environment, and the other files that still have our hooks.
-fn known_settings_files(choices: Option<&SetupChoices>) -> Vec<(CodingAgent, PathBuf)> {
-    let usual = |agent| Some((agent, path::absolute(settings_path(agent).ok()?).ok()?));
-    let mut files: Vec<_> = CodingAgent::ALL.into_iter().filter_map(usual).collect();
-    for (name, path) in choices.iter().flat_map(|choices| &choices.settings_files) {
-        let Some(agent) = CodingAgent::from_name(name) else { continue };
-        let is_listed = files.iter().any(|(_, listed)| listed.canonicalize().ok() == path.canonicalize().ok());
-        let hook = HookSettingsFile::read(agent, Some(path.clone())).and_then(|file| InstalledHook::find(&file));
-        if !is_listed && !matches!(hook, Ok(None)) {
-            files.push((agent, path.clone()));
-        }
-    }
-    files
-}
-
-/// Returns the settings files of the agents that the user has named, or else of those that have a program or a
-/// settings directory.
-pub(super) fn chosen_settings_files(choices: &SetupChoices) -> Vec<(CodingAgent, PathBuf)> {
-    let is_chosen = |(agent, path): &(CodingAgent, PathBuf)| match choices.agents.as_slice() {
-        [] => path.parent().is_some_and(Path::is_dir) || !find_programs_in_path(program_name(*agent)).is_empty(),
-        names => names.iter().any(|name| name == agent.name()),
-    };
-    known_settings_files(Some(choices)).into_iter().filter(is_chosen).collect()
+/// Returns whether a hook depends on what `setup` installs, or publishes to its relay.
+pub(super) fn belongs_to_installation(
+    hook: &InstalledHook,
+    installation: &Installation,
+    choices: Option<&SetupChoices>,
+) -> bool {
+    Path::new(&hook.program) == installation.launcher || choices.is_some_and(|choices| choices.is_relay_url(&hook.url))
 }
 
 /// Plans the hooks of the chosen agents, and removes those of the others. Returns advice for the user.
@@ -107,50 +55,60 @@ pub(super) fn plan_hook_changes(
 
     advice.extend(advice_on_absent_flags(command, &files));
 
+    let may_connect = connected_agents::may_connect(command, installation, earlier);
     for (agent, path) in files {
         let name = agent.name();
+        if !may_connect && !is_connected(agent, &path) {
+            advice.push(connected_agents::advice_on_connecting(agent, &path, choices));
+            continue;
+        }
         let file = HookSettingsFile::read(agent, Some(path))?;
         let alternative = if may_have_hooks(&file) { "" } else { ", or name the other agents with --agent" };
         let advise = |error| format!("{error}. Correct that{alternative}");
         let is_local =
             |url: &str| choices.is_relay_url(url) || earlier.is_some_and(|earlier| earlier.is_relay_url(url));
-        check_hooks_use_same_relay(&file, is_local).map_err(advise)?;
+        let installed = file.installed_hooks().map_err(advise)?;
+        check_hooks_use_same_relay(&file, &installed, is_local).map_err(advise)?;
 
         // Without the earlier choices, any port on loopback may have been this relay's.
         let may_be_earlier = |hook: &InstalledHook| {
             earlier.is_none()
-                && hook.belongs_to_installation(installation, None)
+                && belongs_to_installation(hook, installation, None)
                 && hook.url.starts_with("http://127.0.0.1:")
         };
         let chosen_flags = choices.hook_flags.clone().unwrap_or_else(|| default_flags(agent));
-        let flags = match InstalledHook::find(&file).map_err(advise)? {
-            Some(hook) if !is_local(&hook.url) && !may_be_earlier(&hook) => {
-                advice.push(advice_on_other_relay(&file, &hook, choices)?);
+        if let Some(hook) = installed.first() {
+            if !is_local(&hook.url) && !may_be_earlier(hook) {
+                advice.push(advice_on_other_relay(&file, hook, choices)?);
                 continue;
             }
-            Some(hook) if command.hook_flags.is_none() => apply_flag_edits(command, &hook.flags),
-            _ => chosen_flags.clone(),
-        };
-
-        advice.extend(advice_on_kept_flags(agent, &flags, &chosen_flags));
+            advice.extend(advice_on_kept_flags(agent, &change_flags(command, &hook.flags), &chosen_flags));
+        }
         advice.extend(file.note_on_user_wrapped_hooks()?);
 
-        // The user may have edited single hooks.
-        let installed = if command.hook_flags.is_none() { file.installed_commands()? } else { Vec::new() };
+        let is_added = |hook: &&str| may_connect || (!installed.is_empty() && is_new_hook(agent, hook, earlier));
+        let (added, left_out): (Vec<_>, Vec<_>) = file.missing_hooks()?.into_iter().partition(is_added);
+        advice.extend(advice_on_missing_hooks(agent, &left_out, choices));
+
+        let builder = CommandBuilder::new(&file, &installation.launcher, &installation.token)?;
         let command_of = |hook: &str| {
-            let line = installed.iter().find(|(name, _)| *name == hook).and_then(|(_, line)| line.clone());
-            build_hook_install_command(
-                agent,
-                &line
-                    .map_or_else(|| flags.clone(), |line| apply_flag_edits(command, &InstalledHook::parse(line).flags)),
-                choices,
-            )
+            if left_out.contains(&hook) {
+                return Ok(None);
+            }
+            // The user may have edited single hooks.
+            let flags = flags_of_hook(&installed, hook).map(|flags| change_flags(command, &flags));
+            let install = build_hook_install_command(agent, flags.as_ref().unwrap_or(&chosen_flags), choices)?;
+            let line = builder.line(&install)?;
+            Ok(Some((install, line)))
         };
-        if let Some(text) = file.text_with_hooks(&installation.launcher, &installation.token, command_of)? {
+        if let Some(text) = file.text_with_hooks(command_of)? {
             let removed_flags = file.note_on_removed_flags(&text)?;
             plan.plan_settings_edit(file, text, &format!("hooks for {name}")).map_err(advise)?;
             if let Some(note) = removed_flags {
                 plan.add_description(format!("  warning: {note}"));
+            }
+            if !installed.is_empty() && !added.is_empty() {
+                plan.add_description(format!("  warning: {name} gets these hooks: {}", added.join(", ")));
             }
             advice.push(post_install_advice(agent).to_owned());
         }
@@ -164,18 +122,19 @@ fn default_flags(agent: CodingAgent) -> Vec<String> {
     DEFAULT_FLAGS.into_iter().chain(cancel).map(str::to_owned).collect()
 }
 
-fn apply_flag_edits(command: &SetupCommand, flags: &[String]) -> Vec<String> {
-    edit_flags(flags, &command.removed_hook_flags, &command.added_hook_flags)
+/// Returns `flags` after the command's `--hook-flags`, `--remove-hook-flags` and `--add-hook-flags`.
+fn change_flags(command: &SetupCommand, flags: &[String]) -> Vec<String> {
+    let replaced = command.hook_flags.as_ref().map(|given| replace_flags(flags, given));
+    edit_flags(replaced.as_deref().unwrap_or(flags), &command.removed_hook_flags, &command.added_hook_flags)
 }
 
 /// Returns the flags for agents that have no hooks yet, or `None` for the defaults.
 pub(super) fn flags_for_new_hooks(command: &SetupCommand, earlier: Option<Vec<String>>) -> Option<Vec<String>> {
-    let chosen = command.hook_flags.clone().or(earlier);
     // The other agents ignore Codex's further flag.
-    let flags = chosen.clone().unwrap_or_else(|| default_flags(CodingAgent::Codex));
+    let flags = earlier.clone().unwrap_or_else(|| default_flags(CodingAgent::Codex));
 
-    let edited = apply_flag_edits(command, &flags);
-    if edited == flags { chosen } else { Some(edited) }
+    let changed = change_flags(command, &flags);
+    if changed == flags && command.hook_flags.is_none() { earlier } else { Some(changed) }
 }
 
 /// Explains that an agent's hooks keep their flags, if those differ from the `chosen` ones.
@@ -201,9 +160,8 @@ fn advice_on_kept_flags(agent: CodingAgent, kept: &[String], chosen: &[String]) 
 /// Names the flags of `--remove-hook-flags` that no hook has, which may be misspelled.
 fn advice_on_absent_flags(command: &SetupCommand, files: &[(CodingAgent, PathBuf)]) -> Vec<String> {
     let files = files.iter().filter_map(|(agent, path)| HookSettingsFile::read(*agent, Some(path.clone())).ok());
-    let lines = files.flat_map(|file| file.installed_commands().unwrap_or_default()).filter_map(|(_, line)| line);
-    let installed: Vec<_> =
-        lines.flat_map(|line| InstalledFlag::parse_all(&InstalledHook::parse(line).flags)).collect();
+    let hooks = files.flat_map(|file| file.installed_hooks().unwrap_or_default());
+    let installed: Vec<_> = hooks.flat_map(|hook| InstalledFlag::parse_all(&hook.flags)).collect();
 
     let mut absent = InstalledFlag::parse_all(&command.removed_hook_flags);
     absent.retain(|unwanted| !installed.iter().any(|flag| flag.matches(unwanted)));
@@ -224,17 +182,14 @@ fn hook_install_words(agent: CodingAgent, flags: &[String], choices: &SetupChoic
     [&["aep-relay", "hook", "install", agent.name(), "--url", &url].map(str::to_owned), flags].concat()
 }
 
-/// Returns whether a file seems to have our hooks, even if it cannot be parsed.
-fn may_have_hooks(file: &HookSettingsFile) -> bool {
-    file.text.as_ref().is_some_and(|text| text.contains(&format!(" hook {} ", file.agent.name())))
-}
-
 /// Fails if only some of an agent's hooks publish to another relay. Moving all or none of them would lose that choice.
-fn check_hooks_use_same_relay(file: &HookSettingsFile, is_local: impl Fn(&str) -> bool) -> SetupResult<()> {
-    let lines = file.installed_commands()?.into_iter().filter_map(|(_, line)| line);
-    let urls: Vec<String> = lines.map(|line| InstalledHook::parse(line).url).collect();
-    if let Some(url) = urls.iter().find(|url| !is_local(url))
-        && urls.iter().any(|url| is_local(url))
+fn check_hooks_use_same_relay(
+    file: &HookSettingsFile,
+    installed: &[InstalledHook],
+    is_local: impl Fn(&str) -> bool,
+) -> SetupResult<()> {
+    if let Some(InstalledHook { url, .. }) = installed.iter().find(|hook| !is_local(&hook.url))
+        && installed.iter().any(|hook| is_local(&hook.url))
     {
         return Err(format!("only some hooks in {} publish to {url}", file.path.display()).into());
     }
@@ -277,7 +232,8 @@ fn plan_agent_removal(
 ) -> SetupResult<()> {
     // A damaged file of an agent that was never connected must stop nothing.
     let Some(file) = HookSettingsFile::read(agent, Some(path)).ok().filter(may_have_hooks) else { return Ok(()) };
-    let is_ours = InstalledHook::find(&file)?.is_some_and(|hook| hook.belongs_to_installation(installation, choices));
+    let is_ours =
+        file.installed_hooks()?.first().is_some_and(|hook| belongs_to_installation(hook, installation, choices));
     let Some(text) = file.text_without_hooks()? else { return Ok(()) };
     if !is_ours {
         return Ok(());

@@ -1,9 +1,9 @@
 //! `aep-relay setup`: connects the user's coding agents to a relay that runs as a user service.
 //!
 //! The command merges its flags into the saved choices, computes every file that follows from them (`plan.rs`), lists
-//! the differences and applies them. `hooks.rs` handles the agents' settings, `services.rs` and `service_manager.rs`
-//! the services, and `launcher.rs` the script that both run. `doctor.rs` checks the result, with the tests in
-//! `reachability.rs` and `notification_check.rs`.
+//! the differences and applies them. `connected_agents.rs` chooses the agents, `hooks.rs` handles their settings,
+//! `services.rs` and `service_manager.rs` the services, and `launcher.rs` the script that both run. `doctor.rs` checks
+//! the result, with the tests in `reachability.rs` and `notification_check.rs`.
 //!
 //! Invariants: nothing changes before the whole plan is known to be valid. The token is printed only to a terminal, and
 //! no service file or hook command contains it or the destination's URL.
@@ -14,6 +14,7 @@
 
 mod arguments;
 mod codex_hook_trust;
+mod connected_agents;
 pub(crate) mod doctor;
 mod hooks;
 mod launcher;
@@ -84,8 +85,8 @@ fn merge_flags_with_earlier_choices(
     if let Some(agents) = &command.agents {
         choices.agents = agents.iter().map(|agent| agent.name().to_owned()).collect();
     }
-    let files = hooks::chosen_settings_files(&choices).into_iter();
-    choices.settings_files = files.map(|(agent, path)| (agent.name().to_owned(), path)).collect();
+    let may_connect = connected_agents::may_connect(command, installation, earlier);
+    connected_agents::update_choices(&mut choices, may_connect);
     choices.hook_flags = hooks::flags_for_new_hooks(command, choices.hook_flags);
     if command.forgets_link {
         choices.link = None;

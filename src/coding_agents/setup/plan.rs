@@ -104,7 +104,7 @@ impl SetupPlan {
                     .map_err(|error| format!("cannot write {}: {error}", path.display()))
             }
             FileChange::RecordHooks(before) => {
-                record_change(before).map_or(Ok(()), |note| print_lines(&note)).map_err(|error| error.to_string())
+                record_change(before, None).map_or(Ok(()), |note| print_lines(&note)).map_err(|error| error.to_string())
             }
             // Disabling a service may have deleted its file.
             FileChange::Delete(path) if path.symlink_metadata().is_err() => Ok(()),

@@ -613,6 +613,7 @@ fn resolve_command(args: &CommandLine, settings: &Settings<'_>) -> Result<Option
     #[cfg(feature = "client")]
     if let Command::Hook(hook) = &mut command {
         hook.tls_ca = settings.read_path("tls-ca")?;
+        hook.url_source = command::target_url::url_source(args.scope, args.url_source, &settings.without_environment());
     }
     #[cfg(feature = "client")]
     if let Some(url) = command.url_mut() {

@@ -38,9 +38,18 @@ impl HookFixture {
         self.installed_line()
     }
 
+    /// Installs the hooks in another settings file, and returns their command.
+    fn load_from(&self, file: &str, flags: &str) -> String {
+        self.install_or_remove(Some(&format!("{flags} --settings={file}")));
+        self.line_in(file)
+    }
+
     fn installed_line(&self) -> String {
-        let settings: Value =
-            serde_json::from_slice(&fs::read(self.home.0.join(".codex/hooks.json")).unwrap()).unwrap();
+        self.line_in(".codex/hooks.json")
+    }
+
+    fn line_in(&self, file: &str) -> String {
+        let settings: Value = serde_json::from_slice(&fs::read(self.home.0.join(file)).unwrap()).unwrap();
         settings["hooks"]["Stop"][0]["hooks"][0]["command"].as_str().unwrap().to_owned()
     }
 
@@ -116,7 +125,7 @@ fn an_open_session_reveals_only_what_its_own_and_the_installed_flags_allow() {
         (REDACTED, &[Some(secret)], &PARTS[..1]),
         (REDACTED, &[Some("--capture=redacted --secret-env=UNSET")], &[]),
         ("--capture=redacted --keep-pii", &[Some(REDACTED)], &PARTS[..2]),
-        (secret, &[Some("--capture=full --keep-pii")], &PARTS[..1]),
+        (secret, &[Some("--capture=full --keep-pii --remove-hook-flags=--secret-env")], &PARTS[..1]),
         ("--capture=full", &[Some("--capture=full --wait=9s"), Some(secret)], &PARTS[..1]),
         (REDACTED, &[None, Some(secret)], &PARTS[..1]),
         (REDACTED, &[Some("--capture=none"), Some(REDACTED)], &PARTS[..2]),
@@ -290,16 +299,130 @@ fn a_damaged_or_overfull_record_disconnects_only_earlier_sessions() {
             let settings = json!({"hooks": {"Stop": [{"hooks": (0..100).map(handler).collect::<Vec<_>>()}]}});
             fs::write(setup.home.0.join(".codex/hooks.json"), settings.to_string()).unwrap();
             setup.install_or_remove(None);
-            assert_eq!(serde_json::from_slice::<Vec<Value>>(&fs::read(&path).unwrap()).unwrap().len(), 64);
+            assert_eq!(serde_json::from_slice::<Vec<Value>>(&fs::read(&path).unwrap()).unwrap().len(), 64 + 1);
         }
 
         setup.finish_session(&line, PIN);
         assert_eq!(setup.event_types(), DISCONNECTED);
         assert_eq!(setup.published_events()[1]["data"]["error"]["type"], "hooks_unknown");
 
-        setup.run_line(&setup.load(REDACTED), &session_start("startup"));
+        let line = setup.load(REDACTED);
+        setup.run_line(&line, &session_start("startup"));
         setup.finish_session(&line, "ordinary");
         assert_eq!(setup.wait_for_event("run.finished")["data"]["summary"], "ordinary");
+    }
+}
+
+#[test]
+fn the_same_flags_in_another_settings_file_publish_while_the_removed_hooks_stay_silent() {
+    for removes_first in [true, false] {
+        for source in ["clear", "resume"] {
+            let (setup, old_line) = open_session(REDACTED);
+            if removes_first {
+                setup.install_or_remove(None);
+            }
+            let new_line = setup.load_from("project.json", REDACTED);
+            setup.install_or_remove(None);
+            assert_eq!(setup.load_from("project.json", REDACTED), new_line);
+
+            // Both agents are unrecognized, and the old one has the session last.
+            for (line, text) in [(&new_line, "ordinary"), (&old_line, PIN)] {
+                setup.run_line(line, &session_start(source));
+                setup.finish_session(line, text);
+            }
+            assert_eq!(setup.wait_for_event("run.finished")["data"]["summary"], "ordinary");
+            assert!(!setup.published_from(0).contains(PIN), "{}", setup.published_from(0));
+
+            // The other file's own changes still reach its sessions.
+            setup.change("hook uninstall codex --settings=project.json");
+            setup.run_line(&new_line, &session_start(source));
+            setup.finish_session(&new_line, PIN);
+            assert!(!setup.published_from(0).contains(PIN), "{}", setup.published_from(0));
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn the_agent_sdk_is_recognized_so_only_its_earlier_process_is_disconnected() {
+    let setup = HookFixture::new("claude-code");
+    let line = format!("aep-relay hook claude-code {} {PATIENT} {REDACTED}", setup.url_flag());
+    setup.write_settings(&line);
+    let start = || SimulatedAgent::start(&setup, "claude-agent-sdk/cli.js", &AgentInput::Terminal, "");
+    let earlier = start();
+    setup.change("hook uninstall claude-code --settings=.codex/hooks.json");
+
+    // A process's start time is rounded down, and must follow the change.
+    std::thread::sleep(Duration::from_millis(1100));
+    for (mut agent, text) in [(start(), "ordinary"), (earlier, PIN)] {
+        for mut input in [session_start("resume"), prompt(text)] {
+            input["session_id"] = text.len().to_string().into();
+            assert_eq!(agent.start_hook(&input, REDACTED).wait_for_output(), "");
+        }
+    }
+    let published = setup.published_from(0);
+    assert!(published.contains("ordinary") && !published.contains(PIN), "{published}");
+}
+
+#[test]
+fn hooks_within_the_users_own_commands_follow_only_a_real_change() {
+    for ending in [" 2>/dev/null || exit 1", " 2>> log", " | cat", "; true"] {
+        for (change, has_text, is_connected) in
+            [(Some(REDACTED), true, true), (Some("--capture=metadata"), false, true), (None, false, false)]
+        {
+            let (setup, line) = open_session(&format!("{REDACTED} --session-prefix=7"));
+            let path = setup.home.0.join(".codex/hooks.json");
+            fs::write(&path, fs::read_to_string(&path).unwrap().replace(" || exit 1", ending)).unwrap();
+
+            setup.install_or_remove(change);
+            setup.finish_session(&line.replace(" || exit 1", ending), "ordinary");
+            let published = setup.published_from(0);
+            assert_eq!(published.contains("ordinary"), has_text, "{ending} {change:?}");
+            assert_eq!(published.contains("run.finished"), is_connected, "{ending} {change:?}");
+        }
+    }
+}
+
+#[test]
+fn installing_and_uninstalling_in_many_worktrees_disconnects_only_their_sessions() {
+    for has_same_flags in [false, true] {
+        let (setup, line) = open_session(REDACTED);
+        let flags =
+            |number| if has_same_flags { REDACTED.to_owned() } else { format!("{REDACTED} --machine=m{number}") };
+        let lines: Vec<_> = (0..66).map(|number| setup.load_from(&format!("{number}.json"), &flags(number))).collect();
+        for number in 0..66 {
+            setup.change(&format!("hook uninstall codex --settings={number}.json"));
+        }
+
+        setup.finish_session(&line, "ordinary");
+        assert_eq!(setup.wait_for_event("run.finished")["data"]["summary"], "ordinary");
+        for removed in [&lines[0], &lines[65]] {
+            setup.run_line(removed, &session_start("resume"));
+            setup.finish_session(removed, PIN);
+        }
+        assert!(!setup.published_from(0).contains(PIN), "{}", setup.published_from(0));
+    }
+}
+
+#[test]
+fn dropping_a_command_without_a_digest_disconnects_every_earlier_session() {
+    for (count, word) in [(100, "$NAME"), (4200, "name")] {
+        let (setup, line) = open_session(REDACTED);
+        let path = setup.home.0.join(RECORD);
+        let mut record: Vec<Value> = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
+        record.extend((0..count).map(|number| {
+            json!({
+                "settings_file": "/other.json", "hook": "Stop", "arguments": ["hook", word, number.to_string()],
+                "successor": null, "replaced_ms": now_ms, "restricted_ms": now_ms
+            })
+        }));
+        fs::write(&path, json!(record).to_string()).unwrap();
+
+        setup.install_or_remove(Some(REDACTED));
+        assert!(fs::metadata(&path).unwrap().len() < 20_000);
+        setup.finish_session(&line, PIN);
+        assert_eq!(setup.event_types(), DISCONNECTED);
     }
 }
 
@@ -368,7 +491,7 @@ fn many_installations_elsewhere_cost_an_open_session_nothing() {
     setup.install_or_remove(Some("--capture=redacted --wait=9s"));
     setup.finish_session(&line, "ordinary");
     assert_eq!(setup.wait_for_event("run.finished")["data"]["summary"], "ordinary");
-    assert_eq!(serde_json::from_slice::<Vec<Value>>(&fs::read(&path).unwrap()).unwrap().len(), 64 + 1);
+    assert_eq!(serde_json::from_slice::<Vec<Value>>(&fs::read(&path).unwrap()).unwrap().len(), 64 + 2);
 }
 
 /// Starts Codex with these flags in its settings, and a turn whose prompt has the secret.

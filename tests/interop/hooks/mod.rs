@@ -16,6 +16,7 @@ mod question_content;
 mod question_ends;
 mod questions;
 mod qwen_and_gemini;
+mod reinstallation;
 mod rejected_events;
 mod session_end;
 mod shared_relay;

@@ -120,7 +120,8 @@ fn install_succeeds_before_a_relay_runs_with_the_generated_token() {
     setup.relay = Relay::start(|options| {
         options.token(token.trim()).env("AEP_PORT", port);
     });
-    assert_exit_status_and_output(&setup.run_hook_install(None, &[]), 0, "lets the token publish");
+    let installed = setup.run_hook_install(None, &["--remove-hook-flags=--token-file"]);
+    assert_exit_status_and_output(&installed, 0, "lets the token publish");
     assert_eq!(setup.start_installed_hook(&hook_input("Stop", json!({}))).wait_for_stdout_and_stderr(), ["", ""]);
     assert_eq!(setup.event_types(), ["run.finished"]);
 }

@@ -211,8 +211,6 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     with_file(".config/aep-relay/token", "a-new-token", "started with an older token");
     let path = ".qwen/settings.json";
     let settings = machine.read_home_file(".qwen/settings.json");
-    with_file(path, "{}", "qwen-code has no hooks");
-    with_file(path, &settings.replace("\"PermissionRequest\"", "\"Other\""), "lacks the hook PermissionRequest");
     with_file(path, &settings.replacen('{', "{\"disableAllHooks\": true,", 1), "Remove the setting disableAllHooks");
     with_file(path, &settings.replace("aep-relay/token", "aep-relay/missing"), "a hook of qwen-code fails");
 

@@ -17,11 +17,6 @@ impl Machine {
         let command = self.installed_stop_hook_command(settings);
         command.split_once("token' ").unwrap().1.trim_end_matches("|| exit 1").trim().to_owned()
     }
-
-    fn run_as_typed(&self, line: &str) -> String {
-        let line = line.replacen("aep-relay", &format!("'{}'", env!("CARGO_BIN_EXE_aep-relay")), 1);
-        expect_success(self.shell_command(&line).output().unwrap())
-    }
 }
 
 #[test]
@@ -36,7 +31,7 @@ fn the_guides_recipes_change_one_flag_and_keep_the_others() {
     }
 
     fs::create_dir(machine.home.0.join(".claude")).unwrap();
-    machine.run_setup(&[]);
+    machine.run_setup(&["--agent=all"]);
     for settings in SETTINGS.into_iter().chain([".claude/settings.json"]) {
         assert_eq!(machine.installed_flags(settings), "--capture metadata --allow-cancel --secret-env DEPLOY_PIN");
     }
@@ -66,17 +61,44 @@ fn adding_and_removing_flags_edits_only_those_flags() {
 
 #[test]
 fn replacing_the_flags_names_each_one_that_goes() {
-    let machine = machine_with_flags(&format!("{PRIVATE} --keep-pii"));
+    let machine = machine_with_flags(&format!("{PRIVATE} --keep-pii --wait 9s"));
 
     let planned = machine.run_setup(&["--hook-flags=--capture redacted --keep-pii", "--dry-run"]);
     for agent in ["codex", "qwen-code"] {
-        assert!(planned.contains(&format!("the hooks for {agent} lose these flags: {PRIVATE}\n")), "{planned}");
+        let warning = format!("the hooks for {agent} lose these flags: --capture metadata --wait 9s\n");
+        assert!(planned.contains(&warning), "{planned}");
     }
 
     let install = || machine.run_aep_relay(&["hook", "install", "codex", "--no-check", "--keep-pii"]);
     let warning = String::from_utf8(install().stderr).unwrap();
-    assert!(warning.contains(&format!("lose these flags: {PRIVATE}. ")), "{warning}");
+    assert!(warning.contains("lose these flags: --wait 9s. "), "{warning}");
     assert_eq!(install().stderr, b"");
+}
+
+#[test]
+fn replacing_the_flags_keeps_the_restricting_ones_also_for_an_agent_that_is_connected_later() {
+    const ALL: &str = "--session-prefix p- --machine m --capture metadata --secret-env A";
+
+    for (old, change, new) in [
+        (ALL, &["--hook-flags="][..], ALL),
+        (
+            ALL,
+            &["--hook-flags=--machine n --capture full"],
+            "--session-prefix p- --machine n --capture full --secret-env A",
+        ),
+        (ALL, &["--hook-flags=", "--remove-hook-flags=--capture --machine --secret-env"], "--session-prefix p-"),
+        ("--capture none --keep-pii", &["--hook-flags=--wait 5m"], "--capture none --wait 5m"),
+        ("--capture redacted --secret-env A", &["--hook-flags=--secret-env B"], "--secret-env B --secret-env A"),
+    ] {
+        let machine = machine_with_flags(old);
+        machine.run_setup(change);
+        fs::create_dir(machine.home.0.join(".claude")).unwrap();
+        machine.run_setup(&["--agent=all"]);
+
+        for settings in SETTINGS.into_iter().chain([".claude/settings.json"]) {
+            assert_eq!(machine.installed_flags(settings), new, "{settings} {change:?}");
+        }
+    }
 }
 
 #[test]

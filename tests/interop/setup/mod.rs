@@ -5,6 +5,7 @@ mod broken_installation;
 pub mod doctor;
 mod hook_flags;
 mod launchd;
+mod removed_hooks;
 mod token_default;
 
 use std::collections::BTreeMap;
@@ -64,6 +65,11 @@ impl Machine {
         let mut shell = self.home.command_in_home("/bin/sh");
         shell.args(["-c", &format!("exec {line}")]);
         shell
+    }
+
+    fn run_as_typed(&self, line: &str) -> String {
+        let line = line.replacen("aep-relay", &format!("'{}'", env!("CARGO_BIN_EXE_aep-relay")), 1);
+        expect_success(self.shell_command(&line).output().unwrap())
     }
 
     /// Starts the command with `flag` that `setup` has printed.
@@ -182,10 +188,11 @@ fn running_setup_again_changes_only_the_options_that_are_given() {
     let url = format!("--url http://{} ", machine.address);
     assert!(machine.installed_stop_hook_command(".qwen/settings.json").contains(&url));
 
-    // An agent that is installed later gets the chosen flags.
+    // An agent that is connected later gets the chosen flags.
     fs::create_dir(machine.home.0.join(".claude")).unwrap();
     let other = free_address();
-    let printed = expect_success(machine.run_aep_relay(&["setup", "--no-link", &format!("--port={}", other.port())]));
+    let port = format!("--port={}", other.port());
+    let printed = expect_success(machine.run_aep_relay(&["setup", "--no-link", "--agent=all", &port]));
     assert!(printed.contains("--finished") && !printed.contains("--link"), "{printed}");
     for settings in [".qwen/settings.json", ".claude/settings.json"] {
         let command = machine.installed_stop_hook_command(settings);

@@ -186,9 +186,9 @@ fn is_agent_command_line(arguments: &[String], agent: CodingAgent) -> bool {
             rest.is_empty() || ["-x86_64-", "-aarch64-"].iter().any(|target| rest.starts_with(target))
         });
         let is_entry_point = ["cli", "cli-entry", "index"].contains(&stem);
-        is_named
-            || (is_entry_point && path.contains(&format!("/{}/", agent.name())))
-            || path.contains(&format!("/{name}/versions/"))
+        let is_in_package = path.contains(&format!("/{}/", agent.name()))
+            || (agent == CodingAgent::ClaudeCode && path.ends_with("/claude-agent-sdk/cli.js"));
+        is_named || (is_entry_point && is_in_package) || path.contains(&format!("/{name}/versions/"))
     })
 }
 

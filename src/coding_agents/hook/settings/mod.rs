@@ -66,14 +66,24 @@ impl<'a> AgentSettings<'a> {
 
     /// Returns the hook and the command of each of our handlers.
     pub(super) fn all_our_commands(&self) -> Vec<(String, String)> {
+        self.commands_of_kind(CommandKind::Ours)
+    }
+
+    /// Returns the hook and the command of each of the user's handlers that runs our hook.
+    pub(super) fn wrapping_commands(&self) -> Vec<(String, String)> {
+        self.commands_of_kind(CommandKind::Wrapper)
+    }
+
+    fn commands_of_kind(&self, kind: CommandKind) -> Vec<(String, String)> {
         let mut commands = Vec::new();
         for hook in
             self.root_json_value().and_then(|root| root.member("hooks")).iter().flat_map(|hooks| hooks.members())
         {
             let handlers = hook.value.elements().flat_map(|group| array_elements(group, "hooks"));
-            let ours = handlers.filter(|handler| self.is_our_handler(*handler));
-            commands
-                .extend(ours.filter_map(|handler| Some((hook.name.to_owned(), read_text_member(handler, "command")?))));
+            let found = handlers.filter(|handler| self.classify_handler(*handler) == kind);
+            commands.extend(
+                found.filter_map(|handler| Some((hook.name.to_owned(), read_text_member(handler, "command")?))),
+            );
         }
         commands
     }

@@ -35,8 +35,35 @@ impl CommandKind {
 }
 
 /// Returns the program and the arguments of one of our commands.
-pub(in crate::coding_agents) fn command_words(line: &str) -> Vec<String> {
+fn command_words(line: &str) -> Vec<String> {
     shlex::split(&command_without_comments_or_guard(line)).unwrap_or_default()
+}
+
+/// Returns the arguments of one of our commands.
+pub(in crate::coding_agents::hook) fn command_arguments(line: &str) -> Vec<String> {
+    command_words(line).into_iter().skip(1).collect()
+}
+
+/// Returns the program and the arguments with which our command, or a part of the user's own, runs the hook of `agent`.
+pub(in crate::coding_agents::hook) fn hook_words(line: &str, agent: CodingAgent) -> Option<Vec<String>> {
+    let code = without_comments(line);
+    let mut rest = code.as_str();
+
+    loop {
+        let end = find_unquoted(rest, |character, _| OPERATORS.contains(character)).unwrap_or(rest.len());
+        let (part, later) = rest.split_at(end);
+        // The number in `2>FILE` is not an argument.
+        let part = match part.trim_end_matches(|digit: char| digit.is_ascii_digit()) {
+            before if before.ends_with(' ') && later.starts_with(['<', '>']) => before,
+            _ => part,
+        };
+
+        let mut words = shlex::split(part).unwrap_or_default();
+        if let Some(start) = words.windows(3).position(|three| three[1] == "hook" && three[2] == agent.name()) {
+            return Some(words.split_off(start));
+        }
+        rest = later.get(1..)?;
+    }
 }
 
 /// Returns whether a command ends in our guard or in one of the user's.

@@ -8,6 +8,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use super::client::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
+use crate::ops::config::setting::Source;
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
@@ -80,6 +81,10 @@ pub(crate) struct HookCommand {
     pub(crate) action: HookAction,
     pub(crate) agent: CodingAgent,
     pub(crate) url: RelayUrl,
+    /// What has named the relay, unless `url` is the default.
+    pub(crate) url_source: Option<Source>,
+    /// The installed flags that `hook install` must not keep.
+    pub(crate) removed_flags: Vec<String>,
     pub(crate) tls_ca: Option<PathBuf>,
     /// The agent's settings file, if it is not in the usual place.
     pub(crate) settings: Option<PathBuf>,
@@ -124,7 +129,8 @@ impl HookCommand {
         let definition = define().args([file("token-file"), file("tls-ca")]);
 
         let matches = definition.try_get_matches_from(arguments).ok()?;
-        Some((Self::from_matches(&matches)?, optional_value(&matches, "token-file")))
+        let command = Self { tls_ca: optional_value(&matches, "tls-ca"), ..Self::from_matches(&matches)? };
+        Some((command, optional_value(&matches, "token-file")))
     }
 
     /// Returns what the flags let a session reveal and accept.
@@ -176,6 +182,7 @@ impl HookCommand {
         let secret_lists = given.try_get_many::<String>("secret-env").ok().flatten().into_iter().flatten();
         let secret_variables = secret_lists.flat_map(|list| list.split(',')).map(str::trim);
         let agent = CodingAgent::from_name(&agent)?;
+        let removed_lists = given.try_get_many::<Vec<String>>("remove-hook-flags").ok().flatten().into_iter().flatten();
 
         let waits_while_away = optional_value(given, "wait-while-away") == Some(true);
         let wait = optional_value(given, "wait").unwrap_or_default();
@@ -187,6 +194,8 @@ impl HookCommand {
             action,
             agent,
             url: optional_value(given, "url").or_else(|| RelayUrl::parse("").ok())?,
+            url_source: None,
+            removed_flags: removed_lists.flatten().cloned().collect(),
             tls_ca: None,
             settings: optional_value(given, "settings"),
             capture: optional_value(given, "capture"),
@@ -319,6 +328,12 @@ fn hook_arguments() -> [Arg; 13] {
     ]
 }
 
+/// Defines an option whose value is a list of flags, quoted as in a shell.
+pub(super) fn flags_argument(name: &'static str, help: &'static str) -> Arg {
+    let split = |text: &str| shlex::split(text).ok_or("a quotation mark is not closed");
+    value_argument(name, "FLAGS", help).allow_hyphen_values(true).value_parser(split)
+}
+
 pub(super) fn define() -> Command {
     let url = || url_argument().long("url");
     let publish = |agent: CodingAgent, about: &'static str| {
@@ -326,12 +341,14 @@ pub(super) fn define() -> Command {
         let monitor = Arg::new("monitor").long("monitor").hide(true);
         let send = Arg::new("send-backlog").long("send-backlog").action(ArgAction::SetTrue).hide(true);
         let share = Arg::new("share-question").long("share-question").action(ArgAction::SetTrue).hide(true);
+        // Its only effect is to make the command differ from that of another settings file.
+        let settings = Arg::new("settings").long("settings").value_parser(value_parser!(PathBuf)).hide(true);
         let help = format!("Example:\n  aep-relay hook {} < payload.json\n\n{PUBLISH_HELP}", agent.name());
         Command::new(agent.name())
             .about(about)
             .arg(url())
             .args(hook_arguments())
-            .args([listen, monitor, send, share])
+            .args([listen, monitor, send, share, settings])
             .after_help(help)
     };
 
@@ -352,6 +369,10 @@ pub(super) fn define() -> Command {
             edit("install", "Add the hooks to an agent's settings")
                 .arg(url())
                 .args(hook_arguments())
+                .arg(
+                    flags_argument("remove-hook-flags", "Do not keep these installed flags, such as --secret-env")
+                        .action(ArgAction::Append),
+                )
                 .arg(switch_argument("no-check", "Do not ask the relay whether the token may publish"))
                 .after_help(INSTALL_HELP),
             edit("uninstall", "Remove the hooks from an agent's settings")
@@ -373,4 +394,6 @@ const INSTALL_HELP: &str = "Examples:
   aep-relay hook install codex --url https://relay.example --token-file team.token --session-prefix pay-
 
 Without a token, creates one in ~/.config/aep-relay/token. If the relay is running and refuses the token that you \
-give, nothing is installed and the exit status is 1. Run the command again to change the flags.";
+give, nothing is installed and the exit status is 1. Run the command again to change the flags. It keeps \
+--url, the token file, --tls-ca, --secret-env, --machine, --session-prefix, and a --capture of none or metadata, and \
+replaces the others.";

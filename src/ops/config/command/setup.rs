@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, ArgMatches, Command, value_parser};
 
 use super::client::{switch_argument, value_argument};
-use super::hook::CodingAgent;
+use super::hook::{CodingAgent, flags_argument};
 use super::notify::{SecretSource, parse_link};
 use crate::ops::relay_url::RelayUrl;
 
@@ -58,10 +58,7 @@ impl SetupCommand {
 }
 
 pub(super) fn define_setup() -> Command {
-    let flags = |name, help| {
-        let split = |text: &str| shlex::split(text).ok_or("a quotation mark is not closed");
-        value_argument(name, "FLAGS", help).allow_hyphen_values(true).value_parser(split)
-    };
+    let flags = flags_argument;
     let notify = ["notify", "notify-file", "notify-flags", "add-notify-flags", "remove-notify-flags"];
 
     Command::new("setup")
@@ -86,14 +83,15 @@ pub(super) fn define_setup() -> Command {
             value_argument(
                 "agent",
                 "AGENT",
-                "Connect only this agent (repeatable), or all that are installed [default: all]",
+                "Connect only this agent (repeatable), or all that are installed [default: all at first, and later \
+                 those that are connected]",
             )
             .action(ArgAction::Append)
             .value_parser([&CodingAgent::ALL.map(CodingAgent::name)[..], &["all"]].concat()),
             flags(
                 "hook-flags",
-                "Replace all of the hooks' flags [default: '--capture redacted --wait-while-away --interactive-only', \
-                 and --allow-cancel for Codex]",
+                "Replace the hooks' flags, except those that restrict them [default: '--capture redacted \
+                 --wait-while-away --interactive-only', and --allow-cancel for Codex]",
             ),
             flags("add-hook-flags", "Add these flags to the hooks, and keep their others").action(ArgAction::Append),
             flags("remove-hook-flags", "Remove these flags from the hooks, and keep their others")

@@ -10,6 +10,16 @@ use crate::ops::config::{PORT_DEFAULT, admin_listener, listen_address};
 use crate::ops::platform;
 use crate::ops::relay_url::RelayUrl;
 
+/// Returns what names the relay to connect to, unless it is the default. `argument` is the source of the URL argument.
+pub(in crate::ops::config) fn url_source(
+    scope: SettingScope,
+    argument: Option<Source>,
+    settings: &Settings<'_>,
+) -> Option<Source> {
+    let given = scope.relay_address_setting_names().iter().filter_map(|name| settings.find_by_precedence(name));
+    argument.into_iter().chain(given.map(|setting| setting.source)).min_by_key(|source| *source != Source::Flag)
+}
+
 /// Replaces `url` if the address settings of `scope` have a higher precedence than `url_source`.
 pub(in crate::ops::config) fn resolve_url(
     url: &mut RelayUrl,

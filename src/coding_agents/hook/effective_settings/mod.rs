@@ -8,21 +8,25 @@
 //! `--machine` names the sessions that the agent begins afterwards. Other changes wait for a restart. Installing the
 //! session's own command again lifts the restriction.
 //!
-//! Commands are recognized by their arguments, and a word such as `$FLAGS` stands for any arguments. An identical
-//! command in another settings file or within the user's own command is therefore restricted too, if its agent was
-//! started before the change. In Codex's daemon, the time at which the session was first opened counts. If the agent's
-//! process is not recognized, a session counts as earlier unless it began after the change, at an agent's startup and
-//! with a replaced command. If the record is unreadable or has dropped its oldest command, all sessions from before
-//! that time are disconnected.
+//! Commands are recognized by their arguments, and a word such as `$FLAGS` stands for any arguments.
+//! `command_builder.rs` makes those of each settings file differ. A copy that the user has put in another file or
+//! within their own command is restricted too, if its agent was started before the change. In Codex's daemon, the time
+//! at which the session was first opened counts. If the agent's process is not recognized, a session counts as earlier
+//! unless it began after the change, at an agent's startup and with a replaced command. If the record is unreadable,
+//! all sessions from before that time are disconnected.
+
+#[cfg(test)]
+mod tests;
 
 use std::env;
 use std::io;
+use std::path::PathBuf;
 
 use uuid::Uuid;
 
 use super::content_filter::ContentPolicy;
 use super::event_mapping::HookInput;
-use super::installation_record::{RecordedCommand, replaced_commands};
+use super::installation_record::{RecordedCommand, recorded_commands};
 use super::process::AgentProcess;
 use super::session::SessionFiles;
 use crate::client::installation::read_token;
@@ -64,6 +68,18 @@ pub(super) struct EffectiveSettings {
     pub(super) is_command_replaced: bool,
 }
 
+/// What [`EffectiveSettings::find`] knows about a process and the installation.
+#[derive(Clone, Copy)]
+struct ProcessInputs<'a> {
+    /// The words after the program's name.
+    arguments: &'a [String],
+    record: &'a [RecordedCommand],
+    /// Returns whether the process has a value for an environment variable.
+    has_variable: &'a dyn Fn(&str) -> bool,
+    /// Returns the policy of a command, which also masks the tokens in some files.
+    policy_of: &'a dyn Fn(&HookCommand, &[PathBuf]) -> ContentPolicy,
+}
+
 impl EffectiveSettings {
     /// Returns the settings of a hook, and when its session loaded its commands if that had to be found out.
     pub(super) fn for_hook(command: &HookCommand, config: &Config, input: &HookInput<'_>) -> (Self, Option<u64>) {
@@ -75,24 +91,43 @@ impl EffectiveSettings {
             loaded_ms = loaded_ms.or_else(|| codex_session_creation_ms(input)).or_else(|| Some(now_ms()));
         }
 
-        let settings =
-            Self::find(command, config, || *loaded_ms.get_or_insert_with(|| open_session_load_time_ms(command, input)));
+        let settings = Self::for_this_process(command, config, || {
+            *loaded_ms.get_or_insert_with(|| open_session_load_time_ms(command, input))
+        });
         (settings, loaded_ms)
     }
 
-    /// Restricts `own` by the changes since the time that `loaded_ms` returns.
-    pub(super) fn find(own: &HookCommand, config: &Config, mut loaded_ms: impl FnMut() -> u64) -> Self {
+    /// Returns the settings of this process, whose session loaded the command `own` at the time from `loaded_ms`.
+    pub(super) fn for_this_process(own: &HookCommand, config: &Config, loaded_ms: impl FnMut() -> u64) -> Self {
         let arguments: Vec<String> = env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
-        let replaced = replaced_commands(own.agent);
-        let applies = |entry: &&RecordedCommand| entry.matches(&arguments) && loaded_ms() < entry.replaced_ms();
+        let record = recorded_commands(own.agent);
+        let policy_of = |command: &HookCommand, token_files: &[PathBuf]| {
+            let tokens = token_files.iter().filter_map(|file| read_token(file)).collect();
+            ContentPolicy::with_further_tokens(command, config, tokens)
+        };
+
+        let inputs = ProcessInputs {
+            arguments: &arguments,
+            record: &record,
+            has_variable: &has_variable,
+            policy_of: &policy_of,
+        };
+        Self::find(own, inputs, loaded_ms)
+    }
+
+    /// Restricts `own` by the changes since the time that `loaded_ms` returns.
+    fn find(own: &HookCommand, inputs: ProcessInputs<'_>, mut loaded_ms: impl FnMut() -> u64) -> Self {
+        let ProcessInputs { arguments, record, has_variable, policy_of } = inputs;
+        let replaced = || record.iter().filter(|entry| entry.is_replaced());
+        let applies = |entry: &&RecordedCommand| entry.matches(arguments) && loaded_ms() < entry.replaced_ms();
 
         let mut command = own.clone();
-        let mut tokens = Vec::new();
+        let mut token_files = Vec::new();
         let mut disconnection = None;
         let mut restricted_ms = None;
-        for entry in replaced.iter().filter(applies) {
+        for entry in replaced().filter(applies) {
             let (successor, token_file) = entry.successor().and_then(HookCommand::parse_installed).unzip();
-            tokens.extend(token_file.flatten().and_then(|file| read_token(&file)));
+            token_files.extend(token_file.flatten());
 
             match successor.as_ref().map(|successor| command.restricted_by(successor)) {
                 Some(Some(restricted)) => command = restricted,
@@ -106,15 +141,18 @@ impl EffectiveSettings {
         }
 
         // A running agent cannot receive a new variable, and without its value no text can be masked.
-        let lacks_new_secret = unset_secret_variables(&command).any(|name| !own.secret_variables.contains(name));
+        let lacks_new_secret = command
+            .secret_variables
+            .iter()
+            .any(|name| !name.is_empty() && !own.secret_variables.contains(name) && !has_variable(name));
         if lacks_new_secret && matches!(command.capture.as_deref(), None | Some("redacted")) {
             command.capture = Some("metadata".to_owned());
         }
         command.allows_cancel &= disconnection.is_none();
 
-        let policy = ContentPolicy::with_further_tokens(&command, config, tokens);
-        let has_installation_changed = !replaced.is_empty();
-        let is_command_replaced = replaced.iter().any(|entry| entry.matches(&arguments));
+        let policy = policy_of(&command, &token_files);
+        let has_installation_changed = replaced().next().is_some();
+        let is_command_replaced = replaced().any(|entry| entry.matches(arguments));
         Self { command, policy, disconnection, restricted_ms, has_installation_changed, is_command_replaced }
     }
 
@@ -138,13 +176,17 @@ impl<'a> BackgroundCommand<'a> {
     }
 
     pub(super) fn current_settings(&self) -> EffectiveSettings {
-        EffectiveSettings::find(self.command, self.config, || self.loaded_ms)
+        EffectiveSettings::for_this_process(self.command, self.config, || self.loaded_ms)
     }
 }
 
 /// Returns the variables of `--secret-env` that have no value in this process.
 pub(super) fn unset_secret_variables(command: &HookCommand) -> impl Iterator<Item = &String> {
-    command.secret_variables.iter().filter(|name| !name.is_empty() && env::var(name).unwrap_or_default().is_empty())
+    command.secret_variables.iter().filter(|name| !name.is_empty() && !has_variable(name))
+}
+
+fn has_variable(name: &str) -> bool {
+    env::var(name).is_ok_and(|value| !value.is_empty())
 }
 
 /// Returns the earliest time at which a hook's session can have loaded its commands, or 0 if nothing shows it.
