@@ -1,7 +1,9 @@
 //! Decides how much of a hook's content an event carries: capture levels, truncation and digests (AEP-0003, section 9).
 //!
-//! A digest is computed from the original value, before masking. Each cut is marked in the text, and a payload with
-//! truncated arguments or results has `"truncated":true`. At `metadata`, a question names only its tool.
+//! A digest confirms a guess of its text, so a value that masking would change has none at any level. Patterns cannot
+//! find every secret in a tool's output, so `redacted` omits it without `--tool-output`. Each cut is marked in the
+//! text, and a payload with truncated arguments or results has `"truncated":true`. At `metadata`, a question names only
+//! its tool.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -23,12 +25,26 @@ pub(super) const CONTENT_BYTES_MAX: usize = 32 << 10;
 const STRING_BYTES_MAX: usize = CONTENT_BYTES_MAX / 2;
 /// A shorter token is not masked, because it would match ordinary words.
 const TOKEN_BYTES_MIN: usize = 8;
+/// A larger value has no digest, because a hook lacks the time to search all of it for secrets.
+const DIGESTED_BYTES_MAX: usize = 512 << 10;
+/// What precedes a tool's output in a prompt that an agent has written or extended: the report of a background task,
+/// a shell command of the user, or what an `@` in the prompt refers to.
+const OUTPUT_MARKERS: [&str; 5] = [
+    "<task-notification>",
+    "<background_output>",
+    "<bash-stdout>",
+    "--- Content from referenced files ---",
+    "--- Content from MCP resource",
+];
 
 /// The capture settings of a hook.
 pub(super) struct ContentPolicy {
     events: Capture,
     questions: Capture,
+    shows_tool_output: bool,
     redactor: Redactor,
+    /// The values of `--secret-env`, other than the tokens.
+    named_secrets: BTreeSet<String>,
     /// The relay's tokens. They are masked even at `full`, so that they never reach the backlog's file.
     tokens: Vec<String>,
 }
@@ -48,14 +64,18 @@ impl ContentPolicy {
         tokens.dedup();
 
         let named = command.secret_variables.iter().filter_map(|name| env::var(name).ok());
-        let secrets = named.filter(|value| !value.is_empty()).chain(tokens.clone()).collect();
+        let named_secrets: BTreeSet<_> = named.filter(|value| !value.is_empty() && !tokens.contains(value)).collect();
+        let secrets =
+            named_secrets.iter().chain(&tokens).cloned().chain(redaction::secret_values(env::vars_os())).collect();
         let home = env::home_dir().unwrap_or_default().to_string_lossy().trim_end_matches('/').to_owned();
 
         let level = command.capture.as_deref().and_then(|level| level.parse::<Capture>().ok());
         Self {
             events: level.unwrap_or(Capture::Metadata),
             questions: level.unwrap_or(Capture::Redacted),
+            shows_tool_output: command.shows_tool_output && level >= Some(Capture::Redacted),
             redactor: Redactor { secrets, home, keeps_pii: command.keeps_pii },
+            named_secrets,
             tokens,
         }
     }
@@ -64,13 +84,21 @@ impl ContentPolicy {
     #[cfg(any(test, fuzzing))]
     pub(super) fn with_token(level: Capture, token: &str) -> Self {
         let redactor = Redactor { secrets: vec![token.into()], home: "/home/user".into(), keeps_pii: false };
-        Self { events: level, questions: level, redactor, tokens: vec![token.into()] }
+        let (named_secrets, tokens) = (BTreeSet::new(), vec![token.into()]);
+        Self {
+            events: level,
+            questions: level,
+            shows_tool_output: level >= Capture::Redacted,
+            redactor,
+            named_secrets,
+            tokens,
+        }
     }
 
-    /// Returns a digest of what `--secret-env` and `--keep-pii` do.
+    /// Returns a digest of what `--secret-env`, `--keep-pii` and `--tool-output` do.
     pub(super) fn masks_digest(&self) -> String {
-        let named: BTreeSet<_> = self.redactor.secrets.iter().filter(|secret| !self.tokens.contains(secret)).collect();
-        short_hash(format!("{named:?} {}", self.redactor.keeps_pii).as_bytes())
+        let output = if self.shows_tool_output && self.events == Capture::Redacted { " output" } else { "" };
+        short_hash(format!("{:?} {}{output}", self.named_secrets, self.redactor.keeps_pii).as_bytes())
     }
 
     /// Returns a digest of what the flags let events reveal.
@@ -101,6 +129,21 @@ impl ContentFilter<'_> {
         Some(self.filter_and_truncate(text, TextKind::Prose, CONTENT_BYTES_MAX)?.text)
     }
 
+    /// Returns a tool's output like [`Self::filter_text`], or `None` if the policy omits it.
+    pub(super) fn filter_tool_output(self, text: &str) -> Option<String> {
+        self.policy.shows_tool_output.then(|| self.filter_text(text))?
+    }
+
+    /// Returns a prompt like [`Self::filter_text`]. If the policy omits tools' output, the prompt ends where the first
+    /// output begins, because that output may itself contain the marker for its end.
+    pub(super) fn filter_prompt(self, prompt: &str) -> Option<String> {
+        let output_start = OUTPUT_MARKERS.iter().filter_map(|marker| Some(prompt.find(marker)? + marker.len())).min();
+        match output_start.filter(|_| !self.policy.shows_tool_output) {
+            Some(start) => Some(self.filter_text(&prompt[..start])? + " [output omitted]"),
+            None => self.filter_text(prompt),
+        }
+    }
+
     /// Returns free text like [`Self::filter_text`], truncated to about `bytes_max`.
     pub(super) fn filter_and_truncate(self, text: &str, kind: TextKind, bytes_max: usize) -> Option<RedactedText> {
         // Redaction sees more than is kept, so that it recognizes a secret that crosses the limit.
@@ -127,13 +170,36 @@ impl ContentFilter<'_> {
         kind.or((self.level != Capture::Redacted).then_some(TextKind::Prose))
     }
 
-    /// Writes `NAME_digest`, and `NAME` or `NAME_redacted` if the level allows it. The schemas allow only objects, and
-    /// strings in a result, so any other value is wrapped in an object.
-    pub(super) fn write_value(self, data: &mut ObjectWriter, name: &str, value: Value<'_>, kind: TextKind) {
-        data.string(&format!("{name}_digest"), &canonical_json_digest(value));
-        if self.level < Capture::Redacted {
-            return;
+    /// Writes a tool's arguments and their digest, as far as the level allows.
+    pub(super) fn write_arguments(self, data: &mut ObjectWriter, arguments: Value<'_>) {
+        self.write_digest(data, "args_digest", arguments, TextKind::Argument);
+        if self.level >= Capture::Redacted {
+            self.write_value(data, "args", arguments, TextKind::Argument);
         }
+    }
+
+    /// Writes a tool's result and its digest, as far as the policy allows.
+    pub(super) fn write_result(self, data: &mut ObjectWriter, result: Value<'_>) {
+        self.write_digest(data, "result_digest", result, TextKind::Prose);
+        if self.policy.shows_tool_output {
+            self.write_value(data, "result", result, TextKind::Prose);
+        }
+    }
+
+    /// Writes a value's digest, unless masking would change the value. This holds at `full` too, because a relay keeps
+    /// the digest when it lowers an event.
+    fn write_digest(self, data: &mut ObjectWriter, name: &str, value: Value<'_>, kind: TextKind) {
+        if self.level > Capture::None
+            && value.text.len() <= DIGESTED_BYTES_MAX
+            && !self.policy.redactor.changes_json(value, Some(kind))
+        {
+            data.string(name, &canonical_json_digest(value));
+        }
+    }
+
+    /// Writes `NAME` at `full`, and otherwise `NAME_redacted`. The schemas allow only objects, and strings in a result,
+    /// so any other value is wrapped in an object.
+    fn write_value(self, data: &mut ObjectWriter, name: &str, value: Value<'_>, kind: TextKind) {
         let mut copy = FilteredJsonCopy { filter: self, json: Vec::new(), is_truncated: false };
         copy.write(value, Some(kind));
         let is_allowed = value.kind == Kind::Object || (kind == TextKind::Prose && value.kind == Kind::String);

@@ -13,7 +13,6 @@
 use serde::{Deserialize, Serialize};
 
 use super::content_filter::{ContentFilter, ContentPolicy, canonical_json_digest};
-use super::redaction::TextKind;
 use super::{agent_differences, host_and_branch};
 use crate::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::ops::config::{CodingAgent, HookCommand};
@@ -230,7 +229,8 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
         }
         "UserPromptSubmit" => {
             data.data.string("trigger", "user");
-            data.copy_text_member("prompt", "prompt");
+            let prompt = input.text_member("prompt").and_then(|prompt| data.filter.filter_prompt(&prompt));
+            data.data.optional("prompt", prompt.as_deref());
             "run.started"
         }
         "Stop" => {
@@ -255,19 +255,24 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
         }
         "PreToolUse" => {
             data.write_tool_fields();
-            data.copy_json_member("args", "tool_input", TextKind::Argument);
+            if let Some(arguments) = input.root.non_null_member("tool_input") {
+                data.filter.write_arguments(&mut data.data, arguments);
+            }
             "tool.requested"
         }
         "PostToolUse" => {
             data.write_tool_fields();
-            data.copy_json_member("result", "tool_response", TextKind::Prose);
+            if let Some(result) = input.root.non_null_member("tool_response") {
+                data.filter.write_result(&mut data.data, result);
+            }
             "tool.completed"
         }
         "PostToolUseFailure" if is_gemini => {
             data.write_tool_fields();
             let error = input.root.member("tool_response").and_then(|response| response.member("error"));
             let kind = error.and_then(|error| read_keyword_member(error, "type"));
-            let message = error.and_then(|error| data.filter.filter_text(&read_display_text_member(error, "message")?));
+            let message =
+                error.and_then(|error| data.filter.filter_tool_output(&read_display_text_member(error, "message")?));
             data.write_error(kind.as_deref().unwrap_or("tool_error"), message.as_deref());
             "tool.failed"
         }
@@ -275,7 +280,7 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
             data.write_tool_fields();
             let is_interrupt = input.root.member("is_interrupt").is_some_and(|flag| flag.kind == Kind::True);
             let interrupt = if is_qwen { "interrupt" } else { "interrupted" };
-            let message = data.filtered_text("error");
+            let message = input.text_member("error").and_then(|output| data.filter.filter_tool_output(&output));
             data.write_error(if is_interrupt { interrupt } else { "tool_error" }, message.as_deref());
             "tool.failed"
         }
@@ -369,12 +374,6 @@ impl PayloadWriter<'_> {
             Some(format!("{} ({branch})", title.clone().or_else(directory)?))
         });
         self.data.optional("label", label.or(title).as_deref());
-    }
-
-    fn copy_json_member(&mut self, field: &str, member: &str, kind: TextKind) {
-        if let Some(value) = self.input.root.non_null_member(member) {
-            self.filter.write_value(&mut self.data, field, value, kind);
-        }
     }
 
     fn write_tool_fields(&mut self) {

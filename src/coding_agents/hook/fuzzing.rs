@@ -132,6 +132,7 @@ fn default_hook_command(agent: CodingAgent) -> HookCommand {
         is_default_unattended_wait: false,
         sends_in_background: false,
         keeps_pii: false,
+        shows_tool_output: false,
         session_prefix: String::new(),
         machine: None,
         skips_check: false,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::daemon::{
     append_to_file_reply, escalated_command_arguments, expect_forwarded_message, final_model_reply,
-    next_question_in_relay_and_terminal, question_prompt, start_codex_with_daemon,
+    next_question_in_relay_and_terminal, question_prompt, start_codex_with_daemon, wait_for_transcript_record,
 };
 use super::run_in_network_namespace;
 use super::terminal::{SPAWN_CALL, reply_with_items, sleep_reply, spawn_subagent_reply, tool_call_reply};
@@ -151,7 +151,9 @@ fn multiple_choice_questions_of_the_real_codex_notify_and_are_answerable_without
         model.queue_reply(tool_call_reply("request_user_input", "block", &json!({"questions": [question]})));
         let blocking = next_shared_question(&mut codex);
         codex.send_answer(&blocking, &json!({"values": {"1": "option-2"}}));
-        let result = codex.next_event_of_type("tool.completed")["data"].to_string();
+        let completed = codex.next_event_of_type("tool.completed")["data"].to_string();
+        assert!(!completed.contains("Blue"), "`redacted` omits a tool's output: {completed}");
+        let result = wait_for_transcript_record(&codex, r#""function_call_output".*"call_id":"block""#);
         assert!(result.contains("colour") && result.contains("Blue"), "{result}");
 
         model.queue_reply(tool_call_reply("request_user_input_async", "ignored", &questions));

@@ -124,9 +124,12 @@ fn claude_code_hooks_reveal_content_only_as_the_capture_level_allows() {
         (hook_input("Stop", json!({"last_assistant_message": private})), "run.finished"),
         (hook_input("SessionEnd", json!({"reason": "clear"})), "session.ended"),
     ];
-    for (flags, shown) in
-        [(&[][..], [false, false]), (&["--capture=redacted"], [true, false]), (&["--capture=full"], [true, true])]
-    {
+    for (flags, shown) in [
+        (&[][..], [false, false]),
+        (&["--capture=redacted"], [true, false]),
+        (&["--capture=redacted", "--tool-output"], [true, false]),
+        (&["--capture=full"], [true, true]),
+    ] {
         let setup = HookFixture::new("claude-code");
         inputs.iter().for_each(|(input, _)| setup.run_hook(input, flags));
         assert_eq!(setup.event_types().join(" "), inputs.each_ref().map(|(_, types)| *types).join(" "));
@@ -152,10 +155,73 @@ fn configured_secrets_and_the_home_directory_are_masked() {
 }
 
 #[test]
+fn the_values_of_variables_with_a_secrets_name_are_masked_at_redacted_but_paths_are_not() {
+    let setup = HookFixture::new("codex");
+    let text = "use madeup-value, short12, eu-central-1 and /etc/Made-Up/key.json";
+    let masked = text.replace("madeup-value", "[REDACTED:secret]");
+    let variables = [
+        ("DEPLOY_API_TOKEN", "madeup-value"),
+        ("DB_PASSWORD", "short12"),
+        ("DEPLOY_REGION", "eu-central-1"),
+        ("GOOGLE_APPLICATION_CREDENTIALS", "/etc/Made-Up/key.json"),
+    ];
+    let call = json!({"tool_name": "Bash", "tool_input": {"command": text}, "tool_response": text, "prompt": text});
+
+    for (level, expected) in [("--capture=redacted", masked.as_str()), ("--capture=full", text)] {
+        for hook in ["UserPromptSubmit", "PreToolUse", "PostToolUse", "PermissionRequest"] {
+            let before = setup.published_events().len();
+            let mut command = setup.hook_command(&[level, "--tool-output", "--wait=0"]);
+            HookProcess::start(command.envs(variables), &hook_input(hook, call.clone()).to_string())
+                .wait_for_stdout_and_stderr();
+
+            let published = json!(setup.published_events()[before..]).to_string();
+            assert!(published.contains(expected) && !published.contains("_digest"), "{published}");
+            assert_eq!(published.contains("madeup-value"), expected == text, "{published}");
+        }
+    }
+}
+
+#[test]
+fn a_value_has_a_digest_only_if_masking_would_not_change_it() {
+    let setup = HookFixture::new("claude-code");
+    let padding = " ".repeat(64 << 10);
+    let has_digests = |value: &Value, flags: &[&str]| {
+        let call = json!({"tool_name": "Bash", "tool_input": value, "tool_response": value});
+        [("PreToolUse", "args_digest"), ("PostToolUse", "result_digest")].map(|(hook, name)| {
+            let mut command = setup.hook_command(flags);
+            command.arg("--secret-env=PIN").env("PIN", "4711");
+            HookProcess::start(&mut command, &hook_input(hook, call.clone()).to_string()).wait_for_stdout_and_stderr();
+            setup.published_events().pop().unwrap()["data"][name].is_string()
+        })
+    };
+
+    for level in ["--capture=metadata", "--capture=redacted", "--capture=full"] {
+        assert_eq!(has_digests(&json!({"command": "mysql -u root"}), &[level]), [true; 2], "{level}");
+        assert_eq!(has_digests(&json!({"command": "mysql -u root -p482913"}), &[level]), [false; 2], "{level}");
+    }
+    for (case, value, has_digest) in [
+        ("a member's name", json!({"env": {"PASSWORD": 482_913}}), false),
+        ("a flag in a list", json!({"command": ["login", "--password", "482913"]}), false),
+        ("--secret-env", json!({"command": "unlock 4711"}), false),
+        ("--secret-env as a name", json!({"4711": true}), false),
+        ("the token", json!({"command": format!("echo {TOKEN}")}), false),
+        ("personal data", json!({"to": "ada@example.org"}), false),
+        ("the home directory", json!({"file_path": setup.home.0.join("notes")}), false),
+        ("a truncated secret", json!({"content": format!("{padding}PASSWORD=482913")}), false),
+        ("a value that is too large to search", json!({"content": " ".repeat(512 << 10)}), false),
+        ("truncated text", json!({"content": format!("{padding}ordinary text")}), true),
+        ("a reference", json!({"command": "PASSWORD=$DB_PASSWORD make"}), true),
+    ] {
+        assert_eq!(has_digests(&value, &[]), [has_digest; 2], "{case}");
+    }
+    assert_eq!(has_digests(&json!({"to": "ada@example.org"}), &["--keep-pii"]), [true; 2]);
+}
+
+#[test]
 #[ignore = "needs Python and test data"]
 fn oversized_output_is_truncated_and_marked_but_keeps_its_digest() {
     let setup = HookFixture::new("claude-code");
-    for response in [json!({"stdout": "é".repeat(1 << 20), "stderr": "kept"}), json!(vec!["line"; 50_000])] {
+    for response in [json!({"stdout": "é".repeat(1 << 17), "stderr": "kept"}), json!(vec!["line"; 50_000])] {
         let input = hook_input("PostToolUse", json!({"tool_name": "Bash", "tool_response": response}));
         setup.run_hook(&input, &["--capture=full"]);
         setup.run_hook(&input, &[]);
@@ -172,7 +238,7 @@ fn oversized_output_is_truncated_and_marked_but_keeps_its_digest() {
         assert_eq!(full["data"]["result_digest"].as_str().unwrap(), metadata["data"]["result_digest"]);
     }
     let result = &events[0]["data"]["result"];
-    assert!(result["stdout"].as_str().unwrap().ends_with("é… [truncated from 2097152 bytes]"));
+    assert!(result["stdout"].as_str().unwrap().ends_with("é… [truncated from 262144 bytes]"));
     assert_eq!((&result["stderr"], events.len()), (&"kept".into(), 5));
     setup.assert_events_match_schemas();
 }

@@ -150,7 +150,9 @@ fn qwen_code_and_gemini_cli_reveal_no_content_at_metadata_and_no_secret_at_redac
         ("qwen-code", hook_input("StopFailure", json!({"error": "unknown", "error_details": private}))),
     ] {
         let setup = HookFixture::new(agent);
-        ["--capture=metadata", "--capture=redacted"].iter().for_each(|level| setup.run_hook(&input, &[level]));
+        for level in ["--capture=metadata", "--capture=redacted"] {
+            setup.run_hook(&input, &[level, "--tool-output"]);
+        }
         let events: Vec<String> = setup.published_events().iter().map(Value::to_string).collect();
         let metadata = &events[0];
         let redacted = events.last().unwrap();

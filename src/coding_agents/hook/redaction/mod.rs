@@ -1,7 +1,8 @@
 //! Masks secrets, the home directory and personal data in text (AEP-0003, section 9.4).
 //!
 //! Each rule searches the original text, and the union of their findings is masked. `secret_formats.rs` and `pem.rs`
-//! know secrets by their form, and `labelled_secrets.rs` by the name or flag before them.
+//! know secrets by their form, and `labelled_secrets.rs` by the name or flag before them. `environment.rs` finds the
+//! values of variables that are masked wherever they appear.
 //!
 //! The text may be a command that a person is about to approve, written to deceive that person. `shell.rs` therefore
 //! keeps masks off its separators, substitutions and programs. Where a text could be either a secret or something that
@@ -14,6 +15,8 @@
 //! These stay visible: a path, a reference to a variable, a command's evident target (`curl auth:8080`,
 //! `ssh deploy@files.example.net`), and the host of a URL after a name such as `secret: ` in a settings file.
 
+mod change_check;
+mod environment;
 mod heuristics;
 mod labelled_secrets;
 mod masked_parts;
@@ -28,6 +31,7 @@ mod tests;
 mod value_masker;
 mod visible_settings;
 
+pub(super) use environment::secret_values;
 use masked_parts::MaskedParts;
 pub(super) use masked_parts::SECRET;
 pub(super) use secret_names::is_secret_name;

@@ -271,6 +271,18 @@ pub(super) fn is_reference_or_visible_argument(value: &str, is_detached: bool) -
     let is_reference =
         value.strip_prefix('$').is_some_and(|name| is_variable(name.trim_matches(['{', '}'])) && !is_password(name));
 
+    let is_url = is_detached && value[word_prefix_length(value, "+")..].starts_with("://");
+
+    is_reference
+        || is_header_template(value)
+        || is_path_or_file_name(value, is_detached)
+        || is_url
+        || SETTING_WORDS.split(' ').any(|word| value.eq_ignore_ascii_case(word))
+        || is_in_word_list(value, "{ [ ${{ {{ * . .. ~")
+}
+
+/// Returns whether a value has the form of a path, or of the name of a file that holds secrets.
+pub(super) fn is_path_or_file_name(value: &str, is_detached: bool) -> bool {
     // Base64 can start with a slash too, but then it has capitals.
     let is_absolute = value.strip_prefix('/').is_some_and(|path| {
         let is_lowercase = !path.contains(|character: char| character.is_ascii_uppercase());
@@ -282,13 +294,6 @@ pub(super) fn is_reference_or_visible_argument(value: &str, is_detached: bool) -
         && value.rsplit_once('.').is_some_and(|(_, end)| is_in_word_list(end, EXTENSIONS));
     // `my.secret.key` is more likely the secret itself.
     let is_file = is_file && !(value.ends_with(".key") && value.matches('.').count() > 1 && !value.contains('/'));
-    let is_url = is_detached && value[word_prefix_length(value, "+")..].starts_with("://");
 
-    is_reference
-        || is_header_template(value)
-        || is_path
-        || is_file
-        || is_url
-        || SETTING_WORDS.split(' ').any(|word| value.eq_ignore_ascii_case(word))
-        || is_in_word_list(value, "{ [ ${{ {{ * . .. ~")
+    is_path || is_file
 }

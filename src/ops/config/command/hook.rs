@@ -22,6 +22,9 @@ const AWAY_UNATTENDED_WAIT: Duration = Duration::from_secs(2);
 /// A longer session prefix or machine name is refused.
 const NAME_BYTES_MAX: usize = 256;
 
+/// The values of `--capture`, `--keep-pii`, `--tool-output` and `--secret-env`.
+type ContentFlags<'a> = (Option<&'a str>, bool, bool, &'a [String]);
+
 /// A coding agent whose hooks the command understands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CodingAgent {
@@ -114,6 +117,8 @@ pub(crate) struct HookCommand {
     /// Environment variables whose values are masked.
     pub(crate) secret_variables: Vec<String>,
     pub(crate) keeps_pii: bool,
+    /// Whether events contain tools' output: at `full`, and at `redacted` with `--tool-output`.
+    pub(crate) shows_tool_output: bool,
     /// The text that precedes the agent's session id in a session's name.
     pub(crate) session_prefix: String,
     /// The name to publish instead of the host name.
@@ -133,9 +138,14 @@ impl HookCommand {
         Some((command, optional_value(&matches, "token-file")))
     }
 
+    /// Returns what the flags let a session reveal.
+    pub(crate) fn content_flags(&self) -> ContentFlags<'_> {
+        (self.capture.as_deref(), self.keeps_pii, self.shows_tool_output, &self.secret_variables)
+    }
+
     /// Returns what the flags let a session reveal and accept.
-    pub(crate) fn privacy_flags(&self) -> (Option<&str>, bool, &[String], bool, bool) {
-        (self.capture.as_deref(), self.keeps_pii, &self.secret_variables, self.wait.is_zero(), self.allows_cancel)
+    pub(crate) fn privacy_flags(&self) -> (ContentFlags<'_>, bool, bool) {
+        (self.content_flags(), self.wait.is_zero(), self.allows_cancel)
     }
 
     /// Returns this command without what `other` forbids, or `None` if `other` publishes elsewhere. The session prefix
@@ -153,6 +163,7 @@ impl HookCommand {
         Some(Self {
             capture: lower_level?.map(str::to_owned),
             keeps_pii: self.keeps_pii && other.keeps_pii,
+            shows_tool_output: self.shows_tool_output && other.shows_tool_output,
             secret_variables: self.secret_variables.iter().chain(further_secrets).cloned().collect(),
             wait: if other.wait.is_zero() { Duration::ZERO } else { self.wait },
             allows_cancel: self.allows_cancel && other.allows_cancel,
@@ -212,6 +223,10 @@ impl HookCommand {
             sends_in_background: optional_value(given, "send-in-background").unwrap_or(false),
             secret_variables: secret_variables.map(str::to_owned).collect(),
             keeps_pii: optional_value(given, "keep-pii").unwrap_or(false),
+            shows_tool_output: match optional_value::<String>(given, "capture").as_deref() {
+                Some("redacted") => optional_value(given, "tool-output") == Some(true),
+                level => level == Some("full"),
+            },
             session_prefix: optional_value(given, "session-prefix").unwrap_or_default(),
             machine: optional_value(given, "machine"),
             skips_check: optional_value(given, "no-check").unwrap_or(false),
@@ -251,7 +266,7 @@ fn given_hook_flags_as_words(given: &ArgMatches) -> Vec<String> {
 }
 
 /// Defines the flags that `hook install` copies into the agent's settings.
-fn hook_arguments() -> [Arg; 13] {
+fn hook_arguments() -> [Arg; 14] {
     let duration = |text: &str| {
         parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
     };
@@ -325,6 +340,10 @@ fn hook_arguments() -> [Arg; 13] {
             .action(ArgAction::Append)
             .value_parser(NonEmptyStringValueParser::new()),
         switch_argument("keep-pii", "Do not mask email addresses and phone numbers when redacting"),
+        switch_argument(
+            "tool-output",
+            "With --capture redacted, also publish tools' output; masking can miss its secrets",
+        ),
     ]
 }
 

@@ -1,0 +1,59 @@
+//! Finds the secrets among environment variables by their names, so that a value is masked even without its label.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use super::secret_names::is_secret_name;
+use super::value_masker::is_path_or_file_name;
+
+/// A shorter value is not masked, because it would match ordinary words.
+const VALUE_CHARS_MIN: usize = 8;
+
+/// Returns the values of the `variables` that have a secret's name. A path only leads to a secret, and is left out.
+pub(in crate::coding_agents::hook) fn secret_values(
+    variables: impl Iterator<Item = (OsString, OsString)>,
+) -> impl Iterator<Item = String> {
+    variables
+        .filter(|(name, _)| is_secret_name(&name.to_string_lossy()))
+        .map(|(_, value)| value.to_string_lossy().trim().to_owned())
+        .filter(|value| value.chars().count() >= VALUE_CHARS_MIN && !is_path(value))
+}
+
+/// Returns whether a value is a path. Base64 can look like one, but does not start with a directory that exists.
+fn is_path(value: &str) -> bool {
+    let top_directory = value.strip_prefix('/').and_then(|path| path.split('/').next()).filter(|name| !name.is_empty());
+    is_path_or_file_name(value, false) || top_directory.is_some_and(|name| Path::new("/").join(name).exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::ffi::OsStringExt;
+
+    use super::*;
+
+    #[test]
+    fn a_value_is_a_secret_if_its_name_says_so_and_it_is_neither_short_nor_a_path() {
+        for (name, value, secret) in [
+            ("DEPLOY_API_TOKEN", "madeup12", Some("madeup12")),
+            ("PGPASSWORD", "made up words\n", Some("made up words")),
+            ("npm_config__authToken", "madeup-token", Some("madeup-token")),
+            ("AWS_SECRET_ACCESS_KEY", "/MadeUp/K7MDENG+bPxRfi", Some("/MadeUp/K7MDENG+bPxRfi")),
+            ("AWS_SECRET_ACCESS_KEY", "//MadeUpK7MDENG+bPxRfi", Some("//MadeUpK7MDENG+bPxRfi")),
+            ("DB_PASSWORD", "$MADE_UP", Some("$MADE_UP")),
+            ("DEPLOY_API_TOKEN", "madeup1", None),
+            ("DEPLOY_API_TOKEN", "ééééééé", None),
+            ("DEPLOY_REGION", "eu-central-1", None),
+            ("VAULT_TOKEN_FILE", "vault-token", None),
+            ("GOOGLE_APPLICATION_CREDENTIALS", "/etc/Made-Up/Key.json", None),
+            ("GOOGLE_APPLICATION_CREDENTIALS", "config/account.json", None),
+            ("DB_PASSWORD", "/missing/secrets/db", None),
+            ("SSH_PRIVATE_KEY", "~/.ssh/id_ed25519", None),
+        ] {
+            let found: Vec<String> = secret_values([(name.into(), value.into())].into_iter()).collect();
+            assert_eq!(found, secret.as_slice(), "{name}={value}");
+        }
+
+        let not_utf8 = || OsString::from_vec(vec![0xff; 16]);
+        assert_eq!(secret_values([(not_utf8(), not_utf8())].into_iter()).count(), 0);
+    }
+}
