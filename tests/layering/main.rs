@@ -57,7 +57,10 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("client", &["ops", "wire", "base", "limits"]),
-    ("coding_agents", &["client", "relay::event", "relay::questions::closing_rules", "ops", "wire", "base"]),
+    (
+        "coding_agents",
+        &["client", "relay::capture", "relay::event", "relay::questions::closing_rules", "ops", "wire", "base"],
+    ),
     (
         "commands",
         &[

@@ -98,8 +98,11 @@ impl BacklogDelivery<'_> {
         self.publish_in_batches(lock, events, &mut bytes_max, &|body| self.post_ndjson(body, timeout))
     }
 
+    /// Posts lines of events, without the content that a change of the installation has since ruled out.
     fn post_ndjson(&self, body: &str, timeout: Duration) -> Result<String, LinkError> {
-        task_privacy::post_events(self.link, body, timeout)
+        let restriction = self.backlog.restriction(self.command.agent);
+        let lines: Vec<_> = body.split('\n').map(|event| restriction.apply(event)).collect();
+        task_privacy::post_events(self.link, &lines.join("\n"), timeout)
     }
 
     fn publish_in_batches(

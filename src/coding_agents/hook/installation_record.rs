@@ -3,7 +3,6 @@
 //! An agent keeps the commands that it has loaded, so `effective_settings/mod.rs` looks each command up here. Entries
 //! never expire, because a session can stay open for any time. Of the oldest ones, only a digest stays.
 
-use std::env;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -11,9 +10,11 @@ use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 
+use super::HookResult;
+use super::backlog::{CommandChange, restrict_backlogs};
 use super::content_filter::short_hash;
+use super::private_files::record_directories;
 use super::settings_file::{HookSettingsFile, command_arguments};
-use super::{HookResult, directory_from_env_or_home};
 use crate::base::time::whole_ms;
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::print_notice;
@@ -101,6 +102,17 @@ impl RecordedCommand {
         self.arguments().filter(|words| !words.iter().any(|word| may_expand(word)))
     }
 
+    /// Returns the removal of this command, if it has been removed.
+    fn removal(&self) -> Option<CommandChange> {
+        let old_arguments = self.arguments.clone().filter(|_| self.is_removed())?;
+        Some(CommandChange { old_arguments, new_arguments: None, time_ms: self.restricted_ms })
+    }
+
+    /// Returns the change from the installed command to a new `successor`, if a command is installed.
+    fn change_to(&self, successor: Option<Vec<String>>, now_ms: u64) -> Option<CommandChange> {
+        Some(CommandChange { old_arguments: self.successor.clone()?, new_arguments: successor, time_ms: now_ms })
+    }
+
     fn set_successor(&mut self, successor: Option<Vec<String>>, now_ms: u64) {
         if allows_less(self.successor.as_deref(), successor.as_deref()) {
             self.restricted_ms = now_ms;
@@ -146,15 +158,9 @@ fn allows_less(old: Option<&[String]>, new: Option<&[String]>) -> bool {
     old != new && allows_all() != Some(true)
 }
 
-/// Returns the places of an agent's record. The first ignores `XDG_STATE_HOME`, in which a shell and a running agent
-/// can differ. The second serves if the home directory is read-only.
+/// Returns the places of an agent's record.
 pub(in crate::coding_agents) fn record_paths(agent: CodingAgent) -> Vec<PathBuf> {
-    let usual = env::home_dir().map(|home| home.join(".local/state"));
-    let chosen = directory_from_env_or_home("XDG_STATE_HOME", ".local/state").ok();
-
-    let mut directories: Vec<_> = usual.into_iter().chain(chosen).collect();
-    directories.dedup();
-    directories.iter().map(|directory| directory.join(format!("aep-relay/installed/{}.json", agent.name()))).collect()
+    record_directories().iter().map(|directory| directory.join(format!("{}.json", agent.name()))).collect()
 }
 
 /// Reads a record. An unreadable one counts as the removal of every command, at the time when it was written.
@@ -218,6 +224,8 @@ fn update_record(path: &Path, before: &HookSettingsFile, requested: Option<&[Str
     let lock = File::open(directory)?;
     let _unsupported_on_nfs = lock.lock();
     let mut entries = read_record(path);
+    // Release 0.9.0 recorded a removal without restricting the backlog.
+    let mut changes: Vec<_> = entries.iter().filter_map(RecordedCommand::removal).collect();
 
     // Installed commands are recorded too, because a session may still have one after the user has edited the file.
     let settings_file = before.resolved_path()?;
@@ -245,11 +253,13 @@ fn update_record(path: &Path, before: &HookSettingsFile, requested: Option<&[Str
         let successor = successor.map(Vec::as_slice).or(requested).map(<[String]>::to_vec);
 
         is_changed |= successor != entry.successor;
+        changes.extend(entry.change_to(successor.clone(), now));
         entry.set_successor(successor, now);
     }
 
     let text = simd_json::to_string(&limit_entries(entries))?;
     replace_atomically(path, text, FileKind::Settings { mode: None })?;
+    restrict_backlogs(before.agent, directory, &changes)?;
     Ok(is_changed)
 }
 

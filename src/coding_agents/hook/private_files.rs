@@ -1,9 +1,9 @@
 //! Creates and locks the private files that hook processes share.
 
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::{env, io};
 
 use super::{HookResult, directory_from_env_or_home};
 use crate::client::user_files::create_directory;
@@ -15,6 +15,18 @@ pub(super) fn state_directory(name: &str) -> HookResult<PathBuf> {
         format!("cannot create {}: {error}; set XDG_STATE_HOME to a writable directory", directory.display())
     })?;
     Ok(directory)
+}
+
+/// Returns the directories that record the changes of an installation. The first ignores `XDG_STATE_HOME`, in which a
+/// shell and a running agent can differ. The second serves if the home directory is read-only.
+pub(super) fn record_directories() -> Vec<PathBuf> {
+    let usual = env::home_dir().map(|home| home.join(".local/state"));
+    let chosen = directory_from_env_or_home("XDG_STATE_HOME", ".local/state").ok();
+
+    let mut directories: Vec<_> =
+        usual.into_iter().chain(chosen).map(|state| state.join("aep-relay/installed")).collect();
+    directories.dedup();
+    directories
 }
 
 /// Opens a file for reading and writing. A new file is private.

@@ -166,9 +166,10 @@ fn setup_lists_every_file_that_it_changes_and_remove_undoes_them() {
     expect_success(machine.run_aep_relay(&["setup", "--remove"]));
     assert_eq!(machine.read_home_file(".qwen/settings.json"), settings);
     let kept = ["bin/aep-relay", "relay.toml", "token"].map(|name| Path::new(".config/aep-relay").join(name));
+    let records = ["backlogs", "json"].map(|end| format!(".local/state/aep-relay/installed/qwen-code.{end}").into());
     assert_eq!(
         machine.home_file_contents().into_keys().collect::<Vec<_>>(),
-        [&kept[..], &[".local/state/aep-relay/installed/qwen-code.json".into(), ".qwen/settings.json".into()]].concat()
+        [&kept[..], &records, &[".qwen/settings.json".into()]].concat()
     );
     assert!(expect_success(machine.run_aep_relay(&["setup", "--remove"])).contains("nothing to remove"));
 }

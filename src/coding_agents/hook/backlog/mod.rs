@@ -5,14 +5,16 @@
 //!
 //! The first line names the format's version. Every other line holds an event's CRC-32 in hex, a space and the event.
 //! The file is only appended to, replaced by a rename or removed, always under a lock that is never held during a
-//! request. `backlog_delivery.rs` publishes the events.
+//! request. `backlog_delivery.rs` publishes the events, and `restrictions.rs` lowers those that precede a change.
 //!
 //! A damaged line is dropped, and a file of an unknown version is renamed to end in `.unreadable`. The file is not
 //! synced.
 
 mod drain;
 mod lock;
+mod restrictions;
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -27,6 +29,7 @@ use crate::client::event_attributes::attribute_text;
 use crate::ops::config::HookCommand;
 use crate::wire::json::value_at;
 pub(super) use lock::SendingLock;
+pub(super) use restrictions::{CommandChange, restrict_backlogs};
 
 const FORMAT: &str = "aep-relay hook backlog ";
 const VERSION: u32 = 1;
@@ -53,10 +56,7 @@ pub(super) struct BacklogLoss {
 
 impl EventBacklog {
     pub(super) fn new(command: &HookCommand) -> HookResult<Self> {
-        let key = short_hash(format!("{} {}", command.url, command.session_prefix).as_bytes());
-        Ok(Self {
-            path: private_files::state_directory("backlog")?.join(format!("{}-{key}.events", command.agent.name())),
-        })
+        Ok(Self { path: private_files::state_directory("backlog")?.join(backlog_name(command) + ".events") })
     }
 
     /// Returns the file's path for a message.
@@ -129,6 +129,22 @@ impl EventBacklog {
         let Ok(mut lines) = BacklogLine::parse_all(&bytes) else { return Ok(()) };
         lines.retain(|line| !line.event.is_some_and(is_listed));
         self.rewrite(&lines, &[])
+    }
+
+    /// Replaces each event with what `change` returns for it. Damaged lines stay.
+    fn map_events(&self, change: impl Fn(&str) -> Cow<'_, str>) -> io::Result<()> {
+        let _lock = self.lock()?;
+        let bytes = self.read_bytes()?;
+        let Ok(mut lines) = BacklogLine::parse_all(&bytes) else { return Ok(()) };
+
+        let changed: Vec<_> = lines.iter().map(|line| Some(encode_line(&change(line.event?.1)))).collect();
+        let mut is_changed = false;
+        for (line, text) in lines.iter_mut().zip(&changed) {
+            let new = text.as_ref().map_or(line.bytes, |text| text.trim_ascii_end().as_bytes());
+            is_changed |= new != line.bytes;
+            line.bytes = new;
+        }
+        if is_changed { self.rewrite(&lines, &[]) } else { Ok(()) }
     }
 
     /// Returns whether the file is full or lacks this version's header. It reads only the header, so that a large
@@ -207,6 +223,12 @@ impl EventBacklog {
         replace_atomically(&self.path, bytes, FileKind::PrivateProgress)
             .map_err(|error| io::Error::other(format!("cannot write {}: {error}", self.display_path())))
     }
+}
+
+/// Returns the name of a command's backlog file, without its extension.
+fn backlog_name(command: &HookCommand) -> String {
+    let key = short_hash(format!("{} {}", command.url, command.session_prefix).as_bytes());
+    format!("{}-{key}", command.agent.name())
 }
 
 /// Returns an event's session, or "" if it has none. Every hook calls this for the whole file, so it parses only that
