@@ -33,7 +33,7 @@ pub(crate) fn sse_response_start(
     EventStreamOpen {
         group,
         fields: vec![
-            ("content-type", Cow::Borrowed("text/event-stream")),
+            ("content-type", Cow::Borrowed(sse::CONTENT_TYPE)),
             ("cache-control", Cow::Borrowed("no-cache, no-transform")),
             ("x-accel-buffering", Cow::Borrowed("no")),
         ],

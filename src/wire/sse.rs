@@ -11,6 +11,10 @@ use memchr::{memchr2, memchr2_iter};
 use super::digits::{decimal_len, push_decimal};
 use super::http1::StreamFraming;
 
+/// The `Content-Type` of a stream. SSE is always UTF-8, but some clients, such as Python's `requests`, decode a `text/`
+/// response without a charset as ISO-8859-1.
+pub(crate) const CONTENT_TYPE: &str = "text/event-stream; charset=utf-8";
+
 /// An SSE event id, written as `text:number:number…`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId<'a> {

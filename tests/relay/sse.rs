@@ -14,7 +14,7 @@ fn the_stream_opens_at_once_with_its_head_and_a_comment() {
     let head = http.read_response_head();
     assert_eq!(head.status, 200);
     for (name, value) in [
-        ("content-type", Some("text/event-stream")),
+        ("content-type", Some("text/event-stream; charset=utf-8")),
         ("cache-control", Some("no-cache, no-transform")),
         ("x-accel-buffering", Some("no")),
         ("transfer-encoding", Some("chunked")),

@@ -212,7 +212,7 @@ impl Stream {
         http.send(request);
         let head = http.read_response_head();
         assert_eq!(head.status, 200, "a stream opens: {head:?} {}", http.unread_text());
-        assert_eq!(head.header("content-type"), Some("text/event-stream"));
+        assert_eq!(head.header("content-type"), Some("text/event-stream; charset=utf-8"));
         let has_cursor_ids = String::from_utf8_lossy(request).contains("worker_events=own");
         let mut stream = Self { http, pending: VecDeque::new(), has_cursor_ids, last_event_id: String::new() };
         assert_eq!(stream.next_message(), Some(StreamMessage::Comment("open".to_owned())), "the first message");

@@ -202,8 +202,9 @@ fn start_rewriting_proxy(relay: SocketAddr, [from, to]: [&'static str; 2], compr
 fn a_relays_responses_count_after_a_proxy_has_rewritten_them() {
     let scene = Scene::new();
     for (replacement, compresses) in [
-        (["text/event-stream", "Text/Event-Stream ; Charset=UTF-8"], false),
-        (["text/event-stream", "text/event-stream, text/event-stream\r\nContent-Encoding: none"], false),
+        (["text/event-stream; charset=utf-8", "Text/Event-Stream ; Charset=UTF-8"], false),
+        (["; charset=utf-8", ""], false),
+        (["text/event-stream; charset=utf-8", "text/event-stream, text/event-stream\r\nContent-Encoding: none"], false),
         (["application/json", "text/html"], false),
         (["202 accepted", "200 OK"], false),
         (["202 accepted", "200 OK"], true),
@@ -223,7 +224,8 @@ fn a_relays_responses_count_after_a_proxy_has_rewritten_them() {
 fn a_stream_that_a_proxy_has_made_unreadable_is_not_an_empty_export() {
     let scene = Scene::new();
     for (content_type, cause) in [("text/plain", "text/plain"), ("text/event-stream\r\nContent-Encoding: br", "br;")] {
-        let proxy = start_rewriting_proxy(scene.relay.address(), ["text/event-stream", content_type], false);
+        let proxy =
+            start_rewriting_proxy(scene.relay.address(), ["text/event-stream; charset=utf-8", content_type], false);
 
         let output = scene.start_against(proxy.address, "tail --no-follow", "").expect_exit(1);
         assert!(output.contains("GET /stream got status 200") && output.contains(cause), "{output}");

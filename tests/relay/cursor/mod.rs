@@ -227,7 +227,7 @@ fn a_version_1_snapshot_opens_and_is_saved_with_cursors() {
 
 #[track_caller]
 fn expect_sse_retry_response(response: &Response, reason: &str) {
-    assert_eq!((response.status, response.header("content-type")), (200, Some("text/event-stream")));
+    assert_eq!((response.status, response.header("content-type")), (200, Some("text/event-stream; charset=utf-8")));
     let text = response.text();
     let (retry, rest) = text.strip_prefix("retry: ").unwrap().split_once('\n').unwrap();
     assert_eq!(rest, format!("event: closing\ndata: {{\"reason\":\"{reason}\",\"retry_ms\":{retry}}}\n\n"));
