@@ -85,6 +85,9 @@ pub struct Limits {
     pub buffer_events_max: usize,
     /// Sessions retained. The least recently written is evicted first.
     pub sessions_max: usize,
+    /// Maximum sessions per subscription in a `closing` frame, which also sizes each WebSocket's position log. A frame
+    /// that omits sessions has `truncated`.
+    pub closing_sessions_max: usize,
     /// Maximum total bytes of replay buffers. The least recently written sessions are evicted.
     pub replay_bytes_max: usize,
     /// Maximum resume positions per subscription. A request with more gets 400 or `limit-exceeded`.
@@ -192,6 +195,8 @@ pub const TOMBSTONES_SHARE: usize = 16;
 /// Memory per connection for subscriptions, and the same amount for claims. Above it, a subscription gets
 /// `limit-exceeded`, or the oldest claim is released. See [`Limits::connection_subscription_bytes_max`].
 pub const REMEMBERED_BYTES_MAX: usize = 16 << 20;
+/// The default of [`Limits::sessions_max`] with a stored history, where an eviction loses nothing.
+pub const CACHED_SESSIONS_DEFAULT: usize = 500;
 /// `closing` frames omit sessions with longer names, to bound the memory of each consumer's positions.
 pub const CLOSING_NAME_BYTES_MAX: usize = 4 << 10;
 /// Maximum bytes of log lines queued for standard error. Further lines are dropped and counted. As many bytes may be in
@@ -274,7 +279,7 @@ impl QueueShare {
 impl Default for Limits {
     fn default() -> Self {
         let body_bytes_max = 16 << 20;
-        let sessions_max = 500;
+        let sessions_max = 10_000;
         Self {
             connections_max: 100_000,
             write_queue_bytes_max: body_bytes_max + FRAMING_BYTES,
@@ -300,6 +305,7 @@ impl Default for Limits {
             cluster_cold_bytes_max: 192 << 20,
             buffer_events_max: 10_000,
             sessions_max,
+            closing_sessions_max: 500,
             replay_bytes_max: 1 << 30,
             from_positions_max: sessions_max,
             subscriptions_per_connection_max: 4096,

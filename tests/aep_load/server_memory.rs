@@ -37,7 +37,7 @@ fn the_session_limit_is_named_only_if_it_cost_events_of_this_run() {
         evicted
     };
 
-    let relay = Relay::start_default();
+    let relay = Relay::start(|options| _ = options.env("AEP_MAX_SESSIONS", 500));
     assert_eq!(evicted(&relay, 3000, 3000), Some(2500));
     assert_eq!(evicted(&relay, 500, 500), None, "only sessions of the first run were evicted");
     assert_eq!(evicted(&relay, 3000, 100), None, "most sessions got no event");

@@ -112,7 +112,7 @@ fn a_prefix_scoped_token_works_with_the_prefix_and_gets_a_hint_without_it() {
     let config = format!("[[auth.token]]\nname = 'pay'\nfile = '{}/token'\n{grants}\n", directory.display());
     std::fs::write(directory.join("config.toml"), config).unwrap();
     let relay = Relay::start(|options| {
-        options.token("main").env("AEP_CONFIG", directory.join("config.toml").display());
+        options.token("main").env("AEP_MAX_SESSIONS", 500).env("AEP_CONFIG", directory.join("config.toml").display());
     });
     let load =
         |scenario: &str| run_and_parse_report(command_from_words(scenario, relay.address()).env("AEP_TOKEN", TOKEN));

@@ -11,11 +11,13 @@ const ADMIN: &str = "admin = '127.0.0.1:0'\nadmin-token-file = 'DIR/secret'\n";
 const HEAVY: &str = "secret-one";
 const LIGHT: &str = "secret-two";
 
-/// Returns a configuration with JWTs, the tokens `one` and `two`, and the admin listener.
+/// Returns a configuration with JWTs, the tokens `one` and `two`, and the admin listener. It keeps 500 sessions,
+/// unless `settings` has a limit.
 fn config_with_two_tokens(settings: &str) -> String {
     let tokens =
         ["one", "two"].map(|name| named_token_config(name, "publish = true\nread = true\ninspect = true")).concat();
-    format!("{ADMIN}{settings}\n{tokens}{HS256}")
+    let sessions = if settings.contains("max-sessions") { "" } else { "max-sessions = 500" };
+    format!("{ADMIN}{sessions}\n{settings}\n{tokens}{HS256}")
 }
 
 fn start_relay(settings: &str, cores: usize) -> AuthRelay {

@@ -101,7 +101,7 @@ def main(binary, first_seed=0, seed_count=8):
     seeds = range(int(first_seed), int(first_seed) + int(seed_count))
     cases = CASES + [Case(random_script, (seed,), settings={}) for seed in seeds]
     failures = 0
-    # Servers are replaced before they reach the default limit of 500 sessions.
+    # Servers are replaced before they reach the reference relay's limit of 500 sessions.
     for first in range(0, len(cases), 400):
         with both({}) as shared:
             for number, case in enumerate(cases[first:first + 400]):

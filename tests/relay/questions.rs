@@ -119,7 +119,7 @@ fn connect_agent_with_question(relay: &Relay, session: &str) -> Ws {
 
 #[test]
 fn questions_outlive_the_eviction_of_their_sessions() {
-    let relay = start_relay_with_cores(4);
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_CORES", 4).env("AEP_MAX_SESSIONS", 500));
     let sessions: Vec<String> = (0..5000).map(|number| format!("session-{number}")).collect();
     for (number, hundred) in sessions.chunks(100).enumerate() {
         let mut events: Vec<String> = hundred.iter().map(|session| question_event(session).build()).collect();

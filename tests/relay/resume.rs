@@ -280,6 +280,38 @@ fn least_recently_written_session_is_evicted() {
 }
 
 #[test]
+fn sessions_that_publish_in_turn_keep_all_events_by_default() {
+    let relay = Relay::start_default();
+    for seq in 0..4 {
+        relay.publish(&(0..501).map(|number| event(&format!("s{number}"), seq).build()).collect::<Vec<_>>());
+    }
+    let positions: Vec<_> = (0..501).map(|number| position_json(&format!("s{number}"), 0, 0)).collect();
+
+    assert_eq!(Sse::replay(&relay, &[("from", "all")]).len(), 2004);
+    assert_eq!(Sse::replay(&relay, &[("from", &format!("[{}]", positions.join(",")))]).len(), 1503);
+}
+
+#[test]
+fn ten_thousand_sessions_stay_within_a_small_budget_and_closing_lists_500() {
+    let mut relay = Relay::start(|options| _ = options.env("AEP_MEMORY", "64MiB").env("AEP_CORES", 1));
+    let mut consumer = Ws::connect_consumer(&relay, "{}");
+    for batch in 0..101 {
+        let sent: Vec<_> = (0..100).map(|number| event(&format!("s{batch}-{number}"), 0).build()).collect();
+        relay.publish(&sent);
+        consumer.expect_messages(&sent);
+    }
+    assert!((501..=10_000).contains(&relay.healthz_counter("sessions")));
+    assert!(relay.metric_sum("replay_bytes", "") <= relay.metric_sum("limit", "buffer-bytes"));
+
+    relay.signal("TERM");
+
+    let closing = consumer.read_json();
+    assert_eq!((closing["delivered"].as_array().unwrap().len(), closing["truncated"].as_bool()), (500, Some(true)));
+    drop(consumer);
+    assert!(relay.wait_for_exit().success());
+}
+
+#[test]
 fn neither_a_read_nor_a_duplicate_event_postpones_a_sessions_eviction() {
     let relay = start_with_limits(10, 2);
     let first = event("a", 1).build();

@@ -223,6 +223,24 @@ fn host_accepts_ipv4_ipv6_and_localhost() {
 }
 
 #[test]
+fn the_session_limit_depends_on_the_history_and_sizes_position_logs_only_if_it_is_set() {
+    for (flags, expected) in [
+        (&[][..], [10_000, 10_000, 500]),
+        (&["--history"], [500, 500, 500]),
+        (&["--max-from=7"], [10_000, 7, 500]),
+        (&["--max-sessions=10000"], [10_000; 3]),
+        (&["--history", "--max-sessions=2000"], [2000; 3]),
+    ] {
+        let limits = resolve_with(flags, &[("AEP_DATA_DIR", "/data")]).unwrap().limits;
+        assert_eq!(
+            [limits.sessions_max, limits.from_positions_max, limits.closing_sessions_max],
+            expected,
+            "{flags:?}"
+        );
+    }
+}
+
+#[test]
 fn derived_defaults_follow_other_settings() {
     let limits = resolve_with(&["--max-sessions=7", "--max-body=1GiB", "--cores=4"], &[]).unwrap().limits;
     assert_eq!(limits.from_positions_max, 7);
@@ -379,7 +397,7 @@ fn default_process_wide_byte_limits_grow_with_the_memory_budget() {
         let totals = [limits.remembered_bytes_max, limits.backlog_bytes_max, limits.receiving_bytes_max];
         assert_eq!((totals, limits.replay_bytes_max), ([times * (512 << 20); 3], times << 30), "{memory}");
         assert_eq!(limits.connections_max, (times * 100_000).min(1_000_000), "{memory}");
-        assert_eq!((limits.sessions_max, limits.delivery_bytes_max), (500, 64 << 20), "{memory}");
+        assert_eq!((limits.sessions_max, limits.delivery_bytes_max), (10_000, 64 << 20), "{memory}");
     }
     // An explicit limit is kept, and the others grow only as far as the rest of the budget allows.
     let beside = resolve("2", "64GiB", "--buffer-bytes=56GiB");

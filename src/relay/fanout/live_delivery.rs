@@ -293,7 +293,7 @@ fn arrival_if_session_event(event: &Event<'_>, arrived: EventArrival) -> EventOr
 fn position_for_closing_frame(consumers: &mut Consumers, event: &Event<'_>) -> Option<(Arc<str>, Position)> {
     let session = event.session()?;
     let position = event.position()?;
-    Some((consumers.interned_session_name(session)?, position))
+    Some((consumers.interned_session_name(session), position))
 }
 
 /// Strips sensitive content from up to `bytes` more bytes of a large event, for each ceiling that needs it. Returns

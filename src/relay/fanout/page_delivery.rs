@@ -224,7 +224,7 @@ impl<'a> PageDelivery<'a> {
         self.session = session;
         self.note = note;
         self.interned_name =
-            if self.binding == Binding::WebSocket { self.consumers.interned_session_name(session) } else { None };
+            (self.binding == Binding::WebSocket).then(|| self.consumers.interned_session_name(session));
         if !self.plain {
             self.owner = self.owners.owner_of(session);
         }

@@ -170,10 +170,15 @@ pub(crate) fn encode_version_unsupported(detail: &str) -> Vec<u8> {
     encode_text_frame(&frame.finish())
 }
 
-/// Encodes `closing`. `delivered` lists (subscription, session, last delivered position), and `retry_ms` suggests a
-/// reconnect delay.
+/// Encodes `closing`. `delivered` lists (subscription, session, last delivered position), `is_truncated` says that it
+/// may omit sessions, and `retry_ms` suggests a reconnect delay.
 #[must_use]
-pub(crate) fn encode_closing(reason: &str, delivered: &[(&str, &str, Position)], retry_ms: Option<u64>) -> Vec<u8> {
+pub(crate) fn encode_closing(
+    reason: &str,
+    delivered: &[(&str, &str, Position)],
+    is_truncated: bool,
+    retry_ms: Option<u64>,
+) -> Vec<u8> {
     let list = json::array(delivered.iter().map(|(sub, session, position)| {
         let mut entry = ObjectWriter::with_capacity(96 + sub.len() + session.len());
         write_id_unless_empty(&mut entry, "sub", sub);
@@ -185,6 +190,9 @@ pub(crate) fn encode_closing(reason: &str, delivered: &[(&str, &str, Position)],
     let mut frame = begin_typed_object("closing");
     frame.string("reason", reason);
     frame.raw("delivered", &list);
+    if is_truncated {
+        frame.raw("truncated", b"true");
+    }
     if let Some(retry_ms) = retry_ms {
         frame.number("retry_ms", retry_ms);
     }

@@ -182,7 +182,7 @@ impl World {
         }
 
         let never_ended = client.subs.iter().all(|sub| !sub.ended);
-        if never_ended && last.len() <= self.shared_state().limits.sessions_max {
+        if never_ended && last.len() <= self.shared_state().limits.closing_sessions_max {
             for (session, seq) in last {
                 let named = delivered.iter().any(|(_, named, at)| *named == session && *at == seq);
                 assert!(

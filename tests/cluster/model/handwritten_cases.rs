@@ -30,7 +30,7 @@ fn run_client_command(relay: &Relay, arguments: &[&str]) -> Vec<String> {
 #[test]
 #[ignore = "needs nats-server and libfaketime"]
 fn a_session_that_left_memory_is_replayed_and_listed() {
-    for deployment in start_disk_and_nats_deployments(&[]) {
+    for deployment in start_disk_and_nats_deployments(&[("AEP_MAX_SESSIONS", 500)]) {
         let relay = &deployment.relay;
         let sent = numbered_events("s", 0..6);
         let cursor = fetch_history(relay, &[("limit", "0")])["cursor"].take();

@@ -189,7 +189,7 @@ impl Consumers {
         let SubscriptionSpec { filter, ceiling, from, id, ignores_last_event_id, warnings, .. } = spec;
         let key = ClassKey { filter: Arc::new(filter), ceiling, binding, cursors };
         let before = self.classes.bytes();
-        let (class, interest) = self.classes.join(key, self.shared.limits.sessions_max, cores);
+        let (class, interest) = self.classes.join(key, self.shared.limits.closing_sessions_max, cores);
         self.shared.update_reserved_bytes(&self.metrics, before, self.classes.bytes());
 
         let covered = (binding == Binding::WebSocket).then(|| {
@@ -286,7 +286,7 @@ impl Consumers {
             member,
         ));
         if !member && let Some(consumer) = self.subscriptions.consumer_mut(conn) {
-            consumer.ensure_position_log(self.shared.limits.sessions_max);
+            consumer.ensure_position_log(self.shared.limits.closing_sessions_max);
         }
     }
 
@@ -310,7 +310,7 @@ impl Consumers {
         if let ClassMembership::Member { joined, .. } = membership
             && let Some(log) = self.classes.class(class).and_then(|class| class.position_log())
             && let Some(consumer) = self.subscriptions.consumer_mut(conn)
-            && let Some(positions) = consumer.ensure_position_log(self.shared.limits.sessions_max)
+            && let Some(positions) = consumer.ensure_position_log(self.shared.limits.closing_sessions_max)
         {
             positions.copy_from_class_log(sub, log, joined, before, SentOffsets::for_connection(out, conn));
         }
@@ -572,9 +572,11 @@ impl Consumers {
         self.push_frame(out, conn, &frame);
     }
 
-    /// Returns a session's interned name, or `None` if the name is too long for a `closing` frame.
-    pub(crate) fn interned_session_name(&mut self, session: &str) -> Option<Arc<str>> {
-        (session.len() <= CLOSING_NAME_BYTES_MAX).then(|| self.names.intern(session, self.shared.limits.sessions_max))
+    /// Returns a session's interned name for a position log. Of a name that is too long for a `closing` frame, it keeps
+    /// just enough to show that.
+    pub(crate) fn interned_session_name(&mut self, session: &str) -> Arc<str> {
+        let kept = &session[..session.ceil_char_boundary(CLOSING_NAME_BYTES_MAX + 1)];
+        self.names.intern(kept, self.shared.limits.closing_sessions_max)
     }
 
     pub(crate) fn compact_positions(&mut self, out: &dyn Outbox, conn: ConnId) {
@@ -645,7 +647,7 @@ impl Consumers {
             }
         }
         let id_of = |sub| self.subscriptions.get(sub).and_then(Subscription::id).map(|id| &**id);
-        delivered.build_closing_frame(reason, retry_ms, self.shared.limits.sessions_max, id_of)
+        delivered.build_closing_frame(reason, retry_ms, self.shared.limits.closing_sessions_max, id_of)
     }
 
     #[cfg(test)]

@@ -25,6 +25,8 @@ pub(crate) struct ConsumerPositionLog {
     carried_at: u64,
     counted: usize,
     sessions_max: usize,
+    /// Whether a class's log had dropped positions before they were copied.
+    has_incomplete_copy: bool,
 }
 
 impl ConsumerPositionLog {
@@ -33,7 +35,7 @@ impl ConsumerPositionLog {
     pub(crate) fn new(sessions_max: usize) -> Self {
         let log = PositionLog::new(sessions_max);
         let carried = PositionLog::new(sessions_max);
-        Self { pushed: 1, log, carried, carried_at: 0, counted: 0, sessions_max }
+        Self { pushed: 1, log, carried, carried_at: 0, counted: 0, sessions_max, has_incomplete_copy: false }
     }
 
     /// Advances the offset for a push of `len` bytes, and returns the mark for its queue entry.
@@ -86,6 +88,7 @@ impl ConsumerPositionLog {
         before: u64,
         sent: SentOffsets,
     ) {
+        self.has_incomplete_copy |= class.may_lack_keys_after(joined);
         let sent_to = before.min(sent.class);
         // Adopt before any own frames that are still queued, or the sent positions would count as unsent.
         let adopted_at = self.pushed.min(sent.own);
@@ -106,6 +109,10 @@ impl ConsumerPositionLog {
         self.log.compact(u64::MAX);
         let carried = std::mem::replace(&mut self.carried, PositionLog::new(self.sessions_max));
         self.log.import_sent_positions(self.carried_at, carried.sent_positions(0, u64::MAX));
+    }
+
+    pub(super) fn may_lack_sessions(&self) -> bool {
+        self.has_incomplete_copy || self.log.may_lack_keys_after(0)
     }
 
     /// Passes the latest positions sent up to the offsets `to` to `visit`.

@@ -48,6 +48,8 @@ pub(crate) struct PositionLog<K> {
     compacted: HashMap<K, (LogOrder, Position)>,
     adopted: u64,
     keys_max: usize,
+    /// The highest offset at which a dropped key was last sent, or 0.
+    dropped_until: u64,
     /// The number of records that the last compaction left.
     uncompacted: usize,
 }
@@ -56,7 +58,14 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
     /// Creates an empty log that retains at least the latest `keys_max` keys.
     #[must_use]
     pub(crate) fn new(keys_max: usize) -> Self {
-        Self { records: VecDeque::new(), compacted: HashMap::new(), adopted: 0, keys_max, uncompacted: 0 }
+        Self {
+            records: VecDeque::new(),
+            compacted: HashMap::new(),
+            adopted: 0,
+            keys_max,
+            dropped_until: 0,
+            uncompacted: 0,
+        }
     }
 
     /// Records that the bytes `frame` of the stream hold the event at `position`.
@@ -109,10 +118,16 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
         if self.compacted.len() > 2 * self.keys_max {
             let mut all: Vec<LogOrder> = self.compacted.values().map(|(when, _)| *when).collect();
             let oldest_kept = all.len() - self.keys_max;
-            let (_, limit, _) = all.select_nth_unstable(oldest_kept);
+            let (dropped, limit, _) = all.select_nth_unstable(oldest_kept);
+            self.dropped_until = dropped.iter().map(|when| when.end).fold(self.dropped_until, u64::max);
             let limit = *limit;
             self.compacted.retain(|_, (when, _)| *when >= limit);
         }
+    }
+
+    /// Returns whether the log may have dropped a key that was sent after the offset `since`.
+    pub(crate) fn may_lack_keys_after(&self, since: u64) -> bool {
+        self.dropped_until > since
     }
 
     /// Adds sent positions from another log, as if they had been sent at `offset` of this stream.
@@ -280,6 +295,9 @@ mod tests {
         let sent_to = log.sent_positions(0, u64::MAX);
         assert!(sent_to.len() <= 8);
         assert!((96..100).all(|key| sent_to.contains_key(&key)));
+        for since in 0..100 {
+            assert_eq!(log.may_lack_keys_after(since), !sent_to.contains_key(&since), "{since}");
+        }
     }
 
     #[test]

@@ -17,7 +17,8 @@
 //! own stream. The unsent entries therefore show how much of each stream was sent ([`SentOffsets`]), and
 //! [`LastSentPositions`] merges the logs up to those offsets.
 //!
-//! Invariant: the last position sent is reported for each session, whichever log has it.
+//! Invariant: the last position sent is reported for each session, whichever log has it. Otherwise the frame says
+//! that it is truncated.
 
 mod consumer_log;
 mod log;
@@ -27,7 +28,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, Outbox, Unsent};
-
+use crate::limits::CLOSING_NAME_BYTES_MAX;
 use crate::relay::event::Position;
 use crate::relay::frames::message;
 use crate::relay::mail::SubRef;
@@ -93,21 +94,25 @@ struct SentPosition {
 pub(crate) struct LastSentPositions {
     to: SentOffsets,
     newest: HashMap<PositionKey, SentPosition>,
+    /// Whether a log may have dropped a session that was sent.
+    is_incomplete: bool,
 }
 
 impl LastSentPositions {
     /// Creates an empty set that counts frames up to the offsets `to` as sent.
     #[must_use]
     pub(crate) fn new(to: SentOffsets) -> Self {
-        Self { to, newest: HashMap::new() }
+        Self { to, newest: HashMap::new(), is_incomplete: false }
     }
 
     pub(crate) fn add_from_consumer_log(&mut self, positions: &ConsumerPositionLog) {
+        self.is_incomplete |= positions.may_lack_sessions();
         positions.visit_sent_positions(self.to, &mut |key, rank, at| self.record_if_later(key, rank, at));
     }
 
     /// Adds the positions from a class's log, within the offsets `pushed` during which `sub` was a member.
     pub(crate) fn add_from_class_log(&mut self, sub: SubRef, log: &PositionLog<Arc<str>>, pushed: Range<u64>) {
+        self.is_incomplete |= log.may_lack_keys_after(pushed.start);
         for (session, at) in log.sent_positions(pushed.start, self.to.class.min(pushed.end)) {
             self.record_if_later((sub, session), PositionSource::Class, at);
         }
@@ -136,14 +141,17 @@ impl LastSentPositions {
         });
         let mut counts: HashMap<SubRef, usize> = HashMap::new();
         let mut named = Vec::new();
+        let mut is_truncated = self.is_incomplete;
         for ((sub, session), handed) in latest {
             let Some(id) = id_of(*sub) else { continue };
             let count = counts.entry(*sub).or_insert(0);
-            *count += 1;
-            if *count <= sessions_max {
+            if *count < sessions_max && session.len() <= CLOSING_NAME_BYTES_MAX {
+                *count += 1;
                 named.push((id, &**session, handed.position));
+            } else {
+                is_truncated = true;
             }
         }
-        message::encode_closing(reason, &named, retry_ms)
+        message::encode_closing(reason, &named, is_truncated, retry_ms)
     }
 }

@@ -76,7 +76,7 @@ fn the_last_cursor_of_a_shutdown_covers_events_that_did_not_match() {
 
 #[test]
 fn a_closing_frame_omits_a_session_whose_name_is_too_long() {
-    for (name_bytes, positions) in [(CLOSING_NAME_BYTES_MAX, ":x=s1"), (CLOSING_NAME_BYTES_MAX + 1, "")] {
+    for (name_bytes, positions) in [(CLOSING_NAME_BYTES_MAX, ":x=s1"), (CLOSING_NAME_BYTES_MAX + 1, ":truncated")] {
         let session = "s".repeat(name_bytes);
         for filter in [json!({}), json!({"session": session})] {
             let mut scenario = Scenario::new(1);
@@ -91,14 +91,24 @@ fn a_closing_frame_omits_a_session_whose_name_is_too_long() {
 }
 
 #[test]
-fn a_closing_frame_lists_only_as_many_recent_sessions_as_a_resume_may_name() {
-    let mut scenario = Scenario::with_limits(1, &Limits { sessions_max: 2, ..small_queues() });
-    let client = scenario.open_live(WebSocket, &json!({}));
-    scenario.publish(["a", "b", "c"].map(|session| info(session, 1)));
+fn a_closing_frame_lists_the_most_recent_sessions_and_says_if_it_omits_others() {
+    let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
+    for count in 2..=names.len() {
+        let mut scenario = Scenario::with_limits(1, &Limits { closing_sessions_max: 2, ..small_queues() });
+        let early = scenario.open_live(WebSocket, &json!({}));
+        names[..count - 2].iter().for_each(|session| scenario.publish([info(session, 1)]));
+        let late = scenario.open_live(WebSocket, &json!({}));
+        let [older, newer] = [names[count - 2], names[count - 1]];
+        // Enough events follow for the log to be compacted.
+        (1..=9).for_each(|seq| scenario.publish([info(older, seq), info(newer, seq)]));
 
-    scenario.shut_down();
+        scenario.shut_down();
 
-    assert_eq!(scenario.read(client), "a1 b1 c1 closing:shutting-down:x=c1:x=b1");
+        let complete = format!("closing:shutting-down:x={newer}9:x={older}9");
+        let truncated = if count > 2 { ":truncated" } else { "" };
+        assert_eq!(scenario.read(early).rsplit(' ').next().unwrap(), format!("{complete}{truncated}"));
+        assert_eq!(scenario.read(late).rsplit(' ').next().unwrap(), complete);
+    }
 }
 
 #[test]

@@ -87,5 +87,8 @@ fn abbreviate(kind: &str, message: &Value) -> String {
     for position in message["delivered"].as_array().into_iter().flatten() {
         parts.push(format!("{}={}{}", plain(&position["sub"]), &plain(&position["session"])[..1], position["seq"]));
     }
+    if message["truncated"] == true {
+        parts.push("truncated".to_owned());
+    }
     parts.join(":") + if message.get("retry_ms").is_some() { "+retry" } else { "" }
 }

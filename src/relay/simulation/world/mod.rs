@@ -74,6 +74,7 @@ impl World {
             write_queue_bytes_max: 700 + usize::try_from(random.number_below(6000)).unwrap(),
             buffer_events_max: if roomy { 10_000 } else { 2 + random.index_below(30) },
             sessions_max: if roomy { 100 } else { 2 + random.index_below(8) },
+            closing_sessions_max: if roomy { 100 } else { 4 },
             from_positions_max: 100,
             replay_bytes_max: if cramped { (12 + random.index_below(40)) << 10 } else { 1 << 30 },
             ..Limits::default()
