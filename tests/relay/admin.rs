@@ -56,7 +56,9 @@ impl AdminRelay {
     fn open_admin_sse(&self, target: &str) -> Sse {
         let mut http = Http::connect_to(self.admin);
         http.send(request_bytes("GET", target, &[("Authorization", "Bearer operator")], b""));
-        Sse::from_pending_response(http).0
+        let (stream, head) = Sse::from_pending_response(http);
+        assert_eq!(head.header("content-type"), Some("text/event-stream; charset=utf-8"));
+        stream
     }
 }
 
