@@ -91,6 +91,10 @@ impl ExpectedEvents {
     #[track_caller]
     fn on_gap(&mut self, session: &str, earliest: u64) {
         let next = self.next[session];
+        // The session had not begun when it was resumed from `seq` 0.
+        if earliest == 1 && (next == 1 || self.shared) {
+            return;
+        }
         assert!(self.shared || earliest > next, "{session}: a gap up to {earliest} behind {}", next - 1);
         if earliest > next {
             self.announced.insert(session.to_owned(), earliest);

@@ -400,10 +400,13 @@ fn consumer_resumes_from_its_closing_frame_after_a_restart() {
     let position = |session: &str| json!({"sub": "s", "session": session, "epoch": 0, "seq": 5});
     assert_eq!(from, [position("gone"), position("on")]);
 
-    // The port is reusable immediately. The new relay has no state, so it detects gaps from each session's first event:
-    // `on` continues without one, and `gone` skips three events.
+    // The port is reusable immediately. The new relay has no state, so both sessions get a notice at once. Then `on`
+    // continues without another, and `gone` skips three events.
     let relay = start_on_port(port, |_| {});
     let mut stream = Sse::subscribe(&relay, &[("from", &Value::from(from).to_string())]);
+    let mut notices = [stream.next_comment(), stream.next_comment()];
+    notices.sort();
+    assert_eq!(notices, ["replay-exhausted gone 0:6", "replay-exhausted on 0:6"]);
     let sent = [notice_severity_events("on", 6..=6), notice_severity_events("gone", 9..=9)].concat();
     relay.publish(&sent[..1]);
     relay.publish(&sent[1..]);
@@ -438,6 +441,7 @@ fn a_killed_relay_can_be_started_again() {
     let relay = start_on_port(port, |_| {});
     assert_eq!(relay.healthz_counter("sessions"), 0);
     let mut stream = Sse::subscribe(&relay, &[("from", r#"[{"session":"s","seq":3}]"#)]);
+    assert_eq!(stream.next_comment(), "replay-exhausted s 0:4");
     let sent = notice_severity_events("s", 4..=4);
     relay.publish(&sent);
     stream.expect_events(&sent);

@@ -78,7 +78,8 @@ fn subscribe_until_memory_limit(relay: &Relay, request: impl Fn(usize) -> String
             }
             ws.send(requests);
             for _ in 0..AT_ONCE {
-                let answer = ws.read_text();
+                let answer =
+                    std::iter::repeat_with(|| ws.read_text()).find(|text| !text.contains("replay-exhausted")).unwrap();
                 if answer.contains("AEP_SUBSCRIPTION_BYTES") {
                     all.push(ws);
                     return all;

@@ -343,7 +343,8 @@ fn twenty_restarts_under_load_cause_no_refusal_loss_or_duplicate() {
                         id.clone_into(&mut last);
                         seen.send(id.to_owned()).unwrap();
                     }
-                    assert!(!line.starts_with(": replay-exhausted"), "a gap behind {last}");
+                    // The first resume can precede the session's first event.
+                    assert!(!line.starts_with(": replay-exhausted") || last == "s:0:0", "a gap behind {last}");
                 }
             }
             drop(seen);

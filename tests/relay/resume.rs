@@ -50,8 +50,8 @@ fn resume_delivers_only_events_after_its_position() {
     publish_seq_range(&relay, "other", 1..=4);
     assert_eq!(resume_and_label_messages(&relay, "s", 0, 2), ["s:0:3", "s:0:4"]);
     assert_eq!(resume_and_label_messages(&relay, "s", 0, 4), [""; 0]);
-    assert_eq!(resume_and_label_messages(&relay, "s", 0, 9), [""; 0], "a position ahead of everything");
-    assert_eq!(resume_and_label_messages(&relay, "s", 7, 0), [""; 0]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 9), ["#replay-exhausted s 0:1"], "a position ahead of all");
+    assert_eq!(resume_and_label_messages(&relay, "s", 7, 0), ["#replay-exhausted s 0:1"]);
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn positions_order_by_epoch_first() {
         ["s:0:1", "s:0:5", "s:0:6", "s:1:0", "s:1:9", "s:2:3"]
     );
     assert_eq!(resume_and_label_messages(&relay, "s", 0, 5), ["s:0:6", "s:1:0", "s:1:9", "s:2:3"]);
-    assert_eq!(resume_and_label_messages(&relay, "s", 0, 100), ["s:1:0", "s:1:9", "s:2:3"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 100), ["#replay-exhausted s 0:1", "s:1:0", "s:1:9", "s:2:3"]);
     assert_eq!(resume_and_label_messages(&relay, "s", 1, 9), ["s:2:3"]);
 }
 
@@ -161,13 +161,13 @@ fn resume_before_the_first_event_gets_a_gap_notice_unless_no_position_is_skipped
 }
 
 #[test]
-fn skipped_seq_numbers_cause_no_gap_notice() {
+fn skipped_seq_numbers_cause_a_gap_notice_only_for_a_resume_from_one_of_them() {
     let relay = Relay::start_default();
     relay.publish(&[event("s", 1).build(), event("s", 7).build(), event("s", 0).epoch(3).build()]);
     assert_eq!(resume_and_label_messages(&relay, "s", 0, 1), ["s:0:7", "s:3:0"]);
-    assert_eq!(resume_and_label_messages(&relay, "s", 0, 4), ["s:0:7", "s:3:0"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 4), ["#replay-exhausted s 0:1", "s:0:7", "s:3:0"]);
     assert_eq!(resume_and_label_messages(&relay, "s", 0, 7), ["s:3:0"]);
-    assert_eq!(resume_and_label_messages(&relay, "s", 2, 0), ["s:3:0"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 2, 0), ["#replay-exhausted s 0:1", "s:3:0"]);
 }
 
 #[test]
@@ -428,7 +428,7 @@ fn recreated_session_still_reports_the_gap_from_its_eviction() {
 }
 
 #[test]
-fn resume_of_an_unknown_session_checks_for_a_gap_at_its_first_event() {
+fn resume_of_an_unknown_session_gets_a_notice_and_another_if_its_first_event_skips_positions() {
     let relay = Relay::start_default();
     let positions = format!(
         "[{},{},{},{}]",
@@ -438,6 +438,9 @@ fn resume_of_an_unknown_session_checks_for_a_gap_at_its_first_event() {
         position_json("below", 0, 5)
     );
     let mut stream = Sse::subscribe(&relay, &[("from", &positions)]);
+    let mut notices = [(); 4].map(|()| stream.next_comment());
+    notices.sort();
+    assert_eq!(notices, ["adjacent", "below", "epoch", "gap"].map(|name| format!("replay-exhausted {name} 0:6")));
     for (session, epoch, seq, announced) in [
         ("adjacent", 0, 6, false),
         ("gap", 0, 9, true),
@@ -452,7 +455,35 @@ fn resume_of_an_unknown_session_checks_for_a_gap_at_its_first_event() {
         }
         stream.expect_events(&[&sent]);
     }
-    assert_eq!(resume_and_label_messages(&relay, "never heard of", 0, 5), [""; 0]);
+}
+
+#[test]
+fn after_a_start_that_restores_no_events_only_a_resume_by_position_gets_a_notice() {
+    for store in ["memory", "snapshot", "deleted history"] {
+        let directory = scratch_directory("restores-nothing");
+        let start = || {
+            Relay::start(|options| match store {
+                "snapshot" => _ = options.env("AEP_SNAPSHOT", directory.join("snapshot").display()),
+                "memory" => _ = options.env("AEP_HISTORY", "off"),
+                _ => _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.join("data").display()),
+            })
+        };
+        let mut relay = start();
+        publish_seq_range(&relay, "s", 0..=5);
+        relay.kill();
+        let _missing = std::fs::remove_dir_all(directory.join("data"));
+
+        // A further restart that restores the store does not undo the loss.
+        for _ in 0..2 {
+            let mut relay = start();
+            assert_eq!(resume_and_label_messages(&relay, "s", 0, 3), ["#replay-exhausted s 0:4"], "{store}");
+            for from in [r#"[{"session":"s"}]"#, r#"[{"session":"s","epoch":1,"seq":-1}]"#, "all"] {
+                assert_eq!(Sse::replay(&relay, &[("from", from)]), [], "{store}: {from}");
+            }
+            assert_eq!(relay.get("/history?session=s").json()["evicted"], false, "{store}");
+            assert!(relay.terminate().success());
+        }
+    }
 }
 
 // ── position syntax ──
@@ -471,7 +502,7 @@ fn the_from_parameter_accepts_positions_in_every_documented_form() {
         (r#"[{"session":"a","seq":3},{"session":"a","seq":2}]"#, &["a:0:3", "a:1:1"]),
         (r#"[{"session":"a","seq":2},{"session":"a","epoch":1,"seq":1}]"#, &["a:0:3", "a:1:1"]),
         (r#" [ {"session" : "\u0061" , "seq" : 2} ] "#, &["a:0:3", "a:1:1"]),
-        (r#"[{"session":"a","epoch":9223372036854775807,"seq":9223372036854775807}]"#, &[]),
+        (r#"[{"session":"a","epoch":9223372036854775807,"seq":9223372036854775807}]"#, &["#replay-exhausted a 0:1"]),
     ] {
         assert_eq!(message_labels(&Sse::replay(&relay, &[("from", from)])), expected, "{from}");
     }

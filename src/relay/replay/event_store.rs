@@ -225,6 +225,11 @@ pub(crate) trait EventStore {
         None
     }
 
+    /// Returns the arrival number up to which any session may have lost events without a trace, or 0.
+    fn last_unvouched_arrival(&self) -> u64 {
+        0
+    }
+
     /// Visits at least the wanted sessions that have lost an event above the arrival number `after`, until `visit`
     /// breaks.
     fn visit_losses(

@@ -20,6 +20,9 @@
 //! dropped or the session is erased (`directory/forgotten_events.rs`). Memory has no unattributed losses. A snapshot
 //! carries marks and forgotten losses over a restart. Without one, all earlier sessions and cursors are unknown.
 //!
+//! Every store once began empty, and cannot know what a relay before it had accepted. A cursor shows whether it is from
+//! such a relay, but a position does not. For a resume by position, every store therefore has a forgotten loss.
+//!
 //! With an **archive**, memory is a cache. An eviction from it causes no notice, but sends the read to the archive
 //! (`page_router.rs`), whose losses decide. They are described in `src/relay/archive/disk_store.rs` for `history.db`,
 //! and in `src/cluster/archive/store.rs` for NATS. A damaged event that a replay reaches always causes a notice.
@@ -32,7 +35,7 @@
 //!
 //! 1. The session has lost a later event. The loss of 1 to 4 is a gap, but that of 1 to 3 is not.
 //! 2. The session's lowest position ever is later, and not the next: 5 or a higher epoch, but not 4.
-//! 3. The store has any forgotten or unattributed loss, and knows neither 3 nor 4 of this session.
+//! 3. The store knows neither 3 nor 4 of this session, which it may have forgotten.
 //!
 //! Case 3 gives an unknown session's notice the position after the consumer's. It cannot notice that a restarted
 //! session has reused the position, nor a forgotten event that arrived before 3 or 4 but has a higher `seq` or none.
@@ -111,15 +114,12 @@ pub(super) fn has_gap_after_position(
     seen: Position,
 ) -> StoreResult<bool> {
     let marks = facts.map(|facts| facts.marks).unwrap_or_default();
-    let losses = store.loss_watermarks();
     if marks.may_have_gap_after(seen) {
         return Ok(true);
     }
 
     // The marks show no gap. But if the session was forgotten and has begun again, they cover only its later events.
-    let has_marks_for_all_losses = losses.highest_unnamed_loss() == 0;
-    let marks_include_seen = [marks.highest_admitted(), marks.highest_evicted()].contains(&Some(seen));
-    if has_marks_for_all_losses || marks_include_seen {
+    if [marks.highest_admitted(), marks.highest_evicted()].contains(&Some(seen)) {
         return Ok(false);
     }
 

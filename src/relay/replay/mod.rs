@@ -28,6 +28,7 @@ pub(crate) mod page_writer;
 mod session_order;
 #[cfg(test)]
 mod tests;
+mod unvouched_position;
 pub(crate) mod visibility;
 
 use std::ops::ControlFlow;

@@ -11,6 +11,7 @@ use super::event_store::{
 use super::jump_check::{JumpCheck, JumpStep, position_after_missing_end};
 use super::page_router::CacheGuard;
 use super::page_writer::{ReplayPageWriter, next_position};
+use super::unvouched_position::notice_for_unvouched_position;
 use super::{Completion, PageReader, PhaseStep, StoreRole, gap};
 use crate::protocol::core_ownership::CoreMask;
 use crate::relay::buffer::EventSortKey;
@@ -148,6 +149,11 @@ impl PageReader<'_> {
             Some(seen) => gap::has_gap_after_position(self.store, selection, (name, facts.as_ref()), seen)?,
             None => at.is_some_and(|at| gap::has_lost_unread_event(facts.as_ref(), from, at)),
         };
+        let unvouched = match seen.filter(|_| !has_gap) {
+            Some(seen) => notice_for_unvouched_position(self.store, selection, (name, facts.as_ref()), seen)?,
+            None => None,
+        };
+        let has_gap = has_gap || unvouched.is_some();
         if has_gap && self.role == StoreRole::Cache {
             // The archive may have what memory lacks.
             return Err(StoreUnavailable);
@@ -163,7 +169,7 @@ impl PageReader<'_> {
         let mut announced = at.and_then(|at| at.announced);
         if has_gap && writer.gap_notice_mode() != GapNoticeMode::None {
             // If the session is unknown, the notice names the position that the consumer expects next.
-            announced = facts.and_then(|facts| facts.earliest).or(reached.map(next_position));
+            announced = unvouched.or(facts.and_then(|facts| facts.earliest)).or(reached.map(next_position));
             writer.add_gap_notice(announced);
         }
 

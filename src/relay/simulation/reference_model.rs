@@ -309,12 +309,20 @@ impl World {
             return;
         };
 
+        // The relay vouches for a position only if it has had that one or the next.
+        let may_be_unknown = |session: usize, seq: u64| {
+            let earlier = self.sent.iter().filter(|sent| sent.accepted.is_some_and(|step| step < sub.asked));
+            !earlier
+                .filter(|sent| sent.session == Some(session))
+                .any(|sent| [Some(seq), Some(seq + 1)].contains(&sent.seq))
+        };
         for (place, item) in client.log.iter().enumerate() {
             if let ReceivedItem::Exhausted { session, .. } = item {
                 let asked = asked.iter().filter(|(named, _)| named == session).map(|(_, seq)| *seq).min();
                 assert!(
                     // With little memory, few tombstones fit, and a session that may be forgotten gets a notice.
                     self.is_gap_notice_justified(client, arrivals, *session, asked, place)
+                        || asked.is_some_and(|seq| may_be_unknown(*session, seq))
                         || (asked.is_some() && self.has_forgotten_sessions()),
                     "client {index} got a gap notice for s{session}, but missed nothing: {sub:?}"
                 );
@@ -334,8 +342,9 @@ impl World {
                 matches!(item, ReceivedItem::Event(event) if self.sent[*event].session == Some(session) && self.sent[*event].seq.is_some())
             });
 
+            let is_unknown = asked.iter().any(|(named, seq)| *named == session && may_be_unknown(session, *seq));
             assert!(
-                gap_notices.len() <= usize::from(gap),
+                gap_notices.len() <= usize::from(gap) + usize::from(is_unknown),
                 "client {index} got too many gap notices for s{session}: {gap_notices:?} {sub:?}"
             );
             if let (Some(begun), true) = (begun, gap) {

@@ -200,9 +200,11 @@ impl Model {
         let has_missed = lowest > Some((from.0, from.1 + 1))
             || self.all_session_records(session).any(|record| is_noticeable(record) && record.is_after_position(from));
         let is_forgotten = self.has_records_expired_before_restart(session);
-        let is_ahead =
-            self.records_expired_before_restart_count().is_some() && Some(from) > self.highest_position(session);
-        let notice = ExpectedNotice::new(has_missed, is_forgotten || is_ahead);
+        // An earlier relay may have had a position that no record has. Marks keep only some of the lost ones.
+        let is_unknown = !self.all_session_records(session).any(is_adjacent);
+        let is_unconfirmed = !self.retained_records(session).into_iter().any(is_adjacent)
+            && Some(from) != self.highest_position(session);
+        let notice = ExpectedNotice::new(has_missed || is_unknown, is_forgotten || is_unconfirmed);
         match token {
             _ if gets_events => notice,
             Token::Agent if is_forgotten => ExpectedNotice::Optional,

@@ -266,6 +266,9 @@ fn tail_prints_a_readable_gap_notice() {
         let said = String::from_utf8(output.stderr).unwrap();
         assert_eq!(said, "aep-relay: gap in s: events after 4 and before 7 may be missing\n");
     }
+
+    let ahead = run_client_command(&relay, &["tail", "--no-follow", "--from", "s:0:20"]);
+    assert_eq!(String::from_utf8(ahead.stderr).unwrap(), "aep-relay: gap in s: events after 20 may be missing\n");
 }
 
 #[test]

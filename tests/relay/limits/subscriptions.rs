@@ -19,7 +19,7 @@ fn resume_positions_are_bounded_by_the_number_of_sessions() {
         options.env("AEP_MAX_SESSIONS", 3);
     });
     let positions = |count: usize| {
-        let positions: Vec<Value> = (0..count).map(|n| json!({"session": format!("s{n}"), "seq": 1})).collect();
+        let positions: Vec<Value> = (0..count).map(|n| json!({"session": format!("s{n}"), "seq": -1})).collect();
         Value::from(positions).to_string()
     };
     let mut ws = Ws::connect_with_role(&relay, "consumer", "watcher");
@@ -142,8 +142,14 @@ fn the_subscriptions_of_one_connection_are_bounded_in_bytes() {
         format!(r#""filter":{{"agent":"{long}"}}"#),
         format!(r#""filter":{{"agent":"a"}},"from":[{{"session":"{long}","seq":1}}]"#),
     ] {
+        let subscribe = |ws: &mut Ws, id: &str| {
+            ws.subscribe(id, &members);
+            if members.contains("from") {
+                assert_eq!(ws.read_json()["type"], "replay-exhausted");
+            }
+        };
         for index in 0..15 {
-            ws.subscribe(&format!("s{index}"), &members);
+            subscribe(&mut ws, &format!("s{index}"));
         }
         ws.send_text(format!(r#"{{"type":"subscribe","id":"over",{members}}}"#));
         let error = ws.expect_error("limit-exceeded");
@@ -151,7 +157,7 @@ fn the_subscriptions_of_one_connection_are_bounded_in_bytes() {
         // Unsubscribing releases the bytes.
         ws.send_text(r#"{"type":"unsubscribe","id":"s3"}"#);
         ws.read_json();
-        ws.subscribe("over", &members);
+        subscribe(&mut ws, "over");
         for id in (0..15).filter(|index| *index != 3).map(|index| format!("s{index}")).chain(["over".to_owned()]) {
             ws.send_text(format!(r#"{{"type":"unsubscribe","id":"{id}"}}"#));
             ws.read_json();

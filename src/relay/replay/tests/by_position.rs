@@ -12,21 +12,21 @@ fn a_resume_gets_a_notice_only_if_a_later_event_may_be_lost() {
         ("a3 a4 a5 expire=2", "a!5 a5"),
         ("a4", "a4"),
         ("a5", "a!5 a5"),
-        ("a1 a7", "a7"),
-        ("b1", "a?3"),
     ]);
 }
 
 #[test]
-fn after_a_forgotten_loss_a_resume_needs_its_position_or_the_next() {
+fn a_resume_needs_its_position_or_the_next() {
     read(Resume("a3")).check(&[
-        ("forget=1 a3 a7", "a7"),
-        ("forget=1 a4", "a4"),
-        ("forget=1 a2 a3 evict=a", ""),
-        ("forget=1 subscribe a4", ""),
-        ("forget=1 a1 a7", "a!1 a7"),
-        ("forget=1", "a?3 a!4"),
+        ("a3 a7", "a7"),
+        ("a4", "a4"),
+        ("a2 a3 evict=a", ""),
+        ("subscribe a4", ""),
+        ("a1 a7", "a!1 a7"),
+        ("a1", "a!1"),
+        ("", "a?3 a!4"),
     ]);
+    read(Resume("a")).check(&[("", "")]);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn a_resume_gets_a_notice_at_a_jump_only_if_the_jump_is_suspect() {
 #[test]
 fn a_resume_ends_with_a_notice_if_memory_lacks_the_suspect_positions() {
     read(Resume("a0")).one_event_per_page().check(&[("a1 a2 suspect=a3", "a1 a2 a!4"), ("a1 a2 suspect=a2", "a1 a2")]);
-    read(Resume("a3")).check(&[("a1 suspect=a3", "")]);
+    read(Resume("a3")).check(&[("a3 suspect=a3", "")]);
 }
 
 #[test]

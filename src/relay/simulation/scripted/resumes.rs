@@ -7,7 +7,9 @@ fn the_first_event_of_an_unknown_session_shows_whether_positions_were_skipped() 
     for (seq, expected) in [(3, "s0 s3 s20"), (5, "s0 s5 s20"), (6, "s0 s6 s20"), (7, "s0 replay-exhausted:x:s s7 s20")]
     {
         let mut scenario = Scenario::new(1);
-        let client = scenario.open_live(WebSocket, &json!({"from": [{"session": "s", "seq": 5}]}));
+        let client = scenario.connect_websocket();
+        scenario.subscribe(client, "x", &json!({"from": [{"session": "s", "seq": 5}]}));
+        assert_eq!(scenario.read(client), "subscribed:x replay-exhausted:x:s");
 
         scenario.publish([info("s", 0).without_position(), info("s", seq), info("s", 20)]);
 
@@ -25,7 +27,8 @@ fn a_session_that_begins_during_the_replay_is_checked_for_skipped_positions() {
 
     scenario.publish([info("s", 7)]);
 
-    assert_eq!(scenario.read(client), "subscribed:x t1 t2 t3 t4 t5 t6 t7 t8 t9 replay-exhausted:x:s s7");
+    let expected = "subscribed:x replay-exhausted:x:s t1 t2 t3 t4 t5 t6 t7 t8 t9 replay-exhausted:x:s s7";
+    assert_eq!(scenario.read(client), expected);
 }
 
 #[test]
