@@ -51,7 +51,7 @@ impl<'a> HistoryCheck<'a> {
         }
 
         let resume = self.resume_cursor();
-        // After a power failure, only the cursors that cover a lost event get a notice.
+        // If a volume was rolled back in place, only the cursors that cover a lost event get a notice.
         let has_unexplained_gaps = seen.gaps > 0 && seen.tally.covered_by_gaps == 0;
         if resume == Some(ResumeResult::NoGap) && !has_unexplained_gaps {
             return HistoryOutcome::Kept;

@@ -32,6 +32,17 @@ pub(crate) fn read_proc(name: &str) -> Option<String> {
     is_linux().then(|| fs::read_to_string(format!("/proc/{name}")).ok())?
 }
 
+/// Returns a text that changes whenever the machine starts, or `None` if the system does not reveal one.
+pub(crate) fn boot_id() -> Option<String> {
+    cfg_select! {
+        target_os = "macos" => {
+            use sysctl::{Ctl, Sysctl};
+            Ctl::new("kern.bootsessionuuid").ok()?.value_string().ok()
+        }
+        _ => { fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().filter(|id| !id.is_empty()) }
+    }
+}
+
 /// Returns whether a seccomp filter may apply. A process cannot read its filter, and the filter can answer any probe,
 /// including the `fork` for one, by killing it.
 pub(crate) fn may_have_seccomp_filter() -> bool {

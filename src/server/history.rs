@@ -16,6 +16,7 @@ use crate::limits::Limits;
 use crate::ops::clock::now_ms;
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
+use crate::ops::platform::boot_id;
 use crate::ops::test_timeouts::test_override_or_default;
 use crate::relay::archive::expiry_clock::{CONFIRMATION_TIME, ClockReading};
 use crate::relay::archive::{ArchiveWorker, event_label, snapshot_import};
@@ -54,6 +55,14 @@ pub(super) fn start_history_thread(
     let file = config.data_dir.join(HISTORY_FILE);
     // On a full disk, the relay must still start and serve what it has stored.
     let _unwritten = database.write_address_to_lock_file(&address.to_string());
+    let cannot_read =
+        |error| ServerError::storage(format!("cannot read {}: {error}; restore a backup", file.display()));
+    if database.record_start(boot_id().as_deref()).map_err(cannot_read)? {
+        tracing::warn!(
+            "the last relay did not stop cleanly, and the machine has restarted or history.db is a copy; the newest \
+             events may be lost, so consumers that resume get a gap notice"
+        );
+    }
     if let Some(path) = &config.snapshot {
         import_snapshot(&mut database, path, config, shared)
             .map_err(|error| format!("cannot import {} into {}: {error}", path.display(), file.display()))
@@ -63,8 +72,7 @@ pub(super) fn start_history_thread(
 
     let mut worker =
         ArchiveWorker::attach_to_relays(database, relays, Arc::clone(shared), metrics.thread_feature_metrics(HISTORY))
-            .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))
-            .map_err(ServerError::storage)?;
+            .map_err(cannot_read)?;
     metrics.write_statuses().register("history", worker.write_status());
     worker.set_clock_confirmation_time(test_override_or_default("CLOCK_CONFIRMATION", CONFIRMATION_TIME));
 

@@ -80,6 +80,18 @@ fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
+/// Returns when a file was created, in an unspecified form. The standard library cannot tell with musl.
+fn creation_time(path: &Path) -> Option<impl std::fmt::Debug> {
+    cfg_select! {
+        target_os = "linux" => {
+            use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+            let created = statx(CWD, path, AtFlags::empty(), StatxFlags::BTIME).ok()?.stx_btime;
+            Some((created.tv_sec, created.tv_nsec))
+        }
+        _ => { fs::metadata(path).ok()?.created().ok() }
+    }
+}
+
 /// The size of a file system, and the part that the relay may still write.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DiskSpace {
@@ -197,6 +209,12 @@ impl DataDirectory {
     /// Returns the size of a file in the directory, or 0 if it is missing.
     pub(super) fn file_bytes(&self, name: &str) -> u64 {
         fs::metadata(self.path.join(name)).map_or(0, |file| file.len())
+    }
+
+    /// Returns a text that differs for a copy of a file in the directory. A copy can reuse a deleted file's inode.
+    pub(super) fn file_identity(&self, name: &str) -> String {
+        let path = self.file_path(name);
+        format!("{:?} {:?}", device_and_inode(&path), creation_time(&path))
     }
 
     pub(super) fn file_path(&self, name: &str) -> PathBuf {

@@ -36,19 +36,21 @@
 //!
 //! - A **restored backup** lacks whatever the original stored later (`store/history/backup.rs`). The notice's reason is
 //!   `evicted`, or `unknown-cursor` if the cursor's process started after the backup was made.
+//! - A **power failure** can undo the commits since the last sync, and a **disk snapshot** lacks the later ones
+//!   (`store/history/unclean_stop.rs`).
 //! - A **run without the history** has stored nothing (`store/history/runs_without_history.rs`). It does not count if
 //!   it stopped cleanly without receiving an event, or if its snapshot supplied its events.
 //! - An **imported snapshot** lacks the events that its buffers had evicted (`snapshot_import.rs`).
 //! - A **file of schema 2** did not record whose events it had removed (`store/history/index/migrate.rs`).
 //!
-//! The first two have no arrival numbers for their lost events. They use up one new number, above all earlier cursors.
+//! The first three have no arrival numbers for their lost events. They use up one new number, above all earlier cursors.
 //!
-//! A position cannot be compared with `forgotten` or `unattributed`. Once either is set, a consumer that resumes by
-//! position also gets a notice if the store knows neither that position nor the next one.
+//! A consumer that resumes by position gets a notice if the event at that position arrived before such a loss
+//! ([`EventStore::last_unvouched_arrival`]).
 //!
 //! # Losses that only a cursor shows
 //!
-//! A **power failure** can undo the commits since the last sync. The file has no trace of them, so no watermark rises.
+//! A **volume that is rolled back in place** has no trace of the later commits, so no watermark rises.
 //! But each process records the arrival number at which it began (`process_registration.rs`), and a cursor that is
 //! beyond the end of its own process gets a notice (`relay/cursor/`). A cursor that covers none of the lost events
 //! gets no notice, and a consumer that resumes by position may get none. A cursor of a process that the file does not
@@ -169,6 +171,10 @@ impl EventStore for DiskStore<'_> {
         let ArrivalBounds { removed, forgotten, unattributed, .. } = self.database.arrival_bounds();
         let thinned = self.database.partly_evicted_range();
         LossWatermarks { removed, thinned: thinned.until, thinnings: thinned.version, forgotten, unattributed }
+    }
+
+    fn last_unvouched_arrival(&self) -> u64 {
+        self.database.arrival_bounds().unattributed
     }
 
     fn may_have_lost_unread_events(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> StoreResult<bool> {

@@ -213,6 +213,9 @@ impl ArchiveWorker {
         self.count_and_log_removals(None);
         // This only shortens the next start.
         while self.database.run_indexing_step() == Ok(true) {}
+        if let Err(error) = self.database.record_clean_stop() {
+            warn!(%error, "cannot record the stop in history.db, so a reboot will cause needless gap notices");
+        }
         if let Err(error) = self.database.truncate_wal() {
             warn!(%error, "the newest events remain in history.db-wal, so keep that file with history.db");
         }

@@ -23,6 +23,7 @@ pub(in crate::store) fn force_gap_notices_in_backup(copy: &Connection) -> rusqli
     if !copy.column_exists(None, "state", "last_arrival")? {
         return Ok(());
     }
+    super::unclean_stop::delete_running_relay(copy)?;
     let select = "SELECT first_arrival FROM segment ORDER BY first_arrival DESC LIMIT 1";
     if let Some(first) = copy.query_row(select, [], |row| row.get::<_, i64>(0)).optional()? {
         let newest = format!("(SELECT coalesce(max(arrival), 0) FROM event_{first})");

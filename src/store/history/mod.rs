@@ -34,6 +34,7 @@ mod session_names;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod unclean_stop;
 mod unused_file;
 
 use std::path::Path;
@@ -65,6 +66,7 @@ pub(crate) use runs_without_history::RunWithoutHistory;
 pub(super) use schema::NEWEST_SCHEMA;
 pub(crate) use schema::PAGE_BYTES;
 use transaction::{begin_read_transaction, end_read_transaction, execute_statement};
+use unclean_stop::UnrecordedStart;
 pub(crate) use unused_file::{has_unused_history, unused_history_has_session};
 
 /// The database's name in the data directory.
@@ -91,6 +93,7 @@ pub(crate) struct HistoryDatabase {
     /// The processes that the next commit must record.
     new_processes: Vec<ProcessRow>,
     absence: DisabledRunStage,
+    unrecorded_start: Option<UnrecordedStart>,
     /// Set from a rollback until the state has been loaded again.
     is_stale: bool,
     /// Whether a commit may not have reached the disk yet.
@@ -177,6 +180,7 @@ impl HistoryDatabase {
             removals: Default::default(),
             new_processes: Vec::new(),
             absence: DisabledRunStage::Unread,
+            unrecorded_start: None,
             is_stale: true,
             is_unsynced: false,
             log_failure: Arc::default(),
@@ -235,6 +239,15 @@ impl HistoryDatabase {
         Ok(())
     }
 
+    /// Adds the losses that startup has found to the bounds in memory, unless they have been committed.
+    fn apply_uncommitted_loss_to_bounds(&mut self) {
+        let unclean_stop = self.unrecorded_start.as_ref().and_then(|start| start.lost_arrival);
+        if let Some(arrival) = unclean_stop.max(self.absence.uncommitted_loss()) {
+            self.raise_last_arrival_to(arrival);
+            self.record_loss_up_to_arrival(arrival);
+        }
+    }
+
     fn reload_if_stale(&mut self) -> rusqlite::Result<()> {
         if self.is_stale {
             end_read_transaction(&self.connection)?;
@@ -265,7 +278,11 @@ impl HistoryDatabase {
         self.reload_if_stale()?;
         execute_statement(&self.connection, "BEGIN IMMEDIATE")?;
 
-        let result = changes(self).and_then(|value| self.commit().map(|()| value));
+        let started = self.unrecorded_start.as_ref().map_or(Ok(()), |start| start.write(&self.connection));
+        let result = started
+            .map_err(HistoryError::from)
+            .and_then(|()| changes(self))
+            .and_then(|value| self.commit().map(|()| value));
         if result.is_err() {
             self.is_stale = true;
             // If this fails, `reload_if_stale` tries again.
@@ -296,6 +313,10 @@ impl HistoryDatabase {
         }
         self.index.on_commit();
         self.is_unsynced = true;
+        if self.unrecorded_start.take().is_some() {
+            // A power failure must not undo the record of this start once an event has been confirmed.
+            self.wal_sync_callback()();
+        }
         Ok(())
     }
 
@@ -345,7 +366,7 @@ impl HistoryDatabase {
         Ok(())
     }
 
-    /// Returns the processes that have used the database, oldest first.
+    /// Returns the processes that have used the database, oldest first. The last may not be committed yet.
     pub(crate) fn recorded_relay_processes(&self) -> HistoryResult<Vec<ProcessRow>> {
         let select = "SELECT id, cores, key0, key1, began_after, is_imported FROM process ORDER BY number";
         let mut statement = self.connection.prepare(select)?;
@@ -355,7 +376,7 @@ impl HistoryDatabase {
             let began_after = number(4)?;
             Ok(ProcessRow { id: number(0)?, cores: row.get(1)?, keys, began_after, is_imported: row.get(5)? })
         })?;
-        Ok(processes.collect::<rusqlite::Result<_>>()?)
+        Ok(processes.chain(self.new_processes.iter().copied().map(Ok)).collect::<rusqlite::Result<_>>()?)
     }
 
     /// Records a process with the next commit that succeeds, so that the relay can start on a full disk.

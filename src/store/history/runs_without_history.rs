@@ -66,6 +66,12 @@ pub(super) enum DisabledRunStage {
     Ended,
 }
 
+impl DisabledRunStage {
+    pub(super) fn uncommitted_loss(self) -> Option<u64> {
+        if let Self::Uncommitted(arrival) = self { Some(arrival) } else { None }
+    }
+}
+
 impl HistoryDatabase {
     /// Records a loss if the file lists a process that is not among `imported`, and then deletes the file. Returns
     /// whether it did record one. On a full disk, the loss applies at once, and the file stays until it is stored.
@@ -86,14 +92,6 @@ impl HistoryDatabase {
             self.delete_history_off_file();
         }
         has_loss
-    }
-
-    /// Adds the loss to the bounds in memory, unless it has been committed.
-    pub(super) fn apply_uncommitted_loss_to_bounds(&mut self) {
-        if let DisabledRunStage::Uncommitted(arrival) = self.absence {
-            self.raise_last_arrival_to(arrival);
-            self.record_loss_up_to_arrival(arrival);
-        }
     }
 
     /// Deletes the file if its loss has been committed. All commits must have reached the disk.

@@ -113,26 +113,48 @@ fn an_emptied_database_gets_a_warning_or_is_refused() {
     assert!(fs::read(&log).unwrap() == logged);
 }
 
-/// A power failure takes the files back to an earlier state, although consumers have seen later events.
+/// A disk snapshot or a power failure takes the files back to an earlier state, although consumers have seen later
+/// events.
 #[test]
-fn a_cursor_gets_a_gap_if_a_power_failure_loses_an_event_that_it_covers() {
+fn every_earlier_cursor_and_position_gets_a_notice_from_a_copy_of_a_running_relays_files() {
     let directory = scratch_path("history");
     let mut relay = start_history_relay(&directory, 2, &[]);
     relay.publish(&numbered_events("s", 0..2));
-    let before_loss = current_cursor(&relay);
+    let mut cursors = vec![current_cursor(&relay)];
     relay.signal("STOP");
     let earlier = scratch_directory("earlier");
     for name in ["history.db", "history.db-wal"] {
         fs::copy(directory.join(name), earlier.join(name)).unwrap();
     }
     relay.signal("CONT");
-    relay.publish(&numbered_events("s", 2..4));
-    let after_loss = current_cursor(&relay);
+    for seq in 2..4 {
+        relay.publish(&[event("s", seq).build()]);
+        cursors.push(current_cursor(&relay));
+    }
     relay.kill();
-    let relay = start_history_relay(&earlier, 3, &[]);
+
+    let resume = |relay: &Relay, seq: u64| {
+        let messages = Sse::replay(relay, &[("from", &format!(r#"[{{"session":"s","seq":{seq}}}]"#))]);
+        messages.iter().any(|message| matches!(message, Message::Comment(_)))
+    };
+    let original = start_history_relay(&directory, 2, &[]);
+    assert_eq!(read_replay_with_gaps(CursorStream::resume(&original, "{}", &cursors[0])).len(), 2);
+    assert!(!resume(&original, 1), "a kill alone must cause no notice");
+
+    let mut relay = start_history_relay(&earlier, 3, &[]);
+    assert!(resume(&relay, 1));
+    let after_start = current_cursor(&relay);
     let later = numbered_events("s", 4..9);
     relay.publish(&later);
-    assert_eq!(read_replay_with_gaps(CursorStream::resume(&relay, "{}", &before_loss)), later);
-    let received = read_replay_with_gaps(CursorStream::resume(&relay, "{}", &after_loss));
-    assert!(received[0] == "gap" && received.ends_with(&later), "{received:?}");
+    for _ in 0..2 {
+        for cursor in &cursors {
+            let received = read_replay_with_gaps(CursorStream::resume(&relay, "{}", cursor));
+            assert!(received[0] == "gap" && received.ends_with(&later), "{received:?}");
+        }
+        assert_eq!(read_replay_with_gaps(CursorStream::resume(&relay, "{}", &after_start)), later);
+        assert_eq!([1, 2, 3, 4, 8].map(|seq| resume(&relay, seq)), [true, true, false, false, false]);
+
+        relay.kill();
+        relay = start_history_relay(&earlier, 2, &[]);
+    }
 }

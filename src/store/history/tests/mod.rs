@@ -11,6 +11,7 @@ mod model;
 mod removal;
 mod rollback;
 mod turned_off;
+mod unclean_stop;
 mod work_limits;
 
 use std::collections::BTreeMap;
