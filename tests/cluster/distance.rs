@@ -300,7 +300,7 @@ fn sessions_are_not_loaded_for_clients_that_have_left() {
         &near,
         &Vec::from_iter((0..1200).flat_map(|number| events(&format!("later{number}"), 0..1))),
     );
-    let distant = DistantRelay::start(&nats, &[SMALL_LOADS]);
+    let distant = DistantRelay::start(&nats, &[SMALL_LOADS, ("AEP_MAX_SESSIONS", "500")]);
 
     let leaving = distant.resume_together(&sessions[3..], 0);
     let staying = distant.resume_together(&sessions[1..3], 0);

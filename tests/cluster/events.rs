@@ -93,9 +93,26 @@ fn evicted_sessions_are_resumed_from_the_stream() {
     // The last two sessions do not exist.
     let names: Vec<_> = (0..32).map(|index| format!("s{index:02}")).collect();
     let from = resume_after_param(&names.iter().map(String::as_str).collect::<Vec<_>>(), 2);
-    let expected: Vec<_> = sent.iter().flat_map(|events| events[3..].to_vec()).collect();
+    let mut expected: Vec<_> = sent.iter().flat_map(|events| events[3..].to_vec()).collect();
+    expected.extend(names[30..].iter().map(|name| format!("replay-exhausted {name} 0:3")));
     assert_eq!(replay_events_and_notices(&small, &from), expected);
     assert_eq!(small.healthz_counter("sessions"), 5);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_live_replay_of_everything_has_800_sessions_by_default() {
+    let nats = Nats::start();
+    let relay = nats.start_ready_relay(&[]);
+    let mut sent = Vec::from_iter((0..800).flat_map(|number| events(&format!("s{number}"), 0..1)));
+    sent.chunks(100).for_each(|batch| relay.publish(batch));
+
+    let mut stream = Sse::subscribe(&relay, &[("from", "all")]);
+
+    let mut received = Vec::from_iter(sent.iter().map(|_| stream.next_event()));
+    received.sort();
+    sent.sort();
+    assert!(received == sent);
 }
 
 #[test]

@@ -43,7 +43,8 @@
 //! - An **imported snapshot** lacks the events that its buffers had evicted (`snapshot_import.rs`).
 //! - A **file of schema 2** did not record whose events it had removed (`store/history/index/migrate.rs`).
 //!
-//! The first three have no arrival numbers for their lost events. They use up one new number, above all earlier cursors.
+//! The first three have no arrival numbers for their lost events. They use up one new number, above all earlier
+//! cursors.
 //!
 //! A consumer that resumes by position gets a notice if the event at that position arrived before such a loss
 //! ([`EventStore::last_unvouched_arrival`]).
