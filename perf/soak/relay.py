@@ -51,6 +51,7 @@ class Deployment:
             memory = {self.memory}
             max-connections = {self.connections}
             max-body = "256KiB"
+            max-sessions = 500
             buffer-bytes = {self.memory // 8}
             backlog-bytes = {self.memory // 16}
             receive-bytes = {self.memory // 32}

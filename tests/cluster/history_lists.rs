@@ -9,6 +9,8 @@ use crate::tail_and_pub::client_command;
 
 /// Room for about 900 sessions in the index.
 pub const SMALL_INDEX: (&str, &str) = ("AEP_CLUSTER_COLD_BYTES", "3MiB");
+/// Makes memory evict the sessions that overfill a small index.
+pub const FEW_SESSIONS: (&str, &str) = ("AEP_MAX_SESSIONS", "500");
 const SESSIONS: u64 = 600;
 const TEAM_TOKEN: &str = "the-token-of-the-nightly-team-0123456789";
 
@@ -25,7 +27,7 @@ fn start_relay_with_small_index(nats: &Nats) -> Relay {
     std::fs::write(&config, format!("[[auth.token]]\nname = 'team'\nfile = {token:?}\ngrants = '{grants}'\n")).unwrap();
     let relay = start_clustered_relay(
         &nats.url(),
-        &[SMALL_INDEX, ("AEP_CORES", "4"), ("AEP_CONFIG", config.to_str().unwrap())],
+        &[SMALL_INDEX, FEW_SESSIONS, ("AEP_CORES", "4"), ("AEP_CONFIG", config.to_str().unwrap())],
     );
     wait_until("the relay is ready", || is_ready(&relay));
     relay
@@ -138,7 +140,7 @@ fn a_repeated_search_finds_new_matches_and_omits_expired_ones() {
 fn a_list_includes_a_session_that_is_written_while_it_waits_for_nats() {
     let nats = Nats::start();
     let link = NatsProxy::start(nats.address());
-    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX]);
+    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, FEW_SESSIONS]);
     let sent = publish_small_then_large_event_per_session(&relay, |session, number| {
         event_at_second(session, 0, 0).string_field("run", &format!("r{number}"))
     });

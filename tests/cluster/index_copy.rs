@@ -130,7 +130,7 @@ fn a_relay_reads_the_stream_if_its_peer_is_killed_during_the_copy() {
 #[ignore = "needs nats-server"]
 fn a_relay_with_more_memory_does_not_inherit_an_incomplete_index() {
     let nats = Nats::start();
-    let small = [("AEP_CLUSTER_COLD_BYTES", "3MiB")];
+    let small = [("AEP_CLUSTER_COLD_BYTES", "3MiB"), ("AEP_MAX_SESSIONS", "500")];
     let peer = nats.start_ready_relay(&small);
     publish_sessions(&peer, 1500);
     publish_session_and_evict_it(&peer);

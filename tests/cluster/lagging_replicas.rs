@@ -10,7 +10,7 @@ use memchr::memmem;
 use serde_json::json;
 
 use crate::cursors::client::{CursorStream, expected_replay};
-use crate::history_lists::{SMALL_INDEX, overfill_index};
+use crate::history_lists::{FEW_SESSIONS, SMALL_INDEX, overfill_index};
 use crate::nats::{Nats, NatsProxy, session_subject, start_clustered_relay};
 use crate::support::proxy::{Pipe, Proxy};
 use crate::support::{Relay, event, wait_until};
@@ -32,7 +32,10 @@ fn start_relay_behind(nats: &Nats, edit: fn(&mut [u8])) -> (Relay, Proxy) {
         forward(to_client)
     });
 
-    let relay = start_clustered_relay(&format!("nats://{}", proxy.address), &[SMALL_INDEX, ("AEP_CLUSTER_WAIT", "on")]);
+    let relay = start_clustered_relay(
+        &format!("nats://{}", proxy.address),
+        &[SMALL_INDEX, FEW_SESSIONS, ("AEP_CLUSTER_WAIT", "on")],
+    );
     wait_until("the relay is ready", || is_ready(&relay));
     (relay, proxy)
 }
@@ -230,7 +233,7 @@ fn check_replay_from_replica_with_discarded_records(replay: fn(&Relay, &str) -> 
             line.to_owned()
         }
     });
-    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, ("AEP_CLUSTER_WAIT", "on")]);
+    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, FEW_SESSIONS, ("AEP_CLUSTER_WAIT", "on")]);
     wait_until("the relay is ready", || is_ready(&relay));
 
     let night = events("night", 0..5);
@@ -317,7 +320,7 @@ fn check_replay_from_replica_with_erased_records(replay: fn(&Relay, &str) -> Vec
             line.to_owned()
         }
     });
-    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, ("AEP_CLUSTER_WAIT", "on")]);
+    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, FEW_SESSIONS, ("AEP_CLUSTER_WAIT", "on")]);
     wait_until("the relay is ready", || is_ready(&relay));
 
     let secret = events("secret", 0..2);
@@ -353,7 +356,7 @@ fn a_dropped_session_replays_after_an_erasure_whose_purge_was_lost() {
     let (servers, _routes) = Nats::start_cluster();
     let [lost, other] = ["secret", "unused"].map(|session| format!(r#""filter":"{}""#, session_subject(session)));
     let link = NatsProxy::editing_lines(servers[0].address(), move |line| line.replace(&lost, &other));
-    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, ("AEP_CLUSTER_WAIT", "on")]);
+    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, FEW_SESSIONS, ("AEP_CLUSTER_WAIT", "on")]);
     wait_until("the relay is ready", || is_ready(&relay));
 
     // The purge removes the other session, so the leader's counts look as if it had purged this one.

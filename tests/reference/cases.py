@@ -177,7 +177,7 @@ for start_seq in [ABSENT, None, -1, -7, 0, 2, 3, 3.0, 3.5, 99]:
         # The session has had neither this position nor the next, although it has had earlier ones.
         is_unknown = start_seq in (0, 2, 3, 3.5, 99) and (
             start_epoch in (1, 3) or start_seq == 99 or (start_epoch in (2, "2") and start_seq == 0))
-        noticed = ("gap-notices", lambda seen: seen[0]["stream"][0]["comment"].startswith("replay-exhausted"))
+        noticed = ("gap-notices", lambda seen: seen[0]["stream"][1]["comment"].startswith("replay-exhausted"))
         add(resume, without_absent({"epoch": start_epoch, "seq": start_seq}), differs=noticed if is_unknown else None)
 for entry in [{"seq": "3"}, {"epoch": -1}, {"session": "unknown"}, {"session": 5}, {"session": None}, "text", 1]:
     add(resume, entry)

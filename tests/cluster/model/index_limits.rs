@@ -6,7 +6,7 @@ use crate::support::{Message, Relay, Sse, event, numbered_events};
 use crate::{large_events, replay_events_and_notices, resume_after_param};
 
 fn start_with_small_index() -> Deployment {
-    Deployment::start(Store::Nats, &[("AEP_CLUSTER_COLD_BYTES", 3 << 20)])
+    Deployment::start(Store::Nats, &[("AEP_CLUSTER_COLD_BYTES", 3 << 20), ("AEP_MAX_SESSIONS", 500)])
 }
 
 fn publish_sessions(relay: &Relay, count: usize) {

@@ -93,7 +93,7 @@ fn assert_page_finds_oldest_sessions(page: &mut Page) {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_downloads_under_a_megabyte_to_find_50_questions_of_evicted_sessions() {
-    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_MAX_SESSIONS", 500));
     let mut page = check_page_load_with_many_sessions("memory", &relay);
     page.wait_for_text("#questions h3 a", "job 4900.");
     relay.publish(&[event(&session_name(0), 11)

@@ -224,7 +224,7 @@ fn dismiss_takes_an_asterisk_in_a_session_or_id_literally() {
 
 #[test]
 fn pub_ends_the_session_of_a_question_after_the_relay_has_forgotten_its_events() {
-    let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CORES", 2));
+    let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CORES", 2).env("AEP_MAX_SESSIONS", 500));
     relay.publish(&[question_event("s", &json!({"epoch": 1_767_225_600_000_u64, "seq": 1}))]);
     for batch in 0..12 {
         relay.publish(&Vec::from_iter((0..500).map(|number| event(&format!("{batch}-{number}"), 0).build())));
