@@ -179,9 +179,11 @@ fn a_consumer_survives_a_relay_restart() {
         let relay = Relay::start(|options| {
             options.env("AEP_PORT", port);
         });
+        for comment in ["shutting-down", "replay-exhausted s 0:4"] {
+            assert_eq!(next_json_line(&mut program), json!({"comment": comment}), "{flavour}");
+        }
         publish(&relay, "s", 4..=6);
-        let mut lines: Vec<Value> = (0..4).map(|_| next_json_line(&mut program)).collect();
-        assert_eq!(lines.remove(0), json!({"comment": "shutting-down"}), "{flavour}");
+        let lines: Vec<Value> = (0..3).map(|_| next_json_line(&mut program)).collect();
         let seqs: Vec<&Value> = lines.iter().map(|line| &line["event"]["seq"]).collect();
         assert_eq!(seqs, [4, 5, 6], "{flavour}: it came back by itself and missed nothing");
         program.read_remaining_lines();
@@ -329,25 +331,19 @@ fn an_sdk_consumer_that_got_429_continues_without_its_history() {
     assert!(first_event["event"]["seq"].as_u64().unwrap() > 3, "{first_event}");
 }
 
-/// The manual gives this advice for `requests`.
+/// Without a charset, `requests` would decode the stream as Latin-1. The manual recommends the delimiter.
 #[test]
 #[ignore = "needs Python"]
-fn requests_reads_text_outside_ascii_only_with_an_explicit_encoding() {
-    // By default, `requests` decodes a stream as Latin-1.
+fn requests_reads_text_outside_ascii() {
     let python = require::python_with_modules(&["requests"]);
     let relay = Relay::start_default();
     let sent = event("s", 1).data("{\"text\":\"naïve\u{2028}text\"}").build();
     relay.publish(&[&sent]);
 
-    for (advice, is_intact) in [("pass", false), ("response.encoding = 'utf-8'", true)] {
-        let script = format!(
-            "import os, requests
+    let script = "import os, requests
 response = requests.get(os.environ['RELAY_URL'] + '/stream?live=0', stream=True)
-{advice}
-print(*response.iter_lines(decode_unicode=True, delimiter='\\n'), sep='\\n')"
-        );
-        let mut command = tool::command_with_relay_env(&python, &relay);
-        let printed = program::expect_success(command.args(["-X", "utf8", "-c", &script]));
-        assert_eq!(printed.contains(&sent), is_intact, "{printed}");
-    }
+print(*response.iter_lines(decode_unicode=True, delimiter='\\n'), sep='\\n')";
+    let mut command = tool::command_with_relay_env(&python, &relay);
+    let printed = program::expect_success(command.args(["-X", "utf8", "-c", script]));
+    assert!(printed.contains(&sent), "{printed}");
 }
