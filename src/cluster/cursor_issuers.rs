@@ -10,6 +10,8 @@
 //! - A relay that was cut off during all the lost records notices nothing and writes no `Join`. The restore still
 //!   leaves a pause in the stream's heartbeats, so the first record after a pause counts as a `Join`.
 //!
+//! A cursor from before the lost records stays valid. `end_witnesses.rs` decides whether it gets a gap notice.
+//!
 //! A cursor also has a stream id, which is a hash of the stream's creation time. NATS can report different times for
 //! one stream (nats-io/nats-server issues 8449 and 8470), so each relay states its id too, and all of those ids are
 //! accepted.
@@ -28,7 +30,7 @@ use crate::relay::cursor::{StreamAlias, TAG_MIN};
 /// Above this many relays, the longest silent one is forgotten. Its cursors then get a gap notice.
 const ISSUERS_MAX: usize = 4096;
 /// A relay with at most this much time between two records would have noticed if the stream had gone back in between.
-const WITNESS_SILENCE_MS_MAX: u64 = 3000;
+pub(super) const WITNESS_SILENCE_MS_MAX: u64 = 3000;
 
 /// Returns a random tag that differs from `previous`.
 ///

@@ -15,6 +15,7 @@
 //! - `node` is the cluster thread's main loop, which tracks the other relays (`members`), their agents (`claims`) and
 //!   commands in flight (`commands`).
 //! - `cursor_issuers` decides which cursors are still valid after NATS has reused sequence numbers.
+//! - `end_witnesses` finds where NATS may have lost its newest records without any relay noticing.
 //! - `archive` loads old events from NATS when they are no longer in the relay's memory.
 //! - `index_copy` spares a starting relay from reading the whole stream.
 //! - `erasure` removes a session from every relay and from NATS.
@@ -27,6 +28,7 @@ mod archive;
 mod claims;
 mod commands;
 mod cursor_issuers;
+mod end_witnesses;
 mod erasure;
 mod index_copy;
 mod members;

@@ -21,7 +21,7 @@ use crate::relay::mail::cluster::{CommandDeliveryResult, CommandId};
 pub(super) const VERSION: u32 = 1;
 /// The whole content of a record with which an operator reports that the stream has lost its newest records.
 /// NATS reuses sequence numbers after such a loss. The record works before the relays start or while they run: running
-/// relays tell their consumers to reconnect. Earlier cursors then get a `gap` notice and the buffered events.
+/// relays tell their consumers to reconnect. Earlier cursors and positions then get a gap notice.
 pub(super) const RESTORED: &[u8] = b"aep-cluster restored";
 /// Each record gets `2^LINE_BITS` arrival numbers. That is far more than the lines that a relay puts in one.
 const LINE_BITS: u32 = 16;

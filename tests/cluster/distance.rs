@@ -13,7 +13,7 @@ use crate::nats_restrictions::nats_account_config;
 use crate::restarts::SMALL_BUFFERS;
 use crate::support::proxy::DistantLink;
 use crate::support::{Http, Relay, Sse, path_with_query, request_bytes, wait_until};
-use crate::{events, is_ready, large_events, replay_events_and_notices, resume_after_param};
+use crate::{events, is_ready, large_events, replay_events_and_notices, resume_after_param, stop_gracefully};
 
 const ROUND_TRIP_MS: u64 = 50;
 /// Room for about 900 sessions in the index, parts of 128 KiB, and batches of 256 KiB.
@@ -152,7 +152,9 @@ fn one_resume_of_many_scattered_sessions_reads_only_their_records() {
     static OTHER_EVENTS: AtomicUsize = AtomicUsize::new(0);
     let nats = Nats::start();
     let sessions = sessions(12, 4, 10);
-    publish_interleaved(&nats.start_ready_relay(&[]), &sessions, 4);
+    let near = nats.start_ready_relay(&[]);
+    publish_interleaved(&near, &sessions, 4);
+    stop_gracefully(near);
     let distant = DistantRelay::start_editing_lines(&nats, &[("AEP_CORES", "1")], |line| {
         OTHER_EVENTS.fetch_add(line.contains(r#""session":"other""#).into(), Ordering::SeqCst);
         line.to_owned()
@@ -193,7 +195,9 @@ fn a_shared_read_begins_with_a_small_pull_and_passes_larger_records() {
     static SMALL_PULLS: AtomicUsize = AtomicUsize::new(0);
     let nats = Nats::start();
     let sessions = sessions(2, 3, 300_000);
-    publish_interleaved(&nats.start_ready_relay(&[]), &sessions, 0);
+    let near = nats.start_ready_relay(&[]);
+    publish_interleaved(&near, &sessions, 0);
+    stop_gracefully(near);
     let distant = DistantRelay::start_editing_lines(&nats, &[("AEP_CORES", "1")], |line| {
         SMALL_PULLS.fetch_add(line.contains(r#""max_bytes":262144,"#).into(), Ordering::SeqCst);
         line.to_owned()

@@ -11,7 +11,7 @@ use crate::lost_records::{delete_record, publish_record, start_nats_allowing_del
 use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, session_subject, start_clustered_relay};
 use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
 use crate::support::{Relay, Response, Sse, Ws, command_event, event, wait_until};
-use crate::{events, is_ready, replay_events_and_notices, resume_after_param};
+use crate::{events, is_ready, replay_events_and_notices, resume_after_param, stop_gracefully};
 
 /// Keeps a relay's clients connected however long a test cuts it off.
 pub(crate) const LONG_TIMEOUTS: [(&str, &str); 2] =
@@ -103,9 +103,11 @@ fn a_relay_that_refills_copies_or_indexes_after_an_erasure_reports_no_loss() {
     kept.extend(publish_interleaved(&first, 5..10));
     erase(&first);
 
-    expect_only_kept(&nats.start_ready_relay(&[]), &cursor, &kept);
-    expect_only_kept(&crate::index_copy::start_from_copy(&nats, &[]), &cursor, &kept);
-    drop(first);
+    for relay in [nats.start_ready_relay(&[]), crate::index_copy::start_from_copy(&nats, &[])] {
+        expect_only_kept(&relay, &cursor, &kept);
+        stop_gracefully(relay);
+    }
+    stop_gracefully(first);
     expect_only_kept(&nats.start_ready_relay(&SMALL_BUFFERS), &cursor, &kept);
 }
 

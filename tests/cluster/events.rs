@@ -8,7 +8,7 @@ use std::thread;
 
 use crate::nats::{Nats, NatsProxy, TOKEN, start_clustered_relay};
 use crate::support::{Http, Message, Sse, Ws, agent_event, event, wait_until};
-use crate::{events, large_events, replay_events_and_notices, resume_after_param};
+use crate::{events, large_events, replay_events_and_notices, resume_after_param, stop_gracefully};
 
 #[test]
 #[ignore = "needs nats-server"]
@@ -138,7 +138,9 @@ fn history_is_resumed_from_nats_after_a_startup_that_buffered_no_events() {
     let nats = Nats::start();
     let sent = events("s", 0..5);
     let filler = "x".repeat(500_000);
-    nats.start_relay().publish(&sent);
+    let first = nats.start_relay();
+    first.publish(&sent);
+    stop_gracefully(first);
     (0..20).for_each(|_| drop(nats.request_json("aep.aep.log.x", &filler)));
     let late = start_clustered_relay(
         &nats.url(),

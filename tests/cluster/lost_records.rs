@@ -6,8 +6,9 @@ use serde_json::{Value, json};
 
 use crate::cursors::client::{CursorMessage, CursorStream, expected_replay};
 use crate::nats::{Nats, NatsProxy, session_subject, start_clustered_relay};
+use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
 use crate::support::{Relay, Sse, Ws, wait_until};
-use crate::{events, is_ready, large_events, replay_events_and_notices, resume_after_param};
+use crate::{events, is_ready, large_events, replay_events_and_notices, resume_after_param, stop_gracefully};
 
 /// Starts NATS with a stream that, unlike one created by a relay, allows deleting records.
 pub(crate) fn start_nats_allowing_deletes() -> Nats {
@@ -82,18 +83,52 @@ fn loss_of_the_newest_record_of_a_session_is_announced() {
         replay_events_and_notices(&small, &resume_after_param(&["s"], 0)),
         [&sent[1..3], &expected_replay_after_loss(&sent[..6], 5)].concat()
     );
-    // This relay never read the lost record, so only the session's next event shows that the session is affected.
+    // This relay never read the lost record, so it doubts the end of every session that has not continued.
     let late = nats.start_relay();
-    assert_eq!(replay_events_and_notices(&late, &resume_after_param(&["s"], 0)), sent[1..3]);
+    assert_eq!(
+        replay_events_and_notices(&late, &resume_after_param(&["s"], 0)),
+        [&sent[1..3], &expected_replay_after_loss(&sent[..3], 3)].concat()
+    );
     let mut consumer = Sse::subscribe(&late, &[("from", &resume_after_param(&["s"], 0))]);
     consumer.expect_events(&sent[1..3]);
+    assert_eq!(consumer.next_comment(), "replay-exhausted s 0:3");
     late.publish(&sent[6..]);
-    assert_eq!(consumer.next_comment(), "replay-exhausted s 0:6");
     consumer.expect_events(&sent[6..]);
     assert_eq!(
         replay_events_and_notices(&late, &resume_after_param(&["s"], 0)),
         [&sent[1..3], &expected_replay_after_loss(&sent, 6)].concat()
     );
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_relay_that_meets_a_lost_record_while_indexing_doubts_ends_and_jumps() {
+    let nats = start_nats_allowing_deletes();
+    let first = nats.start_relay();
+    // The long session has parts of seven events.
+    let sessions = [("s", events("s", 0..17)), ("long", large_events("long", 0..17, 20_000))];
+    let mut lost = Vec::new();
+    for (name, sent) in &sessions {
+        first.publish(&sent[..14]);
+        first.publish(&sent[14..15]);
+        lost.push(newest_record(&nats, name));
+    }
+    publish_session_and_evict_it(&first);
+    stop_gracefully(first);
+    lost.iter().for_each(|record| delete_record(&nats, record));
+
+    let relay = nats.start_ready_relay(&[&SMALL_BUFFERS[..], &[("AEP_CLUSTER_COLD_BYTES", "3MiB")]].concat());
+    for (name, sent) in &sessions {
+        let resume = |seen| replay_events_and_notices(&relay, &resume_after_param(&[name], seen));
+        let notice = |seq| [format!("replay-exhausted {name} 0:{seq}")];
+        assert!(resume(0) == [&sent[1..14], &notice(14)].concat(), "{name}");
+        assert_eq!(resume(13), notice(14));
+
+        relay.publish(&sent[15..]);
+        assert!(resume(13) == [&notice(15), &sent[15..]].concat(), "{name}");
+        assert!(resume(15) == sent[16..], "{name}");
+    }
+    assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["filler"], 199)), [""; 0]);
 }
 
 /// A diverged replica lacks a record although its sequence numbers are consecutive. Here that is record 2 of `ff`.
@@ -203,12 +238,16 @@ fn a_late_or_repeated_event_does_not_hide_a_lost_record() {
                 let has_notice = replay.iter().any(|text| text.starts_with("replay-exhausted"));
                 assert!(has_notice || replay == sent[seen + 1..], "{case:?} after {seen}: {replay:?}");
             }
-            assert_eq!(replay_events_and_notices(relay, &resume_after_param(&["s"], 5)), [""; 0], "{case:?}");
+            // Without a new highest position after it, the lost record may have held one.
+            let replay = replay_events_and_notices(relay, &resume_after_param(&["s"], 5));
+            assert!(replay.is_empty() || case[0].contains(&5), "{case:?}: {replay:?}");
         };
         check(&running);
-        drop(running);
+        stop_gracefully(running);
         // These relays have never read the lost record.
-        check(&nats.start_relay());
+        let started = nats.start_relay();
+        check(&started);
+        stop_gracefully(started);
         check(&start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]));
     }
 }
@@ -222,14 +261,16 @@ fn a_resume_gets_a_notice_if_only_a_repeated_event_follows_a_lost_record() {
     first.publish(&sent[..4]);
     let lost = publish_record(&nats, &first, &sent[4..]);
     first.publish(&sent[1..2]);
-    drop(first);
+    stop_gracefully(first);
     delete_record(&nats, &lost);
 
     let relay = nats.start_relay();
     let resume = |seen| replay_events_and_notices(&relay, &resume_after_param(&["s"], seen));
-    // No jump shows the loss, so the notice precedes the last event.
-    assert_eq!(resume(0), [&sent[1..3], &expected_replay_after_loss(&sent[..4], 3)].concat());
-    assert_eq!(resume(1), [&sent[2..3], &expected_replay_after_loss(&sent[..4], 3)].concat());
+    // No jump shows the hole, so its notice precedes the last event. The session's end is uncertain too.
+    let end = [expected_replay_after_loss(&sent[..4], 3), expected_replay_after_loss(&sent[..4], 4)].concat();
+    assert_eq!(resume(0), [&sent[1..3], &end].concat());
+    assert_eq!(resume(1), [&sent[2..3], &end].concat());
+    assert_eq!(resume(3), end[2..]);
 }
 
 #[test]
@@ -241,7 +282,7 @@ fn memory_announces_a_jump_only_in_a_session_that_has_lost_a_record() {
     first.publish(&[&damaged[..2], &healthy[..2]].concat());
     let lost = publish_record(&nats, &first, &damaged[3..4]);
     first.publish(&[&damaged[2..3], &healthy[2..3]].concat());
-    drop(first);
+    stop_gracefully(first);
     delete_record(&nats, &lost);
 
     let relay = nats.start_relay();
@@ -273,7 +314,7 @@ fn memory_announces_a_jump_that_precedes_the_link_to_the_lost_record() {
         let lost = publish_record(&nats, &first, &sent[3..4]);
         write_record_without_link(&nats, &[sent[2].clone(), sent[4].clone()]);
         first.publish(&[&last]);
-        drop(first);
+        stop_gracefully(first);
         delete_record(&nats, &lost);
 
         let relay = nats.start_relay();
@@ -331,7 +372,7 @@ fn memory_announces_a_jump_once_wherever_a_page_ends() {
     let lost = publish_record(&nats, &first, &sent[30..31]);
     first.publish(&sent[..30]);
     first.publish(&sent[31..]);
-    drop(first);
+    stop_gracefully(first);
     delete_record(&nats, &lost);
 
     let relay = nats.start_relay();
@@ -370,7 +411,7 @@ fn purging_one_session_leaves_another_that_skips_positions_readable() {
     let kept = events("kept", 0..40).into_iter().step_by(10).collect::<Vec<_>>();
     first.publish(&kept);
     first.publish(&events("s", 0..3));
-    drop(first);
+    stop_gracefully(first);
     nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("s") }).to_string());
     let relay = nats.start_relay();
     assert_eq!(replay_events_and_notices(&relay, "all"), kept);
@@ -409,7 +450,7 @@ fn a_start_passes_records_purged_with_the_nats_tools_without_an_alert() {
         first.publish(&[purged]);
         first.publish(&[kept]);
     }
-    drop(first);
+    stop_gracefully(first);
     nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("s") }).to_string());
 
     let relay = nats.start_ready_relay(&[]);

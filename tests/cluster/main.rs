@@ -42,6 +42,7 @@ mod tls_files;
 #[path = "../interop/tool.rs"]
 mod tool;
 mod unlinked_records;
+mod unvouched_end;
 
 use std::ops::Range;
 
@@ -70,6 +71,12 @@ fn is_ready(relay: &Relay) -> bool {
     let status = admin_get(relay, "/readyz").status;
     assert!(status == 200 || status == 503, "{status}");
     status == 200
+}
+
+/// Stops a relay so that the next one can vouch for the stream's end.
+#[track_caller]
+fn stop_gracefully(mut relay: Relay) {
+    assert!(relay.terminate().success());
 }
 
 impl nats::Nats {

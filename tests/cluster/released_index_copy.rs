@@ -109,7 +109,9 @@ fn a_relay_answers_a_released_request_with_the_released_lines_in_their_order() {
     while copy.iter().filter(|byte| **byte == b'\n').count() < released.len() {
         copy.extend(client.next_reply());
     }
-    let sent = parse_lines(str::from_utf8(&copy).unwrap());
+    let mut sent = parse_lines(str::from_utf8(&copy).unwrap());
+    // The release ignores this newer member.
+    sent[0].as_object_mut().unwrap().remove("witnesses").unwrap();
 
     // The relay has read further records, so the lines before the sessions have other values.
     let member_names = |lines: &[Value]| -> Vec<Vec<String>> {

@@ -10,7 +10,7 @@ use crate::erasure::LONG_TIMEOUTS;
 use crate::lost_records::{delete_record, newest_record, start_nats_allowing_deletes};
 use crate::nats::{Nats, session_subject};
 use crate::support::{Message, Relay, Sse, event, event_without_seq, path_with_query, request_bytes};
-use crate::{events, replay_events_and_notices, resume_after_param};
+use crate::{events, replay_events_and_notices, resume_after_param, stop_gracefully};
 
 /// Starts a relay that does not answer 503 when an overloaded machine makes it lag.
 fn start_relay(nats: &Nats, settings: &[(&str, &str)]) -> Relay {
@@ -64,12 +64,17 @@ fn check_resumes(settings: &[(&str, &str)], restarts: bool, cases: &[(&str, u64,
         publish_with_losses(&nats, &relay, &format!("s{number}"), records, *bytes);
     }
     if restarts {
-        drop(relay);
+        stop_gracefully(relay);
         relay = start_relay(&nats, settings);
     }
 
     for (number, ((records, seen, expected), bytes)) in sessions {
-        assert_eq!(resume(&relay, &format!("s{number}"), *seen), *expected, "{records} after {seen}, {bytes} bytes");
+        // For all that a new relay knows, the records that later sessions have lost were this session's last.
+        let highest = expected.split(' ').filter_map(|item| item.parse::<u64>().ok()).max().unwrap();
+        let end = if restarts { format!(" !{}", highest + 1) } else { String::new() };
+
+        let replay = resume(&relay, &format!("s{number}"), *seen);
+        assert_eq!(replay.strip_suffix(&end).unwrap_or(&replay), *expected, "{records} after {seen}, {bytes} bytes");
 
         // A consumer that is disconnected before its first notice must still get one.
         for reached in expected.split(' ').map_while(|item| item.parse().ok()) {
@@ -89,11 +94,12 @@ fn purging_one_session_hides_no_event_before_a_new_epoch_of_another() {
     first.publish(&old_epoch);
     first.publish(&new_epoch);
     first.publish(&events("purged", 0..3));
-    drop(first);
+    stop_gracefully(first);
     nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("purged") }).to_string());
 
     let replay = replay_events_and_notices(&start_relay(&nats, &[]), &resume_after_param(&["kept"], 0));
-    assert_eq!(replay, [&old_epoch[1..], &["replay-exhausted kept 1:0".to_owned()], &new_epoch[..]].concat());
+    let notice = |seq| [format!("replay-exhausted kept 1:{seq}")];
+    assert_eq!(replay, [&old_epoch[1..], &notice(0), &new_epoch[..], &notice(2)].concat());
 }
 
 #[test]
@@ -125,7 +131,7 @@ fn a_resume_from_the_highest_position_gets_a_notice_if_memory_has_only_older_eve
     publish_with_losses(&nats, &first, "s", "1,3 0 4,5 X8 6 1,u", 0);
     publish_with_losses(&nats, &first, "other", "X0", 0);
     publish_with_losses(&nats, &first, "s", "3", 0);
-    drop(first);
+    stop_gracefully(first);
 
     assert_eq!(resume(&start_relay(&nats, &[]), "s", 6), "u !7");
 }
@@ -136,7 +142,7 @@ fn memory_announces_every_jump_of_a_page() {
     let nats = start_nats_allowing_deletes();
     let first = start_relay(&nats, &[]);
     publish_with_losses(&nats, &first, "s", "X2,4 0,1,3,5", 0);
-    drop(first);
+    stop_gracefully(first);
 
     assert_eq!(resume(&start_relay(&nats, &[]), "s", 0), "1 !3 3 !5 5");
 }

@@ -7,7 +7,9 @@ use serde_json::json;
 use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, session_subject, start_clustered_relay};
 use crate::nats_restrictions::nats_account_config;
 use crate::support::{DEADLINE, Relay, wait_until};
-use crate::{admin_get, events, is_ready, large_events, replay_events_and_notices, resume_after_param};
+use crate::{
+    admin_get, events, is_ready, large_events, replay_events_and_notices, resume_after_param, stop_gracefully,
+};
 
 pub(crate) const SMALL_BUFFERS: [(&str, &str); 3] =
     [("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")];
@@ -39,7 +41,10 @@ fn a_killed_relay_lists_and_resumes_old_sessions_within_a_limit_of_three_nats_co
     let restarted = start_clustered_relay(&link.url(), &SMALL_BUFFERS);
     wait_until("the relay is ready", || is_ready(&restarted));
     assert!(nats_stream_state_value(&nats, "consumer_count") <= 2, "one consumer should be free for loads");
-    assert_eq!(replay_events_and_notices(&restarted, &resume_after_param(&["old"], 1)), old[2..]);
+    assert_eq!(
+        replay_events_and_notices(&restarted, &resume_after_param(&["old"], 1)),
+        [&["replay-exhausted old 0:2".to_owned()], &old[2..]].concat()
+    );
     assert_eq!(restarted.get("/history").json()["sessions"][1]["events"], 5);
     assert!(restarted.metric_sum("events_in", "") < 100, "old events should only be indexed");
 }
@@ -86,7 +91,7 @@ fn a_purged_session_leaves_the_others_listed() {
     let old = publish_session_and_evict_it(&first);
     first.publish(&events("s", 1..2));
     first.publish(&events("new", 0..1));
-    drop(first);
+    stop_gracefully(first);
     nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("s") }).to_string());
     let restarted = start_clustered_relay(&nats.url(), &SMALL_BUFFERS);
     wait_until("the relay is ready", || is_ready(&restarted));
@@ -94,7 +99,11 @@ fn a_purged_session_leaves_the_others_listed() {
     let names = list["sessions"].as_array().unwrap().iter().map(|entry| &entry["session"]);
     assert_eq!(Vec::from_iter(names), ["new", "filler", "old"]);
     assert_eq!(restarted.get("/questions").json().get("incomplete"), None);
-    assert_eq!(replay_events_and_notices(&restarted, &resume_after_param(&["old"], 1)), old[2..]);
+    // The relay cannot tell which sessions the missing records belonged to.
+    assert_eq!(
+        replay_events_and_notices(&restarted, &resume_after_param(&["old"], 1)),
+        [&old[2..], &["replay-exhausted old 0:5".to_owned()]].concat()
+    );
 }
 
 #[test]
@@ -107,7 +116,7 @@ fn events_that_expire_during_indexing_are_reported() {
     let end = nats_stream_state_value(&nats, "last_seq");
     large_events("later", 0..60, 60_000).chunks(1).for_each(|event| first.publish(event));
     first.publish(&events("cut", 5..6));
-    drop(first);
+    stop_gracefully(first);
     let link = NatsProxy::start(nats.address());
     link.set_delay_ms(200);
     let starting = start_clustered_relay(&link.url(), &SMALL_BUFFERS);

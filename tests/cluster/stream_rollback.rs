@@ -1,11 +1,6 @@
 //! The stream goes back to older data, and new records take the sequence numbers that cursors refer to.
 //!
-//! If no operator announces the change, these cursors get a gap notice:
-//!
-//! - All earlier ones, on every relay, if a relay that had read a lost record keeps running, or the stream is created
-//!   again.
-//! - Only those ahead of the remaining data, if every such relay stops or restarts.
-//! - Those that precede a purged event, if the stream is purged.
+//! `unvouched_end.rs` covers positions, and the cursors that are within the remaining data.
 
 use std::fs::{self, File};
 use std::net::TcpStream;
@@ -74,7 +69,7 @@ fn restart_nats(nats: &mut Nats) {
 }
 
 #[derive(Clone, Copy)]
-enum RollbackKind {
+pub(crate) enum RollbackKind {
     /// The store directory is replaced by a copy.
     StoreCopy,
     /// The newest records never reached the disk.
@@ -85,7 +80,7 @@ enum RollbackKind {
 }
 
 /// The data that a [`RollbackKind`] goes back to.
-enum SavedStream {
+pub(crate) enum SavedStream {
     StoreCopy,
     Tail(PathBuf, u64),
     Backup(serde_json::Value, Vec<Vec<u8>>),
@@ -93,7 +88,7 @@ enum SavedStream {
 }
 
 impl SavedStream {
-    fn save(nats: &Nats, loss: RollbackKind) -> Self {
+    pub(crate) fn save(nats: &Nats, loss: RollbackKind) -> Self {
         let directory = &nats.site.directory;
         match loss {
             RollbackKind::StoreCopy => {
@@ -118,7 +113,7 @@ impl SavedStream {
     }
 
     /// Puts the data back. `relays` are paused meanwhile, or they would create a deleted stream again at once.
-    fn restore(self, nats: &mut Nats, relays: &[&Relay]) {
+    pub(crate) fn restore(self, nats: &mut Nats, relays: &[&Relay]) {
         let directory = nats.site.directory.clone();
         relays.iter().for_each(|relay| relay.signal("STOP"));
         match self {
@@ -269,16 +264,16 @@ fn a_purge_causes_a_gap_on_running_and_new_relays() {
     expect_gaps(&[&nats.start_relay()], &cursors, &new);
 }
 
-/// No relay can know of the lost events, and the cursors are not ahead of the restored data.
+/// No relay was running at the backup, so none can know of the lost events.
 #[test]
 #[ignore = "needs nats-server"]
 fn announcing_a_restore_gives_a_gap_to_cursors_from_before_the_backup() {
     let mut nats = Nats::start();
     let mut first = nats.start_relay();
     let cursors = publish_and_collect_cursors(&first, 0..2);
-    let saved = SavedStream::save(&nats, RollbackKind::StoreCopy);
-    publish_one_event_per_record(&first, 2..4);
     assert!(first.terminate().success());
+    let saved = SavedStream::save(&nats, RollbackKind::StoreCopy);
+    publish_one_event_per_record(&nats.start_relay(), 2..4);
     saved.restore(&mut nats, &[]);
     let relay = nats.start_relay();
     let mut connected = CursorStream::resume(&relay, "{}", &cursors[1]);
@@ -334,8 +329,9 @@ fn expect_each_event_once_for_two_subscriptions(relay: &Relay, cursor: &str, eve
 
 #[test]
 #[ignore = "needs nats-server"]
-fn restarts_and_crashes_that_lose_nothing_cause_no_gap() {
-    let mut nats = Nats::start();
+fn restarts_and_crashes_beside_a_survivor_cause_no_gap() {
+    let nats = Nats::start();
+    let _survivor = nats.start_relay();
     let mut relay = nats.start_relay();
     let mut cursors = Vec::new();
     let mut sent = Vec::new();
@@ -348,10 +344,6 @@ fn restarts_and_crashes_that_lose_nothing_cause_no_gap() {
             assert!(relay.terminate().success());
         } else {
             relay.kill();
-        }
-        if round == 2 {
-            nats.kill();
-            restart_nats(&mut nats);
         }
         relay = nats.start_relay();
     }

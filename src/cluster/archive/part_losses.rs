@@ -22,7 +22,10 @@ use crate::relay::event::Position;
 pub(super) fn locate_losses(part: &mut StreamChunk, session: Option<&CatalogSession>, after: u64, gap: u64) {
     let is_duplicate = |event: &ChunkEvent| session.is_some_and(|session| session.is_duplicate(event.key.arrival()));
     let mut losses = PartLosses { holes: place_holes(part), ..PartLosses::default() };
-    check_positions_up_to_gap(&part.events, gap, &mut losses);
+    let start = session.and_then(|session| session.unexpired_parts(after)[0].position);
+    // The gap can also lie between two parts.
+    let spans_gap = session.is_some_and(|session| session.first_known_arrival() < gap);
+    check_positions_up_to_gap(start.filter(|_| spans_gap).and_then(preceding_position), &part.events, gap, &mut losses);
 
     let last_hole = part.holes.last().copied();
     let follows_holes = |event: &ChunkEvent| Some(event.key.arrival()) > last_hole;
@@ -36,7 +39,6 @@ pub(super) fn locate_losses(part: &mut StreamChunk, session: Option<&CatalogSess
 
     // The reader has kept only the first copy of each event. If that is a duplicate, the original is lost or is in an
     // earlier part.
-    let start = session.and_then(|session| session.unexpired_parts(after)[0].position);
     part.events.retain(|event| !is_duplicate(event) || (last_hole.is_some() && event.position >= start));
 
     for event in &part.events {
@@ -89,7 +91,8 @@ fn place_holes(part: &StreamChunk) -> Vec<Hole> {
     part.holes.iter().map(place).collect()
 }
 
-/// Finds where a gap in the feed may hide events of a part.
+/// Finds where a gap in the feed may hide events of a part. `uncertain_after` is the position before the part, if the
+/// gap may follow that.
 ///
 /// A relay cannot link to a record that it never read, so links do not prove the part complete. Instead, each position
 /// from before the gap must be followed by the next one. The catalog keeps only the last gap, so all of them are
@@ -100,8 +103,12 @@ fn place_holes(part: &StreamChunk) -> Vec<Hole> {
 /// 1 2 | 5 6   the jump to 5 is suspect
 /// 1 2 |       the end is uncertain
 /// ```
-fn check_positions_up_to_gap(events: &[ChunkEvent], gap: u64, losses: &mut PartLosses) {
-    let mut uncertain_after: Option<Position> = None;
+fn check_positions_up_to_gap(
+    mut uncertain_after: Option<Position>,
+    events: &[ChunkEvent],
+    gap: u64,
+    losses: &mut PartLosses,
+) {
     for event in events {
         let Some(position) = event.position else { continue };
         let is_late = Some(position) <= uncertain_after;

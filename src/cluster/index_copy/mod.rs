@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::ClusterContext;
 use super::archive::catalog::StreamCatalog;
 use super::cursor_issuers::CursorIssuerTable;
+use super::end_witnesses::EndWitnesses;
 use crate::relay::questions::peer_copy::TableCopy;
 
 /// Raise this whenever a copied type or its meaning changes, except for a new member that may be absent or ignored.
@@ -38,6 +39,9 @@ struct CopyHeader {
     sessions: usize,
     /// The sender's `AEP_BUFFER_BYTES`, which limits its questions.
     buffer_bytes: usize,
+    /// Absent from the copies of relays up to 0.9.0, which ignore it.
+    #[serde(default)]
+    witnesses: Option<EndWitnesses>,
 }
 
 /// What a relay had learned from the records up to `sequence`.
@@ -47,5 +51,6 @@ pub(super) struct IndexCopy {
     pub(super) time_ms: u64,
     pub(super) catalog: StreamCatalog,
     pub(super) issuers: CursorIssuerTable,
+    pub(super) witnesses: Option<EndWitnesses>,
     pub(super) questions: Vec<TableCopy>,
 }

@@ -101,12 +101,12 @@ async fn try_copy(context: &ClusterContext, state: &stream::State) -> Result<Ind
         catalog.add_copied_session(CatalogSession::from_copy(lines.next().await?).ok_or("a session is invalid")?);
     }
 
-    let CopyHeader { sequence, time_ms, .. } = header;
+    let CopyHeader { sequence, time_ms, witnesses, .. } = header;
     // The other relay may have yet to notice that the stream was replaced or restored.
     if !retry_nats_read(|| stream_has_record(context, sequence, time_ms)).await? {
         return Err("the stream lacks the last record that the relay has read".into());
     }
-    Ok(IndexCopy { sequence, time_ms, catalog, issuers, questions })
+    Ok(IndexCopy { sequence, time_ms, catalog, issuers, witnesses, questions })
 }
 
 /// Repeats a read that fails, because a passing error must not cost the questions that only the copy has.

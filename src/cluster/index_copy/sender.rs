@@ -15,6 +15,7 @@ use super::{CopyHeader, PAGE_BYTES_MAX, request_subject};
 use crate::cluster::ClusterContext;
 use crate::cluster::archive::catalog_session::CatalogSession;
 use crate::cluster::cursor_issuers::CursorIssuerTable;
+use crate::cluster::end_witnesses::EndWitnesses;
 use crate::cluster::record::decode_json;
 use crate::relay::questions::peer_copy::TableCopy;
 
@@ -39,13 +40,15 @@ impl IndexSnapshot {
         context: &ClusterContext,
         (sequence, time_ms): (u64, u64),
         issuers: &CursorIssuerTable,
+        witnesses: &EndWitnesses,
         questions: Receiver<TableCopy>,
     ) -> Self {
         let catalog = context.catalog();
         let sessions = catalog.share_sessions();
         let owners = context.shared.owners.cores();
         let buffer_bytes = context.shared.limits.replay_bytes_max;
-        let header = CopyHeader { sequence, time_ms, owners, sessions: sessions.len(), buffer_bytes };
+        let witnesses = Some(witnesses.clone());
+        let header = CopyHeader { sequence, time_ms, owners, sessions: sessions.len(), buffer_bytes, witnesses };
 
         let mut snapshot = Self { unsent: BytesMut::new(), questions, sessions };
         snapshot.push_line(&header);

@@ -54,7 +54,9 @@ impl ClusterNode {
         self.context.metrics.cluster_lag_records.set(stored.pending);
         if stored.payload.trim_ascii_end() == RESTORED {
             self.view.origin.1 = self.view.origin.1.max(stored.sequence);
-            return self.view.issuers.revoke(u64::MAX);
+            self.view.issuers.revoke(u64::MAX);
+            self.view.witnesses.mark_unvouched_until(stored.sequence);
+            return self.propagate_cursor_timeline_changes().await;
         }
         if let Some(ErasureNote::Forget { session, .. }) = ErasureNote::from_record(stored) {
             return self.forget_session(&session);
@@ -63,12 +65,17 @@ impl ClusterNode {
         if !is_repeat {
             self.view.members.on_record(record.instance);
             self.view.issuers.on_record(record.instance, stored);
+            self.view.witnesses.on_record(record.instance, stored.time_ms);
             self.apply_record_lines(&record, stored);
+        }
+        // No consumer's cursor or position may pass this record without a notice.
+        if self.view.witnesses.unvouched_until() == stored.sequence {
+            self.propagate_cursor_timeline_changes().await;
         }
         // Each of this relay's heartbeats advances the cursor entries of idle owners. One precedes every fence, so a
         // cursor from another relay is never ahead of an owner that checks it, and its tag is known.
         if record.instance == self.context.instance && stored.topic == Some(RecordTopic::Members) {
-            self.propagate_cursor_tag_changes().await;
+            self.propagate_cursor_timeline_changes().await;
             let arrival = first_arrival_of_record(self.view.base + stored.sequence) - 1;
             self.cores.queue_for_all_cores(|| FeedItem::Progress(arrival));
         }
@@ -133,6 +140,7 @@ impl ClusterNode {
         let view = &mut self.view;
         let local = self.context.instance;
         view.issuers.on_note(from, &note, (view.sequence, view.time_ms));
+        view.witnesses.on_note(from, &note, view.sequence);
 
         match note {
             ClusterNote::Join { id, tag, stream, lost_until_ms } => {

@@ -1,4 +1,5 @@
-//! Keeps the cores' cursor timeline current: which stream they read, this relay's tag, and the tags that are valid.
+//! Keeps the cores' cursor timeline current: which stream they read, this relay's tag, the tags that are valid, and
+//! the records that are unvouched.
 
 use std::sync::Arc;
 
@@ -12,31 +13,49 @@ use crate::relay::mail::cluster::FeedItem;
 impl ClusterNode {
     /// Sends the cores the timeline that maps cursors to the records from `view.first` on.
     pub(super) fn send_cursor_timeline_to_cores(&mut self) {
-        let view = &self.view;
+        let view = &mut self.view;
         let (id, lost_until) = view.origin;
         let unseen = if view.first > 1 { view.first } else { 0 };
         let entry = |sequence| first_arrival_of_record(sequence) - 1;
         // Until this relay's report of a loss has come back, the table lacks its revocations.
         let valid = if self.lost_until_ms.is_none() { view.issuers.valid_tags().collect() } else { Vec::new() };
-        let tags = CursorTags { own: self.tag, valid, aliases: view.issuers.stream_aliases(), unseen: entry(unseen) };
+        let aliases = view.issuers.stream_aliases();
+
+        view.sent_unvouched_until = view.witnesses.unvouched_until();
+        let unvouched = entry(view.sent_unvouched_until);
+        self.context.link.suspect_jumps.set_last_unvouched_arrival(entry(view.base) + unvouched);
+
+        let tags = CursorTags { own: self.tag, valid, aliases, unseen: entry(unseen), unvouched };
         let owners = self.context.shared.owners;
         let timeline = CursorTimeline::for_stream(id, owners, entry(view.base), entry(lost_until.max(unseen)));
         let timeline = Arc::new(timeline.with_tags(tags));
         self.cores.queue_for_all_cores(|| FeedItem::Timeline(Arc::clone(&timeline)));
     }
 
-    /// Passes changes in the valid tags to the cores. If this relay's own tag was revoked, its consumers may have
-    /// missed the lost events too, so they must resume and get a gap notice.
-    pub(super) async fn propagate_cursor_tag_changes(&mut self) {
-        if !self.view.issuers.take_changed_flag() {
+    /// Passes changes in the timeline to the cores. After a possible loss, this relay's consumers may have missed the
+    /// lost events too, so they must resume and get a gap notice.
+    pub(super) async fn propagate_cursor_timeline_changes(&mut self) {
+        let has_new_doubt = self.view.witnesses.unvouched_until() > self.view.sent_unvouched_until;
+        if !self.view.issuers.take_changed_flag() && !has_new_doubt {
             return;
         }
         self.send_cursor_timeline_to_cores();
-        if self.view.issuers.is_revoked(self.context.instance, self.tag) {
+
+        let is_revoked = self.view.issuers.is_revoked(self.context.instance, self.tag);
+        if is_revoked {
             tracing::warn!("the NATS stream was restored or has lost records, so consumers must reconnect");
+        } else if has_new_doubt && self.view.has_read_join {
+            tracing::warn!(
+                "no running relay can confirm that the NATS stream has kept its newest records, so consumers that \
+                 resume from before now get a gap notice"
+            );
+        }
+        if is_revoked || (has_new_doubt && self.view.has_joined) {
             self.cores.wait_until_cores_applied_all().await;
             self.cores.disconnect_all_clients();
             self.cores.wait_until_cores_applied_all().await;
+        }
+        if is_revoked {
             self.tag = cursor_issuers::new_random_cursor_tag(self.tag);
             self.send_cursor_timeline_to_cores();
             self.join();

@@ -60,10 +60,10 @@ impl ClusterNode {
     }
 
     fn reset_view(&mut self, kind: GapKind) {
-        let StreamView { base, sequence, origin, copy, issuers, .. } = std::mem::take(&mut self.view);
+        let StreamView { base, sequence, origin, copy, issuers, witnesses, .. } = std::mem::take(&mut self.view);
         let empty = StreamView { follows_gap: true, ..StreamView::default() };
         self.view = match kind {
-            GapKind::Interior => StreamView { base, sequence, origin, copy, issuers, ..empty },
+            GapKind::Interior => StreamView { base, sequence, origin, copy, issuers, witnesses, ..empty },
             GapKind::Restart => StreamView { base: base + sequence, ..empty },
         };
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::ClusterNode;
+use super::{ClusterNode, StreamView};
 use crate::cluster::index_copy::IndexCopy;
 use crate::cluster::index_copy::sender::{IndexSnapshot, SnapshotRequest};
 use crate::relay::lapsed_claims::ClientTag;
@@ -20,8 +20,8 @@ impl ClusterNode {
         let (tables, questions) = crossbeam_channel::unbounded();
         self.cores.queue_for_all_cores(|| FeedItem::Owner(OwnerInput::CopyQuestions(tables.clone())));
 
-        let last_record = (self.view.sequence, self.view.time_ms);
-        drop(request.send(IndexSnapshot::new(&self.context, last_record, &self.view.issuers, questions)));
+        let StreamView { sequence, time_ms, issuers, witnesses, .. } = &self.view;
+        drop(request.send(IndexSnapshot::new(&self.context, (*sequence, *time_ms), issuers, witnesses, questions)));
     }
 
     /// Keeps a copy until the refill has passed its last record. This relay adopts the copy's arrival numbers.
@@ -31,11 +31,14 @@ impl ClusterNode {
     }
 
     /// Replaces what the refill has built from its part of the stream.
-    pub(super) fn install_copy(&mut self, IndexCopy { catalog, issuers, questions, .. }: IndexCopy) {
+    pub(super) fn install_copy(&mut self, IndexCopy { catalog, issuers, witnesses, questions, .. }: IndexCopy) {
         self.context.link.disordered.store(catalog.last_possibly_disordered_arrival(), Ordering::Release);
         self.context.catalog().replace_with_copy(catalog);
 
         self.view.issuers = issuers;
+        if let Some(witnesses) = witnesses {
+            self.view.witnesses = witnesses;
+        }
         self.send_cursor_timeline_to_cores();
 
         let questions = Arc::from(questions);

@@ -27,6 +27,7 @@ use super::archive::{self, PageJob};
 use super::claims::ClaimTable;
 use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::cursor_issuers::{self, CursorIssuerTable};
+use super::end_witnesses::EndWitnesses;
 use super::erasure::{ErasureJob, serve_erasure_jobs};
 use super::index_copy::IndexCopy;
 use super::index_copy::sender::serve_copies;
@@ -100,6 +101,9 @@ struct StreamView {
     copy: Option<Box<IndexCopy>>,
     members: MemberTable,
     issuers: CursorIssuerTable,
+    witnesses: EndWitnesses,
+    /// The value of [`EndWitnesses::unvouched_until`] that the cores have been sent.
+    sent_unvouched_until: u64,
     continuity: ContinuityCheck,
     follows_gap: bool,
     /// The arrival number up to which the cores have been told to drop events.
@@ -173,7 +177,7 @@ impl ClusterNode {
         let mut read = Vec::new();
         node.join();
         while node.complete_writes_and_flush().is_continue() {
-            if node.view.has_read_join && !node.view.has_joined {
+            if node.view.has_read_join && !node.view.has_joined && !node.view.witnesses.is_waiting() {
                 node.cores.wait_until_cores_applied_all().await;
                 node.view.has_joined = true;
                 // Only the first join sets the tick, because the ticks of later ones are higher.
@@ -468,6 +472,9 @@ impl ClusterNode {
             let has_index = self.view.first > 0 && self.view.copy.is_none();
             let floor = if has_index { self.context.catalog().last_expired_arrival() } else { 0 };
             self.schedule_after_stream_catch_up(AfterWrite::Beat(Instant::now(), floor));
+        } else if self.view.has_read_join && !self.view.has_joined && !self.is_leaving {
+            // Only a heartbeat can end the wait for the other relays.
+            self.send_heartbeat();
         }
         if let records @ 1.. = self.writer.resend_lost_records(self.view.sequence) {
             tracing::warn!(

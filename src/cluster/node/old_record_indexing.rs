@@ -3,6 +3,7 @@
 
 use super::ClusterNode;
 use crate::cluster::archive::numbering::{Sequence, StreamNumbering};
+use crate::cluster::end_witnesses::EndWitnesses;
 use crate::cluster::erasure::log::ErasureNote;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{ParsedRecord, RESTORED, RecordLine};
@@ -16,6 +17,7 @@ impl ClusterNode {
         self.context.metrics.cluster_lag_records.set(stored.pending);
 
         if stored.payload.trim_ascii_end() == RESTORED {
+            self.view.witnesses.mark_unvouched_until(stored.sequence);
             return self.view.issuers.revoke(u64::MAX);
         }
         if let Some(ErasureNote::Forget { session, .. }) = ErasureNote::from_record(stored) {
@@ -39,9 +41,11 @@ impl ClusterNode {
         }
 
         self.view.issuers.on_record(record.instance, stored);
+        self.view.witnesses.on_record(record.instance, stored.time_ms);
         for (arrival, line) in record.lines(self.view.base + stored.sequence) {
             if let RecordLine::Note(note, _) = &line {
                 self.view.issuers.on_note(record.instance, note, (stored.sequence, stored.time_ms));
+                self.view.witnesses.on_note(record.instance, note, stored.sequence);
                 self.view.questions.track_asker_from_note(record.instance, stored, note);
             }
             if let Some(event) = line.event(&mut self.parser) {
@@ -54,6 +58,7 @@ impl ClusterNode {
     /// Makes the catalog begin again with the next record.
     pub(super) fn restart_catalog_indexing(&mut self) {
         self.view.sequence = 0;
+        self.view.witnesses = EndWitnesses::default();
         self.view.continuity = ContinuityCheck::default();
     }
 

@@ -139,7 +139,7 @@ mod tests {
     use crate::relay::cursor::timeline::CursorTags;
 
     fn test_tags(own: u16, valid: Vec<(u16, u64)>) -> CursorTags {
-        CursorTags { own, valid, aliases: std::collections::BTreeSet::new(), unseen: 0 }
+        CursorTags { own, valid, aliases: std::collections::BTreeSet::new(), unseen: 0, unvouched: 0 }
     }
 
     #[test]

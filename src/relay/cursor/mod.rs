@@ -169,6 +169,7 @@ mod tests {
             valid: Vec::new(),
             aliases: BTreeSet::new(),
             unseen: 0,
+            unvouched: 0,
         });
         let resolve = |cursor: StreamCursor| {
             timeline.resolve_to_resume_point(&StreamCursor::parse(cursor.text().as_bytes()).unwrap())

@@ -3,8 +3,8 @@
 //! [`CursorTimeline::resolve_to_resume_point`] has three outcomes:
 //!
 //! - The cursor is *unknown*. The consumer gets the gap notice `unknown-cursor`, then all retained events.
-//! - It is *doubtful*: it may cover numbers that now belong to other events. The consumer gets the gap notice
-//!   `evicted`, then the events after the resume point.
+//! - It is *doubtful*: it may cover numbers that now belong to other events, or precede a lost end of a cluster's
+//!   stream. The consumer gets the gap notice `evicted`, then the events after the resume point.
 //! - It is sound. Whether an event after it was lost is then decided in `relay/replay/gap.rs`.
 //!
 //! For example, a process sends the cursor `[90, 120]`, and a power failure cuts its stored history off at 100. The
@@ -43,6 +43,8 @@ pub(crate) struct CursorTags {
     pub(crate) aliases: BTreeSet<StreamAlias>,
     /// This relay has not seen the records up to this cursor entry.
     pub(crate) unseen: u64,
+    /// The stream may have lost events that followed any cursor below this entry (`cluster/end_witnesses.rs`).
+    pub(crate) unvouched: u64,
 }
 
 impl CursorTags {
@@ -243,6 +245,9 @@ impl CursorTimeline {
         // Without a tag, nothing shows whether the records that this relay has not seen were replaced.
         let is_among_unseen_records = highest > Entry::START && lowest < self.unseen;
         let may_cover_replaced_records = tag_check == TagCheck::Untagged && is_among_unseen_records;
+        // The archive sends its own notice for an unchecked tag.
+        let may_precede_lost_end =
+            unchecked.is_none() && self.tags.as_ref().is_some_and(|tags| (1..tags.unvouched).contains(&highest.0));
 
         let arrival_for = |entry: Entry| self.offset.arrival_for(entry.min(issuer.last_entry));
         Some(Arc::new(ResumePoint {
@@ -250,7 +255,7 @@ impl CursorTimeline {
             arrivals: cursor.entries.iter().copied().map(arrival_for).collect(),
             range: (arrival_for(lowest), arrival_for(highest)),
             has_same_owners: cursor.timeline.id() == self.id() && cursor.entries.len() == self.owners.cores(),
-            is_doubtful: covers_lost_tail || may_cover_replaced_records,
+            is_doubtful: covers_lost_tail || may_cover_replaced_records || may_precede_lost_end,
             unchecked,
         }))
     }
@@ -327,7 +332,7 @@ mod tests {
     /// Returns the timeline 9 of a stream, on two cores, whose arrival numbers are 1000 above its entries.
     fn stream_timeline(aliases: &[StreamAlias]) -> CursorTimeline {
         let aliases = aliases.iter().copied().collect();
-        let tags = CursorTags { own: VALID_TAG, valid: vec![(VALID_TAG, 500)], aliases, unseen: 200 };
+        let tags = CursorTags { own: VALID_TAG, valid: vec![(VALID_TAG, 500)], aliases, unseen: 200, unvouched: 50 };
         CursorTimeline::for_stream(9, Owners::with_keys(2, (9, 2)), 1000, 100).with_tags(tags)
     }
 
@@ -350,6 +355,8 @@ mod tests {
             (NO_TAG, [0, 0], sound),
             (NO_TAG, [99, 300], doubtful),
             (NO_TAG, [100, 300], sound),
+            (VALID_TAG, [10, 49], doubtful),
+            (VALID_TAG, [10, 50], sound),
             (VALID_TAG, [99, 499], sound),
             (VALID_TAG, [99, 500], None),
             (OTHER_TAG, [99, 199], Some((false, Some((OTHER_TAG, 199))))),

@@ -87,7 +87,7 @@ pub(crate) struct SessionMetadata {
     pub(crate) known_since: u64,
     /// Orders sessions by their last new event. On disk and in NATS, it is that event's arrival number.
     pub(crate) rank: u64,
-    /// Whether events after the highest position may be lost, which only the session's next event can show.
+    /// Whether events after the highest position may be lost.
     pub(crate) has_uncertain_end: bool,
 }
 

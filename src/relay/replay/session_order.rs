@@ -185,9 +185,10 @@ impl PageReader<'_> {
         if completion == Completion::Finished
             && facts.has_uncertain_end
             && writer.gap_notice_mode() == GapNoticeMode::BySession
-            && let Some(asked) = highest.max(from)
+            && let Some(next) = highest.max(from).map(next_position)
+            && at.announced < Some(next)
         {
-            writer.push_item(PageItem::Unknown { asked });
+            writer.add_gap_notice(Some(next));
         }
         Ok(completion)
     }

@@ -30,6 +30,7 @@ type AttemptResult<T = ()> = Result<T, Box<dyn Error>>;
 #[derive(Default)]
 struct Ledger {
     is_over: AtomicBool,
+    allows_notices: AtomicBool,
     /// The highest `seq` with a 202, by session.
     accepted: [AtomicU64; SESSIONS.len()],
     /// The highest `seq` received, by consumer and session.
@@ -46,7 +47,11 @@ pub struct Workload {
 }
 
 impl Workload {
-    pub fn start(relays: Vec<SocketAddr>) -> Self {
+    pub fn start(relays: &[Relay]) -> Self {
+        // A resume from a position that the cluster has never seen gets a notice.
+        relays[0].publish(&SESSIONS.map(|session| numbered_event(session, 0)));
+        let relays = Vec::from_iter(relays.iter().map(Relay::address));
+
         let ledger = Arc::new(Ledger::default());
         let spawn = |client: fn(&Ledger, SocketAddr, usize) -> AttemptResult, index: usize| {
             let ledger = Arc::clone(&ledger);
@@ -63,6 +68,11 @@ impl Workload {
         threads.extend((0..POSITION_CONSUMERS).map(|index| spawn(consume_by_position, index)));
         threads.extend((POSITION_CONSUMERS..CONSUMERS).map(|index| spawn(consume_by_cursor, index)));
         Self { ledger, threads }
+    }
+
+    /// Makes the consumers accept gap notices from now on. They must still get every event.
+    pub fn allow_notices(&self) {
+        self.ledger.allows_notices.store(true, SeqCst);
     }
 
     /// Waits until `is_healthy` holds, another command has arrived, and every consumer is past all events accepted so far.
@@ -92,7 +102,10 @@ impl Workload {
         for (session, accepted) in SESSIONS.iter().zip(&self.ledger.accepted) {
             let expected: Vec<_> = (1..=accepted.load(SeqCst)).map(|seq| numbered_event(session, seq)).collect();
             for relay in relays {
-                let history = replay_events_and_notices(relay, &resume_after_param(&[session], 0));
+                let mut history = replay_events_and_notices(relay, &resume_after_param(&[session], 0));
+                if self.ledger.allows_notices.load(SeqCst) {
+                    history.retain(|text| !text.starts_with("replay-exhausted"));
+                }
                 let wrong = (0..expected.len()).find(|at| history.get(*at) != expected.get(*at));
                 assert_eq!(wrong.map(|at| (&expected[at], history.get(at))), None);
             }
@@ -147,6 +160,10 @@ fn publish_next_event(ledger: &Ledger, relay: SocketAddr, session: usize) -> Att
     Ok(())
 }
 
+fn is_allowed_notice(ledger: &Ledger, frame: &Value) -> bool {
+    (frame["type"] == "gap" || frame["type"] == "replay-exhausted") && ledger.allows_notices.load(SeqCst)
+}
+
 /// Resumes and reads for a while. A publisher's retry may repeat an event, but none may be skipped or come early.
 fn consume_by_position(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> AttemptResult {
     let mut socket = open_websocket(relay)?;
@@ -161,7 +178,7 @@ fn consume_by_position(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> A
     )?;
     for _ in 0..30 << (3 * consumer) {
         let frame = read_json(&mut socket)?;
-        if frame["type"] != "subscribed" && frame["type"] != "closing" {
+        if frame["type"] != "subscribed" && frame["type"] != "closing" && !is_allowed_notice(ledger, &frame) {
             let seq = frame["seq"].as_u64().unwrap_or_else(|| panic!("unexpected {frame}"));
             let session = SESSIONS.iter().position(|session| frame["session"] == *session).unwrap();
             let previous = received[session].fetch_max(seq, SeqCst);
@@ -180,6 +197,9 @@ fn consume_by_cursor(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> Att
     let mut cursors_left = 10 << (4 * (consumer - POSITION_CONSUMERS));
     while cursors_left > 0 {
         let frame = read_json(&mut socket)?;
+        if is_allowed_notice(ledger, &frame) {
+            continue;
+        }
         assert!(frame["type"] != "gap" && frame["type"] != "error", "{frame} after {cursor:?} on {relay}");
         if let Some(text) = frame["cursor"].as_str() {
             *cursor = Some(text.to_owned());

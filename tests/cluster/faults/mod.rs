@@ -36,7 +36,7 @@ impl RelayCluster {
     }
 
     fn start_workload(&self) -> Workload {
-        Workload::start(self.relays.iter().map(Relay::address).collect())
+        Workload::start(&self.relays)
     }
 
     fn await_recovery(&self, workload: &mut Workload) {
@@ -117,6 +117,10 @@ fn inject_faults_and_verify_history(
         let server = victim % servers.len();
         let gaps: u64 = fleet.relays.iter().map(|relay| relay.metric_sum("cluster_gaps", "")).sum();
         eprintln!("seed {seed}, round {round}: {fault:?} {victim} for {time:?}; stream gaps so far: {gaps}");
+        // After an election, a relay that stays with the failed server for long looks like one that has crashed.
+        if servers.len() > 1 && matches!(fault, PauseNats | PartitionNats) && time > Duration::from_secs(7) {
+            workload.allow_notices();
+        }
         match fault {
             KillRelay => fleet.relays[victim].kill(),
             KillNats => servers[server].kill(),

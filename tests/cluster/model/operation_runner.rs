@@ -104,6 +104,7 @@ impl ModelComparison {
 
     fn kill_and_restart_relay(&mut self, shape: ProcessSettings) -> CheckResult {
         self.deployment.relay.kill();
+        self.model.record_crash();
         if self.deployment.store == Store::Memory {
             self.model = Model::new(Store::Memory);
             self.cursors.iter_mut().for_each(|cursor| cursor.place = None);

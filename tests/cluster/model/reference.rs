@@ -56,11 +56,21 @@ pub struct Model {
     expired: Option<usize>,
     before_today: Option<usize>,
     before_start: Option<usize>,
+    /// The number of records that came before the last crash of a cluster's only relay.
+    unvouched: Option<usize>,
 }
 
 impl Model {
     pub fn new(store: Store) -> Self {
-        Self { store, records: Vec::new(), recency: Vec::new(), expired: None, before_today: None, before_start: None }
+        Self {
+            store,
+            records: Vec::new(),
+            recency: Vec::new(),
+            expired: None,
+            before_today: None,
+            before_start: None,
+            unvouched: None,
+        }
     }
 
     /// Returns the model's equivalent of a cursor.
@@ -116,6 +126,20 @@ impl Model {
 
     pub fn record_restart(&mut self) {
         self.before_start = Some(self.cursor_at_end());
+    }
+
+    pub fn record_crash(&mut self) {
+        if self.store == Store::Nats {
+            self.unvouched = Some(self.cursor_at_end());
+        }
+    }
+
+    /// Returns whether a cluster cannot tell that `from` arrived after its only relay last crashed.
+    fn is_position_unvouched(&self, session: &str, from: Position) -> bool {
+        let held = self.retained_records(session);
+        let record_at = |position| held.iter().find(|record| record.event.position == Some(position));
+        let record = record_at(from).or_else(|| record_at((from.0, from.1 + 1)));
+        self.unvouched.is_some() && record.is_none_or(|record| Some(record.arrival) < self.unvouched)
     }
 
     /// Returns the number of lost records that a cluster relay may never have seen. It can be 0, because the stream also
@@ -177,10 +201,12 @@ impl Model {
         let is_masked =
             names_hidden_session && self.expected_gap_notice(&View::default(), cursor) != ExpectedNotice::Forbidden;
         let is_in_doubt = is_beyond_memory
+            || Some(cursor) == self.unvouched
             || is_masked
             || is_unplaced
             || self.duplicates_a_cluster_may_redeliver(cursor).any(is_missed);
-        ExpectedNotice::new(self.records_after_cursor(cursor).any(is_missed), is_in_doubt)
+        let is_unvouched = Some(cursor) < self.unvouched;
+        ExpectedNotice::new(is_unvouched || self.records_after_cursor(cursor).any(is_missed), is_in_doubt)
     }
 
     /// Returns whether a resume gets `replay-exhausted`. `gets_events` says whether it gets an event of the session.
@@ -204,7 +230,8 @@ impl Model {
         let is_unknown = !self.all_session_records(session).any(is_adjacent);
         let is_unconfirmed = !self.retained_records(session).into_iter().any(is_adjacent)
             && Some(from) != self.highest_position(session);
-        let notice = ExpectedNotice::new(has_missed || is_unknown, is_forgotten || is_unconfirmed);
+        let is_in_doubt = is_forgotten || is_unconfirmed || self.is_position_unvouched(session, from);
+        let notice = ExpectedNotice::new(has_missed || is_unknown, is_in_doubt);
         match token {
             _ if gets_events => notice,
             Token::Agent if is_forgotten => ExpectedNotice::Optional,
@@ -228,6 +255,10 @@ impl Model {
     /// Returns the position that `replay-exhausted` names, or `None` if the relay may have to guess it.
     pub fn position_in_exhausted_notice(&self, session: &str, from: Position) -> Option<Position> {
         let (epoch, seq) = self.highest_position(session).filter(|highest| from <= *highest)?;
+        let has_lost = self.all_session_records(session).any(|record| record.is_lost && record.is_after_position(from));
+        if !has_lost && self.is_position_unvouched(session, from) {
+            return None;
+        }
         let lowest_held = self.retained_records(session).iter().find_map(|record| record.event.position);
         lowest_held.or((!self.has_records_expired_before_restart(session)).then_some((epoch, seq + 1)))
     }

@@ -90,7 +90,7 @@ fn a_released_copy_shows_how_far_the_stream_was_read_and_what_it_lost() {
     assert_eq!(catalog.stream_numbering(), numbering);
     assert_eq!(catalog.last_unread_expired_arrival, end_of(169));
     assert_eq!(catalog.arrival_after_last_loss, before(211));
-    assert_eq!(catalog.arrival_after_last_gap(), before(345));
+    assert_eq!(catalog.arrival_after_last_gap, before(345));
     assert_eq!(catalog.last_expired_arrival(), end_of(457));
     assert_eq!(catalog.last_dropped_arrival(), before(586) + 600);
     assert_eq!(catalog.last_disordered_arrival, before(697) + 4);

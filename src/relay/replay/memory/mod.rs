@@ -66,6 +66,10 @@ impl EventStore for MemoryStore<'_> {
         self.suspect_jumps?.highest_position(name)
     }
 
+    fn last_unvouched_arrival(&self) -> u64 {
+        self.suspect_jumps.map_or(0, SuspectJumps::last_unvouched_arrival)
+    }
+
     fn visit_losses(
         &self,
         after: u64,

@@ -86,9 +86,21 @@ fn a_resume_ends_with_a_notice_if_memory_lacks_the_suspect_positions() {
 }
 
 #[test]
-fn a_resume_checks_the_next_event_of_a_session_with_an_uncertain_end() {
+fn a_resume_gets_a_notice_unless_its_position_arrived_after_the_unvouched_events() {
+    read(Resume("a2")).check(&[
+        ("a1 a2 a3 unvouched=1", "a3"),
+        ("a1 a2 a3 unvouched=2", "a!3 a3"),
+        ("a1 a2 unvouched=2", "a!3"),
+        ("a1 a3 unvouched=1", "a3"),
+        ("a1 a3 unvouched=2", "a!3 a3"),
+    ]);
+    read(Resume("a")).check(&[("a1 a2 unvouched=2", "a1 a2")]);
+}
+
+#[test]
+fn a_resume_ends_with_a_notice_if_the_session_has_an_uncertain_end() {
     let reader = read(Resume("a0")).archive().one_event_per_page();
-    reader.check(&[("a1 a2 uncertain", "a1 a2 a?2"), ("a1 a2", "a1 a2")]);
+    reader.check(&[("a1 a2 uncertain", "a1 a2 a!3"), ("a1 a2", "a1 a2")]);
     read(All).archive().check(&[("a1 a2 uncertain", "a1 a2")]);
 }
 

@@ -13,6 +13,7 @@
 //! | `erased-before-restart=a` | The session is erased, and belonged to an earlier process's owner. |
 //! | `forget=3` | Unknown sessions have lost events up to the arrival number 3. |
 //! | `suspect=a3` | The jumps in `a` are suspect up to `seq` 3. |
+//! | `unvouched=3` | Any session may have lost events that would have followed the arrival number 3. |
 //! | `publish=3` | The owners have announced the arrival number 3. |
 //!
 //! [`ArchiveState`] lists the steps that only an archive obeys.
@@ -96,6 +97,7 @@ impl ScriptedStore {
                 let (name, position) = parse_label(value);
                 self.suspect_jumps.raise(name, position.unwrap());
             }
+            "unvouched" => self.suspect_jumps.set_last_unvouched_arrival(number()),
             "publish" => self.shared.owner_status(CoreId(0)).publish_arrival(number()),
             "restore" => self.archive.losses.unattributed = number(),
             "damage" => self.archive.damaged.push(number()),
