@@ -5,9 +5,9 @@
 
 use std::ops::ControlFlow;
 
-use super::event_store::{EventSelection, EventStore, ScanItem, SessionMetadata, StoreResult};
+use super::event_store::{EventSelection, EventStore, KeyRange, ScanItem, SessionMetadata, StoreResult};
 use super::page_writer::next_position;
-use super::session_order::unread_range;
+use crate::relay::buffer::EventSortKey;
 use crate::relay::event::Position;
 use crate::relay::filter::Filter;
 
@@ -25,8 +25,9 @@ pub(super) fn notice_for_unvouched_position(
     }
 
     let all = EventSelection { filter: &Filter::everything(), ..selection.clone() };
+    let range = KeyRange::After(Some(EventSortKey::new(Some(seen), 0)));
     let mut first = None;
-    _ = store.scan_by_position(name, unread_range(Some(seen), None), &all, &mut |item| {
+    _ = store.scan_by_position(name, range, &all, &mut |item| {
         if let ScanItem::Event(event) = item {
             first = event.position.map(|position| (position, event.arrival));
         }
