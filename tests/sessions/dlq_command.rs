@@ -1,7 +1,8 @@
 //! Checks that `aep-relay dlq` gives the same results through a running relay as from a stopped relay's database.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Output, Stdio};
 use std::slice::from_ref;
@@ -175,6 +176,22 @@ fn dlq_reports_a_locked_directory_whose_relay_is_unreachable() {
     lock.write_all(b"127.0.0.1:1\n").unwrap();
     let line = expect_dlq_error("", &directory, &["list"]);
     assert!(line.starts_with("cannot reach the relay at http://127.0.0.1:1: "), "{line}");
+}
+
+#[test]
+fn dlq_refuses_a_response_above_its_limit() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let arguments = ["dlq", "list", "--url", &format!("http://{}", listener.local_addr().unwrap())];
+    let server = std::thread::spawn(move || {
+        let (mut socket, _) = listener.accept().unwrap();
+        BufReader::new(&socket).lines().map(Result::unwrap).find(String::is_empty);
+        socket.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 200000000\r\n\r\n").unwrap();
+        std::io::copy(&mut std::io::repeat(b' ').take(200_000_000), &mut socket)
+    });
+
+    let line = program::expect_single_error_line(&arguments, run_cli("sesame", &arguments));
+    assert!(line.contains("limit of 68157440 bytes") && line.contains("AEP_MAX_BODY"), "{line}");
+    assert!(server.join().unwrap().is_err(), "the command should stop reading");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::error::Error;
+use std::io::Read;
 
 use super::{ActionResult, BulkAction, DeadLetterError, DeadLetterFilter, DeadLetterSource};
 use crate::client::http_client::{
@@ -19,9 +20,12 @@ use crate::ops::https_client_tls;
 use crate::ops::relay_url::RelayUrl;
 #[cfg(feature = "client")]
 use crate::ops::tls::advice::explain_certificate_error;
+use crate::sessions::admin::lists::LIST_BYTES_MAX;
 use crate::wire::json::value_at;
 
 const API_PATH: &str = "/aep/api/dlq";
+/// The largest event that a response may hold, unless `AEP_MAX_BODY` is higher. The relay's setting may differ.
+const EVENT_BYTES_MAX: usize = 64 << 20;
 
 /// A client of the dead letter API.
 pub(super) struct DeadLetterClient {
@@ -29,6 +33,7 @@ pub(super) struct DeadLetterClient {
     /// `None` for a relay on this machine whose certificate is not checked.
     pipeline: Option<HttpPipeline>,
     authorization: Option<String>,
+    response_bytes_max: usize,
     /// Whether the server has returned a list of dead letters, which shows that it is a relay.
     has_listed: Cell<bool>,
 }
@@ -55,6 +60,7 @@ impl DeadLetterClient {
             http: HttpClient::new(access.url.clone(), https_client_tls::tls_config_with_roots(&roots)),
             pipeline: Some(HttpPipeline::new(access.url, roots, authorization.clone())),
             authorization,
+            response_bytes_max: config.limits.body_bytes_max.max(EVENT_BYTES_MAX).saturating_add(LIST_BYTES_MAX),
             has_listed: Cell::new(false),
         }
     }
@@ -62,12 +68,21 @@ impl DeadLetterClient {
     /// Sends a request. Returns the response, whatever its status.
     fn send(&self, request: RelayRequest<'_>) -> Result<BufferedResponse, Box<dyn Error>> {
         let request = RelayRequest { read_timeout: RESPONSE_TIMEOUT, ..request };
-        let unreachable = |error| describe_transport_error(self.http.url(), &error);
+        let url = self.http.url();
         let mut response = self.http.send(request, self.authorization.as_deref()).map_err(|error| match error {
             HttpSendError::Invalid(error) => error.to_string(),
-            HttpSendError::Transport(error) => unreachable(error),
+            HttpSendError::Transport(error) => describe_transport_error(url, &error),
         })?;
-        let body = response.body_mut().with_config().limit(u64::MAX).read_to_vec().map_err(unreachable)?;
+
+        let most = self.response_bytes_max;
+        let mut body = Vec::new();
+        let mut reader = response.body_mut().as_reader().take((most as u64).saturating_add(1));
+        reader.read_to_end(&mut body).map_err(|error| describe_transport_error(url, &error))?;
+        drop(reader);
+        if body.len() > most {
+            let advice = "if the relay accepts larger events, set its AEP_MAX_BODY for this command too";
+            return Err(format!("the response from {url} exceeds the limit of {most} bytes; {advice}").into());
+        }
         Ok(response.map(|_| body))
     }
 

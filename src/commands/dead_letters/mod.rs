@@ -22,12 +22,16 @@ use crate::ops::config::{Config, DeadLetterAction, DeadLetterListing, DeadLetter
 use crate::ops::relay_url::RelayUrl;
 use crate::server::session_store_location;
 use crate::store::leased::OfflineStore;
-use crate::store::{DeliveryFile, OpenStore, StoreError};
+use crate::store::{DEAD_LETTERS_MAX, DeliveryFile, OpenStore, StoreError};
 use crate::wire::json::{Value, value_at};
 use database::{PostgresDeadLetters, SqliteDeadLetters};
 use http_client::DeadLetterClient;
 
 const PAGE_RECORDS_MAX: u64 = 1000;
+/// A longer id is not a relay's, and fails the command.
+const ID_BYTES_MAX: usize = 64;
+/// The table cuts longer cells, because each of its rows is padded to the widest.
+const CELL_CHARS_MAX: usize = 1024;
 
 const LETTER_HEAD: [&str; 7] = ["ID", "FAILED AT", "SESSION", "EVENT", "TYPE", "ATTEMPTS", "ERROR"];
 
@@ -140,12 +144,15 @@ fn collect_session_ids(
     let mut next = Some(String::new());
     while let Some(after) = next {
         let page = source.read_page(DeadLetterFilter { tenant, session: Some(session) }, &after, PAGE_RECORDS_MAX)?;
-        let page = parse_page(&page)?;
-        let records = page.member("records").into_iter().flat_map(|list| list.elements());
+        let page = Page::parse(&page, &after, PAGE_RECORDS_MAX)?;
         // An older relay ignores the session filter.
-        let own = records.filter(|record| text(*record, "session_id").as_deref() == Some(session));
+        let own = page.records.into_iter().filter(|record| text(*record, "session_id").as_deref() == Some(session));
         ids.extend(own.filter_map(|record| text(record, "id")));
-        next = text(page, "next");
+        // Dead letters that arrive during the command may add to a full store's number.
+        if ids.len() as u64 > 2 * DEAD_LETTERS_MAX {
+            return Err(format!("the list does not end; a relay has at most {DEAD_LETTERS_MAX} dead letters").into());
+        }
+        next = page.next;
     }
     Ok(ids)
 }
@@ -205,9 +212,9 @@ fn print_dead_letter_list(
 ) -> Result<(), Box<dyn Error>> {
     let mut after = String::new();
     while limit > 0 {
-        let page = source.read_page(filter, &after, limit.min(PAGE_RECORDS_MAX))?;
-        let page = parse_page(&page)?;
-        let records: Vec<Value<'_>> = page.member("records").into_iter().flat_map(|list| list.elements()).collect();
+        let count = limit.min(PAGE_RECORDS_MAX);
+        let page = source.read_page(filter, &after, count)?;
+        let Page { records, next } = Page::parse(&page, &after, count)?;
 
         let text = match &mut table {
             Some(table) => table.format_page(records.iter().copied().map(dead_letter_table_cells)),
@@ -216,8 +223,8 @@ fn print_dead_letter_list(
         out.write_all(text.as_bytes())?;
 
         limit -= records.len() as u64;
-        match page.member("next").and_then(Value::string) {
-            Some(next) => after = next.into_owned(),
+        match next {
+            Some(next) => after = next,
             None => break,
         }
     }
@@ -227,7 +234,8 @@ fn print_dead_letter_list(
 
 fn dead_letter_table_cells(record: Value<'_>) -> [String; LETTER_HEAD.len()] {
     let text = |value: Option<Value<'_>>| {
-        value.and_then(|value| value.string().or(Some(value.text.into()))).unwrap_or_default().into_owned()
+        let whole = value.and_then(|value| value.string().or(Some(value.text.into()))).unwrap_or_default();
+        whole.chars().take(CELL_CHARS_MAX).collect::<String>()
     };
     let of = |member| text(record.member(member));
     [
@@ -248,16 +256,39 @@ fn print_dead_letter(source: &dyn DeadLetterSource, id: &str, out: &mut dyn Writ
         before.extend((char::MIN..last).next_back());
     }
     let page = source.read_page(DeadLetterFilter::default(), &before, 1)?;
-    let record = parse_page(&page)?.member("records").and_then(|records| records.elements().next());
+    let record = Page::parse(&page, &before, 1)?.records.pop();
     let record = record.filter(|record| record.member("id").and_then(Value::string).is_some_and(|found| found == id));
     writeln!(out, "{}", record.ok_or("no such dead letter")?.text)?;
     Ok(out.flush()?)
 }
 
-/// Reads a page of dead letters without validating it, because its events may already be nested to the depth limit.
-fn parse_page(page: &[u8]) -> Result<Value<'_>, Box<dyn Error>> {
-    const NOT_A_LIST: &str = "the response is not a list of dead letters; check that the relay is still running";
-    Ok(value_at(std::str::from_utf8(page)?, 0).ok_or(NOT_A_LIST)?)
+/// A page of dead letters.
+struct Page<'a> {
+    records: Vec<Value<'a>>,
+    next: Option<String>,
+}
+
+impl<'a> Page<'a> {
+    /// Reads the response to a request for `limit` records that follow `after`. The JSON is not validated, because its
+    /// events may already be nested to the depth limit.
+    fn parse(page: &'a [u8], after: &str, limit: u64) -> Result<Self, Box<dyn Error>> {
+        const NOT_A_LIST: &str = "the response is not a list of dead letters; check that the relay is still running";
+        let page = value_at(std::str::from_utf8(page)?, 0).ok_or(NOT_A_LIST)?;
+        let records = page.member("records").into_iter().flat_map(|list| list.elements());
+        let records: Vec<_> = records.take(PAGE_RECORDS_MAX as usize + 1).collect();
+        let next = page.member("next").and_then(Value::string).map(|next| next.into_owned());
+
+        if records.len() as u64 > limit {
+            return Err(format!("the response has more dead letters than the requested limit of {limit}").into());
+        }
+        if records.iter().filter_map(|record| record.member("id")).any(|id| id.text.len() > ID_BYTES_MAX) {
+            return Err(format!("the response has an id above the limit of {ID_BYTES_MAX} bytes").into());
+        }
+        if next.as_deref().is_some_and(|next| next <= after || records.is_empty()) {
+            return Err("the list of dead letters does not advance; check that no proxy caches it".into());
+        }
+        Ok(Self { records, next })
+    }
 }
 
 #[cfg(test)]
@@ -300,6 +331,28 @@ mod tests {
         assert_eq!(listed(&LETTERS, 4), "09 0a 0b 10 ");
         assert_eq!(listed(&LETTERS, 0), "");
         assert_eq!(listed(&FakeDeadLetters(&[]), 9), "");
+    }
+
+    #[test]
+    fn page_that_exceeds_its_limits_or_does_not_advance_is_refused() {
+        let long_id = format!(r#"{{"records":[{{"id":"{}"}}]}}"#, "x".repeat(ID_BYTES_MAX));
+        for (page, expected) in [
+            (r#"{"records":[{},{}],"next":"c"}"#, ""),
+            (r#"{"records":[]}"#, ""),
+            (r#"{"records":[{},{},{}]}"#, "limit of 2"),
+            (&long_id, "limit of 64 bytes"),
+            (r#"{"records":[{}],"next":"b"}"#, "does not advance"),
+            (r#"{"records":[],"next":"c"}"#, "does not advance"),
+        ] {
+            let error = Page::parse(page.as_bytes(), "b", 2).err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{page}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_long_cell_is_cut() {
+        let record = format!(r#"{{"original_event":{{"type":"{}"}}}}"#, "a".repeat(70_000));
+        assert_eq!(dead_letter_table_cells(value_at(&record, 0).unwrap())[4].len(), CELL_CHARS_MAX);
     }
 
     #[test]
