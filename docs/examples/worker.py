@@ -4,7 +4,8 @@
 Usage: AEP_URL=http://127.0.0.1:8787 AEP_TOKEN=sesame python3 worker.py
 
 The worker runs one task at a time and renews its lease while the task runs.
-On SIGTERM, it finishes that task and exits.
+It prints a task's exception and pauses before it asks for a retry.
+On SIGTERM, it finishes the running task and exits.
 """
 
 import io
@@ -14,6 +15,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 import uuid
 from contextlib import suppress
 from datetime import datetime, timezone
@@ -44,6 +46,9 @@ SUBSCRIPTION = {
 NETWORK_ERRORS = (OSError, HTTPException)
 HEARTBEAT_MS = 5000
 SILENCE_SECONDS = 15  # A connection that makes no progress for this long is dead.
+# The pause after a failure doubles from the first to the last, until a task succeeds.
+FIRST_PAUSE_SECONDS = 0.5
+LAST_PAUSE_SECONDS = 30.0
 
 # Tasks for the main thread. None makes it stop, and a string is a fatal error.
 inbox: SimpleQueue[Event | str | None] = SimpleQueue()
@@ -51,6 +56,8 @@ stopping = threading.Event()
 has_connected = threading.Event()
 # The sequences of the tasks that are running or in the inbox.
 held: list[int] = []
+# The last pause, or 0 after a success.
+pause_seconds = 0.0
 
 
 class LeaseLost(Exception):
@@ -153,8 +160,18 @@ def renew_lease(task: Event, done: threading.Event) -> None:
                 task["delivery"]["lost"] = True
 
 
+def pause(task: Event, seconds: float) -> None:
+    """Keep a failed task, so that an outage does not use up every task's attempts."""
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        if stopping.is_set() or task["delivery"].get("lost"):
+            return
+        time.sleep(0.05)
+
+
 def work(task: Event) -> bool:
     """Run a task, then acknowledge it or ask for a retry. Return its success."""
+    global pause_seconds
     done = threading.Event()
     threading.Thread(target=renew_lease, args=(task, done), daemon=True).start()
     answer = {
@@ -168,10 +185,16 @@ def work(task: Event) -> bool:
         done.set()
         return False
     except Exception as failure:  # No task may stop the worker
+        pause_seconds = max(2 * pause_seconds, FIRST_PAUSE_SECONDS)
+        pause_seconds = min(pause_seconds, LAST_PAUSE_SECONDS)
+        print(f"task {task['id']} failed; pausing {pause_seconds} s", file=sys.stderr)
+        traceback.print_exc()
+        pause(task, pause_seconds)  # The lease is renewed meanwhile.
         message = repr(failure)[:1000]  # It may quote a whole document.
         error = {"code": "internal_error", "message": message, "retryable": True}
         reply = envelope("event.rejected", {**answer, "error": error})
     else:
+        pause_seconds = 0.0
         reply = envelope("event.acknowledged", answer)
     post(reply)
     done.set()

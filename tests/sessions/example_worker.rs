@@ -203,6 +203,42 @@ fn a_result_or_an_error_that_is_too_large_fails_its_task_and_frees_the_worker() 
 
 #[test]
 #[ignore = "needs Python"]
+fn failures_are_printed_and_double_the_pause_until_a_task_succeeds() {
+    let mut fleet = Fleet::start(&[]);
+    fleet.add_worker_variant("hasty");
+    let names = [&["failing"; 8][..], &["short", "failing"]].concat();
+    let task =
+        |name| with_json_member(task_with_retry_policy(json!({"max_attempts": 1})), "payload", json!({"do": name}));
+    for name in names {
+        fleet.server.post_from_publisher_session(&[task(name)]);
+        wait_until("the task ends", || fleet.server.fetch_stats_counter("pending") == 0);
+    }
+
+    fleet.signal_worker(0, "TERM");
+    let output = String::from_utf8(fleet.workers.remove(0).wait_with_output().unwrap().stdout).unwrap();
+    let pauses: Vec<_> = output.lines().filter_map(|line| line.split_once("pausing ")?.1.strip_suffix(" s")).collect();
+    assert_eq!(pauses, ["0.5", "1.0", "2.0", "4.0", "8.0", "16.0", "30.0", "30.0", "0.5"], "{output}");
+    assert_eq!(output.matches("\nOSError: the dependency is down\n").count(), 9, "{output}");
+}
+
+#[test]
+#[ignore = "needs Python"]
+fn a_pausing_worker_keeps_its_lease_takes_no_task_and_stops_on_sigterm() {
+    let mut fleet = Fleet::start(&[]);
+    fleet.add_worker_variant("patient");
+    let failing = with_json_member(named_task("long"), "payload", json!({"do": "failing"}));
+    fleet.server.post_from_publisher_session(&[failing.clone(), named_task("short")]);
+
+    fleet.await_lease_renewals(&failing);
+    assert_eq!((fleet.recorded_task_runs().len(), fleet.server.metric_sum("session_retries", "")), (1, 0));
+
+    fleet.signal_worker(0, "TERM");
+    wait_until("the worker exits", || fleet.workers[0].try_wait().unwrap().is_some());
+    assert_eq!((fleet.recorded_task_runs().len(), fleet.server.fetch_stats_counter("pending")), (1, 2));
+}
+
+#[test]
+#[ignore = "needs Python"]
 fn a_worker_that_rejects_every_task_makes_no_dead_letter() {
     let mut fleet = Fleet::start(&[]);
     (0..4).for_each(|_| fleet.add_worker());

@@ -24,6 +24,8 @@ def handle(task):
         runs.write(f"{name} {task['delivery']['attempt']} {os.getpid()}\n")
     if "broken" in sys.argv:
         raise OSError("the disk is full")
+    if name.startswith("failing"):
+        raise OSError("the dependency is down")
     if name == "poison":
         os._exit(9)
     if name.startswith("result"):
@@ -43,6 +45,13 @@ def send(*events, send=getattr(worker, "send", None)):
         renewals.writelines(event["causation_id"] + "\n" for event in events if event["type"] == "task.progress")
     return outcome
 
+if "broken" in sys.argv:
+    worker.LAST_PAUSE_SECONDS = 0
+if "patient" in sys.argv:
+    worker.FIRST_PAUSE_SECONDS = worker.LAST_PAUSE_SECONDS = 600
+if "hasty" in sys.argv:
+    worker.pause = lambda task, seconds: None
+    sys.stderr = sys.stdout
 if "wider" in sys.argv:
     worker.SUBSCRIPTION["types"] = ["task.submitted", "tool.call.requested"]
 worker.handle, worker.send = handle, send
@@ -117,7 +126,8 @@ impl Fleet {
         self.add_worker_variant("plain");
     }
 
-    /// Adds a worker. A `broken` one rejects every task, and a `wider` one also subscribes to tool calls.
+    /// Adds a worker. A `broken` one rejects every task at once, and a `wider` one also subscribes to tool calls. After
+    /// a failure, a `patient` one pauses for ten minutes, and a `hasty` one only reports the pause on standard output.
     pub fn add_worker_variant(&mut self, variant: &str) {
         self.spawn_python_worker(&["-c", DRIVER, &self.examples.clone(), variant]);
     }
