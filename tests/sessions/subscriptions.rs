@@ -403,12 +403,7 @@ fn misspelled_or_misplaced_member_is_ignored_and_named_in_the_reply() {
     let server = Server::start_default();
     let mut stream = Stream::open_for_new_session(&server, "s");
     for (path, value, meant) in [
-        ("payload.mode", json!("at_least_once"), "delivery_mode"),
-        ("payload.deliveryMode", json!("replayable"), "delivery_mode"),
-        ("payload.delivery", json!("at-least-once"), "delivery_mode"),
-        ("payload.delivery.mode", json!("at_least_once"), "delivery_mode"),
-        ("delivery.mode", json!("at_least_once"), "delivery_mode"),
-        ("delivery_mode", json!("at_least_once"), "delivery_mode"),
+        ("payload.deliveryMode", json!("best_effort"), "delivery_mode"),
         ("payload.session", json!("x"), "session_id"),
         ("payload.topics", json!(["x"]), "topic"),
         ("payload.filter.target", json!("x"), "target"),
@@ -429,6 +424,35 @@ fn misspelled_or_misplaced_member_is_ignored_and_named_in_the_reply() {
     server.post_expecting_accepted("s", &[new_event("subscription.requested", json!({"type": "task.*"}))]);
     let warnings = json!(["the subscription ignores payload.type; use payload.types"]);
     assert_eq!(stream.expect_event("subscription.rejected")["payload"]["warnings"], warnings);
+}
+
+#[test]
+fn request_that_looks_tracked_is_rejected_unless_it_names_its_mode() {
+    let server = Server::start_default();
+    for (path, value) in [
+        ("payload.queue", json!("tasks")),
+        ("payload.ack_timeout_ms", json!(100)),
+        ("payload.mode", json!("at_least_once")),
+        ("payload.deliveryMode", json!("replayable")),
+        ("payload.deliveryMode", json!("reliable")),
+        ("payload.delivery", json!("at-least-once")),
+        ("payload.delivery.mode", json!("at_least_once")),
+        ("delivery.mode", json!("at_least_once")),
+        ("delivery_mode", json!("at_least_once")),
+    ] {
+        let session = format!("{path}={value}");
+        let mut stream = Stream::open_for_new_session(&server, &session);
+        let mut request = request_with_member(path, value);
+
+        server.post_and_read_result_json(&session, request.to_string());
+        let error = &stream.expect_event("subscription.rejected")["payload"]["error"];
+        assert_eq!(error["code"], "subscription_rejected");
+        assert!(error["message"].as_str().unwrap().contains(&format!("has {path} but no payload.delivery_mode")));
+
+        request["payload"]["delivery_mode"] = "best_effort".into();
+        server.post_and_read_result_json(&session, request.to_string());
+        stream.expect_event("subscription.created");
+    }
 }
 
 #[test]

@@ -223,7 +223,18 @@ fn parse_request(
 
     let filter = SessionFilter::read(payload).map_err(subscription_rejected_error)?;
     let mode = match payload.non_null_member("delivery_mode") {
-        None => DeliveryMode::BestEffort,
+        None => match member_that_implies_tracking(event) {
+            None => DeliveryMode::BestEffort,
+            Some(path) => {
+                return Err(subscription_rejected_error(
+                    format!(
+                        "the request has {path} but no payload.delivery_mode, so its events would not be retried; set \
+                         payload.delivery_mode to at_least_once, replayable or best_effort"
+                    )
+                    .into(),
+                ));
+            }
+        },
         Some(mode) => mode.string().and_then(|word| DeliveryMode::from_wire_name(&word)).ok_or_else(|| {
             subscription_rejected_error("delivery_mode must be best_effort, at_least_once or replayable".into())
         })?,
@@ -270,6 +281,12 @@ fn parse_request(
     }
 
     Ok(SessionSubscriptionSpec { filter, mode, after, options, existing, is_unchanged })
+}
+
+/// Returns the path of a member that makes a request without `delivery_mode` look tracked.
+fn member_that_implies_tracking(request: &SessionEvent) -> Option<String> {
+    let option = ["queue", "ack_timeout_ms"].into_iter().find(|name| request.payload().non_null_member(name).is_some());
+    warnings::misplaced_delivery_mode(request).or(option.map(|name| format!("payload.{name}")))
 }
 
 /// Returns the valid queue name in a request's payload.

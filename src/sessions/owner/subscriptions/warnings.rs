@@ -1,6 +1,7 @@
 //! Names the right spelling of the members that a subscription request has misspelled or misplaced (protocol §4).
 //!
-//! Such members stay ignored, because clients may use them for their own purposes.
+//! Such members stay ignored, because clients may use them for their own purposes. Only a mistaken `delivery_mode`
+//! fails the request, because the subscription would lose events that its client expects to be retried.
 
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::SessionEvent;
@@ -32,8 +33,29 @@ const WRAPPERS: [&str; 5] = ["filter", "options", "delivery", "retry", "subscrip
 const REQUEST_BYTES_MAX: usize = 2 * super::FILTER_BYTES_MAX;
 const PATH_BYTES_MAX: usize = 64;
 
+/// An ignored member.
+struct Mistake<'a> {
+    path: String,
+    value: Value<'a>,
+    /// The payload's member that the client probably meant.
+    meant: &'static str,
+}
+
 /// Returns a warning for each member that a request probably meant to set, but does not.
 pub(super) fn warnings_for_request(request: &SessionEvent) -> Vec<String> {
+    let warning = |Mistake { path, meant, .. }| format!("the subscription ignores {path}; use payload.{meant}");
+    find_mistakes(request).into_iter().map(warning).collect()
+}
+
+/// Returns the path of a member that stands in for `delivery_mode`, unless it asks for the default.
+pub(super) fn misplaced_delivery_mode(request: &SessionEvent) -> Option<String> {
+    let mistake = find_mistakes(request).into_iter().find(|mistake| mistake.meant == "delivery_mode")?;
+    let is_default =
+        mistake.value.string().is_some_and(|mode| is_spelled_like(&mode, DeliveryMode::BestEffort.wire_name()));
+    (!is_default).then_some(mistake.path)
+}
+
+fn find_mistakes(request: &SessionEvent) -> Vec<Mistake<'_>> {
     if request.json().len() > REQUEST_BYTES_MAX {
         return Vec::new();
     }
@@ -51,19 +73,19 @@ pub(super) fn warnings_for_request(request: &SessionEvent) -> Vec<String> {
         }
     }
 
-    mistakes.retain(|(_, meant)| payload.non_null_member(meant).is_none());
-    mistakes.iter().map(|(path, meant)| format!("the subscription ignores {path}; use payload.{meant}")).collect()
+    mistakes.retain(|mistake| payload.non_null_member(mistake.meant).is_none());
+    mistakes
 }
 
 /// Adds the path of an ignored member, or of those inside it, with the member that was meant. Each is added once.
-fn collect_mistakes(parent: &str, name: &str, value: Value<'_>, mistakes: &mut Vec<(String, &'static str)>) {
+fn collect_mistakes<'a>(parent: &str, name: &str, value: Value<'a>, mistakes: &mut Vec<Mistake<'a>>) {
     if parent.len() + name.len() > PATH_BYTES_MAX || value.text == "null" {
         return;
     }
 
     if let Some(meant) = intended_member(name, value) {
-        if mistakes.iter().all(|(_, earlier)| *earlier != meant) {
-            mistakes.push((format!("{parent}{name}"), meant));
+        if mistakes.iter().all(|earlier| earlier.meant != meant) {
+            mistakes.push(Mistake { path: format!("{parent}{name}"), value, meant });
         }
     } else if WRAPPERS.iter().any(|wrapper| is_spelled_like(name, wrapper)) {
         let parent = format!("{parent}{name}.");
