@@ -66,7 +66,7 @@ use mail::{AttachRequest, Outbound, PostRef, RoutedEvents, SessionMail, StreamOr
 use output_window::{CHECK_INTERVAL, UnwrittenTexts};
 use owner::SessionOwner;
 use owner::ledger::CommitWaiter;
-use post_intake::{Overflow, PartEvents, PostIntake};
+use post_intake::{LetterCause, LetterWork, PartEvents, PostIntake};
 use shared::SessionsShared;
 use streams::Streams;
 
@@ -100,7 +100,7 @@ impl Sessions {
     pub fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
         Self {
             reader: EventReader::new(shared.types),
-            intake: PostIntake::default(),
+            intake: PostIntake::new(store.clone()),
             held_posts_check_at: None,
             admin: Admin::new(core, &shared, store.clone()),
             owner: SessionOwner::new(core, Arc::clone(&shared), store),
@@ -195,13 +195,18 @@ impl Sessions {
         }
     }
 
-    /// Sends accepted events back to the cores whose subscriptions were full, which store them as dead letters.
-    fn send_overflow_events_for_dead_lettering(&mut self) {
+    /// Sends accepted events back to the owners that must store or delete their dead letters.
+    fn send_letter_work(&mut self) {
         let here = self.owner.state_mut().core;
-        for Overflow { core, post, events } in self.intake.take_overflow_events() {
-            let post = PostRef { core: here, post: Some(post) };
-            let routed = RoutedEvents { post, tenant: None, events, stored: Vec::new(), failed: Vec::new() };
-            self.sent.push_back((core, SessionMail::Routed(Box::new(routed))));
+        for LetterWork { cause, post, events } in self.intake.take_letter_work() {
+            let (core, letters_of) = match cause {
+                LetterCause::Overflow(core) => (core, None),
+                LetterCause::NoSubscriber(session) => {
+                    (self.shared.owners.owner_of(session.name.as_bytes()), Some(session))
+                }
+            };
+            let routed = RoutedEvents::new(PostRef { core: here, post: Some(post) }, None, events);
+            self.sent.push_back((core, SessionMail::Routed(Box::new(RoutedEvents { letters_of, ..routed }))));
         }
     }
 
@@ -403,7 +408,7 @@ impl Protocol for Sessions {
         let at = Moment { now: out.out().now(), time: out.out().time_of_day() };
         self.unwritten.check_write_queues(at.now, |conn| out.out().queued_bytes(conn));
         self.handle_client_mail(out.outbox(), at.now);
-        self.send_overflow_events_for_dead_lettering();
+        self.send_letter_work();
         self.owner.state_mut().metrics.session_unmatched.add(self.intake.take_unmatched_tracked_event_count());
         self.report_full_subscription_rejections(out.outbox(), at);
         self.streams.flush_sse_text_of_all_sessions(out.outbox());

@@ -18,6 +18,7 @@ use crate::base::time::Now;
 use crate::engine::service::{Admits, ConnId, CoreId, Response};
 use crate::protocol::body::{BatchFormatError, BodyKind, BodyLines};
 use crate::protocol::conn_map::ConnMap;
+use crate::store::StoreHandle;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{ObjectWriter, SlicedScan, array};
 use crate::wire::ndjson::{LINE_COST, is_blank};
@@ -26,6 +27,7 @@ use super::error::{self, ErrorCode, SessionProtocolError};
 use super::event::receipt::FullSubscription;
 use super::event::{EventReader, LineError, SessionEvent};
 use super::mail::{PartOutcome, PostPart, PostRejection, SessionName};
+use super::owner::routing::no_subscriber;
 
 const READ_BYTES_PER_TURN: usize = 256 << 10;
 /// Bytes parsed from one body before the next body is served.
@@ -71,6 +73,8 @@ enum ParseStep {
 struct PendingPost {
     conn: ConnId,
     session: SessionName,
+    /// The session's tenant, as its owner has reported it.
+    tenant: Option<Arc<str>>,
     opens: bool,
     /// The events that have not been sent to the owner.
     events: VecDeque<(u32, Arc<SessionEvent>)>,
@@ -131,17 +135,27 @@ impl<'a> PartEvents<'a> {
     }
 }
 
-/// Accepted events for which one core must store dead letters, because subscriptions there were full.
+/// Why accepted events need a change to the dead letters before their POST is answered.
 #[derive(Debug)]
-pub(super) struct Overflow {
-    pub(super) core: CoreId,
+pub(super) enum LetterCause {
+    /// Subscriptions on this core were full.
+    Overflow(CoreId),
+    /// They were posted into this session, and had no subscriber in this POST or in an earlier one.
+    NoSubscriber(SessionName),
+}
+
+/// Accepted events for which one core must store or delete dead letters.
+#[derive(Debug)]
+pub(super) struct LetterWork {
+    pub(super) cause: LetterCause,
     pub(super) post: u64,
     pub(super) events: VecDeque<IndexedEvent>,
 }
 
 /// The POST requests in progress on one core.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct PostIntake {
+    store: StoreHandle,
     /// Requests whose body is awaited.
     awaiting_body: ConnMap<SessionName>,
     reading: VecDeque<BodyParser>,
@@ -153,10 +167,24 @@ pub struct PostIntake {
     unmatched: u64,
     /// For each event that was rejected because its subscriptions were full, the first of them.
     full_queues: Vec<FullSubscription>,
-    overflows: Vec<Overflow>,
+    letter_work: Vec<LetterWork>,
 }
 
 impl PostIntake {
+    pub(super) fn new(store: StoreHandle) -> Self {
+        Self {
+            store,
+            awaiting_body: ConnMap::default(),
+            reading: VecDeque::new(),
+            posts: HashMap::new(),
+            ready: VecDeque::new(),
+            next_post: 0,
+            unmatched: 0,
+            full_queues: Vec::new(),
+            letter_work: Vec::new(),
+        }
+    }
+
     /// Registers a valid request whose body has yet to arrive.
     pub fn register_request(&mut self, conn: ConnId, session: SessionName) {
         self.awaiting_body.insert(conn, session);
@@ -221,6 +249,7 @@ impl PostIntake {
             unmatched: Vec::new(),
             conn,
             session,
+            tenant: None,
             opens,
             events,
             refusal,
@@ -285,6 +314,7 @@ impl PostIntake {
                 return Some((conn, error::error_response(refusal.status, refusal.message)));
             }
             Ok(part) => {
+                posting.tenant = posting.tenant.take().or(part.tenant);
                 posting.is_begun = true;
                 posting.is_in_flight = false;
                 posting.accepted += i64::from(part.accepted);
@@ -334,11 +364,9 @@ impl PostIntake {
             posting.lost_leases.extend(event.tracking_receipt().has_lost_lease().then_some(index));
         }
 
-        to_check.retain(|(index, event)| {
-            (event.lacks_tracked_subscriber() || event.tracking_receipt().has_subscription_at_capacity())
-                && posting.rejected.binary_search_by_key(index, |(other, _)| *other).is_err()
-        });
+        to_check.retain(|(index, _)| posting.rejected.binary_search_by_key(index, |(other, _)| *other).is_err());
 
+        let mut no_subscriber = VecDeque::new();
         let mut overflows: BTreeMap<CoreId, VecDeque<IndexedEvent>> = BTreeMap::new();
         for (index, event) in to_check {
             if event.tracking_receipt().has_subscription_at_capacity() {
@@ -346,23 +374,36 @@ impl PostIntake {
                 if !event.tracking_receipt().is_accepted() {
                     self.full_queues.extend(event.tracking_receipt().subscriptions_at_capacity().first().cloned());
                 }
-            } else {
+            } else if event.lacks_tracked_subscriber() {
                 self.unmatched += 1;
                 posting.unmatched.push(index);
             }
+
+            let may_replace_letter = event.tracking_receipt().is_accepted()
+                && self.store.may_have_no_subscriber_letter(|| no_subscriber::letter_key(&event));
+            if may_replace_letter || event.lacks_required_receiver() {
+                no_subscriber.push_back((index, event));
+            }
         }
 
-        if overflows.is_empty() {
+        let mut work: Vec<_> =
+            overflows.into_iter().map(|(core, events)| (LetterCause::Overflow(core), events)).collect();
+        if !no_subscriber.is_empty() {
+            let session = SessionName { name: Arc::clone(&posting.session.name), tenant: posting.tenant.clone() };
+            work.push((LetterCause::NoSubscriber(session), no_subscriber));
+        }
+
+        if work.is_empty() {
             return self.posts.remove(&number).map(PendingPost::into_response);
         }
-        posting.stores = overflows.len() as i64;
-        self.overflows.extend(overflows.into_iter().map(|(core, events)| Overflow { core, post: number, events }));
+        posting.stores = work.len() as i64;
+        self.letter_work.extend(work.into_iter().map(|(cause, events)| LetterWork { cause, post: number, events }));
         None
     }
 
-    /// Takes the events that must go back to the cores of full subscriptions. Each core replies with `Stored`.
-    pub(super) fn take_overflow_events(&mut self) -> Vec<Overflow> {
-        std::mem::take(&mut self.overflows)
+    /// Takes the events that must go back to an owner for their dead letters. Each owner replies with `Stored`.
+    pub(super) fn take_letter_work(&mut self) -> Vec<LetterWork> {
+        std::mem::take(&mut self.letter_work)
     }
 
     /// Returns how many accepted events asked for tracked delivery but matched no tracked subscription, since the last

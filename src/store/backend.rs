@@ -41,6 +41,9 @@ pub(super) trait StoreBackend {
 
     fn dead_letter_count(&self) -> DeadLetterCount;
 
+    /// Passes the key of every dead letter that had no subscriber to `take`.
+    fn for_each_no_subscriber_key(&mut self, take: &mut dyn FnMut(&str)) -> BackendResult<()>;
+
     /// Returns the name of the session that last lost a dead letter to the limit.
     fn last_session_to_lose_dead_letter(&self) -> &str;
 

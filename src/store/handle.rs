@@ -9,6 +9,7 @@ use crate::base::write_status::WriteStatus;
 use crate::engine::service::CoreId;
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::query::StoreQuery;
+use crate::store::rows::no_subscriber::KeyFilter;
 use crate::store::rows::{DeliveryQuery, Edit, shared_payload_bytes};
 
 /// The limit on the memory of queued edits. Above it, [`StoreHandle::can_accept_events`] returns false.
@@ -39,6 +40,7 @@ pub(super) struct StoreHealth {
     pub(super) failing: AtomicBool,
     pub(super) write_status: Arc<WriteStatus>,
     pub(super) dead_letters: AtomicU64,
+    pub(super) no_subscriber_keys: KeyFilter,
 }
 
 /// Sends edits and queries to the store thread. Once the last handle is dropped, the thread writes the queued edits and
@@ -110,6 +112,12 @@ impl StoreHandle {
     pub fn can_accept_events(&self) -> bool {
         !self.health.failing.load(Ordering::Relaxed)
             && self.health.queued_bytes.load(Ordering::Relaxed) <= QUEUE_BYTES_MAX
+    }
+
+    /// Returns whether the dead letter of an event without a subscriber may have this key. Calls `key` only if there
+    /// has been such a letter.
+    pub(crate) fn may_have_no_subscriber_letter(&self, key: impl FnOnce() -> String) -> bool {
+        self.health.no_subscriber_keys.may_contain(key)
     }
 
     /// Returns the number of stored dead letters.

@@ -11,7 +11,8 @@
 //!   `event` and `event_tail`, and this view joins the parts.
 //! - `pending`: an unacknowledged delivery, with the `worker` that last received it, keyed by `session`, `sequence` and
 //!   the `subscription` number.
-//! - `dead_letter`: a dead letter, with the `payload` of its `event.dead_lettered`, keyed by `id`.
+//! - `dead_letter`: a dead letter, with the `payload` of its `event.dead_lettered`, keyed by `id`. If the event had no
+//!   subscriber, `subscription_id` is empty and `event_id` holds a fingerprint (`rows/no_subscriber.rs`).
 //!
 //! If another process holds the write lock for five seconds, the relay's writes fail.
 //!

@@ -105,6 +105,10 @@ impl StoreBackend for SqliteBackend {
         self.database.dead_letter_count()
     }
 
+    fn for_each_no_subscriber_key(&mut self, take: &mut dyn FnMut(&str)) -> BackendResult<()> {
+        Ok(self.database.for_each_no_subscriber_key(take)?)
+    }
+
     fn last_session_to_lose_dead_letter(&self) -> &str {
         self.database.last_evicted_session()
     }

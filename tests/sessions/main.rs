@@ -32,6 +32,7 @@ mod harness;
 mod idle_sessions;
 mod interoperability;
 mod large_fanout;
+mod no_subscriber;
 mod operator_view;
 mod producers;
 mod protocol_fixtures;

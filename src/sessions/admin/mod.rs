@@ -311,8 +311,8 @@ impl Admin {
                 let Some(letter) = rows.into_iter().next().map(Arc::new) else {
                     return Some((conn, dead_letter_not_found()));
                 };
-                let redrive =
-                    PartialResponse::Redrive { letter, claim, is_afresh: to_all, taken: 0, is_refused: false };
+                let is_afresh = to_all || letter.had_no_subscriber();
+                let redrive = PartialResponse::Redrive { letter, claim, is_afresh, taken: 0, is_refused: false };
                 self.gatherings.push(conn, redrive);
                 None
             }
@@ -368,8 +368,8 @@ impl Admin {
             }
             GatherStep::Answer(conn, PartialResponse::Redrive { taken: 0, is_afresh, .. }) => {
                 let why = if is_afresh {
-                    "no tracked subscription matches the dead letter's event; create one, then redrive (resend) \
-                     the event"
+                    "no tracked subscription matches the dead letter's event, other than those that have just taken \
+                     it; create one, then redrive (resend) the event"
                 } else {
                     "cannot resend the dead letter: its session has no matching tracked subscription; subscribe \
                      again, or use to=all (--to-all) to resend it to other sessions"

@@ -91,6 +91,16 @@ const MEMBERS: usize = 15;
 
 const _: () = assert!(EventMember::ExpiresAt as usize + 1 == MEMBERS);
 
+/// The receiver without which a posted event becomes a dead letter (protocol §5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum RequiredReceiver {
+    #[default]
+    None,
+    /// A subscription of any mode, or a stream of the posting session.
+    Any,
+    TrackedSubscription,
+}
+
 /// An event with a valid envelope. Its tenant has not been checked.
 #[derive(Debug, Default)]
 pub struct SessionEvent {
@@ -110,6 +120,7 @@ pub struct SessionEvent {
     retry: Option<Box<RetryPolicy>>,
     /// The publisher asked for tracked delivery, and no core has found a tracked subscription for it yet.
     lacks_subscriber: AtomicBool,
+    required_receiver: RequiredReceiver,
     /// Whether `delivery.retry` has its own `ack_timeout_ms`.
     sets_ack_timeout: bool,
     version: EnvelopeVersion,
@@ -196,6 +207,21 @@ impl SessionEvent {
 
     pub(crate) fn mark_subscriber_matched(&self) {
         self.lacks_subscriber.store(false, Ordering::Relaxed);
+    }
+
+    /// Records that a subscription of any mode matches the event, or that its own session has a stream.
+    pub(crate) fn mark_received(&self) {
+        if self.required_receiver == RequiredReceiver::Any {
+            self.receipt.mark_received();
+        }
+    }
+
+    /// Returns whether the event must become a dead letter, once every core has routed it.
+    pub(crate) fn lacks_required_receiver(&self) -> bool {
+        let receipt = &self.receipt;
+        self.required_receiver != RequiredReceiver::None
+            && !(receipt.is_accepted() || receipt.has_receiver() || receipt.has_subscription_at_capacity())
+            && self.is_trackable()
     }
 
     /// Returns what the tracked subscriptions of all cores did with this event.

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use super::delivery_stamp::DeliveryStampRanges;
 use super::receipt::TrackingReceipt;
 use super::types::ADDED_IN_V02;
-use super::{EnvelopeVersion, EventMember, MEMBERS, SessionEvent, TextRange, TypeRule};
+use super::{EnvelopeVersion, EventMember, MEMBERS, RequiredReceiver, SessionEvent, TextRange, TypeRule};
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::pending::retry::RetryPolicy;
@@ -196,10 +196,19 @@ fn parse_event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Resu
     let (splice, retry) = envelope.parse_delivery_member(members)?;
     envelope.check_credential_version_and_type(types)?;
 
-    let Envelope { json, more, texts, payload, wants_tracking, sets_ack_timeout, version, .. } = envelope;
+    let Envelope { json, more, texts, payload, mode, sets_ack_timeout, version, .. } = envelope;
     let mut text = String::with_capacity(json.len() + more.len());
     text.push_str(json);
     text.push_str(&more);
+
+    let wants_tracking = mode.is_some_and(DeliveryMode::is_tracked);
+    let required_receiver = if wants_tracking || retry.is_some() {
+        RequiredReceiver::TrackedSubscription
+    } else if mode.is_none() && texts[EventMember::Type as usize].slice(&text) == "task.submitted" {
+        RequiredReceiver::Any
+    } else {
+        RequiredReceiver::None
+    };
 
     Ok(SessionEvent {
         text: text.into(),
@@ -212,6 +221,7 @@ fn parse_event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Resu
         publisher_session: OnceLock::new(),
         retry,
         lacks_subscriber: wants_tracking.into(),
+        required_receiver,
         sets_ack_timeout,
         version,
         receipt: TrackingReceipt::default(),
@@ -227,8 +237,8 @@ struct Envelope<'a> {
     /// The index of the member `delivery`.
     delivery: Option<usize>,
     has_credential: bool,
-    /// Whether `delivery.mode` names a tracked mode.
-    wants_tracking: bool,
+    /// The value of `delivery.mode`.
+    mode: Option<DeliveryMode>,
     sets_ack_timeout: bool,
     version: EnvelopeVersion,
 }
@@ -244,7 +254,7 @@ impl<'a> Envelope<'a> {
             payload,
             delivery: None,
             has_credential: false,
-            wants_tracking: false,
+            mode: None,
             sets_ack_timeout: false,
             version: EnvelopeVersion::V01,
         }
@@ -376,10 +386,7 @@ impl<'a> Envelope<'a> {
             let value = Some(member.value).filter(|value| value.kind != Kind::Null);
             let name = json::unescape(member.name);
             match name.as_deref() {
-                Ok("mode") => {
-                    self.wants_tracking =
-                        value.map(parse_delivery_mode).transpose()?.is_some_and(DeliveryMode::is_tracked)
-                }
+                Ok("mode") => self.mode = value.map(parse_delivery_mode).transpose()?,
                 Ok("sequence" | "cursor" | "attempt" | "ack_timeout_ms") => {}
                 name => {
                     if name == Ok("retry") {

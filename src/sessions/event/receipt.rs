@@ -24,6 +24,7 @@ pub(crate) struct FullSubscription {
 #[derive(Debug, Default)]
 pub(crate) struct TrackingReceipt {
     is_taken: AtomicBool,
+    has_receiver: AtomicBool,
     is_duplicate: AtomicBool,
     has_lost_lease: AtomicBool,
     has_full: AtomicBool,
@@ -38,6 +39,15 @@ impl TrackingReceipt {
 
     pub(crate) fn is_accepted(&self) -> bool {
         self.is_taken.load(Ordering::Relaxed)
+    }
+
+    /// Records that a subscription of any mode matches the event, or that its own session has a stream.
+    pub(super) fn mark_received(&self) {
+        self.has_receiver.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_receiver(&self) -> bool {
+        self.has_receiver.load(Ordering::Relaxed)
     }
 
     /// Records that a tracked subscription has an earlier copy of the event.

@@ -196,6 +196,8 @@ pub struct PartOutcome {
     pub rejected: Vec<(u32, SessionProtocolError)>,
     /// How many [`SessionMail::Stored`] messages the POST receives for this part.
     pub stores: u32,
+    /// The session's tenant, which the request need not name.
+    pub tenant: Option<Arc<str>>,
 }
 
 /// Why a session's owner rejects a whole request.
@@ -223,12 +225,26 @@ pub struct RoutedEvents {
     pub post: PostRef,
     /// The tenant they belong to.
     pub tenant: Option<Arc<str>>,
+    /// The posting session, if the events only need their dead letters stored or deleted
+    /// (`owner/routing/no_subscriber.rs`).
+    pub letters_of: Option<SessionName>,
     /// The events, with their indices in the body.
     pub events: VecDeque<(u32, Arc<SessionEvent>)>,
     /// The handled events that depend on the next commit.
     pub stored: Vec<(u32, Arc<SessionEvent>)>,
     /// The indices of the events that could not be stored.
     pub failed: Vec<u32>,
+}
+
+impl RoutedEvents {
+    /// Creates a message of which no event has been handled.
+    pub(super) const fn new(
+        post: PostRef,
+        tenant: Option<Arc<str>>,
+        events: VecDeque<(u32, Arc<SessionEvent>)>,
+    ) -> Self {
+        Self { post, tenant, letters_of: None, events, stored: Vec::new(), failed: Vec::new() }
+    }
 }
 
 /// A stream that wants to attach to a session.

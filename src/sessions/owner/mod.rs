@@ -7,6 +7,7 @@
 //! | `posted_events.rs`, `control_events.rs` | posted events, and the control events among them |
 //! | `routing/mod.rs`, `matching.rs` | routing of an event to logs and streams |
 //! | `routing/admission.rs` | duplicates and full subscriptions |
+//! | `routing/no_subscriber.rs` | dead letters of events without a subscriber |
 //! | `routing/live_streams.rs` | sending events to live streams, after their commit if they are tracked |
 //! | `pacing.rs` | sessions that wait to send large events |
 //! | `subscriptions/mod.rs`, `acks.rs` | subscriptions; acks and nacks |

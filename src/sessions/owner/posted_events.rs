@@ -16,7 +16,7 @@ use super::ledger::LedgerEntry;
 use super::lifecycle::{self, SessionEnding};
 use super::matching::Origin;
 use super::routing::fanout::{BatchFanout, is_batchable};
-use super::routing::{self, NotStored, admission};
+use super::routing::{self, NotStored, admission, no_subscriber};
 use super::session_table::session::OpenSession;
 use super::session_table::{SessionEnd, SessionLookup};
 use super::state::OwnerState;
@@ -157,6 +157,7 @@ impl SessionOwner {
             stores += 1;
         }
         part.outcome.stores = u32::try_from(stores).unwrap_or(u32::MAX);
+        part.outcome.tenant = tenant;
     }
 
     fn handle_posted_event(
@@ -262,7 +263,7 @@ impl SessionOwner {
         mut routed: Box<RoutedEvents>,
     ) -> Option<Box<RoutedEvents>> {
         let origin = Origin { session: None, tenant: routed.tenant.clone(), is_logged: true };
-        let mut may_batch = true;
+        let mut may_batch = routed.letters_of.is_none();
         while self.state.spent < DELIVERIES_PER_PART && self.fanout.is_none() {
             if let Some(count) = self.start_batch_fanout(at, &routed.events, &origin, &mut may_batch) {
                 routed.events.drain(..count);
@@ -271,7 +272,10 @@ impl SessionOwner {
 
             let Some((index, event)) = routed.events.pop_front() else { break };
             let before = self.state.ledger.edit_count();
-            let outcome = if event.tracking_receipt().needs_overflow_dead_letters() {
+            let outcome = if let Some(session) = &routed.letters_of {
+                no_subscriber::store_or_delete_dead_letter(&mut self.state, at, sent, &event, session)
+                    .map(|replies| self.awaited_replies += replies)
+            } else if event.tracking_receipt().needs_overflow_dead_letters() {
                 admission::dead_letter_for_subscriptions_at_capacity(&mut self.state, at, &event)
             } else {
                 routing::deliver(&mut self.state, at, &event, &origin)

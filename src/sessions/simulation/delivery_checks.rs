@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::model::{PostOutcome, PostedEvent, Reply, Subscription, event_index_from_id, is_overflow_dead_letter};
+use super::model::{
+    PostOutcome, PostedEvent, Reply, Subscription, event_index_from_id, is_overflow_dead_letter, saved_dead_letter,
+};
 use super::world::{WALL_MS, World};
 use crate::sessions::pending::retry::RetryPolicy;
 use crate::store::{DeadLetterRow, Edit, PendingRow, PolicyRow};
@@ -75,6 +77,32 @@ impl World {
         }
     }
 
+    /// Checks that an accepted event that asks for retries is a dead letter without a subscriber if no tracked
+    /// subscription took it, and that no event is one if a tracked subscription had to take it.
+    pub(super) fn check_events_without_subscriber_stored(&self) {
+        let letters = self
+            .store
+            .query_strings("SELECT payload ->> '$.original_event_id' FROM dead_letter WHERE subscription_id = ''");
+        let taken_id = |edit: &Edit| match edit {
+            Edit::Track(row) => event_index_from_id(&row.event_id),
+            Edit::SaveDeadLetter(row) => event_index_from_id(&row.event_id),
+            _ => None,
+        };
+        let taken: BTreeSet<_> = self.store.received_edits().iter().filter_map(taken_id).collect();
+
+        for (event, sent) in self.sent.iter().enumerate().filter(|(event, _)| !self.redriven.contains(event)) {
+            let has_letter = letters.contains(&format!("e{event}"));
+            if sent.outcome == PostOutcome::Accepted && sent.wants_retries {
+                assert!(has_letter || taken.contains(&event), "lost without a subscriber: {event} {sent:?}");
+            }
+            if has_letter && sent.outcome == PostOutcome::Accepted && self.subscriptions_outlast_timeouts() {
+                let taker =
+                    self.subscriptions.iter().find(|one| one.is_tracked() && self.must_receive_event(one, sent));
+                assert!(sent.wants_retries && taker.is_none(), "a needless dead letter: {event} {sent:?} {taker:?}");
+            }
+        }
+    }
+
     /// Checks that every tracked delivery was acknowledged or became exactly one dead letter.
     pub(super) fn check_each_acked_or_dead_lettered(&self) {
         let mut letters: BTreeMap<(&str, &str), Vec<&DeadLetterRow>> = BTreeMap::new();
@@ -133,12 +161,9 @@ impl World {
         let mut held = BTreeMap::new();
         let mut dropped = BTreeSet::new();
         for edit in self.store.received_edits() {
-            match edit {
-                Edit::SaveDeadLetter(row) => {
-                    held.extend(event_index_from_id(&row.event_id).map(|event| (&row.id, event)))
-                }
-                Edit::DropDeadLetter(id) => dropped.extend(held.remove(id)),
-                _ => {}
+            held.extend(saved_dead_letter(edit).map(|(row, event)| (&row.id, event)));
+            if let Edit::DropDeadLetter(id) = edit {
+                dropped.extend(held.remove(id));
             }
         }
         for event in dropped {

@@ -3,7 +3,7 @@
 //! Times are milliseconds since the run began. No request starts in the same millisecond as a response.
 
 use super::sse_client::ParsedCursor;
-use crate::store::DeadLetterRow;
+use crate::store::{DeadLetterRow, Edit};
 
 /// The outcome of a posted event, as its client sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +28,8 @@ pub(super) struct PostedEvent {
     pub(super) outcome: PostOutcome,
     /// Whether it has `expires_at`.
     pub(super) expires: bool,
+    /// Whether it has `delivery.retry`, and so needs a tracked subscription.
+    pub(super) wants_retries: bool,
     /// Whether the response named a full subscription, which got a dead letter instead.
     pub(super) has_overflowed: bool,
 }
@@ -120,6 +122,18 @@ pub(super) struct Reply {
     pub(super) refuses: Option<bool>,
     /// The index of the reply event, once posted.
     pub(super) sent: Option<usize>,
+}
+
+/// Returns the dead letter of a posted event that an edit stores, with the event's index.
+pub(super) fn saved_dead_letter(edit: &Edit) -> Option<(&DeadLetterRow, usize)> {
+    match edit {
+        Edit::SaveDeadLetter(row) => Some((row, event_index_from_id(&row.event_id)?)),
+        Edit::SaveNoSubscriberLetter { row, .. } => {
+            let payload: serde_json::Value = serde_json::from_slice(&row.payload).unwrap();
+            Some((row, event_index_from_id(payload["original_event_id"].as_str()?)?))
+        }
+        _ => None,
+    }
 }
 
 /// Returns whether a dead letter was made because its subscription was full.

@@ -1,4 +1,4 @@
-//! The dead letters of one session: lists them, evicts them, and deletes them after a late ack.
+//! Finds, lists, evicts and deletes dead letters.
 //!
 //! The table `dead_letter_count` has the number of dead letters of each session. Triggers keep it up to date.
 
@@ -8,9 +8,45 @@ use super::Database;
 use crate::store::backend::ack_matches_dead_letter;
 use crate::store::query::SessionDeadLetterQuery;
 use crate::store::row_reader::RowReader;
+use crate::store::rows::no_subscriber::KEY_RANGE;
 use crate::store::rows::{DeadLetterRow, QueryResult};
 
 impl Database {
+    pub(super) fn drop_dead_letter(&mut self, id: &str) -> Result<()> {
+        self.has_dropped_dead_letters = true;
+        self.dead_letters.held -= self.execute_counting_rows("DELETE FROM dead_letter WHERE id = ?1", &[&id])? as u64;
+        Ok(())
+    }
+
+    /// Returns the id of a tenant's dead letter with this key. The index begins with the session, so the tenant's other
+    /// sessions are searched one by one if `session` does not have the letter.
+    pub(super) fn find_no_subscriber_letter(
+        &self,
+        session: &str,
+        tenant: Option<&str>,
+        key: &str,
+    ) -> Result<Option<String>> {
+        let query = "SELECT coalesce(
+                         (SELECT id FROM dead_letter INDEXED BY dead_letter_by_event
+                          WHERE session = ?1 AND event_id = ?3 AND tenant IS ?2 AND subscription_id = ''),
+                         (SELECT id FROM dead_letter_count holder
+                          CROSS JOIN dead_letter letter INDEXED BY dead_letter_by_event USING (session)
+                          WHERE holder.tenant IS ?2 AND event_id = ?3 AND letter.tenant IS ?2 AND subscription_id = '')
+                     )";
+        self.connection.prepare_cached(query)?.query_row(params![session, tenant, key], |row| row.get(0))
+    }
+
+    /// Passes the key of every dead letter that had no subscriber to `take`. Reads only an index.
+    pub(in crate::store) fn for_each_no_subscriber_key(&self, take: &mut dyn FnMut(&str)) -> Result<()> {
+        let query = "SELECT event_id FROM dead_letter WHERE event_id > ?1 AND event_id < ?2";
+        let mut statement = self.connection.prepare(query)?;
+        let mut rows = statement.query([KEY_RANGE.start, KEY_RANGE.end])?;
+        while let Some(row) = rows.next()? {
+            take(&row.text("event_id")?);
+        }
+        Ok(())
+    }
+
     /// Deletes the oldest dead letter of the session that has the most.
     pub(super) fn evict_dead_letter(&mut self) -> Result<()> {
         let largest = "SELECT session, tenant FROM dead_letter_count ORDER BY letters DESC LIMIT 1";

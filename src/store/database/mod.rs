@@ -198,11 +198,15 @@ impl Database {
                 self.delete_acknowledged_dead_letters(session, tenant.as_deref(), event_id, None)
             }
             Edit::SaveDeadLetter(row) => self.save_dead_letter(row),
-            Edit::DropDeadLetter(id) => {
-                self.has_dropped_dead_letters = true;
-                self.dead_letters.held -=
-                    self.execute_counting_rows("DELETE FROM dead_letter WHERE id = ?1", &[id])? as u64;
-                Ok(())
+            Edit::DropDeadLetter(id) => self.drop_dead_letter(id),
+            Edit::SaveNoSubscriberLetter { row, may_exist } => {
+                let is_known = *may_exist
+                    && self.find_no_subscriber_letter(&row.session, row.tenant.as_deref(), &row.event_id)?.is_some();
+                if is_known { Ok(()) } else { self.save_dead_letter(row) }
+            }
+            Edit::DropNoSubscriberLetter { session, tenant, key } => {
+                let found = self.find_no_subscriber_letter(session, tenant.as_deref(), key)?;
+                found.map_or(Ok(()), |id| self.drop_dead_letter(&id))
             }
         }
     }

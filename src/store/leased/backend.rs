@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 
 use super::connection::{RowStatement, StoreConnection, cells};
-use super::dead_letters::DeadLetterTally;
+use super::dead_letters::{DeadLetterTally, for_each_no_subscriber_key};
 use super::edit_batch::EditBatch;
 use super::lease::LeaseGrant;
 use super::queries::run_store_queries;
@@ -320,6 +320,10 @@ impl StoreBackend for PostgresBackend {
 
     fn dead_letter_count(&self) -> DeadLetterCount {
         self.letters.count()
+    }
+
+    fn for_each_no_subscriber_key(&mut self, take: &mut dyn FnMut(&str)) -> BackendResult<()> {
+        Ok(self.connection.read_with_load_timeout(|connection| for_each_no_subscriber_key(connection, take))?)
     }
 
     fn last_session_to_lose_dead_letter(&self) -> &str {

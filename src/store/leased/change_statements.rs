@@ -25,7 +25,9 @@ pub(super) enum ChangeKind {
     EndSession,
     SaveEndedSession,
     SaveDeadLetter,
+    SaveNoSubscriberLetter,
     DropDeadLetter,
+    DropNoSubscriberLetter,
     AcknowledgeDeadLetters,
     SaveRecentEvents,
 }
@@ -35,13 +37,18 @@ const TRACKED: &str = "event_id, previous_sequence, attempts, last_attempt_at_ms
                        backoff_ms, backoff_multiplier, max_backoff_ms, ack_timeout_ms";
 const REJECTED: &str = "rejected_attempt, rejected_at_ms, rejection, retryable";
 const LEASED: &str = "leased_attempt, worker, task_hash, lease_ms";
+const LETTER: &str = "tenant, event_id, id, session, incarnation, subscription_id, created_at_ms, payload";
+/// Selects the dead letter without a subscriber that has the tenant and key of `e`. Only the index by event can serve it.
+const NO_SUBSCRIBER_LETTER: &str = "SELECT ctid AS found FROM delivery_dead_letter letter
+    WHERE letter.event_id = e.event_id AND letter.subscription_id = ''
+        AND (letter.store, letter.tenant) IS NOT DISTINCT FROM ($1, e.tenant) OFFSET 0";
 
 impl ChangeKind {
     /// Returns how many leading columns identify the changed row, if one statement must not change a row twice.
     pub(super) const fn key_columns(self) -> Option<usize> {
         match self {
             Self::SaveSession | Self::SaveSessionState | Self::SaveEndedSession => Some(1),
-            Self::SaveSubscription | Self::Reach => Some(2),
+            Self::SaveSubscription | Self::Reach | Self::SaveNoSubscriberLetter => Some(2),
             Self::Track | Self::Attempt | Self::Reject | Self::SaveLease | Self::ReleaseLease => Some(3),
             _ => None,
         }
@@ -98,10 +105,16 @@ impl ChangeKind {
                 );
                 return vec![expire, upsert_sql("ended_session", "name", "is_closed, ended_at_ms")];
             }
-            Self::SaveDeadLetter => {
-                let columns = "id, session, tenant, incarnation, subscription_id, event_id, created_at_ms, payload";
-                insert_sql("dead_letter", columns) + " ON CONFLICT DO NOTHING RETURNING store"
-            }
+            Self::SaveDeadLetter => insert_sql("dead_letter", LETTER) + " ON CONFLICT DO NOTHING RETURNING store",
+            Self::SaveNoSubscriberLetter => format!(
+                "{} WHERE NOT EXISTS ({NO_SUBSCRIBER_LETTER}) ON CONFLICT DO NOTHING RETURNING store",
+                insert_sql("dead_letter", LETTER)
+            ),
+            Self::DropNoSubscriberLetter => format!(
+                "DELETE FROM delivery_dead_letter
+                 WHERE ctid = ANY (ARRAY (SELECT found FROM {}, LATERAL ({NO_SUBSCRIBER_LETTER}) matches)) RETURNING id",
+                parameter_table_sql("tenant, event_id")
+            ),
             Self::DropDeadLetter => delete_sql("dead_letter", "id") + " RETURNING id",
             Self::AcknowledgeDeadLetters => format!(
                 "SELECT id, payload, sequence FROM {}, LATERAL (

@@ -9,6 +9,10 @@ use super::connection::{SqlCell, StoreConnection, cells};
 use crate::store::backend::{DeadLetterCount, ack_matches_dead_letter};
 use crate::store::error::SqlResult;
 use crate::store::row_reader::RowReader;
+use crate::store::rows::no_subscriber::KEY_RANGE;
+
+/// The keys that one query loads at a takeover.
+const LOADED_KEYS: u64 = if cfg!(test) { 3 } else { 50_000 };
 
 /// The numbers of dead letters. A transaction changes a copy, which replaces the original after the commit.
 #[derive(Debug, Clone)]
@@ -41,8 +45,10 @@ impl DeadLetterTally {
         rows: &[Row],
     ) -> SqlResult<()> {
         match kind {
-            ChangeKind::SaveDeadLetter => self.count.held += rows.len() as u64,
-            ChangeKind::DropDeadLetter => self.count.held = self.count.held.saturating_sub(rows.len() as u64),
+            ChangeKind::SaveDeadLetter | ChangeKind::SaveNoSubscriberLetter => self.count.held += rows.len() as u64,
+            ChangeKind::DropDeadLetter | ChangeKind::DropNoSubscriberLetter => {
+                self.count.held = self.count.held.saturating_sub(rows.len() as u64)
+            }
             ChangeKind::AcknowledgeDeadLetters => {
                 let mut ids = Vec::new();
                 for row in rows {
@@ -102,6 +108,27 @@ fn eviction_counts_per_session(counts: &[u64], excess: u64) -> Vec<u64> {
         remaining.push((count - 1, index));
     }
     quotas
+}
+
+/// Passes the key of every dead letter that had no subscriber to `take`.
+pub(super) fn for_each_no_subscriber_key(
+    connection: &mut StoreConnection,
+    take: &mut dyn FnMut(&str),
+) -> SqlResult<()> {
+    let query = "SELECT event_id FROM delivery_dead_letter WHERE event_id > $2 AND event_id < $3 AND store = $1
+                 ORDER BY event_id LIMIT $4";
+    connection.force_index_scans()?;
+    let mut after = KEY_RANGE.start.to_owned();
+    loop {
+        let rows = connection.run_statement(query, cells![&*after, KEY_RANGE.end, LOADED_KEYS])?;
+        if rows.is_empty() {
+            return Ok(());
+        }
+        for row in rows {
+            after = row.text("event_id")?;
+            take(&after);
+        }
+    }
 }
 
 /// Deletes dead letters by id, and returns the `id` of each that existed.

@@ -12,7 +12,7 @@ use super::connection::{RowStatement, SqlCell, StoreConnection, cells, rows_per_
 use super::dead_letters::DeadLetterTally;
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::error::SqlResult;
-use crate::store::rows::{Edit, PendingRow};
+use crate::store::rows::{DeadLetterRow, Edit, PendingRow};
 
 /// A round and a kind. Groups are applied in this order.
 type BatchStep = (u32, ChangeKind);
@@ -192,20 +192,13 @@ impl<'a> EditBatch<'a> {
                     cells![*session, *sequence, *subscription],
                 );
             }
-            Edit::SaveDeadLetter(row) => self.add_change_row(
-                Kind::SaveDeadLetter,
-                DeadLetters,
-                cells![
-                    &*row.id,
-                    &*row.session,
-                    row.tenant.as_deref(),
-                    row.incarnation,
-                    &*row.subscription_id,
-                    &*row.event_id,
-                    row.created_at_ms,
-                    &*row.payload
-                ],
-            ),
+            Edit::SaveDeadLetter(row) => self.add_change_row(Kind::SaveDeadLetter, DeadLetters, dead_letter_cells(row)),
+            Edit::SaveNoSubscriberLetter { row, .. } => {
+                self.add_change_row(Kind::SaveNoSubscriberLetter, DeadLetters, dead_letter_cells(row))
+            }
+            Edit::DropNoSubscriberLetter { tenant, key, .. } => {
+                self.add_change_row(Kind::DropNoSubscriberLetter, DeadLetters, cells![tenant.as_deref(), &**key])
+            }
             Edit::DropDeadLetter(id) => self.add_change_row(Kind::DropDeadLetter, DeadLetters, cells![&**id]),
             Edit::AcknowledgeDeadLetters { session, tenant, event_id } => {
                 self.acknowledge_dead_letters(session, tenant.as_deref(), event_id, None);
@@ -321,12 +314,26 @@ const fn session_of_scope(scope: EditScope) -> Option<u64> {
 /// Combines two changes of the same row into one.
 fn merge_changes_to_same_row<'a>(kind: ChangeKind, earlier: &mut Vec<SqlCell<'a>>, mut later: Vec<SqlCell<'a>>) {
     match kind {
+        ChangeKind::SaveNoSubscriberLetter => return,
         ChangeKind::Reach => later[2] = later[2].max(earlier[2]),
         // A missing `replayable_since` leaves the stored value.
         ChangeKind::SaveSession if later[1] == SqlCell::Number(None) => later[1] = earlier[1],
         _ => {}
     }
     *earlier = later;
+}
+
+fn dead_letter_cells(row: &DeadLetterRow) -> Vec<SqlCell<'_>> {
+    cells![
+        row.tenant.as_deref(),
+        &*row.event_id,
+        &*row.id,
+        &*row.session,
+        row.incarnation,
+        &*row.subscription_id,
+        row.created_at_ms,
+        &*row.payload
+    ]
 }
 
 fn pending_row_cells(row: &PendingRow) -> Vec<SqlCell<'_>> {

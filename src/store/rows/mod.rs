@@ -4,6 +4,7 @@
 //! not interpret delivery modes.
 
 mod decode;
+pub(super) mod no_subscriber;
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -121,7 +122,7 @@ pub struct DeadLetterRow {
     pub incarnation: u64,
     /// The subscription's id.
     pub subscription_id: String,
-    /// The `id` of the event.
+    /// The `id` of the event, or its key if it had no subscriber (`no_subscriber.rs`).
     pub event_id: String,
     /// When the delivery became a dead letter.
     pub created_at_ms: u64,
@@ -238,6 +239,22 @@ pub enum Edit {
     SaveDeadLetter(DeadLetterRow),
     /// Deletes the dead letter with this id.
     DropDeadLetter(String),
+    /// Adds the dead letter of an event that had no subscriber, unless its tenant has one with the same key.
+    SaveNoSubscriberLetter {
+        /// The dead letter.
+        row: Box<DeadLetterRow>,
+        /// The store thread clears this if the key is certainly new, which saves the search.
+        may_exist: bool,
+    },
+    /// Deletes a tenant's dead letter of an event that had no subscriber.
+    DropNoSubscriberLetter {
+        /// The name of the session to search first.
+        session: String,
+        /// The tenant.
+        tenant: Option<String>,
+        /// The letter's key.
+        key: String,
+    },
     /// Updates the transport state of a stored session.
     SaveSessionState(SessionStateRow),
     /// Records the end of a session, and deletes such records that are more than an hour older.
@@ -265,6 +282,8 @@ impl Edit {
             Self::Track(row) => row.event_id.len(),
             Self::SaveDeadLetter(row) => row.approximate_bytes(),
             Self::DropDeadLetter(id) => id.len(),
+            Self::SaveNoSubscriberLetter { row, .. } => size_of::<DeadLetterRow>() + row.approximate_bytes(),
+            Self::DropNoSubscriberLetter { session, key, .. } => session.len() + key.len(),
             Self::SaveEndedSession(row) => row.name.len(),
             Self::Reject(row) => row.error.len(),
             Self::AcknowledgeDeadLetters { session, event_id, .. } => session.len() + event_id.len(),

@@ -78,6 +78,7 @@ on_both_databases! {
     an_event_stays_while_a_delivery_of_it_is_pending
     the_oldest_dead_letters_are_evicted_above_the_limit
     the_session_with_the_most_dead_letters_loses_its_oldest
+    letters_without_a_subscriber_are_unique_limited_and_found_after_a_restart
     dead_letters_of_a_session_are_paged_for_one_tenant_or_all
     recent_events_are_deleted_after_their_window
     cleanup_deletes_the_events_of_ended_sessions_even_after_a_restart
@@ -224,6 +225,33 @@ fn the_session_with_the_most_dead_letters_loses_its_oldest(place: &impl TestStor
     assert_eq!(held(&mut database), ["2", "6", "7", "8"]);
 }
 
+fn letters_without_a_subscriber_are_unique_limited_and_found_after_a_restart(place: &impl TestStore) {
+    let key = |number| DeadLetterRow::no_subscriber_key([0, number]);
+    let letter = |id, number| {
+        let row = DeadLetterRow {
+            session: "boss".to_owned(),
+            subscription_id: String::new(),
+            event_id: key(number),
+            ..dead_letter_row(id, None, b"{}")
+        };
+        Edit::SaveNoSubscriberLetter { row: Box::new(row), may_exist: true }
+    };
+    let mut database = place.open(5);
+    database.write([Edit::SaveDeadLetter(dead_letter_row("0", None, b"{}"))].iter(), &[]).unwrap();
+    let letters = [("1", 1), ("2", 2), ("3", 2), ("4", 3), ("5", 4), ("6", 5)].map(|(id, number)| letter(id, number));
+    database.write(letters.iter(), &[]).unwrap();
+    assert_eq!(
+        dead_letter_ids(run_query(&mut database, dead_letters_query(None, 9, 999))).0,
+        ["0", "2", "4", "5", "6"]
+    );
+    drop(database);
+
+    let mut keys = Vec::new();
+    place.open(5).for_each_no_subscriber_key(&mut |key| keys.push(key.to_owned())).unwrap();
+    keys.sort();
+    assert_eq!(keys, [2, 3, 4, 5].map(key));
+}
+
 fn dead_letters_of_a_session_are_paged_for_one_tenant_or_all(place: &impl TestStore) {
     let mut database = place.open(9);
     let letters = [("1", "w", Some("b")), ("2", "x", None), ("3", "w", None), ("4", "w", Some("b"))];
@@ -322,7 +350,7 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
         };
         let payload = format!(r#"{{"attempts":{attempt},"sequence":{sequence}}}"#);
 
-        edits.extend(match below(30) {
+        edits.extend(match below(33) {
             0..=2 => Some(Edit::SaveSession(SessionRow {
                 replayable_since: tenant.map(|_| value),
                 heartbeat_ms: value,
@@ -377,6 +405,20 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
                 session: "s".to_owned(),
                 tenant: tenant.map(str::to_owned),
                 event_id,
+            }),
+            30 | 31 => Some(Edit::SaveNoSubscriberLetter {
+                row: Box::new(DeadLetterRow {
+                    session: format!("s{attempt}"),
+                    subscription_id: String::new(),
+                    event_id,
+                    ..dead_letter_row(&format!("dl_{}", below(u64::MAX)), tenant, payload.as_bytes())
+                }),
+                may_exist: true,
+            }),
+            32 => Some(Edit::DropNoSubscriberLetter {
+                session: format!("s{attempt}"),
+                tenant: tenant.map(str::to_owned),
+                key: event_id,
             }),
             kind => {
                 delivery_edits.push(match kind {

@@ -92,10 +92,21 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
         };
 
         worker.report_dead_letter_counts();
+        worker.load_no_subscriber_keys();
         if let Err(error) = worker.backend.reserve_disk_space() {
             worker.on_write_error(&error);
         }
         worker
+    }
+
+    fn load_no_subscriber_keys(&mut self) {
+        let keys = &self.health.no_subscriber_keys;
+        if self.reported.held > 0
+            && let Err(error) = self.backend.for_each_no_subscriber_key(&mut |key| _ = keys.insert(key))
+        {
+            error!("cannot read the dead letters in {}, so each task needs a search among them: {error}", B::NAME);
+            keys.fill();
+        }
     }
 
     /// Runs until all handles are dropped and everything is written, or until the backend closes.
@@ -144,7 +155,12 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     fn enqueue_request(&mut self, request: StoreRequest) {
         match request {
             StoreRequest::Query { core, token, query } => self.queries.push_back((core, token, query)),
-            StoreRequest::Commit { core, ticket, posted, kept, delivery_edits, bytes } => {
+            StoreRequest::Commit { core, ticket, mut posted, kept, delivery_edits, bytes } => {
+                for edit in &mut posted {
+                    if let Edit::SaveNoSubscriberLetter { row, may_exist } = edit {
+                        *may_exist = self.health.no_subscriber_keys.insert(&row.event_id);
+                    }
+                }
                 self.group.delivery_edits.extend(delivery_edits);
                 self.group.posted.extend(posted);
                 self.group.kept.extend(kept);

@@ -23,6 +23,7 @@ use crate::sessions::owner::matching::{MatchedSubscription, SubscriptionRef};
 use crate::sessions::owner::session_table::session::PENDING_BYTES;
 use crate::sessions::owner::state::OwnerState;
 use crate::sessions::pending::{Pending, PendingKey};
+use crate::store::DeadLetterRow;
 
 /// Whether a subscription of the publisher's session does not take an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,21 +81,25 @@ pub(super) fn retain_accepting_subscriptions(
     if skips_own { OwnSession::Skipped } else { OwnSession::NotSkipped }
 }
 
-/// Remembers that subscriptions take a dead letter's event again, so that a producer's retry is a duplicate.
-pub(super) fn record_redrive_fingerprints(
+/// Remembers that subscriptions take a dead letter's event again, so that a producer's retry is a duplicate. If the
+/// event had no subscriber, removes those from `matched` that a repost has reached first.
+pub(super) fn admit_redrive(
     state: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
-    matched: &[MatchedSubscription],
+    letter: &DeadLetterRow,
+    matched: &mut Vec<MatchedSubscription>,
 ) {
     let content = Fingerprint::from_event(event.json());
-    for MatchedSubscription { by, .. } in matched {
-        let Some(incarnation) = state.book.get(by.session).map(|session| session.incarnation) else { continue };
+    matched.retain(|MatchedSubscription { by, .. }| {
+        let Some(incarnation) = state.book.get(by.session).map(|session| session.incarnation) else { return true };
         let fingerprint = content.for_subscription(incarnation, by.number);
-        if !state.ledger.dedup_window().contains(fingerprint, at.now) {
+        let is_new = !state.ledger.dedup_window().contains(fingerprint, at.now);
+        if is_new {
             state.ledger.record_fingerprint(incarnation, fingerprint, at, &state.shared);
         }
-    }
+        is_new || !letter.had_no_subscriber()
+    });
 }
 
 /// Returns whether a subscription may have another pending delivery, and there is memory for `count` of them.

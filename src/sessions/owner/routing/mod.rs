@@ -12,6 +12,7 @@
 pub(super) mod admission;
 pub(super) mod fanout;
 pub(super) mod live_streams;
+pub(crate) mod no_subscriber;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -74,6 +75,9 @@ pub fn deliver(state: &mut OwnerState, at: Moment, event: &SessionEvent, origin:
         Some(own) if origin.is_logged => state.book.get(own),
         _ => None,
     };
+    if !matched.is_empty() || own.is_some_and(|own| !own.viewers.is_empty()) {
+        event.mark_received();
+    }
     let is_tracked = matched.iter().any(|matched| matched.mode.is_tracked());
     let is_stored = is_tracked || own.is_some_and(|own| own.replayable_since.is_some());
     if is_stored && !state.ledger.can_accept_edits() {
@@ -103,14 +107,14 @@ pub fn redrive(
         return None;
     }
 
-    let matched: Vec<MatchedSubscription> = if is_afresh {
+    let mut matched: Vec<MatchedSubscription> = if is_afresh {
         let origin = Origin { session: None, tenant: letter.tenant.as_deref().map(Arc::from), is_logged: true };
         match_subscriptions(state, event, &origin).into_iter().filter(|matched| matched.mode.is_tracked()).collect()
     } else {
         find_redrive_subscription(state, letter, event).into_iter().collect()
     };
 
-    admission::record_redrive_fingerprints(state, at, event, &matched);
+    admission::admit_redrive(state, at, event, letter, &mut matched);
     let shared = SharedEvent::new(event, &matched);
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
@@ -333,17 +337,7 @@ pub fn dead_letter(
     };
     let payload = notice.payload_with_sequence(Some(key.sequence).filter(|sequence| *sequence > 0));
 
-    if let Some(count) = state.shared.dead_letter_log.record_and_count_if_due(at.now) {
-        let name = &session.name;
-        let event = pending.event_id();
-        let attempts = pending.attempts();
-        let error = std::str::from_utf8(fault).ok().and_then(|error| value_at(error, 0)?.member("message")?.string());
-        warn!(
-            "event {event:?} of session {name:?} became a dead letter after {attempts} attempts: {:?} ({count} new dead \
-             letters since the last such message; see aep-relay dlq list)",
-            error.unwrap_or_default()
-        );
-    }
+    count_and_log_dead_letter(state, at, &session.name, &notice);
 
     // Announcing the dead letter of an `event.dead_lettered` could loop forever.
     let kind = value_at(posted, 0).and_then(|event| event.member("type")?.string());
@@ -362,7 +356,6 @@ pub fn dead_letter(
         created_at_ms: unix_millis(at.time),
         payload: payload.into(),
     };
-    state.metrics.session_dead_letters.increment();
 
     // Posting the event again is a way to retry it, so that must not count as a duplicate.
     let fingerprint = Fingerprint::from_event(posted).for_subscription(session.incarnation, key.subscription);
@@ -375,6 +368,19 @@ pub fn dead_letter(
     state.ledger.add_edit_retried_until_stored(Edit::SaveDeadLetter(row));
     rows::edits_to_delete_pending_delivery(session, key)
         .for_each(|edit| state.ledger.add_edit_retried_until_stored(edit));
+}
+
+fn count_and_log_dead_letter(state: &OwnerState, at: Moment, name: &str, notice: &DeadLetterNotice<'_>) {
+    state.metrics.session_dead_letters.increment();
+    if let Some(count) = state.shared.dead_letter_log.record_and_count_if_due(at.now) {
+        let DeadLetterNotice { event, attempts, error, .. } = notice;
+        let error = std::str::from_utf8(error).ok().and_then(|error| value_at(error, 0)?.member("message")?.string());
+        warn!(
+            "event {event:?} of session {name:?} became a dead letter after {attempts} attempts: {:?} ({count} new dead \
+             letters since the last such message; see aep-relay dlq list)",
+            error.unwrap_or_default()
+        );
+    }
 }
 
 /// Queues an event from the relay for a session, as a reply to `cause` if one is given.
@@ -396,12 +402,21 @@ pub fn route_relay_events(state: &mut OwnerState, at: Moment, sent: &mut Outboun
     let mut asked = 0;
     while let Some(QueuedRelayEvent { session, event, is_logged }) = state.announcer.dequeue() {
         let Some(tenant) = state.book.get(session).map(|session| session.tenant.clone()) else { continue };
-        let origin = Origin { session: Some(session), tenant, is_logged };
-        let matched = match_subscriptions(state, &event, &origin);
-        append_to_logs(state, at, &event, &origin, &matched);
-        asked += route(state, sent, PostRef { core: state.core, post: None }, &origin.tenant, &[(0, event)]);
+        asked += route_relay_event(state, at, sent, &Origin { session: Some(session), tenant, is_logged }, event);
     }
     asked
+}
+
+fn route_relay_event(
+    state: &mut OwnerState,
+    at: Moment,
+    sent: &mut Outbound,
+    origin: &Origin,
+    event: Arc<SessionEvent>,
+) -> usize {
+    let matched = match_subscriptions(state, &event, origin);
+    append_to_logs(state, at, &event, origin, &matched);
+    route(state, sent, PostRef { core: state.core, post: None }, &origin.tenant, &[(0, event)])
 }
 
 /// Sends events to every other core that has subscriptions. Returns the number of those cores.
@@ -415,8 +430,7 @@ pub fn route(
     let others = state.shared.subscribing.get().iter().filter(|core| *core != state.core && !events.is_empty());
     let mut asked = 0;
     for core in others {
-        let events = events.iter().cloned().collect();
-        let routed = RoutedEvents { post, tenant: tenant.clone(), events, stored: Vec::new(), failed: Vec::new() };
+        let routed = RoutedEvents::new(post, tenant.clone(), events.iter().cloned().collect());
         sent.push_back((core, SessionMail::Routed(Box::new(routed))));
         asked += 1;
     }

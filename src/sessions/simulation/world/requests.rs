@@ -3,9 +3,8 @@
 use super::{Post, World};
 use crate::protocol::moment::format_rfc3339;
 use crate::protocol::simulation::socket::SimRequest;
-use crate::sessions::simulation::model::{PostOutcome, PostedEvent, Subscription, event_index_from_id};
+use crate::sessions::simulation::model::{PostOutcome, PostedEvent, Subscription, saved_dead_letter};
 use crate::sessions::simulation::sse_client::ParsedCursor;
-use crate::store::Edit;
 
 const KINDS: [&str; 3] = ["task.started", "task.failed", "tool.call.started"];
 const FILTERS: [&str; 5] = ["task.*", "task.started", "tool.*", "tool.call.started", "*"];
@@ -42,6 +41,7 @@ impl World {
             answered: 0,
             outcome: PostOutcome::Unknown,
             expires,
+            wants_retries: more.contains(r#""retry""#),
             has_overflowed: false,
         });
         index
@@ -143,10 +143,7 @@ impl World {
     }
 
     pub(super) fn redrive(&mut self) {
-        let letter = |edit: &Edit| match edit {
-            Edit::SaveDeadLetter(row) => Some((row.id.clone(), event_index_from_id(&row.event_id)?)),
-            _ => None,
-        };
+        let letter = |edit| saved_dead_letter(edit).map(|(row, event)| (row.id.clone(), event));
         let letters: Vec<_> = self.store.received_edits().iter().filter_map(letter).collect();
         if !letters.is_empty() {
             let (id, event) = letters[self.random.index_below(letters.len())].clone();

@@ -53,6 +53,7 @@ impl World {
     pub(in crate::sessions::simulation) fn finish_all_work(&mut self) {
         self.complete_all_posts();
         self.check_accepted_events_stored();
+        self.check_events_without_subscriber_stored();
         // A `session.closed` that was lost in a crash is repeated. Otherwise its session would wait for a week.
         let stored = self.store.query_strings("SELECT name FROM session");
         let open = self.open_session_indexes();
