@@ -33,7 +33,7 @@ pub(super) fn handle_admin_query(
         AdminQuery::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(state, at, ask)),
         AdminQuery::List(ask) => AdminPart::List(list_subscriptions(state, ask)),
         AdminQuery::Redrive { letter, is_afresh } => match redrive(state, at, letter, *is_afresh) {
-            Some(subscriptions @ 1..) => {
+            subscriptions @ Some(1..) => {
                 state.ledger.add_commit_waiter(CommitWaiter::Redrive { core: from, subscriptions });
                 return None;
             }

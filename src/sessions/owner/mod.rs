@@ -450,7 +450,7 @@ impl SessionOwner {
         while let Some(waiter) = self.state.ledger.pop_finished_commit_waiter(ticket) {
             match waiter {
                 CommitWaiter::Redrive { core, subscriptions } => {
-                    sent.push_back((core, SessionMail::Part(AdminPart::Redriven(is_stored.then_some(subscriptions)))));
+                    sent.push_back((core, SessionMail::Part(AdminPart::Redriven(subscriptions.filter(|_| is_stored)))));
                 }
                 CommitWaiter::LetterDeletion => self.deletion_results.push(is_stored),
             }

@@ -124,6 +124,11 @@ fn a_post_spanning_several_commits_reports_the_events_of_its_failed_first_commit
 }
 
 #[test]
+fn a_task_fails_with_the_subscription_that_took_it() {
+    run_seeds(SEEDS / 16, World::fail_commit_of_a_tasks_subscription);
+}
+
+#[test]
 fn no_stream_gets_the_uncommitted_task_of_a_cancelled_queue() {
     run_seeds(SEEDS / 16, World::cancel_a_queue_before_its_task_is_stored);
 }

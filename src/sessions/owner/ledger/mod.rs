@@ -68,8 +68,8 @@ pub enum LedgerEntry {
 /// An admin request that waits for a commit.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum CommitWaiter {
-    /// A redrive that `core` serves, and that added deliveries for this many subscriptions.
-    Redrive { core: CoreId, subscriptions: usize },
+    /// A redrive that `core` serves, and that added deliveries for this many subscriptions. `None` if it must fail.
+    Redrive { core: CoreId, subscriptions: Option<usize> },
     /// The deletion of a dead letter by this core.
     LetterDeletion,
 }
@@ -231,6 +231,23 @@ impl Ledger {
                 failed.extend(
                     stored.iter().filter(|(_, event)| event.tracking_receipt().is_duplicate()).map(|(index, _)| index),
                 );
+            }
+        }
+    }
+
+    /// Fails the waiting requests that may rely on the dropped deliveries of these events, even if their commit succeeds.
+    pub(super) fn fail_requests_for_events(&mut self, ids: &HashSet<&str>) {
+        if ids.is_empty() {
+            return;
+        }
+        for (_, entry) in &mut self.entries {
+            if let LedgerEntry::Post { stored, failed, .. } = entry {
+                failed.extend(stored.iter().filter(|(_, event)| ids.contains(event.id())).map(|(index, _)| index));
+            }
+        }
+        for (_, waiter) in &mut self.waiters {
+            if let CommitWaiter::Redrive { subscriptions, .. } = waiter {
+                *subscriptions = None;
             }
         }
     }

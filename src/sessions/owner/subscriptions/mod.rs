@@ -154,7 +154,9 @@ pub(crate) fn roll_back_subscription(
         let revoked = session.subscriptions.remove(&number);
         session.subscription_bytes -= revoked.map_or(0, |revoked| revoked.bytes());
         // Deliveries that arrived meanwhile may belong to a later, successful commit.
-        for (key, _) in session.deliveries.end_subscription(number, usize::MAX) {
+        let dropped = session.deliveries.end_subscription(number, usize::MAX);
+        state.ledger.fail_requests_for_events(&dropped.iter().map(|(_, pending)| pending.event_id()).collect());
+        for (key, _) in dropped {
             rows::edits_to_delete_pending_delivery(session, key)
                 .for_each(|edit| state.ledger.add_edit_retried_until_stored(edit));
         }

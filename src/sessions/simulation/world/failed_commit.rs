@@ -1,4 +1,4 @@
-//! A POST that takes several commits, of which only the first fails.
+//! Several commits, of which only the first fails.
 
 use super::World;
 use crate::limits::Limits;
@@ -11,6 +11,27 @@ const SUBSCRIPTIONS: usize = 40;
 const EVENTS: usize = 120;
 
 impl World {
+    /// Checks that a task is not accepted on behalf of a subscription whose own commit fails.
+    pub(in crate::sessions::simulation) fn fail_commit_of_a_tasks_subscription(&mut self) {
+        self.limits = Limits::default();
+        self.crash_and_restart();
+        [WORKER, PUBLISHER].into_iter().for_each(|session| self.post_to_session(session, |_, _| {}));
+        self.complete_all_posts();
+
+        let filter = r#"{"types":"task.*","delivery_mode":"at_least_once"}"#;
+        for (session, kind, payload) in [(WORKER, "subscription.requested", filter), (PUBLISHER, "task.submitted", "1")]
+        {
+            self.post_to_session(session, |world, body| _ = world.append_event(body, session, kind, payload, ""));
+            self.machine.run_until_idle(&mut self.random);
+        }
+        self.store.set_failing(true);
+        self.step_store(1);
+        self.complete_all_posts();
+
+        assert_eq!(self.store.count_rows("pending"), 0);
+        assert_eq!(self.sent.last().unwrap().outcome, PostOutcome::Failed);
+    }
+
     /// Checks that the response accepts exactly the events that were stored. Depending on the seed, the subscriptions
     /// are on the publisher's core or on another.
     pub(in crate::sessions::simulation) fn fail_first_commit_of_a_post(&mut self) {
