@@ -84,7 +84,7 @@ fn an_unreachable_remote_server_makes_a_standby_that_verifies_it_later() {
     fs::write(&roots, "").unwrap();
     postgres.run_pg_ctl("stop -D primary");
     let server = start_relay(&remote_url(&[postgres.port], "secure"), |options| {
-        options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test");
+        options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.internal");
         // These variables replace the system's CAs.
         resolve_test_names(options.env("SSL_CERT_FILE", &roots).env("SSL_CERT_DIR", ""), &postgres);
     });
