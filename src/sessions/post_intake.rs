@@ -18,7 +18,7 @@ use crate::base::time::Now;
 use crate::engine::service::{Admits, ConnId, CoreId, Response};
 use crate::protocol::body::{BatchFormatError, BodyKind, BodyLines};
 use crate::protocol::conn_map::ConnMap;
-use crate::store::StoreHandle;
+use crate::store::{DeadLetterRow, StoreHandle};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{ObjectWriter, SlicedScan, array};
 use crate::wire::ndjson::{LINE_COST, is_blank};
@@ -27,7 +27,7 @@ use super::error::{self, ErrorCode, SessionProtocolError};
 use super::event::receipt::FullSubscription;
 use super::event::{EventReader, LineError, SessionEvent};
 use super::mail::{PartOutcome, PostPart, PostRejection, SessionName};
-use super::owner::routing::no_subscriber;
+use super::owner::ledger::dedup::Fingerprint;
 
 const READ_BYTES_PER_TURN: usize = 256 << 10;
 /// Bytes parsed from one body before the next body is served.
@@ -379,8 +379,9 @@ impl PostIntake {
                 posting.unmatched.push(index);
             }
 
-            let may_replace_letter = event.tracking_receipt().is_accepted()
-                && self.store.may_have_no_subscriber_letter(|| no_subscriber::letter_key(&event));
+            let key = || DeadLetterRow::no_subscriber_key(Fingerprint::from_event(event.json()).0);
+            let may_replace_letter =
+                event.tracking_receipt().is_accepted() && self.store.may_have_no_subscriber_letter(key);
             if may_replace_letter || event.lacks_required_receiver() {
                 no_subscriber.push_back((index, event));
             }

@@ -12,7 +12,7 @@
 pub(super) mod admission;
 pub(super) mod fanout;
 pub(super) mod live_streams;
-pub(crate) mod no_subscriber;
+pub(super) mod no_subscriber;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -20,11 +20,6 @@ use crate::sessions::owner::state::OwnerState;
 use crate::sessions::relay_events::DeadLetterNotice;
 use crate::store::{DeadLetterRow, Edit};
 
-/// Returns the key by which the store finds the dead letter of an event's text.
-pub(crate) fn letter_key(event: &SessionEvent) -> String {
-    DeadLetterRow::no_subscriber_key(Fingerprint::from_event(event.json()).0)
-}
-
 /// Deletes the dead letter of an event that a tracked subscription has taken, or else stores one. Returns how many
 /// `Stored` replies other cores will send for the notice.
 pub(crate) fn store_or_delete_dead_letter(
