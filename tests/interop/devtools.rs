@@ -63,12 +63,25 @@ impl Page {
     pub fn open_tab(&mut self, url: &str) {
         let target =
             self.call_browser_devtools_method("Target.createTarget", json!({"url": "about:blank"}))["targetId"].clone();
+        self.attach_to_tab(&target);
+        self.call_devtools_method("Page.navigate", json!({"url": url}));
+    }
+
+    /// Returns to the open tab that shows `url`.
+    #[cfg(feature = "client")]
+    pub fn switch_to_tab(&mut self, url: &str) {
+        let targets = self.call_browser_devtools_method("Target.getTargets", json!({}));
+        let tab = targets["targetInfos"].as_array().unwrap().iter().find(|target| target["url"] == url).unwrap();
+        self.attach_to_tab(&tab["targetId"]);
+        self.call_devtools_method("Page.bringToFront", json!({}));
+    }
+
+    fn attach_to_tab(&mut self, target: &Value) {
         let attach = json!({"targetId": target, "flatten": true});
         self.session = self.call_browser_devtools_method("Target.attachToTarget", attach)["sessionId"].clone();
         for domain in ["Runtime", "Log", "Audits", "Page"] {
             self.call_devtools_method(&format!("{domain}.enable"), json!({}));
         }
-        self.call_devtools_method("Page.navigate", json!({"url": url}));
     }
 
     /// Calls a method of the browser instead of the tab.

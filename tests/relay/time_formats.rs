@@ -94,7 +94,7 @@ fn evaluate_in_watch_page(events: &[String], function: &str) -> serde_json::Valu
     let page = "globalThis.location = new URL('http://localhost/');
         globalThis.history = {};
         globalThis.window = new EventTarget();
-        globalThis.BroadcastChannel = globalThis.WebSocket = class {};
+        globalThis.WebSocket = class {};
         globalThis.document = { getElementById: () => ({}) };
         const { parseEvent } = await import('./shared/event.js');
         const { deadlineOf } = await import('./questions/questions.js');";

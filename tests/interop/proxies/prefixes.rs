@@ -81,7 +81,7 @@ fn a_token_that_an_earlier_release_kept_without_the_slash_works_until_the_user_s
 
     page.click_and_wait_for_reload("#logout");
     page.wait_for_text("#link", "token required");
-    assert_eq!(page.evaluate_js("Object.keys(localStorage)"), json!([]));
+    assert_eq!(page.evaluate_js("Object.keys(localStorage)"), json!(["aep-relay sign-out /relay/"]));
 }
 
 #[test]

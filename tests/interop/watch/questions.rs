@@ -277,7 +277,10 @@ fn a_question_that_cannot_be_answered_says_why() {
 
     page.click_and_wait_for_reload("#logout");
     page.wait_for_text("#login", "requires a token");
-    assert_eq!(page.evaluate_js("sessionStorage.length + localStorage.length"), 0);
+    assert_eq!(
+        page.evaluate_js("Object.keys({ ...sessionStorage, ...localStorage })"),
+        json!(["aep-relay sign-out /"])
+    );
 
     let without_token = Relay::start_default();
     without_token.publish(&[ask(1, permission_data("May I?"))]);

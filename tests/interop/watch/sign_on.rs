@@ -13,6 +13,7 @@
 //! sends only probes, every 2 seconds and with `Accept: application/json`. After the user presses **Sign in**, it sends
 //! none until the user returns to the tab, or for at most 2 minutes.
 
+use std::fs;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
@@ -26,6 +27,8 @@ use crate::proxies::scripted::{HTML, JSON, LOGIN_PAGE, Request, ScriptedProxy, S
 use crate::support::*;
 
 const TOKEN: &str = "sesame";
+/// The named token that the proxy adds. The page continues after a sign-out only if the relay can name its user.
+const USER_TOKEN: &str = "token-of-ann";
 
 /// Decides what the proxy does with a request for the relay at this address.
 type Script = fn(Request, SocketAddr) -> Step;
@@ -46,7 +49,7 @@ const SIGN_OUTS: [(&str, Script); 7] = [
     }),
 ];
 const FORWARD: Script = Request::forward_to;
-const ADD_TOKEN: Script = |request, relay| request.with_token(TOKEN).forward_to(relay);
+const ADD_TOKEN: Script = |request, relay| request.with_token(USER_TOKEN).forward_to(relay);
 
 struct Site {
     page: Page,
@@ -57,7 +60,11 @@ struct Site {
 impl Site {
     /// Opens the page at `link` behind a proxy with this script.
     fn open(script: Script, link: &str) -> Self {
-        let relay = Relay::start(|options| _ = options.token(TOKEN));
+        let [file, config] = ["ann", "relay.toml"].map(scratch_path);
+        fs::write(&file, USER_TOKEN).unwrap();
+        let entry = format!("[[auth.token]]\nname = 'ann'\nfile = {file:?}\nread = true\ncommand = true");
+        fs::write(&config, entry).unwrap();
+        let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CONFIG", config.display()));
         let address = relay.address();
         let proxy = ScriptedProxy::start(move |request| script(request, address));
         let page = Page::open(&Chromium::find_executable(), &relay, &proxy.url(link));
@@ -86,7 +93,7 @@ impl Site {
         self.page.wait_until_true(what, "document.title.endsWith('Signed out · aep-relay')");
         self.page.wait_for_text("#link", "signed out");
         self.page.wait_for_text("#signed-out a[target=_blank]", "Sign in");
-        assert_eq!(self.page.evaluate_js("document.querySelector('#login').hidden"), true, "{what}");
+        assert_eq!(self.page.evaluate_js("document.querySelector('#login') === null"), true, "{what}");
     }
 
     fn dismiss(&mut self) {

@@ -187,7 +187,8 @@ fn a_sign_out_at_a_proxy_hides_the_page_until_the_same_user_returns() {
         proxy.set_script(|_| respond(401, "", ""));
         page.evaluate_js("dispatchEvent(new Event('focus'))");
         page.wait_for_text("#signed-out", "Sign in");
-        assert_eq!(page.evaluate_js("/ann-session|deploy|Allow/.test(document.body.innerText)"), false);
+        assert_eq!(page.evaluate_js("document.querySelector('.question')"), json!(null));
+        assert!(!page.evaluate_js("document.body.innerHTML").to_string().contains(SESSION));
         site.wait_until_only_the_agent_is_connected();
     };
 
@@ -199,6 +200,24 @@ fn a_sign_out_at_a_proxy_hides_the_page_until_the_same_user_returns() {
     sign_out(&mut page);
     page.wait_for_new_document(|_| site.sign_in_at(&proxy, "token-of-bob"));
     expect_bobs_page(&mut page);
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn typed_text_ends_with_a_sign_out_at_a_proxy_that_adds_one_token_for_everybody() {
+    let site = Site::start();
+    let proxy = site.start_proxy();
+    site.sign_in_at(&proxy, "sesame");
+    let mut page = site.open_as_ann(&proxy.url("/"));
+    page.fill_input("#find", "ann");
+    proxy.set_script(|_| respond(401, "", ""));
+    page.evaluate_js("dispatchEvent(new Event('focus'))");
+    page.wait_for_text("#signed-out", "Sign in");
+
+    page.wait_for_new_document(|_| site.sign_in_at(&proxy, "sesame"));
+
+    page.wait_for_text("#sessions .name", "bob-session");
+    assert_eq!(page.evaluate_js("document.querySelector('#find').value"), "");
 }
 
 #[test]
@@ -287,14 +306,37 @@ fn every_end_of_a_sign_in_withdraws_the_notifications_of_questions() {
 fn a_sign_out_also_ends_the_other_tabs() {
     let site = Site::start();
     let mut page = site.open_as_ann(&site.url("/#token=token-of-ann&remember=1"));
-    page.evaluate_js("addEventListener('pagehide', () => (localStorage.first = JSON.stringify(sessionStorage))); 0");
+    page.evaluate_js(
+        "addEventListener('pagehide', () => (localStorage.first = 'aep-relay token /' in sessionStorage)); 0",
+    );
     page.open_tab(&site.url("/"));
     expect_anns_question(&mut page);
 
     page.click_and_wait_for_reload("#logout");
 
-    page.wait_until_true("the first tab has left without its token", "localStorage.first === '{}'");
+    page.wait_until_true("the first tab has left without its token", "localStorage.first === 'false'");
     site.wait_until_only_the_agent_is_connected();
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_tab_that_showed_another_page_during_a_sign_out_asks_for_a_token_once() {
+    let site = Site::start();
+    let mut page = site.open_as_ann(&site.url("/#token=token-of-ann"));
+    page.evaluate_js("window.isEarlierDocument = true");
+    page.navigate_to(&site.url("/healthz"));
+    page.open_tab(&site.url("/#token=token-of-ann"));
+    expect_anns_question(&mut page);
+
+    page.click_and_wait_for_reload("#logout");
+    page.switch_to_tab(&site.url("/healthz"));
+    go_back_to_cached_page(&mut page);
+
+    page.wait_for_text("#login", "requires a token");
+    page.type_and_submit("token-of-bob");
+    page.wait_for_text("#sessions .name", "bob-session");
+    page.reload();
+    page.wait_for_text("#sessions .name", "bob-session");
 }
 
 #[test]

@@ -20,8 +20,8 @@ import { SESSION_ROWS, SessionList } from "./sessions/sessions.js";
 import { $, setText } from "./shared/elements.js";
 import { parseEvent } from "./shared/event.js";
 import { checkSignOn, showLink, signOn } from "./shared/link.js";
-import { signIn } from "./shared/token.js";
-import { isUserNamed } from "./shared/user.js";
+import { admittedToken, signIn } from "./shared/token.js";
+import { endSignIn, isUserNamed } from "./shared/user.js";
 import { count, span } from "./shared/words.js";
 /** @import { Gap, PageQuery, RelayClient, Status } from "../client.js" */
 /** @import { Notifier } from "./questions/notify.js" */
@@ -371,7 +371,11 @@ export class Follower {
     if (signOn.isSignedOut) {
       closeSockets();
       this.notifier.reportSignOut("Your sign-on session has ended.");
-    } else this.notifier.reportSignIn();
+    } else {
+      this.notifier.reportSignIn();
+      // If the proxy gives everybody the same access, another user may have signed in, who must not see the typed text.
+      if (admittedToken() === "" && !isUserNamed()) return endSignIn();
+    }
 
     if (!signOn.isSignedOut && this.reader?.isFailing) this.reader.readAll();
     this.announce();

@@ -127,7 +127,7 @@ function showPastDates() {
   if (omittedDay === today()) return;
 
   omittedDay = today();
-  for (const day of document.querySelectorAll(".day")) day.classList.toggle("today", day.textContent?.trim() === omittedDay);
+  for (const day of $("watch").querySelectorAll(".day")) day.classList.toggle("today", day.textContent?.trim() === omittedDay);
 }
 
 /** Shows or hides the filter and the events on a small screen. @param {boolean} isUnfolded */
@@ -380,7 +380,8 @@ followAddress(showAddress);
 pacing.onFrame = draw;
 signOn.route = { root: base, path: "history?limit=0", member: "sessions" };
 signOn.onChange = () => follower.onSignOnChange();
-window.onfocus = () => follower.checkProxyUser();
+// The user may have signed out at a proxy in another tab.
+window.onfocus = checkSignOn;
 setInterval(() => follower.checkProxyUser(), USER_CHECK_INTERVAL);
 pageEnd.addEventListener("abort", closeSockets);
 setInterval(tick, 1000);

@@ -2,7 +2,16 @@
 import { oneLine } from "./text.js";
 
 const SIGNS = { debug: "·", info: "•", notice: "◆", warning: "▲", error: "✕", critical: "‼" };
-export const $ = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
+/** Holds the `main` element while it is out of the document. @type {DocumentFragment | undefined} */
+let detached;
+export const $ = (id) => /** @type {HTMLElement} */ (document.getElementById(id) ?? detached?.getElementById(id));
+
+/** Takes the page's content out of the document, or puts it back. `$` finds it in both places. @param {boolean} isDetached */
+export function setContentDetached(isDetached) {
+  detached ??= new DocumentFragment();
+  if (isDetached) detached.append(...document.querySelectorAll("main"));
+  else document.body.append(detached);
+}
 
 /** An element with properties and content. */
 export function el(tag, properties, ...content) {

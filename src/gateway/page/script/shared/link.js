@@ -5,7 +5,7 @@
 // continues with its cursor and its typed text. A sign-on proxy starts a new sign-in for each request that it redirects,
 // which breaks the one in progress. A page that is signed out therefore makes no request but this file's probes.
 import { ForeignAnswer, admittedUser, probeRelay, relayJson, tokenHeader } from "./answers.js";
-import { $, setText } from "./elements.js";
+import { $, setContentDetached, setText } from "./elements.js";
 import { admittedToken } from "./token.js";
 import { confirmUser } from "./user.js";
 
@@ -96,6 +96,7 @@ function showForeignAnswer(answer) {
   if (isSignedOut === signOn.isSignedOut) return;
 
   signOn.isSignedOut = isSignedOut;
+  setContentDetached(isSignedOut);
   showLink(shownLink.kind, shownLink.text);
   signOn.onChange();
 }

@@ -6,8 +6,8 @@ import { storageKey } from "./location.js";
 import { confirmUser, endSignIn, pageEnd } from "./user.js";
 
 const TOKEN_KEY = storageKey("token");
-/** Tells the other tabs of this page that the user has signed out. */
-const signOuts = new BroadcastChannel(TOKEN_KEY);
+/** `localStorage` has the time of the latest sign-out in any tab, and `sessionStorage` the latest that this tab knows. */
+const SIGN_OUT_KEY = storageKey("sign-out");
 /** The result of the latest `signIn`. @type {string | null} */
 let latestToken = null;
 
@@ -68,8 +68,26 @@ function signOutThisTab() {
 }
 
 export function signOut() {
-  signOuts.postMessage("signed out");
+  try {
+    localStorage.setItem(SIGN_OUT_KEY, String(Date.now()));
+  } catch {
+    // The browser blocks storage, so only this tab signs out.
+  }
   signOutThisTab();
 }
 
-signOuts.onmessage = signOutThisTab;
+/** Removes the tab's token if the user has signed out while this tab was closed or showed another page. */
+function followMissedSignOut() {
+  try {
+    const latest = localStorage.getItem(SIGN_OUT_KEY);
+    if (latest === null || latest === sessionStorage.getItem(SIGN_OUT_KEY)) return;
+
+    sessionStorage.removeItem(TOKEN_KEY);
+    sessionStorage.setItem(SIGN_OUT_KEY, latest);
+  } catch {
+    // The browser blocks storage, so no token is saved.
+  }
+}
+
+followMissedSignOut();
+window.addEventListener("storage", ({ key, newValue }) => key === SIGN_OUT_KEY && newValue && !pageEnd.aborted && signOutThisTab());
