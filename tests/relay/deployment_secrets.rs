@@ -64,11 +64,14 @@ fn on_an_old_systemd_the_service_demands_its_tokens_or_does_not_start() {
 
 #[test]
 fn the_container_recipes_do_not_start_with_a_missing_or_empty_token() {
-    for recipe in [GUIDE, include_str!("../../src/deploy/Containerfile")] {
+    let image = include_str!("../../src/deploy/Containerfile");
+    assert!(image.contains("ENV AEP_HOST=0.0.0.0 "));
+    for recipe in [GUIDE, image] {
         let line = recipe.lines().find(|line| line.contains("podman run")).unwrap();
         let flags = line.rsplit_once(" aep-relay").unwrap().1;
         let mut command = Options::default().build_command();
-        command.args(flags.split_whitespace());
+        // No machine has this documentation address, so a relay that wrongly passes the check cannot listen.
+        command.env("AEP_HOST", "203.0.113.1").args(flags.split_whitespace());
 
         expect_refusal_to_start(&mut command, "AEP_TOKEN is missing or empty");
         expect_refusal_to_start(command.env("AEP_TOKEN", ""), "AEP_TOKEN is missing or empty");

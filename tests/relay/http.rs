@@ -56,7 +56,7 @@ fn ipv4_mapped_loopback_causes_no_warning() {
 #[test]
 fn relay_without_a_token_warns_about_open_access() {
     let open = Relay::start_default();
-    wait_until("the line", || open.stderr().contains("any website open in a browser"));
+    wait_until("the line", || open.stderr().contains("every program on this machine can publish and read"));
     let mut guarded = Relay::start(|options| {
         options.token("sesame");
     });

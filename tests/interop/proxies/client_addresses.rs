@@ -8,7 +8,8 @@ use std::path::Path;
 use socket2::{Domain, Socket, Type};
 
 use super::{
-    HAPROXY_CHANGES, NGINX_CHANGES, Proxy, generated_config, haproxy_command, nginx_command, require_tools, start_caddy,
+    HAPROXY_CHANGES, NGINX_CHANGES, Proxy, TOKEN, generated_config, haproxy_command, nginx_command, require_tools,
+    start_caddy,
 };
 use crate::support::*;
 
@@ -44,7 +45,8 @@ fn request_stream(proxy: &Proxy, host: &str, target: &str, client: u8, forged: u
     socket.connect(&proxy.address.into()).unwrap();
     socket.set_read_timeout(Some(DEADLINE)).unwrap();
 
-    let request = format!("GET {target} HTTP/1.1\r\nHost: {host}\r\nX-Forwarded-For: 192.0.2.{forged}\r\n\r\n");
+    let fields = format!("Host: {host}\r\nAuthorization: Bearer {TOKEN}\r\nX-Forwarded-For: 192.0.2.{forged}");
+    let request = format!("GET {target} HTTP/1.1\r\n{fields}\r\n\r\n");
     socket.write_all(request.as_bytes()).unwrap();
     let mut line = [0; 12];
     socket.read_exact(&mut line).unwrap();
@@ -55,7 +57,7 @@ fn request_stream(proxy: &Proxy, host: &str, target: &str, client: u8, forged: u
 fn check_limit_per_address(site: &str, start: impl FnOnce(&Relay) -> Proxy) {
     let data = scratch_directory("client-addresses");
     let relay = Relay::start(|options| {
-        options.env("AEP_TRUSTED_PROXIES", "127.0.0.1").env("AEP_ADDRESS_CONNECTIONS", 1);
+        options.token(TOKEN).env("AEP_TRUSTED_PROXIES", "127.0.0.1").env("AEP_ADDRESS_CONNECTIONS", 1);
         options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", data.display());
     });
     let proxy = start(&relay);
