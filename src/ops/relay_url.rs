@@ -37,7 +37,8 @@ impl RelayUrl {
             let is_plain = rest.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte));
             let authority = rest.split('/').next().unwrap_or_default();
             // A mistyped query, such as `/&access_token=…`, would be printed with every error.
-            is_plain && !rest.contains("access_token") && !rest.starts_with(['/', ':']) && !has_invalid_port(authority)
+            let has_token = rest.contains("access_token") || rest.contains("token=");
+            is_plain && !has_token && !rest.starts_with(['/', ':']) && !has_invalid_port(authority)
         };
         rest.filter(|rest| !rest.is_empty() && is_address(rest))
             .map(|_| Self(text.trim_end_matches('/').to_owned()))

@@ -231,6 +231,9 @@ fn a_refused_url_is_quoted_without_its_secrets() {
         ("http://relay.example/stream&access_token=hunter2", "http://relay.example/stream&…"),
         ("http://ann:hunter2@relay.example", "http://…@relay.example"),
         ("http://ann:hunter2=@relay.example", "http://…"),
+        ("http://relay.example/&token=hunter2", "http://relay.example/&…"),
+        ("relay.example:8787/#token=hunter2", "relay.example:8787/#…"),
+        ("ann:hunter2@relay.example", "…@relay.example"),
     ] {
         for line in [
             expect_startup_error_line(&["tail", "--url", url], &[]),

@@ -71,15 +71,21 @@ impl ConfigError {
 
 /// Replaces the credentials and parameters of a URL, which may be malformed, with `…`. Other text is unchanged.
 fn without_url_secrets(text: &str) -> String {
-    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
+    let has_password = text.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'));
+    let (scheme, rest) = match text.find("://") {
+        Some(at) => text.split_at(at + "://".len()),
+        // A missing scheme is the most common reason for a refusal.
+        None if has_password || text.contains("token=") => ("", text),
+        None => return text.to_owned(),
+    };
     let (rest, parameters) = rest.find(['?', '#', '&', '=']).map_or((rest, ""), |at| rest.split_at(at));
     // A password can contain those characters, so a later `@` leaves no part that is certainly the host.
     if parameters.contains('@') {
-        return format!("{scheme}://…");
+        return format!("{scheme}…");
     }
     let rest = rest.rsplit_once('@').map_or_else(|| rest.to_owned(), |(_, host)| format!("…@{host}"));
     let parameters = parameters.get(..1).map(|separator| format!("{separator}…")).unwrap_or_default();
-    format!("{scheme}://{rest}{parameters}")
+    format!("{scheme}{rest}{parameters}")
 }
 
 impl fmt::Display for ConfigError {
