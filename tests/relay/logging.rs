@@ -168,10 +168,15 @@ fn disconnects_and_rejections_log_the_client_and_reason_but_no_secrets() {
         &relay,
         &["connection closed", "peer=127.0.0.1:", "request=\"GET /nowhere\"", "reason=\"complete\""],
     );
-    for mistyped in ["/stream&access_token=", "/stream/access_token=", "/stream%3Faccess_token%3d"] {
-        relay.get(&format!("{mistyped}sesame")).expect_error(404, "not-found");
-        let (logged, _) = mistyped.split_once("token").unwrap();
-        wait_for_log_line(&relay, &["request refused", &format!("request=\"GET {logged}token\"")]);
+    for (logged, rest) in [
+        ("/stream&", "access_token="),
+        ("/stream/access_token=", ""),
+        ("/stream%", "3Faccess_token%3d"),
+        ("/socket%", "253Faccess_token%253D"),
+        ("/socket;", "access_token:"),
+    ] {
+        relay.get(&format!("{logged}{rest}sesame")).expect_error(404, "not-found");
+        wait_for_log_line(&relay, &["request refused", &format!("request=\"GET {logged}\"")]);
     }
     let mut emitter = Ws::connect_with_role(&relay, "emitter", r#"coder \"7\"\n"#);
     emitter.send_text(r#"{"type":"subscribe","id":"s","filter":{"data":"private"}}"#);

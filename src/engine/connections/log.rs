@@ -169,7 +169,7 @@ impl ConnectionLog {
         }
 
         let Some(details) = self.get_mut(id) else { return };
-        let path = without_parameter_values(Target::parse(head.target).path);
+        let path = without_parameters(Target::parse(head.target).path);
         // A publisher repeats its request line, which then costs no allocation.
         if details.request.split_once(' ') != Some((head.method, path)) {
             details.request = excerpt(&format!("{} {path}", head.method)).into();
@@ -269,10 +269,9 @@ fn extract_error_code(body: &[u8]) -> Option<String> {
     Some(excerpt(&code))
 }
 
-/// Ends a path before its first `=`, also if that is encoded. A mistyped `/stream&access_token=…` has no query to remove.
-fn without_parameter_values(path: &str) -> &str {
-    let is_equals_sign = |(at, _): &(usize, &str)| ["=", "%3D", "%3d"].iter().any(|sign| path[*at..].starts_with(sign));
-    path.match_indices(['=', '%']).find(is_equals_sign).map_or(path, |(at, _)| &path[..at])
+/// Ends a path where parameters may begin. A mistyped `/stream&access_token=…` has no query to remove.
+fn without_parameters(path: &str) -> &str {
+    path.bytes().position(|byte| matches!(byte, b'&' | b';' | b'=' | b'#' | b'%')).map_or(path, |at| &path[..=at])
 }
 
 #[cfg(test)]

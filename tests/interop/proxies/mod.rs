@@ -192,8 +192,12 @@ fn check_proxy_requirements(mut relay: Relay, proxy: &Proxy) {
 
     // No request, not even a failed one, leaves a secret in a log.
     drop((stream, ws));
+    assert_eq!(
+        proxy.response_status(&request_bytes("GET", &format!("/history&access_token={TOKEN}"), &[], b"")),
+        "404"
+    );
     wait_until("the requests are logged", || {
-        ["/stream", "/socket", "/healthz"].iter().all(|path| proxy.read_logs().contains(path))
+        ["/stream", "/socket", "/healthz", "/history"].iter().all(|path| proxy.read_logs().contains(path))
     });
     relay.kill();
     let target = path_with_query("/healthz", &[("access_token", TOKEN)]);
