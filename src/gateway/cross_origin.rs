@@ -85,10 +85,11 @@ pub(super) fn is_from_own_page(head: &RequestHead<'_>) -> bool {
         || head.field("origin").is_some_and(|origin| is_own_origin(head, origin))
 }
 
-/// Returns whether a request without an `Origin` comes from another site's page, such as from an image or a link.
-pub(super) fn is_embedded_by_other_site(head: &RequestHead<'_>) -> bool {
+/// Returns whether a request without an `Origin` comes from another origin's page, such as from an image or a link.
+pub(super) fn is_embedded_by_other_origin(head: &RequestHead<'_>) -> bool {
     match head.field("sec-fetch-site") {
-        Some(site) => site == b"cross-site" || (site == b"none" && head.field("sec-purpose").is_some()),
+        Some(b"none") => head.field("sec-purpose").is_some(),
+        Some(site) => site != b"same-origin",
         None => may_be_browser_subresource(head) && !has_same_origin_referrer(head),
     }
 }

@@ -25,11 +25,11 @@ use crate::wire::url::{Target, authority};
 
 const FOREIGN_ORIGIN: &str = "AEP_ORIGINS: the request's Origin is not in the allowed list";
 const FOREIGN_SITE: &str = "a relay without a token accepts no requests from other websites or from local files; serve \
-                            the page from localhost, list its origin in AEP_ORIGINS, or set AEP_TOKEN";
+                            the page from localhost, list its origin and the relay's in AEP_ORIGINS, or set AEP_TOKEN";
 const FOREIGN_ORIGIN_ADMIN: &str = "the admin listener accepts no requests from pages of other origins";
 const MISDIRECTED: &str = "AEP_HOSTS: the request's Host is not in the allowed list";
-const PUBLIC_HOST: &str = "a relay without a token accepts only local names in the Host header; list this name in \
-                           AEP_HOSTS, or set AEP_TOKEN";
+const PUBLIC_HOST: &str = "a relay without a token accepts only local names in the Host header; set AEP_TOKEN, or \
+                           list every name that clients use in AEP_HOSTS";
 const MISDIRECTED_ADMIN: &str = "AEP_ADMIN_HOSTS: the request's Host is not in the allowed list";
 const AMBIENT_TOKEN: &str = "the request looks like one from a page of another origin, which may not use a token that a \
                              proxy adds for the user; send your own token in the access_token parameter, or send an \
@@ -220,7 +220,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         if head.field("origin").is_none() {
             // The page cannot read this response, but opening a session's stream affects its deliveries.
             return head.method == "GET"
-                && cross_origin::is_embedded_by_other_site(head)
+                && cross_origin::is_embedded_by_other_origin(head)
                 && self.metric_label(head) == Some(Endpoint::SessionEvents);
         }
         // A page needs the preflight and the client to get as far as the refusal, which names the remedy.

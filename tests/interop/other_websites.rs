@@ -67,6 +67,13 @@ fn only_a_local_page_uses_a_relay_without_a_token() {
     );
     assert_eq!(page.evaluate_js(&from_sandbox), 403);
 
+    let failure = page.evaluate_js(&format!(
+        "import('http://{address}/client.js').then(({{ RelayClient }}) => new Promise((resolve) => {{
+            new RelayClient().connect({{ onStatus: ({{ state, reason }}) => state === 'failed' && resolve(reason) }});
+        }}))"
+    ));
+    assert!(failure.as_str().unwrap().contains("serve the page from localhost"), "{failure}");
+
     let refusals = || relay.metric_sum("requests", r#"endpoint="aep-events",status="4xx""#);
     let before = refusals();
     page.evaluate_js(&format!("void (new Image().src = 'http://{address}/aep/events?session_id=s')"));

@@ -102,6 +102,7 @@ fn another_sites_image_cannot_open_a_session_stream() {
     let browser = [("User-Agent", "Mozilla/5.0"), ("Accept-Language", "en")];
     for (fields, is_refused) in [
         (&[("Sec-Fetch-Site", "cross-site")][..], true),
+        (&[("Sec-Fetch-Site", "same-site")], true),
         (&[("Sec-Fetch-Site", "none"), ("Sec-Purpose", "prefetch")], true),
         (&browser, true),
         (&[("Sec-Fetch-Site", "cross-site"), ("Origin", "http://localhost:3000")], false),

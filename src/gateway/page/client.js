@@ -694,19 +694,26 @@ export class RelayClient {
     }
   }
 
-  /** Fails if the server that has this module is running, but is not a relay. A relay refuses a plain `GET /socket`. */
+  /**
+   * Fails if the server that has this module is running, but is not a relay or refuses the page's origin. Browsers hide
+   * why a WebSocket failed. A relay refuses a plain `GET /socket`.
+   */
   async #verifyDefaultUrl() {
-    const get = (/** @type {string | URL} */ url) =>
-      fetchChunks(new URL(url), { cache: "no-store", redirect: "manual" }, STALL_MS, () => {}).catch(() => undefined);
+    const get = (/** @type {string | URL} */ url, /** @type {BlobPart[]} */ parts = []) =>
+      fetchChunks(new URL(url), { cache: "no-store", redirect: "manual" }, STALL_MS, (bytes) => parts.push(bytes)).catch(() => undefined);
     if (!this.#unverifiedModule) return;
 
     // A login page, or a proxy that lacks the site, answers every address with 200.
     const module = await get(this.#unverifiedModule);
     if (module?.status !== 200 || !/script/i.test(module.headers.get("content-type") ?? "")) return;
 
-    const status = (await get(this.#address("socket", {})))?.status;
-    if (status !== 200 && status !== 404) this.#unverifiedModule = undefined;
-    else if (this.#unverifiedModule && !this.#isStopped) this.#fail(URL_REQUIRED);
+    /** @type {BlobPart[]} */
+    const body = [];
+    const status = (await get(this.#address("socket", {}), body))?.status;
+    const { error, detail } = objectOf(await new Blob(body).text());
+    const isOriginRefused = error === "forbidden-origin";
+    if (status !== 200 && status !== 404 && !isOriginRefused) this.#unverifiedModule = undefined;
+    else if (this.#unverifiedModule && !this.#isStopped) this.#fail(isOriginRefused ? `${error}: ${detail}` : URL_REQUIRED);
   }
 
   /** @param {string} path @param {string} list The array that the relay's page has. @param {QuestionQuery} query @param {string} [session] */
