@@ -12,7 +12,8 @@
 //!
 //! A relay is *running* from its first heartbeat until its `Gone`, so a graceful stop of all relays leaves no break.
 //!
-//! A starting relay is not ready during the wait. A running relay goes on, and disconnects its consumers at its end.
+//! Replays and lists are held back during the wait, and a starting relay is not ready. A running relay's live consumers
+//! go on, and are disconnected if the records turn out unvouched.
 //!
 //! The result depends only on the records read, and needs none that earlier versions do not write.
 
@@ -40,8 +41,8 @@ struct OpenBreak {
 pub(super) struct EndWitnesses {
     /// The time of each running relay's last record, by instance id.
     running: BTreeMap<u64, u64>,
-    /// The relay that has stopped last. A heartbeat can still follow its `Gone`.
-    stopped: Option<u64>,
+    /// When each relay that has just stopped wrote its `Gone`, which a heartbeat can still follow.
+    stopped: BTreeMap<u64, u64>,
     last_ms: u64,
     open: Option<OpenBreak>,
     unvouched_until: u64,
@@ -68,26 +69,29 @@ impl EndWitnesses {
 
     /// Handles a note of the relay `instance`, whose record has this sequence number.
     pub(super) fn on_note(&mut self, instance: u64, note: &ClusterNote, sequence: u64) {
+        let now_ms = self.last_ms;
         match *note {
             ClusterNote::Join { lost_until_ms: Some(_), .. } => self.mark_unvouched_until(sequence),
             ClusterNote::Join { .. } if !self.running.contains_key(&instance) => self.on_new_relay(),
             ClusterNote::Join { .. } | ClusterNote::Beat { .. } => {}
             ClusterNote::Gone { instance: gone } => {
                 self.running.remove(&gone);
-                self.stopped = if gone == instance { Some(gone) } else { self.stopped };
+                if gone == instance {
+                    self.stopped.retain(|_, gone_ms| now_ms.abs_diff(*gone_ms) <= ABSENCE_MS_MAX);
+                    self.stopped.insert(gone, now_ms);
+                }
                 return;
             }
             _ => return,
         }
 
-        let now_ms = self.last_ms;
         match &self.open {
             Some(open) if now_ms > open.deadline_ms => self.mark_unvouched_until(sequence),
             Some(_) => {}
             None => self.running.retain(|_, last_ms| now_ms.abs_diff(*last_ms) <= ABSENCE_MS_MAX),
         }
         // A relay is silent from its `Join` until it has caught up, and accepts no event meanwhile.
-        if matches!(note, ClusterNote::Beat { .. }) && self.stopped != Some(instance) {
+        if matches!(note, ClusterNote::Beat { .. }) && !self.stopped.contains_key(&instance) {
             self.running.insert(instance, now_ms);
         }
     }
@@ -154,6 +158,7 @@ mod tests {
             ("a graceful stop", "a.0 b.1 a-2 b-2 c+60", 0),
             ("slow starts after a graceful stop", "a.0 a-1 b+60 c+70 b.80 b.83 b.86 b.89 c.90", 0),
             ("a heartbeat after a stop", "a.0 a-1 a.1 b+60", 0),
+            ("heartbeats after a stop of all at once", "a.0 b.0 a-1 b-1 a.1 b.1 c+60", 0),
             ("a crash beside a survivor", "a.0 b.1 c+2 b.2", 0),
             ("a graceful stop after a crashed relay was replaced", "a.0 b.1 c+2 b.2 c.2 b-2 c-2 d+3", 0),
             ("a graceful stop long after a crash", "a.0 b.1 b.3 b.6 b.9 b-9 c+60", 0),

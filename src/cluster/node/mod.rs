@@ -142,6 +142,8 @@ pub(super) struct ClusterNode {
     /// The claims of this relay's connections, including those that are not in the stream yet.
     own_claims: ClaimTable,
     queries: VecDeque<ClaimQuery>,
+    /// The reads that wait until it is known whether the stream's end is unvouched.
+    held_fences: Vec<ReadFence>,
     /// Ticks since the last heartbeat came back. `None` while one is in flight.
     idle_ticks: Option<u32>,
     round_trip: Duration,
@@ -242,6 +244,7 @@ impl ClusterNode {
             view: StreamView::default(),
             own_claims: ClaimTable::default(),
             queries: VecDeque::new(),
+            held_fences: Vec::new(),
             idle_ticks: Some(0),
             round_trip: Duration::ZERO,
             may_write: false,
@@ -367,6 +370,12 @@ impl ClusterNode {
             let Some(action) = self.writer.take_completed_write_action() else { break };
             self.run_after_write_action(action)?;
         }
+        if !self.view.witnesses.is_waiting() && !self.is_leaving {
+            // A further heartbeat moves their cursors past the unvouched records.
+            for fence in std::mem::take(&mut self.held_fences) {
+                self.schedule_after_stream_catch_up(AfterWrite::Fence(fence));
+            }
+        }
 
         let view = &mut self.view;
         // A relay that did not read the stream from its start needs a heartbeat interval to discover every member.
@@ -414,6 +423,7 @@ impl ClusterNode {
                     self.cores.queue_for_core(owner, FeedItem::Stored(core, receipt));
                 }
             }
+            AfterWrite::Fence(fence) if self.view.witnesses.is_waiting() => self.held_fences.push(fence),
             AfterWrite::Fence(fence) => {
                 let fence = Arc::new(fence);
                 self.cores.queue_for_all_cores(|| FeedItem::Fence(Arc::clone(&fence)));

@@ -358,7 +358,7 @@ impl Relay {
             }
         }
 
-        if cluster.dismissing.is_some() && self.disconnect_some_clients(out.outbox()) == Work::Idle {
+        if cluster.dismissing.is_some() && self.disconnect_some_clients(&cluster, out.outbox()) == Work::Idle {
             cluster.dismissing = None;
         }
         let work = self.pass_stream_items_to_owner(&mut cluster, out);
@@ -375,10 +375,15 @@ impl Relay {
     }
 
     /// Closes a limited number of streams and WebSockets, telling them to reconnect.
-    fn disconnect_some_clients(&mut self, out: &mut dyn Outbox) -> Work {
+    fn disconnect_some_clients(&mut self, cluster: &CoreCluster, out: &mut dyn Outbox) -> Work {
         self.fanout.flush_delivery_classes(out);
         let all = self.fanout.subscriptions();
-        let mut open = all.consumers().filter(|(_, consumer)| !consumer.has_ended()).peekable();
+        // A stream that awaits its fence has missed nothing, and the cluster thread sends no fence until this is done.
+        let awaits_fence = |conn, binding| binding != Binding::WebSocket && cluster.subscribing.contains_key(&conn);
+        let mut open = all
+            .consumers()
+            .filter(|(conn, consumer)| !consumer.has_ended() && !awaits_fence(*conn, consumer.transport_binding()))
+            .peekable();
         let work = if open.peek().is_some() { Work::Left } else { Work::Idle };
         // An SSE stream can only be ended after its response has begun.
         let is_registered = |sub| all.get(sub).is_some_and(|subscription| subscription.is_registered());
