@@ -49,7 +49,7 @@ pub(super) fn run(command: &QuestionsCommand, config: &Config, out: &mut dyn Wri
 
     if is_incomplete {
         print_notice(
-            "the list may be incomplete, because the relay had more open questions or events than it can keep",
+            "the list may be incomplete, because the relay has reached a limit or its store may have lost events",
         );
     }
     Ok(0)

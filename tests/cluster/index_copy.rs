@@ -108,7 +108,9 @@ fn a_relay_reads_the_stream_if_its_peer_is_killed_during_the_copy() {
     peer.publish(&[question("open")]);
     publish_sessions(&peer, 900);
     publish_session_and_evict_it(&peer);
-    let expected = fetch_lists(&peer);
+    let mut expected = fetch_lists(&peer);
+    // No relay will be left to vouch for the stream's end, so the questions may be incomplete.
+    expected[3] = json!(true);
 
     // The copy has about eight pages, and the link stops in the second.
     let link = NatsProxy::start(nats.address());

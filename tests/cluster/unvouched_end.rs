@@ -1,15 +1,15 @@
 //! The stream may have lost its newest records, and no relay that had read them is left.
 
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::ops::Range;
 
 use crate::cursors::client::{CursorMessage, CursorStream, expected_replay};
 use crate::erasure::LONG_TIMEOUTS;
 use crate::index_copy::start_from_copy;
-use crate::nats::Nats;
+use crate::nats::{Nats, TOKEN, set_cluster_options};
 use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
 use crate::stream_rollback::{RollbackKind, SavedStream};
-use crate::support::{Relay, event, wait_until};
+use crate::support::{Http, Relay, Sse, event, path_with_query, request_bytes, wait_until};
 use crate::{is_ready, replay_events_and_notices, resume_after_param};
 
 const FILTER: &str = r#"{"session":"s"}"#;
@@ -35,6 +35,12 @@ fn publish_around_cursor(relay: &Relay) -> String {
     cursor
 }
 
+/// Returns whether the session's page, the list of sessions and the questions say that something may be missing.
+fn loss_flags(relay: &Relay) -> [bool; 3] {
+    [("/history?session=s", "damaged"), ("/history", "damaged"), ("/questions", "incomplete")]
+        .map(|(path, flag)| relay.get(path).json()[flag] == true)
+}
+
 /// Checks that resumes from before `seq` 3 get a notice and the remaining events, and that the next cursor gets none.
 #[track_caller]
 fn expect_notices(relay: &Relay, cursor: &str) {
@@ -47,6 +53,7 @@ fn expect_notices(relay: &Relay, cursor: &str) {
     assert_eq!(resume(relay, 2), notice_and_events(3, &[]));
     // A notice for a position that the stream lacks names the session's first.
     assert_eq!(resume(relay, 4), notice_and_events(0, &[]));
+    assert_eq!(loss_flags(relay), [true; 3]);
 }
 
 #[track_caller]
@@ -55,6 +62,7 @@ fn expect_no_notice(relay: &Relay, cursor: &str) {
     assert_eq!(CursorStream::resume(relay, FILTER, cursor).read_replay(), expected_replay(&[], &rest));
     assert_eq!(resume(relay, 0), rest);
     assert_eq!(resume(relay, 2), [""; 0]);
+    assert_eq!(loss_flags(relay), [false; 3]);
 }
 
 #[test]
@@ -84,7 +92,23 @@ fn a_lost_end_gets_a_notice_after_every_relay_that_saw_it_has_stopped() {
         relays[0].publish(&later);
         assert_eq!(resume(&relays[1], 2), notice_and_events(3, &later));
         assert_eq!(resume(&relays[1], 6), later[1..]);
+        assert!(relays[1].get("/history?session=s&limit=2").json()["damaged"].is_null());
     }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_resume_that_reaches_a_starting_relay_gets_the_notice() {
+    let nats = Nats::start();
+    publish_around_cursor(&nats.start_ready_relay(&[]));
+
+    let port = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut http = Http::connect_to(port.local_addr().unwrap());
+    let path = path_with_query("/stream", &[("from", &resume_after_param(&["s"], 2)), ("access_token", TOKEN)]);
+    http.send(request_bytes("GET", &path, &[], b""));
+    let _relay = Relay::start(|options| set_cluster_options(options.inherit_listener(&port), &nats.url(), &[]));
+
+    assert_eq!(Sse::from_pending_response(http).0.next_comment(), "replay-exhausted s 0:3");
 }
 
 #[test]
@@ -156,11 +180,11 @@ fn a_survivor_that_was_cut_off_from_the_lost_records_disconnects_its_consumers()
     std::thread::sleep(std::time::Duration::from_millis(3100));
     saved.restore(&mut nats, &[&cut_off]);
 
+    assert_eq!(resume(&cut_off, 2), notice_and_events(3, &[]));
     let notice = std::iter::from_fn(|| consumer.next_message()).find(|item| matches!(item, CursorMessage::Notice(..)));
     assert!(matches!(&notice, Some(CursorMessage::Notice(name, _)) if name == "closing"), "{notice:?}");
     let replay = CursorStream::resume(&cut_off, "{}", &consumer.cursor).read_replay();
     assert_eq!(replay, expected_replay(&["evicted"], &[]));
-    assert_eq!(resume(&cut_off, 2), notice_and_events(3, &[]));
 }
 
 #[test]

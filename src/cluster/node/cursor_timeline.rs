@@ -21,9 +21,13 @@ impl ClusterNode {
         let valid = if self.lost_until_ms.is_none() { view.issuers.valid_tags().collect() } else { Vec::new() };
         let aliases = view.issuers.stream_aliases();
 
+        let unvouched = entry(view.witnesses.unvouched_until());
+        let unvouched_arrival = entry(view.base) + unvouched;
+        self.context.link.suspect_jumps.set_last_unvouched_arrival(unvouched_arrival);
+        if view.sent_unvouched_until < view.witnesses.unvouched_until() {
+            self.cores.queue_for_all_cores(|| FeedItem::QuestionsLost(unvouched_arrival));
+        }
         view.sent_unvouched_until = view.witnesses.unvouched_until();
-        let unvouched = entry(view.sent_unvouched_until);
-        self.context.link.suspect_jumps.set_last_unvouched_arrival(entry(view.base) + unvouched);
 
         let tags = CursorTags { own: self.tag, valid, aliases, unseen: entry(unseen), unvouched };
         let owners = self.context.shared.owners;

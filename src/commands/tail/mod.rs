@@ -223,7 +223,7 @@ impl TailRun<'_, '_> {
         let cursor = if has_cursors {
             let notes = latest.read_history(&self.subscription)?;
             if notes.is_damaged {
-                print_notice("gap: the relay left out events that are damaged in its history");
+                print_notice("gap: the relay left out events that are damaged in its history, or may have lost some");
             }
             notes.cursor
         } else {

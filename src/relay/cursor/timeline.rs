@@ -200,6 +200,11 @@ impl CursorTimeline {
         self.offset.0
     }
 
+    /// Returns whether a cluster's stream may have lost its end after this arrival number.
+    pub(crate) fn is_unvouched(&self, arrival: u64) -> bool {
+        self.tags.as_ref().is_some_and(|tags| arrival < self.offset.0 + tags.unvouched)
+    }
+
     pub(crate) fn has_archive(&self) -> bool {
         self.has_archive
     }

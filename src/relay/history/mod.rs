@@ -409,6 +409,16 @@ fn send_query(sent: &mut RelayMailQueue, owner: CoreId, number: u32, request: &H
     sent.push_back((owner, RelayMail::Owner(OwnerInput::ReadPage(Box::new(request)))));
 }
 
+/// Returns whether a cluster may have lost events that followed one in the page (`cluster/end_witnesses.rs`).
+fn precedes_unvouched_end(part: &HistoryQuery, timeline: &CursorTimeline) -> bool {
+    let oldest = match &part.target {
+        HistoryTarget::Sessions(_) => part.found.items.last().map(|(rank, _)| *rank),
+        HistoryTarget::Events(listing) => listing.oldest_item.map(|key| key.arrival()),
+        HistoryTarget::Nothing | HistoryTarget::Questions(_) => None,
+    };
+    oldest.is_some_and(|arrival| timeline.is_unvouched(arrival))
+}
+
 /// Builds the response. Events are inserted as they were published, so they are not serialized again.
 fn build_response(running: RunningRequest) -> Response {
     let RunningRequest { request, timeline, parts, .. } = running;
@@ -433,7 +443,7 @@ fn build_response(running: RunningRequest) -> Response {
         }
     }
 
-    if parts.iter().any(|part| part.found.has_damage) {
+    if parts.iter().any(|part| part.found.has_damage || precedes_unvouched_end(part, &timeline)) {
         body.raw("damaged", b"true");
     }
     if parts.iter().any(|part| part.found.is_incomplete) {

@@ -6,7 +6,7 @@
 //!   the dropped sessions' common prefix see the flag.
 //! - The relay has restarted after `AEP_HISTORY_BYTES` removed an open question's request.
 //! - The relay has built its list from a full NATS stream, whose discarded records may have held questions.
-//! - NATS has lost records.
+//! - NATS has lost records, or may have lost its newest ones.
 
 use std::collections::BTreeMap;
 

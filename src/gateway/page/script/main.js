@@ -67,7 +67,7 @@ function draw() {
   $("first").hidden = !follower.isCurrent || !follower.isListed || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
   const isCapped = eventList.hasMore && eventList.limit >= ROWS_MAX;
   const hint = listed.length ? "Select a session to load its earlier events." : "";
-  const damage = view?.isDamaged ? "Events that are damaged in the relay's history are missing. " : "";
+  const damage = view?.isDamaged ? "Events may be missing, because the relay's history may be damaged. " : "";
   const unlisted = !view && follower.isIncomplete ? "Older sessions may be missing, because the relay's index is full. " : "";
   setText($("extent"), damage + unlisted + (isCapped ? "Search to find older events." : (view?.extent ?? hint)));
   setText($("past"), state.until ? `Showing events until ${localTime(Date.parse(state.until)).slice(0, -4)}. Questions and states are current.` : "");

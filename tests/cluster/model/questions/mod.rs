@@ -45,7 +45,8 @@ fn compare_with_model(deployment: Deployment) {
         verdict.unwrap_or_else(|difference| panic!("{store:?} differs from the model after {file}\n{difference}"));
     };
     let mut script = OperationGenerator::new(number_from_env("MODEL_SEED", 1));
-    let mut run = ModelComparison { deployment, model: Model::default(), shape: FIRST_SHAPE, day: 0 };
+    let mut run =
+        ModelComparison { deployment, model: Model::default(), shape: FIRST_SHAPE, day: 0, is_unvouched: false };
     for day in 0..number_from_env("MODEL_ROUNDS", 4) {
         journal.write_all(format!("Day {day}\n").as_bytes()).unwrap();
         script.begin_simulated_day(day);
@@ -84,7 +85,8 @@ fn a_full_store_answers_like_the_model() {
 /// Lets the size limit remove all events after each round, which the model ignores. Then restarts the relay.
 fn compare_full_store_with_model(deployment: Deployment, settings: &Settings) -> CheckResult {
     let mut script = OperationGenerator::new(number_from_env("MODEL_SEED", 1));
-    let mut run = ModelComparison { deployment, model: Model::default(), shape: FIRST_SHAPE, day: 0 };
+    let mut run =
+        ModelComparison { deployment, model: Model::default(), shape: FIRST_SHAPE, day: 0, is_unvouched: false };
     for round in 0..number_from_env("MODEL_ROUNDS", 3) {
         script.begin_simulated_day(round);
         for _ in 0..ROUND_OPERATIONS {
@@ -115,6 +117,8 @@ struct ModelComparison {
     model: Model,
     shape: ProcessSettings,
     day: u64,
+    /// Whether a cluster's only relay has crashed, after which lists may say `incomplete`.
+    is_unvouched: bool,
 }
 
 impl ModelComparison {
@@ -135,6 +139,7 @@ impl ModelComparison {
             Operation::Restart(shape) => self.restart_relay(*shape),
             Operation::Kill(shape) => {
                 self.deployment.relay.kill();
+                self.is_unvouched = self.deployment.store == Store::Nats;
                 if self.deployment.store == Store::Memory {
                     self.model = Model::default();
                 }
@@ -191,11 +196,19 @@ impl ModelComparison {
         if page["incomplete"].take() == true {
             let open = expected.len();
             expected.retain(|item| page["questions"].as_array().unwrap().contains(item));
-            let missing = (open - expected.len()).max(1) as u64;
+            let missing = (open - expected.len()).max(usize::from(!self.is_unvouched)) as u64;
             let dropped = || self.deployment.relay.metric_sum("questions_dropped", "");
             wait_until("every missing question is counted as dropped", || dropped() >= missing);
         }
         check_page_lists_expected_questions(&page, &expected)
+    }
+
+    fn fetch_questions(&self, listing: &ListRequest, parameters: &[(&str, Option<&str>)]) -> Value {
+        let mut page = listing.fetch_page(&self.deployment.relay, "/questions", parameters);
+        if self.is_unvouched {
+            page["incomplete"].take();
+        }
+        page
     }
 
     fn expected_list_items(&self) -> Vec<Value> {
@@ -219,7 +232,7 @@ impl ModelComparison {
         let mut last_arrival = usize::MAX;
         loop {
             let parameters = [("capture", *capture), ("before", before.as_deref())];
-            let page = listing.fetch_page(&self.deployment.relay, "/questions", &parameters);
+            let page = self.fetch_questions(listing, &parameters);
             let mut expected = self.model.open_questions(listing, self.deployment.relay_clock_time());
             expected.retain(|question| question.arrival < last_arrival);
             let has_more = listing.limit > 0 && expected.len() > listing.limit;
@@ -254,7 +267,7 @@ impl ModelComparison {
         first.chunks(1).for_each(|event| publish_unless_empty(relay, event));
         let page = thread::scope(|scope| {
             scope.spawn(|| second.chunks(1).for_each(|event| publish_unless_empty(relay, event)));
-            unfiltered_list_request(None).fetch_page(relay, "/questions", &[])
+            self.fetch_questions(&unfiltered_list_request(None), &[])
         });
         let resume = Subscription { view: View::default(), start: ReplayStart::Cursor(0), transport: Transport::Sse };
         let items =
