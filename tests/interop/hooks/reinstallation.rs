@@ -72,6 +72,7 @@ fn restricting_flags_stay_until_they_are_given_again_or_removed() {
         ("--capture none", "", "--capture none"),
         ("--capture none", "--capture full", "--capture full"),
         ("--capture redacted", "", ""),
+        ("--capture redacted --tool-output", "--capture redacted", "--capture redacted"),
         ("--capture full --keep-pii --allow-cancel --wait 9s --interactive-only", "", ""),
         ("--machine m --session-prefix=-p", "--machine n", "--session-prefix=-p --machine n"),
         ("--secret-env A,B", "--secret-env A,B", "--secret-env A,B"),

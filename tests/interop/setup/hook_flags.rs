@@ -87,6 +87,7 @@ fn replacing_the_flags_keeps_the_restricting_ones_also_for_an_agent_that_is_conn
             "--session-prefix p- --machine n --capture full --secret-env A",
         ),
         (ALL, &["--hook-flags=", "--remove-hook-flags=--capture --machine --secret-env"], "--session-prefix p-"),
+        ("--capture redacted --tool-output", &["--hook-flags=--capture redacted"], "--capture redacted"),
         ("--capture none --keep-pii", &["--hook-flags=--wait 5m"], "--capture none --wait 5m"),
         ("--capture redacted --secret-env A", &["--hook-flags=--secret-env B"], "--secret-env B --secret-env A"),
     ] {

@@ -51,6 +51,7 @@ fn outcome(flags: &str, entries: &[String], loaded_ms: u64) -> String {
     words.extend(masked_files.take().iter().map(|file| file.display().to_string()));
     let switches = [
         (command.keeps_pii, "pii"),
+        (command.shows_tool_output, "output"),
         (command.allows_cancel, "cancel"),
         (settings.refuses_answers(), "no-answers"),
         (settings.restricted_ms == Some(CHANGED_MS), "restricted"),
@@ -62,6 +63,7 @@ fn outcome(flags: &str, entries: &[String], loaded_ms: u64) -> String {
 #[test]
 fn a_process_gets_only_what_its_own_command_and_each_later_successor_allow() {
     const REMOVED: &str = "hooks_removed no-answers restricted";
+    const WITH_OUTPUT: &str = "--capture redacted --tool-output";
     const MOVED: &str = "hooks_moved no-answers restricted";
     const UNKNOWN: &str = "hooks_unknown no-answers restricted";
     let replaced = |old, new| (old, vec![entry(Some(old), Some(new))], BEFORE);
@@ -75,7 +77,7 @@ fn a_process_gets_only_what_its_own_command_and_each_later_successor_allow() {
         (removed(REDACTED, REDACTED), REMOVED),
         ((REDACTED, vec![entry(Some(REDACTED), None)], 0), REMOVED),
         ((REDACTED, vec![entry(Some(REDACTED), None)], CHANGED_MS), "redacted"),
-        (removed(REDACTED, "--capture full"), "full"),
+        (removed(REDACTED, "--capture full"), "full output"),
         (removed(REDACTED, "--capture redacted --settings /other.json"), "redacted"),
         (removed("--capture redacted --settings /other.json", REDACTED), "redacted"),
         (removed(REDACTED, "--capture redacted --monitor=s"), REMOVED),
@@ -91,6 +93,8 @@ fn a_process_gets_only_what_its_own_command_and_each_later_successor_allow() {
         ((REDACTED, vec![entry(None, None)], CHANGED_MS), "redacted"),
         // What restricts.
         (replaced("--capture full", REDACTED), "redacted restricted"),
+        (replaced("--capture full", WITH_OUTPUT), "redacted output restricted"),
+        (replaced(WITH_OUTPUT, REDACTED), "redacted restricted"),
         (replaced(REDACTED, ""), "default restricted"),
         (replaced("", "--capture metadata"), "metadata restricted"),
         (replaced("--capture metadata", "--capture none"), "none restricted"),
@@ -100,6 +104,8 @@ fn a_process_gets_only_what_its_own_command_and_each_later_successor_allow() {
         (replaced(REDACTED, "--capture redacted --secret-env SET"), "redacted SET restricted"),
         (replaced(REDACTED, "--capture redacted --secret-env UNSET"), "metadata UNSET restricted"),
         // What does not.
+        (replaced(REDACTED, WITH_OUTPUT), "redacted"),
+        (replaced(WITH_OUTPUT, "--capture full"), "redacted output"),
         (replaced("--secret-env UNSET", ""), "default UNSET"),
         (replaced("--capture none", "--capture full --keep-pii --allow-cancel"), "none"),
         (replaced("--keep-pii --allow-cancel", "--keep-pii --allow-cancel --wait 9s"), "default pii cancel"),
