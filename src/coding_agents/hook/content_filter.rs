@@ -65,8 +65,8 @@ impl ContentPolicy {
 
         let named = command.secret_variables.iter().filter_map(|name| env::var(name).ok());
         let named_secrets: BTreeSet<_> = named.filter(|value| !value.is_empty() && !tokens.contains(value)).collect();
-        let secrets =
-            named_secrets.iter().chain(&tokens).cloned().chain(redaction::secret_values(env::vars_os())).collect();
+        let secrets = named_secrets.iter().chain(&tokens).cloned().collect();
+        let environment_values = redaction::secret_values(env::vars_os()).collect();
         let home = env::home_dir().unwrap_or_default().to_string_lossy().trim_end_matches('/').to_owned();
 
         let level = command.capture.as_deref().and_then(|level| level.parse::<Capture>().ok());
@@ -74,7 +74,7 @@ impl ContentPolicy {
             events: level.unwrap_or(Capture::Metadata),
             questions: level.unwrap_or(Capture::Redacted),
             shows_tool_output: command.shows_tool_output && level >= Some(Capture::Redacted),
-            redactor: Redactor { secrets, home, keeps_pii: command.keeps_pii },
+            redactor: Redactor { secrets, environment_values, home, keeps_pii: command.keeps_pii },
             named_secrets,
             tokens,
         }
@@ -83,7 +83,7 @@ impl ContentPolicy {
     /// Returns a policy that does not depend on the environment.
     #[cfg(any(test, fuzzing))]
     pub(super) fn with_token(level: Capture, token: &str) -> Self {
-        let redactor = Redactor { secrets: vec![token.into()], home: "/home/user".into(), keeps_pii: false };
+        let redactor = Redactor { secrets: vec![token.into()], home: "/home/user".into(), ..Redactor::default() };
         let (named_secrets, tokens) = (BTreeSet::new(), vec![token.into()]);
         Self {
             events: level,

@@ -3,20 +3,45 @@
 use std::ffi::OsString;
 use std::path::Path;
 
+use super::masked_parts::{MaskedParts, find_mask_at};
 use super::secret_names::is_secret_name;
-use super::value_masker::is_path_or_file_name;
+use super::shell::ShellRole;
+use super::value_masker::{is_path_or_file_name, is_setting_word};
 
 /// A shorter value is not masked, because it would match ordinary words.
 const VALUE_CHARS_MIN: usize = 8;
+/// Starts the names of the variables that hold the name of a Git setting, such as `safe.directory`.
+const GIT_SETTING_NAME: &str = "GIT_CONFIG_KEY_";
 
 /// Returns the values of the `variables` that have a secret's name. A path only leads to a secret, and is left out.
 pub(in crate::coding_agents::hook) fn secret_values(
     variables: impl Iterator<Item = (OsString, OsString)>,
 ) -> impl Iterator<Item = String> {
     variables
-        .filter(|(name, _)| is_secret_name(&name.to_string_lossy()))
+        .filter(|(name, _)| {
+            name.to_str().is_some_and(|name| is_secret_name(name) && !name.starts_with(GIT_SETTING_NAME))
+        })
         .map(|(_, value)| value.to_string_lossy().trim().to_owned())
-        .filter(|value| value.chars().count() >= VALUE_CHARS_MIN && !is_path(value))
+        .filter(|value| value.chars().count() >= VALUE_CHARS_MIN && !is_path(value) && !is_setting_word(value))
+}
+
+/// Masks the [`secret_values`]. The user has not chosen them, and one may be a word such as `production` or come from a
+/// project's settings. A mask therefore stops at a command's separators, and is doubtful unless an earlier rule agrees.
+pub(super) fn mask_values(parts: &mut MaskedParts<'_>, values: &[String]) {
+    let text = parts.text();
+    let earlier = parts.merged_masks();
+
+    for (start, value) in values.iter().flat_map(|value| text.match_indices(value.as_str())) {
+        let end = start + value.len();
+        parts.set_may_hide_command_if(find_mask_at(&earlier, start).is_none_or(|mask| mask.end < end));
+
+        for (offset, character) in value.char_indices() {
+            let at = start + offset;
+            if parts.shell_role_at(at) != ShellRole::Separator {
+                parts.mask(at..at + character.len_utf8());
+            }
+        }
+    }
 }
 
 /// Returns whether a value is a path. Base64 can look like one, but does not start with a directory that exists.
@@ -43,6 +68,13 @@ mod tests {
             ("DEPLOY_API_TOKEN", "madeup1", None),
             ("DEPLOY_API_TOKEN", "ééééééé", None),
             ("DEPLOY_REGION", "eu-central-1", None),
+            ("PWD", "made-up-directory", None),
+            ("OLDPWD", "made-up-directory", None),
+            ("SSH_AUTH_SOCK", "made-up-socket", None),
+            ("GPG_KEY_ID", "0123456789ABCDEF", None),
+            ("TOKENIZERS_PARALLELISM", "disabled", None),
+            ("PROXY_AUTH", "Disabled", None),
+            ("GIT_CONFIG_KEY_0", "safe.directory", None),
             ("VAULT_TOKEN_FILE", "vault-token", None),
             ("GOOGLE_APPLICATION_CREDENTIALS", "/etc/Made-Up/Key.json", None),
             ("GOOGLE_APPLICATION_CREDENTIALS", "config/account.json", None),

@@ -122,9 +122,12 @@ pub(super) struct RedactedText {
 }
 
 /// The redaction settings of a hook.
+#[derive(Default)]
 pub(super) struct Redactor {
     /// Values that are masked wherever they appear.
     pub(super) secrets: Vec<String>,
+    /// The values of the environment variables that have a secret's name.
+    pub(super) environment_values: Vec<String>,
     /// The home directory, without a final slash.
     pub(super) home: String,
     pub(super) keeps_pii: bool,
@@ -145,6 +148,7 @@ impl Redactor {
             TextKind::Source(language) => SourceCode::scan(&parts, Some(language)),
         };
         labelled_secrets::mask_labelled_secrets(&mut parts, source);
+        environment::mask_values(&mut parts, &self.environment_values);
         if !self.keeps_pii {
             personal_data::mask_personal_data(&mut parts, kind != TextKind::Prose);
         }

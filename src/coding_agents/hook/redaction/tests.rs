@@ -14,7 +14,12 @@ const KEY_LINES: [&str; 3] = [
 ];
 
 fn redact(text: &str, kind: TextKind) -> RedactedText {
-    let redactor = Redactor { secrets: vec!["open sesame".into()], home: "/home/ada".into(), keeps_pii: false };
+    let redactor = Redactor {
+        secrets: vec!["open sesame".into()],
+        environment_values: vec!["blue-cluster".into(), "green&&halt -f".into()],
+        home: "/home/ada".into(),
+        keeps_pii: false,
+    };
     redactor.redact(text, kind, text.len())
 }
 
@@ -528,7 +533,7 @@ fn personal_data_and_the_home_directory_are_masked() {
 
 #[test]
 fn a_secret_that_crosses_the_length_limit_is_masked_and_nothing_follows_it() {
-    let redactor = Redactor { secrets: Vec::new(), home: String::new(), keeps_pii: false };
+    let redactor = Redactor::default();
     assert_eq!(redactor.redact("a AKIAABCDEFGHIJKLMNOP AKIAABCD", TextKind::Prose, 8).text, format!("a {SECRET}"));
 }
 
@@ -822,4 +827,12 @@ proptest! {
         let masked = redact(&command, TextKind::Command).text;
         prop_assert!(masked.contains("wipe prod"), "{masked}");
     }
+}
+
+#[test]
+fn the_value_of_a_variable_leaves_separators_visible_and_is_doubtful_without_a_label() {
+    let doubtful = ["kubectl delete namespace «blue-cluster»", "echo «green»&&«halt» «-f»", "echo '«green&&halt -f»'"];
+    assert_masks(TextKind::Command, Some(true), &doubtful);
+    assert_masks(TextKind::Command, Some(false), &["PASSWORD=«blue-cluster» make"]);
+    assert_masks(TextKind::Prose, None, &["use «green&&halt -f» here"]);
 }

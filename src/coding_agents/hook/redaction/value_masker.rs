@@ -277,8 +277,12 @@ pub(super) fn is_reference_or_visible_argument(value: &str, is_detached: bool) -
         || is_header_template(value)
         || is_path_or_file_name(value, is_detached)
         || is_url
-        || SETTING_WORDS.split(' ').any(|word| value.eq_ignore_ascii_case(word))
+        || is_setting_word(value)
         || is_in_word_list(value, "{ [ ${{ {{ * . .. ~")
+}
+
+pub(super) fn is_setting_word(value: &str) -> bool {
+    SETTING_WORDS.split(' ').any(|word| value.eq_ignore_ascii_case(word))
 }
 
 /// Returns whether a value has the form of a path, or of the name of a file that holds secrets.
