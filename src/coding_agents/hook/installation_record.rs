@@ -44,6 +44,9 @@ pub(super) struct RecordedCommand {
     replaced_ms: u64,
     /// When a successor last allowed less than the one before it.
     restricted_ms: u64,
+    /// Whether the backlogs' restrictions cover this entry's changes. Release 0.9.0 kept no such restrictions.
+    #[serde(default)]
+    has_restricted_backlog: bool,
 }
 
 impl RecordedCommand {
@@ -102,10 +105,15 @@ impl RecordedCommand {
         self.arguments().filter(|words| !words.iter().any(|word| may_expand(word)))
     }
 
-    /// Returns the removal of this command, if it has been removed.
-    fn removal(&self) -> Option<CommandChange> {
-        let old_arguments = self.arguments.clone().filter(|_| self.is_removed())?;
-        Some(CommandChange { old_arguments, new_arguments: None, time_ms: self.restricted_ms })
+    /// Returns the changes that release 0.9.0 has recorded here. It kept only the latest successor, so each change that
+    /// allowed less also counts as a removal.
+    pub(super) fn unapplied_changes(&self) -> Vec<CommandChange> {
+        let is_unapplied = self.restricted_ms > 0 && !self.has_restricted_backlog;
+        let Some(old) = self.arguments().filter(|_| is_unapplied) else { return Vec::new() };
+
+        let time_ms = self.restricted_ms;
+        let change = |new_arguments| CommandChange { old_arguments: old.to_vec(), new_arguments, time_ms };
+        vec![change(None), change(self.successor.clone())]
     }
 
     /// Returns the change from the installed command to a new `successor`, if a command is installed.
@@ -224,8 +232,7 @@ fn update_record(path: &Path, before: &HookSettingsFile, requested: Option<&[Str
     let lock = File::open(directory)?;
     let _unsupported_on_nfs = lock.lock();
     let mut entries = read_record(path);
-    // Release 0.9.0 recorded a removal without restricting the backlog.
-    let mut changes: Vec<_> = entries.iter().filter_map(RecordedCommand::removal).collect();
+    let mut changes: Vec<_> = entries.iter().flat_map(RecordedCommand::unapplied_changes).collect();
 
     // Installed commands are recorded too, because a session may still have one after the user has edited the file.
     let settings_file = before.resolved_path()?;
@@ -257,6 +264,7 @@ fn update_record(path: &Path, before: &HookSettingsFile, requested: Option<&[Str
         entry.set_successor(successor, now);
     }
 
+    entries.iter_mut().for_each(|entry| entry.has_restricted_backlog = true);
     let text = simd_json::to_string(&limit_entries(entries))?;
     replace_atomically(path, text, FileKind::Settings { mode: None })?;
     restrict_backlogs(before.agent, directory, &changes)?;

@@ -112,16 +112,29 @@ fn the_sender_lowers_a_backlog_that_the_uninstall_could_not_find() {
 }
 
 #[test]
-fn an_uninstall_by_an_earlier_release_counts_when_the_hooks_are_installed_again() {
-    let (mut setup, _) = fixture_with_backlog(REDACTED);
-    let path = setup.backlog_path().unwrap();
-    let stored = fs::read(&path).unwrap();
-    uninstall(&setup);
-    fs::write(&path, stored).unwrap();
-    fs::remove_file(setup.home.0.join(RESTRICTIONS)).unwrap();
+fn a_change_by_an_earlier_release_counts_after_the_upgrade() {
+    for (change, level) in
+        [(None, "metadata"), (Some("--capture=metadata"), "metadata"), (Some("--capture=none"), "none")]
+    {
+        for installs_again in [false, true] {
+            let (mut setup, line) = fixture_with_backlog(REDACTED);
+            let path = setup.backlog_path().unwrap();
+            let stored = fs::read(&path).unwrap();
+            change.map_or_else(|| uninstall(&setup), |flags| drop(install(&setup, flags)));
 
-    let line = install(&setup, REDACTED);
-    assert_sent_at(&send_backlog(&mut setup, &line), "metadata", "");
+            // Release 0.9.0 leaves only this.
+            fs::write(&path, stored).unwrap();
+            fs::remove_file(setup.home.0.join(RESTRICTIONS)).unwrap();
+            let record = setup.home.0.join(RESTRICTIONS).with_extension("json");
+            let entries = fs::read_to_string(&record).unwrap();
+            fs::write(&record, entries.replace(r#","has_restricted_backlog":true"#, "")).unwrap();
+
+            if installs_again {
+                install(&setup, REDACTED);
+            }
+            assert_sent_at(&send_backlog(&mut setup, &line), level, &format!("{change:?} {installs_again}"));
+        }
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@
 //!
 //! A change is applied twice. The command that makes it rewrites the backlogs, which reaches the background processes
 //! of earlier releases. Each sender also checks the recorded times before a request, which covers the events that it
-//! has already read, and the backlogs in another `XDG_STATE_HOME`.
+//! has already read, the backlogs in another `XDG_STATE_HOME`, and the changes that release 0.9.0 has made.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,6 +21,7 @@ use crate::base::time::whole_ms;
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::print_notice;
 use crate::coding_agents::hook::event_mapping::{finish_json, read_text_member};
+use crate::coding_agents::hook::installation_record::{RecordedCommand, recorded_commands};
 use crate::coding_agents::hook::private_files::record_directories;
 use crate::coding_agents::hook::{HookResult, directory_from_env_or_home};
 use crate::ops::clock::now_ms;
@@ -76,8 +77,10 @@ impl EventBacklog {
         let own_name = self.path.file_stem().unwrap_or_default();
         let recorded =
             record_directories().into_iter().flat_map(|directory| read_restrictions(&file_path(&directory, agent)));
+        let unapplied: Vec<_> = recorded_commands(agent).iter().flat_map(RecordedCommand::unapplied_changes).collect();
 
         recorded
+            .chain(unapplied.iter().filter_map(restriction_for_change))
             .filter(|(name, _)| name == ANY_BACKLOG || own_name == name.as_str())
             .fold(BacklogRestriction::default(), |all, (_, restriction)| all.merge(restriction))
     }
