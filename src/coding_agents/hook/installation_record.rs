@@ -116,11 +116,6 @@ impl RecordedCommand {
         vec![change(None), change(self.successor.clone())]
     }
 
-    /// Returns the change from the installed command to a new `successor`, if a command is installed.
-    fn change_to(&self, successor: Option<Vec<String>>, now_ms: u64) -> Option<CommandChange> {
-        Some(CommandChange { old_arguments: self.successor.clone()?, new_arguments: successor, time_ms: now_ms })
-    }
-
     fn set_successor(&mut self, successor: Option<Vec<String>>, now_ms: u64) {
         if allows_less(self.successor.as_deref(), successor.as_deref()) {
             self.restricted_ms = now_ms;
@@ -253,6 +248,7 @@ fn update_record(path: &Path, before: &HookSettingsFile, requested: Option<&[Str
 
     let now = now_ms();
     let mut is_changed = false;
+    let mut replacements = Vec::new();
     for entry in entries.iter_mut().filter(|entry| entry.settings_file == settings_file) {
         let same_hook = || new.iter().filter(|(hook, _)| *hook == entry.hook).map(|(_, arguments)| arguments);
         let kept = same_hook().find(|arguments| Some(*arguments) == entry.arguments.as_ref());
@@ -260,13 +256,18 @@ fn update_record(path: &Path, before: &HookSettingsFile, requested: Option<&[Str
         let successor = successor.map(Vec::as_slice).or(requested).map(<[String]>::to_vec);
 
         is_changed |= successor != entry.successor;
-        changes.extend(entry.change_to(successor.clone(), now));
+        replacements.extend(entry.successor.clone().map(|old| (old, successor.clone())));
         entry.set_successor(successor, now);
     }
 
     entries.iter_mut().for_each(|entry| entry.has_restricted_backlog = true);
     let text = simd_json::to_string(&limit_entries(entries))?;
     replace_atomically(path, text, FileKind::Settings { mode: None })?;
+
+    // A hook that has found the old record after creating its events has created them before this time.
+    let time_ms = now_ms();
+    let change = |(old_arguments, new_arguments)| CommandChange { old_arguments, new_arguments, time_ms };
+    changes.extend(replacements.into_iter().map(change));
     restrict_backlogs(before.agent, directory, &changes)?;
     Ok(is_changed)
 }

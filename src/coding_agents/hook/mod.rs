@@ -131,6 +131,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let root = scan(json.as_bytes()).map_err(|error| format!("the input is not valid JSON: {error}"))?.root;
     let mut input = HookInput::new(command, root)?;
     let (settings, loaded_ms) = EffectiveSettings::for_hook(command, config, &input);
+    let latest_settings = || EffectiveSettings::for_this_process(command, config, || loaded_ms.unwrap_or(0));
     let EffectiveSettings { command, policy, .. } = &settings;
     let is_connected = settings.disconnection.is_none();
     let files = SessionFiles::new(command, &input.session)?;
@@ -186,6 +187,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
         }
         Some((QuestionRoute::Shared | QuestionRoute::Unasked, _)) | None => {}
     }
+    session.restrict_unsaved_events(&settings, &latest_settings());
     let mut saved = session.save()?;
     drop(session);
     watchdog.hand_over_backlog_on_timeout();

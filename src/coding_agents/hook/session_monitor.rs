@@ -197,6 +197,9 @@ fn watch_until_session_ends<'a>(
         }
         was_gone = is_gone;
 
+        if session.needs_saving() {
+            session.restrict_unsaved_events(&settings, &own.current_settings());
+        }
         if save_session_if_changed(&mut session)? {
             send();
         }

@@ -138,6 +138,33 @@ fn a_change_by_an_earlier_release_counts_after_the_upgrade() {
 }
 
 #[test]
+fn a_hook_that_is_running_during_a_change_publishes_no_content() {
+    let prompt = hook_input("UserPromptSubmit", json!({"prompt": "PRIVATE"}));
+    for input in [prompt, permission_request_input("PRIVATE")] {
+        let setup = HookFixture::new("codex");
+        let line = install(&setup, REDACTED);
+        run_command(&setup, &line, &hook_input("PreToolUse", json!({"tool_name": "Bash"})));
+
+        let state = setup.home.0.join(".local/state/aep-relay");
+        let mut files = fs::read_dir(state.join("hooks")).unwrap().map(|file| file.unwrap().path());
+        let session = fs::File::open(files.find(|path| path.extension() == Some("json".as_ref())).unwrap()).unwrap();
+        session.lock().unwrap();
+
+        // A hook creates this directory after it has read its settings, and then waits for the session's lock.
+        fs::remove_dir_all(state.join("backlog")).unwrap();
+        let hook = HookProcess::start(setup.home.command_in_home("/bin/sh").args(["-c", &line]), &input.to_string());
+        crate::support::wait_until("the hook has read its settings", || state.join("backlog").exists());
+        install(&setup, "--capture=metadata");
+        session.unlock().unwrap();
+
+        assert_eq!(hook.wait_for_stdout_and_stderr()[0], "");
+        let published = json!(setup.published_events()).to_string();
+        assert!(!published.contains("PRIVATE"), "{published}");
+        assert_eq!(published.contains("run.started"), input["prompt"].is_string(), "{published}");
+    }
+}
+
+#[test]
 fn later_events_and_other_backlogs_keep_their_content() {
     let (mut setup, _) = fixture_with_backlog("--capture=full");
     let line = install(&setup, REDACTED);

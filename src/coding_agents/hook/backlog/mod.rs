@@ -29,7 +29,7 @@ use crate::client::event_attributes::attribute_text;
 use crate::ops::config::HookCommand;
 use crate::wire::json::value_at;
 pub(super) use lock::SendingLock;
-pub(super) use restrictions::{CommandChange, restrict_backlogs};
+pub(super) use restrictions::{CommandChange, lower_event, restrict_backlogs};
 
 const FORMAT: &str = "aep-relay hook backlog ";
 const VERSION: u32 = 1;

@@ -163,7 +163,7 @@ fn stored_backlogs(agent: CodingAgent) -> impl Iterator<Item = EventBacklog> {
 }
 
 /// Returns an event without its content above `level`, and without the [`DERIVED_MEMBERS`].
-fn lower_event(event: &str, level: Capture) -> String {
+pub(in crate::coding_agents::hook) fn lower_event(event: &str, level: Capture) -> String {
     let mut lowered = Vec::new();
     let event = match Parser::lenient(Fingerprinter::new()).parse(event.as_bytes()) {
         // The hooks' own types have no content, but a relay would remove their whole payload.

@@ -1,7 +1,8 @@
 //! Decides what a process may publish and accept: only what both its own command and the installed one allow.
 //!
-//! A hook checks once. A monitor and a listener check whenever they lock their session. A replaced command restricts
-//! only the sessions that loaded it before the change, because another settings file may still have it.
+//! A hook checks when it starts, and a monitor and a listener whenever they lock their session. A hook and a monitor
+//! check again before they store events. A replaced command restricts only the sessions that loaded it before the
+//! change, because another settings file may still have it.
 //!
 //! An open session follows a lower `--capture`, a new `--secret-env`, `--wait 0`, and the removal of `--keep-pii` or
 //! `--allow-cancel`. After a change of the token file, it masks the new token too, and publishes with its own. A new

@@ -6,6 +6,7 @@
 //! meanwhile.
 
 use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage};
+use crate::coding_agents::hook::backlog::lower_event;
 use crate::coding_agents::hook::content_filter::ContentPolicy;
 use crate::coding_agents::hook::effective_settings::{EffectiveSettings, unset_secret_variables};
 use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json};
@@ -74,6 +75,18 @@ impl LockedSession<'_> {
             self.emit_event(&warning);
         }
         self.is_changed = true;
+    }
+
+    /// Removes the content of the unsaved events and questions, if the `latest` settings have a restriction that the
+    /// `used` ones lacked. These events can be later than the change, so the backlog's restriction would miss them.
+    pub(crate) fn restrict_unsaved_events(&mut self, used: &EffectiveSettings, latest: &EffectiveSettings) {
+        if latest.restricted_ms <= used.restricted_ms {
+            return;
+        }
+
+        self.withdraw_questions(|_| true);
+        let level = latest.policy.event_filter().level.min(Capture::Metadata);
+        self.events.iter_mut().for_each(|event| *event = lower_event(event, level));
     }
 
     /// After a change of the installation, forgets the task unless it was masked as the `settings` would mask it.
