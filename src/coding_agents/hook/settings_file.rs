@@ -122,7 +122,7 @@ impl HookSettingsFile {
     }
 
     /// Returns the installed hooks, or if there are none, those that the user's own commands run.
-    pub(super) fn installed_or_wrapped_hooks(&self) -> HookResult<Vec<InstalledHook>> {
+    pub(in crate::coding_agents) fn installed_or_wrapped_hooks(&self) -> HookResult<Vec<InstalledHook>> {
         let installed = self.installed_hooks()?;
         if !installed.is_empty() {
             return Ok(installed);

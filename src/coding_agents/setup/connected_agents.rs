@@ -1,7 +1,7 @@
 //! Finds the user's coding agents, and decides which of them `setup` connects.
 //!
 //! The first run connects every agent whose program or settings directory exists. After that, an agent or a single hook
-//! may be missing because the user has removed it, so only `--agent` adds it.
+//! may be missing because the user has removed it, so only `--agent` adds an agent, and only `hook install` a hook.
 
 use std::path::{self, Path, PathBuf};
 
@@ -10,14 +10,18 @@ use crate::coding_agents::hook::agent_differences::{hooks_to_install, program_na
 use crate::coding_agents::hook::settings_file::HookSettingsFile;
 use crate::ops::config::{CodingAgent, SetupCommand};
 
-/// Returns whether this run adds the hooks that the chosen agents lack.
+/// Returns whether this run connects the chosen agents that have no hooks.
 pub(super) fn may_connect(command: &SetupCommand, installation: &Installation, earlier: Option<&SetupChoices>) -> bool {
-    let has_connected = match earlier {
+    command.agents.is_some() || !has_connected(installation, earlier)
+}
+
+/// Returns whether an earlier run has connected an agent.
+pub(super) fn has_connected(installation: &Installation, earlier: Option<&SetupChoices>) -> bool {
+    match earlier {
         Some(earlier) => earlier.has_connected || !earlier.settings_files.is_empty(),
         // The user may have deleted damaged choices. `--remove` deletes the link too.
         None => installation.program_link.is_symlink(),
-    };
-    command.agents.is_some() || !has_connected
+    }
 }
 
 /// Stores in `choices` which agents are connected after this run.
@@ -77,14 +81,6 @@ pub(super) fn chosen_settings_files(choices: &SetupChoices) -> Vec<(CodingAgent,
 pub(super) fn advice_on_connecting(agent: CodingAgent, path: &Path, choices: &SetupChoices) -> String {
     let command = connecting_command(agent, choices);
     format!("{} is not connected in {}. To connect it, run `{command}`.", agent.name(), path.display())
-}
-
-/// Explains how to add the `missing` hooks of a connected agent, if there are any.
-pub(super) fn advice_on_missing_hooks(agent: CodingAgent, missing: &[&str], choices: &SetupChoices) -> Option<String> {
-    (!missing.is_empty()).then(|| {
-        let command = connecting_command(agent, choices);
-        format!("{} lacks these hooks: {}. To add them, run `{command}`.", agent.name(), missing.join(", "))
-    })
 }
 
 /// Returns the command that connects `agent`. It names the connected agents too, because `--agent` removes the others.

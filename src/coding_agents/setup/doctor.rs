@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::connected_agents::{advice_on_connecting, advice_on_missing_hooks, chosen_settings_files, is_connected};
+use super::connected_agents::{advice_on_connecting, chosen_settings_files, is_connected};
 use super::hooks;
 use super::service_manager::{UserServiceManager, run_for_output};
 use super::services::UserService;
@@ -158,7 +158,7 @@ impl SetupChecks {
             return print_skipped(&format!("{name} publishes to another relay, {}", hook.url));
         }
 
-        if let Some(advice) = advice_on_missing_hooks(agent, &file.missing_hooks()?, &self.choices) {
+        if let Some(advice) = hooks::advice_on_missing_hooks(&file, &file.missing_hooks()?, &self.choices)? {
             print_lines(&format!("note     {advice}"))?;
         }
         if let Some(setting) = file.setting_that_disables_hooks()? {

@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 use super::SetupResult;
 use super::arguments::parse_command;
 use super::connected_agents::{
-    self, advice_on_missing_hooks, chosen_settings_files, is_connected, is_new_hook, known_settings_files,
-    may_have_hooks,
+    self, chosen_settings_files, is_connected, is_new_hook, known_settings_files, may_have_hooks,
 };
 use super::plan::SetupPlan;
 use crate::client::installation::{Installation, SetupChoices};
@@ -58,7 +57,8 @@ pub(super) fn plan_hook_changes(
     let may_connect = connected_agents::may_connect(command, installation, earlier);
     for (agent, path) in files {
         let name = agent.name();
-        if !may_connect && !is_connected(agent, &path) {
+        let was_connected = is_connected(agent, &path);
+        if !may_connect && !was_connected {
             advice.push(connected_agents::advice_on_connecting(agent, &path, choices));
             continue;
         }
@@ -86,9 +86,11 @@ pub(super) fn plan_hook_changes(
         }
         advice.extend(file.note_on_user_wrapped_hooks()?);
 
-        let is_added = |hook: &&str| may_connect || (!installed.is_empty() && is_new_hook(agent, hook, earlier));
+        // `--agent` must also name the agents that are to stay as they are.
+        let adds_all = !was_connected || !connected_agents::has_connected(installation, earlier);
+        let is_added = |hook: &&str| adds_all || (!installed.is_empty() && is_new_hook(agent, hook, earlier));
         let (added, left_out): (Vec<_>, Vec<_>) = file.missing_hooks()?.into_iter().partition(is_added);
-        advice.extend(advice_on_missing_hooks(agent, &left_out, choices));
+        advice.extend(advice_on_missing_hooks(&file, &left_out, choices)?);
 
         let builder = CommandBuilder::new(&file, &installation.launcher, &installation.token)?;
         let command_of = |hook: &str| {
@@ -171,10 +173,26 @@ fn advice_on_absent_flags(command: &SetupCommand, files: &[(CodingAgent, PathBuf
 /// Explains how to move hooks from another relay to this one, with their flags.
 fn advice_on_other_relay(file: &HookSettingsFile, hook: &InstalledHook, choices: &SetupChoices) -> SetupResult<String> {
     let name = file.agent.name();
-    let install = shell_join(&hook_install_words(file.agent, &hook.flags, choices));
-    let settings = shell_quote_path(&file.path)?;
+    let install = hook_install_line(file, &hook.flags, choices)?;
+    Ok(format!("{name} still publishes to {}. To move it, run `{install}` and setup.", hook.url))
+}
 
-    Ok(format!("{name} still publishes to {}. To move it, run `{install} --settings {settings}` and setup.", hook.url))
+/// Explains how to add the `missing` hooks of a connected agent, if there are any.
+pub(super) fn advice_on_missing_hooks(
+    file: &HookSettingsFile,
+    missing: &[&str],
+    choices: &SetupChoices,
+) -> SetupResult<Option<String>> {
+    let Some(first) = missing.first() else { return Ok(None) };
+    let flags = flags_of_hook(&file.installed_or_wrapped_hooks()?, first).unwrap_or_default();
+
+    let (name, install) = (file.agent.name(), hook_install_line(file, &flags, choices)?);
+    Ok(Some(format!("{name} lacks these hooks: {}. To add them, run `{install}` and setup.", missing.join(", "))))
+}
+
+fn hook_install_line(file: &HookSettingsFile, flags: &[String], choices: &SetupChoices) -> SetupResult<String> {
+    let install = shell_join(&hook_install_words(file.agent, flags, choices));
+    Ok(format!("{install} --settings {}", shell_quote_path(&file.path)?))
 }
 
 fn hook_install_words(agent: CodingAgent, flags: &[String], choices: &SetupChoices) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! A later `setup` restores no hook that the user has removed, unless `--agent` asks for it.
+//! A later `setup` restores no hook that the user has removed, unless the user runs the command that it prints.
 
 use super::*;
 
@@ -93,10 +93,11 @@ fn setup_connects_by_itself_only_until_it_has_connected_an_agent() {
 }
 
 #[test]
-fn setup_rewrites_the_remaining_hooks_and_restores_a_removed_one_only_for_agent() {
+fn setup_rewrites_the_remaining_hooks_and_prints_the_command_that_restores_a_removed_one() {
     for has_old_choices in [false, true] {
         let (machine, _) = Machine::with_two_agents(&[]);
         machine.remove_hook("UserPromptSubmit");
+        machine.uninstall("codex");
         if has_old_choices {
             machine.make_choices_old();
         }
@@ -108,8 +109,14 @@ fn setup_rewrites_the_remaining_hooks_and_restores_a_removed_one_only_for_agent(
             assert!(machine.installed_stop_hook_command(QWEN).contains("--machine desk"));
         }
 
-        assert!(machine.run_setup(&["--agent=qwen-code"]).contains("qwen-code gets these hooks: UserPromptSubmit\n"));
+        let printed = machine.run_setup(&["--agent=codex", "--agent=qwen-code"]);
+        assert!(!machine.read_home_file(QWEN).contains("UserPromptSubmit"));
+
+        let command = machine.installed_stop_hook_command(QWEN);
+        machine.run_as_typed(printed.split_once("To add them, run `").unwrap().1.split('`').next().unwrap());
+        machine.run_setup(&[]);
         assert!(machine.read_home_file(QWEN).contains("UserPromptSubmit"));
+        assert_eq!(machine.installed_stop_hook_command(QWEN), command);
     }
 }
 
