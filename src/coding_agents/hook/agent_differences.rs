@@ -10,7 +10,8 @@
 //!
 //! Only Codex can be cancelled, because the other agents' hooks cannot stop a running command.
 
-use std::path::PathBuf;
+use std::env;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{HookResult, directory_from_env_or_home};
@@ -82,6 +83,14 @@ pub(in crate::coding_agents) fn settings_path(agent: CodingAgent) -> HookResult<
         CodingAgent::QwenCode => directory_from_env_or_home("QWEN_HOME", ".qwen")?.join("settings.json"),
         CodingAgent::GeminiCli => directory_from_env_or_home("GEMINI_CLI_HOME", "")?.join(".gemini/settings.json"),
     })
+}
+
+/// Returns whether `path` is a project's settings file. The agent reads it together with the user's file, and runs
+/// a command that is in both only once.
+pub(super) fn is_merged_project_file(agent: CodingAgent, path: &Path) -> bool {
+    let home = env::home_dir().and_then(|home| home.canonicalize().ok());
+    let directory = path.parent().filter(|directory| directory.ends_with(format!(".{}", program_name(agent))));
+    agent != CodingAgent::Codex && directory.is_some_and(|directory| directory.parent() != home.as_deref())
 }
 
 /// Returns the `timeout` setting that gives a handler this much time.

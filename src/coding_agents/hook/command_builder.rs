@@ -2,11 +2,13 @@
 //!
 //! A hook finds its entry in `installation_record.rs` by its arguments, and an agent does not say which file it took
 //! them from. If another file has or had the same arguments, the command therefore also names its own file in
-//! `--settings`. A change to one of the files then reaches only that file's sessions.
+//! `--settings`. A change to one of the files then reaches only that file's sessions. The exception is a
+//! command that both a project's and the user's file have, because the agent would run two different ones twice.
 
 use std::path::Path;
 
 use super::HookResult;
+use super::agent_differences::is_merged_project_file;
 use super::installation_record::{RecordedCommand, recorded_commands};
 use super::installed_hook::InstalledHook;
 use super::settings_file::{HookSettingsFile, command_arguments};
@@ -28,7 +30,15 @@ impl CommandBuilder {
     pub(in crate::coding_agents) fn new(file: &HookSettingsFile, program: &Path, token: &Path) -> HookResult<Self> {
         let settings_file = file.resolved_path()?;
         let mut elsewhere = recorded_commands(file.agent);
-        elsewhere.retain(|entry| entry.settings_file() != settings_file);
+        let user_file = HookSettingsFile::read(file.agent, None).ok().and_then(|user| user.resolved_path().ok());
+        let is_pair = |user: &Path, project: &Path| {
+            user_file.as_deref() == Some(user) && is_merged_project_file(file.agent, project)
+        };
+        elsewhere.retain(|entry| {
+            let other = entry.settings_file();
+            let is_merged = is_pair(other, &settings_file) || is_pair(&settings_file, other);
+            other != settings_file && (entry.is_replaced() || !is_merged)
+        });
 
         Ok(Self {
             program: shell_quote_path(program)?,

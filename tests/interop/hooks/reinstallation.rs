@@ -199,3 +199,16 @@ fn the_check_uses_the_installed_relay_token_and_ca() {
     fs::remove_file(user.0.0.join("ca.pem")).unwrap();
     expect_failure(install(), "give --tls-ca again");
 }
+
+#[test]
+fn a_project_gets_the_same_command_as_the_user_so_that_the_agent_runs_it_once() {
+    let [own, project] = [".qwen/settings.json", "project/.qwen/settings.json"];
+    for (files, is_same) in [([own, project], true), ([project, own], true), ([own, "profile/settings.json"], false)] {
+        let user = User::new();
+        for file in files {
+            let mut install = user.0.aep_relay_command(&["hook", "install", "qwen-code", "--no-check", "--settings"]);
+            expect_success(install.arg(file).output().unwrap());
+        }
+        assert_eq!(user.read(files[0]) == user.read(files[1]), is_same, "{files:?}");
+    }
+}
