@@ -49,6 +49,12 @@ impl CommandBuilder {
         })
     }
 
+    /// Returns a builder that adds `--settings` to no installed command, so that an upgrade keeps Codex's trust.
+    pub(in crate::coding_agents) fn keeping_installed_commands(mut self) -> Self {
+        self.elsewhere.retain(|entry| !self.installed.iter().any(|hook| entry.names(&hook.arguments)));
+        self
+    }
+
     /// Returns the shell command that `command` installs, without its guard.
     pub(in crate::coding_agents) fn line(&self, command: &HookCommand) -> HookResult<String> {
         let Self { program, token_file, settings_file, .. } = self;

@@ -92,7 +92,8 @@ pub(super) fn plan_hook_changes(
         let (added, left_out): (Vec<_>, Vec<_>) = file.missing_hooks()?.into_iter().partition(is_added);
         advice.extend(advice_on_missing_hooks(&file, &left_out, choices)?);
 
-        let builder = CommandBuilder::new(&file, &installation.launcher, &installation.token)?;
+        let builder =
+            CommandBuilder::new(&file, &installation.launcher, &installation.token)?.keeping_installed_commands();
         let command_of = |hook: &str| {
             if left_out.contains(&hook) {
                 return Ok(None);

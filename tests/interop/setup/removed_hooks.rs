@@ -164,3 +164,14 @@ fn doctor_names_removed_hooks_without_failing() {
     machine.uninstall("qwen-code");
     assert!(expect_success(machine.run_aep_relay(&["doctor"])).contains("skipped  qwen-code is not connected"));
 }
+
+#[test]
+fn setup_keeps_a_command_that_was_removed_from_another_settings_file() {
+    let (machine, _) = Machine::with_two_agents(&[]);
+    let settings = machine.read_home_file(CODEX);
+    fs::write(machine.home.0.join("copy.json"), &settings).unwrap();
+    expect_success(machine.run_aep_relay(&["hook", "uninstall", "codex", "--settings=copy.json"]));
+
+    machine.run_setup(&[]);
+    assert_eq!(machine.read_home_file(CODEX), settings);
+}
