@@ -16,6 +16,7 @@ use super::HookResult;
 use super::backlog::{BacklogLoss, EventBacklog, SendingLock};
 use super::content_filter::ContentPolicy;
 use super::event_mapping::{finish_json, read_text_member};
+use super::installation_record::{RecordedCommand, recorded_commands};
 use super::session::SessionFiles;
 use super::task_privacy;
 use super::token_probe::{PostEvents, TokenProbe};
@@ -100,7 +101,10 @@ impl BacklogDelivery<'_> {
 
     /// Posts lines of events, without the content that a change of the installation has since ruled out.
     fn post_ndjson(&self, body: &str, timeout: Duration) -> Result<String, LinkError> {
-        let restriction = self.backlog.restriction(self.command.agent);
+        let record = recorded_commands(self.command.agent);
+        let unapplied: Vec<_> = record.iter().flat_map(RecordedCommand::unapplied_changes).collect();
+        let restriction = self.backlog.restriction(self.command.agent, &unapplied);
+
         let lines: Vec<_> = body.split('\n').map(|event| restriction.apply(event)).collect();
         task_privacy::post_events(self.link, &lines.join("\n"), timeout)
     }

@@ -21,7 +21,6 @@ use crate::base::time::whole_ms;
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::print_notice;
 use crate::coding_agents::hook::event_mapping::{finish_json, read_text_member};
-use crate::coding_agents::hook::installation_record::{RecordedCommand, recorded_commands};
 use crate::coding_agents::hook::private_files::record_directories;
 use crate::coding_agents::hook::{HookResult, directory_from_env_or_home};
 use crate::ops::clock::now_ms;
@@ -72,12 +71,15 @@ impl BacklogRestriction {
 }
 
 impl EventBacklog {
-    /// Returns what the recorded changes of the `agent`'s installation allow this backlog to reveal.
-    pub(in crate::coding_agents::hook) fn restriction(&self, agent: CodingAgent) -> BacklogRestriction {
+    /// Returns what the `agent`'s recorded restrictions and the `unapplied` changes allow this backlog to reveal.
+    pub(in crate::coding_agents::hook) fn restriction(
+        &self,
+        agent: CodingAgent,
+        unapplied: &[CommandChange],
+    ) -> BacklogRestriction {
         let own_name = self.path.file_stem().unwrap_or_default();
         let recorded =
             record_directories().into_iter().flat_map(|directory| read_restrictions(&file_path(&directory, agent)));
-        let unapplied: Vec<_> = recorded_commands(agent).iter().flat_map(RecordedCommand::unapplied_changes).collect();
 
         recorded
             .chain(unapplied.iter().filter_map(restriction_for_change))
@@ -106,7 +108,7 @@ pub(in crate::coding_agents::hook) fn restrict_backlogs(
     replace_atomically(&path, simd_json::to_string(&restrictions)?, FileKind::Settings { mode: None })?;
 
     for backlog in stored_backlogs(agent) {
-        let restriction = backlog.restriction(agent);
+        let restriction = backlog.restriction(agent, &[]);
         if let Err(error) = backlog.map_events(|event| restriction.apply(event)) {
             print_notice(&format!("warning: {} keeps the content of its events: {error}", backlog.display_path()));
         }
