@@ -48,7 +48,7 @@ impl QuestionTable {
         self.close_questions(replaced.map(|(arrival, _)| arrival).collect());
     }
 
-    /// Records that `history.db` lists a question, but no longer has its request.
+    /// Records that `history.db` may have lost the request of an open question.
     pub(crate) fn record_unrecovered_question(&mut self, arrival: u64) {
         let loss = QuestionLoss::with_unknown_deadline(arrival);
         self.add_loss_for_unknown_sessions(loss);

@@ -69,6 +69,11 @@ impl HistoryDatabase {
         Ok(has_loss)
     }
 
+    /// Returns the arrival number that stands for the last end that an unclean stop or a restore may have cut off.
+    pub(crate) fn last_lost_end(&self) -> HistoryResult<Option<u64>> {
+        Ok(self.recorded_relay_processes()?.iter().rfind(|process| process.id == 0).map(|end| end.began_after + 1))
+    }
+
     /// Records that the relay has stopped cleanly. No event may be stored after this.
     pub(crate) fn record_clean_stop(&mut self) -> HistoryResult<()> {
         self.commit_removal(|database| Ok(delete_running_relay(&database.connection)?))

@@ -140,6 +140,7 @@ fn every_earlier_cursor_and_position_gets_a_notice_from_a_copy_of_a_running_rela
     let original = start_history_relay(&directory, 2, &[]);
     assert_eq!(read_replay_with_gaps(CursorStream::resume(&original, "{}", &cursors[0])).len(), 2);
     assert!(!resume(&original, 1), "a kill alone must cause no notice");
+    assert_eq!(original.get("/questions").json().get("incomplete"), None);
 
     let mut relay = start_history_relay(&earlier, 3, &[]);
     assert!(resume(&relay, 1));
@@ -153,6 +154,7 @@ fn every_earlier_cursor_and_position_gets_a_notice_from_a_copy_of_a_running_rela
         }
         assert_eq!(read_replay_with_gaps(CursorStream::resume(&relay, "{}", &after_start)), later);
         assert_eq!([1, 2, 3, 4, 8].map(|seq| resume(&relay, seq)), [true, true, false, false, false]);
+        assert_eq!(relay.get("/questions").json()["incomplete"], true);
 
         relay.kill();
         relay = start_history_relay(&earlier, 2, &[]);
