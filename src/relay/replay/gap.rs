@@ -46,8 +46,8 @@
 //! If the store knows no position of the session, case 2 is checked at the session's next event (`PendingGap::After`).
 //!
 //! In a cluster, a notice also follows the replay of a session that
-//! [has an uncertain end](SessionMetadata::has_uncertain_end), and precedes one from an unvouched position
-//! (`unvouched_position.rs`).
+//! [has an uncertain end](SessionMetadata::has_uncertain_end). With either archive, one precedes the replay from an
+//! unvouched position (`unvouched_position.rs`).
 //!
 //! Losing an unread event during the replay causes another notice ([`has_lost_unread_event`]). That includes events
 //! that arrive meanwhile, which are checked as for a cursor. If such a loss has no session to name, the consumer is

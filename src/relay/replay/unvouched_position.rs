@@ -1,5 +1,5 @@
-//! Finds the resumes that begin before a point at which a cluster's stream may have lost its newest records
-//! (`cluster/end_witnesses.rs`).
+//! Finds the resumes that begin before a point at which a store may have lost its newest events
+//! (`store/history/unclean_stop.rs`, `cluster/end_witnesses.rs`).
 //!
 //! Such a loss leaves no trace in any session. So a position is checked like a cursor, by when its event arrived.
 
