@@ -129,6 +129,11 @@ fn a_task_fails_with_the_subscription_that_took_it() {
 }
 
 #[test]
+fn a_redrive_fails_with_the_subscription_that_took_it() {
+    run_seeds(SEEDS / 16, World::fail_commit_of_a_redrives_subscription);
+}
+
+#[test]
 fn no_stream_gets_the_uncommitted_task_of_a_cancelled_queue() {
     run_seeds(SEEDS / 16, World::cancel_a_queue_before_its_task_is_stored);
 }

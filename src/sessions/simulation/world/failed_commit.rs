@@ -3,6 +3,7 @@
 use super::World;
 use crate::limits::Limits;
 use crate::sessions::simulation::model::PostOutcome;
+use crate::store::Edit;
 
 const WORKER: usize = 0;
 const PUBLISHER: usize = 1;
@@ -30,6 +31,34 @@ impl World {
 
         assert_eq!(self.store.count_rows("pending"), 0);
         assert_eq!(self.sent.last().unwrap().outcome, PostOutcome::Failed);
+    }
+
+    /// Checks that a dead letter stays if it is redriven to a subscription whose own commit fails.
+    pub(in crate::sessions::simulation) fn fail_commit_of_a_redrives_subscription(&mut self) {
+        self.limits = Limits::default();
+        self.crash_and_restart();
+        self.post_to_session(WORKER, |_, _| {});
+        self.post_to_session(PUBLISHER, |world, body| {
+            world.append_event(body, PUBLISHER, "task.submitted", "1", "");
+        });
+        self.complete_all_posts();
+
+        // The store reads the letter first, so the subscription exists in memory when the redrive reaches it.
+        self.redrive();
+        self.machine.run_until_idle(&mut self.random);
+        let filter = r#"{"types":"task.*","delivery_mode":"at_least_once"}"#;
+        self.post_to_session(WORKER, |world, body| {
+            world.append_event(body, WORKER, "subscription.requested", filter, "");
+        });
+        self.machine.run_until_idle(&mut self.random);
+        self.step_store(1);
+        self.machine.run_until_idle(&mut self.random);
+        self.store.set_failing(true);
+        self.step_store(1);
+        self.complete_all_posts();
+
+        assert!(self.store.received_edits().iter().any(|edit| matches!(edit, Edit::Track(_))));
+        assert_eq!(["pending", "dead_letter"].map(|table| self.store.count_rows(table)), [0, 1]);
     }
 
     /// Checks that the response accepts exactly the events that were stored. Depending on the seed, the subscriptions
