@@ -45,26 +45,32 @@ fn marked_task() -> Value {
 fn event_becomes_a_dead_letter_unless_it_has_the_receiver_that_it_needs() {
     run_on_one_and_four_cores(|cores| {
         let server = start(cores);
-        let receivers = ["none", "stream", "best_effort", "at_least_once"];
+        let receivers = ["none", "unread", "stream", "best_effort", "at_least_once"];
         // Each row ends with how many of the receivers are too weak.
         let rows = [
-            ("task.submitted", json!(null), 1),
+            ("task.submitted", json!(null), 2),
             ("task.submitted", json!({"mode": "best_effort"}), 0),
-            ("task.submitted", json!({"mode": "at_least_once"}), 3),
-            ("task.submitted", json!({"retry": {"max_attempts": 100}}), 3),
+            ("task.submitted", json!({"mode": "at_least_once"}), 4),
+            ("task.submitted", json!({"retry": {"max_attempts": 100}}), 4),
             ("tool.call.requested", json!(null), 0),
-            ("tool.call.requested", json!({"mode": "replayable"}), 3),
-            ("tool.call.requested", json!({"mode": "best_effort", "retry": {}}), 3),
+            ("tool.call.requested", json!({"mode": "replayable"}), 4),
+            ("tool.call.requested", json!({"mode": "best_effort", "retry": {}}), 4),
             ("session.heartbeat", json!({"mode": "at_least_once", "retry": {}}), 0),
         ];
 
         for (strength, receiver) in receivers.into_iter().enumerate() {
             post(&server, receiver, Some(receiver), &[]);
-            let _stream = (receiver == "stream").then(|| Stream::open(&server, receiver));
-            if strength > 1 {
-                let request = new_event("subscription.requested", json!({"types": "*", "delivery_mode": receiver}));
-                post(&server, &format!("{receiver}-worker"), Some(receiver), &[request]);
+            let worker = format!("{receiver}-worker");
+            if !matches!(receiver, "none" | "stream") {
+                let mode = if receiver == "unread" { "best_effort" } else { receiver };
+                let request = new_event("subscription.requested", json!({"types": "*", "delivery_mode": mode}));
+                post(&server, &worker, Some(receiver), &[request]);
             }
+            let _stream = match receiver {
+                "stream" => Some(Stream::open(&server, receiver)),
+                "best_effort" => Some(Stream::open(&server, &worker)),
+                _ => None,
+            };
 
             let events =
                 rows.clone().map(|(kind, ask, _)| with_json_member(new_event(kind, json!({})), "delivery", ask));
@@ -81,12 +87,15 @@ fn only_the_unreceived_tasks_of_a_batch_for_many_sessions_become_dead_letters() 
         let server = start(cores);
         (0..12).for_each(|number| server.open_session_and_subscribe(&format!("s{number}"), json!({"topic": "a"})));
         let tasks = ["a", "b", "a", "b"].map(|topic| with_json_member(new_task_event(), "topic", topic));
+        let unread = [(); 2].map(|()| with_json_member(new_task_event(), "topic", "a"));
 
+        server.post_from_publisher_session(&unread);
+        let _subscribed_stream = Stream::open(&server, "s7");
         server.post_from_publisher_session(&tasks);
         let _stream = Stream::open(&server, "publisher");
         server.post_from_publisher_session(&["a", "b"].map(|topic| with_json_member(new_task_event(), "topic", topic)));
 
-        assert_eq!(dead_events(&server, ""), [tasks[1].clone(), tasks[3].clone()]);
+        assert_eq!(dead_events(&server, ""), [&unread[0], &unread[1], &tasks[1], &tasks[3]].map(Value::clone));
     });
 }
 

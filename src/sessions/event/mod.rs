@@ -96,7 +96,7 @@ const _: () = assert!(EventMember::ExpiresAt as usize + 1 == MEMBERS);
 enum RequiredReceiver {
     #[default]
     None,
-    /// A subscription of any mode, or a stream of the posting session.
+    /// A tracked subscription, or a stream of the posting session or of a subscribed one.
     Any,
     TrackedSubscription,
 }
@@ -209,11 +209,9 @@ impl SessionEvent {
         self.lacks_subscriber.store(false, Ordering::Relaxed);
     }
 
-    /// Records that a subscription of any mode matches the event, or that its own session has a stream.
-    pub(crate) fn mark_received(&self) {
-        if self.required_receiver == RequiredReceiver::Any {
-            self.receipt.mark_received();
-        }
+    /// Returns whether the event needs a receiver, which may be a stream.
+    pub(crate) fn needs_any_receiver(&self) -> bool {
+        self.required_receiver == RequiredReceiver::Any
     }
 
     /// Returns whether the event must become a dead letter, once every core has routed it.

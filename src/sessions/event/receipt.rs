@@ -41,8 +41,8 @@ impl TrackingReceipt {
         self.is_taken.load(Ordering::Relaxed)
     }
 
-    /// Records that a subscription of any mode matches the event, or that its own session has a stream.
-    pub(super) fn mark_received(&self) {
+    /// Records that a stream receives an event that needs no tracked subscription.
+    pub(crate) fn mark_received(&self) {
         self.has_receiver.store(true, Ordering::Relaxed);
     }
 

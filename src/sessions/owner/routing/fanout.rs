@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::no_subscriber::record_streams;
 use crate::base::segment_log::PackedRecords;
 use crate::protocol::moment::Moment;
 use crate::sessions::event::{EventMember, SessionEvent};
@@ -88,20 +89,15 @@ impl BatchFanout {
             return None;
         }
 
-        let has_stream = origin.session.and_then(|own| state.book.get(own)).is_some_and(|own| !own.viewers.is_empty());
-        let mut received: EventBits = 0;
         let mut targets = Vec::with_capacity(matches + groups.len());
         for (_, matched, bits) in groups {
-            if has_stream || !matched.is_empty() {
-                received |= bits;
+            for (_, (_, event)) in events.iter().take(count).enumerate().filter(|(bit, _)| (bits >> bit) & 1 == 1) {
+                record_streams(state, event, origin, &matched);
             }
             targets.extend(origin.session.map(|own| (own, None, bits)));
             targets.extend(matched.iter().map(|one| (one.by.session, Some(one.by.number), bits)));
         }
         targets.sort_by_key(|(session, ..)| *session);
-        for (_, (_, event)) in events.iter().take(count).enumerate().filter(|(bit, _)| (received >> bit) & 1 == 1) {
-            event.mark_received();
-        }
 
         let events =
             events.iter().take(count).map(|(_, event)| PreparedEvent::new(&state.book, Arc::clone(event), matches));

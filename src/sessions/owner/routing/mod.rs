@@ -71,13 +71,11 @@ impl<'a> SharedEvent<'a> {
 /// The event must be stored and cannot be. No session has received it.
 pub fn deliver(state: &mut OwnerState, at: Moment, event: &SessionEvent, origin: &Origin) -> Result<(), NotStored> {
     let mut matched = match_subscriptions(state, event, origin);
+    no_subscriber::record_streams(state, event, origin, &matched);
     let own = match origin.session {
         Some(own) if origin.is_logged => state.book.get(own),
         _ => None,
     };
-    if !matched.is_empty() || own.is_some_and(|own| !own.viewers.is_empty()) {
-        event.mark_received();
-    }
     let is_tracked = matched.iter().any(|matched| matched.mode.is_tracked());
     let is_stored = is_tracked || own.is_some_and(|own| own.replayable_since.is_some());
     if is_stored && !state.ledger.can_accept_edits() {

@@ -15,10 +15,24 @@ use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::{Outbound, SessionName};
 use crate::sessions::owner::ledger::dedup::Fingerprint;
-use crate::sessions::owner::matching::Origin;
+use crate::sessions::owner::matching::{MatchedSubscription, Origin};
 use crate::sessions::owner::state::OwnerState;
 use crate::sessions::relay_events::DeadLetterNotice;
 use crate::store::{DeadLetterRow, Edit};
+
+/// Marks a task as received if the posting session, or that of a matching subscription, has a stream. A session without
+/// one may time out, and then drops its untracked events unread.
+pub(super) fn record_streams(
+    state: &OwnerState,
+    event: &SessionEvent,
+    origin: &Origin,
+    matched: &[MatchedSubscription],
+) {
+    let has_stream = |of| state.book.get(of).is_some_and(|session| !session.viewers.is_empty());
+    if event.needs_any_receiver() && matched.iter().map(|one| one.by.session).chain(origin.session).any(has_stream) {
+        event.tracking_receipt().mark_received();
+    }
+}
 
 /// Deletes the dead letter of an event that a tracked subscription has taken, or else stores one. Returns how many
 /// `Stored` replies other cores will send for the notice.
