@@ -164,19 +164,19 @@ fn identical_text_has_one_dead_letter_per_tenant_in_postgresql() {
 }
 
 #[test]
-fn redrive_skips_a_queue_that_a_repost_has_just_reached() {
+fn redrive_only_deletes_the_letter_if_a_repost_has_just_reached_the_queue() {
     let server = start(4);
     let named = |types| with_json_member(with_json_member(at_least_once_subscription(), "queue", "q"), "types", types);
     let task = task_with_retry_policy(json!({}));
-    // The changes of the filter leave both a letter and a delivery, as a redrive that races with a repost finds them.
+    // The changes of the filter leave both a letter and a delivery, as a crash during a repost can.
     for types in ["task.*", "tool.*"] {
         server.open_session_and_subscribe("worker", named(types));
         server.post_from_publisher_session(from_ref(&task));
     }
     server.open_session_and_subscribe("worker", named("task.*"));
 
-    assert_eq!(redrive(&server, &dead_letters(&server, "")[0]), 409);
-    assert_eq!(server.fetch_stats_counter("pending"), 1);
+    assert_eq!(redrive(&server, &dead_letters(&server, "")[0]), 202);
+    assert_eq!(["pending", "deadLettered"].map(|name| server.fetch_stats_counter(name)), [1, 0]);
 }
 
 #[test]

@@ -221,6 +221,11 @@ impl Ledger {
         self.remembered.get_or_insert_with(|| RecentEventsRow::new(unix_millis(at.time), window_ms))
     }
 
+    /// Returns whether the commit that records a fingerprint may still fail.
+    pub(super) fn is_fingerprint_unstored(&self, fingerprint: Fingerprint) -> bool {
+        self.unstored.iter().any(|(_, other)| *other == fingerprint)
+    }
+
     /// Forgets the events of a failed commit, so that their retries are delivered. A duplicate that waits for a later
     /// commit may be a copy of one of them, so it fails too.
     pub(super) fn remove_unstored_fingerprints(&mut self, ticket: u64) {
@@ -263,7 +268,7 @@ impl Ledger {
         self.entries.push_back((self.ticket + 1, entry));
     }
 
-    /// Adds a request that waits for the next commit. It must have posted a change.
+    /// Adds a request that waits for the next commit.
     pub(crate) fn add_commit_waiter(&mut self, waiter: CommitWaiter) {
         self.waiters.push_back((self.ticket + 1, waiter));
     }
@@ -358,9 +363,10 @@ impl Ledger {
         });
     }
 
-    /// Sends the collected changes to the store under a new ticket, if there are changes or new entries.
+    /// Sends the collected changes to the store under a new ticket, if there are changes, new entries or new waiters.
     pub fn commit(&mut self) {
-        let is_awaited = self.entries.back().is_some_and(|(ticket, _)| *ticket > self.ticket);
+        let is_awaited = self.entries.back().is_some_and(|(ticket, _)| *ticket > self.ticket)
+            || self.waiters.back().is_some_and(|(ticket, _)| *ticket > self.ticket);
         self.delivery_edits.extend(self.remembered.take().map(DeliveryEdit::SaveRecentEvents));
         if self.posted.is_empty() && self.kept.is_empty() && self.delivery_edits.is_empty() && !is_awaited {
             return;

@@ -82,24 +82,29 @@ pub(super) fn retain_accepting_subscriptions(
 }
 
 /// Remembers that subscriptions take a dead letter's event again, so that a producer's retry is a duplicate. If the
-/// event had no subscriber, removes those from `matched` that a repost has reached first.
+/// event had no subscriber, removes those from `matched` that a repost has reached first, and returns how many of them
+/// have stored it.
 pub(super) fn admit_redrive(
     state: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
     letter: &DeadLetterRow,
     matched: &mut Vec<MatchedSubscription>,
-) {
+) -> usize {
     let content = Fingerprint::from_event(event.json());
+    let mut reached = 0;
     matched.retain(|MatchedSubscription { by, .. }| {
         let Some(incarnation) = state.book.get(by.session).map(|session| session.incarnation) else { return true };
         let fingerprint = content.for_subscription(incarnation, by.number);
-        let is_new = !state.ledger.dedup_window().contains(fingerprint, at.now);
-        if is_new {
+        if !state.ledger.dedup_window().contains(fingerprint, at.now) {
             state.ledger.record_fingerprint(incarnation, fingerprint, at, &state.shared);
+        } else if letter.had_no_subscriber() {
+            reached += usize::from(!state.ledger.is_fingerprint_unstored(fingerprint));
+            return false;
         }
-        is_new || !letter.had_no_subscriber()
+        true
     });
+    reached
 }
 
 /// Returns whether a subscription may have another pending delivery, and there is memory for `count` of them.

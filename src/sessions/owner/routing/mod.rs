@@ -93,7 +93,7 @@ pub fn deliver(state: &mut OwnerState, at: Moment, event: &SessionEvent, origin:
 }
 
 /// Delivers a dead letter again, even if its event has expired: to its own session, or with `is_afresh` to every
-/// matching tracked subscription of its tenant. Returns how many received it, or `None` if it cannot be stored.
+/// matching tracked subscription of its tenant. Returns how many have it, or `None` if it cannot be stored.
 pub fn redrive(
     state: &mut OwnerState,
     at: Moment,
@@ -112,14 +112,14 @@ pub fn redrive(
         find_redrive_subscription(state, letter, event).into_iter().collect()
     };
 
-    admission::admit_redrive(state, at, event, letter, &mut matched);
+    let reached_before = admission::admit_redrive(state, at, event, letter, &mut matched);
     let shared = SharedEvent::new(event, &matched);
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
             append_to_log_and_send(state, at, first.by.session, &shared, matched, None);
         }
     }
-    Some(matched.len())
+    Some(matched.len() + reached_before)
 }
 
 /// Finds a dead letter's subscription, or else a matching tracked one with the same tenant and session name.
