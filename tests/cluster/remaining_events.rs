@@ -9,6 +9,7 @@ use crate::cursors::client::{CursorStream, expected_replay};
 use crate::erasure::LONG_TIMEOUTS;
 use crate::lost_records::{delete_record, newest_record, start_nats_allowing_deletes};
 use crate::nats::{Nats, session_subject};
+use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
 use crate::support::{Message, Relay, Sse, event, event_without_seq, path_with_query, request_bytes};
 use crate::{events, replay_events_and_notices, resume_after_param, stop_gracefully};
 
@@ -134,6 +135,68 @@ fn a_resume_from_the_highest_position_gets_a_notice_if_memory_has_only_older_eve
     stop_gracefully(first);
 
     assert_eq!(resume(&start_relay(&nats, &[]), "s", 6), "u !7");
+}
+
+/// Makes memory hold only the session that was written last.
+const ONE_SESSION: [(&str, &str); 2] = [("AEP_MAX_SESSIONS", "1"), ("AEP_MAX_FROM", "2")];
+
+/// Resumes `filler` and then `s`, and calls `meanwhile` while the unread `filler` holds the replay back. Returns the
+/// replay of `s`.
+fn resume_during(relay: &Relay, seen: u64, meanwhile: impl FnOnce()) -> String {
+    let from = resume_after_param(&["filler", "s"], seen);
+    let mut stream = Sse::open_with_small_buffer(relay, &[("from", &from), ("live", "0")]);
+    stream.next_event();
+    meanwhile();
+
+    let texts = stream.remaining_messages().into_iter().filter_map(|message| match message {
+        Message::Event { data, .. } => data.contains("urn:test:s").then_some(data),
+        Message::Comment(text) => text.starts_with("replay-exhausted s ").then_some(text),
+    });
+    Vec::from_iter(texts.map(|text| abbreviate(&text))).join(" ")
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_event_during_a_resume_does_not_hide_the_lost_end_of_a_loaded_session() {
+    let nats = start_nats_allowing_deletes();
+    let relay = start_relay(&nats, &[&ONE_SESSION[..], &[("AEP_CORES", "1")]].concat());
+    publish_session_and_evict_it(&relay);
+    publish_with_losses(&nats, &relay, "s", "0,1,2 X3,4", 0);
+
+    let replay = resume_during(&relay, 2, || {
+        // This loads the session before its next event.
+        assert_eq!(resume(&relay, "s", 2), "!5");
+        publish_with_losses(&nats, &relay, "s", "5", 0);
+        relay.publish(&events("other", 0..1));
+    });
+    assert_eq!(replay, "!5");
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_event_during_a_resume_does_not_hide_the_uncertain_end_of_a_long_session() {
+    let nats = start_nats_allowing_deletes();
+    let first = start_relay(&nats, &[]);
+    // The session has two full parts of seven events.
+    publish_with_losses(&nats, &first, "s", "0,1,2,3,4,5,6,7,8,9,10,11,12,13 X14", 20_000);
+    publish_session_and_evict_it(&first);
+    stop_gracefully(first);
+
+    let relay = start_relay(&nats, &[&SMALL_BUFFERS[..], &[("AEP_CLUSTER_COLD_BYTES", "3MiB")]].concat());
+    assert_eq!(resume_during(&relay, 12, || relay.publish(&[build_event("s", "15", 0)])), "13 !14");
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_event_during_a_resume_does_not_hide_a_lost_end_that_memory_seems_to_cover() {
+    let nats = start_nats_allowing_deletes();
+    let relay = start_relay(&nats, &[&ONE_SESSION[..], &[("AEP_CORES", "1")]].concat());
+    publish_session_and_evict_it(&relay);
+    publish_with_losses(&nats, &relay, "s", "0,2 X3,4", 0);
+    relay.publish(&["0", "1"].map(|id| build_event("s", id, 0)));
+
+    let replay = resume_during(&relay, 1, || relay.publish(&[build_event("s", "5", 0)]));
+    assert_eq!(replay, "2 !5");
 }
 
 #[test]

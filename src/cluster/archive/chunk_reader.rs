@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use super::batch::SessionSpan;
 use super::batch::records::BatchRecords;
+use super::catalog_session::CatalogSession;
 use super::chunk::{ChunkEvent, ChunkKind, ChunkRequest, DuplicateEvent, StreamChunk};
 use super::numbering::{Sequence, StreamNumbering};
 use crate::cluster::ClusterContext;
@@ -91,8 +92,11 @@ impl<'a> ChunkReader<'a> {
         let catalog = context.catalog();
         let is_part = !matches!(request.key.kind, ChunkKind::Window(_));
         let bytes_max = if is_part { catalog.bytes_max() } else { WINDOW_BYTES_MAX.min(catalog.bytes_max() / 4) };
-        let chunk =
-            StreamChunk { until: request.until.unwrap_or(catalog.last_read_arrival()), ..StreamChunk::default() };
+        let until = request.until.unwrap_or(catalog.last_read_arrival());
+        let session = if let ChunkKind::Part(name) = &request.key.kind { catalog.session(name) } else { None };
+        let session_end =
+            session.filter(|session| session.last_arrival() <= until).and_then(CatalogSession::highest_position);
+        let chunk = StreamChunk { until, session_end, ..StreamChunk::default() };
         Self {
             context,
             parser,

@@ -16,6 +16,8 @@ use crate::relay::mail::memory_excerpt::MemoryExcerpt;
 use crate::relay::mail::read_progress::ReplayPhase;
 use crate::relay::replay::page_writer::next_position;
 
+const LAST_POSITION: Position = Position { epoch: u64::MAX, seq: u64::MAX };
+
 /// What a read by position has asked for, and has been told.
 #[derive(Clone, Copy, Default)]
 pub(super) struct PositionRead {
@@ -149,7 +151,7 @@ impl PartNotices {
         let suspect_below = match part.chunk.holes[..] {
             _ if !read.is_resume || memory_suffices => None,
             [] => part.chunk.losses.last_jump_at_gap,
-            _ => Some(Position { epoch: u64::MAX, seq: u64::MAX }),
+            _ => Some(LAST_POSITION),
         };
         Self { reached, suspect_below, holes, owed: part.place_that_survives_reconnect(part.owed_place(read), read) }
     }
@@ -157,6 +159,11 @@ impl PartNotices {
     /// Returns whether the read is owed a notice, which the caller must then send.
     pub(super) fn take_owed(&mut self) -> bool {
         self.owed.take().is_some()
+    }
+
+    /// Makes [`PartNotices::pass_end`] return a notice.
+    pub(super) fn owe_at_end(&mut self) {
+        self.owed = Some(LAST_POSITION);
     }
 
     pub(super) fn has_reached(&self, position: Option<Position>) -> bool {

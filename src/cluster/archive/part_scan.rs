@@ -26,6 +26,8 @@ pub(super) struct PartScan<'a> {
     pub(super) arrivals: RangeInclusive<u64>,
     /// Whether the consumer may not know of the session, and so gets a notice only with a later event.
     pub(super) is_hidden: bool,
+    /// Whether the wanted events end in this part.
+    pub(super) is_last: bool,
     /// Whether the next part begins with a notice that also stands for the end of this one.
     pub(super) defers_last_notice: bool,
 }
@@ -76,6 +78,10 @@ impl<'a> PartScan<'a> {
         }
 
         self.pause_at_excerpt_limit(visit)?;
+        // A divided session's metadata stops showing an uncertain end at its next event, which this read may not get.
+        if self.is_last && self.read.is_resume && self.part.is_divided() && self.part.chunk.losses.has_uncertain_end {
+            notices.owe_at_end();
+        }
         self.visit_loss(notices.pass_end(self.part.end).filter(|_| !self.defers_last_notice), visit)
     }
 

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use super::PageReader;
 use super::event_store::{ANY_TIME, EventSelection, KeyRange, ReadScope, ScanItem, StoreResult, StoreUnavailable};
 use super::gap::has_gap_after_position;
-use super::jump_check::{JumpCheck, JumpStep, position_after_missing_end};
+use super::jump_check::{has_suspect_jump_after, position_after_missing_end};
 use super::session_order::unread_range;
 use crate::relay::event::Parser;
 use crate::relay::mail::history::HistoryTarget;
@@ -70,23 +70,8 @@ impl PageReader<'_> {
         let name = &*asked.session;
         let facts = self.store.session_metadata(name)?;
         let highest = facts.and_then(|facts| facts.marks.highest_admitted());
-        if has_gap_after_position(self.store, selection, (name, facts.as_ref()), seen)?
+        Ok(has_gap_after_position(self.store, selection, (name, facts.as_ref()), seen)?
             || position_after_missing_end(self.store, asked, highest).is_some()
-        {
-            return Ok(true);
-        }
-        if Some(seen) >= self.store.highest_suspect_position(name) {
-            return Ok(false);
-        }
-
-        let mut jumps = JumpCheck::for_page(self.store, asked, Some(seen));
-        let scan =
-            self.store.scan_by_position(name, unread_range(Some(seen), None), selection, &mut |item| match item {
-                ScanItem::Event(event) if jumps.advance_to(event.position) == JumpStep::NeedsNotice => {
-                    ControlFlow::Break(())
-                }
-                _ => ControlFlow::Continue(()),
-            })?;
-        Ok(scan.is_break())
+            || has_suspect_jump_after(self.store, selection, asked, Some(seen))?)
     }
 }

@@ -1,7 +1,10 @@
 //! Finds where a resume crosses a suspect jump (`mail/suspect_jumps.rs`).
 
-use super::event_store::EventStore;
+use std::ops::ControlFlow;
+
+use super::event_store::{EventSelection, EventStore, KeyRange, ReadScope, ScanItem, StoreResult};
 use super::page_writer::next_position;
+use crate::relay::buffer::EventSortKey;
 use crate::relay::event::Position;
 use crate::relay::mail::read_progress::ResumePosition;
 
@@ -30,6 +33,29 @@ impl JumpCheck {
         self.reached = Some(position.max(reached));
         if position > reached && !position.follows(reached) { JumpStep::NeedsNotice } else { JumpStep::NoNotice }
     }
+}
+
+/// Returns whether a suspect jump follows the position `reached`. Events that are too new for the replay count too,
+/// because their delivery checks no jumps.
+pub(super) fn has_suspect_jump_after(
+    store: &dyn EventStore,
+    selection: &EventSelection<'_>,
+    asked: &ResumePosition,
+    reached: Option<Position>,
+) -> StoreResult<bool> {
+    let mut jumps = JumpCheck::for_page(store, asked, reached);
+    if jumps.reached.is_none() {
+        return Ok(false);
+    }
+
+    let scope = ReadScope::Owner(selection.owners.owner_of(&*asked.session), u64::MAX);
+    let unlimited = EventSelection { scope, ..selection.clone() };
+    let range = KeyRange::After(Some(EventSortKey::new(reached, 0)));
+    let scan = store.scan_by_position(&asked.session, range, &unlimited, &mut |item| match item {
+        ScanItem::Event(event) if jumps.advance_to(event.position) == JumpStep::NeedsNotice => ControlFlow::Break(()),
+        _ => ControlFlow::Continue(()),
+    })?;
+    Ok(scan.is_break())
 }
 
 /// Returns where a resumed session will continue, if the store's `highest` position is below the suspect ones.

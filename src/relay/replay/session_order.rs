@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use super::event_store::{
     EventSelection, KeyRange, ReadScope, RecencyScanStep, ScanItem, SessionRequirement, StoreResult, StoreUnavailable,
 };
-use super::jump_check::{JumpCheck, JumpStep, position_after_missing_end};
+use super::jump_check::{JumpCheck, JumpStep, has_suspect_jump_after, position_after_missing_end};
 use super::page_router::CacheGuard;
 use super::page_writer::{ReplayPageWriter, next_position};
 use super::unvouched_position::notice_for_unvouched_position;
@@ -176,21 +176,24 @@ impl PageReader<'_> {
         let Some(facts) = facts else { return Ok(Completion::Finished) };
         let at = at.insert(SessionProgress { last, loss_stamp: gap::loss_change_counter(&facts), announced });
         let jumps = JumpCheck::for_page(self.store, asked, reached.max(announced));
-        let completion = self.write_events(writer, selection, asked, jumps, at)?;
-        if completion == Completion::Finished
-            && let Some(next) = position_after_missing_end(self.store, asked, highest)
-        {
-            writer.add_gap_notice(Some(next));
+        if self.write_events(writer, selection, asked, jumps, at)? == Completion::Paused {
+            return Ok(Completion::Paused);
         }
-        if completion == Completion::Finished
-            && facts.has_uncertain_end
+
+        let end = at.last.and_then(EventSortKey::sort_position).max(from);
+        if let Some(next) = position_after_missing_end(self.store, asked, highest) {
+            writer.add_gap_notice(Some(next));
+        } else if has_suspect_jump_after(self.store, selection, asked, end.max(at.announced))? {
+            writer.add_gap_notice(end.map(next_position));
+        }
+        if facts.has_uncertain_end
             && writer.gap_notice_mode() == GapNoticeMode::BySession
             && let Some(next) = highest.max(from).map(next_position)
             && at.announced < Some(next)
         {
             writer.add_gap_notice(Some(next));
         }
-        Ok(completion)
+        Ok(Completion::Finished)
     }
 
     /// Writes a session's events after `last`, and advances that key.

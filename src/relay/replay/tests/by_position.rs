@@ -86,6 +86,17 @@ fn a_resume_ends_with_a_notice_if_memory_lacks_the_suspect_positions() {
 }
 
 #[test]
+fn a_resume_ends_with_a_notice_if_a_suspect_jump_arrives_during_it() {
+    read(Resume("a1")).check(&[
+        ("a1 a2 subscribe a4 suspect=a3", "a2 a!3"),
+        ("a1 subscribe a2 a4 suspect=a3", "a!2"),
+        ("a1 a2 subscribe a3 suspect=a3", "a2"),
+        ("a1 a2 subscribe a4 suspect=a2", "a2"),
+        ("a1 a2 subscribe a4", "a2"),
+    ]);
+}
+
+#[test]
 fn a_resume_gets_a_notice_unless_its_position_arrived_after_the_unvouched_events() {
     read(Resume("a2")).check(&[
         ("a1 a2 a3 unvouched=1", "a3"),
