@@ -20,17 +20,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::nats::StoredRecord;
 use super::record::{ClusterNote, first_arrival_of_record};
+use crate::ops::test_timeouts::test_override_or_default;
 use crate::relay::cursor::{StreamAlias, TAG_MIN};
 
 /// Above this many relays, the longest silent one is forgotten. Its cursors then get a gap notice.
 const ISSUERS_MAX: usize = 4096;
-/// A relay with at most this much time between two records would have noticed if the stream had gone back in between.
-pub(super) const WITNESS_SILENCE_MS_MAX: u64 = 3000;
+
+/// Returns the longest time between two records of a relay that would have noticed if the stream had gone back in
+/// between.
+pub(super) fn witness_silence_ms_max() -> u64 {
+    test_override_or_default("WITNESS_SILENCE", Duration::from_secs(3)).as_millis() as u64
+}
 
 /// Returns a random tag that differs from `previous`.
 ///
@@ -72,7 +78,7 @@ pub(super) struct CursorIssuerTable {
 impl CursorIssuerTable {
     /// Notes that the relay `instance` wrote `record`. Call this before the methods for the record's notes.
     pub(super) fn on_record(&mut self, instance: u64, record: &StoredRecord) {
-        if record.time_ms.abs_diff(std::mem::replace(&mut self.last_ms, record.time_ms)) > WITNESS_SILENCE_MS_MAX {
+        if record.time_ms.abs_diff(std::mem::replace(&mut self.last_ms, record.time_ms)) > witness_silence_ms_max() {
             self.on_join(instance, record.sequence);
         }
         let Some(issuer) = self.issuers.get_mut(&instance) else { return };
@@ -80,7 +86,7 @@ impl CursorIssuerTable {
         let Some(outlived) = issuer.end.take() else { return };
         self.has_changed = true;
         // Another relay may have read past the `Join` too, and been killed before it could write again.
-        if silence_ms <= WITNESS_SILENCE_MS_MAX {
+        if silence_ms <= witness_silence_ms_max() {
             for other in self.issuers.values_mut() {
                 other.end = other.end.filter(|end| *end < outlived);
             }

@@ -18,14 +18,19 @@
 //! The result depends only on the records read, and needs none that earlier versions do not write.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::cursor_issuers::WITNESS_SILENCE_MS_MAX;
+use super::cursor_issuers::witness_silence_ms_max;
 use super::record::ClusterNote;
+use crate::ops::test_timeouts::test_override_or_default;
 
-/// How long a relay may be silent before it no longer counts as running. After a pause, it has this long to reconnect.
-const ABSENCE_MS_MAX: u64 = 7000;
+/// Returns how long a relay may be silent before it no longer counts as running. After a pause, it has this long to
+/// reconnect.
+fn absence_ms_max() -> u64 {
+    test_override_or_default("WITNESS_ABSENCE", Duration::from_secs(7)).as_millis() as u64
+}
 
 /// The breaks that no relay has vouched for yet.
 #[derive(Clone, Serialize, Deserialize)]
@@ -51,14 +56,15 @@ pub(super) struct EndWitnesses {
 impl EndWitnesses {
     /// Notes a record of the relay `instance`. Call this before [`EndWitnesses::on_note`].
     pub(super) fn on_record(&mut self, instance: u64, time_ms: u64) {
-        if time_ms.abs_diff(std::mem::replace(&mut self.last_ms, time_ms)) > WITNESS_SILENCE_MS_MAX {
+        if time_ms.abs_diff(std::mem::replace(&mut self.last_ms, time_ms)) > witness_silence_ms_max() {
             let mut awaited = self.open.take().map(|open| open.awaited).unwrap_or_default();
             awaited.extend(self.running.keys());
-            self.begin_wait(awaited, time_ms + ABSENCE_MS_MAX);
+            self.begin_wait(awaited, time_ms + absence_ms_max());
         }
 
         let previous_ms = self.running.get_mut(&instance).map(|last_ms| std::mem::replace(last_ms, time_ms));
-        let is_witness = previous_ms.is_some_and(|previous_ms| time_ms.abs_diff(previous_ms) <= WITNESS_SILENCE_MS_MAX);
+        let is_witness =
+            previous_ms.is_some_and(|previous_ms| time_ms.abs_diff(previous_ms) <= witness_silence_ms_max());
         let is_settled =
             |open: &mut OpenBreak| open.awaited.remove(&instance) && (is_witness || open.awaited.is_empty());
         if let Some(settled) = self.open.take_if(is_settled) {
@@ -77,7 +83,7 @@ impl EndWitnesses {
             ClusterNote::Gone { instance: gone } => {
                 self.running.remove(&gone);
                 if gone == instance {
-                    self.stopped.retain(|_, gone_ms| now_ms.abs_diff(*gone_ms) <= ABSENCE_MS_MAX);
+                    self.stopped.retain(|_, gone_ms| now_ms.abs_diff(*gone_ms) <= absence_ms_max());
                     self.stopped.insert(gone, now_ms);
                 }
                 return;
@@ -88,7 +94,7 @@ impl EndWitnesses {
         match &self.open {
             Some(open) if now_ms > open.deadline_ms => self.mark_unvouched_until(sequence),
             Some(_) => {}
-            None => self.running.retain(|_, last_ms| now_ms.abs_diff(*last_ms) <= ABSENCE_MS_MAX),
+            None => self.running.retain(|_, last_ms| now_ms.abs_diff(*last_ms) <= absence_ms_max()),
         }
         // A relay is silent from its `Join` until it has caught up, and accepts no event meanwhile.
         if matches!(note, ClusterNote::Beat { .. }) && !self.stopped.contains_key(&instance) {
@@ -98,7 +104,7 @@ impl EndWitnesses {
 
     /// Gives the running relays, which answer a `Join` at once, a short time to do so.
     fn on_new_relay(&mut self) {
-        let deadline_ms = self.last_ms + WITNESS_SILENCE_MS_MAX;
+        let deadline_ms = self.last_ms + witness_silence_ms_max();
         match &mut self.open {
             Some(open) => open.deadline_ms = open.deadline_ms.min(deadline_ms),
             None => self.begin_wait(self.running.keys().copied().collect(), deadline_ms),

@@ -1,4 +1,4 @@
-//! Lets tests shorten timeouts that have no setting. Release builds always use the defaults.
+//! Lets tests change timeouts that have no setting. Release builds always use the defaults.
 
 use std::collections::BTreeMap;
 use std::env;

@@ -21,6 +21,10 @@ use crate::support::{DEADLINE, Options, Relay, require, wait_until};
 
 pub const TOKEN: &str = "sesame";
 pub const JETSTREAM: &str = "jetstream { store_dir: store }";
+/// Lets a relay vouch for the stream's end although a busy machine has stalled it. All of a test's relays need this, and
+/// none of them becomes ready within the test's deadline after all have crashed.
+pub const LONG_WITNESS_TIMEOUTS: [(&str, &str); 2] =
+    [("TEST_AEP_WITNESS_SILENCE_MS", "120000"), ("TEST_AEP_WITNESS_ABSENCE_MS", "120000")];
 
 /// A directory and a loopback IP address for one server, so that its ports stay its own across restarts.
 pub struct ServerSandbox {

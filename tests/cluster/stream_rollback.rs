@@ -14,7 +14,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::cursors::client::{CursorMessage, CursorStream, expected_replay};
-use crate::nats::{Nats, start_clustered_relay};
+use crate::nats::{LONG_WITNESS_TIMEOUTS, Nats, start_clustered_relay};
 use crate::support::{Relay, Ws, wait_until};
 use crate::{events, is_ready, large_events};
 
@@ -331,8 +331,8 @@ fn expect_each_event_once_for_two_subscriptions(relay: &Relay, cursor: &str, eve
 #[ignore = "needs nats-server"]
 fn restarts_and_crashes_beside_a_survivor_cause_no_gap() {
     let nats = Nats::start();
-    let _survivor = nats.start_relay();
-    let mut relay = nats.start_relay();
+    let _survivor = nats.start_ready_relay(&LONG_WITNESS_TIMEOUTS);
+    let mut relay = nats.start_ready_relay(&LONG_WITNESS_TIMEOUTS);
     let mut cursors = Vec::new();
     let mut sent = Vec::new();
     for round in 0..3 {
@@ -345,7 +345,7 @@ fn restarts_and_crashes_beside_a_survivor_cause_no_gap() {
         } else {
             relay.kill();
         }
-        relay = nats.start_relay();
+        relay = nats.start_ready_relay(&LONG_WITNESS_TIMEOUTS);
     }
     for (round, cursors) in (1_usize..).zip(cursors) {
         let missed = sent[round..].concat();

@@ -9,7 +9,7 @@ use crate::lost_records::{
 use crate::nats::session_subject;
 use crate::restarts::publish_session_and_evict_it;
 use crate::support::Relay;
-use crate::{events, large_events, replay_events_and_notices, resume_after_param};
+use crate::{events, large_events, replay_events_and_notices, resume_after_param, stop_gracefully};
 
 const FILTER: &str = r#"{"session":"s"}"#;
 
@@ -39,7 +39,9 @@ fn a_loss_is_announced_if_a_relay_that_never_read_the_record_continues_the_sessi
         running.publish(&events("other", 0..1));
         let later_cursor = CursorStream::open_at_now(&running, "{}").cursor;
         delete_record(&nats, &record);
-        nats.start_ready_relay(&[]).publish(&sent[lost + 1..]);
+        let late = nats.start_ready_relay(&[]);
+        late.publish(&sent[lost + 1..]);
+        stop_gracefully(late);
 
         if is_loss_cached {
             expect_announced_loss(&running, &cursor, &sent, lost);

@@ -6,7 +6,7 @@ use std::ops::Range;
 use crate::cursors::client::{CursorMessage, CursorStream, expected_replay};
 use crate::erasure::LONG_TIMEOUTS;
 use crate::index_copy::start_from_copy;
-use crate::nats::{Nats, TOKEN, set_cluster_options};
+use crate::nats::{LONG_WITNESS_TIMEOUTS, Nats, TOKEN, set_cluster_options};
 use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
 use crate::stream_rollback::{RollbackKind, SavedStream};
 use crate::support::{Http, Relay, Sse, event, path_with_query, request_bytes, wait_until};
@@ -191,7 +191,7 @@ fn a_survivor_that_was_cut_off_from_the_lost_records_disconnects_its_consumers()
 #[ignore = "needs nats-server"]
 fn a_rolling_restart_a_crash_beside_a_survivor_and_a_graceful_stop_give_no_notice() {
     let mut nats = Nats::start();
-    let mut relays = [(); 2].map(|()| nats.start_ready_relay(&[]));
+    let mut relays = [(); 2].map(|()| nats.start_ready_relay(&LONG_WITNESS_TIMEOUTS));
     let cursor = publish_around_cursor(&relays[0]);
 
     for (index, is_graceful) in [(0, true), (1, true), (0, false)] {
@@ -200,12 +200,12 @@ fn a_rolling_restart_a_crash_beside_a_survivor_and_a_graceful_stop_give_no_notic
         } else {
             relays[index].kill();
         }
-        relays[index] = nats.start_ready_relay(&[]);
+        relays[index] = nats.start_ready_relay(&LONG_WITNESS_TIMEOUTS);
         relays.iter().for_each(|relay| expect_no_notice(relay, &cursor));
     }
 
     relays.iter_mut().for_each(|relay| assert!(relay.terminate().success()));
     nats.kill();
     nats.restart();
-    expect_no_notice(&nats.start_ready_relay(&[]), &cursor);
+    expect_no_notice(&nats.start_ready_relay(&LONG_WITNESS_TIMEOUTS), &cursor);
 }

@@ -30,7 +30,6 @@ type AttemptResult<T = ()> = Result<T, Box<dyn Error>>;
 #[derive(Default)]
 struct Ledger {
     is_over: AtomicBool,
-    allows_notices: AtomicBool,
     /// The highest `seq` with a 202, by session.
     accepted: [AtomicU64; SESSIONS.len()],
     /// The highest `seq` received, by consumer and session.
@@ -70,11 +69,6 @@ impl Workload {
         Self { ledger, threads }
     }
 
-    /// Makes the consumers accept gap notices from now on. They must still get every event.
-    pub fn allow_notices(&self) {
-        self.ledger.allows_notices.store(true, SeqCst);
-    }
-
     /// Waits until `is_healthy` holds, another command has arrived, and every consumer is past all events accepted so far.
     pub fn await_progress(&mut self, is_healthy: impl Fn() -> bool) {
         let ledger = &self.ledger;
@@ -102,10 +96,7 @@ impl Workload {
         for (session, accepted) in SESSIONS.iter().zip(&self.ledger.accepted) {
             let expected: Vec<_> = (1..=accepted.load(SeqCst)).map(|seq| numbered_event(session, seq)).collect();
             for relay in relays {
-                let mut history = replay_events_and_notices(relay, &resume_after_param(&[session], 0));
-                if self.ledger.allows_notices.load(SeqCst) {
-                    history.retain(|text| !text.starts_with("replay-exhausted"));
-                }
+                let history = replay_events_and_notices(relay, &resume_after_param(&[session], 0));
                 let wrong = (0..expected.len()).find(|at| history.get(*at) != expected.get(*at));
                 assert_eq!(wrong.map(|at| (&expected[at], history.get(at))), None);
             }
@@ -160,10 +151,6 @@ fn publish_next_event(ledger: &Ledger, relay: SocketAddr, session: usize) -> Att
     Ok(())
 }
 
-fn is_allowed_notice(ledger: &Ledger, frame: &Value) -> bool {
-    (frame["type"] == "gap" || frame["type"] == "replay-exhausted") && ledger.allows_notices.load(SeqCst)
-}
-
 /// Resumes and reads for a while. A publisher's retry may repeat an event, but none may be skipped or come early.
 fn consume_by_position(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> AttemptResult {
     let mut socket = open_websocket(relay)?;
@@ -178,7 +165,7 @@ fn consume_by_position(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> A
     )?;
     for _ in 0..30 << (3 * consumer) {
         let frame = read_json(&mut socket)?;
-        if frame["type"] != "subscribed" && frame["type"] != "closing" && !is_allowed_notice(ledger, &frame) {
+        if frame["type"] != "subscribed" && frame["type"] != "closing" {
             let seq = frame["seq"].as_u64().unwrap_or_else(|| panic!("unexpected {frame}"));
             let session = SESSIONS.iter().position(|session| frame["session"] == *session).unwrap();
             let previous = received[session].fetch_max(seq, SeqCst);
@@ -197,9 +184,6 @@ fn consume_by_cursor(ledger: &Ledger, relay: SocketAddr, consumer: usize) -> Att
     let mut cursors_left = 10 << (4 * (consumer - POSITION_CONSUMERS));
     while cursors_left > 0 {
         let frame = read_json(&mut socket)?;
-        if is_allowed_notice(ledger, &frame) {
-            continue;
-        }
         assert!(frame["type"] != "gap" && frame["type"] != "error", "{frame} after {cursor:?} on {relay}");
         if let Some(text) = frame["cursor"].as_str() {
             *cursor = Some(text.to_owned());

@@ -9,7 +9,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::is_ready;
-use crate::nats::{Nats, NatsProxy, set_cluster_options, start_clustered_relay};
+use crate::nats::{LONG_WITNESS_TIMEOUTS, Nats, NatsProxy, set_cluster_options, start_clustered_relay};
 use crate::support::Relay;
 use crate::support::random::{Random, number_from_env};
 use client_workload::Workload;
@@ -32,7 +32,9 @@ impl RelayCluster {
 
     fn spawn_relay(&self, index: usize) -> Relay {
         let urls: Vec<_> = self.links[index].iter().map(NatsProxy::url).collect();
-        Relay::start(|options| set_cluster_options(options.inherit_listener(&self.ports[index]), &urls.join(","), &[]))
+        Relay::start(|options| {
+            set_cluster_options(options.inherit_listener(&self.ports[index]), &urls.join(","), &LONG_WITNESS_TIMEOUTS)
+        })
     }
 
     fn start_workload(&self) -> Workload {
@@ -117,10 +119,6 @@ fn inject_faults_and_verify_history(
         let server = victim % servers.len();
         let gaps: u64 = fleet.relays.iter().map(|relay| relay.metric_sum("cluster_gaps", "")).sum();
         eprintln!("seed {seed}, round {round}: {fault:?} {victim} for {time:?}; stream gaps so far: {gaps}");
-        // After an election, a relay that stays with the failed server for long looks like one that has crashed.
-        if servers.len() > 1 && matches!(fault, PauseNats | PartitionNats) && time > Duration::from_secs(7) {
-            workload.allow_notices();
-        }
         match fault {
             KillRelay => fleet.relays[victim].kill(),
             KillNats => servers[server].kill(),
@@ -147,7 +145,8 @@ fn inject_faults_and_verify_history(
     }
     fleet.await_recovery(&mut workload);
     // This relay buffers almost nothing, so its replays show what the stream holds.
-    fleet.relays.push(start_clustered_relay(&servers[0].url(), &[("AEP_BUFFER", "1")]));
+    let settings = [&LONG_WITNESS_TIMEOUTS[..], &[("AEP_BUFFER", "1")]].concat();
+    fleet.relays.push(start_clustered_relay(&servers[0].url(), &settings));
     eprintln!("{}", workload.stop_and_verify_history(&fleet.relays));
 }
 
