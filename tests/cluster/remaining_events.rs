@@ -137,9 +137,6 @@ fn a_resume_from_the_highest_position_gets_a_notice_if_memory_has_only_older_eve
     assert_eq!(resume(&start_relay(&nats, &[]), "s", 6), "u !7");
 }
 
-/// Makes memory hold only the session that was written last.
-const ONE_SESSION: [(&str, &str); 2] = [("AEP_MAX_SESSIONS", "1"), ("AEP_MAX_FROM", "2")];
-
 /// Resumes `filler` and then `s`, and calls `meanwhile` while the unread `filler` holds the replay back. Returns the
 /// replay of `s`.
 fn resume_during(relay: &Relay, seen: u64, meanwhile: impl FnOnce()) -> String {
@@ -159,7 +156,7 @@ fn resume_during(relay: &Relay, seen: u64, meanwhile: impl FnOnce()) -> String {
 #[ignore = "needs nats-server"]
 fn an_event_during_a_resume_does_not_hide_the_lost_end_of_a_loaded_session() {
     let nats = start_nats_allowing_deletes();
-    let relay = start_relay(&nats, &[&ONE_SESSION[..], &[("AEP_CORES", "1")]].concat());
+    let relay = start_relay(&nats, &[("AEP_MAX_SESSIONS", "1"), ("AEP_MAX_FROM", "2"), ("AEP_CORES", "1")]);
     publish_session_and_evict_it(&relay);
     publish_with_losses(&nats, &relay, "s", "0,1,2 X3,4", 0);
 
@@ -188,15 +185,15 @@ fn an_event_during_a_resume_does_not_hide_the_uncertain_end_of_a_long_session() 
 
 #[test]
 #[ignore = "needs nats-server"]
-fn an_event_during_a_resume_does_not_hide_a_lost_end_that_memory_seems_to_cover() {
+fn an_event_during_a_resume_from_memory_gets_a_notice_for_its_suspect_jump() {
     let nats = start_nats_allowing_deletes();
-    let relay = start_relay(&nats, &[&ONE_SESSION[..], &[("AEP_CORES", "1")]].concat());
-    publish_session_and_evict_it(&relay);
-    publish_with_losses(&nats, &relay, "s", "0,2 X3,4", 0);
-    relay.publish(&["0", "1"].map(|id| build_event("s", id, 0)));
+    let first = start_relay(&nats, &[]);
+    publish_session_and_evict_it(&first);
+    publish_with_losses(&nats, &first, "s", "0,1 X3 2", 0);
+    stop_gracefully(first);
 
-    let replay = resume_during(&relay, 1, || relay.publish(&[build_event("s", "5", 0)]));
-    assert_eq!(replay, "2 !5");
+    let relay = start_relay(&nats, &[("AEP_CORES", "1")]);
+    assert_eq!(resume_during(&relay, 2, || relay.publish(&[build_event("s", "4", 0)])), "!3");
 }
 
 #[test]
