@@ -247,12 +247,13 @@ fn an_origin_list_blocks_a_cross_site_session_stream_request_that_has_no_cookie(
 }
 
 #[test]
-fn listed_origins_and_relays_without_a_token_are_not_restricted() {
+fn listed_origins_and_relays_without_a_token_ignore_where_a_header_comes_from() {
     let server = start_relay_with_all_protocols("origins = 'https://relay.example:8443'");
     let token = user_token();
     assert_eq!(request_status(&server, &token, "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
     assert_eq!(request_status(&server, &token, "GET /history", &[("Origin", "https://unlisted.example"), COOKIE]), 403);
-    assert_eq!(request_status(&AuthRelay::start(""), "added", "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
+    let open = AuthRelay::start("origins = '*'\nhosts = 'relay.example'");
+    assert_eq!(request_status(&open, "added", "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
 }
 
 #[test]

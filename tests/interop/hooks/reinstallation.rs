@@ -16,7 +16,7 @@ impl User {
         for name in ["a.token", "b.token"] {
             fs::write(home.0.join(name), name).unwrap();
         }
-        fs::copy(Certificate::ca_path(), home.0.join("ca.pem")).unwrap();
+        fs::write(home.0.join("ca.pem"), include_str!("../../../src/auth/tests/pem/ca.pem")).unwrap();
         Self(home)
     }
 
@@ -187,8 +187,10 @@ fn only_a_flag_moves_the_hooks_to_another_relay() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn the_check_uses_the_installed_relay_token_and_ca() {
     let user = User::new();
+    fs::copy(Certificate::ca_path(), user.0.0.join("ca.pem")).unwrap();
     let relay = Relay::start(|options| {
         options.tls(Certificate::shared_for_all_tests()).token("a.token");
     });

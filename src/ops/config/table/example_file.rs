@@ -104,7 +104,8 @@ mod tests {
             {
                 let flag = format!("--{flag}={}", value.trim_matches('"'));
                 let written = CommandLine::parse(["aep-relay", &flag]).unwrap();
-                Config::resolve(&written, &|_| None, machine).unwrap_or_else(|error| panic!("{error}"));
+                let token = |name: &str| (name == "AEP_TOKEN").then(|| "sesame".into());
+                Config::resolve(&written, &token, machine).unwrap_or_else(|error| panic!("{error}"));
             }
         }
         assert!(file.lines().all(|line| line.chars().count() <= COLUMNS + 10), "{file}");
