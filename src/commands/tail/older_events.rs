@@ -50,7 +50,7 @@ fn ask_relay_for_loss(
         return Ok(None);
     }
     if has_relay_lost_events(subscription)? {
-        return Ok(Some("gap: older events are gone from the relay, so the output may be incomplete".to_owned()));
+        return Ok(Some("gap: older events may be gone from the relay, so the output may be incomplete".to_owned()));
     }
 
     let session = if has_seen_beginnings { None } else { find_session_without_beginning(subscription)? };
