@@ -195,8 +195,6 @@ pub const TOMBSTONES_SHARE: usize = 16;
 /// Memory per connection for subscriptions, and the same amount for claims. Above it, a subscription gets
 /// `limit-exceeded`, or the oldest claim is released. See [`Limits::connection_subscription_bytes_max`].
 pub const REMEMBERED_BYTES_MAX: usize = 16 << 20;
-/// The default of [`Limits::sessions_max`] with a stored history, where an eviction loses nothing.
-pub const CACHED_SESSIONS_DEFAULT: usize = 500;
 /// `closing` frames omit sessions with longer names, to bound the memory of each consumer's positions.
 pub const CLOSING_NAME_BYTES_MAX: usize = 4 << 10;
 /// Maximum bytes of log lines queued for standard error. Further lines are dropped and counted. As many bytes may be in

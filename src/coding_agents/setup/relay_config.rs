@@ -41,7 +41,9 @@ pub(super) fn relay_arguments(installation: &Installation, choices: &SetupChoice
     // An inherited `AEP_HOST` must not open the relay, and a flag must not keep it open once the file closes it.
     let is_open = config.host.ip().is_unspecified();
     let host = if is_open { Vec::new() } else { vec!["--host".to_owned(), config.host.to_string()] };
-    Ok([&file[..], &host, &own, &token].concat())
+    // The history keeps every session, so memory is only a cache.
+    let cache = if config.is_explicitly_set("max-sessions") { vec![] } else { vec!["--max-sessions=500".to_owned()] };
+    Ok([&file[..], &host, &own, &cache, &token].concat())
 }
 
 fn check_config_suits_hooks_and_page(config: &Config, choices: &SetupChoices) -> Result<(), String> {

@@ -223,10 +223,10 @@ fn host_accepts_ipv4_ipv6_and_localhost() {
 }
 
 #[test]
-fn the_session_limit_depends_on_the_history_and_sizes_position_logs_only_if_it_is_set() {
+fn the_session_limit_sizes_position_logs_only_if_it_is_set() {
     for (flags, expected) in [
         (&[][..], [10_000, 10_000, 500]),
-        (&["--history"], [500, 500, 500]),
+        (&["--history"], [10_000, 10_000, 500]),
         (&["--max-from=7"], [10_000, 7, 500]),
         (&["--max-sessions=10000"], [10_000; 3]),
         (&["--history", "--max-sessions=2000"], [2000; 3]),

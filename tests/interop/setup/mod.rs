@@ -293,6 +293,20 @@ fn hooks_in_a_directory_that_a_variable_named_are_removed_without_that_variable(
 }
 
 #[test]
+fn the_relay_caches_500_sessions_unless_its_settings_file_has_a_limit() {
+    let machine = Machine::new();
+    let limit = |printed: String| {
+        let line = printed.lines().find(|line| line.contains("--history")).unwrap();
+        let settings = expect_success(machine.shell_command(&format!("{line} check-config")).output().unwrap());
+        settings.split_whitespace().skip_while(|word| *word != "max-sessions").nth(1).unwrap().to_owned()
+    };
+    assert_eq!(limit(machine.run_setup(&[])), "500");
+
+    fs::write(machine.home.0.join(".config/aep-relay/relay.toml"), "max-sessions = 70\n").unwrap();
+    assert_eq!(limit(machine.run_setup(&[])), "70");
+}
+
+#[test]
 fn only_the_users_own_settings_file_can_change_the_address_that_the_relay_listens_on() {
     let machine = Machine::new();
     let host = |printed: String| {

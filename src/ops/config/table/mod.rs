@@ -24,7 +24,7 @@ use std::time::Duration;
 use super::setting::{ConfigError, Settings, flag_to_variable};
 use crate::base::listen_address::UNIX;
 use crate::limits::core_settings::{AllLimits, DEDUP_BYTES_INCLUDED};
-use crate::limits::{self, CACHED_SESSIONS_DEFAULT, FRAMING_BYTES, Limits};
+use crate::limits::{self, FRAMING_BYTES, Limits};
 use devices::DEVICE_ROWS;
 #[cfg(feature = "client")]
 pub use example_file::example_file;
@@ -73,7 +73,7 @@ enum SettingKind {
     /// A count from 1 to `max`.
     Count { field: LimitField<usize>, max: usize },
     /// A count that defaults to `other`.
-    CountLike { field: LimitField<usize>, other: fn(&AllLimits) -> usize },
+    CountLike { field: LimitField<usize>, other: fn(&Limits) -> usize },
     /// A size from 1 to `max` bytes.
     Bytes { field: LimitField<usize>, max: usize },
     /// A size in the memory budget. Its default is scaled to fit the budget. `min` computes the minimum from the
@@ -219,12 +219,9 @@ const TABLE: &[SettingRow] = &[
         heading: "Replay",
         help: "Sessions kept in memory for replay, as far as --buffer-bytes allows. The least recently written \
                session is evicted first",
-        default: Some("default: 10000, or 500 with --history"),
+        default: None,
         reloadable: true,
-        kind: SettingKind::CountLike {
-            field: |limits| &mut limits.sessions_max,
-            other: |limits| if limits.core.history { CACHED_SESSIONS_DEFAULT } else { limits.sessions_max },
-        },
+        kind: SettingKind::Count { field: |limits| &mut limits.sessions_max, max: COUNT_MAX },
     },
     SettingRow {
         flag: "buffer-bytes",
