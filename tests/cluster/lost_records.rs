@@ -63,7 +63,10 @@ fn record_lost_from_history_is_announced_unless_memory_has_it() {
             replay_events_and_notices(relay, &resume_after_param(&["s"], 0)),
             [&sent[1..3], &expected_replay_after_loss(&sent, 6)].concat()
         );
-        assert_eq!(replay_events_and_notices(relay, &resume_after_param(&["s"], 5)), sent[6..]);
+        let resume = |seen| replay_events_and_notices(relay, &resume_after_param(&["s"], seen));
+        // The lost record may have ended with an event without a `seq`.
+        assert_eq!(resume(5), expected_replay_after_loss(&sent, 6));
+        assert_eq!(resume(6), sent[7..]);
         assert!(relay.metric_sum("cluster_gaps", "") > 0);
     }
     assert_eq!(replay_events_and_notices(&large, &resume_after_param(&["s"], 0)), sent[1..]);
@@ -397,7 +400,7 @@ fn each_jump_after_a_lost_record_gets_a_notice_and_costs_no_event() {
     let resume = |seen| replay_events_and_notices(&relay, &resume_after_param(&["s"], seen));
     assert_eq!(
         resume(1),
-        [&sent[2..4], &expected_replay_after_loss(&sent[..8], 6), &expected_replay_after_loss(&sent, 10)].concat()
+        [(4, 2), (8, 6), (12, 10)].map(|(end, first)| expected_replay_after_loss(&sent[..end], first)).concat()
     );
     assert_eq!(resume(5), [&sent[6..8], &expected_replay_after_loss(&sent, 10)].concat());
     assert_eq!(resume(9), sent[10..]);

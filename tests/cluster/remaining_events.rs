@@ -108,7 +108,7 @@ fn purging_one_session_hides_no_event_before_a_new_epoch_of_another() {
 fn each_loss_gets_one_notice_at_its_place() {
     let cases = [
         ("0,1 X2 3 X4 5 X6 7", 0, "1 !3 3 !5 5 !7 7"),
-        ("0,1 X2 3 X4 5 X6 7", 4, "5 !7 7"),
+        ("0,1 X2 3 X4 5 X6 7", 4, "!5 5 !7 7"),
         ("0,1 X2 X3 X4 5", 2, "!5 5"),
         ("0,1 X2,3 u 4", 2, "!4 u 4"),
         ("0,1 Xu 2 X3 4", 0, "!1 1 2 !4 4"),
@@ -122,6 +122,33 @@ fn each_loss_gets_one_notice_at_its_place() {
 fn a_loss_that_leaves_no_jump_gets_a_notice() {
     let cases = [("0 X9 2,1,3", 0, "!1 1 2 3"), ("0,2 X9 1", 0, "1 !2 2"), ("0,2,1 X3", 0, "!1 1 2")];
     check_resumes(&[], true, &cases);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_lost_event_without_a_seq_gets_a_notice_unless_the_resume_is_from_after_it() {
+    let cases = [
+        ("0,1 Xu 2,3", 1, "!2 2 3"),
+        ("0,1 Xu 2,3", 2, "3"),
+        ("0,1 Xu v,2,3", 1, "v !2 2 3"),
+        ("0,1 X2,u 3,4", 2, "!3 3 4"),
+        ("0,1 X2,u 3,4", 3, "4"),
+        ("X0,u 1,2", 0, "!1 1 2"),
+        ("X0,u 1,2", 1, "2"),
+        ("X0,u 1", 0, "!1 1"),
+        ("0,1 Xu v", 1, "v !2"),
+        ("0,1 u 2,3", 1, "u 2 3"),
+    ];
+    for (records, seen, expected) in cases {
+        let nats = start_nats_allowing_deletes();
+        let running = start_relay(&nats, &[("AEP_BUFFER", "1")]);
+        publish_with_losses(&nats, &running, "s", records, 0);
+
+        // The second relay has never read the lost record.
+        for (name, relay) in [("running", &running), ("new", &start_relay(&nats, &[]))] {
+            assert_eq!(resume(relay, "s", seen), expected, "{records} after {seen} on the {name} relay");
+        }
+    }
 }
 
 #[test]

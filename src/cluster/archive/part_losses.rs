@@ -2,12 +2,12 @@
 //!
 //! A lost record can have held any position, or events without one, so consecutive positions do not prove a part
 //! complete. Only its *tail* is trusted: the new events that arrived after the last hole, from the position of the
-//! first of them on. A resume that needs any other event gets a notice. With `X` for a lost record:
+//! first of them on. A resume that may need any other event gets a notice. With `X` for a lost record:
 //!
 //! ```text
 //! seq, in order of arrival   tail   a resume gets a notice from below
-//! 0 1 X 3 4                  3 4    2, because of the jump
-//! 0 1 X 2 3                  2 3    1
+//! 0 1 X 3 4                  3 4    3
+//! 0 1 X 2 3                  2 3    2
 //! 0 X 2 1 3                  2 3    1
 //! ```
 

@@ -3,12 +3,15 @@
 //! A notice stands at each hole, and for a resume at each suspect jump. A resume can cross neither and still need an
 //! event outside the part's tail (`part_losses.rs`). It is then *owed* one notice.
 //!
+//! A lost record can end with events without a position. So a resume from the last event before a hole, or from a
+//! position that the hole may have held, begins at that hole.
+//!
 //! A *place* is the position after which a notice stands. The notice names the next position.
 //!
 //! If a lost record leaves no jump, its notice comes one event early, so that a reconnect cannot skip it. After a loss,
 //! even in another session, a notice can also stand where a publisher skipped a `seq`, sent one late or began an epoch.
 
-use super::chunk::StreamChunk;
+use super::chunk::{Hole, StreamChunk};
 use super::irregular_events::preceding_position;
 use crate::relay::buffer::EventSortKey;
 use crate::relay::event::Position;
@@ -60,12 +63,26 @@ impl PartView<'_> {
         self.start.or(self.next_start).is_some()
     }
 
-    /// Returns the places of the holes that memory does not fill, in ascending order.
-    pub(super) fn hole_places(&self) -> Vec<Option<Position>> {
+    /// Returns the holes that memory does not fill, in ascending order.
+    fn open_holes(&self) -> impl Iterator<Item = &Hole> {
         let complete_after = self.excerpt.map_or(u64::MAX, |excerpt| excerpt.complete_after);
-        let open = self.chunk.losses.holes.iter().filter(|hole| hole.after < complete_after);
+        self.chunk.losses.holes.iter().filter(move |hole| hole.after < complete_after)
+    }
+
+    pub(super) fn hole_places(&self) -> Vec<Option<Position>> {
         // A page can begin at the part's start, and would skip a place below that.
-        open.map(|hole| hole.place.max(self.start)).collect()
+        self.open_holes().map(|hole| hole.place.max(self.start)).collect()
+    }
+
+    /// Returns whether a lost record may have held events without a position that directly follow `seen`.
+    fn has_hole_at(&self, seen: Option<Position>) -> bool {
+        let events = &self.chunk.events;
+        let earlier = &events[..events.partition_point(|event| event.key.sort_position() <= seen)];
+        let arrival = earlier.iter().rfind(|event| event.position.is_some()).map_or(0, |event| event.key.arrival());
+
+        self.start <= seen
+            && self.chunk.last_lost > Some(arrival)
+            && self.open_holes().any(|hole| hole.place <= seen && hole.after >= arrival)
     }
 
     /// Returns the position at which a read continues after `reached`.
@@ -82,7 +99,7 @@ impl PartView<'_> {
     }
 
     /// Moves a resume's notice ahead of the event at `place`, unless a jump follows that event. Without a jump, a
-    /// consumer that is disconnected between the event and the notice would resume without one.
+    /// consumer that is disconnected between the event and the notice might resume without one.
     fn place_that_survives_reconnect(&self, place: Option<Position>, read: PositionRead) -> Option<Position> {
         let position = place?;
         let events = &self.chunk.events;
@@ -141,6 +158,9 @@ impl PartNotices {
         let memory_suffices = read.is_resume && part.excerpt.is_some_and(|excerpt| !excerpt.has_gap);
         let mut holes = if memory_suffices { Vec::new() } else { part.hole_places() };
         holes.retain(|place| read.from.is_none() || *place > read.from);
+        if read.is_resume && !memory_suffices && part.has_hole_at(read.from) {
+            holes.insert(0, read.from);
+        }
         holes.dedup();
         for place in &mut holes {
             *place = part.place_that_survives_reconnect(*place, read);
