@@ -168,7 +168,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "token-file",
         heading: "Access",
-        help: "File that holds the bearer token. Without a token, any client can publish and read, and control commands are refused",
+        help: "File that holds the bearer token. Without a token, any local program can publish and read, and control commands are refused",
         default: Some("default: the token in AEP_TOKEN"),
         reloadable: true,
         kind: SettingKind::Custom("PATH"),

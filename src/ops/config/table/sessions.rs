@@ -31,7 +31,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         flag: "session-database-url-file",
         heading: SESSIONS,
         help: "File with the PostgreSQL URL for sessions, instead of AEP_SESSION_DATABASE_URL. With a URL, the relay \
-               ignores delivery.db",
+               does not use delivery.db",
         default: Some("default: SQLite in the data directory"),
         reloadable: false,
         kind: SettingKind::Custom("PATH"),
