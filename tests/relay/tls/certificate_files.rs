@@ -163,11 +163,11 @@ fn the_error_for_a_plain_self_signed_certificate_gives_the_cause_and_a_working_c
 }
 
 /// Publishes a new version of a secret volume, as the kubelet does.
-fn update_kubernetes_secret_volume(volume: &Path, version: &str, certificate: &Certificate) {
+fn update_kubernetes_secret_volume(volume: &Path, version: &str, certificate: &Certificate, token: &str) {
     fs::create_dir_all(volume.join(version)).unwrap();
     fs::copy(&certificate.cert, volume.join(version).join("tls.crt")).unwrap();
     fs::copy(&certificate.key, volume.join(version).join("tls.key")).unwrap();
-    fs::write(volume.join(version).join("token"), version).unwrap();
+    fs::write(volume.join(version).join("token"), token).unwrap();
     symlink(version, volume.join("..data_tmp")).unwrap();
     fs::rename(volume.join("..data_tmp"), volume.join("..data")).unwrap();
 }
@@ -177,7 +177,7 @@ fn update_kubernetes_secret_volume(volume: &Path, version: &str, certificate: &C
 fn renewed_files_apply_without_a_signal_but_half_written_ones_and_config_edits_do_not() {
     let volume = Certificate::ca_path().with_file_name("volume");
     let [first, second] = [2, 20].map(|days| Certificate::issue(Certificate::P256, days));
-    update_kubernetes_secret_volume(&volume, "first", &first);
+    update_kubernetes_secret_volume(&volume, "issued", &first, "first");
     let [cert, key, token] = ["tls.crt", "tls.key", "token"].map(|name| {
         symlink(format!("..data/{name}"), volume.join(name)).unwrap();
         volume.join(name)
@@ -201,12 +201,15 @@ fn renewed_files_apply_without_a_signal_but_half_written_ones_and_config_edits_d
     assert_eq!((served(), status("first")), (first.to_der(), 200));
 
     fs::write(&config, "metrics = false\nsessions = true\n").unwrap();
-    update_kubernetes_secret_volume(&volume, "second", &second);
-    wait_until("the files are applied", || relay.stderr().contains("reloaded: token, tls-cert"));
+    update_kubernetes_secret_volume(&volume, "renewed", &second, "first");
+    wait_until("the certificate is applied", || relay.stderr().contains("reloaded: tls-cert"));
     assert_eq!(served(), second.to_der());
-    wait_until("the token is replaced", || (status("first"), status("second")) == (401, 200));
     let sent = event("s", 1).build();
-    let fields = [("Authorization", "Bearer second"), ("Content-Type", "application/json")];
+    let fields = [("Authorization", "Bearer first"), ("Content-Type", "application/json")];
     assert_eq!(relay.request("POST", "/events", &fields, sent.as_bytes()).status, 202);
     consumer.expect_events(&[sent]);
+
+    update_kubernetes_secret_volume(&volume, "rotated", &second, "second");
+    wait_until("the token is replaced", || (status("first"), status("second")) == (401, 200));
+    assert_eq!(consumer.remaining_messages(), [Message::Comment("token-revoked".into())]);
 }
