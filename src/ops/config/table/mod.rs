@@ -219,7 +219,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Replay",
         help: "Sessions kept in memory for replay, as far as --buffer-bytes allows. The least recently written \
                session is evicted first",
-        default: None,
+        default: Some("default: 10000, of which a WebSocket's closing message lists at most 500"),
         reloadable: true,
         kind: SettingKind::Count { field: |limits| &mut limits.sessions_max, max: COUNT_MAX },
     },
