@@ -124,7 +124,10 @@ fn prepare_qwen_code(mode: &str) -> (ScriptedModel, Value, String) {
         // A one-shot run offers no shell.
         let tools = request["tools"].to_string();
         let is_turn = request["stream"] == true && (tools.contains("run_shell_command") || tools.contains("task_stop"));
-        (!is_turn).then(|| qwen_reply(&json!({"content": "done"}), "stop"))
+        // After a run, Qwen Code asks for a prompt to suggest, with the same tools. It must not get a turn's reply.
+        let last_message = request["messages"].as_array().and_then(|messages| messages.last());
+        let is_suggestion = last_message.is_some_and(|message| message.to_string().contains("[SUGGESTION MODE"));
+        (!is_turn || is_suggestion).then(|| qwen_reply(&json!({"content": "done"}), "stop"))
     });
     let settings = json!({
         "security": {"auth": {"selectedType": "openai"}},
