@@ -32,4 +32,28 @@ impl Deadline {
     pub fn is_due(self, now: Now) -> bool {
         self.0 <= now.0
     }
+
+    /// Returns the earliest of the deadlines that are set. A core asks before every sleep, and `flatten().min()` can
+    /// compile to more than a thousand instructions.
+    #[must_use]
+    pub(crate) fn earliest<const N: usize>(deadlines: [Option<Self>; N]) -> Option<Self> {
+        deadlines.into_iter().fold(None, |earliest, next| match (earliest, next) {
+            (Some(earliest), Some(next)) => Some(earliest.min(next)),
+            _ => earliest.or(next),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_earliest_deadline_ignores_those_that_are_not_set() {
+        let at = |ms| Some(Deadline(ms));
+
+        assert_eq!(Deadline::earliest([None, at(7), None, at(0), at(3), None]), at(0));
+        assert_eq!(Deadline::earliest([None, at(u64::MAX)]), at(u64::MAX));
+        assert_eq!(Deadline::earliest([None, None]), None);
+    }
 }

@@ -458,7 +458,7 @@ impl Protocol for Devices {
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
-        [self.owner.next_deadline(), self.questions.next_deadline(), self.drain_deadline].into_iter().flatten().min()
+        Deadline::earliest([self.owner.next_deadline(), self.questions.next_deadline(), self.drain_deadline])
     }
 
     fn on_closing(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId) {

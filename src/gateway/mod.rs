@@ -376,7 +376,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
 
     fn next_deadline(&self) -> Option<Deadline> {
         let guard = self.guard.as_ref().and_then(|guard| guard.next_deadline());
-        [self.protocols.next_deadline(), guard, self.shared_token_users.next_deadline()].into_iter().flatten().min()
+        Deadline::earliest([self.protocols.next_deadline(), guard, self.shared_token_users.next_deadline()])
     }
 
     fn on_reload(&mut self) -> Option<Arc<Limits>> {

@@ -328,8 +328,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Deadline> {
-        let all = [self.first.next_deadline(), self.second.next_deadline(), self.third.next_deadline()];
-        all.into_iter().flatten().min()
+        Deadline::earliest([self.first.next_deadline(), self.second.next_deadline(), self.third.next_deadline()])
     }
 
     pub(super) fn on_reload(&mut self, limits: &Limits, control: bool) {

@@ -524,13 +524,14 @@ impl Protocol for Relay {
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
-        let earlier =
-            |one: Option<Deadline>, other| one.zip(other).map(|(one, other)| one.min(other)).or(one).or(other);
-        let own = earlier(self.allowances.retry_deadline(), self.fanout.next_deadline());
-        let own = earlier(own, self.owner.question_maintenance_deadline());
-        let own = earlier(own, self.owner.abandoned_sweep_deadline());
-        let own = earlier(own, self.paused_reads_check_at);
-        self.cluster.as_ref().map_or(own, |cluster| earlier(own, cluster.next_deadline()))
+        Deadline::earliest([
+            self.allowances.retry_deadline(),
+            self.fanout.next_deadline(),
+            self.owner.question_maintenance_deadline(),
+            self.owner.abandoned_sweep_deadline(),
+            self.paused_reads_check_at,
+            self.cluster.as_deref().and_then(CoreCluster::next_deadline),
+        ])
     }
 
     fn on_reload(&mut self, limits: &Limits, control: bool) {

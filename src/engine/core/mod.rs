@@ -313,16 +313,15 @@ impl<S: Service> Core<S> {
         }
 
         let now = self.host.now();
-        let timers = [
+        let deadline = Deadline::earliest([
             context.resources.wheel.next_deadline(),
             context.connections.next_write_release_at(),
             self.host.service().next_deadline(),
-        ];
-        let drain = self.drain.as_ref().map(|drain| drain.deadline(now));
-        let deadlines =
-            [self.accept_state.retry_at(), drain, context.resources.next_wakeup.get()].into_iter().chain(timers);
-        let sleep = |deadline: Deadline| Duration::from_millis(deadline.0.saturating_sub(now.0));
-        deadlines.flatten().min().map(sleep)
+            self.accept_state.retry_at(),
+            self.drain.as_ref().map(|drain| drain.deadline(now)),
+            context.resources.next_wakeup.get(),
+        ]);
+        deadline.map(|deadline| Duration::from_millis(deadline.0.saturating_sub(now.0)))
     }
 
     /// Returns whether another thread has left work for this core.
