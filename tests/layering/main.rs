@@ -6,7 +6,6 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
-mod compat;
 mod load_generator;
 mod private_fields;
 mod source_scanner;
