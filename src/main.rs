@@ -13,8 +13,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     match Config::from_process() {
         Err(stop) => commands::report(stop),
-        Ok(config) => {
-            commands::dispatch(&config).unwrap_or_else(|| server::run_with_log(config, |_| Ok(String::new())))
-        }
+        Ok(config) => commands::dispatch(&config).unwrap_or_else(|| server::run(config, |_| Ok(String::new()))),
     }
 }

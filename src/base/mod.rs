@@ -1,7 +1,6 @@
 //! General-purpose containers and value types. The module does not use files, sockets, the clock or any protocol.
 
 pub(crate) mod aged_map;
-mod compat;
 pub(crate) mod excerpt;
 pub(crate) mod filter_buckets;
 pub(crate) mod lease_term;

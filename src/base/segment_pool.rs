@@ -16,7 +16,6 @@
 //! Each core also caches up to [`CHUNKS_CACHED_MAX`] free chunks, to avoid allocations. They are not charged to the
 //! budget, so they never cause a failure on another core.
 
-pub use crate::base::compat::segment_pool::*;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;

@@ -11,7 +11,6 @@ mod accounts;
 mod admin_commands;
 mod backup;
 mod check_config;
-mod compat;
 mod copy_sessions;
 mod dead_letters;
 #[cfg(feature = "client")]
@@ -54,14 +53,13 @@ use crate::coding_agents::{hook, notify, setup};
 use crate::ops::config::{ClientOptions, ClientTask};
 use crate::ops::config::{Command, Config, EarlyExit};
 
-pub use compat::run;
 #[cfg(all(fuzzing, feature = "client"))]
 pub use hook::fuzzing::fuzz_hook_input;
 
 /// Runs the subcommand that `config` names, with output on standard output. Returns `None` if there is none.
 #[must_use]
 pub fn dispatch(config: &Config) -> Option<ExitCode> {
-    let command = config.subcommand()?;
+    let command = config.command.as_ref()?;
 
     // The server and `check-config` report these along with their other warnings.
     if !matches!(command, Command::CheckConfig(_)) {
@@ -69,7 +67,7 @@ pub fn dispatch(config: &Config) -> Option<ExitCode> {
             print_notice(&format!("warning: {warning}"));
         }
     }
-    Some(run_command(&command, config, &mut io::stdout()))
+    Some(run_command(command, config, &mut io::stdout()))
 }
 
 /// Reports help, the version or an invalid setting, and returns the exit status.

@@ -10,7 +10,6 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use crate::limits::TOKEN_BYTES_MAX;
-pub use crate::ops::compat::auth::*;
 
 const WORDS: usize = TOKEN_BYTES_MAX / size_of::<u64>();
 

@@ -3,7 +3,6 @@
 //! A core is stuck if it starts no event-loop iteration for [`STUCK_AFTER_CHECKS`] checks, although each check wakes
 //! it. The state clears when the core runs again. This module only reports it.
 
-pub use crate::ops::compat::health::*;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 

@@ -6,7 +6,6 @@ pub(crate) mod allowed_hosts;
 pub mod auth;
 pub(crate) mod auth_settings;
 pub(crate) mod clock;
-mod compat;
 pub mod config;
 #[cfg(test)]
 mod generated_doc_tests;
@@ -24,5 +23,3 @@ pub(crate) mod shutdown;
 pub(crate) mod test_timeouts;
 pub(crate) mod tls;
 pub(crate) mod trusted_proxies;
-
-pub use crate::ops::compat::root::*;

@@ -7,7 +7,6 @@
 mod admin;
 mod auth;
 mod cluster;
-mod compat;
 mod devices;
 mod disk_monitor;
 mod embedded;
@@ -41,13 +40,12 @@ use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
-pub use compat::run;
 pub use embedded::{Server, ServerAddress, ServerBuilder};
 pub use error::{ServerError, ServerErrorKind};
 pub(crate) use failover::{account_store_location, lease_store_location, session_store_location};
 #[cfg(feature = "client")]
 pub(crate) use reload_socket::request_reload;
-pub use standalone::run_with_log;
+pub use standalone::run;
 
 use crate::base::listen_address::ListenAddress;
 use crate::devices::mail::DeviceMail;

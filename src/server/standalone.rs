@@ -31,7 +31,7 @@ type SignalTargets = OnceLock<(Arc<ShutdownControl>, Arc<ConfigReloader>)>;
 /// Returns exit status 0 after a clean shutdown, 2 if a setting prevents the start, and 1 if startup otherwise
 /// failed, the drain timed out or the snapshot could not be written.
 #[must_use]
-pub fn run_with_log(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
+pub fn run(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
     preallocate_descriptor_table(config.limits.connections_max);
     if let Err(error) = log::start(&config.log, config.log_format) {
         let _unread =
@@ -43,10 +43,7 @@ pub fn run_with_log(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Res
     status
 }
 
-pub(super) fn serve_until_shutdown(
-    config: Config,
-    on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>,
-) -> ExitCode {
+fn serve_until_shutdown(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
     if let Err(error) = auth::check_auth_config(&config) {
         log::write_unfiltered(format_args!("aep-relay: {error}"));
         return ExitCode::from(2);
@@ -56,7 +53,7 @@ pub(super) fn serve_until_shutdown(
     let ended = Arc::clone(&started);
     let reloaded = Arc::clone(&started);
     // A relay that a subcommand runs (`demo`) has nothing to reload, and ends when its terminal closes.
-    let reloads = config.subcommand().is_none();
+    let reloads = config.command.is_none();
     let on_hangup = move || {
         let (shutdown, reloader) = reloaded.wait();
         if reloads { drop(reloader.reload()) } else { shutdown.begin_shutdown(None) }

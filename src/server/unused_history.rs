@@ -19,7 +19,7 @@ const WAITING_ERASURES_MAX: usize = 256;
 fn runs_beside_unused_history(config: &Config) -> bool {
     // A demo's events are not meant for the history.
     #[cfg(feature = "client")]
-    if matches!(config.subcommand(), Some(crate::ops::config::Command::Demo)) {
+    if matches!(config.command, Some(crate::ops::config::Command::Demo)) {
         return false;
     }
 

@@ -18,7 +18,7 @@ pub(super) fn run(mut config: Config) -> ExitCode {
     let secret = new_token();
     let token = Token::parse(secret.as_bytes()).expect("32 hex digits are a valid token");
     config.token = Some(token.clone());
-    server::run_with_log(config, |address| {
+    server::run(config, |address| {
         let url = RelayUrl::from_listen_address(&address.to_string());
         let link = RelayLink::new(RelayAccess::new(&url, Some(&token)));
         agents::start(&link).map_err(|error| format!("cannot start the simulated agents: {error}"))?;

@@ -9,7 +9,6 @@
 
 mod admin_listener;
 mod command;
-mod compat;
 mod database_url;
 mod embedded;
 mod failover;
@@ -61,9 +60,6 @@ pub(crate) use command::parsed::Command;
 pub(crate) use command::questions::QuestionsCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::setup::SetupCommand;
-pub use compat::{CliCommand, DeadLetterCommand};
-#[cfg(feature = "client")]
-pub use compat::{ClientAction, ClientCommand, PublishArgs, TailArgs};
 pub use database_url::DatabaseUrl;
 pub(crate) use embedded::EmbeddedSettings;
 pub use reload::ReloadError;
@@ -82,7 +78,6 @@ use crate::limits::{Limits, MemoryBudget};
 use crate::ops::allowed_hosts::Hosts;
 use crate::ops::auth::Token;
 use crate::ops::auth_settings::{AuthSettings, ClientLimits};
-pub use crate::ops::compat::config::*;
 use crate::ops::log::{self, LogFormat};
 use crate::ops::machine_resources::Machine;
 use crate::ops::origins::{Origins, is_origin};
@@ -111,9 +106,8 @@ const PUSH_URL_ACCEPTED: &str =
 /// The resolved configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The subcommand to run instead of the server, if [`CliCommand`] can name it. The program calls `subcommand`.
-    pub command: Option<CliCommand>,
-    parsed_command: Option<Command>,
+    /// The subcommand to run instead of the server.
+    pub(crate) command: Option<Command>,
     /// The file from which a client command's token was read.
     #[cfg(feature = "client")]
     pub(crate) client_token_file: Option<PathBuf>,
@@ -373,7 +367,7 @@ impl Config {
             database_url::settings_listing_entry(SESSION_DATABASE, failover.session_database_url.as_ref()),
         ];
 
-        let parsed_command = resolve_command(args, &settings)?;
+        let command = resolve_command(args, &settings)?;
 
         Ok(Self {
             listed: settings_listing::list_settings(
@@ -382,8 +376,7 @@ impl Config {
                 &limits,
                 [("cores", cores), ("memory", memory)],
             ),
-            command: parsed_command.as_ref().and_then(compat::released_command),
-            parsed_command,
+            command,
             #[cfg(feature = "client")]
             client_token_file: token::client_token_file(&settings, args.scope)?,
             host,
@@ -438,6 +431,12 @@ impl Config {
             value_warnings: [unit_warnings::unitless_duration_warnings(&settings), args.warnings.clone()].concat(),
             embedded: None,
         })
+    }
+
+    /// Returns a copy of the subcommand.
+    #[cfg(feature = "client")]
+    pub(crate) fn subcommand(&self) -> Option<Command> {
+        self.command.clone()
     }
 
     /// Returns every setting with its value and source: those with flags in help order, then the secrets.
@@ -524,8 +523,7 @@ impl Config {
         if self.is_embedded() {
             return None;
         }
-        let is_default =
-            self.subcommand().is_none() && !self.is_explicitly_set("host") && !self.is_explicitly_set("listen");
+        let is_default = self.command.is_none() && !self.is_explicitly_set("host") && !self.is_explicitly_set("listen");
         let in_container = ["container", "KUBERNETES_SERVICE_HOST"].iter().any(|name| std::env::var_os(name).is_some())
             || ["/.dockerenv", "/run/.containerenv"].iter().any(|marker| Path::new(marker).exists());
         (is_default && in_container).then_some(

@@ -92,26 +92,30 @@ fn every_setting_is_read_from_its_flag_and_its_variable_and_refused_under_that_n
 fn flags_may_precede_or_follow_a_subcommand_and_the_last_wins() {
     let written = |arguments: &[&str]| {
         let config = resolve_with(arguments, &[]).unwrap();
-        (config.command, config.data_dir.to_str().unwrap().parse::<u8>().unwrap(), config.limits.sessions)
+        let action = config.command.map(|command| match command {
+            Command::DeadLetters(options) => options.action,
+            other => panic!("{other:?}"),
+        });
+        (action, config.data_dir.to_str().unwrap().parse::<u8>().unwrap(), config.limits.sessions)
     };
-    let letters = |command| Some(CliCommand::DeadLetters(command));
-    let list = |limit| letters(DeadLetterCommand::List { tenant: None, limit, json: false });
+    let list = |limit| Some(DeadLetterAction::List(DeadLetterListing { limit, ..DeadLetterListing::default() }));
     assert_eq!(written(&["--data-dir=1", "--sessions"]), (None, 1, true));
     assert_eq!(written(&["--data-dir=1", "--sessions", "dlq", "list"]), (list(None), 1, true));
     assert_eq!(written(&["dlq", "--data-dir=1", "list", "--sessions", "--limit=7"]), (list(Some(7)), 1, true));
-    let show = letters(DeadLetterCommand::Show("x".to_owned()));
+
+    let show = Some(DeadLetterAction::Show("x".to_owned()));
     assert_eq!(written(&["--data-dir=1", "dlq", "--data-dir=2", "show", "x", "--data-dir=3"]), (show, 3, false));
-    assert_eq!(written(&["--data-dir=1", "dlq", "drop", "x"]).0, letters(DeadLetterCommand::Drop("x".to_owned())));
-    assert_eq!(
-        written(&["dlq", "redrive", "x", "--data-dir=1"]).0,
-        letters(DeadLetterCommand::Redrive("x".to_owned()))
-    );
+
+    let selection = DeadLetterSelection::Id("x".to_owned());
+    assert_eq!(written(&["--data-dir=1", "dlq", "drop", "x"]).0, Some(DeadLetterAction::Drop(selection.clone())));
+    let redrive = DeadLetterAction::Redrive { selection, to_all: false };
+    assert_eq!(written(&["dlq", "redrive", "x", "--data-dir=1"]).0, Some(redrive));
 }
 
 #[test]
 fn every_account_command_is_parsed() {
     let written = |arguments: &[&str]| match resolve_with(arguments, &[]).unwrap().command {
-        Some(CliCommand::Accounts(command)) => command,
+        Some(Command::Accounts(command)) => command,
         other => panic!("{other:?}"),
     };
     let x = || "x".to_owned();
@@ -590,7 +594,8 @@ fn values_are_accepted_in_common_notations() {
     let config = resolve_with(&arguments, &[("AEP_TOKEN", "\u{feff}hunter2\r\n")]).unwrap();
     assert_eq!([config.limits.head_time.as_secs(), config.limits.keep_alive_time.as_secs()], [20, 300]);
     assert_eq!((config.memory, config.log_format), (1_000_000_000, LogFormat::Json));
-    assert_eq!((config.command, config.data_dir), (None, "sessions".into()));
+    assert!(config.command.is_none());
+    assert_eq!(config.data_dir, Path::new("sessions"));
     assert_eq!(config.token, Token::parse(b"hunter2"));
     assert!(config.hosts.unwrap().allows(b"b.example"));
 }
@@ -631,8 +636,8 @@ fn commands_connect_to_the_address_in_flags_or_the_file() {
         (&["--admin=3", "drain"], "http://127.0.0.1:3"),
     ] {
         let url = match resolve_with(arguments, &[("AEP_CONFIG", file.path()), ("AEP_PORT", "x")]).unwrap().command {
-            Some(CliCommand::Client(command)) => command.url,
-            Some(CliCommand::Operator(command)) => command.url,
+            Some(Command::Client(options, _)) => options.url,
+            Some(Command::Operator(command)) => command.url,
             other => panic!("{other:?}"),
         };
         assert_eq!(url.to_string(), expected, "{arguments:?}");

@@ -20,7 +20,6 @@ use std::time::Duration;
 pub use format::LogFormat;
 pub use queue::LogQueue;
 
-pub use crate::ops::compat::log::*;
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;

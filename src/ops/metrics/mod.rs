@@ -60,7 +60,6 @@ pub use value::{Counter, Counters, Gauge, Gauges, Histogram};
 
 use crate::base::write_status::WriteStatuses;
 use crate::limits::Limits;
-pub use crate::ops::compat::metrics::*;
 use crate::ops::principals::PrincipalTable;
 use limit_usage::LimitRow;
 use value::{MetricValue, Sample};

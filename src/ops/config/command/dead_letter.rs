@@ -13,7 +13,7 @@ pub(crate) struct DeadLetterOptions {
 }
 
 /// A `dlq` subcommand.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DeadLetterAction {
     List(DeadLetterListing),
     /// Prints the dead letter with this id.
@@ -27,7 +27,7 @@ pub(crate) enum DeadLetterAction {
 }
 
 /// The arguments of `dlq list`.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DeadLetterListing {
     pub(crate) tenant: Option<String>,
     pub(crate) session: Option<String>,
@@ -37,7 +37,7 @@ pub(crate) struct DeadLetterListing {
 }
 
 /// The dead letters that a command changes.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DeadLetterSelection {
     Id(String),
     Session { session: String, tenant: Option<String> },
