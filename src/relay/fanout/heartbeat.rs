@@ -32,7 +32,7 @@ pub(super) struct CursorHeartbeat {
 
 impl CursorHeartbeat {
     pub(super) fn next_deadline(&self) -> Option<Deadline> {
-        self.probe_at.into_iter().chain(self.step_at).min()
+        Deadline::earliest([self.probe_at, self.step_at])
     }
 
     pub(super) fn is_idle(&self) -> bool {
