@@ -9,7 +9,8 @@
 //! A consumer that had read up to 8 has missed nothing of it.
 //!
 //! A tombstone lets `pub` continue the session's `seq`, and spares consumers of other sessions a gap notice. Tombstones
-//! survive restarts. Their 16 MiB hold about 80,000 sessions. Erasing a session removes its tombstone too.
+//! survive restarts. Each takes about 200 bytes of `RetentionLimits::tombstone_bytes_max` (`history/limits.rs`).
+//! Erasing a session removes its tombstone too.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
