@@ -150,7 +150,7 @@ fn bench_admission(criterion: &mut Criterion) {
             });
         });
 
-        let mut parser = Parser::new(Fingerprinter::new());
+        let mut parser = Parser::with_strictness(Fingerprinter::new(), true);
         group.bench_function(BenchmarkId::new("parse", label), |bencher| {
             bencher.iter(|| {
                 for line in &lines {

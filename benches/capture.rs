@@ -33,7 +33,7 @@ fn bench_capture_lowering(bencher: &mut Criterion) {
         ("40 documents of 16 KiB", full_capture_event_json("resource.retrieval.returned", &documents)),
         ("form", full_capture_event_json("attention.requested", &form)),
     ] {
-        let mut parser = Parser::new(Fingerprinter::new());
+        let mut parser = Parser::with_strictness(Fingerprinter::new(), true);
         let event = parser.parse(text.as_bytes()).expect("a valid event");
         let mut out = Vec::new();
 

@@ -52,7 +52,7 @@ fn bench_candidate_lookup(bencher: &mut Criterion, event: &Event<'_>) {
         for count in [10, 10_000] {
             let mut index = Index::default();
             for target in 0..count {
-                index.insert(&parse_filter(&shape(target)), target);
+                index.insert_only_filter(&parse_filter(&shape(target)), target);
             }
 
             bencher.bench_function(&format!("candidates/{name}/{count}"), |b| {
@@ -67,7 +67,7 @@ fn bench_candidate_lookup(bencher: &mut Criterion, event: &Event<'_>) {
 }
 
 fn bench_filters(bencher: &mut Criterion) {
-    let mut parser = Parser::new(Fingerprinter::new());
+    let mut parser = Parser::with_strictness(Fingerprinter::new(), true);
     let event = parser.parse(EVENT).expect("a valid event");
     bench_matching(bencher, &event);
     bench_candidate_lookup(bencher, &event);

@@ -133,7 +133,7 @@ other_transports() {
 # run in one process, so that they create those sessions only once.
 stored_history() {
     steps reference_relay build_tests
-    TEST_HISTORY=1 with_test_build 600 cargo test --test relay -- --include-ignored conformance:: conformance_rules::
+    TEST_HISTORY=1 with_test_build 600 cargo test --test relay -- --include-ignored conformance::
     TEST_HISTORY=1 with_test_build 600 cargo test --test interop -- --include-ignored python::
 }
 

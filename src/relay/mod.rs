@@ -22,7 +22,8 @@ pub mod buffer;
 pub mod capture;
 mod class_placement;
 mod command_access;
-mod compat;
+#[cfg(test)]
+mod conformance_tests;
 pub(crate) mod cursor;
 pub(crate) mod directory;
 pub(crate) mod endpoints;

@@ -27,7 +27,6 @@ mod client;
 mod command_routing;
 mod compression;
 mod conformance;
-mod conformance_rules;
 #[cfg(feature = "client")]
 mod connection_search;
 mod cores;

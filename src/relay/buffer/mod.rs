@@ -14,7 +14,6 @@
 //! - A [`PoolFull`] error leaves the session's events unchanged.
 //! - Admission is O(1) for an event that sorts last, as nearly all do.
 
-mod compat;
 mod entry;
 mod entry_table;
 mod fingerprints;
@@ -24,7 +23,6 @@ mod record_log;
 mod scan;
 mod watermarks;
 
-pub use compat::{CatchUpCursor, PageCursor, PageEnd, ReplayCursor};
 pub(crate) use scan::ScanOrder;
 pub use scan::StoredEvent;
 pub use watermarks::Marks;
@@ -32,7 +30,6 @@ pub(crate) use watermarks::{EventSortKey, agent_hash};
 
 use crate::base::segment_pool::{PoolFull, SegmentPool};
 use crate::relay::buffer::entry::Entry;
-pub use crate::relay::compat::buffer::*;
 use crate::relay::event::{Outline, Position};
 use entry_table::EntryTable;
 use record_log::RecordLog;

@@ -323,23 +323,27 @@ impl BufferModel {
         assert!(self.pool.held_bytes() >= self.buffer.held_bytes());
         self.checked_scan(ScanOrder::After(None), usize::MAX);
 
+        assert_eq!(self.buffer.earliest(), self.expected_earliest_position());
         for epoch in 0..3 {
             for seq in 0..12 {
                 let from = Position { epoch, seq };
-                assert_eq!(self.buffer.earliest_position_if_gap(from), self.expected_gap_position(from), "from {from}");
+                assert_eq!(self.buffer.marks().may_have_gap_after(from), self.expects_gap_after(from), "from {from}");
             }
         }
     }
 
-    fn expected_gap_position(&self, from: Position) -> Option<Position> {
-        let positions = || self.admitted.iter().filter_map(Event::position);
-        let lowest = positions().min();
+    fn expects_gap_after(&self, from: Position) -> bool {
+        let lowest = self.admitted.iter().filter_map(Event::position).min();
         let adjacent = |lowest: Position| lowest.epoch == from.epoch && lowest.seq == from.seq + 1;
         let below = lowest.is_some_and(|lowest| from < lowest && !adjacent(lowest));
-        let evicted = self.evicted.iter().any(|event| event.is_after(Some(from)));
-        let next = |highest: Position| Position { seq: highest.seq + 1, ..highest };
-        let earliest = self.held.iter().find_map(Event::position).or_else(|| positions().max().map(next));
-        if below || evicted { earliest } else { None }
+        below || self.evicted.iter().any(|event| event.is_after(Some(from)))
+    }
+
+    /// Returns the position that a gap notice must report.
+    fn expected_earliest_position(&self) -> Option<Position> {
+        let highest = self.admitted.iter().filter_map(Event::position).max();
+        let next = highest.map(|highest| Position { seq: highest.seq + 1, ..highest });
+        self.held.iter().find_map(Event::position).or(next)
     }
 }
 
@@ -416,47 +420,57 @@ impl Session {
         assert_eq!(count, self.buffer.len());
     }
 
-    /// Reads to the end with the released reader. Returns each page's arrival numbers, and the last cursor.
-    fn read_pages<C: PageCursor>(&self, mut cursor: C, arrived_until: u64, bytes_max: usize) -> (Vec<Vec<u64>>, C) {
+    /// Scans to the end in pages of two events, and returns each page's arrival numbers. `order_after` selects the
+    /// events that follow the last one read.
+    fn read_pages(&self, order_after: impl Fn(Option<EventSortKey>) -> ScanOrder) -> Vec<Vec<u64>> {
         let mut pages = Vec::new();
+        let mut last = None;
         loop {
             let mut page = Vec::new();
-            let mut visit = |stored: StoredEvent<'_>| page.push(stored.arrival);
-            let end = self.buffer.page(&self.pool, cursor, arrived_until, bytes_max, &mut Vec::new(), &mut visit);
-            assert!(end.finished || !page.is_empty(), "an empty page must be the last");
+            let flow = self.buffer.scan_events(&self.pool, order_after(last), &mut |stored| {
+                if page.len() == 2 {
+                    return ControlFlow::Break(());
+                }
+                page.push(stored.arrival);
+                last = Some(stored.sort_key());
+                ControlFlow::Continue(())
+            });
 
             pages.push(page);
-            cursor = end.next;
-            if end.finished {
-                return (pages, cursor);
+            if flow.is_continue() {
+                return pages;
             }
         }
     }
 }
 
 #[test]
-fn released_reader_pages_by_position_and_by_arrival_and_reports_evictions() {
+fn scans_continue_by_position_and_by_arrival_and_marks_report_unread_evictions() {
     let mut session = Session::new(1 << 20);
     // The arrival numbers are 1 to 6.
-    for (seq, bytes) in [(3, 100), (1, 100), (2, 100), (5, 500), (4, 100), (6, 100)] {
-        session.admit_event((0, seq), bytes, 10).unwrap();
+    for seq in [3, 1, 2, 5, 4, 6] {
+        session.admit_event((0, seq), 100, 10).unwrap();
     }
-    let everything = ReplayCursor::everything(session.buffer.marks());
-    let resume = ReplayCursor::after(session.buffer.marks(), to_position((0, 1)));
-    let catch_up = CatchUpCursor::after(2);
+    let seen = to_position((0, 1));
+    let seen_key = EventSortKey::new(Some(seen), 2);
 
-    assert_eq!(session.read_pages(everything, 6, 200).0, [vec![2, 3], vec![1, 5], vec![4], vec![6]]);
-    assert_eq!(session.read_pages(resume, 4, 200).0, [vec![3, 1], vec![4]]);
-    let (pages, caught_up) = session.read_pages(catch_up, 5, 600);
-    assert_eq!(pages, [vec![3, 4], vec![5]]);
-    assert_eq!(caught_up.arrival(), 5);
+    assert_eq!(session.read_pages(ScanOrder::After), [[2, 3], [1, 5], [4, 6]]);
+    assert_eq!(session.read_pages(|last| ScanOrder::After(last.or(Some(seen_key)))), [vec![3, 1], vec![5, 4], vec![6]]);
+    let catch_up = |last: Option<EventSortKey>| ScanOrder::ArrivedBetween {
+        after: last.unwrap_or(seen_key).arrival(),
+        until: 5,
+        with_duplicates: true,
+    };
+    assert_eq!(session.read_pages(catch_up), [vec![3, 4], vec![5]]);
 
-    // Both readers have seen `seq` 1, but not `seq` 2.
-    for gap in [None, Some(to_position((0, 3)))] {
+    // The readers have seen `seq` 1, but not `seq` 2.
+    for (has_gap, earliest) in [(false, 2), (true, 3)] {
         session.buffer.evict_lowest_event(&mut session.pool);
-        assert_eq!(session.buffer.replay_position_if_gap(&resume), gap);
-        assert_eq!(session.buffer.catch_up_position_if_gap(&catch_up), gap);
-        assert_eq!(session.buffer.replay_position_if_gap(&everything), None);
+        let marks = session.buffer.marks();
+        assert_eq!(marks.may_have_gap_after(seen), has_gap);
+        assert_eq!(marks.has_evicted_unserved_event(seen, Some(seen_key)), has_gap);
+        assert_eq!(marks.evicted_arrival() > seen_key.arrival(), has_gap);
+        assert_eq!(session.buffer.earliest(), Some(to_position((0, earliest))));
     }
 }
 
@@ -532,7 +546,8 @@ fn the_same_event_is_admitted_again_once_it_was_evicted() {
     let late = NewEvent { arrival: 4, ..event };
     let admission = session.buffer.admit(&mut session.pool, &late, 1).unwrap();
     assert_eq!(admission, Admission::Placed { placement: Some(to_position((0, 1))), kept: false, evicted: 1 });
-    assert_eq!(session.buffer.earliest_position_if_gap(to_position((0, 0))), Some(to_position((0, 2))));
+    assert!(session.buffer.marks().may_have_gap_after(to_position((0, 0))));
+    assert_eq!(session.buffer.earliest(), Some(to_position((0, 2))));
 }
 
 #[test]

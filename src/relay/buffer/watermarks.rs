@@ -281,7 +281,8 @@ mod tests {
 
     #[test]
     fn empty_watermarks_report_no_gap() {
-        assert_eq!(Marks::default().next_position_if_gap(test_position(0, 0)), None);
+        assert!(!Marks::default().may_have_gap_after(test_position(0, 0)));
+        assert_eq!(Marks::default().next_expected_position(), None);
     }
 
     #[test]
@@ -289,13 +290,13 @@ mod tests {
         let mut marks = Marks::default();
         marks.on_admitted(Some(test_position(1, 5)));
         marks.on_admitted(Some(test_position(1, 9)));
-        assert_eq!(marks.next_position_if_gap(test_position(1, 3)), Some(test_position(1, 10)));
-        assert_eq!(marks.next_position_if_gap(test_position(1, 4)), None);
-        assert_eq!(marks.next_position_if_gap(test_position(1, 5)), None);
-        assert_eq!(marks.next_position_if_gap(test_position(0, 4)), Some(test_position(1, 10)));
-        assert_eq!(
-            marks.next_position_if_gap(test_position(1, 7)),
-            None,
+        assert_eq!(marks.next_expected_position(), Some(test_position(1, 10)));
+        assert!(marks.may_have_gap_after(test_position(1, 3)));
+        assert!(!marks.may_have_gap_after(test_position(1, 4)));
+        assert!(!marks.may_have_gap_after(test_position(1, 5)));
+        assert!(marks.may_have_gap_after(test_position(0, 4)));
+        assert!(
+            !marks.may_have_gap_after(test_position(1, 7)),
             "sequence numbers that were never published are not a loss"
         );
     }

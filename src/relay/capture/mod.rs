@@ -14,11 +14,11 @@ mod payload_rules;
 mod sensitive_fields;
 
 pub use level_lowering::Lowering;
+#[cfg(test)]
 pub(super) use sensitive_fields::TYPES;
 pub use sensitive_fields::{AnnotatedField, FieldRewrite, sensitive_fields};
 
 use super::event::{Capture, Event};
-pub use crate::relay::compat::capture::*;
 use crate::wire::json;
 
 /// The result of [`lower`].

@@ -13,7 +13,6 @@
 //! Invariants: both name maps, the occupied slots and the recency lists contain the same sessions, and none of them has
 //! a tombstone. The pool is charged for the buffers, the sessions' overhead and the tombstones.
 
-mod compat;
 pub(crate) mod forgotten_events;
 mod principal_sessions;
 mod recency;

@@ -85,11 +85,15 @@ fn a_recreated_session_keeps_its_marks_and_gets_a_new_id() {
     assert_eq!(directory.evict(before).unwrap().events, 1);
     let from = Position { epoch: 0, seq: 0 };
     let next = Position { epoch: 0, seq: 2 };
-    assert_eq!(directory.tombstone("a").and_then(|marks| marks.next_position_if_gap(from)), Some(next));
+    let tombstone = directory.tombstone("a").unwrap();
+    assert!(tombstone.may_have_gap_after(from));
+    assert_eq!(tombstone.next_expected_position(), Some(next));
     let after = written_session_id(directory.write("a", &emitter.next_event(b"{}"), 2));
     assert_ne!(before, after);
     assert!(directory.buffer(before).is_none() && directory.evict(before).is_none());
-    assert_eq!(directory.buffer(after).unwrap().earliest_position_if_gap(from), Some(next));
+    let recreated = directory.buffer(after).unwrap();
+    assert!(recreated.marks().may_have_gap_after(from));
+    assert_eq!(recreated.earliest(), Some(next));
     assert_eq!(directory.tombstone("a"), None);
     directory.check_invariants();
 }

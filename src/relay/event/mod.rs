@@ -21,7 +21,6 @@ mod parser;
 
 use crate::wire::{json, timestamp};
 
-pub use crate::relay::compat::event::*;
 pub use attribute::{ATTRIBUTES, Attribute, Capture, Position, Scalar, Scope, Severity, UnknownLevel};
 pub use batch::Batch;
 pub use fingerprint::Fingerprinter;

@@ -26,7 +26,6 @@ use self::grants::GrantList;
 use super::event::{Attribute, Capture, Event, Scalar};
 use crate::base::memory_footprint;
 use crate::protocol::core_ownership::{CoreMask, Owners};
-pub use crate::relay::compat::filter::*;
 use crate::wire::json::{self, Value};
 
 /// The set of all severities, one bit each.

@@ -15,7 +15,6 @@ pub(crate) mod batch_pool;
 pub(crate) mod byte_count;
 pub(crate) mod claim;
 pub(crate) mod cluster;
-mod compat;
 pub(crate) mod connection_list;
 pub(crate) mod erase_request;
 pub(crate) mod history;
@@ -45,7 +44,6 @@ use crate::relay::questions::peer_copy::TableCopy;
 use crate::store::history::StoreRemoval;
 
 use claim::{ClaimChange, Claimant, ClusterClaimUpdate};
-pub(crate) use compat::Notice;
 use connection_list::{ListPart, ListPartRequest};
 use erase_request::EraseRequest;
 use notice::RelayNotice;
@@ -68,8 +66,6 @@ slab_key!(SubRef);
 pub(crate) type RelayMailQueue = VecDeque<(CoreId, RelayMail)>;
 
 /// A message between the relays of two cores, or between the components of one.
-///
-/// This enum is released and cannot grow. Callers cannot name `OwnerInput` and `RelayNotice`, so those can.
 #[derive(Debug)]
 pub enum RelayMail {
     /// Core → owner: a request.
@@ -129,8 +125,14 @@ pub enum RelayMail {
     Gather(ListPartRequest),
     /// The reply to [`RelayMail::Gather`].
     Gathered(ListPart),
-    /// Carries a `RelayNotice`, also outside a cluster. Make one with `into()`.
-    Cluster(Box<RelayNotice>),
+    /// An infrequent message. It is boxed, so that it does not enlarge the others.
+    Notice(Box<RelayNotice>),
+}
+
+impl From<RelayNotice> for RelayMail {
+    fn from(notice: RelayNotice) -> Self {
+        Self::Notice(Box::new(notice))
+    }
 }
 
 /// A request to an owner.
@@ -329,10 +331,25 @@ impl RelayMail {
             | Self::Page(_)
             | Self::Handover { .. }
             | Self::CommandAnswer { .. } => true,
-            Notice(notice) => notice.is_for_fanout(),
+            Self::Notice(notice) => notice.is_for_fanout(),
             Self::Owner(_) | Self::Evict { .. } | Self::EvictAnswered { .. } | Self::Gather(_) | Self::Gathered(_) => {
                 false
             }
+        }
+    }
+
+    /// Returns whether the message is a reply, which must be sent even after shutdown has closed the lane.
+    #[must_use]
+    pub const fn is_answer(&self) -> bool {
+        match self {
+            Self::Admitted { .. }
+            | Self::Registered { .. }
+            | Self::Page(_)
+            | Self::CommandAnswer { .. }
+            | Self::EvictAnswered { .. }
+            | Self::Notice(_)
+            | Self::Gathered(_) => true,
+            Self::Owner(_) | Self::Fanout(_) | Self::Handover { .. } | Self::Evict { .. } | Self::Gather(_) => false,
         }
     }
 }
@@ -353,22 +370,5 @@ impl Mail for RelayMail {
 
     fn group(&self) -> Group {
         ACTIVITY.group
-    }
-}
-
-impl RelayMail {
-    /// Returns whether the message is a reply, which must be sent even after shutdown has closed the lane.
-    #[must_use]
-    pub const fn is_answer(&self) -> bool {
-        match self {
-            Self::Admitted { .. }
-            | Self::Registered { .. }
-            | Self::Page(_)
-            | Self::CommandAnswer { .. }
-            | Self::EvictAnswered { .. }
-            | Notice(_)
-            | Self::Gathered(_) => true,
-            Self::Owner(_) | Self::Fanout(_) | Self::Handover { .. } | Self::Evict { .. } | Self::Gather(_) => false,
-        }
     }
 }

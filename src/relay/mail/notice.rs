@@ -1,4 +1,4 @@
-//! The messages to a core that have no variant of their own in [`RelayMail`](super::RelayMail). New ones go here.
+//! The infrequent messages to a core, which share the variant [`RelayMail::Notice`](super::RelayMail::Notice).
 
 use super::BatchReceipt;
 use super::archive::ArchiveResponse;
@@ -10,7 +10,6 @@ use crate::relay::lapsed_claims::ClaimOffer;
 use crate::store::history::StoreRemoval;
 
 /// A message to a core's connections or to its cluster state. It travels in the fan-out lane, even during a shutdown.
-/// `into()` makes it a `RelayMail`, which the pattern `Notice(notice)` matches. Other programs cannot name this type.
 #[derive(Debug)]
 pub enum RelayNotice {
     /// A message from the cluster thread, or one that a core sends on its behalf.

@@ -23,7 +23,7 @@ use crate::relay::frames::message;
 use crate::relay::ingest::session_cap::{DeferredReply, PendingEvictions, SessionCapAction};
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::PageRequester;
-use crate::relay::mail::{Notice, OwnerInput, RelayMail};
+use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::relay::{Relay, owner};
 
 /// Maximum evictions and responses per event loop iteration for the session limit.
@@ -153,7 +153,7 @@ impl Relay {
             RelayMail::EvictAnswered { cause: EvictionCause::Sessions, done } => {
                 self.session_cap.on_eviction_result(&self.shared, done);
             }
-            Notice(notice) => self.on_notice(out.outbox(), from, *notice),
+            RelayMail::Notice(notice) => self.on_notice(out.outbox(), from, *notice),
             RelayMail::Gather(ask) => self.lists.on_list_part_request(from, ask),
             RelayMail::Gathered(part) => {
                 if let Some(answer) = self.lists.on_part(&mut self.sent, part, out.out().now()) {

@@ -95,8 +95,8 @@ struct EventValidator {
 }
 
 impl Parser {
-    /// Creates a parser that validates against the full schema. Parsers made from copies of one `fingerprinter`
-    /// produce equal fingerprints.
+    /// Creates a parser that validates against the full schema.
+    #[cfg(any(test, fuzzing))]
     #[must_use]
     pub fn new(fingerprinter: Fingerprinter) -> Self {
         Self::with_strictness(fingerprinter, true)
@@ -108,7 +108,10 @@ impl Parser {
         Self::with_strictness(fingerprinter, false)
     }
 
-    pub(crate) fn with_strictness(fingerprinter: Fingerprinter, strict: bool) -> Self {
+    /// Creates a parser that validates against the full schema if `strict` is set, and is lenient otherwise. Parsers
+    /// made from copies of one `fingerprinter` produce equal fingerprints.
+    #[must_use]
+    pub fn with_strictness(fingerprinter: Fingerprinter, strict: bool) -> Self {
         let (members, text, extensions) = Default::default();
         let validator = EventValidator { fingerprinter, strict, members, text, extensions, meta: EMPTY };
         Self { compacted: Vec::new(), validator }

@@ -16,7 +16,7 @@ const SPARE_ENTRIES: usize = 4;
 
 impl<T: Copy + Ord> Index<T> {
     /// Adds a `target` that has no other filter, under a key that is not crowded if there is one.
-    pub(crate) fn insert_only_filter(&mut self, filter: &Filter, target: T) {
+    pub fn insert_only_filter(&mut self, filter: &Filter, target: T) {
         let Some(preferred) = IndexKey::preferred(filter) else { return };
 
         let entries_max = preferred.entry_count().max(SPARE_ENTRIES);

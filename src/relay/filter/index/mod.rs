@@ -13,10 +13,11 @@
 //! A filter is indexed by its read grants if they are more selective, and may then be found once per grant. A
 //! delivery class is indexed by another restriction if many filters share that one (`crowding.rs`).
 
-mod compat;
 mod crowding;
 mod keys;
 mod prefixes;
+#[cfg(any(test, fuzzing))]
+mod testing;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -54,11 +55,6 @@ struct ExtensionTable<T> {
 }
 
 impl<T: Copy + Ord> Index<T> {
-    /// Adds `target` under `filter`'s most selective attribute, or increments its count.
-    pub fn insert(&mut self, filter: &Filter, target: T) {
-        self.insert_or_remove_filter(filter, target, RefCountChange::Insert);
-    }
-
     /// Returns the bytes that a filter's index entries use, excluding the strings shared with the filter.
     #[must_use]
     pub fn footprint(filter: &Filter) -> usize {
@@ -76,11 +72,6 @@ impl<T: Copy + Ord> Index<T> {
             Some(key @ (IndexKey::Attribute(..) | IndexKey::Kinds(_))) => key.entry_count() * entry,
             Some(IndexKey::Everything) => memory_footprint::collection_item_bytes::<(T, u32)>(),
         }
-    }
-
-    /// Reverses one insertion of this filter and target, if there is one.
-    pub fn remove(&mut self, filter: &Filter, target: T) {
-        self.insert_or_remove_filter(filter, target, RefCountChange::Remove);
     }
 
     /// Inserts or removes an owner's part of a filter: the named sessions that it `owns`, or else the whole filter.

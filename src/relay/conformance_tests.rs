@@ -1,24 +1,19 @@
 //! Runs the public conformance data directly against the capture and filter code (protocol §5, §8).
 
-use aep_relay::relay::capture::{FieldRewrite, Lowered, lower, registered_types, sensitive_fields};
-use aep_relay::relay::event::{Capture, Event, Fingerprinter, Parser};
-use aep_relay::relay::filter::{Filter, FilterError};
 use serde_json::{Map, Value, json};
 
-use crate::support::require;
+use crate::relay::capture::{FieldRewrite, Lowered, TYPES, lower, sensitive_fields};
+use crate::relay::event::{Capture, Event, testing};
+use crate::relay::filter::{Filter, FilterError};
+use crate::require;
 
 /// Parses a file of the conformance data.
 fn parse_conformance_file(name: &str) -> Value {
     serde_json::from_str(&require::test_data_text(&format!("aep/{name}"))).unwrap()
 }
 
-fn with_parsed_event<R>(event: &Value, look: impl FnOnce(Event<'_>) -> R) -> R {
-    let text = event.to_string();
-    let mut parser = Parser::new(Fingerprinter::new());
-    match parser.parse(text.as_bytes()) {
-        Ok(event) => look(event),
-        Err(fault) => panic!("{text}: {fault}"),
-    }
+fn with_parsed_event<R>(event: &Value, inspect: impl FnOnce(Event<'_>) -> R) -> R {
+    testing::with_parsed_event(event.to_string().as_bytes(), inspect)
 }
 
 /// Adds the attributes that a test case omits, as required by the scope of the event's type.
@@ -46,8 +41,9 @@ fn capture_annotations_match_the_conformance_data() {
     let file = parse_conformance_file("capture-levels.json");
     let public = file["types"].as_object().unwrap();
     assert!(public.len() >= 44, "{} types", public.len());
-    let ours: Map<String, Value> = registered_types()
-        .map(|kind| {
+    let ours: Map<String, Value> = TYPES
+        .iter()
+        .map(|&(kind, _)| {
             let removed = sensitive_fields(kind).unwrap().iter().filter(|field| field.below == FieldRewrite::Removed);
             let levels: Map<String, Value> =
                 removed.map(|field| (field.path.to_owned(), field.minimum.as_str().into())).collect();
