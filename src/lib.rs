@@ -59,47 +59,47 @@
 #![warn(unreachable_pub)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
 
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod admin;
 mod auth;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod base;
 mod client;
 #[cfg(feature = "cluster")]
 mod cluster;
 #[cfg(feature = "client")]
 mod coding_agents;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod commands;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod devices;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod engine;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod gateway;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod limits;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod ops;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod protocol;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod relay;
 #[cfg(test)]
 #[allow(dead_code, unreachable_pub, reason = "shared with the integration tests")]
 #[path = "../tests/support/require.rs"]
 mod require;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod server;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod sessions;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod store;
 #[cfg(test)]
 #[allow(dead_code, unreachable_pub, reason = "shared with the integration tests")]
 #[path = "../tests/support/subprocess.rs"]
 mod subprocess;
-#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[doc(hidden)]
 pub mod wire;
 
 #[cfg(fuzzing)]
