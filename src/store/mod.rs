@@ -175,9 +175,7 @@ impl OpenStore {
 #[cfg(test)]
 pub(crate) use worker::simulated_store::SteppedStore;
 
-pub use crate::store::compat::root::*;
 #[cfg(fuzzing)]
 pub use history::fuzzing::fuzz_stored_history;
-mod compat;
 #[cfg(test)]
 mod tests;

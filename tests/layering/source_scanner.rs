@@ -28,13 +28,6 @@ pub(crate) fn load_generator_sources() -> Vec<Source> {
     read_sources("perf", "load", 11)
 }
 
-/// Reads the benchmarks and fuzz targets. Their paths begin with their folder, and their text calls the library `crate`.
-pub(crate) fn outside_sources() -> Vec<Source> {
-    let folders = [("benches", 6), ("perf", 11), ("tests/fuzz/fuzz_targets", 11)];
-    let sources = folders.into_iter().flat_map(|(folder, files_min)| read_sources("", folder, files_min));
-    sources.map(|source| Source { text: source.text.replace("aep_relay::", "crate::"), ..source }).collect()
-}
-
 /// Reads a folder's Rust files. Fails if there are fewer than `files_min`, so that moving them cannot disable a check.
 fn read_sources(crate_root: &str, folder: &str, files_min: usize) -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(crate_root);

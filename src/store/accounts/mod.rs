@@ -7,6 +7,7 @@
 //! - `sqlite.rs` and `postgres.rs` implement the interface in `sql.rs`.
 
 mod database;
+mod deleted_device;
 pub(crate) mod deletion;
 pub(crate) mod fairness;
 pub mod handle;
@@ -273,7 +274,6 @@ impl OpenAccounts {
     }
 }
 
-pub use crate::store::compat::accounts::*;
 #[cfg(test)]
 pub(crate) use worker::simulated::SimulatedAccounts;
 #[cfg(test)]

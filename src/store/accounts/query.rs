@@ -8,7 +8,6 @@ use super::ids::{CredentialId, DeviceId, UserId};
 use super::rows::{Caller, DeviceKind, DeviceRow, DeviceStateChange, PushToken};
 use super::secret::SecretHash;
 use super::version::ProtocolVersion;
-pub use crate::store::compat::accounts_query::*;
 
 /// A query to the account database. Each accepted query gets one result, unless the process ends first.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,7 +3,6 @@
 use std::fmt;
 
 use super::ids::{CredentialId, DeviceId, UserId};
-pub use crate::store::compat::accounts_rows::*;
 
 /// Returns whether a text can be stored: it has at most `bytes_max` bytes and no NUL, which PostgreSQL rejects.
 #[must_use]

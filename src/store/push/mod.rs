@@ -27,7 +27,6 @@ use crate::store::accounts::ids::{DeviceId, UserId};
 use crate::store::accounts::rows::{Platform, PushToken};
 use crate::store::error::StoreError;
 
-pub use crate::store::compat::push::*;
 pub use handle::PushHandle;
 
 /// Maximum concurrent requests to the push server. Further pushes wait in the queue.

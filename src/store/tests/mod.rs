@@ -557,3 +557,9 @@ fn cleanup_ends_if_the_file_cannot_shrink() {
         assert!(!database.run_cleanup_step(|| free_disk_bytes).unwrap(), "{free_disk_bytes:?}");
     }
 }
+
+impl StoreHandle {
+    pub(crate) fn commit(&self, core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>) {
+        self.commit_with_delivery_edits(core, ticket, posted, kept, Vec::new());
+    }
+}

@@ -150,3 +150,16 @@ fn new_device_row(user: UserId, number: u128, kind: DeviceKind, name: &str) -> D
         last_seen_at_ms: None,
     }
 }
+
+impl crate::store::accounts::handle::AccountsHandle {
+    #[must_use]
+    pub(crate) fn submit_query(&self, core: CoreId, token: u64, query: AccountQuery) -> bool {
+        self.submit_query_with_jwt(
+            core,
+            token,
+            query,
+            Default::default(),
+            crate::store::accounts::handle::SlotPool::General,
+        )
+    }
+}

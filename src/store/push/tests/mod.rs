@@ -258,3 +258,17 @@ fn all_threads_end_after_the_last_handle_even_if_the_server_never_answers() {
     drop(handle);
     assert_eq!(threads.wait_for_threads(Duration::from_secs(60)), 0);
 }
+
+impl PushHandle {
+    fn send(&self, push: Push) {
+        self.send_for_account(crate::store::accounts::ids::UserId::NIL, None, &push);
+    }
+}
+
+fn start(
+    server: &str,
+    limits: PushLimits,
+    metrics: Arc<CoreMetrics>,
+) -> Result<(PushHandle, PushJoinHandle), crate::store::StoreError> {
+    start_with_options(server, None, None, limits, metrics)
+}
