@@ -1,6 +1,5 @@
 //! Error codes for registrations, frames and calls, and WebSocket close codes (`docs/reference/protocol-devices.md`).
 
-pub use crate::devices::compat::error::*;
 use crate::ops::metrics::Ending;
 use crate::store::accounts::query::{AccountQueryError, PolicyError};
 

@@ -62,7 +62,6 @@ use crate::store::push::{Push, PushContent};
 use crate::wire::json::{MemberSpan, ObjectWriter};
 use crate::wire::url::Target;
 
-pub use crate::devices::compat::root::*;
 use api::{ApiRoute, UncheckedRequest};
 use context::OwnerContext;
 use error::DeviceClose;
@@ -337,7 +336,6 @@ impl Devices {
                 let (owner, mut context) = self.owner_and_context(out);
                 owner.on_save_result(&mut context, user, &ticket, &answer);
             }
-            PendingQuery::Push(content) => self.queue_push_notification(UserId::NIL, None, content, answer),
             PendingQuery::PushFor(user, content) => self.queue_push_notification(user, None, content, answer),
             PendingQuery::AllOffline => {}
         }

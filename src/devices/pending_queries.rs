@@ -17,7 +17,6 @@ use crate::store::push::PushContent;
 use super::api::{RequestKind, UncheckedRequest};
 use super::mail::Address;
 use super::owner::unsaved_changes::ChangeTicket;
-pub use crate::devices::compat::pending_queries::*;
 
 /// The purpose of a database query.
 #[derive(Debug)]
@@ -32,8 +31,6 @@ pub enum PendingQuery {
     Request(UserId, Option<Address>, RequestKind),
     /// Saves a device's state change.
     Note(UserId, ChangeTicket),
-    /// Finds the phones for a push.
-    Push(PushContent),
     /// Saves all devices as offline at shutdown.
     AllOffline,
     /// Finds the phones for a push that counts against this account's share of the push queue.

@@ -253,7 +253,7 @@ impl Sockets {
         }
         let now = out.now();
         let limits = &self.shared.limits;
-        let Ok(dropped) = timeline.push_counting_drops(update, now, limits) else {
+        let Ok(dropped) = timeline.push(update, now, limits) else {
             return self.close(out, conn, DeviceClose::Conflict);
         };
         if let Some(due) = timeline.next_deadline() {

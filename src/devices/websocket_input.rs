@@ -140,7 +140,7 @@ impl Devices {
             let conn = frame.conn();
             // Drop the frame if its connection has closed.
             let Some(sender) = self.sockets.sender(conn) else { continue };
-            let Some(read) = frame.parse_more_with_field_errors(&sender, LARGE_BYTES).transpose() else {
+            let Some(read) = frame.parse_more(&sender, LARGE_BYTES).transpose() else {
                 self.large_frames.push_back(frame);
                 continue;
             };

@@ -24,8 +24,6 @@ use crate::wire::json::{Kind, ObjectWriter};
 use super::frame::object::{FlatObject, decode_string_lossy};
 use super::mail::{DeviceMail, DeviceNotice};
 
-pub use crate::devices::compat::api::*;
-
 /// An HTTP endpoint of the device relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ApiRoute {
@@ -322,23 +320,23 @@ mod tests {
         is_signed_in: true,
     };
 
-    fn http_status_after_validation(endpoint: DeviceEndpoint, bearer: &Caller, body: &str) -> u16 {
-        let request = UncheckedRequest { route: endpoint.into(), device: DeviceId::parse(DEVICE), body: body.into() };
+    fn http_status_after_validation(route: ApiRoute, bearer: &Caller, body: &str) -> u16 {
+        let request = UncheckedRequest { route, device: DeviceId::parse(DEVICE), body: body.into() };
         request.check(bearer).map_or_else(|refused| refused.status, |_| 200)
     }
 
     #[test]
     fn permissions_are_checked_before_the_body_and_the_device_id() {
         let key = Caller { is_signed_in: false, scopes: Scopes { read: true, ..Scopes::default() }, ..USER };
-        for (endpoint, of_key) in [
-            (DeviceEndpoint::Save, 403),
-            (DeviceEndpoint::Change, 403),
-            (DeviceEndpoint::Forget, 403),
-            (DeviceEndpoint::PushToken, 403),
-            (DeviceEndpoint::Logout, 403),
-            (DeviceEndpoint::List, 200),
+        for (route, of_key) in [
+            (ApiRoute::Save, 403),
+            (ApiRoute::Change, 403),
+            (ApiRoute::Forget, 403),
+            (ApiRoute::PushToken, 403),
+            (ApiRoute::Logout, 403),
+            (ApiRoute::List, 200),
         ] {
-            assert_eq!(http_status_after_validation(endpoint, &key, "x"), of_key, "{endpoint:?}");
+            assert_eq!(http_status_after_validation(route, &key, "x"), of_key, "{route:?}");
         }
         let nobodys = UncheckedRequest { route: ApiRoute::Change, device: None, body: b"x".to_vec() };
         assert_eq!(nobodys.check(&USER).unwrap_err().status, 400);
@@ -349,7 +347,7 @@ mod tests {
     fn bodies_with_invalid_fields_get_400() {
         let save = |id: &str, kind: &str, name: &str| {
             http_status_after_validation(
-                DeviceEndpoint::Save,
+                ApiRoute::Save,
                 &USER,
                 &format!(r#"{{"id":"{id}","type":"{kind}","name":"{name}"}}"#),
             )
@@ -364,7 +362,7 @@ mod tests {
 
         let token = |length: usize| {
             let body = format!(r#"{{"deviceId":"{DEVICE}","platform":"ios","token":"{}"}}"#, "t".repeat(length));
-            http_status_after_validation(DeviceEndpoint::PushToken, &USER, &body)
+            http_status_after_validation(ApiRoute::PushToken, &USER, &body)
         };
         assert_eq!([0, 1, 4096, 4097].map(token), [400, 200, 200, 400]);
 
@@ -375,7 +373,7 @@ mod tests {
             (r#"{"relayEnabled":0}"#, 400),
             (r#"{"name":"a","name":"a"}"#, 400),
         ] {
-            assert_eq!(http_status_after_validation(DeviceEndpoint::Change, &USER, body), expected, "{body}");
+            assert_eq!(http_status_after_validation(ApiRoute::Change, &USER, body), expected, "{body}");
         }
     }
 }

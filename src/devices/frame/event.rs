@@ -9,7 +9,6 @@ use crate::wire::json::{Kind, Value};
 
 use super::object::{FlatObject, decode_string, decode_string_lossy};
 use super::{Content, FrameErrorCode, FrameRejection, InvalidField, Sender, TextEdit};
-pub use crate::devices::compat::frame_event::*;
 
 /// Maximum length of a session name, in bytes.
 const SESSION_BYTES_MAX: usize = 1024;

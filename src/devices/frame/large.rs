@@ -42,7 +42,7 @@ impl LargeFrame {
     }
 
     /// Parses up to `budget` more bytes. Returns `None` until the frame is complete. An error names the invalid field.
-    pub(in crate::devices) fn parse_more_with_field_errors(
+    pub(in crate::devices) fn parse_more(
         &mut self,
         sender: &Sender,
         mut budget: usize,

@@ -14,7 +14,6 @@ use crate::store::accounts::rows::{DeviceKind, DeviceStateChange};
 use crate::wire::json::{self, Kind, MemberSpan, Value};
 
 use super::error::FrameErrorCode;
-pub use crate::devices::compat::frame::*;
 use event::EventType;
 use large::LARGE_BYTES;
 use object::{FlatObject, decode_string};
@@ -215,18 +214,6 @@ pub struct Sender {
     pub has_target: bool,
     /// The tag added to its calls.
     pub tag: RouteTag,
-}
-
-/// Parses a frame, using `members` as scratch space. The fuzz target calls this.
-///
-/// # Errors
-/// The frame is invalid, or `sender` may not send it.
-pub fn read_frame(
-    text: &[u8],
-    members: &mut Vec<MemberSpan>,
-    sender: &Sender,
-) -> Result<(Content, TextEdit), FrameError> {
-    parse_frame(text, members, sender).map_err(|rejection| rejection.error)
 }
 
 /// Parses a frame, using `members` as scratch space. An error names the invalid field.

@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-pub use crate::devices::compat::frame_object::*;
 use crate::wire::json::{Document, Kind, MemberSpan, Value, scan_members, unescape};
 
 /// Maximum members per object. The check for duplicates is quadratic.

@@ -14,7 +14,8 @@ const DESKTOP: Sender = Sender { kind: DeviceKind::Desktop, ..PHONE };
 
 /// Returns a frame's meaning and forwarded text.
 fn parse_content_and_forwarded_text(text: &str, sender: &Sender) -> Result<(Content, String), FrameErrorCode> {
-    let (content, edit) = read_frame(text.as_bytes(), &mut Vec::new(), sender).map_err(|error| error.fault)?;
+    let (content, edit) =
+        parse_frame(text.as_bytes(), &mut Vec::new(), sender).map_err(|rejection| rejection.error.fault)?;
     let whole = edit.apply(Payload::Joined(text.into()));
     // Parsing in slices must give the same result.
     for slice in [1, 7, 1 << 20] {
@@ -245,7 +246,7 @@ fn a_large_frame_of_too_many_members_is_not_read_to_its_end() {
     let members: Vec<String> = (0..1000).map(|number| format!("\"{number}\":0")).collect();
     let text = format!("{{{}}}", members.join(","));
     let mut large = large::LargeFrame::new(crate::engine::service::ConnId { slot: 0, generation: 0 }, text.into());
-    assert_eq!(large.parse_more(&PHONE, 2000), Err(FrameErrorCode::Frame.into()));
+    assert_eq!(large.parse_more(&PHONE, 2000).unwrap_err().error, FrameErrorCode::Frame.into());
 }
 
 #[test]

@@ -80,7 +80,7 @@ impl Calls {
 
     /// Matches a desktop's reply to its call. Returns the calling phone, or `None` if that connection has no such call,
     /// the reply is for another phone, or the call has timed out by `now`.
-    pub(in crate::devices) fn match_reply_unless_timed_out(
+    pub(in crate::devices) fn match_reply(
         &mut self,
         now: Now,
         desktop: (DeviceId, Address),
@@ -98,7 +98,7 @@ impl Calls {
     }
 
     /// Ends the calls sent to a desktop's connection. Returns each call with its phone, unless it has timed out by `now`.
-    pub(in crate::devices) fn interrupt_omitting_timed_out(
+    pub(in crate::devices) fn interrupt(
         &mut self,
         now: Now,
         desktop: DeviceId,
@@ -157,6 +157,6 @@ mod tests {
         let open = (2..=100).flat_map(|phone| (1..=10).map(move |number| (phone, number)));
         let most = open.map(|(phone, number)| call(phone, number)).max().unwrap();
         assert!(most <= 10 * 16 + 100, "{most}");
-        assert_eq!(calls.interrupt(device_id(0), AT).len(), most);
+        assert_eq!(calls.interrupt(Now(0), device_id(0), AT).len(), most);
     }
 }

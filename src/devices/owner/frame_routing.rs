@@ -105,7 +105,7 @@ fn forward_reply(
     let shared = context.shared();
     let user = account.user;
     let is_for = |phone| route.is_none_or(|route| route == shared.route_tag(user, phone));
-    let Some(phone) = account.calls.match_reply_unless_timed_out(context.now(), desktop, id, is_final, is_for) else {
+    let Some(phone) = account.calls.match_reply(context.now(), desktop, id, is_final, is_for) else {
         return false;
     };
     // Replies are not buffered for a disconnected phone.

@@ -29,7 +29,6 @@ use super::frame::Content;
 use super::mail::{AccountRequest, Address, DeviceMail, Registration, SocketCommand};
 use super::message;
 use super::pending_queries::PendingQuery;
-pub use crate::devices::compat::owner::*;
 use account::Account;
 use unsaved_changes::ChangeTicket;
 

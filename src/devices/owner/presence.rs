@@ -89,7 +89,7 @@ pub(super) fn clean_up_connection(context: &mut OwnerContext<'_>, account: &mut 
     let Some(known) = account.devices.get_mut(&device) else { return };
     let Some(route) = known.route.take() else { return };
     account.cores.remove(route.at.core);
-    for (phone, id) in account.calls.interrupt_omitting_timed_out(context.now(), device, route.at) {
+    for (phone, id) in account.calls.interrupt(context.now(), device, route.at) {
         if let Some(phone) = account.route(phone) {
             context.send_command(phone.at, SocketCommand::Text(message::call_error(&id, CallError::Interrupted)));
         }

@@ -10,7 +10,6 @@ use crate::store::accounts::ids::DeviceId;
 use crate::store::accounts::rows::DeviceStateChange;
 
 use super::super::mail::Address;
-pub use crate::devices::compat::owner_unsaved_changes::*;
 
 /// Identifies a note that is being saved.
 #[derive(Debug, Clone)]

@@ -20,7 +20,6 @@ use crate::base::time::{Deadline, Now};
 use crate::limits::{DeviceLimits, TIMER_TICK_MS};
 
 use super::frame::event::UpdateMetadata;
-pub use crate::devices::compat::update_queue::*;
 
 /// A shared counter of the bytes of updates in flight or queued. An update counts once, however many phones it is for.
 #[derive(Debug, Clone, Default)]
@@ -139,7 +138,7 @@ impl Timeline {
 
     /// Queues an update, replacing an older version of the same thread. Returns how many updates were dropped to stay
     /// within the limits. Fails, and empties the queue, if a queued update has the same version but another snapshot.
-    pub(super) fn push_counting_drops(
+    pub(super) fn push(
         &mut self,
         update: Arc<TimelineUpdate>,
         now: Now,
@@ -247,11 +246,9 @@ mod tests {
                 order: (0, revision),
                 snapshot: 0..snapshot.len(),
             };
-            self.timeline.push(
-                Arc::new(TimelineUpdate::new(head, text, QueuedByteCounter::default())),
-                Now(at),
-                &self.limits,
-            )
+            self.timeline
+                .push(Arc::new(TimelineUpdate::new(head, text, QueuedByteCounter::default())), Now(at), &self.limits)
+                .map(drop)
         }
 
         /// Sends the next update when it is due. Returns the time, thread and revision.

@@ -13,13 +13,6 @@ macro_rules! id {
         impl $name {
             /// The nil UUID, which identifies nothing.
             pub const NIL: Self = Self(Uuid::nil());
-
-            /// Parses a hyphenated UUID, ignoring case.
-            #[must_use]
-            pub fn parse(text: &str) -> Option<Self> {
-                // `Uuid` also accepts other forms, which have other lengths.
-                (text.len() == 36).then(|| Uuid::try_parse(text).ok()).flatten().map(Self)
-            }
         }
 
         impl fmt::Display for $name {
@@ -41,6 +34,27 @@ id! {
 id! {
     /// The id of a user token or API key. It is not secret.
     CredentialId
+}
+
+impl DeviceId {
+    /// Parses a hyphenated UUID, ignoring case.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        parse_hyphenated(text).map(Self)
+    }
+}
+
+impl CredentialId {
+    /// Parses a hyphenated UUID, ignoring case.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        parse_hyphenated(text).map(Self)
+    }
+}
+
+fn parse_hyphenated(text: &str) -> Option<Uuid> {
+    // `Uuid` also accepts other forms, which have other lengths.
+    (text.len() == 36).then(|| Uuid::try_parse(text).ok()).flatten()
 }
 
 #[cfg(test)]

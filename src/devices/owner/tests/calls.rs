@@ -62,7 +62,7 @@ fn only_the_connection_that_received_a_call_can_answer_or_interrupt_it() {
         calls.begin((PHONE, call_id(id)), desktop, Now(0), &DeviceLimits::default());
     }
 
-    assert_eq!(calls.match_reply((DESKTOP, new), call_id(1), false, |_| true), None);
-    assert_eq!(calls.match_reply((DESKTOP, old), call_id(1), false, |_| true), Some(PHONE));
-    assert_eq!(calls.interrupt(DESKTOP, old), [(PHONE, call_id(1))]);
+    assert_eq!(calls.match_reply(Now(0), (DESKTOP, new), call_id(1), false, |_| true), None);
+    assert_eq!(calls.match_reply(Now(0), (DESKTOP, old), call_id(1), false, |_| true), Some(PHONE));
+    assert_eq!(calls.interrupt(Now(0), DESKTOP, old), [(PHONE, call_id(1))]);
 }

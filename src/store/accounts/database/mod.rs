@@ -20,12 +20,13 @@ use super::version_policy::VersionPolicy;
 use crate::ops::clock;
 use crate::store::postgres::privilege_and_setting_checks::{DatabaseFindings, migration_error};
 
-mod compat;
 mod credentials;
 mod device_deletion;
 mod group;
 mod management_operations;
 mod row_decoding;
+#[cfg(test)]
+mod test_helpers;
 
 pub(super) use group::GroupedQuery;
 
