@@ -10,7 +10,7 @@ use crate::store::accounts::ids::{DeviceId, UserId};
 use crate::store::accounts::query::AccountQuery;
 use crate::store::push::PushContent;
 
-use super::mail::{Address, DeviceMail, OutgoingMail, SocketCommand};
+use super::mail::{Address, DeviceMail, DeviceOutput, OutgoingMail, SocketCommand};
 use super::pending_queries::{PendingQueries, PendingQuery};
 use super::shared::DevicesShared;
 
@@ -60,7 +60,7 @@ impl<'a> OwnerContext<'a> {
 
     /// Sends a command to one connection.
     pub fn send_command(&mut self, to: Address, command: SocketCommand) {
-        self.outgoing.push_back((to.core, DeviceMail::Tell(to.conn, command)));
+        self.send(to.core, DeviceOutput::Command(to.conn, command));
     }
 
     /// Broadcasts a frame to the account's connections on `cores`, skipping `except`.
@@ -71,12 +71,13 @@ impl<'a> OwnerContext<'a> {
         except: Option<Address>,
         text: &Arc<Vec<u8>>,
     ) {
-        self.outgoing.extend(cores.map(|core| (core, DeviceMail::TellAll(user, except, Arc::clone(text)))));
+        let mail = || DeviceMail::Output(DeviceOutput::Broadcast(user, except, Arc::clone(text)));
+        self.outgoing.extend(cores.map(|core| (core, mail())));
     }
 
-    /// Sends a message to a core.
-    pub fn send(&mut self, to: CoreId, mail: DeviceMail) {
-        self.outgoing.push_back((to, mail));
+    /// Sends output to a core's connections.
+    pub fn send(&mut self, to: CoreId, output: DeviceOutput) {
+        self.outgoing.push_back((to, DeviceMail::Output(output)));
     }
 
     /// Starts a push from a desktop to the account's phones, if push is enabled.

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, CoreId, Group, Mail, Response, SendLane};
 use crate::protocol::shares::DEVICES;
-use crate::store::accounts::deletion::DeletedDevice;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::query::{AccountQuery, AccountsMessage};
 use crate::store::accounts::rows::{Caller, DeviceKind, Scopes};
@@ -113,7 +112,7 @@ impl SocketCommand {
     }
 }
 
-/// An inter-core message of the device relay. This enum is released, so new messages go in `DeviceNotice`.
+/// An inter-core message of the device relay.
 #[derive(Debug)]
 pub enum DeviceMail {
     /// Core → owner: a device wants to register.
@@ -142,45 +141,21 @@ pub enum DeviceMail {
     },
     /// Core → owner: an HTTP request.
     Request(Box<AccountRequest>),
-    /// Owner → core: a command for one connection.
-    Tell(ConnId, SocketCommand),
-    /// Owner → core: a frame for the account's registered connections, except the given one.
-    TellAll(UserId, Option<Address>, Arc<Vec<u8>>),
-    /// Owner → core: an HTTP response.
-    Respond(ConnId, Box<Response>),
-    /// Accounts thread → core: a result or a revocation.
+    /// Owner → core: output for connections.
+    Output(DeviceOutput),
+    /// Accounts thread → core: a result, a revocation or a deleted device.
     Accounts(Box<AccountsMessage>),
     /// Accounts thread → core: a query's token and the serialized device list.
     Listed(u64, Box<Response>),
 }
 
-/// A message that has no variant of its own in [`DeviceMail`]. `into()` makes it one, which travels in order with the
-/// other messages of its lane. It counts against no queue limit.
-#[derive(Debug, Clone)]
-pub(super) enum DeviceNotice {
-    /// Accounts thread → every owner: a command has deleted a device.
-    DeviceDeleted(DeletedDevice),
-}
-
-impl DeviceNotice {
-    const fn lane(&self) -> SendLane {
-        match self {
-            Self::DeviceDeleted(_) => SendLane::Fanout,
-        }
-    }
-}
-
 impl DeviceMail {
-    pub(super) fn lane(&self) -> SendLane {
-        if let Some(notice) = self.as_notice() {
-            return notice.lane();
-        }
-
+    pub(super) const fn lane(&self) -> SendLane {
         match self {
             Self::Frame { .. } => SendLane::Ingest,
             Self::Register(_) | Self::Leave { .. } | Self::Request(_) => SendLane::IngestReserved,
-            Self::Respond(..) => SendLane::FanoutReserved,
-            Self::Tell(..) | Self::TellAll(..) | Self::Accounts(_) | Self::Listed(..) => SendLane::Fanout,
+            Self::Output(DeviceOutput::Respond(..)) => SendLane::FanoutReserved,
+            Self::Output(_) | Self::Accounts(_) | Self::Listed(..) => SendLane::Fanout,
         }
     }
 }
@@ -190,8 +165,7 @@ impl Mail for DeviceMail {
         // The other messages are limited by the number of connections.
         match self {
             Self::Frame { text, .. } => text.len(),
-            Self::Tell(_, command) => command.weight(),
-            Self::TellAll(_, _, text) => text.len(),
+            Self::Output(output) => output.weight(),
             _ => 0,
         }
     }
@@ -201,11 +175,14 @@ impl Mail for DeviceMail {
     }
 }
 
-/// The messages of [`DeviceMail`] that wait in a core's queue of output for its connections.
+/// An owner's output, which waits in a core's queue until it is delivered to that core's connections.
 #[derive(Debug)]
-pub(super) enum DeviceOutput {
+pub enum DeviceOutput {
+    /// A command for one connection.
     Command(ConnId, SocketCommand),
+    /// A frame for the account's registered connections, except the given one.
     Broadcast(UserId, Option<Address>, Arc<Vec<u8>>),
+    /// An HTTP response.
     Respond(ConnId, Box<Response>),
 }
 

@@ -51,12 +51,11 @@ use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::shares::DEVICES;
 use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
-use crate::store::accounts::deletion::DeletedDevice;
 use crate::store::accounts::handle::AccountsHandle;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::jwt::JwtDetails;
 use crate::store::accounts::query::{AccountQuery, AccountQueryResult, AccountsMessage};
-use crate::store::accounts::rows::Caller;
+use crate::store::accounts::rows::{Caller, DeletedDevice};
 use crate::store::accounts::secret::SecretHash;
 use crate::store::push::{Push, PushContent};
 use crate::wire::json::{MemberSpan, ObjectWriter};
@@ -68,7 +67,7 @@ use error::DeviceClose;
 use frame::Sender;
 use frame::large::LargeFrame;
 use handshake::ClientHeaders;
-use mail::{AccountRequest, Address, DeviceMail, DeviceNotice, DeviceOutput, OutgoingMail};
+use mail::{AccountRequest, Address, DeviceMail, DeviceOutput, OutgoingMail};
 use owner::AccountOwner;
 use pending_queries::{PendingQueries, PendingQuery};
 use shared::DevicesShared;
@@ -197,10 +196,6 @@ impl Devices {
 
     /// Handles an inter-core message. Output for connections is queued in `inflow`.
     fn handle_mail(&mut self, out: &mut dyn Outbox, from: CoreId, mail: DeviceMail) {
-        if let Some(notice) = mail.as_notice() {
-            return self.on_notice(out, notice);
-        }
-
         let address = |conn| Address { core: from, conn };
         match mail {
             DeviceMail::Register(registration) => {
@@ -227,26 +222,17 @@ impl Devices {
                     let (owner, mut context) = self.owner_and_context(out);
                     owner.revoke(&mut context, user, credential);
                 }
+                AccountsMessage::DeviceDeleted(_, DeletedDevice { user, device }) => {
+                    let (owner, mut context) = self.owner_and_context(out);
+                    owner.unlink_device(&mut context, user, device);
+                }
             },
             DeviceMail::Listed(token, response) => {
                 if let Some(PendingQuery::Request(_, Some(to), _)) = self.questions.take_pending(token) {
-                    self.outgoing.push_back((to.core, DeviceMail::Respond(to.conn, response)));
+                    self.outgoing.push_back((to.core, DeviceMail::Output(DeviceOutput::Respond(to.conn, response))));
                 }
             }
-            DeviceMail::Tell(conn, command) => self.inflow.push(from, DeviceOutput::Command(conn, command)),
-            DeviceMail::TellAll(user, except, text) => {
-                self.inflow.push(from, DeviceOutput::Broadcast(user, except, text))
-            }
-            DeviceMail::Respond(conn, response) => self.inflow.push(from, DeviceOutput::Respond(conn, response)),
-        }
-    }
-
-    fn on_notice(&mut self, out: &mut dyn Outbox, notice: DeviceNotice) {
-        match notice {
-            DeviceNotice::DeviceDeleted(DeletedDevice { user, device }) => {
-                let (owner, mut context) = self.owner_and_context(out);
-                owner.unlink_device(&mut context, user, device);
-            }
+            DeviceMail::Output(output) => self.inflow.push(from, output),
         }
     }
 

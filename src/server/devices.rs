@@ -74,7 +74,7 @@ impl PreparedDeviceRelay {
         let owners = shared.owners;
         let send = move |message| {
             let core = match &message {
-                AccountsMessage::Answer(core, ..) => *core,
+                AccountsMessage::Answer(core, ..) | AccountsMessage::DeviceDeleted(core, _) => *core,
                 AccountsMessage::Revoked(user, _) => owners.owner_of(user.0.as_bytes()),
             };
             poster.send_fanout(core, OneOf::Third(LeaseTermMail { term: None, mail: api::to_device_mail(message) }));

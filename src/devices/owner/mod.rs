@@ -26,7 +26,7 @@ use super::api::{self, RequestKind};
 use super::context::OwnerContext;
 use super::error::{DeviceClose, FrameErrorCode, RegistrationError};
 use super::frame::Content;
-use super::mail::{AccountRequest, Address, DeviceMail, Registration, SocketCommand};
+use super::mail::{AccountRequest, Address, DeviceOutput, Registration, SocketCommand};
 use super::message;
 use super::pending_queries::PendingQuery;
 use account::Account;
@@ -168,7 +168,7 @@ impl AccountOwner {
         }
 
         if let Some(at) = to {
-            context.send(at.core, DeviceMail::Respond(at.conn, Box::new(api::respond(kind, answer))));
+            context.send(at.core, DeviceOutput::Respond(at.conn, Box::new(api::respond(kind, answer))));
         }
     }
 

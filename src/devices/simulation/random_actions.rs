@@ -60,7 +60,7 @@ fn short_timeout_limits() -> Limits {
 /// Delivers a message from the accounts thread.
 fn deliver_accounts_message(machine: &mut WrappedEngine<Devices>, message: AccountsMessage) {
     let core = match &message {
-        AccountsMessage::Answer(core, ..) => *core,
+        AccountsMessage::Answer(core, ..) | AccountsMessage::DeviceDeleted(core, _) => *core,
         AccountsMessage::Revoked(user, _) => machine.protocol(0).shared.owners.owner_of(user.0.as_bytes()),
     };
     machine.post_from_database(core, api::to_device_mail(message));

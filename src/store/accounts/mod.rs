@@ -7,8 +7,6 @@
 //! - `sqlite.rs` and `postgres.rs` implement the interface in `sql.rs`.
 
 mod database;
-mod deleted_device;
-pub(crate) mod deletion;
 pub(crate) mod fairness;
 pub mod handle;
 pub mod ids;

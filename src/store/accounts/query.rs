@@ -5,7 +5,7 @@ use uuid::Uuid;
 use crate::engine::service::CoreId;
 
 use super::ids::{CredentialId, DeviceId, UserId};
-use super::rows::{Caller, DeviceKind, DeviceRow, DeviceStateChange, PushToken};
+use super::rows::{Caller, DeletedDevice, DeviceKind, DeviceRow, DeviceStateChange, PushToken};
 use super::secret::SecretHash;
 use super::version::ProtocolVersion;
 
@@ -191,8 +191,10 @@ pub enum PolicyError {
 /// A message from the accounts thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccountsMessage {
-    /// A query's core, token and result. The token `u64::MAX` instead reports that `device delete` has deleted a device.
+    /// A query's core, token and result.
     Answer(CoreId, u64, AccountQueryResult),
     /// A credential was revoked by any process, or one other than a JWT has expired. May be sent more than once.
     Revoked(UserId, CredentialId),
+    /// The command `device delete` has deleted a device, whose account this core may own.
+    DeviceDeleted(CoreId, DeletedDevice),
 }

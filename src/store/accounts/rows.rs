@@ -189,3 +189,19 @@ impl fmt::Debug for PushToken {
         f.write_str(self.platform.as_str())
     }
 }
+
+/// A deleted device and its account.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeletedDevice {
+    pub(crate) user: UserId,
+    pub(crate) device: DeviceId,
+}
+
+/// What a deletion did to the account's user tokens.
+#[derive(Debug)]
+pub(crate) struct DeletionOutcome {
+    pub(crate) deleted: DeletedDevice,
+    pub(crate) revoked: Vec<CredentialId>,
+    /// The device's tokens that stay valid, because another device or the caller uses them.
+    pub(crate) shared: Vec<CredentialId>,
+}

@@ -20,7 +20,7 @@ use crate::base::time::Now;
 use crate::devices::api::RequestKind;
 use crate::devices::context::OwnerContext;
 use crate::devices::frame::{CallId, Content};
-use crate::devices::mail::{Address, DeviceMail, OutgoingMail, Registration, SocketCommand};
+use crate::devices::mail::{Address, DeviceMail, DeviceOutput, OutgoingMail, Registration, SocketCommand};
 use crate::devices::pending_queries::{PendingQueries, PendingQuery};
 use crate::devices::secrets::Secrets;
 use crate::devices::shared::DevicesShared;
@@ -220,13 +220,16 @@ impl Scenario {
     /// Takes the frames and closes that a connection has been sent.
     fn take_output(&mut self, connection: Connection) -> Vec<String> {
         for (core, mail) in self.outgoing.drain(..) {
-            let texts = match mail {
-                DeviceMail::Tell(_, SocketCommand::Registered(texts)) => texts,
-                DeviceMail::Tell(_, SocketCommand::Text(text)) => vec![text],
-                DeviceMail::Tell(_, SocketCommand::Update(update)) => vec![update.text().to_vec()],
-                DeviceMail::Tell(_, SocketCommand::Refused(why)) => vec![format!("refused: {why:?}").into()],
-                DeviceMail::Tell(_, SocketCommand::Close(why)) => vec![format!("closed: {why:?}").into()],
-                DeviceMail::TellAll(_, except, text) if except.is_none_or(|at| at.core != core) => vec![text.to_vec()],
+            let DeviceMail::Output(output) = mail else { panic!("{mail:?}") };
+            let texts = match output {
+                DeviceOutput::Command(_, SocketCommand::Registered(texts)) => texts,
+                DeviceOutput::Command(_, SocketCommand::Text(text)) => vec![text],
+                DeviceOutput::Command(_, SocketCommand::Update(update)) => vec![update.text().to_vec()],
+                DeviceOutput::Command(_, SocketCommand::Refused(why)) => vec![format!("refused: {why:?}").into()],
+                DeviceOutput::Command(_, SocketCommand::Close(why)) => vec![format!("closed: {why:?}").into()],
+                DeviceOutput::Broadcast(_, except, text) if except.is_none_or(|at| at.core != core) => {
+                    vec![text.to_vec()]
+                }
                 _ => Vec::new(),
             };
             self.output.entry(core).or_default().extend(texts.into_iter().map(|text| String::from_utf8(text).unwrap()));

@@ -5,9 +5,8 @@
 //! An operator's deletion revokes such JWTs. A client's does not, because apps also delete devices that are not lost.
 
 use super::{AccountsDatabase, now_ms, owned_values, read_device_row, values};
-use crate::store::accounts::deletion::{DeletedDevice, DeletionOutcome};
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
-use crate::store::accounts::rows::DeviceRow;
+use crate::store::accounts::rows::{DeletedDevice, DeletionOutcome, DeviceRow};
 use crate::store::accounts::sql::{SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::statements;
 

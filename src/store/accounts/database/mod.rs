@@ -9,11 +9,10 @@ use tracing::warn;
 
 use self::row_decoding::{read_device_row, read_push_tokens};
 use super::AccountsLimits;
-use super::deletion::DeletionOutcome;
 use super::ids::{CredentialId, DeviceId, UserId};
 use super::jwt::{JwtCheck, JwtDetails};
 use super::query::{AccountQuery, AccountQueryError, AccountQueryResult, RegistrationFacts};
-use super::rows::DeviceRow;
+use super::rows::{DeletionOutcome, DeviceRow};
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use super::statements;
 use super::version_policy::VersionPolicy;

@@ -28,7 +28,7 @@ fn run_together(db: &TestDatabase, queries: impl IntoIterator<Item = AccountQuer
 
     let results = messages.try_iter().filter_map(|message| match message {
         AccountsMessage::Answer(_, token, result) => Some((token, result)),
-        AccountsMessage::Revoked(..) => None,
+        AccountsMessage::Revoked(..) | AccountsMessage::DeviceDeleted(..) => None,
     });
     results.collect::<BTreeMap<_, _>>().into_values().collect()
 }

@@ -5,10 +5,10 @@ use std::time::Instant;
 use super::grouping::{grouped_queries, take_group};
 use super::{AccountsWorker, TASKS_MAX, TaskResult};
 use crate::store::accounts::database::AccountsDatabase;
-use crate::store::accounts::deletion::DeletionOutcome;
 use crate::store::accounts::handle::{AccountTask, QueuedTask};
 use crate::store::accounts::ids::{CredentialId, UserId};
 use crate::store::accounts::query::{AccountQuery, AccountsMessage};
+use crate::store::accounts::rows::DeletionOutcome;
 use crate::store::accounts::sql::{SqlError, SqlResult};
 use crate::store::data_directory::DataDirectory;
 

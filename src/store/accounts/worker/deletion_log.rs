@@ -4,7 +4,7 @@ use tracing::{info, warn};
 
 use crate::base::time::Now;
 use crate::base::token_bucket::{TokenBucket, TokenRate};
-use crate::store::accounts::deletion::{DeletedDevice, DeletionOutcome};
+use crate::store::accounts::rows::{DeletedDevice, DeletionOutcome};
 
 /// Deletions above this rate are only counted, as `skipped` in the next line.
 const RATE: TokenRate = TokenRate { per_second: 1, burst: 20 };

@@ -271,7 +271,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             self.deletions_reported = number;
             self.operator_deletion_log.record_command(self.now(), deleted);
             for core in &self.owner_cores {
-                (self.on_message)(AccountsMessage::from_deleted_device(*core, deleted));
+                (self.on_message)(AccountsMessage::DeviceDeleted(*core, deleted));
             }
         }
         Ok(())

@@ -22,7 +22,7 @@ use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{Kind, ObjectWriter};
 
 use super::frame::object::{FlatObject, decode_string_lossy};
-use super::mail::{DeviceMail, DeviceNotice};
+use super::mail::DeviceMail;
 
 /// An HTTP endpoint of the device relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -265,10 +265,6 @@ pub fn respond(kind: RequestKind, answer: &AccountQueryResult) -> Response {
 /// because a long one would block a core.
 #[must_use]
 pub fn to_device_mail(message: AccountsMessage) -> DeviceMail {
-    if let Some(deleted) = message.deleted_device() {
-        return DeviceNotice::DeviceDeleted(deleted).into();
-    }
-
     match message {
         AccountsMessage::Answer(_, token, AccountQueryResult::Devices(devices)) => {
             DeviceMail::Listed(token, Box::new(json_response(200, Vec::new(), encode_device_list(&devices))))

@@ -9,8 +9,6 @@
 //! - Small updates stay within `updates_max` and `updates_bytes_max`. At most one large update is queued in addition.
 //! - Ending or changing the lease empties the queue.
 
-mod compat;
-
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -44,8 +42,6 @@ pub struct TimelineUpdate {
     order: (u64, u64),
     snapshot: Range<usize>,
     text: Vec<u8>,
-    /// Set only by `compat.rs`, in an update that belongs to no session.
-    notice: compat::CarriedNotice,
 }
 
 impl TimelineUpdate {
@@ -54,7 +50,7 @@ impl TimelineUpdate {
     pub fn new(head: UpdateMetadata, text: Vec<u8>, counted: QueuedByteCounter) -> Self {
         let UpdateMetadata { session, thread, order, snapshot, .. } = head;
         counted.0.fetch_add(text.len(), Ordering::Relaxed);
-        Self { counted, account_bytes: None, session, thread, order, snapshot, text, notice: None }
+        Self { counted, account_bytes: None, session, thread, order, snapshot, text }
     }
 
     /// Counts the update against its account's share until it is dropped.
