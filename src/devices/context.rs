@@ -83,7 +83,7 @@ impl<'a> OwnerContext<'a> {
     /// Starts a push from a desktop to the account's phones, if push is enabled.
     pub(super) fn request_push(&mut self, user: UserId, desktop: DeviceId, content: PushContent) {
         if self.shared.push.is_some() {
-            self.questions.submit_push(self.at.now, user, desktop, content);
+            self.submit_query(PendingQuery::Push(user, desktop, content), AccountQuery::PushTokens(user));
         }
     }
 

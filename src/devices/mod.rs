@@ -53,8 +53,7 @@ use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::store::accounts::handle::AccountsHandle;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
-use crate::store::accounts::jwt::JwtDetails;
-use crate::store::accounts::query::{AccountQuery, AccountQueryResult, AccountsMessage};
+use crate::store::accounts::query::{AccountQuery, AccountQueryResult, AccountsMessage, VerifiedJwt};
 use crate::store::accounts::rows::{Caller, DeletedDevice};
 use crate::store::accounts::secret::SecretHash;
 use crate::store::push::{Push, PushContent};
@@ -76,31 +75,25 @@ use sockets::Sockets;
 /// Limits the deliveries to connections per event loop iteration.
 const PACE: IterationLimits = IterationLimits { work_per_iteration: 8192, large_bytes: 1 << 20 };
 
-/// The database query that identifies a caller.
-#[derive(Debug)]
-struct DeviceLogin {
-    question: AccountQuery,
-    jwt: JwtDetails,
+/// Returns the query that authenticates a request's user token or API key, if it has one.
+fn token_login_query(route: ApiRoute, request: &Request<'_>) -> Option<AccountQuery> {
+    // Browsers cannot set headers on a WebSocket.
+    let query = (route == ApiRoute::Socket).then(|| request.target.first("access_token")).flatten();
+    let query = query.and_then(Result::ok).filter(|token: &Cow<'_, str>| !token.is_empty());
+    let token = presented_token(request.head.field("authorization"), query.as_deref())?;
+    Some(AccountQuery::Bearer(SecretHash::from_secret(token)))
 }
 
-impl DeviceLogin {
-    /// Returns the query for a request's user token or API key, if it has one.
-    fn from_token(route: ApiRoute, request: &Request<'_>) -> Option<Self> {
-        // Browsers cannot set headers on a WebSocket.
-        let query = (route == ApiRoute::Socket).then(|| request.target.first("access_token")).flatten();
-        let query = query.and_then(Result::ok).filter(|token: &Cow<'_, str>| !token.is_empty());
-        let token = presented_token(request.head.field("authorization"), query.as_deref())?;
-        Some(Self { question: AccountQuery::Bearer(SecretHash::from_secret(token)), jwt: JwtDetails::default() })
-    }
-
-    /// Returns the query for the account that a JWT names, if any.
-    fn from_jwt(principal: &Principal) -> Option<Self> {
-        let account = principal.account.as_ref()?;
-        let credential = CredentialId(uuid::Uuid::from_bytes(account.token_id));
-        let question =
-            AccountQuery::SignIn { account: account.name.clone(), credential, expires_ms: account.expires_ms };
-        Some(Self { question, jwt: JwtDetails { issued_ms: account.issued_ms, id: account.jwt_id.clone() } })
-    }
+/// Returns the query that signs in to the account that a JWT names, if any.
+fn jwt_login_query(principal: &Principal) -> Option<AccountQuery> {
+    let account = principal.account.as_ref()?;
+    Some(AccountQuery::SignIn(Box::new(VerifiedJwt {
+        account: account.name.clone(),
+        credential: CredentialId(uuid::Uuid::from_bytes(account.token_id)),
+        expires_ms: account.expires_ms,
+        issued_ms: account.issued_ms,
+        id: account.jwt_id.clone(),
+    })))
 }
 
 /// The device relay of one core.
@@ -112,7 +105,7 @@ pub struct Devices {
     owner: AccountOwner,
     questions: PendingQueries,
     /// Requests whose body is being read, with the query that identifies their caller.
-    bodies: ConnMap<(DeviceLogin, UncheckedRequest)>,
+    bodies: ConnMap<(AccountQuery, UncheckedRequest)>,
     /// Requests that await a response.
     requests: BTreeSet<ConnId>,
     /// Frames that are parsed over several event loop iterations.
@@ -217,7 +210,11 @@ impl Devices {
                 owner.start_http_request_query(&mut context, *request);
             }
             DeviceMail::Accounts(message) => match *message {
-                AccountsMessage::Answer(_, token, answer) => self.on_answer(out, token, answer),
+                AccountsMessage::Answer(_, token, answer) => {
+                    if let Some(pending) = self.questions.take_pending(token) {
+                        self.on_query_result(out, pending, answer);
+                    }
+                }
                 AccountsMessage::Revoked(user, credential) => {
                     let (owner, mut context) = self.owner_and_context(out);
                     owner.revoke(&mut context, user, credential);
@@ -269,15 +266,6 @@ impl Devices {
         }
     }
 
-    fn on_answer(&mut self, out: &mut dyn Outbox, token: u64, answer: AccountQueryResult) {
-        let desktop = self.questions.push_desktop(token);
-        match self.questions.take_pending(token) {
-            Some(PendingQuery::PushFor(user, content)) => self.queue_push_notification(user, desktop, content, answer),
-            Some(pending) => self.on_query_result(out, pending, answer),
-            None => {}
-        }
-    }
-
     fn on_query_result(&mut self, out: &mut dyn Outbox, pending: PendingQuery, answer: AccountQueryResult) {
         match pending {
             PendingQuery::Upgrade(conn) => match answer {
@@ -322,7 +310,7 @@ impl Devices {
                 let (owner, mut context) = self.owner_and_context(out);
                 owner.on_save_result(&mut context, user, &ticket, &answer);
             }
-            PendingQuery::PushFor(user, content) => self.queue_push_notification(user, None, content, answer),
+            PendingQuery::Push(user, desktop, content) => self.queue_push_notification(user, desktop, content, answer),
             PendingQuery::AllOffline => {}
         }
     }
@@ -331,13 +319,13 @@ impl Devices {
     fn queue_push_notification(
         &self,
         user: UserId,
-        desktop: Option<DeviceId>,
+        desktop: DeviceId,
         content: PushContent,
         answer: AccountQueryResult,
     ) {
         match (answer, &self.shared.push) {
             (AccountQueryResult::PushTokens(to), Some(push)) if !to.is_empty() => {
-                push.send_for_account(user, desktop, &Push { to, content })
+                push.send(user, desktop, &Push { to, content })
             }
             // The number of phones is unknown, so the failed lookup counts as one dropped push.
             (AccountQueryResult::Failed(_), _) => self.metrics().pushes.add(PushOutcome::Dropped, 1),
@@ -350,9 +338,9 @@ impl Devices {
         self.sockets.open(out, conn, bearer);
     }
 
-    fn submit_login_query(&mut self, out: &dyn Outbox, conn: ConnId, login: DeviceLogin, pending: PendingQuery) {
+    fn submit_login_query(&mut self, out: &dyn Outbox, conn: ConnId, login: AccountQuery, pending: PendingQuery) {
         self.requests.insert(conn);
-        self.questions.submit_with_jwt(out.now(), pending, login.question, login.jwt);
+        self.questions.submit(out.now(), pending, login);
     }
 
     /// Checks the handshake and starts the lookup of the credential.
@@ -364,7 +352,7 @@ impl Devices {
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
-        login: DeviceLogin,
+        login: AccountQuery,
         request: &Request<'_>,
     ) -> Result<Verdict, Response> {
         let accept = accept_websocket(request)?;
@@ -534,7 +522,7 @@ impl Leasable for Devices {
         request: &Request<'_>,
         principal: Option<&Arc<Principal>>,
     ) -> Verdict {
-        let login = principal.map_or_else(|| DeviceLogin::from_token(route, request), |who| DeviceLogin::from_jwt(who));
+        let login = principal.map_or_else(|| token_login_query(route, request), |principal| jwt_login_query(principal));
         let Some(login) = login else { return Verdict::Respond(api::unauthorized()) };
         if route == ApiRoute::Socket {
             return self.begin_upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);

@@ -10,7 +10,6 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, CoreId};
 use crate::store::accounts::handle::{AccountsHandle, SlotPool};
 use crate::store::accounts::ids::{DeviceId, UserId};
-use crate::store::accounts::jwt::JwtDetails;
 use crate::store::accounts::query::{AccountQuery, AccountQueryError, AccountQueryResult};
 use crate::store::push::PushContent;
 
@@ -33,8 +32,8 @@ pub enum PendingQuery {
     Note(UserId, ChangeTicket),
     /// Saves all devices as offline at shutdown.
     AllOffline,
-    /// Finds the phones for a push that counts against this account's share of the push queue.
-    PushFor(UserId, PushContent),
+    /// Finds the account's phones for a push from this desktop.
+    Push(UserId, DeviceId, PushContent),
 }
 
 /// A core's pending database queries.
@@ -45,8 +44,6 @@ pub struct PendingQueries {
     time: Duration,
     /// Queries and their deadlines, by ascending token.
     in_flight: BTreeMap<u64, (Option<Deadline>, PendingQuery)>,
-    /// The desktop behind each [`PendingQuery::PushFor`] in flight, for which that released variant has no field.
-    push_desktops: BTreeMap<u64, DeviceId>,
     next: u64,
     /// Queries that were refused or abandoned.
     failed: VecDeque<PendingQuery>,
@@ -56,15 +53,7 @@ impl PendingQueries {
     /// Creates an empty set. Queries time out after `time`.
     #[must_use]
     pub fn new(core: CoreId, handle: AccountsHandle, time: Duration) -> Self {
-        Self {
-            core,
-            handle,
-            time,
-            in_flight: BTreeMap::new(),
-            push_desktops: BTreeMap::new(),
-            next: 0,
-            failed: VecDeque::new(),
-        }
+        Self { core, handle, time, in_flight: BTreeMap::new(), next: 0, failed: VecDeque::new() }
     }
 
     pub(super) const fn set_next_query_token(&mut self, token: u64) {
@@ -73,11 +62,6 @@ impl PendingQueries {
 
     /// Sends a query. Even a refusal is reported later, not during this call.
     pub fn submit(&mut self, now: Now, pending: PendingQuery, question: AccountQuery) {
-        self.submit_with_jwt(now, pending, question, JwtDetails::default());
-    }
-
-    /// Sends a query that may be a sign-in with the JWT that `jwt` describes.
-    pub(super) fn submit_with_jwt(&mut self, now: Now, pending: PendingQuery, question: AccountQuery, jwt: JwtDetails) {
         let pool = match (&pending, question.without_credential()) {
             (PendingQuery::RequestBearer(_, request), _) if request.lists_devices() => SlotPool::DeviceLists,
             (_, AccountQuery::Devices(_)) => SlotPool::DeviceLists,
@@ -85,29 +69,15 @@ impl PendingQueries {
         };
 
         self.next += 1;
-        if self.handle.submit_query_with_jwt(self.core, self.next, question, jwt, pool) {
+        if self.handle.submit_query(self.core, self.next, question, pool) {
             self.in_flight.insert(self.next, (Some(now.after(self.time)), pending));
         } else {
             self.failed.push_back(pending);
         }
     }
 
-    /// Sends the query that finds the phones for a desktop's push.
-    pub(super) fn submit_push(&mut self, now: Now, user: UserId, desktop: DeviceId, content: PushContent) {
-        self.submit(now, PendingQuery::PushFor(user, content), AccountQuery::PushTokens(user));
-        if self.in_flight.contains_key(&self.next) {
-            self.push_desktops.insert(self.next, desktop);
-        }
-    }
-
-    /// Returns the desktop whose push waits for this query, if any.
-    pub(super) fn push_desktop(&self, token: u64) -> Option<DeviceId> {
-        self.push_desktops.get(&token).copied()
-    }
-
     /// Removes a pending query and returns its purpose.
     pub fn take_pending(&mut self, token: u64) -> Option<PendingQuery> {
-        self.push_desktops.remove(&token);
         self.in_flight.remove(&token).map(|(_, pending)| pending)
     }
 
@@ -153,7 +123,6 @@ impl PendingQueries {
 
     /// Fails all pending queries.
     pub fn fail_all(&mut self) {
-        self.push_desktops.clear();
         let in_flight = std::mem::take(&mut self.in_flight);
         self.failed.extend(in_flight.into_values().map(|(_, pending)| pending));
     }

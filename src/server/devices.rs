@@ -50,7 +50,7 @@ impl PreparedDeviceRelay {
 
         let topic = config.push_topic.clone();
         let handle = Some(accounts.handle());
-        let start = |url| push::start_with_options(url, topic, handle, PushLimits::default(), metrics.thread(PUSH));
+        let start = |url| push::start(url, topic, handle, PushLimits::default(), metrics.thread(PUSH));
         let (handle, push) = config.push_url.as_deref().map(start).transpose()?.unzip();
         let shared = DevicesShared::new(limits.clone(), config.cores, metrics.clone(), handle, Secrets::default());
         Ok(Some(Self { accounts, shared, push }))

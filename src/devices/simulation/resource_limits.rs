@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::timeouts::{DESKTOP, DeviceScenario, OBSERVER, PHONE};
 use crate::engine::service::CoreId;
 use crate::protocol::simulation::machine::SimConn;
+use crate::store::accounts::handle::SlotPool;
 use crate::store::accounts::ids::{CredentialId, DeviceId};
 use crate::store::accounts::query::{AccountQuery, AccountQueryError};
 use crate::store::accounts::secret::SecretHash;
@@ -68,7 +69,7 @@ fn an_older_value_is_never_broadcast_after_a_newer_one_when_saves_fail() {
     send_while_database_stalls(&mut scenario, phone, "older");
     let handle = scenario.accounts.accounts_handle();
     let anybody = || AccountQuery::Bearer(SecretHash::from_secret(uuid::Uuid::new_v4().as_bytes()));
-    while handle.submit_query(CoreId(0), 0, anybody()) {}
+    while handle.submit_query(CoreId(0), 0, anybody(), SlotPool::General) {}
     send_while_database_stalls(&mut scenario, phone, "newer");
     assert_eq!(received_directories(&mut scenario, observer), ["newer"]);
     scenario.run_until_idle();
@@ -98,8 +99,13 @@ fn state_changes_cannot_use_the_query_slots_reserved_for_logins() {
     let scenario = DeviceScenario::new();
     let handle = scenario.accounts.accounts_handle();
     let change = || AccountQuery::Revoke(CredentialId(uuid::Uuid::new_v4()));
-    while handle.submit_query(CoreId(0), 0, change()) {}
-    assert!(handle.submit_query(CoreId(0), 0, AccountQuery::Bearer(SecretHash::from_secret(b"anybody"))));
+    while handle.submit_query(CoreId(0), 0, change(), SlotPool::General) {}
+    assert!(handle.submit_query(
+        CoreId(0),
+        0,
+        AccountQuery::Bearer(SecretHash::from_secret(b"anybody")),
+        SlotPool::General
+    ));
 }
 
 #[test]

@@ -11,7 +11,6 @@ use crossbeam_channel::{Sender, bounded};
 use uuid::Uuid;
 
 use super::fairness::is_within_fair_share;
-use super::jwt::JwtDetails;
 use super::management::{ManagementOperation, ManagementResult};
 use super::query::AccountQuery;
 use crate::base::write_status::WriteStatus;
@@ -19,7 +18,7 @@ use crate::engine::service::CoreId;
 
 /// Work for the accounts thread, and where its result goes.
 pub(super) enum AccountTask {
-    Question(CoreId, u64, AccountQuery, JwtDetails),
+    Question(CoreId, u64, AccountQuery),
     /// The callback gets `None` if the database failed.
     Manage(ManagementOperation, Box<dyn FnOnce(Option<ManagementResult>) + Send>),
     /// Ends the thread. The sender is dropped once the database is closed.
@@ -38,7 +37,7 @@ impl QueuedTask {
     /// Returns the task's query, if any, without its credential.
     pub(super) const fn query(&self) -> Option<&AccountQuery> {
         match &self.task {
-            AccountTask::Question(_, _, question, _) => Some(question.without_credential()),
+            AccountTask::Question(_, _, question) => Some(question.without_credential()),
             _ => None,
         }
     }
@@ -138,23 +137,13 @@ impl AccountsHandle {
 
     /// Queues a query. The result is sent to `core` with `token`. An account's changes are made in order, but a lookup
     /// may overtake them. Returns false, and no result follows, if the queue or the account's share is full.
-    /// `jwt` has the claims that an [`AccountQuery::SignIn`] does not carry.
     #[must_use]
-    pub(crate) fn submit_query_with_jwt(
-        &self,
-        core: CoreId,
-        token: u64,
-        question: AccountQuery,
-        jwt: JwtDetails,
-        pool: SlotPool,
-    ) -> bool {
-        let is_login = matches!(
-            question,
-            AccountQuery::Bearer(_) | AccountQuery::SignIn { .. } | AccountQuery::Registration { .. }
-        );
+    pub(crate) fn submit_query(&self, core: CoreId, token: u64, question: AccountQuery, pool: SlotPool) -> bool {
+        let is_login =
+            matches!(question, AccountQuery::Bearer(_) | AccountQuery::SignIn(_) | AccountQuery::Registration { .. });
         self.submit_within_limit(
             QueueSlot { tenant: question.tenant(), is_login, pool },
-            AccountTask::Question(core, token, question, jwt),
+            AccountTask::Question(core, token, question),
         )
     }
 

@@ -10,7 +10,6 @@ mod database;
 pub(crate) mod fairness;
 pub mod handle;
 pub mod ids;
-pub(crate) mod jwt;
 pub(crate) mod management;
 mod pipeline;
 mod postgres;
@@ -54,6 +53,10 @@ pub use database::AccountsDatabase;
 pub(super) const LOCK: &str = "accounts.lock";
 pub(super) const NEWEST_SCHEMA: usize = statements::MIGRATIONS.len();
 pub(super) const SELECT_SCHEMA: &str = statements::SCHEMA_STEPS;
+
+/// Takes an account's name and a JWT's `jti`, and returns whether the current settings let that JWT use the account,
+/// ignoring its expiry. A phone that signed in with the JWT receives pushes only while this returns true.
+pub(crate) type JwtCheck = Box<dyn Fn(&str, Option<&str>) -> bool + Send>;
 
 /// Limits and timeouts of the account database.
 #[derive(Debug, Clone, Copy)]
@@ -243,7 +246,7 @@ impl OpenAccounts {
     }
 
     /// Makes pushes to phones that signed in with a JWT depend on `check`.
-    pub(crate) fn set_jwt_check(&mut self, check: jwt::JwtCheck) {
+    pub(crate) fn set_jwt_check(&mut self, check: JwtCheck) {
         self.database.set_jwt_check(check);
     }
 

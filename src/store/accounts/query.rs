@@ -82,14 +82,22 @@ pub enum AccountQuery {
     /// credential returns `Bearer(None)`.
     WithCredential(CredentialId, Box<AccountQuery>),
     /// Signs in with a verified JWT, creating the account if needed: [`AccountQueryResult::Bearer`].
-    SignIn {
-        /// The account's name.
-        account: String,
-        /// Identifies the JWT.
-        credential: CredentialId,
-        /// When the JWT expires, in milliseconds since 1970.
-        expires_ms: u64,
-    },
+    SignIn(Box<VerifiedJwt>),
+}
+
+/// The claims of a JWT that signs in. The account store does not verify JWTs itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VerifiedJwt {
+    /// The account's name.
+    pub account: String,
+    /// Identifies the JWT.
+    pub credential: CredentialId,
+    /// When the JWT expires, in milliseconds since 1970.
+    pub expires_ms: u64,
+    /// The `iat` claim, in milliseconds since 1970.
+    pub issued_ms: Option<u64>,
+    /// The `jti` claim.
+    pub id: Option<String>,
 }
 
 impl AccountQuery {
@@ -118,7 +126,7 @@ impl AccountQuery {
             | Self::ForgetDevice { user, .. }
             | Self::SavePushToken { user, .. }
             | Self::Note { user, .. } => user.0,
-            Self::SignIn { account, .. } => SecretHash::from_secret(account.as_bytes()).prefix(),
+            Self::SignIn(jwt) => SecretHash::from_secret(jwt.account.as_bytes()).prefix(),
             Self::AllOffline => Uuid::max(),
             Self::WithCredential(_, question) => question.tenant(),
         }

@@ -41,7 +41,7 @@ impl PushHandle {
     }
 
     /// Queues a push from `desktop` to phones of `user`.
-    pub(crate) fn send_for_account(&self, user: UserId, desktop: Option<DeviceId>, push: &Push) {
+    pub(crate) fn send(&self, user: UserId, desktop: DeviceId, push: &Push) {
         let id = Uuid::new_v4();
         for platform in [Platform::Ios, Platform::Android] {
             let mut tokens = push.to.iter().filter(|to| to.platform == platform).peekable();

@@ -69,7 +69,7 @@ struct PushBatch {
     id: Uuid,
     user: UserId,
     /// The desktop that caused the push.
-    desktop: Option<DeviceId>,
+    desktop: DeviceId,
     platform: Platform,
     to: Vec<PushToken>,
     content: PushContent,
@@ -144,7 +144,7 @@ impl PushJoinHandle {
 
 /// Starts the push thread for the Gorush server at the URL `server`. The thread ends soon after the last handle is
 /// dropped. `topic` is the APNs topic. `accounts` is used to recheck recipients and to remove dead push tokens.
-pub(crate) fn start_with_options(
+pub(crate) fn start(
     server: &str,
     topic: Option<String>,
     accounts: Option<AccountsHandle>,

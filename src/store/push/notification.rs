@@ -66,8 +66,7 @@ enum PushDisplay<'a> {
 struct PushData<'a> {
     #[serde(flatten)]
     event: PushEvent<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    desktop_device_id: Option<String>,
+    desktop_device_id: String,
 }
 
 #[derive(Serialize)]
@@ -106,7 +105,7 @@ pub(super) fn encode(batch: &PushBatch, topic: Option<&str>) -> simd_json::Resul
         Platform::Android => (2, None, Some(android)),
     };
 
-    let data = PushData { event, desktop_device_id: batch.desktop.map(|id| id.to_string()) };
+    let data = PushData { event, desktop_device_id: batch.desktop.to_string() };
     let tokens = batch.to.iter().map(|to| &*to.token).collect();
     let notification = GorushNotification { tokens, platform, topic, collapse_id, android, display, data };
     simd_json::to_vec(&GorushRequest { notifications: [notification] })

@@ -8,14 +8,13 @@ use std::fmt;
 use tracing::warn;
 
 use self::row_decoding::{read_device_row, read_push_tokens};
-use super::AccountsLimits;
 use super::ids::{CredentialId, DeviceId, UserId};
-use super::jwt::{JwtCheck, JwtDetails};
 use super::query::{AccountQuery, AccountQueryError, AccountQueryResult, RegistrationFacts};
 use super::rows::{DeletionOutcome, DeviceRow};
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use super::statements;
 use super::version_policy::VersionPolicy;
+use super::{AccountsLimits, JwtCheck};
 use crate::ops::clock;
 use crate::store::postgres::privilege_and_setting_checks::{DatabaseFindings, migration_error};
 
@@ -189,8 +188,7 @@ impl AccountsDatabase {
             }
             inner @ AccountQuery::WithCredential(..) => self.run_query(inner),
             _ => {
-                let mut results =
-                    self.run_group(&[GroupedQuery { query, jwt: &JwtDetails::default(), rows_max: None }])?;
+                let mut results = self.run_group(&[GroupedQuery { query, rows_max: None }])?;
                 Ok(results.remove(0)?.expect("a query without a limit has a result"))
             }
         }

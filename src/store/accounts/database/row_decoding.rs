@@ -1,7 +1,7 @@
 //! Converts the rows of devices and push tokens.
 
+use crate::store::accounts::JwtCheck;
 use crate::store::accounts::ids::{DeviceId, UserId};
-use crate::store::accounts::jwt::JwtCheck;
 use crate::store::accounts::rows::{DeviceKind, DeviceRow, Platform, Presence, PushToken};
 use crate::store::accounts::sql::{SqlResult, SqlRow, SqlValue};
 

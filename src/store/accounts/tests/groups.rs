@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::*;
-use crate::store::accounts::handle::SlotPool;
-use crate::store::accounts::jwt::JwtDetails;
+use crate::store::accounts::query::VerifiedJwt;
 
 on_every_database! {
     grouped_changes_see_the_earlier_changes_of_their_account
@@ -19,7 +18,7 @@ fn run_together(db: &TestDatabase, queries: impl IntoIterator<Item = AccountQuer
     let limits = AccountsLimits { validation_time: Duration::from_secs(120), ..AccountsLimits::default() };
     let accounts = OpenAccounts::open(&db.config_with_limits(limits)).unwrap();
     for (token, query) in (0..).zip(queries) {
-        assert!(accounts.handle().submit_query(CORE, token, query));
+        assert!(accounts.handle().submit_query(CORE, token, query, SlotPool::General));
     }
 
     let running = RunningAccounts::start(accounts);
@@ -75,8 +74,15 @@ fn grouped_changes_see_the_earlier_changes_of_their_account(db: &TestDatabase) {
 
 fn a_new_jwt_signs_in_twice_in_one_group_and_a_revoked_one_never(db: &TestDatabase) {
     let jwt = |number| CredentialId(device_id(number).0);
-    let sign_in =
-        |number| AccountQuery::SignIn { account: "ada".to_owned(), credential: jwt(number), expires_ms: u64::MAX };
+    let sign_in = |number| {
+        AccountQuery::SignIn(Box::new(VerifiedJwt {
+            account: "ada".to_owned(),
+            credential: jwt(number),
+            expires_ms: u64::MAX,
+            issued_ms: None,
+            id: None,
+        }))
+    };
     let accounts_of = |jwts: [u128; 3]| -> Vec<_> {
         let account = |result| match result {
             AccountQueryResult::Bearer(caller) => caller.map(|caller| caller.user),
@@ -153,10 +159,15 @@ fn lists_that_exceed_their_share_of_a_group_are_returned_whole(db: &TestDatabase
 fn a_device_list_waits_for_only_one_group_of_a_crowd() {
     let mut accounts = SimulatedAccounts::new();
     let handle = accounts.accounts_handle();
-    assert!((1..=400).all(|number| handle.submit_query(CORE, 0, connected_query(UserId(device_id(number).0), number))));
+    assert!((1..=400).all(|number| handle.submit_query(
+        CORE,
+        0,
+        connected_query(UserId(device_id(number).0), number),
+        SlotPool::General
+    )));
 
     let list = AccountQuery::Devices(accounts.add_user("ada"));
-    assert!(handle.submit_query_with_jwt(CORE, 7, list, JwtDetails::default(), SlotPool::DeviceLists));
+    assert!(handle.submit_query(CORE, 7, list, SlotPool::DeviceLists));
 
     let answers = accounts.step(usize::MAX);
     assert_eq!(answers.iter().position(|answer| matches!(answer, AccountsMessage::Answer(_, 7, _))), Some(250));
@@ -167,11 +178,21 @@ fn changes_that_cannot_share_a_group_keep_their_turns_beside_a_busy_account() {
     let mut accounts = SimulatedAccounts::new();
     let [busy, user] = ["busy", "ada"].map(|name| accounts.add_user(name));
     let handle = accounts.accounts_handle();
-    assert!((0..300).all(|_| handle.submit_query(CORE, 0, connected_query(busy, 9))));
+    assert!((0..300).all(|_| handle.submit_query(CORE, 0, connected_query(busy, 9), SlotPool::General)));
 
     for number in 1..=3 {
-        assert!(handle.submit_query(CORE, 7, save_device_query(user, number, DeviceKind::Phone, "")));
-        assert!(handle.submit_query(CORE, 7, AccountQuery::ForgetDevice { user, device: device_id(number) }));
+        assert!(handle.submit_query(
+            CORE,
+            7,
+            save_device_query(user, number, DeviceKind::Phone, ""),
+            SlotPool::General
+        ));
+        assert!(handle.submit_query(
+            CORE,
+            7,
+            AccountQuery::ForgetDevice { user, device: device_id(number) },
+            SlotPool::General
+        ));
     }
 
     let answers = accounts.step(usize::MAX);

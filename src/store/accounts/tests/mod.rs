@@ -4,6 +4,7 @@ use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, unbounded};
 
+use super::handle::SlotPool;
 use super::ids::{CredentialId, DeviceId, UserId};
 use super::query::{AccountQuery, AccountQueryError, AccountQueryResult, AccountsMessage, RegistrationFacts};
 use super::rows::{DeviceKind, DeviceRow, DeviceStateChange, Platform, Presence, PushToken, Scopes};
@@ -106,7 +107,7 @@ impl RunningAccounts {
 
     /// Runs a query. Panics if another message precedes its result.
     fn run_query(&self, question: AccountQuery) -> AccountQueryResult {
-        assert!(self.handle.submit_query(CORE, 7, question));
+        assert!(self.handle.submit_query(CORE, 7, question, SlotPool::General));
         self.receive_result()
     }
 
@@ -148,18 +149,5 @@ fn new_device_row(user: UserId, number: u128, kind: DeviceKind, name: &str) -> D
         project_directory: None,
         presence: Presence::Offline,
         last_seen_at_ms: None,
-    }
-}
-
-impl crate::store::accounts::handle::AccountsHandle {
-    #[must_use]
-    pub(crate) fn submit_query(&self, core: CoreId, token: u64, query: AccountQuery) -> bool {
-        self.submit_query_with_jwt(
-            core,
-            token,
-            query,
-            Default::default(),
-            crate::store::accounts::handle::SlotPool::General,
-        )
     }
 }

@@ -92,7 +92,7 @@ fn a_slow_query_succeeds_within_the_timeout() {
     let (_site, config, proxy) = database_behind_proxy(Duration::from_secs(60));
     let running = RunningAccounts::from_config(&config);
     proxy.hold_traffic(false, true);
-    assert!(running.handle.submit_query(CORE, 7, authentication_query("x")));
+    assert!(running.handle.submit_query(CORE, 7, authentication_query("x"), SlotPool::General));
     proxy.release_traffic();
     assert_eq!(running.receive_result(), UNKNOWN_SECRET);
     running.stop();

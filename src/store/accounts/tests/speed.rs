@@ -43,7 +43,7 @@ fn measure_registration_rate(site: &TestDatabase) {
 
     let running = RunningAccounts::from_config(&site.config);
     let begun = Instant::now();
-    let ask = |number: u64, question| assert!(running.handle.submit_query(CORE, number, question));
+    let ask = |number: u64, question| assert!(running.handle.submit_query(CORE, number, question, SlotPool::General));
     let begin = |number| ask(number, authentication_query(&of(number).2));
     (0..400).for_each(begin);
 

@@ -58,7 +58,7 @@ fn a_revocation_is_broadcast_before_the_revoking_request_is_answered(db: &TestDa
     let ada = accounts.add_account("ada").unwrap().unwrap();
     let (credential, secret) = accounts.issue(ada, None).unwrap();
     let running = RunningAccounts::from_config(&db.config);
-    assert!(running.handle.submit_query(CORE, 7, AccountQuery::Revoke(credential)));
+    assert!(running.handle.submit_query(CORE, 7, AccountQuery::Revoke(credential), SlotPool::General));
     assert_eq!(running.messages.recv().unwrap(), AccountsMessage::Revoked(ada, credential));
     assert_eq!(running.receive_result(), AccountQueryResult::Found(true));
     assert_eq!(running.run_query(authentication_query(&secret)), AccountQueryResult::Bearer(None));
@@ -71,7 +71,12 @@ fn a_failing_change_does_not_fail_its_batch(db: &TestDatabase) {
     let accounts = OpenAccounts::open(&db.config).unwrap();
     let handle = accounts.handle();
     for (number, name) in [(1, "one"), (2, "one"), (3, "three")] {
-        assert!(handle.submit_query(CORE, 7, save_device_query(ada, number, DeviceKind::Desktop, name)));
+        assert!(handle.submit_query(
+            CORE,
+            7,
+            save_device_query(ada, number, DeviceKind::Desktop, name),
+            SlotPool::General
+        ));
     }
     drop(handle);
     let running = RunningAccounts::start(accounts);
@@ -119,7 +124,10 @@ fn queries_above_the_limit_are_refused() {
         OpenAccounts::open(&db.config_with_limits(AccountsLimits { under_way_max: 2, ..AccountsLimits::default() }));
     let accounts = accounts.unwrap();
     let handle = accounts.handle();
-    assert_eq!([0; 3].map(|_| handle.submit_query(CORE, 7, authentication_query("x"))), [true, true, false]);
+    assert_eq!(
+        [0; 3].map(|_| handle.submit_query(CORE, 7, authentication_query("x"), SlotPool::General)),
+        [true, true, false]
+    );
     let running = RunningAccounts::start(accounts);
     assert_eq!([running.receive_result(), running.receive_result()], [0; 2].map(|_| AccountQueryResult::Bearer(None)));
     assert_eq!(running.run_query(authentication_query("x")), AccountQueryResult::Bearer(None));
@@ -161,9 +169,10 @@ fn a_busy_account_does_not_starve_others() {
     for flood in [AccountQuery::PushTokens, AccountQuery::Devices, login] {
         let mut accounts = SimulatedAccounts::new();
         let handle = accounts.accounts_handle();
-        while handle.submit_query(CORE, 0, flood(busy)) {}
+        while handle.submit_query(CORE, 0, flood(busy), SlotPool::General) {}
         assert!(
-            handle.submit_query(CORE, 7, flood(quiet)) && handle.submit_query(CORE, 8, AccountQuery::Devices(quiet))
+            handle.submit_query(CORE, 7, flood(quiet), SlotPool::General)
+                && handle.submit_query(CORE, 8, AccountQuery::Devices(quiet), SlotPool::General)
         );
         assert!(matches!(accounts.step(usize::MAX)[1], AccountsMessage::Answer(_, 7, _)));
     }

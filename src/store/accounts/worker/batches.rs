@@ -200,7 +200,7 @@ fn run_group(database: &mut AccountsDatabase, group: &[QueuedTask]) -> SqlResult
 
 fn run_alone(database: &mut AccountsDatabase, task: &AccountTask) -> SqlResult<TaskOutcome> {
     let result = match task {
-        AccountTask::Question(_, _, query, _) => TaskResult::Answer(database.run_query(query)?),
+        AccountTask::Question(_, _, query) => TaskResult::Answer(database.run_query(query)?),
         AccountTask::Manage(operation, _) => TaskResult::Managed(Some(database.apply_operation(operation)?)),
         AccountTask::Close(_) => TaskResult::Managed(None),
     };

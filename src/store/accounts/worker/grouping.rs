@@ -129,8 +129,8 @@ pub(super) fn grouped_queries(group: &[QueuedTask]) -> Option<Vec<GroupedQuery<'
 }
 
 fn grouped_query(queued: &QueuedTask, rows_max: Option<usize>) -> Option<GroupedQuery<'_>> {
-    let AccountTask::Question(_, _, query, jwt) = &queued.task else { return None };
-    query.can_share_round_trips().then_some(GroupedQuery { query, jwt, rows_max })
+    let AccountTask::Question(_, _, query) = &queued.task else { return None };
+    query.can_share_round_trips().then_some(GroupedQuery { query, rows_max })
 }
 
 fn runs_alone(queued: &QueuedTask) -> bool {

@@ -182,7 +182,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         self.metrics.account_questions.set(self.pending.total());
         self.metrics.account_question_seconds.observe(queued.at.elapsed());
         match (queued.task, result) {
-            (AccountTask::Question(core, token, question, _), TaskResult::Answer(answer)) => {
+            (AccountTask::Question(core, token, question), TaskResult::Answer(answer)) => {
                 if let AccountQuery::Registration { credential, .. } = question
                     && let AccountQueryResult::Registration(RegistrationFacts {
                         found: Ok((true, Some(device))), ..

@@ -140,6 +140,7 @@ impl SqlEngine for FailingEngine {
 mod tests {
     use crate::engine::service::CoreId;
     use crate::store::accounts::SimulatedAccounts;
+    use crate::store::accounts::handle::SlotPool;
     use crate::store::accounts::ids::DeviceId;
     use crate::store::accounts::query::{AccountQuery, AccountQueryError, AccountQueryResult, AccountsMessage};
     use crate::store::accounts::rows::DeviceKind;
@@ -150,7 +151,12 @@ mod tests {
         let mut accounts = SimulatedAccounts::new();
         let user = accounts.add_user("ada");
         let handle = accounts.accounts_handle();
-        assert!((0..3).all(|token| handle.submit_query(CoreId(0), token, AccountQuery::Devices(user))));
+        assert!((0..3).all(|token| handle.submit_query(
+            CoreId(0),
+            token,
+            AccountQuery::Devices(user),
+            SlotPool::General
+        )));
         accounts.worker.queue.clone().try_iter().for_each(|queued| accounts.worker.enqueue(queued));
         for _ in 0..3 {
             accounts.worker.run_next_write_batch();
@@ -165,7 +171,10 @@ mod tests {
         let (credential, secret) = accounts.issue_credential(user, None);
         let bearer = || AccountQuery::Bearer(SecretHash::from_secret(secret.as_bytes()));
         let handle = accounts.accounts_handle();
-        assert!(handle.submit_query(CoreId(1), 1, bearer()) && handle.submit_query(CoreId(0), 2, bearer()));
+        assert!(
+            handle.submit_query(CoreId(1), 1, bearer(), SlotPool::General)
+                && handle.submit_query(CoreId(0), 2, bearer(), SlotPool::General)
+        );
         let [AccountsMessage::Answer(CoreId(1), 1, AccountQueryResult::Bearer(Some(found)))] = accounts.step(1)[..]
         else {
             panic!("expected exactly one response");

@@ -39,7 +39,7 @@ impl SteppedPushWorker {
     }
 
     fn send_alerts(&self, titles: &[&str]) {
-        titles.iter().for_each(|title| self.handle.send(alert_push(title, &["phone"])));
+        titles.iter().for_each(|title| send(&self.handle, &alert_push(title, &["phone"])));
     }
 
     /// Runs until the queue is empty.
@@ -57,6 +57,11 @@ impl SteppedPushWorker {
     }
 }
 
+/// Queues a push. All pushes of these tests come from one desktop of one account.
+fn send(handle: &PushHandle, push: &Push) {
+    handle.send(UserId::NIL, DeviceId::NIL, push);
+}
+
 fn alert_push(title: &str, phones: &[&str]) -> Push {
     let token = |token: &&str| PushToken { platform: Platform::Android, token: (*token).to_owned() };
     let content = PushContent::Alert { session_id: "s".to_owned(), title: title.to_owned(), body: "text".to_owned() };
@@ -70,10 +75,10 @@ fn each_platform_gets_its_own_request() {
     let token = |platform, token: &str| PushToken { platform, token: token.to_owned() };
     let to = vec![token(Platform::Android, "a"), token(Platform::Ios, "b\"\n"), token(Platform::Android, "c")];
     let content = PushContent::DesktopOnline { relay_instance_id: Uuid::nil(), generation: 3 };
-    stepped.handle.send(Push { to: to.clone(), content });
+    send(&stepped.handle, &Push { to: to.clone(), content });
     let content =
         PushContent::Alert { session_id: "s".to_owned(), title: "Done".to_owned(), body: "“all”".to_owned() };
-    stepped.handle.send(Push { to, content });
+    send(&stepped.handle, &Push { to, content });
     stepped.run_until_empty();
     assert_eq!(stepped.outcome_counts(), [6, 0, 0, 0]);
 
@@ -81,13 +86,14 @@ fn each_platform_gets_its_own_request() {
     let silent = |platform: u8, tokens: &[&str]| {
         json!({
             "platform": platform, "tokens": tokens, "content_available": true, "push_type": "background",
-            "priority": "normal", "data": { "type": "desktop_online", "relayInstanceId": id, "generation": "3" },
+            "priority": "normal",
+            "data": { "type": "desktop_online", "relayInstanceId": id, "generation": "3", "desktopDeviceId": id },
         })
     };
     let visible = |platform: u8, tokens: &[&str]| {
         json!({
             "platform": platform, "tokens": tokens, "title": "Done", "message": "“all”",
-            "data": { "type": "agent-notification-requested", "sessionId": "s" },
+            "data": { "type": "agent-notification-requested", "sessionId": "s", "desktopDeviceId": id },
         })
     };
     for expected in [visible(1, &["b\"\n"]), visible(2, &["a", "c"]), silent(1, &["b\"\n"]), silent(2, &["a", "c"])] {
@@ -102,7 +108,7 @@ fn each_platform_gets_its_own_request() {
 fn notifications_stay_within_the_push_servers_token_limit() {
     let stub = StubPushServer::new([]);
     let mut stepped = SteppedPushWorker::new(&stub, LIMITS);
-    stepped.handle.send(alert_push("many", &["phone"; 1001]));
+    send(&stepped.handle, &alert_push("many", &["phone"; 1001]));
     stepped.run_until_empty();
     let tokens = [(); 3].map(|()| stub.next_request()["notifications"][0]["tokens"].as_array().unwrap().len());
     assert_eq!(tokens, [500, 500, 1]);
@@ -154,7 +160,7 @@ fn a_full_queue_drops_the_oldest_pushes() {
     let mut stepped = SteppedPushWorker::new(&stub, PushLimits { phones_max: 3, ..LIMITS });
     // Eviction from the inbox.
     stepped.send_alerts(&["a", "b", "c"]);
-    stepped.handle.send(alert_push("d", &["one", "two"]));
+    send(&stepped.handle, &alert_push("d", &["one", "two"]));
     stepped.worker.run_iteration(Instant::now()).unwrap();
     assert_eq!((stub.next_title(), stepped.outcome_counts()), ("c".to_owned(), [0, 0, 0, 2]));
     // Eviction from the thread's queue, which also holds retries.
@@ -169,10 +175,10 @@ fn a_full_queue_drops_the_oldest_pushes() {
 fn queued_pushes_are_tried_once_more_at_shutdown() {
     let stub = StubPushServer::new([Reply::Status(500), Reply::Status(500)]);
     let limits = PushLimits { pause_min: Duration::from_secs(3600), ..LIMITS };
-    let (handle, thread) = start(&stub.url, limits, Arc::default()).unwrap();
-    handle.send(alert_push("a", &["phone"]));
+    let (handle, thread) = start(&stub.url, None, None, limits, Arc::default()).unwrap();
+    send(&handle, &alert_push("a", &["phone"]));
     assert_eq!(stub.next_title(), "a");
-    handle.clone().send(alert_push("b", &["phone"]));
+    send(&handle.clone(), &alert_push("b", &["phone"]));
     assert_eq!(stub.next_title(), "b");
     drop(handle);
     thread.wait();
@@ -199,7 +205,7 @@ fn a_full_queue_drops_an_accounts_silent_pushes_before_its_alerts() {
         silent_to_two,
         alert_push("new", &["phone"]),
     ] {
-        stepped.handle.send(push);
+        send(&stepped.handle, &push);
         stepped.worker.run_iteration(Instant::now()).unwrap();
     }
     assert_eq!((stepped.outcome_counts(), stepped.metrics.push_queue.value()), ([0, 0, 0, 2], 3));
@@ -208,14 +214,14 @@ fn a_full_queue_drops_an_accounts_silent_pushes_before_its_alerts() {
 #[test]
 fn requests_are_concurrent_and_neither_silent_pushes_nor_one_account_take_all_senders() {
     let stub = StubPushServer::new([const { Reply::Nothing }; 100]);
-    let (handle, _thread) = start(&stub.url, LIMITS, Arc::default()).unwrap();
+    let (handle, _thread) = start(&stub.url, None, None, LIMITS, Arc::default()).unwrap();
     let account = |number| UserId(Uuid::from_u128(number));
     let expect = |count: usize, title: &str| (0..count).for_each(|_| assert_eq!(stub.next_title(), title));
-    (10..70).for_each(|number| handle.send_for_account(account(number), None, &silent_push()));
+    (10..70).for_each(|number| handle.send(account(number), DeviceId::NIL, &silent_push()));
     expect(8, "silent");
-    (0..60).for_each(|_| handle.send_for_account(account(1), None, &alert_push("flood", &["phone"])));
+    (0..60).for_each(|_| handle.send(account(1), DeviceId::NIL, &alert_push("flood", &["phone"])));
     expect(20, "flood");
-    handle.send_for_account(account(2), None, &alert_push("single", &["phone"]));
+    handle.send(account(2), DeviceId::NIL, &alert_push("single", &["phone"]));
     expect(1, "single");
 }
 
@@ -224,8 +230,9 @@ fn shutdown_does_not_wait_for_an_unresponsive_server() {
     let stub = StubPushServer::new([const { Reply::Nothing }; 100]);
     let short = Duration::from_millis(10);
     let (handle, thread) =
-        start(&stub.url, PushLimits { patience: short, end_time: short, ..LIMITS }, Arc::default()).unwrap();
-    (0..1000).for_each(|_| handle.send(alert_push("a", &["phone"])));
+        start(&stub.url, None, None, PushLimits { patience: short, end_time: short, ..LIMITS }, Arc::default())
+            .unwrap();
+    (0..1000).for_each(|_| send(&handle, &alert_push("a", &["phone"])));
     drop(handle);
     thread.wait();
 }
@@ -252,23 +259,9 @@ fn all_threads_end_after_the_last_handle_even_if_the_server_never_answers() {
     let stub = StubPushServer::new([const { Reply::Nothing }; 100]);
     let limits = PushLimits { patience: Duration::from_millis(500), end_time: Duration::from_millis(10), ..LIMITS };
     let threads = Arc::<crate::engine::ThreadGroup>::default();
-    let (handle, _end) = threads.run_in_group(|| start(&stub.url, limits, Arc::default())).unwrap();
-    (0..10).for_each(|_| handle.send(alert_push("a", &["phone"])));
+    let (handle, _end) = threads.run_in_group(|| start(&stub.url, None, None, limits, Arc::default())).unwrap();
+    (0..10).for_each(|_| send(&handle, &alert_push("a", &["phone"])));
     (0..10).for_each(|_| drop(stub.next_title()));
     drop(handle);
     assert_eq!(threads.wait_for_threads(Duration::from_secs(60)), 0);
-}
-
-impl PushHandle {
-    fn send(&self, push: Push) {
-        self.send_for_account(crate::store::accounts::ids::UserId::NIL, None, &push);
-    }
-}
-
-fn start(
-    server: &str,
-    limits: PushLimits,
-    metrics: Arc<CoreMetrics>,
-) -> Result<(PushHandle, PushJoinHandle), crate::store::StoreError> {
-    start_with_options(server, None, None, limits, metrics)
 }

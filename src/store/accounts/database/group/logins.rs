@@ -8,7 +8,7 @@ use crate::store::accounts::database::credentials::{
 };
 use crate::store::accounts::database::{now_ms, owned_values};
 use crate::store::accounts::ids::{CredentialId, UserId};
-use crate::store::accounts::jwt::JwtDetails;
+use crate::store::accounts::query::VerifiedJwt;
 use crate::store::accounts::rows::{Caller, Scopes, is_storable_text};
 use crate::store::accounts::secret::{SecretHash, hashes_equal};
 use crate::store::accounts::sql::{SqlError, SqlResult, SqlValue};
@@ -37,29 +37,21 @@ impl QueryGroup<'_> {
     }
 
     /// Treats a verified JWT as a user token, which is recorded on first use. Returns `None` if that token was revoked.
-    pub(super) async fn sign_in(
-        &self,
-        name: &str,
-        credential: CredentialId,
-        expires_ms: u64,
-        jwt: &JwtDetails,
-    ) -> SqlResult<Option<Caller>> {
+    pub(super) async fn sign_in(&self, jwt: &VerifiedJwt) -> SqlResult<Option<Caller>> {
+        let credential = jwt.credential;
         let user = match self.sql.row(statements::CREDENTIAL_ACCOUNT, owned_values![credential.0]).await {
             Some(mut known) => Some(UserId(known.next(SqlValue::uuid)?)),
-            None => self.record_jwt(name, credential, expires_ms.min(EXPIRY_MS_MAX) as i64, jwt).await?,
+            None => self.record_jwt(jwt).await?,
         };
 
         Ok(user.map(|user| Caller { user, credential, scopes: Scopes::ALL, is_signed_in: true }))
     }
 
     /// Records a JWT that has no credential. Returns its account, or `None` if it has expired or was revoked.
-    async fn record_jwt(
-        &self,
-        name: &str,
-        credential: CredentialId,
-        expiry: i64,
-        jwt: &JwtDetails,
-    ) -> SqlResult<Option<UserId>> {
+    async fn record_jwt(&self, jwt: &VerifiedJwt) -> SqlResult<Option<UserId>> {
+        let name = jwt.account.as_str();
+        let credential = jwt.credential;
+        let expiry = jwt.expires_ms.min(EXPIRY_MS_MAX) as i64;
         let now = now_ms();
         // `iat` is rounded down to seconds. A JWT from the same second as a deletion or revocation counts as issued
         // after it.

@@ -7,15 +7,14 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use super::{AccountsDatabase, now_ms, owned_values, read_device_row};
-use crate::store::accounts::AccountsLimits;
 use crate::store::accounts::ids::{CredentialId, DeviceId};
-use crate::store::accounts::jwt::{JwtCheck, JwtDetails};
 use crate::store::accounts::pipeline::Pipeline;
 use crate::store::accounts::query::{AccountQuery, AccountQueryResult, RegistrationFacts};
 use crate::store::accounts::rows::{DeviceStateChange, Presence};
 use crate::store::accounts::sql::{SqlError, SqlResult, SqlValue};
 use crate::store::accounts::statements;
 use crate::store::accounts::version_policy::VersionPolicy;
+use crate::store::accounts::{AccountsLimits, JwtCheck};
 
 mod devices;
 mod lists;
@@ -24,8 +23,6 @@ mod logins;
 /// A query that [can share round trips](AccountQuery::can_share_round_trips).
 pub(in crate::store::accounts) struct GroupedQuery<'a> {
     pub(in crate::store::accounts) query: &'a AccountQuery,
-    /// Describes the token of an [`AccountQuery::SignIn`].
-    pub(in crate::store::accounts) jwt: &'a JwtDetails,
     /// The most rows that a list may have. `None` reads it whole.
     pub(in crate::store::accounts) rows_max: Option<usize>,
 }
@@ -87,9 +84,7 @@ impl QueryGroup<'_> {
                 let found = Ok(self.look_up_credential_and_device(*credential, *device).await?);
                 AccountQueryResult::Registration(RegistrationFacts { floor: self.policy.minimum_version(), found })
             }
-            AccountQuery::SignIn { account, credential, expires_ms } => {
-                AccountQueryResult::Bearer(self.sign_in(account, *credential, *expires_ms, grouped.jwt).await?)
-            }
+            AccountQuery::SignIn(jwt) => AccountQueryResult::Bearer(self.sign_in(jwt).await?),
             AccountQuery::SaveDevice { user, device, kind, name } => {
                 self.save_device(*user, *device, *kind, name).await?
             }
