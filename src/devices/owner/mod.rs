@@ -15,8 +15,6 @@ pub mod unsaved_changes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use uuid::Uuid;
-
 use crate::base::time::Deadline;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::query::{AccountQuery, AccountQueryResult};
@@ -80,7 +78,7 @@ impl AccountOwner {
         let at = registration.at;
         let device = Some(registration.device).filter(|device| !device.0.is_nil());
         let question = AccountQuery::Registration { credential: registration.bearer.credential, device };
-        self.sweep.get_or_insert((context.now().after(context.limits().sweep_interval), UserId(Uuid::nil())));
+        self.sweep.get_or_insert((context.now().after(context.limits().sweep_interval), UserId::NIL));
         self.registering.insert(at, registration);
         context.submit_query(PendingQuery::Registration(at), question);
     }
@@ -260,14 +258,14 @@ impl AccountOwner {
             }
         }
         let next = accounts.next().map(|(user, _)| (Deadline(now.0), *user));
-        self.sweep = Some(next.unwrap_or((now.after(context.limits().sweep_interval), UserId(Uuid::nil()))));
+        self.sweep = Some(next.unwrap_or((now.after(context.limits().sweep_interval), UserId::NIL)));
     }
 
     /// Returns when the next timer or sweep is due.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Deadline> {
         let timer = self.timers.first().map(|(at, _)| *at);
-        timer.into_iter().chain(self.sweep.map(|(at, _)| at)).min()
+        Deadline::earliest([timer, self.sweep.map(|(at, _)| at)])
     }
 
     /// Starts shutdown: refuses registrations, retries failed saves and saves all devices as offline.
