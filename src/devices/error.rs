@@ -1,7 +1,8 @@
 //! Error codes for registrations, frames and calls, and WebSocket close codes (`docs/reference/protocol-devices.md`).
 
 use crate::ops::metrics::Ending;
-use crate::store::accounts::query::{AccountQueryError, PolicyError};
+use crate::store::accounts::query::AccountQueryError;
+use crate::store::accounts::version_policy::PolicyError;
 
 /// Why a registration is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use crate::store::accounts::ids::DeviceId;
 use crate::store::accounts::query::{AccountQueryError, AccountQueryResult};
 use crate::store::accounts::rows::{Caller, DeviceKind, Presence};
 use crate::store::accounts::secret::SecretHash;
-use crate::store::accounts::version::ProtocolVersion;
+use crate::store::accounts::version_policy::ProtocolVersion;
 use crate::store::push::PushContent;
 
 use super::super::context::OwnerContext;

@@ -19,8 +19,7 @@ pub mod secret;
 mod sql;
 mod sqlite;
 mod statements;
-pub mod version;
-mod version_policy;
+pub mod version_policy;
 mod worker;
 
 use std::fmt;

@@ -7,7 +7,7 @@ use crate::engine::service::CoreId;
 use super::ids::{CredentialId, DeviceId, UserId};
 use super::rows::{Caller, DeletedDevice, DeviceKind, DeviceRow, DeviceStateChange, PushToken};
 use super::secret::SecretHash;
-use super::version::ProtocolVersion;
+use super::version_policy::{PolicyError, ProtocolVersion};
 
 /// A query to the account database. Each accepted query gets one result, unless the process ends first.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -185,15 +185,6 @@ pub enum AccountQueryError {
     Unreachable,
     /// The database returned an error.
     Query,
-}
-
-/// Why the version policy cannot be loaded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PolicyError {
-    /// The file cannot be read.
-    Unavailable,
-    /// The file's content is invalid.
-    Invalid,
 }
 
 /// A message from the accounts thread.

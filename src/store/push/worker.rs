@@ -3,9 +3,9 @@
 //! Alerts go before silent pushes, and accounts are served in turn. Neither silent pushes nor one account can occupy
 //! all senders, so another account's alert does not wait for a slow provider to answer them.
 //!
-//! Only the phones that failed are retried, for an hour, with pauses from 1 second to 5 minutes. A request has up to
-//! 500 phones. When 10,000 pushes are queued, counting each phone and retry, the account with the most loses its oldest
-//! silent push, or else its oldest alert.
+//! Only the phones that failed are retried. [`PushLimits`] sets for how long, and with which pauses. When more than
+//! `phones_max` pushes are queued, counting each phone and retry, the account with the most loses its oldest silent
+//! push, or else its oldest alert.
 //!
 //! Invariants: at most `phones_max` phones wait here; a push is counted once per phone when it is finished.
 

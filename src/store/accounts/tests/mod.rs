@@ -10,7 +10,7 @@ use super::query::{AccountQuery, AccountQueryError, AccountQueryResult, Accounts
 use super::rows::{DeviceKind, DeviceRow, DeviceStateChange, Platform, Presence, PushToken, Scopes};
 use super::secret::SecretHash;
 use super::sql::SqlValue;
-use super::version::ProtocolVersion;
+use super::version_policy::ProtocolVersion;
 use super::*;
 use crate::engine::service::CoreId;
 use crate::store::tests::{ScratchDirectory, ScratchSchema};

@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::{fs, iter};
 
 use super::*;
-use crate::store::accounts::query::PolicyError;
+use crate::store::accounts::version_policy::PolicyError;
 
 on_every_database! {
     startup_marks_all_devices_offline
