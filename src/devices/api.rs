@@ -79,11 +79,11 @@ impl ApiRoute {
         }
     }
 
-    fn permits_caller(self, bearer: &Caller) -> bool {
+    fn permits_caller(self, caller: &Caller) -> bool {
         match self {
-            Self::List => bearer.scopes.read,
-            Self::Save | Self::Change | Self::Forget => bearer.scopes.write,
-            Self::PushToken | Self::Logout => bearer.is_signed_in,
+            Self::List => caller.scopes.read,
+            Self::Save | Self::Change | Self::Forget => caller.scopes.write,
+            Self::PushToken | Self::Logout => caller.is_signed_in,
             Self::Socket => true,
         }
     }
@@ -141,22 +141,22 @@ impl UncheckedRequest {
         Self { body, ..self }
     }
 
-    /// Validates the request for `bearer`, and returns the database query to run.
+    /// Validates the request for `caller`, and returns the database query to run.
     ///
     /// # Errors
     /// A response with status 403, 400 or 404, checked in that order.
-    pub fn check(&self, bearer: &Caller) -> Result<AccountQuery, Response> {
-        if !self.route.permits_caller(bearer) {
+    pub fn check(&self, caller: &Caller) -> Result<AccountQuery, Response> {
+        if !self.route.permits_caller(caller) {
             let detail =
                 "this API key does not permit this request; use a user token, or a key with the required scope";
             return Err(Refusal::new(AccountErrorCode::Forbidden, detail).response(Vec::new()));
         }
 
-        let user = bearer.user;
+        let user = caller.user;
         let device = || self.device.ok_or_else(device_not_found_response);
         match self.route {
             ApiRoute::List | ApiRoute::Socket => Ok(AccountQuery::Devices(user)),
-            ApiRoute::Logout => Ok(AccountQuery::Revoke(bearer.credential)),
+            ApiRoute::Logout => Ok(AccountQuery::Revoke(caller.credential)),
             ApiRoute::Forget => Ok(AccountQuery::ForgetDevice { user, device: device()? }),
             ApiRoute::Save => {
                 let (device, kind, name) = self.parse_body(
@@ -214,10 +214,10 @@ fn parse_device_name(body: &FlatObject<'_>) -> Option<String> {
         .map(Cow::into_owned)
 }
 
-/// Returns the kind of request that runs `question`.
+/// Returns the kind of request that runs `query`.
 #[must_use]
-pub const fn request_kind_for_query(question: &AccountQuery) -> RequestKind {
-    match question.without_credential() {
+pub const fn request_kind_for_query(query: &AccountQuery) -> RequestKind {
+    match query.without_credential() {
         AccountQuery::ForgetDevice { device, .. } => RequestKind::Forget(*device),
         AccountQuery::Revoke(_) => RequestKind::Logout,
         _ => RequestKind::Plain,
@@ -245,8 +245,8 @@ pub fn unavailable_response() -> Response {
 
 /// Converts a database result to an HTTP response.
 #[must_use]
-pub fn respond(kind: RequestKind, answer: &AccountQueryResult) -> Response {
-    match (kind, answer) {
+pub fn respond(kind: RequestKind, result: &AccountQueryResult) -> Response {
+    match (kind, result) {
         (_, AccountQueryResult::Saved(device, is_new)) => {
             json_response(if *is_new { 201 } else { 200 }, Vec::new(), encode_device(device))
         }
@@ -256,7 +256,7 @@ pub fn respond(kind: RequestKind, answer: &AccountQueryResult) -> Response {
             Response { status: 204, fields: Vec::new(), body: Cow::Borrowed(b""), close: false }
         }
         (_, AccountQueryResult::Changed(None) | AccountQueryResult::Found(false)) => device_not_found_response(),
-        (_, AccountQueryResult::Bearer(None)) => unauthorized(),
+        (_, AccountQueryResult::Caller(None)) => unauthorized(),
         _ => unavailable_response(),
     }
 }
@@ -266,7 +266,7 @@ pub fn respond(kind: RequestKind, answer: &AccountQueryResult) -> Response {
 #[must_use]
 pub fn to_device_mail(message: AccountsMessage) -> DeviceMail {
     match message {
-        AccountsMessage::Answer(_, token, AccountQueryResult::Devices(devices)) => {
+        AccountsMessage::QueryResult(_, token, AccountQueryResult::Devices(devices)) => {
             DeviceMail::Listed(token, Box::new(json_response(200, Vec::new(), encode_device_list(&devices))))
         }
         message => DeviceMail::Accounts(Box::new(message)),
@@ -316,9 +316,9 @@ mod tests {
         is_signed_in: true,
     };
 
-    fn http_status_after_validation(route: ApiRoute, bearer: &Caller, body: &str) -> u16 {
+    fn http_status_after_validation(route: ApiRoute, caller: &Caller, body: &str) -> u16 {
         let request = UncheckedRequest { route, device: DeviceId::parse(DEVICE), body: body.into() };
-        request.check(bearer).map_or_else(|refused| refused.status, |_| 200)
+        request.check(caller).map_or_else(|refused| refused.status, |_| 200)
     }
 
     #[test]
@@ -334,9 +334,9 @@ mod tests {
         ] {
             assert_eq!(http_status_after_validation(route, &key, "x"), of_key, "{route:?}");
         }
-        let nobodys = UncheckedRequest { route: ApiRoute::Change, device: None, body: b"x".to_vec() };
-        assert_eq!(nobodys.check(&USER).unwrap_err().status, 400);
-        assert_eq!(nobodys.with_body(b"{}".to_vec()).check(&USER).unwrap_err().status, 404);
+        let without_device = UncheckedRequest { route: ApiRoute::Change, device: None, body: b"x".to_vec() };
+        assert_eq!(without_device.check(&USER).unwrap_err().status, 400);
+        assert_eq!(without_device.with_body(b"{}".to_vec()).check(&USER).unwrap_err().status, 404);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use super::shared::DevicesShared;
 pub struct OwnerContext<'a> {
     at: Moment,
     shared: &'a DevicesShared,
-    questions: &'a mut PendingQueries,
+    queries: &'a mut PendingQueries,
     outgoing: &'a mut OutgoingMail,
 }
 
@@ -28,10 +28,10 @@ impl<'a> OwnerContext<'a> {
     pub fn new(
         at: Moment,
         shared: &'a DevicesShared,
-        questions: &'a mut PendingQueries,
+        queries: &'a mut PendingQueries,
         outgoing: &'a mut OutgoingMail,
     ) -> Self {
-        Self { at, shared, questions, outgoing }
+        Self { at, shared, queries, outgoing }
     }
 
     /// Returns the monotonic time.
@@ -88,7 +88,7 @@ impl<'a> OwnerContext<'a> {
     }
 
     /// Queues a database query.
-    pub fn submit_query(&mut self, pending: PendingQuery, question: AccountQuery) {
-        self.questions.submit(self.at.now, pending, question);
+    pub fn submit_query(&mut self, pending: PendingQuery, query: AccountQuery) {
+        self.queries.submit(self.at.now, pending, query);
     }
 }

@@ -210,10 +210,10 @@ mod tests {
         for close in [Hidden, Replaced, Conflict, Forgotten, Revoked, Disabled, Draining, Slow] {
             assert!(CloseCode::from_wire(close.code_and_reason().0).is_some(), "{close:?}");
         }
-        for fault in
+        for error in
             [RegistrationError::Draining, RegistrationError::Required, RegistrationError::Policy(PolicyError::Invalid)]
         {
-            assert!(CloseCode::from_wire(fault.close_code()).is_some(), "{fault:?}");
+            assert!(CloseCode::from_wire(error.close_code()).is_some(), "{error:?}");
         }
     }
 }

@@ -39,7 +39,7 @@ impl ClientHeaders {
     pub fn parse_registration(
         self,
         at: Address,
-        bearer: Caller,
+        caller: Caller,
         text: &[u8],
         members: &mut Vec<MemberSpan>,
     ) -> Result<Registration, RegistrationError> {
@@ -50,7 +50,7 @@ impl ClientHeaders {
 
         let kind = self.kind.or_else(|| DeviceKind::from_name(&frame.string("clientType")?));
         let kind = kind.ok_or(RegistrationError::ClientType)?;
-        if !bearer.scopes.read {
+        if !caller.scopes.read {
             return Err(RegistrationError::Forbidden);
         }
 
@@ -61,7 +61,7 @@ impl ClientHeaders {
         let device = |name| text(name).map(|text| DeviceId::parse(&text).unwrap_or(DeviceId::NIL));
         Ok(Registration {
             at,
-            bearer,
+            caller,
             kind,
             device: device("deviceId").unwrap_or(DeviceId::NIL),
             version: text("relayProtocolVersion"),

@@ -41,7 +41,7 @@ pub struct Registration {
     /// The connection.
     pub at: Address,
     /// The caller, or [`Caller::UNKNOWN`] if the lookup failed.
-    pub bearer: Caller,
+    pub caller: Caller,
     /// The declared client type.
     pub kind: DeviceKind,
     /// The device id. Nil if missing or invalid.
@@ -58,10 +58,10 @@ impl Registration {
     /// Returns the id under which the owner tracks this connection: the device's own, or a [`listen_only_device_id`] if the
     /// credential lacks a scope.
     pub(super) fn routing_device_id(&self) -> DeviceId {
-        if self.bearer.scopes == Scopes::ALL {
+        if self.caller.scopes == Scopes::ALL {
             self.device
         } else {
-            listen_only_device_id(self.device, self.bearer.credential)
+            listen_only_device_id(self.device, self.caller.credential)
         }
     }
 }
@@ -80,7 +80,7 @@ pub struct AccountRequest {
     /// The account.
     pub user: UserId,
     /// The query to run.
-    pub question: AccountQuery,
+    pub query: AccountQuery,
 }
 
 /// An owner's command to a connection.

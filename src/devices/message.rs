@@ -55,14 +55,14 @@ fn encode_error((code, message): (&str, &str), id: Option<&CallId>) -> Vec<u8> {
 
 /// Encodes the error for a refused registration.
 #[must_use]
-pub fn registration_error(fault: RegistrationError) -> Vec<u8> {
-    encode_error(fault.code_and_message(), None)
+pub fn registration_error(error: RegistrationError) -> Vec<u8> {
+    encode_error(error.code_and_message(), None)
 }
 
 /// Encodes the error for a rejected frame.
 #[must_use]
 pub fn frame_error(refused: &FrameError) -> Vec<u8> {
-    encode_error(refused.fault.code_and_message(), refused.id.as_ref())
+    encode_error(refused.code.code_and_message(), refused.id.as_ref())
 }
 
 /// Encodes the error for a rejected frame. For an invalid payload, it names the field and its rule.
@@ -70,7 +70,7 @@ pub(super) fn encode_frame_rejection(rejection: &FrameRejection) -> Vec<u8> {
     let Some(field) = rejection.field else { return frame_error(&rejection.error) };
     let mut frame = ObjectWriter::with_capacity(192);
     frame.string("type", "error");
-    frame.string("code", rejection.error.fault.code_and_message().0);
+    frame.string("code", rejection.error.code.code_and_message().0);
     frame.string("message", &format!("{} {}", field.name, field.rule));
     frame.string("field", field.name);
     frame.finish()
@@ -78,8 +78,8 @@ pub(super) fn encode_frame_rejection(rejection: &FrameRejection) -> Vec<u8> {
 
 /// Encodes the reply to a call that the relay fails.
 #[must_use]
-pub fn call_error(id: &CallId, fault: CallError) -> Vec<u8> {
-    let (code, message, retryable) = fault.error_details();
+pub fn call_error(id: &CallId, reason: CallError) -> Vec<u8> {
+    let (code, message, retryable) = reason.error_details();
     let mut error = ObjectWriter::with_capacity(80);
     error.raw("code", code.to_string().as_bytes());
     error.string("message", message);

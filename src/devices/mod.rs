@@ -81,7 +81,7 @@ fn token_login_query(route: ApiRoute, request: &Request<'_>) -> Option<AccountQu
     let query = (route == ApiRoute::Socket).then(|| request.target.first("access_token")).flatten();
     let query = query.and_then(Result::ok).filter(|token: &Cow<'_, str>| !token.is_empty());
     let token = presented_token(request.head.field("authorization"), query.as_deref())?;
-    Some(AccountQuery::Bearer(SecretHash::from_secret(token)))
+    Some(AccountQuery::Authenticate(SecretHash::from_secret(token)))
 }
 
 /// Returns the query that signs in to the account that a JWT names, if any.
@@ -103,7 +103,7 @@ pub struct Devices {
     shared: Arc<DevicesShared>,
     sockets: Sockets,
     owner: AccountOwner,
-    questions: PendingQueries,
+    queries: PendingQueries,
     /// Requests whose body is being read, with the query that identifies their caller.
     bodies: ConnMap<(AccountQuery, UncheckedRequest)>,
     /// Requests that await a response.
@@ -131,7 +131,7 @@ impl Devices {
             core,
             sockets: Sockets::new(core, Arc::clone(&shared)),
             owner: AccountOwner::default(),
-            questions: PendingQueries::new(core, accounts, limits.validation_time),
+            queries: PendingQueries::new(core, accounts, limits.validation_time),
             bodies: ConnMap::default(),
             requests: BTreeSet::new(),
             large_frames: VecDeque::new(),
@@ -145,10 +145,10 @@ impl Devices {
         }
     }
 
-    /// Prepares for one term of the lease. Its query tokens are unique, so that late answers to an earlier term's
+    /// Prepares for one term of the lease. Its query tokens are unique, so that late results of an earlier term's
     /// queries are ignored.
     pub(crate) fn for_lease_term(mut self, term: u64) -> Self {
-        self.questions.set_next_query_token(term << 40);
+        self.queries.set_next_query_token(term << 40);
         self.owner.mark_successor_expected();
         self
     }
@@ -161,7 +161,7 @@ impl Devices {
 
     fn owner_and_context(&mut self, out: &dyn Outbox) -> (&mut AccountOwner, OwnerContext<'_>) {
         let at = Moment { now: out.now(), time: out.time_of_day() };
-        (&mut self.owner, OwnerContext::new(at, &self.shared, &mut self.questions, &mut self.outgoing))
+        (&mut self.owner, OwnerContext::new(at, &self.shared, &mut self.queries, &mut self.outgoing))
     }
 
     fn metrics(&self) -> Arc<CoreMetrics> {
@@ -183,8 +183,8 @@ impl Devices {
                 break;
             }
         }
-        let undone = UnprocessedBytes { ingest: 0, fanout: self.inflow.bytes() };
-        out.outbox().tell_undone(DEVICES.group, undone);
+        let unprocessed = UnprocessedBytes { ingest: 0, fanout: self.inflow.bytes() };
+        out.outbox().tell_undone(DEVICES.group, unprocessed);
     }
 
     /// Handles an inter-core message. Output for connections is queued in `inflow`.
@@ -210,9 +210,9 @@ impl Devices {
                 owner.start_http_request_query(&mut context, *request);
             }
             DeviceMail::Accounts(message) => match *message {
-                AccountsMessage::Answer(_, token, answer) => {
-                    if let Some(pending) = self.questions.take_pending(token) {
-                        self.on_query_result(out, pending, answer);
+                AccountsMessage::QueryResult(_, token, result) => {
+                    if let Some(pending) = self.queries.take_pending(token) {
+                        self.on_query_result(out, pending, result);
                     }
                 }
                 AccountsMessage::Revoked(user, credential) => {
@@ -225,7 +225,7 @@ impl Devices {
                 }
             },
             DeviceMail::Listed(token, response) => {
-                if let Some(PendingQuery::Request(_, Some(to), _)) = self.questions.take_pending(token) {
+                if let Some(PendingQuery::Request(_, Some(to), _)) = self.queries.take_pending(token) {
                     self.outgoing.push_back((to.core, DeviceMail::Output(DeviceOutput::Respond(to.conn, response))));
                 }
             }
@@ -266,30 +266,30 @@ impl Devices {
         }
     }
 
-    fn on_query_result(&mut self, out: &mut dyn Outbox, pending: PendingQuery, answer: AccountQueryResult) {
+    fn on_query_result(&mut self, out: &mut dyn Outbox, pending: PendingQuery, result: AccountQueryResult) {
         match pending {
-            PendingQuery::Upgrade(conn) => match answer {
-                AccountQueryResult::Bearer(None) => {
+            PendingQuery::Upgrade(conn) => match result {
+                AccountQueryResult::Caller(None) => {
                     self.shared.refusals.record_invalid_credential(out, conn);
                     self.sockets.refuse_upgrade(conn);
                     self.respond_if_request_pending(out, conn, api::unauthorized());
                 }
-                AccountQueryResult::Bearer(Some(bearer)) => self.open_websocket(out, conn, bearer),
+                AccountQueryResult::Caller(Some(caller)) => self.open_websocket(out, conn, caller),
                 AccountQueryResult::Failed(_) => self.open_websocket(out, conn, Caller::UNKNOWN),
                 _ => {}
             },
-            PendingQuery::RequestBearer(conn, request) => match answer {
-                AccountQueryResult::Bearer(Some(bearer)) => match request.check(&bearer) {
-                    Ok(question) => {
+            PendingQuery::RequestLogin(conn, request) => match result {
+                AccountQueryResult::Caller(Some(caller)) => match request.check(&caller) {
+                    Ok(query) => {
                         let at = Address { core: self.core, conn };
-                        let owner = self.shared.owners.owner_of(bearer.user.0.as_bytes());
-                        let question = question.with_credential(bearer.credential);
-                        let request = AccountRequest { at, user: bearer.user, question };
+                        let owner = self.shared.owners.owner_of(caller.user.0.as_bytes());
+                        let query = query.with_credential(caller.credential);
+                        let request = AccountRequest { at, user: caller.user, query };
                         self.outgoing.push_back((owner, DeviceMail::Request(Box::new(request))));
                     }
                     Err(refusal) => self.respond_if_request_pending(out, conn, refusal),
                 },
-                AccountQueryResult::Bearer(None) => {
+                AccountQueryResult::Caller(None) => {
                     self.shared.refusals.record_invalid_credential(out, conn);
                     self.respond_if_request_pending(out, conn, api::unauthorized());
                 }
@@ -297,20 +297,20 @@ impl Devices {
             },
             PendingQuery::Registration(at) => {
                 let (owner, mut context) = self.owner_and_context(out);
-                owner.validate(&mut context, at, answer);
+                owner.validate(&mut context, at, result);
             }
             PendingQuery::Request(user, to, kind) => {
-                if let AccountQueryResult::Conflict(reason) = answer {
+                if let AccountQueryResult::Conflict(reason) = result {
                     self.shared.refusals.record_conflict(out, to, user, reason);
                 }
                 let (owner, mut context) = self.owner_and_context(out);
-                owner.respond_to_request(&mut context, user, to, kind, &answer);
+                owner.respond_to_request(&mut context, user, to, kind, &result);
             }
-            PendingQuery::Note(user, ticket) => {
+            PendingQuery::StateChange(user, ticket) => {
                 let (owner, mut context) = self.owner_and_context(out);
-                owner.on_save_result(&mut context, user, &ticket, &answer);
+                owner.on_save_result(&mut context, user, &ticket, &result);
             }
-            PendingQuery::Push(user, desktop, content) => self.queue_push_notification(user, desktop, content, answer),
+            PendingQuery::Push(user, desktop, content) => self.queue_push_notification(user, desktop, content, result),
             PendingQuery::AllOffline => {}
         }
     }
@@ -321,9 +321,9 @@ impl Devices {
         user: UserId,
         desktop: DeviceId,
         content: PushContent,
-        answer: AccountQueryResult,
+        result: AccountQueryResult,
     ) {
-        match (answer, &self.shared.push) {
+        match (result, &self.shared.push) {
             (AccountQueryResult::PushTokens(to), Some(push)) if !to.is_empty() => {
                 push.send(user, desktop, &Push { to, content })
             }
@@ -333,14 +333,14 @@ impl Devices {
         }
     }
 
-    fn open_websocket(&mut self, out: &mut dyn Outbox, conn: ConnId, bearer: Caller) {
+    fn open_websocket(&mut self, out: &mut dyn Outbox, conn: ConnId, caller: Caller) {
         self.requests.remove(&conn);
-        self.sockets.open(out, conn, bearer);
+        self.sockets.open(out, conn, caller);
     }
 
     fn submit_login_query(&mut self, out: &dyn Outbox, conn: ConnId, login: AccountQuery, pending: PendingQuery) {
         self.requests.insert(conn);
-        self.questions.submit(out.now(), pending, login);
+        self.queries.submit(out.now(), pending, login);
     }
 
     /// Checks the handshake and starts the lookup of the credential.
@@ -389,7 +389,7 @@ impl Protocol for Devices {
 
     fn on_body(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, _tag: u32, body: Vec<u8>) {
         if let Some((login, request)) = self.bodies.remove(conn) {
-            self.submit_login_query(out.out(), conn, login, PendingQuery::RequestBearer(conn, request.with_body(body)));
+            self.submit_login_query(out.out(), conn, login, PendingQuery::RequestLogin(conn, request.with_body(body)));
         }
     }
 
@@ -413,24 +413,23 @@ impl Protocol for Devices {
     fn on_turn(&mut self, out: &mut dyn Post<DeviceMail>) -> Work {
         let now = out.out().now();
         if self.drain_deadline.take_if(|at| at.is_due(now)).is_some() {
-            self.questions.fail_all();
+            self.queries.fail_all();
         }
         let (owner, mut context) = self.owner_and_context(out.out());
         let has_more = owner.run_due_timers(&mut context);
-        while let Some((pending, answer)) = self.questions.next_failed(now) {
-            self.on_query_result(out.outbox(), pending, answer);
+        while let Some((pending, result)) = self.queries.next_failed(now) {
+            self.on_query_result(out.outbox(), pending, result);
         }
         self.parse_large_frames(out);
         self.retry_held_frames(out);
         self.process_mail(out);
         self.inflow.begin_iteration();
-        let is_idle =
-            !has_more && self.large_frames.is_empty() && self.inflow.is_empty() && !self.questions.has_failed();
+        let is_idle = !has_more && self.large_frames.is_empty() && self.inflow.is_empty() && !self.queries.has_failed();
         if is_idle { Work::Idle } else { Work::Left }
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
-        Deadline::earliest([self.owner.next_deadline(), self.questions.next_deadline(), self.drain_deadline])
+        Deadline::earliest([self.owner.next_deadline(), self.queries.next_deadline(), self.drain_deadline])
     }
 
     fn on_closing(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId) {
@@ -491,7 +490,7 @@ impl Protocol for Devices {
 
     fn is_quiescent(&self) -> bool {
         self.requests.is_empty()
-            && self.questions.is_idle()
+            && self.queries.is_idle()
             && self.large_frames.is_empty()
             && self.held.is_empty()
             && self.inflow.is_empty()
@@ -530,7 +529,7 @@ impl Leasable for Devices {
 
         let unchecked = UncheckedRequest::for_route(route, request);
         if !route.has_body() {
-            self.submit_login_query(out.out(), conn, login, PendingQuery::RequestBearer(conn, unchecked));
+            self.submit_login_query(out.out(), conn, login, PendingQuery::RequestLogin(conn, unchecked));
             return Verdict::Later;
         }
 

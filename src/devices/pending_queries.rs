@@ -1,4 +1,4 @@
-//! Tracks one core's queries to the account database (*questions*) and their timeouts.
+//! Tracks one core's queries to the account database and their timeouts.
 //!
 //! A query fails if it times out or the queue is full. Late results are dropped, except for a
 //! [`PendingQuery::Request`]: its change may have been committed, so the owner must still act on it.
@@ -23,13 +23,13 @@ pub enum PendingQuery {
     /// Authenticates a WebSocket upgrade.
     Upgrade(ConnId),
     /// Authenticates an HTTP request.
-    RequestBearer(ConnId, UncheckedRequest),
+    RequestLogin(ConnId, UncheckedRequest),
     /// Validates this connection's registration.
     Registration(Address),
     /// Executes an HTTP request. The address is `None` after a timeout.
     Request(UserId, Option<Address>, RequestKind),
     /// Saves a device's state change.
-    Note(UserId, ChangeTicket),
+    StateChange(UserId, ChangeTicket),
     /// Saves all devices as offline at shutdown.
     AllOffline,
     /// Finds the account's phones for a push from this desktop.
@@ -61,15 +61,15 @@ impl PendingQueries {
     }
 
     /// Sends a query. Even a refusal is reported later, not during this call.
-    pub fn submit(&mut self, now: Now, pending: PendingQuery, question: AccountQuery) {
-        let pool = match (&pending, question.without_credential()) {
-            (PendingQuery::RequestBearer(_, request), _) if request.lists_devices() => SlotPool::DeviceLists,
+    pub fn submit(&mut self, now: Now, pending: PendingQuery, query: AccountQuery) {
+        let pool = match (&pending, query.without_credential()) {
+            (PendingQuery::RequestLogin(_, request), _) if request.lists_devices() => SlotPool::DeviceLists,
             (_, AccountQuery::Devices(_)) => SlotPool::DeviceLists,
             _ => SlotPool::General,
         };
 
         self.next += 1;
-        if self.handle.submit_query(self.core, self.next, question, pool) {
+        if self.handle.submit_query(self.core, self.next, query, pool) {
             self.in_flight.insert(self.next, (Some(now.after(self.time)), pending));
         } else {
             self.failed.push_back(pending);

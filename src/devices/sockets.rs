@@ -114,10 +114,10 @@ impl Sockets {
     }
 
     /// Completes an upgrade and starts the registration timeout.
-    pub fn open(&mut self, out: &mut dyn Outbox, conn: ConnId, bearer: Caller) {
+    pub fn open(&mut self, out: &mut dyn Outbox, conn: ConnId, caller: Caller) {
         let Some(stage) = self.stages.get_mut(conn) else { return };
         let DeviceStage::Upgrading(headers, accept) = *stage else { return };
-        *stage = DeviceStage::Open(headers, bearer);
+        *stage = DeviceStage::Open(headers, caller);
         out.upgrade(conn, WebSocketUpgrade { group: DEVICES.group, accept, rules: Arc::clone(&self.rules) });
         out.arm(conn, out.now().after(self.shared.limits.register_time));
     }
@@ -133,7 +133,7 @@ impl Sockets {
     #[must_use]
     pub fn headers_and_caller_if_unregistered(&self, conn: ConnId) -> Option<(ClientHeaders, Caller)> {
         match self.stages.get(conn) {
-            Some(DeviceStage::Open(headers, bearer)) => Some((*headers, *bearer)),
+            Some(DeviceStage::Open(headers, caller)) => Some((*headers, *caller)),
             _ => None,
         }
     }
@@ -151,17 +151,17 @@ impl Sockets {
     }
 
     /// Logs and sends a registration error, and closes the connection.
-    pub fn reject_registration(&self, out: &mut dyn Outbox, conn: ConnId, fault: RegistrationError) {
+    pub fn reject_registration(&self, out: &mut dyn Outbox, conn: ConnId, error: RegistrationError) {
         let (account, device) = match self.stages.get(conn) {
             // A listen-only connection has a private id, which would mean nothing to an operator.
             Some(DeviceStage::Registering(sender)) => (Some(sender.user), sender.may_send.then_some(sender.device)),
             Some(DeviceStage::Open(_, caller)) => (Some(caller.user), None),
             _ => (None, None),
         };
-        self.shared.refusals.record_registration(out, conn, account, device, fault);
+        self.shared.refusals.record_registration(out, conn, account, device, error);
 
-        out.push_text(conn, &message::registration_error(fault), 0);
-        out.close_websocket(conn, WebSocketClose { code: fault.close_code(), reason: fault.code_and_message().0 });
+        out.push_text(conn, &message::registration_error(error), 0);
+        out.close_websocket(conn, WebSocketClose { code: error.close_code(), reason: error.code_and_message().0 });
     }
 
     /// Applies the rate limit to a registered device's frame, and returns the sender. `None` means that the frame is
@@ -232,7 +232,7 @@ impl Sockets {
                 texts.iter().for_each(|text| self.send_or_close_if_full(out, conn, text, 0));
                 out.resume(conn);
             }
-            SocketCommand::Refused(fault) => self.reject_registration(out, conn, fault),
+            SocketCommand::Refused(error) => self.reject_registration(out, conn, error),
             SocketCommand::Text(text) => self.send_or_close_if_full(out, conn, &text, 0),
             SocketCommand::Close(why) => self.close(out, conn, why),
             SocketCommand::Lease(lease) => {
@@ -321,13 +321,13 @@ impl Sockets {
         let Some(timeline) = &mut socket.timeline else { return };
         let mut is_previous_sent = true;
         out.unsent(conn, &mut |piece| is_previous_sent &= piece.mark != UPDATE_MARK);
-        let room = match out.queued_bytes(conn) {
+        let capacity = match out.queued_bytes(conn) {
             0 => usize::MAX,
             // The queue's limit is higher by `FRAMING_BYTES`, which covers the WebSocket header.
             queued if is_previous_sent => self.shared.limits.frame_bytes_max.saturating_sub(queued),
             _ => 0,
         };
-        let update = timeline.next(now, room, &self.shared.limits);
+        let update = timeline.next(now, capacity, &self.shared.limits);
         if let Some(due) = timeline.next_deadline() {
             out.arm(conn, due);
         }

@@ -184,15 +184,15 @@ impl Timeline {
         }
     }
 
-    /// Removes the next update if it is due and has at most `room` bytes. A larger one stays queued and can still be
-    /// replaced. Empties the queue if the lease has expired.
-    pub fn next(&mut self, now: Now, room: usize, limits: &DeviceLimits) -> Option<Arc<TimelineUpdate>> {
+    /// Removes the next update if it is due and has at most `capacity` bytes. A larger one stays queued and can still
+    /// be replaced. Empties the queue if the lease has expired.
+    pub fn next(&mut self, now: Now, capacity: usize, limits: &DeviceLimits) -> Option<Arc<TimelineUpdate>> {
         self.due.filter(|due| due.is_due(now))?;
         if self.lease.as_ref().is_none_or(|(_, until)| until.is_due(now)) {
             self.clear();
             return None;
         }
-        if self.waiting.first().is_none_or(|first| first.text.len() > room) {
+        if self.waiting.first().is_none_or(|first| first.text.len() > capacity) {
             self.due = Some(now.after(limits.flush_interval));
             return None;
         }

@@ -15,7 +15,7 @@ use super::mail::{Address, DeviceMail, Registration};
 use super::message;
 
 /// Maximum slices of large frames parsed per event loop iteration.
-const LARGE_SLICES_PER_TURN: usize = 4;
+const LARGE_SLICES_PER_ITERATION: usize = 4;
 
 impl Devices {
     pub(super) fn handle_websocket_message(
@@ -24,17 +24,17 @@ impl Devices {
         conn: ConnId,
         message: Message<'_>,
     ) -> Flow {
-        if let Some((headers, bearer)) = self.sockets.headers_and_caller_if_unregistered(conn) {
+        if let Some((headers, caller)) = self.sockets.headers_and_caller_if_unregistered(conn) {
             let at = Address { core: self.core, conn };
             let registration = match message {
                 _ if self.is_draining => Err(RegistrationError::Draining),
                 Message::TooLarge => Err(RegistrationError::Required),
-                Message::Text(text) => headers.parse_registration(at, bearer, &text, &mut self.members),
+                Message::Text(text) => headers.parse_registration(at, caller, &text, &mut self.members),
             };
             return match registration {
                 Ok(registration) => self.register_device(out, registration),
-                Err(fault) => {
-                    self.sockets.reject_registration(out.outbox(), conn, fault);
+                Err(error) => {
+                    self.sockets.reject_registration(out.outbox(), conn, error);
                     Flow::Continue
                 }
             };
@@ -54,18 +54,18 @@ impl Devices {
     }
 
     fn register_device(&mut self, out: &mut dyn Post<DeviceMail>, registration: Registration) -> Flow {
-        let Registration { at, bearer, target, kind, .. } = registration;
+        let Registration { at, caller, target, kind, .. } = registration;
         let device = registration.routing_device_id();
         let sender = Sender {
-            user: bearer.user,
+            user: caller.user,
             device,
             kind,
-            may_send: bearer.scopes.rpc && bearer.scopes.read && bearer.scopes.write,
+            may_send: caller.scopes.rpc && caller.scopes.read && caller.scopes.write,
             has_target: target.is_some(),
-            tag: self.shared.route_tag(bearer.user, device),
+            tag: self.shared.route_tag(caller.user, device),
         };
         self.sockets.register(out.outbox(), at.conn, sender);
-        let owner = self.shared.owners.owner_of(bearer.user.0.as_bytes());
+        let owner = self.shared.owners.owner_of(caller.user.0.as_bytes());
         self.outgoing.push_back((owner, DeviceMail::Register(Box::new(registration))));
         self.process_mail(out);
         Flow::Park
@@ -90,11 +90,11 @@ impl Devices {
             }
             Ok((content @ Content::Interest(..), _)) => self.forward_to_owner(out, conn, (content, Vec::new())),
             // The frame stays in memory until the database responds, so it must be small.
-            Ok((Content::Note(..), _)) if text.len() > DEVICE_BODY_BYTES_MAX => {
+            Ok((Content::StateChange(..), _)) if text.len() > DEVICE_BODY_BYTES_MAX => {
                 self.sockets.send_reply(
                     out.outbox(),
                     conn,
-                    &message::encode_frame_rejection(&InvalidField::NOTE_TOO_LARGE.into()),
+                    &message::encode_frame_rejection(&InvalidField::STATE_CHANGE_TOO_LARGE.into()),
                 );
                 Flow::Continue
             }
@@ -135,7 +135,7 @@ impl Devices {
 
     /// Continues parsing the large frames, round-robin.
     pub(super) fn parse_large_frames(&mut self, out: &mut dyn Post<DeviceMail>) {
-        for _ in 0..LARGE_SLICES_PER_TURN {
+        for _ in 0..LARGE_SLICES_PER_ITERATION {
             let Some(mut frame) = self.large_frames.pop_front() else { break };
             let conn = frame.conn();
             // Drop the frame if its connection has closed.

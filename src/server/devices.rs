@@ -60,7 +60,7 @@ impl PreparedDeviceRelay {
         self.accounts.handle()
     }
 
-    /// Starts the accounts thread, which sends its answers to the cores. `authority` decides which JWTs get pushes.
+    /// Starts the accounts thread, which sends its results to the cores. `authority` decides which JWTs get pushes.
     pub(super) fn start(
         self,
         address: &ListenAddress,
@@ -74,7 +74,7 @@ impl PreparedDeviceRelay {
         let owners = shared.owners;
         let send = move |message| {
             let core = match &message {
-                AccountsMessage::Answer(core, ..) | AccountsMessage::DeviceDeleted(core, _) => *core,
+                AccountsMessage::QueryResult(core, ..) | AccountsMessage::DeviceDeleted(core, _) => *core,
                 AccountsMessage::Revoked(user, _) => owners.owner_of(user.0.as_bytes()),
             };
             poster.send_fanout(core, OneOf::Third(LeaseTermMail { term: None, mail: api::to_device_mail(message) }));

@@ -119,7 +119,7 @@ fn an_api_key_without_all_scopes_can_only_receive_broadcasts() {
             route.expect_event("marker");
         }
     }
-    assert_eq!(ann.register("mobile", &phone.register_frame_with_resume_token()).answer["type"], "resumed");
+    assert_eq!(ann.register("mobile", &phone.register_frame_with_resume_token()).response["type"], "resumed");
 
     let offline = ann.add_device("desktop");
     let mut listener = ann.with_new_api_key("read").register("desktop", &register_frame(&offline));

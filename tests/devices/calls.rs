@@ -40,8 +40,8 @@ fn partial_replies_are_forwarded_until_the_final_one_and_final_defaults_to_true(
     let request = desktop.expect_call();
     for part in 0..3 {
         desktop.send_text(with_json_member(reply_frame(&request, part), "final", false).to_string());
-        let told = phone.read_json();
-        assert_eq!((&told["final"], &told["result"]), (&json!(false), &json!(part)));
+        let received = phone.read_json();
+        assert_eq!((&received["final"], &received["result"]), (&json!(false), &json!(part)));
     }
     let mut last = reply_frame(&request, 3);
     let members = last.as_object_mut().unwrap();
@@ -187,14 +187,14 @@ fn a_final_reply_to_a_disconnected_phone_is_dropped_and_ends_the_call() {
 fn an_open_call_is_still_answered_after_the_phone_switches_desktops() {
     let server = Server::start_default();
     let ann = server.create_account("ann");
-    let [mut asked, mut later] = [ann.connect_new_desktop(), ann.connect_new_desktop()];
-    asked.expect_device_status(&later.id, "connected");
-    let mut phone = ann.connect_new_phone(&asked.id);
+    let [mut called, mut later] = [ann.connect_new_desktop(), ann.connect_new_desktop()];
+    called.expect_device_status(&later.id, "connected");
+    let mut phone = ann.connect_new_phone(&called.id);
     phone.send_call(1);
-    let request = asked.expect_call();
+    let request = called.expect_call();
     let mut phone = ann.register("mobile", &phone_register_frame(&phone.id, &later.id));
     expect_no_pending_frames(&mut phone, &mut later);
-    asked.send_reply(&request, "r");
+    called.send_reply(&request, "r");
     assert_eq!(phone.expect_reply(1), "r");
 }
 

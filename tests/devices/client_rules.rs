@@ -29,11 +29,11 @@ fn run_device_until_ms(device: &mut impl Device, now: &mut Duration, until: u64)
     wishes
 }
 
-fn connect_and_register(device: &mut impl Device, now: Duration, answer: &Value) {
+fn connect_and_register(device: &mut impl Device, now: Duration, response: &Value) {
     assert_eq!(device.next_action(now), Some(SocketAction::Connect));
     device.relay_link_mut().on_connected(now);
     assert!(matches!(device.next_action(now), Some(SocketAction::Send(frame)) if frame.contains("\"register\"")));
-    device.on_frame(now, answer);
+    device.on_frame(now, response);
 }
 
 fn registered_frame() -> Value {
@@ -142,13 +142,13 @@ fn connecting_and_registering_each_time_out_after_10_s() {
 fn a_resume_token_is_reused_until_the_relay_rejects_it() {
     let mut desktop = registered_desktop();
     let mut now = duration_from_ms(0);
-    let mut first_frame = |answer: Value| {
+    let mut first_frame = |response: Value| {
         desktop.relay_link_mut().on_disconnected(now);
         now = desktop.next_deadline();
         assert_eq!(desktop.next_action(now), Some(SocketAction::Connect));
         desktop.relay_link_mut().on_connected(now);
         let Some(SocketAction::Send(frame)) = desktop.next_action(now) else { panic!("it registers") };
-        desktop.on_frame(now, &answer);
+        desktop.on_frame(now, &response);
         serde_json::from_str::<Value>(&frame).unwrap()["resumeToken"].take()
     };
     assert_eq!(first_frame(json!({"type": "resumed"})), "token");

@@ -30,9 +30,11 @@ fn replacing_a_desktop_fails_its_open_calls_without_a_grace_period() {
     let mut failed = 0;
     let mut connected = 0;
     for _ in 0..2 {
-        let told = phone.read_json();
-        failed += u8::from(told["error"]["code"] == -32011 && told["error"]["retryable"] == false && told["id"] == 1);
-        connected += u8::from(told["payload"]["status"] == "connected");
+        let received = phone.read_json();
+        failed += u8::from(
+            received["error"]["code"] == -32011 && received["error"]["retryable"] == false && received["id"] == 1,
+        );
+        connected += u8::from(received["payload"]["status"] == "connected");
     }
     assert_eq!((failed, connected), (1, 1), "it may have run, and the desktop is there");
     new.send_reply(&request, "from another connection");
@@ -50,11 +52,11 @@ fn the_newest_of_three_rapid_registrations_wins_and_the_others_are_replaced() {
     expect_replaced(&mut first);
     // The two registrations race, so either may win.
     let frames = others.each_mut().map(|ws| ws.expect_frame());
-    let answers = frames.iter().filter(|frame| frame.opcode == opcode::TEXT).count();
+    let responses = frames.iter().filter(|frame| frame.opcode == opcode::TEXT).count();
     let closes = frames.iter().filter(|frame| frame.payload.starts_with(&4001_u16.to_be_bytes())).count();
-    assert_eq!((answers, closes), (1, 1), "{frames:?}");
-    let answer = frames.iter().find_map(|frame| serde_json::from_slice::<Value>(&frame.payload).ok()).unwrap();
-    assert_eq!(answer["generation"], 2, "the other one was never registered");
+    assert_eq!((responses, closes), (1, 1), "{frames:?}");
+    let response = frames.iter().find_map(|frame| serde_json::from_slice::<Value>(&frame.payload).ok()).unwrap();
+    assert_eq!(response["generation"], 2, "the other one was never registered");
 }
 
 #[test]
@@ -66,12 +68,12 @@ fn clients_competing_for_one_device_are_throttled_to_the_register_interval() {
     let ann = server.create_account("ann");
     let mut owner = ann.connect_new_desktop();
     let mut phone = ann.connect_new_phone(&owner.id);
-    let time = |route: &DeviceConnection| route.answer["expiresAt"].as_u64().unwrap();
+    let time = |route: &DeviceConnection| route.response["expiresAt"].as_u64().unwrap();
     for generation in 2..12 {
         // The replaced client reconnects immediately.
         let newest = ann.register("desktop", &register_frame(&owner.id));
         expect_replaced(&mut owner);
-        assert_eq!(newest.answer["generation"], generation);
+        assert_eq!(newest.response["generation"], generation);
         let apart = time(&newest) - time(&owner);
         assert!(apart + 2 >= INTERVAL_MS, "registrations have their pace, by the relay's own times: {apart} ms");
         owner = newest;
@@ -104,17 +106,17 @@ fn the_later_of_two_quick_resumes_always_owns_the_device() {
         third.send_reply(&request, "new");
         let mut statuses = 0;
         let reply = loop {
-            let told = phone.read_json();
-            if told["type"] == "rpc.response" {
-                break told;
+            let received = phone.read_json();
+            if received["type"] == "rpc.response" {
+                break received;
             }
-            assert_eq!(told["payload"]["status"], "connected", "{told}");
+            assert_eq!(received["payload"]["status"], "connected", "{received}");
             statuses += 1;
         };
         assert_eq!((&reply["result"], statuses), (&json!("new"), 2), "{reply}");
         owner = third;
     }
-    assert_eq!(owner.answer["generation"], 2 * ROUNDS + 1);
+    assert_eq!(owner.response["generation"], 2 * ROUNDS + 1);
 }
 
 #[test]

@@ -195,9 +195,9 @@ impl<'a> Account<'a> {
     #[track_caller]
     pub fn register(&self, device_type: &str, first: &Value) -> DeviceConnection {
         let mut ws = self.connect_and_send(device_type, first);
-        let answer = ws.read_json();
-        assert!(answer["type"] == "registered" || answer["type"] == "resumed", "{answer}");
-        DeviceConnection { ws, id: first["deviceId"].as_str().expect("an id").to_ascii_lowercase(), answer }
+        let response = ws.read_json();
+        assert!(response["type"] == "registered" || response["type"] == "resumed", "{response}");
+        DeviceConnection { ws, id: first["deviceId"].as_str().expect("an id").to_ascii_lowercase(), response }
     }
 
     #[track_caller]
@@ -245,12 +245,12 @@ pub struct DeviceConnection {
     ws: Ws,
     pub id: String,
     /// The relay's `registered` or `resumed` frame.
-    pub answer: Value,
+    pub response: Value,
 }
 
 impl DeviceConnection {
     pub fn register_frame_with_resume_token(&self) -> Value {
-        with_json_member(register_frame(&self.id), "resumeToken", self.answer["resumeToken"].clone())
+        with_json_member(register_frame(&self.id), "resumeToken", self.response["resumeToken"].clone())
     }
 
     /// Starts the close handshake, and waits until the relay closes the connection.
@@ -291,11 +291,11 @@ impl DeviceConnection {
     /// Asserts that the next frame is the relay's error response to call `id`.
     #[track_caller]
     pub fn expect_call_error(&mut self, id: impl Into<Value>, code: i64, retryable: bool) {
-        let answer = self.read_json();
-        let message = answer["error"]["message"].as_str().unwrap_or_default();
-        assert!(!message.is_empty(), "{answer}");
+        let response = self.read_json();
+        let message = response["error"]["message"].as_str().unwrap_or_default();
+        assert!(!message.is_empty(), "{response}");
         let error = json!({"code": code, "message": message, "retryable": retryable});
-        assert_eq!(answer, json!({"type": "rpc.response", "id": id.into(), "final": true, "error": error}));
+        assert_eq!(response, json!({"type": "rpc.response", "id": id.into(), "final": true, "error": error}));
     }
 
     #[track_caller]

@@ -124,25 +124,25 @@ fn an_api_key_is_limited_to_its_scopes() {
     let id = ann.add_device("mobile");
     let path = format!("/api/devices/{id}");
     let push = json!({"deviceId": id, "platform": "android", "token": "t"});
-    let ask = |who: &Account<'_>| {
+    let statuses_for = |caller: &Account<'_>| {
         [
-            who.request("GET", "/api/devices", &Value::Null).status,
-            who.request("POST", "/api/devices", &device_body(&id, "mobile")).status,
-            who.request("PATCH", &path, &json!({"name": "n"})).status,
-            who.request("PUT", "/api/devices/push-token", &push).status,
-            who.request("POST", "/api/logout", &Value::Null).status,
+            caller.request("GET", "/api/devices", &Value::Null).status,
+            caller.request("POST", "/api/devices", &device_body(&id, "mobile")).status,
+            caller.request("PATCH", &path, &json!({"name": "n"})).status,
+            caller.request("PUT", "/api/devices/push-token", &push).status,
+            caller.request("POST", "/api/logout", &Value::Null).status,
         ]
     };
-    assert_eq!(ask(&ann.with_new_api_key("rpc")), [403, 403, 403, 403, 403]);
-    assert_eq!(ask(&ann.with_new_api_key("read")), [200, 403, 403, 403, 403]);
-    assert_eq!(ask(&ann.with_new_api_key("write")), [403, 200, 200, 403, 403]);
+    assert_eq!(statuses_for(&ann.with_new_api_key("rpc")), [403, 403, 403, 403, 403]);
+    assert_eq!(statuses_for(&ann.with_new_api_key("read")), [200, 403, 403, 403, 403]);
+    assert_eq!(statuses_for(&ann.with_new_api_key("write")), [403, 200, 200, 403, 403]);
     assert_eq!(
-        ask(&ann.with_new_api_key("rpc,read,write")),
+        statuses_for(&ann.with_new_api_key("rpc,read,write")),
         [200, 200, 200, 403, 403],
         "only a signed-in user may do the rest"
     );
-    assert_eq!(ask(&ann), [200, 200, 200, 204, 204]);
-    assert_eq!(ask(&ann), [401; 5], "signed out");
+    assert_eq!(statuses_for(&ann), [200, 200, 200, 204, 204]);
+    assert_eq!(statuses_for(&ann), [401; 5], "signed out");
 }
 
 #[test]

@@ -107,7 +107,7 @@ pub fn check_expiry_ends_only_the_connection(relay: &JwtRelay) {
     assert_eq!(send_alert_and_list_recipients(&mut desktop, &relay.pushes), ["asleep", "stored"]);
     let listed = relay.server.run_command(&["token", "list", "sleeper"]);
     assert_eq!(listed.lines().filter(|line| line.contains('-')).count(), 4, "the expired JWT is listed: {listed}");
-    assert_eq!(refreshed.register("mobile", &phone.register_frame_with_resume_token()).answer["type"], "resumed");
+    assert_eq!(refreshed.register("mobile", &phone.register_frame_with_resume_token()).response["type"], "resumed");
 }
 
 pub fn check_logout_with_refreshed_jwt_stops_pushes(relay: &JwtRelay) {

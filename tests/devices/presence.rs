@@ -25,13 +25,13 @@ fn a_desktop_disconnect_fails_open_calls_and_rejects_new_ones_as_reconnecting() 
         desktop.expect_call();
     }
     desktop.close();
-    let mut told: Vec<Value> = (0..4).map(|_| phone.read_json()).collect();
-    let status = told.iter().position(|told| told["eventType"] == "device-status").expect("a status");
-    assert_eq!(told.remove(status)["payload"]["status"], "reconnecting");
-    told.sort_by_key(|answer| answer["id"].as_u64());
-    for (id, answer) in told.iter().enumerate() {
+    let mut received: Vec<Value> = (0..4).map(|_| phone.read_json()).collect();
+    let status = received.iter().position(|received| received["eventType"] == "device-status").expect("a status");
+    assert_eq!(received.remove(status)["payload"]["status"], "reconnecting");
+    received.sort_by_key(|response| response["id"].as_u64());
+    for (id, response) in received.iter().enumerate() {
         let error = json!({"code": -32011, "message": "Desktop is reconnecting", "retryable": false});
-        assert_eq!((&answer["id"], &answer["error"]), (&json!(id), &error), "it may have run");
+        assert_eq!((&response["id"], &response["error"]), (&json!(id), &error), "it may have run");
     }
     phone.send_call(3);
     phone.expect_call_error(3, -32011, true);
@@ -110,8 +110,8 @@ fn all_devices_are_offline_after_a_restart() {
         1008,
     );
     let back = ann.register("desktop", &register_frame(&desktop.id));
-    assert_eq!(back.answer["generation"], 1);
-    assert_ne!(back.answer["relayInstanceId"], desktop.answer["relayInstanceId"]);
+    assert_eq!(back.response["generation"], 1);
+    assert_ne!(back.response["relayInstanceId"], desktop.response["relayInstanceId"]);
 }
 
 #[test]

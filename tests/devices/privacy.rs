@@ -19,12 +19,12 @@ fn no_secret_and_no_payload_is_in_a_log_a_metric_or_an_error() {
     let key = ann.with_new_api_key("rpc,read,write");
     let mut desktop = ann.connect_new_desktop();
     let mut phone = key.connect_new_phone(&desktop.id);
-    let mut answers = String::new();
+    let mut responses = String::new();
     let push = json!({"deviceId": phone.id, "platform": "ios", "token": MARK});
-    answers += &ann.request("PUT", "/api/devices/push-token", &push).text();
-    answers += &ann.request("PUT", "/api/devices/push-token", &with_json_member(push, "platform", "web")).text();
-    answers += &ann.request("POST", "/api/devices", &json!({"id": MARK, "secret": MARK})).text();
-    answers += &Ws::expect_upgrade_rejected(&server, upgrade_request(MARK, &[])).text();
+    responses += &ann.request("PUT", "/api/devices/push-token", &push).text();
+    responses += &ann.request("PUT", "/api/devices/push-token", &with_json_member(push, "platform", "web")).text();
+    responses += &ann.request("POST", "/api/devices", &json!({"id": MARK, "secret": MARK})).text();
+    responses += &Ws::expect_upgrade_rejected(&server, upgrade_request(MARK, &[])).text();
     let mut request = with_json_member(call_frame(1), "params", MARK);
     phone.send_text(request.to_string());
     assert_eq!(desktop.expect_call()["params"], MARK);
@@ -33,17 +33,17 @@ fn no_secret_and_no_payload_is_in_a_log_a_metric_or_an_error() {
     for (member, value) in [("id", json!([MARK])), ("type", json!("register"))] {
         request[member] = value;
         phone.send_text(request.to_string());
-        answers += &expect_error(&mut phone, "invalidFrame").to_string();
+        responses += &expect_error(&mut phone, "invalidFrame").to_string();
     }
     let mut refused =
         ann.connect_and_send("desktop", &with_json_member(register_frame(&desktop.id), "resumeToken", MARK));
-    answers += &expect_error(&mut refused, "invalidResume").to_string();
-    let told =
-        [answers, server.fetch_metrics_text(), server.fetch_healthz().to_string(), server.stdout(), server.stderr()]
+    responses += &expect_error(&mut refused, "invalidResume").to_string();
+    let received =
+        [responses, server.fetch_metrics_text(), server.fetch_healthz().to_string(), server.stdout(), server.stderr()]
             .concat();
-    let resume = desktop.answer["resumeToken"].as_str().unwrap();
-    for secret in [MARK, &ann.secret, &key.secret, resume, phone.answer["resumeToken"].as_str().unwrap()] {
-        assert!(!told.contains(secret), "{secret} in {told}");
+    let resume = desktop.response["resumeToken"].as_str().unwrap();
+    for secret in [MARK, &ann.secret, &key.secret, resume, phone.response["resumeToken"].as_str().unwrap()] {
+        assert!(!received.contains(secret), "{secret} in {received}");
     }
 }
 

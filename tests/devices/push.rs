@@ -41,14 +41,14 @@ fn a_desktop_registration_sends_a_silent_push_to_its_phones() {
     add_phone_with_push_token(&bob, "ios", "stranger");
     let mut desktop = ann.connect_new_desktop();
     for _ in 0..2 {
-        let mut told = [pushes.next_notification(), pushes.next_notification()];
-        told.sort_by_key(|push| push["platform"].as_u64());
-        for (push, (platform, token)) in told.iter().zip([(1, "apple"), (2, "google")]) {
+        let mut received = [pushes.next_notification(), pushes.next_notification()];
+        received.sort_by_key(|push| push["platform"].as_u64());
+        for (push, (platform, token)) in received.iter().zip([(1, "apple"), (2, "google")]) {
             assert_eq!((&push["platform"], &push["tokens"]), (&json!(platform), &json!([token])), "{push}");
             assert!(push.get("title").is_none() && push.get("message").is_none_or(|text| text == ""), "{push}");
             let data = &push["data"];
-            assert_eq!(data["relayInstanceId"], desktop.answer["relayInstanceId"], "{push}");
-            assert_eq!(data["generation"].to_string().replace('"', ""), desktop.answer["generation"].to_string());
+            assert_eq!(data["relayInstanceId"], desktop.response["relayInstanceId"], "{push}");
+            assert_eq!(data["generation"].to_string().replace('"', ""), desktop.response["generation"].to_string());
         }
         desktop = ann.register("desktop", &register_frame(&desktop.id));
     }

@@ -34,11 +34,11 @@ fn rate_limited_calls_get_errors_until_the_error_budget_is_spent() {
         (0..500).map(|id| with_json_member(call_frame(id), "traceparent", TRACE).to_string()),
     );
     // The counts are approximate: the registration used one token, and the bucket may have gained one since.
-    let mut told: Vec<(u64, i64)> = Vec::new();
-    let mut answered = |answer: &Value| {
-        let error = &answer["error"];
-        assert_eq!(error["retryable"], true, "{answer}");
-        told.push((answer["id"].as_u64().unwrap(), error["code"].as_i64().unwrap()));
+    let mut received: Vec<(u64, i64)> = Vec::new();
+    let mut answered = |response: &Value| {
+        let error = &response["error"];
+        assert_eq!(error["retryable"], true, "{response}");
+        received.push((response["id"].as_u64().unwrap(), error["code"].as_i64().unwrap()));
     };
     (1..2 * BURST).for_each(|_| answered(&phone.read_json()));
     // Wait until the bucket lets a heartbeat through. A pong without a preceding reply shows that it was dropped.
@@ -54,12 +54,12 @@ fn rate_limited_calls_get_errors_until_the_error_budget_is_spent() {
             }
         }
     }
-    told.sort_unstable();
-    let (passed, dropped): (Vec<_>, Vec<_>) = told.iter().partition(|(_, code)| *code == -32010);
-    assert!(dropped.iter().all(|(_, code)| *code == -32028), "{told:?}");
-    assert!((BURST - 1..=BURST + 2).contains(&(passed.len() as u64)), "{told:?}");
-    assert!((BURST..=BURST + 2).contains(&(dropped.len() as u64)), "{told:?}");
-    assert!(told.iter().map(|(id, _)| *id).eq(0..told.len() as u64), "the first ones: {told:?}");
+    received.sort_unstable();
+    let (passed, dropped): (Vec<_>, Vec<_>) = received.iter().partition(|(_, code)| *code == -32010);
+    assert!(dropped.iter().all(|(_, code)| *code == -32028), "{received:?}");
+    assert!((BURST - 1..=BURST + 2).contains(&(passed.len() as u64)), "{received:?}");
+    assert!((BURST..=BURST + 2).contains(&(dropped.len() as u64)), "{received:?}");
+    assert!(received.iter().map(|(id, _)| *id).eq(0..received.len() as u64), "the first ones: {received:?}");
 }
 
 #[test]
@@ -82,8 +82,8 @@ fn only_dropped_calls_with_an_id_and_a_valid_traceparent_get_an_error() {
         with_json_member(call_frame("told"), "traceparent", TRACE).to_string(),
     ];
     send_frames_in_one_write(&mut phone, (0..BURST + 2).map(|_| heartbeat()).chain(dropped));
-    let answer = std::iter::repeat_with(|| phone.read_json()).find(|answer| answer["type"] != "pong").unwrap();
-    assert_eq!((&answer["id"], &answer["error"]["code"]), (&json!("told"), &json!(-32028)), "{answer}");
+    let response = std::iter::repeat_with(|| phone.read_json()).find(|response| response["type"] != "pong").unwrap();
+    assert_eq!((&response["id"], &response["error"]["code"]), (&json!("told"), &json!(-32028)), "{response}");
 }
 
 #[test]

@@ -26,10 +26,10 @@ impl DevicePair {
         Self { desktop, phone, revision: 0 }
     }
 
-    /// Runs both devices until the phone receives a frame that satisfies `heard`. Meanwhile the desktop echoes calls
-    /// and sends snapshots of the watched sessions.
+    /// Runs both devices until the phone receives a frame that satisfies `is_expected`. Meanwhile the desktop echoes
+    /// calls and sends snapshots of the watched sessions.
     #[track_caller]
-    fn run_until_phone_receives(&mut self, what: &str, mut heard: impl FnMut(&Value) -> bool) {
+    fn run_until_phone_receives(&mut self, what: &str, mut is_expected: impl FnMut(&Value) -> bool) {
         wait_until(what, || {
             let now = self.desktop.time_since_unix_epoch();
             for session in self.desktop.device.watched_sessions(now) {
@@ -42,7 +42,7 @@ impl DevicePair {
             {
                 self.desktop.device.send_final_reply(&frame, &frame["params"]);
             }
-            matches!(self.phone.next_frame(Duration::ZERO), Ok(Some(frame)) if heard(&frame))
+            matches!(self.phone.next_frame(Duration::ZERO), Ok(Some(frame)) if is_expected(&frame))
         });
     }
 
@@ -67,13 +67,13 @@ fn a_phone_can_call_and_watch_before_and_after_a_relay_restart() {
         let mut pair = DevicePair::start(&server, &secret, desktop, phone);
         // The first update shows that both devices have registered.
         pair.run_until_phone_receives("an update", |frame| frame["payload"]["snapshot"] == "state");
-        let asked = pair.phone.device.call_desktop("echo", &json!({"round": round}));
+        let call_id = pair.phone.device.call_desktop("echo", &json!({"round": round}));
         let mut reply = Value::Null;
         pair.run_until_phone_receives("a reply", |frame| {
             reply = frame.clone();
             frame["type"] == "rpc.response"
         });
-        assert_eq!((&reply["id"], &reply["result"]), (&json!(asked), &json!({"round": round})), "{reply}");
+        assert_eq!((&reply["id"], &reply["result"]), (&json!(call_id), &json!({"round": round})), "{reply}");
         server.crash_and_restart();
         (desktop, phone) = pair.run_until_disconnected();
         assert!(!desktop.relay_link_mut().is_registered() && !phone.relay_link_mut().is_registered());

@@ -143,7 +143,7 @@ fn an_unknown_or_other_devices_resume_token_is_rejected() {
     let server = Server::start_default();
     let ann = server.create_account("ann");
     let [desktop, other] = [ann.connect_new_desktop(), ann.connect_new_desktop()];
-    let token = &desktop.answer["resumeToken"];
+    let token = &desktop.response["resumeToken"];
     for (id, token) in [(&desktop.id, &json!("unknown")), (&desktop.id, &json!("")), (&other.id, token)] {
         expect_registration_rejected(
             &server,
@@ -162,7 +162,7 @@ fn an_unknown_or_other_devices_resume_token_is_rejected() {
         "invalidResume",
     );
     assert_eq!(
-        ann.register("desktop", &newer.register_frame_with_resume_token()).answer["type"],
+        ann.register("desktop", &newer.register_frame_with_resume_token()).response["type"],
         "resumed",
         "one token per device"
     );
@@ -175,7 +175,7 @@ fn an_expired_resume_token_is_rejected() {
     });
     let ann = server.create_account("ann");
     let desktop = ann.connect_new_desktop();
-    let expires = Duration::from_millis(desktop.answer["expiresAt"].as_u64().unwrap() + 10);
+    let expires = Duration::from_millis(desktop.response["expiresAt"].as_u64().unwrap() + 10);
     wait_until("the session expires", || SystemTime::now().duration_since(UNIX_EPOCH).unwrap() > expires);
     expect_registration_rejected(
         &server,
@@ -200,7 +200,7 @@ fn a_sign_out_ends_only_the_resume_sessions_of_its_token() {
         &left.register_frame_with_resume_token(),
         "invalidResume",
     );
-    assert_eq!(ann.register("desktop", &kept.register_frame_with_resume_token()).answer["type"], "resumed");
+    assert_eq!(ann.register("desktop", &kept.register_frame_with_resume_token()).response["type"], "resumed");
 }
 
 #[test]
@@ -327,24 +327,24 @@ fn registering_issues_a_resume_token_and_resuming_keeps_the_session() {
     let server = Server::start_default();
     let ann = server.create_account("ann");
     let first = ann.connect_new_desktop();
-    let answer = first.answer.clone();
-    let members: Vec<&String> = answer.as_object().unwrap().keys().collect();
+    let response = first.response.clone();
+    let members: Vec<&String> = response.as_object().unwrap().keys().collect();
     assert_eq!(members, ["expiresAt", "generation", "relayInstanceId", "resumeToken", "sessionId", "type"]);
-    assert_eq!(answer["generation"], 1);
+    assert_eq!(response["generation"], 1);
     // Device ids are case-insensitive.
     let resume = with_json_member(first.register_frame_with_resume_token(), "deviceId", first.id.to_uppercase());
     for generation in 2..5 {
-        let DeviceConnection { answer: resumed, .. } = ann.register("desktop", &resume);
+        let DeviceConnection { response: resumed, .. } = ann.register("desktop", &resume);
         let expected = json!({
-            "type": "resumed", "sessionId": answer["sessionId"], "expiresAt": resumed["expiresAt"],
-            "relayInstanceId": answer["relayInstanceId"], "generation": generation,
+            "type": "resumed", "sessionId": response["sessionId"], "expiresAt": resumed["expiresAt"],
+            "relayInstanceId": response["relayInstanceId"], "generation": generation,
         });
         assert_eq!(resumed, expected);
-        assert!(resumed["expiresAt"].as_u64() >= answer["expiresAt"].as_u64(), "{resumed}");
+        assert!(resumed["expiresAt"].as_u64() >= response["expiresAt"].as_u64(), "{resumed}");
     }
     let fresh = ann.register("desktop", &register_frame(&first.id));
-    assert_eq!(fresh.answer["generation"], 5);
-    assert_ne!(fresh.answer["sessionId"], answer["sessionId"]);
+    assert_eq!(fresh.response["generation"], 5);
+    assert_ne!(fresh.response["sessionId"], response["sessionId"]);
 }
 
 #[test]
@@ -357,11 +357,11 @@ fn each_registration_takes_its_target_desktop_from_the_frame_or_else_the_header(
     let fields = [("X-Client-Type", "mobile"), ("X-Target-Desktop-Device-ID", &*headed.id)];
     let mut ws = ann.open_websocket(&fields);
     ws.send_text(phone_register_frame(&id, &framed.id).to_string());
-    let answer = ws.read_json();
+    let response = ws.read_json();
     ws.send_text(call_frame("to the frame's").to_string());
     assert_eq!(framed.expect_call()["id"], "to the frame's");
     let mut ws = ann.open_websocket(&fields);
-    ws.send_text(with_json_member(register_frame(&id), "resumeToken", answer["resumeToken"].clone()).to_string());
+    ws.send_text(with_json_member(register_frame(&id), "resumeToken", response["resumeToken"].clone()).to_string());
     assert_eq!(ws.read_json()["type"], "resumed");
     ws.send_text(call_frame("to the header's").to_string());
     assert_eq!(headed.expect_call()["id"], "to the header's");

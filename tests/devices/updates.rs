@@ -169,10 +169,10 @@ fn an_update_after_lease_expiry_is_dropped_and_a_new_lease_has_a_new_generation(
     wait_until("an update under the new lease", || {
         phone.watch_session("s");
         // Expiry is not reported, so the desktop's next frame is about the new lease.
-        let told = desktop.expect_interest_update("s", true);
-        assert_ne!(told["authorizationGeneration"], first["authorizationGeneration"]);
+        let received = desktop.expect_interest_update("s", true);
+        assert_ne!(received["authorizationGeneration"], first["authorizationGeneration"]);
         revision += 1;
-        desktop.send_text(timeline_update_frame(&told["authorizationGeneration"], "s", "t", (0, revision), "\"\""));
+        desktop.send_text(timeline_update_frame(&received["authorizationGeneration"], "s", "t", (0, revision), "\"\""));
         desktop.send_event("behind", json!({}));
         phone.read_json()["payload"]["threadId"] == "t"
     });

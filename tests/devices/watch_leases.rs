@@ -15,13 +15,13 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap()
 }
 
-fn lease_expiry_ms(told: &Value) -> u64 {
-    told["expiresAt"].as_u64().expect("epoch ms")
+fn lease_expiry_ms(received: &Value) -> u64 {
+    received["expiresAt"].as_u64().expect("epoch ms")
 }
 
 #[track_caller]
-fn authorization_generation(told: &Value) -> String {
-    told["authorizationGeneration"].as_str().expect("text").to_owned()
+fn authorization_generation(received: &Value) -> String {
+    received["authorizationGeneration"].as_str().expect("text").to_owned()
 }
 
 #[test]
@@ -33,13 +33,13 @@ fn a_lease_is_reported_with_its_deadline_and_keeps_its_generation_on_renewal() {
     let before = now_ms();
     phone.watch_session("s");
     let granted = desktop.expect_interest_update("s", true);
-    assert_eq!(granted["relayInstanceId"], desktop.answer["relayInstanceId"]);
+    assert_eq!(granted["relayInstanceId"], desktop.response["relayInstanceId"]);
     assert!((before + 59_900..=now_ms() + 60_100).contains(&lease_expiry_ms(&granted)), "60 s: {granted}");
     phone.watch_session("s");
     let renewed = desktop.expect_interest_update("s", true);
     assert_eq!(authorization_generation(&renewed), authorization_generation(&granted));
     assert!(lease_expiry_ms(&renewed) >= lease_expiry_ms(&granted));
-    let revision = |told: &Value| told["revision"].as_u64().expect("a revision");
+    let revision = |received: &Value| received["revision"].as_u64().expect("a revision");
     assert!(revision(&renewed) > revision(&granted));
     expect_no_pending_frames(&mut phone, &mut desktop);
 }
@@ -63,10 +63,10 @@ fn a_lease_ends_when_the_phone_releases_it_or_watches_another_session() {
         "from no lease to one"
     );
     phone.watch_session("b");
-    let mut told = [(); 2].map(|()| desktop.expect_event("chat:timeline-interest-updated"));
-    told.sort_by_key(|told| told["appSessionId"].to_string());
-    let state = |told: &Value| (told["appSessionId"].clone(), told["active"].clone());
-    assert_eq!(told.each_ref().map(state), [(json!("a"), json!(false)), (json!("b"), json!(true))]);
+    let mut received = [(); 2].map(|()| desktop.expect_event("chat:timeline-interest-updated"));
+    received.sort_by_key(|received| received["appSessionId"].to_string());
+    let state = |received: &Value| (received["appSessionId"].clone(), received["active"].clone());
+    assert_eq!(received.each_ref().map(state), [(json!("a"), json!(false)), (json!("b"), json!(true))]);
 }
 
 #[test]
@@ -152,16 +152,16 @@ fn a_desktop_that_registers_gets_the_leases_of_its_phones() {
         desktop.expect_interest_update(session, true);
         phone
     });
-    let told_all = |desktop: &mut DeviceConnection| {
-        let mut told = [(); 2].map(|()| desktop.expect_event("chat:timeline-interest-updated"));
-        told.sort_by_key(|told| told["appSessionId"].to_string());
-        assert!(told.iter().all(|told| told["active"] == true), "{told:?}");
-        told.map(|told| (authorization_generation(&told), lease_expiry_ms(&told)))
+    let receive_interest_updates = |desktop: &mut DeviceConnection| {
+        let mut received = [(); 2].map(|()| desktop.expect_event("chat:timeline-interest-updated"));
+        received.sort_by_key(|received| received["appSessionId"].to_string());
+        assert!(received.iter().all(|received| received["active"] == true), "{received:?}");
+        received.map(|received| (authorization_generation(&received), lease_expiry_ms(&received)))
     };
     let mut resumed = ann.register("desktop", &desktop.register_frame_with_resume_token());
-    let first = told_all(&mut resumed);
+    let first = receive_interest_updates(&mut resumed);
     let mut fresh = ann.register("desktop", &register_frame(&desktop.id));
-    assert_eq!(told_all(&mut fresh), first, "the leases are the phones'");
+    assert_eq!(receive_interest_updates(&mut fresh), first, "the leases are the phones'");
     for phone in &mut phones {
         phone.expect_device_status(&desktop.id, "connected");
         phone.expect_device_status(&desktop.id, "connected");

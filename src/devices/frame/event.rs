@@ -176,13 +176,13 @@ fn parse_timeline_update(payload: &FlatObject<'_>, start: usize) -> Result<(Cont
 }
 
 /// Applies a change of state to the device that `deviceId` names, or by default to the sender.
-fn parse_state_change(payload: &FlatObject<'_>, note: DeviceStateChange) -> Result<Content, FrameRejection> {
+fn parse_state_change(payload: &FlatObject<'_>, change: DeviceStateChange) -> Result<Content, FrameRejection> {
     if payload.non_null_member("deviceId").is_none() {
-        return Ok(Content::Note(None, note));
+        return Ok(Content::StateChange(None, change));
     }
     let text = required_field(payload, "deviceId", "must be null or a device id", decode_string)?;
     // A string that is not an id is treated like another account's device.
-    Ok(Content::Note(Some(DeviceId::parse(&text).ok_or(FrameErrorCode::Forbidden)?), note))
+    Ok(Content::StateChange(Some(DeviceId::parse(&text).ok_or(FrameErrorCode::Forbidden)?), change))
 }
 
 fn parse_project_directory(payload: &FlatObject<'_>) -> Result<DeviceStateChange, FrameRejection> {

@@ -74,7 +74,7 @@ pub enum Content {
     /// An event that also triggers a push notification.
     Alert(Box<event::AlertText>),
     /// An event that changes the stored state of a device, by default the sender.
-    Note(Option<DeviceId>, DeviceStateChange),
+    StateChange(Option<DeviceId>, DeviceStateChange),
     /// A phone takes (`true`) or ends (`false`) a lease on a session.
     Interest(Box<str>, bool),
     /// A desktop's session update.
@@ -144,14 +144,14 @@ impl TextEdit {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FrameError {
     /// The reason.
-    pub fault: FrameErrorCode,
+    pub code: FrameErrorCode,
     /// The call id to include in the error, if any.
     pub id: Option<CallId>,
 }
 
 impl From<FrameErrorCode> for FrameError {
-    fn from(fault: FrameErrorCode) -> Self {
-        Self { fault, id: None }
+    fn from(code: FrameErrorCode) -> Self {
+        Self { code, id: None }
     }
 }
 
@@ -170,7 +170,7 @@ impl InvalidField {
     };
     const NO_TARGET: Self =
         Self { name: "targetDesktopDeviceId", rule: "must be set at registration to send this event" };
-    pub(super) const NOTE_TOO_LARGE: Self =
+    pub(super) const STATE_CHANGE_TOO_LARGE: Self =
         Self { name: "payload", rule: "is too large; this event's frame must be at most 64 KiB" };
 }
 
@@ -188,8 +188,8 @@ impl From<FrameError> for FrameRejection {
 }
 
 impl From<FrameErrorCode> for FrameRejection {
-    fn from(fault: FrameErrorCode) -> Self {
-        FrameError::from(fault).into()
+    fn from(code: FrameErrorCode) -> Self {
+        FrameError::from(code).into()
     }
 }
 
@@ -256,7 +256,7 @@ impl TopLevelFrame {
                     Ok(Some(known)) => known,
                     Ok(None) => return whole(Content::Event),
                     Err(FrameErrorCode::Payload) => return Err(InvalidField::NO_TARGET.into()),
-                    Err(fault) => return Err(fault.into()),
+                    Err(code) => return Err(code.into()),
                 };
                 let payload = object.get("payload").ok_or(InvalidField::NOT_AN_OBJECT)?;
                 Ok(Self::Payload(known, payload.range()))
@@ -269,7 +269,7 @@ impl TopLevelFrame {
 fn parse_call(object: &FlatObject<'_>, sender: &Sender) -> Result<TopLevelFrame, FrameError> {
     let id = object.get("id").and_then(CallId::from_json);
     if sender.kind == DeviceKind::Desktop || !sender.may_send {
-        return Err(FrameError { fault: FrameErrorCode::Forbidden, id });
+        return Err(FrameError { code: FrameErrorCode::Forbidden, id });
     }
     let id = id.ok_or(FrameErrorCode::Frame)?;
     if object.get("method").is_none_or(|method| method.kind != Kind::String) {

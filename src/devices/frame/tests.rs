@@ -15,7 +15,7 @@ const DESKTOP: Sender = Sender { kind: DeviceKind::Desktop, ..PHONE };
 /// Returns a frame's meaning and forwarded text.
 fn parse_content_and_forwarded_text(text: &str, sender: &Sender) -> Result<(Content, String), FrameErrorCode> {
     let (content, edit) =
-        parse_frame(text.as_bytes(), &mut Vec::new(), sender).map_err(|rejection| rejection.error.fault)?;
+        parse_frame(text.as_bytes(), &mut Vec::new(), sender).map_err(|rejection| rejection.error.code)?;
     let whole = edit.apply(Payload::Joined(text.into()));
     // Parsing in slices must give the same result.
     for slice in [1, 7, 1 << 20] {
@@ -191,20 +191,20 @@ fn events_are_classified_by_type_and_sender() {
 
 #[test]
 fn a_state_change_applies_to_the_named_device_or_the_sender() {
-    let note = |kind: &str, payload: &str| {
+    let change = |kind: &str, payload: &str| {
         parse_content_and_forwarded_text(&event_frame(kind, payload), &PHONE).map(|(content, _)| content)
     };
-    let visible = |payload| note("device-visibility-updated", payload);
+    let visible = |payload| change("device-visibility-updated", payload);
     let device = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
-    assert_eq!(visible(r#"{"visible":false}"#), Ok(Content::Note(None, DeviceStateChange::Visible(false))));
+    assert_eq!(visible(r#"{"visible":false}"#), Ok(Content::StateChange(None, DeviceStateChange::Visible(false))));
     let of = format!(r#"{{"visible":true,"deviceId":"{device}"}}"#);
-    assert_eq!(visible(&of), Ok(Content::Note(DeviceId::parse(device), DeviceStateChange::Visible(true))));
+    assert_eq!(visible(&of), Ok(Content::StateChange(DeviceId::parse(device), DeviceStateChange::Visible(true))));
     assert_eq!(visible(r#"{"visible":true,"deviceId":"x"}"#), Err(FrameErrorCode::Forbidden));
     assert_eq!(visible(r#"{"visible":true,"deviceId":5}"#), Err(FrameErrorCode::Payload));
     assert_eq!(visible(r#"{"visible":1}"#), Err(FrameErrorCode::Payload));
     let directory = |length| {
         let payload = format!(r#"{{"projectDirectory":"{}"}}"#, "d".repeat(length));
-        note("project-directory-updated", &payload)
+        change("project-directory-updated", &payload)
     };
     assert!(directory(4096).is_ok());
     assert_eq!(directory(4097), Err(FrameErrorCode::Payload));

@@ -30,7 +30,7 @@ pub struct Account {
     /// The revision of the last lease state encoded for a desktop.
     pub revision: u64,
     /// Unsaved state changes.
-    pub notes: UnsavedChanges,
+    pub unsaved_changes: UnsavedChanges,
     /// The cores with connections of this account.
     pub cores: RouteCores,
 }
@@ -126,7 +126,7 @@ impl Account {
             calls: Calls::default(),
             leases: LeaseTable::default(),
             revision: 0,
-            notes: UnsavedChanges::default(),
+            unsaved_changes: UnsavedChanges::default(),
             cores: RouteCores::default(),
         }
     }
@@ -147,7 +147,7 @@ impl Account {
     #[cfg(test)]
     pub fn assert_empty(&self) {
         assert!(self.calls.is_empty() && self.leases.is_empty() && self.cores.is_empty(), "{self:?}");
-        assert!(self.notes.is_empty(), "some changes are not saved: {self:?}");
+        assert!(self.unsaved_changes.is_empty(), "some changes are not saved: {self:?}");
         assert!(self.devices.values().all(|known| known.route.is_none() && known.waiting.is_none()), "{self:?}");
     }
 }

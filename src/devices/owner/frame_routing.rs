@@ -46,9 +46,9 @@ pub(super) fn handle_frame(
             context.request_push(account.user, device, PushContent::Alert { session_id: session, title, body });
             broadcast_to_other_devices(context, account, from, text);
         }
-        Content::Note(of, note) => {
+        Content::StateChange(of, change) => {
             let text = if of.is_none() { insert_device_id(&text, device).unwrap_or(text) } else { text };
-            presence::save_state_change(context, account, of.unwrap_or(device), note, Some((from, Arc::new(text))));
+            presence::save_state_change(context, account, of.unwrap_or(device), change, Some((from, Arc::new(text))));
         }
         Content::Interest(session, is_active) => {
             leases::grant_or_end_lease(context, account, device, &session, is_active)
@@ -78,7 +78,7 @@ fn forward_call(
         None => known.presence == Presence::Reconnecting,
     };
 
-    let fault = match (target, at) {
+    let error = match (target, at) {
         (Some(desktop), Some(at)) => {
             if account.calls.begin((phone, id.clone()), (desktop, at), context.now(), context.limits()) {
                 context.send_command(at, SocketCommand::Text(text));
@@ -89,7 +89,7 @@ fn forward_call(
         _ if desktop.is_some_and(may_reconnect) => CallError::Reconnecting,
         _ => CallError::Offline,
     };
-    context.send_command(from, SocketCommand::Text(message::call_error(&id, fault)));
+    context.send_command(from, SocketCommand::Text(message::call_error(&id, error)));
 }
 
 /// Forwards a desktop's reply to the calling phone. Returns whether the reply matched a call.

@@ -35,9 +35,9 @@ const SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum failed saves retried per account at a time. By default the database queue holds only 500 changes in all.
 const SAVE_RETRIES_MAX: usize = 100;
 /// Maximum timers fired per event loop iteration.
-const TIMERS_PER_TURN: usize = 256;
+const TIMERS_PER_ITERATION: usize = 256;
 /// Maximum accounts swept per event loop iteration.
-const SWEPT_PER_TURN: usize = 64;
+const SWEPT_PER_ITERATION: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
@@ -77,23 +77,23 @@ impl AccountOwner {
     pub fn register(&mut self, context: &mut OwnerContext<'_>, registration: Box<Registration>) {
         let at = registration.at;
         let device = Some(registration.device).filter(|device| !device.0.is_nil());
-        let question = AccountQuery::Registration { credential: registration.bearer.credential, device };
+        let query = AccountQuery::Registration { credential: registration.caller.credential, device };
         self.sweep.get_or_insert((context.now().after(context.limits().sweep_interval), UserId::NIL));
         self.registering.insert(at, registration);
-        context.submit_query(PendingQuery::Registration(at), question);
+        context.submit_query(PendingQuery::Registration(at), query);
     }
 
     /// Admits or refuses a registration, given the result of its lookup.
-    pub fn validate(&mut self, context: &mut OwnerContext<'_>, at: Address, answer: AccountQueryResult) {
+    pub fn validate(&mut self, context: &mut OwnerContext<'_>, at: Address, result: AccountQueryResult) {
         // The connection may have closed meanwhile.
         let Some(mut registration) = self.registering.remove(&at) else { return };
         if self.is_draining {
             return context.send_command(at, SocketCommand::Refused(RegistrationError::Draining));
         }
-        let user = registration.bearer.user;
+        let user = registration.caller.user;
         let device = registration.routing_device_id();
-        match registration::validate(&registration, answer) {
-            Err(fault) => context.send_command(at, SocketCommand::Refused(fault)),
+        match registration::validate(&registration, result) {
+            Err(error) => context.send_command(at, SocketCommand::Refused(error)),
             Ok(false) => context.send_command(at, SocketCommand::Close(DeviceClose::Revoked)),
             Ok(true) => {
                 if device != registration.device {
@@ -137,8 +137,8 @@ impl AccountOwner {
 
     /// Starts an HTTP request's database query.
     pub fn start_http_request_query(&mut self, context: &mut OwnerContext<'_>, request: AccountRequest) {
-        let AccountRequest { at, user, question } = request;
-        context.submit_query(PendingQuery::Request(user, Some(at), api::request_kind_for_query(&question)), question);
+        let AccountRequest { at, user, query } = request;
+        context.submit_query(PendingQuery::Request(user, Some(at), api::request_kind_for_query(&query)), query);
     }
 
     /// Responds to an HTTP request whose query finished or timed out. First disconnects a deleted or disabled device.
@@ -148,10 +148,10 @@ impl AccountOwner {
         user: UserId,
         to: Option<Address>,
         kind: RequestKind,
-        answer: &AccountQueryResult,
+        result: &AccountQueryResult,
     ) {
         if let Some(account) = self.accounts.get_mut(&user) {
-            match (kind, answer) {
+            match (kind, result) {
                 // Not found but connected: an earlier request deleted the device, and its result was lost.
                 (RequestKind::Forget(device), AccountQueryResult::Found(found))
                     if *found || account.route(device).is_some() =>
@@ -166,7 +166,7 @@ impl AccountOwner {
         }
 
         if let Some(at) = to {
-            context.send(at.core, DeviceOutput::Respond(at.conn, Box::new(api::respond(kind, answer))));
+            context.send(at.core, DeviceOutput::Respond(at.conn, Box::new(api::respond(kind, result))));
         }
     }
 
@@ -177,21 +177,21 @@ impl AccountOwner {
         context: &mut OwnerContext<'_>,
         user: UserId,
         ticket: &ChangeTicket,
-        answer: &AccountQueryResult,
+        result: &AccountQueryResult,
     ) {
         let Some(account) = self.accounts.get_mut(&user) else { return };
-        let is_outdated = account.notes.is_outdated(ticket);
-        if !matches!(answer, AccountQueryResult::Failed(_)) {
-            account.notes.finish_save(ticket);
-        } else if account.notes.record_failed_save(ticket) {
+        let is_outdated = account.unsaved_changes.is_outdated(ticket);
+        if !matches!(result, AccountQueryResult::Failed(_)) {
+            account.unsaved_changes.finish_save(ticket);
+        } else if account.unsaved_changes.record_failed_save(ticket) {
             self.timers.insert((context.now().after(SAVE_RETRY_DELAY), Timer::Save(user)));
         }
         if is_outdated {
             return;
         }
 
-        let Some((from, text)) = &ticket.said else { return };
-        if *answer == AccountQueryResult::Found(false) {
+        let Some((from, text)) = &ticket.announcement else { return };
+        if *result == AccountQueryResult::Found(false) {
             return context
                 .send_command(*from, SocketCommand::Text(message::frame_error(&FrameErrorCode::Forbidden.into())));
         }
@@ -219,7 +219,7 @@ impl AccountOwner {
     /// Sweeps and fires due timers, up to the limits per iteration. Returns whether more timers may be due.
     pub fn run_due_timers(&mut self, context: &mut OwnerContext<'_>) -> bool {
         self.sweep_expired_calls_and_sessions(context);
-        for _ in 0..TIMERS_PER_TURN {
+        for _ in 0..TIMERS_PER_ITERATION {
             let Some(&(at, timer)) = self.timers.first().filter(|(at, _)| at.is_due(context.now())) else {
                 return false;
             };
@@ -239,7 +239,7 @@ impl AccountOwner {
             Timer::Admit(_, device) => registration::admit_waiting(context, account, device),
             Timer::Save(_) => {
                 presence::retry_saves(context, account, SAVE_RETRIES_MAX);
-                if account.notes.will_retry() {
+                if account.unsaved_changes.will_retry() {
                     self.timers.insert((context.now().after(SAVE_RETRY_DELAY), timer));
                 }
             }
@@ -251,7 +251,7 @@ impl AccountOwner {
         let now = context.now();
         let Some((_, from)) = self.sweep.filter(|(at, _)| at.is_due(now)) else { return };
         let mut accounts = self.accounts.range_mut(from..);
-        for (_, account) in accounts.by_ref().take(SWEPT_PER_TURN) {
+        for (_, account) in accounts.by_ref().take(SWEPT_PER_ITERATION) {
             account.calls.sweep(now);
             for known in account.devices.values_mut() {
                 known.resume.take_if(|session| session.until.is_due(now));

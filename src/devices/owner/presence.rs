@@ -33,37 +33,43 @@ pub(super) fn set_presence(
     save_state_change(context, account, device, DeviceStateChange::Presence(presence, context.epoch_ms()), None);
 }
 
-/// Saves a state change. The frame in `said` is broadcast afterwards, or at once while the database is failing.
+/// Saves a state change. The frame in `announcement` is broadcast afterwards, or at once while the database is failing.
 pub(super) fn save_state_change(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     device: DeviceId,
-    note: DeviceStateChange,
-    said: Option<(Address, Arc<Vec<u8>>)>,
+    change: DeviceStateChange,
+    announcement: Option<(Address, Arc<Vec<u8>>)>,
 ) {
-    let mut ticket = account.notes.begin_save(device, note.clone(), said, context.limits().devices_max);
-    if account.notes.is_failing()
-        && let Some((from, text)) = ticket.said.take()
+    let mut ticket =
+        account.unsaved_changes.begin_save(device, change.clone(), announcement, context.limits().devices_max);
+    if account.unsaved_changes.is_failing()
+        && let Some((from, text)) = ticket.announcement.take()
     {
         broadcast_state_change(context, account, &ticket, from, &text);
     }
-    submit_save_query(context, account, ticket, note);
+    submit_save_query(context, account, ticket, change);
 }
 
-/// Sends a note to the database. A `Connected` note also records which credential the device uses.
-fn submit_save_query(context: &mut OwnerContext<'_>, account: &Account, ticket: ChangeTicket, note: DeviceStateChange) {
-    let is_connected = matches!(note, DeviceStateChange::Presence(Presence::Connected, _));
-    let mut question = AccountQuery::Note { user: account.user, device: ticket.device, note };
+/// Sends a change to the database. A `Connected` change also records which credential the device uses.
+fn submit_save_query(
+    context: &mut OwnerContext<'_>,
+    account: &Account,
+    ticket: ChangeTicket,
+    change: DeviceStateChange,
+) {
+    let is_connected = matches!(change, DeviceStateChange::Presence(Presence::Connected, _));
+    let mut query = AccountQuery::SaveStateChange { user: account.user, device: ticket.device, change };
     if is_connected && let Some(route) = account.route(ticket.device) {
-        question = question.with_credential(route.credential);
+        query = query.with_credential(route.credential);
     }
-    context.submit_query(PendingQuery::Note(account.user, ticket), question);
+    context.submit_query(PendingQuery::StateChange(account.user, ticket), query);
 }
 
 /// Retries up to `most` failed saves.
 pub(super) fn retry_saves(context: &mut OwnerContext<'_>, account: &mut Account, most: usize) {
-    for (ticket, note) in account.notes.retry(most) {
-        submit_save_query(context, account, ticket, note);
+    for (ticket, change) in account.unsaved_changes.retry(most) {
+        submit_save_query(context, account, ticket, change);
     }
 }
 
@@ -137,7 +143,7 @@ pub(super) fn close_device_connections(
     why: DeviceClose,
 ) {
     let listeners = account.devices.iter().filter_map(|(id, known)| {
-        let waiting = known.waiting.as_ref().map(|waiting| waiting.bearer.credential);
+        let waiting = known.waiting.as_ref().map(|waiting| waiting.caller.credential);
         let credential = known.route.as_ref().map(|route| route.credential).or(waiting)?;
         (listen_only_device_id(device, credential) == *id).then_some(*id)
     });
@@ -202,7 +208,7 @@ pub(super) fn close_revoked_connections(
         let Some(known) = account.devices.get_mut(&device) else { continue };
         known.resume.take_if(|session| session.credential == credential);
         // The waiting registration and the connection may use different credentials.
-        if let Some(waiting) = known.waiting.take_if(|waiting| waiting.bearer.credential == credential) {
+        if let Some(waiting) = known.waiting.take_if(|waiting| waiting.caller.credential == credential) {
             context.send_command(waiting.at, SocketCommand::Close(DeviceClose::Revoked));
         }
         if known.route.as_ref().is_some_and(|route| route.credential == credential) {

@@ -21,16 +21,16 @@ use super::{leases, presence};
 ///
 /// # Errors
 /// The first check that fails, in the documented order.
-pub fn validate(registration: &Registration, answer: AccountQueryResult) -> Result<bool, RegistrationError> {
+pub fn validate(registration: &Registration, result: AccountQueryResult) -> Result<bool, RegistrationError> {
     let unreachable = Err(AccountQueryError::Unreachable);
-    let (floor, found) = match answer {
-        AccountQueryResult::Registration(facts) => (facts.floor, facts.found),
-        _ => (Ok(ProtocolVersion::FLOOR), unreachable.clone()),
+    let (minimum_version, found) = match result {
+        AccountQueryResult::Registration(facts) => (facts.minimum_version, facts.found),
+        _ => (Ok(ProtocolVersion::DEFAULT_MINIMUM), unreachable.clone()),
     };
 
-    let floor = floor.map_err(RegistrationError::Policy)?;
+    let minimum_version = minimum_version.map_err(RegistrationError::Policy)?;
     let version = registration.version.as_deref().ok_or(RegistrationError::UpdateRequired)?;
-    if ProtocolVersion::parse(version).ok_or(RegistrationError::Version)? < floor {
+    if ProtocolVersion::parse(version).ok_or(RegistrationError::Version)? < minimum_version {
         return Err(RegistrationError::UpdateRequired);
     }
     if registration.device.0.is_nil() {
@@ -39,11 +39,11 @@ pub fn validate(registration: &Registration, answer: AccountQueryResult) -> Resu
 
     // The upgrade was accepted without identifying the caller, so ownership cannot be checked, even if the database has
     // recovered.
-    let found = if registration.bearer == Caller::UNKNOWN { found.and(unreachable) } else { found };
+    let found = if registration.caller == Caller::UNKNOWN { found.and(unreachable) } else { found };
     let (is_valid, device) = found.map_err(RegistrationError::Database)?;
     let device = device.ok_or(RegistrationError::NotFound)?;
 
-    if device.user != registration.bearer.user {
+    if device.user != registration.caller.user {
         Err(RegistrationError::Ownership)
     } else if device.forgotten {
         Err(RegistrationError::Forgotten)
@@ -115,7 +115,7 @@ fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration:
     known.registered_at = context.now();
     let generation = known.generation;
     let welcome = resume_or_start_session(context, known, registration);
-    let credential = registration.bearer.credential;
+    let credential = registration.caller.credential;
     known.route = Some(DeviceRoute { at, credential, target: registration.target, shows: None, closing: None });
     account.cores.add(at.core);
 
@@ -141,7 +141,7 @@ fn resume_or_start_session(
     let until = context.now().after(context.limits().resume_time);
     let (session, token) = match &mut known.resume {
         Some(session) if registration.resume_token.is_some() => {
-            session.credential = registration.bearer.credential;
+            session.credential = registration.caller.credential;
             session.until = until;
             (session.id, None)
         }
@@ -149,19 +149,19 @@ fn resume_or_start_session(
             let id = context.shared().secrets.uuid();
             let token = context.shared().secrets.token();
             let hash = SecretHash::from_secret(token.as_bytes());
-            known.resume = Some(ResumeSession { id, token: hash, credential: registration.bearer.credential, until });
+            known.resume = Some(ResumeSession { id, token: hash, credential: registration.caller.credential, until });
             (id, Some(token))
         }
     };
 
-    let answer = Registered {
+    let result = Registered {
         session,
         resume_token: token.as_deref(),
         expires_at_ms: context.epoch_ms() + until.0.saturating_sub(context.now().0),
         instance: context.shared().instance,
         generation: known.generation,
     };
-    answer.encode()
+    result.encode()
 }
 
 /// Completes a device's throttled registration, if any.

@@ -1,7 +1,7 @@
-//! Tracks unsaved changes of device state (*notes*), to retry failed saves (`docs/reference/protocol-devices.md` §5).
+//! Tracks unsaved changes of device state, to retry failed saves (`docs/reference/protocol-devices.md` §5).
 //!
-//! Only the newest note per device and field is kept. An account keeps at most `devices_max` notes, however long the
-//! database is down, and has one retry timer.
+//! Only the newest change per device and field is kept. An account keeps at most `devices_max` changes, however long
+//! the database is down, and has one retry timer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::store::accounts::rows::DeviceStateChange;
 
 use super::super::mail::Address;
 
-/// Identifies a note that is being saved.
+/// Identifies a change that is being saved.
 #[derive(Debug, Clone)]
 pub struct ChangeTicket {
     /// The device that changed.
@@ -20,23 +20,23 @@ pub struct ChangeTicket {
     field: u8,
     /// A serial number within the account.
     number: u64,
-    /// The note makes the device invisible.
+    /// The change makes the device invisible.
     pub hides: bool,
     /// The sender, and the frame to broadcast after saving.
-    pub said: Option<(Address, Arc<Vec<u8>>)>,
+    pub announcement: Option<(Address, Arc<Vec<u8>>)>,
 }
 
 #[derive(Debug)]
 struct UnsavedChange {
     number: u64,
-    note: DeviceStateChange,
+    change: DeviceStateChange,
     /// Saving failed, and no retry is in flight.
     needs_retry: bool,
-    /// The note was broadcast before it was saved.
+    /// The change was broadcast before it was saved.
     is_broadcast: bool,
 }
 
-/// An account's unsaved notes.
+/// An account's unsaved changes.
 #[derive(Debug, Default)]
 pub struct UnsavedChanges {
     /// By device and field.
@@ -44,12 +44,12 @@ pub struct UnsavedChanges {
     next: u64,
     /// The retry timer is set.
     will_retry: bool,
-    /// The last save failed, so new notes are broadcast before they are saved.
+    /// The last save failed, so new changes are broadcast before they are saved.
     is_failing: bool,
 }
 
-const fn changed_field_index(note: &DeviceStateChange) -> u8 {
-    match note {
+const fn changed_field_index(change: &DeviceStateChange) -> u8 {
+    match change {
         DeviceStateChange::Visible(_) => 0,
         DeviceStateChange::ProjectDirectory(_) => 1,
         DeviceStateChange::Presence(..) => 2,
@@ -57,25 +57,25 @@ const fn changed_field_index(note: &DeviceStateChange) -> u8 {
 }
 
 impl UnsavedChanges {
-    /// Records a note that is about to be saved. Above `kept_max` notes, a failed save is not retried.
+    /// Records a change that is about to be saved. Above `kept_max` changes, a failed save is not retried.
     pub fn begin_save(
         &mut self,
         device: DeviceId,
-        note: DeviceStateChange,
-        said: Option<(Address, Arc<Vec<u8>>)>,
+        change: DeviceStateChange,
+        announcement: Option<(Address, Arc<Vec<u8>>)>,
         kept_max: usize,
     ) -> ChangeTicket {
         self.next += 1;
         let number = self.next;
-        let field = changed_field_index(&note);
-        let hides = note == DeviceStateChange::Visible(false);
+        let field = changed_field_index(&change);
+        let hides = change == DeviceStateChange::Visible(false);
         if self.kept.len() < kept_max || self.kept.contains_key(&(device, field)) {
             self.kept.insert(
                 (device, field),
-                UnsavedChange { number, note, needs_retry: false, is_broadcast: self.is_failing },
+                UnsavedChange { number, change, needs_retry: false, is_broadcast: self.is_failing },
             );
         }
-        ChangeTicket { device, field, number, hides, said }
+        ChangeTicket { device, field, number, hides, announcement }
     }
 
     /// Returns whether the last save failed.
@@ -84,7 +84,7 @@ impl UnsavedChanges {
         self.is_failing
     }
 
-    /// Removes a note that was saved, or whose device does not exist.
+    /// Removes a change that was saved, or whose device does not exist.
     pub fn finish_save(&mut self, ticket: &ChangeTicket) {
         self.is_failing = false;
         let key = (ticket.device, ticket.field);
@@ -110,24 +110,24 @@ impl UnsavedChanges {
         !std::mem::replace(&mut self.will_retry, true)
     }
 
-    /// Returns up to `most` failed notes, and marks them as in flight.
+    /// Returns up to `most` failed changes, and marks them as in flight.
     pub fn retry(&mut self, most: usize) -> Vec<(ChangeTicket, DeviceStateChange)> {
         let again = |(&(device, field), kept): (&(DeviceId, u8), &mut UnsavedChange)| {
-            let ticket = ChangeTicket { device, field, number: kept.number, hides: false, said: None };
-            std::mem::take(&mut kept.needs_retry).then(|| (ticket, kept.note.clone()))
+            let ticket = ChangeTicket { device, field, number: kept.number, hides: false, announcement: None };
+            std::mem::take(&mut kept.needs_retry).then(|| (ticket, kept.change.clone()))
         };
         let tried = self.kept.iter_mut().filter_map(again).take(most).collect();
         self.will_retry = self.kept.values().any(|kept| kept.needs_retry);
         tried
     }
 
-    /// Returns whether failed notes await a retry.
+    /// Returns whether failed changes await a retry.
     #[must_use]
     pub const fn will_retry(&self) -> bool {
         self.will_retry
     }
 
-    /// Returns whether all notes are saved.
+    /// Returns whether all changes are saved.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.kept.is_empty()
@@ -142,21 +142,21 @@ mod tests {
 
     #[test]
     fn the_newest_value_is_retried_until_it_is_saved() {
-        let mut notes = UnsavedChanges::default();
+        let mut changes = UnsavedChanges::default();
         let device = DeviceId(Uuid::nil());
-        let begin = |notes: &mut UnsavedChanges, visible| {
-            notes.begin_save(device, DeviceStateChange::Visible(visible), None, 1)
+        let begin = |changes: &mut UnsavedChanges, visible| {
+            changes.begin_save(device, DeviceStateChange::Visible(visible), None, 1)
         };
-        let first = begin(&mut notes, true);
-        let second = begin(&mut notes, false);
-        assert!(!notes.record_failed_save(&first), "a newer change is still in flight");
-        assert!(notes.record_failed_save(&second) && notes.is_outdated(&first) && !notes.is_outdated(&second));
-        let (again, note) = notes.retry(9).pop().unwrap();
-        assert_eq!(note, DeviceStateChange::Visible(false));
-        assert!(notes.retry(9).is_empty() && !notes.is_empty());
-        notes.finish_save(&first);
-        assert!(!notes.is_empty());
-        notes.finish_save(&again);
-        assert!(notes.is_empty());
+        let first = begin(&mut changes, true);
+        let second = begin(&mut changes, false);
+        assert!(!changes.record_failed_save(&first), "a newer change is still in flight");
+        assert!(changes.record_failed_save(&second) && changes.is_outdated(&first) && !changes.is_outdated(&second));
+        let (again, change) = changes.retry(9).pop().unwrap();
+        assert_eq!(change, DeviceStateChange::Visible(false));
+        assert!(changes.retry(9).is_empty() && !changes.is_empty());
+        changes.finish_save(&first);
+        assert!(!changes.is_empty());
+        changes.finish_save(&again);
+        assert!(changes.is_empty());
     }
 }

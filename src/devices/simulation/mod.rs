@@ -54,7 +54,7 @@ fn devices_receive_only_their_own_frames_and_no_state_leaks() {
     for_each_seed(SEEDS, |seed| {
         let mut world = World::new(seed);
         (0..STEPS).for_each(|_| world.perform_random_action());
-        world.clear_faults_and_finish_work();
+        world.clear_errors_and_finish_work();
         world.check_presence();
         for (kind, times) in world.frame_counts() {
             *frame_counts.borrow_mut().entry(kind.clone()).or_default() += times;

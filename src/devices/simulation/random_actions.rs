@@ -60,7 +60,7 @@ fn short_timeout_limits() -> Limits {
 /// Delivers a message from the accounts thread.
 fn deliver_accounts_message(machine: &mut WrappedEngine<Devices>, message: AccountsMessage) {
     let core = match &message {
-        AccountsMessage::Answer(core, ..) | AccountsMessage::DeviceDeleted(core, _) => *core,
+        AccountsMessage::QueryResult(core, ..) | AccountsMessage::DeviceDeleted(core, _) => *core,
         AccountsMessage::Revoked(user, _) => machine.protocol(0).shared.owners.owner_of(user.0.as_bytes()),
     };
     machine.post_from_database(core, api::to_device_mail(message));
@@ -103,12 +103,12 @@ impl World {
             }
             12..=15 => self.run_queries(),
             16 => {
-                let fault = match self.random.number_below(12) {
+                let error = match self.random.number_below(12) {
                     0 => Some(AccountQueryError::Unreachable),
                     1 => Some(AccountQueryError::Query),
                     _ => None,
                 };
-                self.accounts.inject_fault(fault);
+                self.accounts.inject_error(error);
             }
             17 | 18 => self.machine.sleep_until_next_timer(core, &mut self.random),
             19 => self.apply_random_admin_action(peer),
@@ -132,14 +132,14 @@ impl World {
     /// Deletes, lists, enables, disables or re-adds a device.
     fn apply_random_admin_action(&mut self, peer: usize) {
         let Peer { id, account, kind, .. } = &self.peers[peer];
-        let bearer = format!("Authorization: Bearer {}\r\n", self.tokens[*account].2);
+        let authorization = format!("Authorization: Bearer {}\r\n", self.tokens[*account].2);
         let with_body = |line: &str, body: Value| {
-            let fields = format!("{bearer}Content-Type: application/json\r\n");
+            let fields = format!("{authorization}Content-Type: application/json\r\n");
             SimRequest::with_body(line, &fields, [body.to_string().into_bytes()])
         };
-        let ask = match self.random.number_below(5) {
-            0 => SimRequest::new(&format!("DELETE /api/devices/{id}"), &bearer),
-            1 => SimRequest::new("GET /api/devices", &bearer),
+        let request = match self.random.number_below(5) {
+            0 => SimRequest::new(&format!("DELETE /api/devices/{id}"), &authorization),
+            1 => SimRequest::new("GET /api/devices", &authorization),
             2 => with_body(
                 &format!("PATCH /api/devices/{id}"),
                 json!({"relayEnabled": self.random.is_true_with_odds(1, 2)}),
@@ -147,12 +147,12 @@ impl World {
             _ => with_body("POST /api/devices", json!({"id": id.to_string(), "type": kind.as_str(), "name": "again"})),
         };
         let core = self.random.index_below(self.machine.cores.len());
-        self.requests.push(self.machine.connect(core, ask));
+        self.requests.push(self.machine.connect(core, request));
     }
 
     /// Revokes an account's token and issues a new one.
     fn replace_token(&mut self, account: usize) {
-        self.accounts.inject_fault(None);
+        self.accounts.inject_error(None);
         let (user, token, _) = self.tokens[account];
         self.accounts.revoke_credential(token, true);
         let (token, secret) = self.accounts.issue_credential(user, None);
@@ -272,7 +272,7 @@ impl World {
             let mut link = 0;
             while let Some(at) = peer.links.get(link).map(|link| link.at) {
                 let socket = self.machine.socket(at).unwrap();
-                let is_refused = socket.answers.iter().any(|answer| answer.status == 401);
+                let is_refused = socket.answers.iter().any(|response| response.status == 401);
                 assert!(socket.answers.is_empty() || is_refused, "{:?}", socket.answers);
 
                 let received = std::mem::take(&mut socket.received);
@@ -302,9 +302,9 @@ impl World {
         self.peers.iter().flat_map(|peer| &peer.frame_counts)
     }
 
-    /// Clears all faults and finishes pending work.
-    pub(super) fn clear_faults_and_finish_work(&mut self) {
-        self.accounts.inject_fault(None);
+    /// Clears all injected errors and finishes pending work.
+    pub(super) fn clear_errors_and_finish_work(&mut self) {
+        self.accounts.inject_error(None);
         for peer in 0..self.peers.len() {
             self.for_each_connection(peer, |machine, at| machine.socket(at).unwrap().window = usize::MAX);
         }
@@ -345,12 +345,12 @@ impl World {
                 let _unseen = self.machine.disconnect(link.at);
             }
         }
-        self.clear_faults_and_finish_work();
+        self.clear_errors_and_finish_work();
         for _ in 0..30 {
             self.machine.cores.iter_mut().for_each(|core| core.out.advance_time(30_000));
             self.run_without_new_input(4);
         }
-        self.clear_faults_and_finish_work();
+        self.clear_errors_and_finish_work();
         self.machine.protocols().for_each(|protocol| protocol.assert_empty());
         for peer in &self.peers {
             assert_eq!(self.accounts.device(peer.id).unwrap().presence, Presence::Offline, "{peer:?}");
@@ -359,7 +359,7 @@ impl World {
 
     pub(super) fn run_graceful_shutdown(&mut self) {
         let accounts = &mut self.accounts;
-        accounts.inject_fault(None);
+        accounts.inject_error(None);
         self.machine.run_until_shut_down(&mut self.random, |machine, random, core| {
             for message in accounts.step(usize::try_from(random.number_below(4)).unwrap()) {
                 deliver_accounts_message(machine, message);

@@ -47,7 +47,7 @@ fn an_oversized_state_change_is_rejected() {
 fn repeated_failed_saves_are_retried_once_a_second() {
     let mut scenario = DeviceScenario::new();
     let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
-    scenario.accounts.inject_fault(Some(AccountQueryError::Query));
+    scenario.accounts.inject_error(Some(AccountQueryError::Query));
     (0..20).for_each(|number| scenario.send(phone, &project_directory_event(&number.to_string())));
     let before = scenario.db_messages;
     let now = scenario.now();
@@ -55,7 +55,7 @@ fn repeated_failed_saves_are_retried_once_a_second() {
         scenario.step();
     }
     assert!((8..=11).contains(&(scenario.db_messages - before)), "{}", scenario.db_messages - before);
-    scenario.accounts.inject_fault(None);
+    scenario.accounts.inject_error(None);
     scenario.advance_to(now + 20_000);
     let saved = scenario.accounts.device(DeviceId(uuid::Uuid::from_u128(PHONE))).unwrap();
     assert_eq!(saved.project_directory.as_deref(), Some("19"));
@@ -68,8 +68,8 @@ fn an_older_value_is_never_broadcast_after_a_newer_one_when_saves_fail() {
     let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
     send_while_database_stalls(&mut scenario, phone, "older");
     let handle = scenario.accounts.accounts_handle();
-    let anybody = || AccountQuery::Bearer(SecretHash::from_secret(uuid::Uuid::new_v4().as_bytes()));
-    while handle.submit_query(CoreId(0), 0, anybody(), SlotPool::General) {}
+    let random_login = || AccountQuery::Authenticate(SecretHash::from_secret(uuid::Uuid::new_v4().as_bytes()));
+    while handle.submit_query(CoreId(0), 0, random_login(), SlotPool::General) {}
     send_while_database_stalls(&mut scenario, phone, "newer");
     assert_eq!(received_directories(&mut scenario, observer), ["newer"]);
     scenario.run_until_idle();
@@ -103,7 +103,7 @@ fn state_changes_cannot_use_the_query_slots_reserved_for_logins() {
     assert!(handle.submit_query(
         CoreId(0),
         0,
-        AccountQuery::Bearer(SecretHash::from_secret(b"anybody")),
+        AccountQuery::Authenticate(SecretHash::from_secret(b"anybody")),
         SlotPool::General
     ));
 }
@@ -155,12 +155,12 @@ fn an_update_waits_if_its_header_would_overflow_the_queue() {
     let left = update.to_string().len() - authorization.to_string().len() - r#""authorizationGeneration":,"#.len();
 
     // Leave space for the update's text, but not for its WebSocket header.
-    let room = FRAME + (64 << 10) - left;
+    let capacity = FRAME + (64 << 10) - left;
     let filler = |bytes: usize| {
         event_frame("any", json!("x".repeat(bytes - event_frame("any", json!("")).to_string().len() - 10)))
     };
-    scenario.send(desktop, &filler(room));
-    assert_eq!(scenario.machine.socket(phone).unwrap().queued, room);
+    scenario.send(desktop, &filler(capacity));
+    assert_eq!(scenario.machine.socket(phone).unwrap().queued, capacity);
 
     scenario.send(desktop, &update);
     scenario.advance_to(scenario.now() + 2_000);

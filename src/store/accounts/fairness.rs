@@ -12,15 +12,15 @@ pub(crate) const fn is_within_fair_share(held: usize, free: usize) -> bool {
     held < free.saturating_mul(4)
 }
 
-/// A queue that serves tenants in turn, and each tenant's items in order.
+/// A queue that serves tenants round-robin, and each tenant's items in order.
 #[derive(Debug)]
 pub(crate) struct FairQueue<T> {
     tenants: BTreeMap<Uuid, TenantQueue<T>>,
     /// The tenants in the order in which they are served.
-    turns: BTreeMap<u64, Uuid>,
-    /// Each tenant's weight and turn.
+    order: BTreeMap<u64, Uuid>,
+    /// Each tenant's weight and position in `order`.
     by_weight: BTreeSet<(usize, u64)>,
-    next_turn: u64,
+    next_position: u64,
     weight: usize,
 }
 
@@ -28,12 +28,18 @@ pub(crate) struct FairQueue<T> {
 struct TenantQueue<T> {
     items: VecDeque<(T, usize)>,
     weight: usize,
-    turn: u64,
+    position: u64,
 }
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { tenants: BTreeMap::new(), turns: BTreeMap::new(), by_weight: BTreeSet::new(), next_turn: 0, weight: 0 }
+        Self {
+            tenants: BTreeMap::new(),
+            order: BTreeMap::new(),
+            by_weight: BTreeSet::new(),
+            next_position: 0,
+            weight: 0,
+        }
     }
 }
 
@@ -49,8 +55,8 @@ impl<T> FairQueue<T> {
     }
 
     fn insert(&mut self, tenant: Uuid, weight: usize, add: impl FnOnce(&mut VecDeque<(T, usize)>)) {
-        self.next_turn += 1;
-        let empty = TenantQueue { items: VecDeque::new(), weight: 0, turn: self.next_turn };
+        self.next_position += 1;
+        let empty = TenantQueue { items: VecDeque::new(), weight: 0, position: self.next_position };
         let mut queue = self.take_tenant_queue(tenant).unwrap_or(empty);
         add(&mut queue.items);
         queue.weight += weight;
@@ -64,24 +70,24 @@ impl<T> FairQueue<T> {
 
     /// Removes the next item that is ready, and sends its tenant to the back of the line.
     pub(crate) fn pop_ready(&mut self, is_ready: impl Fn(&T) -> bool) -> Option<T> {
-        let (tenant, index) = self.turns.values().find_map(|tenant| {
+        let (tenant, index) = self.order.values().find_map(|tenant| {
             Some((*tenant, self.tenants.get(tenant)?.items.iter().position(|(item, _)| is_ready(item))?))
         })?;
-        self.next_turn += 1;
-        self.remove(tenant, index, self.next_turn)
+        self.next_position += 1;
+        self.remove(tenant, index, self.next_position)
     }
 
-    /// Removes the next item that is ready and is its tenant's first. The search begins at the turn `from`, and advances
-    /// it past the tenants that are not ready.
+    /// Removes the next item that is ready and is its tenant's first. The search begins at the position `from`, and
+    /// advances it past the tenants that are not ready.
     pub(super) fn pop_front_from(&mut self, from: &mut u64, is_ready: impl Fn(&T) -> bool) -> Option<T> {
-        let (turn, tenant) = self.turns.range(*from..).find_map(|(turn, tenant)| {
+        let (position, tenant) = self.order.range(*from..).find_map(|(position, tenant)| {
             let (first, _) = self.tenants.get(tenant)?.items.front()?;
-            is_ready(first).then_some((*turn, *tenant))
+            is_ready(first).then_some((*position, *tenant))
         })?;
 
-        *from = turn;
-        self.next_turn += 1;
-        self.remove(tenant, 0, self.next_turn)
+        *from = position;
+        self.next_position += 1;
+        self.remove(tenant, 0, self.next_position)
     }
 
     /// Removes the first item of the heaviest tenant if the total weight exceeds `weight_max`.
@@ -99,10 +105,10 @@ impl<T> FairQueue<T> {
             return None;
         }
 
-        let (_, turn) = *self.by_weight.last()?;
-        let tenant = *self.turns.get(&turn)?;
+        let (_, position) = *self.by_weight.last()?;
+        let tenant = *self.order.get(&position)?;
         let index = self.tenants.get(&tenant)?.items.iter().position(|(item, _)| is_expendable(item));
-        self.remove(tenant, index.unwrap_or(0), turn)
+        self.remove(tenant, index.unwrap_or(0), position)
     }
 
     /// Returns the total weight of all items.
@@ -118,27 +124,27 @@ impl<T> FairQueue<T> {
         self.tenants.values().flat_map(|queue| &queue.items).map(|(item, _)| item)
     }
 
-    fn remove(&mut self, tenant: Uuid, index: usize, next_turn: u64) -> Option<T> {
+    fn remove(&mut self, tenant: Uuid, index: usize, next_position: u64) -> Option<T> {
         let mut queue = self.take_tenant_queue(tenant)?;
         let (item, weight) = queue.items.remove(index)?;
         queue.weight -= weight;
-        queue.turn = next_turn;
+        queue.position = next_position;
         self.insert_tenant_queue(tenant, queue);
         Some(item)
     }
 
     fn take_tenant_queue(&mut self, tenant: Uuid) -> Option<TenantQueue<T>> {
         let queue = self.tenants.remove(&tenant)?;
-        self.turns.remove(&queue.turn);
-        self.by_weight.remove(&(queue.weight, queue.turn));
+        self.order.remove(&queue.position);
+        self.by_weight.remove(&(queue.weight, queue.position));
         self.weight -= queue.weight;
         Some(queue)
     }
 
     fn insert_tenant_queue(&mut self, tenant: Uuid, queue: TenantQueue<T>) {
         if !queue.items.is_empty() {
-            self.turns.insert(queue.turn, tenant);
-            self.by_weight.insert((queue.weight, queue.turn));
+            self.order.insert(queue.position, tenant);
+            self.by_weight.insert((queue.weight, queue.position));
             self.weight += queue.weight;
             self.tenants.insert(tenant, queue);
         }
@@ -157,6 +163,6 @@ mod tests {
         }
         assert_eq!([queue.evict_if_over_limit(60), queue.evict_if_over_limit(60)], [Some("a1"), None]);
         assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), ["c1", "a2", "b1", "a3", "b2", "a4"]);
-        assert_eq!((queue.total_weight(), queue.turns.len(), queue.by_weight.len()), (0, 0, 0));
+        assert_eq!((queue.total_weight(), queue.order.len(), queue.by_weight.len()), (0, 0, 0));
     }
 }

@@ -18,7 +18,7 @@ use crate::engine::service::CoreId;
 
 /// Work for the accounts thread, and where its result goes.
 pub(super) enum AccountTask {
-    Question(CoreId, u64, AccountQuery),
+    Query(CoreId, u64, AccountQuery),
     /// The callback gets `None` if the database failed.
     Manage(ManagementOperation, Box<dyn FnOnce(Option<ManagementResult>) + Send>),
     /// Ends the thread. The sender is dropped once the database is closed.
@@ -37,7 +37,7 @@ impl QueuedTask {
     /// Returns the task's query, if any, without its credential.
     pub(super) const fn query(&self) -> Option<&AccountQuery> {
         match &self.task {
-            AccountTask::Question(_, _, question) => Some(question.without_credential()),
+            AccountTask::Query(_, _, query) => Some(query.without_credential()),
             _ => None,
         }
     }
@@ -138,12 +138,14 @@ impl AccountsHandle {
     /// Queues a query. The result is sent to `core` with `token`. An account's changes are made in order, but a lookup
     /// may overtake them. Returns false, and no result follows, if the queue or the account's share is full.
     #[must_use]
-    pub(crate) fn submit_query(&self, core: CoreId, token: u64, question: AccountQuery, pool: SlotPool) -> bool {
-        let is_login =
-            matches!(question, AccountQuery::Bearer(_) | AccountQuery::SignIn(_) | AccountQuery::Registration { .. });
+    pub(crate) fn submit_query(&self, core: CoreId, token: u64, query: AccountQuery, pool: SlotPool) -> bool {
+        let is_login = matches!(
+            query,
+            AccountQuery::Authenticate(_) | AccountQuery::SignIn(_) | AccountQuery::Registration { .. }
+        );
         self.submit_within_limit(
-            QueueSlot { tenant: question.tenant(), is_login, pool },
-            AccountTask::Question(core, token, question),
+            QueueSlot { tenant: query.tenant(), is_login, pool },
+            AccountTask::Query(core, token, query),
         )
     }
 
@@ -158,7 +160,7 @@ impl AccountsHandle {
         self.submit_within_limit(QueueSlot::default(), AccountTask::Manage(operation, Box::new(reply)))
     }
 
-    /// Tells the thread to finish its queue and close the database. Unlike the other methods, waits up to `timeout`.
+    /// Makes the thread finish its queue and close the database. Unlike the other methods, waits up to `timeout`.
     pub(crate) fn close(&self, timeout: Duration) {
         let (closing, closed) = bounded(0);
         if self.enqueue_without_limit(QueueSlot::default(), AccountTask::Close(closing)) {

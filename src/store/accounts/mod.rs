@@ -1,7 +1,7 @@
 //! The account database: users, their tokens and keys, and their devices, in SQLite or PostgreSQL.
 //!
 //! - Cores submit queries (`query.rs`), and other threads submit operations (`management.rs`), through `handle.rs`.
-//! - A dedicated thread (`worker/mod.rs`) serves accounts in turn (`fairness.rs`).
+//! - A dedicated thread (`worker/mod.rs`) serves accounts round-robin (`fairness.rs`).
 //! - `database/mod.rs` implements the operations with the SQL in `statements.rs`. The CLI uses it directly.
 //! - Waiting queries form groups (`worker/grouping.rs`) that share their round trips (`pipeline.rs`).
 //! - `sqlite.rs` and `postgres.rs` implement the interface in `sql.rs`.
@@ -61,11 +61,11 @@ pub(crate) type JwtCheck = Box<dyn Fn(&str, Option<&str>) -> bool + Send>;
 #[derive(Debug, Clone, Copy)]
 pub struct AccountsLimits {
     /// Maximum pending queries. Further ones are refused.
-    pub under_way_max: usize,
+    pub pending_max: usize,
     /// The timeout for waiting in the queue, and for a PostgreSQL query.
     pub validation_time: Duration,
     /// The interval between polls for revoked credentials.
-    pub look_interval: Duration,
+    pub poll_interval: Duration,
     /// Maximum devices per account, not counting deleted ones.
     pub devices_max: usize,
     /// Presence changes kept per device.
@@ -75,9 +75,9 @@ pub struct AccountsLimits {
 impl From<&DeviceLimits> for AccountsLimits {
     fn from(limits: &DeviceLimits) -> Self {
         Self {
-            under_way_max: limits.questions_max,
+            pending_max: limits.questions_max,
             validation_time: limits.validation_time,
-            look_interval: limits.look_interval,
+            poll_interval: limits.look_interval,
             devices_max: limits.devices_max,
             history_max: limits.history_max,
         }
@@ -240,7 +240,7 @@ impl OpenAccounts {
             Err(error) => return Err(StoreError::Accounts(error)),
         };
         let (sender, queue) = unbounded();
-        let handle = AccountsHandle::new(sender, limits.under_way_max);
+        let handle = AccountsHandle::new(sender, limits.pending_max);
         Ok(Self { database, directory, queue, handle, limits, revocations })
     }
 

@@ -1,4 +1,4 @@
-//! The queries (*questions*) that cores send to the accounts thread, and their results (*answers*).
+//! The queries that cores send to the accounts thread, and their results.
 
 use uuid::Uuid;
 
@@ -12,8 +12,8 @@ use super::version_policy::{PolicyError, ProtocolVersion};
 /// A query to the account database. Each accepted query gets one result, unless the process ends first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccountQuery {
-    /// Authenticates a secret: [`AccountQueryResult::Bearer`].
-    Bearer(SecretHash),
+    /// Authenticates a secret: [`AccountQueryResult::Caller`].
+    Authenticate(SecretHash),
     /// Loads the data to validate a registration: [`AccountQueryResult::Registration`].
     Registration {
         /// The caller's credential.
@@ -65,13 +65,13 @@ pub enum AccountQuery {
     /// Lists an account's active push tokens: [`AccountQueryResult::PushTokens`].
     PushTokens(UserId),
     /// Saves a device's state change: [`AccountQueryResult::Found`].
-    Note {
+    SaveStateChange {
         /// The account.
         user: UserId,
         /// The device.
         device: DeviceId,
         /// The change.
-        note: DeviceStateChange,
+        change: DeviceStateChange,
     },
     /// Revokes a token or key: [`AccountQueryResult::Found`].
     Revoke(CredentialId),
@@ -79,9 +79,9 @@ pub enum AccountQuery {
     AllOffline,
     /// Runs the inner query on behalf of a credential. The database records which devices use the credential, and keeps
     /// it from restoring a device that was deleted after it was issued. Saving a device or push token with an invalid
-    /// credential returns `Bearer(None)`.
+    /// credential returns `Caller(None)`.
     WithCredential(CredentialId, Box<AccountQuery>),
-    /// Signs in with a verified JWT, creating the account if needed: [`AccountQueryResult::Bearer`].
+    /// Signs in with a verified JWT, creating the account if needed: [`AccountQueryResult::Caller`].
     SignIn(Box<VerifiedJwt>),
 }
 
@@ -109,15 +109,15 @@ impl AccountQuery {
     /// Returns the query without its credential.
     pub(crate) const fn without_credential(&self) -> &Self {
         match self {
-            Self::WithCredential(_, question) => question,
-            question => question,
+            Self::WithCredential(_, query) => query,
+            query => query,
         }
     }
 
     /// Returns whose share of the queue the query uses: the account's, or the credential's if it names no account.
     pub(super) fn tenant(&self) -> Uuid {
         match self {
-            Self::Bearer(hash) => hash.prefix(),
+            Self::Authenticate(hash) => hash.prefix(),
             Self::Registration { credential, .. } | Self::Revoke(credential) => credential.0,
             Self::Devices(user)
             | Self::PushTokens(user)
@@ -125,10 +125,10 @@ impl AccountQuery {
             | Self::ChangeDevice { user, .. }
             | Self::ForgetDevice { user, .. }
             | Self::SavePushToken { user, .. }
-            | Self::Note { user, .. } => user.0,
+            | Self::SaveStateChange { user, .. } => user.0,
             Self::SignIn(jwt) => SecretHash::from_secret(jwt.account.as_bytes()).prefix(),
             Self::AllOffline => Uuid::max(),
-            Self::WithCredential(_, question) => question.tenant(),
+            Self::WithCredential(_, query) => query.tenant(),
         }
     }
 
@@ -142,7 +142,7 @@ impl AccountQuery {
 
     /// Returns whether the query writes, or must see all earlier writes.
     pub(super) const fn must_run_in_write_order(&self) -> bool {
-        !matches!(self, Self::Bearer(_) | Self::Registration { .. } | Self::PushTokens(_))
+        !matches!(self, Self::Authenticate(_) | Self::Registration { .. } | Self::PushTokens(_))
     }
 }
 
@@ -150,7 +150,7 @@ impl AccountQuery {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccountQueryResult {
     /// The caller, or `None` if the credential is invalid.
-    Bearer(Option<Caller>),
+    Caller(Option<Caller>),
     /// The data to validate a registration.
     Registration(RegistrationFacts),
     /// An account's devices.
@@ -173,7 +173,7 @@ pub enum AccountQueryResult {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistrationFacts {
     /// The minimum protocol version.
-    pub floor: Result<ProtocolVersion, PolicyError>,
+    pub minimum_version: Result<ProtocolVersion, PolicyError>,
     /// Whether the credential is still valid, and the device if it exists.
     pub found: Result<(bool, Option<DeviceRow>), AccountQueryError>,
 }
@@ -191,7 +191,7 @@ pub enum AccountQueryError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccountsMessage {
     /// A query's core, token and result.
-    Answer(CoreId, u64, AccountQueryResult),
+    QueryResult(CoreId, u64, AccountQueryResult),
     /// A credential was revoked by any process, or one other than a JWT has expired. May be sent more than once.
     Revoked(UserId, CredentialId),
     /// The command `device delete` has deleted a device, whose account this core may own.

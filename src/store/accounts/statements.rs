@@ -202,7 +202,7 @@ statements! {
         ORDER BY epoch LIMIT 1";
     ADD_USED_JWT = "INSERT INTO used_jwt VALUES ($1, $2) ON CONFLICT DO NOTHING RETURNING credential";
     PURGE_USED_JWTS = "DELETE FROM used_jwt WHERE expires_at_ms <= $1";
-    BEARER = "SELECT hash, account, id, scope_rpc, scope_read, scope_write, signed_in
+    CREDENTIALS_BY_HASH_START = "SELECT hash, account, id, scope_rpc, scope_read, scope_write, signed_in
         FROM credential WHERE hash_start = $1 AND coalesce(expires_at_ms > $2, TRUE)";
     CREDENTIAL = "SELECT id FROM credential WHERE id = $1 AND signed_in = $2";
     CREDENTIALS = "SELECT id, scope_rpc, scope_read, scope_write, issued_at_ms, expires_at_ms FROM credential

@@ -16,7 +16,7 @@ pub struct ProtocolVersion {
 
 impl ProtocolVersion {
     /// The default minimum version.
-    pub const FLOOR: Self = Self { major: 1, minor: 0 };
+    pub const DEFAULT_MINIMUM: Self = Self { major: 1, minor: 0 };
 
     /// Parses `MAJOR.MINOR`.
     #[must_use]
@@ -46,7 +46,7 @@ pub(super) struct VersionPolicy(pub(super) Option<PathBuf>);
 impl VersionPolicy {
     /// Reads the current minimum version.
     pub(super) fn minimum_version(&self) -> Result<ProtocolVersion, PolicyError> {
-        let Some(file) = &self.0 else { return Ok(ProtocolVersion::FLOOR) };
+        let Some(file) = &self.0 else { return Ok(ProtocolVersion::DEFAULT_MINIMUM) };
         read_policy_file(file).map_err(|error| match error.kind() {
             ErrorKind::InvalidData => PolicyError::Invalid,
             _ => PolicyError::Unavailable,
@@ -76,7 +76,7 @@ mod tests {
     fn versions_parse_as_major_minor_and_compare_numerically() {
         let version = |text| ProtocolVersion::parse(text);
         assert!(version("1.10") > version("1.9") && version("2.0") > version("1.10"));
-        assert_eq!(version("01.0"), Some(ProtocolVersion::FLOOR));
+        assert_eq!(version("01.0"), Some(ProtocolVersion::DEFAULT_MINIMUM));
         for text in ["", "1", "1.", ".1", "1.0.0", "v1.0", "+1.0", "1.-1", "1.0 ", "99999999999.0", "١.٠"] {
             assert_eq!(version(text), None, "{text}");
         }

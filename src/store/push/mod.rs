@@ -103,26 +103,26 @@ pub struct PushLimits {
     /// Maximum queued recipients, in the inbox and again in the push thread. Above it, pushes are dropped.
     pub phones_max: usize,
     /// The timeout for each step of a request: connecting, sending and receiving.
-    pub patience: Duration,
+    pub request_timeout: Duration,
     /// The first retry delay, which doubles after each failure.
-    pub pause_min: Duration,
+    pub retry_delay_min: Duration,
     /// The maximum retry delay.
-    pub pause_max: Duration,
+    pub retry_delay_max: Duration,
     /// How long a push is retried.
-    pub tried_for: Duration,
+    pub retry_period: Duration,
     /// How long remaining pushes are tried at shutdown.
-    pub end_time: Duration,
+    pub shutdown_timeout: Duration,
 }
 
 impl Default for PushLimits {
     fn default() -> Self {
         Self {
             phones_max: 10_000,
-            patience: Duration::from_secs(5),
-            pause_min: Duration::from_secs(1),
-            pause_max: Duration::from_secs(300),
-            tried_for: Duration::from_secs(3600),
-            end_time: Duration::from_secs(1),
+            request_timeout: Duration::from_secs(5),
+            retry_delay_min: Duration::from_secs(1),
+            retry_delay_max: Duration::from_secs(300),
+            retry_period: Duration::from_secs(3600),
+            shutdown_timeout: Duration::from_secs(1),
         }
     }
 }
@@ -135,7 +135,7 @@ pub struct PushJoinHandle {
 }
 
 impl PushJoinHandle {
-    /// Waits for the thread to end, for at most `end_time`.
+    /// Waits for the thread to end, for at most `shutdown_timeout`.
     pub fn wait(self) {
         // Nothing is sent: the thread drops the sender when it ends.
         let _gone = self.ended.recv_timeout(self.time);
@@ -160,7 +160,7 @@ pub(crate) fn start(
         drop(running);
     };
     spawn("push", run).map_err(StoreError::Thread)?;
-    Ok((handle, PushJoinHandle { ended, time: limits.end_time }))
+    Ok((handle, PushJoinHandle { ended, time: limits.shutdown_timeout }))
 }
 
 #[cfg(test)]

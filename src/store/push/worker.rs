@@ -1,7 +1,7 @@
 //! The push thread: queues pushes, hands them to the sender threads, and retries with exponential backoff.
 //!
-//! Alerts go before silent pushes, and accounts are served in turn. Neither silent pushes nor one account can occupy
-//! all senders, so another account's alert does not wait for a slow provider to answer them.
+//! Alerts go before silent pushes, and accounts are served round-robin. Neither silent pushes nor one account can
+//! occupy all senders, so another account's alert does not wait for a slow provider to answer them.
 //!
 //! Only the phones that failed are retried. [`PushLimits`] sets for how long, and with which pauses. When more than
 //! `phones_max` pushes are queued, counting each phone and retry, the account with the most loses its oldest silent
@@ -152,7 +152,7 @@ impl PushWorker {
 
         let now = Instant::now();
         while let Some(batch) = inbox.batches.pop() {
-            let pause = self.limits.pause_min;
+            let pause = self.limits.retry_delay_min;
             self.enqueue(batch, RetryState { since: now, at: now, pause, was_unanswered: false, is_last: false });
         }
 
@@ -169,17 +169,17 @@ impl PushWorker {
         }
 
         while let Some((batch, retry)) = self.pop_next(|retry| retry.at <= now) {
-            if now - retry.since > self.limits.tried_for {
+            if now - retry.since > self.limits.retry_period {
                 self.count_outcome(PushOutcome::GivenUp, batch.to.len());
             } else {
-                self.start_attempt(batch, retry, self.limits.patience);
+                self.start_attempt(batch, retry, self.limits.request_timeout);
             }
         }
 
         self.metrics.push_queue.set((self.waiting.total_weight() + self.in_flight.phones) as u64);
         // A push that is already due waits for a sender, whose result ends the next wait.
         let next = self.waiting.iter().map(|(_, retry)| retry.at).filter(|at| *at > now).min();
-        Some(next.unwrap_or(now + self.limits.pause_max))
+        Some(next.unwrap_or(now + self.limits.retry_delay_max))
     }
 
     fn enqueue(&mut self, batch: PushBatch, retry: RetryState) {
@@ -226,7 +226,7 @@ impl PushWorker {
                     return;
                 }
                 if failures.is_over_quota {
-                    retry.pause = retry.pause.max(self.limits.pause_min * QUOTA_PAUSE_FACTOR);
+                    retry.pause = retry.pause.max(self.limits.retry_delay_min * QUOTA_PAUSE_FACTOR);
                 }
             }
             Err(PushError::Unanswered(reason)) => {
@@ -239,7 +239,7 @@ impl PushWorker {
         }
 
         retry.at = Instant::now() + retry.pause;
-        retry.pause = (retry.pause * 2).min(self.limits.pause_max);
+        retry.pause = (retry.pause * 2).min(self.limits.retry_delay_max);
         self.enqueue(batch, retry);
     }
 
@@ -260,7 +260,7 @@ impl PushWorker {
 
     /// Tries every unfinished push once more, until the shutdown timeout. The sender threads end with their requests.
     fn shut_down(mut self) {
-        let until = Instant::now() + self.limits.end_time;
+        let until = Instant::now() + self.limits.shutdown_timeout;
         while let Some(left) = until.checked_duration_since(Instant::now()) {
             while let Some((batch, retry)) = self.pop_next(|retry| !retry.is_last) {
                 self.start_attempt(batch, RetryState { is_last: true, ..retry }, left);

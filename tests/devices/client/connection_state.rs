@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 /// The timeout for connecting, and for the response to a registration.
-pub const ANSWER_TIME: Duration = Duration::from_secs(10);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// A link that has been silent for longer is dropped when its next heartbeat is due.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
@@ -105,11 +105,11 @@ impl Link {
         }
         match self.state {
             State::Waiting => {
-                self.enter_state(State::Connecting, now + ANSWER_TIME);
+                self.enter_state(State::Connecting, now + RESPONSE_TIMEOUT);
                 Some(SocketAction::Connect)
             }
             State::Open => {
-                self.enter_state(State::Registering, now + ANSWER_TIME);
+                self.enter_state(State::Registering, now + RESPONSE_TIMEOUT);
                 Some(SocketAction::Send(self.register.to_string()))
             }
             State::Ready { .. } if now <= self.last_input_at + SILENCE_MAX => {

@@ -87,7 +87,7 @@ impl Desktop {
         self.events.push_snapshot(snapshot_of, frame)
     }
 
-    /// Queues an event for the account's other devices. Unlike a snapshot, it is never evicted to make room.
+    /// Queues an event for the account's other devices. Unlike a snapshot, it is never evicted to free capacity.
     pub fn queue_event(&mut self, event_type: &str, payload: &Value) -> QueueOutcome {
         self.events.push(json!({"type": "event", "eventType": event_type, "payload": payload}).to_string())
     }

@@ -56,7 +56,7 @@ impl QueuedFrame {
 pub struct EventQueue {
     /// The frames, keyed by their position in the sending order.
     waiting: BTreeMap<u64, QueuedFrame>,
-    next_turn: u64,
+    next_position: u64,
     closed: bool,
 }
 
@@ -71,7 +71,7 @@ impl EventQueue {
         if self.closed || others == OTHERS_MAX || !self.evict_until_fits(frame.len(), 0) {
             return self.close();
         }
-        self.insert_at_position(self.next_turn, QueuedFrame { frame, snapshot: None })
+        self.insert_at_position(self.next_position, QueuedFrame { frame, snapshot: None })
     }
 
     /// Queues a snapshot. If it replaces an older one, it takes that one's position.
@@ -82,7 +82,7 @@ impl EventQueue {
         if frame.len() > FRAME_MAX {
             return QueueOutcome::Dropped;
         }
-        let mut turn = self.next_turn;
+        let mut position = self.next_position;
         if let Some((at, version, same)) = self.find_queued_snapshot(&snapshot, &frame) {
             if version > snapshot.version || same {
                 return QueueOutcome::Ignored;
@@ -91,7 +91,7 @@ impl EventQueue {
                 return self.close();
             }
             self.waiting.remove(&at);
-            turn = at;
+            position = at;
         }
         let newest = QueuedFrame { frame, snapshot: Some(snapshot) };
         if newest.is_oversized() {
@@ -99,16 +99,16 @@ impl EventQueue {
         } else if !self.evict_until_fits(newest.frame.len(), 1) {
             return self.close();
         }
-        self.insert_at_position(turn, newest)
+        self.insert_at_position(position, newest)
     }
 
     /// Returns the position and version of the same thread's queued snapshot, and whether it is identical to `newest`.
     fn find_queued_snapshot(&self, newest: &Snapshot, frame: &str) -> Option<(u64, (u64, u64), bool)> {
-        self.waiting.iter().find_map(|(turn, waiting)| {
+        self.waiting.iter().find_map(|(position, waiting)| {
             let snapshot = waiting.snapshot.as_ref()?;
             let same_thread = (&snapshot.session, &snapshot.thread) == (&newest.session, &newest.thread);
             let same = snapshot.version == newest.version && waiting.frame[snapshot.at..] == frame[newest.at..];
-            same_thread.then_some((*turn, snapshot.version, same))
+            same_thread.then_some((*position, snapshot.version, same))
         })
     }
 
@@ -117,7 +117,8 @@ impl EventQueue {
     fn evict_until_fits(&mut self, bytes: usize, snapshots: usize) -> bool {
         loop {
             let regular = || self.waiting.iter().filter(|(_, waiting)| !waiting.is_oversized());
-            let mut droppable = regular().filter(|(_, waiting)| waiting.snapshot.is_some()).map(|(turn, _)| *turn);
+            let mut droppable =
+                regular().filter(|(_, waiting)| waiting.snapshot.is_some()).map(|(position, _)| *position);
             let pending: usize = regular().map(|(_, waiting)| waiting.frame.len()).sum();
             if pending + bytes <= PENDING_MAX && droppable.clone().count() + snapshots <= SNAPSHOTS_MAX {
                 return true;
@@ -127,9 +128,9 @@ impl EventQueue {
         }
     }
 
-    fn insert_at_position(&mut self, turn: u64, waiting: QueuedFrame) -> QueueOutcome {
-        self.waiting.insert(turn, waiting);
-        self.next_turn += 1;
+    fn insert_at_position(&mut self, position: u64, waiting: QueuedFrame) -> QueueOutcome {
+        self.waiting.insert(position, waiting);
+        self.next_position += 1;
         QueueOutcome::Waits
     }
 

@@ -13,7 +13,7 @@ use tungstenite::http::Uri;
 use tungstenite::protocol::WebSocketConfig;
 use tungstenite::{Message, WebSocket};
 
-use super::connection_state::{ANSWER_TIME, Device, SocketAction};
+use super::connection_state::{Device, RESPONSE_TIMEOUT, SocketAction};
 
 /// The longest frame that the relay sends, in bytes.
 const FRAME_MAX: usize = 32 << 20;
@@ -53,18 +53,18 @@ impl<D: Device> Runner<D> {
         self.started_at + self.started.elapsed()
     }
 
-    /// Returns the relay's next frame, or `None` if none arrives within `patience`. A lost connection is returned as an
+    /// Returns the relay's next frame, or `None` if none arrives within `timeout`. A lost connection is returned as an
     /// error, and later calls reconnect.
-    pub fn next_frame(&mut self, patience: Duration) -> Result<Option<Value>, ConnectionError> {
-        let end = self.time_since_unix_epoch() + patience;
+    pub fn next_frame(&mut self, timeout: Duration) -> Result<Option<Value>, ConnectionError> {
+        let end = self.time_since_unix_epoch() + timeout;
         loop {
-            let heard = self.perform_due_actions_and_read_frame(end).inspect_err(|_| {
+            let received = self.perform_due_actions_and_read_frame(end).inspect_err(|_| {
                 self.socket = None;
                 let now = self.time_since_unix_epoch();
                 self.device.relay_link_mut().on_disconnected(now);
             })?;
-            if heard.is_some() || self.time_since_unix_epoch() >= end {
-                return Ok(heard);
+            if received.is_some() || self.time_since_unix_epoch() >= end {
+                return Ok(received);
             }
         }
     }
@@ -109,7 +109,7 @@ impl<D: Device> Runner<D> {
         Ok(Some(frame).filter(|frame| !frame.is_null() && frame["type"] != "pong"))
     }
 
-    /// Waits up to `timeout` for a byte, without reading it. Tells the device if there is one.
+    /// Waits up to `timeout` for a byte, without reading it. Notifies the device if there is one.
     fn await_input(&mut self, timeout: Duration) -> Result<(), ConnectionError> {
         let Some(socket) = &self.socket else { return Ok(()) };
         let mut sockets = [PollFd::new(&socket.get_ref().stream, PollFlags::IN)];
@@ -137,13 +137,13 @@ impl<D: Device> Runner<D> {
         let host = self.uri.host().ok_or("the address has no host")?;
         let mut addresses = (host, self.uri.port_u16().unwrap_or(80)).to_socket_addrs()?;
         let address = addresses.next().ok_or("the host has no address")?;
-        let stream = TcpStream::connect_timeout(&address, ANSWER_TIME)?;
+        let stream = TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT)?;
         stream.set_nodelay(true)?;
         // Otherwise a heartbeat can wait in the kernel behind megabytes of an earlier frame.
         #[cfg(target_os = "linux")]
         socket2::SockRef::from(&stream).set_tcp_notsent_lowat(32 << 10)?;
-        stream.set_read_timeout(Some(ANSWER_TIME))?;
-        stream.set_write_timeout(Some(ANSWER_TIME))?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
         let config = WebSocketConfig::default().max_frame_size(Some(FRAME_MAX));
         Ok(client_with_config(self.request.clone(), ReadTrackingSocket { stream, has_read: false }, Some(config))?.0)
     }

@@ -102,15 +102,15 @@ impl Scenario {
     }
 
     /// Runs the database until it is idle. Returns the number of queries.
-    fn answer_queries(&mut self) -> usize {
+    fn run_queries(&mut self) -> usize {
         let mut count = 0;
         while !self.accounts.is_idle() {
             for message in self.accounts.step(usize::MAX) {
-                let AccountsMessage::Answer(_, token, answer) = message else { panic!("{message:?}") };
+                let AccountsMessage::QueryResult(_, token, result) = message else { panic!("{message:?}") };
                 let pending = self.queries.take_pending(token).unwrap();
                 self.with_owner(|owner, context, _| match pending {
-                    PendingQuery::Registration(at) => owner.validate(context, at, answer),
-                    PendingQuery::Note(user, ticket) => owner.on_save_result(context, user, &ticket, &answer),
+                    PendingQuery::Registration(at) => owner.validate(context, at, result),
+                    PendingQuery::StateChange(user, ticket) => owner.on_save_result(context, user, &ticket, &result),
                     _ => {}
                 });
                 count += 1;
@@ -123,7 +123,7 @@ impl Scenario {
     fn advance_to(&mut self, milliseconds: u64) -> usize {
         self.now = Now(milliseconds);
         self.with_owner(|owner, context, _| owner.run_due_timers(context));
-        self.answer_queries()
+        self.run_queries()
     }
 
     /// Starts a registration, and leaves its lookup unanswered.
@@ -134,7 +134,7 @@ impl Scenario {
         let target = (kind == DeviceKind::Phone).then_some(DESKTOP);
         let version = Some("1.0".to_owned());
         let mut registration =
-            Registration { at, bearer: self.caller, kind, device, version, target, resume_token: None };
+            Registration { at, caller: self.caller, kind, device, version, target, resume_token: None };
         change(&mut registration);
 
         self.with_owner(|owner, context, _| owner.register(context, Box::new(registration)));
@@ -143,12 +143,12 @@ impl Scenario {
 
     fn register_with(&mut self, device: DeviceId, change: impl FnOnce(&mut Registration)) -> Connection {
         let connection = self.begin_registration(device, change);
-        self.answer_queries();
+        self.run_queries();
         connection
     }
 
     fn register_as(&mut self, device: DeviceId, caller: Caller) -> Connection {
-        self.register_with(device, |registration| registration.bearer = caller)
+        self.register_with(device, |registration| registration.caller = caller)
     }
 
     fn register(&mut self, device: DeviceId) -> Connection {
@@ -177,7 +177,7 @@ impl Scenario {
 
     fn disconnect(&mut self, Connection { device, at }: Connection) {
         self.with_owner(|owner, context, user| owner.handle_disconnect(context, user, device, at));
-        self.answer_queries();
+        self.run_queries();
     }
 
     /// Passes a frame to the owner. Returns false if it counts as an ignored reply.
@@ -190,9 +190,9 @@ impl Scenario {
     }
 
     /// Reports the result of an HTTP request's query, without changing the database.
-    fn finish_request(&mut self, kind: RequestKind, answer: &AccountQueryResult) {
-        self.with_owner(|owner, context, user| owner.respond_to_request(context, user, None, kind, answer));
-        self.answer_queries();
+    fn finish_request(&mut self, kind: RequestKind, result: &AccountQueryResult) {
+        self.with_owner(|owner, context, user| owner.respond_to_request(context, user, None, kind, result));
+        self.run_queries();
     }
 
     fn delete(&mut self, device: DeviceId) {

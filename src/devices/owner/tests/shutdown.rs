@@ -5,7 +5,7 @@ use crate::store::accounts::rows::Presence;
 
 fn drain(scenario: &mut Scenario) -> usize {
     scenario.with_owner(|owner, context, _| owner.drain(context));
-    scenario.answer_queries()
+    scenario.run_queries()
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn disconnects_revocations_deletions_and_timers_have_no_effect_during_a_drain() 
             }
 
             change(&mut scenario, phone);
-            let has_effect = scenario.answer_queries() > 0 || !scenario.received(phone).is_empty();
+            let has_effect = scenario.run_queries() > 0 || !scenario.received(phone).is_empty();
             assert_eq!(has_effect, !is_draining, "change {index}");
         }
     }

@@ -195,17 +195,13 @@ impl AccountsDatabase {
     }
 
     /// Returns the result for a query that failed.
-    pub(super) fn result_for_failed_query(
-        &self,
-        question: &AccountQuery,
-        fault: AccountQueryError,
-    ) -> AccountQueryResult {
-        match question {
+    pub(super) fn result_for_failed_query(&self, query: &AccountQuery, error: AccountQueryError) -> AccountQueryResult {
+        match query {
             AccountQuery::Registration { .. } => AccountQueryResult::Registration(RegistrationFacts {
-                floor: self.policy.minimum_version(),
-                found: Err(fault),
+                minimum_version: self.policy.minimum_version(),
+                found: Err(error),
             }),
-            _ => AccountQueryResult::Failed(fault),
+            _ => AccountQueryResult::Failed(error),
         }
     }
 

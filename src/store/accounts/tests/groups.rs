@@ -26,7 +26,7 @@ fn run_together(db: &TestDatabase, queries: impl IntoIterator<Item = AccountQuer
     running.stop();
 
     let results = messages.try_iter().filter_map(|message| match message {
-        AccountsMessage::Answer(_, token, result) => Some((token, result)),
+        AccountsMessage::QueryResult(_, token, result) => Some((token, result)),
         AccountsMessage::Revoked(..) | AccountsMessage::DeviceDeleted(..) => None,
     });
     results.collect::<BTreeMap<_, _>>().into_values().collect()
@@ -37,11 +37,15 @@ fn add_account(db: &TestDatabase, name: &str) -> UserId {
 }
 
 fn connected_query(user: UserId, number: u128) -> AccountQuery {
-    AccountQuery::Note { user, device: device_id(number), note: DeviceStateChange::Presence(Presence::Connected, 5) }
+    AccountQuery::SaveStateChange {
+        user,
+        device: device_id(number),
+        change: DeviceStateChange::Presence(Presence::Connected, 5),
+    }
 }
 
 fn grouped_changes_see_the_earlier_changes_of_their_account(db: &TestDatabase) {
-    use AccountQueryResult::{Bearer, Devices, Found, Saved};
+    use AccountQueryResult::{Caller, Devices, Found, Saved};
 
     let user = add_account(db, "ada");
     let [first, second, third] = [(); 3].map(|()| db.open_for_admin().issue(user, None).unwrap().0);
@@ -61,7 +65,7 @@ fn grouped_changes_see_the_earlier_changes_of_their_account(db: &TestDatabase) {
         (connected_query(user, 2).with_credential(third), Found(true)),
         (AccountQuery::ForgetDevice { user, device: device_id(2) }, Found(true)),
         (connected_query(user, 2), Found(false)),
-        (save(3).with_credential(third), Bearer(None)),
+        (save(3).with_credential(third), Caller(None)),
         (AccountQuery::Devices(user), Devices(vec![connected])),
     ];
     let (queries, expected): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
@@ -85,7 +89,7 @@ fn a_new_jwt_signs_in_twice_in_one_group_and_a_revoked_one_never(db: &TestDataba
     };
     let accounts_of = |jwts: [u128; 3]| -> Vec<_> {
         let account = |result| match result {
-            AccountQueryResult::Bearer(caller) => caller.map(|caller| caller.user),
+            AccountQueryResult::Caller(caller) => caller.map(|caller| caller.user),
             other => panic!("{other:?}"),
         };
         run_together(db, jwts.map(sign_in)).into_iter().map(account).collect()
@@ -169,12 +173,12 @@ fn a_device_list_waits_for_only_one_group_of_a_crowd() {
     let list = AccountQuery::Devices(accounts.add_user("ada"));
     assert!(handle.submit_query(CORE, 7, list, SlotPool::DeviceLists));
 
-    let answers = accounts.step(usize::MAX);
-    assert_eq!(answers.iter().position(|answer| matches!(answer, AccountsMessage::Answer(_, 7, _))), Some(250));
+    let results = accounts.step(usize::MAX);
+    assert_eq!(results.iter().position(|result| matches!(result, AccountsMessage::QueryResult(_, 7, _))), Some(250));
 }
 
 #[test]
-fn changes_that_cannot_share_a_group_keep_their_turns_beside_a_busy_account() {
+fn changes_that_cannot_share_a_group_keep_their_positions_beside_a_busy_account() {
     let mut accounts = SimulatedAccounts::new();
     let [busy, user] = ["busy", "ada"].map(|name| accounts.add_user(name));
     let handle = accounts.accounts_handle();
@@ -195,7 +199,7 @@ fn changes_that_cannot_share_a_group_keep_their_turns_beside_a_busy_account() {
         ));
     }
 
-    let answers = accounts.step(usize::MAX);
-    let last = answers.iter().rposition(|answer| matches!(answer, AccountsMessage::Answer(_, 7, _))).unwrap();
+    let results = accounts.step(usize::MAX);
+    let last = results.iter().rposition(|result| matches!(result, AccountsMessage::QueryResult(_, 7, _))).unwrap();
     assert!(last < 20, "{last} results came first");
 }

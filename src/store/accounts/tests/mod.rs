@@ -106,14 +106,14 @@ impl RunningAccounts {
     }
 
     /// Runs a query. Panics if another message precedes its result.
-    fn run_query(&self, question: AccountQuery) -> AccountQueryResult {
-        assert!(self.handle.submit_query(CORE, 7, question, SlotPool::General));
+    fn run_query(&self, query: AccountQuery) -> AccountQueryResult {
+        assert!(self.handle.submit_query(CORE, 7, query, SlotPool::General));
         self.receive_result()
     }
 
     fn receive_result(&self) -> AccountQueryResult {
         match self.messages.recv().unwrap() {
-            AccountsMessage::Answer(CORE, 7, answer) => answer,
+            AccountsMessage::QueryResult(CORE, 7, result) => result,
             other => panic!("{other:?}"),
         }
     }
@@ -125,7 +125,7 @@ impl RunningAccounts {
 }
 
 fn authentication_query(secret: &str) -> AccountQuery {
-    AccountQuery::Bearer(SecretHash::from_secret(secret.as_bytes()))
+    AccountQuery::Authenticate(SecretHash::from_secret(secret.as_bytes()))
 }
 
 fn device_id(number: u128) -> DeviceId {

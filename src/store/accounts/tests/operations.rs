@@ -31,7 +31,7 @@ fn a_secret_authenticates_until_it_is_revoked(db: &TestDatabase) {
     let (key, key_secret) = accounts.issue(bob, Some(read_only)).unwrap();
 
     let of = |secret: &str| match db.open_for_admin().run_query(&authentication_query(secret)).unwrap() {
-        AccountQueryResult::Bearer(bearer) => bearer.map(|b| (b.user, b.credential, b.scopes, b.is_signed_in)),
+        AccountQueryResult::Caller(caller) => caller.map(|b| (b.user, b.credential, b.scopes, b.is_signed_in)),
         other => panic!("{other:?}"),
     };
     assert_eq!(of(&token_secret), Some((ada, token, Scopes::ALL, true)));
@@ -69,7 +69,7 @@ fn a_device_has_one_owner_and_one_type(db: &TestDatabase) {
     assert_eq!(saved(ada, DeviceKind::Desktop, "büro"), AccountQueryResult::Saved(row.clone(), true));
     row.name = "office".to_owned();
     assert_eq!(saved(ada, DeviceKind::Desktop, "office"), AccountQueryResult::Saved(row.clone(), false));
-    let refused = |answer| matches!(answer, AccountQueryResult::Conflict(_));
+    let refused = |result| matches!(result, AccountQueryResult::Conflict(_));
     assert!(refused(saved(ada, DeviceKind::Phone, "x")) && refused(saved(bob, DeviceKind::Desktop, "x")));
     assert_eq!((accounts.devices(ada), accounts.devices(bob)), (Ok(vec![row]), Ok(Vec::new())));
 }
@@ -96,20 +96,20 @@ fn a_deleted_device_is_not_found_until_it_is_saved_again(db: &TestDatabase) {
     let ada = create_account(&mut accounts, "ada");
     let id = device_id(1);
     let token = PushToken { platform: Platform::Ios, token: "t".to_owned() };
-    let note = |note| AccountQuery::Note { user: ada, device: id, note };
+    let save = |change| AccountQuery::SaveStateChange { user: ada, device: id, change };
     accounts.run_query(&save_device_query(ada, 1, DeviceKind::Phone, "phone")).unwrap();
-    accounts.run_query(&note(DeviceStateChange::Presence(Presence::Connected, 5))).unwrap();
+    accounts.run_query(&save(DeviceStateChange::Presence(Presence::Connected, 5))).unwrap();
 
     let of_existing = [
         AccountQuery::SavePushToken { user: ada, device: id, token },
-        note(DeviceStateChange::Visible(true)),
-        note(DeviceStateChange::ProjectDirectory(None)),
-        note(DeviceStateChange::Presence(Presence::Connected, 5)),
+        save(DeviceStateChange::Visible(true)),
+        save(DeviceStateChange::ProjectDirectory(None)),
+        save(DeviceStateChange::Presence(Presence::Connected, 5)),
         AccountQuery::ForgetDevice { user: ada, device: id },
     ];
     for found in [true, false] {
-        for question in &of_existing {
-            assert_eq!(accounts.run_query(question), Ok(AccountQueryResult::Found(found)), "{question:?}");
+        for query in &of_existing {
+            assert_eq!(accounts.run_query(query), Ok(AccountQueryResult::Found(found)), "{query:?}");
         }
     }
 
@@ -154,15 +154,15 @@ fn a_device_update_changes_only_the_given_fields(db: &TestDatabase) {
     assert_eq!(change(ada, Some("two"), None), Some(row.clone()));
     assert_eq!(change(bob, Some("three"), Some(true)), None);
 
-    let notes = [
+    let changes = [
         DeviceStateChange::Visible(false),
         DeviceStateChange::ProjectDirectory(Some("/home/ada".to_owned())),
         DeviceStateChange::Presence(Presence::Reconnecting, 1 << 42),
     ];
     for (user, found) in [(bob, false), (ada, true)] {
-        for note in notes.clone() {
-            let note = AccountQuery::Note { user, device: device_id(1), note };
-            assert_eq!(accounts.run_query(&note), Ok(AccountQueryResult::Found(found)));
+        for change in changes.clone() {
+            let query = AccountQuery::SaveStateChange { user, device: device_id(1), change };
+            assert_eq!(accounts.run_query(&query), Ok(AccountQueryResult::Found(found)));
         }
     }
 
@@ -182,7 +182,7 @@ fn a_registration_looks_up_its_credential_and_device(db: &TestDatabase) {
     let mut found =
         |credential, device| match accounts.run_query(&AccountQuery::Registration { credential, device }).unwrap() {
             AccountQueryResult::Registration(RegistrationFacts {
-                floor: Ok(ProtocolVersion::FLOOR),
+                minimum_version: Ok(ProtocolVersion::DEFAULT_MINIMUM),
                 found: Ok(found),
             }) => found,
             other => panic!("{other:?}"),
@@ -215,8 +215,8 @@ fn a_push_token_belongs_to_the_last_phone_that_saved_it(db: &TestDatabase) {
     let long: String = (0..64).map(|n: u8| SecretHash::from_secret(&[n]).hex()).collect();
     let token = |text: &str| PushToken { platform: Platform::Android, token: text.to_owned() };
     let mut give = |user, number, text| {
-        let question = AccountQuery::SavePushToken { user, device: device_id(number), token: token(text) };
-        accounts.run_query(&question).unwrap() == AccountQueryResult::Found(true)
+        let query = AccountQuery::SavePushToken { user, device: device_id(number), token: token(text) };
+        accounts.run_query(&query).unwrap() == AccountQueryResult::Found(true)
     };
 
     assert!(give(ada, 1, "a") && give(ada, 2, "b") && give(ada, 2, &long), "a phone should accept a push token");
@@ -235,8 +235,10 @@ fn presence_history_keeps_the_newest_entries_per_device(db: &TestDatabase) {
     for number in [1, 2] {
         accounts.run_query(&save_device_query(ada, number, DeviceKind::Desktop, "")).unwrap();
         for at_ms in 1..=5 {
-            let note = DeviceStateChange::Presence(Presence::Connected, at_ms);
-            accounts.run_query(&AccountQuery::Note { user: ada, device: device_id(number), note }).unwrap();
+            let change = DeviceStateChange::Presence(Presence::Connected, at_ms);
+            accounts
+                .run_query(&AccountQuery::SaveStateChange { user: ada, device: device_id(number), change })
+                .unwrap();
         }
     }
     assert_eq!(db.query_integer("SELECT count(*) FROM presence_history"), 6);

@@ -26,7 +26,7 @@ fn database_behind_proxy(time: Duration) -> (TestDatabase, AccountsConfig, Proxy
 }
 
 const UNREACHABLE: AccountQueryResult = AccountQueryResult::Failed(AccountQueryError::Unreachable);
-const UNKNOWN_SECRET: AccountQueryResult = AccountQueryResult::Bearer(None);
+const UNKNOWN_SECRET: AccountQueryResult = AccountQueryResult::Caller(None);
 
 /// Repeats a query until it succeeds.
 fn retry_until_query_succeeds(running: &RunningAccounts) {

@@ -43,26 +43,29 @@ fn measure_registration_rate(site: &TestDatabase) {
 
     let running = RunningAccounts::from_config(&site.config);
     let begun = Instant::now();
-    let ask = |number: u64, question| assert!(running.handle.submit_query(CORE, number, question, SlotPool::General));
-    let begin = |number| ask(number, authentication_query(&of(number).2));
+    let submit = |number: u64, query| assert!(running.handle.submit_query(CORE, number, query, SlotPool::General));
+    let begin = |number| submit(number, authentication_query(&of(number).2));
     (0..400).for_each(begin);
 
     let mut next = 400;
-    let mut noted = 0;
-    while noted < DEVICES {
-        let AccountsMessage::Answer(_, number, answer) = running.messages.recv().unwrap() else { continue };
+    let mut saved = 0;
+    while saved < DEVICES {
+        let AccountsMessage::QueryResult(_, number, result) = running.messages.recv().unwrap() else { continue };
         let (user, credential, _) = of(number);
         let device = device_id(number.into());
-        match answer {
-            AccountQueryResult::Bearer(Some(_)) => {
-                ask(number, AccountQuery::Registration { credential: *credential, device: Some(device) });
+        match result {
+            AccountQueryResult::Caller(Some(_)) => {
+                submit(number, AccountQuery::Registration { credential: *credential, device: Some(device) });
             }
             AccountQueryResult::Registration(RegistrationFacts { found: Ok((true, Some(_))), .. }) => {
-                let note = DeviceStateChange::Presence(Presence::Connected, 1);
-                ask(number, AccountQuery::Note { user: *user, device, note }.with_credential(*credential));
+                let change = DeviceStateChange::Presence(Presence::Connected, 1);
+                submit(
+                    number,
+                    AccountQuery::SaveStateChange { user: *user, device, change }.with_credential(*credential),
+                );
             }
             AccountQueryResult::Found(true) => {
-                noted += 1;
+                saved += 1;
                 if next < DEVICES {
                     begin(next);
                     next += 1;

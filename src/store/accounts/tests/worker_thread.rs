@@ -18,8 +18,8 @@ fn startup_marks_all_devices_offline(db: &TestDatabase) {
     let ada = db.open_for_admin().add_account("ada").unwrap().unwrap();
     let running = RunningAccounts::from_config(&db.config);
     running.run_query(save_device_query(ada, 1, DeviceKind::Desktop, "one"));
-    let note = DeviceStateChange::Presence(Presence::Connected, 5);
-    running.run_query(AccountQuery::Note { user: ada, device: device_id(1), note });
+    let change = DeviceStateChange::Presence(Presence::Connected, 5);
+    running.run_query(AccountQuery::SaveStateChange { user: ada, device: device_id(1), change });
     running.stop();
     assert_eq!(db.open_for_admin().devices(ada).unwrap().remove(0).presence, Presence::Connected);
     let running = RunningAccounts::from_config(&db.config);
@@ -37,7 +37,7 @@ fn external_revocations_are_reported_twice(db: &TestDatabase) {
         credential
     };
     let before = revoke(&mut accounts);
-    let limits = AccountsLimits { look_interval: Duration::from_millis(10), ..AccountsLimits::default() };
+    let limits = AccountsLimits { poll_interval: Duration::from_millis(10), ..AccountsLimits::default() };
     let running = RunningAccounts::from_config(&db.config_with_limits(limits));
     let first = revoke(&mut accounts);
     let second = revoke(&mut accounts);
@@ -61,7 +61,7 @@ fn a_revocation_is_broadcast_before_the_revoking_request_is_answered(db: &TestDa
     assert!(running.handle.submit_query(CORE, 7, AccountQuery::Revoke(credential), SlotPool::General));
     assert_eq!(running.messages.recv().unwrap(), AccountsMessage::Revoked(ada, credential));
     assert_eq!(running.receive_result(), AccountQueryResult::Found(true));
-    assert_eq!(running.run_query(authentication_query(&secret)), AccountQueryResult::Bearer(None));
+    assert_eq!(running.run_query(authentication_query(&secret)), AccountQueryResult::Caller(None));
     running.stop();
 }
 
@@ -81,8 +81,8 @@ fn a_failing_change_does_not_fail_its_batch(db: &TestDatabase) {
     drop(handle);
     let running = RunningAccounts::start(accounts);
     let saved = |number, name| AccountQueryResult::Saved(new_device_row(ada, number, DeviceKind::Desktop, name), true);
-    let answers: Vec<AccountQueryResult> = iter::repeat_with(|| running.receive_result()).take(3).collect();
-    assert_eq!(answers, [saved(1, "one"), AccountQueryResult::Failed(AccountQueryError::Query), saved(3, "three")]);
+    let results: Vec<AccountQueryResult> = iter::repeat_with(|| running.receive_result()).take(3).collect();
+    assert_eq!(results, [saved(1, "one"), AccountQueryResult::Failed(AccountQueryError::Query), saved(3, "three")]);
     running.stop();
 }
 
@@ -93,7 +93,7 @@ fn timed_out_queries_fail_but_still_report_the_version_policy(db: &TestDatabase)
     let late = AccountQueryError::Unreachable;
     assert_eq!(running.run_query(authentication_query("x")), AccountQueryResult::Failed(late));
     let registration = AccountQuery::Registration { credential: CredentialId(device_id(1).0), device: None };
-    let facts = RegistrationFacts { floor: Ok(ProtocolVersion::FLOOR), found: Err(late) };
+    let facts = RegistrationFacts { minimum_version: Ok(ProtocolVersion::DEFAULT_MINIMUM), found: Err(late) };
     assert_eq!(running.run_query(registration), AccountQueryResult::Registration(facts));
     running.stop();
 }
@@ -103,17 +103,17 @@ fn the_version_policy_is_reread_at_every_registration() {
     let db = TestDatabase::sqlite();
     let policy = db.scratch.path().join("policy.json");
     let running = RunningAccounts::from_config(&AccountsConfig { policy: Some(policy.clone()), ..db.config.clone() });
-    let floor = || match running
+    let minimum_version = || match running
         .run_query(AccountQuery::Registration { credential: CredentialId(device_id(1).0), device: None })
     {
-        AccountQueryResult::Registration(facts) => facts.floor,
+        AccountQueryResult::Registration(facts) => facts.minimum_version,
         other => panic!("{other:?}"),
     };
-    assert_eq!(floor(), Err(PolicyError::Unavailable));
+    assert_eq!(minimum_version(), Err(PolicyError::Unavailable));
     fs::write(&policy, r#"{"minimumVersion":"3.2"}"#).unwrap();
-    assert_eq!(floor(), Ok(ProtocolVersion::parse("3.2").unwrap()));
+    assert_eq!(minimum_version(), Ok(ProtocolVersion::parse("3.2").unwrap()));
     fs::write(&policy, "3.2").unwrap();
-    assert_eq!(floor(), Err(PolicyError::Invalid));
+    assert_eq!(minimum_version(), Err(PolicyError::Invalid));
     running.stop();
 }
 
@@ -121,7 +121,7 @@ fn the_version_policy_is_reread_at_every_registration() {
 fn queries_above_the_limit_are_refused() {
     let db = TestDatabase::sqlite();
     let accounts =
-        OpenAccounts::open(&db.config_with_limits(AccountsLimits { under_way_max: 2, ..AccountsLimits::default() }));
+        OpenAccounts::open(&db.config_with_limits(AccountsLimits { pending_max: 2, ..AccountsLimits::default() }));
     let accounts = accounts.unwrap();
     let handle = accounts.handle();
     assert_eq!(
@@ -129,8 +129,8 @@ fn queries_above_the_limit_are_refused() {
         [true, true, false]
     );
     let running = RunningAccounts::start(accounts);
-    assert_eq!([running.receive_result(), running.receive_result()], [0; 2].map(|_| AccountQueryResult::Bearer(None)));
-    assert_eq!(running.run_query(authentication_query("x")), AccountQueryResult::Bearer(None));
+    assert_eq!([running.receive_result(), running.receive_result()], [0; 2].map(|_| AccountQueryResult::Caller(None)));
+    assert_eq!(running.run_query(authentication_query("x")), AccountQueryResult::Caller(None));
     drop(handle);
     running.stop();
 }
@@ -146,7 +146,7 @@ fn the_directory_lock_excludes_other_relays_but_not_the_cli() {
         let ada = accounts.add_account("ada").unwrap().unwrap();
         accounts.issue(ada, None).unwrap()
     };
-    assert!(matches!(running.run_query(authentication_query(&secret)), AccountQueryResult::Bearer(Some(_))));
+    assert!(matches!(running.run_query(authentication_query(&secret)), AccountQueryResult::Caller(Some(_))));
     running.stop();
     RunningAccounts::from_config(&db.config).stop();
 }
@@ -157,8 +157,8 @@ fn changes_fail_after_the_data_directory_is_removed() {
     let ada = db.open_for_admin().add_account("ada").unwrap().unwrap();
     let running = RunningAccounts::from_config(&db.config);
     fs::remove_dir_all(db.scratch.path()).unwrap();
-    let answer = running.run_query(save_device_query(ada, 1, DeviceKind::Desktop, "one"));
-    assert_eq!(answer, AccountQueryResult::Failed(AccountQueryError::Query));
+    let result = running.run_query(save_device_query(ada, 1, DeviceKind::Desktop, "one"));
+    assert_eq!(result, AccountQueryResult::Failed(AccountQueryError::Query));
     running.stop();
 }
 
@@ -174,14 +174,14 @@ fn a_busy_account_does_not_starve_others() {
             handle.submit_query(CORE, 7, flood(quiet), SlotPool::General)
                 && handle.submit_query(CORE, 8, AccountQuery::Devices(quiet), SlotPool::General)
         );
-        assert!(matches!(accounts.step(usize::MAX)[1], AccountsMessage::Answer(_, 7, _)));
+        assert!(matches!(accounts.step(usize::MAX)[1], AccountsMessage::QueryResult(_, 7, _)));
     }
 }
 
 #[test]
 fn the_credential_recheck_continues_across_several_queries() {
     let db = TestDatabase::sqlite();
-    let limits = AccountsLimits { look_interval: Duration::from_millis(50), ..AccountsLimits::default() };
+    let limits = AccountsLimits { poll_interval: Duration::from_millis(50), ..AccountsLimits::default() };
     let running = RunningAccounts::from_config(&db.config_with_limits(limits));
     let mut accounts = db.open_for_admin();
     let ada = accounts.add_account("ada").unwrap().unwrap();

@@ -27,7 +27,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         let began = Instant::now();
         while !self.lookups.is_empty() {
             let group = take_group(&mut self.lookups, TASKS_MAX, self.database.is_remote());
-            self.answer_lookups(group);
+            self.run_lookup_group(group);
 
             if began.elapsed() > self.limits.validation_time / 10 {
                 break;
@@ -35,14 +35,14 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         }
     }
 
-    fn answer_lookups(&mut self, group: Group) {
+    fn run_lookup_group(&mut self, group: Group) {
         let group = self.keep_runnable_tasks(group);
 
         match run_group(&mut self.database, &group) {
             Ok(outcomes) => self.report_outcomes(group, outcomes),
             // A single lookup may have made the whole group fail.
             Err(SqlError::Failed(_)) if group.len() > 1 => {
-                halves(group).into_iter().for_each(|half| self.answer_lookups(half));
+                halves(group).into_iter().for_each(|half| self.run_lookup_group(half));
             }
             Err(error) => group.into_iter().for_each(|queued| self.fail_task(queued, &error)),
         }
@@ -193,14 +193,14 @@ fn run_group(database: &mut AccountsDatabase, group: &[QueuedTask]) -> SqlResult
         return group.iter().map(|queued| run_alone(database, &queued.task)).collect();
     };
 
-    let answers = database.run_group(&queries)?;
-    let results = answers.into_iter().map(|answer| answer.map(|answer| answer.map(TaskResult::Answer)));
+    let results = database.run_group(&queries)?.into_iter();
+    let results = results.map(|result| result.map(|found| found.map(TaskResult::Query)));
     Ok(results.map(|result| TaskOutcome { result, revoked: Vec::new(), deletion: None }).collect())
 }
 
 fn run_alone(database: &mut AccountsDatabase, task: &AccountTask) -> SqlResult<TaskOutcome> {
     let result = match task {
-        AccountTask::Question(_, _, query) => TaskResult::Answer(database.run_query(query)?),
+        AccountTask::Query(_, _, query) => TaskResult::Query(database.run_query(query)?),
         AccountTask::Manage(operation, _) => TaskResult::Managed(Some(database.apply_operation(operation)?)),
         AccountTask::Close(_) => TaskResult::Managed(None),
     };

@@ -18,7 +18,7 @@ use crate::store::accounts::query::AccountQuery;
 const LISTED_ROWS_MAX: usize = 10_000;
 
 /// The most tasks of one account in a group that another account's task could not join.
-const TURNS_AHEAD_MAX: usize = 16;
+const TASKS_AHEAD_MAX: usize = 16;
 
 /// A group, and what its tasks rule out for further tasks.
 #[derive(Default)]
@@ -31,7 +31,7 @@ struct GroupBuilder {
     /// An account waits for the next group.
     has_skipped_account: Cell<bool>,
     /// The number of tasks of each account.
-    turns: BTreeMap<Uuid, usize>,
+    tasks_by_account: BTreeMap<Uuid, usize>,
     /// The accounts that save a device.
     accounts: BTreeSet<Uuid>,
     /// The devices that are saved or get a push token.
@@ -41,10 +41,10 @@ struct GroupBuilder {
 impl GroupBuilder {
     /// Adds the wanted tasks that may join, until there are `tasks_max`.
     fn fill(&mut self, queue: &mut FairQueue<QueuedTask>, tasks_max: usize, is_wanted: impl Fn(&QueuedTask) -> bool) {
-        let mut turn = 0;
+        let mut position = 0;
         while !self.is_closed
             && self.tasks.len() < tasks_max
-            && let Some(queued) = queue.pop_front_from(&mut turn, |queued| is_wanted(queued) && self.allows(queued))
+            && let Some(queued) = queue.pop_front_from(&mut position, |queued| is_wanted(queued) && self.allows(queued))
         {
             self.add(queued);
         }
@@ -61,8 +61,9 @@ impl GroupBuilder {
             return false;
         }
 
-        let turns_max = if self.is_remote { TURNS_AHEAD_MAX } else { 1 };
-        !self.has_skipped_account.get() || self.turns.get(&queued.slot.tenant).is_none_or(|turns| *turns < turns_max)
+        let tasks_max = if self.is_remote { TASKS_AHEAD_MAX } else { 1 };
+        !self.has_skipped_account.get()
+            || self.tasks_by_account.get(&queued.slot.tenant).is_none_or(|count| *count < tasks_max)
     }
 
     /// Returns whether the task can run together with those in the group.
@@ -73,7 +74,7 @@ impl GroupBuilder {
             Some(
                 AccountQuery::SaveDevice { device, .. }
                 | AccountQuery::SavePushToken { device, .. }
-                | AccountQuery::Note { device, .. },
+                | AccountQuery::SaveStateChange { device, .. },
             ) => !self.devices.contains(device),
             _ => !(queued.is_long_list && self.has_long_list),
         }
@@ -83,7 +84,7 @@ impl GroupBuilder {
         // A local database has no round trips to save, so it does not risk reading a list twice.
         self.is_closed = runs_alone(&queued) || (queued.is_list() && !self.is_remote);
         self.has_long_list |= queued.is_long_list;
-        *self.turns.entry(queued.slot.tenant).or_default() += 1;
+        *self.tasks_by_account.entry(queued.slot.tenant).or_default() += 1;
 
         match queued.query() {
             Some(AccountQuery::SaveDevice { device, .. }) => {
@@ -98,10 +99,10 @@ impl GroupBuilder {
     }
 }
 
-/// Removes the next group of up to `tasks_max` tasks. An account whose next task cannot join keeps its turn.
+/// Removes the next group of up to `tasks_max` tasks. An account whose next task cannot join keeps its position.
 ///
 /// A full group takes half as many again from the accounts that wait for a device list. Those then do not time out
-/// behind a crowd, and no other account loses its turn.
+/// behind a crowd, and no other account loses its position.
 pub(super) fn take_group(queue: &mut FairQueue<QueuedTask>, tasks_max: usize, is_remote: bool) -> Vec<QueuedTask> {
     let mut group = GroupBuilder { is_remote, ..GroupBuilder::default() };
     group.fill(queue, tasks_max, |_| true);
@@ -129,7 +130,7 @@ pub(super) fn grouped_queries(group: &[QueuedTask]) -> Option<Vec<GroupedQuery<'
 }
 
 fn grouped_query(queued: &QueuedTask, rows_max: Option<usize>) -> Option<GroupedQuery<'_>> {
-    let AccountTask::Question(_, _, query) = &queued.task else { return None };
+    let AccountTask::Query(_, _, query) = &queued.task else { return None };
     query.can_share_round_trips().then_some(GroupedQuery { query, rows_max })
 }
 

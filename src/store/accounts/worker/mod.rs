@@ -1,5 +1,5 @@
-//! The accounts thread. Each round answers lookups, makes a batch of changes in one transaction, and checks for
-//! revoked credentials. Accounts take turns in both queues.
+//! The accounts thread. Each round runs lookups, makes a batch of changes in one transaction, and checks for
+//! revoked credentials. Both queues serve accounts round-robin.
 //!
 //! Invariants: each task gets one result; a task that has waited longer than the validation time is refused without
 //! reaching the database; every revocation is reported, whichever process made it.
@@ -75,7 +75,7 @@ pub(super) struct AccountsWorker<T> {
 }
 
 enum TaskResult {
-    Answer(AccountQueryResult),
+    Query(AccountQueryResult),
     Managed(Option<ManagementResult>),
 }
 
@@ -101,7 +101,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             operator_deletion_log: DeletionLog::default(),
             started: Instant::now(),
             recheck: CredentialRecheck::default(),
-            poll_at: Instant::now() + limits.look_interval,
+            poll_at: Instant::now() + limits.poll_interval,
             is_failing: revocations.is_none(),
             write_status: Arc::clone(handle.write_status()),
             has_refused_write: false,
@@ -182,16 +182,16 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         self.metrics.account_questions.set(self.pending.total());
         self.metrics.account_question_seconds.observe(queued.at.elapsed());
         match (queued.task, result) {
-            (AccountTask::Question(core, token, question), TaskResult::Answer(answer)) => {
-                if let AccountQuery::Registration { credential, .. } = question
+            (AccountTask::Query(core, token, query), TaskResult::Query(result)) => {
+                if let AccountQuery::Registration { credential, .. } = query
                     && let AccountQueryResult::Registration(RegistrationFacts {
                         found: Ok((true, Some(device))), ..
-                    }) = &answer
+                    }) = &result
                 {
                     self.recheck.watch(device.user, credential);
                     self.owner_cores.insert(core);
                 }
-                (self.on_message)(AccountsMessage::Answer(core, token, answer));
+                (self.on_message)(AccountsMessage::QueryResult(core, token, result));
             }
             (AccountTask::Manage(_, reply), TaskResult::Managed(result)) => reply(result),
             _ => debug_assert!(false, "the result does not match its task"),
@@ -200,9 +200,8 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
 
     fn fail_task(&mut self, queued: QueuedTask, error: &SqlError) {
         self.record_failure(error);
-        let refusal =
-            queued.query().map(|question| self.database.result_for_failed_query(question, classify_error(error)));
-        self.finish_task(queued, refusal.map_or(TaskResult::Managed(None), TaskResult::Answer));
+        let refusal = queued.query().map(|query| self.database.result_for_failed_query(query, classify_error(error)));
+        self.finish_task(queued, refusal.map_or(TaskResult::Managed(None), TaskResult::Query));
     }
 
     fn record_failure(&mut self, error: &SqlError) {
@@ -230,7 +229,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
                 self.record_failure(&error);
             }
         }
-        self.poll_at = Instant::now() + self.limits.look_interval;
+        self.poll_at = Instant::now() + self.limits.poll_interval;
     }
 
     /// Reports each revocation at two consecutive polls: a device may have been registering during the first.

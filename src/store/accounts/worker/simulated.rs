@@ -24,13 +24,13 @@ pub(crate) struct SimulatedAccounts {
     worker: AccountsWorker<MessageSink>,
     handle: AccountsHandle,
     messages: Receiver<AccountsMessage>,
-    fault: Arc<Mutex<Option<AccountQueryError>>>,
+    error: Arc<Mutex<Option<AccountQueryError>>>,
 }
 
 impl SimulatedAccounts {
     pub(crate) fn new() -> Self {
-        let fault = Arc::default();
-        let sql = FailingEngine { sql: SqliteEngine::open(Path::new(":memory:")).unwrap(), fault: Arc::clone(&fault) };
+        let error = Arc::default();
+        let sql = FailingEngine { sql: SqliteEngine::open(Path::new(":memory:")).unwrap(), error: Arc::clone(&error) };
         // Real time must not cause timeouts in a simulation.
         let limits = AccountsLimits { validation_time: Duration::MAX, ..AccountsLimits::default() };
         let database = AccountsDatabase::new(Box::new(sql), VersionPolicy::default(), limits);
@@ -38,7 +38,7 @@ impl SimulatedAccounts {
         let handle = accounts.handle();
         let (sink, messages) = unbounded();
         let on_message = Box::new(move |one| sink.send(one).unwrap()) as MessageSink;
-        Self { worker: AccountsWorker::new(accounts, Arc::default(), on_message), handle, messages, fault }
+        Self { worker: AccountsWorker::new(accounts, Arc::default(), on_message), handle, messages, error }
     }
 
     pub(crate) fn accounts_handle(&self) -> AccountsHandle {
@@ -49,9 +49,9 @@ impl SimulatedAccounts {
         self.worker.queue.is_empty()
     }
 
-    /// Runs up to `questions` queued queries. Returns the resulting messages.
-    pub(crate) fn step(&mut self, questions: usize) -> Vec<AccountsMessage> {
-        for queued in self.worker.queue.clone().try_iter().take(questions) {
+    /// Runs up to `queries` queued queries. Returns the resulting messages.
+    pub(crate) fn step(&mut self, queries: usize) -> Vec<AccountsMessage> {
+        for queued in self.worker.queue.clone().try_iter().take(queries) {
             self.worker.enqueue(queued);
         }
         self.worker.run_lookups();
@@ -67,9 +67,9 @@ impl SimulatedAccounts {
         self.messages.try_iter().collect()
     }
 
-    /// Makes all statements fail with `fault`, or succeed again.
-    pub(crate) fn inject_fault(&self, fault: Option<AccountQueryError>) {
-        *self.fault.lock().unwrap() = fault;
+    /// Makes all statements fail with `error`, or succeed again.
+    pub(crate) fn inject_error(&self, error: Option<AccountQueryError>) {
+        *self.error.lock().unwrap() = error;
     }
 
     pub(crate) fn add_user(&mut self, name: &str) -> UserId {
@@ -98,15 +98,15 @@ impl SimulatedAccounts {
     }
 }
 
-/// A SQLite engine with fault injection.
+/// A SQLite engine whose statements can be made to fail.
 struct FailingEngine {
     sql: SqliteEngine,
-    fault: Arc<Mutex<Option<AccountQueryError>>>,
+    error: Arc<Mutex<Option<AccountQueryError>>>,
 }
 
 impl FailingEngine {
     fn engine_or_injected_error(&mut self) -> SqlResult<&mut SqliteEngine> {
-        match *self.fault.lock().unwrap() {
+        match *self.error.lock().unwrap() {
             None => Ok(&mut self.sql),
             Some(AccountQueryError::Unreachable) => Err(SqlError::Unreachable("injected failure".to_owned())),
             Some(AccountQueryError::Query) => Err(SqlError::Failed("injected failure".to_owned())),
@@ -165,25 +165,26 @@ mod tests {
     }
 
     #[test]
-    fn simulated_queries_run_when_stepped_and_fail_with_injected_faults() {
+    fn simulated_queries_run_when_stepped_and_fail_with_injected_errors() {
         let mut accounts = SimulatedAccounts::new();
         let user = accounts.add_user("ada");
         let (credential, secret) = accounts.issue_credential(user, None);
-        let bearer = || AccountQuery::Bearer(SecretHash::from_secret(secret.as_bytes()));
+        let caller = || AccountQuery::Authenticate(SecretHash::from_secret(secret.as_bytes()));
         let handle = accounts.accounts_handle();
         assert!(
-            handle.submit_query(CoreId(1), 1, bearer(), SlotPool::General)
-                && handle.submit_query(CoreId(0), 2, bearer(), SlotPool::General)
+            handle.submit_query(CoreId(1), 1, caller(), SlotPool::General)
+                && handle.submit_query(CoreId(0), 2, caller(), SlotPool::General)
         );
-        let [AccountsMessage::Answer(CoreId(1), 1, AccountQueryResult::Bearer(Some(found)))] = accounts.step(1)[..]
+        let [AccountsMessage::QueryResult(CoreId(1), 1, AccountQueryResult::Caller(Some(found)))] =
+            accounts.step(1)[..]
         else {
             panic!("expected exactly one response");
         };
         assert_eq!((found.user, found.credential, found.is_signed_in), (user, credential, true));
-        accounts.inject_fault(Some(AccountQueryError::Query));
-        let failed = AccountsMessage::Answer(CoreId(0), 2, AccountQueryResult::Failed(AccountQueryError::Query));
+        accounts.inject_error(Some(AccountQueryError::Query));
+        let failed = AccountsMessage::QueryResult(CoreId(0), 2, AccountQueryResult::Failed(AccountQueryError::Query));
         assert_eq!(accounts.step(9), [failed]);
-        accounts.inject_fault(None);
+        accounts.inject_error(None);
         accounts.revoke_credential(credential, true);
         assert!(accounts.is_idle() && accounts.step(9).is_empty());
         assert_eq!(accounts.poll_revocations(), [AccountsMessage::Revoked(user, credential)]);

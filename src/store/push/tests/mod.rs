@@ -15,11 +15,11 @@ use crate::ops::metrics::PushOutcome;
 /// Short retry delays, and timeouts that a slow machine does not reach.
 const LIMITS: PushLimits = PushLimits {
     phones_max: 10_000,
-    patience: Duration::from_secs(60),
-    pause_min: Duration::from_millis(10),
-    pause_max: Duration::from_secs(3),
-    tried_for: Duration::from_secs(3600),
-    end_time: Duration::from_secs(60),
+    request_timeout: Duration::from_secs(60),
+    retry_delay_min: Duration::from_millis(10),
+    retry_delay_max: Duration::from_secs(3),
+    retry_period: Duration::from_secs(3600),
+    shutdown_timeout: Duration::from_secs(60),
 };
 
 /// A push thread that the test steps. It has one sender, so that the order of requests is fixed.
@@ -137,7 +137,8 @@ fn a_failed_push_is_retried_after_the_queued_ones() {
 #[test]
 fn a_push_is_retried_after_a_response_timeout() {
     let stub = StubPushServer::new([Reply::Nothing, Reply::Half]);
-    let mut stepped = SteppedPushWorker::new(&stub, PushLimits { patience: Duration::from_millis(500), ..LIMITS });
+    let mut stepped =
+        SteppedPushWorker::new(&stub, PushLimits { request_timeout: Duration::from_millis(500), ..LIMITS });
     stepped.send_alerts(&["a", "b", "c"]);
     stepped.run_until_empty();
     // A slow machine may cause further retries.
@@ -148,7 +149,7 @@ fn a_push_is_retried_after_a_response_timeout() {
 #[test]
 fn a_push_is_abandoned_after_its_retry_period() {
     let stub = StubPushServer::new([const { Reply::Status(500) }; 1000]);
-    let mut stepped = SteppedPushWorker::new(&stub, PushLimits { tried_for: Duration::from_millis(40), ..LIMITS });
+    let mut stepped = SteppedPushWorker::new(&stub, PushLimits { retry_period: Duration::from_millis(40), ..LIMITS });
     stepped.send_alerts(&["a"]);
     stepped.run_until_empty();
     assert_eq!(stepped.outcome_counts(), [0, 0, 1, 0]);
@@ -174,7 +175,7 @@ fn a_full_queue_drops_the_oldest_pushes() {
 #[test]
 fn queued_pushes_are_tried_once_more_at_shutdown() {
     let stub = StubPushServer::new([Reply::Status(500), Reply::Status(500)]);
-    let limits = PushLimits { pause_min: Duration::from_secs(3600), ..LIMITS };
+    let limits = PushLimits { retry_delay_min: Duration::from_secs(3600), ..LIMITS };
     let (handle, thread) = start(&stub.url, None, None, limits, Arc::default()).unwrap();
     send(&handle, &alert_push("a", &["phone"]));
     assert_eq!(stub.next_title(), "a");
@@ -229,9 +230,14 @@ fn requests_are_concurrent_and_neither_silent_pushes_nor_one_account_take_all_se
 fn shutdown_does_not_wait_for_an_unresponsive_server() {
     let stub = StubPushServer::new([const { Reply::Nothing }; 100]);
     let short = Duration::from_millis(10);
-    let (handle, thread) =
-        start(&stub.url, None, None, PushLimits { patience: short, end_time: short, ..LIMITS }, Arc::default())
-            .unwrap();
+    let (handle, thread) = start(
+        &stub.url,
+        None,
+        None,
+        PushLimits { request_timeout: short, shutdown_timeout: short, ..LIMITS },
+        Arc::default(),
+    )
+    .unwrap();
     (0..1000).for_each(|_| send(&handle, &alert_push("a", &["phone"])));
     drop(handle);
     thread.wait();
@@ -247,7 +253,8 @@ fn debug_output_hides_tokens_and_alert_text() {
 #[test]
 fn a_request_that_times_out_is_sent_twice_at_most() {
     let stub = StubPushServer::new([const { Reply::Nothing }; 9]);
-    let mut stepped = SteppedPushWorker::new(&stub, PushLimits { patience: Duration::from_millis(200), ..LIMITS });
+    let mut stepped =
+        SteppedPushWorker::new(&stub, PushLimits { request_timeout: Duration::from_millis(200), ..LIMITS });
     stepped.send_alerts(&["a"]);
     stepped.run_until_empty();
     assert_eq!(stub.next_request(), stub.next_request());
@@ -257,7 +264,11 @@ fn a_request_that_times_out_is_sent_twice_at_most() {
 #[test]
 fn all_threads_end_after_the_last_handle_even_if_the_server_never_answers() {
     let stub = StubPushServer::new([const { Reply::Nothing }; 100]);
-    let limits = PushLimits { patience: Duration::from_millis(500), end_time: Duration::from_millis(10), ..LIMITS };
+    let limits = PushLimits {
+        request_timeout: Duration::from_millis(500),
+        shutdown_timeout: Duration::from_millis(10),
+        ..LIMITS
+    };
     let threads = Arc::<crate::engine::ThreadGroup>::default();
     let (handle, _end) = threads.run_in_group(|| start(&stub.url, None, None, limits, Arc::default())).unwrap();
     (0..10).for_each(|_| send(&handle, &alert_push("a", &["phone"])));

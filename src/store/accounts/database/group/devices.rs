@@ -93,9 +93,9 @@ impl QueryGroup<'_> {
         &self,
         user: UserId,
         device: DeviceId,
-        note: &DeviceStateChange,
+        change: &DeviceStateChange,
     ) -> SqlResult<bool> {
-        let (statement, value) = match note {
+        let (statement, value) = match change {
             DeviceStateChange::Visible(visible) => (statements::SAVE_VISIBLE, (*visible).into()),
             DeviceStateChange::ProjectDirectory(directory) => (statements::SAVE_DIRECTORY, directory.as_deref().into()),
             DeviceStateChange::Presence(presence, at_ms) => {

@@ -23,7 +23,9 @@ impl QueryGroup<'_> {
     /// Finds the valid credential whose secret has this hash.
     pub(super) async fn authenticate(&self, hash: &SecretHash) -> SqlResult<Option<Caller>> {
         let hash = hash.hex();
-        for mut row in self.sql.rows(statements::BEARER, owned_values![hash_prefix(&hash), now_ms()]).await {
+        for mut row in
+            self.sql.rows(statements::CREDENTIALS_BY_HASH_START, owned_values![hash_prefix(&hash), now_ms()]).await
+        {
             if hashes_equal(&row.next(SqlValue::text)?, &hash) {
                 return Ok(Some(Caller {
                     user: UserId(row.next(SqlValue::uuid)?),

@@ -79,12 +79,15 @@ impl QueryGroup<'_> {
         Ok(Some(match grouped.query.without_credential() {
             AccountQuery::Devices(user) => return self.list_devices(*user, grouped.rows_max).await,
             AccountQuery::PushTokens(user) => return self.list_push_tokens(*user, grouped.rows_max).await,
-            AccountQuery::Bearer(hash) => AccountQueryResult::Bearer(self.authenticate(hash).await?),
+            AccountQuery::Authenticate(hash) => AccountQueryResult::Caller(self.authenticate(hash).await?),
             AccountQuery::Registration { credential, device } => {
                 let found = Ok(self.look_up_credential_and_device(*credential, *device).await?);
-                AccountQueryResult::Registration(RegistrationFacts { floor: self.policy.minimum_version(), found })
+                AccountQueryResult::Registration(RegistrationFacts {
+                    minimum_version: self.policy.minimum_version(),
+                    found,
+                })
             }
-            AccountQuery::SignIn(jwt) => AccountQueryResult::Bearer(self.sign_in(jwt).await?),
+            AccountQuery::SignIn(jwt) => AccountQueryResult::Caller(self.sign_in(jwt).await?),
             AccountQuery::SaveDevice { user, device, kind, name } => {
                 self.save_device(*user, *device, *kind, name).await?
             }
@@ -96,8 +99,8 @@ impl QueryGroup<'_> {
             AccountQuery::SavePushToken { user, device, token } => {
                 AccountQueryResult::Found(self.save_push_token(*user, *device, token).await)
             }
-            AccountQuery::Note { user, device, note } => {
-                AccountQueryResult::Found(self.save_device_state_change(*user, *device, note).await?)
+            AccountQuery::SaveStateChange { user, device, change } => {
+                AccountQueryResult::Found(self.save_device_state_change(*user, *device, change).await?)
             }
             AccountQuery::ForgetDevice { .. }
             | AccountQuery::Revoke(_)
@@ -123,7 +126,7 @@ impl QueryGroup<'_> {
 
         match self.sql.row(statements::PREDATES_DELETION, owned_values![device.0, credential.0, now_ms()]).await {
             Some(mut found) => Ok(found.next(SqlValue::boolean)?.then_some(refusal)),
-            None => Ok(Some(AccountQueryResult::Bearer(None))),
+            None => Ok(Some(AccountQueryResult::Caller(None))),
         }
     }
 
@@ -144,7 +147,9 @@ const fn device_that_uses_credential(query: &AccountQuery) -> Option<DeviceId> {
     match query {
         AccountQuery::SaveDevice { device, .. }
         | AccountQuery::SavePushToken { device, .. }
-        | AccountQuery::Note { device, note: DeviceStateChange::Presence(Presence::Connected, _), .. } => Some(*device),
+        | AccountQuery::SaveStateChange {
+            device, change: DeviceStateChange::Presence(Presence::Connected, _), ..
+        } => Some(*device),
         _ => None,
     }
 }
