@@ -46,8 +46,7 @@ pub(crate) fn fetch(remote: &RemoteKeys) -> Result<Vec<JwtKey>, String> {
 /// The document must name the same issuer, which is the first of the configured spellings. `ca-file` applies to this
 /// request too.
 fn discover_jwks_url(remote: &RemoteKeys, issuer: &str) -> Result<String, String> {
-    let body = http_get(remote, &format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
-    let mut body = body.strip_prefix(text_encoding::UTF8_BOM).unwrap_or(&body).to_vec();
+    let mut body = http_get(remote, &format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
     // The scanner limits the nesting depth, which deserializing does not.
     json::scan(&body).map_err(|_| "the response is not JSON")?;
     let document: DiscoveryDocument =
@@ -64,7 +63,7 @@ fn discover_jwks_url(remote: &RemoteKeys, issuer: &str) -> Result<String, String
     }
 }
 
-/// Returns the body of a 200 response. Redirects are refused, because they could lead from HTTPS to HTTP.
+/// Returns the body of a 200 response as UTF-8. Redirects are refused, because they could lead from HTTPS to HTTP.
 fn http_get(remote: &RemoteKeys, url: &str) -> Result<Vec<u8>, String> {
     // Plain HTTP is allowed only on loopback, so it must not go through a proxy.
     let proxy = match &remote.proxy {
@@ -89,7 +88,9 @@ fn http_get(remote: &RemoteKeys, url: &str) -> Result<Vec<u8>, String> {
     if response.status() != 200 {
         return Err(format!("the identity provider responded with HTTP status {}", response.status()));
     }
-    response.body_mut().with_config().limit(BYTES_MAX).read_to_vec().map_err(|error| error.to_string())
+    let body = response.body_mut().with_config().limit(BYTES_MAX).read_to_vec().map_err(|error| error.to_string())?;
+    let text = text_encoding::decode(&body).map_err(|_| "the response is not JSON in UTF-8")?;
+    Ok(text.into_bytes())
 }
 
 fn parse_proxy(url: &str) -> Result<Proxy, String> {

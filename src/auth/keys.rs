@@ -15,7 +15,6 @@ use simd_json::OwnedValue;
 use x509_cert::Certificate;
 use x509_cert::der::{Decode, Encode};
 
-use crate::base::text_encoding::UTF8_BOM;
 use crate::ops::auth::{TokenHash, hash_token};
 use crate::wire::json::{self, Kind, Value};
 
@@ -150,7 +149,7 @@ struct JwksEntry {
 /// certificates. Other entries, including symmetric keys, are skipped, so the result may be empty.
 pub(super) fn from_jwks(text: &[u8]) -> Result<Vec<JwtKey>, &'static str> {
     // The scanner limits the nesting depth, which deserializing does not.
-    let root = json::scan(text.strip_prefix(UTF8_BOM).unwrap_or(text)).map_err(|_| "the key set is not JSON")?.root;
+    let root = json::scan(text).map_err(|_| "the key set is not JSON")?.root;
     let list = root.member("keys").unwrap_or(root);
     let keys: Vec<_> = match list.kind {
         Kind::Array => list.elements().filter_map(from_jwk).collect(),

@@ -1,36 +1,15 @@
 //! Decodes text files and secrets as editors and shells save them: with a byte order mark (BOM), with CRLF line
-//! endings, with trailing blank lines, or as UTF-16 (the default of Windows PowerShell).
+//! endings, with trailing blank lines, or as UTF-16 with a BOM (the default of Windows PowerShell).
+//!
+//! Invalid bytes are an error. So is a NUL character, because UTF-32, and UTF-16 without a BOM, would otherwise pass
+//! as other text.
 //!
 //! Errors never quote the text, because it may be a secret.
 
-use std::io::{self, ErrorKind, Read};
+use std::borrow::Cow;
+use std::io::{self, BufRead, Cursor, ErrorKind, Read};
 
-/// The byte order mark of UTF-8.
-pub(crate) const UTF8_BOM: &[u8] = b"\xEF\xBB\xBF";
-
-/// The encoding of a text file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Encoding {
-    Utf8,
-    Utf16Le,
-    Utf16Be,
-    /// Recognized only so that an error can name it.
-    Utf32,
-}
-
-impl Encoding {
-    /// Detects the encoding from the first four bytes. Without a BOM, the zero bytes of an ASCII character reveal it.
-    pub(crate) const fn detect(start: &[u8]) -> Self {
-        match start {
-            [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] | [1..=0x7F, 0, 0, 0, ..] | [0, 0, 0, 1..=0x7F, ..] => {
-                Self::Utf32
-            }
-            [0xFF, 0xFE, ..] | [1..=0x7F, 0, ..] => Self::Utf16Le,
-            [0xFE, 0xFF, ..] | [0, 1..=0x7F, ..] => Self::Utf16Be,
-            _ => Self::Utf8,
-        }
-    }
-}
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 
 /// Reads and [decodes](decode) a whole file. Fails if it is larger than `bytes_max`, without reading the rest.
 pub(crate) fn read_and_decode(file: impl Read, bytes_max: u64) -> io::Result<String> {
@@ -50,13 +29,14 @@ pub(crate) fn read_limited(file: impl Read, bytes_max: u64) -> io::Result<Vec<u8
 /// Decodes UTF-8 or UTF-16. The result has LF line endings, no BOM and no trailing whitespace. Line numbers are
 /// preserved.
 pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
-    let text = match Encoding::detect(bytes) {
-        Encoding::Utf8 => decode_utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
-        Encoding::Utf16Le => decode_utf16(bytes, u16::from_le_bytes)?,
-        Encoding::Utf16Be => decode_utf16(bytes, u16::from_be_bytes)?,
-        Encoding::Utf32 => return Err(invalid_encoding_error("the UTF-32 encoding is not supported")),
-    };
-    Ok(text.trim_start_matches('\u{feff}').trim_end().replace("\r\n", "\n").replace('\r', "\n"))
+    Ok(decode_verbatim(bytes)?.trim_end().replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+/// Decodes UTF-8 or UTF-16. The text loses only its BOM.
+pub(crate) fn decode_verbatim(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
+    let (encoding, bom_bytes) = Encoding::for_bom(bytes).unwrap_or((UTF_8, 0));
+    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[bom_bytes..]);
+    text.filter(|text| !text.contains('\0')).ok_or_else(invalid_text_error)
 }
 
 /// Removes a BOM and surrounding whitespace from a single value, such as a token or a URL.
@@ -64,37 +44,84 @@ pub(crate) fn trim_bom_and_whitespace(value: &str) -> &str {
     value.trim_start_matches('\u{feff}').trim()
 }
 
-fn decode_utf8(bytes: &[u8]) -> io::Result<String> {
-    str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-        let line = bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count() + 1;
-        invalid_encoding_error(&format!("line {line} is not valid UTF-8"))
-    })
+/// Applies [`decode_verbatim`] to a stream as it arrives. The text before an invalid byte is returned before the error.
+///
+/// `encoding_rs_io` has such a reader, but it replaces invalid UTF-16 without an error.
+pub(crate) struct DecodingReader<R> {
+    source: R,
+    decoder: Decoder,
+    text: Cursor<String>,
+    has_ended: bool,
+    is_invalid: bool,
 }
 
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    let (pairs, rest) = bytes.as_chunks();
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    match text {
-        Ok(text) if rest.is_empty() => Ok(text),
-        _ => Err(invalid_encoding_error("the text has a UTF-16 byte order mark but is not valid UTF-16")),
+impl<R: BufRead> DecodingReader<R> {
+    pub(crate) fn new(source: R) -> Self {
+        Self { source, decoder: UTF_8.new_decoder(), text: Cursor::default(), has_ended: false, is_invalid: false }
+    }
+
+    fn decode_next_chunk(&mut self) -> io::Result<()> {
+        let bytes = self.source.fill_buf()?;
+        self.has_ended = bytes.is_empty();
+        let capacity = self.decoder.max_utf8_buffer_length_without_replacement(bytes.len());
+        let mut text = String::with_capacity(capacity.ok_or(ErrorKind::OutOfMemory)?);
+        let (result, count) = self.decoder.decode_to_string_without_replacement(bytes, &mut text, self.has_ended);
+        self.source.consume(count);
+
+        let nul = text.find('\0');
+        self.is_invalid = nul.is_some() || result != DecoderResult::InputEmpty;
+        text.truncate(nul.unwrap_or(text.len()));
+        self.text = Cursor::new(text);
+        Ok(())
     }
 }
 
-fn invalid_encoding_error(reason: &str) -> io::Error {
+impl<R: BufRead> Read for DecodingReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.text.fill_buf()?.is_empty() {
+            if self.is_invalid {
+                return Err(invalid_text_error());
+            }
+            if self.has_ended {
+                break;
+            }
+            self.decode_next_chunk()?;
+        }
+        self.text.read(buffer)
+    }
+}
+
+fn invalid_text_error() -> io::Error {
+    let reason = "the text is not valid UTF-8, or UTF-16 with a byte order mark, or it has a NUL character";
     io::Error::new(ErrorKind::InvalidData, format!("{reason}; save the file as UTF-8"))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::BufReader;
+
     use super::*;
+
+    /// Returns the text that a [`DecodingReader`] yields, and how it ends.
+    fn decode_in_chunks(bytes: &[u8], chunk_bytes: usize) -> (String, io::Result<usize>) {
+        let mut text = String::new();
+        let result = DecodingReader::new(BufReader::with_capacity(chunk_bytes, bytes)).read_to_string(&mut text);
+        (text, result)
+    }
 
     #[test]
     fn every_encoding_and_line_ending_decodes_to_the_same_text() {
-        for saved in ["\na\nü😀", "\u{feff}\r\na\r\nü😀\r\n \r\n", "\ra\rü😀\r"] {
-            let little: Vec<u8> = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            let big: Vec<u8> = saved.encode_utf16().flat_map(u16::to_be_bytes).collect();
-            for bytes in [saved.as_bytes(), &little, &big] {
+        for saved in ["\na\nü😀", "\r\na\r\nü😀\r\n \r\n", "\ra\rü😀\r"] {
+            let marked = format!("\u{feff}{saved}");
+            let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [saved.as_bytes(), marked.as_bytes(), &little, &big] {
                 assert_eq!(decode(bytes).unwrap(), "\na\nü😀", "{bytes:?}");
+                assert_eq!(decode_verbatim(bytes).unwrap(), saved, "{bytes:?}");
+                for chunk_bytes in 1..=bytes.len() {
+                    let (text, result) = decode_in_chunks(bytes, chunk_bytes);
+                    assert_eq!((&*text, result.unwrap()), (saved, saved.len()), "{bytes:?} by {chunk_bytes}");
+                }
             }
         }
         assert_eq!(decode(b"").unwrap(), "");
@@ -102,14 +129,22 @@ mod tests {
     }
 
     #[test]
-    fn undecodable_text_is_refused_with_its_encoding() {
-        for (bytes, reason) in [
-            (&b"a\n\xFC"[..], "line 2 is not valid UTF-8"),
-            (b"\xFF\xFEa\0b", "UTF-16"),
-            (b"\xFF\xFE\x00\xD8", "UTF-16"),
-            (b"\xFF\xFE\0\0a\0\0\0", "UTF-32"),
+    fn undecodable_text_is_refused_with_the_accepted_encodings() {
+        for (bytes, valid_start) in [
+            (&b"a\n\xFCb"[..], "a\n"),
+            (b"a\xC3", "a"),
+            (b"\xEF\xBB", ""),
+            (b"\xFF\xFEa\0b", "a"),
+            (b"\xFF\xFE\x00\xD8a\0", ""),
+            (b"a\0b\0", "a"),
+            (b"\xFF\xFE\0\0a\0\0\0", ""),
         ] {
-            assert!(decode(bytes).unwrap_err().to_string().contains(reason), "{bytes:?}");
+            let error = decode(bytes).unwrap_err().to_string();
+            assert!(error.contains("not valid UTF-8, or UTF-16 with a byte order mark"), "{bytes:?}");
+            for chunk_bytes in 1..=bytes.len() {
+                let (text, result) = decode_in_chunks(bytes, chunk_bytes);
+                assert_eq!((&*text, &result.unwrap_err().to_string()), (valid_start, &error), "{bytes:?}");
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 use std::env;
 use std::error::Error;
 use std::fs::{DirBuilder, File};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{self, Path, PathBuf};
 
@@ -19,20 +19,13 @@ pub(crate) fn directory_from_env_or_home(variable: &str, default: &str) -> Resul
     Ok(directory.ok_or_else(|| format!("cannot find the home directory; set HOME or {variable}"))?)
 }
 
-/// Reads a text file, or returns `None` if it is missing. UTF-8 keeps its line endings and whitespace, and loses only
-/// a byte order mark.
+/// Reads a text file, or returns `None` if it is missing. The text keeps its line endings and whitespace.
 pub(crate) fn read_text(path: &Path) -> io::Result<Option<String>> {
-    let mut bytes = Vec::new();
-    match File::open(path) {
+    let bytes = match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        opened => opened?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?,
+        opened => text_encoding::read_limited(opened?, FILE_BYTES_MAX)?,
     };
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20)));
-    }
-    let decoded = text_encoding::decode(&bytes)?;
-    let utf8 = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-    Ok(Some(utf8.map_or(decoded, |text| text.trim_start_matches('\u{feff}').to_owned())))
+    Ok(Some(text_encoding::decode_verbatim(&bytes)?.into_owned()))
 }
 
 /// Creates a directory and its missing parents, which only the user can read.

@@ -11,6 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
+use crate::base::text_encoding;
 use crate::load::input_file::{self, MemoryShare};
 use crate::load::process_stats::memory_limit_bytes;
 use crate::load::unit_format::format_bytes;
@@ -90,16 +91,13 @@ impl Trace {
 
     /// Parses one event per line. Ignores blank lines and a byte order mark.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
-            return Err("the file is UTF-16; convert it to UTF-8".into());
-        }
-        let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
+        let text = text_encoding::decode_verbatim(bytes).map_err(|error| error.to_string())?;
 
         let mut sessions = Vec::<RecordedSession>::new();
         let mut numbers = HashMap::new();
         let mut skipped = 0;
         let line_bytes_max = memory_limit_bytes() / MEMORY_PER_LINE_BYTE;
-        let lines = (1..).zip(bytes.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii));
+        let lines = (1..).zip(text.lines().map(|line| line.trim_ascii().as_bytes()));
         for (number, line) in lines.filter(|(_, line)| !line.is_empty()) {
             if line.len() as u64 > line_bytes_max {
                 let limit = format_bytes(line_bytes_max as f64);

@@ -12,6 +12,7 @@ use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
 use serde::{Deserialize, Serialize};
 
 use super::{Report, VERSION, Verdict};
+use crate::base::text_encoding;
 use crate::load::input_file::{self, MemoryShare};
 
 /// The format's tools expect each line's maximum in milliseconds.
@@ -105,9 +106,9 @@ fn decode_histogram(encoded: &str) -> Option<Histogram<u64>> {
 
 /// Reads a log that has at least one histogram.
 pub(super) fn read_log(path: &Path, memory: &mut MemoryShare) -> Result<HistogramLog, String> {
-    let text = String::from_utf8(input_file::read(path)?).map_err(|_| INVALID)?;
-    // Editors add a byte order mark or blank lines, change the line endings, or remove the last one.
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty());
+    let text = text_encoding::decode(&input_file::read(path)?).map_err(|error| format!("{INVALID}: {error}"))?;
+    // Editors add blank lines or indentation, or remove the last line ending.
+    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let text: String = lines.flat_map(|line| [line, "\n"]).collect();
     let mut start = Duration::ZERO;
     let mut base = None;

@@ -5,11 +5,11 @@
 //!
 //! Blank lines, CRLF and byte order marks are accepted.
 
-use std::io::{self, Cursor, Read};
+use std::io::{self, BufReader, Read};
 use std::mem;
 
 use super::read_ahead::ReadAhead;
-use crate::base::text_encoding::{self, Encoding, UTF8_BOM};
+use crate::base::text_encoding::DecodingReader;
 use crate::client::sse_reader::MESSAGE_BYTES_MAX;
 use crate::wire::json::{compact, has_line_break, scan};
 
@@ -30,35 +30,22 @@ pub(super) fn read_events(
     mut publish: impl FnMut(&[InputEvent]) -> Result<(), String>,
 ) -> Result<(), String> {
     let unreadable = |error: io::Error| format!("cannot read the input: {error}");
-    let mut source = ReadAhead::start(source, READ_BYTES).and_then(as_utf8).map_err(unreadable)?;
+    let text = DecodingReader::new(BufReader::with_capacity(READ_BYTES, source));
+    let mut source = ReadAhead::start(text, READ_BYTES).map_err(unreadable)?;
     let mut splitter = EventSplitter::default();
     let mut buffer = vec![0; READ_BYTES];
     loop {
         let count = match source.read(&mut buffer) {
             Ok(0) => return splitter.finish(),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                return Err(invalid_line_error(splitter.line_breaks + 1, &error.to_string()));
+            }
             read => read.map_err(unreadable)?,
         };
         let split = buffer[..count].iter().try_for_each(|byte| splitter.push_byte(*byte));
         publish(&mem::take(&mut splitter.complete))?;
         split?;
     }
-}
-
-/// Passes UTF-8 through as a stream. Input in any other encoding is read to its end and decoded.
-/// Such input fails if it exceeds [`MESSAGE_BYTES_MAX`].
-fn as_utf8<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let mut start = Vec::new();
-    source.by_ref().take(4).read_to_end(&mut start)?;
-    if start.len() < 4 {
-        // The input has ended. Another read of a terminal would wait for a second Ctrl-D.
-        return Ok(Box::new(Cursor::new(text_encoding::decode(&start)?)));
-    }
-    let encoding = Encoding::detect(&start);
-    let whole = Cursor::new(start).chain(source);
-    Ok(match encoding {
-        Encoding::Utf8 => Box::new(whole),
-        _ => Box::new(Cursor::new(text_encoding::read_and_decode(whole, MESSAGE_BYTES_MAX as u64)?)),
-    })
 }
 
 /// Finds where events start and end. The relay validates their contents.
@@ -91,7 +78,7 @@ impl EventSplitter {
             (b']', Some(_)) => self.array_line = None,
             (b',', Some(_)) => {}
             // Concatenated files can have a byte order mark before any event.
-            _ if byte.is_ascii_whitespace() || UTF8_BOM.contains(&byte) => {}
+            _ if byte.is_ascii_whitespace() || "\u{feff}".as_bytes().contains(&byte) => {}
             _ => {
                 return Err(invalid_line_error(
                     line,

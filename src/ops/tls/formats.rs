@@ -106,7 +106,7 @@ pub(crate) fn parse_key(file: &[u8]) -> Result<Arc<dyn SigningKey>, &'static str
 /// Files that were joined with `cat` may lack the line break between them, and each may start with a byte order mark.
 fn pem_text(file: &[u8]) -> Result<Option<String>, &'static str> {
     // Comments between the sections, such as a subject's name, may be in any encoding.
-    let text = text_encoding::decode(file).unwrap_or_else(|_| String::from_utf8_lossy(file).into_owned());
+    let (text, ..) = encoding_rs::UTF_8.decode(file);
     if !text.contains("-----BEGIN ") {
         return Ok(None);
     }
@@ -114,7 +114,7 @@ fn pem_text(file: &[u8]) -> Result<Option<String>, &'static str> {
         return Err("the PEM text has \\n in place of line breaks; convert it with `printf '%b' \"$(cat FILE)\"`");
     }
     let text = text.replace('\u{feff}', "").replace("-----BEGIN ", "\n-----BEGIN ");
-    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let lines: Vec<&str> = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty()).collect();
     let count = |start| lines.iter().filter(|line| line.starts_with(start)).count();
     // A file can be cut off within the delimiter that begins its next section.
     let last = lines.last().copied().unwrap_or_default();
@@ -140,6 +140,9 @@ fn detect_unsupported_format(file: &[u8]) -> Option<&'static str> {
         }
         _ if file.starts_with(b"PuTTY-User-Key-File") => {
             "the key is in PuTTY's format; convert it with `puttygen FILE -O private-openssh -o key.pem`"
+        }
+        [first, ..] if *first != 0x30 && text_encoding::decode(file).is_err() => {
+            "the file is not DER, and not PEM text in UTF-8 or in UTF-16 with a byte order mark; save PEM text as UTF-8"
         }
         _ => return None,
     })

@@ -49,6 +49,7 @@ fn malformed_input_is_reported_by_line_after_earlier_events_are_published() {
         ("{\"a\":\"x\n", false, "line 3: invalid-json: a JSON string in the input has no closing quote"),
         ("{\"a\":\n1 2}\n", false, "line 4: invalid-json"),
         ("[\n{\n}]", false, "line 4: invalid-event"),
+        ("{\"a\":\0}\n", false, "line 3: invalid-json: the text is not valid UTF-8"),
         ("{\"a\":", true, "line 3: invalid-json: the event is incomplete"),
         ("[", true, "line 3: invalid-json: the array has no closing"),
     ];

@@ -23,7 +23,7 @@ use std::path::PathBuf;
 
 use super::content_filter::short_hash;
 use super::{HookResult, private_files};
-use crate::base::text_encoding::UTF8_BOM;
+use crate::base::text_encoding;
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::event_attributes::attribute_text;
 use crate::ops::config::HookCommand;
@@ -260,7 +260,6 @@ impl<'a> BacklogLine<'a> {
         if file.len() as u64 >= READ_BYTES_MAX {
             return Err(format!("is larger than {} MiB", READ_BYTES_MAX >> 20));
         }
-        let file = file.strip_prefix(UTF8_BOM).unwrap_or(file);
         let mut start = 0;
         let lines = memchr::memchr_iter(b'\n', file).chain([file.len()]).map(|end| {
             let line = file[start..end].trim_ascii();
@@ -268,8 +267,9 @@ impl<'a> BacklogLine<'a> {
             line
         });
         let mut lines = lines.filter(|line| !line.is_empty()).peekable();
-        let version =
-            lines.peek().and_then(|line| str::from_utf8(line).ok()?.strip_prefix(FORMAT)?.parse::<u32>().ok());
+        let version = lines
+            .peek()
+            .and_then(|line| text_encoding::decode_verbatim(line).ok()?.strip_prefix(FORMAT)?.parse::<u32>().ok());
         match version {
             Some(VERSION) => _ = lines.next(),
             Some(version) => return Err(format!("has format version {version}, which this release cannot read")),
