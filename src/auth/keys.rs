@@ -13,7 +13,8 @@ use rustls::pki_types::pem::{PemObject, SectionKind};
 use serde::Deserialize;
 use simd_json::OwnedValue;
 use x509_cert::Certificate;
-use x509_cert::der::{Decode, Encode};
+use x509_cert::der::{AnyRef, Decode, Encode, EncodeValue};
+use x509_cert::spki::SubjectPublicKeyInfoRef;
 
 use crate::ops::auth::{TokenHash, hash_token};
 use crate::wire::json::{self, Kind, Value};
@@ -105,29 +106,24 @@ fn signing_keys_from_certificates<'a>(blocks: impl Iterator<Item = &'a [u8]>) ->
         .collect()
 }
 
-/// Reads `SEQUENCE { SEQUENCE algorithm, BIT STRING key }`.
+/// Reads a `SubjectPublicKeyInfo`.
 fn from_spki(der: &[u8]) -> Option<JwtKey> {
-    let (kind, rest) = split_der_element(split_der_element(der)?.0)?;
-    let bits = split_der_element(rest)?.0.strip_prefix(&[0])?;
-    if kind == &*alg_id::RSA_ENCRYPTION {
-        let (modulus, rest) = split_der_element(split_der_element(bits)?.0)?;
-        return JwtKey::from_rsa_components(modulus, split_der_element(rest)?.0);
+    let info = SubjectPublicKeyInfoRef::from_der(der).ok()?;
+    let bits = info.subject_public_key.as_bytes()?;
+    let mut kind = Vec::new();
+    info.algorithm.encode_value(&mut kind).ok()?;
+
+    if kind == *alg_id::RSA_ENCRYPTION {
+        // `UintRef` would refuse a modulus that lacks its sign byte.
+        let [modulus, exponent] = <[AnyRef<'_>; 2]>::from_der(bits).ok()?;
+        return JwtKey::from_rsa_components(modulus.value(), exponent.value());
     }
     let curves = [
         (alg_id::ECDSA_P256, Algorithm::ES256),
         (alg_id::ECDSA_P384, Algorithm::ES384),
         (alg_id::ED25519, Algorithm::EdDSA),
     ];
-    JwtKey::from_curve_point(curves.into_iter().find(|(id, _)| kind == &**id)?.1, bits)
-}
-
-/// Splits DER into the content of its first element and the rest.
-fn split_der_element(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    match der {
-        [_, length @ ..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => rest.split_at_checked(usize::from(*length)),
-        [_, 0x82, high, low, rest @ ..] => rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low]))),
-        _ => None,
-    }
+    JwtKey::from_curve_point(curves.into_iter().find(|(id, _)| kind == **id)?.1, bits)
 }
 
 /// A JWK. Some providers write `null` or an empty value for a member that does not apply.
