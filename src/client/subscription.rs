@@ -2,6 +2,9 @@
 
 use std::error::Error;
 
+use simd_json::json;
+use simd_json::prelude::Writable;
+
 use super::error::{LinkError, RelayRejection};
 use super::event_builder;
 use super::feed::Feed;
@@ -143,7 +146,7 @@ fn build_filter(selection: &EventSelection) -> Result<String, Box<dyn Error>> {
         filter.raw(name, &array(values.iter().map(|value| quoted(value))));
     }
     if let Some(level) = &selection.severity {
-        filter.raw("severity", format!("{{\"gte\":\"{level}\"}}").as_bytes());
+        filter.raw("severity", json!({"gte": level}).encode().as_bytes());
     }
     if let Some(text) = &selection.filter {
         let more = event_builder::parse_object_argument("--filter", text)?;

@@ -18,6 +18,9 @@ use std::os::fd::AsFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use simd_json::json;
+use simd_json::prelude::Writable;
+
 use super::answer_wait::{STOPPED, poll_interval};
 use super::backlog_delivery::BacklogDelivery;
 use super::codex_cancel::{self, CANCEL, CANCELLABLE};
@@ -132,13 +135,15 @@ fn is_too_large(error: &(dyn Error + 'static)) -> bool {
 
 /// Returns the first frame of a connection that receives answers and these `other_commands`.
 pub(super) fn hello_frame(agent: CodingAgent, instance: &str, other_commands: &[&str]) -> String {
-    let accepts = [&["control.attention.respond"], other_commands].concat().join(r#"",""#);
-    format!(
-        r#"{{"type":"hello","versions":["0.1"],"role":"emitter",
-            "identity":{{"agent":"{}","instance":"hook-{instance}"}},
-            "capabilities":{{"control":{{"accepts":["{accepts}"]}}}}}}"#,
-        agent.name()
-    )
+    let accepts = [&["control.attention.respond"], other_commands].concat();
+    let hello = json!({
+        "type": "hello",
+        "versions": ["0.1"],
+        "role": "emitter",
+        "identity": {"agent": agent.name(), "instance": format!("hook-{instance}")},
+        "capabilities": {"control": {"accepts": accepts}},
+    });
+    hello.encode()
 }
 
 /// The [`CANCELLABLE`] event of a turn.

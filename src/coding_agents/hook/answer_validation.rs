@@ -5,7 +5,7 @@
 use serde::Deserialize;
 
 use super::content_filter::ContentFilter;
-use super::event_mapping::{HookInput, finish_json, read_display_text_member, read_text_member};
+use super::event_mapping::{HookInput, finish_json, object_with_member, read_display_text_member, read_text_member};
 use super::question::{FormField, array_elements, is_user_question, option_id, option_label};
 use crate::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::ops::config::CodingAgent;
@@ -151,7 +151,7 @@ fn validate_form_values(
         }
     }
 
-    let [applied, recorded] = [applied, recorded].map(|values| format!(r#"{{"values":{}}}"#, finish_json(values)));
+    let [applied, recorded] = [applied, recorded].map(|values| object_with_member("values", &values.finish()));
     Ok(ValidAnswer { applied, recorded, is_denial: false })
 }
 
@@ -203,7 +203,7 @@ pub(super) fn decision_json(input: &HookInput<'_>, answer: &str) -> Result<Strin
         output.raw("decision", &decision.finish());
     }
 
-    Ok(format!(r#"{{"hookSpecificOutput":{}}}"#, finish_json(output)))
+    Ok(object_with_member("hookSpecificOutput", &output.finish()))
 }
 
 /// Adds `answers` to the arguments of `AskUserQuestion`. It maps each question's text to the chosen labels.

@@ -203,7 +203,13 @@ impl ContentFilter<'_> {
         let mut copy = FilteredJsonCopy { filter: self, json: Vec::new(), is_truncated: false };
         copy.write(value, Some(kind));
         let is_allowed = value.kind == Kind::Object || (kind == TextKind::Prose && value.kind == Kind::String);
-        let json = if is_allowed { copy.json } else { [&b"{\"value\":"[..], &copy.json, b"}"].concat() };
+        let json = if is_allowed {
+            copy.json
+        } else {
+            let mut wrapper = ObjectWriter::default();
+            wrapper.raw("value", &copy.json);
+            wrapper.finish()
+        };
         data.raw(&format!("{name}{}", if self.level == Capture::Full { "" } else { "_redacted" }), &json);
         if copy.is_truncated {
             data.raw("truncated", b"true");

@@ -11,6 +11,8 @@
 //! `"trigger":"agent"`.
 
 use serde::{Deserialize, Serialize};
+use simd_json::json;
+use simd_json::prelude::Writable;
 
 use super::content_filter::{ContentFilter, ContentPolicy, canonical_json_digest};
 use super::{agent_differences, host_and_branch};
@@ -171,6 +173,21 @@ pub(super) fn finish_json(object: ObjectWriter) -> String {
     String::from_utf8_lossy(&object.finish()).into_owned()
 }
 
+/// Returns an object with one member, whose value is already JSON and keeps its bytes.
+pub(super) fn object_with_member(name: &str, json: &[u8]) -> String {
+    let mut object = ObjectWriter::default();
+    object.raw(name, json);
+    finish_json(object)
+}
+
+/// Returns an object with the members of `first` and then those of `second`, which has at least one.
+pub(super) fn join_objects(first: &str, second: &str) -> String {
+    match first.strip_suffix('}').zip(second.strip_prefix('{')) {
+        Some((start, end)) if start != "{" => [start, ",", end].concat(),
+        _ => second.to_owned(),
+    }
+}
+
 /// An event that has no id or position yet.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct DraftEvent {
@@ -190,9 +207,7 @@ impl DraftEvent {
 
     /// Returns the payload with one more member, whose value is already JSON.
     pub(super) fn payload_with_member(&self, name: &str, json: &str) -> String {
-        let start = self.data.strip_suffix('}').unwrap_or("{");
-        let separator = if start == "{" { "" } else { "," };
-        format!(r#"{start}{separator}"{name}":{json}}}"#)
+        join_objects(&self.data, &object_with_member(name, json.as_bytes()))
     }
 }
 
@@ -213,7 +228,7 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
             return None;
         }
         "SessionStart" => {
-            data.data.raw("client", format!(r#"{{"name":"{}"}}"#, input.agent.name()).as_bytes());
+            data.data.raw("client", json!({"name": input.agent.name()}).encode().as_bytes());
             data.copy_keyword_member("trigger", "source");
             data.data.optional("gen_ai.request.model", input.identifier_member("model").as_deref());
             if is_qwen {

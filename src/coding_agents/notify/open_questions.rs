@@ -6,6 +6,9 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
+use simd_json::json;
+use simd_json::prelude::Writable;
+
 use super::alert::hash_event_source_and_id;
 use super::alert_tracker::{ALERT_BYTES_MAX, ALERTS_MAX};
 use super::presence_event::Presence;
@@ -16,7 +19,7 @@ use crate::client::http_client::percent_encode;
 use crate::client::print_notice;
 use crate::client::question_pages::{NO_ROUTE, QuestionPage};
 use crate::client::subscription::TailSubscription;
-use crate::wire::json::{quoted, value_at};
+use crate::wire::json::value_at;
 
 /// The shortest time between a failed request and the next one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -164,7 +167,7 @@ impl<'a> QuestionLister<'a> {
 
     /// Returns the path and query for the latest page of a session's events whose `attribute` has this value.
     fn history_target(&self, session: &str, attribute: &str, value: &str) -> String {
-        let filter = percent_encode(&format!(r#"{{"{attribute}":{}}}"#, String::from_utf8_lossy(&quoted(value))));
+        let filter = percent_encode(&json!({attribute: value}).encode());
         format!("/history?session={}&filter={filter}&capture={}", percent_encode(session), self.capture)
     }
 }

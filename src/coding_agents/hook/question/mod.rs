@@ -8,6 +8,8 @@ mod text;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use simd_json::json;
+use simd_json::prelude::Writable;
 
 use super::content_filter::ContentPolicy;
 use super::event_mapping::{DraftEvent, HookInput, finish_json, read_display_text_member, read_text_member};
@@ -171,7 +173,7 @@ impl AgentQuestion {
         data.string("kind", kind);
         data.string("prompt", &prompt.text);
         if let Some(Range { start, end }) = prompt.command {
-            data.raw("command_range", format!("[{start},{end}]").as_bytes());
+            data.raw("command_range", json!([start, end]).encode().as_bytes());
         }
         if let Some((name, answers)) = answers {
             data.raw(name, answers.as_bytes());

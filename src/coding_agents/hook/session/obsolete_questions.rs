@@ -1,5 +1,8 @@
 //! Decides which questions a hook shows to be over. A step of one agent says nothing about another agent's question.
 
+use simd_json::json;
+use simd_json::prelude::Writable;
+
 use super::questions::NO_LONGER_ASKED;
 use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage};
 use crate::coding_agents::hook::codex_input::{self, INPUT_TOOL, MESSAGE_TOOL};
@@ -78,7 +81,7 @@ impl LockedSession<'_> {
             .identifier_member("action")
             .filter(|action| ["accept", "decline", "cancel"].contains(&action.as_str()));
         let answer = match action {
-            Some(word) if input.name == "ElicitationResult" => Some(format!(r#"{{"option":"{word}"}}"#)),
+            Some(word) if input.name == "ElicitationResult" => Some(json!({"option": word}).encode()),
             _ => None,
         };
         let end = match &answer {

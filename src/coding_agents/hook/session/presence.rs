@@ -11,6 +11,8 @@ use std::mem;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
+use simd_json::json;
+use simd_json::prelude::Writable;
 
 use super::{LockedSession, OpenQuestion, QuestionStage};
 use crate::client::event_attributes::PRESENCE;
@@ -143,7 +145,7 @@ impl LockedSession<'_> {
         let Some(open) = self.question_mut(id) else { return };
         open.presence.iter_mut().for_each(|presence| presence.stage = stage);
         let event =
-            open.draft_event_about_question(PRESENCE, format!(r#"{{"at_desk":{}}}"#, stage == PresenceStage::AtDesk));
+            open.draft_event_about_question(PRESENCE, json!({"at_desk": stage == PresenceStage::AtDesk}).encode());
         // A relay removes the payload of an unknown type for consumers below the event's level.
         let capture = if event.capture == "none" { "none" } else { "metadata" };
         self.emit_event(&DraftEvent { capture: capture.to_owned(), ..event });

@@ -4,6 +4,8 @@ use std::mem;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
+use simd_json::json;
+use simd_json::prelude::Writable;
 use uuid::Uuid;
 
 use super::presence::{PresenceStage, UserPresence};
@@ -11,22 +13,26 @@ use super::{CallAwaitingPermission, LockedSession};
 use crate::base::time::whole_ms;
 use crate::coding_agents::hook::codex_input::{self, ASYNC_INPUT_TOOL, MESSAGE_TOOL};
 use crate::coding_agents::hook::content_filter::ContentFilter;
-use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json};
+use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json, join_objects};
 use crate::coding_agents::hook::question::AgentQuestion;
 use crate::ops::clock::now_ms;
 use crate::ops::config::CodingAgent;
-use crate::wire::json::{ObjectWriter, quoted};
+use crate::wire::json::ObjectWriter;
 
 pub(super) const NO_LONGER_ASKED: &str = "the agent no longer waits for this answer";
 /// The end of the year 9999, after which a time cannot be formatted.
 const RFC_3339_MS_MAX: u64 = 253_402_300_799_999;
 
-/// Returns the members of a payload that say that only the agent's terminal takes the answer, and why. Consumers at
-/// any capture level see the `reason`.
-fn terminal_only_json_members(reason: &str) -> String {
+/// Returns an object whose members say that only the agent's terminal takes the answer, and why. Consumers at any
+/// capture level see the `reason`.
+fn terminal_only_json(reason: &str) -> String {
     let (first, rest) = reason.split_at(reason.ceil_char_boundary(1));
-    let sentence = quoted(&format!("{}{rest}.", first.to_uppercase()));
-    format!(r#""respond_via":["oob"],"terminal_reason":{}"#, String::from_utf8_lossy(&sentence))
+    json!({"respond_via": ["oob"], "terminal_reason": format!("{}{rest}.", first.to_uppercase())}).encode()
+}
+
+/// Returns the payload of `attention.resolved`.
+fn resolution_json(resolution: &str, latency_ms: u64) -> String {
+    json!({"resolution": resolution, "latency_ms": latency_ms}).encode()
 }
 
 /// Where a question that is being published takes its answer.
@@ -247,7 +253,7 @@ impl LockedSession<'_> {
         open.has_moved = false;
 
         let waited = now_ms().saturating_sub(open.asked_ms);
-        let data = format!(r#"{{"resolution":"dismissed","latency_ms":{waited}}}"#);
+        let data = resolution_json("dismissed", waited);
         let event = open.draft_event_about_question("attention.resolved", data);
         self.emit_event(&event);
     }
@@ -281,18 +287,22 @@ impl LockedSession<'_> {
             AnswerChannel::Terminal(reason) => {
                 open.stage = QuestionStage::InTerminal;
                 reason.clone_into(&mut open.reason);
-                terminal_only_json_members(reason)
+                terminal_only_json(reason)
             }
             AnswerChannel::Relay { needs_hold, clock_lead } => {
                 open.stage = QuestionStage::Published;
-                let channels = if open.is_shared { r#""control","oob""# } else { r#""control""# };
+                let channels = if open.is_shared { vec!["control", "oob"] } else { vec!["control"] };
                 let expiry_ms = open.expires_ms.saturating_add(whole_ms(clock_lead)).min(RFC_3339_MS_MAX);
                 let expiry = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(expiry_ms));
-                let hold = if needs_hold { r#","needs_hold":true"# } else { "" };
-                format!(r#""respond_via":[{channels}],"expires_at":"{expiry}"{hold}"#)
+                let members = json!({"respond_via": channels, "expires_at": expiry.to_string()}).encode();
+                if needs_hold { join_objects(&members, r#"{"needs_hold":true}"#) } else { members }
             }
         };
-        let draft = DraftEvent { data: format!("{},{members}}}", data.strip_suffix('}')?), ..open.event.clone() };
+        // A question that was published or closed before has no payload.
+        if data.is_empty() {
+            return None;
+        }
+        let draft = DraftEvent { data: join_objects(&data, &members), ..open.event.clone() };
         Some((self.emit_event_with_id(id, &draft), data))
     }
 
@@ -336,9 +346,9 @@ impl LockedSession<'_> {
         }
 
         let event = |kind: &str, data: String| DraftEvent { kind: kind.to_owned(), data, ..about.clone() };
-        let resolved = |how: &str, more: &str| {
-            event("attention.resolved", format!(r#"{{"resolution":"{how}","latency_ms":{waited}{more}}}"#))
-        };
+        let resolved = |how: &str| event("attention.resolved", resolution_json(how, waited));
+        let resolved_with =
+            |how: &str, more: &str| event("attention.resolved", join_objects(&resolution_json(how, waited), more));
 
         let last = match *end {
             _ if !was_published => return,
@@ -349,21 +359,19 @@ impl LockedSession<'_> {
                 let cause = Some(command.unwrap_or(id).to_owned());
                 let (answered, _) =
                     self.emit_event(&DraftEvent { cause, ..event("attention.answered", finish_json(data)) });
-                DraftEvent { cause: Some(answered), ..resolved("answered", "") }
+                DraftEvent { cause: Some(answered), ..resolved("answered") }
             }
-            QuestionEnd::AnsweredInTerminal => resolved("answered", r#","via":"oob""#),
+            QuestionEnd::AnsweredInTerminal => resolved_with("answered", r#"{"via":"oob"}"#),
             QuestionEnd::TimedOut | QuestionEnd::Unattended | QuestionEnd::UserReturned => event(
                 "attention.timeout",
-                format!(r#"{{"after_ms":{waited},{}}}"#, terminal_only_json_members(end.reason())),
+                join_objects(&json!({"after_ms": waited}).encode(), &terminal_only_json(end.reason())),
             ),
-            QuestionEnd::HandedOver(reason) => {
-                resolved("dismissed", &format!(",{}", terminal_only_json_members(reason)))
-            }
+            QuestionEnd::HandedOver(reason) => resolved_with("dismissed", &terminal_only_json(reason)),
             // The reason may name the relay's address or quote its response.
             QuestionEnd::Unreachable(_) => {
-                resolved("dismissed", &format!(",{}", terminal_only_json_members("the hook could not reach the relay")))
+                resolved_with("dismissed", &terminal_only_json("the hook could not reach the relay"))
             }
-            QuestionEnd::Dismissed(_) => resolved("dismissed", ""),
+            QuestionEnd::Dismissed(_) => resolved("dismissed"),
         };
 
         self.emit_event(&last);

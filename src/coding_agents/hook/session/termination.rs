@@ -3,6 +3,8 @@
 use std::{fs, mem};
 
 use serde::{Deserialize, Serialize};
+use simd_json::json;
+use simd_json::prelude::Writable;
 
 use super::{HookState, LockedSession, OpenRun, QuestionEnd, SessionFiles};
 use crate::coding_agents::hook::claude_transcript;
@@ -131,7 +133,7 @@ impl LockedSession<'_> {
     /// Cancels the open run of the main agent.
     pub(super) fn cancel_run(&mut self, by: &str, capture: &str) {
         if let Some(run) = self.state.run.take() {
-            self.end_run(run, "run.cancelled", format!(r#"{{"by":"{by}"}}"#), capture);
+            self.end_run(run, "run.cancelled", json!({"by": by}).encode(), capture);
         }
     }
 
