@@ -1,32 +1,31 @@
-//! Parses sizes and durations with the relay's parsers. A value that earlier versions accepted keeps its meaning.
+//! Parses sizes and durations with the relay's parsers.
 
-use std::io::Write as _;
 use std::time::Duration;
 
 use crate::relay_values;
 
 pub(crate) fn parse_size(text: &str) -> Result<usize, &'static str> {
-    // Only the standard parser accepts a plus sign.
-    let size = relay_values::parse_bytes(text).or_else(|| text.parse().ok());
-    size.ok_or("expected a number of bytes, or a size such as 4KiB or 1MB")
+    relay_values::parse_bytes(text).ok_or("expected a number of bytes, or a size such as 4KiB or 1MB")
 }
 
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
-    let shared = relay_values::parse_duration(text);
-    match humantime::parse_duration(text) {
-        Ok(released) if Some(released) != shared => {
-            let warning = format!("M in {text} means months; write min for minutes");
-            let _unread = writeln!(std::io::stderr(), "aep-load: warning: {warning}");
-            Ok(released)
-        }
-        _ => shared.ok_or("expected seconds, or a duration such as 500ms, 2s or 1m30s"),
-    }
+    parse_unambiguous_duration(text)?.ok_or("expected seconds, or a duration such as 500ms, 2s or 1m30s")
 }
 
 /// Parses a latency limit. It needs a unit, because every run would pass if `50` meant 50 seconds.
 pub(crate) fn parse_latency(text: &str) -> Result<Duration, &'static str> {
-    let latency = parse_duration(text).ok().filter(|latency| latency.is_zero() || text.contains(char::is_alphabetic));
+    let latency = parse_unambiguous_duration(text)?;
+    let latency = latency.filter(|latency| latency.is_zero() || text.contains(char::is_alphabetic));
     latency.ok_or("expected a duration with a unit, such as 50ms or 2s")
+}
+
+/// Returns `None` for text that is not a duration. Refuses `M`: minutes for the relay, but months for `humantime`.
+fn parse_unambiguous_duration(text: &str) -> Result<Option<Duration>, &'static str> {
+    let duration = relay_values::parse_duration(text);
+    if humantime::parse_duration(text).is_ok_and(|other| Some(other) != duration) {
+        return Err("the unit M is ambiguous; write m for minutes, or months");
+    }
+    Ok(duration)
 }
 
 #[cfg(test)]
@@ -34,13 +33,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn released_values_keep_their_meaning() {
-        for text in ["0", "5ns", "7us", "500ms", "1.5s", "1m30s", "1h 30min", "2h", "3days", "1w", "1M", "1month", "1y"]
-        {
-            let released = humantime::parse_duration(text).unwrap();
-            assert_eq!([parse_duration(text), parse_latency(text)], [Ok(released); 2], "{text}");
+    fn durations_and_sizes_have_their_usual_meaning() {
+        for text in ["0", "5ns", "7us", "500ms", "1.5s", "1m30s", "1h 30min", "2h", "3days", "1w", "1month", "1y"] {
+            let expected = humantime::parse_duration(text).unwrap();
+            assert_eq!([parse_duration(text), parse_latency(text)], [Ok(expected); 2], "{text}");
         }
-        assert_eq!(["300", "+300", "0300"].map(parse_size), [Ok(300); 3]);
+        assert_eq!(["300", "0300"].map(parse_size), [Ok(300); 2]);
+    }
+
+    #[test]
+    fn a_plus_sign_and_the_unit_capital_m_are_refused() {
+        assert!(parse_size("+300").is_err());
+        for result in [parse_duration("1M"), parse_duration("1h 30M"), parse_latency("1M")] {
+            assert!(result.unwrap_err().contains("M is ambiguous"));
+        }
     }
 
     #[test]

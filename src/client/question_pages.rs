@@ -9,8 +9,8 @@ use crate::wire::json::{Kind, Value, value_at};
 const PAGE_ITEMS_MAX: usize = 1000;
 
 /// Explains a list that [`QuestionPage::fetch`] did not find.
-pub(crate) const NO_ROUTE: &str = "the relay does not list open questions; it must be an aep-relay after version \
-                                   0.4.0, and a proxy in front of it must forward /questions";
+pub(crate) const NO_ROUTE: &str = "the relay does not list open questions; it must be a current aep-relay, and a \
+                                   proxy in front of it must forward /questions";
 
 /// One item of the list.
 pub(crate) struct ListedQuestion {
