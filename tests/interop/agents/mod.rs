@@ -134,6 +134,8 @@ fn prepare_qwen_code(mode: &str) -> (ScriptedModel, Value, String) {
         "privacy": {"usageStatisticsEnabled": false},
         "telemetry": {"enabled": false},
         "general": {"enableAutoUpdate": false},
+        // After several sessions, a "dream" request would take a scripted reply.
+        "memory": {"enableManagedAutoDream": false},
         "tools": {"approvalMode": mode},
     });
     let program = format!("OPENAI_API_KEY=x OPENAI_BASE_URL=http://{}/v1 OPENAI_MODEL=mock-model qwen", model.address);
