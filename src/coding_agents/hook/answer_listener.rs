@@ -226,7 +226,7 @@ impl<'a> AnswerListener<'a> {
         if !self.settings.command.allows_cancel {
             return Vec::new();
         }
-        session.active_turns().map(|turn| turn.id.clone()).collect()
+        session.turns().active().map(|turn| turn.id.clone()).collect()
     }
 
     fn stop_cancelled_turns(&self) -> HookResult<()> {
@@ -268,7 +268,7 @@ impl<'a> AnswerListener<'a> {
                 || open.any(|open| open.stage == QuestionStage::Queued || self.reason_to_close(open).is_some());
             let has_new_turn = accepts_answers
                 && self.cancellable_turns(&session).iter().any(|id| !self.announcements.contains_key(id));
-            let must_stop_turn = session.active_turns().any(|turn| turn.awaits_stop);
+            let must_stop_turn = session.turns().active().any(|turn| turn.awaits_stop);
             let is_idle = !self.is_needed(&session);
             drop(session);
 
@@ -439,7 +439,7 @@ impl<'a> AnswerListener<'a> {
         let command = value_at(command.trim_start(), 0)?;
         let key = [read_text_member(command, "source")?, read_text_member(command, "id")?];
         let answer_ack = self.acks.iter().find(|(known, _)| *known == key).map(|(_, ack)| ack);
-        if let Some(ack) = answer_ack.or_else(|| session.cancel_ack(&key)) {
+        if let Some(ack) = answer_ack.or_else(|| session.cancel_acks_mut().find(&key)) {
             return Some(ack.clone());
         }
 
@@ -450,7 +450,7 @@ impl<'a> AnswerListener<'a> {
                 Some("the hooks no longer have --allow-cancel")
             };
             let ack = self.acknowledge(session, &key[1], rejection);
-            session.remember_cancel_ack(key, ack);
+            session.cancel_acks_mut().remember(key, ack);
             return None;
         }
 

@@ -38,11 +38,13 @@ pub(super) fn accept_command(
     }
 
     let run = match command.member("data").and_then(|data| read_text_member(data, "scope")).as_deref() {
-        Some("run") => Some(read_text_member(command, "run").or_else(|| session.main_turn()).ok_or(NOT_RUNNING)?),
+        Some("run") => {
+            Some(read_text_member(command, "run").or_else(|| session.turns().main_turn()).ok_or(NOT_RUNNING)?)
+        }
         Some("session") => None,
         _ => return Err("data.scope must be run or session"),
     };
-    if session.request_cancellation(run.as_deref(), id) { Ok(()) } else { Err(NOT_RUNNING) }
+    if session.turns_mut().request_cancellation(run.as_deref(), id) { Ok(()) } else { Err(NOT_RUNNING) }
 }
 
 /// Stops the marked turns, their goal and their shell commands, and adds the outcomes to the backlog.
@@ -52,7 +54,7 @@ pub(super) fn stop_cancelled_turns(
     filter: ContentFilter<'_>,
 ) -> HookResult<()> {
     let session = files.lock(false)?;
-    let mut turns: Vec<DaemonTurn> = session.active_turns().filter(|turn| turn.awaits_stop).cloned().collect();
+    let mut turns: Vec<DaemonTurn> = session.turns().active().filter(|turn| turn.awaits_stop).cloned().collect();
     if turns.is_empty() {
         return Ok(());
     }
@@ -71,7 +73,7 @@ pub(super) fn stop_cancelled_turns(
             turn.subagent.is_empty() && !daemon.as_mut().is_ok_and(|daemon| daemon.pause_goal(thread).is_ok());
         let is_interrupted = daemon.as_mut().is_ok_and(|daemon| daemon.interrupt_turn(thread, &turn.id).is_ok());
         // An interrupt leaves shell commands running. Those of earlier turns, such as a server, must stay.
-        let calls = files.lock(false)?.codex_items_of_turn(&turn.id);
+        let calls = files.lock(false)?.calls().codex_items_of_turn(&turn.id);
         let are_commands_ended =
             calls.is_empty() || daemon.as_mut().is_ok_and(|daemon| daemon.terminate_commands(thread, &calls).is_ok());
 
@@ -80,7 +82,7 @@ pub(super) fn stop_cancelled_turns(
         if is_interrupted {
             session.complete_cancellation(&turn.id, filter.level.as_str());
             failure = failure.or(may_goal_continue.then_some("Codex's daemon did not pause the goal"));
-        } else if session.abandon_cancellation(&turn.id) {
+        } else if session.turns_mut().abandon_cancellation(&turn.id) {
             failure = Some("Codex's daemon did not interrupt the run");
         }
 

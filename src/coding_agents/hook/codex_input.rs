@@ -5,7 +5,7 @@
 //! reaches Codex as typed.
 //!
 //! `send_message_to_user_async` becomes a question of the kind `input`, whose `text` answer reaches Codex as a user
-//! message. It closes in the same way. `session/obsolete_questions.rs` also closes old messages that ask nothing.
+//! message. It closes in the same way. `session/questions.rs` also closes old messages that ask nothing.
 
 use std::collections::BTreeMap;
 

@@ -73,7 +73,7 @@ pub(super) fn hand_over_to_background(
         let mut call = None;
         if reported_request_id(input).is_none() {
             let mut session = files.lock(false).ok()?;
-            call = Some(session.reserve_call_for_permission_request(input, kind == ApprovalKind::McpTool)?);
+            call = Some(session.calls_mut().reserve_call_for_permission_request(input, kind == ApprovalKind::McpTool)?);
             session.save().ok()?;
         }
 
@@ -221,7 +221,7 @@ struct CodexSharedQuestion<'a> {
 impl CodexSharedQuestion<'_> {
     /// Returns false if a hook has reported the end of the question's call or session.
     fn may_be_open(&self, session: &LockedSession<'_>) -> bool {
-        self.call.as_ref().map_or(!session.has_ended(), |call| session.has_open_tool_call(call))
+        self.call.as_ref().map_or(!session.has_ended(), |call| session.calls().has_open_tool_call(call))
     }
 
     fn await_matching_daemon_request(&self, daemon: &mut CodexDaemon) -> HookResult<RequestSearch> {
@@ -265,9 +265,9 @@ impl CodexSharedQuestion<'_> {
         let mut candidates: Vec<_> = requests().filter(|request| request.mentions(|text| text == id)).collect();
 
         // A call that another hook has denied never ends, so a request that names no call belongs to the latest one.
-        if candidates.is_empty() && !session.has_later_call_awaiting_question(id) {
+        if candidates.is_empty() && !session.calls().has_later_call_awaiting_question(id, session.questions()) {
             let is_mcp_tool = expected_approval_kind(&self.input) == Some(ApprovalKind::McpTool);
-            let unnamed = requests().filter(|request| !request.mentions(|text| session.has_codex_item(text)));
+            let unnamed = requests().filter(|request| !request.mentions(|text| session.calls().has_codex_item(text)));
             candidates.extend(unnamed.filter(|request| is_mcp_tool || request.kind != ApprovalKind::Elicitation));
         }
 
@@ -376,7 +376,7 @@ impl CodexSharedQuestion<'_> {
     ) -> HookResult<()> {
         let turn = turn.ok_or("the main agent has no running turn")?;
         let mut session = self.files.lock(false)?;
-        session.expect_forwarded_message(&turn, text);
+        session.forwarded_messages_mut().remember(&turn, text);
         session.save()?;
         drop(session);
 

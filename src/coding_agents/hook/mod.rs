@@ -136,7 +136,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let is_connected = settings.disconnection.is_none();
     let files = SessionFiles::new(command, &input.session)?;
     if input.is_codex_patch() {
-        input.directory = files.lock(false)?.call_working_directory(&input).or(input.directory.take());
+        input.directory = files.lock(false)?.calls().call_working_directory(&input).or(input.directory.take());
     }
     // Digests and redaction can take a while, so they are done before other hooks are locked out.
     let needs_person = is_connected && !codex_transcript::is_decided_by_auto_reviewer(&input);
@@ -262,7 +262,7 @@ fn record_hook(
     if let Some(event) = &mut event {
         session.mark_unread_message(event);
     }
-    if session.take_forwarded_message(input) {
+    if session.forwarded_messages_mut().take(input) {
         event = Some(event_mapping::forwarded_message_event(policy));
     } else {
         session.close_obsolete_questions(input);
@@ -306,7 +306,7 @@ fn start_background_processes(
     if settings.command.allows_cancel {
         session.track_goal_turn();
         session.track_turn(input);
-        if session.active_turns().next().is_some()
+        if session.turns().active().next().is_some()
             && let Err(error) = answer_listener::start(files, &input.session)
         {
             print_notice(&format!("hook: {error}"));

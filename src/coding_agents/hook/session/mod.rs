@@ -3,23 +3,20 @@
 //!
 //! The state is a small JSON file whose size does not grow with the session. A process locks the file, numbers its
 //! events, and adds them to the backlog before it unlocks the file. Other files are only locked, which shows that a
-//! process is alive: the session's listener, its monitor, or a hook that waits for an answer. In `session/`,
-//! `questions.rs` opens and closes the questions, `tool_calls.rs` links them to tool calls, `presence.rs` reports the
-//! user's reaction to them, and `termination.rs` ends runs and sessions. `obsolete_questions.rs` finds the questions
-//! that an agent no longer asks, `prompts.rs` remembers the task, and `turns.rs` the turns that can be cancelled.
-//! `codex_progress.rs` and `codex_review.rs` report what Codex does without a hook. `restrictions.rs` applies changed
-//! settings to all of this.
+//! process is alive: the session's listener, its monitor, or a hook that waits for an answer.
+//!
+//! `tool_calls.rs`, `turns.rs` and `task.rs` define parts of the state. `questions.rs` opens and closes the questions,
+//! `presence.rs` reports the user's reaction to them, and `termination.rs` ends runs and sessions. `codex_progress.rs`
+//! reports what Codex does without a hook. `restrictions.rs` applies changed settings to all of this.
 //!
 //! The file also holds unpublished commentary until the session ends. A session whose file was removed continues in a
 //! new epoch.
 
 mod codex_progress;
-mod codex_review;
-mod obsolete_questions;
 mod presence;
-mod prompts;
 mod questions;
 mod restrictions;
+mod task;
 mod termination;
 mod tool_calls;
 mod turns;
@@ -44,14 +41,14 @@ use crate::client::{event_builder, print_notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::wire::json::ObjectWriter;
-use codex_progress::TranscriptCursor;
-use codex_review::CodexReview;
-use prompts::SessionTask;
+use codex_progress::{CodexReview, TranscriptCursor};
 pub(super) use questions::{AnswerChannel, OpenQuestion, QuestionEnd, QuestionStage};
+use task::SessionTask;
 use termination::MonitoredSession;
 pub(super) use tool_calls::CallAwaitingPermission;
-use tool_calls::OpenToolCall;
+use tool_calls::ToolCalls;
 pub(super) use turns::DaemonTurn;
+use turns::{CancelAcks, DaemonTurns, ForwardedMessages};
 
 /// Open runs of subagents that are remembered, in order to end them. The oldest is forgotten first.
 const SUBAGENT_RUNS_MAX: usize = 64;
@@ -181,7 +178,7 @@ struct HookState {
     run: Option<OpenRun>,
     #[serde(default)]
     subagent_runs: Vec<OpenRun>,
-    calls: Vec<OpenToolCall>,
+    calls: ToolCalls,
     questions: Vec<OpenQuestion>,
     /// Whether the latest hook or the monitor ended the session.
     #[serde(default)]
@@ -191,14 +188,12 @@ struct HookState {
     /// Whether any hook has come from a subagent.
     #[serde(default)]
     has_subagents: bool,
-    /// The digests of the answers that Codex has received as messages, and has yet to report as prompts.
     #[serde(default)]
-    forwarded_messages: Vec<String>,
+    forwarded_messages: ForwardedMessages,
     #[serde(default)]
-    turns: Vec<DaemonTurn>,
-    /// The source and id of recent cancel commands, each with its acknowledgement.
+    turns: DaemonTurns,
     #[serde(default)]
-    cancel_acks: Vec<([String; 2], String)>,
+    cancel_acks: CancelAcks,
     cursor: Option<TranscriptCursor>,
     review: Option<CodexReview>,
     /// The earliest time at which the agent can have loaded its hooks' commands.
@@ -215,6 +210,16 @@ struct HookState {
     unset_secrets: Vec<String>,
     /// The digest of the monitor's settings. It is missing if a release up to 0.8.0 started the monitor.
     monitor_settings: Option<String>,
+}
+
+impl HookState {
+    /// Forgets the work in progress: the tool calls, the turns, the task and the position in the transcript.
+    fn forget_work(&mut self) {
+        self.calls = ToolCalls::default();
+        self.turns = DaemonTurns::default();
+        self.task = None;
+        self.cursor = None;
+    }
 }
 
 /// A run that has not ended.
@@ -275,6 +280,30 @@ impl LockedSession<'_> {
     /// Returns the digest of the settings with which the monitor was started.
     pub(super) const fn monitor_settings_mut(&mut self) -> &mut Option<String> {
         &mut self.state.monitor_settings
+    }
+
+    pub(super) const fn calls(&self) -> &ToolCalls {
+        &self.state.calls
+    }
+
+    pub(super) const fn calls_mut(&mut self) -> &mut ToolCalls {
+        &mut self.state.calls
+    }
+
+    pub(super) const fn turns(&self) -> &DaemonTurns {
+        &self.state.turns
+    }
+
+    pub(super) const fn turns_mut(&mut self) -> &mut DaemonTurns {
+        &mut self.state.turns
+    }
+
+    pub(super) const fn cancel_acks_mut(&mut self) -> &mut CancelAcks {
+        &mut self.state.cancel_acks
+    }
+
+    pub(super) const fn forwarded_messages_mut(&mut self) -> &mut ForwardedMessages {
+        &mut self.state.forwarded_messages
     }
 
     pub(super) const fn needs_saving(&self) -> bool {
@@ -377,6 +406,12 @@ impl LockedSession<'_> {
         }
     }
 
+    fn update_task(&mut self, started: &DraftEvent) {
+        if task::update(&mut self.state.task, started) {
+            self.state.masks.clone_from(&self.own_masks);
+        }
+    }
+
     fn start_main_run(&mut self, input: &HookInput<'_>, started: DraftEvent) {
         let id = input.turn_id().unwrap_or_else(|| Uuid::now_v7().to_string());
         self.open_main_run(id, input.text_member("transcript_path"), started);
@@ -399,7 +434,6 @@ impl LockedSession<'_> {
     /// Adds a hook's event, linked to its run and to the event that it completes.
     pub(super) fn record_hook_event(&mut self, input: &HookInput<'_>, mut draft: DraftEvent) {
         let is_main_agent = input.subagent_id().is_empty();
-        let call = input.identifier_member("tool_use_id");
         draft.run = self.current_run(input);
         let had_ended = mem::replace(&mut self.state.has_ended, draft.kind == "session.ended");
         self.remove_questions_moved_to_terminal(input);
@@ -426,7 +460,7 @@ impl LockedSession<'_> {
             }
             "delegation.subagent.stopped" => {
                 self.end_subagent_run(&input.subagent_id(), "run.finished", &draft.capture);
-                self.end_subagent_turn(&input.subagent_id());
+                self.state.turns.end_subagent_turn(&input.subagent_id());
             }
             "run.finished" | "run.failed" | "run.cancelled" => {
                 draft.cause = draft.run.as_ref().and_then(|id| self.take_open_run(id)).map(|run| run.event);
@@ -442,19 +476,14 @@ impl LockedSession<'_> {
                 draft.run = None;
             }
             "tool.completed" | "tool.failed" | "tool.denied" => {
-                let index = match &call {
-                    Some(id) => self.state.calls.iter().position(|open| open.id == *id),
-                    // An older call with the same arguments may have been denied, and then never ends.
-                    None => self.state.calls.iter().rposition(|open| open.id.is_empty() && open.matches_hook(input)),
-                };
-                draft.cause = index.map(|index| self.state.calls.remove(index).event);
+                draft.cause = self.state.calls.take_ended(input).map(|call| call.event);
             }
             _ => {}
         }
 
         let (event, _) = self.emit_event(&draft);
         if draft.kind == "tool.requested" {
-            self.add_open_tool_call(input, event);
+            self.state.calls.add(input, event);
         }
 
         // Qwen Code and Claude Code can return to their prompt without a `Stop`.

@@ -66,10 +66,7 @@ impl LockedSession<'_> {
         self.dismiss_questions(OpenQuestion::is_unanswered);
         self.state.run = None;
         self.state.subagent_runs.clear();
-        self.state.calls.clear();
-        self.state.turns.clear();
-        self.state.task = None;
-        self.state.cursor = None;
+        self.state.forget_work();
         if !self.state.has_ended {
             let warning = warning("hook-disconnected", disconnection.kind, disconnection.message, &settings.policy);
             self.emit_event(&warning);

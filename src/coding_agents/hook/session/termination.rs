@@ -69,10 +69,7 @@ impl LockedSession<'_> {
             self.end_run(run, "run.cancelled", r#"{"by":"shutdown"}"#.to_owned(), capture);
         }
         self.cancel_run("shutdown", capture);
-        self.state.calls.clear();
-        self.state.turns.clear();
-        self.state.task = None;
-        self.state.cursor = None;
+        self.state.forget_work();
         self.state.questions.iter_mut().for_each(|open| open.has_moved = false);
         self.state.monitored = None;
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{LockedSession, OpenQuestion, QuestionStage};
+use super::OpenQuestion;
 use crate::coding_agents::hook::codex_input::INPUT_TOOL;
 use crate::coding_agents::hook::event_mapping::HookInput;
 use crate::ops::config::CodingAgent;
@@ -66,11 +66,16 @@ pub(crate) struct CallAwaitingPermission {
     pub(crate) directory: Option<String>,
 }
 
-impl LockedSession<'_> {
+/// A session's open tool calls, the oldest first.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct ToolCalls(Vec<OpenToolCall>);
+
+impl ToolCalls {
     /// Remembers the call that a hook has announced with the event `event`.
-    pub(super) fn add_open_tool_call(&mut self, input: &HookInput<'_>, event: String) {
+    pub(super) fn add(&mut self, input: &HookInput<'_>, event: String) {
         let is_codex = input.agent == CodingAgent::Codex;
-        let calls = &mut self.state.calls;
+        let calls = &mut self.0;
         calls.drain(..calls.len().saturating_sub(CALLS_MAX - 1));
         calls.push(OpenToolCall {
             id: input.identifier_member("tool_use_id").unwrap_or_default(),
@@ -84,21 +89,32 @@ impl LockedSession<'_> {
         });
     }
 
-    /// Returns whether Qwen Code's notice of a prompt is about a call that no question shows as waiting in the terminal.
-    /// Qwen Code ignores a hook's approval of some calls, for example if the user's own `PreToolUse` hook has returned
-    /// `ask`. A new question then points to the terminal.
-    pub(super) fn is_unreported_prompt(&self, input: &HookInput<'_>) -> bool {
-        let (turn, subagent) = (input.turn_id(), input.subagent_id());
-        let is_reported = |open: &OpenQuestion| {
-            open.subagent == subagent && (open.has_moved || open.stage == QuestionStage::InTerminal)
+    /// Removes the call whose end a hook reports.
+    pub(super) fn take_ended(&mut self, input: &HookInput<'_>) -> Option<OpenToolCall> {
+        let index = match input.identifier_member("tool_use_id") {
+            Some(id) => self.0.iter().position(|open| open.id == id),
+            // An older call with the same arguments may have been denied, and then never ends.
+            None => self.0.iter().rposition(|open| open.id.is_empty() && open.matches_hook(input)),
         };
+        Some(self.0.remove(index?))
+    }
 
-        self.state.calls.iter().any(|call| call.turn == turn) && !self.questions().iter().any(is_reported)
+    /// Removes the call whose `tool.requested` has the id `event`.
+    pub(super) fn take_by_event(&mut self, event: &str) -> Option<OpenToolCall> {
+        self.0.extract_if(.., |call| call.event == event).next()
+    }
+
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &OpenToolCall> {
+        self.0.iter()
+    }
+
+    pub(super) fn has_call_in_turn(&self, turn: Option<&str>) -> bool {
+        self.0.iter().any(|call| call.turn.as_deref() == turn)
     }
 
     /// Returns the working directory of the latest call that a permission request of Codex may be about.
     pub(crate) fn call_working_directory(&self, input: &HookInput<'_>) -> Option<String> {
-        self.state.calls.iter().rfind(|call| call.matches_permission_request(input))?.directory.clone()
+        self.0.iter().rfind(|call| call.matches_permission_request(input))?.directory.clone()
     }
 
     /// Reserves the latest call that a permission request of Codex may be about, so that an equal request gets another.
@@ -108,7 +124,7 @@ impl LockedSession<'_> {
         input: &HookInput<'_>,
         must_be_alone: bool,
     ) -> Option<CallAwaitingPermission> {
-        let calls = &mut self.state.calls;
+        let calls = &mut self.0;
         if must_be_alone && calls.iter().any(|call| call.is_claimed && call.matches_permission_request(input)) {
             return None;
         }
@@ -123,20 +139,20 @@ impl LockedSession<'_> {
 
     /// Ends a reservation. Codex asks about a call again if its sandbox has made it fail.
     pub(super) fn release_call_reservation(&mut self, event: &str) {
-        self.state.calls.iter_mut().filter(|call| call.event == event).for_each(|call| call.is_claimed = false);
+        self.0.iter_mut().filter(|call| call.event == event).for_each(|call| call.is_claimed = false);
     }
 
     /// Returns whether Codex's daemon names an open call by this id.
     pub(crate) fn has_codex_item(&self, item: &str) -> bool {
-        self.state.calls.iter().any(|call| call.codex_item_id() == item)
+        self.0.iter().any(|call| call.codex_item_id() == item)
     }
 
     /// Returns whether a call after this `item`, in the same turn, may ask and has no question yet.
-    pub(crate) fn has_later_call_awaiting_question(&self, item: &str) -> bool {
-        let calls = &self.state.calls;
+    pub(crate) fn has_later_call_awaiting_question(&self, item: &str, questions: &[OpenQuestion]) -> bool {
+        let calls = &self.0;
         let Some(index) = calls.iter().rposition(|call| call.codex_item_id() == item) else { return false };
         let has_question =
-            |call: &OpenToolCall| self.questions().iter().any(|open| open.event.cause.as_ref() == Some(&call.event));
+            |call: &OpenToolCall| questions.iter().any(|open| open.event.cause.as_ref() == Some(&call.event));
 
         let mut later = calls[index + 1..].iter().filter(|call| call.turn == calls[index].turn);
         later.any(|call| (call.is_claimed || call.tool == INPUT_TOOL) && !has_question(call))
@@ -144,11 +160,11 @@ impl LockedSession<'_> {
 
     /// Returns the ids by which Codex's daemon names the open calls of a turn.
     pub(crate) fn codex_items_of_turn(&self, turn: &str) -> Vec<String> {
-        let calls = self.state.calls.iter().filter(|call| call.turn.as_deref() == Some(turn));
+        let calls = self.0.iter().filter(|call| call.turn.as_deref() == Some(turn));
         calls.flat_map(|call| call.parent.iter().chain([&call.id])).cloned().collect()
     }
 
     pub(crate) fn has_open_tool_call(&self, asked: &CallAwaitingPermission) -> bool {
-        self.state.calls.iter().any(|call| call.event == asked.event)
+        self.0.iter().any(|call| call.event == asked.event)
     }
 }
