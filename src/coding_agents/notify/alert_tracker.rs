@@ -6,16 +6,17 @@
 //! An alert's age follows the event's `time` if that is a Unix time or has a zone. Any other event counts as new when
 //! it arrives. Without an explicit `--max-age`, a question is never too old while it is answerable or has yet to expire.
 //!
-//! Telling which of Qwen Code 0.24's questions a call answers needs `--capture redacted` on the hooks, and with
+//! Finding which of Qwen Code 0.24's questions a call answers needs `--capture redacted` on the hooks, and with
 //! `--format json` also on `notify`.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
-use super::alert::{Alert, AlertKind, hash_event_source_and_id, parse_zoned_time_ms, session_name, string_attribute};
+use super::alert::{Alert, AlertKind, hash_event_source_and_id, parse_zoned_time_ms, string_attribute};
 use super::presence_event::Presence;
+use super::session_names::SessionNames;
 use crate::base::time::whole_ms;
 use crate::client::dedup::RecentEvents;
-use crate::client::event_attributes::{EventAttributes, PRESENCE, session_key};
+use crate::client::event_attributes::{EventAttributes, PRESENCE};
 use crate::client::print_notice;
 use crate::client::question_pages::{ListedQuestion, QuestionPage};
 use crate::ops::config::NotifyCommand;
@@ -27,8 +28,6 @@ use crate::relay::questions::closing_rules::{self, EventEffect, EventRole, Quest
 pub(super) const ALERTS_MAX: usize = 1000;
 /// Maximum bytes of all alerts, with the same effect.
 pub(super) const ALERT_BYTES_MAX: usize = 16 << 20;
-/// Maximum number of session names. At the limit, the older half is forgotten, and those sessions appear by id.
-const NAMES_MAX: usize = 10_000;
 /// The longest time in milliseconds that an alert is put off after the destination has refused it.
 const POSTPONE_MS_MAX: u64 = 300_000;
 /// How long a reported or silenced question stays listed after it began or expired, in milliseconds, unless `--max-age`
@@ -49,9 +48,7 @@ pub(super) struct AlertTracker {
     command: NotifyCommand,
     /// In order of arrival, except that refused alerts come last.
     alerts: Vec<Alert>,
-    /// Each session's name, and the value of `named` when it was learnt.
-    names: HashMap<String, (String, usize)>,
-    named: usize,
+    names: SessionNames,
     phase: FeedPhase,
     is_changed: bool,
     /// How many unreported alerts were dropped at the limit since the last notice.
@@ -69,8 +66,7 @@ impl AlertTracker {
         Self {
             command: command.clone(),
             alerts,
-            names: HashMap::new(),
-            named: 0,
+            names: SessionNames::default(),
             phase: FeedPhase::Replaying,
             is_changed: false,
             dropped: 0,
@@ -144,7 +140,7 @@ impl AlertTracker {
 
         let stated_ms = parse_zoned_time_ms(&attrs.time);
         let began_ms = self.local_event_time_ms(stated_ms, now_ms);
-        let name = self.names.get(&*session_key(&attrs.session)).map(|(name, _)| name.as_str());
+        let name = self.names.get(&attrs.session);
         Some(Alert::from_event(&event, kind, name, began_ms, &self.command))
     }
 
@@ -307,14 +303,7 @@ impl AlertTracker {
 
     /// Remembers the name in a `session.started` event.
     pub(super) fn record_session_name(&mut self, text: &str) {
-        let attrs = EventAttributes::read(text);
-        let Some(name) = session_name(&attrs) else { return };
-        if self.names.len() >= NAMES_MAX {
-            let oldest = self.named - NAMES_MAX / 2;
-            self.names.retain(|_, (_, named)| *named > oldest);
-        }
-        self.named += 1;
-        self.names.insert(session_key(&attrs.session).into_owned(), (name, self.named));
+        self.names.record(text);
     }
 
     fn exceeds_max_age(&self, began_ms: u64, now_ms: u64) -> bool {

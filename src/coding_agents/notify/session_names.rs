@@ -1,9 +1,10 @@
-//! Finds the names of sessions that began before `notify` did. Only `session.started` has a session's name.
+//! Remembers the names of sessions, and finds those of sessions that began before `notify` did. Only `session.started`
+//! has a session's name.
 //!
 //! The relay may remove that event at any time, so the names of the most recent sessions are read at the start. Any
 //! other name is read when a message first needs it.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::error::Error;
 use std::time::Duration;
 
@@ -18,12 +19,40 @@ use crate::client::print_notice;
 use crate::client::relay_link::{FEED_READ_TIMEOUT, RelayLink};
 use crate::wire::json::value_at;
 
+/// Maximum number of session names. At the limit, the older half is forgotten, and those sessions appear by id.
+const NAMES_MAX: usize = 10_000;
 /// The number of sessions whose names are read at the start.
 const RECENT_SESSIONS: usize = 100;
 /// Maximum names that [`SessionNameCache`] remembers. At the limit, it forgets the one that it read first.
 const CACHED_NAMES_MAX: usize = 1000;
 /// If the relay is silent for this long, a message is sent without the missing names.
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The names in the `session.started` events that `notify` has received.
+#[derive(Default)]
+pub(super) struct SessionNames {
+    /// Each session's name, and the value of `named` when it was learnt.
+    names: HashMap<String, (String, usize)>,
+    named: usize,
+}
+
+impl SessionNames {
+    /// Remembers the name in a `session.started` event.
+    pub(super) fn record(&mut self, text: &str) {
+        let attrs = EventAttributes::read(text);
+        let Some(name) = session_name(&attrs) else { return };
+        if self.names.len() >= NAMES_MAX {
+            let oldest = self.named - NAMES_MAX / 2;
+            self.names.retain(|_, (_, named)| *named > oldest);
+        }
+        self.named += 1;
+        self.names.insert(session_key(&attrs.session).into_owned(), (name, self.named));
+    }
+
+    pub(super) fn get(&self, session: &str) -> Option<&str> {
+        self.names.get(&*session_key(session)).map(|(name, _)| name.as_str())
+    }
+}
 
 fn session_started_query() -> String {
     format!("filter={}&capture=redacted", percent_encode(r#"{"type":"session.started"}"#))
