@@ -4,17 +4,23 @@
 //! check again before they store events. A replaced command restricts only the sessions that loaded it before the
 //! change, because another settings file may still have it.
 //!
-//! An open session follows a lower `--capture`, a new `--secret-env`, `--wait 0`, and the removal of `--keep-pii` or
-//! `--allow-cancel`. After a change of the token file, it masks the new token too, and publishes with its own. A new
-//! `--machine` names the sessions that the agent begins afterwards. Other changes wait for a restart. Installing the
-//! session's own command again lifts the restriction.
+//! | Change of the installed command | Effect on an open session |
+//! |---|---|
+//! | A lower `--capture`, a new `--secret-env`, or `--wait 0` | It follows the change. |
+//! | A new `--secret-env` whose variable the agent lacks | It publishes `metadata` instead of `redacted`. |
+//! | `--tool-output`, `--keep-pii` or `--allow-cancel` is removed | It follows the change. |
+//! | Another token file | It masks the new token too, and publishes with its own. |
+//! | A new `--machine` | It names the sessions that the agent begins afterwards. |
+//! | Another relay or session prefix, or the hooks are removed | It is disconnected ([`Disconnection`]). |
+//! | The record of the changes is unreadable | It is disconnected, if it is from before that time. |
+//! | The session's own command is installed again | The restriction is lifted. |
+//! | Any other change | None until a restart. |
 //!
 //! Commands are recognized by their arguments, and a word such as `$FLAGS` stands for any arguments.
 //! `command_builder.rs` makes those of each settings file differ. A copy that the user has put in another file or
 //! within their own command is restricted too, if its agent was started before the change. In Codex's daemon, the time
 //! at which the session was first opened counts. If the agent's process is not recognized, a session counts as earlier
-//! unless it began after the change, at an agent's startup and with a replaced command. If the record is unreadable,
-//! all sessions from before that time are disconnected.
+//! unless it began after the change, at an agent's startup and with a replaced command.
 
 #[cfg(test)]
 mod tests;
