@@ -21,7 +21,7 @@ pub(crate) struct Point {
     pub(crate) is_hollow: bool,
 }
 
-/// Starts a chart with room for its axis labels.
+/// Starts a chart with space for its axis labels.
 pub(crate) fn chart_builder<'a, 'b>(
     area: &'a DrawingArea<SVGBackend<'b>, Shift>,
 ) -> ChartBuilder<'a, 'a, SVGBackend<'b>> {

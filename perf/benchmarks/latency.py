@@ -104,8 +104,8 @@ def points(server: str, workload: Workload, rounds: list[dict[int, Result]]) -> 
 def curve(workload: Workload, options: argparse.Namespace) -> dict[str, object]:
     """Measure all servers in all rounds."""
     rounds: dict[str, list[dict[int, Result]]] = {server: [] for server in SERVERS}
-    for turn in range(options.rounds):
-        shift = turn % len(SERVERS)
+    for round_number in range(options.rounds):
+        shift = round_number % len(SERVERS)
         for server in SERVERS[shift:] + SERVERS[:shift]:
             rounds[server].append(climb(server, workload, options))
     all_points = [point for server in SERVERS for point in points(server, workload, rounds[server])]

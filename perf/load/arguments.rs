@@ -97,8 +97,8 @@ pub(crate) struct CommonArgs {
     #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) threads: Option<u16>,
     /// Give up after this long without any progress, such as 500ms or 2s
-    #[arg(long, global = true, default_value = "5s", value_parser = parse_duration, value_name = "TIME")]
-    pub(crate) patience: Duration,
+    #[arg(long = "patience", global = true, default_value = "5s", value_parser = parse_duration, value_name = "TIME")]
+    pub(crate) stall_timeout: Duration,
     /// The token to send.
     #[arg(skip)]
     pub(crate) token: Option<String>,
@@ -239,8 +239,9 @@ pub(crate) enum Command {
         preload: u64,
         /// Reconnect each consumer after this many events. With 0, only replay the --preload events or wait for a
         /// restart. With --restart, the default is 0
-        #[arg(long, default_value_t = 500, default_value_if("restart", ArgPredicate::IsPresent, "0"))]
-        cut_every: u64,
+        #[arg(long = "cut-every", value_name = "CUT_EVERY")]
+        #[arg(default_value_t = 500, default_value_if("restart", ArgPredicate::IsPresent, "0"))]
+        reconnect_every: u64,
         /// Continue if you restart the server, and report the outage and the losses. Clients try to reconnect for this
         /// long (default: 1m)
         #[arg(long, value_name = "TIME", value_parser = parse_duration, num_args = 0..=1, default_missing_value = "1m")]

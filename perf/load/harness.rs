@@ -161,7 +161,7 @@ impl<'a> Harness<'a> {
             self.target.servers().try_for_each(Target::require_cursors)?;
         }
 
-        let resumes = self.shared.restart.get().is_some() || plans.iter().any(|plan| plan.cut_every.is_some());
+        let resumes = self.shared.restart.get().is_some() || plans.iter().any(|plan| plan.reconnect_every.is_some());
         let before = self.snapshot_counters();
         let fleet = ConsumerThreads::start(&self.target, &self.shared, plans, self.common.thread_count(), ramp)?;
         let mut timeline = self.new_timeline_sampler(&before);
@@ -240,8 +240,12 @@ impl<'a> Harness<'a> {
         let needs_one_thread = pace.window.is_some() || (pace.events.is_some() && self.shared.replay.is_some());
         let threads_max = if needs_one_thread { 1 } else { self.common.extra_publisher_threads_max.saturating_add(1) };
         let threads = self.common.thread_count().min(pace.publishers as usize).min(threads_max);
-        let plan =
-            PublisherPlan { count: pace.publishers as usize, threads, transport, patience: self.common.patience };
+        let plan = PublisherPlan {
+            count: pace.publishers as usize,
+            threads,
+            transport,
+            stall_timeout: self.common.stall_timeout,
+        };
         Publishers::new(&self.target, &self.shared, source, plan)
     }
 
@@ -482,8 +486,8 @@ impl<'a> Harness<'a> {
             }
             _ => false,
         };
-        let is_cut_off = !self.shared.is_delivery_complete() && self.shared.ended.load(Ordering::SeqCst) > 0;
-        let is_gone = is_cut_off && self.target.servers().all(is_refused);
+        let is_disconnected = !self.shared.is_delivery_complete() && self.shared.ended.load(Ordering::SeqCst) > 0;
+        let is_gone = is_disconnected && self.target.servers().all(is_refused);
         is_gone.then(|| Failure::Stuck("the server stopped listening before it had delivered every event".into()))
     }
 
@@ -524,7 +528,7 @@ impl<'a> Harness<'a> {
             let movement = self.progress_counters();
             if movement != last.0 || self.shared.is_in_outage() {
                 last = (movement, Instant::now());
-            } else if last.1.elapsed() > self.common.patience * 2 {
+            } else if last.1.elapsed() > self.common.stall_timeout * 2 {
                 // Doubling the timeout lets a stuck publisher report its more specific error first.
                 return Ok(());
             }

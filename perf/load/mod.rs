@@ -48,7 +48,7 @@ use output_file::OutputFile;
 use report::Verdict;
 
 /// Exit status if events were lost, duplicated, reordered or damaged.
-const FAULTY: u8 = 1;
+const FAILED: u8 = 1;
 /// Exit status if the run could not start or ended early.
 const INCOMPLETE: u8 = 2;
 /// Exit status if the latency was too high, or events that were due were not sent.
@@ -58,7 +58,7 @@ const TOO_SLOW: u8 = 3;
 pub(crate) fn run() -> ExitCode {
     match run_and_report(command_line::parse_or_exit()) {
         Ok(Verdict::Sound) => ExitCode::SUCCESS,
-        Ok(Verdict::Faulty) => ExitCode::from(FAULTY),
+        Ok(Verdict::Failed) => ExitCode::from(FAILED),
         Ok(Verdict::TooSlow) => ExitCode::from(TOO_SLOW),
         Ok(Verdict::Incomplete(why)) => {
             print_message(&format!("incomplete: {why}"));

@@ -639,7 +639,7 @@ impl Subscription<'_> {
         if query.is_empty() { "/stream".into() } else { format!("/stream?{}", query.join("&")) }
     }
 
-    /// Returns the query that tells a baseline server which sessions to send. It is empty for all sessions.
+    /// Returns the query that selects the sessions that a baseline server sends. It is empty for all sessions.
     fn query_for_baseline_server(&self) -> String {
         match self.filters.first() {
             Some(filter) if self.follows.count < self.follows.of => format!("?filter={}", percent_encoded(filter)),

@@ -53,7 +53,7 @@ fn without_fragment(url: &str) -> &str {
     url.split_once('#').map_or(url, |(start, _)| start)
 }
 
-/// Returns a URL, or a list of them, as it was typed if it has no room for a secret. The text need not be valid.
+/// Returns a URL, or a list of them, as it was typed if it cannot contain a secret. The text need not be valid.
 pub(crate) fn without_secrets(urls: &str) -> String {
     if !urls.contains(['@', '#']) && !has_query(urls) {
         return urls.to_owned();

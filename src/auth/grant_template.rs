@@ -26,7 +26,7 @@ type Expansion = Result<Option<Vec<u8>>, String>;
 
 /// Returns the grants with the claims inserted. Anything malformed is copied, for the parser of grants to report.
 pub(super) fn insert_claims_into_grants(grants: &str, claims: &ClaimValues<'_>) -> Result<String, String> {
-    let root = json::scan(grants.as_bytes()).map_err(|fault| fault.to_string())?.root;
+    let root = json::scan(grants.as_bytes()).map_err(|error| error.to_string())?.root;
     let expanded = map_object_members(root, |name, grant| {
         let entry = |entry| match name {
             "read" => map_object_members(entry, |key, value| {

@@ -24,7 +24,7 @@ pub(crate) struct TokenGrants {
 
 impl TokenGrants {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let object = json::scan(text.as_bytes()).map_err(|fault| fault.to_string())?.root;
+        let object = json::scan(text.as_bytes()).map_err(|error| error.to_string())?.root;
         if object.kind != Kind::Object {
             return Err("the grants must be an object that maps grant names, such as read, to values".to_owned());
         }

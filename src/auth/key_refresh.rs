@@ -123,7 +123,7 @@ impl KeyRefresher {
         loop {
             let result = self.authority.policy().verify_jwt(token, &self.authority.usage, now_ms(), &mut |_| {});
             let is_current = self.fetched_at.is_some_and(|(at, _)| at >= since);
-            if is_current || !result.as_ref().is_err_and(|fault| fault.may_need_newer_keys()) {
+            if is_current || !result.as_ref().is_err_and(|error| error.may_need_newer_keys()) {
                 return result;
             }
             if !std::mem::take(&mut may_fetch) {

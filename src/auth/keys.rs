@@ -159,7 +159,7 @@ pub(super) fn from_jwks(text: &[u8]) -> Result<Vec<JwtKey>, &'static str> {
 
 /// Reads a `jwks-file`. An empty list withdraws all keys, but a file with only unusable entries is an error.
 pub(super) fn from_jwks_file(text: &str) -> Result<Vec<JwtKey>, String> {
-    let root = json::scan(text.as_bytes()).map_err(|fault| format!("the key set is not JSON: {fault}"))?.root;
+    let root = json::scan(text.as_bytes()).map_err(|error| format!("the key set is not JSON: {error}"))?.root;
     let keys = from_jwks(text.as_bytes())?;
     let list = root.member("keys").unwrap_or(root);
     if keys.is_empty() && (list.kind == Kind::Object || list.elements().next().is_some()) {

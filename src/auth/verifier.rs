@@ -68,7 +68,7 @@ fn run_verify_job(job: VerifyJob, authority: &Authority, refreshers: &Mutex<Vec<
     let policy = authority.policy();
     let now_ms = now_ms();
     let result = policy.verify_jwt(&job.token, &authority.usage, now_ms, &mut |_| {});
-    if result.as_ref().is_err_and(|fault| fault.may_need_newer_keys())
+    if result.as_ref().is_err_and(|error| error.may_need_newer_keys())
         && let Some((remote, lookup)) = policy.remote_key_lookup_for_token(&job.token, now_ms)
         && let Some(handle) = lock(refreshers).iter().find(|handle| handle.remote == *remote)
     {

@@ -201,7 +201,7 @@ impl RelayLink {
         let field = response.headers().get("retry-after").and_then(|value| value.to_str().ok()?.trim().parse().ok());
         let mut text = Vec::new();
         // After a read error, report the part that arrived.
-        let _cut = response.body_mut().as_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
+        let _incomplete = response.body_mut().as_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
         let refusal = RelayRejection::from_response(&response, &text);
         Err(LinkError::Refused(RelayRejection { retry_after: field.map(Duration::from_secs), ..refusal }))
     }

@@ -1,4 +1,4 @@
-//! Tells a relay's responses from those of a proxy, firewall or sign-in page, and describes the latter.
+//! Distinguishes a relay's responses from those of a proxy, firewall or sign-in page, and describes the latter.
 //!
 //! The rules hold for every release of aep-relay and for the reference relay.
 //!

@@ -37,7 +37,7 @@ impl<R: Read> SseReader<R> {
             let blank = match rest {
                 [b'\n', ..] => 1,
                 [b'\r', b'\n', ..] => 2,
-                // More input is needed to tell whether a blank line follows.
+                // More input is needed to decide whether a blank line follows.
                 [] | [b'\r'] => return None,
                 _ => {
                     self.scanned = end;

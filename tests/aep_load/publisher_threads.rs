@@ -16,7 +16,7 @@ fn threads_together_publish_exactly_the_requested_events() {
 }
 
 #[test]
-fn threads_take_turns_in_one_schedule() {
+fn threads_share_one_schedule() {
     let relay = Relay::start_default();
     // If each thread started its own schedule, four or eight events would be due.
     let words = "ingest --publishers 10 --threads 4 --rate 10 --duration 500ms";

@@ -47,7 +47,7 @@ def new_jwt(account: str) -> str:
 
 async def create_devices(port: int, admin_port: int, count: int, uses_keys: bool) -> list[Device]:
     """Create `count` devices, a desktop and a phone to an account. Each has its own API key or JWT."""
-    turns = asyncio.Semaphore(REQUESTS_IN_FLIGHT)
+    slots = asyncio.Semaphore(REQUESTS_IN_FLIGHT)
     admin = bearer(ADMIN_TOKEN)
 
     async def new_key(account: str) -> str:
@@ -62,7 +62,7 @@ async def create_devices(port: int, admin_port: int, count: int, uses_keys: bool
 
     async def create_account(first: int) -> list[Device]:
         account = f"user{first}"
-        async with turns:
+        async with slots:
             if uses_keys:
                 await post(admin_port, "/accounts", admin, json.dumps({"name": account}))
             return [await create_device(account, kind) for kind in ("desktop", "mobile")[: count - first]]

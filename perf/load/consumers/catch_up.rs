@@ -25,7 +25,7 @@ pub(crate) struct CatchUpStats {
     pub(crate) tally: DeliveryCounts,
     pub(crate) gaps: u64,
     /// Connections that the server ended.
-    pub(crate) cuts: u64,
+    pub(crate) disconnects: u64,
     /// Events that the server reported as dropped.
     pub(crate) shed: u64,
 }
@@ -34,7 +34,7 @@ impl CatchUpStats {
     pub(crate) fn add(&mut self, other: &Self) {
         self.tally.add(&other.tally);
         self.gaps += other.gaps;
-        self.cuts += other.cuts;
+        self.disconnects += other.disconnects;
         self.shed += other.shed;
     }
 }
@@ -154,7 +154,7 @@ impl CatchUp<'_> {
         match status {
             ConnectionStatus::Open => return Ok(has_new_event),
             ConnectionStatus::Failed(failure) => return Err(failure),
-            ConnectionStatus::Ended(_) => stats.cuts += 1,
+            ConnectionStatus::Ended(_) => stats.disconnects += 1,
             ConnectionStatus::Broken(why) => {
                 consumer.check.on_corrupt_event();
                 self.shared.record_problem(format!("a stalled consumer's stream was malformed: {why}"));

@@ -71,8 +71,8 @@ impl BufferedConnection {
                 Ok(0) => return Ok(ConnectionStatus::Ended("end of stream".into())),
                 Ok(count) => {
                     let input = buffer.get(..count).unwrap_or_default();
-                    if let Err(fault) = self.decoder.feed(input, &mut self.out, on) {
-                        return Ok(ConnectionStatus::Broken(fault.0));
+                    if let Err(error) = self.decoder.feed(input, &mut self.out, on) {
+                        return Ok(ConnectionStatus::Broken(error.0));
                     }
                     self.flush()?;
 

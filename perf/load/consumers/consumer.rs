@@ -33,7 +33,7 @@ pub(crate) struct Consumer {
 impl Consumer {
     pub(crate) fn new(plan: ConsumerPlan) -> Self {
         let check = DeliveryChecker::new(plan.follows);
-        let until_disconnect = plan.cut_every.unwrap_or(u64::MAX);
+        let until_disconnect = plan.reconnect_every.unwrap_or(u64::MAX);
         Self { plan, check, link: None, server: 0, was_open: false, is_in_outage: false, until_disconnect, began: 0 }
     }
 

@@ -56,7 +56,7 @@ pub(crate) struct ConsumerPlan {
     /// Starts with a replay of the buffered events.
     pub(crate) from_beginning: bool,
     /// Disconnects and resumes after this many events.
-    pub(crate) cut_every: Option<u64>,
+    pub(crate) reconnect_every: Option<u64>,
     /// The session to read, on the session transport.
     pub(crate) session_stream: Option<SessionStream>,
 }
@@ -74,7 +74,7 @@ impl ConsumerPlan {
             stalls: false,
             catch_up_timeout: None,
             from_beginning: false,
-            cut_every: None,
+            reconnect_every: None,
             session_stream: None,
         }
     }
@@ -175,7 +175,7 @@ pub(crate) struct ConsumerStats {
     /// Nanoseconds from connecting to being subscribed.
     pub(crate) opening: Latencies,
     /// Deliberate disconnects.
-    pub(crate) cuts: u64,
+    pub(crate) disconnects: u64,
     /// Connections that the server agreed to compress, and connections for which it ignored the offer.
     pub(crate) compressed: u64,
     pub(crate) compression_declined: u64,
@@ -184,7 +184,7 @@ pub(crate) struct ConsumerStats {
     /// `replay-exhausted` notices.
     pub(crate) exhausted: u64,
     /// Stalled consumers that the server disconnected.
-    pub(crate) stalled_cut: u64,
+    pub(crate) stalled_disconnects: u64,
     /// Events that the server reported as dropped for stalled consumers.
     pub(crate) stalled_shed: u64,
     pub(crate) caught_up: CatchUpStats,
@@ -200,12 +200,12 @@ impl ConsumerStats {
             latency: Latencies::new(),
             dashboard_latency: Latencies::new(),
             opening: Latencies::new(),
-            cuts: 0,
+            disconnects: 0,
             compressed: 0,
             compression_declined: 0,
             gaps: 0,
             exhausted: 0,
-            stalled_cut: 0,
+            stalled_disconnects: 0,
             stalled_shed: 0,
             caught_up: CatchUpStats::default(),
             outcomes: DeliveryOutcomes::default(),
@@ -218,12 +218,12 @@ impl ConsumerStats {
         self.latency.add(&other.latency);
         self.dashboard_latency.add(&other.dashboard_latency);
         self.opening.add(&other.opening);
-        self.cuts += other.cuts;
+        self.disconnects += other.disconnects;
         self.gaps += other.gaps;
         self.compressed += other.compressed;
         self.compression_declined += other.compression_declined;
         self.exhausted += other.exhausted;
-        self.stalled_cut += other.stalled_cut;
+        self.stalled_disconnects += other.stalled_disconnects;
         self.stalled_shed += other.stalled_shed;
         self.caught_up.add(&other.caught_up);
         self.outcomes.add(&other.outcomes);

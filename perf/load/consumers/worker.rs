@@ -279,7 +279,7 @@ impl ConsumerWorker {
                     self.shared.ended.fetch_add(1, Ordering::SeqCst);
                     self.shared.record_problem(format!("the server ended a consumer's connection: {why}"));
                 }
-                if consumer.plan.cut_every.is_some() {
+                if consumer.plan.reconnect_every.is_some() {
                     self.waiting.push_back(index);
                 }
             }
@@ -288,12 +288,12 @@ impl ConsumerWorker {
 
     fn disconnect_if_due(&mut self, index: usize, events: u64) {
         let Some(consumer) = self.consumers.get_mut(index) else { return };
-        let Some(every) = consumer.plan.cut_every else { return };
+        let Some(every) = consumer.plan.reconnect_every else { return };
         consumer.until_disconnect = consumer.until_disconnect.saturating_sub(events);
         if consumer.until_disconnect == 0 && consumer.is_open() {
             consumer.until_disconnect = every;
             consumer.disconnect();
-            self.seen.cuts += 1;
+            self.seen.disconnects += 1;
             self.waiting.push_back(index);
         }
     }
@@ -317,7 +317,7 @@ impl ConsumerWorker {
         let published = self.shared.published_counts();
         for consumer in &mut self.consumers {
             if consumer.plan.stalls {
-                self.seen.stalled_cut += u64::from(consumer.was_open && !consumer.is_open());
+                self.seen.stalled_disconnects += u64::from(consumer.was_open && !consumer.is_open());
             } else if consumer.was_open {
                 // After an early end, events that a notice covers may still be on their way.
                 if self.shared.restart.get().is_some() && !self.shared.is_publishing_stopped() {
@@ -326,7 +326,7 @@ impl ConsumerWorker {
                     }
                 }
 
-                // If the run was cut short, the rest of a message may still be on its way.
+                // If the run ended early, the rest of a message may still be on its way.
                 let is_truncated = consumer.is_mid_message() && !self.shared.is_publishing_stopped();
                 self.seen.tally.add(&consumer.check.final_counts(&published, is_truncated));
             }

@@ -241,10 +241,10 @@ mod tests {
         let mut reader = HeadReader::default();
         let mut body = None;
         let mut all = Vec::new();
-        for cut in response.chunks(piece) {
-            let mut rest = cut;
+        for chunk in response.chunks(piece) {
+            let mut rest = chunk;
             if body.is_none() {
-                let Some((head, after)) = reader.feed(cut)? else { continue };
+                let Some((head, after)) = reader.feed(chunk)? else { continue };
                 body = Some(head.body_decoder()?);
                 rest = after;
             }

@@ -146,8 +146,8 @@ pub(crate) mod testing {
     ) -> (Vec<String>, Vec<u8>, Result<(), ProtocolError>) {
         let mut all = Vec::new();
         let mut reply = Vec::new();
-        let result = input.chunks(piece).try_for_each(|cut| {
-            decoder.feed(cut, &mut reply, &mut |message| {
+        let result = input.chunks(piece).try_for_each(|chunk| {
+            decoder.feed(chunk, &mut reply, &mut |message| {
                 all.push(match message {
                     ServerMessage::Open => "open".to_owned(),
                     ServerMessage::Event(event, None) => format!("event {}", String::from_utf8_lossy(event)),

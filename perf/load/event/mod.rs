@@ -426,9 +426,9 @@ mod tests {
                 String::from_utf8_lossy(&flipped)
             );
         }
-        for cut in 1..event.len() {
-            assert!(!matches!(verify_event(&event[cut..]), VerificationResult::Intact(_)));
-            assert!(!matches!(verify_event(&event[..event.len() - cut]), VerificationResult::Intact(_)));
+        for removed in 1..event.len() {
+            assert!(!matches!(verify_event(&event[removed..]), VerificationResult::Intact(_)));
+            assert!(!matches!(verify_event(&event[..event.len() - removed]), VerificationResult::Intact(_)));
         }
     }
 

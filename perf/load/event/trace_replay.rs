@@ -6,7 +6,7 @@
 //! A run may need more sessions or events than the trace has. Plain copies would compress far better than real data,
 //! so each repetition substitutes other characters in the text that is particular to its recorded session.
 //!
-//! Without `--recorded-timing`, the sessions take turns. Each keeps the file's order, and gets a random name, `epoch` 0
+//! Without `--recorded-timing`, the sessions alternate. Each keeps the file's order, and gets a random name, `epoch` 0
 //! and a `seq` from 1. A repetition also gets new timestamps.
 
 use std::collections::{HashMap, HashSet, VecDeque};

@@ -36,7 +36,7 @@ pub(crate) struct PublisherPlan {
     /// Publisher number `n` runs on thread `n % threads`.
     pub(crate) threads: usize,
     pub(crate) transport: PublishTransport,
-    pub(crate) patience: Duration,
+    pub(crate) stall_timeout: Duration,
 }
 
 #[derive(Debug)]

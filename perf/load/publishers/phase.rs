@@ -65,7 +65,7 @@ pub(super) struct Phase {
     pub(super) end: u64,
     /// No batch is sent from this time on.
     pub(super) deadline: u64,
-    /// Nanoseconds between two batches at a fixed rate. The publishers take turns.
+    /// Nanoseconds between two batches at a fixed rate. The publishers send round-robin.
     interval: Option<f64>,
     pub(super) is_scheduled: bool,
     publishers: u64,
@@ -109,11 +109,11 @@ impl Phase {
 
     /// Returns when a publisher's next batch is due at a fixed rate, after it has sent `batches`.
     pub(super) fn next_due_time(&self, publisher: usize, batches: u64) -> Option<u64> {
-        self.due_time_of_turn(batches * self.publishers + publisher as u64)
+        self.due_time_of_slot(batches * self.publishers + publisher as u64)
     }
 
-    /// Returns how many of the first `events` events a publisher sends if all publishers take turns.
-    pub(super) fn share_of_turns(&self, publisher: usize, events: u64) -> u64 {
+    /// Returns how many of the first `events` events a publisher sends if all publishers send round-robin.
+    pub(super) fn round_robin_share(&self, publisher: usize, events: u64) -> u64 {
         let round = self.batch * self.publishers;
         let in_last_round = (events % round).saturating_sub(publisher as u64 * self.batch).min(self.batch);
         events / round * self.batch + in_last_round
@@ -124,16 +124,16 @@ impl Phase {
         self.interval.map(|interval| Duration::from_nanos((interval * self.publishers as f64) as u64))
     }
 
-    fn due_time_of_turn(&self, turn: u64) -> Option<u64> {
-        self.interval.map(|interval| self.start.saturating_add((interval * turn as f64) as u64))
+    fn due_time_of_slot(&self, slot: u64) -> Option<u64> {
+        self.interval.map(|interval| self.start.saturating_add((interval * slot as f64) as u64))
     }
 
     /// Returns how many events a publisher that has sent `batches` still had to send before the end, at a fixed rate.
     pub(super) fn overdue_event_count(&self, publisher: usize, batches: u64) -> u64 {
         let Some(interval) = self.interval else { return 0 };
         let last = ((self.end - self.start) as f64 / interval).round() as u64;
-        let turns = last.saturating_add(u64::from(self.due_time_of_turn(last) < Some(self.end)));
-        let own = turns.saturating_sub(publisher as u64).div_ceil(self.publishers);
+        let slots = last.saturating_add(u64::from(self.due_time_of_slot(last) < Some(self.end)));
+        let own = slots.saturating_sub(publisher as u64).div_ceil(self.publishers);
         own.saturating_sub(batches).saturating_mul(self.batch)
     }
 
@@ -171,7 +171,7 @@ mod tests {
         let due_ms = [(0, 0), (1, 0), (0, 1)]
             .map(|(of, sent)| (phase.next_due_time(of, sent).unwrap() - phase.start) / 1_000_000);
         assert_eq!(due_ms, [0, 4, 8]);
-        assert_eq!([0, 1].map(|publisher| phase.share_of_turns(publisher, 14)), [8, 6]);
+        assert_eq!([0, 1].map(|publisher| phase.round_robin_share(publisher, 14)), [8, 6]);
         assert_eq!(phase.ahead, (10 - 4) * 2);
         assert_eq!([1, u64::MAX, u64::MAX, u64::MAX].map(|share| phase.take_batch(share)), [1, 4, 1, 0]);
     }

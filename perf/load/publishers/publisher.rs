@@ -12,7 +12,7 @@ use crate::load::target_server::SerializedEvent;
 
 #[derive(Debug)]
 pub(super) struct Publisher {
-    /// Its number among the publishers of all threads, which decides its turn in the schedule.
+    /// Its number among the publishers of all threads, which decides its slot in the schedule.
     pub(super) number: usize,
     pub(super) connection: PublisherConnection,
     /// The sessions that this publisher writes, in rotation.

@@ -83,8 +83,8 @@ mod tests {
         for piece in 1..=input.len() {
             let mut responses = HttpResponseDecoder::default();
             let mut answers = ResponseSummary::default();
-            for cut in input.chunks(piece) {
-                responses.feed(cut, &mut answers).unwrap();
+            for chunk in input.chunks(piece) {
+                responses.feed(chunk, &mut answers).unwrap();
             }
             assert_eq!(&answers, expected, "pieces of {piece}");
         }
@@ -111,7 +111,7 @@ mod tests {
             let response = format!("HTTP/1.1 202 Accepted\r\n{header}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
             for piece in 1..=response.len() {
                 let (mut responses, mut answers) = (HttpResponseDecoder::default(), ResponseSummary::default());
-                let fed = response.as_bytes().chunks(piece).try_for_each(|cut| responses.feed(cut, &mut answers));
+                let fed = response.as_bytes().chunks(piece).try_for_each(|chunk| responses.feed(chunk, &mut answers));
                 assert_eq!((fed.is_ok(), answers.accepted), (is_accepted, is_accepted.into()), "{response}");
             }
         }

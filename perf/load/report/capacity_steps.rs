@@ -47,7 +47,7 @@ impl SearchStep {
             Verdict::Sound if report.dropped > 0 => Some(format!("the server dropped {} events", report.dropped)),
             Verdict::Sound => None,
             Verdict::Incomplete(why) => Some(why),
-            Verdict::Faulty | Verdict::TooSlow => Some(report.verdict_text().1),
+            Verdict::Failed | Verdict::TooSlow => Some(report.verdict_text().1),
         };
         let bottleneck = miss.as_ref().map(|_| report.bottleneck.as_ref().map_or(Bottleneck::Unknown, |found| found.0));
         Self {

@@ -60,7 +60,7 @@ pub(crate) struct Report {
     /// Whether every event arrived once, intact and in order. An incomplete run ignores missing events.
     pub(crate) sound: bool,
     /// Descriptions of the errors found.
-    faults: Vec<String>,
+    errors: Vec<String>,
     /// The ways in which the run was too slow.
     misses: Vec<String>,
     /// Replaces the usual explanation if the run passes.
@@ -108,7 +108,7 @@ impl Report {
             figures: Vec::new(),
             notes: Vec::new(),
             sound: true,
-            faults: Vec::new(),
+            errors: Vec::new(),
             misses: Vec::new(),
             conclusion: None,
             warning: None,
@@ -218,13 +218,13 @@ impl Report {
         self.sound &= tally.is_error_free();
         self.has_corruption |= !DeliveryCounts { lost: 0, ..tally }.is_error_free();
         let found = tally.error_counts().into_iter().filter(|(_, count)| *count > 0);
-        self.faults.extend(found.map(|(what, count)| format!("{count} {what}")));
+        self.errors.extend(found.map(|(what, count)| format!("{count} {what}")));
     }
 
     /// Fails the run with an error other than a delivery count.
     pub(crate) fn add_error(&mut self, what: String) {
         self.sound = false;
-        self.faults.push(what);
+        self.errors.push(what);
     }
 
     /// Compares the cost of publishing without and with non-matching subscriptions.
@@ -434,7 +434,7 @@ impl Report {
         self.add_delivery_counts(&seen.tally, expected);
         self.add_compression_stats(seen);
         for (name, count) in [
-            ("cuts_and_resumes", seen.cuts),
+            ("cuts_and_resumes", seen.disconnects),
             ("replay_exhausted", seen.exhausted),
             ("repeated_after_resume", seen.tally.repeated),
             ("gap_notices", seen.gaps),
@@ -546,7 +546,7 @@ impl Report {
             "verdict": verdict,
             "explanation": explanation,
             "history_kept": self.history_kept,
-            "faults": self.faults,
+            "faults": self.errors,
             "incomplete": self.incomplete,
             "figures": figures,
             "notes": self.notes_and_bottleneck().collect::<Vec<_>>(),

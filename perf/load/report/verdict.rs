@@ -17,7 +17,7 @@ pub(crate) enum Verdict {
     /// Every event arrived once, intact and in order.
     Sound,
     /// Errors were found.
-    Faulty,
+    Failed,
     /// No errors were found, but the latency was too high or events that were due were not sent.
     TooSlow,
     /// The run ended early, for this reason.
@@ -72,7 +72,7 @@ impl Report {
     pub(crate) fn verdict(&self) -> Verdict {
         match &self.incomplete {
             Some(why) => Verdict::Incomplete(why.clone()),
-            None if !self.sound => Verdict::Faulty,
+            None if !self.sound => Verdict::Failed,
             None if self.misses.is_empty() => Verdict::Sound,
             None => Verdict::TooSlow,
         }
@@ -88,21 +88,21 @@ impl Report {
     }
 
     fn verdict_text_without_warning(&self) -> (&'static str, String) {
-        let faults = self.faults.join(", ");
+        let errors = self.errors.join(", ");
         match self.verdict() {
             Verdict::Sound if self.conclusion.is_some() => ("PASSED", self.conclusion.clone().unwrap_or_default()),
             Verdict::Sound if self.delivered == 0 => {
                 ("PASSED", "all requests succeeded, and there were no deliveries to check".into())
             }
             Verdict::Sound => ("PASSED", "nothing lost, duplicated, out of order or damaged".into()),
-            Verdict::Faulty => ("FAILED", [&self.faults[..], &self.misses].concat().join(", ")),
+            Verdict::Failed => ("FAILED", [&self.errors[..], &self.misses].concat().join(", ")),
             Verdict::TooSlow => ("TOO SLOW", self.misses.join(", ")),
             Verdict::Incomplete(why) => {
                 let part = "the results cover only part of the run";
                 if self.sound {
                     ("INCOMPLETE", format!("{why}; {part}"))
                 } else {
-                    ("INCOMPLETE and FAILED", format!("{why}; {part}; errors: {faults}"))
+                    ("INCOMPLETE and FAILED", format!("{why}; {part}; errors: {errors}"))
                 }
             }
         }

@@ -20,7 +20,7 @@ const MEBIBYTE: f64 = 1_048_576.0;
 /// The default and the highest value of the relay's `AEP_MAX_BODY`.
 const BODY_BYTES_DEFAULT: f64 = 16.0 * MEBIBYTE;
 const BODY_BYTES_MAX: f64 = 1024.0 * MEBIBYTE;
-/// A low estimate of how fast events are generated. A short run ends before every publisher has had its turn.
+/// A low estimate of how fast events are generated. A short run ends before every publisher has sent a batch.
 const GENERATED_BYTES_PER_SECOND: f64 = 256.0 * MEBIBYTE;
 /// The length of a session's name in a filter, without `--session-prefix`.
 const LISTED_SESSION_BYTES: f64 = 18.0;
@@ -85,7 +85,7 @@ impl Footprint {
                 footprint.add_publishers(&load.pace, event_bytes(load), load.publish);
                 footprint.add_preload(load, *preload);
             }
-            Command::Resume { consumers, load, preload, cut_every: 0, restart: None } => {
+            Command::Resume { consumers, load, preload, reconnect_every: 0, restart: None } => {
                 footprint
                     .add_checkers(consumers, load.validated_session_count(Some(consumers), &common.session_prefix)?);
                 footprint.add_preload(load, *preload);

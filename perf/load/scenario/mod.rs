@@ -27,7 +27,9 @@ pub(crate) fn planned_duration(command: &Command) -> Duration {
     let paced = |pace: &PaceArgs, times: u32| pace.warmup + pace.duration * times;
     match command {
         Command::Capacity { time_limit, .. } => *time_limit,
-        Command::Resume { cut_every: 0, restart: None, .. } | Command::Merge { .. } | Command::Man => Duration::ZERO,
+        Command::Resume { reconnect_every: 0, restart: None, .. } | Command::Merge { .. } | Command::Man => {
+            Duration::ZERO
+        }
         Command::Fanout { load, .. } | Command::Ingest { load } | Command::Resume { load, .. } => paced(&load.pace, 1),
         Command::Slow { load, .. } => paced(&load.pace, 1) * 2,
         Command::IdleMatch { load, .. } => paced(&load.pace, 2),
@@ -59,8 +61,8 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
         }
         Command::Ingest { load } => ingest::run(common, load),
         Command::Connect { consumers, ramp, hold } => connect::run(common, consumers, *ramp, *hold),
-        Command::Resume { consumers, load, preload, cut_every, restart } => {
-            resume::run(common, consumers, load, *preload, *cut_every, *restart)
+        Command::Resume { consumers, load, preload, reconnect_every, restart } => {
+            resume::run(common, consumers, load, *preload, *reconnect_every, *restart)
         }
         Command::Slow { consumers, load, stalled } => slow_consumers::run(common, consumers, load, *stalled),
         Command::Sessions { sessions, pace } => sessions::run(common, sessions, pace),

@@ -17,14 +17,14 @@ pub(super) fn run(
     consumers: &ConsumerArgs,
     load: &LoadArgs,
     preload: u64,
-    cut_every: u64,
+    reconnect_every: u64,
     restart_timeout: Option<Duration>,
 ) -> Result<Report, Failure> {
     let usage = |what: String| Err(Failure::Usage(what));
     if restart_timeout.is_some() && !common.pid.is_empty() {
         return usage("--pid cannot be used with --restart, because the restart ends that process".into());
     }
-    let reconnects = cut_every > 0 || restart_timeout.is_some();
+    let reconnects = reconnect_every > 0 || restart_timeout.is_some();
     if preload == 0 && !reconnects {
         return usage(
             "nothing to measure: reconnects are off (--cut-every 0) and no events are stored for replay; add \
@@ -67,7 +67,7 @@ pub(super) fn run(
     let mut plans = plan_consumers(consumers, &rig.shared);
     for plan in &mut plans {
         plan.from_beginning = preload > 0;
-        plan.cut_every = (cut_every > 0).then_some(cut_every);
+        plan.reconnect_every = (reconnect_every > 0).then_some(reconnect_every);
     }
 
     let memory = rig.server_memory_bytes();

@@ -59,16 +59,16 @@ pub(super) fn run(
 
 /// Adds what the server did to stalled consumers that have no cursor.
 fn report_drops(with: &ConsumerStats, report: &mut Report) {
-    report.add_figure("stalled_cut_by_server", with.stalled_cut as f64);
+    report.add_figure("stalled_cut_by_server", with.stalled_disconnects as f64);
     report.add_figure("stalled_shed_announced", with.stalled_shed as f64);
-    if with.stalled_cut + with.stalled_shed == 0 {
+    if with.stalled_disconnects + with.stalled_shed == 0 {
         report.notes.push(TOO_LIGHT.into());
     }
 }
 
 /// Adds what stalled consumers with a cursor received once they read again. Any delivery error fails the run.
-fn report_catch_up(CatchUpStats { tally, gaps, cuts, shed }: &CatchUpStats, report: &mut Report) {
-    report.add_figure("stalled_cut_by_server", *cuts as f64);
+fn report_catch_up(CatchUpStats { tally, gaps, disconnects, shed }: &CatchUpStats, report: &mut Report) {
+    report.add_figure("stalled_cut_by_server", *disconnects as f64);
     report.add_figure("stalled_shed_announced", *shed as f64);
     report.add_figure("stalled_delivered", tally.delivered as f64);
     report.add_figure("stalled_gap_notices", *gaps as f64);
@@ -91,7 +91,7 @@ fn run_load_once(
     let mut plans = plan_consumers(consumers, &rig.shared);
     for plan in plans.iter_mut().take(stalled as usize) {
         plan.stalls = true;
-        plan.catch_up_timeout = plan.uses_cursor.then_some(common.patience);
+        plan.catch_up_timeout = plan.uses_cursor.then_some(common.stall_timeout);
     }
 
     let memory = rig.server_memory_bytes();
@@ -114,7 +114,7 @@ fn run_load_once(
     rig.mark_report_if_incomplete(report);
     if let Some(before) = replays_before
         && report.incomplete.is_none()
-        && seen.caught_up.cuts + seen.caught_up.shed == 0
+        && seen.caught_up.disconnects + seen.caught_up.shed == 0
     {
         match before.zip(rig.target.fetch_started_replay_count()) {
             Some((before, after)) if after > before => {}

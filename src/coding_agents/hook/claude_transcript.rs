@@ -1,6 +1,6 @@
 //! Reads from Claude Code's transcript whether the user has pressed Esc, for which there is no hook.
 //!
-//! The format is not documented, so a transcript in another format tells nothing.
+//! The format is not documented, so a transcript in another format shows nothing.
 
 use serde::Deserialize;
 

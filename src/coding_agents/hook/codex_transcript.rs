@@ -1,6 +1,6 @@
 //! Reads from Codex's transcript what its hooks do not report. The transcript has one JSON record per line.
 //!
-//! Every read is bounded. A transcript that is missing or has another format tells nothing.
+//! Every read is bounded. A transcript that is missing or has another format shows nothing.
 
 use std::io::{BufRead, BufReader, Read};
 

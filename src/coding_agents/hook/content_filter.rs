@@ -1,7 +1,7 @@
 //! Decides how much of a hook's content an event carries: capture levels, truncation and digests (AEP-0003, section 9).
 //!
 //! A digest confirms a guess of its text, so a value that masking would change has none at any level. Patterns cannot
-//! find every secret in a tool's output, so `redacted` omits it without `--tool-output`. Each cut is marked in the
+//! find every secret in a tool's output, so `redacted` omits it without `--tool-output`. Each omission is marked in the
 //! text, and a payload with truncated arguments or results has `"truncated":true`. At `metadata`, a question names only
 //! its tool.
 
@@ -21,7 +21,7 @@ use crate::wire::json::{Kind, ObjectWriter, Value, quoted, unescape};
 
 /// Longer text is truncated. The same budget applies to a tool's arguments and to its result as a whole.
 pub(super) const CONTENT_BYTES_MAX: usize = 32 << 10;
-/// A string within a tool's arguments or result gets at most this much, which leaves room for the other members.
+/// A string within a tool's arguments or result gets at most this much, which leaves space for the other members.
 const STRING_BYTES_MAX: usize = CONTENT_BYTES_MAX / 2;
 /// A shorter token is not masked, because it would match ordinary words.
 const TOKEN_BYTES_MIN: usize = 8;

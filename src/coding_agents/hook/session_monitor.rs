@@ -54,7 +54,7 @@ pub(super) fn start(
     may_replace: bool,
 ) -> io::Result<()> {
     let EffectiveSettings { command, policy, disconnection, .. } = settings;
-    // The time tells a restarted agent from the one whose monitor a change has restricted.
+    // The time distinguishes a restarted agent from the one whose monitor a change has restricted.
     let loaded_ms = session.commands_loaded_ms();
     let digest = format!("{} {:?}", policy.digest(), (command.allows_cancel, disconnection.is_some(), loaded_ms));
     if may_replace && session.monitor_settings_mut().as_ref().is_some_and(|running| *running != digest) {

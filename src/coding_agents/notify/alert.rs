@@ -75,7 +75,8 @@ pub(super) struct Alert {
     #[serde(default)]
     pub(super) moved_seq: Option<u64>,
     /// The agent and the session, ready to be shown.
-    pub(super) who: String,
+    #[serde(rename = "who")]
+    pub(super) origin: String,
     /// The prompt, error or summary, ready to be shown. Empty unless `--capture` allows it.
     pub(super) detail: String,
     /// What the session is working on, ready to be shown. Empty unless the event has it and `--capture` allows it.
@@ -146,7 +147,7 @@ impl Alert {
             epoch: event.epoch(),
             seq: event.seq().unwrap_or(0),
             moved_seq: None,
-            who: format!("{} in {session}", display_name(&attrs.agent)),
+            origin: format!("{} in {session}", display_name(&attrs.agent)),
             detail: display_content(detail, DETAIL_BYTES_MAX),
             task: display_content(member(kind.task_key()), TASK_BYTES_MAX),
             event: if command.format == NotifyFormat::Json { text.to_owned() } else { String::new() },
@@ -163,9 +164,9 @@ impl Alert {
         }
     }
 
-    /// Returns the agent's name if `who` shows the session's id instead of a name.
+    /// Returns the agent's name if `origin` shows the session's id instead of a name.
     pub(super) fn agent_name_if_session_unnamed(&self) -> Option<&str> {
-        self.who.strip_suffix(&display_name(&self.session))?.strip_suffix(" in ")
+        self.origin.strip_suffix(&display_name(&self.session))?.strip_suffix(" in ")
     }
 
     /// Returns whether this is the question that a session's event asks, moves or announces.

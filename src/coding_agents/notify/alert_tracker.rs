@@ -110,7 +110,7 @@ impl AlertTracker {
         let attrs = EventAttributes::read(text);
         let mut parser = Parser::lenient(Fingerprinter::new());
         let event =
-            parser.parse(text.as_bytes()).inspect_err(|fault| print_notice(&format!("invalid event: {fault}"))).ok()?;
+            parser.parse(text.as_bytes()).inspect_err(|error| print_notice(&format!("invalid event: {error}"))).ok()?;
         if self.apply_event_to_questions(&event, &attrs.session) {
             return None;
         }
@@ -662,13 +662,13 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_and_a_label_that_are_cut_inside_an_emoji_are_unescaped() {
+    fn a_prompt_and_a_label_that_are_truncated_inside_an_emoji_are_unescaped() {
         let started = r#""type":"session.started","data":{"label":"\u00e9\ud83d"}"#;
         let mut tracker = tracker_with_events(FeedPhase::Live, &[started]);
         tracker.command.capture = "redacted".to_owned();
         tracker.apply_event(&event_json_with_defaults(&format!(r#"{ASK},"data":{{"prompt":"a\nb \ud83d"}}"#)), NOW);
-        let Alert { who, detail, .. } = &tracker.alerts[0];
-        assert_eq!((&**who, &**detail), ("a in é\u{fffd}", "a ↵ b \u{fffd}"));
+        let Alert { origin, detail, .. } = &tracker.alerts[0];
+        assert_eq!((&**origin, &**detail), ("a in é\u{fffd}", "a ↵ b \u{fffd}"));
     }
 
     #[test]

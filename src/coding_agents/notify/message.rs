@@ -175,7 +175,7 @@ fn alert_line(alert: &Alert) -> String {
         AlertKind::RunFailed => "failed",
         AlertKind::RunFinished => "finished",
     };
-    format!("{} {what}", alert.who)
+    format!("{} {what}", alert.origin)
 }
 
 /// Escapes Slack's three control characters, and truncates the result to fit a section.

@@ -1,4 +1,4 @@
-//! Holds questions: tells a hook with `--wait-unattended` that a person is being notified, so that it keeps waiting.
+//! Holds questions: informs a hook with `--wait-unattended` that a person is being notified, so that it keeps waiting.
 //!
 //! The WebSocket stays open between questions, because a hook may wait only a second for its hold.
 //!

@@ -115,7 +115,7 @@ impl<'a> SessionNameCache<'a> {
         for alert in alerts {
             let Some(agent) = alert.agent_name_if_session_unnamed() else { continue };
             if let Some(name) = self.cached_name(&alert.session) {
-                alert.who = format!("{agent} in {name}");
+                alert.origin = format!("{agent} in {name}");
             }
         }
     }

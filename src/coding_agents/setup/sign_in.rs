@@ -19,7 +19,7 @@ fn sign_in_link(address: &str, token: &Token) -> String {
     format!("{address}/#token={}&remember=1", percent_encode(token.authorization().trim_start_matches("Bearer ")))
 }
 
-/// Tells the user how to open the watch page on this machine.
+/// Prints how to open the watch page on this machine.
 pub(super) fn show_watch_page_link(
     installation: &Installation,
     choices: &SetupChoices,

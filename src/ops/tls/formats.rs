@@ -116,7 +116,7 @@ fn pem_text(file: &[u8]) -> Result<Option<String>, &'static str> {
     let text = text.replace('\u{feff}', "").replace("-----BEGIN ", "\n-----BEGIN ");
     let lines: Vec<&str> = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty()).collect();
     let count = |start| lines.iter().filter(|line| line.starts_with(start)).count();
-    // A file can be cut off within the delimiter that begins its next section.
+    // A file can be truncated within the delimiter that begins its next section.
     let last = lines.last().copied().unwrap_or_default();
     let rest =
         last.strip_prefix("-----END ").and_then(|label| label.split_once("-----")).map_or(last, |(_, rest)| rest);

@@ -29,7 +29,7 @@ const POLL_RESOLUTION_NS: u64 = 2_000_000;
 /// Connections that are opened at once, to stay below any server's accept backlog.
 const OPENING_MAX: usize = 64;
 /// Readiness events per poll, and batches that are sent between two polls.
-const TURN_MAX: usize = 256;
+const ITERATION_WORK_MAX: usize = 256;
 
 /// The condition that publishing waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +84,7 @@ impl PublisherWorker {
             source: Arc::clone(source),
             plan,
             poll,
-            events: Events::with_capacity(TURN_MAX),
+            events: Events::with_capacity(ITERATION_WORK_MAX),
             publishers: Vec::new(),
             queue: BinaryHeap::new(),
             retries: VecDeque::new(),
@@ -119,7 +119,7 @@ impl PublisherWorker {
             if self.shared.has_received_signal() {
                 break;
             }
-            if began.elapsed() > self.plan.patience {
+            if began.elapsed() > self.plan.stall_timeout {
                 return Err(Failure::Stuck("the server did not accept a publisher's connection in time".into()));
             }
             self.poll_responses_until(u64::MAX, None)?;
@@ -147,7 +147,7 @@ impl PublisherWorker {
             let sessions = self.shared.session_count();
             publisher.start_phase(if pace.evenly { publisher.event_quota(pace.events, sessions) } else { u64::MAX });
             phase.left +=
-                if pace.evenly { publisher.share } else { phase.share_of_turns(publisher.number, pace.events) };
+                if pace.evenly { publisher.share } else { phase.round_robin_share(publisher.number, pace.events) };
             if let (EventSource::Replayed(replay), Some(speed)) = (&*self.source, pace.speed) {
                 publisher.follow_recorded_timing(Arc::clone(replay), speed, phase.start);
             }
@@ -182,7 +182,7 @@ impl PublisherWorker {
             self.shared.scheduled_waits.fetch_add(u64::from(is_idle), Ordering::Relaxed);
             if is_idle || self.progress_counters() != moved.0 {
                 moved = (self.progress_counters(), now);
-            } else if Duration::from_nanos(now - moved.1) > self.plan.patience {
+            } else if Duration::from_nanos(now - moved.1) > self.plan.stall_timeout {
                 if !is_answered {
                     self.record_unanswered_batch_ages(phase, now);
                     return Err(Failure::Stuck("the server stopped answering publishers".into()));
@@ -238,7 +238,7 @@ impl PublisherWorker {
 
     /// Sends batches that are due, and returns what to wait for next.
     fn send_due_batches(&mut self, phase: &mut Phase) -> Result<WaitFor, Failure> {
-        for _ in 0..TURN_MAX {
+        for _ in 0..ITERATION_WORK_MAX {
             let now = self.shared.elapsed_ns();
             if now >= phase.deadline || phase.left == 0 {
                 return Ok(WaitFor::Response);

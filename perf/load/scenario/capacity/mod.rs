@@ -302,7 +302,7 @@ impl CapacitySearch<'_> {
             if target.as_ref().is_ok_and(|target| target.servers().all(answers)) {
                 return true;
             }
-            self.is_server_gone = began.elapsed() > self.common.patience || self.common.is_interrupted();
+            self.is_server_gone = began.elapsed() > self.common.stall_timeout || self.common.is_interrupted();
         }
         false
     }

@@ -165,10 +165,10 @@ impl<'a> DeviceFleet<'a> {
         let all = self.devices.len();
         let mut last = (0, Instant::now());
         while self.registered < all && !self.is_interrupted() {
-            self.run_until(Instant::now() + self.common.patience / 4, |fleet| fleet.registered == all)?;
+            self.run_until(Instant::now() + self.common.stall_timeout / 4, |fleet| fleet.registered == all)?;
             if self.registered > last.0 {
                 last = (self.registered, Instant::now());
-            } else if last.1.elapsed() > self.common.patience {
+            } else if last.1.elapsed() > self.common.stall_timeout {
                 return Err(Failure::Stuck(format!(
                     "timed out with {} of {all} devices registered; check the relay's log",
                     last.0
@@ -220,7 +220,7 @@ impl<'a> DeviceFleet<'a> {
         let end = Instant::now();
         self.is_working = false;
         self.ended = Some(end);
-        let until = end + self.common.patience;
+        let until = end + self.common.stall_timeout;
         let has_overdue = |fleet: &Self| fleet.scheduled.peek().is_some_and(|Reverse((at, _))| *at < end);
         self.run_until(until, |fleet| {
             fleet.registered == all && !has_overdue(fleet) && fleet.outstanding_messages() == 0

@@ -62,7 +62,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     if fleet.is_interrupted() {
         report.incomplete = Some("interrupted".into());
     } else if common.kind == ServerKind::Aep {
-        wrong = accounts::count_wrong_device_lists(&accounts, common.patience)?;
+        wrong = accounts::count_wrong_device_lists(&accounts, common.stall_timeout)?;
         report.add_figure("accounts_wrong", wrong as f64);
     }
 

@@ -89,7 +89,7 @@ impl EventBacklog {
             Some(end) => file.read_exact_at(&mut last, end)?,
             None => text = file_header(),
         }
-        // A line that was cut off must not damage the next one.
+        // A truncated line must not damage the next one.
         text.extend((last != [b'\n']).then_some('\n'));
         for event in events {
             text += &encode_line(event);

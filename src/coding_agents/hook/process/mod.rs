@@ -1,7 +1,7 @@
 //! Finds the agent's process and the terminals in which its user types.
 //!
-//! Agents start their hooks without a controlling terminal, so the hook looks at its ancestors. Codex normally runs
-//! the sessions of all its terminals in one daemon, which does not tell a hook the terminal of its session.
+//! Agents start their hooks without a controlling terminal, so the hook checks its ancestors. Codex normally runs
+//! the sessions of all its terminals in one daemon, which does not give a hook the terminal of its session.
 
 mod table;
 

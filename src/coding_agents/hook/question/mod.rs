@@ -24,7 +24,7 @@ use text::QuestionText;
 
 /// A longer request cannot be shown in full, so it cannot be approved through the relay.
 const PROMPT_BYTES_MAX: usize = 256 << 10;
-/// A prompt that cannot be shown in full is cut to this.
+/// A prompt that cannot be shown in full is truncated to this.
 const SHORT_PROMPT_BYTES_MAX: usize = PROMPT_BYTES_MAX / 8;
 
 pub(super) const NO_DECISION: &str = "the agent takes this answer only in its terminal";

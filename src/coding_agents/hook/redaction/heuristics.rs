@@ -1,4 +1,4 @@
-//! Tells by its shape whether the text after a label is a secret, an ordinary name or source code.
+//! Decides by its shape whether the text after a label is a secret, an ordinary name or source code.
 
 use super::masked_parts::word_prefix_length;
 use super::shell::is_in_word_list;

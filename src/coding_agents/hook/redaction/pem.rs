@@ -1,7 +1,7 @@
 //! Finds the key material of PEM blocks.
 //!
 //! Anyone can write the marker lines around a command, so only the base64 text between them is masked. That text may be
-//! quoted, escaped, indented, numbered or cut off.
+//! quoted, escaped, indented, numbered or truncated.
 
 use std::ops::Range;
 

@@ -116,7 +116,7 @@ pub(super) fn is_secret_flag(word: &str) -> bool {
     word.starts_with('-') && is_plain && is_secret_name(word) && !is_switch()
 }
 
-/// How a program takes a secret through a flag whose name does not tell.
+/// How a program takes a secret through a flag whose name does not show that.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FlagForm {
     /// Directly after the flag, as in `mysql -pSECRET`.

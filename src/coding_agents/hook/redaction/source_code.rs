@@ -1,4 +1,4 @@
-//! Tells source code from its strings and comments, so that a mask can stay clear of identifiers.
+//! Distinguishes source code from its strings and comments, so that a mask can stay clear of identifiers.
 //!
 //! Only a file's name shows that a text is source code: `token: abc` is an identifier in JavaScript, and a secret in
 //! YAML. An edit may lie wholly within a string that it does not show, so the value must also read like code.

@@ -1,4 +1,4 @@
-//! Tells the shell commands that we install from the user's own.
+//! Distinguishes the shell commands that we install from the user's own.
 
 use crate::ops::config::CodingAgent;
 
