@@ -8,6 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
+use simd_json::json;
+use simd_json::prelude::Writable;
 
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::event_attributes::EventPosition;
@@ -66,7 +68,7 @@ impl RememberedPosition {
             create_directory(directory)?;
             remove_oldest_files(directory, SESSIONS_MAX - 1)?;
         }
-        Ok(replace_atomically(path, format!(r#"{{"epoch":{epoch},"seq":{seq}}}"#), FileKind::PrivateProgress)?)
+        Ok(replace_atomically(path, json!({"epoch": epoch, "seq": seq}).encode(), FileKind::PrivateProgress)?)
     }
 }
 

@@ -338,12 +338,7 @@ impl LockedSession<'_> {
 
     /// Adds the event that reports a loss, and returns its JSON.
     pub(super) fn emit_backlog_loss_event(&mut self, loss: &BacklogLoss, filter: ContentFilter<'_>) -> String {
-        let mut data = ObjectWriter::default();
-        let mut error = ObjectWriter::default();
-        error.string("type", loss.kind);
-        error.optional("message", filter.filter_text(&loss.message).as_deref());
-        data.raw("error", &error.finish());
-        data.string("code", "hook-events-lost");
+        let mut data = error_payload("hook-events-lost", loss.kind, &loss.message, filter);
         loss.count.iter().for_each(|count| data.number("count", *count as u64));
         self.emit_event(&DraftEvent::new("error.raised", filter, finish_json(data))).1
     }
@@ -491,6 +486,22 @@ impl LockedSession<'_> {
             self.cancel_run("user", &draft.capture);
         }
     }
+}
+
+/// Starts the payload of `error.raised`.
+fn error_payload(code: &str, kind: &str, message: &str, filter: ContentFilter<'_>) -> ObjectWriter {
+    let mut data = ObjectWriter::default();
+    data.raw("error", &error_object(kind, message, filter));
+    data.string("code", code);
+    data
+}
+
+/// Returns the `error` member of a payload. It has the message only if the `filter` allows text.
+fn error_object(kind: &str, message: &str, filter: ContentFilter<'_>) -> Vec<u8> {
+    let mut error = ObjectWriter::default();
+    error.string("type", kind);
+    error.optional("message", filter.filter_text(message).as_deref());
+    error.finish()
 }
 
 /// Returns the severity of an event type, unless it is `info`. A relay never drops the higher ones for slow consumers.

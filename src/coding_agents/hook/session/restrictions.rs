@@ -5,13 +5,12 @@
 //! `hook-disconnected`, and later its `session.ended`, with the reason `killed` if Codex has reloaded its hooks
 //! meanwhile.
 
-use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage};
+use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage, error_payload};
 use crate::coding_agents::hook::backlog::lower_event;
 use crate::coding_agents::hook::content_filter::ContentPolicy;
 use crate::coding_agents::hook::effective_settings::{EffectiveSettings, unset_secret_variables};
 use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json};
 use crate::relay::event::Capture;
-use crate::wire::json::ObjectWriter;
 
 const SETTINGS_CHANGED: &str = "the hooks' settings have changed";
 
@@ -131,12 +130,5 @@ impl LockedSession<'_> {
 /// Returns an `error.raised` event. Its message is ours, so it has the level of questions, which shows it by default.
 fn warning(code: &str, kind: &str, message: &str, policy: &ContentPolicy) -> DraftEvent {
     let filter = policy.question_filter();
-    let mut error = ObjectWriter::default();
-    error.string("type", kind);
-    error.optional("message", filter.filter_text(message).as_deref());
-
-    let mut data = ObjectWriter::default();
-    data.raw("error", &error.finish());
-    data.string("code", code);
-    DraftEvent::new("error.raised", filter, finish_json(data))
+    DraftEvent::new("error.raised", filter, finish_json(error_payload(code, kind, message, filter)))
 }

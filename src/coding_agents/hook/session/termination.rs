@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 use simd_json::json;
 use simd_json::prelude::Writable;
 
-use super::{HookState, LockedSession, OpenRun, QuestionEnd, SessionFiles};
+use super::{HookState, LockedSession, OpenRun, QuestionEnd, SessionFiles, error_object};
 use crate::coding_agents::hook::claude_transcript;
 use crate::coding_agents::hook::codex_transcript::{self, TurnFailure};
 use crate::coding_agents::hook::content_filter::ContentFilter;
-use crate::coding_agents::hook::event_mapping::DraftEvent;
+use crate::coding_agents::hook::event_mapping::{DraftEvent, finish_json};
 use crate::coding_agents::hook::process::SessionProcesses;
 use crate::ops::config::CodingAgent;
+use crate::wire::json::ObjectWriter;
 
 /// What a monitor needs to know in order to end a session.
 #[derive(Debug, Serialize, Deserialize)]
@@ -91,11 +92,11 @@ impl LockedSession<'_> {
 
     /// Ends a run with `run.failed`, if it is open.
     pub(super) fn end_failed_run(&mut self, id: &str, failure: &TurnFailure, filter: ContentFilter<'_>) {
-        if let Some(data) = failure_payload(failure, filter)
-            && let Some(run) = self.take_open_run(id)
-        {
-            self.end_run(run, "run.failed", data, filter.level.as_str());
-        }
+        let Some(run) = self.take_open_run(id) else { return };
+        let mut data = ObjectWriter::default();
+        data.string("reason", &failure.code);
+        data.raw("error", &error_object(&failure.code, &failure.message, filter));
+        self.end_run(run, "run.failed", finish_json(data), filter.level.as_str());
     }
 
     /// Ends the main agent's questions and run if the user has pressed Esc at Claude Code's prompt. `idle_prompt` comes
@@ -139,22 +140,4 @@ impl LockedSession<'_> {
         let capture = capture.to_owned();
         self.emit_run_end(DraftEvent { kind, capture, run: Some(run.id), subject: None, cause: Some(run.event), data });
     }
-}
-
-/// Returns the payload of `run.failed`.
-fn failure_payload(failure: &TurnFailure, filter: ContentFilter<'_>) -> Option<String> {
-    #[derive(Serialize)]
-    struct FailedRun<'a> {
-        reason: &'a str,
-        error: FailedRunError<'a>,
-    }
-    #[derive(Serialize)]
-    struct FailedRunError<'a> {
-        #[serde(rename = "type")]
-        kind: &'a str,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        message: Option<String>,
-    }
-    let error = FailedRunError { kind: &failure.code, message: filter.filter_text(&failure.message) };
-    simd_json::to_string(&FailedRun { reason: &failure.code, error }).ok()
 }
