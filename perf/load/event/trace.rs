@@ -97,7 +97,7 @@ impl Trace {
         let mut numbers = HashMap::new();
         let mut skipped = 0;
         let line_bytes_max = memory_limit_bytes() / MEMORY_PER_LINE_BYTE;
-        let lines = (1..).zip(text.lines().map(|line| line.trim_ascii().as_bytes()));
+        let lines = (1..).zip(text.lines().flat_map(|line| line.split('\r')).map(|line| line.trim_ascii().as_bytes()));
         for (number, line) in lines.filter(|(_, line)| !line.is_empty()) {
             if line.len() as u64 > line_bytes_max {
                 let limit = format_bytes(line_bytes_max as f64);
@@ -364,7 +364,7 @@ mod tests {
     #[test]
     fn line_endings_blank_lines_and_a_byte_order_mark_are_ignored() {
         let agent = r#"{"aep":"0.1","type":"agent.started"}"#;
-        let trace = Trace::parse(format!("\u{feff}{EVENT}\r\n\r\n {agent}\n{EVENT}").as_bytes()).unwrap();
+        let trace = Trace::parse(format!("\u{feff}{EVENT}\r\n\r\n {agent}\r{EVENT}\n").as_bytes()).unwrap();
         let texts: Vec<&[u8]> = trace.sessions[0].events.iter().map(|event| &event.text[..]).collect();
         assert_eq!((texts, trace.skipped), (vec![EVENT.as_bytes(); 2], 1));
     }
