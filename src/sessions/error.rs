@@ -7,7 +7,6 @@ use std::borrow::Cow;
 use crate::engine::service::{HttpError, Response};
 use crate::protocol::refusal::{retry_after_header, with_insufficient_scope_header};
 use crate::protocol::{AccessRefusal, Refused};
-pub use crate::sessions::compat::error::*;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 

@@ -55,7 +55,6 @@ use crate::wire::http1::StreamFraming;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
-pub use crate::sessions::compat::root::*;
 use admin::Admin;
 use admin::lists::{AdminList, ListRequest};
 use endpoints::SessionRoute;
@@ -131,7 +130,7 @@ impl Sessions {
         while !self.owner.is_full_of_held_events()
             && let Some((from, SizedMessage(message, weight), slice)) = self.for_owner.take()
         {
-            let rest = self.owner.handle_decoded_mail(at, &mut self.sent, from, message);
+            let rest = self.owner.handle_mail(at, &mut self.sent, from, message);
             slice.spend(1 + self.owner.last_message_work_cost());
             if let Some(rest) = rest {
                 self.for_owner.put_back(from, SizedMessage(rest, weight));
@@ -366,7 +365,7 @@ impl Protocol for Sessions {
 
     fn on_body(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
         let paused_at = out.out().body_paused_at(conn);
-        self.intake.queue_uploaded_body(conn, BodyKind::from_body_callback_tag(tag), body, paused_at);
+        self.intake.queue_body(conn, BodyKind::from_body_callback_tag(tag), body, paused_at);
     }
 
     fn on_drained(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {

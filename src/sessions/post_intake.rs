@@ -196,7 +196,7 @@ impl PostIntake {
     }
 
     /// Queues a received body for parsing. `paused_at` is when the relay first paused its upload, if it did.
-    pub(super) fn queue_uploaded_body(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>, paused_at: Option<Now>) {
+    pub(super) fn queue_body(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>, paused_at: Option<Now>) {
         let Some(session) = self.awaiting_body.remove(conn) else { return };
         self.reading.push_back(BodyParser {
             conn,

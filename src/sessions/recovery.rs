@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::time::{Deadline, whole_ms};
-pub use crate::sessions::compat::recovery::*;
 use crate::store::{
     ENDED_KEPT_MS, Edit, LeaseRow, PendingRow, PolicyRow, RecoveredSessions, RecoveredState, RejectionRow, SessionRow,
     SessionStateRow, SubscriptionRow,

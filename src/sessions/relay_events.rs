@@ -16,7 +16,6 @@ use super::error::SessionProtocolError;
 use super::event::{EnvelopeVersion, EventMember, EventReader, SessionEvent, TypeRule};
 use super::mail::SessionRef;
 use crate::protocol::moment::{format_rfc3339, unix_millis};
-pub use crate::sessions::compat::relay_events::*;
 
 /// The `source` of the relay's own events.
 pub const SOURCE: &str = "harness:aep-relay";
@@ -175,7 +174,7 @@ impl Announcer {
 }
 
 /// Returns the payload of `session.ready`, `capabilities.declared` and `capabilities.changed`.
-pub(crate) fn versioned_capabilities_payload(
+pub(crate) fn capabilities_payload(
     version: EnvelopeVersion,
     session: &str,
     heartbeat: Duration,
@@ -244,7 +243,7 @@ pub fn redelivered_payload(event: &str, subscription: &str, attempt: u32) -> Vec
 }
 
 /// Returns the payload of `event.replayed`. If `earliest` is given, the payload reports a gap that ends at that cursor.
-pub(crate) fn replayed_payload_with_gap(from: &str, to: &str, events: u64, earliest: Option<&str>) -> Vec<u8> {
+pub(crate) fn replayed_payload(from: &str, to: &str, events: u64, earliest: Option<&str>) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(160);
     payload.string("from_cursor", from);
     payload.string("to_cursor", to);
@@ -292,7 +291,7 @@ pub struct DeadLetterNotice<'a> {
 
 impl DeadLetterNotice<'_> {
     /// Returns the payload of `event.dead_lettered`, with the event's sequence if the session's log has the event.
-    pub(crate) fn payload_with_sequence(&self, sequence: Option<u64>) -> Vec<u8> {
+    pub(crate) fn payload(&self, sequence: Option<u64>) -> Vec<u8> {
         let mut payload = ObjectWriter::with_capacity(self.original.len() + 2 * self.error.len() + 384);
         payload.string("original_event_id", self.event);
         payload.string("subscription_id", self.subscription);
@@ -329,7 +328,7 @@ mod tests {
         let mut announcer = Announcer::new(CoreId(0));
         let cause = br#"{"aep_version":"0.1","id":"q","type":"task.started","source":"a\"b","created_at":"2026-01-01T00:00:00Z","correlation_id":"c","payload":1}"#;
         let cause = EventReader::new(TypeRule::Standard).read(cause).unwrap();
-        let payload = capabilities("s", Duration::from_secs(15), 100);
+        let payload = capabilities_payload(EnvelopeVersion::V01, "s", Duration::from_secs(15), 100);
         let event = announcer.event("capabilities.declared", "s", Some(&cause), &payload, UNIX_EPOCH);
         assert_eq!((event.source(), event.kind()), (SOURCE, "capabilities.declared"));
         let members = [EventMember::Target, EventMember::CausationId, EventMember::CorrelationId];
@@ -351,7 +350,7 @@ mod tests {
             error: br#"{"code":"x"}"#,
             original: r#"{"id":"e"}"#,
         };
-        let json: serde_json::Value = serde_json::from_slice(&notice.payload()).unwrap();
+        let json: serde_json::Value = serde_json::from_slice(&notice.payload(None)).unwrap();
         assert_eq!(json["last_attempt_at"], serde_json::Value::Null);
         assert_eq!((&json["error"], &json["original_event"]["id"]), (&json["last_error"], &"e".into()));
     }

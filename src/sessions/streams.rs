@@ -20,7 +20,6 @@ use crate::protocol::transport_binding::sse_response_start;
 use crate::wire::http1::chunk::StreamFraming;
 
 use super::mail::{AttachReply, LogPage, LogPosition, Outbound, SessionMail, SessionRef, StreamOrder};
-pub use crate::sessions::compat::streams::*;
 
 const CLOSED_PER_TURN: usize = 1024;
 const SHUTTING_DOWN: &[u8] = b": shutting-down\n\n";

@@ -1,6 +1,5 @@
 //! Lets only one request at a time, on any core, redrive or delete a dead letter.
 
-pub use crate::sessions::compat::admin_claims::*;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -22,7 +22,6 @@ use crate::wire::json::ObjectWriter;
 use super::error;
 use super::mail::{Outbound, SessionMail};
 use super::shared::SessionsShared;
-pub use crate::sessions::compat::admin::*;
 use claims::{DeadLetterClaim, DeadLetterClaims};
 use lists::{AdminList, LIST_BYTES_MAX, ListPart, ListRequest};
 use queries::{AdminPart, AdminQuery};

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::lists::{ListPart, ListRequest};
-pub use crate::sessions::compat::admin_queries::*;
 use crate::store::DeadLetterRow;
 
 /// An admin query that is sent to every core.

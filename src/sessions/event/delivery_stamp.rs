@@ -17,7 +17,7 @@ pub struct DeliveryStamp<'a> {
 
 /// The members that an attempt of a tracked delivery adds to an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct AttemptStamp {
+pub struct AttemptStamp {
     pub(crate) number: u32,
     pub(crate) ack_timeout_ms: u64,
 }

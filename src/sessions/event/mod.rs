@@ -26,8 +26,7 @@ use crate::sessions::pending::lease::LeaseTerms;
 use crate::sessions::pending::retry::RetryPolicy;
 use crate::wire::json::{Kind, MemberSpan, Value};
 
-pub use crate::sessions::compat::event::*;
-pub(crate) use delivery_stamp::AttemptStamp;
+pub use delivery_stamp::AttemptStamp;
 use delivery_stamp::DeliveryStampRanges;
 use receipt::TrackingReceipt;
 pub(crate) use version::EnvelopeVersion;
@@ -264,18 +263,8 @@ impl SessionEvent {
             || self.kind() == "event.dead_lettered"
     }
 
-    /// Appends the event as it is delivered, on one line.
-    pub fn write_delivered(&self, out: &mut Vec<u8>, stamp: &DeliveryStamp<'_>) {
-        self.write_delivered_with_attempt(out, stamp, None);
-    }
-
-    /// Appends the event as it is delivered, with the attempt that this transmission belongs to.
-    pub(crate) fn write_delivered_with_attempt(
-        &self,
-        out: &mut Vec<u8>,
-        stamp: &DeliveryStamp<'_>,
-        attempt: Option<AttemptStamp>,
-    ) {
+    /// Appends the event as it is delivered, on one line, with the attempt that this transmission belongs to.
+    pub fn write_delivered(&self, out: &mut Vec<u8>, stamp: &DeliveryStamp<'_>, attempt: Option<AttemptStamp>) {
         self.splice.write_stamped_event(out, &self.text, self.json_bytes, stamp, attempt);
     }
 

@@ -42,7 +42,7 @@ fn json_object(members: &[(&str, &str)]) -> String {
 
 fn delivered_json(event: &SessionEvent, place: Option<(u64, &str)>) -> String {
     let mut out = b"before ".to_vec();
-    event.write_delivered(&mut out, &DeliveryStamp { mode: DeliveryMode::AtLeastOnce, place });
+    event.write_delivered(&mut out, &DeliveryStamp { mode: DeliveryMode::AtLeastOnce, place }, None);
     String::from_utf8(out).unwrap().strip_prefix("before ").unwrap().to_owned()
 }
 

@@ -25,7 +25,6 @@ use crate::store::StoreResponse;
 use super::admin::queries::{AdminPart, AdminQuery};
 use super::error::SessionProtocolError;
 use super::event::SessionEvent;
-pub use crate::sessions::compat::mail::*;
 
 /// A handle to a session on its owner core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

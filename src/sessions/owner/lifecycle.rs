@@ -22,7 +22,6 @@ use super::session_table::session::{OpenSession, SessionStage};
 use super::state::OwnerState;
 use super::subscriptions::updates;
 use crate::protocol::moment::{Moment, unix_millis};
-pub use crate::sessions::compat::owner_lifecycle::*;
 use crate::sessions::endpoints::LOCAL;
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::{EnvelopeVersion, SessionEvent};
@@ -34,7 +33,7 @@ use crate::sessions::relay_events;
 ///
 /// # Errors
 /// Too many sessions are open, the name is ambiguous without a tenant, or the default session is given a tenant.
-pub(in crate::sessions) fn open_with_envelope_version(
+pub(in crate::sessions) fn open(
     state: &mut OwnerState,
     at: Moment,
     wanted: &SessionName,
@@ -127,7 +126,7 @@ pub(super) fn save_session(state: &mut OwnerState, of: SessionRef) {
 /// Returns the payload that describes a session's capabilities.
 #[must_use]
 pub fn capabilities(state: &OwnerState, session: &OpenSession) -> Vec<u8> {
-    relay_events::versioned_capabilities_payload(
+    relay_events::capabilities_payload(
         session.version,
         &session.name,
         session.heartbeat,

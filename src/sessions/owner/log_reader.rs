@@ -22,7 +22,7 @@ use crate::wire::sse::{self, EventId};
 use super::attempts::queue_dispatch;
 use super::log_lookup::{self, IdLookup, LogRead, LoggedEvent};
 use super::session_table::session::{OpenSession, SessionStage, start_lease};
-use super::session_table::sse_message::{BESIDE_THE_LOG, write_event_with_attempt};
+use super::session_table::sse_message::{BESIDE_THE_LOG, write_event};
 use super::state::OwnerState;
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -188,22 +188,11 @@ impl LogReader {
         let Some(open) = state.book.get(self.session) else { return };
         let name = Arc::clone(&open.name);
         let heartbeat = open.heartbeat;
-        let payload = relay_events::versioned_capabilities_payload(
-            open.version,
-            &name,
-            heartbeat,
-            state.shared.limits.body_bytes_max,
-        );
+        let payload =
+            relay_events::capabilities_payload(open.version, &name, heartbeat, state.shared.limits.body_bytes_max);
         let cursor = open.cursor(self.place.log_from.saturating_sub(1));
         let ready = state.announcer.build_event_outside_log("session.ready", &name, &cursor, &payload, at.time);
-        write_event_with_attempt(
-            &mut self.text,
-            &ready,
-            newest.or(Some(ready.id())),
-            &BESIDE_THE_LOG,
-            None,
-            open.version,
-        );
+        write_event(&mut self.text, &ready, newest.or(Some(ready.id())), &BESIDE_THE_LOG, None, open.version);
     }
 
     /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains a cursor, so it
@@ -348,7 +337,7 @@ impl LogReader {
             let cursor = open.cursor(sequence);
             // A replay may track an event that was first logged as best effort.
             let stamp = DeliveryStamp { mode: mode.max(DeliveryMode::AtLeastOnce), place: Some((sequence, &cursor)) };
-            write_event_with_attempt(&mut self.text, &event, None, &stamp, Some(attempt), open.version);
+            write_event(&mut self.text, &event, None, &stamp, Some(attempt), open.version);
         }
         self.place.pending_from = self.place.pending_from.max(sequence + 1);
         PageProgress::On
@@ -386,7 +375,7 @@ impl LogReader {
                     let cursor = open.cursor(sequence);
                     let stamp = DeliveryStamp { mode: logged.mode, place: Some((sequence, &cursor)) };
                     let id = if is_own_report == Some(true) { &cursor } else { logged.event.id() };
-                    write_event_with_attempt(&mut self.text, &logged.event, Some(id), &stamp, attempt, open.version);
+                    write_event(&mut self.text, &logged.event, Some(id), &stamp, attempt, open.version);
                 }
             }
             LogRead::Missing => {}
@@ -433,7 +422,7 @@ impl LogReader {
                     &payload,
                     at.time,
                 );
-                write_event_with_attempt(&mut self.text, &notice, None, &BESIDE_THE_LOG, None, session.version);
+                write_event(&mut self.text, &notice, None, &BESIDE_THE_LOG, None, session.version);
             }
 
             state.ledger.add_edit_retried_until_stored(Edit::Attempt {

@@ -11,7 +11,6 @@ use crate::engine::service::CoreId;
 use super::session_table::SessionTable;
 use super::session_table::admin_indexes::TenantIndex;
 use super::session_table::session::OpenSession;
-pub use crate::sessions::compat::owner_matching::*;
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::{EventMember, SessionEvent};
 use crate::sessions::filter::index::FilterIndex;

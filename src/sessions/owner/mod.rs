@@ -66,7 +66,6 @@ use session_table::session::{SessionStage, reset_live_delay_if_caught_up};
 use session_table::{SessionEnd, SessionLookup};
 use state::OwnerState;
 
-pub use crate::sessions::compat::owner::*;
 pub use ledger::rows::SEQUENCES_RESERVED;
 
 /// While a message takes several iterations, live text is held back so that each stream needs only one write. It is
@@ -135,7 +134,7 @@ impl SessionOwner {
     }
 
     /// Handles a message. Returns any unfinished rest, which must be handled first in the next iteration.
-    pub(super) fn handle_decoded_mail(
+    pub(super) fn handle_mail(
         &mut self,
         at: Moment,
         sent: &mut Outbound,
@@ -262,7 +261,7 @@ impl SessionOwner {
             SessionLookup::Foreign => refusal(404, "session_id: no such session"),
             SessionLookup::Ended(SessionEnd::Closed) => refusal(410, posted_events::CLOSED_BY_CLIENT),
             SessionLookup::Ended(SessionEnd::Left) | SessionLookup::Unknown => {
-                lifecycle::open_with_envelope_version(&mut self.state, at, &name, heartbeat, options.version)
+                lifecycle::open(&mut self.state, at, &name, heartbeat, options.version)
             }
         };
         let session = match found {
@@ -468,10 +467,7 @@ impl SessionOwner {
     /// Completes a ledger entry whose commit succeeded.
     fn complete_ledger_entry(&mut self, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
         match entry {
-            LedgerEntry::Tracked(..)
-            | LedgerEntry::Settled(..)
-            | LedgerEntry::Refused(..)
-            | LedgerEntry::Redriven(..) => {}
+            LedgerEntry::Tracked(..) | LedgerEntry::Settled(..) | LedgerEntry::Refused(..) => {}
             LedgerEntry::SettledAgain(session, key) => _ = acks::remove_pending_delivery(&mut self.state, session, key),
             LedgerEntry::Subscribed(session, number, cause) => {
                 subscriptions::emit_subscription_created(&mut self.state, at, session, number, &cause);
@@ -549,7 +545,7 @@ fn roll_back_ledger_entry(state: &mut OwnerState, at: Moment, sent: &mut Outboun
             }
         }
         LedgerEntry::Settled(session, key, before) => acks::restore_delivery(state, at, session, key, before),
-        LedgerEntry::SettledAgain(..) | LedgerEntry::Resubscribed(..) | LedgerEntry::Redriven(..) => {}
+        LedgerEntry::SettledAgain(..) | LedgerEntry::Resubscribed(..) => {}
         LedgerEntry::Unsubscribed(core) => sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(None)))),
         LedgerEntry::Refused(session, key, before) => acks::undo_nack(state, at, session, key, before),
         LedgerEntry::Subscribed(session, number, cause) => {

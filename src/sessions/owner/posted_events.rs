@@ -367,9 +367,7 @@ fn find_or_open_session(
         SessionLookup::Foreign => refusal(404, "session_id: no such session"),
         SessionLookup::Ended(SessionEnd::Closed) => refusal(410, CLOSED_BY_CLIENT),
         SessionLookup::Ended(SessionEnd::Left) => match session_to_open(part) {
-            Some((wanted, heartbeat)) => {
-                lifecycle::open_with_envelope_version(state, at, &wanted, heartbeat, version).map(Some)
-            }
+            Some((wanted, heartbeat)) => lifecycle::open(state, at, &wanted, heartbeat, version).map(Some),
             None => refusal(
                 410,
                 "session_id: the session timed out; begin the body with a session.opened event to reopen it",
@@ -377,9 +375,7 @@ fn find_or_open_session(
         },
         SessionLookup::Unknown if part.events.is_empty() && &*part.session.name == LOCAL => Ok(None),
         SessionLookup::Unknown => match session_to_open(part) {
-            Some((wanted, heartbeat)) => {
-                lifecycle::open_with_envelope_version(state, at, &wanted, heartbeat, version).map(Some)
-            }
+            Some((wanted, heartbeat)) => lifecycle::open(state, at, &wanted, heartbeat, version).map(Some),
             None => refusal(404, "session_id: no such session; begin the body with a session.opened event to open it"),
         },
     }

@@ -238,7 +238,7 @@ impl LogReplay {
         let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
         if !is_queued
             && !becomes_dead_letter
-            && state.book.queue_live_event_with_attempt(self.session, event, false, &stamp, attempt)
+            && state.book.queue_live_event(self.session, event, false, &stamp, attempt)
                 >= state.shared.limits.page_bytes()
             && let Some(session) = state.book.get_mut(self.session)
         {
@@ -252,7 +252,7 @@ impl LogReplay {
         let from = session.cursor(self.after);
         let to = session.cursor(self.last);
         let earliest = self.gap.map(|sequence| session.cursor(sequence));
-        let payload = relay_events::replayed_payload_with_gap(&from, &to, self.replayed, earliest.as_deref());
+        let payload = relay_events::replayed_payload(&from, &to, self.replayed, earliest.as_deref());
         routing::queue_relay_event(state, at, self.session, "event.replayed", Some(&self.cause), &payload);
     }
 }

@@ -9,7 +9,6 @@ use crate::store::StoreHandle;
 use super::ledger::Ledger;
 use super::matching::{MatchedSubscription, Origin, Subscribers};
 use super::session_table::SessionTable;
-pub use crate::sessions::compat::owner_state::*;
 use crate::sessions::event::SessionEvent;
 use crate::sessions::relay_events::Announcer;
 use crate::sessions::shared::SessionsShared;

@@ -142,8 +142,10 @@ mod tests {
             let id = task.to_string();
             match operation {
                 0 | 1 => send(&mut deliveries, task, worker, 10 * ms + 10, now),
-                2 => uncommitted = deliveries.acknowledge(&id),
-                3 => uncommitted = deliveries.reject(&id, &Nack { error: "{}".into(), retryable: true }, now),
+                2 => uncommitted = deliveries.ack_each_sequence(&id),
+                3 => {
+                    uncommitted = deliveries.nack_each_sequence(&id, &Nack { error: "{}".into(), retryable: true }, now)
+                }
                 4 => uncommitted.drain(..).for_each(|(key, before)| deliveries.restore(key, before, now)),
                 5 => uncommitted.drain(..).for_each(|(_, before)| deliveries.record_ack_or_nack(&before, now)),
                 6 => deliveries.keep_leases_for_reconnect(worker, Some(Duration::from_millis(5 * ms)), now),

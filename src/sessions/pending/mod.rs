@@ -6,7 +6,6 @@
 //! timer. All index keys derive from the entry, so its removal leaves nothing behind.
 
 mod ack_progress;
-mod compat;
 mod dense_map;
 pub(crate) mod lease;
 mod lease_renewals;
@@ -23,7 +22,6 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use crate::base::time::{Deadline, Now};
-pub use crate::sessions::compat::pending::*;
 use ack_progress::AckProgress;
 use dense_map::DenseMap;
 use queue::WorkQueues;

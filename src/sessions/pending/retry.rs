@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-pub use crate::sessions::compat::pending_retry::*;
 use crate::wire::json::{Kind, Value};
 
 /// How often and when an unacknowledged event is sent again.

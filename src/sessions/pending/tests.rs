@@ -1,5 +1,6 @@
 //! Tests of each retry rule, and a comparison with a model that checks every delivery each millisecond.
 
+use super::lease::AckTarget;
 use super::*;
 use proptest::prelude::*;
 
@@ -24,6 +25,26 @@ fn expiring_entry(id: &str, at: u64) -> Pending {
 
 fn test_nack(retryable: bool) -> Nack {
     Nack { error: r#"{"code":"internal_error"}"#.into(), retryable }
+}
+
+impl Deliveries {
+    /// Returns one target for each pending event that has this id.
+    fn target_per_sequence<'a>(&self, event_id: &'a str) -> Vec<AckTarget<'a>> {
+        let mut sequences: Vec<_> = self.keys_for_event_id(event_id).map(|key| key.sequence).collect();
+        sequences.sort_unstable();
+        sequences.dedup();
+        sequences.into_iter().map(|sequence| AckTarget { event_id, sequence: Some(sequence), attempt: None }).collect()
+    }
+
+    /// Acknowledges every event that has this id. Returns the settled deliveries.
+    pub(super) fn ack_each_sequence(&mut self, event_id: &str) -> Vec<(PendingKey, Pending)> {
+        self.target_per_sequence(event_id).into_iter().flat_map(|target| self.apply_ack(target)).collect()
+    }
+
+    /// Rejects every event that has this id. Returns the previous states of the changed deliveries.
+    pub(super) fn nack_each_sequence(&mut self, event_id: &str, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
+        self.target_per_sequence(event_id).into_iter().flat_map(|target| self.apply_nack(target, nack, now)).collect()
+    }
 }
 
 fn deliveries_with_first_attempt(entry: Pending) -> Deliveries {
@@ -75,11 +96,11 @@ fn an_ack_settles_the_delivery_regardless_of_attempt() {
     take_due_action(&mut deliveries, 150);
     deliveries.begin_attempt(pending_key(1, 7), Now(150), WALL);
     assert_eq!(
-        keys_of_entries(&deliveries.acknowledge("a")),
+        keys_of_entries(&deliveries.ack_each_sequence("a")),
         [pending_key(1, 7)],
         "a late ack of the first attempt should settle the delivery"
     );
-    assert_eq!(deliveries.acknowledge("a"), [], "the delivery is already settled");
+    assert_eq!(deliveries.ack_each_sequence("a"), [], "the delivery is already settled");
     assert_eq!(deliveries.begin_attempt(pending_key(1, 7), Now(160), WALL), None);
     assert_empty(&deliveries);
 }
@@ -92,8 +113,8 @@ fn an_ack_settles_every_delivery_of_its_event_and_no_other() {
     {
         deliveries.track(at, pending_entry(id));
     }
-    assert_eq!(deliveries.acknowledge("c"), []);
-    let mut settled = keys_of_entries(&deliveries.acknowledge("a"));
+    assert_eq!(deliveries.ack_each_sequence("c"), []);
+    let mut settled = keys_of_entries(&deliveries.ack_each_sequence("a"));
     settled.sort();
     assert_eq!(settled, [pending_key(1, 0), pending_key(1, 1), pending_key(9, 1)]);
     assert_eq!(deliveries.len(), 1);
@@ -102,22 +123,22 @@ fn an_ack_settles_every_delivery_of_its_event_and_no_other() {
 #[test]
 fn nack_fails_only_the_attempt_in_flight() {
     let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
-    assert_eq!(keys_of_entries(&deliveries.reject("a", &test_nack(true), Now(30))), [pending_key(1, 7)]);
+    assert_eq!(keys_of_entries(&deliveries.nack_each_sequence("a", &test_nack(true), Now(30))), [pending_key(1, 7)]);
     assert_eq!(deliveries.next_at(), Some(Deadline(80)), "the backoff should start at the nack");
     assert_eq!(
-        deliveries.reject("a", &test_nack(true), Now(60)),
+        deliveries.nack_each_sequence("a", &test_nack(true), Now(60)),
         [],
         "a nack during the backoff should change nothing"
     );
     assert_eq!(take_due_action(&mut deliveries, 80), Some((pending_key(1, 7), None)));
     assert_eq!(
-        deliveries.reject("a", &test_nack(true), Now(81)),
+        deliveries.nack_each_sequence("a", &test_nack(true), Now(81)),
         [],
         "a nack while the delivery waits for a stream should change nothing"
     );
     deliveries.begin_attempt(pending_key(1, 7), Now(90), WALL);
     assert_eq!(deliveries.get(pending_key(1, 7)).unwrap().nack(), None, "a new attempt should clear the previous nack");
-    deliveries.reject("a", &test_nack(true), Now(95));
+    deliveries.nack_each_sequence("a", &test_nack(true), Now(95));
     let Some(DueDelivery::DeadLetter(_, dead, DeadLetterReason::Nacked)) = deliveries.take_due(Now(95)) else {
         panic!()
     };
@@ -133,7 +154,7 @@ fn a_non_retryable_nack_dead_letters_at_once_in_every_state() {
         if deliveries.is_empty() {
             deliveries.track(pending_key(1, 7), pending_entry("a"));
         }
-        deliveries.reject("a", &test_nack(false), Now(now));
+        deliveries.nack_each_sequence("a", &test_nack(false), Now(now));
         assert_eq!(deliveries.begin_attempt(pending_key(1, 7), Now(now), WALL), None);
         assert_eq!(take_due_action(&mut deliveries, now), Some((pending_key(1, 7), Some(DeadLetterReason::Nacked))));
         assert_empty(&deliveries);
@@ -185,10 +206,10 @@ fn a_new_stream_repeats_the_attempt_in_flight_or_gets_the_next_after_backoff() {
 #[test]
 fn unstored_ack_or_nack_is_rolled_back() {
     let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
-    for (at, before) in deliveries.acknowledge("a") {
+    for (at, before) in deliveries.ack_each_sequence("a") {
         deliveries.restore(at, before, Now(20));
     }
-    for (at, before) in deliveries.reject("a", &test_nack(false), Now(30)) {
+    for (at, before) in deliveries.nack_each_sequence("a", &test_nack(false), Now(30)) {
         deliveries.restore(at, before, Now(40));
     }
     assert_eq!(
@@ -262,9 +283,9 @@ fn a_subscriptions_pending_count_and_cursor_are_updated_by_acks_and_removal() {
     }
     let standing = |deliveries: &Deliveries| (deliveries.count(1), deliveries.cursor(1));
     assert_eq!(standing(&deliveries), (3, Some(0)));
-    deliveries.acknowledge("5");
+    deliveries.ack_each_sequence("5");
     assert_eq!(standing(&deliveries), (2, Some(0)), "the first delivery is still pending");
-    deliveries.acknowledge("3");
+    deliveries.ack_each_sequence("3");
     assert_eq!(standing(&deliveries), (1, Some(5)));
     deliveries.track(pending_key(9, 1), pending_entry("9"));
     assert_eq!(deliveries.first_pending_key(1), Some(pending_key(8, 1)));
@@ -281,7 +302,7 @@ fn pending_deliveries_per_event_id_are_capped_until_an_ack() {
         deliveries.track(pending_key(sequence, 0), pending_entry("a"));
     }
     assert!(deliveries.is_event_id_at_limit("a") && !deliveries.is_event_id_at_limit("b"));
-    assert_eq!(deliveries.acknowledge("a").len(), SAME_ID_MAX);
+    assert_eq!(deliveries.ack_each_sequence("a").len(), SAME_ID_MAX);
     assert!(!deliveries.is_event_id_at_limit("a"));
     assert_empty(&deliveries);
 }
@@ -294,7 +315,7 @@ fn an_ack_restarts_the_timeouts_of_later_deliveries_only() {
         deliveries.begin_attempt(pending_key(sequence, 1), Now(0), WALL);
     }
     let answer = |deliveries: &mut Deliveries, id, now| {
-        let (_, settled) = deliveries.acknowledge(id).remove(0);
+        let (_, settled) = deliveries.ack_each_sequence(id).remove(0);
         deliveries.record_ack_or_nack(&settled, Now(now));
     };
     let retry_at =
@@ -491,7 +512,7 @@ impl ModelComparison {
             Step::Begin(key) => self.begin_attempt(key),
             Step::Ack(id) => {
                 self.before =
-                    (self.real.acknowledge(&id.to_string()), self.model.remove_matching(|entry| entry.id == id));
+                    (self.real.ack_each_sequence(&id.to_string()), self.model.remove_matching(|entry| entry.id == id));
                 self.assert_rollback_keys_match();
             }
             Step::Nack(id, retryable) => {
@@ -501,7 +522,7 @@ impl ModelComparison {
                     entry.apply_nack(retryable, now).then_some(before)
                 });
                 self.before.1 = refused.collect();
-                self.before.0 = self.real.reject(&id.to_string(), &test_nack(retryable), Now(now));
+                self.before.0 = self.real.nack_each_sequence(&id.to_string(), &test_nack(retryable), Now(now));
                 self.assert_rollback_keys_match();
             }
             Step::Undo => self.roll_back(),

@@ -31,7 +31,7 @@ const STAMP: DeliveryStamp<'_> = DeliveryStamp { mode: DeliveryMode::Replayable,
 
 fn encode_for_delivery(event: &SessionEvent) -> Vec<u8> {
     let mut line = Vec::new();
-    event.write_delivered(&mut line, &STAMP);
+    event.write_delivered(&mut line, &STAMP, None);
     line
 }
 

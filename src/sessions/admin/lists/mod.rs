@@ -16,7 +16,6 @@ use crate::wire::json::{ObjectWriter, array};
 use crate::wire::url::Target;
 
 use super::super::error;
-pub use crate::sessions::compat::admin_lists::*;
 
 /// The most bytes of records in a page. The first record is included even if it is larger.
 pub const LIST_BYTES_MAX: usize = 1 << 20;

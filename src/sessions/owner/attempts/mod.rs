@@ -12,7 +12,7 @@ use crate::store::{DeliveryEdit, Edit, LeaseRow};
 use super::log_lookup::{self, LogRead, LoggedEvent};
 use super::routing::{self, cost, event_expired_error};
 use super::session_table::session::{OpenSession, start_lease};
-use super::session_table::sse_message::{BESIDE_THE_LOG, write_event_with_attempt};
+use super::session_table::sse_message::{BESIDE_THE_LOG, write_event};
 use super::state::OwnerState;
 use crate::limits::FRAMING_BYTES;
 use crate::protocol::moment::{Moment, unix_millis};
@@ -190,13 +190,13 @@ pub(super) fn send_attempt(
         let id = if own_reports_only { &cursor } else { logged.event.id() };
         let mut text = Vec::new();
         messages.for_each(|(event, has_id, stamp, lease)| {
-            write_event_with_attempt(&mut text, event, has_id.then_some(id), &stamp, lease, session.version)
+            write_event(&mut text, event, has_id.then_some(id), &stamp, lease, session.version)
         });
         session.viewers.record_sent_bytes(text.len());
         state.book.queue_stream_instruction(of, stream, StreamOrder::Send(text));
     } else {
         messages.for_each(|(event, has_id, stamp, lease)| {
-            _ = state.book.queue_live_event_with_attempt(of, event, has_id, &stamp, lease)
+            _ = state.book.queue_live_event(of, event, has_id, &stamp, lease)
         });
     }
 

@@ -23,7 +23,7 @@ pub(crate) fn attach_stream(
     options: StreamOptions,
 ) {
     let Some(session) = state.book.get_mut(of) else { return };
-    let (worker, replaced) = session.viewers.attach_worker(stream, options.worker, session.wait_clock.read(at.now));
+    let (worker, replaced) = session.viewers.attach(stream, options.worker, session.wait_clock.read(at.now));
     if options.own_reports_only
         && let Some(attached) = session.viewers.get_mut(stream)
     {

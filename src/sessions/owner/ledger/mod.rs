@@ -21,8 +21,7 @@ use crate::base::time::whole_ms;
 use crate::engine::service::CoreId;
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::store::{
-    DeadLetterRow, DeliveryEdit, DeliveryQuery, Edit, QUEUE_BYTES_MAX, QueryResult, RecentEventsRow, StoreHandle,
-    StoreQuery,
+    DeliveryEdit, DeliveryQuery, Edit, QUEUE_BYTES_MAX, QueryResult, RecentEventsRow, StoreHandle, StoreQuery,
 };
 
 use crate::sessions::event::SessionEvent;
@@ -42,8 +41,6 @@ pub enum LedgerEntry {
     Settled(SessionRef, PendingKey, Pending),
     /// A repeated ack of a delivery whose first ack was not stored yet.
     SettledAgain(SessionRef, PendingKey),
-    /// Has no effect. A dead letter is deleted only after its redrive has been stored.
-    Redriven(Box<DeadLetterRow>),
     /// A nacked delivery, with its previous state.
     Refused(SessionRef, PendingKey, Pending),
     /// A new subscription, with its number and the request.

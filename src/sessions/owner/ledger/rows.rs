@@ -7,7 +7,6 @@ use crate::base::time::{Now, whole_ms};
 use crate::store::{Edit, EventRow, PendingRow, PolicyRow, SessionRow, SessionStateRow, SubscriptionRow};
 
 use crate::protocol::moment::{Moment, unix_millis};
-pub use crate::sessions::compat::owner_ledger_rows::*;
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::SessionEvent;
 use crate::sessions::owner::session_table::session::{OpenSession, STEP_TIME, SessionStage, SessionSubscription};

@@ -58,7 +58,7 @@ pub(super) fn send_event_to_live_streams(
         if session.is_report(sequence) {
             state.book.queue_live_report(to, event, &stamp);
         } else {
-            state.book.queue_live_event_with_attempt(to, event, true, &stamp, highest);
+            state.book.queue_live_event(to, event, true, &stamp, highest);
         }
     }
 }

@@ -31,7 +31,6 @@ use super::session_table::output_turns::needs_pacing;
 use super::session_table::worker_reports::report_author;
 use super::state::{OwnerState, match_subscriptions};
 use crate::protocol::moment::{Moment, unix_millis};
-pub use crate::sessions::compat::owner_routing::*;
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::{Outbound, PostRef, RoutedEvents, SessionMail, SessionName, SessionRef};
@@ -333,7 +332,7 @@ pub fn dead_letter(
         error: fault,
         original: posted,
     };
-    let payload = notice.payload_with_sequence(Some(key.sequence).filter(|sequence| *sequence > 0));
+    let payload = notice.payload(Some(key.sequence).filter(|sequence| *sequence > 0));
 
     count_and_log_dead_letter(state, at, &session.name, &notice);
 

@@ -65,7 +65,7 @@ pub(crate) fn store_or_delete_dead_letter(
         error: &error,
         original: event.json(),
     };
-    let payload: Arc<[u8]> = notice.payload_with_sequence(None).into();
+    let payload: Arc<[u8]> = notice.payload(None).into();
     let row = Box::new(DeadLetterRow {
         id: state.announcer.id("dl", at.time),
         session: session.name.to_string(),

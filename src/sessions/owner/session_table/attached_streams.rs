@@ -10,7 +10,6 @@ use super::wait_clock::WaitReading;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::core_ownership::CoreMask;
-pub use crate::sessions::compat::owner_session_table_attached_streams::*;
 use crate::sessions::pending::worker_eligibility::WorkerId;
 
 /// The minimum interval between two `TolerateStalls(true)` instructions to a session's streams.
@@ -81,7 +80,7 @@ pub struct LiveText {
 impl AttachedStreams {
     /// Attaches a stream that may have a name. If a worker of that name is known, the stream takes over its id. Returns
     /// the id and the worker's previous stream, which is no longer attached.
-    pub(crate) fn attach_worker(
+    pub(crate) fn attach(
         &mut self,
         stream: StreamAddress,
         name: Option<Arc<str>>,
@@ -368,12 +367,12 @@ mod tests {
         let one = CoreId(1);
         let two = CoreId(2);
         let mut streams = AttachedStreams::default();
-        streams.attach(one, conn(1));
+        streams.attach((one, conn(1)), None, WaitReading::default());
         assert!(!streams.write(|text| text.push(b'a')), "no stream is live");
         streams.go_live(one, conn(1));
         streams.go_live(one, conn(1));
-        streams.attach(two, conn(1));
-        streams.attach(one, conn(2));
+        streams.attach((two, conn(1)), None, WaitReading::default());
+        streams.attach((one, conn(2)), None, WaitReading::default());
         streams.go_live(one, conn(2));
         assert!(streams.write(|text| text.push(b'b')) && !streams.write(|text| text.push(b'c')));
         let queued = streams.take_queued_sse_text().unwrap();

@@ -7,7 +7,7 @@ use super::SessionTable;
 use super::held_events::LoggedDelivery;
 use super::output_turns::needs_pacing;
 use super::session_log::LogEntryMetadata;
-use super::sse_message::{write_event_with_attempt, write_message};
+use super::sse_message::{write_event, write_message};
 use crate::base::segment_log::PackedRecords;
 use crate::base::time::Now;
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -118,7 +118,7 @@ impl SessionTable {
                 if one.event.version() != session.version {
                     let cursor = format!("{}{sequence}", &middle[BEFORE_CURSOR.len()..]);
                     let stamp = DeliveryStamp { mode: one.note.mode, place: Some((sequence, &cursor)) };
-                    write_event_with_attempt(text, &one.event, Some(one.event.id()), &stamp, None, session.version);
+                    write_event(text, &one.event, Some(one.event.id()), &stamp, None, session.version);
                     continue;
                 }
 

@@ -33,7 +33,6 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
 
-pub use crate::sessions::compat::owner_session_table::*;
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::{AttemptStamp, DeliveryStamp, SessionEvent};
 use crate::sessions::mail::{Outbound, SessionName, SessionRef};
@@ -46,7 +45,7 @@ use held_events::HeldCopies;
 use output_turns::OutputTurns;
 use session::{OpenSession, SessionStage};
 use session_log::LogEntryMetadata;
-use sse_message::write_event_with_attempt;
+use sse_message::write_event;
 
 /// How long the name of an ended session gets 410. To bound memory, it is forgotten sooner once about
 /// `AEP_SESSION_MAX_OPEN` later sessions have ended.
@@ -373,7 +372,7 @@ impl SessionTable {
 
     /// Queues an event for a session's live streams, with the number and ack timeout of its `attempt`. Returns the size
     /// of their unflushed text.
-    pub(crate) fn queue_live_event_with_attempt(
+    pub(crate) fn queue_live_event(
         &mut self,
         to: SessionRef,
         event: &SessionEvent,
@@ -386,7 +385,7 @@ impl SessionTable {
         let fresh_bytes = &mut self.fresh_bytes;
         let is_first = session.viewers.write(|text| {
             let before = text.len();
-            write_event_with_attempt(text, event, has_id.then(|| event.id()), stamp, attempt, session.version);
+            write_event(text, event, has_id.then(|| event.id()), stamp, attempt, session.version);
             bytes = text.len();
             *fresh_bytes += bytes - before;
         });

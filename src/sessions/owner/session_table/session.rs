@@ -18,7 +18,6 @@ use super::session_log::SessionLog;
 use super::wait_clock::WaitClock;
 use super::worker_reports::PersonalEvents;
 use crate::protocol::moment::{Moment, unix_millis};
-pub use crate::sessions::compat::owner_session_table_session::*;
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::endpoints::LOCAL;
 use crate::sessions::event::{AttemptStamp, EnvelopeVersion, SessionEvent};

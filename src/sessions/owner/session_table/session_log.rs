@@ -8,7 +8,6 @@ use crate::base::segment_log::{PackedRecords, SegmentLog};
 use crate::base::segment_pool::{PoolFull, SegmentPool};
 use crate::base::time::Deadline;
 
-pub use crate::sessions::compat::owner_session_table_session_log::*;
 use crate::sessions::delivery_mode::DeliveryMode;
 
 /// Maximum events removed for each appended one. This spreads out the work after a reload lowers the limit.

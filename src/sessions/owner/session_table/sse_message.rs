@@ -10,11 +10,11 @@ pub const BESIDE_THE_LOG: DeliveryStamp<'static> = DeliveryStamp { mode: Deliver
 
 /// Appends one message. An event sent out of log order must have no id, so that the client's position never moves back.
 pub fn write_message(out: &mut Vec<u8>, event: &SessionEvent, has_id: bool, stamp: &DeliveryStamp<'_>) {
-    write_event_with_attempt(out, event, has_id.then(|| event.id()), stamp, None, event.version());
+    write_event(out, event, has_id.then(|| event.id()), stamp, None, event.version());
 }
 
 /// Appends one message in a session's `version`, with the attempt that it belongs to if the event is tracked.
-pub(crate) fn write_event_with_attempt(
+pub(crate) fn write_event(
     out: &mut Vec<u8>,
     event: &SessionEvent,
     id: Option<&str>,
@@ -26,7 +26,7 @@ pub(crate) fn write_event_with_attempt(
     // The core that sends the messages adds the chunk framing.
     sse::write_event(out, id, event.kind(), |out| {
         let start = out.len();
-        event.write_delivered_with_attempt(out, stamp, attempt);
+        event.write_delivered(out, stamp, attempt);
         if event.version() != version {
             version.convert_envelope_in_place(out, start);
         }

@@ -18,7 +18,7 @@ use std::hash::BuildHasher;
 
 use super::SessionTable;
 use super::attached_streams::StreamAddress;
-use super::sse_message::write_event_with_attempt;
+use super::sse_message::write_event;
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
 use crate::sessions::mail::SessionRef;
 use crate::sessions::mail::notice::SessionNotice;
@@ -117,12 +117,12 @@ impl SessionTable {
 
         let version = session.version;
         let author = worker_name(report).and_then(|name| session.viewers.live_stream_if_own_reports_only(&name));
-        self.queue_live_event_with_attempt(to, report, true, stamp, None);
+        self.queue_live_event(to, report, true, stamp, None);
         self.move_queued_sse_text_to_mail(to);
 
         if let Some((core, conn)) = author {
             let mut text = Vec::new();
-            write_event_with_attempt(&mut text, report, stamp.place.map(|(_, cursor)| cursor), stamp, None, version);
+            write_event(&mut text, report, stamp.place.map(|(_, cursor)| cursor), stamp, None, version);
             self.outgoing.push_back((core, SessionNotice::OwnReport { conn, text }.into()));
         }
     }

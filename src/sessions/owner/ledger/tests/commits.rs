@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::sessions::pending::retry::RetryPolicy;
-use crate::store::{EventRow, ReleaseRow};
+use crate::store::{DeadLetterRow, EventRow, ReleaseRow};
 
 const OTHER_SESSION: SessionRef = SessionRef { slot: 1, generation: 0 };
 const ACKED: PendingKey = PendingKey { sequence: 1, subscription: 1 };
