@@ -55,7 +55,7 @@ impl SessionCores {
         metrics: Arc<CoreMetrics>,
     ) -> Result<(Vec<LeasedProtocol<Sessions>>, JoinHandle<()>), StoreError> {
         let answer = move |core, answer| {
-            poster.send_fanout(core, OneOf::Second(LeaseTermMail { term: None, mail: SessionMail::Store(answer) }))
+            poster.send_fanout(core, OneOf::Second(LeaseTermMail { term: None, mail: SessionMail::from(answer) }))
         };
         // The dead letter commands read the address from the lock file.
         let scheme = if self.tls && matches!(address, ListenAddress::Inet(_)) { "https://" } else { "" };

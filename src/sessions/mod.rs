@@ -20,7 +20,7 @@ pub mod endpoints;
 pub mod error;
 pub mod event;
 pub mod filter;
-pub mod mail;
+pub(crate) mod mail;
 mod output_window;
 pub mod owner;
 pub mod pending;
@@ -59,9 +59,10 @@ use admin::Admin;
 use admin::lists::{AdminList, ListRequest};
 use endpoints::SessionRoute;
 use event::EventReader;
-use mail::mail_decoding::{DecodedMail, MailForClients, MailForOwner, SizedMessage};
-use mail::notice::{SessionNotice, StreamOptions};
-use mail::{AttachRequest, Outbound, PostRef, RoutedEvents, SessionMail, StreamOrder};
+use mail::{
+    AttachRequest, MailForClients, MailForOwner, Outbound, PostRef, RoutedEvents, SessionMail, SizedMessage,
+    StreamOrder,
+};
 use output_window::{CHECK_INTERVAL, UnwrittenTexts};
 use owner::SessionOwner;
 use owner::ledger::CommitWaiter;
@@ -122,7 +123,7 @@ impl Sessions {
     /// Tells a stream's owner that the relay itself is ending the stream, so that this is no worker failure.
     fn report_relay_initiated_disconnect(&self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
         if let Some((owner, session)) = self.streams.attached_session(conn) {
-            send_mail(out, owner, SessionNotice::Dismissed { conn, session }.into());
+            send_mail(out, owner, MailForOwner::Dismissed { conn, session }.into());
         }
     }
 
@@ -144,15 +145,14 @@ impl Sessions {
         while let Some((from, SizedMessage(message, _), slice)) = self.for_clients.take() {
             slice.spend(1);
             match message {
-                MailForClients::Live { session, text, is_paced } => {
+                MailForClients::Live { session, text, is_paced, is_report } => {
                     // A session's live streams share the text, so one of them stands for all.
                     self.unwritten.on_text_received(&text, now, || self.streams.first_live_stream(from, session));
-                    slice.spend(self.streams.frame_sse_text_for_live_streams(out, from, session, &text));
+                    slice.spend(self.streams.frame_sse_text_for_live_streams(out, from, session, &text, is_report));
                     if is_paced {
                         self.streams.confirm_when_drained(out, &mut self.sent, from, session);
                     }
                 }
-                MailForClients::ReportFollows { session } => self.streams.expect_report(from, session),
                 MailForClients::OwnReport { conn, text } => self.streams.write_own_report(out, conn, &text),
                 MailForClients::Page { conn, page } => {
                     self.unwritten.on_text_received(&page.text, now, || Some(conn));
@@ -205,7 +205,7 @@ impl Sessions {
                 }
             };
             let routed = RoutedEvents::new(PostRef { core: here, post: Some(post) }, None, events);
-            self.sent.push_back((core, SessionMail::Routed(Box::new(RoutedEvents { letters_of, ..routed }))));
+            self.sent.push_back((core, MailForOwner::Routed(Box::new(RoutedEvents { letters_of, ..routed })).into()));
         }
     }
 
@@ -261,7 +261,7 @@ impl Sessions {
         let mut bytes = 0;
         let waits = self.intake.send_ready_parts(now, &mut room, &mut |part| {
             bytes += part.events.iter().map(|(_, event)| event.weight()).sum::<usize>();
-            sent.push_back((owners.owner_of(part.session.name.as_bytes()), SessionMail::Post(Box::new(part))));
+            sent.push_back((owners.owner_of(part.session.name.as_bytes()), MailForOwner::Post(Box::new(part)).into()));
         });
         out.outbox().admitted(SESSIONS.group, bytes);
 
@@ -299,19 +299,13 @@ impl Sessions {
         let session = endpoints::parse_session_in_tenant(request.target, tenant)?;
         let heartbeat = endpoints::parse_heartbeat_parameter(request.target)?;
         let options = endpoints::parse_stream_options(request.target)?;
-        self.streams.register_unattached_stream(conn, StreamFraming::for_version(request.head.version));
-        self.streams.record_requested_session(conn, &session.name);
-        if options.own_reports_only {
-            self.streams.skip_broadcast_reports(conn);
-        }
+        let framing = StreamFraming::for_version(request.head.version);
+        self.streams.register_unattached_stream(conn, framing, &session.name, options.own_reports_only);
 
         let last_event_id = request.head.field("last-event-id").map(Box::from);
         let to = self.shared.owners.owner_of(session.name.as_bytes());
-        if options != StreamOptions::default() {
-            send_mail(out, to, SessionNotice::Options { conn, options }.into());
-        }
-        let attach = AttachRequest { conn, session, heartbeat, last_event_id };
-        send_mail(out, to, SessionMail::Attach(Box::new(attach)));
+        let attach = AttachRequest { conn, session, heartbeat, last_event_id, options };
+        send_mail(out, to, MailForOwner::Attach(Box::new(attach)).into());
         Ok(Verdict::Later)
     }
 
@@ -379,9 +373,9 @@ impl Protocol for Sessions {
 
     fn on_mail(&mut self, out: &mut dyn Post<SessionMail>, from: CoreId, mail: SessionMail) {
         let weight = mail.weight();
-        match mail.decode() {
-            DecodedMail::Owner(message) => self.for_owner.push(from, SizedMessage(message, weight)),
-            DecodedMail::Clients(message) => self.for_clients.push(from, SizedMessage(message, weight)),
+        match mail {
+            SessionMail::Owner(message) => self.for_owner.push(from, SizedMessage(message, weight)),
+            SessionMail::Clients(message) => self.for_clients.push(from, SizedMessage(message, weight)),
         }
         self.report_backlog(out.outbox());
     }

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::core_output::CoreOutput;
-use super::mail::{SessionMail, StreamOrder};
+use super::mail::{MailForClients, SessionMail, StreamOrder};
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, CoreId};
 use crate::limits::{CATCH_UP_TIME, HEAVY_BYTES, Limits, READING_TIME};
@@ -92,9 +92,9 @@ impl OutputWindow {
     /// Counts the text of a message that an owner sends. Its receiver must call [`UnwrittenTexts::on_text_received`].
     pub(super) fn on_mail_sent(&self, to: CoreId, mail: &SessionMail) {
         let bytes = match mail {
-            SessionMail::Live { text, .. } => text.len(),
-            SessionMail::Page { page, .. } => page.text.len(),
-            SessionMail::Stream { order: StreamOrder::Send(text), .. } => text.len(),
+            SessionMail::Clients(MailForClients::Live { text, .. }) => text.len(),
+            SessionMail::Clients(MailForClients::Page { page, .. }) => page.text.len(),
+            SessionMail::Clients(MailForClients::Stream { order: StreamOrder::Send(text), .. }) => text.len(),
             _ => 0,
         };
         if bytes >= LARGE_BYTES {
@@ -244,7 +244,7 @@ mod tests {
         let text = vec![0; LARGE_BYTES];
         texts.window.on_mail_sent(
             CoreId(0),
-            &SessionMail::Page { conn: CONN, page: LogPage { text: text.clone(), next: None } },
+            &MailForClients::Page { conn: CONN, page: LogPage { text: text.clone(), next: None } }.into(),
         );
         texts.on_text_received(&text, Now(now), || Some(CONN));
     }

@@ -19,7 +19,7 @@ use crate::protocol::shares::SESSIONS;
 use crate::protocol::transport_binding::sse_response_start;
 use crate::wire::http1::chunk::StreamFraming;
 
-use super::mail::{AttachReply, LogPage, LogPosition, Outbound, SessionMail, SessionRef, StreamOrder};
+use super::mail::{AttachReply, LogPage, LogPosition, MailForOwner, Outbound, SessionMail, SessionRef, StreamOrder};
 
 const CLOSED_PER_TURN: usize = 1024;
 const SHUTTING_DOWN: &[u8] = b": shutting-down\n\n";
@@ -63,8 +63,6 @@ struct LocalStreams {
     name: Option<Arc<str>>,
     /// The live streams by framing: first those that get all reports, then those that skip them.
     groups: [BroadcastGroup<ConnId>; 2 * FRAMINGS.len()],
-    /// The next live text is a worker's report.
-    expects_report: bool,
     /// The number of streams, live or not.
     streams: usize,
     /// The live streams that must empty their write queues before the owner gets `Taken`.
@@ -87,29 +85,17 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Registers a stream that waits for the owner to attach it.
-    pub fn register_unattached_stream(&mut self, conn: ConnId, framing: StreamFraming) {
-        self.streams.insert(conn, SessionStream { framing, stage: StreamStage::Attaching, skips_reports: false });
-        self.attaching += 1;
-    }
-
-    /// Keeps reports from a stream that has just been registered.
-    pub(super) fn skip_broadcast_reports(&mut self, conn: ConnId) {
-        if let Some(stream) = self.streams.get_mut(conn) {
-            stream.skips_reports = true;
-        }
-    }
-
-    /// Records that a session's next live text is a worker's report.
-    pub(super) fn expect_report(&mut self, owner: CoreId, session: SessionRef) {
-        if let Some(local) = self.by_session.get_mut(&SessionAddress { owner, session }) {
-            local.expects_report = true;
-        }
-    }
-
-    /// Keeps the name of a stream's session until the owner has attached or rejected the stream.
-    pub(super) fn record_requested_session(&mut self, conn: ConnId, name: &Arc<str>) {
+    /// Registers a stream that waits for the owner to attach it to the session `name`.
+    pub fn register_unattached_stream(
+        &mut self,
+        conn: ConnId,
+        framing: StreamFraming,
+        name: &Arc<str>,
+        skips_reports: bool,
+    ) {
+        self.streams.insert(conn, SessionStream { framing, stage: StreamStage::Attaching, skips_reports });
         self.requested_names.insert(conn, Arc::clone(name));
+        self.attaching += 1;
     }
 
     /// Returns the name of an attached stream's session.
@@ -124,7 +110,7 @@ impl Streams {
         let name = self.requested_names.remove(&conn);
         let address = SessionAddress { owner, session };
         let Some(stream) = self.streams.get_mut(conn) else {
-            sent.push_back((owner, SessionMail::Detach { conn, session }));
+            sent.push_back((owner, MailForOwner::Detach { conn, session }.into()));
             return;
         };
         stream.stage = StreamStage::Reading(address, None);
@@ -181,7 +167,10 @@ impl Streams {
         match self.streams.get_mut(conn).map(|stream| &mut stream.stage) {
             Some(StreamStage::Reading(address, next)) => {
                 if let Some(from) = next.take() {
-                    sent.push_back((address.owner, SessionMail::ReadOn { conn, session: address.session, from }));
+                    sent.push_back((
+                        address.owner,
+                        MailForOwner::ReadOn { conn, session: address.session, from }.into(),
+                    ));
                 }
             }
             Some(StreamStage::Live(address, _)) => {
@@ -204,7 +193,7 @@ impl Streams {
         self.flush_session_sse_text(out, address);
         let local = self.by_session.get_mut(&address);
         let Some(local) = local.filter(|local| local.groups.iter().any(|group| !group.members().is_empty())) else {
-            return sent.push_back((owner, SessionMail::Taken { session }));
+            return sent.push_back((owner, MailForOwner::Taken { session }.into()));
         };
         for member in local.groups.iter().flat_map(BroadcastGroup::members) {
             local.undrained.insert(member.conn);
@@ -221,22 +210,23 @@ impl Streams {
     ) {
         let Some(local) = self.by_session.get_mut(&SessionAddress { owner, session }) else { return };
         if local.undrained.remove(&conn) && local.undrained.is_empty() {
-            sent.push_back((owner, SessionMail::Taken { session }));
+            sent.push_back((owner, MailForOwner::Taken { session }.into()));
         }
     }
 
-    /// Frames live text for a session's live streams. Returns their number.
+    /// Frames live text for a session's live streams, except those that skip it if it `is_report`. Returns their number.
     pub fn frame_sse_text_for_live_streams(
         &mut self,
         out: &mut dyn Outbox,
         owner: CoreId,
         session: SessionRef,
         text: &[u8],
+        is_report: bool,
     ) -> usize {
         let address = SessionAddress { owner, session };
         let Some(local) = self.by_session.get_mut(&address) else { return 0 };
 
-        let groups = if std::mem::take(&mut local.expects_report) { FRAMINGS.len() } else { local.groups.len() };
+        let groups = if is_report { FRAMINGS.len() } else { local.groups.len() };
         let mut listeners = 0;
         for (index, group) in local.groups[..groups].iter_mut().enumerate() {
             if group.members().is_empty() {
@@ -401,7 +391,7 @@ impl Streams {
                 address
             }
         };
-        sent.push_back((address.owner, SessionMail::Detach { conn, session: address.session }));
+        sent.push_back((address.owner, MailForOwner::Detach { conn, session: address.session }.into()));
         if let Some(local) = self.by_session.get_mut(&address) {
             local.streams -= 1;
             if local.streams == 0 {
@@ -494,18 +484,15 @@ mod tests {
         let mut streams = Streams::default();
         for slot in 0..=skipping {
             let conn = ConnId { slot, generation: 0 };
-            streams.register_unattached_stream(conn, FRAMINGS[slot as usize % FRAMINGS.len()]);
-            if slot > 0 {
-                streams.skip_broadcast_reports(conn);
-            }
+            streams.register_unattached_stream(conn, FRAMINGS[slot as usize % FRAMINGS.len()], &"s".into(), slot > 0);
 
             let reply = AttachReply { session, heartbeat: Duration::from_secs(1) };
             streams.attach(&mut out, &mut Outbound::new(), owner, conn, reply);
             streams.write_page(&mut out, conn, LogPage::default());
         }
 
-        streams.expect_report(owner, session);
-        [b"report", b"others"].map(|text| streams.frame_sse_text_for_live_streams(&mut out, owner, session, text))
+        [true, false]
+            .map(|is_report| streams.frame_sse_text_for_live_streams(&mut out, owner, session, b"text", is_report))
     }
 
     #[test]

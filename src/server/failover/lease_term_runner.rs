@@ -44,7 +44,7 @@ impl LeaseTermRunner {
         match self.load_store_and_start_protocols(grant, term, in_use) {
             Ok(Some(store)) => {
                 let answer = |core, answer| {
-                    let mail = LeaseTermMail { term: Some(term.id()), mail: SessionMail::Store(answer) };
+                    let mail = LeaseTermMail { term: Some(term.id()), mail: SessionMail::from(answer) };
                     self.poster.send_fanout(core, OneOf::Second(mail));
                 };
                 store.run(self.metrics.thread(STORE), answer, activate);

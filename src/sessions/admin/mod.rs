@@ -20,7 +20,7 @@ use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
 use super::error;
-use super::mail::{Outbound, SessionMail};
+use super::mail::{MailForOwner, Outbound};
 use super::shared::SessionsShared;
 use claims::{DeadLetterClaim, DeadLetterClaims};
 use lists::{AdminList, LIST_BYTES_MAX, ListPart, ListRequest};
@@ -334,7 +334,7 @@ impl Admin {
 
     fn send_to_all_cores(&self, sent: &mut Outbound, ask: &AdminQuery) {
         let cores = (0..).map(CoreId).take(self.cores);
-        sent.extend(cores.map(|core| (core, SessionMail::Ask(ask.clone()))));
+        sent.extend(cores.map(|core| (core, MailForOwner::Ask(ask.clone()).into())));
     }
 
     /// Handles one core's reply. Returns the response once all cores have replied.

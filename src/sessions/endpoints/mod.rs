@@ -20,8 +20,7 @@ use crate::wire::url::Target;
 use super::admin::lists::AdminList;
 use super::error;
 use super::event::EnvelopeVersion;
-use super::mail::SessionName;
-use super::mail::notice::StreamOptions;
+use super::mail::{SessionName, StreamOptions};
 
 pub use crate::sessions::compat::endpoints::SessionEndpoint;
 

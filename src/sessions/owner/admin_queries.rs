@@ -13,7 +13,7 @@ use super::subscriptions::updates;
 use crate::sessions::admin::lists::{AdminList, ListPart, ListRequest};
 use crate::sessions::admin::queries::{AdminPart, AdminQuery};
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
-use crate::sessions::mail::{Outbound, SessionMail};
+use crate::sessions::mail::{MailForClients, Outbound};
 use crate::sessions::pending::PendingKey;
 use crate::store::DeadLetterRow;
 
@@ -57,7 +57,7 @@ pub(super) fn handle_admin_query(
         }
     };
 
-    sent.push_back((from, SessionMail::Part(part)));
+    sent.push_back((from, MailForClients::Part(part).into()));
     None
 }
 

@@ -25,7 +25,7 @@ use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::endpoints::LOCAL;
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::{EnvelopeVersion, SessionEvent};
-use crate::sessions::mail::{Outbound, PostRef, PostRejection, SessionMail, SessionName, SessionRef, StreamOrder};
+use crate::sessions::mail::{MailForClients, Outbound, PostRef, PostRejection, SessionName, SessionRef, StreamOrder};
 use crate::sessions::relay_events;
 
 /// Opens a new session in the envelope version that its client asks for, or reopens the dormant one of that name and
@@ -139,7 +139,7 @@ pub fn set_heartbeat(state: &mut OwnerState, at: Moment, sent: &mut Outbound, of
     let Some(session) = state.book.get_mut(of).filter(|session| session.heartbeat != interval) else { return };
     session.heartbeat = interval;
     let cores = session.viewers.cores();
-    sent.extend(cores.iter().map(|core| (core, SessionMail::Heartbeat { session: of, interval })));
+    sent.extend(cores.iter().map(|core| (core, MailForClients::Heartbeat { session: of, interval }.into())));
     save_session(state, of);
     if let Some(session) = state.book.get(of) {
         let payload = capabilities(state, session);
@@ -342,7 +342,7 @@ pub fn close(state: &mut OwnerState, sent: &mut Outbound, of: SessionRef) {
     if session.reserved > 0 {
         state.ledger.add_edit_retried_until_stored(Edit::EndSession(session.incarnation));
     }
-    sent.extend(session.viewers.cores().iter().map(|core| (core, SessionMail::Over { session: of })));
+    sent.extend(session.viewers.cores().iter().map(|core| (core, MailForClients::Over { session: of }.into())));
     if is_removable(session) {
         state.book.remove(of);
     }

@@ -48,9 +48,7 @@ use crate::protocol::moment::Moment;
 use crate::store::{QueryResult, StoreHandle, StoreResponse};
 
 use super::admin::queries::AdminPart;
-use super::mail::mail_decoding::MailForOwner;
-use super::mail::notice::StreamOptions;
-use super::mail::{AttachReply, AttachRequest, Outbound, PostRejection, SessionMail, SessionRef};
+use super::mail::{AttachReply, AttachRequest, MailForClients, MailForOwner, Outbound, PostRejection, SessionRef};
 use super::output_window::CHECK_INTERVAL;
 use super::pending::worker_tracking::Departure;
 use super::shared::SessionsShared;
@@ -81,8 +79,6 @@ pub struct SessionOwner {
     endings: VecDeque<SessionEnding>,
     /// Streams whose next page waits for the store or an output turn, by session.
     stalled: HashMap<SessionRef, Vec<LogReader>>,
-    /// The options of each stream whose request to attach is still queued.
-    stream_options: HashMap<(CoreId, ConnId), StreamOptions>,
     replays: Vec<LogReplay>,
     /// The batch that the message at the head of the queue is delivering.
     fanout: Option<BatchFanout>,
@@ -113,7 +109,6 @@ impl SessionOwner {
             state: OwnerState::new(core, shared, store),
             endings: VecDeque::new(),
             stalled: HashMap::new(),
-            stream_options: HashMap::new(),
             replays: Vec::new(),
             fanout: None,
             timers: TimerBudget::default(),
@@ -168,7 +163,6 @@ impl SessionOwner {
                 self.endings.extend(admin_queries::handle_admin_query(&mut self.state, at, sent, from, &ask))
             }
             MailForOwner::Store(answer) => self.on_store_response(at, sent, answer),
-            MailForOwner::Options { conn, options } => _ = self.stream_options.insert((from, conn), options),
             MailForOwner::Dismissed { conn, session } => self.record_relay_initiated_disconnect(from, conn, session),
         }
 
@@ -252,8 +246,7 @@ impl SessionOwner {
 
     /// Attaches a stream, opening the session if necessary, and sends its first page.
     fn attach_stream(&mut self, at: Moment, sent: &mut Outbound, core: CoreId, wanted: AttachRequest) {
-        let AttachRequest { conn, session: name, heartbeat, last_event_id } = wanted;
-        let options = self.stream_options.remove(&(core, conn)).unwrap_or_default();
+        let AttachRequest { conn, session: name, heartbeat, last_event_id, options } = wanted;
 
         let refusal = |status, message: &'static str| Err(PostRejection { status, message: message.into() });
         let found = match self.state.book.find(&name, at.now) {
@@ -266,7 +259,9 @@ impl SessionOwner {
         };
         let session = match found {
             Ok(session) => session,
-            Err(refusal) => return sent.push_back((core, SessionMail::Attached { conn, attached: Err(refusal) })),
+            Err(refusal) => {
+                return sent.push_back((core, MailForClients::Attached { conn, attached: Err(refusal) }.into()));
+            }
         };
 
         if let Some(version) = options.version {
@@ -282,7 +277,7 @@ impl SessionOwner {
         // In a new session, `Last-Event-ID` comes from an earlier one, whose version is unknown.
         open.is_version_chosen |= last_event_id.is_some() && open.stage == SessionStage::Ready;
         let attached = Ok(AttachReply { session, heartbeat: open.heartbeat });
-        sent.push_back((core, SessionMail::Attached { conn, attached }));
+        sent.push_back((core, MailForClients::Attached { conn, attached }.into()));
 
         let reader = LogReader::for_new_stream(&mut self.state, at, session, (core, conn), last_event_id);
         if let Some(open) = self.state.book.get_mut(session).filter(|open| open.stage == SessionStage::Opened) {
@@ -318,7 +313,7 @@ impl SessionOwner {
         }
         // Charging for the page lets stalled streams be detected before many more pages are built.
         self.state.spent += routing::work_cost_of_copying(page.text.len());
-        sent.push_back((core, SessionMail::Page { conn, page }));
+        sent.push_back((core, MailForClients::Page { conn, page }.into()));
     }
 
     /// Removes a closed stream, and its session if that is over.
@@ -449,7 +444,10 @@ impl SessionOwner {
         while let Some(waiter) = self.state.ledger.pop_finished_commit_waiter(ticket) {
             match waiter {
                 CommitWaiter::Redrive { core, subscriptions } => {
-                    sent.push_back((core, SessionMail::Part(AdminPart::Redriven(subscriptions.filter(|_| is_stored)))));
+                    sent.push_back((
+                        core,
+                        MailForClients::Part(AdminPart::Redriven(subscriptions.filter(|_| is_stored))).into(),
+                    ));
                 }
                 CommitWaiter::LetterDeletion => self.deletion_results.push(is_stored),
             }
@@ -478,7 +476,7 @@ impl SessionOwner {
                 self.replays.iter_mut().for_each(|replay| replay.on_subscription_stored(session, number));
             }
             LedgerEntry::Unsubscribed(core) => {
-                sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(Some(true)))))
+                sent.push_back((core, MailForClients::Part(AdminPart::Unsubscribed(Some(true))).into()))
             }
             LedgerEntry::Post { post, failed, .. } => self.state.ledger.send_post_commit_result(sent, post, failed),
         }
@@ -496,7 +494,6 @@ impl SessionOwner {
     #[cfg(test)]
     pub(in crate::sessions) fn assert_empty(&self) {
         assert!(self.is_idle() && self.endings.is_empty() && self.replays.is_empty(), "{self:?}");
-        assert!(self.stream_options.is_empty(), "{self:?}");
         assert!(self.stalled.is_empty() && self.state.announcer.is_empty(), "{self:?}");
         self.state.book.assert_empty();
         self.state.subscribers.assert_empty();
@@ -546,7 +543,9 @@ fn roll_back_ledger_entry(state: &mut OwnerState, at: Moment, sent: &mut Outboun
         }
         LedgerEntry::Settled(session, key, before) => acks::restore_delivery(state, at, session, key, before),
         LedgerEntry::SettledAgain(..) | LedgerEntry::Resubscribed(..) => {}
-        LedgerEntry::Unsubscribed(core) => sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(None)))),
+        LedgerEntry::Unsubscribed(core) => {
+            sent.push_back((core, MailForClients::Part(AdminPart::Unsubscribed(None)).into()))
+        }
         LedgerEntry::Refused(session, key, before) => acks::undo_nack(state, at, session, key, before),
         LedgerEntry::Subscribed(session, number, cause) => {
             subscriptions::roll_back_subscription(state, at, session, number, &cause)

@@ -27,7 +27,7 @@ use crate::sessions::endpoints::LOCAL;
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::{EventMember, SessionEvent};
 use crate::sessions::mail::{
-    Outbound, PostPart, PostRef, PostRejection, RoutedEvents, SessionMail, SessionName, SessionRef,
+    MailForClients, Outbound, PostPart, PostRef, PostRejection, RoutedEvents, SessionName, SessionRef,
 };
 use crate::sessions::post_intake::NOT_STORED;
 use crate::sessions::relay_events;
@@ -64,14 +64,14 @@ impl SessionOwner {
                 part.outcome.rejected.extend(part.events.drain(..).map(|(index, _)| (index, session_closed_error())))
             }
             Err(refusal) => {
-                sent.push_back((from, SessionMail::Posted { post: part.post, outcome: Err(refusal) }));
+                sent.push_back((from, MailForClients::Posted { post: part.post, outcome: Err(refusal) }.into()));
                 return None;
             }
         }
 
         // Even if the session has ended since the last iteration, the events accepted until then must be routed.
         self.finish_post_part(sent, post, &mut part);
-        sent.push_back((from, SessionMail::Posted { post: part.post, outcome: Ok(part.outcome) }));
+        sent.push_back((from, MailForClients::Posted { post: part.post, outcome: Ok(part.outcome) }.into()));
         None
     }
 

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use crate::base::time::Deadline;
 use crate::protocol::moment::{Moment, unix_millis};
-use crate::sessions::mail::notice::StreamOptions;
-use crate::sessions::mail::{SessionRef, StreamOrder};
+use crate::sessions::mail::{SessionRef, StreamOptions, StreamOrder};
 use crate::sessions::owner::session_table::attached_streams::StreamAddress;
 use crate::sessions::owner::state::OwnerState;
 use crate::sessions::pending::PendingKey;

@@ -25,7 +25,7 @@ use crate::store::{
 };
 
 use crate::sessions::event::SessionEvent;
-use crate::sessions::mail::{Outbound, PostRef, SessionMail, SessionRef};
+use crate::sessions::mail::{MailForClients, Outbound, PostRef, SessionRef};
 use crate::sessions::pending::{Pending, PendingKey};
 use crate::sessions::shared::SessionsShared;
 use dedup::{DedupWindow, Fingerprint};
@@ -310,7 +310,7 @@ impl Ledger {
             }
             failed.append(&mut self.merged.swap_remove(index).failed);
         }
-        sent.push_back((post.core, SessionMail::Stored { post: post.post, failed }));
+        sent.push_back((post.core, MailForClients::Stored { post: post.post, failed }.into()));
     }
 
     /// Returns the number of waiting entries.

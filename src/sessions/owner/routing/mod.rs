@@ -33,7 +33,7 @@ use super::state::{OwnerState, match_subscriptions};
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::SessionEvent;
-use crate::sessions::mail::{Outbound, PostRef, RoutedEvents, SessionMail, SessionName, SessionRef};
+use crate::sessions::mail::{MailForOwner, Outbound, PostRef, RoutedEvents, SessionName, SessionRef};
 use crate::sessions::pending::{Nack, Pending, PendingKey};
 use crate::sessions::relay_events::{self, DeadLetterNotice, QueuedRelayEvent};
 use crate::wire::json::value_at;
@@ -428,7 +428,7 @@ pub fn route(
     let mut asked = 0;
     for core in others {
         let routed = RoutedEvents::new(post, tenant.clone(), events.iter().cloned().collect());
-        sent.push_back((core, SessionMail::Routed(Box::new(routed))));
+        sent.push_back((core, MailForOwner::Routed(Box::new(routed)).into()));
         asked += 1;
     }
     asked

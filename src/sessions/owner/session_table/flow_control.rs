@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::SessionTable;
 use super::attached_streams::StreamAddress;
 use crate::limits::{FRAMING_BYTES, HEAVY_BYTES};
-use crate::sessions::mail::{LogPosition, SessionMail, SessionRef, StreamOrder};
+use crate::sessions::mail::{LogPosition, MailForClients, SessionRef, StreamOrder};
 
 impl SessionTable {
     fn stream_window_bytes(&self) -> usize {
@@ -78,23 +78,29 @@ impl SessionTable {
             log_from: session.first_unreadable_sequence(),
         };
         let cores = session.viewers.switch_all_to_paged_reading();
-        self.outgoing.extend(cores.iter().map(|core| (core, SessionMail::Pause { session: of, from })));
+        self.outgoing.extend(cores.iter().map(|core| (core, MailForClients::Pause { session: of, from }.into())));
     }
 
     /// Queues an instruction for one stream, after all text that is already queued for the session's streams.
     pub(crate) fn queue_stream_instruction(&mut self, of: SessionRef, (core, conn): StreamAddress, order: StreamOrder) {
         self.move_queued_sse_text_to_mail(of);
-        self.outgoing.push_back((core, SessionMail::Stream { conn, order }));
+        self.outgoing.push_back((core, MailForClients::Stream { conn, order }.into()));
     }
 
     /// Turns the text collected for a session's live streams into outgoing messages.
     pub(super) fn move_queued_sse_text_to_mail(&mut self, of: SessionRef) {
+        self.queue_live_mail(of, false);
+    }
+
+    /// Sends the collected text to each core that has live streams. If it `is_report`, it must be a single report.
+    pub(super) fn queue_live_mail(&mut self, of: SessionRef, is_report: bool) {
         let Some(fresh) = self.sessions.get_mut(of).and_then(|session| session.viewers.take_queued_sse_text()) else {
             return;
         };
         let text = Arc::new(fresh.text);
         let is_paced = fresh.is_paced;
-        let live = |core| (core, SessionMail::Live { session: of, text: Arc::clone(&text), is_paced });
+        let live =
+            |core| (core, MailForClients::Live { session: of, text: Arc::clone(&text), is_paced, is_report }.into());
         self.outgoing.extend(fresh.cores.iter().map(live));
     }
 }

@@ -20,8 +20,7 @@ use super::SessionTable;
 use super::attached_streams::StreamAddress;
 use super::sse_message::write_event;
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
-use crate::sessions::mail::SessionRef;
-use crate::sessions::mail::notice::SessionNotice;
+use crate::sessions::mail::{MailForClients, SessionRef};
 use crate::sessions::owner::control_events::worker_name;
 
 /// The notes about a session's personal events, in log order.
@@ -112,18 +111,15 @@ impl SessionTable {
         }
 
         let Some(session) = self.sessions.get(to) else { return };
-        let cores = session.viewers.cores_with_live_streams();
-        self.outgoing.extend(cores.iter().map(|core| (core, SessionNotice::ReportFollows { session: to }.into())));
-
         let version = session.version;
         let author = worker_name(report).and_then(|name| session.viewers.live_stream_if_own_reports_only(&name));
         self.queue_live_event(to, report, true, stamp, None);
-        self.move_queued_sse_text_to_mail(to);
+        self.queue_live_mail(to, true);
 
         if let Some((core, conn)) = author {
             let mut text = Vec::new();
             write_event(&mut text, report, stamp.place.map(|(_, cursor)| cursor), stamp, None, version);
-            self.outgoing.push_back((core, SessionNotice::OwnReport { conn, text }.into()));
+            self.outgoing.push_back((core, MailForClients::OwnReport { conn, text }.into()));
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::server_wrapper::WrappedEngine;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::Sessions;
-use crate::sessions::mail::{LogPage, SessionMail};
+use crate::sessions::mail::{LogPage, MailForClients, SessionMail};
 use crate::sessions::output_window::UnwrittenTexts;
 use crate::store::{RecoveredSessions, SteppedStore};
 
@@ -80,7 +80,7 @@ impl Scenario {
         for _ in 0..ITERATIONS {
             self.machine.run_iteration(0, &mut self.random);
             for (_, response) in self.store.step(usize::MAX) {
-                self.machine.post_from_database(CoreId(0), SessionMail::Store(response));
+                self.machine.post_from_database(CoreId(0), SessionMail::from(response));
             }
         }
 
@@ -121,7 +121,7 @@ impl Scenario {
     /// Counts a text in the output window, as the slow streams of other sessions would.
     fn fill_output_window(&self) {
         let page = LogPage { text: vec![0; HEAVY_BYTES], next: None };
-        let mail = SessionMail::Page { conn: ConnId { slot: 0, generation: 0 }, page };
+        let mail = MailForClients::Page { conn: ConnId { slot: 0, generation: 0 }, page }.into();
         self.machine.protocol(0).shared.output_window.on_mail_sent(CoreId(0), &mail);
     }
 

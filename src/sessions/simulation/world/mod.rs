@@ -248,7 +248,7 @@ impl World {
 
     fn step_store(&mut self, store_requests: usize) {
         for (core, answer) in self.store.step(store_requests) {
-            self.machine.post_from_database(core, SessionMail::Store(answer));
+            self.machine.post_from_database(core, SessionMail::from(answer));
         }
     }
 }

@@ -41,7 +41,7 @@ impl World {
                 machine.begin_drain(core);
             }
             for (core, answer) in store.step(random.index_below(8)) {
-                machine.post_from_database(core, SessionMail::Store(answer));
+                machine.post_from_database(core, SessionMail::from(answer));
             }
         });
         self.sync_clock();

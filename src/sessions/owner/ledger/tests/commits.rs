@@ -75,7 +75,7 @@ fn a_post_that_spans_commits_gets_one_reply_with_all_its_failures() {
         let mut sent = Outbound::new();
         ledger.send_post_commit_result(&mut sent, post_ref(post), vec![failure]);
         let reported = sent.pop_front().map(|(_, mail)| match mail {
-            SessionMail::Stored { failed, .. } => failed,
+            SessionMail::Clients(MailForClients::Stored { failed, .. }) => failed,
             other => panic!("{other:?}"),
         });
         assert_eq!(reported, expected, "after failure {failure}");

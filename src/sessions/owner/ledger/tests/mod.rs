@@ -11,6 +11,7 @@ use crate::base::time::Now;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
 use crate::sessions::event::{EventReader, TypeRule};
+use crate::sessions::mail::SessionMail;
 use crate::store::{SteppedStore, StoreResponse};
 
 const CORE: CoreId = CoreId(0);

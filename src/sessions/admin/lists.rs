@@ -3,13 +3,10 @@
 //! Keys are strings that sort oldest first. A page starts after the last key of the previous one, so concurrent changes
 //! cause no repeated or skipped records.
 
-mod compat;
-
 use std::borrow::Cow;
 
 use crate::engine::service::Response;
 use crate::protocol::moment::format_rfc3339;
-use crate::sessions::mail::notice::SessionNotice;
 use crate::store::DeadLetterRow;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{ObjectWriter, array};
@@ -55,8 +52,6 @@ pub struct ListPart {
     records: Vec<(String, Vec<u8>)>,
     bytes: usize,
     more: bool,
-    /// Set only by `compat.rs`, in a part that belongs to no list.
-    notice: Option<Box<SessionNotice>>,
 }
 
 /// A finished page.

@@ -9,9 +9,6 @@
 //! A stream's switch from replay to live relies on the fan-out lane being FIFO: events sent live before the last page
 //! are in a page, and later ones arrive after it.
 
-pub(super) mod mail_decoding;
-pub(super) mod notice;
-
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,11 +17,12 @@ use std::time::Duration;
 use crate::base::slab::slab_key;
 use crate::engine::service::{ConnId, CoreId, Group, Mail, SendLane};
 use crate::protocol::shares::SESSIONS;
-use crate::store::StoreResponse;
+use crate::store::{QueryResult, StoreResponse};
 
+use super::admin::FIRST_TOKEN;
 use super::admin::queries::{AdminPart, AdminQuery};
 use super::error::SessionProtocolError;
-use super::event::SessionEvent;
+use super::event::{EnvelopeVersion, SessionEvent};
 
 /// A handle to a session on its owner core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -49,105 +47,72 @@ pub struct SessionName {
     pub tenant: Option<Arc<str>>,
 }
 
-/// An inter-core message of the session transport. This enum is released, so new messages go in `SessionNotice`.
+/// An inter-core message of the session transport. On the receiving core, each variant has its own queue.
 #[derive(Debug)]
 pub enum SessionMail {
-    /// Core → owner: events of a POST.
+    Owner(MailForOwner),
+    Clients(MailForClients),
+}
+
+/// A message for the owner of a session.
+#[derive(Debug)]
+pub enum MailForOwner {
+    /// Events of a POST.
     Post(Box<PostPart>),
-    /// Core → owner: a stream wants to attach.
-    Attach(Box<AttachRequest>),
-    /// Core → owner: a stream has written its page and requests the next.
-    ReadOn {
-        /// The stream.
-        conn: ConnId,
-        /// Its session.
-        session: SessionRef,
-        /// Where the next page starts.
-        from: LogPosition,
-    },
-    /// Core → owner: the core's live streams of a session have emptied their write queues.
-    Taken {
-        /// The session.
-        session: SessionRef,
-    },
-    /// Core → owner: a stream has closed.
-    Detach {
-        /// The stream.
-        conn: ConnId,
-        /// Its session.
-        session: SessionRef,
-    },
-    /// Core → owner: an admin query.
-    Ask(AdminQuery),
-    /// Owner → core: the reply to an admin query.
-    Part(AdminPart),
-    /// Store → core: the result of a commit or query.
-    Store(StoreResponse),
-    /// Owner → core: the result of a part of a POST.
-    Posted {
-        /// The POST's number on its core.
-        post: u64,
-        /// The outcome, or why the whole request is rejected.
-        outcome: Result<PartOutcome, PostRejection>,
-    },
-    /// Owner → owner: events that may match the receiver's subscriptions.
+    /// Events from another owner that may match the receiver's subscriptions.
     Routed(Box<RoutedEvents>),
-    /// Owner → core: an owner has handled events, and any commit for them has finished.
-    Stored {
-        /// The POST's number on its core, or `None` for the relay's own events.
-        post: Option<u64>,
-        /// The events that could not be stored, by their index in the body.
-        failed: Vec<u32>,
-    },
-    /// Owner → core: the stream is attached and its first page follows, or it is rejected.
-    Attached {
-        /// The stream.
-        conn: ConnId,
-        /// Its session, or the error.
-        attached: Result<AttachReply, PostRejection>,
-    },
-    /// Owner → core: a stream's first page, or the reply to [`SessionMail::ReadOn`].
-    Page {
-        /// The stream.
-        conn: ConnId,
-        /// The page.
-        page: LogPage,
-    },
-    /// Owner → core: text for every live stream of a session.
+    /// A stream wants to attach.
+    Attach(Box<AttachRequest>),
+    /// A stream has written its page and requests the next, which starts at `from`.
+    ReadOn { conn: ConnId, session: SessionRef, from: LogPosition },
+    /// The sender's live streams of a session have emptied their write queues.
+    Taken { session: SessionRef },
+    /// The relay itself is closing a stream. Its worker gets no more tasks from now on, although `Detach` follows only
+    /// when the stream has closed.
+    Dismissed { conn: ConnId, session: SessionRef },
+    /// A stream has closed.
+    Detach { conn: ConnId, session: SessionRef },
+    /// An admin query.
+    Ask(AdminQuery),
+    /// The store's result of the owner's commit or query.
+    Store(StoreResponse),
+}
+
+/// A message for a core's streams, POSTs and admin requests. `post` is the number of a POST on that core.
+#[derive(Debug)]
+pub enum MailForClients {
+    /// The result of a part of a POST, or why the whole request is rejected.
+    Posted { post: u64, outcome: Result<PartOutcome, PostRejection> },
+    /// An owner has handled events, and any commit for them has finished. `post` is `None` for the relay's own events.
+    /// `failed` has the indices in the body of the events that could not be stored.
+    Stored { post: Option<u64>, failed: Vec<u32> },
+    /// The stream is attached and its first page follows, or it is rejected.
+    Attached { conn: ConnId, attached: Result<AttachReply, PostRejection> },
+    /// A stream's first page, or the reply to [`MailForOwner::ReadOn`].
+    Page { conn: ConnId, page: LogPage },
+    /// Whole SSE messages for every live stream of a session.
     Live {
-        /// The session.
         session: SessionRef,
-        /// Whole messages.
         text: Arc<Vec<u8>>,
-        /// Whether the core must reply with [`SessionMail::Taken`] once all these streams have written the text.
+        /// Whether the core must reply with [`MailForOwner::Taken`] once all these streams have written the text.
         is_paced: bool,
+        /// Whether the text is a worker's report, which streams with `worker_events=own` skip.
+        is_report: bool,
     },
-    /// Owner → core: the session's heartbeat interval has changed.
-    Heartbeat {
-        /// The session.
-        session: SessionRef,
-        /// The idle time before a heartbeat.
-        interval: Duration,
-    },
-    /// Owner → core: the session has ended. Its streams close after their queued text.
-    Over {
-        /// The session.
-        session: SessionRef,
-    },
-    /// Owner → core: the session's live streams are behind. They go back to reading pages at their own pace.
-    Pause {
-        /// The session.
-        session: SessionRef,
-        /// Where they continue.
-        from: LogPosition,
-    },
-    /// Owner → core: an instruction for one stream.
-    Stream {
-        /// The stream.
-        conn: ConnId,
-        /// What to do with it.
-        order: StreamOrder,
-    },
+    /// The copy of a report for its author's stream, which has `worker_events=own`.
+    OwnReport { conn: ConnId, text: Vec<u8> },
+    /// The session's idle time before a heartbeat has changed.
+    Heartbeat { session: SessionRef, interval: Duration },
+    /// The session has ended. Its streams close after their queued text.
+    Over { session: SessionRef },
+    /// The session's live streams are behind. They go back to reading pages at their own pace, starting at `from`.
+    Pause { session: SessionRef, from: LogPosition },
+    /// An instruction for one stream.
+    Stream { conn: ConnId, order: StreamOrder },
+    /// An owner's reply to an admin query.
+    Part(AdminPart),
+    /// The store's result of an admin request's query, or `None` if the database could not be read.
+    Found { token: u64, found: Option<QueryResult> },
 }
 
 /// An instruction for one stream.
@@ -193,7 +158,7 @@ pub struct PartOutcome {
     pub accepted: u32,
     /// The rejected events, by index in the body.
     pub rejected: Vec<(u32, SessionProtocolError)>,
-    /// How many [`SessionMail::Stored`] messages the POST receives for this part.
+    /// How many [`MailForClients::Stored`] messages the POST receives for this part.
     pub stores: u32,
     /// The session's tenant, which the request need not name.
     pub tenant: Option<Arc<str>>,
@@ -208,7 +173,7 @@ pub struct PostRejection {
     pub message: Cow<'static, str>,
 }
 
-/// The recipient of a [`SessionMail::Stored`].
+/// The recipient of a [`MailForClients::Stored`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PostRef {
     /// Its core.
@@ -220,7 +185,7 @@ pub struct PostRef {
 /// Events for the subscriptions of another owner's sessions.
 #[derive(Debug)]
 pub struct RoutedEvents {
-    /// The recipient of the [`SessionMail::Stored`] reply.
+    /// The recipient of the [`MailForClients::Stored`] reply.
     pub post: PostRef,
     /// The tenant they belong to.
     pub tenant: Option<Arc<str>>,
@@ -257,6 +222,18 @@ pub struct AttachRequest {
     pub heartbeat: Option<Duration>,
     /// The `Last-Event-ID` header.
     pub last_event_id: Option<Box<[u8]>>,
+    pub options: StreamOptions,
+}
+
+/// The query parameters that choose a stream's worker and envelope version.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct StreamOptions {
+    pub worker: Option<Arc<str>>,
+    /// The sorted sequences of the tasks that a reconnecting worker still holds.
+    pub resumed: Option<Vec<u64>>,
+    pub version: Option<EnvelopeVersion>,
+    /// Whether the stream has `worker_events=own`.
+    pub own_reports_only: bool,
 }
 
 /// The reply to a successful [`AttachRequest`].
@@ -294,27 +271,42 @@ pub struct LogPage {
     pub next: Option<LogPosition>,
 }
 
-impl SessionMail {
-    pub(super) fn lane(&self) -> SendLane {
-        if let Some(notice) = self.as_notice() {
-            return notice.lane();
+impl From<MailForOwner> for SessionMail {
+    fn from(message: MailForOwner) -> Self {
+        Self::Owner(message)
+    }
+}
+
+impl From<MailForClients> for SessionMail {
+    fn from(message: MailForClients) -> Self {
+        Self::Clients(message)
+    }
+}
+
+impl From<StoreResponse> for SessionMail {
+    fn from(response: StoreResponse) -> Self {
+        match response {
+            StoreResponse::Answered { token, found } if token >= FIRST_TOKEN => {
+                MailForClients::Found { token, found }.into()
+            }
+            _ => MailForOwner::Store(response).into(),
         }
+    }
+}
+
+impl SessionMail {
+    pub(super) const fn lane(&self) -> SendLane {
+        use MailForClients::{Attached, Page, Part, Posted, Stored};
+        use MailForOwner::{Ask, Attach, Detach, Dismissed, Post, ReadOn, Routed, Store, Taken};
         match self {
-            Self::Post(_) => SendLane::Ingest,
-            Self::Attach(_) | Self::ReadOn { .. } | Self::Taken { .. } | Self::Detach { .. } => {
+            Self::Owner(Post(_)) => SendLane::Ingest,
+            Self::Owner(Attach(_) | ReadOn { .. } | Taken { .. } | Dismissed { .. } | Detach { .. }) => {
                 SendLane::IngestReserved
             }
-            Self::Posted { .. } | Self::Stored { .. } | Self::Part(_) | Self::Attached { .. } | Self::Page { .. } => {
+            Self::Clients(Posted { .. } | Stored { .. } | Part(_) | Attached { .. } | Page { .. }) => {
                 SendLane::FanoutReserved
             }
-            Self::Ask(_)
-            | Self::Store(_)
-            | Self::Routed(_)
-            | Self::Live { .. }
-            | Self::Heartbeat { .. }
-            | Self::Over { .. }
-            | Self::Pause { .. }
-            | Self::Stream { .. } => SendLane::Fanout,
+            Self::Owner(Ask(_) | Store(_) | Routed(_)) | Self::Clients(_) => SendLane::Fanout,
         }
     }
 }
@@ -324,17 +316,47 @@ impl Mail for SessionMail {
         let events =
             |events: &VecDeque<(u32, Arc<SessionEvent>)>| events.iter().map(|(_, event)| event.weight()).sum::<usize>();
         let payload = match self {
-            Self::Post(part) => events(&part.events),
-            Self::Routed(routed) => events(&routed.events),
-            Self::Page { page, .. } => page.text.len(),
-            Self::Live { text, .. } => text.len(),
-            Self::Stream { order: StreamOrder::Send(text), .. } => text.len(),
-            _ => self.as_notice().map_or(0, notice::SessionNotice::queued_bytes),
+            Self::Owner(MailForOwner::Post(part)) => events(&part.events),
+            Self::Owner(MailForOwner::Routed(routed)) => events(&routed.events),
+            Self::Owner(MailForOwner::Attach(request)) => {
+                let StreamOptions { worker, resumed, .. } = &request.options;
+                worker.as_deref().map_or(0, str::len) + resumed.as_deref().map_or(0, size_of_val)
+            }
+            Self::Clients(MailForClients::Page { page, .. }) => page.text.len(),
+            Self::Clients(MailForClients::Live { text, .. }) => text.len(),
+            Self::Clients(
+                MailForClients::OwnReport { text, .. } | MailForClients::Stream { order: StreamOrder::Send(text), .. },
+            ) => text.len(),
+            _ => 0,
         };
         size_of::<Self>() + payload
     }
 
     fn group(&self) -> Group {
         SESSIONS.group
+    }
+}
+
+/// A received message, and its weight on arrival. The unfinished rest of a message keeps that weight.
+#[derive(Debug)]
+pub(super) struct SizedMessage<M>(pub(super) M, pub(super) usize);
+
+impl<M: Send + 'static> Mail for SizedMessage<M> {
+    fn weight(&self) -> usize {
+        self.1
+    }
+
+    fn group(&self) -> Group {
+        SESSIONS.group
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_takes_at_most_64_bytes_of_a_queue() {
+        assert!(size_of::<SessionMail>() <= 64, "{}", size_of::<SessionMail>());
     }
 }
