@@ -18,7 +18,7 @@ use crate::sessions::Sessions;
 use crate::sessions::event::TypeRule;
 use crate::sessions::mail::SessionMail;
 use crate::sessions::owner::SEQUENCES_RESERVED;
-use crate::sessions::recovery::recover_with_state;
+use crate::sessions::recovery::recover;
 use crate::sessions::shared::{DedupLimits, SessionsShared};
 use crate::store::leased::LeasedStore;
 use crate::store::{OpenStore, StoreError, StoreHandle};
@@ -39,11 +39,11 @@ impl SessionCores {
         if !config.limits.sessions || config.session_database().is_some() {
             return Ok(None);
         }
-        let (store, recovered) = OpenStore::open(&config.data_dir, SEQUENCES_RESERVED)?;
-        let state = store.load_state(DedupLimits::from_settings(&config.core_settings).entries_max)?;
+        let recent_max = DedupLimits::from_settings(&config.core_settings).entries_max;
+        let (store, recovered) = OpenStore::open(&config.data_dir, SEQUENCES_RESERVED, recent_max)?;
         let mut cores = create_empty_transports(config, metrics, &store.handle());
         let at = Moment { now: Now(0), time: SystemTime::now() };
-        recover_with_state(|take| store.each_pending(take), recovered, state, &mut cores, at)?;
+        recover(|take| store.each_pending(take), recovered, &mut cores, at)?;
         Ok(Some(Self { store, tls: config.limits.tls, cores }))
     }
 
@@ -71,13 +71,10 @@ pub(super) fn restore_from_leased_store(
     metrics: &Metrics,
     now: impl FnOnce() -> Now,
 ) -> Result<Vec<Sessions>, Box<dyn Error>> {
-    let (recovered, state) = store.recover_sessions_and_state(
-        SEQUENCES_RESERVED,
-        DedupLimits::from_settings(&config.core_settings).entries_max,
-    )?;
+    let recovered = store.recover(SEQUENCES_RESERVED, DedupLimits::from_settings(&config.core_settings).entries_max)?;
     let mut cores = create_empty_transports(config, metrics, &store.store_handle());
     let at = Moment { now: now(), time: SystemTime::now() };
-    recover_with_state(|take| store.for_each_pending_delivery(take), recovered, state, &mut cores, at)?;
+    recover(|take| store.for_each_pending_delivery(take), recovered, &mut cores, at)?;
     Ok(cores)
 }
 

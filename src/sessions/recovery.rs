@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crate::base::time::{Deadline, whole_ms};
 use crate::store::{
-    ENDED_KEPT_MS, Edit, LeaseRow, PendingRow, PolicyRow, RecoveredSessions, RecoveredState, RejectionRow, SessionRow,
-    SessionStateRow, SubscriptionRow,
+    ENDED_KEPT_MS, Edit, LeaseRow, PendingRow, PolicyRow, RecoveredState, RejectionRow, SessionRow, SessionStateRow,
+    SubscriptionRow,
 };
 use crate::wire::json;
 
@@ -34,10 +34,9 @@ use crate::protocol::moment::{Moment, unix_millis};
 
 /// Restores each core's sessions and their states, subscriptions, pending deliveries, leases, nacks, recent events and
 /// the age of replayable history. `cores` must hold all cores, in order. All restored timers count from `at`.
-pub(crate) fn recover_with_state<E>(
+pub(crate) fn recover<E>(
     each_pending: impl FnOnce(&mut dyn FnMut(PendingRow)) -> Result<(), E>,
-    mut found: RecoveredSessions,
-    state: RecoveredState,
+    mut state: RecoveredState,
     cores: &mut [Sessions],
     at: Moment,
 ) -> Result<(), E> {
@@ -55,15 +54,15 @@ pub(crate) fn recover_with_state<E>(
         );
     }
 
-    let states: HashMap<_, _> = state.sessions.into_iter().map(|row| (row.session, row)).collect();
+    let states: HashMap<_, _> = state.session_states.into_iter().map(|row| (row.session, row)).collect();
     let mut subscriptions: HashMap<_, Vec<_>> = HashMap::new();
-    found.subscriptions.into_iter().for_each(|row| subscriptions.entry(row.session).or_default().push(row));
+    state.subscriptions.into_iter().for_each(|row| subscriptions.entry(row.session).or_default().push(row));
     // Dormant sessions come first, because each frees its name again.
     let is_open = |row: &SessionRow| states.get(&row.incarnation).is_none_or(|state| state.dormant_since_ms.is_none());
-    found.sessions.sort_by_key(|row| (is_open(row), row.created_at_ms));
+    state.sessions.sort_by_key(|row| (is_open(row), row.created_at_ms));
 
-    let mut owners = HashMap::with_capacity(found.sessions.len());
-    for row in found.sessions {
+    let mut owners = HashMap::with_capacity(state.sessions.len());
+    for row in state.sessions {
         let core = core_of(&row.name);
         let incarnation = row.incarnation;
         let owner = &mut cores[core].owner;

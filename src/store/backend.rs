@@ -2,9 +2,8 @@
 
 use std::error::Error;
 
-use super::delivery_edit::DeliveryEdit;
-use super::query::StoreQuery;
-use super::rows::{Edit, QueryResult};
+use super::query::{QueryResult, StoreQuery};
+use super::rows::Edit;
 use crate::wire::json::value_at;
 
 pub(super) type BackendResult<T> = Result<T, Box<dyn Error>>;
@@ -21,13 +20,9 @@ pub(super) trait StoreBackend {
     /// The most queries that run together. Commits wait meanwhile.
     const QUERIES_AT_ONCE: usize = 1;
 
-    /// Applies `edits` and then `delivery_edits` in one transaction. After an error nothing was applied, unless the
+    /// Applies `edits` in order, in one transaction. After an error nothing was applied, unless the
     /// backend [has closed](Self::has_lost_lease).
-    fn write<'a>(
-        &mut self,
-        edits: impl Iterator<Item = &'a Edit>,
-        delivery_edits: &'a [DeliveryEdit],
-    ) -> BackendResult<()>;
+    fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> BackendResult<()>;
 
     fn query(&mut self, query: &StoreQuery) -> BackendResult<QueryResult>;
 

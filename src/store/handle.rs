@@ -7,10 +7,9 @@ use crossbeam_channel::Sender;
 
 use crate::base::write_status::WriteStatus;
 use crate::engine::service::CoreId;
-use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::query::StoreQuery;
 use crate::store::rows::no_subscriber::KeyFilter;
-use crate::store::rows::{DeliveryQuery, Edit, shared_payload_bytes};
+use crate::store::rows::{Edit, shared_payload_bytes};
 
 /// The limit on the memory of queued edits. Above it, [`StoreHandle::can_accept_events`] returns false.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
@@ -19,14 +18,7 @@ pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 #[derive(Debug)]
 pub(super) enum StoreRequest {
     /// Edits to commit. `bytes` is their share of the queue limit.
-    Commit {
-        core: CoreId,
-        ticket: u64,
-        posted: Vec<Edit>,
-        kept: Vec<Edit>,
-        delivery_edits: Vec<DeliveryEdit>,
-        bytes: usize,
-    },
+    Commit { core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>, trailing: Vec<Edit>, bytes: usize },
     /// A query, whose response repeats `token`.
     Query { core: CoreId, token: u64, query: StoreQuery },
 }
@@ -72,33 +64,17 @@ impl StoreHandle {
     /// kept edits, except for [`Edit::Attempt`], are retried until they succeed. A kept edit must therefore be safe to
     /// apply after later posted edits.
     ///
-    /// The `delivery_edits` belong to the same transaction.
-    pub(crate) fn commit_with_delivery_edits(
-        &self,
-        core: CoreId,
-        ticket: u64,
-        posted: Vec<Edit>,
-        kept: Vec<Edit>,
-        delivery_edits: Vec<DeliveryEdit>,
-    ) {
-        let row_bytes: usize = posted
-            .iter()
-            .chain(&kept)
-            .map(Edit::approximate_bytes)
-            .chain(delivery_edits.iter().map(DeliveryEdit::approximate_bytes))
-            .sum();
+    /// The `trailing` edits are applied last, after the posted and kept edits of all cores in the transaction. They are
+    /// dropped if the commit fails.
+    pub(crate) fn commit(&self, core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>, trailing: Vec<Edit>) {
+        let row_bytes: usize = posted.iter().chain(&kept).chain(&trailing).map(Edit::approximate_bytes).sum();
         let bytes = row_bytes - shared_payload_bytes(&posted);
         self.health.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.send_request(StoreRequest::Commit { core, ticket, posted, kept, delivery_edits, bytes });
+        self.send_request(StoreRequest::Commit { core, ticket, posted, kept, trailing, bytes });
     }
 
     /// Queues a query, which sees the core's earlier commits. The result is [`Answered`](super::StoreResponse::Answered).
-    pub fn send_query(&self, core: CoreId, token: u64, question: DeliveryQuery) {
-        self.send_store_query(core, token, StoreQuery::Released(question));
-    }
-
-    /// Queues a query like [`Self::send_query`], including the crate-private kinds.
-    pub(crate) fn send_store_query(&self, core: CoreId, token: u64, query: StoreQuery) {
+    pub fn send_query(&self, core: CoreId, token: u64, query: StoreQuery) {
         self.send_request(StoreRequest::Query { core, token, query });
     }
 

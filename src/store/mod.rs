@@ -1,7 +1,7 @@
 //! Durable storage. One thread writes the session transport's data to a SQLite file, `delivery.db`, or to a store in
 //! PostgreSQL that several relays share (`leased/`).
 //!
-//! Cores send writes ([`Edit`]) and queries ([`DeliveryQuery`]) to the store thread through a [`StoreHandle`], without
+//! Cores send writes ([`Edit`]) and queries ([`StoreQuery`]) to the store thread through a [`StoreHandle`], without
 //! blocking. The store thread commits all queued writes in one transaction, then reports the result to each core in a
 //! [`StoreResponse`]. Unless writes are failing, a query sees every write that the same core sent before it.
 //!
@@ -12,7 +12,6 @@ mod backend;
 pub(crate) mod backup;
 mod data_directory;
 mod database;
-mod delivery_edit;
 mod error;
 mod handle;
 pub(crate) mod history;
@@ -45,21 +44,30 @@ use crate::engine::spawn;
 use crate::ops::metrics::CoreMetrics;
 
 pub(crate) use data_directory::DiskSpace;
-pub(crate) use delivery_edit::{DeliveryEdit, LeaseRow, ReleaseRow};
 pub use error::StoreError;
 pub use handle::{QUEUE_BYTES_MAX, StoreHandle};
 pub(crate) use move_to_postgres::DeliveryFile;
-pub(crate) use query::{SessionDeadLetterQuery, StoreQuery};
+pub use query::{QueryResult, SessionDeadLetterQuery, StoreQuery, StoreResponse};
 pub(crate) use recent_events::RecentEventsRow;
-pub(crate) use recovered_state::RecoveredState;
+pub use recovered_state::RecoveredState;
 pub use rows::{
-    DeadLetterRow, DeliveryQuery, Edit, EndedSessionRow, EventRow, PendingRow, PolicyRow, QueryResult, RejectionRow,
-    SessionRow, SessionStateRow, StoreResponse, SubscriptionRow,
+    DeadLetterRow, Edit, EndedSessionRow, EventRow, PendingRow, PolicyRow, RejectionRow, SessionRow, SessionStateRow,
+    SubscriptionRow,
 };
-pub(crate) use rows::{ENDED_KEPT_MS, shared_payload_bytes};
+pub(crate) use rows::{ENDED_KEPT_MS, LeaseRow, ReleaseRow, shared_payload_bytes};
 
 /// The maximum number of dead letters. Above it, the session that has the most loses its oldest.
 pub const DEAD_LETTERS_MAX: u64 = 1_000_000;
+
+/// Only `commands/dead_letters/database.rs` still uses this name and [`StoreQuery::Released`].
+pub(crate) type DeliveryQuery = StoreQuery;
+
+impl StoreQuery {
+    #[expect(non_snake_case, reason = "stands in for a variant until its last caller has changed")]
+    pub(crate) const fn Released(query: Self) -> Self {
+        query
+    }
+}
 
 /// The name of the lock file in the data directory.
 const LOCK: &str = "lock";
@@ -72,26 +80,21 @@ pub struct OpenStore {
     handle: StoreHandle,
 }
 
-/// The sessions and subscriptions of a store at startup. [`OpenStore::each_pending`] reads the pending deliveries.
-#[derive(Debug)]
-pub struct RecoveredSessions {
-    /// The sessions, ordered by incarnation as a signed number.
-    pub sessions: Vec<SessionRow>,
-    /// The subscriptions, ordered by session and number.
-    pub subscriptions: Vec<SubscriptionRow>,
-}
-
 impl OpenStore {
     /// Opens the store in `directory`, and creates both if they are missing. Each session continues at the returned
-    /// `sequence_reserved`; the stored value is raised by `sequence_block`.
+    /// `sequence_reserved`; the stored value is raised by `sequence_block`. About `recent_max` recent events are loaded.
     ///
     /// # Errors
     /// The directory is locked or unusable, or the database is damaged, too new, inaccessible or copied to PostgreSQL.
-    pub fn open(directory: &Path, sequence_block: u64) -> Result<(Self, RecoveredSessions), StoreError> {
+    pub fn open(
+        directory: &Path,
+        sequence_block: u64,
+        recent_max: usize,
+    ) -> Result<(Self, RecoveredState), StoreError> {
         let locked = DataDirectory::create_and_lock(directory, LOCK)?;
         move_to_postgres::check_or_clear_mark(directory)?;
         let store = Self::open_in_locked_directory(locked)?;
-        let recovered = store.backend.recover_sessions(sequence_block)?;
+        let recovered = store.backend.recover(sequence_block, recent_max)?;
         Ok((store, recovered))
     }
 
@@ -132,11 +135,6 @@ impl OpenStore {
     /// The database cannot be read.
     pub fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
         self.backend.for_each_pending_delivery(take)
-    }
-
-    /// Loads session states, leases, nacks, the age of replayable history, and about `recent_max` recent events.
-    pub(crate) fn load_state(&self, recent_max: usize) -> Result<RecoveredState, StoreError> {
-        self.backend.load_state(recent_max)
     }
 
     /// Runs a query without the store's thread.

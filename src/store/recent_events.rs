@@ -6,8 +6,8 @@ use super::row_reader::{FromRow, RowReader};
 const RECENT_EVENT_BYTES: usize = 24;
 
 /// The fingerprints of the events that one core accepted in one commit. A row per event would double a task's writes.
-#[derive(Debug)]
-pub(crate) struct RecentEventsRow {
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecentEventsRow {
     accepted_at_ms: u64,
     window_ms: u64,
     records: Vec<u8>,

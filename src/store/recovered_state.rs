@@ -1,14 +1,17 @@
 //! The state of sessions and deliveries that is loaded at startup.
 
-use super::delivery_edit::{LeaseRow, ReleaseRow};
 use super::recent_events::RecentEventsRow;
 use super::row_reader::{FromRow, RowReader};
-use super::rows::{EndedSessionRow, RejectionRow, SessionStateRow};
+use super::rows::{EndedSessionRow, LeaseRow, RejectionRow, ReleaseRow, SessionRow, SessionStateRow, SubscriptionRow};
 
-/// The stored state that [`RecoveredSessions`](super::RecoveredSessions), a released type, has no fields for.
+/// The contents of a store at startup, except for the pending deliveries, which are read one by one.
 #[derive(Debug, Default)]
-pub(crate) struct RecoveredState {
-    pub(crate) sessions: Vec<SessionStateRow>,
+pub struct RecoveredState {
+    /// Ordered by incarnation as a signed number.
+    pub(crate) sessions: Vec<SessionRow>,
+    /// Ordered by session and number.
+    pub(crate) subscriptions: Vec<SubscriptionRow>,
+    pub(crate) session_states: Vec<SessionStateRow>,
     /// Oldest first.
     pub(crate) ended: Vec<EndedSessionRow>,
     /// Nacks that no further attempt has followed.

@@ -3,12 +3,11 @@
 use super::backend::{BackendResult, DeadLetterCount, StoreBackend};
 use super::data_directory::{self, DataDirectory};
 use super::database::Database;
-use super::delivery_edit::DeliveryEdit;
-use super::query::StoreQuery;
+use super::query::{QueryResult, StoreQuery};
 use super::recovered_state::RecoveredState;
-use super::rows::{Edit, PendingRow, QueryResult};
+use super::rows::{Edit, PendingRow};
 use super::temporary_files::ensure_temporary_directory;
-use super::{RecoveredSessions, StoreError, schema};
+use super::{StoreError, schema};
 
 #[derive(Debug)]
 pub(super) struct SqliteBackend {
@@ -43,21 +42,15 @@ impl SqliteBackend {
         &self.directory
     }
 
-    /// Loads sessions and subscriptions, and reserves each session's next `sequence_block` sequences.
-    pub(super) fn recover_sessions(&self, sequence_block: u64) -> Result<RecoveredSessions, StoreError> {
-        let (sessions, subscriptions) =
-            self.database.recover_sessions(sequence_block).map_err(|error| self.error_with_database_path(error))?;
-        Ok(RecoveredSessions { sessions, subscriptions })
+    /// Loads the state, with about `recent_max` recent events, and reserves each session's next `sequence_block`
+    /// sequences.
+    pub(super) fn recover(&self, sequence_block: u64, recent_max: usize) -> Result<RecoveredState, StoreError> {
+        self.database.recover(sequence_block, recent_max).map_err(|error| self.error_with_database_path(error))
     }
 
     /// Passes every pending delivery to `take`, ordered by session and sequence.
     pub(super) fn for_each_pending_delivery(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
         self.database.for_each_pending_delivery(take).map_err(|error| self.error_with_database_path(error))
-    }
-
-    /// Loads the remaining state, with about `recent_max` recent events.
-    pub(super) fn load_state(&self, recent_max: usize) -> Result<RecoveredState, StoreError> {
-        self.database.load_state(recent_max).map_err(|error| self.error_with_database_path(error))
     }
 
     /// Commits one change, and gives the space that it frees to the file system.
@@ -84,13 +77,9 @@ impl SqliteBackend {
 impl StoreBackend for SqliteBackend {
     const NAME: &str = "delivery.db";
 
-    fn write<'a>(
-        &mut self,
-        edits: impl Iterator<Item = &'a Edit>,
-        delivery_edits: &'a [DeliveryEdit],
-    ) -> BackendResult<()> {
+    fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> BackendResult<()> {
         self.directory.check_files_not_removed_or_replaced()?;
-        Ok(self.database.apply_edits_and_delivery_edits(edits, delivery_edits)?)
+        Ok(self.database.apply_edits(edits)?)
     }
 
     fn query(&mut self, query: &StoreQuery) -> BackendResult<QueryResult> {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Response};
 use crate::protocol::scatter_gather::{GatherQueue, GatherStep, ScatterGather};
-use crate::store::{DeadLetterRow, DeliveryQuery, Edit, QueryResult, SessionDeadLetterQuery, StoreHandle, StoreQuery};
+use crate::store::{DeadLetterRow, Edit, QueryResult, SessionDeadLetterQuery, StoreHandle, StoreQuery};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
@@ -175,7 +175,7 @@ impl Admin {
         self.query_store(
             conn,
             DeadLetterQueryPurpose::Count(page),
-            DeliveryQuery::DeadLetterCount(tenant.to_owned()),
+            StoreQuery::DeadLetterCount(tenant.to_owned()),
             Some(tenant),
         );
     }
@@ -187,12 +187,12 @@ impl Admin {
         let after = after.unwrap_or_default();
         let page = SessionDeadLetterQuery { session, tenant, after, limit, bytes_max: LIST_BYTES_MAX };
         let token = self.register_dead_letter_query(conn, DeadLetterQueryPurpose::SessionCount(page.clone()), None);
-        self.store.send_store_query(self.core, token, StoreQuery::SessionLetterCount(page));
+        self.store.send_query(self.core, token, StoreQuery::SessionLetterCount(page));
     }
 
     fn query_dead_letter_page(&mut self, conn: ConnId, ask: ListRequest, total: Option<u64>) {
         let ListRequest { tenant, after, limit, .. } = ask;
-        let question = DeliveryQuery::DeadLetters { tenant, after, limit, bytes_max: LIST_BYTES_MAX };
+        let question = StoreQuery::DeadLetters { tenant, after, limit, bytes_max: LIST_BYTES_MAX };
         self.query_store(conn, DeadLetterQueryPurpose::List(total), question, None);
     }
 
@@ -213,7 +213,7 @@ impl Admin {
             Some(_) => DeadLetterQueryPurpose::Ownership(Some(to_all)),
             None => DeadLetterQueryPurpose::Redrive { claim: self.claim_dead_letter(id)?, to_all },
         };
-        self.query_store(conn, why, DeliveryQuery::DeadLetter(id.to_owned()), tenant);
+        self.query_store(conn, why, StoreQuery::DeadLetter(id.to_owned()), tenant);
         Ok(())
     }
 
@@ -237,7 +237,7 @@ impl Admin {
         } else {
             DeadLetterQueryPurpose::Drop(self.claim_dead_letter(id)?)
         };
-        self.query_store(conn, why, DeliveryQuery::DeadLetter(id.to_owned()), tenant);
+        self.query_store(conn, why, StoreQuery::DeadLetter(id.to_owned()), tenant);
         Ok(())
     }
 
@@ -247,13 +247,7 @@ impl Admin {
             .ok_or_else(|| error::error_response(409, "another request is resending or deleting this dead letter"))
     }
 
-    fn query_store(
-        &mut self,
-        conn: ConnId,
-        why: DeadLetterQueryPurpose,
-        question: DeliveryQuery,
-        tenant: Option<&str>,
-    ) {
+    fn query_store(&mut self, conn: ConnId, why: DeadLetterQueryPurpose, question: StoreQuery, tenant: Option<&str>) {
         let token = self.register_dead_letter_query(conn, why, tenant);
         self.store.send_query(self.core, token, question);
     }
@@ -294,7 +288,7 @@ impl Admin {
             }
             DeadLetterQueryPurpose::SessionCount(page) => {
                 let token = self.register_dead_letter_query(conn, DeadLetterQueryPurpose::List(Some(count)), None);
-                self.store.send_store_query(self.core, token, StoreQuery::SessionLetters(page));
+                self.store.send_query(self.core, token, StoreQuery::SessionLetters(page));
                 None
             }
             DeadLetterQueryPurpose::Count(None) => {

@@ -4,7 +4,7 @@
 //! that were ever sent. A nack during the backoff has no effect, because the attempt has already failed.
 
 use crate::protocol::moment::{Moment, unix_millis};
-use crate::store::{DeliveryEdit, Edit, RejectionRow};
+use crate::store::{Edit, RejectionRow};
 
 use super::control_events;
 use super::ledger::LedgerEntry;
@@ -42,27 +42,19 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
 
     // The counter covers dead letters that are not written yet.
     if settled.is_empty() && (state.ledger.has_dead_letters() || state.metrics.session_dead_letters.value() > 0) {
-        let name = session.name.clone();
-        let tenant = session.tenant.clone();
-        let event_id = event.to_owned();
-        if let Some(sequence) = target.sequence {
-            state.ledger.add_delivery_edit(DeliveryEdit::AcknowledgeDeadLetter {
-                session: name,
-                tenant,
-                event_id,
-                sequence,
-            });
+        let edit = Edit::AcknowledgeDeadLetters {
+            session: session.name.clone(),
+            tenant: session.tenant.clone(),
+            event_id: event.to_owned(),
+            sequence: target.sequence,
+        };
+        // The edit must be written after the dead letter. Retried edits pile up while the store fails.
+        if target.sequence.is_some() {
+            state.ledger.add_trailing_edit(edit);
+        } else if state.ledger.can_accept_edits() {
+            state.ledger.add_edit_retried_until_stored(edit);
         } else {
-            let session = name.to_string();
-            let tenant = tenant.as_deref().map(str::to_owned);
-            let edit = Edit::AcknowledgeDeadLetters { session, tenant, event_id };
-            // Only `add_edit_retried_until_stored` guarantees that the edit is written after the dead letter, but its
-            // edits pile up while the store fails.
-            if state.ledger.can_accept_edits() {
-                state.ledger.add_edit_retried_until_stored(edit)
-            } else {
-                state.ledger.add_edit(edit, None)
-            }
+            state.ledger.add_edit(edit, None);
         }
     }
 

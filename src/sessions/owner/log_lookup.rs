@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::base::time::Deadline;
 use crate::protocol::moment::Moment;
-use crate::store::{DeliveryQuery, EventRow, QueryResult};
+use crate::store::{EventRow, QueryResult, StoreQuery};
 
 use super::ledger::read_queue::EventRead;
 use super::ledger::rows;
@@ -150,10 +150,8 @@ fn fetch_stored_event(
     }
     session.fetched = FetchedEvents { is_coming: true, ..FetchedEvents::default() };
     let sequences = sequence..session.log.first().max(sequence + 1);
-    let session = session.incarnation;
-    let bytes_max = FETCHED_BYTES;
-    let question = DeliveryQuery::Events { session, sequences: sequences.clone(), bytes_max };
-    state.ledger.queue_read(EventRead { question, about: (of, sequences) }, state.book.has_output_turn(of));
+    let read = EventRead { incarnation: session.incarnation, bytes_max: FETCHED_BYTES, about: (of, sequences) };
+    state.ledger.queue_read(read, state.book.has_output_turn(of));
     Err(QueryInFlight)
 }
 
@@ -186,7 +184,7 @@ pub(super) fn find_event_by_id(state: &mut OwnerState, at: Moment, of: SessionRe
         _ => {
             session.fetched =
                 FetchedEvents { is_coming: true, sought: Some((id.to_owned(), None)), ..FetchedEvents::default() };
-            let question = DeliveryQuery::SequenceOf { session: session.incarnation, event_id: id.to_owned() };
+            let question = StoreQuery::SequenceOf { session: session.incarnation, event_id: id.to_owned() };
             state.ledger.query_store(question, (of, 0..0));
             IdLookup::Loading
         }

@@ -26,7 +26,7 @@ use world::World;
 
 use super::Sessions;
 use super::event::TypeRule;
-use super::recovery::recover_with_state;
+use super::recovery::recover;
 use super::shared::SessionsShared;
 use crate::base::time::Now;
 use crate::engine::service::CoreId;
@@ -37,7 +37,7 @@ use crate::protocol::moment::Moment;
 use crate::protocol::principal::TokenLapse;
 use crate::protocol::simulation::for_each_seed;
 use crate::protocol::simulation::server_wrapper::WrappedEngine;
-use crate::store::{RecoveredSessions, SteppedStore};
+use crate::store::{RecoveredState, SteppedStore};
 
 const SEEDS: u64 = 240;
 const STEPS: usize = 400;
@@ -48,7 +48,7 @@ fn start_process(
     cores: usize,
     limits: &Limits,
     store: &SteppedStore,
-    recovered: RecoveredSessions,
+    recovered: RecoveredState,
     time: SystemTime,
 ) -> WrappedEngine<Sessions> {
     let mut shared = SessionsShared::new(limits.clone(), TypeRule::Standard, cores, Metrics::new(cores));
@@ -57,8 +57,7 @@ fn start_process(
     let core = |core| Sessions::new(core, Arc::clone(&shared), store.store_handle());
     let mut sessions: Vec<Sessions> = (0..).map(CoreId).take(cores).map(core).collect();
     let at = Moment { now: Now(0), time };
-    recover_with_state(|take| store.for_each_pending_delivery(take), recovered, store.load_state(), &mut sessions, at)
-        .unwrap();
+    recover(|take| store.for_each_pending_delivery(take), recovered, &mut sessions, at).unwrap();
     let sessions = RefCell::new(sessions.into_iter());
     let mut machine = WrappedEngine::wrapping(cores, limits, |_| sessions.borrow_mut().next().unwrap());
     machine.cores.iter_mut().for_each(|core| core.out.time_of_day = time);

@@ -6,10 +6,10 @@ use rusqlite::{Result, Row, params};
 
 use super::Database;
 use crate::store::backend::ack_matches_dead_letter;
-use crate::store::query::SessionDeadLetterQuery;
+use crate::store::query::{QueryResult, SessionDeadLetterQuery};
 use crate::store::row_reader::RowReader;
+use crate::store::rows::DeadLetterRow;
 use crate::store::rows::no_subscriber::KEY_RANGE;
-use crate::store::rows::{DeadLetterRow, QueryResult};
 
 impl Database {
     pub(super) fn drop_dead_letter(&mut self, id: &str) -> Result<()> {

@@ -13,12 +13,9 @@ use rusqlite::types::{FromSqlError, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Result, Row, ToSql, params};
 
 use crate::store::backend::DeadLetterCount;
-use crate::store::delivery_edit::DeliveryEdit;
-use crate::store::query::StoreQuery;
+use crate::store::query::{QueryResult, StoreQuery};
 use crate::store::row_reader::{FromRow, RowReader};
-use crate::store::rows::{
-    DeadLetterRow, DeliveryQuery, Edit, EventRow, PendingRow, QueryResult, SessionRow, SubscriptionRow,
-};
+use crate::store::rows::{DeadLetterRow, Edit, EventRow, PendingRow, SessionRow, SubscriptionRow};
 
 /// The SQLite connection, with the counters and cleanup work that are tracked in memory.
 #[derive(Debug)]
@@ -91,7 +88,7 @@ impl Database {
 
     /// Loads all sessions and subscriptions, deletes orphaned pending deliveries, and reserves each session's next
     /// `block` sequences. The returned rows have the values from before the reservation.
-    pub(super) fn recover_sessions(&self, block: u64) -> Result<(Vec<SessionRow>, Vec<SubscriptionRow>)> {
+    fn recover_sessions(&self, block: u64) -> Result<(Vec<SessionRow>, Vec<SubscriptionRow>)> {
         let transaction = self.connection.unchecked_transaction()?;
         self.connection.execute("DELETE FROM pending WHERE session NOT IN (SELECT incarnation FROM session)", [])?;
         let sessions = self.query_all("SELECT * FROM session ORDER BY incarnation")?;
@@ -119,31 +116,17 @@ impl Database {
 
     /// Applies `edits` in one transaction.
     pub(super) fn apply_edits<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> Result<()> {
-        self.apply_edits_and_delivery_edits(edits, &[])
-    }
-
-    /// Applies `edits` and then `delivery_edits` in one transaction.
-    pub(super) fn apply_edits_and_delivery_edits<'a>(
-        &mut self,
-        edits: impl Iterator<Item = &'a Edit>,
-        delivery_edits: &[DeliveryEdit],
-    ) -> Result<()> {
         let before = self.dead_letters;
-        let result = self.try_apply_edits(edits, delivery_edits);
+        let result = self.try_apply_edits(edits);
         if result.is_err() {
             self.dead_letters = before;
         }
         result
     }
 
-    fn try_apply_edits<'a>(
-        &mut self,
-        edits: impl Iterator<Item = &'a Edit>,
-        delivery_edits: &[DeliveryEdit],
-    ) -> Result<()> {
+    fn try_apply_edits<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> Result<()> {
         self.execute_counting_rows("BEGIN IMMEDIATE", &[])?;
         let applied = edits.into_iter().try_for_each(|edit| self.apply_edit(edit));
-        let applied = applied.and_then(|()| delivery_edits.iter().try_for_each(|edit| self.apply_delivery_edit(edit)));
         // A subscription's cursor must outlive its last pending row.
         let settled = std::mem::take(&mut self.settled).into_iter();
         let mut cursors =
@@ -193,9 +176,12 @@ impl Database {
             }
             Edit::SaveSessionState(row) => self.save_session_state(row),
             Edit::SaveEndedSession(row) => self.save_ended_session(row),
+            Edit::SaveLease(row) => self.save_lease(row),
+            Edit::ReleaseLease(row) => self.release_lease(row),
+            Edit::SaveRecentEvents(row) => self.save_recent_events(row),
             Edit::Reject(row) => self.save_nack(row),
-            Edit::AcknowledgeDeadLetters { session, tenant, event_id } => {
-                self.delete_acknowledged_dead_letters(session, tenant.as_deref(), event_id, None)
+            Edit::AcknowledgeDeadLetters { session, tenant, event_id, sequence } => {
+                self.delete_acknowledged_dead_letters(session, tenant.as_deref(), event_id, *sequence)
             }
             Edit::SaveDeadLetter(row) => self.save_dead_letter(row),
             Edit::DropDeadLetter(id) => self.drop_dead_letter(id),
@@ -364,17 +350,11 @@ impl Database {
 
     pub(super) fn query(&self, query: &StoreQuery) -> Result<QueryResult> {
         match query {
-            StoreQuery::Released(question) | StoreQuery::IfSmall(question) => self.run_delivery_query(question),
             StoreQuery::SessionLetters(page) => self.dead_letter_page(page),
             StoreQuery::SessionLetterCount(page) => Ok(QueryResult::Count(
                 self.dead_letter_counts_by_tenant(page)?.iter().map(|(_, letters)| letters).sum(),
             )),
-        }
-    }
-
-    pub(super) fn run_delivery_query(&self, question: &DeliveryQuery) -> Result<QueryResult> {
-        match question {
-            DeliveryQuery::Events { session, sequences, bytes_max } => {
+            StoreQuery::Events { session, sequences, bytes_max, .. } => {
                 let query = "SELECT * FROM whole_event
                              WHERE session = ?1 AND sequence >= ?2 AND sequence < ?3 ORDER BY sequence";
                 let values = params![to_signed(*session), to_signed(sequences.start), to_signed(sequences.end)];
@@ -382,14 +362,14 @@ impl Database {
                     self.query_page(query, values, EventRow::approximate_bytes, usize::MAX, *bytes_max)?;
                 Ok(QueryResult::Events { rows, more })
             }
-            DeliveryQuery::SequenceOf { session, event_id } => {
+            StoreQuery::SequenceOf { session, event_id } => {
                 let query = "SELECT sequence FROM event WHERE session = ?1 AND event_id = ?2 AND replayable
                              ORDER BY sequence LIMIT 1";
                 let mut statement = self.connection.prepare_cached(query)?;
                 let found = statement.query_row(params![to_signed(*session), event_id], |row| row.get::<_, i64>(0));
                 Ok(QueryResult::Sequence(found.optional()?.map(to_unsigned)))
             }
-            DeliveryQuery::DeadLetters { tenant, after, limit, bytes_max } => {
+            StoreQuery::DeadLetters { tenant, after, limit, bytes_max } => {
                 let after = after.as_deref().unwrap_or_default();
                 let (query, values): (_, &[&dyn ToSql]) = match tenant {
                     None => ("SELECT * FROM dead_letter WHERE id > ?1 ORDER BY id", &[&after]),
@@ -401,11 +381,11 @@ impl Database {
                     self.query_page(query, values, DeadLetterRow::approximate_bytes, *limit, *bytes_max)?;
                 Ok(QueryResult::DeadLetters { rows, more })
             }
-            DeliveryQuery::DeadLetterCount(tenant) => {
+            StoreQuery::DeadLetterCount(tenant) => {
                 let mut count = self.connection.prepare_cached("SELECT count(*) FROM dead_letter WHERE tenant = ?1")?;
                 Ok(QueryResult::Count(to_unsigned(count.query_row([tenant], |row| row.get(0))?)))
             }
-            DeliveryQuery::DeadLetter(id) => {
+            StoreQuery::DeadLetter(id) => {
                 let query = "SELECT * FROM dead_letter WHERE id = ?1";
                 let (rows, more) = self.query_page(query, &[id], DeadLetterRow::approximate_bytes, 1, usize::MAX)?;
                 Ok(QueryResult::DeadLetters { rows, more })

@@ -6,15 +6,17 @@ use std::collections::BTreeMap;
 use rusqlite::{Result, params};
 
 use super::{Database, to_signed, to_unsigned};
-use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::recent_events::RecentEventsRow;
 use crate::store::recovered_state::{HistorySpanRow, RecoveredState};
 use crate::store::row_reader::FromRow;
-use crate::store::rows::{ENDED_KEPT_MS, EndedSessionRow, RejectionRow, SessionStateRow};
+use crate::store::rows::{ENDED_KEPT_MS, EndedSessionRow, LeaseRow, RejectionRow, ReleaseRow, SessionStateRow};
 
 impl Database {
-    /// Loads the state, with about `recent_max` recent events.
-    pub(in crate::store) fn load_state(&self, recent_max: usize) -> Result<RecoveredState> {
+    /// Loads the state, with about `recent_max` recent events, and reserves each session's next `sequence_block`
+    /// sequences.
+    pub(in crate::store) fn recover(&self, sequence_block: u64, recent_max: usize) -> Result<RecoveredState> {
+        let (sessions, subscriptions) = self.recover_sessions(sequence_block)?;
+
         // The index has all these columns, so the events themselves are not read.
         let replayable = "SELECT session, sequence, arrived_at_ms FROM event INDEXED BY event_by_id WHERE replayable";
         let leases = "SELECT * FROM pending WHERE leased_attempt = attempts ORDER BY last_attempt_at_ms, sequence";
@@ -22,7 +24,9 @@ impl Database {
                        FROM pending CROSS JOIN event USING (session, sequence) WHERE attempts = 0";
 
         Ok(RecoveredState {
-            sessions: self.query_all("SELECT * FROM session")?,
+            sessions,
+            subscriptions,
+            session_states: self.query_all("SELECT * FROM session")?,
             ended: self.query_all("SELECT * FROM ended_session ORDER BY ended_at_ms")?,
             rejections: self.query_all("SELECT * FROM pending WHERE rejected_attempt = attempts")?,
             leases: self.query_all(leases)?,
@@ -72,40 +76,39 @@ impl Database {
         Ok(rows)
     }
 
-    pub(super) fn apply_delivery_edit(&mut self, edit: &DeliveryEdit) -> Result<()> {
-        match edit {
-            DeliveryEdit::SaveLease(row) => self.execute(
-                "UPDATE pending SET leased_attempt = ?4, worker = ?5, task_hash = ?6, lease_ms = ?7
-                 WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
-                params![
-                    to_signed(row.session),
-                    to_signed(row.sequence),
-                    row.subscription,
-                    row.attempt,
-                    &*row.worker,
-                    row.task_hash,
-                    to_signed(row.timeout_ms)
-                ],
-            ),
-            DeliveryEdit::ReleaseLease(row) => self.execute(
-                "UPDATE pending SET leased_attempt = NULL, worker = NULL, worker_failures = ?4
-                 WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
-                params![to_signed(row.session), to_signed(row.sequence), row.subscription, row.worker_failures],
-            ),
-            DeliveryEdit::AcknowledgeDeadLetter { session, tenant, event_id, sequence } => {
-                self.delete_acknowledged_dead_letters(session, tenant.as_deref(), event_id, Some(*sequence))
-            }
-            DeliveryEdit::SaveRecentEvents(row) => {
-                let insert = "INSERT INTO recent_events (accepted_at_ms, fingerprints) VALUES (?1, ?2)";
-                self.execute(insert, params![to_signed(row.accepted_at_ms()), row.encoded_records()])?;
-                // Each new row deletes a few of the oldest, which keeps up with any rate and needs no index.
-                self.execute(
-                    "DELETE FROM recent_events WHERE id IN (SELECT id FROM recent_events ORDER BY id LIMIT 8)
-                     AND (accepted_at_ms < ?1 - ?2 OR accepted_at_ms > ?1 + ?2)",
-                    params![to_signed(row.accepted_at_ms()), to_signed(row.window_ms())],
-                )
-            }
-        }
+    pub(super) fn save_lease(&self, row: &LeaseRow) -> Result<()> {
+        self.execute(
+            "UPDATE pending SET leased_attempt = ?4, worker = ?5, task_hash = ?6, lease_ms = ?7
+             WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
+            params![
+                to_signed(row.session),
+                to_signed(row.sequence),
+                row.subscription,
+                row.attempt,
+                &*row.worker,
+                row.task_hash,
+                to_signed(row.timeout_ms)
+            ],
+        )
+    }
+
+    pub(super) fn release_lease(&self, row: &ReleaseRow) -> Result<()> {
+        self.execute(
+            "UPDATE pending SET leased_attempt = NULL, worker = NULL, worker_failures = ?4
+             WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
+            params![to_signed(row.session), to_signed(row.sequence), row.subscription, row.worker_failures],
+        )
+    }
+
+    pub(super) fn save_recent_events(&self, row: &RecentEventsRow) -> Result<()> {
+        let insert = "INSERT INTO recent_events (accepted_at_ms, fingerprints) VALUES (?1, ?2)";
+        self.execute(insert, params![to_signed(row.accepted_at_ms()), row.encoded_records()])?;
+        // Each new row deletes a few of the oldest, which keeps up with any rate and needs no index.
+        self.execute(
+            "DELETE FROM recent_events WHERE id IN (SELECT id FROM recent_events ORDER BY id LIMIT 8)
+             AND (accepted_at_ms < ?1 - ?2 OR accepted_at_ms > ?1 + ?2)",
+            params![to_signed(row.accepted_at_ms()), to_signed(row.window_ms())],
+        )
     }
 
     pub(super) fn save_session_state(&self, row: &SessionStateRow) -> Result<()> {

@@ -7,9 +7,8 @@ use std::time::Duration;
 use super::connection::{StoreConnection, StoreLocation, cells};
 use super::{dead_letters, lease, queries, sqlite_import};
 use crate::store::error::{SqlError, SqlResult};
-use crate::store::query::StoreQuery;
+use crate::store::query::{QueryResult, StoreQuery};
 use crate::store::row_reader::RowReader;
-use crate::store::rows::QueryResult;
 use crate::store::{OpenStore, move_to_postgres};
 
 /// The timeout of connecting, and of each statement.

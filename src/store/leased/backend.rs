@@ -29,13 +29,11 @@ use super::lease::LeaseGrant;
 use super::queries::run_store_queries;
 use super::read;
 use crate::base::lease_term::LeaseTerm;
-use crate::store::RecoveredSessions;
 use crate::store::backend::{BackendResult, DeadLetterCount, StoreBackend};
-use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::error::{SqlError, SqlResult};
-use crate::store::query::StoreQuery;
+use crate::store::query::{QueryResult, StoreQuery};
 use crate::store::recovered_state::RecoveredState;
-use crate::store::rows::{Edit, PendingRow, QueryResult};
+use crate::store::rows::{Edit, PendingRow};
 
 /// The timeout of a statement is the lease time, but at least this.
 const STATEMENT_TIME_MIN: Duration = Duration::from_secs(5);
@@ -213,9 +211,14 @@ impl PostgresBackend {
         Ok(found?)
     }
 
-    /// Loads sessions and subscriptions, and reserves each session's next `sequence_block` sequences.
-    pub(in crate::store) fn recover_sessions(&mut self, sequence_block: u64) -> BackendResult<RecoveredSessions> {
-        let recovered = self.connection.read_with_load_timeout(read::load_sessions)?;
+    /// Loads the state, with about `recent_max` recent events, and reserves each session's next `sequence_block`
+    /// sequences.
+    pub(in crate::store) fn recover(
+        &mut self,
+        sequence_block: u64,
+        recent_max: usize,
+    ) -> BackendResult<RecoveredState> {
+        let sessions = self.connection.read_with_load_timeout(read::load_sessions)?;
         let reserve = "UPDATE delivery_session SET sequence_reserved = sequence_reserved + $2 WHERE store = $1";
         let orphans = "DELETE FROM delivery_pending WHERE store = $1 AND session = ANY ($2)";
         let missing = self.connection.read_with_load_timeout(|connection| {
@@ -226,7 +229,7 @@ impl PostgresBackend {
             connection.run_with_column_arrays(orphans, &missing)?;
             connection.run_statement(reserve, cells![sequence_block])
         })?;
-        Ok(recovered)
+        Ok(self.connection.read_with_load_timeout(|connection| read::load_state(connection, sessions, recent_max))?)
     }
 
     /// Passes every pending delivery to `take`, ordered by session and sequence.
@@ -235,11 +238,6 @@ impl PostgresBackend {
         take: &mut dyn FnMut(PendingRow),
     ) -> BackendResult<()> {
         Ok(self.connection.read_with_load_timeout(|connection| read::for_each_pending_delivery(connection, take))?)
-    }
-
-    /// Loads the remaining state, with about `recent_max` recent events.
-    pub(in crate::store) fn load_state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {
-        Ok(self.connection.read_with_load_timeout(|connection| read::load_state(connection, recent_max))?)
     }
 }
 
@@ -267,12 +265,8 @@ impl StoreBackend for PostgresBackend {
     const RETRIES_WITH_EACH_COMMIT: bool = true;
     const QUERIES_AT_ONCE: usize = 16;
 
-    fn write<'a>(
-        &mut self,
-        edits: impl Iterator<Item = &'a Edit>,
-        delivery_edits: &'a [DeliveryEdit],
-    ) -> BackendResult<()> {
-        let batch = EditBatch::from_edits(edits, delivery_edits);
+    fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> BackendResult<()> {
+        let batch = EditBatch::from_edits(edits);
         match batch.pipelined_statements() {
             Some(statements) => self.run_transaction_exactly_once(&statements, |_| Ok(()))?,
             None => {

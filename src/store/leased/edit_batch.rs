@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, HashMap};
 use super::change_statements::ChangeKind;
 use super::connection::{RowStatement, SqlCell, StoreConnection, cells, rows_per_statement};
 use super::dead_letters::DeadLetterTally;
-use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::error::SqlResult;
 use crate::store::rows::{DeadLetterRow, Edit, PendingRow};
 
@@ -51,7 +50,7 @@ pub(super) struct EditBatch<'a> {
 }
 
 impl<'a> EditBatch<'a> {
-    pub(super) fn from_edits(edits: impl Iterator<Item = &'a Edit>, delivery_edits: &'a [DeliveryEdit]) -> Self {
+    pub(super) fn from_edits(edits: impl Iterator<Item = &'a Edit>) -> Self {
         let mut batch = Self::default();
         let mut settled = BTreeMap::new();
         for edit in edits {
@@ -61,7 +60,6 @@ impl<'a> EditBatch<'a> {
             }
             batch.add_edit(edit);
         }
-        delivery_edits.iter().for_each(|edit| batch.add_delivery_edit(edit));
         // A subscription's cursor must outlive its last pending row.
         settled.into_iter().for_each(|((session, subscription), sequence)| {
             batch.advance_subscription_cursor(session, subscription, sequence)
@@ -200,17 +198,13 @@ impl<'a> EditBatch<'a> {
                 self.add_change_row(Kind::DropNoSubscriberLetter, DeadLetters, cells![tenant.as_deref(), &**key])
             }
             Edit::DropDeadLetter(id) => self.add_change_row(Kind::DropDeadLetter, DeadLetters, cells![&**id]),
-            Edit::AcknowledgeDeadLetters { session, tenant, event_id } => {
-                self.acknowledge_dead_letters(session, tenant.as_deref(), event_id, None);
+            Edit::AcknowledgeDeadLetters { session, tenant, event_id, sequence } => {
+                let values = cells![&**session, tenant.as_deref(), &**event_id, *sequence];
+                self.add_change_row(Kind::AcknowledgeDeadLetters, DeadLetters, values);
             }
-        }
-    }
-
-    fn add_delivery_edit(&mut self, edit: &'a DeliveryEdit) {
-        match edit {
-            DeliveryEdit::SaveLease(row) => self.add_change_row(
-                ChangeKind::SaveLease,
-                EditScope::Event(row.session, row.sequence),
+            Edit::SaveLease(row) => self.add_change_row(
+                Kind::SaveLease,
+                Event(row.session, row.sequence),
                 cells![
                     row.session,
                     row.sequence,
@@ -221,9 +215,9 @@ impl<'a> EditBatch<'a> {
                     row.timeout_ms
                 ],
             ),
-            DeliveryEdit::ReleaseLease(row) => self.add_change_row(
-                ChangeKind::ReleaseLease,
-                EditScope::Event(row.session, row.sequence),
+            Edit::ReleaseLease(row) => self.add_change_row(
+                Kind::ReleaseLease,
+                Event(row.session, row.sequence),
                 cells![
                     row.session,
                     row.sequence,
@@ -233,12 +227,9 @@ impl<'a> EditBatch<'a> {
                     u32::from(row.worker_failures)
                 ],
             ),
-            DeliveryEdit::AcknowledgeDeadLetter { session, tenant, event_id, sequence } => {
-                self.acknowledge_dead_letters(session, tenant.as_deref(), event_id, Some(*sequence));
-            }
-            DeliveryEdit::SaveRecentEvents(row) => {
+            Edit::SaveRecentEvents(row) => {
                 self.add_change_row(
-                    ChangeKind::SaveRecentEvents,
+                    Kind::SaveRecentEvents,
                     EditScope::RecentEvents,
                     cells![row.accepted_at_ms(), row.encoded_records(), row.window_ms()],
                 );
@@ -249,17 +240,6 @@ impl<'a> EditBatch<'a> {
     fn advance_subscription_cursor(&mut self, session: u64, subscription: u32, sequence: u64) {
         let scope = EditScope::Subscription(session, subscription);
         self.add_change_row(ChangeKind::Reach, scope, cells![session, subscription, sequence]);
-    }
-
-    fn acknowledge_dead_letters(
-        &mut self,
-        session: &'a str,
-        tenant: Option<&'a str>,
-        event_id: &'a str,
-        sequence: Option<u64>,
-    ) {
-        let scope = EditScope::DeadLetters;
-        self.add_change_row(ChangeKind::AcknowledgeDeadLetters, scope, cells![session, tenant, event_id, sequence]);
     }
 
     fn add_change_row(&mut self, kind: ChangeKind, scope: EditScope, row: Vec<SqlCell<'a>>) {
@@ -364,7 +344,7 @@ mod tests {
     fn rows_with_large_payloads_are_sent_in_several_statements() {
         let payload = vec![b' '; 1 << 20];
         let edits: Vec<_> = (1..=6).map(|session| Edit::SaveEvent(event_row(session, 1, &payload))).collect();
-        let batch = EditBatch::from_edits(edits.iter(), &[]);
+        let batch = EditBatch::from_edits(edits.iter());
 
         assert!(batch.pipelined_statements().is_none());
         assert_eq!(rows_per_statement(batch.groups.values().flat_map(|group| &group.rows)), 4);
@@ -382,7 +362,7 @@ mod tests {
             ]
         };
         let edits: Vec<_> = (1..=50).flat_map(task).collect();
-        let batch = EditBatch::from_edits(edits.iter(), &[]);
+        let batch = EditBatch::from_edits(edits.iter());
         let rows: Vec<_> = batch.groups.values().map(|group| group.rows.len()).collect();
         assert_eq!(rows, [1, 50, 50, 50, 1, 1]);
     }

@@ -29,11 +29,12 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, unbounded};
 
+use super::DEAD_LETTERS_MAX;
 use super::handle::{StoreHandle, StoreRequest};
+use super::query::StoreResponse;
 use super::recovered_state::RecoveredState;
-use super::rows::{PendingRow, StoreResponse};
+use super::rows::PendingRow;
 use super::worker::StoreWorker;
-use super::{DEAD_LETTERS_MAX, RecoveredSessions};
 use crate::base::lease_term::LeaseTerm;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
@@ -67,12 +68,8 @@ impl LeasedStore {
     }
 
     /// Loads everything but the pending deliveries, and reserves each session's next `sequence_block` sequences.
-    pub(crate) fn recover_sessions_and_state(
-        &mut self,
-        sequence_block: u64,
-        recent_max: usize,
-    ) -> Result<(RecoveredSessions, RecoveredState), Box<dyn Error>> {
-        Ok((self.backend.recover_sessions(sequence_block)?, self.backend.load_state(recent_max)?))
+    pub(crate) fn recover(&mut self, sequence_block: u64, recent_max: usize) -> Result<RecoveredState, Box<dyn Error>> {
+        self.backend.recover(sequence_block, recent_max)
     }
 
     /// Passes every pending delivery to `take`, ordered by session and sequence.

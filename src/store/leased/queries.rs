@@ -6,9 +6,8 @@ use tokio_postgres::Row;
 
 use super::connection::{SqlCell, StoreConnection, cells};
 use crate::store::error::SqlResult;
-use crate::store::query::{SessionDeadLetterQuery, StoreQuery};
+use crate::store::query::{QueryResult, SessionDeadLetterQuery, StoreQuery};
 use crate::store::row_reader::{FromRow, RowReader};
-use crate::store::rows::{DeliveryQuery, QueryResult};
 
 /// The most rows that one page examines.
 const PAGE_ROWS_MAX: usize = 4096;
@@ -42,19 +41,19 @@ pub(super) fn run_store_queries(
     connection: &mut StoreConnection,
     queries: &[&StoreQuery],
 ) -> SqlResult<Vec<QueryResult>> {
-    let plans: Vec<_> = queries.iter().copied().map(plan_store_query).collect();
+    let plans: Vec<_> = queries.iter().copied().map(plan_query).collect();
     let statements: Vec<_> = plans.iter().map(|plan| (plan.statement.as_str(), &plan.values)).collect();
 
     let found = connection.run_statements(&statements)?;
     plans.iter().zip(found).map(|(plan, rows)| read_result(plan.shape, &rows)).collect()
 }
 
-fn plan_store_query(query: &StoreQuery) -> QueryPlan<'_> {
+fn plan_query(query: &StoreQuery) -> QueryPlan<'_> {
     match query {
-        StoreQuery::IfSmall(DeliveryQuery::Events { session, sequences, bytes_max }) => {
-            plan_events("CASE WHEN length(posted) <= $3 THEN posted END", *session, sequences, *bytes_max)
+        StoreQuery::Events { session, sequences, bytes_max, only_if_small } => {
+            let content = if *only_if_small { "CASE WHEN length(posted) <= $3 THEN posted END" } else { "posted" };
+            plan_events(content, *session, sequences, *bytes_max)
         }
-        StoreQuery::Released(question) | StoreQuery::IfSmall(question) => plan_delivery_query(question),
         StoreQuery::SessionLetters(SessionDeadLetterQuery { session, tenant, after, limit, bytes_max }) => {
             let candidates = "SELECT letters.* FROM delivery_dead_letter_count owner, LATERAL (
                                   SELECT * FROM delivery_dead_letter t
@@ -74,15 +73,7 @@ fn plan_store_query(query: &StoreQuery) -> QueryPlan<'_> {
                 shape: ResultShape::Count,
             }
         }
-    }
-}
-
-fn plan_delivery_query(question: &DeliveryQuery) -> QueryPlan<'_> {
-    match question {
-        DeliveryQuery::Events { session, sequences, bytes_max } => {
-            plan_events("posted", *session, sequences, *bytes_max)
-        }
-        DeliveryQuery::SequenceOf { session, event_id } => {
+        StoreQuery::SequenceOf { session, event_id } => {
             // An aggregate or a limit would tempt the planner to walk the primary key.
             let first = "SELECT min(sequence) AS value FROM (
                              SELECT sequence FROM delivery_event
@@ -94,7 +85,7 @@ fn plan_delivery_query(question: &DeliveryQuery) -> QueryPlan<'_> {
                 shape: ResultShape::Sequence,
             }
         }
-        DeliveryQuery::DeadLetters { tenant, after, limit, bytes_max } => {
+        StoreQuery::DeadLetters { tenant, after, limit, bytes_max } => {
             let candidates = match tenant {
                 None => "SELECT * FROM delivery_dead_letter WHERE store = $1 AND id > $4",
                 Some(_) => "SELECT * FROM delivery_dead_letter WHERE tenant = $5 AND store = $1 AND id > $4",
@@ -102,12 +93,12 @@ fn plan_delivery_query(question: &DeliveryQuery) -> QueryPlan<'_> {
             let values = cells![after.as_deref().unwrap_or_default(), tenant.as_deref()];
             plan_dead_letters(candidates, values, *limit, *bytes_max)
         }
-        DeliveryQuery::DeadLetterCount(tenant) => {
+        StoreQuery::DeadLetterCount(tenant) => {
             let count = "SELECT sum(letters)::bigint AS value FROM delivery_dead_letter_count
                          WHERE store = $1 AND tenant = $2 AND tenant <> ''";
             QueryPlan { statement: count.to_owned(), values: cells![&**tenant], shape: ResultShape::Count }
         }
-        DeliveryQuery::DeadLetter(id) => {
+        StoreQuery::DeadLetter(id) => {
             let letter = "SELECT * FROM delivery_dead_letter WHERE store = $1 AND id = $2";
             QueryPlan { statement: letter.to_owned(), values: cells![&**id], shape: ResultShape::DeadLetter }
         }

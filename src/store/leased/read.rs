@@ -1,23 +1,17 @@
 //! Loads a store for a relay that has taken its lease.
 
 use super::connection::{SqlCell, StoreConnection, cells};
-use crate::store::RecoveredSessions;
 use crate::store::error::SqlResult;
 use crate::store::recent_events::RecentEventsRow;
 use crate::store::recovered_state::RecoveredState;
 use crate::store::row_reader::{FromRow, RowReader};
-use crate::store::rows::PendingRow;
+use crate::store::rows::{PendingRow, SessionRow};
 
 /// The rows that one query loads at a takeover.
 const LOADED_ROWS: u64 = if cfg!(test) { 3 } else { 50_000 };
 
-pub(super) fn load_sessions(connection: &mut StoreConnection) -> SqlResult<RecoveredSessions> {
-    let subscriptions = "SELECT * FROM delivery_subscription WHERE store = $1 ORDER BY session, number";
-    Ok(RecoveredSessions {
-        sessions: connection
-            .query_all("SELECT * FROM delivery_session WHERE store = $1 ORDER BY incarnation", Vec::new())?,
-        subscriptions: connection.query_all(subscriptions, Vec::new())?,
-    })
+pub(super) fn load_sessions(connection: &mut StoreConnection) -> SqlResult<Vec<SessionRow>> {
+    connection.query_all("SELECT * FROM delivery_session WHERE store = $1 ORDER BY incarnation", Vec::new())
 }
 
 /// Returns the sessions that have rows in `table` but no longer exist. Reads one index entry per session.
@@ -55,8 +49,12 @@ pub(super) fn for_each_pending_delivery(
     }
 }
 
-/// Loads the remaining state, with about `recent_max` recent events.
-pub(super) fn load_state(connection: &mut StoreConnection, recent_max: usize) -> SqlResult<RecoveredState> {
+/// Loads the state that belongs to `sessions`, with about `recent_max` recent events.
+pub(super) fn load_state(
+    connection: &mut StoreConnection,
+    sessions: Vec<SessionRow>,
+    recent_max: usize,
+) -> SqlResult<RecoveredState> {
     let select = |table: &str, rest: &str| format!("SELECT * FROM delivery_{table} WHERE store = $1 {rest}");
     let leases = select("pending", "AND leased_attempt = attempts ORDER BY last_attempt_at_ms NULLS FIRST, sequence");
     let spans = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
@@ -67,7 +65,9 @@ pub(super) fn load_state(connection: &mut StoreConnection, recent_max: usize) ->
                     WHERE store = $1 AND attempts = 0
                     GROUP BY session, arrived_at_ms / 1000";
     Ok(RecoveredState {
-        sessions: connection.query_all(&select("session", ""), Vec::new())?,
+        sessions,
+        subscriptions: connection.query_all(&select("subscription", "ORDER BY session, number"), Vec::new())?,
+        session_states: connection.query_all(&select("session", ""), Vec::new())?,
         ended: connection.query_all(&select("ended_session", "ORDER BY ended_at_ms"), Vec::new())?,
         rejections: connection.query_all(&select("pending", "AND rejected_attempt = attempts"), Vec::new())?,
         leases: connection.query_all(&leases, Vec::new())?,

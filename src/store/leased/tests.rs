@@ -13,8 +13,8 @@ use crate::base::time::Deadline;
 use crate::engine::service::CoreId;
 use crate::store::backend::StoreBackend;
 use crate::store::handle::StoreHandle;
-use crate::store::query::StoreQuery;
-use crate::store::rows::{DeliveryQuery, Edit, QueryResult, StoreResponse};
+use crate::store::query::{QueryResult, StoreQuery, StoreResponse};
+use crate::store::rows::Edit;
 use crate::store::tests::{ScratchSchema, event_row, session_row};
 use crate::store::worker::StoreWorker;
 
@@ -61,11 +61,11 @@ fn open_backend(grant: &LeaseGrant, dead_letters_max: u64) -> PostgresBackend {
 }
 
 fn save_session(store: &mut PostgresBackend, incarnation: u64) -> Result<(), String> {
-    store.write([Edit::SaveSession(session_row(incarnation))].iter(), &[]).map_err(|error| error.to_string())
+    store.write([Edit::SaveSession(session_row(incarnation))].iter()).map_err(|error| error.to_string())
 }
 
 fn stored_session_incarnations(store: &mut PostgresBackend) -> Vec<u64> {
-    store.recover_sessions(0).unwrap().sessions.iter().map(|row| row.incarnation).collect()
+    store.recover(0, 0).unwrap().sessions.iter().map(|row| row.incarnation).collect()
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn rejected_commit_writes_nothing_and_keeps_the_lease() {
         Edit::SaveSession(session_row(1)),
         Edit::SaveSession(session_row(2)),
     ];
-    assert!(backend.write(edits.iter(), &[]).is_err() && !backend.has_lost_lease());
+    assert!(backend.write(edits.iter()).is_err() && !backend.has_lost_lease());
     save_session(&mut backend, 3).unwrap();
     assert_eq!(stored_session_incarnations(&mut backend), [3]);
 }
@@ -237,12 +237,12 @@ fn an_ack_is_not_confirmed_ahead_of_a_failed_earlier_change() {
     let worker = StoreWorker::new(store.take_over(9), queue, handle.health(), Arc::default(), answer);
     let thread = std::thread::spawn(move || worker.run());
     store.execute_sql("ALTER TABLE delivery_session ADD CONSTRAINT refuse CHECK (incarnation <> 1)");
-    handle.commit(CoreId(0), 1, Vec::new(), vec![Edit::SaveSession(session_row(1))]);
+    handle.commit(CoreId(0), 1, Vec::new(), vec![Edit::SaveSession(session_row(1))], Vec::new());
     assert_eq!(answers.recv().unwrap(), StoreResponse::Failed { ticket: 1 });
-    handle.commit(CoreId(0), 2, Vec::new(), Vec::new());
+    handle.commit(CoreId(0), 2, Vec::new(), Vec::new(), Vec::new());
     assert_eq!(answers.recv().unwrap(), StoreResponse::Failed { ticket: 2 });
     store.execute_sql("ALTER TABLE delivery_session DROP CONSTRAINT refuse");
-    handle.commit(CoreId(0), 3, Vec::new(), Vec::new());
+    handle.commit(CoreId(0), 3, Vec::new(), Vec::new(), Vec::new());
     assert_eq!(answers.recv().unwrap(), StoreResponse::Committed { ticket: 3 });
     assert_eq!(stored_session_incarnations(&mut store.take_over(9)), [1]);
     drop(handle);
@@ -256,7 +256,7 @@ fn stores_with_different_names_have_their_own_leases_and_rows() {
     let mut backends =
         ["a", "b"].map(|name| open_backend(&store.prepared_lease(name, false).acquire(name).unwrap().unwrap(), 9));
     backends.iter_mut().for_each(|backend| save_session(backend, 1).unwrap());
-    backends[0].write([Edit::EndSession(1)].iter(), &[]).unwrap();
+    backends[0].write([Edit::EndSession(1)].iter()).unwrap();
     assert_eq!(backends.each_mut().map(stored_session_incarnations), [vec![], vec![1]]);
 }
 
@@ -292,12 +292,12 @@ fn a_newer_schema_is_refused() {
 fn queries_that_share_a_round_trip_get_their_own_results() {
     let store = ScratchStore::new();
     let queries = [
-        DeliveryQuery::DeadLetterCount("tenant".to_owned()),
-        DeliveryQuery::Events { session: 1, sequences: 0..9, bytes_max: 1000 },
-        DeliveryQuery::SequenceOf { session: 1, event_id: "event".to_owned() },
+        StoreQuery::DeadLetterCount("tenant".to_owned()),
+        StoreQuery::Events { session: 1, sequences: 0..9, bytes_max: 1000, only_if_small: false },
+        StoreQuery::SequenceOf { session: 1, event_id: "event".to_owned() },
     ];
 
-    let found = store.take_over(9).run_queries(&queries.map(StoreQuery::Released).each_ref()).unwrap();
+    let found = store.take_over(9).run_queries(&queries.each_ref()).unwrap();
     assert!(matches!(found[..], [QueryResult::Count(0), QueryResult::Events { .. }, QueryResult::Sequence(None)]));
 }
 
@@ -307,9 +307,9 @@ fn the_database_sends_only_the_size_of_an_event_that_is_too_large_for_its_query(
     let store = ScratchStore::new();
     let mut backend = store.take_over(9);
     let event = event_row(1, 5, b"0123456789");
-    backend.write([Edit::SaveEvent(event.clone())].iter(), &[]).unwrap();
+    backend.write([Edit::SaveEvent(event.clone())].iter()).unwrap();
 
-    let query = |bytes_max| StoreQuery::IfSmall(DeliveryQuery::Events { session: 1, sequences: 0..9, bytes_max });
+    let query = |bytes_max| StoreQuery::Events { session: 1, sequences: 0..9, bytes_max, only_if_small: true };
     let found = backend.run_queries(&[&query(9), &query(10)]).unwrap();
     assert_eq!(found, [QueryResult::Count(10), QueryResult::Events { rows: vec![event], more: false }]);
 }

@@ -1,8 +1,8 @@
-//! Reads the released row types from either database.
+//! Reads the row types from either database.
 
 use super::{
-    DeadLetterRow, EndedSessionRow, EventRow, PendingRow, PolicyRow, RejectionRow, SessionRow, SessionStateRow,
-    SubscriptionRow,
+    DeadLetterRow, EndedSessionRow, EventRow, LeaseRow, PendingRow, PolicyRow, RejectionRow, ReleaseRow, SessionRow,
+    SessionStateRow, SubscriptionRow,
 };
 use crate::store::row_reader::{FromRow, RowReader};
 
@@ -123,6 +123,31 @@ impl FromRow for SubscriptionRow {
             mode: row.text("mode")?.into(),
             created_at_ms: row.number("created_at_ms")?,
             last_sequence: row.number("last_sequence")?,
+        })
+    }
+}
+
+impl FromRow for LeaseRow {
+    fn from_row<R: RowReader>(row: &R) -> Result<Self, R::Error> {
+        Ok(Self {
+            session: row.number("session")?,
+            sequence: row.number("sequence")?,
+            subscription: row.number("subscription")?,
+            attempt: row.number("leased_attempt")?,
+            worker: row.text("worker")?.into(),
+            task_hash: row.number("task_hash")?,
+            timeout_ms: row.number("lease_ms")?,
+        })
+    }
+}
+
+impl FromRow for ReleaseRow {
+    fn from_row<R: RowReader>(row: &R) -> Result<Self, R::Error> {
+        Ok(Self {
+            session: row.number("session")?,
+            sequence: row.number("sequence")?,
+            subscription: row.number("subscription")?,
+            worker_failures: row.number("worker_failures")?,
         })
     }
 }

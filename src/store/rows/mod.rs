@@ -1,4 +1,4 @@
-//! The stored rows, and the edits, queries and responses that the cores exchange with the store.
+//! The stored rows, and the edits that change them.
 //!
 //! The database stores the bits of a `u64` as a signed integer. Points in time are Unix milliseconds. The store does
 //! not interpret delivery modes.
@@ -9,6 +9,8 @@ pub(super) mod no_subscriber;
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
+
+use super::recent_events::RecentEventsRow;
 
 /// A session that has not ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -174,6 +176,31 @@ pub struct RejectionRow {
     pub retryable: bool,
 }
 
+/// The named worker that received one attempt of a pending delivery.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeaseRow {
+    /// The session's incarnation.
+    pub(crate) session: u64,
+    pub(crate) sequence: u64,
+    pub(crate) subscription: u32,
+    pub(crate) attempt: u32,
+    pub(crate) worker: Arc<str>,
+    /// A hash of the event's `task_id`, or 0.
+    pub(crate) task_hash: u32,
+    pub(crate) timeout_ms: u64,
+}
+
+/// A pending delivery whose worker has left.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReleaseRow {
+    /// The session's incarnation.
+    pub(crate) session: u64,
+    pub(crate) sequence: u64,
+    pub(crate) subscription: u32,
+    /// Above 0 if a worker has failed while it held it.
+    pub(crate) worker_failures: u8,
+}
+
 /// A change to the stored rows. Edits are idempotent, and updating or deleting a missing row does nothing.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Edit {
@@ -264,12 +291,20 @@ pub enum Edit {
     /// Deletes a session's dead letters of an event that it has acknowledged after all, except unsent ones.
     AcknowledgeDeadLetters {
         /// The session's name.
-        session: String,
+        session: Arc<str>,
         /// The session's tenant.
-        tenant: Option<String>,
+        tenant: Option<Arc<str>>,
         /// The `id` of the event.
         event_id: String,
+        /// The sequence that the ack names, if any. Dead letters with another sequence stay.
+        sequence: Option<u64>,
     },
+    /// Records the worker that holds the current attempt of a pending delivery.
+    SaveLease(LeaseRow),
+    /// Clears the worker of a pending delivery.
+    ReleaseLease(ReleaseRow),
+    /// Adds the row, and deletes the rows that have left its window.
+    SaveRecentEvents(RecentEventsRow),
 }
 
 impl Edit {
@@ -287,7 +322,10 @@ impl Edit {
             Self::SaveEndedSession(row) => row.name.len(),
             Self::Reject(row) => row.error.len(),
             Self::AcknowledgeDeadLetters { session, event_id, .. } => session.len() + event_id.len(),
+            Self::SaveRecentEvents(row) => row.encoded_records().len(),
             Self::EndSession(_)
+            | Self::SaveLease(_)
+            | Self::ReleaseLease(_)
             | Self::SaveSessionState(_)
             | Self::Reach { .. }
             | Self::DropSubscription { .. }
@@ -326,93 +364,4 @@ impl DeadLetterRow {
         let names = self.id.len() + self.session.len() + self.tenant.as_ref().map_or(0, String::len);
         names + self.subscription_id.len() + self.event_id.len() + self.payload.len()
     }
-}
-
-/// A query to the store. It sees all earlier commits.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DeliveryQuery {
-    /// A page of a session's events, ordered by sequence.
-    Events {
-        /// The session's incarnation.
-        session: u64,
-        /// The range to read.
-        sequences: Range<u64>,
-        /// The size limit of the page. The first event is returned even if it is larger.
-        bytes_max: usize,
-    },
-    /// The lowest sequence that an event id has among the replayable events of a session.
-    SequenceOf {
-        /// The session's incarnation.
-        session: u64,
-        /// The `id` of the event.
-        event_id: String,
-    },
-    /// A page of dead letters, ordered by id.
-    DeadLetters {
-        /// The tenant to select, or `None` for all dead letters.
-        tenant: Option<String>,
-        /// The page begins after this id.
-        after: Option<String>,
-        /// The maximum number of dead letters.
-        limit: usize,
-        /// The size limit of the page. The first dead letter is returned even if it is larger.
-        bytes_max: usize,
-    },
-    /// The dead letter with this id.
-    DeadLetter(String),
-    /// The number of this tenant's dead letters.
-    DeadLetterCount(String),
-}
-
-/// The result of a query.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum QueryResult {
-    /// The result of [`DeliveryQuery::Events`].
-    Events {
-        /// The page.
-        rows: Vec<EventRow>,
-        /// Whether there are more.
-        more: bool,
-    },
-    /// The result of [`DeliveryQuery::SequenceOf`].
-    Sequence(Option<u64>),
-    /// The result of [`DeliveryQuery::DeadLetterCount`].
-    Count(u64),
-    /// The result of [`DeliveryQuery::DeadLetters`] or [`DeliveryQuery::DeadLetter`].
-    DeadLetters {
-        /// The page.
-        rows: Vec<DeadLetterRow>,
-        /// Whether there are more.
-        more: bool,
-    },
-}
-
-impl QueryResult {
-    /// Returns the size of the events that it contains.
-    pub(crate) fn event_bytes(&self) -> usize {
-        let Self::Events { rows, .. } = self else { return 0 };
-        rows.iter().map(|row| row.posted.len()).sum()
-    }
-}
-
-/// The store thread's response to a core.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StoreResponse {
-    /// The core's posted edits since the previous commit result, up to `ticket`, are durable.
-    Committed {
-        /// The core's newest ticket in the transaction.
-        ticket: u64,
-    },
-    /// The core's posted edits since the previous commit result, up to `ticket`, were dropped. Kept edits are retried.
-    Failed {
-        /// The core's newest ticket in the transaction.
-        ticket: u64,
-    },
-    /// The response to a query.
-    Answered {
-        /// The token that was sent with the query.
-        token: u64,
-        /// The result, or `None` if the database could not be read.
-        found: Option<QueryResult>,
-    },
 }

@@ -10,7 +10,7 @@ use crate::store::leased::tests::{PostgresBackend, ScratchStore};
 
 /// A backend whose contents can be loaded, through the methods that the server calls at startup.
 trait LoadableBackend: StoreBackend {
-    fn load_sessions(&mut self, sequence_block: u64) -> RecoveredSessions;
+    fn load_sessions(&mut self, sequence_block: u64) -> RecoveredState;
     fn load_pending(&mut self) -> Vec<PendingRow>;
     fn load_recovered_state(&mut self, recent_max: usize) -> RecoveredState;
 }
@@ -18,8 +18,8 @@ trait LoadableBackend: StoreBackend {
 macro_rules! loadable {
     ($($backend:ty),+) => {$(
         impl LoadableBackend for $backend {
-            fn load_sessions(&mut self, sequence_block: u64) -> RecoveredSessions {
-                self.recover_sessions(sequence_block).unwrap()
+            fn load_sessions(&mut self, sequence_block: u64) -> RecoveredState {
+                self.recover(sequence_block, usize::MAX).unwrap()
             }
 
             fn load_pending(&mut self) -> Vec<PendingRow> {
@@ -29,7 +29,7 @@ macro_rules! loadable {
             }
 
             fn load_recovered_state(&mut self, recent_max: usize) -> RecoveredState {
-                self.load_state(recent_max).unwrap()
+                self.recover(0, recent_max).unwrap()
             }
         }
     )+};
@@ -85,12 +85,15 @@ on_both_databases! {
     names_and_ids_are_stored_byte_for_byte
 }
 
-fn run_query(store: &mut impl LoadableBackend, question: DeliveryQuery) -> QueryResult {
-    store.query(&StoreQuery::Released(question)).unwrap()
+fn run_query(store: &mut impl LoadableBackend, question: StoreQuery) -> QueryResult {
+    store.query(&question).unwrap()
 }
 
 fn stored_events(store: &mut impl LoadableBackend, session: u64) -> Vec<EventRow> {
-    match run_query(store, DeliveryQuery::Events { session, sequences: 0..1 << 40, bytes_max: 1 << 20 }) {
+    match run_query(
+        store,
+        StoreQuery::Events { session, sequences: 0..1 << 40, bytes_max: 1 << 20, only_if_small: false },
+    ) {
         QueryResult::Events { rows, more: false } => rows,
         other => panic!("{other:?}"),
     }
@@ -149,20 +152,22 @@ fn queries_see_earlier_commits_and_return_pages(place: &impl TestStore) {
     let events = [named(5, "b"), named(6, "a"), named(9, "b"), EventRow { session: 8, ..named(1, "b") }];
     let letters = [("1", None), ("2", Some("t")), ("3", None), ("4", Some("t"))];
     let letters = letters.map(|(id, tenant)| Edit::SaveDeadLetter(dead_letter_row(id, tenant, b"0123456789")));
-    running.handle.commit(CORE, 1, events.clone().map(Edit::SaveEvent).into(), letters.into());
-    running.handle.send_query(CORE, 5, DeliveryQuery::SequenceOf { session: 7, event_id: "b".to_owned() });
+    running.handle.commit(CORE, 1, events.clone().map(Edit::SaveEvent).into(), letters.into(), Vec::new());
+    running.handle.send_query(CORE, 5, StoreQuery::SequenceOf { session: 7, event_id: "b".to_owned() });
     let answers: Vec<_> = running.answers.iter().take(2).map(|(_, answer)| answer).collect();
     assert_eq!(
         answers,
         [committed_response(1), StoreResponse::Answered { token: 5, found: Some(QueryResult::Sequence(Some(5))) }]
     );
 
-    let page = |sequences, bytes_max| running.query(DeliveryQuery::Events { session: 7, sequences, bytes_max });
+    let page = |sequences, bytes_max| {
+        running.query(StoreQuery::Events { session: 7, sequences, bytes_max, only_if_small: false })
+    };
     assert_eq!(page(0..100, 22), QueryResult::Events { rows: events[..2].to_vec(), more: true });
     assert_eq!(page(6..9, 0), QueryResult::Events { rows: events[1..2].to_vec(), more: false });
     assert_eq!(page(7..9, 0), QueryResult::Events { rows: Vec::new(), more: false });
     assert_eq!(
-        running.query(DeliveryQuery::SequenceOf { session: 7, event_id: "c".to_owned() }),
+        running.query(StoreQuery::SequenceOf { session: 7, event_id: "c".to_owned() }),
         QueryResult::Sequence(None)
     );
 
@@ -173,7 +178,7 @@ fn queries_see_earlier_commits_and_return_pages(place: &impl TestStore) {
     assert_eq!(found(dead_letters_query(None, 3, 999)), ("123".to_owned(), true));
     assert_eq!(found(dead_letters_query(Some("3"), 3, 999)), ("4".to_owned(), false));
     assert_eq!(found(dead_letters_query(Some("1"), 3, 20)), ("2".to_owned(), true));
-    let of_tenant = |after: &str| DeliveryQuery::DeadLetters {
+    let of_tenant = |after: &str| StoreQuery::DeadLetters {
         tenant: Some("t".to_owned()),
         after: Some(after.to_owned()),
         limit: 1,
@@ -181,9 +186,9 @@ fn queries_see_earlier_commits_and_return_pages(place: &impl TestStore) {
     };
     assert_eq!(found(of_tenant("")), ("2".to_owned(), true));
     assert_eq!(found(of_tenant("2")), ("4".to_owned(), false));
-    assert_eq!(found(DeliveryQuery::DeadLetter("3".to_owned())), ("3".to_owned(), false));
+    assert_eq!(found(StoreQuery::DeadLetter("3".to_owned())), ("3".to_owned(), false));
     assert_eq!(running.commit(2, vec![Edit::DropDeadLetter("3".to_owned())], Vec::new()), committed_response(2));
-    assert_eq!(found(DeliveryQuery::DeadLetter("3".to_owned())), (String::new(), false));
+    assert_eq!(found(StoreQuery::DeadLetter("3".to_owned())), (String::new(), false));
     assert_eq!(running.handle.dead_letters(), 3);
     running.stop();
 }
@@ -194,7 +199,7 @@ fn an_event_stays_while_a_delivery_of_it_is_pending(place: &impl TestStore) {
     edits.extend([Edit::Track(pending_row(7, 2)), Edit::DropEvents { session: 7, sequences: 1..4 }]);
     assert_eq!(running.commit(1, edits, Vec::new()), committed_response(1));
     let QueryResult::Events { rows, .. } =
-        running.query(DeliveryQuery::Events { session: 7, sequences: 0..9, bytes_max: 999 })
+        running.query(StoreQuery::Events { session: 7, sequences: 0..9, bytes_max: 999, only_if_small: false })
     else {
         panic!("expected events");
     };
@@ -205,7 +210,7 @@ fn an_event_stays_while_a_delivery_of_it_is_pending(place: &impl TestStore) {
 fn the_oldest_dead_letters_are_evicted_above_the_limit(place: &impl TestStore) {
     let mut database = place.open(2);
     let letters = ["2", "1", "3", "3", "4"].map(|id| Edit::SaveDeadLetter(dead_letter_row(id, None, b"{}")));
-    database.write(letters.iter(), &[]).unwrap();
+    database.write(letters.iter()).unwrap();
     assert_eq!(database.dead_letter_count(), DeadLetterCount { held: 2, evictions: 2, acknowledged: 0 });
     assert_eq!(dead_letter_ids(run_query(&mut database, dead_letters_query(None, 9, 99))).0, ["3", "4"]);
 }
@@ -216,12 +221,12 @@ fn the_session_with_the_most_dead_letters_loses_its_oldest(place: &impl TestStor
         Edit::SaveDeadLetter(DeadLetterRow { session: session.to_owned(), ..dead_letter_row(id, tenant, b"{}") })
     };
     let held = |database: &mut _| dead_letter_ids(run_query(database, dead_letters_query(None, 9, 999))).0;
-    database.write([letter("1", "careful", None), letter("2", "forgotten", Some("other"))].iter(), &[]).unwrap();
-    database.write(["3", "4", "5", "6"].map(|id| letter(id, "forgotten", None)).iter(), &[]).unwrap();
+    database.write([letter("1", "careful", None), letter("2", "forgotten", Some("other"))].iter()).unwrap();
+    database.write(["3", "4", "5", "6"].map(|id| letter(id, "forgotten", None)).iter()).unwrap();
     assert_eq!(held(&mut database), ["1", "2", "5", "6"]);
     assert_eq!(database.last_session_to_lose_dead_letter(), "forgotten");
-    database.write([Edit::DropDeadLetter("5".to_owned())].iter(), &[]).unwrap();
-    database.write(["7", "8"].map(|id| letter(id, "careful", None)).iter(), &[]).unwrap();
+    database.write([Edit::DropDeadLetter("5".to_owned())].iter()).unwrap();
+    database.write(["7", "8"].map(|id| letter(id, "careful", None)).iter()).unwrap();
     assert_eq!(held(&mut database), ["2", "6", "7", "8"]);
 }
 
@@ -237,9 +242,9 @@ fn letters_without_a_subscriber_are_unique_limited_and_found_after_a_restart(pla
         Edit::SaveNoSubscriberLetter { row: Box::new(row), may_exist: true }
     };
     let mut database = place.open(5);
-    database.write([Edit::SaveDeadLetter(dead_letter_row("0", None, b"{}"))].iter(), &[]).unwrap();
+    database.write([Edit::SaveDeadLetter(dead_letter_row("0", None, b"{}"))].iter()).unwrap();
     let letters = [("1", 1), ("2", 2), ("3", 2), ("4", 3), ("5", 4), ("6", 5)].map(|(id, number)| letter(id, number));
-    database.write(letters.iter(), &[]).unwrap();
+    database.write(letters.iter()).unwrap();
     assert_eq!(
         dead_letter_ids(run_query(&mut database, dead_letters_query(None, 9, 999))).0,
         ["0", "2", "4", "5", "6"]
@@ -258,7 +263,7 @@ fn dead_letters_of_a_session_are_paged_for_one_tenant_or_all(place: &impl TestSt
     let edits = letters.map(|(id, session, tenant)| {
         Edit::SaveDeadLetter(DeadLetterRow { session: session.to_owned(), ..dead_letter_row(id, tenant, b"{}") })
     });
-    database.write(edits.iter(), &[]).unwrap();
+    database.write(edits.iter()).unwrap();
     let wanted = |tenant: Option<&str>, after: &str| {
         let session = "w".to_owned();
         let tenant = tenant.map(str::to_owned);
@@ -280,7 +285,7 @@ fn recent_events_are_deleted_after_their_window(place: &impl TestStore) {
     for time in 0..100 {
         let mut row = RecentEventsRow::new(time, 10);
         row.push_fingerprint(7, [time, u64::MAX]);
-        database.write(iter::empty(), &[DeliveryEdit::SaveRecentEvents(row)]).unwrap();
+        database.write([Edit::SaveRecentEvents(row)].iter()).unwrap();
     }
     let mut loaded = |most| {
         let rows = database.load_recovered_state(most).recent;
@@ -296,10 +301,10 @@ fn cleanup_deletes_the_events_of_ended_sessions_even_after_a_restart(place: &imp
         (1..=count).map(move |n| Edit::SaveEvent(event_row(id, n, b"{}"))).chain([Edit::SaveSession(session_row(id))])
     };
     let edits: Vec<_> = rows(1, 2500).chain(rows(2, 3)).chain(rows(u64::MAX, 3)).collect();
-    store.write(edits.iter().chain(&[Edit::EndSession(1)]), &[]).unwrap();
+    store.write(edits.iter().chain(&[Edit::EndSession(1)])).unwrap();
     while store.run_cleanup_step().unwrap() {}
     assert_eq!([1, 2, u64::MAX].map(|id| stored_events(&mut store, id).len()), [0, 3, 3]);
-    store.write([Edit::EndSession(u64::MAX)].iter(), &[]).unwrap();
+    store.write([Edit::EndSession(u64::MAX)].iter()).unwrap();
     drop(store);
     let mut store = place.open(9);
     while store.run_cleanup_step().unwrap() {}
@@ -316,11 +321,11 @@ fn names_and_ids_are_stored_byte_for_byte(place: &impl TestStore) {
         Edit::SaveEvent(stored.clone()),
     ];
     let mut store = place.open(9);
-    store.write(edits.iter(), &[]).unwrap();
+    store.write(edits.iter()).unwrap();
     assert_eq!(stored_events(&mut store, 7), [stored]);
     assert_eq!(store.load_sessions(0).subscriptions, [subscribed]);
     assert_eq!(
-        run_query(&mut store, DeliveryQuery::SequenceOf { session: 7, event_id: text.to_owned() }),
+        run_query(&mut store, StoreQuery::SequenceOf { session: 7, event_id: text.to_owned() }),
         QueryResult::Sequence(Some(1))
     );
 }
@@ -328,10 +333,10 @@ fn names_and_ids_are_stored_byte_for_byte(place: &impl TestStore) {
 const SESSIONS: [u64; 2] = [1, u64::MAX];
 
 /// Returns a commit whose edits often change the same few rows, in any order.
-fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
+fn random_commit(random: &mut impl Rng) -> Vec<Edit> {
     let mut below = |bound: u64| random.random_range(0..bound);
     let mut edits = Vec::new();
-    let mut delivery_edits = Vec::new();
+    let mut trailing = Vec::new();
     for _ in 0..below(40) {
         let id = SESSIONS[below(2) as usize];
         let sequence = 1 + below(4);
@@ -402,9 +407,10 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
             })),
             24 => Some(Edit::DropDeadLetter(letter)),
             25 => Some(Edit::AcknowledgeDeadLetters {
-                session: "s".to_owned(),
-                tenant: tenant.map(str::to_owned),
+                session: "s".into(),
+                tenant: tenant.map(Arc::from),
                 event_id,
+                sequence: None,
             }),
             30 | 31 => Some(Edit::SaveNoSubscriberLetter {
                 row: Box::new(DeadLetterRow {
@@ -421,8 +427,8 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
                 key: event_id,
             }),
             kind => {
-                delivery_edits.push(match kind {
-                    26 | 27 => DeliveryEdit::SaveLease(LeaseRow {
+                trailing.push(match kind {
+                    26 | 27 => Edit::SaveLease(LeaseRow {
                         session: id,
                         sequence,
                         subscription: number,
@@ -431,24 +437,24 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
                         task_hash: u32::MAX,
                         timeout_ms: value,
                     }),
-                    28 => DeliveryEdit::ReleaseLease(ReleaseRow {
+                    28 => Edit::ReleaseLease(ReleaseRow {
                         session: id,
                         sequence,
                         subscription: number,
                         worker_failures: attempt as u8,
                     }),
-                    _ => DeliveryEdit::AcknowledgeDeadLetter {
+                    _ => Edit::AcknowledgeDeadLetters {
                         session: "s".into(),
                         tenant: tenant.map(Arc::from),
                         event_id,
-                        sequence,
+                        sequence: Some(sequence),
                     },
                 });
                 None
             }
         });
     }
-    (edits, delivery_edits)
+    [edits, trailing].concat()
 }
 
 /// Describes everything in a store, one sorted line per row.
@@ -457,15 +463,14 @@ fn describe_all_rows(store: &mut impl LoadableBackend) -> Vec<String> {
         rows.iter().map(|row| format!("{row:?}")).collect()
     }
     let pending = debug_lines(store.load_pending());
-    let recovered = store.load_sessions(0);
     let state = store.load_recovered_state(usize::MAX);
-    let questions = [dead_letters_query(None, 99, usize::MAX), DeliveryQuery::DeadLetterCount("t".to_owned())];
+    let questions = [dead_letters_query(None, 99, usize::MAX), StoreQuery::DeadLetterCount("t".to_owned())];
 
     let mut all = [
         pending,
-        debug_lines(recovered.sessions),
-        debug_lines(recovered.subscriptions),
         debug_lines(state.sessions),
+        debug_lines(state.subscriptions),
+        debug_lines(state.session_states),
         debug_lines(state.ended),
         debug_lines(state.rejections),
         debug_lines(state.leases),
@@ -495,19 +500,14 @@ fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
     let mut postgres = database.open(99);
     let mut random = seeded_rng(1);
     for commit in 0..150 {
-        let (mut edits, mut delivery_edits) = random_commit(&mut random);
+        let mut edits = random_commit(&mut random);
         if commit % 2 == 0 {
             // Commits without dead letters take another path.
             edits.retain(|edit| !format!("{edit:?}").contains("DeadLetter"));
-            delivery_edits.retain(|edit| !matches!(edit, DeliveryEdit::AcknowledgeDeadLetter { .. }));
         }
-        sqlite.write(edits.iter(), &delivery_edits).unwrap();
-        postgres.write(edits.iter(), &delivery_edits).unwrap();
-        assert_eq!(
-            describe_all_rows(&mut postgres),
-            describe_all_rows(&mut sqlite),
-            "commit {commit}: {edits:?} {delivery_edits:?}"
-        );
+        sqlite.write(edits.iter()).unwrap();
+        postgres.write(edits.iter()).unwrap();
+        assert_eq!(describe_all_rows(&mut postgres), describe_all_rows(&mut sqlite), "commit {commit}: {edits:?}");
         assert_eq!(postgres.dead_letter_count(), sqlite.dead_letter_count());
     }
 }
@@ -521,11 +521,11 @@ fn copying_from_sqlite_transfers_every_row_and_needs_an_empty_target() {
         let mut sqlite = TestStore::open(&file, 99);
         let mut random = seeded_rng(seed);
         for time in 0..8 {
-            let (edits, mut delivery_edits) = random_commit(&mut random);
+            let mut edits = random_commit(&mut random);
             let mut recent = RecentEventsRow::new(time, 1000);
             recent.push_fingerprint(1, [time, u64::MAX]);
-            delivery_edits.push(DeliveryEdit::SaveRecentEvents(recent));
-            sqlite.write(edits.iter(), &delivery_edits).unwrap();
+            edits.push(Edit::SaveRecentEvents(recent));
+            sqlite.write(edits.iter()).unwrap();
         }
         sqlite.load_sessions(0);
         let expected = describe_all_rows(&mut sqlite);

@@ -36,8 +36,8 @@ impl ScratchDirectory {
         self.0.join("delivery.db")
     }
 
-    fn open(&self) -> (OpenStore, RecoveredSessions) {
-        OpenStore::open(&self.0, 100).unwrap()
+    fn open(&self) -> (OpenStore, RecoveredState) {
+        OpenStore::open(&self.0, 100, usize::MAX).unwrap()
     }
 
     /// Counts a table's rows through a separate connection.
@@ -124,11 +124,11 @@ impl RunningStore {
 
     /// Commits and waits for the answer.
     fn commit(&self, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>) -> StoreResponse {
-        self.handle.commit(CORE, ticket, posted, kept);
+        self.handle.commit(CORE, ticket, posted, kept, Vec::new());
         self.answers.recv().unwrap().1
     }
 
-    fn query(&self, question: DeliveryQuery) -> QueryResult {
+    fn query(&self, question: StoreQuery) -> QueryResult {
         self.handle.send_query(CORE, 9, question);
         match self.answers.recv().unwrap().1 {
             StoreResponse::Answered { token: 9, found: Some(found) } => found,
@@ -216,8 +216,8 @@ pub(super) fn settle_delivery_edit(session: u64, sequence: u64) -> Edit {
 }
 
 /// Returns a query for the dead letters of all tenants.
-fn dead_letters_query(after: Option<&str>, limit: usize, bytes_max: usize) -> DeliveryQuery {
-    DeliveryQuery::DeadLetters { tenant: None, after: after.map(str::to_owned), limit, bytes_max }
+fn dead_letters_query(after: Option<&str>, limit: usize, bytes_max: usize) -> StoreQuery {
+    StoreQuery::DeadLetters { tenant: None, after: after.map(str::to_owned), limit, bytes_max }
 }
 
 fn dead_letter_ids(found: QueryResult) -> (Vec<String>, bool) {
@@ -263,7 +263,9 @@ fn commits_queued_during_a_transaction_get_one_response_per_core() {
     let store = scratch.open().0;
     let handle = store.handle();
     let thread = store.start("", Arc::default(), answer).unwrap();
-    let commit = |core, ticket| handle.commit(core, ticket, vec![Edit::SaveSession(session_row(ticket))], Vec::new());
+    let commit = |core, ticket| {
+        handle.commit(core, ticket, vec![Edit::SaveSession(session_row(ticket))], Vec::new(), Vec::new())
+    };
 
     commit(CoreId(0), 1);
     assert_eq!(answers.recv().unwrap(), (CoreId(0), committed_response(1)));
@@ -435,7 +437,7 @@ fn edits_are_idempotent() {
 /// Returns the error from opening the store, and asserts that the file is unchanged.
 fn expect_open_error(scratch: &ScratchDirectory) -> String {
     let before = fs::read(scratch.database_path()).unwrap();
-    let error = OpenStore::open(scratch.path(), 100).unwrap_err();
+    let error = OpenStore::open(scratch.path(), 100, usize::MAX).unwrap_err();
     assert!(fs::read(scratch.database_path()).unwrap() == before, "the file was changed");
     error.to_string().replace(scratch.path().to_str().unwrap(), "DIR")
 }
@@ -487,7 +489,8 @@ fn an_older_schema_is_migrated_and_a_newer_one_refused() {
 fn a_locked_directory_is_refused_with_the_address_of_its_holder() {
     let scratch = ScratchDirectory::new();
     let (store, _) = scratch.open();
-    let refused = |scratch: &ScratchDirectory| OpenStore::open(scratch.path(), 100).unwrap_err().to_string();
+    let refused =
+        |scratch: &ScratchDirectory| OpenStore::open(scratch.path(), 100, usize::MAX).unwrap_err().to_string();
     assert!(refused(&scratch).contains("is in use by another process that is starting"));
     let running = RunningStore::start(store);
     assert!(refused(&scratch).contains("is in use by the process that serves on 127.0.0.1:8787"));
@@ -500,7 +503,7 @@ fn a_locked_directory_is_refused_with_the_address_of_its_holder() {
 fn opening_fails_if_the_directory_cannot_be_created() {
     let scratch = ScratchDirectory::new();
     fs::write(scratch.path(), "a file").unwrap();
-    let error = OpenStore::open(&scratch.path().join("data"), 100).unwrap_err();
+    let error = OpenStore::open(&scratch.path().join("data"), 100, usize::MAX).unwrap_err();
     assert!(error.to_string().starts_with("cannot use "), "{error}");
     fs::remove_file(scratch.path()).unwrap();
 }
@@ -522,14 +525,14 @@ fn evicting_dead_letters_logs_one_warning_that_names_the_session() {
     let handle = StoreHandle::new(requests);
 
     let letter = |ticket: u64| vec![Edit::SaveDeadLetter(dead_letter_row(&ticket.to_string(), None, b"{}"))];
-    handle.commit(CORE, 1, letter(1), letter(0));
+    handle.commit(CORE, 1, letter(1), letter(0), Vec::new());
     let health = handle.health();
 
     // Each answer sends the next commit, and the last one drops the handle, which ends the worker.
     let mut handle = Some(handle);
     let mut tickets = 2..5;
     let answer = move |_, _| match tickets.next() {
-        Some(ticket) => handle.as_ref().unwrap().commit(CORE, ticket, letter(ticket), Vec::new()),
+        Some(ticket) => handle.as_ref().unwrap().commit(CORE, ticket, letter(ticket), Vec::new(), Vec::new()),
         None => handle = None,
     };
 
@@ -555,11 +558,5 @@ fn cleanup_ends_if_the_file_cannot_shrink() {
     let mut database = Database::new(connection, 10).unwrap();
     for free_disk_bytes in [None, Some(0)] {
         assert!(!database.run_cleanup_step(|| free_disk_bytes).unwrap(), "{free_disk_bytes:?}");
-    }
-}
-
-impl StoreHandle {
-    pub(crate) fn commit(&self, core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>) {
-        self.commit_with_delivery_edits(core, ticket, posted, kept, Vec::new());
     }
 }

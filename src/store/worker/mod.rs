@@ -17,10 +17,9 @@ use tracing::{error, info, warn};
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
 use crate::store::backend::{DeadLetterCount, StoreBackend};
-use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::handle::{StoreHealth, StoreRequest};
-use crate::store::query::StoreQuery;
-use crate::store::rows::{Edit, StoreResponse};
+use crate::store::query::{StoreQuery, StoreResponse};
+use crate::store::rows::Edit;
 
 #[cfg(test)]
 pub(crate) mod simulated_store;
@@ -61,7 +60,7 @@ pub(super) struct StoreWorker<B, A> {
 struct CommitGroup {
     posted: Vec<Edit>,
     kept: Vec<Edit>,
-    delivery_edits: Vec<DeliveryEdit>,
+    trailing: Vec<Edit>,
     /// The newest ticket of each core.
     tickets: BTreeMap<CoreId, u64>,
     bytes: usize,
@@ -155,13 +154,13 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     fn enqueue_request(&mut self, request: StoreRequest) {
         match request {
             StoreRequest::Query { core, token, query } => self.queries.push_back((core, token, query)),
-            StoreRequest::Commit { core, ticket, mut posted, kept, delivery_edits, bytes } => {
+            StoreRequest::Commit { core, ticket, mut posted, kept, trailing, bytes } => {
                 for edit in &mut posted {
                     if let Edit::SaveNoSubscriberLetter { row, may_exist } = edit {
                         *may_exist = self.health.no_subscriber_keys.insert(&row.event_id);
                     }
                 }
-                self.group.delivery_edits.extend(delivery_edits);
+                self.group.trailing.extend(trailing);
                 self.group.posted.extend(posted);
                 self.group.kept.extend(kept);
                 self.group.tickets.insert(core, ticket);
@@ -171,7 +170,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     }
 
     fn commit(&mut self) {
-        let CommitGroup { posted, mut kept, delivery_edits, tickets, bytes } = std::mem::take(&mut self.group);
+        let CommitGroup { posted, mut kept, trailing, tickets, bytes } = std::mem::take(&mut self.group);
         if tickets.is_empty() {
             return;
         }
@@ -182,11 +181,11 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
         }
 
         let began = Instant::now();
-        let result = self.backend.write(self.kept[..earlier].iter().chain(&posted).chain(&kept), &delivery_edits);
+        let result = self.backend.write(self.kept[..earlier].iter().chain(&posted).chain(&kept).chain(&trailing));
         match &result {
             Ok(()) => {
                 self.metrics.store_commit_seconds.observe(began.elapsed());
-                self.metrics.store_changes.add((posted.len() + kept.len() + delivery_edits.len()) as u64);
+                self.metrics.store_changes.add((posted.len() + kept.len() + trailing.len()) as u64);
                 self.needs_cleanup = true;
                 self.kept.drain(..earlier);
             }
@@ -253,7 +252,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
         if self.retry_at.is_none() {
             return;
         }
-        let written = self.backend.write(self.kept.iter(), &[]);
+        let written = self.backend.write(self.kept.iter());
         if written.is_ok() {
             self.kept.clear();
             self.report_dead_letter_counts();

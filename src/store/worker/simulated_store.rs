@@ -11,12 +11,12 @@ use super::StoreWorker;
 use crate::engine::service::CoreId;
 use crate::store::data_directory::DataDirectory;
 use crate::store::database::Database;
-use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::handle::{StoreHandle, StoreRequest};
+use crate::store::query::StoreResponse;
 use crate::store::recovered_state::RecoveredState;
-use crate::store::rows::{Edit, PendingRow, StoreResponse};
+use crate::store::rows::{Edit, PendingRow};
 use crate::store::sqlite_backend::SqliteBackend;
-use crate::store::{DEAD_LETTERS_MAX, RecoveredSessions, StoreError, schema};
+use crate::store::{DEAD_LETTERS_MAX, StoreError, schema};
 
 type ResponseSink = Box<dyn FnMut(CoreId, StoreResponse)>;
 
@@ -66,15 +66,8 @@ impl SteppedStore {
     /// Processes up to `requests` queued requests, and returns the responses.
     pub(crate) fn step(&mut self, requests: usize) -> Vec<(CoreId, StoreResponse)> {
         for request in self.worker.queue.clone().try_iter().take(requests) {
-            if let StoreRequest::Commit { posted, kept, delivery_edits, .. } = &request {
-                self.edits.extend(posted.iter().chain(kept).cloned());
-                for edit in delivery_edits {
-                    if let DeliveryEdit::AcknowledgeDeadLetter { session, tenant, event_id, .. } = edit {
-                        let session = session.to_string();
-                        let tenant = tenant.as_deref().map(str::to_owned);
-                        self.edits.push(Edit::AcknowledgeDeadLetters { session, tenant, event_id: event_id.clone() });
-                    }
-                }
+            if let StoreRequest::Commit { posted, kept, trailing, .. } = &request {
+                self.edits.extend(posted.iter().chain(kept).chain(trailing).cloned());
             }
             self.worker.enqueue_request(request);
         }
@@ -96,22 +89,18 @@ impl SteppedStore {
     }
 
     /// Simulates a crash and a restart. Queued requests and unwritten edits are lost.
-    pub(crate) fn crash(self, sequence_block: u64) -> (Self, RecoveredSessions) {
+    pub(crate) fn crash(self, sequence_block: u64) -> (Self, RecoveredState) {
         self.set_failing(false);
         let Self { worker: StoreWorker { backend, kept, .. }, mut edits, mut lost, .. } = self;
         edits.retain(|edit| !kept.contains(edit));
         lost.extend(kept);
         let backend = backend.reopen();
-        let recovered = backend.recover_sessions(sequence_block).unwrap();
+        let recovered = backend.recover(sequence_block, usize::MAX).unwrap();
         (Self { edits, lost, ..Self::with_backend(backend) }, recovered)
     }
 
     pub(crate) fn for_each_pending_delivery(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
         self.worker.backend.for_each_pending_delivery(take)
-    }
-
-    pub(crate) fn load_state(&self) -> RecoveredState {
-        self.worker.backend.load_state(usize::MAX).unwrap()
     }
 
     /// Returns the first column of a query's rows.

@@ -7,7 +7,7 @@ pub(super) mod worker_leases;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::store::{DeliveryEdit, Edit, LeaseRow};
+use crate::store::{Edit, LeaseRow};
 
 use super::log_lookup::{self, LogRead, LoggedEvent};
 use super::routing::{self, cost, event_expired_error};
@@ -175,7 +175,7 @@ pub(super) fn send_attempt(
     if let Some((worker, (stream, is_named))) = to.zip(to.and_then(|worker| session.viewers.worker_stream(worker))) {
         session.deliveries.assign_worker(key, worker, is_named);
         if let Some(worker) = session.viewers.get_mut(stream).and_then(|attached| attached.name.clone()) {
-            state.ledger.add_delivery_edit(DeliveryEdit::SaveLease(LeaseRow {
+            state.ledger.add_trailing_edit(Edit::SaveLease(LeaseRow {
                 session: session.incarnation,
                 sequence,
                 subscription: number,

@@ -11,7 +11,7 @@ use crate::sessions::owner::state::OwnerState;
 use crate::sessions::pending::PendingKey;
 use crate::sessions::pending::worker_eligibility::{WorkerHealth, WorkerId};
 use crate::sessions::pending::worker_tracking::Departure;
-use crate::store::{DeliveryEdit, Edit, RejectionRow, ReleaseRow};
+use crate::store::{Edit, RejectionRow, ReleaseRow};
 
 /// Attaches a stream. A named worker keeps its leases, and its previous stream is ended.
 pub(crate) fn attach_stream(
@@ -147,7 +147,7 @@ fn revoke_leases(state: &mut OwnerState, at: Moment, of: SessionRef, keys: Vec<P
             subscription,
             worker_failures: pending.is_suspected_of_crashing_workers().into(),
         };
-        state.ledger.add_delivery_edit(DeliveryEdit::ReleaseLease(row));
+        state.ledger.add_trailing_edit(Edit::ReleaseLease(row));
 
         // Without this row, a restart would give back the attempt that the failure used.
         if let Some(nack) = pending.nack()

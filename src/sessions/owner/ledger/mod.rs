@@ -1,7 +1,8 @@
 //! A core's uncommitted database changes, with the replies and rollbacks that depend on them (protocol §5).
 //!
 //! Changes apply in memory at once. A *posted* change has not been confirmed to a client, and is rolled back if its
-//! commit fails. A *kept* change, such as one made by a timer, is retried by the store until it is written.
+//! commit fails. A *kept* change, such as one made by a timer, is retried by the store until it is written. A *trailing*
+//! change, such as a lease, is applied after both kinds. If its commit fails, it is neither retried nor rolled back.
 //!
 //! Invariant: commit tickets ascend, and the store's reply covers all unanswered tickets up to its own. Entries are
 //! confirmed in the order in which they were added, and rolled back in reverse order.
@@ -20,9 +21,7 @@ use tracing::warn;
 use crate::base::time::whole_ms;
 use crate::engine::service::CoreId;
 use crate::protocol::moment::{Moment, unix_millis};
-use crate::store::{
-    DeliveryEdit, DeliveryQuery, Edit, QUEUE_BYTES_MAX, QueryResult, RecentEventsRow, StoreHandle, StoreQuery,
-};
+use crate::store::{Edit, QUEUE_BYTES_MAX, QueryResult, RecentEventsRow, StoreHandle, StoreQuery};
 
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::{MailForClients, Outbound, PostRef, SessionRef};
@@ -90,7 +89,7 @@ pub struct Ledger {
     ticket: u64,
     posted: Vec<Edit>,
     kept: Vec<Edit>,
-    delivery_edits: Vec<DeliveryEdit>,
+    trailing: Vec<Edit>,
     recent: DedupWindow,
     /// The fingerprints that were added to `recent` since the last commit.
     remembered: Option<RecentEventsRow>,
@@ -119,7 +118,7 @@ impl Ledger {
             ticket: 0,
             posted: Vec::new(),
             kept: Vec::new(),
-            delivery_edits: Vec::new(),
+            trailing: Vec::new(),
             recent: DedupWindow::default(),
             remembered: None,
             unstored: VecDeque::new(),
@@ -161,9 +160,9 @@ impl Ledger {
         self.kept.push(edit);
     }
 
-    /// Adds a change to the next commit. It is dropped if the commit fails.
-    pub(crate) fn add_delivery_edit(&mut self, edit: DeliveryEdit) {
-        self.delivery_edits.push(edit);
+    /// Adds a change that is applied after all others of its commit. It is dropped if the commit fails.
+    pub(crate) fn add_trailing_edit(&mut self, edit: Edit) {
+        self.trailing.push(edit);
     }
 
     pub(crate) const fn dedup_window(&mut self) -> &mut DedupWindow {
@@ -364,8 +363,8 @@ impl Ledger {
     pub fn commit(&mut self) {
         let is_awaited = self.entries.back().is_some_and(|(ticket, _)| *ticket > self.ticket)
             || self.waiters.back().is_some_and(|(ticket, _)| *ticket > self.ticket);
-        self.delivery_edits.extend(self.remembered.take().map(DeliveryEdit::SaveRecentEvents));
-        if self.posted.is_empty() && self.kept.is_empty() && self.delivery_edits.is_empty() && !is_awaited {
+        self.trailing.extend(self.remembered.take().map(Edit::SaveRecentEvents));
+        if self.posted.is_empty() && self.kept.is_empty() && self.trailing.is_empty() && !is_awaited {
             return;
         }
         self.ticket += 1;
@@ -373,13 +372,7 @@ impl Ledger {
         let posted = std::mem::take(&mut self.posted);
         let kept = std::mem::take(&mut self.kept);
         self.unwritten.on_commit_sent(self.ticket, &posted, &kept);
-        self.store.commit_with_delivery_edits(
-            self.core,
-            self.ticket,
-            posted,
-            kept,
-            std::mem::take(&mut self.delivery_edits),
-        );
+        self.store.commit(self.core, self.ticket, posted, kept, std::mem::take(&mut self.trailing));
     }
 
     /// Takes the entries of all commits up to `ticket`, oldest first.
@@ -392,15 +385,11 @@ impl Ledger {
     }
 
     /// Queries the store for a session. Commits first, so that the query sees the latest changes.
-    pub fn query_store(&mut self, question: DeliveryQuery, about: (SessionRef, Range<u64>)) {
-        self.send_query(StoreQuery::Released(question), about);
-    }
-
-    fn send_query(&mut self, query: StoreQuery, about: (SessionRef, Range<u64>)) {
+    pub fn query_store(&mut self, query: StoreQuery, about: (SessionRef, Range<u64>)) {
         self.commit();
         self.last_token += 1;
         self.queries.insert(self.last_token, about);
-        self.store.send_store_query(self.core, self.last_token, query);
+        self.store.send_query(self.core, self.last_token, query);
     }
 
     /// Queries the store like [`Self::query_store`], as soon as few enough reads are running.
@@ -419,7 +408,7 @@ impl Ledger {
 
     fn send_queued_reads(&mut self) {
         while let Some((query, about)) = self.reads.start_next(self.last_token + 1) {
-            self.send_query(query, about);
+            self.query_store(query, about);
         }
     }
 
@@ -435,7 +424,7 @@ impl Ledger {
             && self.waiters.is_empty()
             && self.posted.is_empty()
             && self.kept.is_empty()
-            && self.delivery_edits.is_empty()
+            && self.trailing.is_empty()
     }
 }
 

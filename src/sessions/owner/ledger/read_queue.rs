@@ -7,7 +7,7 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 
 use crate::sessions::mail::SessionRef;
-use crate::store::{DeliveryQuery, QueryResult, StoreQuery};
+use crate::store::{QueryResult, StoreQuery};
 
 const UNRESTRICTED_READS_MAX: usize = 2;
 /// Enough that a mass resume needs few commits between its reads.
@@ -15,9 +15,18 @@ const SMALL_READS_MAX: usize = 128;
 
 #[derive(Debug, Clone)]
 pub(in crate::sessions::owner) struct EventRead {
-    pub(in crate::sessions::owner) question: DeliveryQuery,
+    /// The session's incarnation.
+    pub(in crate::sessions::owner) incarnation: u64,
+    pub(in crate::sessions::owner) bytes_max: usize,
     /// Its session and sequences.
     pub(in crate::sessions::owner) about: (SessionRef, Range<u64>),
+}
+
+impl EventRead {
+    fn query(&self, only_if_small: bool) -> StoreQuery {
+        let Self { incarnation: session, bytes_max, .. } = *self;
+        StoreQuery::Events { session, sequences: self.about.1.clone(), bytes_max, only_if_small }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -55,7 +64,7 @@ impl ReadQueue {
         if self.unrestricted.len() < UNRESTRICTED_READS_MAX {
             let read = self.large.pop_front().or_else(|| self.unknown.pop_front())?;
             self.unrestricted.push(token);
-            return Some((StoreQuery::Released(read.question), read.about));
+            return Some((read.query(false), read.about));
         }
         if self.small.len() >= SMALL_READS_MAX {
             return None;
@@ -63,7 +72,7 @@ impl ReadQueue {
 
         let read = self.unknown.pop_front()?;
         self.small.insert(token, read.clone());
-        Some((StoreQuery::IfSmall(read.question), read.about))
+        Some((read.query(true), read.about))
     }
 
     /// Ends the query with this token.

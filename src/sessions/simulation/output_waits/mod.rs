@@ -20,7 +20,7 @@ use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::Sessions;
 use crate::sessions::mail::{LogPage, MailForClients, SessionMail};
 use crate::sessions::output_window::UnwrittenTexts;
-use crate::store::{RecoveredSessions, SteppedStore};
+use crate::store::{RecoveredState, SteppedStore};
 
 /// An event of this size takes a whole turn and a whole page.
 const LARGE: usize = 100_000;
@@ -57,7 +57,7 @@ impl Scenario {
             ..Limits::default()
         };
         let store = SteppedStore::new();
-        let nothing = RecoveredSessions { sessions: Vec::new(), subscriptions: Vec::new() };
+        let nothing = RecoveredState::default();
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(WALL_MS);
         let machine = start_process((1, 2), 1, &limits, &store, nothing, time);
 

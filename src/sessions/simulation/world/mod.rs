@@ -28,7 +28,7 @@ use crate::protocol::simulation::server_wrapper::WrappedEngine;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::Sessions;
 use crate::sessions::mail::SessionMail;
-use crate::store::{RecoveredSessions, SteppedStore};
+use crate::store::{RecoveredState, SteppedStore};
 
 /// The wall clock when a run begins.
 pub(super) const WALL_MS: u64 = 1_800_000_000_000;
@@ -95,7 +95,7 @@ impl World {
         let limits = random_limits(&mut random, has_large_logs, has_short_timeouts);
 
         let store = SteppedStore::new();
-        let nothing = RecoveredSessions { sessions: Vec::new(), subscriptions: Vec::new() };
+        let nothing = RecoveredState::default();
         let keys = (random.next_u64(), random.next_u64());
         let machine = start_process(keys, cores, &limits, &store, nothing, wall_time(0));
 

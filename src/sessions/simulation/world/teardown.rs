@@ -117,7 +117,7 @@ impl World {
         for edit in self.store.received_edits() {
             match edit {
                 Edit::SaveDeadLetter(row) => _ = letters.insert(&row.id, row),
-                Edit::AcknowledgeDeadLetters { session, event_id, .. } => _ = acked.insert((session, event_id)),
+                Edit::AcknowledgeDeadLetters { session, event_id, .. } => _ = acked.insert((&**session, event_id)),
                 Edit::DropDeadLetter(id) => _ = letters.remove(id),
                 _ => {}
             }
@@ -127,7 +127,7 @@ impl World {
         assert!(held.is_disjoint(&self.removed_letters), "a deleted dead letter is still there");
         // The commit of an overflow's dead letter may fail. `check_accepted_events_stored` covers the events that were accepted.
         letters.retain(|id, row| {
-            !held.contains(*id) && !acked.contains(&(&row.session, &row.event_id)) && !is_overflow_dead_letter(row)
+            !held.contains(*id) && !acked.contains(&(&*row.session, &row.event_id)) && !is_overflow_dead_letter(row)
         });
         assert!(letters.is_empty(), "dead letters are lost: {letters:?}");
 

@@ -22,7 +22,7 @@ fn each_kind_of_change_is_committed_once_and_keeps_the_ledger_busy_until_then() 
         |ledger| ledger.add_entry_awaiting_commit(LedgerEntry::Unsubscribed(CORE)),
         |ledger| {
             let row = ReleaseRow { session: 1, sequence: 1, subscription: 1, worker_failures: 0 };
-            ledger.add_delivery_edit(DeliveryEdit::ReleaseLease(row));
+            ledger.add_trailing_edit(Edit::ReleaseLease(row));
         },
     ];
     let (mut ledger, mut store) = ledger_and_store();

@@ -4,15 +4,13 @@ use super::*;
 
 /// Returns a read that is identified by its first sequence.
 fn read_from(sequence: u64) -> EventRead {
-    let sequences = sequence..sequence + 1;
-    let question = DeliveryQuery::Events { session: 1, sequences: sequences.clone(), bytes_max: 1 };
-    EventRead { question, about: (SESSION, sequences) }
+    EventRead { incarnation: 1, bytes_max: 1, about: (SESSION, sequence..sequence + 1) }
 }
 
 /// Starts the next read. Returns its first sequence, and whether its result may be large.
 fn start_next(queue: &mut ReadQueue, token: u64) -> Option<(u64, bool)> {
     let (query, (_, sequences)) = queue.start_next(token)?;
-    Some((sequences.start, matches!(query, StoreQuery::Released(_))))
+    Some((sequences.start, matches!(query, StoreQuery::Events { only_if_small: false, .. })))
 }
 
 #[test]
