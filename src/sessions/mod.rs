@@ -437,7 +437,7 @@ impl Protocol for Sessions {
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
-        self.owner.next_at().into_iter().chain(self.unwritten.next_check_at()).chain(self.held_posts_check_at).min()
+        Deadline::earliest([self.owner.next_at(), self.unwritten.next_check_at(), self.held_posts_check_at])
     }
 
     fn on_closing(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {

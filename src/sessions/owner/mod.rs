@@ -510,7 +510,7 @@ impl SessionOwner {
         if self.is_draining {
             return self.window_check_at;
         }
-        self.state.book.next_at().into_iter().chain(self.held_until).chain(self.window_check_at).min()
+        Deadline::earliest([self.state.book.next_at(), self.held_until, self.window_check_at])
     }
 }
 

@@ -344,10 +344,15 @@ impl OpenSession {
             Some(_) => [self.expires_at(), None],
             None => [self.reconnect_grace_deadline(limits), self.idle_deadline(limits)],
         };
-        [deliveries, queued, worker, self.fetched.again_at, grace, idle, self.next_history_trim_at()]
-            .into_iter()
-            .flatten()
-            .min()
+        Deadline::earliest([
+            deliveries,
+            queued,
+            worker,
+            self.fetched.again_at,
+            grace,
+            idle,
+            self.next_history_trim_at(),
+        ])
     }
 
     /// Returns the next delivery that a work queue can send to a live stream, and from when.
@@ -374,7 +379,7 @@ impl OpenSession {
         let restored = self.restored.front().map(|span| span.expires_at);
         let oldest = self.steps.front().map(|(at, _)| at.after(REPLAY_WINDOW));
         let open = self.steps.back().filter(|(_, end)| *end < self.log.next()).map(|(at, _)| at.after(STEP_TIME));
-        [restored, oldest, open].into_iter().flatten().min()
+        Deadline::earliest([restored, oldest, open])
     }
 
     /// Returns the memory of its pending deliveries and subscriptions, plus its own if it is dormant.
