@@ -2,7 +2,7 @@
 //!
 //! Each session gets its own copy of an event, because its `delivery` member differs. The copies for many sessions
 //! would overflow the write queues together, so owners make them only while the *output window* has room
-//! (`owner/session_table/output_turns.rs`).
+//! (`owner/session_table/pacing.rs`).
 //!
 //! The window is small enough for any placement of the streams. Beyond it, a copy may still be made if it fits on the
 //! cores of its streams (`core_output.rs`).

@@ -317,7 +317,7 @@ impl Streams {
         match order {
             StreamOrder::Send(text) => {
                 let Some(framed) = self.frame_after_live_text(out, conn, &text) else { return };
-                // The owner limits how much of this is queued (`owner/session_table/flow_control.rs`).
+                // The owner limits how much of this is queued (`owner/session_table/pacing.rs`).
                 out.push_always(conn, &framed, 0);
             }
             StreamOrder::End => {

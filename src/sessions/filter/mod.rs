@@ -9,8 +9,6 @@
 
 pub mod index;
 
-mod pattern;
-
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -123,7 +121,7 @@ impl SessionFilter {
     pub fn matches(&self, subject: &Subject<'_>) -> bool {
         self.members().all(|(member, any)| {
             member.value_in_event(subject).is_some_and(|value| match member {
-                FilterMember::Types => any.iter().any(|(_, pattern)| pattern::matches_type(pattern, value)),
+                FilterMember::Types => any.iter().any(|(_, pattern)| matches_type(pattern, value)),
                 _ => any.iter().any(|(_, wanted)| wanted.as_ref() == value),
             })
         })
@@ -151,12 +149,29 @@ fn parse_member_values(
         }
         let text = value.string().filter(|text| !text.is_empty());
         let text = text.ok_or_else(|| format!("{name} must be a non-empty string or an array of them"))?;
-        if member == FilterMember::Types && !pattern::is_valid(&text) {
+        if member == FilterMember::Types && !is_valid_pattern(&text) {
             return Err("types must be dotted names such as task.failed, or patterns such as task.* or *.failed".into());
         }
         rules.push((member, text.into()));
     }
     if rules.len() == before { Err(format!("{name} must not be an empty array").into()) } else { Ok(()) }
+}
+
+/// Checks that no segment of a type pattern is empty and that `*` occurs only as a whole segment.
+fn is_valid_pattern(pattern: &str) -> bool {
+    pattern.split('.').all(|segment| segment == "*" || !(segment.is_empty() || segment.contains('*')))
+}
+
+/// Matches an event type by dotted segments: `*` is one segment, a trailing `.*` one or more, a lone `*` everything.
+fn matches_type(pattern: &str, kind: &str) -> bool {
+    if pattern == "*" {
+        return true;
+    }
+    let head = pattern.strip_suffix(".*");
+    let mut segments = kind.split('.');
+    let mut wanted = head.unwrap_or(pattern).split('.');
+    wanted.all(|wanted| segments.next().is_some_and(|segment| wanted == "*" || wanted == segment))
+        && segments.next().is_some() == head.is_some()
 }
 
 #[cfg(test)]

@@ -270,3 +270,27 @@ proptest! {
         prop_assert!(index.is_empty());
     }
 }
+
+#[test]
+fn star_matches_one_segment_or_all_trailing_ones() {
+    for (pattern, covered, others) in [
+        ("*", &["a", "a.b", "a.b.c"][..], &[][..]),
+        ("a.b", &["a.b"], &["a", "a.c", "a.b.c", "b.a.b"]),
+        ("a.*", &["a.b", "a.b.c"], &["a", "ab.c", "b.a"]),
+        ("*.b", &["a.b"], &["b", "a.c", "a.a.b", "a.b.b"]),
+        ("a.*.c", &["a.b.c"], &["a.c", "a.b.b.c", "a.b.c.c"]),
+        ("*.*", &["a.b", "a.b.c"], &["a"]),
+        ("a.*.*", &["a.b.c", "a.b.c.d"], &["a.b", "a"]),
+    ] {
+        assert!(is_valid_pattern(pattern));
+        assert!(covered.iter().all(|kind| matches_type(pattern, kind)), "{pattern}");
+        assert!(!others.iter().any(|kind| matches_type(pattern, kind)), "{pattern}");
+    }
+}
+
+#[test]
+fn partial_star_and_empty_segment_are_invalid() {
+    for pattern in ["task.**", "**", "ta*k", "task*", "*task.a", "", ".", "task.", ".*", "a..b"] {
+        assert!(!is_valid_pattern(pattern), "{pattern}");
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! A caller that needs the database gets `Loading`, and tries again when the store has replied. The result is cached
 //! until the session's next query, so adjacent events need no further one. A caller also gets `Loading` while a large
-//! event must wait for an output turn (`session_table/output_turns.rs`).
+//! event must wait for an output turn (`session_table/pacing.rs`).
 //!
 //! Invariant: a session has at most one query in flight.
 

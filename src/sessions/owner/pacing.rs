@@ -1,10 +1,10 @@
-//! Runs the turns of the sessions that wait to send large events (`session_table/output_turns.rs`), and derives the
+//! Runs the turns of the sessions that wait to send large events (`session_table/pacing.rs`), and derives the
 //! backpressure that keeps more events from piling up behind them.
 
 use super::SessionOwner;
 use super::attempts::timer_budget::DELIVERIES_PER_TURN;
 use super::routing::live_streams;
-use super::session_table::output_turns::TurnRoom;
+use super::session_table::pacing::TurnRoom;
 use crate::engine::service::Work;
 use crate::protocol::moment::Moment;
 use crate::sessions::mail::{Outbound, SessionRef};

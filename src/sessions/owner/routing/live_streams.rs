@@ -1,10 +1,10 @@
-//! Sends logged events to a session's live streams, at once or after their commit (`session_table/held_events.rs`).
+//! Sends logged events to a session's live streams, at once or after their commit (`session_table/pacing.rs`).
 
 use super::{cost, expires_at, was_valid_before_delay};
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
 use crate::sessions::mail::SessionRef;
-use crate::sessions::owner::session_table::held_events::LoggedDelivery;
+use crate::sessions::owner::session_table::pacing::LoggedDelivery;
 use crate::sessions::owner::session_table::session::{OpenSession, reset_live_delay_if_caught_up, start_lease};
 use crate::sessions::owner::state::OwnerState;
 use crate::sessions::pending::PendingKey;

@@ -4,8 +4,7 @@ use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock};
 
 use super::SessionTable;
-use super::held_events::LoggedDelivery;
-use super::output_turns::needs_pacing;
+use super::pacing::{LoggedDelivery, needs_pacing};
 use super::session_log::LogEntryMetadata;
 use super::sse_message::{write_event, write_message};
 use crate::base::segment_log::PackedRecords;

@@ -13,7 +13,7 @@ use crate::wire::json::write_number;
 
 use super::attached_streams::AttachedStreams;
 use super::expiry_notes::ExpiryNotes;
-use super::held_events::HeldEvents;
+use super::pacing::HeldEvents;
 use super::session_log::SessionLog;
 use super::wait_clock::WaitClock;
 use super::worker_reports::PersonalEvents;
@@ -304,7 +304,7 @@ impl OpenSession {
         !self.subscriptions.is_empty() || (is_chosen && !self.viewers.is_empty())
     }
 
-    /// Returns whether the session is queued to send a large event (`output_turns.rs`).
+    /// Returns whether the session is queued to send a large event (`pacing.rs`).
     pub(crate) const fn awaits_output_turn(&self) -> bool {
         self.wait_clock.is_running()
     }

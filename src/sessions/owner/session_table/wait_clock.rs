@@ -1,4 +1,4 @@
-//! Measures how long a session has waited for output turns (`output_turns.rs`).
+//! Measures how long a session has waited for output turns (`pacing.rs`).
 //!
 //! Nothing reports the expiry of an untracked event, so these waits must not cause it. Each stream and replay keeps the
 //! clock's reading from when it began or last caught up. The waits since then are its *delay*, and it gets the
