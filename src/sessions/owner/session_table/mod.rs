@@ -2,8 +2,6 @@
 //!
 //! Invariants:
 //! - A name maps to at most one session, which has not ended. An ended session stays until its last stream closes.
-//! - `due` holds each session at most once, under its `wakes_at`. Unlike a timer wheel, a set keeps no stale entry when
-//!   a deadline moves.
 //! - `sizes` holds each session under its `log_bytes`.
 
 pub(crate) mod admin_indexes;
@@ -16,6 +14,7 @@ pub(crate) mod pacing;
 pub mod session;
 pub mod session_log;
 pub mod sse_message;
+mod timers;
 pub(crate) mod wait_clock;
 pub(crate) mod worker_reports;
 
@@ -43,6 +42,7 @@ use pacing::{HeldCopies, OutputTurns};
 use session::{OpenSession, SessionStage};
 use session_log::LogEntryMetadata;
 use sse_message::write_event;
+use timers::SessionTimers;
 
 /// How long the name of an ended session gets 410. To bound memory, it is forgotten sooner once about
 /// `AEP_SESSION_MAX_OPEN` later sessions have ended.
@@ -82,11 +82,7 @@ pub struct SessionTable {
     busy: SessionsWithPendingDeliveries,
     /// Messages for streams, in order, until the next flush.
     outgoing: Outbound,
-    due: BTreeSet<(Deadline, SessionRef)>,
-    /// The sessions with work queues whose entries in `due` and `waiting` may be out of date.
-    stale_timers: BTreeSet<SessionRef>,
-    /// The sessions with ready tasks, under their `oldest_task_waiting_since_ms`.
-    waiting: BTreeSet<(u64, SessionRef)>,
+    timers: SessionTimers,
     sizes: BTreeSet<(usize, SessionRef)>,
     /// The sessions with unflushed text for live streams.
     fresh: Vec<SessionRef>,
@@ -113,9 +109,7 @@ impl SessionTable {
             dormant: DormantIndex::default(),
             busy: SessionsWithPendingDeliveries::default(),
             outgoing: Outbound::new(),
-            due: BTreeSet::new(),
-            stale_timers: BTreeSet::new(),
-            waiting: BTreeSet::new(),
+            timers: SessionTimers::default(),
             sizes: BTreeSet::new(),
             fresh: Vec::new(),
             fresh_bytes: 0,
@@ -138,8 +132,8 @@ impl SessionTable {
     pub(super) fn assert_empty(&self) {
         let left: Vec<_> = self.sessions.iter().collect();
         assert!(left.is_empty(), "{left:?}");
-        assert!(self.names.is_empty() && self.due.is_empty() && self.sizes.is_empty());
-        assert!(self.waiting.is_empty() && self.fresh.is_empty() && self.held.bytes() == 0);
+        assert!(self.names.is_empty() && self.timers.first().is_none() && self.sizes.is_empty());
+        assert!(self.oldest_task_waiting_since_ms().is_none() && self.fresh.is_empty() && self.held.bytes() == 0);
         assert_eq!(
             (self.busy.pending_delivery_total(None), self.metrics.session_dormant_subscriptions.value()),
             (0, 0)
@@ -251,15 +245,12 @@ impl SessionTable {
         let Some(mut gone) = self.sessions.remove(session) else { return };
         debug_assert!(gone.stage == SessionStage::Over, "only a session in the stage Over may be removed");
         self.sizes.remove(&(gone.log_bytes, session));
-        self.waiting.remove(&(gone.waiting_since_ms.unwrap_or(0), session));
+        self.timers.remove(session, &gone);
         self.fetched.remove(session);
         gone.log.clear(&mut self.pool);
         self.busy.update_pending_count(session, &gone, gone.counted_pending, 0);
         self.pool.release(gone.counted_bytes);
         self.metrics.session_pending.lower(gone.counted_pending as u64);
-        if let Some(at) = gone.wakes_at {
-            self.due.remove(&(at, session));
-        }
     }
 
     /// Updates a changed session's timer, metrics and memory accounting. The timer of a session with work queues needs
@@ -271,13 +262,9 @@ impl SessionTable {
         }
         self.recount_dormant_subscriptions(at);
 
-        if self.sessions.get(at).is_some_and(|session| !session.deliveries.queues().is_empty()) {
-            self.stale_timers.insert(at);
-        } else {
-            self.refresh_timer(at);
-        }
-
         let Some(session) = self.sessions.get_mut(at) else { return };
+        self.timers.on_session_changed(at, session, &self.shared.limits);
+
         let after = session.retained_bytes();
         let pending = session.deliveries.len();
         let before = session.counted_bytes;
@@ -300,34 +287,12 @@ impl SessionTable {
 
     /// Updates the timers of the sessions with work queues that have changed.
     pub(crate) fn refresh_stale_timers(&mut self) {
-        while let Some(at) = self.stale_timers.pop_first() {
-            self.refresh_timer(at);
-        }
-    }
-
-    #[inline]
-    fn refresh_timer(&mut self, at: SessionRef) {
-        let Some(session) = self.sessions.get_mut(at) else { return };
-
-        let next = session.next_at(&self.shared.limits);
-        if next != session.wakes_at {
-            if let Some(before) = std::mem::replace(&mut session.wakes_at, next) {
-                self.due.remove(&(before, at));
-            }
-            self.due.extend(next.map(|next| (next, at)));
-        }
-
-        let since =
-            if session.deliveries.queues().is_empty() { None } else { session.deliveries.oldest_queued_since_ms() };
-        if since != session.waiting_since_ms {
-            self.waiting.remove(&(std::mem::replace(&mut session.waiting_since_ms, since).unwrap_or(0), at));
-            self.waiting.extend(since.map(|since| (since, at)));
-        }
+        self.timers.refresh_stale(&mut self.sessions, &self.shared.limits);
     }
 
     /// Returns since when the oldest ready task of any session has waited, in Unix milliseconds.
     pub(crate) fn oldest_task_waiting_since_ms(&self) -> Option<u64> {
-        self.waiting.first().map(|(since, _)| *since)
+        self.timers.oldest_task_waiting_since_ms()
     }
 
     /// Evicts log events until `bytes` are free. Returns whether that succeeded.
@@ -343,13 +308,13 @@ impl SessionTable {
     /// Returns the earliest timer of any session.
     #[must_use]
     pub fn next_at(&self) -> Option<Deadline> {
-        self.due.first().map(|(at, _)| *at)
+        self.timers.first().map(|(at, _)| at)
     }
 
     /// Returns a session whose timer is due. It stays due until [`SessionTable::refresh_session_timer_and_accounting`] finds a later deadline.
     #[must_use]
     pub fn session_with_due_timer(&self, now: Now) -> Option<SessionRef> {
-        self.due.first().filter(|(at, _)| at.is_due(now)).map(|(_, session)| *session)
+        self.timers.first().filter(|(at, _)| at.is_due(now)).map(|(_, session)| session)
     }
 
     /// Appends an event to a session's log, evicting from the largest log if necessary. Returns its sequence.
