@@ -123,7 +123,7 @@ pub fn rejection_response(refused: Refused) -> Response {
         Refused::Forbidden => {
             error_response(403, "AEP_TOKEN is not set; start the relay with a token to allow this request")
         }
-        Refused::Fault(fault) => match fault {
+        Refused::Fault(error) => match error {
             HttpError::BodyTooLarge(max) => {
                 error_response(413, format!("AEP_MAX_BODY: the body is larger than {max} bytes; send smaller batches"))
             }
@@ -158,12 +158,12 @@ mod tests {
 
     #[test]
     fn error_json_has_code_retryable_and_details() {
-        let fault = SessionProtocolError::new(ErrorCode::InvalidEnvelope, "missing required field: id");
+        let error = SessionProtocolError::new(ErrorCode::InvalidEnvelope, "missing required field: id");
         let expected = r#"{"code":"invalid_envelope","message":"missing required field: id","retryable":false}"#;
-        assert_eq!(String::from_utf8(fault.to_json()).unwrap(), expected);
+        assert_eq!(String::from_utf8(error.to_json()).unwrap(), expected);
         let detail = Some(("supported", r#"["0.1"]"#.to_owned()));
-        let fault = SessionProtocolError { detail, ..SessionProtocolError::new(ErrorCode::UnsupportedVersion, "v") };
-        let json = String::from_utf8(fault.to_json()).unwrap();
+        let error = SessionProtocolError { detail, ..SessionProtocolError::new(ErrorCode::UnsupportedVersion, "v") };
+        let json = String::from_utf8(error.to_json()).unwrap();
         assert!(json.ends_with(r#""retryable":false,"details":{"supported":["0.1"]}}"#), "{json}");
     }
 

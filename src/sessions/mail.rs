@@ -73,7 +73,7 @@ pub enum MailForOwner {
     /// A stream has closed.
     Detach { conn: ConnId, session: SessionRef },
     /// An admin query.
-    Ask(AdminQuery),
+    Query(AdminQuery),
     /// The store's result of the owner's commit or query.
     Store(StoreResponse),
 }
@@ -297,7 +297,7 @@ impl From<StoreResponse> for SessionMail {
 impl SessionMail {
     pub(super) const fn lane(&self) -> SendLane {
         use MailForClients::{Attached, Page, Part, Posted, Stored};
-        use MailForOwner::{Ask, Attach, Detach, Dismissed, Post, ReadOn, Routed, Store, Taken};
+        use MailForOwner::{Attach, Detach, Dismissed, Post, Query, ReadOn, Routed, Store, Taken};
         match self {
             Self::Owner(Post(_)) => SendLane::Ingest,
             Self::Owner(Attach(_) | ReadOn { .. } | Taken { .. } | Dismissed { .. } | Detach { .. }) => {
@@ -306,7 +306,7 @@ impl SessionMail {
             Self::Clients(Posted { .. } | Stored { .. } | Part(_) | Attached { .. } | Page { .. }) => {
                 SendLane::FanoutReserved
             }
-            Self::Owner(Ask(_) | Store(_) | Routed(_)) | Self::Clients(_) => SendLane::Fanout,
+            Self::Owner(Query(_) | Store(_) | Routed(_)) | Self::Clients(_) => SendLane::Fanout,
         }
     }
 }

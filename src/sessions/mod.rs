@@ -82,7 +82,7 @@ pub struct Sessions {
     shared: Arc<SessionsShared>,
     reader: EventReader,
     intake: PostIntake,
-    /// When to retry the POSTs that would add to the events that wait for output turns.
+    /// When to retry the POSTs that would add to the events that wait for output grants.
     held_posts_check_at: Option<Deadline>,
     owner: SessionOwner,
     streams: Streams,
@@ -120,7 +120,7 @@ impl Sessions {
         self.owner.assert_empty();
     }
 
-    /// Tells a stream's owner that the relay itself is ending the stream, so that this is no worker failure.
+    /// Notifies a stream's owner that the relay itself is ending the stream, so that this is no worker failure.
     fn report_relay_initiated_disconnect(&self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
         if let Some((owner, session)) = self.streams.attached_session(conn) {
             send_mail(out, owner, MailForOwner::Dismissed { conn, session }.into());
@@ -246,20 +246,20 @@ impl Sessions {
         let mut is_engine_limiting = false;
         let mut is_held = false;
         let mut passed_bytes = 0;
-        let mut room = |session: &mail::SessionName, part: PartEvents<'_>| {
-            let room = out.ingest_room(owners.owner_of(session.name.as_bytes()), SESSIONS.group).min(admits);
-            if room != Admits::Everything {
+        let mut capacity = |session: &mail::SessionName, part: PartEvents<'_>| {
+            let capacity = out.ingest_room(owners.owner_of(session.name.as_bytes()), SESSIONS.group).min(admits);
+            if capacity != Admits::Everything {
                 is_engine_limiting = true;
             } else if self.shared.waiting_events.must_hold(session, part, &mut passed_bytes) {
                 is_held = true;
                 return Admits::Little;
             }
-            room
+            capacity
         };
 
         let now = out.out().now();
         let mut bytes = 0;
-        let waits = self.intake.send_ready_parts(now, &mut room, &mut |part| {
+        let waits = self.intake.send_ready_parts(now, &mut capacity, &mut |part| {
             bytes += part.events.iter().map(|(_, event)| event.weight()).sum::<usize>();
             sent.push_back((owners.owner_of(part.session.name.as_bytes()), MailForOwner::Post(Box::new(part)).into()));
         });
@@ -321,8 +321,8 @@ impl Sessions {
 
     fn report_backlog(&self, out: &mut dyn Outbox) {
         let fanout = self.for_clients.bytes().max(self.owner.backpressure_bytes());
-        let undone = UnprocessedBytes { ingest: self.for_owner.bytes(), fanout };
-        out.tell_undone(SESSIONS.group, undone);
+        let unprocessed = UnprocessedBytes { ingest: self.for_owner.bytes(), fanout };
+        out.tell_undone(SESSIONS.group, unprocessed);
     }
 }
 
@@ -394,7 +394,7 @@ impl Protocol for Sessions {
         self.shared = Arc::new(self.shared.reloaded(limits));
         let state = self.owner.state_mut();
         state.shared = Arc::clone(&self.shared);
-        state.book.reload(&self.shared);
+        state.table.reload(&self.shared);
     }
 
     fn on_turn(&mut self, out: &mut dyn Post<SessionMail>) -> Work {
@@ -418,7 +418,7 @@ impl Protocol for Sessions {
         out.outbox()
             .extra_metrics()
             .session_oldest_waiting_seconds
-            .set_start_time(self.owner.state_mut().book.oldest_task_waiting_since_ms());
+            .set_start_time(self.owner.state_mut().table.oldest_task_waiting_since_ms());
 
         self.admin.start_next_query(&mut self.sent);
         self.send_outgoing_mail(out);
@@ -432,8 +432,8 @@ impl Protocol for Sessions {
             || !(self.for_owner.is_empty() || self.owner.is_full_of_held_events())
             || !self.for_clients.is_empty();
         // Run again if backpressure has already ended. Otherwise its end wakes this core.
-        let has_room = waits && out.out().admits(SESSIONS.group) == Admits::Everything;
-        if has_more_work || has_room { Work::Left } else { work }
+        let has_capacity = waits && out.out().admits(SESSIONS.group) == Admits::Everything;
+        if has_more_work || has_capacity { Work::Left } else { work }
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
@@ -505,11 +505,12 @@ impl Leasable for Sessions {
         principal: Option<&Arc<Principal>>,
     ) -> Verdict {
         // With a tenant, the request cannot read or change the data of other tenants.
-        let tenant =
-            match principal.map_or(Ok(None), |who| endpoints::tenant_required_by_token(route, request.target, who)) {
-                Ok(tenant) => tenant,
-                Err(refused) => return Verdict::Respond(error::access_denied_response(refused)),
-            };
+        let tenant = match principal
+            .map_or(Ok(None), |caller| endpoints::tenant_required_by_token(route, request.target, caller))
+        {
+            Ok(tenant) => tenant,
+            Err(refused) => return Verdict::Respond(error::access_denied_response(refused)),
+        };
 
         let verdict = match route {
             SessionRoute::Publish => {

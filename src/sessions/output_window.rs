@@ -1,7 +1,7 @@
 //! Counts the large texts that are on their way from the owners to the sockets (protocol §3).
 //!
 //! Each session gets its own copy of an event, because its `delivery` member differs. The copies for many sessions
-//! would overflow the write queues together, so owners make them only while the *output window* has room
+//! would overflow the write queues together, so owners make them only while the *output window* has capacity
 //! (`owner/session_table/pacing.rs`).
 //!
 //! The window is small enough for any placement of the streams. Beyond it, a copy may still be made if it fits on the
@@ -33,7 +33,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(4);
 const SHUTDOWN_HASTE: u32 = 8;
 /// The most by which claims multiply the time that a reading stream keeps counting.
 const CATCH_UP_FACTOR_MAX: usize = 4;
-/// A stream that never catches up stops counting after this time, even if it keeps getting turns.
+/// A stream that never catches up stops counting after this time, even if it keeps getting grants.
 const COUNTED_TIME_MAX: Duration = CATCH_UP_TIME.saturating_mul(8);
 
 /// The unwritten bytes of all cores, and their limit.
@@ -42,7 +42,7 @@ pub(super) struct OutputWindow {
     bytes: AtomicUsize,
     bytes_max: usize,
     by_core: CoreOutput,
-    /// The [`Deadline`] of the latest turn that claimed memory beyond the window.
+    /// The [`Deadline`] of the latest grant that claimed memory beyond the window.
     claim_expires_at: AtomicU64,
 }
 
@@ -68,14 +68,14 @@ impl OutputWindow {
     }
 
     /// Returns how many windows the unwritten texts would need, if a recent text of `text_bytes` may belong to a claim.
-    /// Its stream gets the catch-up time once for each, as it would by turns. Otherwise all streams would stop counting
-    /// at once, and further copies would overflow their queues.
+    /// Its stream gets the catch-up time once for each, as it would with one grant after another. Otherwise all streams
+    /// would stop counting at once, and further copies would overflow their queues.
     fn catch_up_factor(&self, text_bytes: usize, now: Now) -> u32 {
         if Deadline(self.claim_expires_at.load(Ordering::Relaxed)).is_due(now) {
             return 1;
         }
 
-        // The last text of a turn may exceed the window without a claim.
+        // The last text of a grant may exceed the window without a claim.
         let full_windows = self.bytes.load(Ordering::Relaxed).saturating_sub(text_bytes) / self.bytes_max;
         (1 + full_windows).min(CATCH_UP_FACTOR_MAX) as u32
     }
@@ -158,7 +158,7 @@ impl UnwrittenTexts {
         stream.bytes += text.len();
         stream.queued += text.len();
 
-        // A claim can give a stream its next turn before it has finished the last one. Small texts extend nothing.
+        // A claim can give a stream its next grant before it has finished the last one. Small texts extend nothing.
         let factor = self.window.catch_up_factor(text.len(), now);
         if text.len() > stream.largest / 2 && factor > 1 {
             stream.since = now;
@@ -283,14 +283,14 @@ mod tests {
     }
 
     #[test]
-    fn reading_keeps_the_time_of_claims_and_further_turns_extend_it_only_to_a_limit() {
-        for (gets_turns, time) in [(false, CATCH_UP_TIME * 3), (true, COUNTED_TIME_MAX)] {
+    fn reading_keeps_the_time_of_claims_and_further_grants_extend_it_only_to_a_limit() {
+        for (gets_grants, time) in [(false, CATCH_UP_TIME * 3), (true, COUNTED_TIME_MAX)] {
             let mut texts = empty_window();
             texts.window.on_claimed(Now(0));
             (0..3).for_each(|_| fill_window(&mut texts, 0));
 
             let released_at = (1..200).find(|second| {
-                if gets_turns {
+                if gets_grants {
                     texts.window.on_claimed(Now(second * 1000));
                     fill_window(&mut texts, second * 1000);
                 }

@@ -29,7 +29,7 @@ use super::event::{EventReader, LineError, SessionEvent};
 use super::mail::{PartOutcome, PostPart, PostRejection, SessionName};
 use super::owner::ledger::dedup::Fingerprint;
 
-const READ_BYTES_PER_TURN: usize = 256 << 10;
+const READ_BYTES_PER_ITERATION: usize = 256 << 10;
 /// Bytes parsed from one body before the next body is served.
 const READ_BYTES_PER_JOB: usize = 32 << 10;
 /// A line of this length or more is scanned in slices before it is parsed.
@@ -214,7 +214,7 @@ impl PostIntake {
 
     /// Parses bodies up to this iteration's limit. Returns the responses for those that are rejected at once.
     pub fn parse_bodies(&mut self, reader: &mut EventReader, events_max: usize) -> Vec<(ConnId, Response)> {
-        let mut budget = READ_BYTES_PER_TURN;
+        let mut budget = READ_BYTES_PER_ITERATION;
         let mut refused = Vec::new();
         while budget > 0
             && let Some(mut body) = self.reading.pop_front()
@@ -267,18 +267,18 @@ impl PostIntake {
         self.next_post += 1;
     }
 
-    /// Passes the next part of every ready POST to `offer`, if `room` reports capacity at the session's owner for
+    /// Passes the next part of every ready POST to `offer`, if `capacity` allows it at the session's owner for
     /// the part's events. Returns whether any POST is still blocked.
     pub(super) fn send_ready_parts(
         &mut self,
         now: Now,
-        room: &mut dyn FnMut(&SessionName, PartEvents<'_>) -> Admits,
+        capacity: &mut dyn FnMut(&SessionName, PartEvents<'_>) -> Admits,
         offer: &mut dyn FnMut(PostPart),
     ) -> bool {
         for _ in 0..self.ready.len() {
             let Some(number) = self.ready.pop_front() else { break };
             let Some(posting) = self.posts.get_mut(&number) else { continue };
-            let least = match room(&posting.session, PartEvents(posting)) {
+            let least = match capacity(&posting.session, PartEvents(posting)) {
                 Admits::Everything => PART_BYTES,
                 Admits::Little => SMALL_PART_BYTES,
                 Admits::Nothing => 0,
@@ -469,7 +469,7 @@ impl BodyParser {
                 match scan.walk(line, budget) {
                     Ok(false) => break,
                     Ok(true) => reader.finish(line, scan),
-                    Err(fault) => Err(fault.into()),
+                    Err(error) => Err(error.into()),
                 }
             };
 
@@ -480,12 +480,12 @@ impl BodyParser {
                     }
                     self.events.push_back((self.index, Arc::new(event)));
                 }
-                Err(LineError::Event(fault)) => {
+                Err(LineError::Event(error)) => {
                     self.opens.get_or_insert(false);
-                    self.rejected.push((self.index, fault));
+                    self.rejected.push((self.index, error));
                 }
-                Err(LineError::Json(fault)) => {
-                    let reason = self.lines.describe_error(&fault, Some(&fault));
+                Err(LineError::Json(error)) => {
+                    let reason = self.lines.describe_error(&error, Some(&error));
                     return ParseStep::Malformed(error::error_response(400, format!("line {number}: {reason}")));
                 }
             }
@@ -500,13 +500,13 @@ impl BodyParser {
 }
 
 impl PendingPost {
-    /// Takes the next part, of at most `room` bytes. Under backpressure, returns `None` if the first event does not
+    /// Takes the next part, of at most `capacity` bytes. Under backpressure, returns `None` if the first event does not
     /// fit.
-    fn take_next_part(&mut self, post: u64, room: usize) -> Option<PostPart> {
+    fn take_next_part(&mut self, post: u64, capacity: usize) -> Option<PostPart> {
         let bytes = |event: &(u32, Arc<SessionEvent>)| event.1.weight();
         let first = self.events.front().map_or(0, bytes);
-        // Without backpressure, a single event may exceed `room`.
-        if room < PART_BYTES && first > room.saturating_sub(1) {
+        // Without backpressure, a single event may exceed `capacity`.
+        if capacity < PART_BYTES && first > capacity.saturating_sub(1) {
             return None;
         }
 
@@ -516,7 +516,7 @@ impl PendingPost {
             && let Some(event) = self.events.front()
         {
             sum += bytes(event);
-            if sum > room && !events.is_empty() {
+            if sum > capacity && !events.is_empty() {
                 break;
             }
             events.extend(self.events.pop_front());
@@ -586,12 +586,12 @@ impl PendingPost {
             return (conn, refusal);
         }
 
-        let has_internal_error = rejected.iter().any(|(_, fault)| fault.code == ErrorCode::InternalError);
-        let errors = array(rejected.iter().map(|(index, fault)| {
-            let mut error = ObjectWriter::default();
-            error.number("event_index", u64::from(*index));
-            error.raw("error", &fault.to_json());
-            error.finish()
+        let has_internal_error = rejected.iter().any(|(_, error)| error.code == ErrorCode::InternalError);
+        let errors = array(rejected.iter().map(|(index, error)| {
+            let mut entry = ObjectWriter::default();
+            entry.number("event_index", u64::from(*index));
+            entry.raw("error", &error.to_json());
+            entry.finish()
         }));
 
         let mut body = ObjectWriter::with_capacity(64 + errors.len());

@@ -45,7 +45,7 @@ pub(crate) fn recover<E>(
 
     for row in state.ended {
         let end = if row.is_closed { SessionEnd::Closed } else { SessionEnd::Left };
-        let table = &mut cores[core_of(&row.name)].owner.state_mut().book;
+        let table = &mut cores[core_of(&row.name)].owner.state_mut().table;
         table.record_ended_session(
             row.name.into(),
             None,
@@ -96,7 +96,7 @@ pub(crate) fn recover<E>(
 
     for row in state.suspects {
         let Some(&(core, of)) = owners.get(&row.session) else { continue };
-        let Some(session) = cores[core].owner.state_mut().book.get_mut(of) else { continue };
+        let Some(session) = cores[core].owner.state_mut().table.get_mut(of) else { continue };
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
         session.deliveries.restore_crash_suspect_flag(key);
     }
@@ -128,7 +128,7 @@ pub(crate) fn recover<E>(
 
     for row in state.history.into_iter().rev() {
         let Some(&(core, of)) = owners.get(&row.session) else { continue };
-        let Some(session) = cores[core].owner.state_mut().book.get_mut(of) else { continue };
+        let Some(session) = cores[core].owner.state_mut().table.get_mut(of) else { continue };
         let events_from_here = row.events + session.restored.front().map_or(0, |span| span.events_from_here);
         let expires_at = deadline_from_unix_ms(row.last_arrived_at_ms + whole_ms(REPLAY_WINDOW), at);
         session.restored.push_front(HistorySpan { end: row.last_sequence + 1, expires_at, events_from_here });
@@ -136,9 +136,9 @@ pub(crate) fn recover<E>(
 
     for (core, of) in owners.into_values() {
         routing::trim_history(cores[core].owner.state_mut(), at, of);
-        let book = &mut cores[core].owner.state_mut().book;
-        book.refresh_session_timer_and_accounting(of);
-        book.refresh_stale_timers();
+        let table = &mut cores[core].owner.state_mut().table;
+        table.refresh_session_timer_and_accounting(of);
+        table.refresh_stale_timers();
     }
 
     Ok(())
@@ -146,10 +146,13 @@ pub(crate) fn recover<E>(
 
 /// Stores each session's exact next sequence and state, when the process stops and no more events can arrive.
 pub(super) fn save_sequences_at_shutdown(owner_state: &mut OwnerState) {
-    let alive: Vec<_> = owner_state.book.iter().filter(|(_, session)| !session.has_ended()).map(|(of, _)| of).collect();
+    let alive: Vec<_> =
+        owner_state.table.iter().filter(|(_, session)| !session.has_ended()).map(|(of, _)| of).collect();
     for of in alive {
         // This may be called again while other protocols are still closing their connections.
-        let Some(session) = owner_state.book.get_mut(of).filter(|one| one.reserved != one.log.next()) else { continue };
+        let Some(session) = owner_state.table.get_mut(of).filter(|one| one.reserved != one.log.next()) else {
+            continue;
+        };
         session.reserved = session.log.next();
         let reached = session.subscriptions.iter().map(|(&subscription, known)| Edit::Reach {
             session: session.incarnation,
@@ -178,12 +181,13 @@ fn restore_session(
 ) -> SessionRef {
     let wanted = SessionName { name: row.name.into(), tenant: row.tenant.map(Arc::from) };
     // The process may have died while an earlier session of this name was ending or timing out.
-    if let Some(earlier) = owner.state_mut().book.find_by_exact_name_and_tenant(&wanted) {
+    if let Some(earlier) = owner.state_mut().table.find_by_exact_name_and_tenant(&wanted) {
         owner.expire_session(at, earlier, "the session was already closing or timing out before the relay restarted");
     }
 
     let owner_state = owner.state_mut();
-    if let SessionLookup::Open(other) = owner_state.book.find(&SessionName { tenant: None, ..wanted.clone() }, at.now) {
+    if let SessionLookup::Open(other) = owner_state.table.find(&SessionName { tenant: None, ..wanted.clone() }, at.now)
+    {
         restore_dormant_session(owner_state, other, unix_millis(at.time), at);
     }
 
@@ -197,7 +201,7 @@ fn restore_session(
     session.stays_until = at.now.after(owner_state.shared.limits.session_recovery_time);
 
     owner_state.shared.recover_session();
-    let recovered = owner_state.book.insert(session);
+    let recovered = owner_state.table.insert(session);
     match state.and_then(|state| state.dormant_since_ms) {
         Some(since_ms) => restore_dormant_session(owner_state, recovered, since_ms, at),
         None => lifecycle::emit_session_ready(owner_state, at, recovered),
@@ -213,21 +217,21 @@ fn restore_dormant_session(owner_state: &mut OwnerState, of: SessionRef, since_m
         passed if passed.is_due(at.now) => at.now.after(limits.session_recovery_time.min(limits.subscription_expiry)),
         later => later,
     };
-    owner_state.book.make_dormant(of, Dormancy { since_ms, expires_at });
+    owner_state.table.make_dormant(of, Dormancy { since_ms, expires_at });
 }
 
 /// Reserves a shared delivery for the named worker that held it, which may still be running it.
 fn restore_lease(owner_state: &mut OwnerState, of: SessionRef, row: &LeaseRow, at: Moment) {
-    let Some(session) = owner_state.book.get_mut(of) else { return };
+    let Some(session) = owner_state.table.get_mut(of) else { return };
     if session.deliveries.queues().options(row.subscription).is_some_and(|options| options.is_shared) {
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
-        let worker = session.viewers.reserve_worker_id(&row.worker);
+        let worker = session.streams.reserve_worker_id(&row.worker);
         session.deliveries.restore_lease(key, worker, row.task_hash, row.timeout_ms, at.now);
     }
 }
 
 fn restore_nack(owner_state: &mut OwnerState, of: SessionRef, row: RejectionRow, at: Moment) {
-    let Some(session) = owner_state.book.get_mut(of) else { return };
+    let Some(session) = owner_state.table.get_mut(of) else { return };
     let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
     let Some(pending) = session.deliveries.remove(key) else { return };
     let nack = Nack { error: row.error.into(), retryable: row.retryable };
@@ -238,7 +242,7 @@ fn restore_nack(owner_state: &mut OwnerState, of: SessionRef, row: RejectionRow,
 
 fn restore_subscription(owner_state: &mut OwnerState, of: SessionRef, row: SubscriptionRow, at: Moment) {
     let filter = json::value_at(&row.filter, 0).and_then(|filter| SessionFilter::read(filter).ok());
-    let (Some(session), Some(filter)) = (owner_state.book.get_mut(of), filter) else { return };
+    let (Some(session), Some(filter)) = (owner_state.table.get_mut(of), filter) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
     let mode = DeliveryMode::from_wire_name(&row.mode).unwrap_or_default();
     session.deliveries.set_subscription_options(
@@ -258,11 +262,11 @@ fn restore_subscription(owner_state: &mut OwnerState, of: SessionRef, row: Subsc
     };
     session.subscription_bytes += subscription.bytes();
     session.subscriptions.insert(row.number, subscription);
-    owner_state.subscribers.insert(&owner_state.book, SubscriptionRef { session: of, number: row.number });
+    owner_state.subscribers.insert(&owner_state.table, SubscriptionRef { session: of, number: row.number });
 }
 
 fn restore_delivery(owner_state: &mut OwnerState, of: SessionRef, row: PendingRow, arrived_ms: u64, at: Moment) {
-    let Some(session) = owner_state.book.get_mut(of) else { return };
+    let Some(session) = owner_state.table.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&row.subscription) else { return };
     subscription.last_sequence = subscription.last_sequence.max(row.sequence);
     let expires_at = row.expires_at_ms.map(|wall_ms| deadline_from_unix_ms(wall_ms, at));

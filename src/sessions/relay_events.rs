@@ -215,20 +215,20 @@ pub(crate) fn subscription_created_members(subscription: &str, filter: &[u8], cr
 }
 
 /// Begins the payload of `subscription.rejected`.
-pub(crate) fn subscription_rejected_members(filter: &[u8], fault: &SessionProtocolError) -> ObjectWriter {
+pub(crate) fn subscription_rejected_members(filter: &[u8], error: &SessionProtocolError) -> ObjectWriter {
     let mut payload = ObjectWriter::with_capacity(filter.len() + 256);
     payload.raw("subscription_id", b"null");
     payload.raw("filter", filter);
-    payload.raw("error", &fault.to_json());
+    payload.raw("error", &error.to_json());
     payload
 }
 
 /// Returns the payload of `event.rejected`, for an event that the relay failed to handle.
 #[must_use]
-pub fn event_rejected_payload(event: &str, fault: &SessionProtocolError) -> Vec<u8> {
+pub fn event_rejected_payload(event: &str, error: &SessionProtocolError) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(192);
     payload.string("acknowledged_event_id", event);
-    payload.raw("error", &fault.to_json());
+    payload.raw("error", &error.to_json());
     payload.finish()
 }
 
@@ -263,10 +263,10 @@ pub(crate) fn subscription_expired_payload(subscription: &str) -> Vec<u8> {
 
 /// Returns the payload of `session.error`, and of the relay's own `session.closed`.
 #[must_use]
-pub fn session_error(session: &str, fault: &SessionProtocolError) -> Vec<u8> {
+pub fn session_error(session: &str, error: &SessionProtocolError) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(256);
     payload.string("session_id", session);
-    payload.raw("error", &fault.to_json());
+    payload.raw("error", &error.to_json());
     payload.finish()
 }
 

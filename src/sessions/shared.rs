@@ -15,7 +15,7 @@ use super::event::TypeRule;
 use super::output_window::OutputWindow;
 use super::waiting_events::WaitingEvents;
 
-/// The most memory that one remembered delivery takes, including the unused capacity of its containers.
+/// The most memory that one fingerprint takes, including the unused capacity of its containers.
 pub(crate) const DEDUP_ENTRY_BYTES: usize = 128;
 
 /// How long, and for how many deliveries, the relay recognizes a producer's retry.

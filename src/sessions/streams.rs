@@ -21,7 +21,7 @@ use crate::wire::http1::chunk::StreamFraming;
 
 use super::mail::{AttachReply, LogPage, LogPosition, MailForOwner, Outbound, SessionMail, SessionRef, StreamOrder};
 
-const CLOSED_PER_TURN: usize = 1024;
+const CLOSED_PER_ITERATION: usize = 1024;
 const SHUTTING_DOWN: &[u8] = b": shutting-down\n\n";
 
 /// Identifies a session across cores.
@@ -77,7 +77,7 @@ pub struct Streams {
     streams: ConnMap<SessionStream>,
     by_session: HashMap<SessionAddress, LocalStreams>,
     /// The sessions with live text that is not in the write queues yet.
-    fresh: Vec<SessionAddress>,
+    unflushed: Vec<SessionAddress>,
     /// The number of streams that wait to be attached.
     attaching: usize,
     /// The sessions that those streams have asked for.
@@ -238,7 +238,7 @@ impl Streams {
             framing.encode(&mut framed, text);
             let run = out.write_run(SESSIONS.lane(group_index_for_framing(framing)), &framed);
             if group.is_flushed() {
-                self.fresh.push(address);
+                self.unflushed.push(address);
             }
             group.add_frame(run, QueueShare::Whole);
             listeners += group.members().len();
@@ -352,8 +352,8 @@ impl Streams {
     /// Moves this iteration's live text to the streams' write queues.
     pub fn flush_sse_text_of_all_sessions(&mut self, out: &mut dyn Outbox) {
         // Each subscriber has a session of its own, so a broadcast arrives here as text for many sessions at once.
-        let audience = self.fresh.len();
-        while let Some(address) = self.fresh.pop() {
+        let audience = self.unflushed.len();
+        while let Some(address) = self.unflushed.pop() {
             self.flush_sse_text_with_session_count(out, address, audience);
         }
     }
@@ -425,7 +425,7 @@ impl Streams {
     /// Returns whether no stream or related state remains.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.streams.is_empty() && self.by_session.is_empty() && self.fresh.is_empty() && self.attaching == 0
+        self.streams.is_empty() && self.by_session.is_empty() && self.unflushed.is_empty() && self.attaching == 0
     }
 
     /// Closes all open streams without notifying their owners. Returns the streams that still wait to be attached.
@@ -443,7 +443,7 @@ impl Streams {
 
     /// Closes a batch of streams with a `shutting-down` comment.
     pub fn close_for_shutdown(&mut self, out: &mut dyn Outbox) -> Work {
-        let some: Vec<ConnId> = self.streams.iter().map(|(conn, _)| conn).take(CLOSED_PER_TURN).collect();
+        let some: Vec<ConnId> = self.streams.iter().map(|(conn, _)| conn).take(CLOSED_PER_ITERATION).collect();
         for conn in some {
             out.end_event_stream(conn, SHUTTING_DOWN);
             self.streams.remove(conn);

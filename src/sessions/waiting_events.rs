@@ -1,5 +1,5 @@
-//! Tells every core which events wait for output turns, so that backpressure stops only the POSTs that would add to
-//! them (protocol §3).
+//! Reports to every core which events wait for output grants, so that backpressure stops only the POSTs that would add
+//! to them (protocol §3).
 //!
 //! The core that serves a POST does not know its subscribers. It therefore holds the events that have the tenant and the
 //! type of a waiting event. It also holds the large events of a publisher whose earlier ones wait, because that

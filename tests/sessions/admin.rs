@@ -70,8 +70,8 @@ fn every_delivery_is_counted_by_its_outcome() {
         let record = &pending["records"][0];
         assert_eq!(pending["pending"], 1);
         assert!(record["next_retry_at"].is_string(), "{record}");
-        let told = ["event_id", "subscription_id", "sequence", "attempts"].map(|member| record[member].clone());
-        assert_eq!(told, [sent[2]["id"].clone(), json!(subscription), json!(5), json!(1)]);
+        let received = ["event_id", "subscription_id", "sequence", "attempts"].map(|member| record[member].clone());
+        assert_eq!(received, [sent[2]["id"].clone(), json!(subscription), json!(5), json!(1)]);
         let subscriptions = get_json(&server, SUBSCRIPTIONS);
         let record = &subscriptions["subscriptions"][0];
         assert_eq!((&record["id"], &record["session_id"]), (&json!(subscription), &json!("s")));

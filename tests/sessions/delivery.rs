@@ -33,9 +33,9 @@ fn open_tracked_stream(server: &Server) -> (Stream, String) {
 #[track_caller]
 fn post_and_receive(server: &Server, stream: &mut Stream, event: &Value) -> Value {
     server.post_expecting_accepted("s", from_ref(event));
-    let told = stream.expect_event("task.submitted");
-    assert_eq!((&told["id"], &told["delivery"]["mode"]), (&event["id"], &json!("at_least_once")));
-    told
+    let received = stream.expect_event("task.submitted");
+    assert_eq!((&received["id"], &received["delivery"]["mode"]), (&event["id"], &json!("at_least_once")));
+    received
 }
 
 /// Reads the next message, which must be the dead letter for the event `of`, and returns its payload.
@@ -88,14 +88,14 @@ fn no_retry_is_sent_after_an_ack_is_accepted() {
         // A second event with the same retry policy serves as a clock. While it is retried, the first must not be.
         let [mark, witness] = [new_task_event(), task_with_many_retries()];
         server.post_expecting_accepted("s", &[mark.clone(), witness.clone()]);
-        let mut heard = Vec::new();
-        while heard.iter().filter(|id| **id == witness["id"]).count() < 4 {
+        let mut received_ids = Vec::new();
+        while received_ids.iter().filter(|id| **id == witness["id"]).count() < 4 {
             let StreamMessage::Event { data, .. } = stream.expect_message() else { panic!("an event") };
             let event: Value = serde_json::from_str(&data).unwrap();
-            heard.push(event["id"].clone());
+            received_ids.push(event["id"].clone());
         }
-        let settled = heard.iter().position(|id| *id == mark["id"]).expect("posted before the witness");
-        assert!(!heard[settled..].contains(&event["id"]), "{heard:?}");
+        let settled = received_ids.iter().position(|id| *id == mark["id"]).expect("posted before the witness");
+        assert!(!received_ids[settled..].contains(&event["id"]), "{received_ids:?}");
     });
 }
 
@@ -164,16 +164,18 @@ fn a_non_retryable_nack_creates_a_dead_letter_at_once() {
     post_and_receive(&server, &mut stream, &refused);
     server.post_expecting_accepted("s", &[nack_event(&refused, false)]);
     expect_dead_letter(&mut stream, &refused, 1, "internal_error");
-    let told = new_task_event();
-    post_and_receive(&server, &mut stream, &told);
-    let posted =
-        new_event("event.dead_lettered", json!({"original_event_id": told["id"], "error": {"code": "session_error"}}));
+    let received = new_task_event();
+    post_and_receive(&server, &mut stream, &received);
+    let posted = new_event(
+        "event.dead_lettered",
+        json!({"original_event_id": received["id"], "error": {"code": "session_error"}}),
+    );
     server.post_expecting_accepted("s", from_ref(&posted));
     let mut letters = [stream.expect_event("event.dead_lettered"), stream.expect_event("event.dead_lettered")];
     letters.sort_by_key(|letter| letter["id"] != posted["id"]);
     assert_eq!(
         letters.map(|letter| letter["payload"]["original_event_id"].clone()),
-        [told["id"].clone(), told["id"].clone()]
+        [received["id"].clone(), received["id"].clone()]
     );
 }
 
@@ -276,10 +278,10 @@ fn a_dead_letter_notice_is_tracked_and_its_failure_creates_no_further_notice() {
     post_and_receive(&server, &mut stream, &event);
     stream.expect_redelivery(&event, 2);
     expect_dead_letter(&mut stream, &event, 2, "session_timeout");
-    let heard = other.expect_event("event.dead_lettered");
-    assert_eq!(heard["delivery"]["mode"], "at_least_once");
+    let received_ids = other.expect_event("event.dead_lettered");
+    assert_eq!(received_ids["delivery"]["mode"], "at_least_once");
     assert_eq!(server.fetch_stats_counter("pending"), 1);
-    server.post_expecting_accepted("other", &[nack_event(&heard, false)]);
+    server.post_expecting_accepted("other", &[nack_event(&received_ids, false)]);
     crate::support::wait_until("both dead letters are stored", || server.fetch_stats_counter("deadLettered") == 2);
     let mark = new_task_event();
     server.post_expecting_accepted("other", from_ref(&mark));
@@ -296,16 +298,16 @@ fn pending_deliveries_and_acks_survive_a_crash() {
     server.post_expecting_accepted("s", &[ack_event(&sent[1])]);
     server.crash_and_restart();
     let mut again = Stream::open(&server, "s");
-    let mut heard = Vec::new();
+    let mut received_ids = Vec::new();
     let mark = new_event("tool.call.started", json!({}));
     server.post_expecting_accepted("s", from_ref(&mark));
-    while heard.last() != Some(&mark["id"]) {
+    while received_ids.last() != Some(&mark["id"]) {
         if let StreamMessage::Event { data, .. } = again.expect_message() {
-            heard.push(serde_json::from_str::<Value>(&data).unwrap()["id"].clone());
+            received_ids.push(serde_json::from_str::<Value>(&data).unwrap()["id"].clone());
         }
     }
-    let count = |event: &Value| heard.iter().filter(|id| **id == event["id"]).count();
-    assert_eq!(sent.each_ref().map(count), [1, 0, 1], "{heard:?}");
+    let count = |event: &Value| received_ids.iter().filter(|id| **id == event["id"]).count();
+    assert_eq!(sent.each_ref().map(count), [1, 0, 1], "{received_ids:?}");
 }
 
 #[test]

@@ -181,10 +181,14 @@ fn expect_startup_failure(server: &Server) -> String {
     let mut options = Options::default();
     options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", server.data_directory().display());
     let Output { status, stdout, stderr } = options.build_command().output().expect("the binary starts");
-    let told = String::from_utf8(stderr).unwrap();
-    assert_eq!((status.code(), stdout.len()), (Some(1), 0), "{told}");
-    assert_eq!(told.lines().filter(|line| line.contains("ERROR") || !line.contains("INFO")).count(), 1, "{told}");
-    told
+    let output_text = String::from_utf8(stderr).unwrap();
+    assert_eq!((status.code(), stdout.len()), (Some(1), 0), "{output_text}");
+    assert_eq!(
+        output_text.lines().filter(|line| line.contains("ERROR") || !line.contains("INFO")).count(),
+        1,
+        "{output_text}"
+    );
+    output_text
 }
 
 #[test]

@@ -58,8 +58,8 @@ fn start_with_dead_letters(tenants: &[&str]) -> (Server, Vec<Value>) {
 }
 
 /// Extracts the dead letter ids from table or JSON output.
-fn listed_ids(told: &str) -> Vec<&str> {
-    told.split(['"', ' ', '\n']).filter(|word| word.starts_with("dl_")).collect()
+fn listed_ids(output_text: &str) -> Vec<&str> {
+    output_text.split(['"', ' ', '\n']).filter(|word| word.starts_with("dl_")).collect()
 }
 
 #[test]

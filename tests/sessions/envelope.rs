@@ -251,8 +251,8 @@ fn a_pretty_printed_event_is_delivered_on_one_line() {
     let fields = [("Content-Type", "application/json")];
     let response = server.request("POST", "/aep/events?session_id=s", &fields, pretty.as_bytes());
     assert_eq!((response.status, &response.json()["accepted"]), (202, &json!(1)));
-    let told = stream.expect_event("task.submitted");
-    assert_eq!(told["payload"], event["payload"]);
+    let received = stream.expect_event("task.submitted");
+    assert_eq!(received["payload"], event["payload"]);
 }
 
 #[test]

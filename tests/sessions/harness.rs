@@ -279,9 +279,9 @@ impl Stream {
     pub fn expect_message(&mut self) -> StreamMessage {
         let heartbeat = StreamMessage::Comment("heartbeat".to_owned());
         for _ in 0..2 {
-            let told = self.next_message().expect("a message before the end of the stream");
-            if told != heartbeat {
-                return told;
+            let received = self.next_message().expect("a message before the end of the stream");
+            if received != heartbeat {
+                return received;
             }
         }
         panic!("nothing but heartbeats");
@@ -306,8 +306,8 @@ impl Stream {
 
     #[track_caller]
     fn expect_event_of_type(&mut self, kind: &str, from_log: bool) -> Value {
-        let told = self.expect_message();
-        let StreamMessage::Event { placed, data } = &told else { panic!("{kind} expected, got {told:?}") };
+        let received = self.expect_message();
+        let StreamMessage::Event { placed, data } = &received else { panic!("{kind} expected, got {received:?}") };
         let event: Value = serde_json::from_str(data).expect("an event is JSON");
         assert_eq!((event["type"].as_str(), *placed), (Some(kind), from_log), "{data}");
         event
@@ -338,8 +338,7 @@ impl Stream {
     #[track_caller]
     pub fn skip_to_redelivery(&mut self, of: &Value) {
         let id = of["id"].to_string();
-        let again =
-            |told: &StreamMessage| matches!(told, StreamMessage::Event { placed: false, data } if data.contains(&id));
+        let again = |received: &StreamMessage| matches!(received, StreamMessage::Event { placed: false, data } if data.contains(&id));
         while !again(&self.expect_message()) {}
     }
 
@@ -370,7 +369,9 @@ impl Stream {
         loop {
             match self.expect_message() {
                 StreamMessage::Event { placed: true, data } => return serde_json::from_str(&data).unwrap(),
-                told => assert!(matches!(told, StreamMessage::Event { .. }), "an event expected, got {told:?}"),
+                received => {
+                    assert!(matches!(received, StreamMessage::Event { .. }), "an event expected, got {received:?}")
+                }
             }
         }
     }
@@ -378,8 +379,8 @@ impl Stream {
     /// Asserts that the stream ends cleanly, with only heartbeats before its end.
     #[track_caller]
     pub fn expect_end(&mut self) {
-        while let Some(told) = self.next_message() {
-            assert_eq!(told, StreamMessage::Comment("heartbeat".to_owned()));
+        while let Some(received) = self.next_message() {
+            assert_eq!(received, StreamMessage::Comment("heartbeat".to_owned()));
         }
     }
 }

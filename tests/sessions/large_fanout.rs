@@ -13,7 +13,7 @@ use crate::support::{Options, wait_until};
 const SESSIONS: usize = 48;
 const EVENT_BYTES: usize = 600_000;
 
-/// Leaves the write queues and the logs room for only a part of one event's copies.
+/// Leaves the write queues and the logs capacity for only a part of one event's copies.
 pub fn limit_memory(options: &mut Options) {
     options.env("AEP_MAX_BODY", "2MiB").env("AEP_SESSION_BYTES", "16MiB");
     options.env("AEP_DELIVERY_BYTES", "3MiB").env("AEP_BACKLOG_BYTES", "8MiB");
@@ -140,7 +140,7 @@ fn large_update() -> Value {
 
 #[test]
 #[ignore = "slow"]
-fn worker_gets_the_events_that_left_its_log_while_it_waited_for_a_turn() {
+fn worker_gets_the_events_that_left_its_log_while_it_waited_for_a_grant() {
     let (server, _stalled) = start_with_stalled_streams();
     let mut stream = Stream::open_for_new_session(&server, "last");
     server.subscribe("last", &mut stream, json!({"types": ["context.*", "tool.*"]}));

@@ -28,9 +28,9 @@ fn racing_ack_nack_cancel_and_retry_produce_exactly_one_outcome() {
             server.post_expecting_accepted("s", from_ref(&sent));
             let cancel = new_event("subscription.cancelled", json!({"subscription_id": subscription}));
             thread::scope(|scope| {
-                for said in [ack_event(&sent), nack_event(&sent, false), cancel, ack_event(&sent)] {
+                for posted in [ack_event(&sent), nack_event(&sent, false), cancel, ack_event(&sent)] {
                     let server = &server;
-                    scope.spawn(move || server.post_expecting_accepted("s", from_ref(&said)));
+                    scope.spawn(move || server.post_expecting_accepted("s", from_ref(&posted)));
                 }
             });
         }
@@ -62,13 +62,13 @@ fn concurrent_publishers_are_all_delivered_in_per_publisher_order() {
             }
         });
         for stream in &mut streams {
-            let heard: Vec<Value> = (0..360).map(|_| stream.expect_event("task.submitted")).collect();
+            let received_ids: Vec<Value> = (0..360).map(|_| stream.expect_event("task.submitted")).collect();
             let sequences: Vec<u64> =
-                heard.iter().map(|event| event["delivery"]["sequence"].as_u64().unwrap()).collect();
+                received_ids.iter().map(|event| event["delivery"]["sequence"].as_u64().unwrap()).collect();
             assert!(sequences.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{sequences:?}");
             for events in &sent {
                 let of = |id: &Value| events.iter().position(|event| event["id"] == *id);
-                let order: Vec<usize> = heard.iter().filter_map(|event| of(&event["id"])).collect();
+                let order: Vec<usize> = received_ids.iter().filter_map(|event| of(&event["id"])).collect();
                 assert!(order.into_iter().eq(0..60), "in the order they were posted");
             }
         }
@@ -97,7 +97,7 @@ fn an_untracked_stream_that_stops_reading_is_ended_and_misses_nothing_when_it_re
                 let event: Value = serde_json::from_str(&data).unwrap();
                 assert_eq!(*missing.remove(read), event["id"]);
             }
-            told => assert!(matches!(told, StreamMessage::Event { .. }), "{told:?}"),
+            received => assert!(matches!(received, StreamMessage::Event { .. }), "{received:?}"),
         }
     }
 }
@@ -120,27 +120,30 @@ fn a_repeatedly_disconnected_client_sees_the_log_without_gaps_or_duplicates() {
             sent.into_iter().partition(|event| event["type"] != "task.submitted");
         let mut last = ready["id"].as_str().unwrap().to_owned();
         let mut sequences = vec![1];
-        let mut heard = Vec::new();
+        let mut received_ids = Vec::new();
         thread::scope(|scope| {
             scope.spawn(|| own.chunks(9).for_each(|batch| server.post_expecting_accepted("s", batch)));
             scope.spawn(|| foreign.chunks(7).for_each(|batch| server.post_expecting_accepted("source", batch)));
             let mut random = Random::new(7);
-            while heard.len() < 1501 {
+            while received_ids.len() < 1501 {
                 let mut stream = Stream::resume(&server, "s", &last);
-                let until = 1501.min(heard.len() + random.number_below(150) as usize);
-                while heard.len() < until {
+                let until = 1501.min(received_ids.len() + random.number_below(150) as usize);
+                while received_ids.len() < until {
                     // Each resume redelivers the unacknowledged events out of order. Skip those.
                     let event = stream.next_event_in_log_order();
                     last = event["id"].as_str().unwrap().to_owned();
                     sequences.push(event["delivery"]["sequence"].as_u64().unwrap());
-                    heard.push(event["id"].clone());
+                    received_ids.push(event["id"].clone());
                 }
             }
         });
         assert!(sequences.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{sequences:?}");
         for events in [own, foreign] {
             let ids: Vec<&Value> = events.iter().map(|event| &event["id"]).collect();
-            assert!(heard.iter().filter(|id| ids.contains(id)).eq(ids.iter().copied()), "each publisher's order");
+            assert!(
+                received_ids.iter().filter(|id| ids.contains(id)).eq(ids.iter().copied()),
+                "each publisher's order"
+            );
         }
     });
 }

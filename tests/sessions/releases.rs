@@ -211,7 +211,7 @@ fn released_workers_without_resume_run_a_long_task_once_across_three_disconnects
             wait_until("the workers reconnect", || fleet.open_stream_count() == 2);
         }
         if commit == "5752bb7" {
-            // This worker would abandon the task if it were told that its lease is lost.
+            // This worker would abandon the task if it were notified that its lease is lost.
             fleet.await_lease_renewals(&tasks[0]);
         }
         fleet.finish_long_tasks();

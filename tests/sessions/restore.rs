@@ -1,4 +1,4 @@
-//! Cursors after an older database is put back: the client is told of the loss, and receives every new event.
+//! Cursors after an older database is put back: the client is notified of the loss, and receives every new event.
 
 use std::fs;
 use std::process::Command;
@@ -60,7 +60,7 @@ fn expect_data_loss_notices(server: &Server, lost: &[(Value, Value); 2], may_be_
         let filter = json!({"types": ["task.*"], "delivery_mode": mode, "from_cursor": last["delivery"]["cursor"]});
         server.post_expecting_accepted(mode, &[new_event("subscription.requested", filter)]);
         let is_end = |event: &Value| event["type"] == "event.replayed" || event["type"] == "subscription.rejected";
-        let mut events = std::iter::repeat_with(|| stream.expect_message()).filter_map(|told| match told {
+        let mut events = std::iter::repeat_with(|| stream.expect_message()).filter_map(|received| match received {
             StreamMessage::Event { data, .. } => serde_json::from_str(&data).ok(),
             _ => None,
         });

@@ -82,7 +82,7 @@ fn read_slowly(stream: &Http, read_bytes: usize, stopped: &mpsc::Receiver<()>) -
     let mut total = 0;
     while stopped.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let mut received = Vec::new();
-        // The read times out while the session waits for its turn.
+        // The read times out while the session waits for its grant.
         _ = stream.stream().take(read_bytes as u64).read_to_end(&mut received);
         total += received.len();
     }
@@ -143,7 +143,7 @@ fn ten_slow_streams_delay_neither_six_fast_ones_nor_another_tenant() {
 }
 
 /// Returns a relay with slow streams for `types`. Its write queues have memory for half of a large event's copies.
-fn start_with_streams_that_take_turns(types: &str) -> (Server, Vec<Http>) {
+fn start_with_streams_that_need_grants(types: &str) -> (Server, Vec<Http>) {
     let server = Server::start(|options| {
         options.env("AEP_CORES", 1).env("AEP_MAX_BODY", "2MiB");
         options.env("AEP_BACKLOG_BYTES", "4MiB").env("AEP_DELIVERY_BYTES", "16MiB");
@@ -154,8 +154,8 @@ fn start_with_streams_that_take_turns(types: &str) -> (Server, Vec<Http>) {
 
 #[test]
 #[ignore = "slow"]
-fn another_tenants_tasks_pass_sessions_that_must_take_turns() {
-    let (server, slow) = start_with_streams_that_take_turns("task.*");
+fn another_tenants_tasks_pass_sessions_that_wait_for_grants() {
+    let (server, slow) = start_with_streams_that_need_grants("task.*");
     let mut worker = open_other_tenants_worker(&server);
 
     finish_ahead_of_slow_streams(&slow, || {
@@ -167,7 +167,7 @@ fn another_tenants_tasks_pass_sessions_that_must_take_turns() {
 #[test]
 #[ignore = "slow"]
 fn workers_with_one_source_post_progress_results_and_acks_while_one_result_waits() {
-    let (server, slow) = start_with_streams_that_take_turns("context.*");
+    let (server, slow) = start_with_streams_that_need_grants("context.*");
     let mut worker = Stream::open_for_new_session(&server, "worker");
     let queue = json!({"types": "task.submitted", "delivery_mode": "at_least_once", "prefetch": 2});
     server.subscribe("worker", &mut worker, queue);

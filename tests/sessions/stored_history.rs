@@ -22,9 +22,9 @@ fn expect_message_for_each_event(stream: &mut Stream, kind: &str, events: &[Valu
     let mut missing = event_ids(events);
     while !missing.is_empty() {
         let StreamMessage::Event { data, .. } = stream.expect_message() else { continue };
-        let told: Value = serde_json::from_str(&data).unwrap();
-        if told["type"] == kind {
-            missing.remove(named(&told).as_str().unwrap_or_default());
+        let received: Value = serde_json::from_str(&data).unwrap();
+        if received["type"] == kind {
+            missing.remove(named(&received).as_str().unwrap_or_default());
         }
     }
 }
@@ -42,8 +42,8 @@ fn deliveries_complete_after_their_events_are_evicted_from_memory() {
     for _ in 0..10 {
         server.post_expecting_accepted("s", &[new_event("tool.call.started", json!({}))]);
     }
-    expect_message_for_each_event(&mut stream, "event.dead_lettered", &tasks, |told| {
-        told["payload"]["original_event_id"].clone()
+    expect_message_for_each_event(&mut stream, "event.dead_lettered", &tasks, |received| {
+        received["payload"]["original_event_id"].clone()
     });
 }
 

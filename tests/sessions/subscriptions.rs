@@ -39,8 +39,12 @@ fn a_subscription_receives_matching_events_from_other_sessions() {
         server.post_expecting_accepted("source", &posted);
         source.expect_events(&posted);
         for (_, stream) in &mut others {
-            let told = stream.expect_event("task.submitted");
-            assert_eq!((&told["id"], &told["delivery"]["sequence"]), (&matching["id"], &json!(4)), "a log of its own");
+            let received = stream.expect_event("task.submitted");
+            assert_eq!(
+                (&received["id"], &received["delivery"]["sequence"]),
+                (&matching["id"], &json!(4)),
+                "a log of its own"
+            );
             stream.expect_events(&posted[3..]);
         }
     });
@@ -175,16 +179,19 @@ fn tenants_do_not_receive_each_others_events() {
         let last = [new_task_event(), new_task_event()];
         for (n, session) in ["a1", "b1"].into_iter().enumerate() {
             server.post_expecting_accepted(session, &last[n..=n]);
-            let mut heard = Vec::new();
-            while heard.last() != Some(&last[n]["id"]) {
-                let told = serde_json::from_str::<Value>(match &streams[n].expect_message() {
+            let mut received_ids = Vec::new();
+            while received_ids.last() != Some(&last[n]["id"]) {
+                let received = serde_json::from_str::<Value>(match &streams[n].expect_message() {
                     crate::harness::StreamMessage::Event { data, .. } => data,
-                    told => panic!("{told:?}"),
+                    received => panic!("{received:?}"),
                 });
-                heard.push(told.unwrap()["id"].clone());
+                received_ids.push(received.unwrap()["id"].clone());
             }
-            assert!(heard.contains(&sent[n]["id"]), "its own tenant's");
-            assert!(!heard.contains(&sent[1 - n]["id"]) && !heard.contains(&sent[2]["id"]), "nobody else's");
+            assert!(received_ids.contains(&sent[n]["id"]), "its own tenant's");
+            assert!(
+                !received_ids.contains(&sent[1 - n]["id"]) && !received_ids.contains(&sent[2]["id"]),
+                "nobody else's"
+            );
         }
     });
 }
@@ -203,18 +210,18 @@ fn a_replay_redelivers_the_events_after_its_cursor() {
     server.subscribe("s", &mut stream, replayable(None));
     let sent = [new_task_event(), new_event("tool.call.started", json!({})), new_task_event(), new_task_event()];
     server.post_expecting_accepted("s", &sent);
-    let told: Vec<Value> = sent.iter().map(|event| stream.expect_event(event["type"].as_str().unwrap())).collect();
-    assert_eq!(told[0]["delivery"]["mode"], "replayable");
+    let received: Vec<Value> = sent.iter().map(|event| stream.expect_event(event["type"].as_str().unwrap())).collect();
+    assert_eq!(received[0]["delivery"]["mode"], "replayable");
     server.post_expecting_accepted("s", &sent.each_ref().map(ack_event));
-    server.subscribe("s", &mut stream, replayable(Some(&told[0]["delivery"]["cursor"])));
-    for before in &told[2..] {
+    server.subscribe("s", &mut stream, replayable(Some(&received[0]["delivery"]["cursor"])));
+    for before in &received[2..] {
         let again = stream.expect_out_of_order_event("task.submitted");
         let place = |event: &Value| (event["id"].clone(), event["delivery"]["sequence"].clone());
         assert_eq!(place(&again), place(before));
     }
     let replayed = stream.expect_event("event.replayed");
     assert_eq!(replayed["payload"]["events_replayed"], 2);
-    assert_eq!(replayed["payload"]["from_cursor"], told[0]["delivery"]["cursor"]);
+    assert_eq!(replayed["payload"]["from_cursor"], received[0]["delivery"]["cursor"]);
 }
 
 #[test]
@@ -276,11 +283,11 @@ fn a_cursor_survives_a_restart_but_not_the_end_of_its_session() {
     server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "replayable"}));
     let sent = [new_task_event(), new_task_event(), new_task_event()];
     server.post_expecting_accepted("s", &sent);
-    let told = sent.each_ref().map(|_| stream.expect_event("task.submitted"));
+    let received = sent.each_ref().map(|_| stream.expect_event("task.submitted"));
     server.post_expecting_accepted("s", &sent.each_ref().map(ack_event));
     server.crash_and_restart();
     let mut stream = Stream::open_at_log_end(&server, "s");
-    subscribe_from_cursor(&server, &told[0]["delivery"]["cursor"]);
+    subscribe_from_cursor(&server, &received[0]["delivery"]["cursor"]);
     let mut again = Vec::new();
     while again.len() < 2 {
         if let crate::harness::StreamMessage::Event { data, .. } = stream.expect_message() {
@@ -289,7 +296,7 @@ fn a_cursor_survives_a_restart_but_not_the_end_of_its_session() {
         }
     }
     let place = |event: &Value| (event["id"].clone(), event["delivery"]["sequence"].clone());
-    assert!(again.iter().map(place).eq(told[1..].iter().map(place)), "{again:?}");
+    assert!(again.iter().map(place).eq(received[1..].iter().map(place)), "{again:?}");
 
     let mut local = Stream::open_for_new_session(&server, "local");
     let ready = Stream::resume(&server, "local", "never").skip_to_event_type("session.ready");

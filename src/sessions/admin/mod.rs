@@ -38,7 +38,7 @@ pub enum PartialResponse {
         /// Excludes other requests from the dead letter.
         claim: DeadLetterClaim,
         /// Whether it goes to every matching tracked subscription of its tenant, instead of its own session.
-        is_afresh: bool,
+        to_all_subscriptions: bool,
         /// How many subscriptions received the event.
         taken: usize,
         /// Whether some core could not store it.
@@ -59,8 +59,8 @@ impl ScatterGather for PartialResponse {
         match self {
             Self::Unsubscribe(id, tenant, _) => AdminQuery::Unsubscribe(Arc::clone(id), tenant.clone()),
             Self::List(ask, _) | Self::Stats(ask, ..) => AdminQuery::List(Arc::clone(ask)),
-            Self::Redrive { letter, is_afresh, .. } => {
-                AdminQuery::Redrive { letter: Arc::clone(letter), is_afresh: *is_afresh }
+            Self::Redrive { letter, to_all_subscriptions, .. } => {
+                AdminQuery::Redrive { letter: Arc::clone(letter), to_all_subscriptions: *to_all_subscriptions }
             }
         }
     }
@@ -192,8 +192,8 @@ impl Admin {
 
     fn query_dead_letter_page(&mut self, conn: ConnId, ask: ListRequest, total: Option<u64>) {
         let ListRequest { tenant, after, limit, .. } = ask;
-        let question = StoreQuery::DeadLetters { tenant, after, limit, bytes_max: LIST_BYTES_MAX };
-        self.query_store(conn, DeadLetterQueryPurpose::List(total), question, None);
+        let query = StoreQuery::DeadLetters { tenant, after, limit, bytes_max: LIST_BYTES_MAX };
+        self.query_store(conn, DeadLetterQueryPurpose::List(total), query, None);
     }
 
     pub(crate) fn start_subscription_deletion(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) {
@@ -247,9 +247,9 @@ impl Admin {
             .ok_or_else(|| error::error_response(409, "another request is resending or deleting this dead letter"))
     }
 
-    fn query_store(&mut self, conn: ConnId, why: DeadLetterQueryPurpose, question: StoreQuery, tenant: Option<&str>) {
+    fn query_store(&mut self, conn: ConnId, why: DeadLetterQueryPurpose, query: StoreQuery, tenant: Option<&str>) {
         let token = self.register_dead_letter_query(conn, why, tenant);
-        self.store.send_query(self.core, token, question);
+        self.store.send_query(self.core, token, query);
     }
 
     fn register_dead_letter_query(&mut self, conn: ConnId, why: DeadLetterQueryPurpose, tenant: Option<&str>) -> u64 {
@@ -304,8 +304,9 @@ impl Admin {
                 let Some(letter) = rows.into_iter().next().map(Arc::new) else {
                     return Some((conn, dead_letter_not_found()));
                 };
-                let is_afresh = to_all || letter.had_no_subscriber();
-                let redrive = PartialResponse::Redrive { letter, claim, is_afresh, taken: 0, is_refused: false };
+                let to_all_subscriptions = to_all || letter.had_no_subscriber();
+                let redrive =
+                    PartialResponse::Redrive { letter, claim, to_all_subscriptions, taken: 0, is_refused: false };
                 self.gatherings.push(conn, redrive);
                 None
             }
@@ -328,7 +329,7 @@ impl Admin {
 
     fn send_to_all_cores(&self, sent: &mut Outbound, ask: &AdminQuery) {
         let cores = (0..).map(CoreId).take(self.cores);
-        sent.extend(cores.map(|core| (core, MailForOwner::Ask(ask.clone()).into())));
+        sent.extend(cores.map(|core| (core, MailForOwner::Query(ask.clone()).into())));
     }
 
     /// Handles one core's reply. Returns the response once all cores have replied.
@@ -359,8 +360,8 @@ impl Admin {
             GatherStep::Answer(conn, PartialResponse::Redrive { is_refused: true, .. }) => {
                 Some((conn, error::error_response(503, NOT_WRITABLE)))
             }
-            GatherStep::Answer(conn, PartialResponse::Redrive { taken: 0, is_afresh, .. }) => {
-                let why = if is_afresh {
+            GatherStep::Answer(conn, PartialResponse::Redrive { taken: 0, to_all_subscriptions, .. }) => {
+                let why = if to_all_subscriptions {
                     "no tracked subscription matches the dead letter's event, other than those that have just taken \
                      it; create one, then redrive (resend) the event"
                 } else {

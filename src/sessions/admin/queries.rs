@@ -15,7 +15,7 @@ pub enum AdminQuery {
         /// The dead letter.
         letter: Arc<DeadLetterRow>,
         /// Whether it goes to every matching tracked subscription of its tenant, instead of its own session.
-        is_afresh: bool,
+        to_all_subscriptions: bool,
     },
     /// Delete the subscription with this id, if it belongs to this tenant or none is given.
     Unsubscribe(Arc<str>, Option<Arc<str>>),

@@ -35,17 +35,17 @@ pub enum LineError {
 
 impl From<JsonError> for LineError {
     /// Converts a scanner error. Excessive nesting may still be valid JSON, so it rejects only that event.
-    fn from(fault: JsonError) -> Self {
-        match fault.kind {
-            JsonErrorKind::TooDeep => Self::Event(invalid_envelope_error(fault.to_string())),
-            _ => Self::Json(fault),
+    fn from(error: JsonError) -> Self {
+        match error.kind {
+            JsonErrorKind::TooDeep => Self::Event(invalid_envelope_error(error.to_string())),
+            _ => Self::Json(error),
         }
     }
 }
 
 impl From<SessionProtocolError> for LineError {
-    fn from(fault: SessionProtocolError) -> Self {
-        Self::Event(fault)
+    fn from(error: SessionProtocolError) -> Self {
+        Self::Event(error)
     }
 }
 
@@ -419,13 +419,13 @@ impl<'a> Envelope<'a> {
             ));
         }
         if self.member_text(EventMember::Version) != self.version.version_string() {
-            let fault = SessionProtocolError::new(
+            let error = SessionProtocolError::new(
                 ErrorCode::UnsupportedVersion,
                 format!("unsupported {}", self.version.version_member_name()),
             );
             return Err(SessionProtocolError {
                 detail: Some(("supported", format!("[\"{}\"]", self.version.version_string()))),
-                ..fault
+                ..error
             });
         }
         let kind = self.member_text(EventMember::Type);

@@ -69,13 +69,13 @@ impl TrackingReceipt {
         self.has_lost_lease.load(Ordering::Relaxed)
     }
 
-    /// Records a subscription that had no room. Returns false if too many are recorded already.
+    /// Records a subscription that had no capacity. Returns false if too many are recorded already.
     pub(crate) fn record_subscription_at_capacity(&self, subscription: FullSubscription) -> bool {
         self.has_full.store(true, Ordering::Relaxed);
         let mut full = self.subscriptions_at_capacity();
-        let has_room = full.len() < FULL_MAX;
-        full.extend(has_room.then_some(subscription));
-        has_room
+        let has_capacity = full.len() < FULL_MAX;
+        full.extend(has_capacity.then_some(subscription));
+        has_capacity
     }
 
     pub(crate) fn has_subscription_at_capacity(&self) -> bool {

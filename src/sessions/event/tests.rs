@@ -11,12 +11,12 @@ fn parse_line(line: impl AsRef<[u8]>) -> Result<SessionEvent, LineError> {
 }
 
 fn valid_event(line: &str) -> SessionEvent {
-    parse_line(line).unwrap_or_else(|fault| panic!("{fault:?}: {line}"))
+    parse_line(line).unwrap_or_else(|error| panic!("{error:?}: {line}"))
 }
 
 fn parse_error(line: &str) -> (ErrorCode, String) {
     match parse_line(line) {
-        Err(LineError::Event(fault)) => (fault.code, fault.message.into_owned()),
+        Err(LineError::Event(error)) => (error.code, error.message.into_owned()),
         other => panic!("{other:?}: {line}"),
     }
 }
@@ -86,8 +86,8 @@ fn invalid_json_rejects_the_whole_body() {
         (b" ".to_vec(), JsonErrorKind::Empty),
     ];
     for (line, kind) in expected {
-        let Err(LineError::Json(fault)) = parse_line(&line) else { panic!("{}", line.escape_ascii()) };
-        assert_eq!(std::mem::discriminant(&fault.kind), std::mem::discriminant(&kind), "{fault}");
+        let Err(LineError::Json(error)) = parse_line(&line) else { panic!("{}", line.escape_ascii()) };
+        assert_eq!(std::mem::discriminant(&error.kind), std::mem::discriminant(&kind), "{error}");
     }
 }
 

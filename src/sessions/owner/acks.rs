@@ -23,7 +23,7 @@ const WORKERS_PER_DELIVERY: usize = 16;
 
 /// Settles the event that an ack names, whatever its attempt. An ack that comes too late removes the dead letter.
 pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, target: AckTarget<'_>) {
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     let event = target.event_id;
     let mut settled = session.deliveries.apply_ack(target);
     if settled.is_empty() && live_streams::begin_attempts_of_acked_held_event(session, target, at) {
@@ -72,13 +72,13 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
 
 /// Renews the lease on the task that a progress event names. Notes in the event's receipt if the lease is lost.
 pub(super) fn renew_lease(state: &mut OwnerState, at: Moment, of: SessionRef, progress: &SessionEvent) {
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     let [causation_id, task_id] = [EventMember::CausationId, EventMember::TaskId].map(|member| progress.member(member));
     if causation_id.or(task_id).is_none() {
         return;
     }
 
-    let worker = control_events::worker_name(progress).map(|name| session.viewers.worker_id_by_name(&name));
+    let worker = control_events::worker_name(progress).map(|name| session.streams.worker_id_by_name(&name));
     let report =
         ProgressReport { causation_id, task_id, attempt: control_events::parse_attempt_number(progress), worker };
     let renewal = session.deliveries.renew_leases(report, at.now);
@@ -113,18 +113,18 @@ fn record_late_response(deliveries: &mut Deliveries, target: AckTarget<'_>, is_u
 
 /// Turns the stall timeout of a session's streams off while its client works through a backlog, and back on afterwards.
 fn update_stall_timeout(state: &mut OwnerState, at: Moment, of: SessionRef) {
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     let has_backlog = !session.deliveries.is_empty();
-    if session.viewers.update_backlog_flag(has_backlog, at.now) {
-        for (stream, _) in session.viewers.streams_sorted_by_worker() {
-            state.book.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(has_backlog));
+    if session.streams.update_backlog_flag(has_backlog, at.now) {
+        for (stream, _) in session.streams.streams_sorted_by_worker() {
+            state.table.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(has_backlog));
         }
     }
 }
 
 /// Fails the attempt that a nack names.
 pub(super) fn handle_nack(state: &mut OwnerState, at: Moment, of: SessionRef, target: AckTarget<'_>, nack: &Nack) {
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     live_streams::begin_attempts_of_acked_held_event(session, target, at);
     let refused = session.deliveries.apply_nack(target, nack, at.now);
     state.spent += record_late_response(&mut session.deliveries, target, refused.is_empty(), at);
@@ -158,17 +158,17 @@ pub(super) fn handle_nack(state: &mut OwnerState, at: Moment, of: SessionRef, ta
 
 /// Removes a delivery whose creation was rolled back or whose repeated ack was stored. Returns whether it was pending.
 pub(super) fn remove_pending_delivery(state: &mut OwnerState, of: SessionRef, key: PendingKey) -> bool {
-    let session = state.book.get_mut(of);
+    let session = state.table.get_mut(of);
     let was_pending = session.is_some_and(|session| session.deliveries.remove(key).is_some());
     if was_pending {
-        state.book.refresh_session_timer_and_accounting(of);
+        state.table.refresh_session_timer_and_accounting(of);
     }
     was_pending
 }
 
 /// Rolls back a nack, unless another attempt has begun since.
 pub(super) fn undo_nack(state: &mut OwnerState, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
-    let now = state.book.get(of).and_then(|session| session.deliveries.get(key));
+    let now = state.table.get(of).and_then(|session| session.deliveries.get(key));
     if now.is_some_and(|now| now.attempts() == before.attempts()) {
         restore_delivery(state, at, of, key, before);
     }
@@ -176,9 +176,9 @@ pub(super) fn undo_nack(state: &mut OwnerState, at: Moment, of: SessionRef, key:
 
 /// Restores a delivery's previous state, if its subscription still exists.
 pub(super) fn restore_delivery(state: &mut OwnerState, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
-    let session = state.book.get_mut(of);
+    let session = state.table.get_mut(of);
     if let Some(session) = session.filter(|session| session.subscriptions.contains_key(&key.subscription)) {
         session.deliveries.restore(key, before, at.now);
-        state.book.refresh_session_timer_and_accounting(of);
+        state.table.refresh_session_timer_and_accounting(of);
     }
 }

@@ -32,7 +32,8 @@ pub(super) fn handle_admin_query(
     let part = match ask {
         AdminQuery::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(state, at, ask)),
         AdminQuery::List(ask) => AdminPart::List(list_subscriptions(state, ask)),
-        AdminQuery::Redrive { letter, is_afresh } => match redrive(state, at, letter, *is_afresh) {
+        AdminQuery::Redrive { letter, to_all_subscriptions } => match redrive(state, at, letter, *to_all_subscriptions)
+        {
             subscriptions @ Some(1..) => {
                 state.ledger.add_commit_waiter(CommitWaiter::Redrive { core: from, subscriptions });
                 return None;
@@ -49,8 +50,8 @@ pub(super) fn handle_admin_query(
                     return None;
                 }
                 Some(found) => {
-                    let fault = SessionProtocolError::new(ErrorCode::SessionClosed, "subscription deleted");
-                    let ending = SessionEnding::of_subscriptions(state, found.session, vec![found.number], &fault);
+                    let error = SessionProtocolError::new(ErrorCode::SessionClosed, "subscription deleted");
+                    let ending = SessionEnding::of_subscriptions(state, found.session, vec![found.number], &error);
                     return Some(ending.with_waiting_admin_core(from));
                 }
             }
@@ -62,12 +63,12 @@ pub(super) fn handle_admin_query(
 }
 
 fn list_deliveries(state: &OwnerState, at: Moment, ask: &ListRequest) -> ListPart {
-    let busy = state.book.sessions_with_pending_deliveries();
+    let busy = state.table.sessions_with_pending_deliveries();
     let tenant = ask.tenant.as_deref();
     let number = |start: usize| u64::from_str_radix(ask.after.as_ref()?.get(start..start + 16)?, 16).ok();
     let mut part = ListPart::empty_with_total_count(busy.pending_delivery_total(tenant) as u64);
     let sessions = busy.sessions_by_age().iter_from(tenant, number(0).zip(number(16)).unwrap_or_default());
-    for session in sessions.filter_map(|(_, of)| state.book.get(of)) {
+    for session in sessions.filter_map(|(_, of)| state.table.get(of)) {
         if !list_session_pending_deliveries(at, ask, &session_pagination_key(session), session, &mut part) {
             break;
         }
@@ -80,7 +81,7 @@ fn list_subscriptions(state: &OwnerState, ask: &ListRequest) -> ListPart {
     let all = state.subscribers.subscription_id_index().iter_from(ask.tenant.as_deref(), after.into());
     let mut part = ListPart::default();
     for (id, of) in all.filter(|(id, _)| ***id != *after) {
-        let Some(session) = state.book.get(of.session) else { continue };
+        let Some(session) = state.table.get(of.session) else { continue };
         if session.superseded.iter().any(|request| *request.id == **id) {
             continue;
         }
@@ -92,7 +93,7 @@ fn list_subscriptions(state: &OwnerState, ask: &ListRequest) -> ListPart {
 }
 
 /// Redrives a dead letter. Returns how many subscriptions received it, or `None` if it cannot be stored.
-fn redrive(state: &mut OwnerState, at: Moment, letter: &DeadLetterRow, is_afresh: bool) -> Option<usize> {
+fn redrive(state: &mut OwnerState, at: Moment, letter: &DeadLetterRow, to_all_subscriptions: bool) -> Option<usize> {
     let payload = std::str::from_utf8(&letter.payload).ok();
     let payload = payload.and_then(|payload| json::value_at(payload, 0));
     let original = payload.and_then(|payload| payload.non_null_member("original_event"));
@@ -100,7 +101,7 @@ fn redrive(state: &mut OwnerState, at: Moment, letter: &DeadLetterRow, is_afresh
     else {
         return Some(0);
     };
-    routing::redrive(state, at, &event, letter, is_afresh)
+    routing::redrive(state, at, &event, letter, to_all_subscriptions)
 }
 
 /// Returns a session's list key, which sorts by age.

@@ -47,7 +47,7 @@ pub(in crate::sessions) fn open(
         });
     }
 
-    let dormant = state.book.dormant_sessions_matching(wanted);
+    let dormant = state.table.dormant_sessions_matching(wanted);
     if dormant.len() > 1 {
         let message = "tenant_id: required, because several tenants have a timed-out session of this name".into();
         return Err(PostRejection { status: 400, message });
@@ -61,17 +61,17 @@ pub(in crate::sessions) fn open(
     }
 
     let opened = if let Some(&of) = dormant.first() {
-        if let Some(session) = state.book.get_mut(of) {
+        if let Some(session) = state.table.get_mut(of) {
             session.last_client = at.now;
             session.last_traffic = at.now;
             session.stays_until = Deadline(0);
             session.heartbeat = heartbeat.unwrap_or(session.heartbeat);
         }
-        state.book.reopen_dormant_session(of);
+        state.table.reopen_dormant_session(of);
         of
     } else {
         let heartbeat = heartbeat.unwrap_or(state.shared.limits.session_heartbeat);
-        state.book.insert(OpenSession::new(wanted.clone(), heartbeat, 1, at))
+        state.table.insert(OpenSession::new(wanted.clone(), heartbeat, 1, at))
     };
 
     save_session(state, opened);
@@ -88,7 +88,7 @@ pub(super) fn set_envelope_version(
     of: SessionRef,
     version: EnvelopeVersion,
 ) -> bool {
-    let Some(session) = state.book.get_mut(of) else { return false };
+    let Some(session) = state.table.get_mut(of) else { return false };
     session.is_version_chosen = true;
     if session.version == version {
         return false;
@@ -101,13 +101,13 @@ pub(super) fn set_envelope_version(
 }
 
 pub(crate) fn emit_session_ready(state: &mut OwnerState, at: Moment, of: SessionRef) {
-    let Some(payload) = state.book.get(of).map(|session| capabilities(state, session)) else { return };
+    let Some(payload) = state.table.get(of).map(|session| capabilities(state, session)) else { return };
     routing::queue_relay_event(state, at, of, "session.ready", None, &payload);
 }
 
 /// Stores a session's state in the background. While the store fails this is skipped, as the edits would pile up.
 pub(super) fn save_session(state: &mut OwnerState, of: SessionRef) {
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     if !state.ledger.can_accept_edits() {
         return;
     }
@@ -136,12 +136,12 @@ pub fn capabilities(state: &OwnerState, session: &OpenSession) -> Vec<u8> {
 
 /// Changes a session's heartbeat interval and emits `capabilities.changed`, unless the interval is the same.
 pub fn set_heartbeat(state: &mut OwnerState, at: Moment, sent: &mut Outbound, of: SessionRef, interval: Duration) {
-    let Some(session) = state.book.get_mut(of).filter(|session| session.heartbeat != interval) else { return };
+    let Some(session) = state.table.get_mut(of).filter(|session| session.heartbeat != interval) else { return };
     session.heartbeat = interval;
-    let cores = session.viewers.cores();
+    let cores = session.streams.cores();
     sent.extend(cores.iter().map(|core| (core, MailForClients::Heartbeat { session: of, interval }.into())));
     save_session(state, of);
-    if let Some(session) = state.book.get(of) {
+    if let Some(session) = state.table.get(of) {
         let payload = capabilities(state, session);
         routing::queue_relay_event(state, at, of, "capabilities.changed", None, &payload);
     }
@@ -150,10 +150,10 @@ pub fn set_heartbeat(state: &mut OwnerState, at: Moment, sent: &mut Outbound, of
 /// Returns a session's final event if its grace period or idle timeout has expired.
 #[must_use]
 pub fn final_event_if_timed_out(state: &mut OwnerState, at: Moment, of: SessionRef) -> Option<SessionEvent> {
-    let session = state.book.get(of).filter(|session| !session.has_ended() && session.dormancy.is_none())?;
+    let session = state.table.get(of).filter(|session| !session.has_ended() && session.dormancy.is_none())?;
     let is_due = |deadline: Option<Deadline>| deadline.is_some_and(|deadline| deadline.is_due(at.now));
     let limits = &state.shared.limits;
-    let (kind, fault) = if is_due(session.reconnect_grace_deadline(limits)) {
+    let (kind, error) = if is_due(session.reconnect_grace_deadline(limits)) {
         (
             "session.closed",
             SessionProtocolError::new(ErrorCode::SessionClosed, "no client connected within AEP_SESSION_GRACE_TIME"),
@@ -166,7 +166,7 @@ pub fn final_event_if_timed_out(state: &mut OwnerState, at: Moment, of: SessionR
     } else {
         return None;
     };
-    let payload = relay_events::session_error(&session.name, &fault);
+    let payload = relay_events::session_error(&session.name, &error);
     Some(state.announcer.event(kind, &session.name, None, &payload, at.time))
 }
 
@@ -177,7 +177,7 @@ pub struct SessionEnding {
     /// The numbers of the remaining subscriptions. The last one is processed first.
     subscriptions: Vec<u32>,
     /// The JSON error for their dead letters.
-    fault: Vec<u8>,
+    error: Vec<u8>,
     /// The session's final event, if the session ends too.
     last: Option<Arc<SessionEvent>>,
     /// The POST and the event that requested the end. The response waits until all changes are stored.
@@ -196,22 +196,22 @@ impl SessionEnding {
         end: SessionEnd,
         last: Arc<SessionEvent>,
     ) -> Self {
-        let open = state.book.get(of).filter(|session| !session.is_local() && session.dormancy.is_none());
+        let open = state.table.get(of).filter(|session| !session.is_local() && session.dormancy.is_none());
         if let Some(session) = open.filter(|session| session.reserved > 0) {
             let name = session.name.to_string();
             let is_closed = end == SessionEnd::Closed;
             let row = EndedSessionRow { name, is_closed, ended_at_ms: unix_millis(at.time) };
             state.ledger.add_edit_retried_until_stored(Edit::SaveEndedSession(row));
         }
-        state.book.end(of, end, at.now);
+        state.table.end(of, end, at.now);
         // This includes subscriptions that are already ending, because the session must outlast them.
         let numbers =
-            state.book.get(of).into_iter().flat_map(|session| session.subscriptions.keys().copied()).collect();
-        let fault = match end {
+            state.table.get(of).into_iter().flat_map(|session| session.subscriptions.keys().copied()).collect();
+        let error = match end {
             SessionEnd::Closed => SessionProtocolError::new(ErrorCode::SessionClosed, "session closed"),
             SessionEnd::Left => SessionProtocolError::new(ErrorCode::SessionError, "consumer disconnected"),
         };
-        Self { last: Some(last), ..Self::of_subscriptions(state, of, numbers, &fault) }
+        Self { last: Some(last), ..Self::of_subscriptions(state, of, numbers, &error) }
     }
 
     /// Starts ending subscriptions. They stop matching at once.
@@ -220,22 +220,22 @@ impl SessionEnding {
         state: &mut OwnerState,
         of: SessionRef,
         numbers: Vec<u32>,
-        fault: &SessionProtocolError,
+        error: &SessionProtocolError,
     ) -> Self {
         for &number in &numbers {
-            state.subscribers.remove(&state.book, SubscriptionRef { session: of, number });
-            let Some(session) = state.book.get_mut(of) else { break };
+            state.subscribers.remove(&state.table, SubscriptionRef { session: of, number });
+            let Some(session) = state.table.get_mut(of) else { break };
             session.deliveries.stop_queue(number);
             if let Some(ended) = session.subscriptions.get_mut(&number) {
                 ended.is_over = true;
             }
         }
-        Self { session: of, subscriptions: numbers, fault: fault.to_json(), last: None, asked: None, admin: None }
+        Self { session: of, subscriptions: numbers, error: error.to_json(), last: None, asked: None, admin: None }
     }
 
     /// Sets the error that the dead letters carry.
-    pub(super) fn with_error(self, fault: &SessionProtocolError) -> Self {
-        Self { fault: fault.to_json(), ..self }
+    pub(super) fn with_error(self, error: &SessionProtocolError) -> Self {
+        Self { error: error.to_json(), ..self }
     }
 
     /// Makes an admin request on `core` wait for this ending.
@@ -252,7 +252,7 @@ impl SessionEnding {
     pub fn dead_letter_pending_deliveries(&mut self, state: &mut OwnerState, at: Moment, left: &mut usize) -> bool {
         let of = self.session;
         while let Some(&number) = self.subscriptions.last() {
-            let Some(session) = state.book.get(of) else { return true };
+            let Some(session) = state.table.get(of) else { return true };
             let Some(key) = session.deliveries.first_pending_key(number) else {
                 if state.ledger.has_unstored_ack(of, number) {
                     return false;
@@ -278,26 +278,26 @@ impl SessionEnding {
                 }
             };
 
-            let session = state.book.get_mut(of);
+            let session = state.table.get_mut(of);
             if let Some(pending) = session.and_then(|session| session.deliveries.remove(key)) {
-                routing::dead_letter(state, at, of, key, &pending, &self.fault, &posted);
+                routing::dead_letter(state, at, of, key, &pending, &self.error, &posted);
             }
         }
 
-        state.book.refresh_session_timer_and_accounting(of);
+        state.table.refresh_session_timer_and_accounting(of);
         !self.must_wait_for_uncommitted_events(state)
     }
 
     /// Returns whether the session's final event would have to wait behind events that are not stored yet.
     fn must_wait_for_uncommitted_events(&self, state: &OwnerState) -> bool {
-        let has_held = state.book.get(self.session).is_some_and(|session| !session.held.is_empty());
+        let has_held = state.table.get(self.session).is_some_and(|session| !session.held.is_empty());
         has_held && self.last.is_some() && self.subscriptions.is_empty()
     }
 
-    /// Returns whether progress depends on a database read, a commit or an output turn.
+    /// Returns whether progress depends on a database read, a commit or an output grant.
     #[must_use]
     pub fn is_waiting(&self, state: &OwnerState) -> bool {
-        state.book.get(self.session).is_some_and(OpenSession::is_waiting_to_read)
+        state.table.get(self.session).is_some_and(OpenSession::is_waiting_to_read)
             || self.must_wait_for_uncommitted_events(state)
             || self.subscriptions.last().is_some_and(|number| state.ledger.has_unstored_ack(self.session, *number))
     }
@@ -321,7 +321,7 @@ impl SessionEnding {
 /// Removes a subscription that has no pending deliveries.
 pub(super) fn drop_subscription(state: &mut OwnerState, of: SessionRef, number: u32) {
     updates::drop_all_superseded_requests(state, SubscriptionRef { session: of, number });
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     session.deliveries.remove_queue(number);
     let gone = session.subscriptions.remove(&number);
     session.subscription_bytes -= gone.map_or(0, |gone| gone.bytes());
@@ -332,24 +332,24 @@ pub(super) fn drop_subscription(state: &mut OwnerState, of: SessionRef, number: 
 
 /// Ends a session's streams and deletes it from the database, after its final event has been routed.
 pub fn close(state: &mut OwnerState, sent: &mut Outbound, of: SessionRef) {
-    for (stream, _) in state.book.get(of).map(|session| session.viewers.streams_sorted_by_worker()).unwrap_or_default()
+    for (stream, _) in state.table.get(of).map(|session| session.streams.streams_sorted_by_worker()).unwrap_or_default()
     {
-        state.book.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(false));
+        state.table.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(false));
     }
-    state.book.flush(sent);
-    let Some(session) = state.book.get_mut(of) else { return };
+    state.table.flush(sent);
+    let Some(session) = state.table.get_mut(of) else { return };
     session.stage = SessionStage::Over;
     if session.reserved > 0 {
         state.ledger.add_edit_retried_until_stored(Edit::EndSession(session.incarnation));
     }
-    sent.extend(session.viewers.cores().iter().map(|core| (core, MailForClients::Over { session: of }.into())));
+    sent.extend(session.streams.cores().iter().map(|core| (core, MailForClients::Over { session: of }.into())));
     if is_removable(session) {
-        state.book.remove(of);
+        state.table.remove(of);
     }
 }
 
 /// Returns whether a session is over and has no streams, so that it can be removed.
 #[must_use]
 pub fn is_removable(session: &OpenSession) -> bool {
-    session.stage == SessionStage::Over && session.viewers.is_empty()
+    session.stage == SessionStage::Over && session.streams.is_empty()
 }

@@ -2,7 +2,7 @@
 //!
 //! A caller that needs the database gets `Loading`, and tries again when the store has replied. The result is cached
 //! until the session's next query, so adjacent events need no further one. A caller also gets `Loading` while a large
-//! event must wait for an output turn (`session_table/pacing.rs`).
+//! event must wait for an output grant (`session_table/pacing.rs`).
 //!
 //! Invariant: a session has at most one query in flight.
 
@@ -44,7 +44,7 @@ impl LoggedEvent {
 #[derive(Debug)]
 pub(super) enum LogRead {
     Available(Box<LoggedEvent>),
-    /// It is being read from the database, or waits for an output turn.
+    /// It is being read from the database, or waits for an output grant.
     Loading,
     /// It is no longer retained.
     Missing,
@@ -62,41 +62,41 @@ pub(super) enum IdLookup {
 
 /// Reads the event with this sequence in order to send it, or a notice that contains it.
 pub(super) fn read_event(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
-    let Some(session) = state.book.get(of) else { return LogRead::Missing };
+    let Some(session) = state.table.get(of) else { return LogRead::Missing };
     let cached = || session.fetched.rows.iter().find(|row| row.sequence == sequence).map(|row| row.posted.len());
     let bytes = session.log.event_bytes(sequence).or_else(cached);
 
-    if session.awaits_output_turn() {
+    if session.awaits_output_grant() {
         // A work queue's task must not overtake the held events.
         let follows_held = sequence >= session.first_unreadable_sequence();
         // Two waiting readers would keep replacing each other's query results.
-        let needs_query = bytes.is_none() && !state.book.has_output_turn(of);
+        let needs_query = bytes.is_none() && !state.table.has_output_grant(of);
         if follows_held || needs_query {
             return LogRead::Loading;
         }
     }
 
     // Retries, work queue tasks, replays and resumed streams have no publisher to slow down, so each of their large
-    // events needs room in the output window, however few copies it has.
+    // events needs capacity in the output window, however few copies it has.
     if let Some(bytes @ LARGE_BYTES..) = bytes
-        && !session.viewers.is_empty()
-        && !state.book.admit_output(of, bytes, at.now)
+        && !session.streams.is_empty()
+        && !state.table.admit_output(of, bytes, at.now)
     {
-        if state.book.get(of).is_some_and(|session| session.log.has_untracked_event(sequence)) {
-            state.book.hasten_output_turn(of);
+        if state.table.get(of).is_some_and(|session| session.log.has_untracked_event(sequence)) {
+            state.table.hasten_output_grant(of);
         }
         return LogRead::Loading;
     }
     inspect_event(state, at, of, sequence)
 }
 
-/// Reads an event that will not be sent, and therefore needs no output turn.
+/// Reads an event that will not be sent, and therefore needs no output grant.
 pub(super) fn inspect_event(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
-    if state.book.get(of).is_some_and(|session| session.held.has_commit_failed(sequence)) {
+    if state.table.get(of).is_some_and(|session| session.held.has_commit_failed(sequence)) {
         return LogRead::Missing;
     }
     let mut text = Vec::new();
-    let note = state.book.read(of, sequence, &mut text).map(|note| (note.mode, note.expires_at));
+    let note = state.table.read(of, sequence, &mut text).map(|note| (note.mode, note.expires_at));
     let (mode, expires) = match note {
         Some((mode, expires_at)) => (mode, Some(expires_at)),
         None => match fetch_stored_event(state, of, sequence) {
@@ -123,7 +123,7 @@ pub(super) fn is_sequence_missing_from_log(
     of: SessionRef,
     sequence: u64,
 ) -> Option<bool> {
-    if !state.book.get(of).is_some_and(|session| (session.oldest()..session.begins).contains(&sequence)) {
+    if !state.table.get(of).is_some_and(|session| (session.oldest()..session.begins).contains(&sequence)) {
         return Some(false);
     }
     match inspect_event(state, at, of, sequence) {
@@ -141,7 +141,9 @@ fn fetch_stored_event(
     sequence: u64,
 ) -> Result<Option<EventRow>, QueryInFlight> {
     // A future sequence must not be cached as missing.
-    let Some(session) = state.book.get_mut(of).filter(|session| sequence < session.log.next()) else { return Ok(None) };
+    let Some(session) = state.table.get_mut(of).filter(|session| sequence < session.log.next()) else {
+        return Ok(None);
+    };
     if session.fetched.is_coming {
         return Err(QueryInFlight);
     }
@@ -151,7 +153,7 @@ fn fetch_stored_event(
     session.fetched = FetchedEvents { is_coming: true, ..FetchedEvents::default() };
     let sequences = sequence..session.log.first().max(sequence + 1);
     let read = EventRead { incarnation: session.incarnation, bytes_max: FETCHED_BYTES, about: (of, sequences) };
-    state.ledger.queue_read(read, state.book.has_output_turn(of));
+    state.ledger.queue_read(read, state.table.has_output_grant(of));
     Err(QueryInFlight)
 }
 
@@ -159,7 +161,7 @@ fn fetch_stored_event(
 #[must_use]
 pub(super) fn next_possible_sequence(state: &OwnerState, of: SessionRef, sequence: u64) -> u64 {
     let next = sequence + 1;
-    let Some(session) = state.book.get(of).filter(|session| next < session.log.first()) else { return next };
+    let Some(session) = state.table.get(of).filter(|session| next < session.log.first()) else { return next };
     let FetchedEvents { sequences, rows, .. } = &session.fetched;
     if !sequences.contains(&sequence) {
         return next;
@@ -170,10 +172,10 @@ pub(super) fn next_possible_sequence(state: &OwnerState, of: SessionRef, sequenc
 
 /// Finds the oldest event with this id in a session's log.
 pub(super) fn find_event_by_id(state: &mut OwnerState, at: Moment, of: SessionRef, id: &str) -> IdLookup {
-    let alike: Vec<u64> = state.book.sequences_for_event_id(of, id).collect();
+    let alike: Vec<u64> = state.table.sequences_for_event_id(of, id).collect();
     let has_this_id = |posted| matches!(posted, LogRead::Available(logged) if logged.event.id() == id);
     let in_memory = alike.into_iter().find(|sequence| has_this_id(inspect_event(state, at, of, *sequence)));
-    let Some(session) = state.book.get_mut(of) else { return IdLookup::NotFound };
+    let Some(session) = state.table.get_mut(of) else { return IdLookup::NotFound };
     if session.oldest() == session.log.first() {
         return in_memory.map_or(IdLookup::NotFound, IdLookup::At);
     }
@@ -184,8 +186,8 @@ pub(super) fn find_event_by_id(state: &mut OwnerState, at: Moment, of: SessionRe
         _ => {
             session.fetched =
                 FetchedEvents { is_coming: true, sought: Some((id.to_owned(), None)), ..FetchedEvents::default() };
-            let question = StoreQuery::SequenceOf { session: session.incarnation, event_id: id.to_owned() };
-            state.ledger.query_store(question, (of, 0..0));
+            let query = StoreQuery::SequenceOf { session: session.incarnation, event_id: id.to_owned() };
+            state.ledger.query_store(query, (of, 0..0));
             IdLookup::Loading
         }
     }
@@ -200,7 +202,7 @@ pub(super) fn on_query_result(
 ) -> Option<SessionRef> {
     state.ledger.on_query_finished(token, found.as_ref());
     let (of, asked) = state.ledger.take_query_context(token)?;
-    let session = state.book.get_mut(of)?;
+    let session = state.table.get_mut(of)?;
     let bytes = found.as_ref().map_or(0, QueryResult::event_bytes);
 
     match found {
@@ -215,12 +217,12 @@ pub(super) fn on_query_result(
                 _ => asked.end,
             };
             session.fetched = FetchedEvents { sequences: asked.start..end, rows, ..FetchedEvents::default() };
-            state.book.count_fetched_events(of, bytes);
+            state.table.count_fetched_events(of, bytes);
         }
         // A failed read does not show that the events are gone.
         Some(QueryResult::DeadLetters { .. } | QueryResult::Count(_)) | None => {
             session.fetched.again_at = Some(at.now.after(READ_RETRY_DELAY));
-            state.book.refresh_session_timer_and_accounting(of);
+            state.table.refresh_session_timer_and_accounting(of);
             return None;
         }
     }
@@ -230,7 +232,7 @@ pub(super) fn on_query_result(
 
 /// Clears a failed query once its retry is due, so that the next read repeats it. Returns whether it did.
 pub(super) fn retry_failed_read(state: &mut OwnerState, at: Moment, of: SessionRef) -> bool {
-    let Some(session) = state.book.get_mut(of) else { return false };
+    let Some(session) = state.table.get_mut(of) else { return false };
     let is_time = session.fetched.again_at.is_some_and(|deadline| deadline.is_due(at.now));
     if is_time {
         session.fetched = FetchedEvents::default();
@@ -240,7 +242,7 @@ pub(super) fn retry_failed_read(state: &mut OwnerState, at: Moment, of: SessionR
 
 /// Removes the pending deliveries of an event that is no longer retained.
 pub(super) fn drop_deliveries_of_lost_event(state: &mut OwnerState, of: SessionRef, sequence: u64) {
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     for key in session.deliveries.page(PendingKey { sequence, subscription: 0 }, sequence, usize::MAX) {
         session.deliveries.remove(key);
         rows::edits_to_delete_pending_delivery(session, key)

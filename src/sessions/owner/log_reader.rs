@@ -51,7 +51,7 @@ pub(super) struct LogReader {
 enum PageProgress {
     /// An event was written or skipped.
     On,
-    /// The next event is being read from the database, or waits for an output turn.
+    /// The next event is being read from the database, or waits for an output grant.
     Loading,
     /// The stream has caught up.
     Over,
@@ -67,9 +67,9 @@ impl LogReader {
         (core, conn): (CoreId, ConnId),
         last_event_id: Option<Box<[u8]>>,
     ) -> Self {
-        if let Some(open) = state.book.get_mut(session) {
+        if let Some(open) = state.table.get_mut(session) {
             let next = open.first_unreadable_sequence();
-            if let Some(attached) = open.viewers.get_mut((core, conn)) {
+            if let Some(attached) = open.streams.get_mut((core, conn)) {
                 attached.attached_at_sequence = next;
             }
         }
@@ -98,7 +98,7 @@ impl LogReader {
         self.session
     }
 
-    /// Builds the next page. Returns `None` while it waits for the database or an output turn.
+    /// Builds the next page. Returns `None` while it waits for the database or an output grant.
     pub(super) fn build_next_page(&mut self, state: &mut OwnerState, at: Moment) -> Option<LogPage> {
         if matches!(self.write_missed_retries(state, at), PageProgress::Loading) {
             return self.partial_page(state);
@@ -106,7 +106,7 @@ impl LogReader {
 
         // Small events never wait for the output window, but full pages of them for many streams would overflow it.
         let mut bytes_max = state.shared.limits.page_bytes();
-        if !state.book.has_output_room() {
+        if !state.table.has_output_capacity() {
             bytes_max = bytes_max.min(LARGE_BYTES / 2);
         }
 
@@ -126,9 +126,9 @@ impl LogReader {
         Some(LogPage { text: std::mem::take(&mut self.text), next })
     }
 
-    /// Ends the page early if the session waits for an output turn, because the page's attempts have already begun.
+    /// Ends the page early if the session waits for an output grant, because the page's attempts have already begun.
     fn partial_page(&mut self, state: &OwnerState) -> Option<LogPage> {
-        if self.text.is_empty() || !state.book.get(self.session)?.awaits_output_turn() {
+        if self.text.is_empty() || !state.table.get(self.session)?.awaits_output_grant() {
             return None;
         }
         Some(LogPage { text: std::mem::take(&mut self.text), next: Some(self.place) })
@@ -137,7 +137,7 @@ impl LogReader {
     /// Positions a stream that has no `Last-Event-ID`. A session's first stream starts at the oldest event, others at
     /// the end.
     fn choose_start_position(&mut self, state: &mut OwnerState, at: Moment) {
-        let Some(open) = state.book.get(self.session) else { return };
+        let Some(open) = state.table.get(self.session) else { return };
         let first = open.oldest();
         let next = open.first_unreadable_sequence();
 
@@ -169,12 +169,12 @@ impl LogReader {
 
     /// Returns the session if this stream has `worker_events=own` (`session_table/worker_reports.rs`).
     fn session_if_own_reports_only<'a>(&self, state: &'a OwnerState) -> Option<&'a OpenSession> {
-        state.book.get(self.session).filter(|open| open.viewers.name_if_own_reports_only(self.conn()).is_some())
+        state.table.get(self.session).filter(|open| open.streams.name_if_own_reports_only(self.conn()).is_some())
     }
 
     /// Writes the `replay-exhausted` comment, with the oldest event's id if it is available.
     fn write_replay_exhausted(&mut self, state: &mut OwnerState, at: Moment) {
-        let first = state.book.get(self.session).map_or(0, OpenSession::oldest);
+        let first = state.table.get(self.session).map_or(0, OpenSession::oldest);
         let oldest = match log_lookup::inspect_event(state, at, self.session, first) {
             LogRead::Available(oldest) => format!("replay-exhausted {}", oldest.event.id()),
             LogRead::Loading | LogRead::Missing => "replay-exhausted".to_owned(),
@@ -185,7 +185,7 @@ impl LogReader {
     /// Writes a copy of `session.ready` for this stream only. It carries the stream's position, because some clients
     /// ignore an id without data. Without a `newest` event, its own id gives the position.
     fn write_session_ready(&mut self, state: &mut OwnerState, at: Moment, newest: Option<&str>) {
-        let Some(open) = state.book.get(self.session) else { return };
+        let Some(open) = state.table.get(self.session) else { return };
         let name = Arc::clone(&open.name);
         let heartbeat = open.heartbeat;
         let payload =
@@ -200,7 +200,7 @@ impl LogReader {
     fn find_last_event_id(&self, state: &mut OwnerState, at: Moment, id: &str) -> IdLookup {
         let plain = self.session_if_own_reports_only(state).and_then(|open| open.parse_cursor(id));
         let embedded = relay_events::cursor_from_event_id(id);
-        let sequence = plain.or_else(|| state.book.get(self.session)?.parse_cursor(embedded?));
+        let sequence = plain.or_else(|| state.table.get(self.session)?.parse_cursor(embedded?));
         match sequence.map(|sequence| log_lookup::is_sequence_missing_from_log(state, at, self.session, sequence)) {
             Some(None) => return IdLookup::Loading,
             Some(Some(true)) => return IdLookup::NotFound,
@@ -209,9 +209,9 @@ impl LogReader {
         if let Some(sequence) = plain {
             return IdLookup::At(sequence);
         }
-        if let Some(open) = state.book.get_mut(self.session)
+        if let Some(open) = state.table.get_mut(self.session)
             && let Some(sequence) = sequence
-            && let Some(attached) = open.viewers.get_mut(self.conn())
+            && let Some(attached) = open.streams.get_mut(self.conn())
         {
             attached.skips_settled_below = open.log.next();
             return IdLookup::At(sequence);
@@ -219,21 +219,21 @@ impl LogReader {
 
         let found = log_lookup::find_event_by_id(state, at, self.session, id);
         if found == IdLookup::NotFound && self.session_if_own_reports_only(state).is_some() {
-            return state.book.sequence_before_run(self.session, id).map_or(found, IdLookup::At);
+            return state.table.sequence_before_run(self.session, id).map_or(found, IdLookup::At);
         }
         found
     }
 
     /// Writes the retries that became due for events which this stream has passed, until the page is full.
     fn write_missed_retries(&mut self, state: &mut OwnerState, at: Moment) -> PageProgress {
-        let Some(open) = state.book.get_mut(self.session) else { return PageProgress::Over };
+        let Some(open) = state.table.get_mut(self.session) else { return PageProgress::Over };
         let mut missed = std::mem::take(&mut open.missed);
         missed.sort_by_key(|key| std::cmp::Reverse(*key));
         let mut progress = PageProgress::On;
         while self.text.len() < state.shared.limits.page_bytes()
             && let Some(&key) = missed.last().filter(|key| key.sequence < self.place.pending_from)
         {
-            let pending = state.book.get(self.session).and_then(|open| open.deliveries.get(key));
+            let pending = state.table.get(self.session).and_then(|open| open.deliveries.get(key));
             if pending.is_some_and(|pending| pending.next_retry_at().is_none()) {
                 progress = self.write_pending_event(state, at, key.sequence);
                 if matches!(progress, PageProgress::Loading) {
@@ -242,7 +242,7 @@ impl LogReader {
             }
             missed.pop();
         }
-        if let Some(open) = state.book.get_mut(self.session) {
+        if let Some(open) = state.table.get_mut(self.session) {
             open.missed = missed;
         }
         progress
@@ -250,8 +250,8 @@ impl LogReader {
 
     /// Returns whether the stream must receive a logged event for which no attempt was begun or repeated.
     fn should_send_event(&self, state: &mut OwnerState, at: Moment, sequence: u64, logged: &LoggedEvent) -> bool {
-        let Some(open) = state.book.get_mut(self.session) else { return false };
-        let Some(attached) = open.viewers.get_mut(self.conn()) else { return false };
+        let Some(open) = state.table.get_mut(self.session) else { return false };
+        let Some(attached) = open.streams.get_mut(self.conn()) else { return false };
         let event = &logged.event;
 
         let mut delay = open.wait_clock.delay_since(attached.delayed_from, at.now);
@@ -292,14 +292,14 @@ impl LogReader {
             self.resume_id = None;
             self.place = LogPosition::beginning(match seen {
                 IdLookup::At(sequence) => sequence + 1,
-                IdLookup::NotFound | IdLookup::Loading => state.book.get(self.session).map_or(0, OpenSession::oldest),
+                IdLookup::NotFound | IdLookup::Loading => state.table.get(self.session).map_or(0, OpenSession::oldest),
             });
             if seen == IdLookup::NotFound {
                 self.write_replay_exhausted(state, at);
             }
         }
 
-        let Some(open) = state.book.get(self.session) else { return PageProgress::Over };
+        let Some(open) = state.table.get(self.session) else { return PageProgress::Over };
         // A stream that skips evicted events must not skip held ones, which it gets when it is live.
         let end = open.first_unreadable_sequence();
         self.place =
@@ -332,7 +332,7 @@ impl LogReader {
             }
         };
         if let Some(attempt) = self.begin_attempts_and_write_redelivered(state, at, sequence, &event)
-            && let Some(open) = state.book.get(self.session)
+            && let Some(open) = state.table.get(self.session)
         {
             let cursor = open.cursor(sequence);
             // A replay may track an event that was first logged as best effort.
@@ -345,7 +345,7 @@ impl LogReader {
 
     /// Writes the next event of the log.
     fn write_logged_event(&mut self, state: &mut OwnerState, at: Moment, sequence: u64) -> PageProgress {
-        let first = state.book.get(self.session).map_or(0, OpenSession::oldest);
+        let first = state.table.get(self.session).map_or(0, OpenSession::oldest);
         if sequence < first {
             // Trimmed while the stream was reading.
             let notes = self.session_if_own_reports_only(state).and_then(|open| open.personal_events.as_ref());
@@ -356,10 +356,10 @@ impl LogReader {
             return PageProgress::On;
         }
 
-        let is_own_report = state.book.is_own_report(self.session, self.conn(), sequence);
+        let is_own_report = state.table.is_own_report(self.session, self.conn(), sequence);
         // A replay from a cursor may have made the report a pending delivery.
         let is_pending = |open: &OpenSession| open.deliveries.next_broadcast_sequence(sequence) == Some(sequence);
-        if is_own_report == Some(false) && !state.book.get(self.session).is_some_and(is_pending) {
+        if is_own_report == Some(false) && !state.table.get(self.session).is_some_and(is_pending) {
             self.place = LogPosition { pending_from: sequence + 1, log_from: sequence + 1 };
             return PageProgress::On;
         }
@@ -370,7 +370,7 @@ impl LogReader {
                 // A redriven event has an attempt even if it has expired.
                 let attempt = self.begin_attempts_and_write_redelivered(state, at, sequence, &logged.event);
                 if (attempt.is_some() || self.should_send_event(state, at, sequence, &logged))
-                    && let Some(open) = state.book.get(self.session)
+                    && let Some(open) = state.table.get(self.session)
                 {
                     let cursor = open.cursor(sequence);
                     let stamp = DeliveryStamp { mode: logged.mode, place: Some((sequence, &cursor)) };
@@ -395,7 +395,7 @@ impl LogReader {
         sequence: u64,
         event: &SessionEvent,
     ) -> Option<AttemptStamp> {
-        let session = state.book.get_mut(self.session)?;
+        let session = state.table.get_mut(self.session)?;
         let before = PendingKey { sequence, subscription: 0 };
         let mut highest = None;
         for key in session.deliveries.page(before, sequence, session.subscriptions.len() + 1) {
@@ -434,7 +434,7 @@ impl LogReader {
             });
         }
 
-        state.book.refresh_session_timer_and_accounting(self.session);
+        state.table.refresh_session_timer_and_accounting(self.session);
         highest
     }
 }

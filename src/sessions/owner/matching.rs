@@ -231,8 +231,8 @@ mod tests {
             };
             session.subscriptions.insert(1, subscription);
 
-            let of = SubscriptionRef { session: self.state.book.insert(session), number: 1 };
-            self.state.subscribers.insert(&self.state.book, of);
+            let of = SubscriptionRef { session: self.state.table.insert(session), number: 1 };
+            self.state.subscribers.insert(&self.state.table, of);
             of
         }
 
@@ -294,17 +294,17 @@ mod tests {
         let mut core = Core::new();
         let [one, other] = ["one", "other"].map(|name| core.subscribe(name, Some(name), &json!({ "target": "a" })));
 
-        let session = core.state.book.get_mut(one.session).unwrap();
+        let session = core.state.table.get_mut(one.session).unwrap();
         core.state.subscribers.replace_filter(one, session, parse_filter(&json!({ "target": "b" })));
         assert_eq!(core.match_job(Some("one"), "a"), (vec![], 0));
         assert_eq!(core.match_job(Some("one"), "b"), (vec![one], 1));
 
-        core.state.subscribers.remove(&core.state.book, one);
+        core.state.subscribers.remove(&core.state.table, one);
         assert_eq!(core.match_job(Some("one"), "b"), (vec![], 0));
         assert_eq!(core.match_job(Some("other"), "a"), (vec![other], 1));
         assert!(!core.state.subscribers.shared.subscribing.get().is_empty());
 
-        core.state.subscribers.remove(&core.state.book, other);
+        core.state.subscribers.remove(&core.state.table, other);
         core.state.subscribers.assert_empty();
         assert!(core.state.subscribers.shared.subscribing.get().is_empty());
     }

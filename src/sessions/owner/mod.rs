@@ -52,8 +52,8 @@ use super::mail::{AttachReply, AttachRequest, MailForClients, MailForOwner, Outb
 use super::output_window::CHECK_INTERVAL;
 use super::pending::worker_tracking::Departure;
 use super::shared::SessionsShared;
-use attempts::queue_dispatch::EXAMINED_PER_TURN;
-use attempts::timer_budget::{DELIVERIES_PER_TURN, TimerBudget};
+use attempts::queue_dispatch::EXAMINED_PER_ITERATION;
+use attempts::timer_budget::{DELIVERIES_PER_ITERATION, TimerBudget};
 use attempts::{HELD_TIME, queue_dispatch, worker_leases};
 use ledger::{CommitWaiter, LedgerEntry};
 use lifecycle::SessionEnding;
@@ -69,7 +69,7 @@ pub use ledger::rows::SEQUENCES_RESERVED;
 /// While a message takes several iterations, live text is held back so that each stream needs only one write. It is
 /// flushed early once it exceeds the core's session memory divided by this number.
 const UNFLUSHED_DIVISOR: usize = 8;
-const REPLAYED_PER_TURN: usize = 1024;
+const REPLAYED_PER_ITERATION: usize = 1024;
 
 /// The component that holds one core's sessions and handles all messages for them.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ pub struct SessionOwner {
     state: OwnerState,
     /// Ended sessions and subscriptions whose pending deliveries are becoming dead letters.
     endings: VecDeque<SessionEnding>,
-    /// Streams whose next page waits for the store or an output turn, by session.
+    /// Streams whose next page waits for the store or an output grant, by session.
     stalled: HashMap<SessionRef, Vec<LogReader>>,
     replays: Vec<LogReplay>,
     /// The batch that the message at the head of the queue is delivering.
@@ -154,12 +154,12 @@ impl SessionOwner {
             }
             MailForOwner::Taken { session } => {
                 self.replays.iter_mut().for_each(|replay| replay.on_streams_drained(session, from));
-                if let Some(open) = self.state.book.get_mut(session) {
-                    open.viewers.confirm_drained(from);
+                if let Some(open) = self.state.table.get_mut(session) {
+                    open.streams.confirm_drained(from);
                 }
             }
             MailForOwner::Detach { conn, session } => self.detach_stream(at, from, conn, session),
-            MailForOwner::Ask(ask) => {
+            MailForOwner::Query(ask) => {
                 self.endings.extend(admin_queries::handle_admin_query(&mut self.state, at, sent, from, &ask))
             }
             MailForOwner::Store(answer) => self.on_store_response(at, sent, answer),
@@ -188,7 +188,7 @@ impl SessionOwner {
 
     /// Records that the relay itself is closing a stream, so that the disconnection does not count as a worker failure.
     fn record_relay_initiated_disconnect(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
-        if let Some(attached) = self.state.book.get_mut(of).and_then(|session| session.viewers.get_mut((core, conn))) {
+        if let Some(attached) = self.state.table.get_mut(of).and_then(|session| session.streams.get_mut((core, conn))) {
             attached.is_dismissed = true;
         }
     }
@@ -201,8 +201,8 @@ impl SessionOwner {
     /// Ends an iteration: runs due timers and replays, flushes live text, and commits the ledger.
     pub fn run(&mut self, at: Moment, sent: &mut Outbound) -> Work {
         let mut left = self.timers.deliveries_allowed_this_iteration(!sent.is_empty());
-        let was_pacing = self.state.book.has_sessions_awaiting_turn();
-        let mut work = self.run_output_turns(at, sent);
+        let was_pacing = self.state.table.has_sessions_awaiting_grant();
+        let mut work = self.run_output_grants(at, sent);
 
         // Dead letters that cannot be written would pile up in memory, so none are made.
         let ledger = &self.state.ledger;
@@ -225,17 +225,17 @@ impl SessionOwner {
         }
 
         self.route_queued_relay_events(at, sent);
-        let fresh_max =
+        let unflushed_max =
             self.state.shared.limits.session_bytes_max / self.state.shared.owners.cores() / UNFLUSHED_DIVISOR;
-        if !self.is_mid_message || was_pacing || self.state.book.unflushed_bytes() > fresh_max {
-            self.state.book.flush(sent);
-            self.state.book.end_output_turns(at.now);
+        if !self.is_mid_message || was_pacing || self.state.table.unflushed_bytes() > unflushed_max {
+            self.state.table.flush(sent);
+            self.state.table.end_output_grants(at.now);
         }
-        self.window_check_at = self.state.book.has_sessions_awaiting_turn().then(|| at.now.after(CHECK_INTERVAL));
+        self.window_check_at = self.state.table.has_sessions_awaiting_grant().then(|| at.now.after(CHECK_INTERVAL));
         self.publish_spare_held_bytes();
 
-        self.state.book.refresh_stale_timers();
-        self.timers.end_iteration(!self.is_draining && self.state.book.session_with_due_timer(at.now).is_some());
+        self.state.table.refresh_stale_timers();
+        self.timers.end_iteration(!self.is_draining && self.state.table.session_with_due_timer(at.now).is_some());
         self.state.ledger.commit();
         work
     }
@@ -249,7 +249,7 @@ impl SessionOwner {
         let AttachRequest { conn, session: name, heartbeat, last_event_id, options } = wanted;
 
         let refusal = |status, message: &'static str| Err(PostRejection { status, message: message.into() });
-        let found = match self.state.book.find(&name, at.now) {
+        let found = match self.state.table.find(&name, at.now) {
             SessionLookup::Open(session) => Ok(session),
             SessionLookup::Foreign => refusal(404, "session_id: no such session"),
             SessionLookup::Ended(SessionEnd::Closed) => refusal(410, posted_events::CLOSED_BY_CLIENT),
@@ -273,43 +273,43 @@ impl SessionOwner {
         self.route_queued_relay_events(at, sent);
 
         worker_leases::attach_stream(&mut self.state, at, session, (core, conn), options);
-        let Some(open) = self.state.book.get_mut(session) else { return };
+        let Some(open) = self.state.table.get_mut(session) else { return };
         // In a new session, `Last-Event-ID` comes from an earlier one, whose version is unknown.
         open.is_version_chosen |= last_event_id.is_some() && open.stage == SessionStage::Ready;
         let attached = Ok(AttachReply { session, heartbeat: open.heartbeat });
         sent.push_back((core, MailForClients::Attached { conn, attached }.into()));
 
         let reader = LogReader::for_new_stream(&mut self.state, at, session, (core, conn), last_event_id);
-        if let Some(open) = self.state.book.get_mut(session).filter(|open| open.stage == SessionStage::Opened) {
+        if let Some(open) = self.state.table.get_mut(session).filter(|open| open.stage == SessionStage::Opened) {
             open.stage = SessionStage::Ready;
             lifecycle::save_session(&mut self.state, session);
         }
 
-        self.state.book.refresh_session_timer_and_accounting(session);
+        self.state.table.refresh_session_timer_and_accounting(session);
         self.send_next_page(at, sent, reader);
     }
 
-    /// Sends a stream its next page, or makes it wait for a database read or an output turn.
+    /// Sends a stream its next page, or makes it wait for a database read or an output grant.
     fn send_next_page(&mut self, at: Moment, sent: &mut Outbound, mut reader: LogReader) {
         let session = reader.session();
         let (core, conn) = reader.conn();
-        if !self.state.book.get(session).is_some_and(|open| open.viewers.has(core, conn)) {
+        if !self.state.table.get(session).is_some_and(|open| open.streams.has(core, conn)) {
             return;
         }
         // Earlier live text must precede this page, or the stream would receive it twice.
-        self.state.book.flush(sent);
+        self.state.table.flush(sent);
         let Some(page) = reader.build_next_page(&mut self.state, at) else {
             return self.stalled.entry(session).or_default().push(reader);
         };
         if page.next.is_none()
-            && let Some(open) = self.state.book.get_mut(session)
+            && let Some(open) = self.state.table.get_mut(session)
         {
-            open.viewers.go_live(core, conn);
+            open.streams.go_live(core, conn);
             reset_live_delay_if_caught_up(open, at.now);
-            open.viewers.record_sent_bytes(page.text.len().saturating_sub(open.viewers.outstanding_bytes()));
+            open.streams.record_sent_bytes(page.text.len().saturating_sub(open.streams.outstanding_bytes()));
             open.last_shown = open.last_shown.max(open.first_unreadable_sequence() - 1);
             open.missed = Vec::new();
-            self.state.book.refresh_session_timer_and_accounting(session);
+            self.state.table.refresh_session_timer_and_accounting(session);
         }
         // Charging for the page lets stalled streams be detected before many more pages are built.
         self.state.spent += routing::work_cost_of_copying(page.text.len());
@@ -318,21 +318,21 @@ impl SessionOwner {
 
     /// Removes a closed stream, and its session if that is over.
     fn detach_stream(&mut self, at: Moment, core: CoreId, conn: ConnId, of: SessionRef) {
-        if !self.state.book.get(of).is_some_and(|session| session.viewers.has(core, conn)) {
+        if !self.state.table.get(of).is_some_and(|session| session.streams.has(core, conn)) {
             return;
         }
         let why = if self.is_draining { Departure::Orderly } else { Departure::Failure };
         worker_leases::detach_stream(&mut self.state, at, of, (core, conn), why, self.reconnect_time);
-        let Some(session) = self.state.book.get_mut(of) else { return };
-        if session.viewers.is_empty() {
+        let Some(session) = self.state.table.get_mut(of) else { return };
+        if session.streams.is_empty() {
             // The next stream starts with all pending deliveries anyway.
             session.missed = Vec::new();
             self.stalled.remove(&of);
         }
         if lifecycle::is_removable(session) {
-            self.state.book.remove(of);
+            self.state.table.remove(of);
         } else {
-            self.state.book.refresh_session_timer_and_accounting(of);
+            self.state.table.refresh_session_timer_and_accounting(of);
         }
     }
 
@@ -358,9 +358,9 @@ impl SessionOwner {
 
     /// Runs the due timers of sessions, within the work limit `left`.
     fn run_timers(&mut self, at: Moment, sent: &mut Outbound, mut left: usize) {
-        self.state.book.refresh_stale_timers();
+        self.state.table.refresh_stale_timers();
         while left > 0
-            && let Some(session) = self.state.book.session_with_due_timer(at.now)
+            && let Some(session) = self.state.table.session_with_due_timer(at.now)
         {
             left -= 1;
             self.run_session_timers(at, sent, session, &mut left);
@@ -368,7 +368,7 @@ impl SessionOwner {
     }
 
     fn run_session_timers(&mut self, at: Moment, sent: &mut Outbound, session: SessionRef, left: &mut usize) {
-        let before = self.state.book.get(session).map_or(0, |open| open.deliveries.examined());
+        let before = self.state.table.get(session).map_or(0, |open| open.deliveries.examined());
 
         if log_lookup::retry_failed_read(&mut self.state, at, session) {
             self.resume_waiting_streams(at, sent, session);
@@ -378,16 +378,16 @@ impl SessionOwner {
         queue_dispatch::send_queued_deliveries(&mut self.state, at, session);
         routing::trim_history(&mut self.state, at, session);
         self.check_timeouts(at, sent, session);
-        self.state.book.refresh_session_timer_and_accounting(session);
-        self.state.book.refresh_stale_timers();
+        self.state.table.refresh_session_timer_and_accounting(session);
+        self.state.table.refresh_stale_timers();
 
-        let examined = self.state.book.get(session).map_or(0, |open| open.deliveries.examined_since(before));
-        *left = left.saturating_sub(examined / (EXAMINED_PER_TURN / DELIVERIES_PER_TURN));
+        let examined = self.state.table.get(session).map_or(0, |open| open.deliveries.examined_since(before));
+        *left = left.saturating_sub(examined / (EXAMINED_PER_ITERATION / DELIVERIES_PER_ITERATION));
     }
 
     /// Advances the replays that are not blocked.
     fn advance_replays(&mut self, at: Moment) -> Work {
-        let mut left = REPLAYED_PER_TURN;
+        let mut left = REPLAYED_PER_ITERATION;
         self.replays.retain_mut(|replay| {
             loop {
                 match replay.replay_next_event(&mut self.state, at) {
@@ -423,7 +423,7 @@ impl SessionOwner {
                 let bytes = found.as_ref().map_or(0, QueryResult::event_bytes);
                 if let Some(session) = log_lookup::on_query_result(&mut self.state, at, token, found) {
                     self.resume_waiting_streams(at, sent, session);
-                    if bytes > log_lookup::FETCHED_BYTES || self.state.book.has_output_turn(session) {
+                    if bytes > log_lookup::FETCHED_BYTES || self.state.table.has_output_grant(session) {
                         self.run_due_deliveries_at_once(at, sent, session);
                     }
                 }
@@ -454,12 +454,12 @@ impl SessionOwner {
         }
     }
 
-    /// Resumes the streams that waited for a database read or an output turn.
+    /// Resumes the streams that waited for a database read or an output grant.
     fn resume_waiting_streams(&mut self, at: Moment, sent: &mut Outbound, session: SessionRef) {
         for reader in self.stalled.remove(&session).unwrap_or_default() {
             self.send_next_page(at, sent, reader);
         }
-        self.state.book.refresh_session_timer_and_accounting(session);
+        self.state.table.refresh_session_timer_and_accounting(session);
     }
 
     /// Completes a ledger entry whose commit succeeded.
@@ -488,14 +488,14 @@ impl SessionOwner {
         self.awaited_replies == 0
             && self.endings.is_empty()
             && self.state.ledger.is_idle()
-            && self.state.book.held_bytes_awaiting_turns() == 0
+            && self.state.table.held_bytes_awaiting_grants() == 0
     }
 
     #[cfg(test)]
     pub(in crate::sessions) fn assert_empty(&self) {
         assert!(self.is_idle() && self.endings.is_empty() && self.replays.is_empty(), "{self:?}");
         assert!(self.stalled.is_empty() && self.state.announcer.is_empty(), "{self:?}");
-        self.state.book.assert_empty();
+        self.state.table.assert_empty();
         self.state.subscribers.assert_empty();
     }
 
@@ -510,7 +510,7 @@ impl SessionOwner {
         if self.is_draining {
             return self.window_check_at;
         }
-        Deadline::earliest([self.state.book.next_at(), self.held_until, self.window_check_at])
+        Deadline::earliest([self.state.table.next_at(), self.held_until, self.window_check_at])
     }
 }
 
@@ -519,7 +519,7 @@ fn mark_event_commits_finished(state: &mut OwnerState, entries: &[LedgerEntry], 
     let mut sessions = Vec::new();
     for entry in entries {
         if let LedgerEntry::Tracked(of, key) = entry
-            && let Some(session) = state.book.get_mut(*of)
+            && let Some(session) = state.table.get_mut(*of)
             && session.deliveries.on_commit_finished(key.sequence)
         {
             if !is_stored {

@@ -52,7 +52,7 @@ impl SessionOwner {
 
         match found {
             Ok(Some(session)) => {
-                self.posting = self.state.book.get(session).map(|open| (session, open.tenant.clone()));
+                self.posting = self.state.table.get(session).map(|open| (session, open.tenant.clone()));
                 self.handle_events_of_post_part(at, sent, post, session, &mut part);
                 if !part.events.is_empty() || self.fanout.is_some() {
                     part.is_further = true;
@@ -84,7 +84,7 @@ impl SessionOwner {
         of: SessionRef,
         part: &mut PostPart,
     ) {
-        let Some(session) = self.state.book.get_mut(of) else { return };
+        let Some(session) = self.state.table.get_mut(of) else { return };
         if !part.events.is_empty() {
             session.last_client = at.now;
             session.last_traffic = at.now;
@@ -111,7 +111,7 @@ impl SessionOwner {
             let before = self.state.ledger.edit_count();
             let ending = self.endings.len();
             match self.handle_posted_event(at, sent, of, &tenant, &event) {
-                Err(fault) => part.outcome.rejected.push((index, fault)),
+                Err(error) => part.outcome.rejected.push((index, error)),
                 Ok(()) => {
                     part.outcome.accepted += 1;
                     // A repeated event, ack or subscription changes nothing, but the first may not be stored yet.
@@ -139,7 +139,7 @@ impl SessionOwner {
             self.route_queued_relay_events(at, sent);
         }
 
-        self.state.book.refresh_session_timer_and_accounting(of);
+        self.state.table.refresh_session_timer_and_accounting(of);
     }
 
     /// Routes a finished part's events to the other owners, and counts the `Stored` replies that the POST must await.
@@ -169,7 +169,7 @@ impl SessionOwner {
         event: &Arc<SessionEvent>,
     ) -> Result<(), SessionProtocolError> {
         let state = &mut self.state;
-        if state.book.get(of).is_none_or(OpenSession::has_ended) {
+        if state.table.get(of).is_none_or(OpenSession::has_ended) {
             return Err(session_closed_error());
         }
 
@@ -210,7 +210,7 @@ impl SessionOwner {
         let state = &mut self.state;
         if matches!(action, ControlAction::Open(_) | ControlAction::Capabilities | ControlAction::Subscribe) {
             // Every producer posts `session.opened`, which must not change what other clients' streams receive.
-            let is_used = state.book.get(of).is_some_and(|session| session.is_envelope_version_in_use());
+            let is_used = state.table.get(of).is_some_and(|session| session.is_envelope_version_in_use());
             if !(is_used && matches!(action, ControlAction::Open(_))) {
                 lifecycle::set_envelope_version(state, at, of, event.version());
             }
@@ -239,12 +239,12 @@ impl SessionOwner {
             }
             ControlAction::Cancel(id) => {
                 if let Some(number) = id.and_then(|id| updates::cancel_subscription_request(state, at, of, &id)) {
-                    let fault = SessionProtocolError::new(ErrorCode::SessionClosed, "subscription cancelled");
-                    self.endings.push_back(SessionEnding::of_subscriptions(state, of, vec![number], &fault));
+                    let error = SessionProtocolError::new(ErrorCode::SessionClosed, "subscription cancelled");
+                    self.endings.push_back(SessionEnding::of_subscriptions(state, of, vec![number], &error));
                 }
             }
             ControlAction::Capabilities => {
-                if let Some(session) = state.book.get(of) {
+                if let Some(session) = state.table.get(of) {
                     let payload = lifecycle::capabilities(state, session);
                     routing::queue_relay_event(state, at, of, "capabilities.declared", Some(event), &payload);
                 }
@@ -360,7 +360,7 @@ fn find_or_open_session(
     let refusal = |status, message: &'static str| Err(PostRejection { status, message: message.into() });
     let version = if part.opens { part.events.front().map(|(_, event)| event.version()) } else { None };
 
-    match state.book.find(&part.session, at.now) {
+    match state.table.find(&part.session, at.now) {
         SessionLookup::Open(session) => Ok(Some(session)),
         // The session ended after the first part, so the remaining events are rejected one by one.
         _ if part.is_further => Ok(None),

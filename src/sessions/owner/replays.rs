@@ -62,7 +62,7 @@ pub(crate) struct LogReplay {
 pub(crate) enum ReplayProgress {
     /// It can continue at once.
     On,
-    /// It waits for a stream, an ack, the database or an output turn.
+    /// It waits for a stream, an ack, the database or an output grant.
     Waits,
     /// It has ended.
     Over,
@@ -101,7 +101,7 @@ impl LogReplay {
 
     /// Records the subscription's expiring deliveries, so that the replay does not give them a second dead letter.
     pub(super) fn record_expiring_deliveries(&mut self, state: &mut OwnerState) {
-        let Some(session) = state.book.get(self.session) else { return };
+        let Some(session) = state.table.get(self.session) else { return };
         let deliveries = &session.deliveries;
         let keys = deliveries.page(PendingKey { sequence: self.next, subscription: 0 }, self.end, deliveries.len());
         state.spent += keys.len();
@@ -131,18 +131,18 @@ impl LogReplay {
 
     /// Replays at most one event.
     pub(crate) fn replay_next_event(&mut self, state: &mut OwnerState, at: Moment) -> ReplayProgress {
-        let Some(session) = state.book.get(self.session) else { return ReplayProgress::Over };
+        let Some(session) = state.table.get(self.session) else { return ReplayProgress::Over };
         let is_wanted = session.subscriptions.get(&self.subscription).is_some_and(|known| !known.is_over);
         if !is_wanted {
             return ReplayProgress::Over;
         }
 
-        if !session.viewers.has_live() {
+        if !session.streams.has_live() {
             self.undrained = CoreMask::NONE;
             return ReplayProgress::Waits;
         }
-        let has_room = session.deliveries.len() < state.shared.limits.session_pending_max.div_ceil(2);
-        if !self.is_confirmed || !self.undrained.is_empty() || !has_room {
+        let has_capacity = session.deliveries.len() < state.shared.limits.session_pending_max.div_ceil(2);
+        if !self.is_confirmed || !self.undrained.is_empty() || !has_capacity {
             return ReplayProgress::Waits;
         }
 
@@ -176,7 +176,7 @@ impl LogReplay {
             LogRead::Loading => return ReplayProgress::Waits,
             LogRead::Missing => sequence,
             LogRead::Available(logged) => {
-                if state.book.pause_streams_if_window_full(self.session, logged.event.json().len()) {
+                if state.table.pause_streams_if_window_full(self.session, logged.event.json().len()) {
                     return ReplayProgress::Waits;
                 }
 
@@ -201,7 +201,7 @@ impl LogReplay {
     fn replay_event(&mut self, state: &mut OwnerState, at: Moment, key: PendingKey, logged: &LoggedEvent) {
         let sequence = key.sequence;
         let event = &logged.event;
-        let Some(session) = state.book.get_mut(self.session) else { return };
+        let Some(session) = state.table.get_mut(self.session) else { return };
         let subscription = session.subscriptions.get_mut(&self.subscription);
         let Some(subscription) = subscription.filter(|known| known.filter.matches(&subject(event))) else { return };
 
@@ -215,7 +215,7 @@ impl LogReplay {
             if !is_queued {
                 attempts::send_attempt(state, at, self.session, key, logged, None);
             }
-            return state.book.refresh_session_timer_and_accounting(self.session);
+            return state.table.refresh_session_timer_and_accounting(self.session);
         }
 
         let mut attempt = None;
@@ -232,23 +232,23 @@ impl LogReplay {
             }
         }
 
-        // A tracked event that expired during a wait for an output turn is left to its timer.
+        // A tracked event that expired during a wait for an output grant is left to its timer.
         let becomes_dead_letter = mode.is_tracked() && logged.is_expired;
         let cursor = session.cursor(sequence);
         let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
         if !is_queued
             && !becomes_dead_letter
-            && state.book.queue_live_event(self.session, event, false, &stamp, attempt)
+            && state.table.queue_live_event(self.session, event, false, &stamp, attempt)
                 >= state.shared.limits.page_bytes()
-            && let Some(session) = state.book.get_mut(self.session)
+            && let Some(session) = state.table.get_mut(self.session)
         {
-            self.undrained = session.viewers.request_write_confirmation();
+            self.undrained = session.streams.request_write_confirmation();
         }
-        state.book.refresh_session_timer_and_accounting(self.session);
+        state.table.refresh_session_timer_and_accounting(self.session);
     }
 
     fn emit_replayed_event(&self, state: &mut OwnerState, at: Moment) {
-        let Some(session) = state.book.get(self.session) else { return };
+        let Some(session) = state.table.get(self.session) else { return };
         let from = session.cursor(self.after);
         let to = session.cursor(self.last);
         let earliest = self.gap.map(|sequence| session.cursor(sequence));

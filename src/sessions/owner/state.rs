@@ -27,7 +27,7 @@ pub struct OwnerState {
     /// This core's metrics.
     pub metrics: Arc<CoreMetrics>,
     /// The session table.
-    pub book: SessionTable,
+    pub table: SessionTable,
     /// The subscription index.
     pub subscribers: Subscribers,
     /// The uncommitted database changes.
@@ -45,7 +45,7 @@ impl OwnerState {
         Self {
             core,
             metrics: shared.metrics.core(usize::from(core.0)),
-            book: SessionTable::new(core, Arc::clone(&shared)),
+            table: SessionTable::new(core, Arc::clone(&shared)),
             subscribers: Subscribers::new(core, Arc::clone(&shared)),
             ledger: Ledger::new(core, store),
             announcer: Announcer::new(core),
@@ -66,7 +66,7 @@ pub(super) fn match_subscriptions(
     event: &SessionEvent,
     origin: &Origin,
 ) -> Vec<MatchedSubscription> {
-    let matched = state.subscribers.matching(&state.book, event, origin);
+    let matched = state.subscribers.matching(&state.table, event, origin);
     state.spent += (state.subscribers.last_step_count() - matched.len()) / MATCHING_STEPS_PER_DELIVERY;
     matched
 }

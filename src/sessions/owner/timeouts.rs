@@ -25,12 +25,12 @@ use crate::sessions::pending::worker_tracking::Departure;
 use crate::sessions::relay_events;
 
 fn make_dormant(state: &mut OwnerState, at: Moment, of: SessionRef) {
-    let streams = state.book.get(of).map(|session| session.viewers.streams_sorted_by_worker()).unwrap_or_default();
+    let streams = state.table.get(of).map(|session| session.streams.streams_sorted_by_worker()).unwrap_or_default();
     for (stream, _) in streams {
-        state.book.queue_stream_instruction(of, stream, StreamOrder::End);
+        state.table.queue_stream_instruction(of, stream, StreamOrder::End);
         worker_leases::detach_stream(state, at, of, stream, Departure::Orderly, Duration::ZERO);
     }
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     session.missed = Vec::new();
     if !session.fetched.is_coming {
         session.fetched = FetchedEvents::default();
@@ -41,17 +41,17 @@ fn make_dormant(state: &mut OwnerState, at: Moment, of: SessionRef) {
     };
     let untracked = session.subscriptions.iter().filter(|(_, one)| !one.mode.is_tracked());
     for number in untracked.map(|(number, _)| *number).collect::<Vec<_>>() {
-        state.subscribers.remove(&state.book, SubscriptionRef { session: of, number });
+        state.subscribers.remove(&state.table, SubscriptionRef { session: of, number });
         lifecycle::drop_subscription(state, of, number);
     }
-    state.book.make_dormant(of, dormancy);
+    state.table.make_dormant(of, dormancy);
     lifecycle::save_session(state, of);
 }
 
 impl SessionOwner {
     /// Times a session out or expires it, if that is due.
     pub(super) fn check_timeouts(&mut self, at: Moment, sent: &mut Outbound, of: SessionRef) {
-        let Some(session) = self.state.book.get(of) else { return };
+        let Some(session) = self.state.table.get(of) else { return };
         if session.expires_at().is_some_and(|deadline| deadline.is_due(at.now)) {
             return self.expire_session(at, of, "no client connected within AEP_SUBSCRIPTION_EXPIRY");
         }
@@ -64,7 +64,7 @@ impl SessionOwner {
         self.route_queued_relay_events(at, sent);
         self.stalled.remove(&of);
         make_dormant(&mut self.state, at, of);
-        while let Some(oldest) = self.state.book.oldest_dormant_over_limit() {
+        while let Some(oldest) = self.state.table.oldest_dormant_over_limit() {
             self.expire_session(
                 at,
                 oldest,
@@ -77,7 +77,7 @@ impl SessionOwner {
     /// deliveries become dead letters.
     pub(crate) fn expire_session(&mut self, at: Moment, of: SessionRef, why: &str) {
         let state = &mut self.state;
-        let Some(session) = state.book.get(of) else { return };
+        let Some(session) = state.table.get(of) else { return };
         let name = Arc::clone(&session.name);
         let mut notices = Vec::new();
         for (number, subscription) in session.subscriptions.iter().filter(|(_, one)| !one.is_over) {
@@ -92,10 +92,10 @@ impl SessionOwner {
         for payload in notices {
             routing::queue_relay_event(state, at, of, "subscription.expired", None, &payload);
         }
-        let fault = SessionProtocolError::new(ErrorCode::SessionError, "subscription expired");
+        let error = SessionProtocolError::new(ErrorCode::SessionError, "subscription expired");
         let last =
-            state.announcer.event("session.closed", &name, None, &relay_events::session_error(&name, &fault), at.time);
+            state.announcer.event("session.closed", &name, None, &relay_events::session_error(&name, &error), at.time);
         self.endings
-            .push_back(SessionEnding::of_session(state, at, of, SessionEnd::Left, Arc::new(last)).with_error(&fault));
+            .push_back(SessionEnding::of_session(state, at, of, SessionEnd::Left, Arc::new(last)).with_error(&error));
     }
 }

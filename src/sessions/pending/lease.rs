@@ -25,7 +25,7 @@ pub(crate) struct LeaseTerms<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AckTarget<'a> {
     pub(crate) event_id: &'a str,
-    /// Tells apart events that share an id.
+    /// Distinguishes events that share an id.
     pub(crate) sequence: Option<u64>,
     /// The attempt that the answer is about.
     pub(crate) attempt: Option<u32>,

@@ -102,7 +102,7 @@ pub struct Pending {
     is_suspect: bool,
     /// Its worker has reported progress on the last attempt.
     is_started: bool,
-    /// A checksum of the event, which tells apart events that share an id. 0 until this process has sent it.
+    /// A checksum of the event, which distinguishes events that share an id. 0 until this process has sent it.
     content: u32,
     /// A hash of the event's `task_id`. 0 if it has none or has not been sent.
     task: u32,

@@ -4,8 +4,8 @@
 //! Their deliveries do not follow the session log. `owner/attempts/queue_dispatch.rs` sends them when there is capacity. A
 //! delivery is in flight while its lease is held, which excludes its backoff.
 //!
-//! Ready deliveries wait in *lanes*. Workers treat all deliveries of a lane alike, so `scheduler.rs` examines only the
-//! first of each lane, and a delivery that must wait holds back no other that could be sent.
+//! Ready deliveries wait in *buckets*. Workers treat all deliveries of a bucket alike, so `scheduler.rs` examines only
+//! the first of each bucket, and a delivery that must wait holds back no other that could be sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,14 +38,14 @@ pub(crate) struct DeliveryOptions {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct QueueLane {
+struct QueueBucket {
     risk: AttemptRisk,
     /// The only worker that may get these deliveries while their leases last, because it may still be running them.
     holder: Option<WorkerId>,
 }
 
-impl QueueLane {
-    /// Returns a delivery's lane, if it is ready to be sent.
+impl QueueBucket {
+    /// Returns a delivery's bucket, if it is ready to be sent.
     fn for_delivery(entry: &Pending) -> Option<Self> {
         let holder = match entry.worker {
             Some(worker) if entry.lease == QueueLease::Unconfirmed && !entry.is_last_attempt() => Some(worker),
@@ -57,9 +57,9 @@ impl QueueLane {
     }
 }
 
-/// The first delivery of a lane, with the properties of that lane and its queue.
+/// The first delivery of a bucket, with the properties of that bucket and its queue.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct LaneHead {
+pub(super) struct BucketHead {
     pub(super) key: PendingKey,
     pub(super) options: QueueOptions,
     pub(super) risk: AttemptRisk,
@@ -70,8 +70,8 @@ pub(super) struct LaneHead {
 struct WorkQueue {
     options: QueueOptions,
     in_flight: BTreeSet<u64>,
-    /// No lane is empty.
-    ready: BTreeMap<QueueLane, BTreeSet<u64>>,
+    /// No bucket is empty.
+    ready: BTreeMap<QueueBucket, BTreeSet<u64>>,
     /// The subscription has ended, so nothing more is sent.
     is_stopped: bool,
 }
@@ -109,13 +109,13 @@ impl WorkQueues {
         shared.map(|queue| queue.options.prefetch).max().unwrap_or(0)
     }
 
-    /// Iterates over the first delivery of each lane, in the queues that may send.
-    pub(super) fn first_delivery_of_each_lane(&self) -> impl Iterator<Item = LaneHead> {
+    /// Iterates over the first delivery of each bucket, in the queues that may send.
+    pub(super) fn first_delivery_of_each_bucket(&self) -> impl Iterator<Item = BucketHead> {
         let open = self.by_subscription.iter().filter(|(_, queue)| queue.can_send_another_delivery());
         open.flat_map(|(&subscription, queue)| {
-            queue.ready.iter().filter_map(move |(&QueueLane { risk, holder }, ready)| {
+            queue.ready.iter().filter_map(move |(&QueueBucket { risk, holder }, ready)| {
                 let key = PendingKey { sequence: *ready.first()?, subscription };
-                Some(LaneHead { key, options: queue.options, risk, holder })
+                Some(BucketHead { key, options: queue.options, risk, holder })
             })
         })
     }
@@ -131,8 +131,8 @@ impl WorkQueues {
         let Some(queue) = self.by_subscription.get_mut(&key.subscription) else { return };
         if entry.lease == QueueLease::Held {
             queue.in_flight.insert(key.sequence);
-        } else if let Some(lane) = QueueLane::for_delivery(entry) {
-            queue.ready.entry(lane).or_default().insert(key.sequence);
+        } else if let Some(bucket) = QueueBucket::for_delivery(entry) {
+            queue.ready.entry(bucket).or_default().insert(key.sequence);
         }
         if let Some(id) = entry.worker
             && entry.is_leased()
@@ -154,10 +154,10 @@ impl WorkQueues {
     pub(super) fn unindex_delivery(&mut self, fleet: &mut WorkerFleet, key: PendingKey, entry: &Pending) {
         let Some(queue) = self.by_subscription.get_mut(&key.subscription) else { return };
         queue.in_flight.remove(&key.sequence);
-        if let Some(lane) = QueueLane::for_delivery(entry)
-            && queue.ready.get_mut(&lane).is_some_and(|ready| ready.remove(&key.sequence) && ready.is_empty())
+        if let Some(bucket) = QueueBucket::for_delivery(entry)
+            && queue.ready.get_mut(&bucket).is_some_and(|ready| ready.remove(&key.sequence) && ready.is_empty())
         {
-            queue.ready.remove(&lane);
+            queue.ready.remove(&bucket);
         }
 
         let Some(id) = entry.worker else { return };
@@ -216,11 +216,12 @@ impl Deliveries {
         }
     }
 
-    /// Returns the earliest arrival or previous attempt among the first deliveries of all lanes, in Unix milliseconds.
+    /// Returns the earliest arrival or previous attempt among the first deliveries of all buckets, in Unix
+    /// milliseconds.
     pub(crate) fn oldest_queued_since_ms(&self) -> Option<u64> {
         let heads = self.queues.by_subscription.iter().flat_map(|(&subscription, queue)| {
-            let lanes = queue.ready.values().filter_map(BTreeSet::first);
-            lanes.filter_map(move |&sequence| self.get(PendingKey { sequence, subscription }))
+            let buckets = queue.ready.values().filter_map(BTreeSet::first);
+            buckets.filter_map(move |&sequence| self.get(PendingKey { sequence, subscription }))
         });
         heads.map(|entry| entry.last_attempt.as_millis()).min()
     }

@@ -1,14 +1,14 @@
 //! Chooses the next delivery of a session's work queues, and the worker that gets it (protocol §5).
 //!
-//! Each worker makes an *offer* for the first delivery of each lane, unless a rule excludes it. The best offer wins.
+//! Each worker makes an *offer* for the first delivery of each bucket, unless a rule excludes it. The best offer wins.
 //! The rules that concern only one worker are in `worker_eligibility.rs`.
 //!
-//! Lanes and workers (`worker_loads.rs`) are examined in the order that breaks ties, so a search usually ends at the
+//! Buckets and workers (`worker_loads.rs`) are examined in the order that breaks ties, so a search usually ends at the
 //! first.
 
 use std::cell::OnceCell;
 
-use super::queue::LaneHead;
+use super::queue::BucketHead;
 use super::worker_eligibility::{AttemptRisk, QueueWorker, WorkerHealth, WorkerId};
 use super::{AT_ONCE, Deliveries, PendingKey};
 use crate::base::time::{Deadline, Now};
@@ -47,7 +47,7 @@ struct SuspectReservation {
 
 impl SuspectReservation {
     /// Returns whether `head` is a newer last attempt that would keep the reserved worker busy.
-    fn blocks_newer_last_attempt(self, head: LaneHead, id: WorkerId, worker: &QueueWorker) -> bool {
+    fn blocks_newer_last_attempt(self, head: BucketHead, id: WorkerId, worker: &QueueWorker) -> bool {
         let is_newer_last_attempt = head.risk.is_last && self.sequence < head.key.sequence;
         self.worker == id && is_newer_last_attempt && !worker.held.is_empty()
     }
@@ -103,12 +103,12 @@ where
         (self.is_live)(id)
     }
 
-    fn has_prefetch_credit(&self, worker: &QueueWorker, head: LaneHead) -> bool {
+    fn has_prefetch_credit(&self, worker: &QueueWorker, head: BucketHead) -> bool {
         worker.has_prefetch_credit(head.key.subscription, head.options.prefetch, self.total_prefetch)
     }
 
     /// Reserves a worker for the oldest suspect among the sorted `heads`, if that can hold back a last attempt.
-    fn reserve_worker_for_oldest_suspect(&self, heads: &[LaneHead]) -> Option<SuspectReservation> {
+    fn reserve_worker_for_oldest_suspect(&self, heads: &[BucketHead]) -> Option<SuspectReservation> {
         if !heads.iter().any(|head| head.risk.is_last) {
             return None;
         }
@@ -117,7 +117,7 @@ where
     }
 
     /// Reserves the worker that can take `head` soonest, if `head` is a suspect that any worker may get.
-    fn reserve_worker_for_crash_suspect(&self, head: LaneHead) -> Option<SuspectReservation> {
+    fn reserve_worker_for_crash_suspect(&self, head: BucketHead) -> Option<SuspectReservation> {
         if !head.risk.is_suspect || head.holder.is_some() {
             return None;
         }
@@ -136,7 +136,7 @@ where
     /// Returns when and where `head` can be sent, or `None` if it must wait for a commit or a worker.
     fn choose_send_time_and_worker(
         &self,
-        head: LaneHead,
+        head: BucketHead,
         reservation: Option<SuspectReservation>,
     ) -> Option<DispatchChoice> {
         let key = head.key;
@@ -172,7 +172,7 @@ where
     /// Returns a worker's offer for `head`, whose last attempt went to `previous`.
     fn worker_availability_for_task(
         &self,
-        head: LaneHead,
+        head: BucketHead,
         id: WorkerId,
         previous: Option<WorkerId>,
     ) -> Option<WorkerOffer> {
@@ -181,7 +181,7 @@ where
             return None;
         }
 
-        let LaneHead { risk, options, holder, .. } = head;
+        let BucketHead { risk, options, holder, .. } = head;
         let healthy_from = self.yield_to_healthier_worker_until(worker, risk)?;
         let is_prefetch_doubted = self.deliveries.fleet.is_prefetch_doubted;
         let safe_from =
@@ -272,13 +272,13 @@ impl Deliveries {
         now: Now,
     ) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
         let scheduler = QueueScheduler::new(self, is_live, connected, health, now);
-        let mut heads: Vec<_> = self.queues.first_delivery_of_each_lane().collect();
+        let mut heads: Vec<_> = self.queues.first_delivery_of_each_bucket().collect();
         self.fleet.count_examined(heads.len());
 
         heads.sort_unstable_by_key(|head| head.key);
         let reservation = scheduler.reserve_worker_for_oldest_suspect(&heads);
 
-        // The lanes that have a holder go first, as in `DispatchChoice`.
+        // The buckets that have a holder go first, as in `DispatchChoice`.
         heads.sort_by_key(|head| !head.options.is_shared || head.holder.is_none());
         let choices = heads.into_iter().filter_map(|head| scheduler.choose_send_time_and_worker(head, reservation));
         let next = min_until(choices, |choice| choice.from == scheduler.now)?;
@@ -300,16 +300,16 @@ mod tests {
 
     type Dispatch = (Deadline, PendingKey, Option<WorkerId>);
 
-    /// Asks every live worker about every lane.
+    /// Asks every live worker about every bucket.
     fn linear_search(deliveries: &Deliveries, live: &[WorkerId], connected: &[WorkerId], now: Now) -> Option<Dispatch> {
         let best_health = deliveries.health_of_workers(connected.iter().copied()).map(|(health, _)| health).min();
         let health = FleetHealth { best: best_health.into(), is_outage: OnceCell::new() };
         let scheduler =
             QueueScheduler::new(deliveries, |id| live.contains(&id), connected.iter().copied(), &health, now);
 
-        let heads = || deliveries.queues.first_delivery_of_each_lane();
+        let heads = || deliveries.queues.first_delivery_of_each_bucket();
         let reservation = heads().filter_map(|head| scheduler.reserve_worker_for_crash_suspect(head)).min();
-        let choose = |head: LaneHead| {
+        let choose = |head: BucketHead| {
             let key = head.key;
             if !head.options.is_shared {
                 return Some(DispatchChoice { from: scheduler.now, is_unheld: true, key, worker: None });

@@ -44,7 +44,7 @@ pub(super) struct WorkerFleet {
     /// A stream has no entry until there is something to record.
     pub(super) workers: BTreeMap<WorkerId, QueueWorker>,
     pub(super) loads: WorkerLoads,
-    /// A wrapping count of the workers and lanes that searches have examined. A `Cell` would make sessions `!Sync`.
+    /// A wrapping count of the workers and buckets that searches have examined. A `Cell` would make sessions `!Sync`.
     examined: AtomicUsize,
     /// When workers are removed. A worker with a grace period is removed whatever it holds, and a worker without one
     /// only once it holds nothing.
@@ -90,7 +90,7 @@ impl Deliveries {
         self.fleet.workers.contains_key(&worker)
     }
 
-    /// Returns a wrapping count of the workers and lanes that searches have examined.
+    /// Returns a wrapping count of the workers and buckets that searches have examined.
     pub(crate) fn examined(&self) -> usize {
         self.fleet.examined.load(Ordering::Relaxed)
     }

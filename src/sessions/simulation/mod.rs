@@ -4,7 +4,7 @@
 //! | File | Contents |
 //! |---|---|
 //! | `world/mod.rs`, `world/` | the random actions |
-//! | `output_waits/` | scripted tests of sessions that wait for an output turn |
+//! | `output_waits/` | scripted tests of sessions that wait for an output grant |
 //! | `sse_client.rs` | a client that parses a stream |
 //! | `model.rs`, `log_checks.rs`, `delivery_checks.rs` | the record of requests and responses, and the checks on it |
 //!

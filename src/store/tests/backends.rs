@@ -85,8 +85,8 @@ on_both_databases! {
     names_and_ids_are_stored_byte_for_byte
 }
 
-fn run_query(store: &mut impl LoadableBackend, question: StoreQuery) -> QueryResult {
-    store.query(&question).unwrap()
+fn run_query(store: &mut impl LoadableBackend, query: StoreQuery) -> QueryResult {
+    store.query(&query).unwrap()
 }
 
 fn stored_events(store: &mut impl LoadableBackend, session: u64) -> Vec<EventRow> {
@@ -171,8 +171,8 @@ fn queries_see_earlier_commits_and_return_pages(place: &impl TestStore) {
         QueryResult::Sequence(None)
     );
 
-    let found = |question| {
-        let (ids, more) = dead_letter_ids(running.query(question));
+    let found = |query| {
+        let (ids, more) = dead_letter_ids(running.query(query));
         (ids.concat(), more)
     };
     assert_eq!(found(dead_letters_query(None, 3, 999)), ("123".to_owned(), true));
@@ -464,7 +464,7 @@ fn describe_all_rows(store: &mut impl LoadableBackend) -> Vec<String> {
     }
     let pending = debug_lines(store.load_pending());
     let state = store.load_recovered_state(usize::MAX);
-    let questions = [dead_letters_query(None, 99, usize::MAX), StoreQuery::DeadLetterCount("t".to_owned())];
+    let queries = [dead_letters_query(None, 99, usize::MAX), StoreQuery::DeadLetterCount("t".to_owned())];
 
     let mut all = [
         pending,
@@ -479,7 +479,7 @@ fn describe_all_rows(store: &mut impl LoadableBackend) -> Vec<String> {
         debug_lines(state.history),
         debug_lines(state.arrivals),
         debug_lines(SESSIONS.iter().flat_map(|id| stored_events(store, *id)).collect()),
-        debug_lines(questions.map(|question| run_query(store, question)).into()),
+        debug_lines(queries.map(|query| run_query(store, query)).into()),
         vec![store.dead_letter_count().held.to_string()],
     ]
     .concat();

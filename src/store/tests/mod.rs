@@ -128,8 +128,8 @@ impl RunningStore {
         self.answers.recv().unwrap().1
     }
 
-    fn query(&self, question: StoreQuery) -> QueryResult {
-        self.handle.send_query(CORE, 9, question);
+    fn query(&self, query: StoreQuery) -> QueryResult {
+        self.handle.send_query(CORE, 9, query);
         match self.answers.recv().unwrap().1 {
             StoreResponse::Answered { token: 9, found: Some(found) } => found,
             other => panic!("{other:?}"),

@@ -189,7 +189,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
                 self.needs_cleanup = true;
                 self.kept.drain(..earlier);
             }
-            // The commit may have been applied, so the cores must not be told that it failed.
+            // The commit may have been applied, so the cores must not receive a failure.
             Err(_) if self.backend.has_lost_lease() => return,
             Err(error) => {
                 self.keep_edits_for_retry(&mut kept);

@@ -34,11 +34,11 @@ const TIMERS_PER_DELIVERY: usize = 64;
 pub(super) fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef, left: &mut usize) {
     let mut timers = 0;
     while *left > 0
-        && let Some(session) = state.book.get_mut(of).filter(|session| session.held_until.is_due(at.now))
+        && let Some(session) = state.table.get_mut(of).filter(|session| session.held_until.is_due(at.now))
         && let Some(key) = session.deliveries.due(at.now)
     {
         // The end of a connected worker's attempt counts as traffic.
-        if !session.viewers.is_empty() {
+        if !session.streams.is_empty() {
             session.last_traffic = at.now;
         }
 
@@ -66,7 +66,7 @@ pub(super) fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: Sess
                 *left = left.saturating_sub(cost(&logged.event) - 1);
                 let bytes = logged.event.json().len();
                 if may_exceed_stream_window(state, at, of, key, bytes)
-                    || !state.book.pause_streams_if_window_full(of, bytes)
+                    || !state.table.pause_streams_if_window_full(of, bytes)
                 {
                     retry_or_dead_letter(state, at, of, &logged);
                 }
@@ -78,11 +78,11 @@ pub(super) fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: Sess
 /// Returns whether a due delivery is the session's last, and becomes a large dead letter whose notice fits in the write
 /// queues. No backlog follows that notice, and a paused stream could lose it to the notices of other sessions.
 fn may_exceed_stream_window(state: &OwnerState, at: Moment, of: SessionRef, key: PendingKey, bytes: usize) -> bool {
-    let Some(session) = state.book.get(of) else { return false };
+    let Some(session) = state.table.get(of) else { return false };
     bytes >= LARGE_BYTES
         && session.deliveries.len() == 1
         && is_due_as_dead_letter(session, at, key)
-        && session.viewers.outstanding_bytes() + bytes + FRAMING_BYTES < state.shared.limits.write_queue_bytes_max
+        && session.streams.outstanding_bytes() + bytes + FRAMING_BYTES < state.shared.limits.write_queue_bytes_max
 }
 
 fn is_due_as_dead_letter(session: &OpenSession, at: Moment, key: PendingKey) -> bool {
@@ -93,11 +93,11 @@ fn is_due_as_dead_letter(session: &OpenSession, at: Moment, key: PendingKey) -> 
 fn defer_attempt(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool {
     let is_queued = session.deliveries.queues().options(key.subscription).is_some();
     let is_over = session.deliveries.get(key).is_none_or(|pending| pending.is_expired_or_exhausted(at.now));
-    if is_over || (session.viewers.has_live() && !is_queued) {
+    if is_over || (session.streams.has_live() && !is_queued) {
         return false;
     }
     session.deliveries.take_due(at.now);
-    if !is_queued && !session.viewers.is_empty() {
+    if !is_queued && !session.streams.is_empty() {
         session.missed.push(key);
     }
     true
@@ -105,7 +105,7 @@ fn defer_attempt(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool
 
 /// Retries or dead-letters the first due delivery, whose event is `logged`.
 fn retry_or_dead_letter(state: &mut OwnerState, at: Moment, of: SessionRef, logged: &LoggedEvent) {
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     match session.deliveries.take_due(at.now) {
         None => {}
         Some(DueDelivery::Attempt(key)) => send_attempt(state, at, of, key, logged, None),
@@ -114,13 +114,13 @@ fn retry_or_dead_letter(state: &mut OwnerState, at: Moment, of: SessionRef, logg
             session.held_until = at.now.after(HELD_TIME);
         }
         Some(DueDelivery::DeadLetter(key, pending, why)) => {
-            // Only a stream that has waited for output turns could still get this event.
+            // Only a stream that has waited for output grants could still get this event.
             if logged.is_expired && session.wait_clock.has_ever_run() {
                 session.expiry_notes.record_dead_letter(key.sequence);
             }
 
-            let fault = dead_letter_error_json(why, &pending);
-            routing::dead_letter(state, at, of, key, &pending, &fault, logged.event.json());
+            let error = dead_letter_error_json(why, &pending);
+            routing::dead_letter(state, at, of, key, &pending, &error, logged.event.json());
         }
     }
 }
@@ -143,7 +143,7 @@ pub(super) fn send_attempt(
     to: Option<WorkerId>,
 ) {
     let at_ms = unix_millis(at.time);
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     let before = session.deliveries.get(key).map_or(0, Pending::attempts);
     let Some((attempt, lease)) = start_lease(&mut session.deliveries, key, &logged.event, at) else { return };
     let Some(subscription) = session.subscriptions.get(&key.subscription) else { return };
@@ -172,9 +172,9 @@ pub(super) fn send_attempt(
     let messages = notice.iter().map(|notice| (notice, false, BESIDE_THE_LOG, None));
     let messages = messages.chain([(&logged.event, has_id, stamp, Some(lease))]);
 
-    if let Some((worker, (stream, is_named))) = to.zip(to.and_then(|worker| session.viewers.worker_stream(worker))) {
+    if let Some((worker, (stream, is_named))) = to.zip(to.and_then(|worker| session.streams.worker_stream(worker))) {
         session.deliveries.assign_worker(key, worker, is_named);
-        if let Some(worker) = session.viewers.get_mut(stream).and_then(|attached| attached.name.clone()) {
+        if let Some(worker) = session.streams.get_mut(stream).and_then(|attached| attached.name.clone()) {
             state.ledger.add_trailing_edit(Edit::SaveLease(LeaseRow {
                 session: session.incarnation,
                 sequence,
@@ -186,17 +186,17 @@ pub(super) fn send_attempt(
             }));
         }
 
-        let own_reports_only = session.viewers.name_if_own_reports_only(stream).is_some();
+        let own_reports_only = session.streams.name_if_own_reports_only(stream).is_some();
         let id = if own_reports_only { &cursor } else { logged.event.id() };
         let mut text = Vec::new();
         messages.for_each(|(event, has_id, stamp, lease)| {
             write_event(&mut text, event, has_id.then_some(id), &stamp, lease, session.version)
         });
-        session.viewers.record_sent_bytes(text.len());
-        state.book.queue_stream_instruction(of, stream, StreamOrder::Send(text));
+        session.streams.record_sent_bytes(text.len());
+        state.table.queue_stream_instruction(of, stream, StreamOrder::Send(text));
     } else {
         messages.for_each(|(event, has_id, stamp, lease)| {
-            _ = state.book.queue_live_event(of, event, has_id, &stamp, lease)
+            _ = state.table.queue_live_event(of, event, has_id, &stamp, lease)
         });
     }
 

@@ -12,17 +12,17 @@ use crate::sessions::pending::scheduler::FleetHealth;
 
 /// Small deliveries that one call may send.
 const DELIVERIES_PER_CALL: usize = 64;
-/// Once the scheduler has examined this many workers and lanes, further deliveries wait for the next iteration.
-pub(crate) const EXAMINED_PER_TURN: usize = 16 << 10;
+/// Once the scheduler has examined this many workers and buckets, further deliveries wait for the next iteration.
+pub(crate) const EXAMINED_PER_ITERATION: usize = 16 << 10;
 
 /// Sends queued deliveries while the session has a live stream and its queues have capacity.
 pub(crate) fn send_queued_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef) {
-    let Some(before) = state.book.get(of).map(|session| session.deliveries.examined()) else { return };
+    let Some(before) = state.table.get(of).map(|session| session.deliveries.examined()) else { return };
     let health = FleetHealth::default();
     let mut spent = 0;
     while spent < DELIVERIES_PER_CALL
-        && let Some(session) = state.book.get_mut(of)
-        && session.deliveries.examined_since(before) < EXAMINED_PER_TURN
+        && let Some(session) = state.table.get_mut(of)
+        && session.deliveries.examined_since(before) < EXAMINED_PER_ITERATION
         && let Some((from, key, worker)) = session.next_queued_delivery(&health, at.now)
         && from.is_due(at.now)
     {
@@ -31,10 +31,10 @@ pub(crate) fn send_queued_deliveries(state: &mut OwnerState, at: Moment, of: Ses
             LogRead::Loading => return,
             LogRead::Missing => log_lookup::drop_deliveries_of_lost_event(state, of, key.sequence),
             LogRead::Available(logged) => {
-                if state.book.pause_streams_if_window_full(of, logged.event.json().len()) {
+                if state.table.pause_streams_if_window_full(of, logged.event.json().len()) {
                     return;
                 }
-                let Some(session) = state.book.get_mut(of) else { return };
+                let Some(session) = state.table.get_mut(of) else { return };
                 session.deliveries.prepare_delivery_for_sending(key, at.now);
                 session.last_traffic = at.now;
                 spent += cost(&logged.event) - 1;

@@ -4,7 +4,7 @@
 //! while timers are backlogged, they skip those iterations. Under constant traffic they then make up for the skipped
 //! ones, which keeps their throughput unchanged.
 
-pub(crate) const DELIVERIES_PER_TURN: usize = 8;
+pub(crate) const DELIVERIES_PER_ITERATION: usize = 8;
 /// Consecutive iterations that timers may skip.
 const SKIPPED_MAX: usize = 3;
 
@@ -26,7 +26,7 @@ impl TimerBudget {
             return 0;
         }
         let skipped = std::mem::take(&mut self.skipped);
-        DELIVERIES_PER_TURN * if is_busy { 1 + skipped } else { 1 }
+        DELIVERIES_PER_ITERATION * if is_busy { 1 + skipped } else { 1 }
     }
 
     pub(crate) fn end_iteration(&mut self, is_backlogged: bool) {

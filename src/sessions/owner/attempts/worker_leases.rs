@@ -21,10 +21,10 @@ pub(crate) fn attach_stream(
     stream: StreamAddress,
     options: StreamOptions,
 ) {
-    let Some(session) = state.book.get_mut(of) else { return };
-    let (worker, replaced) = session.viewers.attach(stream, options.worker, session.wait_clock.read(at.now));
+    let Some(session) = state.table.get_mut(of) else { return };
+    let (worker, replaced) = session.streams.attach(stream, options.worker, session.wait_clock.read(at.now));
     if options.own_reports_only
-        && let Some(attached) = session.viewers.get_mut(stream)
+        && let Some(attached) = session.streams.get_mut(stream)
     {
         attached.own_reports_only = true;
         session.personal_events.get_or_insert_default();
@@ -33,17 +33,17 @@ pub(crate) fn attach_stream(
     let lost = session.deliveries.handle_worker_attach(worker, options.resumed.as_deref(), at.now);
     revoke_leases(state, at, of, lost, Departure::Declared);
     if let Some(replaced) = replaced {
-        state.book.queue_stream_instruction(of, replaced, StreamOrder::End);
+        state.table.queue_stream_instruction(of, replaced, StreamOrder::End);
     }
 }
 
 /// Handles a named worker's heartbeat. A worker that `is_draining` gets no more shared deliveries on its stream.
 pub(crate) fn handle_heartbeat(state: &mut OwnerState, at: Moment, of: SessionRef, name: &str, is_draining: bool) {
-    let Some(session) = state.book.get_mut(of) else { return };
-    if is_draining && let Some(attached) = session.viewers.stream_by_name_mut(name) {
+    let Some(session) = state.table.get_mut(of) else { return };
+    if is_draining && let Some(attached) = session.streams.stream_by_name_mut(name) {
         attached.is_draining = true;
         session.deliveries.record_worker_departure(attached.worker, Departure::Declared, at.now);
-    } else if let Some(worker) = session.viewers.worker_id_by_name(name) {
+    } else if let Some(worker) = session.streams.worker_id_by_name(name) {
         session.deliveries.record_worker_activity(worker, at.now);
     }
 }
@@ -58,8 +58,8 @@ pub(crate) fn detach_stream(
     why: Departure,
     grace: Duration,
 ) {
-    let Some(session) = state.book.get_mut(of) else { return };
-    let Some(attached) = session.viewers.get_mut(stream) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
+    let Some(attached) = session.streams.get_mut(stream) else { return };
     session.last_client = at.now;
 
     let why = match why {
@@ -77,19 +77,19 @@ pub(crate) fn detach_stream(
             at.now,
         );
         session.last_traffic = at.now;
-        return session.viewers.detach_keeping_worker_id(stream);
+        return session.streams.detach_keeping_worker_id(stream);
     }
 
     let held = session.deliveries.remove_worker(attached.worker);
-    session.viewers.detach(stream.0, stream.1);
-    session.is_version_chosen &= !session.viewers.is_empty();
+    session.streams.detach(stream.0, stream.1);
+    session.is_version_chosen &= !session.streams.is_empty();
     revoke_leases(state, at, of, held, why);
 }
 
 /// Removes the workers that have not reconnected in time, or have stopped answering.
 pub(crate) fn remove_timed_out_workers(state: &mut OwnerState, at: Moment, of: SessionRef) {
     // A dismissed worker is due again once its stream has ended.
-    while let Some(session) = state.book.get(of)
+    while let Some(session) = state.table.get(of)
         && let due = session.deliveries.due_worker_removals(at.now)
         && !due.is_empty()
     {
@@ -98,15 +98,15 @@ pub(crate) fn remove_timed_out_workers(state: &mut OwnerState, at: Moment, of: S
 }
 
 fn remove_workers(state: &mut OwnerState, at: Moment, of: SessionRef, due: &[(Deadline, WorkerId)]) {
-    let Some(session) = state.book.get(of) else { return };
+    let Some(session) = state.table.get(of) else { return };
     let mut remaining: BTreeSet<_> =
-        session.deliveries.health_of_workers(session.viewers.assignable_workers()).collect();
+        session.deliveries.health_of_workers(session.streams.assignable_workers()).collect();
     let mut gone = BTreeSet::new();
 
     for &(_, worker) in due {
-        let Some(session) = state.book.get_mut(of) else { return };
+        let Some(session) = state.table.get_mut(of) else { return };
         let health = session.deliveries.worker_health(worker);
-        match session.viewers.worker_stream(worker) {
+        match session.streams.worker_stream(worker) {
             None => {
                 gone.insert(worker);
                 let held = session.deliveries.remove_worker(worker);
@@ -118,21 +118,21 @@ fn remove_workers(state: &mut OwnerState, at: Moment, of: SessionRef, due: &[(De
                 continue;
             }
             Some((stream, _)) => {
-                state.book.queue_stream_instruction(of, stream, StreamOrder::End);
+                state.table.queue_stream_instruction(of, stream, StreamOrder::End);
                 detach_stream(state, at, of, stream, Departure::Orderly, Duration::ZERO);
             }
         }
         remaining.remove(&(health, worker));
     }
 
-    if let Some(session) = state.book.get_mut(of) {
-        session.viewers.forget_worker_names(&gone);
+    if let Some(session) = state.table.get_mut(of) {
+        session.streams.forget_worker_names(&gone);
     }
 }
 
 /// Makes leased deliveries available to all workers, and stores that.
 fn revoke_leases(state: &mut OwnerState, at: Moment, of: SessionRef, keys: Vec<PendingKey>, why: Departure) {
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     state.spent += keys.len();
     for key in keys {
         session.last_traffic = at.now;

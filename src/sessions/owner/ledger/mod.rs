@@ -92,7 +92,7 @@ pub struct Ledger {
     trailing: Vec<Edit>,
     recent: DedupWindow,
     /// The fingerprints that were added to `recent` since the last commit.
-    remembered: Option<RecentEventsRow>,
+    new_fingerprints: Option<RecentEventsRow>,
     /// The fingerprints whose commit has not been confirmed, each with its ticket.
     unstored: VecDeque<(u64, Fingerprint)>,
     /// Each with the ticket of its commit.
@@ -120,7 +120,7 @@ impl Ledger {
             kept: Vec::new(),
             trailing: Vec::new(),
             recent: DedupWindow::default(),
-            remembered: None,
+            new_fingerprints: None,
             unstored: VecDeque::new(),
             entries: VecDeque::new(),
             waiters: VecDeque::new(),
@@ -214,7 +214,7 @@ impl Ledger {
 
     fn recent_events_row_mut(&mut self, at: Moment, shared: &SessionsShared) -> &mut RecentEventsRow {
         let window_ms = whole_ms(shared.dedup.window);
-        self.remembered.get_or_insert_with(|| RecentEventsRow::new(unix_millis(at.time), window_ms))
+        self.new_fingerprints.get_or_insert_with(|| RecentEventsRow::new(unix_millis(at.time), window_ms))
     }
 
     /// Returns whether the commit that records a fingerprint may still fail.
@@ -363,7 +363,7 @@ impl Ledger {
     pub fn commit(&mut self) {
         let is_awaited = self.entries.back().is_some_and(|(ticket, _)| *ticket > self.ticket)
             || self.waiters.back().is_some_and(|(ticket, _)| *ticket > self.ticket);
-        self.trailing.extend(self.remembered.take().map(Edit::SaveRecentEvents));
+        self.trailing.extend(self.new_fingerprints.take().map(Edit::SaveRecentEvents));
         if self.posted.is_empty() && self.kept.is_empty() && self.trailing.is_empty() && !is_awaited {
             return;
         }
@@ -393,8 +393,8 @@ impl Ledger {
     }
 
     /// Queries the store like [`Self::query_store`], as soon as few enough reads are running.
-    pub(super) fn queue_read(&mut self, read: EventRead, has_output_turn: bool) {
-        self.reads.push(read, has_output_turn);
+    pub(super) fn queue_read(&mut self, read: EventRead, has_output_grant: bool) {
+        self.reads.push(read, has_output_grant);
         self.send_queued_reads();
     }
 

@@ -45,14 +45,14 @@ pub(super) struct ReadQueue {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadEnd {
     Answered,
-    /// Its result is large, so the read waits for its turn among the large ones.
+    /// Its result is large, so the read is queued among the large ones.
     QueuedAgain,
 }
 
 impl ReadQueue {
-    /// Queues a read. That of a session with an output turn goes first, because room is set aside for it.
-    pub(super) fn push(&mut self, read: EventRead, has_output_turn: bool) {
-        if has_output_turn {
+    /// Queues a read. That of a session with an output grant goes first, because capacity is set aside for it.
+    pub(super) fn push(&mut self, read: EventRead, has_output_grant: bool) {
+        if has_output_grant {
             self.large.push_front(read);
         } else {
             self.unknown.push_back(read);

@@ -52,7 +52,7 @@ pub(super) fn retain_accepting_subscriptions(
             return true;
         }
 
-        let Some(session) = state.book.get(by.session) else { return true };
+        let Some(session) = state.table.get(by.session) else { return true };
         let incarnation = session.incarnation;
         let is_id_limit_reached = session.deliveries.is_event_id_at_limit(event.id());
         let fingerprint = content.for_subscription(incarnation, by.number);
@@ -94,7 +94,7 @@ pub(super) fn admit_redrive(
     let content = Fingerprint::from_event(event.json());
     let mut reached = 0;
     matched.retain(|MatchedSubscription { by, .. }| {
-        let Some(incarnation) = state.book.get(by.session).map(|session| session.incarnation) else { return true };
+        let Some(incarnation) = state.table.get(by.session).map(|session| session.incarnation) else { return true };
         let fingerprint = content.for_subscription(incarnation, by.number);
         if !state.ledger.dedup_window().contains(fingerprint, at.now) {
             state.ledger.record_fingerprint(incarnation, fingerprint, at, &state.shared);
@@ -109,14 +109,14 @@ pub(super) fn admit_redrive(
 
 /// Returns whether a subscription may have another pending delivery, and there is memory for `count` of them.
 pub(super) fn has_capacity_for_pending_deliveries(state: &mut OwnerState, of: SubscriptionRef, count: usize) -> bool {
-    let pending = state.book.get(of.session).map_or(0, |session| session.deliveries.count(of.number));
+    let pending = state.table.get(of.session).map_or(0, |session| session.deliveries.count(of.number));
     pending < state.shared.limits.session_pending_max
-        && state.book.can_add_delivery(of.session)
-        && state.book.evict_log_events_to_free_bytes(count * PENDING_BYTES)
+        && state.table.can_add_delivery(of.session)
+        && state.table.evict_log_events_to_free_bytes(count * PENDING_BYTES)
 }
 
 fn record_subscription_at_capacity(state: &mut OwnerState, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
-    let Some(session) = state.book.get(of.session) else { return };
+    let Some(session) = state.table.get(of.session) else { return };
     let Some(subscription) = session.subscriptions.get(&of.number) else { return };
     let full = FullSubscription {
         core: state.core,
@@ -129,7 +129,7 @@ fn record_subscription_at_capacity(state: &mut OwnerState, at: Moment, event: &S
     }
 }
 
-/// Stores a dead letter for each of this core's subscriptions that had no room for an accepted event.
+/// Stores a dead letter for each of this core's subscriptions that had no capacity for an accepted event.
 pub(crate) fn dead_letter_for_subscriptions_at_capacity(
     state: &mut OwnerState,
     at: Moment,
@@ -150,10 +150,10 @@ pub(crate) fn dead_letter_for_subscriptions_at_capacity(
     let content = Fingerprint::from_event(event.json());
     for FullSubscription { address: [slot, generation, number], .. } in own {
         let of = SubscriptionRef { session: SessionRef { slot, generation }, number };
-        let session = state.book.get(of.session).filter(|session| session.subscriptions.contains_key(&number));
+        let session = state.table.get(of.session).filter(|session| session.subscriptions.contains_key(&number));
         let Some(incarnation) = session.map(|session| session.incarnation) else { continue };
 
-        // A retry gets no second dead letter, but is delivered once there is room.
+        // A retry gets no second dead letter, but is delivered once there is capacity.
         let fingerprint = content.for_subscription(incarnation, number).for_overflow_dead_letter();
         if state.ledger.dedup_window().contains(fingerprint, at.now) {
             event.tracking_receipt().mark_duplicate();

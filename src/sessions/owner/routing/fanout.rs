@@ -23,7 +23,7 @@ use crate::sessions::owner::state::{OwnerState, match_subscriptions};
 use crate::store::Edit;
 
 /// Bytes delivered per event-loop iteration: few enough to be in the CPU cache when they are sent.
-const BYTES_PER_TURN: usize = 128 << 10;
+const BYTES_PER_ITERATION: usize = 128 << 10;
 /// Once matching has taken this many steps, a batch ends at the next event that would need matching.
 const MATCHING_STEPS_MAX: usize = 8192;
 
@@ -51,7 +51,7 @@ impl BatchFanout {
         origin: &Origin,
     ) -> Option<Self> {
         let is_stored = |state: &OwnerState, of| {
-            state.book.get(of).is_none_or(|one| one.has_ended() || one.replayable_since.is_some())
+            state.table.get(of).is_none_or(|one| one.has_ended() || one.replayable_since.is_some())
         };
         if events.len() < 2 || origin.session.is_some_and(|of| is_stored(state, of)) {
             return None;
@@ -59,7 +59,7 @@ impl BatchFanout {
 
         // A batch goes to every stream of a session, but a report may not.
         let has_notes =
-            origin.session.and_then(|own| state.book.get(own)).is_some_and(|own| own.personal_events.is_some());
+            origin.session.and_then(|own| state.table.get(own)).is_some_and(|own| own.personal_events.is_some());
         let may_join =
             |event: &SessionEvent| is_batchable(event, origin) && !(has_notes && report_author(event).is_some());
 
@@ -100,7 +100,7 @@ impl BatchFanout {
         targets.sort_by_key(|(session, ..)| *session);
 
         let events =
-            events.iter().take(count).map(|(_, event)| PreparedEvent::new(&state.book, Arc::clone(event), matches));
+            events.iter().take(count).map(|(_, event)| PreparedEvent::new(&state.table, Arc::clone(event), matches));
         let events: Vec<_> = events.collect();
         Some(Self { packed: batch_append::pack_log_records(&events), events, targets, done: 0 })
     }
@@ -126,13 +126,13 @@ impl BatchFanout {
         let mut bytes = 0;
         let mut events = Vec::new();
         for targets in self.targets[self.done..].chunk_by(|one, next| one.0 == next.0) {
-            if bytes >= BYTES_PER_TURN {
+            if bytes >= BYTES_PER_ITERATION {
                 break;
             }
 
             self.done += targets.len();
             let to = targets[0].0;
-            let Some(session) = state.book.get_mut(to).filter(|session| !session.has_ended()) else { continue };
+            let Some(session) = state.table.get_mut(to).filter(|session| !session.has_ended()) else { continue };
 
             let all = targets.iter().fold(0, |all, (_, _, bits)| all | bits);
             for (_, number, bits) in targets {
@@ -147,9 +147,9 @@ impl BatchFanout {
             events.clear();
             events.extend(self.events.iter().enumerate().filter(|(bit, _)| (all >> bit) & 1 == 1).map(|(_, one)| one));
             let packed = (events.len() == self.events.len()).then_some(&self.packed);
-            bytes += state.book.append_batch(to, &events, packed, at.now);
+            bytes += state.table.append_batch(to, &events, packed, at.now);
             state.spent += events.len();
-            state.book.refresh_session_timer_and_accounting(to);
+            state.table.refresh_session_timer_and_accounting(to);
         }
 
         (self.done < self.targets.len()).then_some(self)

@@ -19,7 +19,7 @@ pub(super) fn send_event_to_live_streams(
     event: &SessionEvent,
     delivery: &LoggedDelivery,
 ) {
-    let Some(session) = state.book.get_mut(to).filter(|session| session.viewers.has_live()) else { return };
+    let Some(session) = state.table.get_mut(to).filter(|session| session.streams.has_live()) else { return };
     let LoggedDelivery { sequence, mode, .. } = *delivery;
 
     let mut highest = delivery.attempt;
@@ -56,9 +56,9 @@ pub(super) fn send_event_to_live_streams(
         let cursor = session.cursor(sequence);
         let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
         if session.is_report(sequence) {
-            state.book.queue_live_report(to, event, &stamp);
+            state.table.queue_live_report(to, event, &stamp);
         } else {
-            state.book.queue_live_event(to, event, true, &stamp, highest);
+            state.table.queue_live_event(to, event, true, &stamp, highest);
         }
     }
 }
@@ -82,40 +82,40 @@ pub(crate) fn begin_attempts_of_acked_held_event(session: &mut OpenSession, targ
 /// Sends the held events that no longer wait for a commit, as far as the output window allows.
 pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of: SessionRef) {
     let has_waited =
-        state.book.has_output_turn(of) || state.book.get(of).is_some_and(|session| session.awaits_output_turn());
+        state.table.has_output_grant(of) || state.table.get(of).is_some_and(|session| session.awaits_output_grant());
 
-    while let Some(session) = state.book.get(of)
+    while let Some(session) = state.table.get(of)
         && let Some((&LoggedDelivery { sequence, mode, is_paced, .. }, copy)) = session.held.first_held_event()
         && session.deliveries.is_stored(sequence)
     {
         let is_withdrawn = session.held.has_commit_failed(sequence);
-        let delay = session.wait_clock.delay_since(session.viewers.live_delayed_from(), at.now);
+        let delay = session.wait_clock.delay_since(session.streams.live_delayed_from(), at.now);
         let has_pending = !session.deliveries.is_empty();
-        // A paused stream reads the log, which may have evicted the events that waited for a turn.
+        // A paused stream reads the log, which may have evicted the events that waited for a grant.
         let needs_live_stream = has_waited && !is_withdrawn && (!mode.is_tracked() || sequence < session.log.first());
 
         match copy.map(|event| event.json().len()) {
-            None => state.book.pause_live_streams(of),
+            None => state.table.pause_live_streams(of),
             Some(bytes) => {
-                if (is_paced || has_waited) && !is_withdrawn && !state.book.admit_live_output(of, bytes, at.now) {
+                if (is_paced || has_waited) && !is_withdrawn && !state.table.admit_live_output(of, bytes, at.now) {
                     break;
                 }
                 if has_pending && needs_live_stream {
-                    state.book.pause_streams_if_write_queue_full(of, bytes);
+                    state.table.pause_streams_if_write_queue_full(of, bytes);
                 } else if has_pending {
-                    state.book.pause_streams_before_new_event(of, bytes, is_paced);
+                    state.table.pause_streams_before_new_event(of, bytes, is_paced);
                 }
             }
         }
 
-        let Some((delivery, event)) = state.book.take_held_event(of) else { continue };
+        let Some((delivery, event)) = state.table.take_held_event(of) else { continue };
         if is_withdrawn {
             continue;
         }
         state.spent += cost(&event);
 
         // A redriven event is sent although it has expired. So is an untracked one that expired while it waited for a
-        // turn, as if it had waited in the write queue, because nothing would report its loss.
+        // grant, as if it had waited in the write queue, because nothing would report its loss.
         let is_delayed_by_relay =
             !mode.is_tracked() && was_valid_before_delay(&event, at, delay + event.intake_delay());
         let is_expired = expires_at(&event, at).is_some_and(|deadline| deadline.is_due(at.now));
@@ -125,17 +125,17 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
             state.count_skipped_expired_event();
         }
     }
-    if let Some(session) = state.book.get_mut(of) {
+    if let Some(session) = state.table.get_mut(of) {
         reset_live_delay_if_caught_up(session, at.now);
         // A held copy can outlast its event in the log.
         session.held.shrink_and_forget_before(session.log.first().min(session.first_unreadable_sequence()));
     }
-    state.book.refresh_session_timer_and_accounting(of);
+    state.table.refresh_session_timer_and_accounting(of);
 }
 
 /// Returns whether an event that has an expiry time is pending without one.
 fn is_redriven_without_expiry(state: &OwnerState, of: SessionRef, delivery: &LoggedDelivery) -> bool {
     let keys =
         delivery.subscriptions.iter().map(|&subscription| PendingKey { sequence: delivery.sequence, subscription });
-    keys.filter_map(|key| state.book.get(of)?.deliveries.get(key)).any(|pending| !pending.expires())
+    keys.filter_map(|key| state.table.get(of)?.deliveries.get(key)).any(|pending| !pending.expires())
 }

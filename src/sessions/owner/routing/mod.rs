@@ -71,7 +71,7 @@ pub fn deliver(state: &mut OwnerState, at: Moment, event: &SessionEvent, origin:
     let mut matched = match_subscriptions(state, event, origin);
     no_subscriber::record_streams(state, event, origin, &matched);
     let own = match origin.session {
-        Some(own) if origin.is_logged => state.book.get(own),
+        Some(own) if origin.is_logged => state.table.get(own),
         _ => None,
     };
     let is_tracked = matched.iter().any(|matched| matched.mode.is_tracked());
@@ -97,13 +97,13 @@ pub fn redrive(
     at: Moment,
     event: &SessionEvent,
     letter: &DeadLetterRow,
-    is_afresh: bool,
+    to_all_subscriptions: bool,
 ) -> Option<usize> {
     if !state.ledger.can_accept_edits() {
         return None;
     }
 
-    let mut matched: Vec<MatchedSubscription> = if is_afresh {
+    let mut matched: Vec<MatchedSubscription> = if to_all_subscriptions {
         let origin = Origin { session: None, tenant: letter.tenant.as_deref().map(Arc::from), is_logged: true };
         match_subscriptions(state, event, &origin).into_iter().filter(|matched| matched.mode.is_tracked()).collect()
     } else {
@@ -127,8 +127,8 @@ fn find_redrive_subscription(
     event: &SessionEvent,
 ) -> Option<MatchedSubscription> {
     let name = SessionName { name: letter.session.as_str().into(), tenant: letter.tenant.as_deref().map(Arc::from) };
-    let session = state.book.find_by_exact_name_and_tenant(&name)?;
-    let subscriptions = state.book.get(session)?.subscriptions.iter();
+    let session = state.table.find_by_exact_name_and_tenant(&name)?;
+    let subscriptions = state.table.get(session)?.subscriptions.iter();
     let alive = subscriptions.filter(|(_, known)| !known.is_over && known.mode.is_tracked());
     let matching =
         alive.filter(|(_, known)| *known.id == *letter.subscription_id || known.filter.matches(&subject(event)));
@@ -171,11 +171,11 @@ fn append_to_log_and_send(
     state.spent += (1 + matched.len()) * cost(event);
 
     let mode = matched.iter().map(|matched| matched.mode).max().unwrap_or_default();
-    let Some(session) = state.book.get(to) else { return };
+    let Some(session) = state.table.get(to) else { return };
 
     // Nothing would report that backpressure has cost the streams an untracked event, so it gets that time back.
     let is_postponed =
-        !mode.is_tracked() && !session.viewers.is_empty() && was_valid_before_delay(event, at, event.intake_delay());
+        !mode.is_tracked() && !session.streams.is_empty() && was_valid_before_delay(event, at, event.intake_delay());
     let is_expired = !is_postponed && expires_at.is_some_and(|deadline| deadline.is_due(at.now));
     if is_expired && !mode.is_tracked() {
         state.count_skipped_expired_event();
@@ -201,18 +201,18 @@ fn append_to_log_and_send(
 
     let has_pending = mode.is_tracked() || !deliveries.is_empty();
     if is_paced && !is_queued && !is_held {
-        is_held = !state.book.admit_live_output(to, event.json().len(), at.now);
+        is_held = !state.table.admit_live_output(to, event.json().len(), at.now);
     }
     if has_pending && !is_queued && !is_held {
-        state.book.pause_streams_before_new_event(to, event.json().len(), is_paced);
+        state.table.pause_streams_before_new_event(to, event.json().len(), is_paced);
     }
     if is_personal {
-        state.book.note_next_event_as_personal(to, author.as_deref());
+        state.table.note_next_event_as_personal(to, author.as_deref());
     }
-    let Some(sequence) = state.book.append(to, event, mode, expires_at) else { return };
+    let Some(sequence) = state.table.append(to, event, mode, expires_at) else { return };
 
-    let Some(session) = state.book.get_mut(to) else { return };
-    let has_live = session.viewers.has_live();
+    let Some(session) = state.table.get_mut(to) else { return };
+    let has_live = session.streams.has_live();
     if has_live {
         session.last_traffic = at.now;
     }
@@ -233,7 +233,7 @@ fn append_to_log_and_send(
     trim_history(state, at, to);
 
     let is_id_limit_reached = mode.is_tracked()
-        && state.book.get(to).is_some_and(|session| session.deliveries.is_event_id_at_limit(event.id()));
+        && state.table.get(to).is_some_and(|session| session.deliveries.is_event_id_at_limit(event.id()));
     for matched in matched {
         track_delivery(state, at, matched, event, sequence, expires_at, is_id_limit_reached);
     }
@@ -244,22 +244,22 @@ fn append_to_log_and_send(
         let delivery =
             LoggedDelivery { sequence, mode, subscriptions, is_attempt_stored: has_live, attempt: None, is_paced };
         if is_held {
-            state.book.hold_event_back_from_streams(to, event, &shared.held_copy, delivery)
+            state.table.hold_event_back_from_streams(to, event, &shared.held_copy, delivery)
         } else {
             live_streams::send_event_to_live_streams(state, at, to, event, &delivery)
         }
     }
 
-    state.book.refresh_session_timer_and_accounting(to);
+    state.table.refresh_session_timer_and_accounting(to);
 }
 
 /// Drops the part of a replayable log that has left the replay window, on disk and in memory.
 pub(crate) fn trim_history(state: &mut OwnerState, at: Moment, of: SessionRef) {
-    let Some(session) = state.book.get_mut(of).filter(|session| !session.has_ended()) else { return };
+    let Some(session) = state.table.get_mut(of).filter(|session| !session.has_ended()) else { return };
     let Some(edits) = rows::trim(session, at.now) else { return };
     edits.into_iter().for_each(|edit| state.ledger.add_edit_retried_until_stored(edit));
     let since = session.replayable_since.unwrap_or(0);
-    state.book.trim_log(of, since);
+    state.table.trim_log(of, since);
 }
 
 /// Records that a subscription gets an event, and adds a pending delivery if it is tracked.
@@ -276,7 +276,7 @@ fn track_delivery(
     let is_full = to.mode.is_tracked()
         && (is_id_limit_reached || !admission::has_capacity_for_pending_deliveries(state, to.by, 1));
 
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&number) else { return };
     let previous = std::mem::replace(&mut subscription.last_sequence, sequence);
     if !to.mode.is_tracked() {
@@ -297,7 +297,7 @@ fn track_delivery(
 
     let mut row = rows::pending(session.incarnation, key, &pending, event);
     // The first attempt will begin right after the commit. Recording it now saves a second write.
-    if session.viewers.has_live()
+    if session.streams.has_live()
         && !pending.is_expired_or_exhausted(at.now)
         && session.deliveries.queues().options(number).is_none()
     {
@@ -316,10 +316,10 @@ pub fn dead_letter(
     of: SessionRef,
     key: PendingKey,
     pending: &Pending,
-    fault: &[u8],
+    error: &[u8],
     posted: &str,
 ) {
-    let Some(session) = state.book.get(of) else { return };
+    let Some(session) = state.table.get(of) else { return };
     let subscription = session.subscriptions.get(&key.subscription);
     let (id, source) = subscription.map_or(("", ""), |subscription| (&*subscription.id, &*subscription.source));
     let notice = DeadLetterNotice {
@@ -328,7 +328,7 @@ pub fn dead_letter(
         target: source,
         attempts: pending.attempts(),
         last_attempt_ms: pending.last_attempt_ms(),
-        error: fault,
+        error,
         original: posted,
     };
     let payload = notice.payload(Some(key.sequence).filter(|sequence| *sequence > 0));
@@ -388,7 +388,7 @@ pub fn queue_relay_event(
     cause: Option<&SessionEvent>,
     payload: &[u8],
 ) {
-    let Some(session) = state.book.get(to) else { return };
+    let Some(session) = state.table.get(to) else { return };
     let event = state.announcer.event(kind, &session.name, cause, payload, at.time);
     state.announcer.enqueue(to, Arc::new(event), true);
 }
@@ -397,7 +397,7 @@ pub fn queue_relay_event(
 pub fn route_relay_events(state: &mut OwnerState, at: Moment, sent: &mut Outbound) -> usize {
     let mut asked = 0;
     while let Some(QueuedRelayEvent { session, event, is_logged }) = state.announcer.dequeue() {
-        let Some(tenant) = state.book.get(session).map(|session| session.tenant.clone()) else { continue };
+        let Some(tenant) = state.table.get(session).map(|session| session.tenant.clone()) else { continue };
         asked += route_relay_event(state, at, sent, &Origin { session: Some(session), tenant, is_logged }, event);
     }
     asked

@@ -28,7 +28,7 @@ pub(super) fn record_streams(
     origin: &Origin,
     matched: &[MatchedSubscription],
 ) {
-    let has_stream = |of| state.book.get(of).is_some_and(|session| !session.viewers.is_empty());
+    let has_stream = |of| state.table.get(of).is_some_and(|session| !session.streams.is_empty());
     if event.needs_any_receiver() && matched.iter().map(|one| one.by.session).chain(origin.session).any(has_stream) {
         event.tracking_receipt().mark_received();
     }

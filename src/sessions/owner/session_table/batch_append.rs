@@ -99,7 +99,7 @@ impl SessionTable {
             return bytes;
         }
 
-        let Some(session) = self.sessions.get_mut(to).filter(|session| session.viewers.has_live()) else {
+        let Some(session) = self.sessions.get_mut(to).filter(|session| session.streams.has_live()) else {
             return bytes;
         };
         session.last_shown = session.log.next() - 1;
@@ -109,7 +109,7 @@ impl SessionTable {
         // A cursor is a prefix followed by the sequence.
         let mut middle = [BEFORE_CURSOR, &session.cursor(0)].concat();
         middle.pop();
-        let is_first = session.viewers.write(|text| {
+        let is_first = session.streams.write(|text| {
             if text.capacity() == 0 {
                 text.reserve(bytes + events.len() * POSITION_BYTES);
             }
@@ -131,8 +131,8 @@ impl SessionTable {
             }
         });
 
-        self.fresh_bytes += bytes;
-        self.fresh.extend(is_first.then_some(to));
+        self.unflushed_bytes += bytes;
+        self.unflushed.extend(is_first.then_some(to));
         bytes
     }
 }

@@ -38,7 +38,7 @@ use crate::store::ENDED_KEPT_MS;
 use admin_indexes::SessionsWithPendingDeliveries;
 use dormant::DormantIndex;
 use fetched_events::FetchedSizes;
-use pacing::{HeldCopies, OutputTurns};
+use pacing::{HeldCopies, OutputGrants};
 use session::{OpenSession, SessionStage};
 use session_log::LogEntryMetadata;
 use sse_message::write_event;
@@ -46,7 +46,7 @@ use timers::SessionTimers;
 
 /// How long the name of an ended session gets 410. To bound memory, it is forgotten sooner once about
 /// `AEP_SESSION_MAX_OPEN` later sessions have ended.
-const REMEMBERED_TIME: Duration = Duration::from_millis(ENDED_KEPT_MS);
+const ENDED_KEPT_TIME: Duration = Duration::from_millis(ENDED_KEPT_MS);
 
 /// How a session has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,11 +85,11 @@ pub struct SessionTable {
     timers: SessionTimers,
     sizes: BTreeSet<(usize, SessionRef)>,
     /// The sessions with unflushed text for live streams.
-    fresh: Vec<SessionRef>,
+    unflushed: Vec<SessionRef>,
     /// The total size of that text.
-    fresh_bytes: usize,
+    unflushed_bytes: usize,
     held: HeldCopies,
-    turns: OutputTurns,
+    grants: OutputGrants,
     fetched: FetchedSizes,
     pool: SegmentPool,
     metrics: Arc<CoreMetrics>,
@@ -111,10 +111,10 @@ impl SessionTable {
             outgoing: Outbound::new(),
             timers: SessionTimers::default(),
             sizes: BTreeSet::new(),
-            fresh: Vec::new(),
-            fresh_bytes: 0,
+            unflushed: Vec::new(),
+            unflushed_bytes: 0,
             held: HeldCopies::default(),
-            turns: OutputTurns::default(),
+            grants: OutputGrants::default(),
             fetched: FetchedSizes::default(),
             pool: SegmentPool::new(budget),
             metrics: shared.metrics.core(usize::from(core.0)),
@@ -133,7 +133,7 @@ impl SessionTable {
         let left: Vec<_> = self.sessions.iter().collect();
         assert!(left.is_empty(), "{left:?}");
         assert!(self.names.is_empty() && self.timers.first().is_none() && self.sizes.is_empty());
-        assert!(self.oldest_task_waiting_since_ms().is_none() && self.fresh.is_empty() && self.held.bytes() == 0);
+        assert!(self.oldest_task_waiting_since_ms().is_none() && self.unflushed.is_empty() && self.held.bytes() == 0);
         assert_eq!(
             (self.busy.pending_delivery_total(None), self.metrics.session_dormant_subscriptions.value()),
             (0, 0)
@@ -207,7 +207,7 @@ impl SessionTable {
             self.names.remove(&name);
             self.shared.waiting_events.on_session_name_freed(&name);
             if !is_local {
-                self.record_ended_session(name, tenant, end, now.after(REMEMBERED_TIME));
+                self.record_ended_session(name, tenant, end, now.after(ENDED_KEPT_TIME));
             }
         }
         self.refresh_session_timer_and_accounting(session);
@@ -344,33 +344,33 @@ impl SessionTable {
     ) -> usize {
         let Some(session) = self.sessions.get_mut(to) else { return 0 };
         let mut bytes = 0;
-        let fresh_bytes = &mut self.fresh_bytes;
-        let is_first = session.viewers.write(|text| {
+        let unflushed_bytes = &mut self.unflushed_bytes;
+        let is_first = session.streams.write(|text| {
             let before = text.len();
             write_event(text, event, has_id.then(|| event.id()), stamp, attempt, session.version);
             bytes = text.len();
-            *fresh_bytes += bytes - before;
+            *unflushed_bytes += bytes - before;
         });
         if is_first {
-            self.fresh.push(to);
+            self.unflushed.push(to);
         }
         bytes
     }
 
     /// Moves the text for live streams to `sent`. Must be called before a page is built.
     pub fn flush(&mut self, sent: &mut Outbound) {
-        self.fresh_bytes = 0;
-        for index in 0..self.fresh.len() {
-            self.move_queued_sse_text_to_mail(self.fresh[index]);
+        self.unflushed_bytes = 0;
+        for index in 0..self.unflushed.len() {
+            self.move_queued_sse_text_to_mail(self.unflushed[index]);
         }
-        self.fresh.clear();
+        self.unflushed.clear();
         sent.append(&mut self.outgoing);
     }
 
     /// Returns the size of all unflushed text for live streams.
     #[must_use]
     pub const fn unflushed_bytes(&self) -> usize {
-        self.fresh_bytes
+        self.unflushed_bytes
     }
 
     /// Evicts the older half of the largest log. Returns false if there is nothing to evict.
@@ -409,16 +409,16 @@ impl SessionTable {
 
     /// Appends an event to a session's log and returns its sequence. The caller must then update `sizes`.
     fn push_to_log(&mut self, at: SessionRef, note: LogEntryMetadata, event: &SessionEvent) -> Option<u64> {
-        let mut has_room = true;
+        let mut has_capacity = true;
         let session = loop {
             let session = self.sessions.get_mut(at)?;
-            if !has_room || session.log.push(&mut self.pool, note, event.json()).is_ok() {
+            if !has_capacity || session.log.push(&mut self.pool, note, event.json()).is_ok() {
                 break session;
             }
             self.update_log_size(at);
-            has_room = self.evict_from_largest_log();
+            has_capacity = self.evict_from_largest_log();
         };
-        if !has_room {
+        if !has_capacity {
             session.log.skip_sequence(&mut self.pool);
         }
         session.log.trim(&mut self.pool, self.shared.limits.buffer_events_max, 1);

@@ -14,15 +14,15 @@
 //! A tracked event is sent only after its commit, and the events after it wait too, to keep the log's order. Streams
 //! read the log up to the first held event, and `routing/live_streams.rs` sends the held ones when the commit has finished.
 //! The tasks of work queues do not follow the log, so they hold nothing back. A large event for many sessions is also
-//! held until its session gets an output turn.
+//! held until its session gets an output grant.
 //!
-//! # Output turns
+//! # Output grants
 //!
-//! While the output window (`output_window.rs`) is full, a session needs an *output turn* to send a large event. It
-//! waits for one in a FIFO queue. Its new events are then held, and its reads of the
-//! log wait as they do for the database. No attempt begins before its event is sent, and other sessions continue.
+//! While the output window (`output_window.rs`) is full, a session needs an *output grant* to send a large event. It
+//! waits for one in a FIFO queue. Its new events are then held, and its reads of the log wait as they do for the
+//! database. No attempt begins before its event is sent, and other sessions continue.
 //!
-//! Sessions whose copies all fit in the free write queues (`core_output.rs`) get their turns at once.
+//! Sessions whose copies all fit in the free write queues (`core_output.rs`) get their grants at once.
 //!
 //! Invariant: a session is in `waiting` exactly while its `wait_clock` runs, unless it has been removed.
 
@@ -125,7 +125,7 @@ impl HeldEvents {
 pub(super) struct HeldCopies {
     /// How many sessions hold the copy at each address.
     holders: BTreeMap<usize, usize>,
-    /// The copies that may wait for an output turn, by address.
+    /// The copies that may wait for an output grant, by address.
     marks: BTreeMap<usize, WaitingMark>,
     bytes: usize,
 }
@@ -160,8 +160,8 @@ impl HeldCopies {
     }
 }
 
-/// A turn ends with the event that reaches this many bytes.
-const TURN_BYTES: usize = 64 << 10;
+/// A grant ends with the event that reaches this many bytes.
+const GRANT_BYTES: usize = 64 << 10;
 
 /// Returns whether the copies of a new event for this core's `subscriptions` must fit in the output window.
 /// Backpressure on publishers is enough if the further copies take less than [`HEAVY_BYTES`].
@@ -172,33 +172,33 @@ pub(crate) fn needs_pacing(event: &SessionEvent, subscriptions: usize) -> bool {
 
 /// A session's permission to send ahead of the queue.
 #[derive(Debug)]
-struct OutputTurn {
-    /// The room that is set aside for it.
+struct OutputGrant {
+    /// The capacity that is set aside for it.
     bytes: usize,
-    /// A stalled database must not keep that room from other sessions.
+    /// A stalled database must not keep that capacity from other sessions.
     expires_at: Deadline,
-    room: TurnRoom,
+    memory: GrantMemory,
 }
 
-/// The memory that a turn uses.
+/// The memory that a grant uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TurnRoom {
-    /// The output window, which leaves a margin for the turn's last event to exceed it.
+pub(crate) enum GrantMemory {
+    /// The output window, which leaves a margin for the grant's last event to exceed it.
     Window,
-    /// A claim beyond the window, which the turn must not exceed.
+    /// A claim beyond the window, which the grant must not exceed.
     Claim,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct OutputTurns {
+pub(super) struct OutputGrants {
     /// Each session with the size of the event that it waits to send.
     waiting: VecDeque<(SessionRef, usize)>,
-    /// The sessions at the front of `waiting` whose event could be evicted before an ordinary turn.
+    /// The sessions at the front of `waiting` whose event could be evicted before an ordinary grant.
     urgent: BTreeSet<SessionRef>,
-    running: BTreeMap<SessionRef, OutputTurn>,
+    running: BTreeMap<SessionRef, OutputGrant>,
     /// The bytes of `running`, and those that were admitted but not sent yet. The window counts neither.
     reserved_bytes: usize,
-    /// The cores and bytes that the turns of the last iteration have claimed.
+    /// The cores and bytes that the grants of the last iteration have claimed.
     claims: Vec<(CoreMask, usize)>,
 }
 
@@ -211,17 +211,17 @@ impl SessionTable {
     /// Pauses a session's live streams if a new event of `bytes` would exceed the window.
     ///
     /// An event that `is_paced` has copies in many logs, which may evict it before a paused stream reads it. It may
-    /// therefore exceed the window if the streams have kept up and their write queues have room.
+    /// therefore exceed the window if the streams have kept up and their write queues have capacity.
     pub(crate) fn pause_streams_before_new_event(&mut self, of: SessionRef, bytes: usize, is_paced: bool) {
         let window = self.stream_window_bytes();
         if is_paced
             && let Some(session) = self.sessions.get_mut(of)
-            && session.viewers.has_live()
-            && session.viewers.outstanding_bytes() <= window
+            && session.streams.has_live()
+            && session.streams.outstanding_bytes() <= window
             && window + bytes < self.shared.limits.write_queue_bytes_max
         {
-            if session.viewers.outstanding_bytes() + bytes > window / 4 {
-                session.viewers.request_drain_confirmation_including(bytes);
+            if session.streams.outstanding_bytes() + bytes > window / 4 {
+                session.streams.request_drain_confirmation_including(bytes);
             }
             return;
         }
@@ -230,10 +230,10 @@ impl SessionTable {
 
     /// Lets a session's live streams exceed the window, and pauses them only if their write queues may lack `bytes`.
     pub(crate) fn pause_streams_if_write_queue_full(&mut self, of: SessionRef, bytes: usize) {
-        let Some(session) = self.sessions.get_mut(of).filter(|session| session.viewers.has_live()) else { return };
+        let Some(session) = self.sessions.get_mut(of).filter(|session| session.streams.has_live()) else { return };
 
-        if session.viewers.outstanding_bytes() + bytes + FRAMING_BYTES < self.shared.limits.write_queue_bytes_max {
-            session.viewers.request_drain_confirmation_including(bytes);
+        if session.streams.outstanding_bytes() + bytes + FRAMING_BYTES < self.shared.limits.write_queue_bytes_max {
+            session.streams.request_drain_confirmation_including(bytes);
         } else {
             self.pause_streams_if_window_full(of, bytes);
         }
@@ -243,13 +243,13 @@ impl SessionTable {
     /// whether it paused them.
     pub(crate) fn pause_streams_if_window_full(&mut self, of: SessionRef, bytes: usize) -> bool {
         let window = self.stream_window_bytes();
-        let Some(session) = self.sessions.get_mut(of).filter(|session| session.viewers.has_live()) else {
+        let Some(session) = self.sessions.get_mut(of).filter(|session| session.streams.has_live()) else {
             return false;
         };
-        let outstanding = session.viewers.outstanding_bytes();
+        let outstanding = session.streams.outstanding_bytes();
         if outstanding == 0 || outstanding + bytes <= window {
             if outstanding > window / 4 {
-                session.viewers.request_drain_confirmation();
+                session.streams.request_drain_confirmation();
             }
             return false;
         }
@@ -265,7 +265,7 @@ impl SessionTable {
             pending_from: session.first_unreadable_sequence(),
             log_from: session.first_unreadable_sequence(),
         };
-        let cores = session.viewers.switch_all_to_paged_reading();
+        let cores = session.streams.switch_all_to_paged_reading();
         self.outgoing.extend(cores.iter().map(|core| (core, MailForClients::Pause { session: of, from }.into())));
     }
 
@@ -282,14 +282,14 @@ impl SessionTable {
 
     /// Sends the collected text to each core that has live streams. If it `is_report`, it must be a single report.
     pub(super) fn queue_live_mail(&mut self, of: SessionRef, is_report: bool) {
-        let Some(fresh) = self.sessions.get_mut(of).and_then(|session| session.viewers.take_queued_sse_text()) else {
+        let Some(queued) = self.sessions.get_mut(of).and_then(|session| session.streams.take_queued_sse_text()) else {
             return;
         };
-        let text = Arc::new(fresh.text);
-        let is_paced = fresh.is_paced;
+        let text = Arc::new(queued.text);
+        let is_paced = queued.is_paced;
         let live =
             |core| (core, MailForClients::Live { session: of, text: Arc::clone(&text), is_paced, is_report }.into());
-        self.outgoing.extend(fresh.cores.iter().map(live));
+        self.outgoing.extend(queued.cores.iter().map(live));
     }
 
     fn held_bytes_max(&self) -> usize {
@@ -297,14 +297,14 @@ impl SessionTable {
     }
 
     /// Returns the limit for the copies of paced events: an eighth of the core's session memory, plus `AEP_MAX_BODY` so
-    /// that the largest event fits. At this limit, sessions get their turns without waiting for slow streams.
+    /// that the largest event fits. At this limit, sessions get their grants without waiting for slow streams.
     pub(crate) fn paced_held_bytes_max(&self) -> usize {
         self.held_bytes_max() + self.shared.limits.body_bytes_max
     }
 
     /// Returns the memory of the held events, or 0 if all of them wait only for a commit.
-    pub(crate) fn held_bytes_awaiting_turns(&self) -> usize {
-        if self.has_sessions_awaiting_turn() { self.held.bytes() } else { 0 }
+    pub(crate) fn held_bytes_awaiting_grants(&self) -> usize {
+        if self.has_sessions_awaiting_grant() { self.held.bytes() } else { 0 }
     }
 
     /// Keeps an event that has just been logged from the streams, until [`Self::take_held_event`]. `copy` is the copy
@@ -317,18 +317,19 @@ impl SessionTable {
         delivery: LoggedDelivery,
     ) {
         let bytes_max = if delivery.is_paced { self.paced_held_bytes_max() } else { self.held_bytes_max() };
-        // The log may lose the event during a wait for turns, so backpressure bounds the copies then (`owner/pacing.rs`).
+        // The log may lose the event during a wait for grants, so backpressure bounds the copies then
+        // (`owner/pacing.rs`).
         let keeps_copy = self.held.bytes() < bytes_max
-            || self.has_sessions_awaiting_turn()
+            || self.has_sessions_awaiting_grant()
             || copy.get().is_some_and(|copy| self.held.contains(copy));
 
         let Some(session) = self.sessions.get_mut(of) else { return };
-        let may_await_turn = delivery.is_paced || session.awaits_output_turn();
+        let may_await_grant = delivery.is_paced || session.awaits_output_grant();
         let entries = &mut session.held.entries;
-        if keeps_copy && !session.viewers.is_empty() {
+        if keeps_copy && !session.streams.is_empty() {
             let copy = copy.get_or_init(|| Arc::new(event.clone_with_empty_receipt()));
             self.held.add_holder(copy);
-            if may_await_turn {
+            if may_await_grant {
                 let mark = || self.shared.waiting_events.mark(session.tenant.as_deref(), event);
                 self.held.marks.entry(Arc::as_ptr(copy).addr()).or_insert_with(mark);
             }
@@ -346,45 +347,45 @@ impl SessionTable {
         Some((delivery, copy))
     }
 
-    pub(crate) fn has_output_room(&self) -> bool {
+    pub(crate) fn has_output_capacity(&self) -> bool {
         // Every other core may be about to send as much as this one.
-        self.turns.reserved_bytes * self.shared.owners.cores() < self.shared.output_window.free_bytes()
+        self.grants.reserved_bytes * self.shared.owners.cores() < self.shared.output_window.free_bytes()
     }
 
-    pub(crate) fn has_sessions_awaiting_turn(&self) -> bool {
-        !self.turns.waiting.is_empty()
+    pub(crate) fn has_sessions_awaiting_grant(&self) -> bool {
+        !self.grants.waiting.is_empty()
     }
 
-    pub(crate) fn has_output_turn(&self, of: SessionRef) -> bool {
-        self.turns.running.contains_key(&of)
+    pub(crate) fn has_output_grant(&self, of: SessionRef) -> bool {
+        self.grants.running.contains_key(&of)
     }
 
-    /// Returns whether a session may send `bytes` now. Otherwise it is queued for a turn.
+    /// Returns whether a session may send `bytes` now. Otherwise it is queued for a grant.
     pub(crate) fn admit_output(&mut self, of: SessionRef, bytes: usize, now: Now) -> bool {
-        if self.turns.running.get(&of).is_some_and(|turn| turn.room == TurnRoom::Claim && bytes > turn.bytes) {
-            self.turns.running.remove(&of);
+        if self.grants.running.get(&of).is_some_and(|grant| grant.memory == GrantMemory::Claim && bytes > grant.bytes) {
+            self.grants.running.remove(&of);
         }
 
-        if let Some(turn) = self.turns.running.get_mut(&of) {
-            self.turns.reserved_bytes += bytes.saturating_sub(turn.bytes);
-            turn.bytes = turn.bytes.saturating_sub(bytes);
-            if turn.bytes == 0 {
-                self.turns.running.remove(&of);
+        if let Some(grant) = self.grants.running.get_mut(&of) {
+            self.grants.reserved_bytes += bytes.saturating_sub(grant.bytes);
+            grant.bytes = grant.bytes.saturating_sub(bytes);
+            if grant.bytes == 0 {
+                self.grants.running.remove(&of);
             }
             return true;
         }
 
-        let has_room = !self.has_sessions_awaiting_turn() && self.has_output_room();
-        if has_room || self.fits_in_output_reserve(of, bytes) {
-            self.turns.reserved_bytes += bytes;
+        let has_capacity = !self.has_sessions_awaiting_grant() && self.has_output_capacity();
+        if has_capacity || self.fits_in_output_reserve(of, bytes) {
+            self.grants.reserved_bytes += bytes;
             return true;
         }
 
         if let Some(session) = self.sessions.get_mut(of)
-            && !session.awaits_output_turn()
+            && !session.awaits_output_grant()
         {
             session.wait_clock.start(now);
-            self.turns.waiting.push_back((of, bytes));
+            self.grants.waiting.push_back((of, bytes));
         }
         false
     }
@@ -392,15 +393,16 @@ impl SessionTable {
     /// Returns whether an event may pass the waiting sessions, so that slow readers of a huge event do not stall the
     /// ordinary tasks of unrelated sessions.
     fn fits_in_output_reserve(&self, of: SessionRef, bytes: usize) -> bool {
-        let reserved_bytes = self.turns.reserved_bytes * self.shared.owners.cores();
+        let reserved_bytes = self.grants.reserved_bytes * self.shared.owners.cores();
         let window = &self.shared.output_window;
-        let Some(session) = self.get(of).filter(|session| bytes <= TURN_BYTES && !session.awaits_output_turn()) else {
+        let Some(session) = self.get(of).filter(|session| bytes <= GRANT_BYTES && !session.awaits_output_grant())
+        else {
             return false;
         };
 
         reserved_bytes < window.free_bytes_with_reserve()
             || (self.could_write_queues_hold(bytes)
-                && window.by_core().fits_with_reserve(session.viewers.cores(), reserved_bytes + bytes))
+                && window.by_core().fits_with_reserve(session.streams.cores(), reserved_bytes + bytes))
     }
 
     fn could_write_queues_hold(&self, bytes: usize) -> bool {
@@ -413,19 +415,19 @@ impl SessionTable {
         (metrics.delivery_block_bytes.value() + metrics.backlog_bytes.value()) as usize
     }
 
-    /// Claims memory beyond the window for a turn of `bytes`, if that much could fit for every waiting session.
+    /// Claims memory beyond the window for a grant of `bytes`, if that much could fit for every waiting session.
     pub(crate) fn claim_output(&mut self, of: SessionRef, bytes: usize, now: Now) -> bool {
-        if !self.could_write_queues_hold(bytes.saturating_mul(self.turns.waiting.len())) {
+        if !self.could_write_queues_hold(bytes.saturating_mul(self.grants.waiting.len())) {
             return false;
         }
 
-        // Earlier turns may still wait for the database, and their streams may be on the same cores.
-        let bytes = if self.turns.claims.is_empty() { bytes + self.turns.reserved_bytes } else { bytes };
-        let cores = self.get(of).map_or(CoreMask::NONE, |session| session.viewers.cores());
+        // Earlier grants may still wait for the database, and their streams may be on the same cores.
+        let bytes = if self.grants.claims.is_empty() { bytes + self.grants.reserved_bytes } else { bytes };
+        let cores = self.get(of).map_or(CoreMask::NONE, |session| session.streams.cores());
 
         let is_claimed = self.shared.output_window.by_core().try_claim(cores, bytes, |core| self.queued_bytes_on(core));
         if is_claimed {
-            self.turns.claims.push((cores, bytes));
+            self.grants.claims.push((cores, bytes));
             self.shared.output_window.on_claimed(now);
         }
         is_claimed
@@ -433,14 +435,14 @@ impl SessionTable {
 
     /// Releases the claims of the previous iteration, whose texts the window counts by now.
     pub(crate) fn release_output_claims(&mut self) {
-        while let Some((cores, bytes)) = self.turns.claims.pop() {
+        while let Some((cores, bytes)) = self.grants.claims.pop() {
             self.shared.output_window.by_core().release_claim(cores, bytes);
         }
     }
 
     /// Moves a waiting session ahead of those whose events cannot be lost.
-    pub(crate) fn hasten_output_turn(&mut self, of: SessionRef) {
-        let OutputTurns { waiting, urgent, .. } = &mut self.turns;
+    pub(crate) fn hasten_output_grant(&mut self, of: SessionRef) {
+        let OutputGrants { waiting, urgent, .. } = &mut self.grants;
         if !urgent.contains(&of)
             && let Some(index) = waiting.iter().rposition(|(other, _)| *other == of)
             && let Some(entry) = waiting.remove(index)
@@ -453,48 +455,49 @@ impl SessionTable {
     /// Does what [`Self::admit_output`] does, for events that go only to live streams.
     pub(crate) fn admit_live_output(&mut self, of: SessionRef, bytes: usize, now: Now) -> bool {
         // An ended session's streams close right after its final event, which therefore cannot wait.
-        let may_wait = self.get(of).is_some_and(|session| session.viewers.has_live() && !session.has_ended());
+        let may_wait = self.get(of).is_some_and(|session| session.streams.has_live() && !session.has_ended());
         !may_wait || self.admit_output(of, bytes, now)
     }
 
-    /// Removes the first waiting session if there is room for its turn. Returns it with the turn's size and room.
-    pub(crate) fn take_session_for_output_turn(&mut self, now: Now) -> Option<(SessionRef, usize, TurnRoom)> {
-        let &(of, bytes) = self.turns.waiting.front()?;
-        let bytes = bytes.max(TURN_BYTES);
+    /// Removes the first waiting session if there is capacity for its grant. Returns it with the grant's size and
+    /// capacity.
+    pub(crate) fn take_session_for_output_grant(&mut self, now: Now) -> Option<(SessionRef, usize, GrantMemory)> {
+        let &(of, bytes) = self.grants.waiting.front()?;
+        let bytes = bytes.max(GRANT_BYTES);
 
         // A full owner takes no acks or progress while its leases run out, so it must not wait for slow streams.
         let is_full = self.held.bytes() >= self.paced_held_bytes_max();
-        let room = if is_full || self.has_output_room() { TurnRoom::Window } else { TurnRoom::Claim };
-        if room == TurnRoom::Claim && !self.claim_output(of, bytes, now) {
+        let memory = if is_full || self.has_output_capacity() { GrantMemory::Window } else { GrantMemory::Claim };
+        if memory == GrantMemory::Claim && !self.claim_output(of, bytes, now) {
             return None;
         }
 
-        self.turns.waiting.pop_front();
-        self.turns.urgent.remove(&of);
+        self.grants.waiting.pop_front();
+        self.grants.urgent.remove(&of);
         if let Some(session) = self.sessions.get_mut(of) {
             session.wait_clock.stop(now);
         }
-        Some((of, bytes, room))
+        Some((of, bytes, memory))
     }
 
-    /// Lets a session send `bytes`, unless it already has a turn.
-    pub(crate) fn begin_output_turn(&mut self, of: SessionRef, bytes: usize, room: TurnRoom, now: Now) {
-        if !self.has_output_turn(of) {
-            self.turns.running.insert(of, OutputTurn { bytes, expires_at: now.after(READING_TIME), room });
-            self.turns.reserved_bytes += bytes;
+    /// Lets a session send `bytes`, unless it already has a grant.
+    pub(crate) fn begin_output_grant(&mut self, of: SessionRef, bytes: usize, memory: GrantMemory, now: Now) {
+        if !self.has_output_grant(of) {
+            self.grants.running.insert(of, OutputGrant { bytes, expires_at: now.after(READING_TIME), memory });
+            self.grants.reserved_bytes += bytes;
         }
     }
 
-    /// Ends the turns that do not wait for the database. Call it after the iteration's text has been flushed.
-    pub(crate) fn end_output_turns(&mut self, now: Now) {
-        if self.turns.reserved_bytes == 0 {
+    /// Ends the grants that do not wait for the database. Call it after the iteration's text has been flushed.
+    pub(crate) fn end_output_grants(&mut self, now: Now) {
+        if self.grants.reserved_bytes == 0 {
             return;
         }
 
-        self.turns.running.retain(|of, turn| {
+        self.grants.running.retain(|of, grant| {
             let is_loading = self.sessions.get(*of).is_some_and(|session| session.fetched.is_coming);
-            is_loading && !turn.expires_at.is_due(now)
+            is_loading && !grant.expires_at.is_due(now)
         });
-        self.turns.reserved_bytes = self.turns.running.values().map(|turn| turn.bytes).sum();
+        self.grants.reserved_bytes = self.grants.running.values().map(|grant| grant.bytes).sum();
     }
 }

@@ -79,7 +79,7 @@ pub struct OpenSession {
     /// Retries that became due while no stream was live. The next pages include them.
     pub missed: Vec<PendingKey>,
     /// Its streams.
-    pub viewers: AttachedStreams,
+    pub streams: AttachedStreams,
     /// The stored limit below which sequences may have been used, or 0 if the session is not stored.
     pub reserved: u64,
     /// The sequence from which its whole log is stored.
@@ -117,9 +117,9 @@ pub struct OpenSession {
     pub(crate) restored: VecDeque<HistorySpan>,
     /// The highest sequence that a live stream may have received with an `id:` line.
     pub(crate) last_shown: u64,
-    /// The end of its log that waits for a commit or an output turn.
+    /// The end of its log that waits for a commit or an output grant.
     pub(crate) held: HeldEvents,
-    /// The time that it has spent waiting for output turns.
+    /// The time that it has spent waiting for output grants.
     pub(crate) wait_clock: WaitClock,
     pub(crate) expiry_notes: ExpiryNotes,
     /// Set once it has had a stream with `worker_events=own`.
@@ -226,7 +226,7 @@ impl OpenSession {
             next_subscription: 1,
             deliveries: Deliveries::default(),
             missed: Vec::new(),
-            viewers: AttachedStreams::default(),
+            streams: AttachedStreams::default(),
             reserved: 0,
             replayable_since: None,
             steps: VecDeque::new(),
@@ -280,7 +280,7 @@ impl OpenSession {
     /// Returns when the session times out if no stream attaches.
     #[must_use]
     pub fn reconnect_grace_deadline(&self, limits: &Limits) -> Option<Deadline> {
-        let is_left = !self.is_local() && self.viewers.is_empty();
+        let is_left = !self.is_local() && self.streams.is_empty();
         is_left.then(|| self.last_client.after(limits.session_grace_time).max(self.stays_until))
     }
 
@@ -288,7 +288,7 @@ impl OpenSession {
     #[must_use]
     pub fn idle_deadline(&self, limits: &Limits) -> Option<Deadline> {
         let is_subscribed = !self.subscriptions.is_empty();
-        let is_listening = !self.viewers.is_empty() && (is_subscribed || !self.held.is_empty());
+        let is_listening = !self.streams.is_empty() && (is_subscribed || !self.held.is_empty());
         if is_listening || self.is_local() || limits.session_idle_time.is_zero() {
             return None;
         }
@@ -301,11 +301,11 @@ impl OpenSession {
     /// Returns whether a client is known to depend on the current envelope version.
     pub(crate) fn is_envelope_version_in_use(&self) -> bool {
         let is_chosen = self.is_version_chosen || self.version != EnvelopeVersion::default();
-        !self.subscriptions.is_empty() || (is_chosen && !self.viewers.is_empty())
+        !self.subscriptions.is_empty() || (is_chosen && !self.streams.is_empty())
     }
 
     /// Returns whether the session is queued to send a large event (`pacing.rs`).
-    pub(crate) const fn awaits_output_turn(&self) -> bool {
+    pub(crate) const fn awaits_output_grant(&self) -> bool {
         self.wait_clock.is_running()
     }
 
@@ -320,9 +320,9 @@ impl OpenSession {
         self.personal_events.as_ref().is_some_and(|notes| notes.is_report(sequence))
     }
 
-    /// Returns whether due deliveries must wait for the database or for an output turn.
+    /// Returns whether due deliveries must wait for the database or for an output grant.
     pub(crate) const fn is_waiting_to_read(&self) -> bool {
-        self.fetched.is_coming || self.awaits_output_turn()
+        self.fetched.is_coming || self.awaits_output_grant()
     }
 
     /// Returns the session's next timer.
@@ -361,11 +361,11 @@ impl OpenSession {
         health: &FleetHealth,
         now: Now,
     ) -> Option<(Deadline, PendingKey, Option<WorkerId>)> {
-        if !self.viewers.has_live() || self.deliveries.queues().is_empty() {
+        if !self.streams.has_live() || self.deliveries.queues().is_empty() {
             return None;
         }
-        let is_live = |worker| self.viewers.is_live_worker(worker);
-        self.deliveries.next_queued_dispatch(is_live, self.viewers.assignable_workers(), health, now)
+        let is_live = |worker| self.streams.is_live_worker(worker);
+        self.deliveries.next_queued_dispatch(is_live, self.streams.assignable_workers(), health, now)
     }
 
     /// Returns when a dormant session ends. Without subscriptions, it ends at once.
@@ -432,7 +432,7 @@ pub(super) fn drop_unneeded_expiry_notes(session: &mut OpenSession) {
         return;
     }
 
-    if session.held.is_empty() && session.viewers.are_all_live() {
+    if session.held.is_empty() && session.streams.are_all_live() {
         session.expiry_notes = ExpiryNotes::default();
     } else {
         session.expiry_notes.forget_before(session.oldest());
@@ -452,6 +452,6 @@ pub(super) fn drop_unneeded_personal_notes(session: &mut OpenSession) {
 /// Ends the delay of the live streams (`wait_clock.rs`), unless events are still held back from them.
 pub(crate) fn reset_live_delay_if_caught_up(session: &mut OpenSession, now: Now) {
     if session.held.is_empty() {
-        session.viewers.reset_live_delay(session.wait_clock.read(now));
+        session.streams.reset_live_delay(session.wait_clock.read(now));
     }
 }

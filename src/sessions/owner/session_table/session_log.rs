@@ -72,7 +72,7 @@ impl SessionLog {
         Ok(())
     }
 
-    /// Appends all of `events`, or none of them if the pool has no room.
+    /// Appends all of `events`, or none of them if the pool has no capacity.
     pub(crate) fn extend(
         &mut self,
         pool: &mut SegmentPool,

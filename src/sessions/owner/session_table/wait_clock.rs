@@ -1,4 +1,4 @@
-//! Measures how long a session has waited for output turns (`pacing.rs`).
+//! Measures how long a session has waited for output grants (`pacing.rs`).
 //!
 //! Nothing reports the expiry of an untracked event, so these waits must not cause it. Each stream and replay keeps the
 //! clock's reading from when it began or last caught up. The waits since then are its *delay*, and it gets the
@@ -15,7 +15,7 @@ use crate::base::time::Now;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WaitReading(u64);
 
-/// A stopwatch that runs while a session is queued for an output turn.
+/// A stopwatch that runs while a session is queued for an output grant.
 #[derive(Debug, Default)]
 pub(crate) struct WaitClock {
     finished_waits: WaitReading,

@@ -93,7 +93,7 @@ impl SessionTable {
     pub(crate) fn is_own_report(&self, of: SessionRef, stream: StreamAddress, sequence: u64) -> Option<bool> {
         let session = self.get(of)?;
         let author = session.personal_events.as_ref()?.get(sequence)?.author?;
-        Some(author == self.hasher.hash_one(session.viewers.name_if_own_reports_only(stream)?))
+        Some(author == self.hasher.hash_one(session.streams.name_if_own_reports_only(stream)?))
     }
 
     /// Returns the sequence of the event with this id, if a run follows it. The event itself may have been evicted.
@@ -106,13 +106,13 @@ impl SessionTable {
     /// Queues a report for the live streams that get all reports, and for its author's.
     pub(crate) fn queue_live_report(&mut self, to: SessionRef, report: &SessionEvent, stamp: &DeliveryStamp<'_>) {
         // The report needs a message of its own. Taking an empty text would drop a request for a confirmation.
-        if self.get(to).is_some_and(|session| session.viewers.has_queued_text()) {
+        if self.get(to).is_some_and(|session| session.streams.has_queued_text()) {
             self.move_queued_sse_text_to_mail(to);
         }
 
         let Some(session) = self.sessions.get(to) else { return };
         let version = session.version;
-        let author = worker_name(report).and_then(|name| session.viewers.live_stream_if_own_reports_only(&name));
+        let author = worker_name(report).and_then(|name| session.streams.live_stream_if_own_reports_only(&name));
         self.queue_live_event(to, report, true, stamp, None);
         self.queue_live_mail(to, true);
 

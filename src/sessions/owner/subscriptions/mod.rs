@@ -47,16 +47,16 @@ pub(crate) fn subscribe(
     event: &Arc<SessionEvent>,
 ) -> Option<LogReplay> {
     let bytes = SessionSubscription::footprint_for_request(event.payload().text, event.source());
-    let is_admitted = state.ledger.can_accept_edits() && state.book.evict_log_events_to_free_bytes(bytes);
-    let session = state.book.get_mut(of)?;
+    let is_admitted = state.ledger.can_accept_edits() && state.table.evict_log_events_to_free_bytes(bytes);
+    let session = state.table.get_mut(of)?;
     let wanted = match parse_request(session, event, state.shared.limits.session_subscriptions_max) {
         Ok(wanted) if is_admitted || wanted.is_unchanged => wanted,
         Ok(_) => {
             emit_subscription_rejected(state, at, of, event, &not_stored_error());
             return None;
         }
-        Err(fault) => {
-            emit_subscription_rejected(state, at, of, event, &fault);
+        Err(error) => {
+            emit_subscription_rejected(state, at, of, event, &error);
             return None;
         }
     };
@@ -101,7 +101,7 @@ pub(crate) fn subscribe(
     session.subscription_bytes += subscription.bytes();
     session.subscriptions.insert(number, subscription);
     state.ledger.add_edit(Edit::SaveSubscription(row), Some(LedgerEntry::Subscribed(of, number, Arc::clone(event))));
-    state.subscribers.insert(&state.book, SubscriptionRef { session: of, number });
+    state.subscribers.insert(&state.table, SubscriptionRef { session: of, number });
 
     wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, next, delayed_from))
 }
@@ -114,7 +114,7 @@ pub(crate) fn emit_subscription_created(
     number: u32,
     cause: &SessionEvent,
 ) {
-    let Some(session) = state.book.get(of) else { return };
+    let Some(session) = state.table.get(of) else { return };
     let Some(created) = session.subscriptions.get(&number) else { return };
     // A later request may have changed the options meanwhile.
     let superseded = updates::find_superseded_with_same_options(session, number, cause.payload().text);
@@ -133,7 +133,7 @@ pub(crate) fn confirm_repeated_request(
     number: u32,
     cause: &SessionEvent,
 ) {
-    if state.book.get(of).is_some_and(|session| session.subscriptions.contains_key(&number)) {
+    if state.table.get(of).is_some_and(|session| session.subscriptions.contains_key(&number)) {
         emit_subscription_created(state, at, of, number, cause);
     } else {
         emit_subscription_rejected(state, at, of, cause, &not_stored_error());
@@ -148,9 +148,9 @@ pub(crate) fn roll_back_subscription(
     number: u32,
     cause: &SessionEvent,
 ) {
-    state.subscribers.remove(&state.book, SubscriptionRef { session: of, number });
+    state.subscribers.remove(&state.table, SubscriptionRef { session: of, number });
     updates::drop_all_superseded_requests(state, SubscriptionRef { session: of, number });
-    if let Some(session) = state.book.get_mut(of) {
+    if let Some(session) = state.table.get_mut(of) {
         let revoked = session.subscriptions.remove(&number);
         session.subscription_bytes -= revoked.map_or(0, |revoked| revoked.bytes());
         // Deliveries that arrived meanwhile may belong to a later, successful commit.
@@ -175,9 +175,9 @@ fn emit_subscription_rejected(
     at: Moment,
     of: SessionRef,
     cause: &SessionEvent,
-    fault: &SessionProtocolError,
+    error: &SessionProtocolError,
 ) {
-    let members = relay_events::subscription_rejected_members(cause.payload().text.as_bytes(), fault);
+    let members = relay_events::subscription_rejected_members(cause.payload().text.as_bytes(), error);
     let payload = finish_reply(members, cause);
     routing::queue_relay_event(state, at, of, "subscription.rejected", Some(cause), &payload);
 }

@@ -31,10 +31,10 @@ const SUPERSEDED_MAX: usize = 8;
 
 /// Gives a subscription the options of `request`, which differ from its current ones.
 pub(super) fn update_options(state: &mut OwnerState, at: Moment, of: SubscriptionRef, request: &SessionEvent) {
-    state.subscribers.update_id_index(&state.book, of, false);
+    state.subscribers.update_id_index(&state.table, of, false);
 
     let posted = request.payload().text;
-    let Some(session) = state.book.get(of.session) else { return };
+    let Some(session) = state.table.get(of.session) else { return };
     let Some(known) = session.subscriptions.get(&of.number) else { return };
     let id = if parse_queue_name(posted).is_some()
         || (sets_queue_prefetch_or_ack_timeout(posted) && sets_queue_prefetch_or_ack_timeout(&known.posted))
@@ -61,7 +61,7 @@ pub(super) fn update_options(state: &mut OwnerState, at: Moment, of: Subscriptio
         _ => drop_all_superseded_requests(state, of),
     }
 
-    state.subscribers.update_id_index(&state.book, of, true);
+    state.subscribers.update_id_index(&state.table, of, true);
 }
 
 /// Cancels the request with this id. Returns its subscription's number if that must end, because it has no other
@@ -72,7 +72,7 @@ pub(crate) fn cancel_subscription_request(
     session: SessionRef,
     id: &str,
 ) -> Option<u32> {
-    let open = state.book.get(session)?;
+    let open = state.table.get(session)?;
     let Some(number) = find_by_id(open, id) else {
         let number = open.superseded.iter().find(|request| *request.id == *id)?.subscription;
         if !open.subscriptions.get(&number)?.is_over {
@@ -84,28 +84,28 @@ pub(crate) fn cancel_subscription_request(
         return Some(number);
     };
     let of = SubscriptionRef { session, number };
-    state.subscribers.update_id_index(&state.book, of, false);
+    state.subscribers.update_id_index(&state.table, of, false);
     let newest = remove_superseded_request(state, session, index)?;
     replace_current_request(state, at, of, newest);
-    state.subscribers.update_id_index(&state.book, of, true);
+    state.subscribers.update_id_index(&state.table, of, true);
     None
 }
 
 /// Removes the superseded request with this id from a subscription that has not ended. Returns whether there was one.
 pub(crate) fn cancel_superseded_request(state: &mut OwnerState, of: SubscriptionRef, id: &str) -> bool {
-    let session = state.book.get(of.session);
+    let session = state.table.get(of.session);
     let Some(index) = session.and_then(|session| session.superseded.iter().position(|one| *one.id == *id)) else {
         return false;
     };
-    state.subscribers.update_id_index(&state.book, of, false);
+    state.subscribers.update_id_index(&state.table, of, false);
     remove_superseded_request(state, of.session, index);
-    state.subscribers.update_id_index(&state.book, of, true);
+    state.subscribers.update_id_index(&state.table, of, true);
     true
 }
 
 /// Removes all superseded requests of a subscription whose ids are not in the index.
 pub(crate) fn drop_all_superseded_requests(state: &mut OwnerState, of: SubscriptionRef) {
-    while let Some(session) = state.book.get(of.session)
+    while let Some(session) = state.table.get(of.session)
         && let Some(index) = session.superseded.iter().position(|request| request.subscription == of.number)
     {
         remove_superseded_request(state, of.session, index);
@@ -114,7 +114,7 @@ pub(crate) fn drop_all_superseded_requests(state: &mut OwnerState, of: Subscript
 
 /// Restores a superseded request after a restart. Its subscription must have been restored.
 pub(crate) fn restore_superseded_request(state: &mut OwnerState, of: SessionRef, row: SubscriptionRow) {
-    let Some(session) = state.book.get_mut(of) else { return };
+    let Some(session) = state.table.get_mut(of) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
     let number = u32::try_from(row.last_sequence).ok().filter(|number| session.subscriptions.contains_key(number));
     let Some(number) = number else { return };
@@ -125,7 +125,7 @@ pub(crate) fn restore_superseded_request(state: &mut OwnerState, of: SessionRef,
         session,
         SupersededRequest { subscription: number, row: row.number, id, source, posted },
     );
-    state.subscribers.update_id_index(&state.book, SubscriptionRef { session: of, number }, true);
+    state.subscribers.update_id_index(&state.table, SubscriptionRef { session: of, number }, true);
 }
 
 /// Returns the index of the superseded request that has the same options as the payload `posted`.
@@ -150,7 +150,7 @@ fn replace_current_request(
     of: SubscriptionRef,
     mut request: SupersededRequest,
 ) -> Option<SupersededRequest> {
-    let session = state.book.get_mut(of.session)?;
+    let session = state.table.get_mut(of.session)?;
     let known = session.subscriptions.get_mut(&of.number)?;
     session.subscription_bytes -= known.bytes();
     std::mem::swap(&mut known.id, &mut request.id);
@@ -169,7 +169,7 @@ fn replace_current_request(
 
 /// Keeps and stores a request that has been replaced.
 fn store_superseded_request(state: &mut OwnerState, at: Moment, of: SubscriptionRef, mut request: SupersededRequest) {
-    let Some(session) = state.book.get_mut(of.session) else { return };
+    let Some(session) = state.table.get_mut(of.session) else { return };
     request.row = session.next_subscription;
     session.next_subscription += 1;
     state.ledger.add_edit_retried_until_stored(Edit::SaveSubscription(SubscriptionRow {
@@ -198,7 +198,7 @@ fn add_superseded_request_in_memory(session: &mut OpenSession, request: Supersed
 
 /// Removes a superseded request from memory and from the database.
 fn remove_superseded_request(state: &mut OwnerState, of: SessionRef, index: usize) -> Option<SupersededRequest> {
-    let session = state.book.get_mut(of)?;
+    let session = state.table.get_mut(of)?;
     let request = session.superseded.remove(index);
     session.subscription_bytes -= SessionSubscription::footprint_for_request(&request.posted, &request.source);
     state.ledger.add_edit_retried_until_stored(Edit::DropSubscription {

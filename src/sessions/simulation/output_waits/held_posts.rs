@@ -1,4 +1,4 @@
-//! Which POSTs backpressure holds because earlier events of their publisher wait for an output turn (protocol §3).
+//! Which POSTs backpressure holds because earlier events of their publisher wait for an output grant (protocol §3).
 
 use serde_json::{Value, json};
 

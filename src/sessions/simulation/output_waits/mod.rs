@@ -1,4 +1,4 @@
-//! Events that expire or leave the log while their session waits for an output turn (protocol §3).
+//! Events that expire or leave the log while their session waits for an output grant (protocol §3).
 
 mod held_posts;
 
@@ -22,7 +22,7 @@ use crate::sessions::mail::{LogPage, MailForClients, SessionMail};
 use crate::sessions::output_window::UnwrittenTexts;
 use crate::store::{RecoveredState, SteppedStore};
 
-/// An event of this size takes a whole turn and a whole page.
+/// An event of this size takes a whole grant and a whole page.
 const LARGE: usize = 100_000;
 const SMALL: usize = 10;
 /// These events exceed a worker's flow control window, but cause no backpressure on their publisher.
@@ -127,7 +127,7 @@ impl Scenario {
 
     fn end_wait(&mut self) {
         let relay = self.machine.protocol_mut(0);
-        assert!(relay.owner.state_mut().book.has_sessions_awaiting_turn(), "the session must be waiting");
+        assert!(relay.owner.state_mut().table.has_sessions_awaiting_grant(), "the session must be waiting");
 
         let mut texts = UnwrittenTexts::new(CoreId(0), Arc::clone(&relay.shared.output_window));
         texts.on_text_received(&vec![0; HEAVY_BYTES], Now(0), || None);
@@ -288,7 +288,7 @@ fn live_stream_that_reconnects_during_its_wait_gets_the_expired_events() {
 }
 
 #[test]
-fn expired_events_are_counted_if_their_client_is_away_for_its_turn() {
+fn expired_events_are_counted_if_their_client_is_away_for_its_grant() {
     let mut scenario = Scenario::new();
     scenario.pace_new_events();
     scenario.fill_output_window();
@@ -443,7 +443,7 @@ fn time_under_backpressure_does_not_count_for_a_stream_that_is_behind() {
             scenario.subscribe(&json!({"types": "task.*", "delivery_mode": "replayable"}));
             let mut events = scenario.resume_into_wait(&[LARGE]);
 
-            // The stream stalls on its first page, so it has no waits for output turns to its credit.
+            // The stream stalls on its first page, so it has no waits for output grants to its credit.
             scenario.stop_reading();
             scenario.end_wait();
 

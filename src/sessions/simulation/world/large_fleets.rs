@@ -1,4 +1,4 @@
-//! Fleets of up to 1,000 workers. The tests count the workers and lanes that the relay examines.
+//! Fleets of up to 1,000 workers. The tests count the workers and buckets that the relay examines.
 
 use std::ops::Range;
 
@@ -49,9 +49,9 @@ impl LargeFleet {
     }
 
     fn deliveries(&mut self) -> &Deliveries {
-        let book = &self.world.machine.protocol_mut(0).owner.state_mut().book;
-        let of = book.find_by_exact_name_and_tenant(&SessionName { name: "fleet".into(), tenant: None }).unwrap();
-        &book.get(of).unwrap().deliveries
+        let table = &self.world.machine.protocol_mut(0).owner.state_mut().table;
+        let of = table.find_by_exact_name_and_tenant(&SessionName { name: "fleet".into(), tenant: None }).unwrap();
+        &table.get(of).unwrap().deliveries
     }
 
     fn examined_during(&mut self, action: impl FnOnce(&mut Self)) -> usize {

@@ -160,10 +160,10 @@ impl World {
     fn run_core_iteration(&mut self, core: usize) {
         self.advance_core_clock(core);
         let admits = self.random_backpressure();
-        let room = self.random_backpressure();
+        let ingest_admits = self.random_backpressure();
         let out = &mut self.machine.cores[core].out;
         out.admits = admits;
-        out.ingest_room = room;
+        out.ingest_room = ingest_admits;
         self.machine.run_iteration_under_load(core, &mut self.random);
         self.clock = self.clock.max(self.began + self.machine.cores[core].out.now.0);
     }

@@ -384,8 +384,8 @@ impl<'a> RuleCheck<'a> {
 
             for &number in &ready {
                 let task = &self.tasks[number];
-                let has_room = worker.running.len() < total && fits(task);
-                if has_room && !self.is_risky_assignment(task, worker, now) {
+                let has_capacity = worker.running.len() < total && fits(task);
+                if has_capacity && !self.is_risky_assignment(task, worker, now) {
                     // One busy worker may be kept free of last attempts, so that an older suspect does not starve.
                     let yields =
                         task.attempt + 1 == task.max_attempts && oldest_suspect.is_some_and(|one| *one < number);
@@ -397,7 +397,7 @@ impl<'a> RuleCheck<'a> {
         }
     }
 
-    /// Returns whether rule 3 allows keeping a task from a worker that has room.
+    /// Returns whether rule 3 allows keeping a task from a worker that has capacity.
     fn is_risky_assignment(&self, task: &ModelTask, worker: &ModelWorker, now: u64) -> bool {
         let is_last = task.attempt + 1 == task.max_attempts;
         let held = || worker.running.iter().map(|run| &self.tasks[run.task]);

@@ -57,9 +57,10 @@ impl FleetScript {
         self.advance_seconds(6);
     }
 
-    /// Cuts the connection of the worker `name` `cuts` times. Each time, it opens a new stream two seconds later.
-    fn reconnect_without_resume(&mut self, name: &str, mut worker: SseClient, cuts: u32) -> SseClient {
-        for _ in 0..cuts {
+    /// Disconnects the worker `name` as often as `disconnects` says. Each time, it opens a new stream two seconds
+    /// later.
+    fn reconnect_without_resume(&mut self, name: &str, mut worker: SseClient, disconnects: u32) -> SseClient {
+        for _ in 0..disconnects {
             let _unseen = self.0.machine.disconnect(worker.at);
             self.advance_seconds(2);
             worker = self.connect_worker(name);
@@ -255,16 +256,18 @@ fn no_other_worker_gets_a_running_task_after_reconnects_without_resume() {
 
 fn assert_running_tasks_not_reassigned(queue: Option<&str>) {
     let reports = [json!({}), json!({"worker_id": "worker", "attempt": 1})];
-    let histories = (2..=4).flat_map(|max_attempts| (1..=4).map(move |cuts| (max_attempts, cuts)));
+    let histories = (2..=4).flat_map(|max_attempts| (1..=4).map(move |disconnects| (max_attempts, disconnects)));
     for (prefetch, tasks) in [(Some(1), 1), (Some(8), 3), (Some(8), 8), (None, 6)] {
-        for ((max_attempts, cuts), report) in histories.clone().flat_map(|one| repeat(one).zip(&reports)) {
-            eprintln!("prefetch {prefetch:?}, max_attempts {max_attempts}, {cuts} cuts, progress {report}");
+        for ((max_attempts, disconnects), report) in histories.clone().flat_map(|one| repeat(one).zip(&reports)) {
+            eprintln!(
+                "prefetch {prefetch:?}, max_attempts {max_attempts}, {disconnects} disconnects, progress {report}"
+            );
             let mut fleet = FleetScript::with_queue_name(queue, prefetch);
             let mut worker = fleet.connect_worker("worker");
             fleet.submit_tasks(0..tasks, max_attempts);
             fleet.expect_attempts(&mut worker, 0..tasks, 1);
             let mut idle = fleet.connect_worker("idle");
-            fleet.reconnect_without_resume("worker", worker, cuts);
+            fleet.reconnect_without_resume("worker", worker, disconnects);
             for _ in 0..4 {
                 fleet.advance_seconds(200);
                 fleet.post_event_for_each_task("task.progress", 0..tasks, report);
@@ -284,8 +287,10 @@ fn tasks_that_wait_in_a_worker_stay_there_after_reconnects_without_resume() {
 }
 
 fn assert_prefetched_tasks_not_reassigned(queue: Option<&str>) {
-    for (max_attempts, cuts) in (1..=4).flat_map(|max_attempts| (1..=4).map(move |cuts| (max_attempts, cuts))) {
-        eprintln!("max_attempts {max_attempts}, {cuts} cuts");
+    for (max_attempts, disconnects) in
+        (1..=4).flat_map(|max_attempts| (1..=4).map(move |disconnects| (max_attempts, disconnects)))
+    {
+        eprintln!("max_attempts {max_attempts}, {disconnects} disconnects");
         let report = json!({"worker_id": "worker", "attempt": 1});
         let mut fleet = FleetScript::with_queue_name(queue, Some(4));
         let mut worker = fleet.connect_worker("worker");
@@ -293,7 +298,7 @@ fn assert_prefetched_tasks_not_reassigned(queue: Option<&str>) {
         fleet.post_event_for_each_task("task.progress", 0..1, &report);
         fleet.expect_attempts(&mut worker, 0..4, 1);
         let mut idle = fleet.connect_worker("idle");
-        fleet.reconnect_without_resume("worker", worker, cuts);
+        fleet.reconnect_without_resume("worker", worker, disconnects);
         for _ in 0..4 {
             fleet.advance_seconds(200);
             fleet.post_event_for_each_task("task.progress", 0..1, &report);

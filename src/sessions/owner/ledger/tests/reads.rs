@@ -31,7 +31,7 @@ fn two_unrestricted_reads_and_128_small_ones_run_at_once() {
 }
 
 #[test]
-fn the_read_of_a_session_with_an_output_turn_starts_first() {
+fn the_read_of_a_session_with_an_output_grant_starts_first() {
     let mut queue = ReadQueue::default();
     queue.push(read_from(1), false);
     queue.push(read_from(2), true);
