@@ -173,6 +173,7 @@ impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
 }
 
 impl<T: Copy + Ord> PrefixBuckets<T> {
+    #[cfg(any(test, fuzzing))]
     #[must_use]
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()

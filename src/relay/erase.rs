@@ -7,15 +7,16 @@ use crossbeam_channel::Sender;
 use tracing::info;
 
 use crate::base::excerpt::excerpt;
-use crate::engine::service::{ConnId, ConnName, CoreId, Outbox, Response, Verdict};
+use crate::engine::service::{ConnId, ConnName, CoreId, Outbox, Response};
 use crate::ops::auth::AUDIT_TARGET;
 use crate::protocol::AccessRefusal;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal, WireCode};
-use crate::relay::Relay;
 use crate::relay::filter::grants::ActivityGrants;
-use crate::relay::mail::erase_request::{ClusterRefusal, EraseRequest};
+use crate::relay::mail::history::{ClusterRefusal, EraseRequest};
 use crate::relay::mail::{OwnerInput, RelayMail};
+use crate::relay::owner::store::Store;
+use crate::relay::shared::Shared;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
@@ -46,29 +47,45 @@ impl WireCode for UnsupportedRequest {
     }
 }
 
-impl Relay {
-    /// Makes an erasure succeed only if the unused history does not have the session.
-    pub(crate) fn attach_unused_history(&mut self, link: UnusedHistoryLink) {
+/// One core's `DELETE /history` requests.
+#[derive(Debug, Default)]
+pub(super) struct Erasures {
+    /// The number of requests that wait for their owners.
+    in_flight: usize,
+    unused_history: Option<UnusedHistoryLink>,
+}
+
+impl Erasures {
+    pub(super) fn attach_unused_history(&mut self, link: UnusedHistoryLink) {
         self.unused_history = Some(link);
     }
 
-    /// Begins an erasure, or refuses it. Without a principal, the client has the main token or needs none.
-    pub(super) fn begin_erasure(
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight == 0
+    }
+
+    /// Begins an erasure and returns the message for the session's owner, or refuses it. Without a principal, the
+    /// client has the main token or needs none.
+    pub(super) fn begin(
         &mut self,
         out: &dyn Outbox,
+        shared: &Shared,
+        store: &Store,
         conn: ConnId,
         target: Target<'_>,
         principal: Option<&Principal>,
-    ) -> Verdict {
-        let session = match self.session_to_erase(target, principal) {
-            Ok(session) => session,
-            Err(response) => return Verdict::Respond(response),
-        };
-        let name = ConnName(self.core, conn);
+    ) -> Result<(CoreId, RelayMail), Response> {
+        let session = session_to_erase(shared, target, principal)?;
+        if self.in_flight >= ERASURES_MAX && store.erases_in_background() {
+            return Err(Refusal::new(HttpCode::Busy, TOO_MANY).response(refusal::retry_after_header()));
+        }
+        store.check_available()?;
+
+        let name = ConnName(out.core(), conn);
         let principal = principal.map_or("AEP_TOKEN", |by| &by.name);
         let client = out.client_report(conn).address_for_log();
         info!(target: AUDIT_TARGET, conn = %name, principal, session = excerpt(&session), client, "erasing a session");
-        let owner = self.shared.owners.owner_of(&*session);
+        let owner = shared.owners.owner_of(&*session);
         let erasure = Box::new(EraseRequest {
             conn,
             session,
@@ -77,28 +94,8 @@ impl Relay {
             is_in_unused_history: None,
             cluster_refusal: None,
         });
-        self.erasures += 1;
-        self.sent.push_back((owner, RelayMail::Owner(OwnerInput::Erase(erasure))));
-        Verdict::Later
-    }
-
-    fn session_to_erase(&self, target: Target<'_>, principal: Option<&Principal>) -> Result<Box<str>, Response> {
-        let forbidden = |detail| refusal::access_denied_response(AccessRefusal::NotGranted(detail));
-        if !self.shared.control {
-            return Err(forbidden(NO_TOKEN));
-        }
-        let session = sole_session_parameter(target)
-            .ok_or_else(|| Refusal::new(HttpCode::BadRequest, NO_SESSION).response(Vec::new()))?;
-        if principal
-            .is_some_and(|principal| !ActivityGrants::for_principal(principal).erase.may_reveal_session(&session, None))
-        {
-            return Err(forbidden(NO_GRANT));
-        }
-        if self.erasures >= ERASURES_MAX && self.store().erases_in_background() {
-            return Err(Refusal::new(HttpCode::Busy, TOO_MANY).response(refusal::retry_after_header()));
-        }
-        self.store().check_available()?;
-        Ok(session.into())
+        self.in_flight += 1;
+        Ok((owner, RelayMail::Owner(OwnerInput::Erase(erasure))))
     }
 
     /// Responds once the owner has erased the session.
@@ -106,12 +103,12 @@ impl Relay {
         if let Some(link) = &self.unused_history
             && erasure.is_in_unused_history.is_none()
         {
-            let Err(unsent) = link.try_send((self.core, erasure)) else { return };
+            let Err(unsent) = link.try_send((out.core(), erasure)) else { return };
             (_, erasure) = unsent.into_inner();
             erasure.has_failed = true;
         }
 
-        self.erasures -= 1;
+        self.in_flight -= 1;
         if let Some(refusal) = erasure.cluster_refusal {
             let response = match refusal {
                 ClusterRefusal::Unsupported(detail) => Refusal::new(UnsupportedRequest, detail).response(Vec::new()),
@@ -135,6 +132,22 @@ impl Relay {
         body.raw("erased", if erasure.was_found { b"true" } else { b"false" });
         out.respond(erasure.conn, json_response(200, Vec::new(), body.finish()));
     }
+}
+
+/// Returns the session to erase, if the request is valid and the client may erase it.
+fn session_to_erase(shared: &Shared, target: Target<'_>, principal: Option<&Principal>) -> Result<Box<str>, Response> {
+    let forbidden = |detail| refusal::access_denied_response(AccessRefusal::NotGranted(detail));
+    if !shared.control {
+        return Err(forbidden(NO_TOKEN));
+    }
+    let session = sole_session_parameter(target)
+        .ok_or_else(|| Refusal::new(HttpCode::BadRequest, NO_SESSION).response(Vec::new()))?;
+    if principal
+        .is_some_and(|principal| !ActivityGrants::for_principal(principal).erase.may_reveal_session(&session, None))
+    {
+        return Err(forbidden(NO_GRANT));
+    }
+    Ok(session.into())
 }
 
 /// Returns the session that a request names, unless it has an unknown or repeated parameter. A client that sends one

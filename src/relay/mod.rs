@@ -21,6 +21,7 @@ pub(crate) mod archive;
 pub mod buffer;
 pub mod capture;
 mod class_placement;
+mod client_commands;
 mod command_access;
 #[cfg(test)]
 mod conformance_tests;
@@ -50,9 +51,9 @@ mod simulation;
 pub(crate) mod stream_params;
 pub(crate) mod websocket;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
@@ -74,8 +75,9 @@ use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket::close::CloseCode;
 
-use crate::relay::class_placement::ClassSlot;
+use crate::relay::client_commands::ClientCommands;
 use crate::relay::endpoints::ActivityEndpoint;
+use crate::relay::erase::{Erasures, UnusedHistoryLink};
 use crate::relay::event::Parser;
 use crate::relay::frames::discovery;
 use crate::relay::history::{HistoryRequest, HistoryRequests};
@@ -85,12 +87,10 @@ use crate::relay::ingest::{Ingest, PARSE_BYTES_PER_TURN, PostParseOutcome, backp
 pub use crate::relay::mail::RelayMail;
 use crate::relay::mail::RelayMailQueue;
 use crate::relay::mail_dispatch::cluster::CoreCluster;
-use crate::relay::mail_dispatch::commands::PostedCommands;
 use crate::relay::owner::Owner;
 use crate::relay::owner::store::Store;
 use crate::relay::replay::large_pages::LARGE_PAGE_POLL_INTERVAL;
 use crate::relay::session_affinity::Affinity;
-use crate::relay::websocket::reserve::{Operator, OperatorTimeouts};
 // Exported for `benches/buffer.rs`.
 #[doc(hidden)]
 pub use crate::relay::directory::Directory;
@@ -100,8 +100,9 @@ use crate::relay::fanout::describe;
 pub use crate::relay::shared::Shared;
 use crate::relay::stream_params::SubscriptionLimits;
 use crate::relay::websocket::clients::WebSocketClients;
-use crate::relay::websocket::message_handling::{self, DeferredMessage};
-use crate::relay::websocket::reply_window::ReplyWindows;
+use crate::relay::websocket::flow_control::FlowControl;
+use crate::relay::websocket::message_handling;
+use crate::relay::websocket::reserve::OperatorReserve;
 use crate::relay::websocket::roster::{ConnectionLists, ListRequest};
 
 #[cfg(fuzzing)]
@@ -119,8 +120,6 @@ pub struct Relay {
     /// Reads buffered events. It is always lenient, because they may predate a switch to strict validation.
     replay_parser: Parser,
     affinity: Affinity,
-    /// The consumers that count towards the placement of their class.
-    class_slots: ConnMap<ClassSlot>,
     ingest: Ingest,
     /// The response to a POST of one event.
     accepted_one: Response,
@@ -130,28 +129,15 @@ pub struct Relay {
     inflow: InboundQueue<RelayMail>,
     fanout: Fanout,
     clients: WebSocketClients,
-    windows: ReplyWindows,
+    flow: FlowControl,
+    reserve: OperatorReserve,
     /// The principal of each connection whose latest request had a scoped token.
     principals: ConnMap<Arc<Principal>>,
     lists: ConnectionLists,
     histories: HistoryRequests,
-    /// The `DELETE /history` requests that wait for their owners.
-    erasures: usize,
-    unused_history: Option<erase::UnusedHistoryLink>,
+    erasures: Erasures,
     sent: RelayMailQueue,
-    /// Commands read in this iteration. They are sent only after the core has handled the messages that had already
-    /// arrived, so that the owners know of every claim that the senders can have seen.
-    commands: RelayMailQueue,
-    posted_commands: PostedCommands,
-    /// Large WebSocket messages, and others whose wait is over, in the order in which they will be parsed.
-    deferred: VecDeque<DeferredMessage>,
-    /// Events that wait for their principal's rate limit, at most one per WebSocket.
-    throttled: BTreeMap<ConnId, DeferredMessage>,
-    /// The operators' WebSockets above the connection limit.
-    operators: BTreeMap<ConnId, Operator>,
-    operator_timeouts: OperatorTimeouts,
-    /// WebSockets that are not being read because of backpressure.
-    parked: Vec<ConnId>,
+    commands: ClientCommands,
     /// When to check whether the owner can continue its paused page reads.
     paused_reads_check_at: Option<Deadline>,
     /// This core's traffic to and from the cluster thread. `None` outside a cluster, and while `poll_cluster` runs.
@@ -175,7 +161,6 @@ impl Relay {
             parser: Parser::with_strictness(shared.fingerprinter.clone(), shared.limits.strict_validation),
             replay_parser: Parser::lenient(shared.fingerprinter.clone()),
             affinity: Affinity::new(core, shared.owners.cores() > 1),
-            class_slots: ConnMap::default(),
             ingest: Ingest::new(core, shared.owners.cores()),
             accepted_one: ingest::accepted_response(1),
             allowances: PublishAllowances::new(shared.limits.allowance_bytes()),
@@ -184,19 +169,13 @@ impl Relay {
             inflow: InboundQueue::new(pace),
             fanout: Fanout::new(core, Arc::clone(&shared), Arc::clone(&metrics)),
             clients: WebSocketClients::new(Arc::clone(&shared), Arc::clone(&metrics)),
-            windows: ReplyWindows::default(),
+            flow: FlowControl::default(),
+            reserve: OperatorReserve::default(),
             lists: ConnectionLists::new(Arc::clone(&shared)),
             histories: HistoryRequests::default(),
-            erasures: 0,
-            unused_history: None,
+            erasures: Erasures::default(),
             sent: RelayMailQueue::new(),
-            commands: RelayMailQueue::new(),
-            posted_commands: PostedCommands::default(),
-            deferred: VecDeque::new(),
-            throttled: BTreeMap::new(),
-            operators: BTreeMap::new(),
-            operator_timeouts: OperatorTimeouts::default(),
-            parked: Vec::new(),
+            commands: ClientCommands::default(),
             principals: ConnMap::default(),
             paused_reads_check_at: None,
             cluster: None,
@@ -208,6 +187,16 @@ impl Relay {
     /// Returns this core's session owner, to restore or save a snapshot.
     pub fn owner_mut(&mut self) -> &mut Owner {
         &mut self.owner
+    }
+
+    /// Replaces each operator timeout with the result of `lookup` for its name and its default.
+    pub(crate) fn override_operator_timeouts(&mut self, lookup: fn(&str, Duration) -> Duration) {
+        self.reserve.override_timeouts(lookup);
+    }
+
+    /// Makes an erasure succeed only if the unused history does not have the session.
+    pub(crate) fn attach_unused_history(&mut self, link: UnusedHistoryLink) {
+        self.erasures.attach_unused_history(link);
     }
 
     fn replace_shared_state(&mut self, shared: Arc<Shared>) {
@@ -266,7 +255,7 @@ impl Relay {
                 if self.affinity.move_to_owner_core(out.outbox(), conn, home, None) {
                     return Verdict::Defer;
                 }
-                self.posted_commands.on_request(out.out(), conn, request.is_foreign);
+                self.commands.on_request(out.out(), conn, request.is_foreign);
                 out.outbox().count_body_as_waiting(conn, ACTIVITY.group);
                 endpoints::check_publish_request(self.shared.limits.body_bytes_max, request.head)
             }
@@ -281,11 +270,11 @@ impl Relay {
                     principal,
                 ) {
                     Ok(spec) => {
-                        if self.move_subscriber(out.outbox(), conn, &spec, None) {
+                        if self.affinity.move_subscriber(out.outbox(), &self.shared, &self.clients, conn, &spec, None) {
                             return Verdict::Defer;
                         }
 
-                        self.count_subscriber_on_this_core(conn);
+                        self.affinity.count_subscriber_on_this_core(conn);
                         self.fanout
                             .add_consumer(conn, Binding::Stream(StreamFraming::for_version(request.head.version)));
                         self.subscribe(out.outbox(), conn, spec);
@@ -300,7 +289,16 @@ impl Relay {
                 self.lists.queue_request(conn, ListRequest::Connections, None);
                 Verdict::Later
             }
-            ActivityEndpoint::Erase => self.begin_erasure(out.out(), conn, request.target, principal),
+            ActivityEndpoint::Erase => {
+                match self.erasures.begin(out.out(), &self.shared, self.owner.store(), conn, request.target, principal)
+                {
+                    Ok(mail) => {
+                        self.sent.push_back(mail);
+                        Verdict::Later
+                    }
+                    Err(response) => Verdict::Respond(response),
+                }
+            }
             ActivityEndpoint::History | ActivityEndpoint::Questions => {
                 let limits = SubscriptionLimits::from_limits(&self.shared.limits);
                 let parsed = match endpoint {
@@ -340,7 +338,7 @@ impl Relay {
 impl Relay {
     fn parse_input(&mut self, out: &mut dyn Post<RelayMail>) {
         let mut budget = PARSE_BYTES_PER_TURN;
-        while !self.deferred.is_empty() && !self.inflow.has_processed_large_item() && budget > 0 {
+        while self.flow.has_deferred_messages() && !self.inflow.has_processed_large_item() && budget > 0 {
             self.parse_deferred_message(out, &mut budget);
         }
         if self.ingest.has_posts_to_parse() && !self.inflow.has_processed_large_item() {
@@ -355,10 +353,10 @@ impl Relay {
         self.send_post_batches(out);
         self.flush_websocket_events(out);
         while let Some((conn, post)) = self.ingest.pop_command_post() {
-            self.continue_command_post(out.outbox(), conn, post);
+            self.commands.continue_post(out.outbox(), &self.shared, &self.metrics, conn, post);
         }
         // Commands follow the events, because an event may make the claim that routes a command.
-        self.sent.append(&mut self.commands);
+        self.commands.flush(&mut self.sent);
         let subscriptions =
             |conn| self.fanout.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subscriptions().len());
         self.lists.advance_list_requests(&mut self.sent, &self.clients, &subscriptions);
@@ -404,7 +402,7 @@ impl Relay {
         self.clients.withdraw_scheduled_claims(&mut self.sent);
         self.enforce_session_limit(out);
         if self.owner.has_evictions_to_report() {
-            self.report_evicted_active_sessions(out.outbox());
+            self.owner.report_evictions(out.out());
         }
         self.send_outgoing_mail(out);
     }
@@ -425,14 +423,15 @@ impl Relay {
 
     /// Returns whether another iteration can make progress without new input.
     fn has_runnable_work(&self, out: &dyn Post<RelayMail>) -> bool {
-        let has_input = !self.inflow.is_empty() || !self.deferred.is_empty() || self.ingest.has_posts_to_parse();
+        let has_input =
+            !self.inflow.is_empty() || self.flow.has_deferred_messages() || self.ingest.has_posts_to_parse();
         let has_work = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start_request();
-        let has_commands = !self.commands.is_empty() || self.ingest.has_command_posts();
+        let has_commands = self.commands.has_unsent() || self.ingest.has_command_posts();
         if has_input || has_work || has_commands || self.lists.has_work() || !self.clients.is_idle() {
             return true;
         }
         // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
-        let is_blocked = self.ingest.has_batches_to_send() || !self.parked.is_empty();
+        let is_blocked = self.ingest.has_batches_to_send() || self.flow.has_parked_connections();
         is_blocked && self.websocket_admission_level(out) == Admits::Everything
     }
 }
@@ -544,7 +543,7 @@ impl Protocol for Relay {
         self.session_cap
             .push(PendingEvictions { owed: shared.sessions().saturating_sub(limits.sessions_max), answer: None });
         // A delay that was computed from the previous rates may be far too long now.
-        self.deferred.extend(std::mem::take(&mut self.throttled).into_values());
+        self.flow.end_all_throttling();
         self.replace_shared_state(shared);
     }
 
@@ -552,7 +551,7 @@ impl Protocol for Relay {
 
     fn on_body(&mut self, _out: &mut dyn Post<RelayMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
         let kind = BodyKind::from_body_callback_tag(tag);
-        self.ingest.begin_post(conn, kind, body, self.principals.get(conn).cloned(), self.posted_commands.policy(conn));
+        self.ingest.begin_post(conn, kind, body, self.principals.get(conn).cloned(), self.commands.policy(conn));
     }
 
     fn on_message(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, message: Message<'_>) -> Flow {
@@ -563,9 +562,9 @@ impl Protocol for Relay {
         if self.clients.get(conn).is_some_and(|client| client.hello.is_none()) {
             message_handling::reject_hello(out.outbox(), conn, message_handling::HELLO_TIMEOUT);
         } else {
-            self.deferred.extend(self.throttled.remove(&conn));
+            self.flow.end_throttling(conn);
             self.check_client_silence(out, conn);
-            self.check_operator_timeout(out.outbox(), conn);
+            self.reserve.check_timeout(out.outbox(), &self.shared, &self.metrics, &self.fanout, conn);
         }
     }
 
@@ -584,11 +583,10 @@ impl Protocol for Relay {
         self.on_client_disconnected(out.out(), conn);
         self.announce_disconnect(conn);
         self.clients.on_closed(conn);
-        self.windows.remove(conn);
-        self.class_slots.remove(conn);
-        self.posted_commands.remove_connection(conn);
-        self.release_operator_slot(conn);
-        if self.throttled.remove(&conn).is_some() {
+        self.affinity.remove_connection(conn);
+        self.commands.remove_connection(conn);
+        self.reserve.release_slot(&self.shared, conn);
+        if self.flow.remove_connection(conn) {
             self.report_dropped_throttled_event(out.out(), conn);
         }
         self.principals.remove(conn);
@@ -606,8 +604,8 @@ impl Protocol for Relay {
     }
 
     fn on_drain(&mut self, out: &mut dyn Post<RelayMail>) {
-        self.deferred.extend(std::mem::take(&mut self.throttled).into_values());
-        self.posted_commands.on_drain();
+        self.flow.end_all_throttling();
+        self.commands.on_drain();
         self.fanout.on_drain(out.outbox(), &mut self.sent);
         if let Some(cluster) = &mut self.cluster {
             cluster.on_drain();
@@ -655,14 +653,12 @@ impl Protocol for Relay {
             && self.inflow.is_empty()
             && self.lists.is_idle()
             && self.histories.is_idle()
-            && self.erasures == 0
+            && self.erasures.is_idle()
             && self.fanout.is_idle()
             && self.clients.is_idle()
-            && self.deferred.is_empty()
-            && self.throttled.is_empty()
+            && self.flow.is_idle()
             && self.sent.is_empty()
-            && self.commands.is_empty()
-            && self.posted_commands.is_idle()
+            && self.commands.is_idle()
             && self.cluster.as_ref().is_none_or(|cluster| cluster.is_idle())
     }
 
@@ -696,9 +692,9 @@ impl Relay {
             self.shared.has_no_reserved_bytes(),
             "subscriptions or claims are still counted after all clients left"
         );
-        assert!(self.clients.all().is_empty() && self.parked.is_empty(), "connections remain after all clients left");
+        assert!(self.clients.all().is_empty(), "connections remain after all clients left");
         assert!(self.shared.counts.class_placement.is_empty(), "class members remain after all clients left");
-        self.windows.check_empty();
+        self.flow.check_empty();
         self.owner.check_empty();
         self.fanout.check_empty();
     }

@@ -21,6 +21,7 @@
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, MovedState, Outbox};
+use crate::protocol::conn_map::ConnMap;
 use crate::protocol::core_ownership::SessionHome;
 use crate::protocol::moment::unix_millis;
 use crate::protocol::principal::Principal;
@@ -28,6 +29,8 @@ use crate::protocol::transport_binding::Binding;
 use crate::relay::Relay;
 use crate::relay::class_placement::ClassSlot;
 use crate::relay::fanout::consumers::SubscriptionSpec;
+use crate::relay::shared::Shared;
+use crate::relay::websocket::clients::WebSocketClients;
 use crate::relay::websocket::hello::{Hello, WebSocketClient};
 
 /// The relay's state for a connection that is on its way to another core.
@@ -42,22 +45,24 @@ struct MovedWebSocketClient {
     principal: Option<Arc<Principal>>,
 }
 
-/// Whether this core's connections may move.
-#[derive(Debug, Clone, Copy)]
+/// Decides which of this core's connections move, and where to.
+#[derive(Debug)]
 pub(super) struct Affinity {
     core: CoreId,
     is_enabled: bool,
+    /// The consumers that count towards the placement of their class.
+    class_slots: ConnMap<ClassSlot>,
 }
 
 impl Affinity {
-    pub(super) const fn new(core: CoreId, is_enabled: bool) -> Self {
-        Self { core, is_enabled }
+    pub(super) fn new(core: CoreId, is_enabled: bool) -> Self {
+        Self { core, is_enabled, class_slots: ConnMap::default() }
     }
 
     /// Asks the engine to move a connection. If this returns true, the input must be left unhandled.
     #[inline]
     pub(super) fn move_to_owner_core(
-        self,
+        &self,
         out: &mut dyn Outbox,
         conn: ConnId,
         home: Option<SessionHome>,
@@ -66,52 +71,39 @@ impl Affinity {
         home.filter(|home| self.is_enabled && home.core != self.core)
             .is_some_and(|home| out.move_connection(conn, home.core, home.key, message))
     }
-}
 
-impl Relay {
     /// Moves a connection before its first subscription. If this returns true, the input must be left unhandled.
     pub(super) fn move_subscriber(
         &mut self,
         out: &mut dyn Outbox,
+        shared: &Shared,
+        clients: &WebSocketClients,
         conn: ConnId,
         spec: &SubscriptionSpec,
         message: Option<&[u8]>,
     ) -> bool {
         let is_placed = self.class_slots.get(conn).is_some();
-        if !self.affinity.is_enabled || !spec.live || is_placed {
+        if !self.is_enabled || !spec.live || is_placed {
             return false;
         }
 
-        let home = self.home_core_for_subscription(spec);
+        let home = home_core_for_subscription(shared, spec);
         if home.is_some_and(|home| home.core == self.core) {
             return false;
         }
 
-        if self.affinity.move_to_owner_core(out, conn, home, message) {
+        if self.move_to_owner_core(out, conn, home, message) {
             return true;
         }
 
-        self.move_to_class_core(out, conn, spec, home.map(|home| home.core), message)
-    }
-
-    /// Reserves a consumer's slot in its class. Returns whether the consumer moves to that slot's core.
-    ///
-    /// `owner` is the core of the only session that the subscription can match, if there is such a session.
-    fn move_to_class_core(
-        &mut self,
-        out: &mut dyn Outbox,
-        conn: ConnId,
-        spec: &SubscriptionSpec,
-        owner: Option<CoreId>,
-        message: Option<&[u8]>,
-    ) -> bool {
         // Emitters stay spread over the cores, which parse their events.
-        let hello = self.clients.get(conn).and_then(|client| client.hello.as_ref());
+        let hello = clients.get(conn).and_then(|client| client.hello.as_ref());
         if hello.is_some_and(|hello| hello.role.is_emitter()) {
             return false;
         }
 
-        let slot = self.shared.counts.class_placement.reserve_slot(&spec.filter, self.core, owner);
+        // Reserve a slot in the consumer's class, and move the consumer to that slot's core.
+        let slot = shared.counts.class_placement.reserve_slot(&spec.filter, self.core, home.map(|home| home.core));
         let core = slot.core();
         self.class_slots.insert(conn, slot);
 
@@ -125,28 +117,35 @@ impl Relay {
         }
     }
 
-    /// Returns the home of a subscription that can match only one session.
-    fn home_core_for_subscription(&self, spec: &SubscriptionSpec) -> Option<SessionHome> {
-        let mut names = spec.filter.named_sessions()?;
-        let first = names.next()?;
-        names.all(|name| name == first).then(|| self.shared.owners.owner_and_short_key(&**first))
-    }
-
     /// Returns the home of a reconnecting client that had claimed exactly one session.
-    pub(super) fn home_core_for_reconnect(&self, hello: &Hello) -> Option<SessionHome> {
-        if !self.affinity.is_enabled {
+    pub(super) fn home_core_for_reconnect(&self, shared: &Shared, hello: &Hello) -> Option<SessionHome> {
+        if !self.is_enabled {
             return None;
         }
 
         let tag = hello.client_tag()?;
-        Some(self.shared.owners.owner_and_short_key(self.shared.counts.lapsed_claims.sole_claimed_session(tag)?))
+        Some(shared.owners.owner_and_short_key(shared.counts.lapsed_claims.sole_claimed_session(tag)?))
     }
 
+    /// Forgets a connection that has closed or leaves this core. Returns its slot in its class.
+    pub(super) fn remove_connection(&mut self, conn: ConnId) -> Option<ClassSlot> {
+        self.class_slots.remove(conn)
+    }
+}
+
+/// Returns the home of a subscription that can match only one session.
+fn home_core_for_subscription(shared: &Shared, spec: &SubscriptionSpec) -> Option<SessionHome> {
+    let mut names = spec.filter.named_sessions()?;
+    let first = names.next()?;
+    names.all(|name| name == first).then(|| shared.owners.owner_and_short_key(&**first))
+}
+
+impl Relay {
     /// Forgets a connection that leaves this core, and returns its state.
     pub(super) fn detach_connection(&mut self, out: &mut dyn Outbox, conn: ConnId) -> MovedState {
         let principal = self.principals.remove(conn);
-        self.posted_commands.remove_connection(conn);
-        let class_slot = self.class_slots.remove(conn);
+        self.commands.remove_connection(conn);
+        let class_slot = self.affinity.remove_connection(conn);
         let Some(client) = self.clients.remove_for_migration(conn) else {
             return Box::new(MovedClient { class_slot, websocket: None });
         };
@@ -162,7 +161,7 @@ impl Relay {
     pub(super) fn adopt_connection(&mut self, out: &dyn Outbox, conn: ConnId, state: MovedState) {
         let Ok(moved) = state.downcast::<MovedClient>() else { return };
         if let Some(slot) = moved.class_slot {
-            self.class_slots.insert(conn, slot);
+            self.affinity.class_slots.insert(conn, slot);
         }
 
         let Some(MovedWebSocketClient { client, principal }) = moved.websocket else { return };

@@ -24,7 +24,7 @@ use super::nats::{StoredRecord, SubjectScan};
 use super::record::{ParsedRecord, RecordLine, RecordTopic};
 use super::sequence_set::SequenceSet;
 use crate::engine::service::CoreId;
-use crate::relay::mail::erase_request::{ClusterRefusal, EraseRequest};
+use crate::relay::mail::history::{ClusterRefusal, EraseRequest};
 use crate::relay::mail::notice::RelayNotice;
 use log::ErasureNote;
 

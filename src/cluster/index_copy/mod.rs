@@ -1,7 +1,7 @@
 //! Lets a starting relay copy a running relay's index, instead of reading the whole stream.
 //!
 //! A copy describes the stream up to one record. The starting relay refills its buffers as usual, and puts the copy in
-//! place when it has passed that record (`cluster/node/index_copy.rs`). NATS stores nothing of this.
+//! place when it has passed that record (`cluster/node/apply_records.rs`). NATS stores nothing of this.
 //!
 //! The request goes to one running relay, and holds the size of the largest page. That relay sends each page when the
 //! previous one is acknowledged. A reply that asks for no acknowledgement means that the relay is busy. Together, the

@@ -1,17 +1,26 @@
 //! Applies one record of the stream: events go to their owner cores, and notes update the cluster's state.
+//!
+//! A record can also erase a session (`cluster/erasure/mod.rs`), complete the refill that an index copy waits for
+//! (`cluster/index_copy/mod.rs`), or change the cursor timeline. The timeline tells the cores which stream they read,
+//! this relay's tag, the tags that are valid, and the records that are unvouched.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::ClusterNode;
 use crate::cluster::archive::numbering::Sequence;
 use crate::cluster::erasure::log::ErasureNote;
+use crate::cluster::index_copy::IndexCopy;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{
     ClusterNote, ParsedRecord, RESTORED, RecordError, RecordLine, RecordTopic, VERSION, first_arrival_of_record,
 };
 use crate::cluster::record_continuity::RecordOrder;
 use crate::cluster::stream_follower::GapKind;
+use crate::relay::cursor::{CursorTags, CursorTimeline};
 use crate::relay::event::Scope;
+use crate::relay::lapsed_claims::ClientTag;
+use crate::relay::mail::OwnerInput;
 use crate::relay::mail::cluster::{CommandDeliveryResult, FeedItem};
 
 impl ClusterNode {
@@ -144,9 +153,8 @@ impl ClusterNode {
 
         match note {
             ClusterNote::Join { id, tag, stream, lost_until_ms } => {
-                let is_own_loss_report = lost_until_ms.is_some() && from == local && tag == Some(self.tag);
-                if is_own_loss_report {
-                    self.lost_until_ms = None;
+                if lost_until_ms.is_some() && from == local {
+                    self.membership.on_loss_report_read_back(tag);
                 }
                 view.members.on_heartbeat(from, &id, 0, stream.is_none());
                 view.announce_after = Some(view.sequence);
@@ -192,5 +200,112 @@ impl ClusterNode {
             ClusterNote::Announced { .. } | ClusterNote::Offer { .. } => {}
         }
         Some(())
+    }
+
+    /// Sends the cores the timeline that maps cursors to the records from `view.first` on.
+    fn send_cursor_timeline_to_cores(&mut self) {
+        let view = &mut self.view;
+        let (id, lost_until) = view.origin;
+        let unseen = if view.first > 1 { view.first } else { 0 };
+        let entry = |sequence| first_arrival_of_record(sequence) - 1;
+        // Until this relay's report of a loss has come back, the table lacks its revocations.
+        let valid =
+            if self.membership.has_unreported_loss() { Vec::new() } else { view.issuers.valid_tags().collect() };
+        let aliases = view.issuers.stream_aliases();
+
+        let unvouched = entry(view.witnesses.unvouched_until());
+        let unvouched_arrival = entry(view.base) + unvouched;
+        self.context.link.suspect_jumps.set_last_unvouched_arrival(unvouched_arrival);
+        if view.sent_unvouched_until < view.witnesses.unvouched_until() {
+            self.cores.queue_for_all_cores(|| FeedItem::QuestionsLost(unvouched_arrival));
+        }
+        view.sent_unvouched_until = view.witnesses.unvouched_until();
+
+        let tags = CursorTags { own: self.membership.cursor_tag(), valid, aliases, unseen: entry(unseen), unvouched };
+        let owners = self.context.shared.owners;
+        let timeline = CursorTimeline::for_stream(id, owners, entry(view.base), entry(lost_until.max(unseen)));
+        let timeline = Arc::new(timeline.with_tags(tags));
+        self.cores.queue_for_all_cores(|| FeedItem::Timeline(Arc::clone(&timeline)));
+    }
+
+    /// Passes changes in the timeline to the cores. After a possible loss, this relay's consumers may have missed the
+    /// lost events too, so they must resume and get a gap notice.
+    async fn propagate_cursor_timeline_changes(&mut self) {
+        let has_new_doubt = self.view.witnesses.unvouched_until() > self.view.sent_unvouched_until;
+        if !self.view.issuers.take_changed_flag() && !has_new_doubt {
+            return;
+        }
+        self.send_cursor_timeline_to_cores();
+
+        let is_revoked = self.view.issuers.is_revoked(self.context.instance, self.membership.cursor_tag());
+        if is_revoked {
+            tracing::warn!("the NATS stream was restored or has lost records, so consumers must reconnect");
+        } else if has_new_doubt && self.view.has_read_join {
+            tracing::warn!(
+                "no running relay can confirm that the NATS stream has kept its newest records, so consumers that \
+                 resume from before now get a gap notice"
+            );
+        }
+        if is_revoked || (has_new_doubt && self.view.has_joined) {
+            self.cores.wait_until_cores_applied_all().await;
+            self.cores.disconnect_all_clients();
+            self.cores.wait_until_cores_applied_all().await;
+        }
+        if is_revoked {
+            self.membership.replace_cursor_tag();
+            self.send_cursor_timeline_to_cores();
+            self.join();
+        }
+    }
+
+    /// Passes over the erased records up to `sequence`.
+    pub(super) fn skip_erased_records(&mut self, sequence: u64) {
+        self.view.sequence = sequence;
+        self.view.continuity.skip_erased_records(sequence);
+        self.view.may_lack_claims_until = self.context.erasures().last_note_sequence();
+    }
+
+    /// Drops a session's events and questions. Its agents stay connected and keep their claims.
+    fn forget_session(&mut self, session: &str) {
+        self.context.catalog().erase_session(session);
+        self.context.link.suspect_jumps.remove(session);
+        let owner = self.context.shared.owners.owner_of(session);
+        self.cores.queue_for_core(owner, FeedItem::Owner(OwnerInput::Forget(session.into())));
+
+        // The purge also takes the session's claim notes, so a relay that missed any learns the claims again.
+        if self.view.sequence <= self.view.may_lack_claims_until {
+            for holder in Vec::from_iter(self.view.claims.holders(session)) {
+                self.view.claims.end_claim(holder, session);
+            }
+        }
+        if !self.is_leaving {
+            self.republish_own_claims(Some(session));
+        }
+    }
+
+    /// Keeps a copy until the refill has passed its last record. This relay adopts the copy's arrival numbers.
+    pub(super) fn hold_copy(&mut self, copy: Box<IndexCopy>) {
+        self.view.base = copy.catalog.stream_numbering().base();
+        self.view.copy = Some(copy);
+    }
+
+    /// Replaces what the refill has built from its part of the stream.
+    fn install_copy(&mut self, IndexCopy { catalog, issuers, witnesses, questions, .. }: IndexCopy) {
+        self.context.link.disordered.store(catalog.last_possibly_disordered_arrival(), Ordering::Release);
+        self.context.catalog().replace_with_copy(catalog);
+
+        self.view.issuers = issuers;
+        if let Some(witnesses) = witnesses {
+            self.view.witnesses = witnesses;
+        }
+        self.send_cursor_timeline_to_cores();
+
+        let questions = Arc::from(questions);
+        self.cores.queue_for_all_cores(|| FeedItem::Owner(OwnerInput::ReplaceQuestions(Arc::clone(&questions))));
+
+        let claims = &self.view.claims;
+        for session in claims.all_claims().map(|claim| claim.session) {
+            self.cores.notify_claim_change(session, claims.claiming_client(session).map(ClientTag::key), claims);
+        }
     }
 }

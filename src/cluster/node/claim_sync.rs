@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use super::membership::ClaimantUpdates;
 use super::{AfterWrite, ClusterNode};
 use crate::cluster::ClusterContext;
 use crate::cluster::claims::{ClaimHolder, ListedClaim};
@@ -21,14 +22,6 @@ const TAG_BYTES: usize = 128;
 pub(super) enum ClaimChange<'a> {
     Begin { details: &'a ClaimDetails, restored: bool },
     End { lapsed: bool },
-}
-
-/// The members of [`ClusterNote::Beat`] that concern other relays' claimants.
-#[derive(Default)]
-pub(super) struct ClaimantUpdates {
-    pub(super) probe: Vec<ClaimHolder>,
-    pub(super) connected: Option<ClientTag>,
-    pub(super) disconnected: Option<ClientTag>,
 }
 
 impl ClusterNode {

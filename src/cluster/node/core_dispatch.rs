@@ -9,10 +9,9 @@ use crate::cluster::claims::ClaimTable;
 use crate::cluster::stream_writer::EventRun;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::event::Event;
-use crate::relay::mail::byte_count::SharedByteCount;
 use crate::relay::mail::claim::ClusterClaimUpdate;
 use crate::relay::mail::cluster::{ClusterMail, FeedItem};
-use crate::relay::mail::{BatchReceipt, CommandRoute, OwnerBatch};
+use crate::relay::mail::{BatchReceipt, CommandRoute, OwnerBatch, SharedByteCount};
 
 /// Reading pauses while the cores have this many bytes left to apply.
 const UNAPPLIED_BYTES_MAX: usize = 8 << 20;

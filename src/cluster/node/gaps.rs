@@ -67,4 +67,10 @@ impl ClusterNode {
             GapKind::Restart => StreamView { base: base + sequence, ..empty },
         };
     }
+
+    /// Starts over after the stream has lost records that this relay had read, and reports that to the others.
+    pub(super) async fn on_stream_rewind(&mut self) {
+        self.membership.record_loss(self.view.time_ms);
+        self.on_stream_gap(GapKind::Restart).await;
+    }
 }

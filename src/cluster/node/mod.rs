@@ -4,11 +4,9 @@
 mod apply_records;
 mod claim_sync;
 mod core_dispatch;
-mod cursor_timeline;
-mod erasure;
 mod gaps;
 mod health;
-mod index_copy;
+mod membership;
 mod old_record_indexing;
 mod questions;
 
@@ -26,32 +24,31 @@ use super::ClusterContext;
 use super::archive::{self, PageJob};
 use super::claims::ClaimTable;
 use super::commands::{CommandRouter, OUT_OF_SYNC};
-use super::cursor_issuers::{self, CursorIssuerTable};
+use super::cursor_issuers::CursorIssuerTable;
 use super::end_witnesses::EndWitnesses;
 use super::erasure::{ErasureJob, serve_erasure_jobs};
 use super::index_copy::IndexCopy;
-use super::index_copy::sender::serve_copies;
+use super::index_copy::sender::{IndexSnapshot, SnapshotRequest, serve_copies};
 use super::members::MemberTable;
 use super::record::{ClusterNote, ConnKey, RecordTopic};
 use super::record_continuity::ContinuityCheck;
 use super::stream_follower::{self, FeedEvent};
 use super::stream_writer::StreamWriter;
-use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Parser;
-use crate::relay::mail::byte_count::ByteCharge;
 use crate::relay::mail::cluster::{
     ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery, StreamPageRequest,
 };
-use crate::relay::mail::{BatchReceipt, OwnerBatch};
-use claim_sync::{ClaimChange, ClaimantUpdates};
+use crate::relay::mail::history::EraseRequest;
+use crate::relay::mail::{BatchReceipt, ByteCharge, OwnerBatch, OwnerInput};
+use claim_sync::ClaimChange;
 use core_dispatch::CoreDispatch;
 use health::HealthMonitor;
+use membership::{ClaimantUpdates, Membership};
 use questions::StreamQuestions;
 
 const TICK: Duration = Duration::from_millis(250);
-const TICKS_PER_BEAT: u32 = 4;
 /// Records that the feed may read ahead of the event loop.
 const READ_AHEAD: usize = 32;
 /// Requests handled before the loop returns to the stream.
@@ -125,12 +122,7 @@ struct StreamView {
 
 pub(super) struct ClusterNode {
     context: Arc<ClusterContext>,
-    /// `AEP_RELAY_ID`
-    id: String,
-    /// The tag of this relay's cursors.
-    tag: u16,
-    /// The loss that this relay's `Join` must report, until it has come back.
-    lost_until_ms: Option<u64>,
+    membership: Membership,
     parser: Parser,
     writer: StreamWriter<AfterWrite>,
     cores: CoreDispatch,
@@ -144,9 +136,6 @@ pub(super) struct ClusterNode {
     queries: VecDeque<ClaimQuery>,
     /// The reads that wait until it is known whether the stream's end is unvouched.
     held_fences: Vec<ReadFence>,
-    /// Ticks since the last heartbeat came back. `None` while one is in flight.
-    idle_ticks: Option<u32>,
-    round_trip: Duration,
     /// False while a starting relay indexes. After a `Join`, its lack of heartbeats would look like a failure.
     may_write: bool,
     is_announcing: bool,
@@ -231,9 +220,7 @@ impl ClusterNode {
         refilling: std::sync::mpsc::Sender<()>,
     ) -> Self {
         Self {
-            id: context.settings.relay_id.clone().unwrap_or_else(|| format!("{:08x}", context.instance >> 32)),
-            tag: cursor_issuers::new_random_cursor_tag(0),
-            lost_until_ms: None,
+            membership: Membership::new(&context),
             parser: Parser::lenient(context.shared.fingerprinter.clone()),
             writer: StreamWriter::new(Arc::clone(&context)),
             cores: CoreDispatch::new(Arc::clone(&context)),
@@ -245,8 +232,6 @@ impl ClusterNode {
             own_claims: ClaimTable::default(),
             queries: VecDeque::new(),
             held_fences: Vec::new(),
-            idle_ticks: Some(0),
-            round_trip: Duration::ZERO,
             may_write: false,
             is_announcing: false,
             is_leaving: false,
@@ -256,9 +241,7 @@ impl ClusterNode {
     }
 
     fn join(&mut self) {
-        let stream = Some(self.view.origin.0);
-        let join =
-            ClusterNote::Join { id: self.id.clone(), tag: Some(self.tag), stream, lost_until_ms: self.lost_until_ms };
+        let join = self.membership.join_note(self.view.origin.0);
         self.writer.queue_note(RecordTopic::Members, &join, None);
         self.writer.schedule_after_write(AfterWrite::Joined);
     }
@@ -276,14 +259,8 @@ impl ClusterNode {
         self.send_heartbeat_with_claimant_updates(ClaimantUpdates::default());
     }
 
-    fn send_heartbeat_with_claimant_updates(
-        &mut self,
-        ClaimantUpdates { probe, connected, disconnected }: ClaimantUpdates,
-    ) {
-        let id = self.id.clone();
-        let lag_ms = whole_ms(self.round_trip);
-        let stream = Some(self.view.origin.0);
-        let beat = ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), stream, probe, connected, disconnected };
+    fn send_heartbeat_with_claimant_updates(&mut self, updates: ClaimantUpdates) {
+        let beat = self.membership.heartbeat_note(self.view.origin.0, updates);
         self.writer.queue_note(RecordTopic::Members, &beat, None);
     }
 
@@ -432,8 +409,7 @@ impl ClusterNode {
             AfterWrite::Joined => self.view.has_read_join = true,
             AfterWrite::Beat(sent, floor) => {
                 self.expire_events_up_to(floor);
-                self.idle_ticks = Some(0);
-                self.round_trip = sent.elapsed();
+                self.membership.on_heartbeat_read_back(sent.elapsed());
                 self.view.beats += 1;
 
                 for (instance, id) in self.view.members.count_missed_heartbeats() {
@@ -477,8 +453,7 @@ impl ClusterNode {
     }
 
     fn on_tick(&mut self) {
-        self.idle_ticks = self.idle_ticks.map(|ticks| ticks + 1);
-        if self.idle_ticks.take_if(|ticks| *ticks >= TICKS_PER_BEAT).is_some() && !self.is_leaving {
+        if self.membership.count_tick_until_heartbeat() && !self.is_leaving {
             let has_index = self.view.first > 0 && self.view.copy.is_none();
             let floor = if has_index { self.context.catalog().last_expired_arrival() } else { 0 };
             self.schedule_after_stream_catch_up(AfterWrite::Beat(Instant::now(), floor));
@@ -513,5 +488,25 @@ impl ClusterNode {
             );
             self.cores.wait_until_cores_applied_all().await;
         }
+    }
+
+    fn begin_erasure(&mut self, core: CoreId, request: Box<EraseRequest>) {
+        let (reply, older_member) = oneshot::channel();
+        self.schedule_after_stream_catch_up(AfterWrite::Query(ClaimQuery::OlderMember(reply)));
+
+        let _task_outlives_the_node = self.erasures.send(ErasureJob { core, request, older_member });
+    }
+
+    /// Answers with a snapshot at the last record applied, unless this relay is recovering from a gap.
+    fn send_snapshot(&mut self, request: SnapshotRequest) {
+        if !self.view.has_joined || self.is_halted {
+            return;
+        }
+
+        let (tables, questions) = crossbeam_channel::unbounded();
+        self.cores.queue_for_all_cores(|| FeedItem::Owner(OwnerInput::CopyQuestions(tables.clone())));
+
+        let StreamView { sequence, time_ms, issuers, witnesses, .. } = &self.view;
+        drop(request.send(IndexSnapshot::new(&self.context, (*sequence, *time_ms), issuers, witnesses, questions)));
     }
 }

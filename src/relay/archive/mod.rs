@@ -32,7 +32,7 @@ use crate::relay::buffer::agent_hash;
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Event, Parser, Scope};
 use crate::relay::mail::archive::{ArchiveLink, ArchiveRequest, ArchiveResponse, ArchiveStatus};
-use crate::relay::mail::erase_request::EraseRequest;
+use crate::relay::mail::history::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::PageRequest;
 use crate::relay::mail::{OwnerBatch, RelayMail};

@@ -10,7 +10,7 @@ use super::{ArchivePost, ArchiveWorker, WaitingErasure, should_log_error};
 use crate::engine::service::CoreId;
 use crate::ops::metrics::RemovalReason;
 use crate::relay::mail::archive::ArchiveResponse;
-use crate::relay::mail::erase_request::EraseRequest;
+use crate::relay::mail::history::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::store::history::{HistoryError, HistoryResult, RemovalCause, RemovedAmount};
 

@@ -1,6 +1,6 @@
 //! `GET /history` and `GET /questions` on the client's core: checks the request, queries every owner and merges the
 //! results (`docs/reference/protocol-activity.md` §11, §12). `replay/history.rs` reads the stores, and
-//! `owner/question_list.rs` the open questions.
+//! `owner/questions.rs` the open questions.
 //!
 //! An archive lists the sessions of all owners in one query, once each owner has reported its arrival number.
 

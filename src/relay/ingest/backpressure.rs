@@ -72,21 +72,11 @@ impl Relay {
 
     /// Resumes the parked WebSockets that may publish again.
     pub(in crate::relay) fn resume_parked_websockets(&mut self, out: &mut dyn Post<RelayMail>) {
-        if self.parked.is_empty() {
-            return;
+        if self.flow.has_parked_connections() {
+            let admits = self.websocket_admission_level(out);
+            let now = out.out().now();
+            self.flow.resume_parked(out.outbox(), |conn| self.allowances.may_publish(admits, conn, now));
         }
-        let room = self.websocket_admission_level(out);
-        let allowances = &mut self.allowances;
-        let now = out.out().now();
-        // The first connection resumed may use all capacity, so rotate the order.
-        self.parked.rotate_left(1);
-        self.parked.retain(|conn| {
-            let may_resume = allowances.may_publish(room, *conn, now);
-            if may_resume {
-                out.outbox().resume(*conn);
-            }
-            !may_resume
-        });
     }
 }
 

@@ -11,8 +11,8 @@ use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::core_ownership::CoreMask;
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
+use crate::relay::mail::archive::WriteChain;
 use crate::relay::mail::claim::ClaimChange;
-use crate::relay::mail::write_chain::WriteChain;
 use crate::relay::mail::{BatchReceipt, OwnerBatch};
 use crate::relay::shared::Shared;
 

@@ -17,7 +17,7 @@ use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::relay::command_access::{ClientLookup, check_command_grant, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event};
-use crate::relay::mail::byte_count::{ByteCharge, SharedByteCount};
+use crate::relay::mail::{ByteCharge, SharedByteCount};
 use crate::relay::shared::Shared;
 use crate::wire::http1::response_value::json_response;
 

@@ -9,7 +9,7 @@
 //! 4. The 202 is sent when the resulting evictions are done (`session_cap.rs`).
 //!
 //! POSTs of a single event share their batches (`merged_posts.rs`). A POST with commands is answered after those
-//! have been sent (`relay/mail_dispatch/commands.rs`).
+//! have been sent (`relay/client_commands.rs`).
 //!
 //! WebSocket events are collected and sent once per event loop iteration, or earlier if a message must not overtake
 //! them. A client that waits for them waits for all batches sent so far ([`AckBarrier`]).
@@ -40,10 +40,9 @@ use crate::relay::ingest::merged_posts::MergedPosts;
 use crate::relay::ingest::parsing::ParsingPost;
 use crate::relay::ingest::publisher_affinity::PublisherAffinity;
 use crate::relay::ingest::session_cap::PendingEvictions;
-use crate::relay::mail::byte_count::SharedByteCount;
+use crate::relay::mail::archive::WriteChain;
 use crate::relay::mail::claim::ClaimChange;
-use crate::relay::mail::write_chain::WriteChain;
-use crate::relay::mail::{BatchReceipt, OwnerBatch, OwnerInput};
+use crate::relay::mail::{BatchReceipt, OwnerBatch, OwnerInput, SharedByteCount};
 use crate::relay::owner::store::Store;
 use crate::relay::shared::Shared;
 

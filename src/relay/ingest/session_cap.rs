@@ -44,7 +44,7 @@ pub(crate) enum DeferredReply {
     Accepted(PublisherConns),
     /// A WebSocket frame, after which reading from the connection resumes.
     Frame(ConnId, Vec<u8>),
-    /// A WebSocket frame that counts towards its connection's window (`websocket/reply_window.rs`).
+    /// A WebSocket frame that counts towards its connection's window (`websocket/flow_control.rs`).
     Windowed(ConnId, Vec<u8>),
 }
 

@@ -1,14 +1,16 @@
 //! The interface between the owners and the history thread (`relay/archive/`): their messages and shared counters.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use crossbeam_channel::Sender;
 
 use super::OwnerBatch;
-use super::erase_request::EraseRequest;
+use super::history::EraseRequest;
 use super::replay_page::PageRequest;
-use crate::engine::service::CoreId;
+use crate::base::mutex::lock;
+use crate::engine::service::{ConnId, CoreId};
 use crate::store::history::QuestionChange;
 
 /// An owner's connection to the history thread, which ends when all of them are dropped.
@@ -66,4 +68,34 @@ pub enum ArchiveResponse {
     NotWritten(Vec<Box<OwnerBatch>>),
     /// To the owner: its oldest unanswered request, an erasure. Unless it has failed, no read finds the session now.
     Erased(Box<EraseRequest>),
+}
+
+/// Links the batches of one POST, or of one core's WebSockets, and lists the senders of those that have failed. The
+/// history thread refuses the chain's later batches from these senders, whichever owner passes them on.
+///
+/// A publisher's later events thus cannot overtake those that were not written. A consumer that resumes by position
+/// would otherwise skip the failed events when the publisher resends them.
+///
+/// A core takes the lock only after a failure.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct WriteChain(Arc<Mutex<BTreeSet<ConnId>>>);
+
+impl WriteChain {
+    pub(crate) fn record_failure(&self, senders: &[ConnId]) {
+        self.failed_senders().extend(senders);
+    }
+
+    pub(crate) fn has_failed_for_any(&self, senders: &[ConnId]) -> bool {
+        let failed = self.failed_senders();
+        senders.iter().any(|sender| failed.contains(sender))
+    }
+
+    /// Returns whether any batch has failed.
+    pub(crate) fn is_broken(&self) -> bool {
+        !self.failed_senders().is_empty()
+    }
+
+    fn failed_senders(&self) -> MutexGuard<'_, BTreeSet<ConnId>> {
+        lock(&self.0)
+    }
 }

@@ -12,12 +12,11 @@ use crate::relay::cursor::CursorTimeline;
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::lapsed_claims::ClientTag;
-use crate::relay::mail::byte_count::{ByteCharge, SharedByteCount};
 use crate::relay::mail::claim::ClusterClaimUpdate;
-use crate::relay::mail::erase_request::EraseRequest;
+use crate::relay::mail::history::EraseRequest;
 use crate::relay::mail::replay_page::{CachedSession, PageRequest};
 use crate::relay::mail::suspect_jumps::SuspectJumps;
-use crate::relay::mail::{BatchReceipt, Command, OwnerBatch, OwnerInput};
+use crate::relay::mail::{BatchReceipt, ByteCharge, Command, OwnerBatch, OwnerInput, SharedByteCount};
 use crate::relay::questions::QuestionTable;
 use crate::store::history::StoreRemoval;
 

@@ -1,6 +1,6 @@
-//! A `GET /history` or `GET /questions` query as it travels between the client's core and an owner.
+//! The requests for `/history` and `/questions`, as they travel between the client's core and an owner.
 //!
-//! The query is a phase of a page request, so it shares the work limits of replays and their path to the archive. An
+//! A `GET` query is a phase of a page request, so it shares the work limits of replays and their path to the archive. An
 //! owner works on it for one page's worth of time and sends it back. The client's core sends it again until it is
 //! finished.
 
@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use siphasher::sip::SipHasher13;
 
+use crate::engine::service::ConnId;
 use crate::relay::buffer::EventSortKey;
 use crate::relay::capture::{self, Lowered};
 use crate::relay::error::ErrorCode;
@@ -181,4 +182,28 @@ pub(crate) struct EventListing {
     pub(crate) last: Option<Position>,
     /// Whether events older than all items are known to be gone.
     pub(crate) evicted: bool,
+}
+
+/// A `DELETE /history` request: the session to erase, and the result so far.
+#[derive(Debug)]
+pub struct EraseRequest {
+    /// The client's connection, on the core that sent the request.
+    pub(crate) conn: ConnId,
+    pub(crate) session: Box<str>,
+    /// Whether memory or the disk had events of the session.
+    pub(crate) was_found: bool,
+    /// Whether the session may still be on disk.
+    pub(crate) has_failed: bool,
+    /// Whether a history that is turned off has the session, or `None` if that has not been checked.
+    pub(crate) is_in_unused_history: Option<bool>,
+    pub(crate) cluster_refusal: Option<ClusterRefusal>,
+}
+
+/// Why a cluster has not erased a session, with the text for the client.
+#[derive(Debug)]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread refuses"))]
+pub(crate) enum ClusterRefusal {
+    /// Nothing has changed, and a retry would fail too.
+    Unsupported(String),
+    Unfinished(String),
 }

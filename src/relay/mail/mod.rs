@@ -12,11 +12,9 @@
 
 pub(crate) mod archive;
 pub(crate) mod batch_pool;
-pub(crate) mod byte_count;
 pub(crate) mod claim;
 pub(crate) mod cluster;
 pub(crate) mod connection_list;
-pub(crate) mod erase_request;
 pub(crate) mod history;
 pub(crate) mod list_size_limit;
 pub(crate) mod memory_excerpt;
@@ -25,10 +23,10 @@ pub(crate) mod read_progress;
 pub(crate) mod replay_page;
 pub(crate) mod scan_state;
 pub(crate) mod suspect_jumps;
-pub(crate) mod write_chain;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::base::slab::slab_key;
 use crate::engine::service::{ConnId, CoreId, Group, Mail};
@@ -40,15 +38,16 @@ use crate::relay::cursor::ResumePoint;
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::filter::Filter;
+#[cfg(feature = "cluster")]
 use crate::relay::questions::peer_copy::TableCopy;
 use crate::store::history::StoreRemoval;
 
+use archive::WriteChain;
 use claim::{ClaimChange, Claimant, ClusterClaimUpdate};
 use connection_list::{ListPart, ListPartRequest};
-use erase_request::EraseRequest;
+use history::EraseRequest;
 use notice::RelayNotice;
 use replay_page::{Page, PageRequest, SessionGapState};
-use write_chain::WriteChain;
 
 /// Identifies a subscription on its core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -145,10 +144,13 @@ pub enum OwnerInput {
     /// A session to erase; answered by [`RelayNotice::Erased`].
     Erase(Box<EraseRequest>),
     /// A relay of the cluster has erased this session.
+    #[cfg(feature = "cluster")]
     Forget(Box<str>),
     /// A starting relay of the cluster wants this owner's questions.
+    #[cfg(feature = "cluster")]
     CopyQuestions(crossbeam_channel::Sender<TableCopy>),
     /// The questions of another relay's owners, as of this place in the stream.
+    #[cfg(feature = "cluster")]
     ReplaceQuestions(Arc<[TableCopy]>),
     /// A command to be routed (§7).
     Command(Box<Command>),
@@ -370,5 +372,31 @@ impl Mail for RelayMail {
 
     fn group(&self) -> Group {
         ACTIVITY.group
+    }
+}
+
+/// The size of a queue that spans threads.
+#[derive(Debug, Default)]
+pub(crate) struct SharedByteCount(Arc<AtomicUsize>);
+
+impl SharedByteCount {
+    pub(crate) fn get(&self) -> usize {
+        self.0.load(Ordering::Acquire)
+    }
+
+    /// Counts `bytes` until the result is dropped.
+    pub(crate) fn add_until_dropped(&self, bytes: usize) -> ByteCharge {
+        self.0.fetch_add(bytes, Ordering::AcqRel);
+        ByteCharge(Arc::clone(&self.0), bytes)
+    }
+}
+
+/// Bytes that count toward a queue's size for as long as this value lives.
+#[derive(Debug)]
+pub struct ByteCharge(Arc<AtomicUsize>, usize);
+
+impl Drop for ByteCharge {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::AcqRel);
     }
 }

@@ -3,7 +3,7 @@
 use super::BatchReceipt;
 use super::archive::ArchiveResponse;
 use super::cluster::ClusterMail;
-use super::erase_request::EraseRequest;
+use super::history::EraseRequest;
 use super::replay_page::{Page, PageRequester};
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::lapsed_claims::ClaimOffer;

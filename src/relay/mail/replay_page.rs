@@ -6,9 +6,8 @@ use crate::relay::buffer::{Marks, SessionBuffer};
 use crate::relay::cursor::GapReason;
 use crate::relay::event::{Outline, Position};
 use crate::relay::filter::Filter;
-use crate::relay::mail::SubRef;
-use crate::relay::mail::byte_count::ByteCharge;
 use crate::relay::mail::read_progress::ReadProgress;
+use crate::relay::mail::{ByteCharge, SubRef};
 
 /// The recipient of a page, on the core that asked for it.
 #[derive(Debug, Clone, Copy)]

@@ -23,14 +23,13 @@ use crate::relay::history::HistoryRequest;
 use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::ingest::session_cap::PendingEvictions;
 use crate::relay::lapsed_claims::ClientTag;
-use crate::relay::mail::byte_count::ByteCharge;
 use crate::relay::mail::cluster::{
     ClaimDetails, ClusterLink, ClusterMail, ClusterRequest, CommandDeliveryResult, FeedItem, ReadFence, RosterFilter,
     RosterQuery,
 };
 use crate::relay::mail::connection_list::ListKind;
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::{OwnerBatch, OwnerInput, RelayMail};
+use crate::relay::mail::{ByteCharge, OwnerBatch, OwnerInput, RelayMail};
 use crate::relay::owner::store::cluster_unavailable_response;
 use crate::relay::session_affinity::Affinity;
 use crate::relay::shared::Shared;
@@ -366,8 +365,8 @@ impl Relay {
 
         let may_wait = self.ingest.has_posts_to_parse()
             || self.ingest.has_batches_to_send()
-            || !self.parked.is_empty()
-            || !self.deferred.is_empty();
+            || self.flow.has_parked_connections()
+            || self.flow.has_deferred_messages();
         cluster.recheck_at = may_wait.then(|| out.out().now().after(RECHECK_INTERVAL));
         cluster.caused_backpressure.store(false, Ordering::Relaxed);
         self.cluster = Some(cluster);
@@ -427,6 +426,7 @@ impl Relay {
                     .add_loss_for_unknown_sessions(QuestionLoss::with_unknown_deadline(arrival)),
                 FeedItem::Claim(news) => self.owner.push(CoreId::OUTSIDE, OwnerInput::ClusterClaim(news)),
                 // A draining owner's table lacks the events that it has skipped.
+                #[cfg(feature = "cluster")]
                 FeedItem::Owner(OwnerInput::CopyQuestions(_)) if cluster.is_draining => {}
                 FeedItem::Owner(input) => self.owner.push(CoreId::OUTSIDE, input),
                 FeedItem::Timeline(timeline) => self.owner.set_timeline(timeline),

@@ -5,25 +5,26 @@
 //!   iterations.
 //! - A WebSocket that waits for a reply is resumed only after the reply has been queued.
 
-mod archive;
 pub(crate) mod cluster;
-pub(super) mod commands;
 
-use tracing::warn;
+use std::collections::BTreeSet;
 
 use crate::engine::service::{ConnId, CoreId, Mail, Outbox, Post};
 use crate::ops::metrics::EvictionCause;
 use crate::protocol::shares::ACTIVITY;
 use crate::protocol::transport_binding::sse_response_start;
 
+use crate::relay::error::ErrorCode;
 use crate::relay::fanout::consumers::SubscriptionSpec;
 use crate::relay::fanout::live_delivery::FanoutProgress;
 use crate::relay::fanout::registration::RequiredOwners;
 use crate::relay::frames::message;
 use crate::relay::ingest::session_cap::{DeferredReply, PendingEvictions, SessionCapAction};
+use crate::relay::ingest::store_failed_response;
+use crate::relay::mail::archive::ArchiveResponse;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::PageRequester;
-use crate::relay::mail::{OwnerInput, RelayMail};
+use crate::relay::mail::{BatchReceipt, OwnerInput, RelayMail};
 use crate::relay::{Relay, owner};
 
 /// Maximum evictions and responses per event loop iteration for the session limit.
@@ -173,7 +174,7 @@ impl Relay {
             RelayNotice::PageFailed(requester) => self.on_page_failure(out, requester),
             RelayNotice::Expired(arrival, removal) => self.owner.push(from, OwnerInput::Expire(arrival, removal)),
             RelayNotice::Unstored(receipt) => self.on_batch_not_stored(out, from, receipt),
-            RelayNotice::Erased(erasure) => self.on_erased(out, erasure),
+            RelayNotice::Erased(erasure) => self.erasures.on_erased(out, erasure),
             RelayNotice::ClaimsLapsed(offer) => self.on_claim_offer(out, offer),
             RelayNotice::Probe(conn) => self.probe_claimant_liveness(out, conn),
             RelayNotice::Contest(conn) => self.probe_claimant_after_rival_publish(out, conn),
@@ -219,29 +220,14 @@ impl Relay {
         }
     }
 
-    /// Counts the evicted sessions that were still active, and logs a warning at most once a minute.
-    pub(super) fn report_evicted_active_sessions(&mut self, out: &mut dyn Outbox) {
-        let now = out.now();
-        let count = self.owner.take_evicted_active_session_count(out.now());
-        self.owner.log_principal_that_lost_events(now);
-        if count == 0 || self.store().keeps_evicted_events() {
-            return;
-        }
-        out.extra_metrics().active_sessions_evicted.add(count);
-        if self.shared.counts.active_evictions.record_and_count_if_due(now).is_some() {
-            warn!(
-                limit = self.shared.limits.sessions_max,
-                "AEP_MAX_SESSIONS is reached: evicting sessions that got an event in the last minute, so consumers \
-                 that resume them will miss events; raise the limit"
-            );
-        }
-    }
-
     fn send_reply(&mut self, out: &mut dyn Outbox, answer: DeferredReply) {
         match answer {
             DeferredReply::Response(conn, response) => out.respond(conn, response),
             DeferredReply::Accepted(conns) => conns.iter().for_each(|conn| out.respond_with(*conn, &self.accepted_one)),
-            DeferredReply::Windowed(conn, frame) => self.send_pending_reply(out, conn, &frame),
+            DeferredReply::Windowed(conn, frame) => {
+                let is_open = self.fanout.push_frame(out, conn, &frame);
+                self.flow.on_reply_sent(out, &self.shared, conn, &frame, is_open);
+            }
             DeferredReply::Frame(conn, frame) => {
                 self.fanout.push_frame(out, conn, &frame);
                 self.resume_reading_after_reply(out, conn);
@@ -293,5 +279,77 @@ impl Relay {
             self.fanout.begin_delivery(out, &mut self.sent, sub);
             self.resume_reading_after_reply(out, conn);
         }
+    }
+
+    /// Passes the history thread's answer to the owner. On a slow disk, a WebSocket's command or subscription can wait
+    /// for the answer to its earlier events.
+    #[inline(never)]
+    fn on_archive_mail(&mut self, mail: ArchiveResponse) {
+        match mail {
+            ArchiveResponse::Written(batches) => {
+                batches.into_iter().for_each(|batch| self.owner.on_archive_response(OwnerInput::Events(batch)));
+            }
+            ArchiveResponse::NotWritten(batches) => {
+                batches.into_iter().for_each(|batch| self.owner.on_archive_response(OwnerInput::Unstored(batch)));
+            }
+            ArchiveResponse::Erased(erasure) => self.owner.on_archive_response(OwnerInput::Erase(erasure)),
+        }
+    }
+
+    /// Handles an owner's notice that it will acknowledge a batch without having stored it.
+    ///
+    /// One write holds many clients' events, so a failed write refuses them all. The relay closes their connections and
+    /// drops their later events.
+    #[cold]
+    fn on_batch_not_stored(&mut self, out: &mut dyn Outbox, owner: CoreId, receipt: BatchReceipt) {
+        if let BatchReceipt::Post(job) = receipt {
+            for conn in self.ingest.fail_post(job, owner) {
+                out.respond(conn, store_failed_response());
+            }
+            return;
+        }
+
+        // If the current chain is intact, the batch's publishers were disconnected when its own chain was replaced.
+        if self.ingest.is_websocket_chain_broken() {
+            // Otherwise the acknowledgement that follows would release pongs that confirm the dropped events.
+            self.disconnect_unconfirmed_publishers(out);
+
+            // The events that were read before the disconnect belong to the broken chain.
+            self.queue_websocket_events(out);
+            self.ingest.start_websocket_chain();
+        }
+    }
+
+    /// Makes every client with unconfirmed events reconnect, because more batches of the broken chain may fail.
+    fn disconnect_unconfirmed_publishers(&mut self, out: &mut dyn Outbox) {
+        let clients = self.clients.all().iter();
+        let unconfirmed = clients
+            .filter(|(conn, client)| client.published || client.awaiting || self.flow.has_pending_replies(*conn));
+        let conns: BTreeSet<ConnId> = unconfirmed.map(|(conn, _)| conn).collect();
+
+        self.fanout.flush_delivery_classes(out);
+        conns.iter().for_each(|conn| self.fanout.close_gracefully(out, *conn));
+        self.flow.drop_deferred_messages(out, &self.clients, &conns);
+    }
+
+    /// Reports a command's outcome to its sender. `refused` has the command's id and its error.
+    #[inline(never)]
+    fn on_command_outcome(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        refused: Option<(Box<str>, ErrorCode, &'static str)>,
+    ) {
+        let Some(mut post) = self.commands.take_post(conn) else {
+            if let Some((id, code, detail)) = refused {
+                self.fanout.push_frame(out, conn, &message::encode_event_error(Some(&id), code, detail));
+            }
+            return self.resume_reading_after_reply(out, conn);
+        };
+
+        post.record_outcome(refused.map(|(_, code, detail)| (code, detail)));
+
+        // The client may have left. The engine limits such POSTs, and thereby their commands in flight.
+        self.commands.continue_post(out, &self.shared, &self.metrics, conn, post);
     }
 }

@@ -11,9 +11,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::Owner;
+use super::commands::OwnerCommands;
 use crate::base::time::{Deadline, Now, whole_ms};
 use crate::protocol::moment::unix_millis;
+use crate::relay::directory::Directory;
 
 const SILENCE_SECONDS: u32 = 24 * 60 * 60;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -37,37 +38,42 @@ impl Default for AbandonedSweep {
     }
 }
 
-impl Owner {
+impl AbandonedSweep {
     /// Replaces the grace period after a start with the result of `lookup` for its name and its default.
-    pub(crate) fn override_abandoned_grace(&mut self, lookup: fn(&str, Duration) -> Duration) {
-        self.abandoned_sweep.grace = lookup("ABANDONED_GRACE", self.abandoned_sweep.grace);
+    pub(super) fn override_grace(&mut self, lookup: fn(&str, Duration) -> Duration) {
+        self.grace = lookup("ABANDONED_GRACE", self.grace);
     }
 
     /// Returns when the sweep must continue. An idle core sweeps too, because other cores evict its sessions.
-    pub(in crate::relay) fn abandoned_sweep_deadline(&self) -> Option<Deadline> {
-        (self.directory.tracks_principals() && self.directory.sessions() > 0).then_some(self.abandoned_sweep.due)
+    pub(super) fn deadline(&self, directory: &Directory) -> Option<Deadline> {
+        (directory.tracks_principals() && directory.sessions() > 0).then_some(self.due)
     }
 
     /// Checks the next sessions, if the sweep is due or the wall clock has jumped.
     #[inline(never)]
-    pub(super) fn sweep_abandoned_sessions_if_due(&mut self, now: Now, time_of_day: SystemTime) {
-        let sweep = &mut self.abandoned_sweep;
+    pub(super) fn step_if_due(
+        &mut self,
+        directory: &mut Directory,
+        commands: &OwnerCommands,
+        now: Now,
+        time_of_day: SystemTime,
+    ) {
         let now_ms = unix_millis(time_of_day);
-        if !sweep.due.is_due(now) && now_ms.abs_diff(sweep.stepped_at_ms) < whole_ms(SWEEP_INTERVAL) {
+        if !self.due.is_due(now) && now_ms.abs_diff(self.stepped_at_ms) < whole_ms(SWEEP_INTERVAL) {
             return;
         }
 
-        sweep.stepped_at_ms = now_ms;
-        self.directory.set_clock(now_ms);
+        self.stepped_at_ms = now_ms;
+        directory.set_clock(now_ms);
 
-        let may_mark = sweep.grace_ends.get_or_insert(now.after(sweep.grace)).is_due(now);
+        let may_mark = self.grace_ends.get_or_insert(now.after(self.grace)).is_due(now);
 
-        let end = sweep.next_slot + SLOTS_PER_ITERATION;
-        let has_more = self.directory.check_abandoned(sweep.next_slot..end, |session, silent_seconds| {
-            may_mark && silent_seconds >= SILENCE_SECONDS && self.commands.claimants(session).is_empty()
+        let end = self.next_slot + SLOTS_PER_ITERATION;
+        let has_more = directory.check_abandoned(self.next_slot..end, |session, silent_seconds| {
+            may_mark && silent_seconds >= SILENCE_SECONDS && commands.claimants(session).is_empty()
         });
 
-        sweep.next_slot = if has_more { end } else { 0 };
-        sweep.due = if has_more { Deadline(0) } else { now.after(SWEEP_INTERVAL) };
+        self.next_slot = if has_more { end } else { 0 };
+        self.due = if has_more { Deadline(0) } else { now.after(SWEEP_INTERVAL) };
     }
 }

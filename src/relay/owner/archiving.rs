@@ -1,19 +1,26 @@
-//! The owner's side of `AEP_HISTORY`: events are stored before they are buffered, and memory is a cache of the disk.
+//! The owner's side of an archive, which is the stored history or a cluster's stream. Events are stored before they are
+//! buffered, and memory is a cache that stays within what the archive holds.
 //!
-//! A batch goes to the history thread when it reaches the owner, and joins the owner's queue when it comes back with
-//! its arrival numbers. No consumer therefore sees an event that a crash of the relay could lose. Other inputs overtake
-//! the waiting batches, unless a WebSocket's messages must stay in order.
+//! With `AEP_HISTORY`, a batch goes to the history thread when it reaches the owner, and joins the owner's queue when it
+//! comes back with its arrival numbers. No consumer therefore sees an event that a crash of the relay could lose. Other
+//! inputs overtake the waiting batches, unless a WebSocket's messages must stay in order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::Owner;
+use crate::base::segment_pool::SegmentPool;
 use crate::engine::service::CoreId;
+use crate::ops::metrics::EvictionCause;
 use crate::relay::cursor::CursorTimeline;
+use crate::relay::directory::Directory;
 use crate::relay::mail::archive::{ArchiveLink, ArchiveRequest};
+use crate::relay::mail::cluster::ClusterLink;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::{BatchReceipt, OwnerBatch, OwnerInput, RelayMailQueue};
+use crate::relay::shared::Shared;
 use crate::relay::shared::owner_status::OwnerProgress;
+use crate::store::history::StoreRemoval;
 
 /// An entry in the queue in front of the owner's own.
 #[derive(Debug)]
@@ -154,5 +161,35 @@ impl Owner {
         // need no gap notice, because the events were neither delivered nor confirmed to their publisher.
         let OwnerBatch { acknowledge, routed, .. } = *owned;
         self.begin_batch(from, Box::new(OwnerBatch { acknowledge, routed, ..OwnerBatch::default() }));
+    }
+
+    pub(in crate::relay) fn attach_cluster(&mut self, link: Arc<ClusterLink>) {
+        self.store.attach_cluster(link);
+        self.directory.stop_tracking_principals();
+    }
+
+    pub(crate) fn set_timeline(&mut self, timeline: Arc<CursorTimeline>) {
+        self.directory.raise_forgotten_arrival(timeline.last_unbuffered_arrival());
+        self.timeline = timeline;
+    }
+
+    /// Drops every session and tombstone, so that resumes are checked against the stream alone.
+    pub(in crate::relay) fn drop_all_sessions_and_tombstones(&mut self) {
+        while let Some((_, session)) = self.directory.oldest() {
+            self.evict_session(session, EvictionCause::Bytes);
+        }
+        let Shared { replay_budget, limits, owners, .. } = &*self.shared;
+        self.directory =
+            Directory::new(SegmentPool::new(Arc::clone(replay_budget)), limits.buffer_events_max, owners.cores());
+        self.publish_metrics_and_oldest_tick();
+    }
+
+    /// Drops the events up to `arrival`, which the archive has removed.
+    #[cold]
+    pub(super) fn expire_events_up_to(&mut self, arrival: u64, removal: StoreRemoval) {
+        self.questions.apply_store_removal(arrival, removal);
+        let sessions = self.directory.evict_up_to_arrival(arrival);
+        self.publish_metrics_and_oldest_tick();
+        (0..sessions).for_each(|_| self.shared.session_evicted());
     }
 }

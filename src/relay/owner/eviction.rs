@@ -6,12 +6,11 @@
 //! `AEP_MAX_SESSIONS` evicts sessions after the whole batch is stored, and before it is confirmed.
 
 use std::sync::Arc;
-
-use tracing::info;
+use std::time::Duration;
 
 use super::{Owner, RemoteEviction};
-use crate::base::time::Now;
-use crate::engine::service::CoreId;
+use crate::base::time::Deadline;
+use crate::engine::service::{CoreId, Outbox};
 use crate::ops::metrics::EvictionCause;
 use crate::ops::principals::{BufferLimit, PrincipalUsage};
 use crate::relay::directory::SessionId;
@@ -23,6 +22,15 @@ impl Owner {
         if table.is_enabled() && self.store.preserves_principals() {
             self.directory.track_principals(table, usize::from(self.core.0), self.shared.owners.cores());
         }
+    }
+
+    /// Replaces the abandoned sweep's grace period with the result of `lookup` for its name and its default.
+    pub(crate) fn override_abandoned_grace(&mut self, lookup: fn(&str, Duration) -> Duration) {
+        self.abandoned_sweep.override_grace(lookup);
+    }
+
+    pub(in crate::relay) fn abandoned_sweep_deadline(&self) -> Option<Deadline> {
+        self.abandoned_sweep.deadline(&self.directory)
     }
 
     /// Frees memory for `needed` bytes of `writer` by evicting another session. If none may be evicted, evicts the
@@ -104,7 +112,7 @@ impl Owner {
         let Some(session) = self.directory.eviction_candidate_with_tick(tick) else { return false };
         self.evict_session(session, cause);
         if cause == EvictionCause::Sessions {
-            self.activity.on_evicted(tick);
+            self.evictions.on_evicted(tick);
         }
         true
     }
@@ -114,32 +122,21 @@ impl Owner {
         if let Some(principal) = self.directory.session_principal(session)
             && !self.store.keeps_evicted_events()
         {
-            principal.count_eviction();
-            self.last_evicted = Some((Arc::clone(principal), cause));
+            self.evictions.on_principal_lost_events(principal, cause);
         }
     }
 
-    /// Returns whether there are evictions to report with [`Owner::take_evicted_active_session_count`] or
-    /// [`Owner::log_principal_that_lost_events`].
     pub(crate) fn has_evictions_to_report(&self) -> bool {
-        self.activity.has_unreported_evictions() || self.last_evicted.is_some()
+        !self.evictions.is_empty()
     }
 
-    /// Returns how many active sessions the session limit has evicted since the last call.
-    pub(crate) fn take_evicted_active_session_count(&mut self, now: Now) -> u64 {
-        self.activity.take_evicted_active_session_count(now)
+    pub(crate) fn report_evictions(&mut self, out: &dyn Outbox) {
+        self.evictions.publish(out, &self.shared, &self.store);
     }
 
-    /// Logs the principal that has last lost events, at most once a minute for all cores.
-    pub(crate) fn log_principal_that_lost_events(&mut self, now: Now) {
-        if let Some((principal, cause)) = self.last_evicted.take()
-            && self.shared.counts.principal_evictions.record_and_count_if_due(now).is_some()
-        {
-            let limit = match cause {
-                EvictionCause::Bytes => "AEP_BUFFER_BYTES",
-                EvictionCause::Sessions => "AEP_MAX_SESSIONS",
-            };
-            info!(principal = principal.name(), "{limit} is reached: evicting this principal's oldest events");
-        }
+    /// Repays the overdraft with half of the memory that an eviction has freed. New events get the other half.
+    fn repay_snapshot_overdraft(&self, held_before: usize) {
+        let freed = held_before.saturating_sub(self.directory.held_bytes());
+        self.shared.replay_budget.repay_overdraft(freed / 2);
     }
 }

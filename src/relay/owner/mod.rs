@@ -13,17 +13,14 @@
 //! count changes, so a core that sees the new count also sees the new tick.
 
 mod abandoned_sessions;
-mod active_evictions;
 mod admin_json;
-mod archive_cache;
 mod archiving;
-mod busiest_sessions;
 pub(crate) mod claims;
 pub(crate) mod commands;
 mod cpu_prefetch;
 mod eviction;
+mod eviction_report;
 mod page_reads;
-mod question_list;
 mod questions;
 pub(crate) mod snapshot;
 pub(super) mod store;
@@ -54,14 +51,14 @@ use crate::relay::filter::index::Index;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::mail::batch_pool::FanoutBatchPool;
 use crate::relay::mail::cluster::ClusterRequest;
-use crate::relay::mail::erase_request::EraseRequest;
+use crate::relay::mail::history::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::{PageRequest, SessionGapState};
 use crate::relay::mail::{CommandRoute, FanoutBatch, OwnerBatch, OwnerInput, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::owner::abandoned_sessions::AbandonedSweep;
-use crate::relay::owner::active_evictions::SessionActivity;
 use crate::relay::owner::archiving::OwnerArchive;
 use crate::relay::owner::commands::OwnerCommands;
+use crate::relay::owner::eviction_report::EvictionReport;
 use crate::relay::owner::questions::SweepSchedule;
 use crate::relay::owner::store::Store;
 use crate::relay::questions::QuestionTable;
@@ -130,10 +127,8 @@ pub struct Owner {
     core: CoreId,
     shared: Arc<Shared>,
     directory: Directory,
-    activity: SessionActivity,
+    evictions: EvictionReport,
     abandoned_sweep: AbandonedSweep,
-    /// The principal that has last lost events to a limit, until that is logged.
-    last_evicted: Option<(Arc<PrincipalUsage>, EvictionCause)>,
     commands: OwnerCommands,
     questions: QuestionTable,
     sweeps: SweepSchedule,
@@ -183,7 +178,7 @@ impl Owner {
             now: Now::default(),
             shared,
             commands: OwnerCommands::new(Arc::clone(&metrics)),
-            activity: SessionActivity::default(),
+            evictions: EvictionReport::default(),
             abandoned_sweep: AbandonedSweep::default(),
             interest: Index::default(),
             inputs: VecDeque::new(),
@@ -199,7 +194,6 @@ impl Owner {
             snapshot_sender: None,
             erasure_sender: None,
             store: Store::default(),
-            last_evicted: None,
         };
 
         owner.track_principals();
@@ -273,17 +267,6 @@ impl Owner {
         }
     }
 
-    /// Lists sessions for the admin API: see [`Protocol::sessions`](crate::protocol::Protocol::sessions).
-    pub fn list_sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
-        admin_json::list_sessions(self.core, &self.directory, count_max, take);
-    }
-
-    /// Describes a session for the admin API: see [`Protocol::session`](crate::protocol::Protocol::session).
-    #[must_use]
-    pub fn describe_session(&self, name: &str) -> Option<Vec<u8>> {
-        admin_json::describe_session(self.core, &self.directory, self.commands.claimants(name), name)
-    }
-
     /// Returns whether [`Owner::run`] can make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
@@ -308,11 +291,14 @@ impl Owner {
                 OwnerInput::Events(batch) => self.begin_batch(from, batch),
                 OwnerInput::Unstored(batch) => self.drop_unstored_batch(sent, from, &batch),
                 OwnerInput::Erase(erasure) => self.erase_session(sent, from, erasure),
+                #[cfg(feature = "cluster")]
                 OwnerInput::CopyQuestions(reply) => drop(reply.send(self.questions.to_copy())),
+                #[cfg(feature = "cluster")]
                 OwnerInput::ReplaceQuestions(copies) => {
                     self.questions = self.shared.new_question_table();
                     self.questions.fill_from_copies(&copies, self.shared.owners, self.core, parser);
                 }
+                #[cfg(feature = "cluster")]
                 OwnerInput::Forget(session) => _ = self.forget_session(&session),
                 OwnerInput::Command(command) => self.commands.route_command(sent, from, *command),
                 OwnerInput::HandedOver { token, taken } => {
@@ -610,9 +596,9 @@ impl Owner {
         self.time_of_day = Some(time_of_day);
         self.now = now;
         if self.directory.tracks_principals() {
-            self.sweep_abandoned_sessions_if_due(now, time_of_day);
+            self.abandoned_sweep.step_if_due(&mut self.directory, &self.commands, now, time_of_day);
         }
-        self.activity.sample_newest_tick_if_due(now, || {
+        self.evictions.sample_newest_tick_if_due(now, || {
             self.directory.sessions_newest_first().next().map_or(0, |(tick, ..)| tick)
         });
     }

@@ -60,7 +60,7 @@ impl Store {
     }
 
     /// Returns whether a publisher's batches must be linked, so that none is stored after an earlier one has failed
-    /// (`relay/mail/write_chain.rs`).
+    /// (`relay/mail/archive.rs`).
     pub(in crate::relay) fn needs_write_chains(&self) -> bool {
         matches!(self.0, Backend::History(_))
     }

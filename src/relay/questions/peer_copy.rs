@@ -1,5 +1,7 @@
 //! The form in which a relay of a cluster gives its question tables to a starting relay, whose cores may differ.
 
+#![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only a cluster copies tables"))]
+
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
@@ -25,7 +27,6 @@ pub struct TableCopy {
 
 impl TableCopy {
     /// Returns whether the table has dropped a principal's questions for lack of capacity.
-    #[cfg(feature = "cluster")]
     pub(crate) fn has_losses(&self) -> bool {
         self.losses.iter().any(|(publisher, ..)| publisher.is_some())
     }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::limits::Limits;
-use crate::relay::mail::byte_count::SharedByteCount;
+use crate::relay::mail::SharedByteCount;
 use crate::relay::mail::replay_page::{Page, PageRequester};
 
 /// How often a paused thread checks whether it may continue. Delivering a large page takes about as long.

@@ -14,7 +14,7 @@ use crate::protocol::simulation::machine::{SimConn, SimEngine};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::relay::Relay;
-use crate::relay::websocket::reply_window::WINDOW_REPLIES;
+use crate::relay::websocket::flow_control::WINDOW_REPLIES;
 use crate::wire::websocket::frame::frame_len;
 
 struct ReplyWindowFixture {

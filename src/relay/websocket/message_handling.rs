@@ -1,12 +1,9 @@
 //! Handles the messages of `/socket` in order: first the hello, then events and requests (protocol §6).
 //!
 //! A message whose reply depends on other cores (`subscribe`, `roster` or a command) pauses reading until the reply is
-//! queued, so that replies keep the order of the messages. A `ping` after events does not (`reply_window.rs`). A large
+//! queued, so that replies keep the order of the messages. A `ping` after events does not (`flow_control.rs`). A large
 //! message pauses reading while it is parsed over several event loop iterations. It is handled even if its connection
 //! closes meanwhile, unless a write to the history has failed.
-
-use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use tracing::{debug, warn};
 
@@ -33,26 +30,16 @@ use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::relay::shared::REMEMBERS_TOO_MUCH;
 use crate::relay::sibling_connections::SiblingTable;
+use crate::relay::websocket::flow_control::DeferredMessage;
 use crate::relay::websocket::hello::{Hello, HelloError};
 use crate::relay::websocket::request::{FrameRequest, RequestContext};
+use crate::relay::websocket::reserve::close_as_busy;
 use crate::relay::websocket::roster::ListRequest;
 
 pub(in crate::relay) const HELLO_TIMEOUT: HelloError = HelloError {
     code: ErrorCode::HelloRequired,
     detail: "AEP_HELLO_TIME: the WebSocket's first message (hello) did not arrive in time",
 };
-
-/// A message that is handled in a later iteration, because it is large, is rate-limited or follows a pending reply.
-#[derive(Debug)]
-pub(in crate::relay) struct DeferredMessage {
-    conn: ConnId,
-    text: Vec<u8>,
-    parse: IncrementalParse,
-    /// Stored here because the message may be handled after its connection has closed.
-    principal: Option<Arc<Principal>>,
-    /// Whether the principal's rates have already been charged for it.
-    is_charged: bool,
-}
 
 impl Relay {
     /// Handles a WebSocket message, or queues it if it is large.
@@ -75,7 +62,7 @@ impl Relay {
             }
             Message::Text(text) if text.len() >= self.shared.budgets.large_bytes => {
                 self.clients.pin_to_core(conn);
-                self.deferred.push_back(self.new_deferred_message(conn, text.into_vec()));
+                self.flow.defer(self.new_deferred_message(conn, text.into_vec()));
                 self.clients.set_awaiting_reply(conn);
                 return Flow::Park;
             }
@@ -95,33 +82,13 @@ impl Relay {
 
     /// Continues parsing the first deferred message, and handles it once it is complete.
     pub(in crate::relay) fn parse_deferred_message(&mut self, out: &mut dyn Post<RelayMail>, budget: &mut usize) {
-        let Some(message) = self.deferred.front_mut() else { return };
-        // A parse error is reported to the client below.
-        if message.parse.walk(&message.text, budget) == Ok(false) {
-            *budget = 0;
-            return;
-        }
-        let Some(DeferredMessage { conn, text, parse, principal, is_charged }) = self.deferred.pop_front() else {
-            return;
-        };
+        // `handle_text` reports a parse error to the client.
+        let Some(message) = self.flow.scan_deferred_message(budget) else { return };
+        let DeferredMessage { conn, text, parse, principal, is_charged } = message;
         self.clients.take_awaiting_reply(conn);
         self.inflow.record_processed_bytes(text.len());
         if self.handle_text(out, conn, &text, Some(parse), principal.as_deref(), is_charged) == Flow::Continue {
             out.outbox().resume(conn);
-        }
-    }
-
-    /// Drops the deferred and throttled messages of the `closing` connections, and of those that have already closed.
-    pub(in crate::relay) fn drop_deferred_messages(&mut self, out: &mut dyn Outbox, closing: &BTreeSet<ConnId>) {
-        self.deferred.extend(closing.iter().filter_map(|conn| self.throttled.remove(conn)));
-
-        for message in std::mem::take(&mut self.deferred) {
-            if closing.contains(&message.conn) || self.clients.get(message.conn).is_none() {
-                out.extra_metrics().history_events_refused.increment();
-                out.resume(message.conn);
-            } else {
-                self.deferred.push_back(message);
-            }
         }
     }
 
@@ -148,7 +115,7 @@ impl Relay {
                 return self.reject_message(out.outbox(), conn, code, error);
             }
             Ok(event) if event.scope() == Scope::Command => {
-                if self.windows.has_pending_replies(conn) {
+                if self.flow.has_pending_replies(conn) {
                     return self.hold_message_until_replies_sent(conn, text);
                 }
 
@@ -197,7 +164,7 @@ impl Relay {
                 let room = self.websocket_admission_level(out);
                 self.end_claims_over_limit(out, conn);
                 if !self.allowances.charge_for_accepted_item(room, conn, bytes, out.out().now()) {
-                    self.parked.push(conn);
+                    self.flow.park(conn);
                     return Flow::Park;
                 }
             }
@@ -223,12 +190,13 @@ impl Relay {
         let name = principal.map(|principal| &*principal.name);
         let now_ms = unix_millis(out.time_of_day());
         match Hello::parse(text).map(|hello| hello.with_client_tag(name, now_ms)) {
-            Ok(hello)
-                if self.affinity.move_to_owner_core(out, conn, self.home_core_for_reconnect(&hello), Some(text)) =>
-            {
-                return Flow::Park;
+            Ok(hello) => {
+                let home = self.affinity.home_core_for_reconnect(&self.shared, &hello);
+                if self.affinity.move_to_owner_core(out, conn, home, Some(text)) {
+                    return Flow::Park;
+                }
+                self.accept_hello(out, conn, hello, principal);
             }
-            Ok(hello) => self.accept_hello(out, conn, hello, principal),
             Err(fault) => reject_hello(out, conn, fault),
         }
         Flow::Continue
@@ -236,8 +204,10 @@ impl Relay {
 
     fn accept_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, hello: Hello, principal: Option<&Principal>) {
         out.disarm(conn);
-        if out.is_above_limit(conn) && !self.admit_hello_to_reserve(out, conn, &hello, principal) {
-            return self.close_as_busy(out, conn);
+        if out.is_above_limit(conn)
+            && !self.reserve.admit_hello(out, &self.shared, &mut self.clients, conn, &hello, principal)
+        {
+            return close_as_busy(out, &self.metrics, conn);
         }
         let bytes = hello.footprint();
         // The client cannot shorten its entry in the sibling table, so that does not make its hello a large one.
@@ -267,9 +237,9 @@ impl Relay {
             let _continues = self.reject_message(out, conn, ErrorCode::Unauthorized, error);
             return;
         }
-        self.extend_operator_timeout(out, conn);
+        self.reserve.extend_timeout(out, conn);
         self.clients.set_awaiting_reply(conn);
-        self.send_command(conn, batch);
+        self.commands.queue(&self.shared, conn, batch);
     }
 
     /// Ends the claims above a limit. The withdrawals follow the events that displaced the claims, and precede any
@@ -310,14 +280,16 @@ impl Relay {
             FrameRequest::Nothing => {}
             FrameRequest::Refused(code, error) => return self.reject_message(out.outbox(), conn, code, error),
             FrameRequest::Pong(pong) => return self.send_pong(out.outbox(), conn, pong),
-            _ if self.windows.has_pending_replies(conn) => return self.hold_message_until_replies_sent(conn, text),
-            request if self.is_watching_from_reserve(conn, &request) => self.close_as_busy(out.outbox(), conn),
+            _ if self.flow.has_pending_replies(conn) => return self.hold_message_until_replies_sent(conn, text),
+            request if self.reserve.is_watching(conn, &request) => close_as_busy(out.outbox(), &self.metrics, conn),
             FrameRequest::Subscribe(spec) => {
-                if self.clients.pin_to_core(conn) && self.move_subscriber(out.outbox(), conn, &spec, Some(text)) {
+                if self.clients.pin_to_core(conn)
+                    && self.affinity.move_subscriber(out.outbox(), &self.shared, &self.clients, conn, &spec, Some(text))
+                {
                     return Flow::Park;
                 }
 
-                self.count_subscriber_on_this_core(conn);
+                self.affinity.count_subscriber_on_this_core(conn);
                 self.flush_websocket_events(out);
                 self.clients.set_awaiting_reply(conn);
                 self.subscribe(out.outbox(), conn, spec);
@@ -354,6 +326,22 @@ impl Relay {
         }
     }
 
+    /// Sends a reply now, or after the connection's pending replies.
+    fn reply_in_order(&mut self, out: &mut dyn Outbox, conn: ConnId, frame: Vec<u8>) -> Flow {
+        if self.flow.has_pending_replies(conn) {
+            return self.reply_after_events_are_buffered(out, conn, frame);
+        }
+        self.fanout.push_frame(out, conn, &frame);
+        Flow::Continue
+    }
+
+    /// Sends a reply once the events received so far are buffered, and their evictions are done.
+    fn reply_after_events_are_buffered(&mut self, out: &mut dyn Outbox, conn: ConnId, frame: Vec<u8>) -> Flow {
+        let flow = self.flow.add_pending_reply(out, &self.shared, conn, &frame);
+        self.ingest.reply_after_websocket_events(conn, frame);
+        flow
+    }
+
     fn reject_message(&mut self, out: &mut dyn Outbox, conn: ConnId, code: ErrorCode, error: Vec<u8>) -> Flow {
         debug!(
             conn = %ConnName(out.core(), conn),
@@ -373,7 +361,7 @@ impl Relay {
     /// Holds back a message, and its connection, until the pending replies have been sent.
     #[cold]
     fn hold_message_until_replies_sent(&mut self, conn: ConnId, text: &[u8]) -> Flow {
-        self.windows.hold_message_until_replies_sent(conn, self.new_deferred_message(conn, text.to_vec()));
+        self.flow.hold_message_until_replies_sent(self.new_deferred_message(conn, text.to_vec()));
         Flow::Park
     }
 
@@ -381,8 +369,7 @@ impl Relay {
     #[cold]
     fn throttle_event(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], until: Deadline) -> Flow {
         if self.clients.get(conn).is_some() {
-            self.throttled
-                .insert(conn, DeferredMessage { is_charged: true, ..self.new_deferred_message(conn, text.to_vec()) });
+            self.flow.throttle(self.new_deferred_message(conn, text.to_vec()));
             out.arm(conn, until);
             out.count_message_as_throttled(conn);
         } else {

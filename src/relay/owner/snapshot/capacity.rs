@@ -46,14 +46,6 @@ pub(crate) fn restore_with_overdraft<T>(
     result
 }
 
-impl Owner {
-    /// Repays the overdraft with half of the memory that an eviction has freed. New events get the other half.
-    pub(in crate::relay::owner) fn repay_snapshot_overdraft(&self, held_before: usize) {
-        let freed = held_before.saturating_sub(self.directory.held_bytes());
-        self.shared.replay_budget.repay_overdraft(freed / 2);
-    }
-}
-
 /// Counts what the replay buffers hold.
 pub(crate) fn count_buffered(owners: &[&mut Owner]) -> SnapshotCounts {
     let mut counts = SnapshotCounts::default();
