@@ -92,7 +92,7 @@ struct ClusterContext {
     link: Arc<ClusterLink>,
     post: PostToCore,
     metrics: Arc<CoreMetrics>,
-    vitals: Arc<RelayHealth>,
+    relay_health: Arc<RelayHealth>,
 }
 
 impl ClusterContext {
@@ -129,10 +129,10 @@ impl ClusterThread {
         relays: &mut [Relay],
         post: PostToCore,
         metrics: Arc<CoreMetrics>,
-        vitals: Arc<RelayHealth>,
+        relay_health: Arc<RelayHealth>,
         stop_requested: &AtomicBool,
     ) -> Result<Self, String> {
-        vitals.set_cluster_status(ClusterStatus::default());
+        relay_health.set_cluster_status(ClusterStatus::default());
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot start the cluster thread's event loop: {error}"))?;
@@ -181,7 +181,7 @@ impl ClusterThread {
                 link,
                 post,
                 metrics,
-                vitals,
+                relay_health,
             });
 
             let limits = Arc::clone(&context);

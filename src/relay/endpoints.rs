@@ -22,7 +22,7 @@ use crate::wire::http1::response_value::json_response;
 
 use super::stream_params;
 use crate::relay::fanout::consumers::{Consumers, SubscriptionSpec};
-use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
+use crate::relay::shared::{SUBSCRIPTION_MEMORY_FULL, Shared};
 use crate::relay::stream_params::SubscriptionLimits;
 
 /// An HTTP endpoint of the activity relay.
@@ -149,7 +149,7 @@ pub(super) fn build_subscription(
         if spec.uses_cursors() {
             return Err(stream_params::retry_later_response(false));
         }
-        return Err(Refusal::new(HttpCode::Busy, REMEMBERS_TOO_MUCH).response(refusal::retry_after_header()));
+        return Err(Refusal::new(HttpCode::Busy, SUBSCRIPTION_MEMORY_FULL).response(refusal::retry_after_header()));
     }
 
     Ok(spec)

@@ -19,7 +19,7 @@ use crate::base::filter_buckets::shrink_if_sparse;
 use crate::base::memory_footprint;
 use crate::engine::service::{ConnId, CoreId};
 
-/// How long the claims of a disconnected client are remembered.
+/// How long the claims of a disconnected client are retained.
 const KEEP_MS: u64 = 5 * 60 * 1000;
 /// Maximum bytes for one client. Above this limit, its oldest claims are forgotten.
 const CLIENT_BYTES_MAX: usize = 256 << 10;
@@ -72,7 +72,7 @@ pub struct ClaimOffer {
     pub(crate) sessions: Vec<Arc<str>>,
 }
 
-/// The remembered claims of one client, as the snapshot stores them.
+/// The retained claims of one client, as the snapshot stores them.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SavedClaims {
     key: String,
@@ -257,7 +257,7 @@ impl LapsedClaims {
         }
     }
 
-    /// Returns all remembered claims, for the snapshot.
+    /// Returns all retained claims, for the snapshot.
     pub(crate) fn save(&self) -> Vec<SavedClaims> {
         let memory = self.lock();
         let saved = memory.waiting.iter_by_age_from(0).filter_map(|(_, key)| {

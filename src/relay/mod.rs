@@ -83,7 +83,7 @@ use crate::relay::frames::discovery;
 use crate::relay::history::{HistoryRequest, HistoryRequests};
 use crate::relay::ingest::allowance::PublishAllowances;
 use crate::relay::ingest::session_cap::{PendingEvictions, SessionCap};
-use crate::relay::ingest::{Ingest, PARSE_BYTES_PER_TURN, PostParseOutcome, backpressure};
+use crate::relay::ingest::{Ingest, PARSE_BYTES_PER_ITERATION, PostParseOutcome, backpressure};
 pub use crate::relay::mail::RelayMail;
 use crate::relay::mail::RelayMailQueue;
 use crate::relay::mail_dispatch::cluster::CoreCluster;
@@ -154,7 +154,7 @@ impl Relay {
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         let pace =
-            IterationLimits { work_per_iteration: shared.budgets.looks, large_bytes: shared.budgets.large_bytes };
+            IterationLimits { work_per_iteration: shared.budgets.fanout_work, large_bytes: shared.budgets.large_bytes };
         Self {
             core,
             websocket_rules: Arc::new(endpoints::websocket_rules(&shared.limits)),
@@ -337,7 +337,7 @@ impl Relay {
 /// iteration has handled one, it skips the remaining parsing and buffering.
 impl Relay {
     fn parse_input(&mut self, out: &mut dyn Post<RelayMail>) {
-        let mut budget = PARSE_BYTES_PER_TURN;
+        let mut budget = PARSE_BYTES_PER_ITERATION;
         while self.flow.has_deferred_messages() && !self.inflow.has_processed_large_item() && budget > 0 {
             self.parse_deferred_message(out, &mut budget);
         }

@@ -2,7 +2,7 @@
 //!
 //! The members of a `subscribe` frame count as its parameters.
 //!
-//! Released clients get a result for such requests, so they are not refused. The texts never quote the request.
+//! Clients rely on a result for such requests, so they are not refused. The texts never quote the request.
 //! Parameters that resemble none of the relay's, such as a proxy's, get no warning.
 
 use crate::relay::event::Capture;

@@ -116,7 +116,7 @@ fn is_session_filter_a_single_string(filter: &str) -> bool {
 /// # Errors
 /// `invalid-filter`, or `limit-exceeded` naming the limit.
 pub(crate) fn parse_filter(text: &[u8], bounds: SubscriptionLimits) -> Result<Filter, Refusal<ErrorCode>> {
-    Filter::parse(text, bounds.filter_scalars_max).map_err(|fault| match fault {
+    Filter::parse(text, bounds.filter_scalars_max).map_err(|error| match error {
         FilterError::Invalid(detail) => Refusal::new(ErrorCode::InvalidFilter, detail),
         FilterError::TooManyScalars { max } => {
             Refusal::new(ErrorCode::LimitExceeded, format!("AEP_MAX_SCALARS: more than {max} values in one filter"))
@@ -135,9 +135,9 @@ fn parse_from_parameter(text: &str, bounds: SubscriptionLimits) -> Result<Subscr
     if text == "all" {
         return Ok(SubscriptionStart::All);
     }
-    let document = json::scan(text.as_bytes()).map_err(|fault| {
+    let document = json::scan(text.as_bytes()).map_err(|error| {
         let detail: Cow<'static, str> = match text.trim_ascii_start().bytes().next() {
-            Some(b'[' | b'{') | None => format!("from: {fault}").into(),
+            Some(b'[' | b'{') | None => format!("from: {error}").into(),
             // The text is not meant as JSON (it may be a `Last-Event-ID`), so a syntax error would not help.
             Some(_) => FROM_RULE.into(),
         };

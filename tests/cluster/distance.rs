@@ -16,7 +16,7 @@ use crate::support::{Http, Relay, Sse, path_with_query, request_bytes, wait_unti
 use crate::{events, is_ready, large_events, replay_events_and_notices, resume_after_param, stop_gracefully};
 
 const ROUND_TRIP_MS: u64 = 50;
-/// Room for about 900 sessions in the index, parts of 128 KiB, and batches of 256 KiB.
+/// Capacity for about 900 sessions in the index, parts of 128 KiB, and batches of 256 KiB.
 const SMALL_LOADS: (&str, &str) = ("AEP_CLUSTER_COLD_BYTES", "3MiB");
 
 /// A relay that is far from NATS, and keeps one event per session in memory.

@@ -7,7 +7,7 @@ use crate::nats::{Nats, NatsProxy, TOKEN, start_clustered_relay};
 use crate::support::{EventBuilder, Http, Relay, event, wait_until};
 use crate::tail_and_pub::client_command;
 
-/// Room for about 900 sessions in the index.
+/// Capacity for about 900 sessions in the index.
 pub const SMALL_INDEX: (&str, &str) = ("AEP_CLUSTER_COLD_BYTES", "3MiB");
 /// Makes memory evict the sessions that overfill a small index.
 pub const FEW_SESSIONS: (&str, &str) = ("AEP_MAX_SESSIONS", "500");

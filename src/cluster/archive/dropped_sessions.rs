@@ -20,7 +20,7 @@ struct DroppedGroup {
     attributes: AttributeSummary,
 }
 
-/// Two groups take turns, so that expired sessions are forgotten. In the methods, the events up to the arrival number
+/// Two groups alternate, so that expired sessions are forgotten. In the methods, the events up to the arrival number
 /// `floor` have expired.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct DroppedSessions {

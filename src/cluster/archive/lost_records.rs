@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tables_are_bounded_and_expiry_makes_room() {
+    fn the_tables_are_bounded_and_expiry_frees_capacity() {
         let mut lost = LostRecords::default();
         let end = 3 * ENTRIES_MAX as u64;
         for number in (1..end).step_by(2) {

@@ -52,14 +52,14 @@ impl<'a> PartScan<'a> {
     }
 
     fn ascend(&self, events: &'a [ChunkEvent], last: Option<EventSortKey>, visit: &mut Visitor<'_>) -> ControlFlow<()> {
-        let cut = self.key_of_cut();
-        let mut notices = PartNotices::new(&self.part, self.read, last.max(cut));
+        let truncation = self.key_of_truncation();
+        let mut notices = PartNotices::new(&self.part, self.read, last.max(truncation));
         let begins_here = last == Some(EventSortKey::new(self.read.from, 0)) && self.part.start <= self.read.from;
         if self.is_hidden && begins_here && notices.take_owed() {
             // At its own place, the notice might follow the last event that the consumer gets.
             self.visit_loss(Some(EventSortKey::new(self.read.from, 1)), visit)?;
         }
-        self.visit_loss(cut, visit)?;
+        self.visit_loss(truncation, visit)?;
 
         for Candidate { event, is_wanted } in self.merged_with_excerpt(events.iter()) {
             let notice = if notices.has_reached(event.placement) {
@@ -86,7 +86,8 @@ impl<'a> PartScan<'a> {
     }
 
     fn descend(&self, events: &'a [ChunkEvent], visit: &mut Visitor<'_>) -> ControlFlow<()> {
-        let mut losses = Vec::from_iter(self.part.hole_places().into_iter().map(key_after).chain(self.key_of_cut()));
+        let mut losses =
+            Vec::from_iter(self.part.hole_places().into_iter().map(key_after).chain(self.key_of_truncation()));
         // A key outside the part would make the next page skip or repeat events.
         losses.retain(|key| self.part.next_start.is_none_or(|next| key.sort_position() < Some(next)));
         losses.sort_unstable();
@@ -169,18 +170,18 @@ impl<'a> PartScan<'a> {
 
     /// Returns the key that stands for the events that were cut off from an oversized part. Its position precedes the
     /// one at which the session continues, so that the notice names the latter.
-    fn key_of_cut(&self) -> Option<EventSortKey> {
+    fn key_of_truncation(&self) -> Option<EventSortKey> {
         let PartView { chunk, excerpt, end, .. } = self.part;
         // A resume and `/history` learn from the metadata that an undivided session's beginning is cut off.
-        let reports_cut = self.part.is_divided() || matches!(self.range, KeyRange::After(None));
-        if !chunk.is_oversized || !reports_cut {
+        let reports_truncation = self.part.is_divided() || matches!(self.range, KeyRange::After(None));
+        if !chunk.is_oversized || !reports_truncation {
             return None;
         }
 
-        // A scan's keys must be in order, and a first event without a position can sort below the cut.
-        let cut = EventSortKey::new(chunk.earliest_position().map_or(end, preceding_position), chunk.until);
+        // A scan's keys must be in order, and a first event without a position can sort below this key.
+        let truncation = EventSortKey::new(chunk.earliest_position().map_or(end, preceding_position), chunk.until);
         let first_copied = excerpt.and_then(|excerpt| excerpt.events.first()).map(|first| first.key);
         let firsts = chunk.events.first().map(|first| first.key).into_iter().chain(first_copied);
-        firsts.map(|key| key.with_arrival(key.arrival() - 1)).chain([cut]).min()
+        firsts.map(|key| key.with_arrival(key.arrival() - 1)).chain([truncation]).min()
     }
 }

@@ -78,7 +78,7 @@ impl ClusterNode {
     }
 
     /// Has the first few of these claimants checked for life, if they are connected to this relay. `session` is the
-    /// one in question, if that is known.
+    /// session that may be contested, if that is known.
     pub(super) fn probe_local_claimants(&self, holders: impl Iterator<Item = ClaimHolder>, session: Option<&str>) {
         for holder in holders.filter(|(relay, _)| *relay == self.context.instance).take(PROBED_CLAIMANTS_MAX) {
             let (core, conn) = holder.1.core_and_conn_id();
@@ -110,10 +110,10 @@ impl ClusterNode {
         }
     }
 
-    fn send_claimant_updates(&mut self, news: ClaimantUpdates) {
+    fn send_claimant_updates(&mut self, updates: ClaimantUpdates) {
         // A heartbeat after this relay's `Gone` would make it a member again.
         if !self.is_leaving && self.context.link.is_available.load(Ordering::Relaxed) {
-            self.send_heartbeat_with_claimant_updates(news);
+            self.send_heartbeat_with_claimant_updates(updates);
         }
     }
 
@@ -155,7 +155,8 @@ fn write_claim(
     change: ClaimChange<'_>,
 ) {
     // An oversized record would block the session forever. The name alone decides, so that both ends of a claim agree.
-    let Some(room) = context.stream.event_bytes_max().checked_sub(json::quoted(session).len() + TAG_BYTES) else {
+    let Some(members_bytes_max) = context.stream.event_bytes_max().checked_sub(json::quoted(session).len() + TAG_BYTES)
+    else {
         return;
     };
     let topic = RecordTopic::for_session(session);
@@ -163,7 +164,11 @@ fn write_claim(
     match change {
         ClaimChange::Begin { details, restored } => {
             let note = ClusterNote::Claim { conn, session, client: details.client.clone(), restored };
-            writer.queue_note(topic, &note, Some(&details.members).filter(|members| members.len() <= room).cloned());
+            writer.queue_note(
+                topic,
+                &note,
+                Some(&details.members).filter(|members| members.len() <= members_bytes_max).cloned(),
+            );
         }
         ClaimChange::End { lapsed } => writer.queue_note(topic, &ClusterNote::Unclaim { conn, session, lapsed }, None),
     }

@@ -71,8 +71,8 @@ impl CoreDispatch {
     /// Tells a session's owner of its latest claimant's key, and whether it is claimed now, in case it has a question.
     pub(super) fn notify_claim_change(&mut self, session: &str, client: Option<&str>, claims: &ClaimTable) {
         let is_held = claims.holders(session).next().is_some();
-        let news = ClusterClaimUpdate { session: session.into(), client: client.map(Box::from), is_held };
-        self.queue_for_core(self.context.shared.owners.owner_of(session), FeedItem::Claim(Box::new(news)));
+        let update = ClusterClaimUpdate { session: session.into(), client: client.map(Box::from), is_held };
+        self.queue_for_core(self.context.shared.owners.owner_of(session), FeedItem::Claim(Box::new(update)));
     }
 
     /// Queues events that this relay published. `arrival` is the first event's number.

@@ -79,7 +79,7 @@ impl HealthMonitor {
     /// A POST that still waits at `publish_time` gets 503. Its connection is closed and its later requests are dropped,
     /// so those of its events that NATS stores afterwards keep their order.
     pub(super) fn check<T>(&mut self, writer: &StreamWriter<T>, view: &StreamView, cores: &CoreDispatch) {
-        let ClusterContext { instance, settings, stream, shared, link, metrics, vitals, .. } = &*self.context;
+        let ClusterContext { instance, settings, stream, shared, link, metrics, relay_health, .. } = &*self.context;
         let lag = writer.oldest_pending_write_age();
         let level = if !settings.isolation_time.is_zero() && lag >= settings.isolation_time {
             HealthLevel::Isolated
@@ -110,9 +110,9 @@ impl HealthMonitor {
         let status = ClusterStatus { ready: level == HealthLevel::Ready, members };
         if status.ready {
             self.share_level_with_cores(level);
-            vitals.set_cluster_status(status);
+            relay_health.set_cluster_status(status);
         } else {
-            vitals.set_cluster_status(status);
+            relay_health.set_cluster_status(status);
             self.share_level_with_cores(level);
         }
 

@@ -45,7 +45,7 @@ impl Membership {
         self.tag = new_random_cursor_tag(self.tag);
     }
 
-    /// Makes the next `Join` report that the stream has lost records up to this Unix time, and have a new tag.
+    /// Replaces the tag, and makes the next `Join` report that the stream has lost records up to this Unix time.
     pub(super) fn record_loss(&mut self, until_ms: u64) {
         self.lost_until_ms = self.lost_until_ms.max(Some(until_ms));
         self.replace_cursor_tag();
@@ -55,7 +55,8 @@ impl Membership {
         self.lost_until_ms.is_some()
     }
 
-    /// Handles this relay's own `Join` that reports a loss. A `Join` with an earlier tag does not cover the latest loss.
+    /// Handles this relay's own `Join` that reports a loss. A `Join` with an earlier tag does not cover the latest
+    /// loss.
     pub(super) fn on_loss_report_read_back(&mut self, tag: Option<u16>) {
         if tag == Some(self.tag) {
             self.lost_until_ms = None;

@@ -179,12 +179,12 @@ impl ClusterNode {
                 node.health.check(&node.writer, &node.view, &node.cores);
                 continue;
             }
-            let has_room = node.cores.has_capacity();
+            let has_capacity = node.cores.has_capacity();
             let has_queries = node.view.has_all_claims && !node.queries.is_empty();
             tokio::select! {
                 _ = requests.recv_many(&mut asked, REQUESTS_PER_STEP) => {}
-                1.. = feed.recv_many(&mut read, READ_AHEAD), if has_room && !node.is_halted => {}
-                () = core_dispatch::wait_for_cores(), if !has_room => {}
+                1.. = feed.recv_many(&mut read, READ_AHEAD), if has_capacity && !node.is_halted => {}
+                () = core_dispatch::wait_for_cores(), if !has_capacity => {}
                 () = tokio::task::yield_now(), if has_queries => {}
                 Some(request) = snapshot_requests.recv() => node.send_snapshot(request),
                 _ = ticks.tick() => {

@@ -14,7 +14,7 @@ const FINGERPRINTS: u8 = 40;
 enum Step {
     /// Admits an event with this position, if any, this fingerprint and this length in bytes.
     Admit(Option<(u64, u64)>, u8, usize),
-    Unkept(Option<(u64, u64)>, u8),
+    AdmitWithoutMemory(Option<(u64, u64)>, u8),
     Trim(usize),
     CloseAndRecreate,
     /// Starts a reader after this position, or from the beginning.
@@ -118,7 +118,7 @@ impl BufferModel {
             Step::Admit(position, fingerprint, bytes) => {
                 self.admit_event(position.map(to_position), fingerprint, bytes)
             }
-            Step::Unkept(position, fingerprint) => {
+            Step::AdmitWithoutMemory(position, fingerprint) => {
                 self.arrival += 1;
                 let event = self.make_event(position.map(to_position), fingerprint, 3);
                 let admission =
@@ -362,7 +362,7 @@ fn arbitrary_steps() -> impl Strategy<Value = Vec<Step>> {
     let bytes = prop_oneof![6 => 1usize..600, 3 => 2000usize..20_000, 1 => 30_000usize..150_000];
     let step = prop_oneof![
         12 => (position(), 0..FINGERPRINTS, bytes).prop_map(|(position, id, bytes)| Step::Admit(position, id, bytes)),
-        1 => (position(), 0..FINGERPRINTS).prop_map(|(position, id)| Step::Unkept(position, id)),
+        1 => (position(), 0..FINGERPRINTS).prop_map(|(position, id)| Step::AdmitWithoutMemory(position, id)),
         1 => (0usize..100_000).prop_map(Step::Trim),
         1 => Just(Step::CloseAndRecreate),
         3 => position().prop_map(Step::Read),

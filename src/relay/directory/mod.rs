@@ -177,12 +177,12 @@ impl Directory {
                 self.on_written(id, name, created, admission, tick);
                 Ok(WriteOutcome { session: Some(id), created, admission })
             }
-            Err(no_room) => {
+            Err(pool_full) => {
                 if created && let Some(session) = self.take_session(id) {
                     // Release any tables that grew. The session's marks are still in its tombstone.
                     let _ = session.buffer.close(&mut self.pool);
                 }
-                Err(no_room)
+                Err(pool_full)
             }
         }
     }

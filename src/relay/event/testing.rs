@@ -27,6 +27,6 @@ pub(in crate::relay) fn with_parsed_event<R>(text: &[u8], inspect: impl FnOnce(E
     let mut parser = Parser::new(Fingerprinter::new());
     match parser.parse(text) {
         Ok(event) => inspect(event),
-        Err(fault) => panic!("{}: {fault}", text.escape_ascii()),
+        Err(error) => panic!("{}: {error}", text.escape_ascii()),
     }
 }

@@ -11,14 +11,14 @@ fn new_parser() -> Parser {
 fn parse_into_batch(text: &str) -> Batch {
     let mut batch = Batch::default();
     let mut parser = new_parser();
-    batch.push(parser.parse(text.as_bytes()).unwrap_or_else(|fault| panic!("{fault}: {text}")));
+    batch.push(parser.parse(text.as_bytes()).unwrap_or_else(|error| panic!("{error}: {text}")));
     batch
 }
 
 fn parse_error(text: &str) -> EventError {
     match new_parser().parse(text.as_bytes()) {
         Ok(_) => panic!("accepted: {text}"),
-        Err(fault) => fault,
+        Err(error) => error,
     }
 }
 
@@ -283,17 +283,17 @@ fn errors_identify_byte_order_mark_nul_invalid_utf8_and_excess_depth() {
         (b" ".to_vec(), JsonErrorKind::Empty, "no JSON value"),
     ] {
         let mut parser = new_parser();
-        let fault = parser.parse(&bytes).unwrap_err();
-        assert!(matches!(&fault, EventError::Json(json) if json.kind == kind), "{fault:?}");
-        assert!(fault.to_string().contains(word), "{fault}");
+        let error = parser.parse(&bytes).unwrap_err();
+        assert!(matches!(&error, EventError::Json(json) if json.kind == kind), "{error:?}");
+        assert!(error.to_string().contains(word), "{error}");
     }
     parse_into_batch(&text.replace('@', "\\u0000"));
     // The event itself is the first level.
     let deep =
         |levels: usize| event_json_with_member("data", &format!("{}1{}", "{\"a\":".repeat(levels), "}".repeat(levels)));
     parse_into_batch(&deep(127));
-    let fault = parse_error(&deep(128));
-    assert!(fault.to_string().starts_with("nesting deeper than 128"), "{fault}");
+    let error = parse_error(&deep(128));
+    assert!(error.to_string().starts_with("nesting deeper than 128"), "{error}");
 }
 
 #[test]
@@ -339,8 +339,8 @@ fn error_for_a_rejected_event_includes_its_id() {
 #[test]
 fn errors_truncate_long_member_names() {
     let name = "é".repeat(100_000);
-    let fault = parse_error(&event_json_with_member(&name, "1"));
-    assert!(fault.to_string().len() < 400, "{}", fault.to_string().len());
+    let error = parse_error(&event_json_with_member(&name, "1"));
+    assert!(error.to_string().len() < 400, "{}", error.to_string().len());
 }
 
 #[test]

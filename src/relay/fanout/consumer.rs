@@ -46,7 +46,7 @@ pub(crate) enum PushOutcome {
     /// The event was dropped, and will be counted in a `dropped` notice.
     Shed,
     /// The frame did not fit, and was not counted as dropped.
-    NoRoom,
+    Full,
     /// The connection is closed or closing.
     Gone,
 }
@@ -129,7 +129,7 @@ impl Consumer {
     /// Queues a cursor message. A cursor must not overtake a `dropped` notice and must not cause a disconnection, so a
     /// slow consumer gets one only after its queue has drained.
     pub(crate) fn push_or_defer_cursor(&mut self, out: &mut dyn Outbox, frame: &[u8]) {
-        if !self.ended && (self.dropped > 0 || self.push_frame(out, frame) == PushOutcome::NoRoom) {
+        if !self.ended && (self.dropped > 0 || self.push_frame(out, frame) == PushOutcome::Full) {
             self.defer_cursor_until_drained(out);
         }
     }
@@ -187,10 +187,10 @@ impl Consumer {
         self.has_dropped_events
     }
 
-    /// Queues an event after any pending `dropped` notice, or drops it if `room` allows that.
-    pub(crate) fn push_event(&mut self, out: &mut dyn Outbox, run: Run, room: QueueShare) -> PushOutcome {
-        match self.try_push_event(out, run, room) {
-            PushOutcome::NoRoom if room == QueueShare::Unreserved => {
+    /// Queues an event after any pending `dropped` notice, or drops it if `share` allows that.
+    pub(crate) fn push_event(&mut self, out: &mut dyn Outbox, run: Run, share: QueueShare) -> PushOutcome {
+        match self.try_push_event(out, run, share) {
+            PushOutcome::Full if share == QueueShare::Unreserved => {
                 self.has_dropped_events = true;
                 self.count_dropped_event(out);
                 PushOutcome::Shed
@@ -200,22 +200,22 @@ impl Consumer {
     }
 
     /// Queues an event after any pending `dropped` notice, if both fit.
-    pub(crate) fn try_push_event(&mut self, out: &mut dyn Outbox, run: Run, room: QueueShare) -> PushOutcome {
+    pub(crate) fn try_push_event(&mut self, out: &mut dyn Outbox, run: Run, share: QueueShare) -> PushOutcome {
         if self.ended {
             return PushOutcome::Gone;
         }
         if self.dropped > 0
-            && (room == QueueShare::Unreserved
+            && (share == QueueShare::Unreserved
                 || !self.push_dropped_notice(|conn, bytes, mark| out.push(conn, bytes, mark)))
         {
-            return PushOutcome::NoRoom;
+            return PushOutcome::Full;
         }
         let mark = self.advance_offset_for_push(run.len);
-        match out.push_run(self.conn, run, room, mark) {
+        match out.push_run(self.conn, run, share, mark) {
             Pushed::Queued => PushOutcome::Queued,
             Pushed::Full => {
                 self.undo_offset_for_failed_push(run.len);
-                PushOutcome::NoRoom
+                PushOutcome::Full
             }
             Pushed::Gone | Pushed::NotOpen | Pushed::Stale => PushOutcome::Gone,
         }
@@ -239,7 +239,7 @@ impl Consumer {
             Pushed::Gone | Pushed::NotOpen | Pushed::Stale => PushOutcome::Gone,
             Pushed::Full => {
                 self.undo_offset_for_failed_push(message::length_as_u32(bytes));
-                PushOutcome::NoRoom
+                PushOutcome::Full
             }
         }
     }
@@ -250,7 +250,7 @@ impl Consumer {
         match out.push_ahead(self.conn, bytes) {
             Pushed::Queued => PushOutcome::Queued,
             Pushed::Gone | Pushed::NotOpen | Pushed::Stale => PushOutcome::Gone,
-            Pushed::Full => PushOutcome::NoRoom,
+            Pushed::Full => PushOutcome::Full,
         }
     }
 
@@ -337,7 +337,7 @@ impl Consumer {
         self.commands.as_deref()
     }
 
-    /// Returns the memory of the remembered commands, in bytes.
+    /// Returns the memory of the recorded commands, in bytes.
     pub(crate) fn delivered_command_bytes(&self) -> usize {
         self.delivered_commands().map_or(0, HashSet::len) * memory_footprint::table_entry_bytes::<u128>()
     }

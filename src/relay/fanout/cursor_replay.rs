@@ -1,8 +1,8 @@
 //! The fan-out's state for the replay of a cursor subscription: which owners to read, and how far they have been read
 //! (protocol §10).
 //!
-//! A replay begins with the subscription, or when a live subscription's write queue is full (a *catch-up*). Owners take
-//! turns, a round each. The consumer's cursor consists of the progress on each unfinished owner, and the core's live
+//! A replay begins with the subscription, or when a live subscription's write queue is full (a *catch-up*). Owners
+//! alternate by rounds. The consumer's cursor consists of the progress on each unfinished owner, and the core's live
 //! cursor for the others, including those that it does not watch.
 //!
 //! That needs a cursor with one entry for each current owner. A cursor from a relay that assigned sessions differently

@@ -286,14 +286,14 @@ impl DeliveryClasses {
         &mut self,
         id: ClassId,
         run: Run,
-        room: QueueShare,
+        share: QueueShare,
         at: Option<(Arc<str>, Position)>,
     ) {
         let Some(class) = self.slab.get_mut(id) else { return };
         if class.group.is_flushed() {
             self.unflushed.push(id);
         }
-        let frame = class.group.add_frame(run, room);
+        let frame = class.group.add_frame(run, share);
         if let (Some(log), Some((name, position))) = (&mut class.log, at) {
             log.push(frame, name, position);
         }

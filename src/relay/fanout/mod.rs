@@ -340,7 +340,7 @@ impl Fanout {
     /// Closes a limited number of consumers for shutdown, each after its queued data.
     pub(crate) fn close_for_shutdown(&mut self, out: &mut dyn Outbox) -> Work {
         self.consumers.flush_delivery_classes(out);
-        let most = self.shared.budgets.goodbyes;
+        let most = self.shared.budgets.consumers_closed;
         let open = self.consumers.subscriptions().consumers().filter(|(_, consumer)| !consumer.has_ended());
         let mut some: Vec<ConnId> = open.map(|(conn, _)| conn).take(most + 1).collect();
         let work = if some.len() > most { Work::Left } else { Work::Idle };

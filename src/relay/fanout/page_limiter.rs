@@ -1,7 +1,8 @@
-//! Limits the replay pages that a core has requested and not yet received, and makes further replays wait their turn.
+//! Limits the replay pages that a core has requested and not yet received, and queues further replays.
 //!
 //! Each page in flight holds a buffer, so thousands of consumers that resume at once would otherwise need gigabytes. A
-//! turn lasts only until the owner has answered. A client that reads slowly holds none, so it cannot stall the others.
+//! slot is held only until the owner has answered. A client that reads slowly holds none, so it cannot stall the
+//! others.
 //!
 //! Invariant: connections wait only while a page is in flight, whose arrival lets the next one continue.
 
@@ -44,7 +45,7 @@ impl PageRequestLimiter {
         self.in_flight.retain(|other| *other != sub);
     }
 
-    /// Returns the connection whose turn has come, if any. Call this after [`PageRequestLimiter::release`] until it
+    /// Returns the next connection that may request a page. Call this after [`PageRequestLimiter::release`] until it
     /// returns `None`.
     pub(super) fn admit_next_waiting_connection(&mut self) -> Option<ConnId> {
         self.called = if self.in_flight.len() < self.in_flight_max { self.queue.pop_front() } else { None };
@@ -66,23 +67,23 @@ impl PageRequestLimiter {
 mod tests {
     use super::*;
 
-    fn try_acquire(turns: &mut PageRequestLimiter, slot: u32) -> bool {
-        turns.acquire_or_queue(ConnId { slot, generation: 0 }, SubRef { slot, generation: 0 })
+    fn try_acquire(limiter: &mut PageRequestLimiter, slot: u32) -> bool {
+        limiter.acquire_or_queue(ConnId { slot, generation: 0 }, SubRef { slot, generation: 0 })
     }
 
     #[test]
     fn a_replay_that_got_a_page_queues_behind_those_that_wait() {
-        let mut turns = PageRequestLimiter::new(3);
+        let mut limiter = PageRequestLimiter::new(3);
         assert_eq!(
-            [0, 1, 2, 3, 4, 3].map(|slot| try_acquire(&mut turns, slot)),
+            [0, 1, 2, 3, 4, 3].map(|slot| try_acquire(&mut limiter, slot)),
             [true, true, true, false, false, false]
         );
         let mut served = Vec::new();
         for slot in 0..3 {
-            turns.release(SubRef { slot, generation: 0 });
-            assert!(!try_acquire(&mut turns, slot));
-            while let Some(conn) = turns.admit_next_waiting_connection() {
-                assert!(try_acquire(&mut turns, conn.slot));
+            limiter.release(SubRef { slot, generation: 0 });
+            assert!(!try_acquire(&mut limiter, slot));
+            while let Some(conn) = limiter.admit_next_waiting_connection() {
+                assert!(try_acquire(&mut limiter, conn.slot));
                 served.push(conn.slot);
             }
         }

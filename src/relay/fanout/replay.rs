@@ -1,6 +1,6 @@
 //! The fan-out's side of a replay: requests pages from one owner after another (protocol §3, §9; `relay/replay/`).
 //!
-//! An owner's next page is requested when the write queue has drained and the connection's turn has come
+//! An owner's next page is requested when the write queue has drained and the core has a free slot
 //! (`page_limiter.rs`). A connection's replays run one at a time, and skip events that another of its subscriptions
 //! delivers (`replay_dedup.rs`).
 
@@ -36,7 +36,7 @@ pub(crate) struct ReplayDelivery {
     memory: Vec<PageBuffers>,
     /// How often a replay has let the others of its connection go first.
     yields: u64,
-    turns: PageRequestLimiter,
+    page_limiter: PageRequestLimiter,
     /// For each owner, the arrival number of the last live event that this core has received.
     newest_live: Box<[u64]>,
 }
@@ -44,9 +44,9 @@ pub(crate) struct ReplayDelivery {
 impl ReplayDelivery {
     #[must_use]
     pub(crate) fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        let turns = PageRequestLimiter::new(shared.budgets.max_pages_in_flight());
+        let page_limiter = PageRequestLimiter::new(shared.budgets.max_pages_in_flight());
         let newest_live = vec![0; shared.owners.cores()].into();
-        Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0, turns, newest_live }
+        Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0, page_limiter, newest_live }
     }
 
     /// Records that this core has begun to deliver an owner's events up to `arrival`.
@@ -58,7 +58,7 @@ impl ReplayDelivery {
 
     #[cfg(test)]
     pub(super) fn is_idle(&self) -> bool {
-        self.turns.is_idle()
+        self.page_limiter.is_idle()
     }
 
     pub(crate) fn reload(&mut self, shared: &Arc<Shared>) {
@@ -93,8 +93,8 @@ impl ReplayDelivery {
             }
 
             // In a cluster, a page for positions may have to wait for NATS, which must not hold up other replays.
-            let takes_turns = uses_cursors || !self.shared.limits.cluster;
-            if takes_turns && replay.paging.can_request_page() && !self.turns.acquire_or_queue(conn, sub) {
+            let is_limited = uses_cursors || !self.shared.limits.cluster;
+            if is_limited && replay.paging.can_request_page() && !self.page_limiter.acquire_or_queue(conn, sub) {
                 return;
             }
 
@@ -164,7 +164,7 @@ impl ReplayDelivery {
             return 0;
         }
 
-        self.turns.release(sub);
+        self.page_limiter.release(sub);
         // The owner has already counted the page's deferred gap checks. Those that are not stored are subtracted again.
         let mut unstored = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
         let mut dedup_work = 0;
@@ -178,21 +178,21 @@ impl ReplayDelivery {
             self.continue_after_page(out, consumers, sent, owner, sub, next);
         }
         if unstored > 0 {
-            self.shared.counts.judgements.fetch_sub(unstored, Ordering::Relaxed);
+            self.shared.counts.gap_checks.fetch_sub(unstored, Ordering::Relaxed);
         }
 
         if self.memory.len() < PAGE_MEMORY_KEPT {
             self.memory.push(page.into_buffers(self.shared.limits.page_bytes()));
         }
 
-        while let Some(conn) = self.turns.admit_next_waiting_connection() {
+        while let Some(conn) = self.page_limiter.admit_next_waiting_connection() {
             self.continue_replay(out, consumers, sent, conn);
         }
 
         dedup_work
     }
 
-    /// Ends the turn of a subscription whose page will not arrive.
+    /// Frees the page slot of a subscription whose page will not arrive.
     pub(super) fn abandon_page_request(
         &mut self,
         out: &mut dyn Outbox,
@@ -200,8 +200,8 @@ impl ReplayDelivery {
         sent: &mut RelayMailQueue,
         sub: SubRef,
     ) {
-        self.turns.release(sub);
-        while let Some(conn) = self.turns.admit_next_waiting_connection() {
+        self.page_limiter.release(sub);
+        while let Some(conn) = self.page_limiter.admit_next_waiting_connection() {
             self.continue_replay(out, consumers, sent, conn);
         }
     }

@@ -186,7 +186,7 @@ impl Subscriptions {
         }
         let unfinished =
             self.for_connection(conn).iter().filter_map(|sub| Some((self.get(*sub)?.replay_priority()?, *sub)));
-        unfinished.min_by_key(|(turn, _)| *turn).map(|(_, sub)| sub)
+        unfinished.min_by_key(|(priority, _)| *priority).map(|(_, sub)| sub)
     }
 
     /// Handles an empty write queue. Returns whether the connection has a replay, which may have been waiting for it.

@@ -249,7 +249,7 @@ impl GrantEntry {
     ///
     /// Unlike in a subscription, `session` may end in `*`, or be an `exact` or `prefix` object.
     fn parse_filter(value: Value<'_>) -> Result<Self, String> {
-        let (sessions, filter) = parse::parse_grant_filter(value, SCALARS_MAX).map_err(|fault| fault.to_string())?;
+        let (sessions, filter) = parse::parse_grant_filter(value, SCALARS_MAX).map_err(|error| error.to_string())?;
         let has_unknown = |name, is_level: fn(&str) -> bool| {
             let list = value.member(name).filter(|list| list.kind == Kind::Array);
             list.is_some_and(|list| list.elements().any(|level| !level.string().is_some_and(|level| is_level(&level))))

@@ -122,10 +122,10 @@ impl Filter {
     /// The first error in the text: [`FilterError::Invalid`] for invalid JSON or an invalid rule, or
     /// [`FilterError::TooManyScalars`] for more than `scalars_max` values.
     pub fn parse(text: &[u8], scalars_max: usize) -> Result<Self, FilterError> {
-        let document = json::scan(text).map_err(|fault| match text.trim_ascii_start().first() {
+        let document = json::scan(text).map_err(|error| match text.trim_ascii_start().first() {
             // The text does not start like an object, so the JSON error would not help.
             Some(b'!'..=b'z') => FilterError::Invalid(parse::NOT_AN_OBJECT.into()),
-            _ => FilterError::Invalid(format!("filter: {fault}")),
+            _ => FilterError::Invalid(format!("filter: {error}")),
         })?;
         Self::from_value(document.root, scalars_max)
     }

@@ -15,7 +15,7 @@ fn parse(text: &str) -> Result<Filter, FilterError> {
 }
 
 fn parse_valid(text: &str) -> Filter {
-    parse(text).unwrap_or_else(|fault| panic!("{text}: {fault}"))
+    parse(text).unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
 /// Returns the error message for an invalid filter.

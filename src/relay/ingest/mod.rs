@@ -47,10 +47,10 @@ use crate::relay::owner::store::Store;
 use crate::relay::shared::Shared;
 
 pub(in crate::relay) use acknowledgements::{accepted_response, store_failed_response};
-pub(in crate::relay) use parsing::{PARSE_BYTES_PER_TURN, PostParseOutcome, event_too_large_refusal};
+pub(in crate::relay) use parsing::{PARSE_BYTES_PER_ITERATION, PostParseOutcome, event_too_large_refusal};
 
 /// Maximum send attempts per event loop iteration. Each offers one POST's next batch for every owner.
-const OFFERS_PER_TURN: usize = 1024;
+const OFFERS_PER_ITERATION: usize = 1024;
 
 /// Tries to send a publisher's batch to an owner. Returns the batch if backpressure prevents that. A batch of
 /// merged POSTs has no single publisher, and must be sent.
@@ -206,7 +206,7 @@ impl Ingest {
     /// returns stays first in its queue.
     pub(crate) fn try_send_batches(&mut self, offer: &mut TrySendBatch<'_>) {
         let mut refused = 0;
-        for _ in 0..OFFERS_PER_TURN {
+        for _ in 0..OFFERS_PER_ITERATION {
             if refused >= self.ready.len() {
                 return;
             }

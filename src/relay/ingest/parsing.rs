@@ -22,7 +22,7 @@ use crate::wire::ndjson::{LINE_COST, is_blank};
 
 /// Bytes of request bodies parsed per event loop iteration, including the cost of counting lines and skipping blank
 /// ones.
-pub(in crate::relay) const PARSE_BYTES_PER_TURN: usize = 256 << 10;
+pub(in crate::relay) const PARSE_BYTES_PER_ITERATION: usize = 256 << 10;
 /// Bytes of one body parsed before moving on to the next body.
 const PARSE_BYTES_PER_JOB: usize = 32 << 10;
 
@@ -108,7 +108,7 @@ impl Ingest {
         client_of: ClientLookup<'_>,
     ) -> PostParseOutcome {
         self.merged.begin_iteration();
-        let mut budget = PARSE_BYTES_PER_TURN;
+        let mut budget = PARSE_BYTES_PER_ITERATION;
         let mut refused = Vec::new();
         let mut empty = Vec::new();
         let mut largest = 0;
@@ -234,7 +234,7 @@ impl ParsingPost {
                 match parse.walk(line, budget) {
                     Ok(false) => break,
                     Ok(true) => parser.finish(line, parse),
-                    Err(fault) => Err(fault),
+                    Err(error) => Err(error),
                 }
             };
             on_line(line.len() + 1);
@@ -275,7 +275,7 @@ impl ParsingPost {
                 }
                 Err(EventError::Json(JsonError { kind: JsonErrorKind::Empty, .. })) => {}
                 Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
-                Err(fault) => return Err(invalid_event_rejection(&fault, &self.lines, number)),
+                Err(error) => return Err(invalid_event_rejection(&error, &self.lines, number)),
             }
 
             self.large = None;
@@ -302,10 +302,10 @@ fn is_unicode_blank(line: &[u8]) -> bool {
 const BLANK: EventError = EventError::Json(JsonError { kind: JsonErrorKind::Empty, at: 0 });
 
 #[cold]
-fn invalid_event_rejection(fault: &EventError, lines: &BodyLines, line: u64) -> Refusal<ErrorCode> {
-    let code = match fault {
+fn invalid_event_rejection(error: &EventError, lines: &BodyLines, line: u64) -> Refusal<ErrorCode> {
+    let code = match error {
         EventError::Json(_) => ErrorCode::InvalidJson,
         EventError::NotAnObject | EventError::Undotted | EventError::Invalid { .. } => ErrorCode::InvalidEvent,
     };
-    Refusal { line: Some(line), ..Refusal::new(code, lines.describe_error(fault, fault.json_error())) }
+    Refusal { line: Some(line), ..Refusal::new(code, lines.describe_error(error, error.json_error())) }
 }

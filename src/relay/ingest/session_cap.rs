@@ -72,8 +72,8 @@ pub(crate) struct SessionCap {
 }
 
 impl SessionCap {
-    pub(crate) fn push(&mut self, settlement: PendingEvictions) {
-        self.due.push_back(settlement);
+    pub(crate) fn push(&mut self, evictions: PendingEvictions) {
+        self.due.push_back(evictions);
     }
 
     #[must_use]
@@ -100,7 +100,7 @@ impl SessionCap {
                 return Some(SessionCapAction::Evict(core, tick));
             }
             // No eviction is owed, or the memory budget or other cores have already brought the count within the limit.
-            if let Some(answer) = self.due.pop_front().and_then(|settlement| settlement.answer) {
+            if let Some(answer) = self.due.pop_front().and_then(|evictions| evictions.answer) {
                 return Some(SessionCapAction::Answer(answer));
             }
         }

@@ -1,7 +1,7 @@
 //! The requests for `/history` and `/questions`, as they travel between the client's core and an owner.
 //!
-//! A `GET` query is a phase of a page request, so it shares the work limits of replays and their path to the archive. An
-//! owner works on it for one page's worth of time and sends it back. The client's core sends it again until it is
+//! A `GET` query is a phase of a page request, so it shares the work limits of replays and their path to the archive.
+//! An owner works on it for one page's worth of time and sends it back. The client's core sends it again until it is
 //! finished.
 
 use std::ops::RangeInclusive;

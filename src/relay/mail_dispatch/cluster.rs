@@ -68,11 +68,11 @@ pub(in crate::relay) struct CoreCluster {
 impl CoreCluster {
     /// Returns which publishers the cluster's queue has capacity for.
     pub(in crate::relay) fn queue_admission_level(&self) -> Admits {
-        let room = Admits::for_queue_size(self.link.queued.get(), self.link.queued_bytes_max);
-        if room != Admits::Everything {
+        let admits = Admits::for_queue_size(self.link.queued.get(), self.link.queued_bytes_max);
+        if admits != Admits::Everything {
             self.caused_backpressure.store(true, Ordering::Relaxed);
         }
-        room
+        admits
     }
 
     fn is_available(&self) -> bool {
@@ -390,7 +390,7 @@ impl Relay {
             consumer.transport_binding() == Binding::WebSocket
                 || consumer.subscriptions().iter().copied().any(is_registered)
         });
-        let conns: Vec<ConnId> = begun.map(|(conn, _)| conn).take(self.shared.budgets.goodbyes).collect();
+        let conns: Vec<ConnId> = begun.map(|(conn, _)| conn).take(self.shared.budgets.consumers_closed).collect();
         for conn in conns {
             self.fanout.close_gracefully(out, conn);
         }
@@ -424,7 +424,7 @@ impl Relay {
                     .owner
                     .questions_mut()
                     .add_loss_for_unknown_sessions(QuestionLoss::with_unknown_deadline(arrival)),
-                FeedItem::Claim(news) => self.owner.push(CoreId::OUTSIDE, OwnerInput::ClusterClaim(news)),
+                FeedItem::Claim(update) => self.owner.push(CoreId::OUTSIDE, OwnerInput::ClusterClaim(update)),
                 // A draining owner's table lacks the events that it has skipped.
                 #[cfg(feature = "cluster")]
                 FeedItem::Owner(OwnerInput::CopyQuestions(_)) if cluster.is_draining => {}

@@ -28,7 +28,7 @@ use crate::relay::mail::{BatchReceipt, OwnerInput, RelayMail};
 use crate::relay::{Relay, owner};
 
 /// Maximum evictions and responses per event loop iteration for the session limit.
-const EVICTION_STEPS_PER_TURN: usize = 512;
+const EVICTION_STEPS_PER_ITERATION: usize = 512;
 
 impl Relay {
     /// Sends all queued outgoing messages in order. A message to this core is received at once.
@@ -119,7 +119,7 @@ impl Relay {
             RelayMail::Admitted { receipt, owed } => match self.ingest.on_batch_acknowledged(from, receipt, owed) {
                 // A POST that requires no eviction does not wait for the evictions of others.
                 Some(PendingEvictions { owed: 0, answer: Some(answer) }) => self.send_reply(out.outbox(), answer),
-                Some(settlement) => self.session_cap.push(settlement),
+                Some(evictions) => self.session_cap.push(evictions),
                 None => {}
             },
             RelayMail::Registered { sub, arrival } => {
@@ -202,10 +202,10 @@ impl Relay {
 
     /// Evicts sessions to enforce `AEP_MAX_SESSIONS`, and sends the responses that waited for those evictions.
     pub(super) fn enforce_session_limit(&mut self, out: &mut dyn Post<RelayMail>) {
-        while let Some(settlement) = self.ingest.pop_ready_evictions_or_reply() {
-            self.session_cap.push(settlement);
+        while let Some(evictions) = self.ingest.pop_ready_evictions_or_reply() {
+            self.session_cap.push(evictions);
         }
-        for _ in 0..EVICTION_STEPS_PER_TURN {
+        for _ in 0..EVICTION_STEPS_PER_ITERATION {
             match self.session_cap.next_action(&self.shared) {
                 Some(SessionCapAction::Evict(core, tick)) if core == self.core => {
                     let done = self.owner.evict_session_if_still_oldest(tick, EvictionCause::Sessions);

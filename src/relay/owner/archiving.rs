@@ -1,9 +1,9 @@
 //! The owner's side of an archive, which is the stored history or a cluster's stream. Events are stored before they are
 //! buffered, and memory is a cache that stays within what the archive holds.
 //!
-//! With `AEP_HISTORY`, a batch goes to the history thread when it reaches the owner, and joins the owner's queue when it
-//! comes back with its arrival numbers. No consumer therefore sees an event that a crash of the relay could lose. Other
-//! inputs overtake the waiting batches, unless a WebSocket's messages must stay in order.
+//! With `AEP_HISTORY`, a batch goes to the history thread when it reaches the owner, and joins the owner's queue when
+//! it comes back with its arrival numbers. No consumer therefore sees an event that a crash of the relay could lose.
+//! Other inputs overtake the waiting batches, unless a WebSocket's messages must stay in order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -334,10 +334,10 @@ impl Owner {
                     sessions.iter().for_each(|session| self.directory.clear_abandoned(session));
                     sessions.iter().for_each(|session| self.update_question_table_claimant(session));
                 }
-                OwnerInput::ClusterClaim(news) => {
+                OwnerInput::ClusterClaim(update) => {
                     spent.events += 1;
-                    let claim = SessionClaim { client: news.client.as_deref(), is_held: news.is_held };
-                    self.questions.set_claim(&news.session, claim);
+                    let claim = SessionClaim { client: update.client.as_deref(), is_held: update.is_held };
+                    self.questions.set_claim(&update.session, claim);
                 }
                 OwnerInput::Unclaim { conn, sessions } => {
                     spent.events += sessions.len();
@@ -416,7 +416,7 @@ impl Owner {
 
     /// Buffers the remaining events of a batch, in order.
     fn buffer_remaining_events(&mut self, sent: &mut RelayMailQueue, current: &mut BatchInProgress) -> BatchOutcome {
-        let has_gap_checks = self.shared.counts.judgements.load(Ordering::Relaxed) > 0;
+        let has_gap_checks = self.shared.counts.gap_checks.load(Ordering::Relaxed) > 0;
         let is_multi_core = self.shared.owners.cores() > 1;
         // The events that a starting relay reads from NATS are old, so they must not look like a flood.
         let first_live_tick = self.store.cluster_link().map_or(0, |link| link.first_live_tick.load(Ordering::Relaxed));

@@ -143,7 +143,7 @@ fn sessions_named_by_filter_count(filter: &Filter) -> Option<usize> {
 pub(in crate::relay) fn send_page(shared: &Shared, sent: &mut RelayMailQueue, to: CoreId, page: Page) {
     let unknown = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
     if unknown > 0 {
-        shared.counts.judgements.fetch_add(unknown, Ordering::Relaxed);
+        shared.counts.gap_checks.fetch_add(unknown, Ordering::Relaxed);
     }
     sent.push_back((to, RelayMail::Page(Box::new(page))));
 }

@@ -35,7 +35,7 @@ use recent_endings::{RecentEndings, hash_tool_call_id};
 use unclaimed_sessions::{SessionClaim, UnclaimedSessions};
 
 /// The tables of all owners together have `AEP_BUFFER_BYTES` divided by this. The memory budget excludes them, because
-/// counting them would lower the other limits of released configurations.
+/// counting them would lower the other limits of existing configurations.
 const BUFFER_SHARE: usize = 32;
 const TABLE_BYTES_MIN: usize = 128 << 10;
 /// An event that exceeds its principal's limit divided by this is kept without its payload.

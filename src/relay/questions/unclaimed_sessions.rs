@@ -1,5 +1,5 @@
 //! Lists the sessions that have a question but no claimant, by the client that claimed each last. That client gets the
-//! claim back whenever it reconnects. Other claims are remembered only for a few minutes (`relay/lapsed_claims.rs`).
+//! claim back whenever it reconnects. Other claims are retained only for a few minutes (`relay/lapsed_claims.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

@@ -136,7 +136,7 @@ impl PageReader<'_> {
         guard: &mut CacheGuard<'_>,
         progress: &mut ReadProgress,
     ) -> StoreResult<PhaseStep> {
-        // After a round of several pages, the fan-out gives the other owners a turn.
+        // After a round of several pages, the fan-out continues with the other owners.
         let yields = progress.notices == GapNoticeMode::ForCursor && !progress.is_between_replay_rounds();
 
         loop {

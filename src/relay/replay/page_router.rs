@@ -123,9 +123,9 @@ impl PageRouter<'_> {
     }
 
     fn session_cache_state(self, name: &str, need: SessionRequirement, source: PageSource) -> CacheState {
-        let remembers_all = self.directory.highest_forgotten_arrival() == 0;
+        let knows_all_sessions = self.directory.highest_forgotten_arrival() == 0;
         let Some(kept) = self.directory.find_buffer_or_tombstone(name) else {
-            return if remembers_all { CacheState::Complete } else { CacheState::Incomplete };
+            return if knows_all_sessions { CacheState::Complete } else { CacheState::Incomplete };
         };
         let marks = kept.watermarks();
         let (from, has_lost) = match need {
@@ -144,7 +144,7 @@ impl PageRouter<'_> {
             PageSource::Confirmed(at) => session_metadata_from_entry(self.directory, &kept).known_since <= at,
             PageSource::Any | PageSource::Archive | PageSource::Memory | PageSource::Both => false,
         };
-        if remembers_all || is_confirmed {
+        if knows_all_sessions || is_confirmed {
             return CacheState::Complete;
         }
 

@@ -7,7 +7,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Budgets {
     /// Units of fan-out work. Each event, page item, candidate class and individually checked subscription costs one.
-    pub looks: usize,
+    pub fanout_work: usize,
     /// The size in bytes from which an event gets a separate iteration for parsing, for buffering and for delivery.
     pub large_bytes: usize,
     /// Bytes of a large event that are stripped of sensitive content.
@@ -23,11 +23,11 @@ pub struct Budgets {
     /// Bytes of events examined for all page requests together.
     pub scan_bytes: usize,
     /// Connections and claims examined for the roster and `GET /connections`.
-    pub list_looks: usize,
+    pub list_work: usize,
     /// Claims of disconnected clients that are withdrawn.
     pub claims_ended: usize,
     /// Consumers that are closed during shutdown. A WebSocket's `closing` frame may list many positions.
-    pub goodbyes: usize,
+    pub consumers_closed: usize,
 }
 
 impl Budgets {
@@ -41,7 +41,7 @@ impl Budgets {
 impl Default for Budgets {
     fn default() -> Self {
         Self {
-            looks: 32 << 10,
+            fanout_work: 32 << 10,
             large_bytes: 1 << 20,
             lowered_bytes: 256 << 10,
             batch_events: 256,
@@ -49,9 +49,9 @@ impl Default for Budgets {
             pages: 16,
             page_scan_bytes: 64 << 10,
             scan_bytes: 512 << 10,
-            list_looks: 8 << 10,
+            list_work: 8 << 10,
             claims_ended: 4096,
-            goodbyes: 256,
+            consumers_closed: 256,
         }
     }
 }
@@ -61,7 +61,7 @@ impl Budgets {
     /// Returns budgets so small that the simulation's few, small events exceed them all.
     pub(in crate::relay) const fn tiny_for_simulation() -> Self {
         Self {
-            looks: 24,
+            fanout_work: 24,
             large_bytes: 2 << 10,
             lowered_bytes: 256,
             batch_events: 4,
@@ -69,9 +69,9 @@ impl Budgets {
             pages: 2,
             page_scan_bytes: 4 << 10,
             scan_bytes: 4 << 10,
-            list_looks: 8,
+            list_work: 8,
             claims_ended: 2,
-            goodbyes: 2,
+            consumers_closed: 2,
         }
     }
 }

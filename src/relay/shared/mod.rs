@@ -66,11 +66,11 @@ pub struct Counts {
     /// The SSE streams among `subscribers`.
     pub(crate) streams: AtomicUsize,
     /// The number of WebSocket clients that have sent a hello.
-    pub parties: AtomicUsize,
+    pub clients: AtomicUsize,
     /// The number of gap checks that wait for a session's next event (`fanout/replay.rs`).
-    pub judgements: AtomicUsize,
+    pub gap_checks: AtomicUsize,
     /// The memory used for hellos, subscriptions and claims, limited by `AEP_SUBSCRIPTION_BYTES`.
-    remembered_bytes: CacheAligned<AtomicUsize>,
+    subscription_bytes: CacheAligned<AtomicUsize>,
     /// The memory of replays that does not keep new subscriptions out (`fanout/consumers/memory_budget.rs`).
     replay_bytes: CacheAligned<AtomicUsize>,
     /// Throttles the warning that this limit is reached.
@@ -98,7 +98,7 @@ pub struct Counts {
 }
 
 /// The error detail for a request that [`Shared::should_reject_memory_reservation`] rejects.
-pub const REMEMBERS_TOO_MUCH: &str =
+pub const SUBSCRIPTION_MEMORY_FULL: &str =
     "AEP_SUBSCRIPTION_BYTES: the relay's memory for subscriptions is full; try again later";
 
 impl Shared {
@@ -125,9 +125,9 @@ impl Shared {
             counts: Arc::new(Counts {
                 subscribers: AtomicUsize::new(0),
                 streams: AtomicUsize::new(0),
-                parties: AtomicUsize::new(0),
-                judgements: AtomicUsize::new(0),
-                remembered_bytes: CacheAligned(AtomicUsize::new(0)),
+                clients: AtomicUsize::new(0),
+                gap_checks: AtomicUsize::new(0),
+                subscription_bytes: CacheAligned(AtomicUsize::new(0)),
                 replay_bytes: CacheAligned(AtomicUsize::new(0)),
                 refusals: LogThrottle::default(),
                 active_evictions: CacheAligned(LogThrottle::default()),
@@ -162,7 +162,7 @@ impl Shared {
     /// Records that a hello, subscription or claim now uses `after` bytes instead of `before`. `metrics` belongs to the
     /// connection's core.
     pub fn update_reserved_bytes(&self, metrics: &CoreMetrics, before: usize, after: usize) {
-        update_byte_total(&self.counts.remembered_bytes, metrics, before, after);
+        update_byte_total(&self.counts.subscription_bytes, metrics, before, after);
     }
 
     /// Records that a replay now uses `after` bytes instead of `before`. They do not keep new subscriptions out.
@@ -183,7 +183,7 @@ impl Shared {
     /// Returns whether `more` additional bytes would exceed `AEP_SUBSCRIPTION_BYTES`.
     #[must_use]
     pub fn would_exceed_subscription_limit(&self, more: usize) -> bool {
-        self.counts.remembered_bytes.load(Ordering::Relaxed).saturating_add(more) > self.limits.remembered_bytes_max
+        self.counts.subscription_bytes.load(Ordering::Relaxed).saturating_add(more) > self.limits.remembered_bytes_max
     }
 
     /// Checks [`Shared::would_exceed_subscription_limit`] for a new subscription or hello. If the limit is exceeded, logs a warning
@@ -195,7 +195,7 @@ impl Shared {
 
     /// Like [`Shared::should_reject_memory_reservation`], but lets the total exceed the limit by `headroom` bytes.
     pub(crate) fn should_reject_memory_with_headroom(&self, headroom: usize, more: usize, now: Now) -> bool {
-        let total = self.counts.remembered_bytes.load(Ordering::Relaxed).saturating_add(more);
+        let total = self.counts.subscription_bytes.load(Ordering::Relaxed).saturating_add(more);
         let refuses = total > self.limits.remembered_bytes_max.saturating_add(headroom);
         if refuses && let Some(times) = self.counts.refusals.record_and_count_if_due(now) {
             warn!(
@@ -209,7 +209,7 @@ impl Shared {
 
     #[cfg(test)]
     pub(in crate::relay) fn has_no_reserved_bytes(&self) -> bool {
-        [&self.counts.remembered_bytes, &self.counts.replay_bytes]
+        [&self.counts.subscription_bytes, &self.counts.replay_bytes]
             .iter()
             .all(|bytes| bytes.load(Ordering::Relaxed) == 0)
     }
@@ -241,7 +241,7 @@ impl Shared {
         let stored = self.counts.stored_sessions.load(Ordering::Relaxed);
         members.number("sessions", stored.max(self.sessions() as u64));
         members.number("subscribers", self.counts.subscribers.load(Ordering::Relaxed) as u64);
-        members.number("connections", self.counts.parties.load(Ordering::Relaxed) as u64);
+        members.number("connections", self.counts.clients.load(Ordering::Relaxed) as u64);
     }
 
     /// Counts a new session. Returns whether it exceeds the session limit, so that an eviction must follow.

@@ -100,8 +100,9 @@ fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
     let disk = SimulatedDisk::attach_to_relays(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
     disk.borrow_mut().stall_for_iterations(u64::MAX);
 
-    let mut run =
-        |machine: &mut SimEngine<Relay>| (0..100).for_each(|turn| machine.run_iteration(turn % 2, &mut random));
+    let mut run = |machine: &mut SimEngine<Relay>| {
+        (0..100).for_each(|iteration| machine.run_iteration(iteration % 2, &mut random))
+    };
     let event = |seq: usize| {
         let envelope = r#""aep":"0.1","type":"run.started","time":"2026-01-01T00:00:00Z","source":"x","agent":"a""#;
         format!(r#"{{{envelope},"id":"e{seq}","session":"s{}","seq":{seq}}}"#, seq % 7)

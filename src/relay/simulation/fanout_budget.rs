@@ -11,7 +11,7 @@ use crate::relay::shared::budgets::Budgets;
 
 const EVENTS: usize = 40;
 /// Enough for one event to exceed an iteration's budget.
-const SUBSCRIPTIONS: usize = 2 * Budgets::tiny_for_simulation().looks;
+const SUBSCRIPTIONS: usize = 2 * Budgets::tiny_for_simulation().fanout_work;
 
 const HELLO: &str = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"}}"#;
 

@@ -125,7 +125,7 @@ fn disconnect_and_collect_received(
         .collect();
     machine.run_until_idle(&mut random);
     machine.cores.iter().for_each(|core| core.protocol.check_empty());
-    assert_eq!(machine.cores[0].protocol.shared.counts.judgements.load(std::sync::atomic::Ordering::Relaxed), 0);
+    assert_eq!(machine.cores[0].protocol.shared.counts.gap_checks.load(std::sync::atomic::Ordering::Relaxed), 0);
     received
 }
 

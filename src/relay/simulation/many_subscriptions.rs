@@ -121,7 +121,7 @@ fn ten_times_the_subscriptions_with_one_filter_cost_at_most_twice_as_much_each()
 /// Returns the iterations until a WebSocket with several subscriptions has replayed ten events, while another has
 /// `foreign` filters that match them.
 fn iterations_of_a_replay(foreign: usize) -> usize {
-    let mut world = OneCoreWorld::new(Budgets { looks: 10 * FEW, ..Budgets::default() });
+    let mut world = OneCoreWorld::new(Budgets { fanout_work: 10 * FEW, ..Budgets::default() });
     (0..10).for_each(|seq| world.publish(0, seq));
     (0..foreign).for_each(|n| world.send(format!(r#"{{"type":"subscribe","filter":{{"session":["s0","u{n}"]}}}}"#)));
 
@@ -150,7 +150,7 @@ fn the_filters_of_other_connections_spend_none_of_a_replays_budget() {
 
 #[test]
 fn a_page_that_is_checked_against_many_subscriptions_spends_the_iterations_budget() {
-    let mut world = OneCoreWorld::new(Budgets { looks: FEW, ..Budgets::default() });
+    let mut world = OneCoreWorld::new(Budgets { fanout_work: FEW, ..Budgets::default() });
     world.publish(0, 0);
 
     let clients = [world.client, world.connect_another_client()];

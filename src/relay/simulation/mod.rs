@@ -84,7 +84,7 @@ fn run_seed_in_world(create: fn(u64, usize) -> World, seed: u64) -> u64 {
         world.machine.cores.iter().for_each(|core| core.protocol.check_empty());
         let shared = world.shared_state();
         assert_eq!(
-            shared.counts.judgements.load(std::sync::atomic::Ordering::Relaxed),
+            shared.counts.gap_checks.load(std::sync::atomic::Ordering::Relaxed),
             0,
             "gap checks are still counted after all clients left"
         );
@@ -94,7 +94,7 @@ fn run_seed_in_world(create: fn(u64, usize) -> World, seed: u64) -> u64 {
             "subscribers are still counted after all clients left"
         );
         assert_eq!(
-            shared.counts.parties.load(std::sync::atomic::Ordering::Relaxed),
+            shared.counts.clients.load(std::sync::atomic::Ordering::Relaxed),
             0,
             "connections are still counted after all clients left"
         );

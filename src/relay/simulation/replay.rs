@@ -35,21 +35,21 @@ fn other_requests_do_not_advance_a_blocked_replay() {
 
         machine.socket(at).unwrap().window = 0;
         send_text(&mut machine, at, r#"{"type":"subscribe","id":"first","from":"all"}"#);
-        let mut turns = |machine: &mut SimEngine<Relay>| {
+        let mut run_iterations = |machine: &mut SimEngine<Relay>| {
             for core in (0..cores).cycle().take(20 * cores) {
                 machine.run_iteration(core, &mut random);
             }
             machine.socket(at).unwrap().queued
         };
-        let page = turns(&mut machine);
+        let page = run_iterations(&mut machine);
         let rounds = 10;
         for _ in 0..rounds {
             send_text(&mut machine, at, r#"{"type":"subscribe","id":"other","filter":{"session":"none"}}"#);
             send_text(&mut machine, at, r#"{"type":"unsubscribe","id":"other"}"#);
-            turns(&mut machine);
+            run_iterations(&mut machine);
         }
         let answers = r#"{"type":"subscribed","id":"other"}{"type":"unsubscribed","id":"other"}"#.len() + 2 * 2;
-        assert_eq!(turns(&mut machine), page + rounds * answers, "seed {seed}, {cores} cores");
+        assert_eq!(run_iterations(&mut machine), page + rounds * answers, "seed {seed}, {cores} cores");
 
         machine.run_until_idle(&mut random);
         let received = String::from_utf8_lossy(&machine.socket(at).unwrap().received).into_owned();

@@ -16,7 +16,8 @@
 //! therefore stays open, and only its claims are suspended until it is active again. The kernel ends the connection if
 //! the peer has vanished.
 //!
-//! A connection with a sibling (`relay/sibling_connections.rs`) keeps its claims, which would otherwise be restored to the sibling.
+//! A connection with a sibling (`relay/sibling_connections.rs`) keeps its claims, which would otherwise be restored to
+//! the sibling.
 //!
 //! A quiet client is pinged first after 15 to 30 seconds, and then every 30 seconds. Suspended claims are restored to
 //! the client's newest connection or, if that has closed, to its next one.

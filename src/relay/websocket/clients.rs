@@ -75,7 +75,7 @@ impl WebSocketClients {
     pub(crate) fn set_hello(&mut self, conn: ConnId, hello: Hello) {
         let Some(client) = self.by_conn.get_mut(conn) else { return };
         self.shared.update_reserved_bytes(&self.metrics, 0, hello.footprint());
-        self.shared.counts.parties.fetch_add(1, Ordering::Relaxed);
+        self.shared.counts.clients.fetch_add(1, Ordering::Relaxed);
         client.serial = hello.client_tag().map_or(0, |tag| self.shared.counts.siblings.record_connect(tag));
         client.hello = Some(Box::new(hello));
     }
@@ -184,7 +184,7 @@ impl WebSocketClients {
         self.drop_suspended_claims(conn);
         let Some(client) = self.by_conn.remove(conn) else { return };
         if let Some(hello) = &client.hello {
-            self.shared.counts.parties.fetch_sub(1, Ordering::Relaxed);
+            self.shared.counts.clients.fetch_sub(1, Ordering::Relaxed);
             if let Some(tag) = hello.client_tag() {
                 self.shared.counts.siblings.record_disconnect(tag, client.serial);
             }

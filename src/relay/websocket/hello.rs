@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     fn hello_error_code(message: &str) -> Option<ErrorCode> {
-        Hello::parse(message.as_bytes()).err().map(|fault| fault.code)
+        Hello::parse(message.as_bytes()).err().map(|error| error.code)
     }
 
     #[test]

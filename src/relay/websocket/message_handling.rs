@@ -28,7 +28,7 @@ use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::frames::{discovery, message, ping};
 use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::mail::{OwnerInput, RelayMail};
-use crate::relay::shared::REMEMBERS_TOO_MUCH;
+use crate::relay::shared::SUBSCRIPTION_MEMORY_FULL;
 use crate::relay::sibling_connections::SiblingTable;
 use crate::relay::websocket::flow_control::DeferredMessage;
 use crate::relay::websocket::hello::{Hello, HelloError};
@@ -161,9 +161,9 @@ impl Relay {
 
                 // Check the backpressure before `end_claims_over_limit` can send the event.
                 self.report_backlog(out.outbox());
-                let room = self.websocket_admission_level(out);
+                let admits = self.websocket_admission_level(out);
                 self.end_claims_over_limit(out, conn);
-                if !self.allowances.charge_for_accepted_item(room, conn, bytes, out.out().now()) {
+                if !self.allowances.charge_for_accepted_item(admits, conn, bytes, out.out().now()) {
                     self.flow.park(conn);
                     return Flow::Park;
                 }
@@ -173,8 +173,8 @@ impl Relay {
                     return Flow::Park;
                 }
             }
-            Err(fault) => {
-                let (code, error) = invalid_event_error(&fault, text, sliced.is_none());
+            Err(error) => {
+                let (code, error) = invalid_event_error(&error, text, sliced.is_none());
                 self.metrics.rejected.increment(code.into());
                 return self.reject_message(out.outbox(), conn, code, error);
             }
@@ -197,7 +197,7 @@ impl Relay {
                 }
                 self.accept_hello(out, conn, hello, principal);
             }
-            Err(fault) => reject_hello(out, conn, fault),
+            Err(error) => reject_hello(out, conn, error),
         }
         Flow::Continue
     }
@@ -213,7 +213,11 @@ impl Relay {
         // The client cannot shorten its entry in the sibling table, so that does not make its hello a large one.
         let sibling_bytes = hello.client_tag().map_or(0, |_| SiblingTable::CLIENT_BYTES);
         if bytes - sibling_bytes > CONNECTION_BYTES && self.shared.should_reject_memory_reservation(bytes, out.now()) {
-            return reject_hello(out, conn, HelloError { code: ErrorCode::LimitExceeded, detail: REMEMBERS_TOO_MUCH });
+            return reject_hello(
+                out,
+                conn,
+                HelloError { code: ErrorCode::LimitExceeded, detail: SUBSCRIPTION_MEMORY_FULL },
+            );
         }
         out.tolerate_silence(conn, hello.role.is_emitter());
         self.clients.set_hello(conn, hello);
@@ -396,8 +400,8 @@ impl Relay {
 }
 
 /// Sends the error for an invalid or missing hello, and closes the connection (§6.1).
-pub(in crate::relay) fn reject_hello(out: &mut dyn Outbox, conn: ConnId, fault: HelloError) {
-    let HelloError { code, detail } = fault;
+pub(in crate::relay) fn reject_hello(out: &mut dyn Outbox, conn: ConnId, error: HelloError) {
+    let HelloError { code, detail } = error;
     let error = match code {
         ErrorCode::VersionUnsupported => message::encode_version_unsupported(detail),
         _ => message::encode_error("", code, detail),
@@ -407,15 +411,15 @@ pub(in crate::relay) fn reject_hello(out: &mut dyn Outbox, conn: ConnId, fault: 
 }
 
 /// Returns the code and the `error` frame for a message that is not a valid event.
-fn invalid_event_error(fault: &EventError, text: &[u8], is_small: bool) -> (ErrorCode, Vec<u8>) {
-    let (id, code) = match fault {
+fn invalid_event_error(error: &EventError, text: &[u8], is_small: bool) -> (ErrorCode, Vec<u8>) {
+    let (id, code) = match error {
         EventError::Json(_) | EventError::NotAnObject => (None, ErrorCode::InvalidJson),
         EventError::Undotted => (None, ErrorCode::InvalidEvent),
         EventError::Invalid { id, .. } => (id.as_deref(), ErrorCode::InvalidEvent),
     };
-    let detail = match BatchFormatError::detect_in_event(text, fault.json_error()) {
-        Some(_) => format!("{fault}; send exactly one event per WebSocket message"),
-        None => fault.to_string(),
+    let detail = match BatchFormatError::detect_in_event(text, error.json_error()) {
+        Some(_) => format!("{error}; send exactly one event per WebSocket message"),
+        None => error.to_string(),
     };
     // An id that is itself invalid is repeated as it was sent.
     let error = match (id.is_none() && is_small).then(|| json::scan(text)) {

@@ -16,7 +16,7 @@ use crate::relay::filter::grants::{GrantList, NO_READ};
 use crate::relay::frames::message::{self, ClientFrame};
 use crate::relay::frames::ping::encode_pong;
 use crate::relay::mail::SubRef;
-use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
+use crate::relay::shared::{SUBSCRIPTION_MEMORY_FULL, Shared};
 use crate::relay::stream_params::{self, SubscriptionLimits};
 use crate::relay::websocket::hello::WebSocketClient;
 
@@ -152,7 +152,7 @@ impl RequestContext<'_> {
             return Err(Refusal::new(ErrorCode::LimitExceeded, detail));
         }
         if self.consumers.exceeds_memory_budget(spec, weight, self.now) {
-            return Err(Refusal::new(ErrorCode::LimitExceeded, REMEMBERS_TOO_MUCH));
+            return Err(Refusal::new(ErrorCode::LimitExceeded, SUBSCRIPTION_MEMORY_FULL));
         }
         Ok(())
     }

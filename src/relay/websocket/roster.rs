@@ -77,7 +77,7 @@ impl ConnectionLists {
             self.query_all_cores(sent, ask);
         }
         if let Some((core, part)) =
-            self.listings.continue_first_request(clients.all(), subscriptions, self.shared.budgets.list_looks)
+            self.listings.continue_first_request(clients.all(), subscriptions, self.shared.budgets.list_work)
         {
             sent.push_back((core, RelayMail::Gathered(part)));
         }

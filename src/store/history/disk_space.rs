@@ -1,10 +1,10 @@
 //! Keeps the history from filling its file system.
 //!
 //! Removing events takes space before it frees any, because every change passes through the write-ahead log. New events
-//! are therefore refused while there is still room to copy the log into the database and to drop a segment.
+//! are therefore refused while there is still space to copy the log into the database and to drop a segment.
 //!
 //! With the default limits, that keeps the last 36 to 56 MiB of the disk free. If another program takes that space,
-//! expiry and erasure fail too. Events are not removed early to make room, and are accepted again as soon as space is
+//! expiry and erasure fail too. Events are not removed early to free space, and are accepted again as soon as space is
 //! free.
 
 use super::rows::{HistoryError, HistoryResult};
@@ -12,7 +12,7 @@ use super::{HISTORY_FILE, HistoryDatabase, LOG_FILE, RetentionLimits};
 
 /// The most that one step of indexing, sweeping or shrinking writes.
 const STEP_BYTES: u64 = 4 << 20;
-/// Room for the pages that every commit rewrites.
+/// Space for the pages that every commit rewrites.
 const COMMIT_BYTES: u64 = 256 << 10;
 
 /// The files that count toward the size limit.
@@ -51,7 +51,7 @@ impl HistoryDatabase {
         }
     }
 
-    /// Makes room for `bytes` of events by returning unused space to the file system. Fails if that is not enough.
+    /// Frees space for `bytes` of events by returning unused space to the file system. Fails if that is not enough.
     pub(crate) fn ensure_disk_space(&mut self, bytes: u64) -> HistoryResult<()> {
         while !self.has_disk_space(bytes) {
             // The steps below would otherwise continue a removal that was rolled back.

@@ -22,7 +22,7 @@ use super::rows::{
 use super::schema::PAGE_BYTES;
 use super::segments::next_rows_to_remove;
 
-/// How many unconfirmed erasures are remembered.
+/// How many unconfirmed erasures are recorded.
 const HALF_ERASED_MAX: usize = 16;
 
 /// Identifies a core of one process, and so an entry of that process's cursors: the first key of the hash that assigned

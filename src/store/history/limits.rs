@@ -13,7 +13,7 @@ use std::time::Duration;
 const SEGMENTS: u64 = 64;
 const SEGMENT_BYTES_MIN: u64 = 64 << 10;
 const SEGMENT_BYTES_MAX: u64 = 32 << 20;
-/// Room for the lock file and the index of the write-ahead log.
+/// Space for the lock file and the index of the write-ahead log.
 const SMALL_FILES_BYTES: u64 = 64 << 10;
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const TOMBSTONE_BYTES_MAX: u64 = 16 << 20;
@@ -42,7 +42,7 @@ impl RetentionLimits {
         self.bytes.saturating_sub(2 * self.wal_checkpoint_bytes() + self.target_segment_bytes() + SMALL_FILES_BYTES)
     }
 
-    /// Returns the bytes in use above which a segment is dropped. The rest is room for the next commits.
+    /// Returns the bytes in use above which a segment is dropped. The rest is left for the next commits.
     pub(super) fn used_bytes_max(self) -> u64 {
         self.file_bytes_max().saturating_sub(self.target_segment_bytes())
     }

@@ -73,7 +73,7 @@ pub(crate) use unused_file::{has_unused_history, unused_history_has_session};
 pub(crate) const HISTORY_FILE: &str = "history.db";
 const LOG_FILE: &str = "history.db-wal";
 pub(super) const LOCK: &str = "history.lock";
-/// How many processes are remembered. A cursor of an earlier one gets a gap notice.
+/// How many processes are recorded. A cursor of an earlier one gets a gap notice.
 const PROCESSES_MAX: i64 = 1024;
 /// Each segment has two statements for reading.
 const CACHED_STATEMENTS: usize = 320;

@@ -199,7 +199,7 @@ pub(super) const SEGMENT_COLUMNS: &str = "(
 pub(super) fn open(path: &Path, log_bytes: u64) -> Result<Connection, StoreError> {
     let store_error = |error| open_error(path, error);
     let connection = Connection::open(path).map_err(store_error)?;
-    // A file that is refused must stay as it is. This also keeps the `-shm` file, which a full disk has no room for.
+    // A file that is refused must stay as it is. This also keeps the `-shm` file, which a full disk has no space for.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(store_error)?;
     let version = connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(store_error)?;
     let newest = MIGRATIONS.len() as i64;
@@ -220,7 +220,7 @@ pub(super) fn open_error(path: &Path, error: rusqlite::Error) -> StoreError {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
             StoreError::Damaged(path.to_owned(), error.to_string())
         }
-        // SQLite reports an I/O error if a full disk has no room for the index of the log.
+        // SQLite reports an I/O error if a full disk has no space for the index of the log.
         Some(ErrorCode::DiskFull | ErrorCode::SystemIoFailure) => {
             let reason = format!("{error}; check the free space, and try again");
             StoreError::Directory(path.to_owned(), std::io::Error::other(reason))

@@ -188,10 +188,10 @@ impl ModelComparison {
     fn check_interrupted_replay(&self, subscription: &Subscription, count: usize) -> CheckResult {
         let cursor = self.cursor_for_subscription(subscription);
         let open = |cursor: &str| SubscriptionReader::open(&self.deployment.relay, subscription, cursor, false);
-        let is_cut = |items: &[ReceivedItem]| {
+        let should_disconnect = |items: &[ReceivedItem]| {
             matches!(items.last(), Some(ReceivedItem::Cursor(_))) && received_events(items).count() > count
         };
-        let first = open(&cursor.text).read_until(is_cut);
+        let first = open(&cursor.text).read_until(should_disconnect);
         let second = open(last_cursor(&first).unwrap()).read_until(|_| false);
         let expected = ExpectedReplay::new(&self.model, subscription, cursor.place);
         expected.check_gap_notice(&first)?;

@@ -97,10 +97,10 @@ impl<'a> ExpectedReplay<'a> {
 
     /// Returns whether a replay whose end is not marked has delivered as much as it must.
     pub fn is_fully_received_in(&self, items: &[ReceivedItem]) -> bool {
-        let is_told =
+        let has_notice =
             |name| items.iter().any(|item| matches!(item, ReceivedItem::Exhausted { session, .. } if session == name));
         received_events(items).count() >= self.events.len()
-            && self.exhausted.iter().all(|(name, (notice, _))| *notice != ExpectedNotice::Required || is_told(name))
+            && self.exhausted.iter().all(|(name, (notice, _))| *notice != ExpectedNotice::Required || has_notice(name))
     }
 
     pub fn check_events_and_notices(&self, items: &[ReceivedItem]) -> CheckResult {

@@ -19,7 +19,7 @@ pub struct IncrementalParse {
     scan: SlicedScan,
     /// The event without whitespace, if it contained line breaks.
     compacted: Vec<u8>,
-    fault: Option<EventError>,
+    error: Option<EventError>,
 }
 
 /// The current step. Offsets are relative to the source.
@@ -41,8 +41,8 @@ impl IncrementalParse {
     /// The source is not valid JSON or not an object.
     pub fn walk(&mut self, source: &[u8], budget: &mut usize) -> Result<bool, EventError> {
         let walked = self.advance(source, budget);
-        if let Err(fault) = &walked {
-            self.fault = Some(fault.clone());
+        if let Err(error) = &walked {
+            self.error = Some(error.clone());
         }
         walked
     }
@@ -104,8 +104,8 @@ impl Parser {
     /// # Errors
     /// The error of `sliced`, or the first validation error.
     pub fn finish<'a>(&'a mut self, source: &'a [u8], sliced: &'a IncrementalParse) -> Result<Event<'a>, EventError> {
-        if let Some(fault) = &sliced.fault {
-            return Err(fault.clone());
+        if let Some(error) = &sliced.error {
+            return Err(error.clone());
         }
         let text = if matches!(sliced.stage, ParseStage::DoneCompacted) { &sliced.compacted } else { source };
         let (document, members) = sliced.scan.finish(text)?;
@@ -150,9 +150,9 @@ mod tests {
                     match sliced.walk(source, &mut budget) {
                         Ok(true) => break parser.finish(source, &sliced),
                         Ok(false) => assert_eq!(budget, 0),
-                        Err(fault) => {
-                            assert_eq!(comparable_result(parser.finish(source, &sliced)), Err(fault.clone()));
-                            break Err(fault);
+                        Err(error) => {
+                            assert_eq!(comparable_result(parser.finish(source, &sliced)), Err(error.clone()));
+                            break Err(error);
                         }
                     }
                 };

@@ -50,14 +50,14 @@ pub enum EventError {
 impl EventError {
     /// Returns the JSON error, if that is the cause.
     pub(in crate::relay) fn json_error(&self) -> Option<&JsonError> {
-        if let Self::Json(fault) = self { Some(fault) } else { None }
+        if let Self::Json(error) = self { Some(error) } else { None }
     }
 }
 
 impl fmt::Display for EventError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Json(fault) => fault.fmt(f),
+            Self::Json(error) => error.fmt(f),
             Self::NotAnObject => f.write_str("an event must be a JSON object"),
             Self::Undotted => f.write_str("type: required; use a dotted name such as run.started"),
             Self::Invalid { attribute, rule, .. } => write!(f, "{attribute}: {rule}"),
@@ -68,8 +68,8 @@ impl fmt::Display for EventError {
 impl std::error::Error for EventError {}
 
 impl From<JsonError> for EventError {
-    fn from(fault: JsonError) -> Self {
-        Self::Json(fault)
+    fn from(error: JsonError) -> Self {
+        Self::Json(error)
     }
 }
 
@@ -173,9 +173,9 @@ impl EventValidator {
             extensions: &mut self.extensions,
             meta: &mut self.meta,
         };
-        if let Err(fault) = reader.read_all_attributes(&self.members) {
-            let second_pass = if self.strict { Err(fault) } else { reader.reread_attributes_leniently(&self.members) };
-            second_pass.map_err(|fault| reader.build_error(&self.members, fault))?;
+        if let Err(error) = reader.read_all_attributes(&self.members) {
+            let second_pass = if self.strict { Err(error) } else { reader.reread_attributes_leniently(&self.members) };
+            second_pass.map_err(|error| reader.build_error(&self.members, error))?;
         }
         let Self { fingerprinter, text, extensions, meta, .. } = self;
         let event = Event { raw: root.text, text, meta, extensions };

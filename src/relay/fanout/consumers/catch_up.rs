@@ -34,11 +34,11 @@ impl Consumers {
         &mut self,
         class: ClassId,
         run: Run,
-        room: QueueShare,
+        share: QueueShare,
         at: Option<(Arc<str>, Position)>,
         origin: EventOrigin,
     ) {
-        self.classes.add_pending_frame(class, run, room, at);
+        self.classes.add_pending_frame(class, run, share, at);
         self.classes.record_pending_event_origin(class, origin);
     }
 
@@ -70,7 +70,7 @@ impl Consumers {
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
-        (run, room): (Run, QueueShare),
+        (run, share): (Run, QueueShare),
         arrived: EventArrival,
         subs: impl Iterator<Item = SubRef> + Clone,
         at: Option<&(Arc<str>, Position)>,
@@ -86,10 +86,10 @@ impl Consumers {
             // Events that can be replayed leave the queue's reserve to replies and commands.
             consumer.try_push_event(out, run, QueueShare::Unreserved)
         } else {
-            consumer.push_event(out, run, room)
+            consumer.push_event(out, run, share)
         };
 
-        if matches!(pushed, PushOutcome::NoRoom | PushOutcome::Shed) {
+        if matches!(pushed, PushOutcome::Full | PushOutcome::Shed) {
             subs.clone().for_each(|sub| self.postpone_event_to_replay(out, sub, arrived));
             if all_have_cursors {
                 return false;

@@ -235,7 +235,7 @@ impl Consumers {
             self.shared.counts.subscribers.fetch_sub(1, Ordering::Relaxed);
             self.metrics.subscriptions.lower(1);
         }
-        self.shared.counts.judgements.fetch_sub(subscription.pending_gap_checks(), Ordering::Relaxed);
+        self.shared.counts.gap_checks.fetch_sub(subscription.pending_gap_checks(), Ordering::Relaxed);
         let before = self.classes.bytes();
         let interest = self.classes.leave(subscription.delivery_class_id());
         self.shared.update_reserved_bytes(&self.metrics, before, self.classes.bytes());
@@ -325,10 +325,10 @@ impl Consumers {
         &mut self,
         class: ClassId,
         run: Run,
-        room: QueueShare,
+        share: QueueShare,
         at: Option<(Arc<str>, Position)>,
     ) {
-        self.classes.add_pending_frame(class, run, room, at);
+        self.classes.add_pending_frame(class, run, share, at);
     }
 
     /// See [`DeliveryClasses::set_consumer_count`].
@@ -416,12 +416,12 @@ impl Consumers {
         out: &mut dyn Outbox,
         conn: ConnId,
         run: Run,
-        room: QueueShare,
+        share: QueueShare,
         subs: impl Iterator<Item = SubRef>,
         at: Option<&(Arc<str>, Position)>,
     ) -> bool {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return false };
-        let pushed = consumer.push_event(out, run, room);
+        let pushed = consumer.push_event(out, run, share);
         self.apply_push_outcome(out, conn, pushed, run, subs, at)
     }
 
@@ -447,7 +447,7 @@ impl Consumers {
                 return true;
             }
             PushOutcome::Shed => self.metrics.dropped.increment(),
-            PushOutcome::NoRoom => self.disconnect_slow_consumer(out, conn),
+            PushOutcome::Full => self.disconnect_slow_consumer(out, conn),
             PushOutcome::Gone => {}
         }
         false
@@ -473,7 +473,7 @@ impl Consumers {
         conn: ConnId,
         taken: Option<PushOutcome>,
     ) -> bool {
-        if taken == Some(PushOutcome::NoRoom) {
+        if taken == Some(PushOutcome::Full) {
             self.disconnect_slow_consumer(out, conn);
         }
         taken == Some(PushOutcome::Queued)
@@ -548,7 +548,7 @@ impl Consumers {
             out.notify_drained(subscription.conn());
             self.release_resume_memory(sub);
         }
-        self.shared.counts.judgements.fetch_sub(1, Ordering::Relaxed);
+        self.shared.counts.gap_checks.fetch_sub(1, Ordering::Relaxed);
 
         if let Some(earliest) = earliest {
             self.send_replay_exhausted(out, sub, session, earliest);
@@ -620,7 +620,7 @@ impl Consumers {
 
         let Some(waiting) = subscriptions.get_mut(sub) else { return };
         if waiting.defer_gap_check(session, PendingGap::Before(earliest)) {
-            shared.counts.judgements.fetch_add(1, Ordering::Relaxed);
+            shared.counts.gap_checks.fetch_add(1, Ordering::Relaxed);
             shared.update_reserved_bytes(metrics, 0, waiting.charge_deferred_gap_memory(session));
             if shared.would_exceed_subscription_limit(0)
                 || waiting.footprint().own > shared.limits.connection_subscription_bytes_max()

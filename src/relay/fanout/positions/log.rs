@@ -271,15 +271,15 @@ mod tests {
     #[test]
     fn compaction_is_due_only_after_the_log_doubles() {
         let mut log = PositionLog::new(4);
-        let mut looks = Vec::new();
+        let mut ends = Vec::new();
         for end in 1..=1000 {
             log.push(end - 1..end, "a", position_with_seq(end));
             if log.needs_compaction(1000) {
-                looks.push(end);
+                ends.push(end);
                 log.compact(0);
             }
         }
-        assert_eq!(looks, [8, 16, 32, 64, 128, 256, 512]);
+        assert_eq!(ends, [8, 16, 32, 64, 128, 256, 512]);
         log.compact(u64::MAX);
         assert_eq!((log.records.len(), log.needs_compaction(1000)), (0, false));
         assert_eq!(log.sent_positions(0, u64::MAX), HashMap::from([("a", expected_log_entry(1000, 1000))]));

@@ -378,15 +378,15 @@ impl Subscription {
     /// Returns the place of the subscription's replay, if one is pending or running.
     pub(super) fn replay_priority(&self) -> Option<ReplayPriority> {
         match &self.stage {
-            SubscriptionStage::Registering { replay, .. } => replay.as_ref().map(|replay| replay.turn),
-            SubscriptionStage::Replaying { replay, .. } => Some(replay.turn),
+            SubscriptionStage::Registering { replay, .. } => replay.as_ref().map(|replay| replay.priority),
+            SubscriptionStage::Replaying { replay, .. } => Some(replay.priority),
             SubscriptionStage::Live => None,
         }
     }
 
     pub(super) fn set_replay_priority(&mut self, priority: ReplayPriority) {
         if let Some(replay) = self.replay_mut() {
-            replay.turn = priority;
+            replay.priority = priority;
         }
     }
 

@@ -22,7 +22,7 @@ use crate::relay::mail::read_progress::{
 pub(crate) struct Replay {
     /// The progress of the owners that have requested positions, or whose reading has begun.
     pub(crate) paging: Paging<ReadProgress>,
-    /// The other owners that are left. Each is queued or skipped when its turn comes.
+    /// The other owners that are left. Each is queued or skipped when it is next.
     pub(in crate::relay::fanout) unread: CoreMask,
     /// Each owner's arrival number at registration. A stream with `live=0` ends there. Empty for a catch-up.
     pub(in crate::relay::fanout) snapshots: PerCoreNumbers,
@@ -41,7 +41,7 @@ pub(crate) struct Replay {
     /// The last gap reported in each session, to avoid repeating it.
     pub(crate) announced: HashMap<Box<str>, Position>,
     pub(crate) cursors: Option<Box<CursorReplay>>,
-    pub(super) turn: ReplayPriority,
+    pub(super) priority: ReplayPriority,
 }
 
 /// A replay's place among those of its connection, which run one at a time. The lowest is next.
@@ -127,7 +127,7 @@ impl Replay {
             live,
             announced: HashMap::new(),
             cursors: None,
-            turn: ReplayPriority::New,
+            priority: ReplayPriority::New,
         })
     }
 

@@ -74,7 +74,7 @@ fn a_cache_ignores_the_losses_of_a_listed_session_that_the_grants_exclude() {
 }
 
 #[test]
-fn an_excerpt_has_about_one_page_and_says_where_it_was_cut() {
+fn an_excerpt_has_about_one_page_and_records_where_it_ends() {
     let reader = read(Resume("a")).cache(PageSource::Both);
     reader.page_bytes(5 * EVENT_BYTES / 2).check(&[
         ("a1 a2", "earliest=1 a1 a2"),

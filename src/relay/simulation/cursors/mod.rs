@@ -186,9 +186,9 @@ struct CursorWorld {
     is_roomy: bool,
     is_cramped: bool,
     /// Whether consumers are disconnected at random. If not, they stay connected long enough to fill their queues.
-    has_cuts: bool,
+    has_disconnects: bool,
     crashes: usize,
-    cuts_in_replay: usize,
+    disconnects_in_replay: usize,
     /// How often a live consumer was found to be catching up.
     stalls: usize,
 }
@@ -230,9 +230,9 @@ impl CursorWorld {
             watchers,
             is_roomy,
             is_cramped,
-            has_cuts: seed % 4 != 3,
+            has_disconnects: seed % 4 != 3,
             crashes: 0,
-            cuts_in_replay: 0,
+            disconnects_in_replay: 0,
             stalls: 0,
         }
     }
@@ -296,7 +296,7 @@ impl CursorWorld {
     fn disconnect(&mut self, index: usize) {
         let watcher = &mut self.watchers[index];
         let Some(at) = watcher.at else { return };
-        self.cuts_in_replay += usize::from(!watcher.is_live && watcher.replayed > 0);
+        self.disconnects_in_replay += usize::from(!watcher.is_live && watcher.replayed > 0);
         self.machine.disconnect(at);
         watcher.on_disconnect();
     }
@@ -442,7 +442,7 @@ impl CursorWorld {
             3 if self.random.is_true_with_odds(1, 2) => self.restart(true),
             4..=69 => self.post_random_events(),
             70..=129 => self.connect(watcher),
-            130..=169 if self.has_cuts => self.disconnect(watcher),
+            130..=169 if self.has_disconnects => self.disconnect(watcher),
             130..=209 => {
                 if let Some(socket) = self.watchers[watcher].at.and_then(|at| self.machine.socket(at)) {
                     socket.window = self.random.pick_one(&[0, 100, 700, usize::MAX]);
@@ -475,18 +475,18 @@ impl CursorWorld {
 
 #[test]
 fn every_event_is_delivered_or_covered_by_a_gap_notice() {
-    let mut cuts_in_replay = 0;
+    let mut disconnects_in_replay = 0;
     let mut gaps = 0;
     let mut stalls = 0;
     for_each_seed(SEEDS, |seed| {
         let mut world = CursorWorld::new(seed);
         world.run();
-        cuts_in_replay += world.cuts_in_replay;
+        disconnects_in_replay += world.disconnects_in_replay;
         stalls += world.stalls;
         gaps += world.watchers.iter().map(|watcher| watcher.gaps).sum::<usize>();
     });
     assert!(
-        !runs_every_seed() || (cuts_in_replay > 100 && gaps > 100 && stalls > 1000),
-        "{cuts_in_replay} cuts in replays, {gaps} gaps, {stalls} stalls"
+        !runs_every_seed() || (disconnects_in_replay > 100 && gaps > 100 && stalls > 1000),
+        "{disconnects_in_replay} disconnects in replays, {gaps} gaps, {stalls} stalls"
     );
 }

@@ -152,10 +152,10 @@ impl World {
                 _ => {
                     let core = self.random.index_below(self.machine.cores.len());
                     let admits = self.random_backpressure();
-                    let room = self.random_backpressure();
+                    let ingest_admits = self.random_backpressure();
                     let out = &mut self.machine.cores[core].out;
                     out.admits = admits;
-                    out.ingest_room = room;
+                    out.ingest_room = ingest_admits;
                     self.machine.run_iteration_under_load(core, &mut self.random);
                     self.machine.check_invariants();
                 }

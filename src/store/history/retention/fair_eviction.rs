@@ -269,7 +269,7 @@ impl Retention {
             self.measure_segment_usage_by_principal(connection, kept)?;
         }
 
-        // Damage can hide a row from the sweep. It must not make these principals' turn come again and again.
+        // Damage can hide a row from the sweep. It must not make the sweep choose these principals again and again.
         connection.execute_batch(&format!(
             "DELETE FROM share WHERE segment = {kept} AND principal IN (SELECT principal FROM thinning);
              DELETE FROM thinning;"
