@@ -6,7 +6,6 @@ use super::GatewayConfig;
 use super::shared_token_users::TokenVersion;
 use crate::base::mutex::lock;
 use crate::limits::Limits;
-use crate::limits::core_settings::CoreSettings;
 
 type LiveValues = (Arc<GatewayConfig>, Arc<Limits>, TokenVersion);
 
@@ -14,14 +13,13 @@ type LiveValues = (Arc<GatewayConfig>, Arc<Limits>, TokenVersion);
 #[derive(Debug)]
 pub struct LiveSettings {
     values: Mutex<LiveValues>,
-    core_settings: Mutex<Arc<CoreSettings>>,
 }
 
 impl LiveSettings {
     /// Creates the settings with their values at startup.
     #[must_use]
     pub fn new(config: GatewayConfig, limits: Limits) -> Self {
-        Self { values: Mutex::new((Arc::new(config), Arc::new(limits), 0)), core_settings: Mutex::default() }
+        Self { values: Mutex::new((Arc::new(config), Arc::new(limits), 0)) }
     }
 
     /// Replaces the settings. The caller must then tell the cores to reload.
@@ -35,14 +33,5 @@ impl LiveSettings {
     /// Returns the current settings.
     pub(super) fn current(&self) -> LiveValues {
         lock(&self.values).clone()
-    }
-
-    /// Replaces the core settings. If the cores are running, the caller must then tell them to reload.
-    pub(crate) fn set_core_settings(&self, limits: CoreSettings) {
-        *lock(&self.core_settings) = Arc::new(limits);
-    }
-
-    pub(super) fn core_settings(&self) -> Arc<CoreSettings> {
-        Arc::clone(&lock(&self.core_settings))
     }
 }

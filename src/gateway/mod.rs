@@ -41,7 +41,6 @@ use crate::engine::service::{
     Response, Service, Terms, Verdict, Work,
 };
 use crate::limits::Limits;
-use crate::limits::core_settings::CoreSettings;
 use crate::ops::allowed_hosts::Hosts;
 use crate::ops::auth::{Access, hash_token};
 use crate::ops::metrics::{self, Metrics, RouteLabel};
@@ -390,10 +389,6 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         }
         self.guard = self.guard.take().or_else(|| ClientGuard::new_if_needed(self.auth.as_ref()?));
         Some(limits)
-    }
-
-    fn extra_limits(&self) -> Arc<CoreSettings> {
-        self.live.core_settings()
     }
 
     fn on_closing(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) {

@@ -107,7 +107,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
 
     /// Returns whether the request's origin could not open a WebSocket with the same credentials.
     fn is_foreign(&self, out: &dyn Outbox, head: &RequestHead<'_>) -> bool {
-        let may_carry_commands = out.extra_limits().post_commands && head.method == "POST";
+        let may_carry_commands = out.limits().post_commands && head.method == "POST";
         // `origin_refusal` has applied the default without authentication to every route that it protects.
         (self.config.origins != Origins::Local && !self.cors.allows_write_or_upgrade(head))
             || (may_carry_commands && cross_origin::is_token_refused_on_websocket(head, &self.config.origins))

@@ -1,8 +1,7 @@
 //! All configurable limits, with their units, their defaults and what a client sees when it reaches one.
 //!
-//! `ops/config/mod.rs` builds one [`Limits`] value. The engine and the protocols read only that and
-//! `limits/core_settings.rs`. Fixed memory limits are constants in this module. [`Limits::memory_budget`] adds up the
-//! memory that all limits allow.
+//! `ops/config/mod.rs` builds one [`Limits`] value. The engine and the protocols read only that. Fixed memory limits
+//! are constants in this module. `limits/budget.rs` adds up the memory that all limits allow.
 //!
 //! `ops/config/mod.rs` and the assertions in this module keep the limits consistent with each other:
 //!
@@ -13,14 +12,12 @@
 //! - The limit on one write queue does not exceed the limit on all write queues (`backlog_bytes_max`).
 //! - The replay buffers are large enough (`replay_bytes_min`) to hold any accepted event after evicting older ones.
 
-mod compat;
-pub(crate) mod core_settings;
+mod budget;
 mod devices;
 
-use std::fmt;
 use std::time::Duration;
 
-pub use crate::limits::compat::root::*;
+pub use crate::limits::budget::MemoryBudget;
 pub use crate::limits::devices::{
     DEVICE_BODY_BYTES_MAX, DEVICE_NAME_BYTES_MAX, DEVICE_TEXT_BYTES_MAX, DeviceLimits, REGISTRATION_BYTES_MAX,
 };
@@ -63,6 +60,17 @@ pub struct Limits {
     pub drain_spread: Duration,
     /// Range of the random reconnect delay sent to clients closed by `drain_spread` or by an operator.
     pub retry_spread: Duration,
+    /// How long the relay goes on serving after it has reported that it is shutting down.
+    pub drain_delay: Duration,
+    /// Whether a connection that uses one session moves to the core that owns that session.
+    pub session_affinity: bool,
+    /// Whether SSE streams and WebSockets are compressed for clients that offer it.
+    pub compression: bool,
+    /// Shared compressors per core. Further groups of consumers get events compressed without history.
+    pub compressors_max: usize,
+    /// The memory that each core may use for the compressed frames of long WebSocket messages. A message that does not
+    /// fit in half of it is sent uncompressed.
+    pub long_frames_bytes_max: usize,
 
     // ── activity relay ──
     /// Maximum bytes of a POST body or WebSocket message. A larger one gets 413 or close code 1009.
@@ -102,6 +110,12 @@ pub struct Limits {
     pub hello_time: Duration,
     /// Maximum bytes of a hello. A larger one gets `invalid-hello` and close code 1008 as soon as the excess is known.
     pub hello_bytes_max: usize,
+    /// Whether activity events are kept on disk.
+    pub history: bool,
+    /// Whether `POST /events` may carry commands.
+    pub post_commands: bool,
+    /// The shortest time between two writes of events to one consumer of the activity relay.
+    pub write_delay: Duration,
 
     // ── session transport ──
     /// Whether the session transport is enabled and counts toward the memory budget.
@@ -128,6 +142,12 @@ pub struct Limits {
     pub subscription_expiry: Duration,
     /// Tracked subscriptions of timed-out sessions. Above this limit, the oldest expire early.
     pub dormant_subscriptions_max: usize,
+    /// A tracked event that is posted again within this time is delivered only once. Zero disables deduplication.
+    pub session_dedup_window: Duration,
+    /// Memory for recognizing repeated events. When it is full, the oldest are forgotten early.
+    pub session_dedup_bytes_max: usize,
+    /// How long a named worker keeps its leases after its stream has ended.
+    pub session_reconnect_time: Duration,
 
     // ── device relay ──
     /// The device relay's limits.
@@ -225,27 +245,19 @@ pub const MESSAGE_BYTES_MAX: usize = 1 << 30;
 pub const REPLAY_EVENTS_PER_CORE_MIN: usize = 4;
 /// Maximum length of a configured token. Tokens are padded to this size for comparison.
 pub const TOKEN_BYTES_MAX: usize = 1024;
-/// Queues between publishers and write queues: one before the owner and one before the consumer's core. Each accepts
-/// one maximum-size batch even if that exceeds [`Limits::stage_bytes`].
-pub const STAGES: usize = 2;
 /// Budgeted memory per open session, excluding its log.
 pub const SESSION_BYTES: usize = 1 << 10;
 /// Budgeted memory for database writes and the smallest default of deduplication: twice the store's queue limit.
 pub const STORE_BYTES: usize = 128 << 20;
-/// Names [`STORE_BYTES`] in the budget.
-const STORE_ITEM: &str = "queued database writes";
+/// The default of [`Limits::long_frames_bytes_max`].
+pub(crate) const LONG_FRAMES_BYTES_MAX: usize = 8 << 20;
+/// The smallest default of [`Limits::session_dedup_bytes_max`], which holds 1,024 deliveries on each of 64 cores.
+/// It is part of the budget for database writes, so that a small budget pays for it with no other limit.
+pub(crate) const DEDUP_BYTES_INCLUDED: usize = 8 << 20;
 /// The largest `connections_max`.
 pub const CONNECTIONS_MAX: usize = 1_000_000;
 /// Budgeted memory per connection: slab entry, subscription and class membership.
 pub const CONNECTION_BYTES: usize = 1 << 10;
-/// What TLS adds to a connection in the budget: its handshake or session state, and one partly received record.
-const TLS_CONNECTION_BYTES: usize = 24 << 10;
-/// The cluster thread's fixed queues and tables, with NATS's default `max_payload` of 1 MiB.
-const CLUSTER_BYTES: usize = 48 << 20;
-/// Budgeted memory per process: program, log and allocator overhead.
-pub const PROCESS_BYTES: usize = 8 << 20;
-/// Budgeted memory per core: stack, read buffer, mailboxes and spare buffers.
-pub const CORE_BYTES: usize = 1 << 20;
 
 const _: () = assert!(MESSAGE_BYTES_MAX + FRAMING_BYTES < u32::MAX as usize / 2);
 const _: () = assert!(CORES_MAX <= u64::BITS as usize);
@@ -293,6 +305,11 @@ impl Default for Limits {
             drain_time: Duration::from_secs(5),
             drain_spread: Duration::ZERO,
             retry_spread: Duration::from_secs(5),
+            drain_delay: Duration::ZERO,
+            session_affinity: true,
+            compression: false,
+            compressors_max: 32,
+            long_frames_bytes_max: LONG_FRAMES_BYTES_MAX,
             body_bytes_max,
             batch_events_max: 10_000,
             strict_validation: false,
@@ -311,6 +328,9 @@ impl Default for Limits {
             filter_scalars_max: 1024,
             hello_time: Duration::from_secs(10),
             hello_bytes_max: 64 << 10,
+            history: false,
+            post_commands: false,
+            write_delay: Duration::ZERO,
             sessions: false,
             open_sessions_max: 50_000,
             session_bytes_max: 256 << 20,
@@ -322,6 +342,9 @@ impl Default for Limits {
             session_heartbeat: Duration::from_secs(15),
             subscription_expiry: Duration::from_secs(7 * 86_400),
             dormant_subscriptions_max: 50_000,
+            session_dedup_window: Duration::from_secs(120),
+            session_dedup_bytes_max: 64 << 20,
+            session_reconnect_time: Duration::from_secs(5),
             devices: DeviceLimits::default(),
         }
     }
@@ -418,86 +441,6 @@ impl Limits {
     pub fn connection_subscription_bytes_max(&self) -> usize {
         self.body_bytes_max.max(REMEMBERED_BYTES_MAX)
     }
-
-    /// Returns how many maximum-size bodies [`Limits::memory_budget`] counts when all memory limits are at their
-    /// minimum.
-    #[must_use]
-    pub const fn bodies_min(cores: usize) -> usize {
-        const ONCE: usize = 1 + 1 + 1 + BORROWERS_MAX;
-        cores * (REPLAY_EVENTS_PER_CORE_MIN + 1 + STAGES) + ONCE
-    }
-
-    /// Adds up the memory that the limits allow.
-    ///
-    /// Write queues have no item, because their bytes are in delivery blocks or backlogs. Tombstones count as replay
-    /// memory. Receiving can exceed its limit by [`BORROWERS_MAX`] messages, plus [`RECEIVE_BYTES_FREE`] per
-    /// connection.
-    #[must_use]
-    pub fn memory_budget(&self, cores: usize) -> MemoryBudget {
-        let largest = self.largest_message_bytes();
-        let lent = largest.saturating_mul(BORROWERS_MAX);
-        let in_flight = self.stage_bytes().max(largest).saturating_mul(STAGES);
-        let mut budget = MemoryBudget {
-            items: vec![
-                ("replay buffers", self.replay_bytes_max),
-                ("events being delivered", self.delivery_bytes_max.saturating_mul(cores)),
-                ("backlogs of slow consumers", self.backlog_bytes_max),
-                ("receive buffers", self.receiving_bytes_max.saturating_add(lent)),
-                ("queues between threads", in_flight.saturating_mul(cores)),
-                ("connections", (CONNECTION_BYTES + RECEIVE_BYTES_FREE).saturating_mul(self.connections_max)),
-                ("subscriptions and routing tables", self.remembered_bytes_max),
-                ("the process itself", CORE_BYTES.saturating_mul(cores).saturating_add(PROCESS_BYTES)),
-            ],
-        };
-
-        if self.sessions {
-            let open = SESSION_BYTES.saturating_mul(self.open_sessions_max);
-            budget.items.push(("session logs and pending deliveries", self.session_bytes_max));
-            budget.items.push(("open sessions", open));
-            budget.items.push((STORE_ITEM, STORE_BYTES));
-        }
-        if self.tls {
-            budget
-                .items
-                .push(("TLS handshakes and sessions", TLS_CONNECTION_BYTES.saturating_mul(self.connections_max)));
-        }
-        if self.devices.on {
-            budget.items.push(("updates queued for phones", self.devices.waiting_bytes_max));
-        }
-        if self.cluster {
-            budget.items.push(("events waiting to be stored in NATS", self.cluster_publish_bytes_max));
-            budget.items.push(("history read from NATS", self.cluster_cold_bytes_max));
-            budget.items.push(("records in transit to and from NATS", CLUSTER_BYTES));
-        }
-
-        budget
-    }
-}
-
-/// The most memory that the limits allow, by purpose. Displayed on one line.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemoryBudget {
-    items: Vec<(&'static str, usize)>,
-}
-
-impl MemoryBudget {
-    /// Returns the saturating sum.
-    #[must_use]
-    pub fn total_bytes(&self) -> usize {
-        self.items.iter().fold(0, |sum, (_, bytes)| sum.saturating_add(*bytes))
-    }
-}
-
-impl fmt::Display for MemoryBudget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mib = |bytes: usize| bytes.div_ceil(1 << 20);
-        write!(f, "at most {} MiB:", mib(self.total_bytes()))?;
-        for (index, (what, bytes)) in self.items.iter().enumerate() {
-            let separator = if index == 0 { " " } else { ", " };
-            write!(f, "{separator}{what} {} MiB", mib(*bytes))?;
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]
@@ -515,53 +458,5 @@ mod tests {
         assert!(limits.body_bytes_max <= MESSAGE_BYTES_MAX);
         assert!(Limits::replay_bytes_min(16, limits.body_bytes_max) <= limits.replay_bytes_max);
         assert_eq!(limits.from_positions_max, limits.sessions_max);
-    }
-
-    #[test]
-    fn the_memory_budget_is_the_sum_of_its_items() {
-        let limits = Limits {
-            replay_bytes_max: 4 << 20,
-            delivery_bytes_max: 3 << 20,
-            backlog_bytes_max: 2 << 20,
-            receiving_bytes_max: 1 << 20,
-            remembered_bytes_max: 5 << 20,
-            body_bytes_max: 1 << 20,
-            connections_max: 1024,
-            ..Limits::default()
-        };
-        let budget = limits.memory_budget(2);
-        assert_eq!(budget.total_bytes(), (4 + 2 * 3 + 2 + (1 + 2) + 2 * 2 + 17 + 5 + (8 + 2)) << 20);
-        assert_eq!(
-            budget.to_string(),
-            "at most 51 MiB: replay buffers 4 MiB, events being delivered 6 MiB, backlogs of slow consumers 2 MiB, \
-             receive buffers 3 MiB, queues between threads 4 MiB, connections 17 MiB, subscriptions and routing \
-             tables 5 MiB, the process itself 10 MiB"
-        );
-    }
-
-    #[test]
-    fn minimum_memory_budget_grows_linearly_with_the_body_limit() {
-        let least = |body_bytes_max: usize, cores| {
-            let limits = Limits {
-                body_bytes_max,
-                write_queue_bytes_max: body_bytes_max,
-                backlog_bytes_max: body_bytes_max,
-                delivery_bytes_max: body_bytes_max,
-                receiving_bytes_max: body_bytes_max,
-                remembered_bytes_max: body_bytes_max,
-                replay_bytes_max: Limits::replay_bytes_min(cores, body_bytes_max),
-                ..Limits::default()
-            };
-            limits.memory_budget(cores).total_bytes()
-        };
-        for cores in [1, 2, 64] {
-            assert_eq!(least(3 << 20, cores) - least(2 << 20, cores), Limits::bodies_min(cores) << 20);
-        }
-    }
-
-    #[test]
-    fn the_memory_budget_saturates_instead_of_wrapping() {
-        let limits = Limits { delivery_bytes_max: usize::MAX, ..Limits::default() };
-        assert_eq!(limits.memory_budget(64).total_bytes(), usize::MAX);
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct ClientCommands {
 impl ClientCommands {
     /// Decides whether the body that follows may carry commands.
     pub(super) fn on_request(&mut self, out: &dyn Outbox, conn: ConnId, is_foreign: bool) {
-        if !out.extra_limits().post_commands {
+        if !out.limits().post_commands {
             self.policies.remove(conn);
         } else if is_foreign {
             self.policies.insert(conn, CommandPolicy::ForeignOrigin);

@@ -143,7 +143,6 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
 
     let admin = systemd::admin_settings_for_sockets(&config, &admin_sockets)?;
     let live = Arc::new(LiveSettings::new(gateway_config(&config, exposure, &metrics), config.limits.clone()));
-    live.set_core_settings(config.core_settings.clone());
     let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, &metrics, RELOAD)).transpose()?;
     let bound = bind_or_adopt_sockets(&config, passed, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
     let bound =

@@ -192,7 +192,6 @@ impl ConfigReloader {
         if !changed.is_empty() {
             auth::apply_principal_limits(&self.auth, &config);
             self.live.replace(gateway_config(&config, self.exposure, &self.metrics), config.limits.clone());
-            self.live.set_core_settings(config.core_settings.clone());
             self.cores.reload();
             if let (Some(tls), Some(identity)) = (&self.tls, &config.tls.identity) {
                 tls.replace(identity);

@@ -39,7 +39,7 @@ impl SessionCores {
         if !config.limits.sessions || config.session_database().is_some() {
             return Ok(None);
         }
-        let recent_max = DedupLimits::from_settings(&config.core_settings).entries_max;
+        let recent_max = DedupLimits::from_limits(&config.limits).entries_max;
         let (store, recovered) = OpenStore::open(&config.data_dir, SEQUENCES_RESERVED, recent_max)?;
         let mut cores = create_empty_transports(config, metrics, &store.handle());
         let at = Moment { now: Now(0), time: SystemTime::now() };
@@ -71,7 +71,7 @@ pub(super) fn restore_from_leased_store(
     metrics: &Metrics,
     now: impl FnOnce() -> Now,
 ) -> Result<Vec<Sessions>, Box<dyn Error>> {
-    let recovered = store.recover(SEQUENCES_RESERVED, DedupLimits::from_settings(&config.core_settings).entries_max)?;
+    let recovered = store.recover(SEQUENCES_RESERVED, DedupLimits::from_limits(&config.limits).entries_max)?;
     let mut cores = create_empty_transports(config, metrics, &store.store_handle());
     let at = Moment { now: now(), time: SystemTime::now() };
     recover(|take| store.for_each_pending_delivery(take), recovered, &mut cores, at)?;
@@ -83,7 +83,7 @@ fn create_empty_transports(config: &Config, metrics: &Metrics, store: &StoreHand
 
     let types = if config.any_session_type { TypeRule::Open } else { TypeRule::Standard };
     let mut shared = SessionsShared::new(config.limits.clone(), types, config.cores, metrics.clone());
-    shared.dedup = DedupLimits::from_settings(&config.core_settings);
+    shared.dedup = DedupLimits::from_limits(&config.limits);
     let shared = Arc::new(shared);
     shared.owners.all_cores().map(|core| Sessions::new(core, Arc::clone(&shared), store.clone())).collect()
 }

@@ -59,7 +59,7 @@ impl ShutdownControl {
         let (admin_queries, receivers) = (0..channel_count).map(|_| unbounded()).unzip();
         let metrics = metrics.clone();
         let vitals = Arc::default();
-        let delay = config.core_settings.drain_delay;
+        let delay = config.limits.drain_delay;
         (Arc::new(Self { engine, vitals, manager, metrics, admin_queries, spread, delay, handover }), receivers)
     }
 

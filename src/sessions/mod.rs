@@ -411,7 +411,7 @@ impl Protocol for Sessions {
         }
         let waits = self.queue_post_parts(out);
 
-        self.owner.set_reconnect_time(out.out().extra_limits().session_reconnect_time);
+        self.owner.set_reconnect_time(out.out().limits().session_reconnect_time);
         self.process_owner_mail(at);
         self.advance_dead_letter_deletions(out.outbox());
         let work = self.owner.run(at, &mut self.sent);

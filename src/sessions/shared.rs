@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::base::log_throttle::LogThrottle;
 use crate::limits::Limits;
-use crate::limits::core_settings::CoreSettings;
 use crate::ops::metrics::Metrics;
 use crate::protocol::core_ownership::{Owners, SharedCoreMask};
 
@@ -27,7 +26,7 @@ pub(crate) struct DedupLimits {
 }
 
 impl DedupLimits {
-    pub(crate) const fn from_settings(limits: &CoreSettings) -> Self {
+    pub(crate) const fn from_limits(limits: &Limits) -> Self {
         Self { window: limits.session_dedup_window, entries_max: limits.session_dedup_bytes_max / DEDUP_ENTRY_BYTES }
     }
 }
@@ -76,7 +75,7 @@ impl SessionsShared {
             dormant: Arc::default(),
             subscribing: Arc::default(),
             letters: DeadLetterClaims::default(),
-            dedup: DedupLimits::from_settings(CoreSettings::defaults()),
+            dedup: DedupLimits::from_limits(limits),
             dead_letter_log: Arc::default(),
             dedup_log: Arc::default(),
             queue_full_log: Arc::default(),

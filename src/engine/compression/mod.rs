@@ -29,7 +29,7 @@ use self::standalone_pieces::StandalonePieces;
 use crate::base::time::Now;
 use crate::engine::delivery_blocks::DeliveryBlocks;
 use crate::engine::write_queue::{FrontOrigin, WriteQueue};
-use crate::limits::core_settings::CoreSettings;
+use crate::limits::Limits;
 use crate::wire::deflate::{Coding, GzipChecksum, PIECE_BYTES_MAX, PieceEncoder, PieceInput, PieceSummary};
 use crate::wire::websocket::frame;
 
@@ -168,7 +168,7 @@ enum SharedStep {
 }
 
 impl Compressors {
-    pub(super) fn new(settings: &CoreSettings) -> Self {
+    pub(super) fn new(settings: &Limits) -> Self {
         let streams = SharedStreams::new(settings.compressors_max);
         Self { streams, long_frames: LongFrames::new(settings.long_frames_bytes_max), ..Self::default() }
     }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::engine::service::Lane;
-use crate::limits::core_settings::LONG_FRAMES_BYTES_MAX;
+use crate::limits::LONG_FRAMES_BYTES_MAX;
 use crate::wire::http1::StreamFraming::{Chunked, UntilClose};
 use crate::wire::http1::chunk::chunk_len;
 use crate::wire::websocket::frame::{encode_ping, encode_text, frame_len};
@@ -46,7 +46,7 @@ struct TestCore {
 
 impl TestCore {
     fn new(coding: Coding, compressors_max: usize) -> Self {
-        let settings = CoreSettings { compressors_max, ..CoreSettings::default() };
+        let settings = Limits { compressors_max, ..Limits::default() };
         let compressors = Compressors::new(&settings);
         let blocks = DeliveryBlocks::default();
         Self { coding, compressors, blocks, groups: Default::default(), consumers: Vec::new(), events: 0 }

@@ -19,7 +19,6 @@ use crate::engine::connections::socket_budget::SocketBudget;
 use crate::engine::connections::spare_buffers::SpareBuffers;
 use crate::engine::process_state::{GlobalConnId, ProcessState};
 use crate::engine::service::{ClientReport, ConnId, CoreId};
-use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, TIMER_TICK_MS};
 use crate::ops::metrics::{CoreMetrics, Endpoint, FeatureMetrics, RequestLabels, StatusClass};
 use crate::wire::http1::response::Field;
@@ -33,14 +32,13 @@ pub(in crate::engine) struct CoreResources {
     /// The current limits. A reload replaces them.
     pub(in crate::engine) limits: Arc<Limits>,
     pub(in crate::engine) feature_metrics: Arc<FeatureMetrics>,
-    pub(in crate::engine) core_settings: Arc<CoreSettings>,
     pub(in crate::engine) wheel: TimerWheel<ConnId, TIMER_TICK_MS>,
     pub(in crate::engine) output: Output,
     pub(in crate::engine) spare: SpareBuffers,
     pub(in crate::engine) input_charges: InputCharges,
     pub(in crate::engine) socket_budget: SocketBudget,
     pub(in crate::engine) compression: CompressedOutput,
-    /// Whether the write delay in `core_settings` is above zero. Every delivery checks this.
+    /// Whether the write delay in `limits` is above zero. Every delivery checks this.
     pub(in crate::engine) delays_writes: bool,
     pub(in crate::engine) opening: OpeningOrder,
     /// A graceful shutdown has begun, so every response closes its connection.

@@ -14,7 +14,7 @@ impl ConnectionMut<'_> {
     /// Schedules a move for the end of this iteration's reading. Returns false if the connection must stay.
     pub(super) fn request_move(&mut self, to: CoreId, key: Option<u16>, message: Option<&[u8]>) -> bool {
         let resources = &*self.resources;
-        let is_allowed = resources.core_settings.session_affinity
+        let is_allowed = resources.limits.session_affinity
             && self.conn.move_state == MoveState::Unmoved
             && to != resources.core
             && usize::from(to.0) < resources.process.cores()

@@ -144,8 +144,8 @@ impl ConnectionMut<'_> {
         let Some((to, terms)) = complete_request(self.conn, true) else { return };
 
         let endpoint = terms.as_ref().map(|terms| terms.endpoint);
-        let may_compress = self.resources.core_settings.compression
-            && matches!(endpoint, Some(Endpoint::Stream | Endpoint::SessionEvents));
+        let may_compress =
+            self.resources.limits.compression && matches!(endpoint, Some(Endpoint::Stream | Endpoint::SessionEvents));
         let mut own_fields = Cow::Borrowed(&open.fields[..]);
         if may_compress {
             own_fields.to_mut().push(VARY);

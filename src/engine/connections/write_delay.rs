@@ -67,7 +67,7 @@ impl Connections {
         mark: u64,
     ) -> Pushed {
         let now = resources.clock.now();
-        let delay = resources.core_settings.write_delay;
+        let delay = resources.limits.write_delay;
         let Some(conn) = self.all.get_mut(id).filter(|conn| conn.flags.delays && conn.accepts_outgoing_messages())
         else {
             return self.queue_shared_bytes(resources, id, run, Some(room), mark);
@@ -124,7 +124,7 @@ impl Connections {
         let Some(timers) = wheel else { return };
 
         let now = resources.clock.now();
-        let delay = resources.core_settings.write_delay;
+        let delay = resources.limits.write_delay;
         let releases_all =
             delay.is_zero() || resources.output.delivery_blocks().bytes_in_use() > resources.limits.delivery_bytes_max;
         timers.advance(if releases_all { Now(u64::MAX) } else { now }, due);

@@ -106,20 +106,19 @@ impl<S: Service> Core<S> {
 
         let wheel = TimerWheel::new();
         let output = Output::default();
-        let core_settings = service.extra_limits();
+        let limits = Arc::new(process.limits.clone());
         let log = ConnectionLog::new(is_watched, process.proxy.forwarding.get().cloned());
         let resources = CoreResources {
             clock,
             core,
-            limits: Arc::new(process.limits.clone()),
             socket_budget: SocketBudget::new(&process),
             input_charges: InputCharges::new(Arc::clone(&process), Arc::clone(&metrics)),
             process,
             metrics,
             feature_metrics,
-            compression: CompressedOutput::new(&core_settings),
-            delays_writes: !core_settings.write_delay.is_zero(),
-            core_settings,
+            compression: CompressedOutput::new(&limits),
+            delays_writes: !limits.write_delay.is_zero(),
+            limits,
             wheel,
             output,
             spare: SpareBuffers::default(),

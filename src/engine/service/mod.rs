@@ -23,7 +23,6 @@ use std::time::{Duration, SystemTime};
 
 use crate::base::slab::slab_key;
 use crate::base::time::{Deadline, Now};
-use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, QueueShare};
 use crate::ops::metrics::{Endpoint, FeatureMetrics, RouteLabel};
 use crate::wire::http1::RequestHead;
@@ -149,15 +148,10 @@ pub trait Service {
     /// past keeps the core from sleeping.
     fn next_deadline(&self) -> Option<Deadline>;
 
-    /// Applies reloaded settings to new requests. Returns the engine's new limits, if they changed. Only the timeouts
-    /// and the header size limit may differ from their values at startup.
+    /// Applies reloaded settings to new requests. Returns the engine's new limits, if they changed. Only reloadable
+    /// limits may differ from their values at startup.
     fn on_reload(&mut self) -> Option<Arc<Limits>> {
         None
-    }
-
-    /// Returns the settings that [`Outbox::extra_limits`] reports. The engine asks at startup and after each reload.
-    fn extra_limits(&self) -> Arc<CoreSettings> {
-        Arc::default()
     }
 
     /// Reports that a connection has started to close, because of the peer, an error, the service or a shutdown. The
@@ -608,10 +602,8 @@ pub trait Outbox {
     fn core(&self) -> CoreId;
     /// Returns the number of cores.
     fn cores(&self) -> usize;
-    /// Returns the current values of the settings that [`Limits`] has no field for.
-    fn extra_limits(&self) -> &CoreSettings {
-        CoreSettings::defaults()
-    }
+    /// Returns the current limits, which follow reloads.
+    fn limits(&self) -> &Limits;
     /// Returns this core's values of the metrics that `CoreMetrics` has no field for.
     fn extra_metrics(&self) -> &FeatureMetrics {
         FeatureMetrics::unexported_instance()

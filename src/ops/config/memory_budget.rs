@@ -21,7 +21,6 @@
 use super::command::setting_scope::SettingScope;
 use super::setting::{ConfigError, Settings};
 use super::table::{BYTES_MAX, all_setting_rows, resolve_limit_rows};
-use crate::limits::core_settings::{AllLimits, CoreSettings};
 use crate::limits::{self, DeviceLimits, Limits};
 use crate::ops::machine_resources::Machine;
 
@@ -76,7 +75,7 @@ fn has_explicit_limit(settings: &Settings<'_>) -> bool {
 
 /// The limits, and how the memory budget has shaped them.
 pub(super) struct BudgetedLimits {
-    pub(super) limits: AllLimits,
+    pub(super) limits: Limits,
     /// The memory budget, in bytes.
     pub(super) memory: usize,
     /// Whether defaults were reduced to fit the budget.
@@ -156,7 +155,7 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
     }
 
     /// Raises a low connection limit, and lowers `AEP_DEVICE_WAITING_BYTES` by what that costs.
-    fn trade_phone_queues_for_connections(&self, limits: AllLimits) -> Result<AllLimits, ConfigError> {
+    fn trade_phone_queues_for_connections(&self, limits: Limits) -> Result<Limits, ConfigError> {
         let is_set = |flag| self.settings.find_by_precedence(flag).is_some();
         if !limits.devices.on || is_set("max-connections") || is_set("device-waiting-bytes") {
             return Ok(limits);
@@ -176,7 +175,7 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
             }
             raised
         };
-        let total = |limits: &AllLimits| limits.memory_budget(self.cores).total_bytes();
+        let total = |limits: &Limits| limits.memory_budget(self.cores).total_bytes();
         let cost = |connections| total(&with_connections(connections)) - total(&limits);
 
         let DeviceLimits { waiting_bytes_max, frame_bytes_max, .. } = limits.devices;
@@ -219,7 +218,7 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
     }
 
     /// Resolves the limits, with this plan's defaults.
-    fn resolve_planned_limits(&self) -> Result<AllLimits, ConfigError> {
+    fn resolve_planned_limits(&self) -> Result<Limits, ConfigError> {
         let Self { settings, cores, machine, memory, message_bytes, connections, share } = *self;
         let defaults = Limits::default();
         let share = share.max((connections * SUBSCRIPTION_BYTES * SHARES).div_ceil(defaults.remembered_bytes_max));
@@ -247,7 +246,8 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
             ..defaults.devices
         };
 
-        let released = Limits {
+        let limits = Limits {
+            history: settings.read_switch("history", false)?,
             tls,
             cluster,
             sessions,
@@ -259,9 +259,7 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
             ..defaults
         };
 
-        let core = CoreSettings { history: settings.read_switch("history", false)?, ..CoreSettings::default() };
-        let core = core.with_compression_memory_limit(memory / 4 / cores);
-        resolve_limit_rows(settings, AllLimits { released, core }, cores, scaled)
+        resolve_limit_rows(settings, limits.with_compression_memory_limit(memory / 4 / cores), cores, scaled)
     }
 }
 
@@ -406,7 +404,7 @@ mod tests {
             [&[][..], &FEATURES[..1]].map(|features| resolve_test_config(1536, 32, features, 20_000).unwrap());
         assert!(plain.limits.connections_max.min(compressed.limits.connections_max) >= 3 * 1536);
         assert_eq!(compressed.limits.body_bytes_max, plain.limits.body_bytes_max);
-        assert_eq!(resolve_test_config(256, 2, &FEATURES[..1], 20_000).unwrap().core_settings.compressors_max, 32);
+        assert_eq!(resolve_test_config(256, 2, &FEATURES[..1], 20_000).unwrap().limits.compressors_max, 32);
     }
 
     #[test]
@@ -505,7 +503,7 @@ mod tests {
         ] {
             let config = resolve_test_config(mib, cores, features, 20_000).unwrap();
             assert_usable_limits(&config, mib, 20_000);
-            assert!(config.core_settings.session_dedup_bytes_max / cores >= 1000 * 128);
+            assert!(config.limits.session_dedup_bytes_max / cores >= 1000 * 128);
 
             let disabled = [features, &["--session-dedup-window=0"]].concat();
             assert_eq!(config.limits, resolve_test_config(mib, cores, &disabled, 20_000).unwrap().limits);

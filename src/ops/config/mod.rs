@@ -73,7 +73,6 @@ pub(crate) use table::command_line::{VERSION, is_agent_hook};
 pub use table::{command_line::documented_command, example_file};
 
 use crate::base::listen_address::{ListenAddress, UNIX, unix_path};
-use crate::limits::core_settings::{AllLimits, CoreSettings};
 use crate::limits::{Limits, MemoryBudget};
 use crate::ops::allowed_hosts::Hosts;
 use crate::ops::auth::Token;
@@ -159,7 +158,6 @@ pub struct Config {
     pub log_format: LogFormat,
     /// The resource limits.
     pub limits: Limits,
-    pub(crate) core_settings: CoreSettings,
     /// The Unix socket on which the process takes reload requests.
     pub(crate) reload_socket: Option<PathBuf>,
     pub(crate) cluster: Option<ClusterSettings>,
@@ -357,7 +355,7 @@ impl Config {
         let host_name =
             settings.find_by_precedence("host").map_or_else(|| host.to_string(), |host| host.value.trim().to_owned());
         let database_url = database_url::resolve_database_url(&settings, "database-url")?;
-        let failover = FailoverSettings::resolve(&settings, &limits.released, database_url.as_ref())?;
+        let failover = FailoverSettings::resolve(&settings, &limits, database_url.as_ref())?;
 
         let secrets = [
             ("token", token.is_some(), token_source),
@@ -417,8 +415,7 @@ impl Config {
             log_format: settings
                 .parse_setting_with("log-format", LogFormat::ACCEPTED, LogFormat::parse)?
                 .unwrap_or_default(),
-            limits: Limits { logs_commands: auth.is_some(), ..limits.released },
-            core_settings: limits.core,
+            limits: Limits { logs_commands: auth.is_some(), ..limits },
             auth,
             clients: table::client_limits::resolve_client_limits(&settings)?,
             memory,
@@ -571,11 +568,7 @@ impl Config {
     /// Returns the most memory that the limits allow.
     #[must_use]
     pub fn budget(&self) -> MemoryBudget {
-        self.all_limits().memory_budget(self.cores)
-    }
-
-    fn all_limits(&self) -> AllLimits {
-        AllLimits { released: self.limits.clone(), core: self.core_settings.clone() }
+        self.limits.memory_budget(self.cores)
     }
 
     /// Returns the informational messages to log at startup.

@@ -18,7 +18,7 @@ use super::setting::{ConfigError, Setting, Source};
 use super::settings_listing::ListedSetting;
 use super::table::{SettingRow, all_setting_rows};
 use super::{ClusterSettings, CommandLine, Config, DatabaseUrl, EnvLookup};
-use crate::limits::core_settings::AllLimits;
+use crate::limits::Limits;
 
 /// Why a reload failed. Displayed as one line per reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Config {
         args: &CommandLine,
         variable: EnvLookup<'_>,
     ) -> Result<(Self, Vec<&'static str>), ReloadError> {
-        let mut running = limit_values_kept_on_reload(&self.listed, self.all_limits());
+        let mut running = limit_values_kept_on_reload(&self.listed, self.limits.clone());
         if !self.is_explicitly_set("cores") {
             let value = self.cores.to_string();
             running.insert("cores", Setting { name: "cores".to_owned(), source: Source::Default, value });
@@ -127,7 +127,7 @@ impl Config {
 }
 
 /// Returns the running values of the unset limits that need a restart, or that the memory budget has determined.
-fn limit_values_kept_on_reload(listed: &[ListedSetting], mut limits: AllLimits) -> HashMap<&'static str, Setting> {
+fn limit_values_kept_on_reload(listed: &[ListedSetting], mut limits: Limits) -> HashMap<&'static str, Setting> {
     let is_default = |name| listed.iter().any(|setting| setting.name == name && setting.source == Source::Default);
     let kept =
         all_setting_rows().filter(|row| (!row.reloadable || row.counts_toward_memory_budget()) && is_default(row.flag));

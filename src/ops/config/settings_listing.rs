@@ -2,7 +2,7 @@
 
 use super::setting::{Settings, Source};
 use super::table::{all_setting_rows, format_size};
-use crate::limits::core_settings::AllLimits;
+use crate::limits::Limits;
 
 /// A setting's effective value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct ListedSetting {
 pub(super) fn list_settings(
     settings: &Settings<'_>,
     secrets: [(&'static str, bool, Source); 5],
-    limits: &AllLimits,
+    limits: &Limits,
     found: [(&'static str, usize); 2],
 ) -> Vec<ListedSetting> {
     let mut limits = limits.clone();

@@ -155,7 +155,7 @@ impl<K: Copy> BroadcastGroup<K> {
         let joined = merge_adjacent_frames(&pieces);
         let joined = joined.as_slice();
 
-        if out.extra_limits().compression {
+        if out.limits().compression {
             let mut joiners = self.members.iter().skip(self.reported as usize).map(|member| member.conn);
             out.share_compression(&mut self.compression, self.bytes, &mut joiners);
             self.reported = u32::try_from(self.members.len()).unwrap_or(u32::MAX);

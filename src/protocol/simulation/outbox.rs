@@ -17,7 +17,6 @@ use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, Group, LANES, Lane, Mail, Outbox, Post, Pushed, Response, Run,
     SendLane, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
-use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, QueueShare};
 use crate::ops::metrics::FeatureMetrics;
 use crate::wire::http1::chunk::StreamFraming;
@@ -62,7 +61,6 @@ pub(crate) struct SimOutbox<M> {
     blocks: Vec<Block>,
     next_block: u64,
     limits: Limits,
-    pub(crate) core_settings: CoreSettings,
     pub(crate) feature_metrics: FeatureMetrics,
     /// Outgoing messages in order: whether each uses the ingest lane, its destination, and the message.
     pub(crate) mail: VecDeque<(bool, CoreId, SizedMail<M>)>,
@@ -96,7 +94,6 @@ impl<M> SimOutbox<M> {
             blocks: (0..LANES).map(|_| Block::default()).collect(),
             next_block: 1,
             limits,
-            core_settings: CoreSettings::default(),
             feature_metrics: FeatureMetrics::default(),
             mail: VecDeque::new(),
             ingest_bytes,
@@ -199,8 +196,8 @@ impl<M> Outbox for SimOutbox<M> {
         self.core
     }
 
-    fn extra_limits(&self) -> &CoreSettings {
-        &self.core_settings
+    fn limits(&self) -> &Limits {
+        &self.limits
     }
 
     fn extra_metrics(&self) -> &FeatureMetrics {

@@ -23,7 +23,7 @@ use crate::engine::service::{
     Admits, ClientReport, ConnId, CoreId, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox, Post, Pushed,
     Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
-use crate::limits::core_settings::CoreSettings;
+use crate::limits::Limits;
 use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, QueueShare};
 use crate::ops::metrics::FeatureMetrics;
 use crate::wire::http1::response::encode_interim_continue;
@@ -117,8 +117,8 @@ impl<M: Mail> Outbox for Context<M> {
         self.resources.core
     }
 
-    fn extra_limits(&self) -> &CoreSettings {
-        &self.resources.core_settings
+    fn limits(&self) -> &Limits {
+        &self.resources.limits
     }
 
     fn extra_metrics(&self) -> &FeatureMetrics {

@@ -13,7 +13,7 @@ use crate::engine::delivery_blocks::DeliveryBlocks;
 use crate::engine::service::Run;
 use crate::engine::socket::Socket;
 use crate::engine::write_queue::WriteQueue;
-use crate::limits::core_settings::CoreSettings;
+use crate::limits::Limits;
 use crate::ops::metrics::Counter;
 
 /// The maximum number of iovecs per call.
@@ -44,7 +44,7 @@ pub(in crate::engine) struct CompressedOutput {
 }
 
 impl CompressedOutput {
-    pub(in crate::engine) fn new(settings: &CoreSettings) -> Self {
+    pub(in crate::engine) fn new(settings: &Limits) -> Self {
         Self { compressors: Compressors::new(settings), encoded: Vec::new(), ciphertext: Vec::new() }
     }
 }

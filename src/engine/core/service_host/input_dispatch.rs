@@ -136,7 +136,7 @@ impl<S: Service> ServiceHost<S> {
         let terms = self.service().terms_in(Some(head), fields);
         let route = if terms.endpoint == Endpoint::Other { self.service().route_label(head) } else { None };
         let is_passed_on = self.should_pass_to_service(LateInput::Request(head));
-        let compresses = self.context().resources.core_settings.compression;
+        let compresses = self.context().resources.limits.compression;
 
         let mut conn = self.find_connection(id)?;
         conn.record_request(head);
@@ -235,7 +235,7 @@ impl<S: Service> ServiceHost<S> {
     fn run_websocket_decode_step(&mut self, id: ConnId, input: &mut [u8]) -> (usize, bool) {
         let is_passed_on = self.should_pass_to_service(LateInput::Message(id));
         let resources = &self.context().resources;
-        let is_memory_scarce = resources.core_settings.compression
+        let is_memory_scarce = resources.limits.compression
             && (!resources.process.has_receive_capacity() || resources.process.waiting_bytes.is_at_limit());
         let input_bytes = input.len();
         let Some(mut conn) = self.find_connection(id) else { return (input_bytes, false) };

@@ -81,10 +81,9 @@ impl<S: Service> ServiceHost<S> {
     /// Applies reloaded settings to the service and the engine.
     pub(super) fn reload(&mut self) {
         if let Some(limits) = self.call_service(|service, _| service.on_reload()) {
+            self.context.resources.delays_writes = !limits.write_delay.is_zero();
             self.context.resources.limits = limits;
         }
-        self.context.resources.core_settings = self.service.extra_limits();
-        self.context.resources.delays_writes = !self.context.resources.core_settings.write_delay.is_zero();
     }
 
     /// Returns whether to pass `input` to the service. This is always true outside a shutdown.

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::{SettingKind, SettingRow, all_setting_rows, format_size};
 use crate::base::listen_address::UNIX;
-use crate::limits::core_settings::AllLimits;
+use crate::limits::Limits;
 
 const HEAD: &str = "\
 # aep-relay configuration. Uncomment a setting to change it. Each shows its default, or an example
@@ -54,7 +54,7 @@ impl SettingRow {
 
     /// Returns the default in TOML, or a valid example if there is none.
     fn example_value(&self) -> String {
-        let mut limits = AllLimits::default();
+        let mut limits = Limits::default();
         let default = self.default.and_then(|text| text.strip_prefix("default "));
         let text = match self.kind {
             SettingKind::Count { field, .. } | SettingKind::CountLike { field, .. } => {

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use super::setting::{ConfigError, Settings, flag_to_variable};
 use crate::base::listen_address::UNIX;
-use crate::limits::core_settings::{AllLimits, DEDUP_BYTES_INCLUDED};
+use crate::limits::DEDUP_BYTES_INCLUDED;
 use crate::limits::{self, FRAMING_BYTES, Limits};
 use devices::DEVICE_ROWS;
 #[cfg(feature = "client")]
@@ -62,7 +62,7 @@ pub(super) struct SettingRow {
 }
 
 /// Selects the field that holds a setting.
-type LimitField<T> = fn(&mut AllLimits) -> &mut T;
+type LimitField<T> = fn(&mut Limits) -> &mut T;
 
 /// How a setting is read.
 enum SettingKind {
@@ -136,7 +136,7 @@ const TABLE: &[SettingRow] = &[
                the same filter to shared cores in groups of up to 32. Has no effect in a cluster",
         default: None,
         reloadable: true,
-        kind: SettingKind::Switch { field: |limits| &mut limits.core.session_affinity },
+        kind: SettingKind::Switch { field: |limits| &mut limits.session_affinity },
     },
     SettingRow {
         flag: "io-uring",
@@ -187,7 +187,7 @@ const TABLE: &[SettingRow] = &[
         help: "Accept control commands in POST /events. Publishing a copied history then repeats its commands",
         default: None,
         reloadable: true,
-        kind: SettingKind::Switch { field: |limits| &mut limits.core.post_commands },
+        kind: SettingKind::Switch { field: |limits| &mut limits.post_commands },
     },
     SettingRow {
         flag: "origins",
@@ -321,7 +321,7 @@ const TABLE: &[SettingRow] = &[
         help: "Compress event streams (gzip) and WebSockets (permessage-deflate) for clients that offer it",
         default: None,
         reloadable: false,
-        kind: SettingKind::Switch { field: |limits| &mut limits.core.compression },
+        kind: SettingKind::Switch { field: |limits| &mut limits.compression },
     },
     SettingRow {
         flag: "compressors",
@@ -330,7 +330,7 @@ const TABLE: &[SettingRow] = &[
                less well",
         default: None,
         reloadable: false,
-        kind: SettingKind::Count { field: |limits| &mut limits.core.compressors_max, max: 4096 },
+        kind: SettingKind::Count { field: |limits| &mut limits.compressors_max, max: 4096 },
     },
     SettingRow {
         flag: "write-delay",
@@ -339,7 +339,7 @@ const TABLE: &[SettingRow] = &[
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds {
-            field: |limits| &mut limits.core.write_delay,
+            field: |limits| &mut limits.write_delay,
             range: [Duration::ZERO, Duration::from_secs(5)],
         },
     },
@@ -480,7 +480,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Operation",
         help: "At shutdown, keep serving this long while /readyz fails, so that load balancers can react",
         default: None,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.core.drain_delay, range: DURATION_OR_ZERO_RANGE },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.drain_delay, range: DURATION_OR_ZERO_RANGE },
         reloadable: false,
     },
     SettingRow {
@@ -615,7 +615,7 @@ impl SettingRow {
     }
 
     pub(super) fn default_text(&self) -> String {
-        let default = || format!("default {}", self.format_limit_value(&mut AllLimits::default()).unwrap_or_default());
+        let default = || format!("default {}", self.format_limit_value(&mut Limits::default()).unwrap_or_default());
         self.default.map_or_else(default, str::to_owned)
     }
 
@@ -625,7 +625,7 @@ impl SettingRow {
     }
 
     /// Formats the setting's value in `limits`, or returns `None` if the setting is not a limit.
-    pub(super) fn format_limit_value(&self, limits: &mut AllLimits) -> Option<String> {
+    pub(super) fn format_limit_value(&self, limits: &mut Limits) -> Option<String> {
         Some(match self.kind {
             SettingKind::Custom(_) => return None,
             SettingKind::Switch { field } => if *field(limits) { "on" } else { "off" }.to_owned(),
@@ -655,10 +655,10 @@ const FIXED_QUEUES: [&str; 2] = ["delivery-bytes", "cluster-publish-bytes"];
 /// explicit value below it is refused.
 pub(super) fn resolve_limit_rows(
     settings: &Settings<'_>,
-    mut limits: AllLimits,
+    mut limits: Limits,
     cores: usize,
     scaled: impl Fn(usize) -> usize,
-) -> Result<AllLimits, ConfigError> {
+) -> Result<Limits, ConfigError> {
     for row in all_setting_rows() {
         match row.kind {
             SettingKind::Custom(_) | SettingKind::CountLike { .. } | SettingKind::Memory { .. } => {}

@@ -159,7 +159,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds {
-            field: |limits| &mut limits.core.session_reconnect_time,
+            field: |limits| &mut limits.session_reconnect_time,
             range: DURATION_OR_ZERO_RANGE,
         },
     },
@@ -169,10 +169,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         help: "A tracked event that is posted again within this time is delivered only once; 0 disables this",
         default: None,
         reloadable: false,
-        kind: SettingKind::Seconds {
-            field: |limits| &mut limits.core.session_dedup_window,
-            range: DURATION_OR_ZERO_RANGE,
-        },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.session_dedup_window, range: DURATION_OR_ZERO_RANGE },
     },
     SettingRow {
         flag: "session-dedup-bytes",
@@ -182,7 +179,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
-            field: |limits| &mut limits.core.session_dedup_bytes_max,
+            field: |limits| &mut limits.session_dedup_bytes_max,
             min: |_, cores| cores << 12,
             why: "4096 bytes for each core",
         },
