@@ -101,7 +101,7 @@ impl PingPongService {
 impl Service for PingPongService {
     type Mail = PingPongMail;
 
-    fn terms(&self, _head: Option<&RequestHead<'_>>) -> Terms {
+    fn terms(&self, _head: Option<&RequestHead<'_>>, _: Fields) -> Terms {
         Terms { fields: Vec::new(), endpoint: Endpoint::Other }
     }
 

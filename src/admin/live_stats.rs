@@ -22,8 +22,8 @@ type CounterReader = fn(&CoreMetrics) -> u64;
 const COUNTED: [(&str, CounterReader); 7] = [
     ("events_in", |core| core.events_in.value()),
     ("deliveries", |core| core.deliveries.value()),
-    ("bytes_in", |core| core.bytes_in.value()),
-    ("bytes_out", |core| core.bytes_out.value()),
+    ("bytes_in", |core| core.network_receive_bytes.value()),
+    ("bytes_out", |core| core.network_transmit_bytes.value()),
     ("dropped", |core| core.dropped.value()),
     ("cut", |core| core.slow_consumers.value()),
     ("gaps", |core| core.replay_exhausted.value()),

@@ -14,7 +14,7 @@ use crate::gateway::admin_queries::{AdminQuery, QuerySubject};
 use crate::gateway::{NoMail, OneOf};
 use crate::ops::config::ReloadError;
 use crate::ops::health::RelayHealth;
-use crate::ops::metrics::{AdminAction, AdminLabels, AdminOutcome, CoreMetrics, Metrics};
+use crate::ops::metrics::{AdminAction, AdminOutcome, CoreMetrics, Metrics};
 
 use super::AdminMail;
 pub use crate::admin::compat::relay_handles::*;
@@ -96,6 +96,6 @@ impl RelayHandles {
     /// Logs and counts an operator action, whether it was performed or refused.
     pub(super) fn record_action(&self, action: AdminAction, what: &str, outcome: AdminOutcome) {
         info!(action = action.word(), what, outcome = outcome.word(), "admin API request");
-        self.own_metrics.admin_actions.increment(AdminLabels { action, outcome });
+        self.own_metrics.admin_actions.increment((action, outcome));
     }
 }

@@ -29,7 +29,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::base::mutex::lock;
 use crate::ops::health::RelayHealth;
-use crate::ops::metrics::{CoreMetrics, FeatureMetrics};
+use crate::ops::metrics::CoreMetrics;
 use client_usage::ClientUsage;
 use jwt::TokenError;
 use policy::{AccessPolicy, ScopedToken};
@@ -51,7 +51,6 @@ pub(crate) struct VerifyJob {
 pub(crate) struct KeyStatusSink {
     pub(crate) vitals: Arc<RelayHealth>,
     pub(crate) metrics: Arc<CoreMetrics>,
-    pub(crate) feature_metrics: Arc<FeatureMetrics>,
 }
 
 /// The current policy and the usage counters, shared by all threads.
@@ -96,7 +95,7 @@ impl Authority {
             self.version.fetch_add(1, Ordering::Release);
             let keyless = policy.issuers().iter().filter(|issuer| issuer.keys.is_empty()).count();
             self.report_key_status(|report| {
-                report.feature_metrics.jwt_issuers_without_keys.set(keyless as u64);
+                report.metrics.jwt_issuers_without_keys.set(keyless as u64);
                 // One provider's outage must not make the relay unavailable to the users of the other providers.
                 report.vitals.set_lacks_keys(keyless > 0 && keyless == policy.issuers().len());
             });

@@ -339,21 +339,9 @@ impl<M: Mail> BoundEngine<M> {
         let mut ready = Vec::with_capacity(cores);
         for (core, (core_io, handovers)) in (0..).map(CoreId).zip(core_io.into_iter().zip(incoming)) {
             let CoreIo { poll, listeners, mailbox } = core_io;
-            let feature_metrics = metrics.core_feature_metrics(usize::from(core.0));
             let metrics = metrics.core(usize::from(core.0));
             let process = process.clone();
-            let parts = CoreParts {
-                core,
-                poll,
-                listeners,
-                process,
-                mailbox,
-                handovers,
-                metrics,
-                feature_metrics,
-                clock,
-                is_watched,
-            };
+            let parts = CoreParts { core, poll, listeners, process, mailbox, handovers, metrics, clock, is_watched };
             ready.push(Core::new(parts, service(core)).map_err(StartError::Core)?);
         }
 

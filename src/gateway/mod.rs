@@ -43,7 +43,7 @@ use crate::engine::service::{
 use crate::limits::Limits;
 use crate::ops::allowed_hosts::Hosts;
 use crate::ops::auth::{Access, hash_token};
-use crate::ops::metrics::{self, Metrics, RouteLabel};
+use crate::ops::metrics::{self, Metrics};
 use crate::ops::origins::Origins;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::{self as route_table, Match, Path};
@@ -285,22 +285,13 @@ fn first_subprotocol(head: &RequestHead<'_>) -> Option<String> {
 impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     type Mail = OneOf<A::Mail, B::Mail, C::Mail>;
 
-    fn terms(&self, head: Option<&RequestHead<'_>>) -> Terms {
-        self.terms_in(head, Fields::new())
-    }
-
-    fn terms_in(&self, head: Option<&RequestHead<'_>>, mut fields: Fields) -> Terms {
+    fn terms(&self, head: Option<&RequestHead<'_>>, mut fields: Fields) -> Terms {
         let label = head.and_then(|head| self.metric_label(head));
         self.cors.add_headers(head, &mut fields);
         if label == Some(metrics::Endpoint::Socket) {
             fields.extend(head.and_then(first_subprotocol).map(|name| ("sec-websocket-protocol", Cow::Owned(name))));
         }
         Terms { fields, endpoint: label.unwrap_or(metrics::Endpoint::Other) }
-    }
-
-    fn route_label(&self, head: &RequestHead<'_>) -> Option<RouteLabel> {
-        let path = Target::parse(head.target).path;
-        self.protocols.metric_label(path).and_then(|_| routes::route_label(path))
     }
 
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {

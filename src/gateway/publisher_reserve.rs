@@ -3,9 +3,9 @@
 //! A publisher is a client whose token may publish, which includes the session transport's workers. An operator is a
 //! client whose token may send commands. `relay/websocket/reserve.rs` keeps an operator's WebSocket from watching.
 
-use super::{Gateway, routes};
+use super::Gateway;
 use crate::engine::service::{ConnId, HttpError, Outbox, Response};
-use crate::ops::metrics::{Endpoint, RouteLabel};
+use crate::ops::metrics::Endpoint;
 use crate::protocol::principal::{Principal, TenantGrant};
 use crate::protocol::{Protocol, refusal};
 use crate::relay::filter::grants::ActivityGrants;
@@ -15,11 +15,9 @@ use crate::wire::url::Target;
 impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     /// Returns whether publishers or operators need this route, and the relay has tokens by which to recognize them.
     pub(super) fn route_may_use_publisher_reserve(&self, head: &RequestHead<'_>) -> bool {
-        let is_needed = match self.metric_label(head) {
-            Some(Endpoint::Events | Endpoint::Socket | Endpoint::Discovery | Endpoint::SessionEvents) => true,
-            Some(_) => matches!(route_label(head), Some(RouteLabel::History | RouteLabel::Questions)),
-            None => false,
-        };
+        use Endpoint::{Discovery, Events, History, Questions, SessionEvents, Socket};
+        let is_needed =
+            matches!(self.metric_label(head), Some(Events | Socket | Discovery | SessionEvents | History | Questions));
         is_needed && self.config.access.control_enabled()
     }
 
@@ -37,12 +35,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let is_entitled = match (principal, self.metric_label(head)) {
             (None, _) => self.is_authorized(head, Target::parse(head.target)),
             (Some(principal), Some(Endpoint::SessionEvents)) => principal.tenants != TenantGrant::NONE,
-            (Some(principal), _) => {
+            (Some(principal), label) => {
                 let grants = ActivityGrants::for_principal(principal);
-                match route_label(head) {
+                match label {
                     // A publisher reads a session's last position from `/history`.
-                    Some(RouteLabel::History) => !grants.publish.is_empty(),
-                    Some(RouteLabel::Questions) => !grants.command.is_empty(),
+                    Some(Endpoint::History) => !grants.publish.is_empty(),
+                    Some(Endpoint::Questions) => !grants.command.is_empty(),
                     _ => !grants.publish.is_empty() || !grants.command.is_empty(),
                 }
             }
@@ -51,10 +49,6 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let held = principal.map_or(0, |principal| principal.usage.reserved_connections_in_use());
         is_entitled && out.admit_above_limit(conn, held as usize)
     }
-}
-
-fn route_label(head: &RequestHead<'_>) -> Option<RouteLabel> {
-    routes::route_label(Target::parse(head.target).path)
 }
 
 /// Counts a refused connection, and returns its response.

@@ -1,7 +1,7 @@
 //! The gateway's own routes (`docs/reference/protocol-activity.md` §4). `/healthz` and `/metrics` are served even at
 //! the connection limit.
 
-use crate::ops::metrics::{self, RouteLabel};
+use crate::ops::metrics;
 use crate::protocol::routes::{self, Auth, Match, Path};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,14 +28,6 @@ const METRICS: Path<OwnEndpoint> = Path {
     label: metrics::Endpoint::Metrics,
     methods: &[("GET", Auth::Token, OwnEndpoint::Metrics)],
 };
-
-/// The patterns and metric labels of the protocols' routes whose row says `Endpoint::Other`, because that released enum
-/// has no member for them.
-const ROUTE_LABELS: &[(&str, RouteLabel)] = &[("/history", RouteLabel::History), ("/questions", RouteLabel::Questions)];
-
-pub(crate) fn route_label(path: &str) -> Option<RouteLabel> {
-    ROUTE_LABELS.iter().find(|(pattern, _)| routes::match_pattern(pattern, path).is_some()).map(|(_, label)| *label)
-}
 
 /// Returns the error detail for an unknown path. A disabled protocol has no routes, so the detail names its flag.
 pub(super) fn not_found_detail(path: &str) -> &'static str {

@@ -81,12 +81,12 @@ pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
     },
     Path {
         pattern: "/history",
-        label: metrics::Endpoint::Other,
+        label: metrics::Endpoint::History,
         methods: &[("GET", Auth::Token, ActivityEndpoint::History), ("DELETE", Auth::Token, ActivityEndpoint::Erase)],
     },
     Path {
         pattern: "/questions",
-        label: metrics::Endpoint::Other,
+        label: metrics::Endpoint::Questions,
         methods: &[("GET", Auth::Token, ActivityEndpoint::Questions)],
     },
 ];

@@ -126,7 +126,7 @@ impl Erasures {
             return out.respond(erasure.conn, Refusal::new(UnsupportedRequest, HISTORY_OFF).response(Vec::new()));
         }
 
-        out.extra_metrics().sessions_erased.add(erasure.was_found.into());
+        out.metrics().sessions_erased.add(erasure.was_found.into());
         let mut body = ObjectWriter::default();
         body.string("session", &erasure.session);
         body.raw("erased", if erasure.was_found { b"true" } else { b"false" });

@@ -33,8 +33,7 @@ pub(super) fn apply_initial_auth_config(
     thread: &str,
 ) -> Result<(), String> {
     let vitals = Arc::clone(vitals);
-    let feature_metrics = metrics.thread_feature_metrics(thread);
-    link.authority.set_key_status_sink(KeyStatusSink { vitals, metrics: metrics.thread(thread), feature_metrics });
+    link.authority.set_key_status_sink(KeyStatusSink { vitals, metrics: metrics.thread(thread) });
     apply_principal_limits(link, config);
     apply_token_config(link, config)
 }

@@ -23,7 +23,7 @@ pub(super) fn is_needed(config: &Config) -> bool {
 /// Starts the thread. Dropping the result ends it.
 pub(super) fn start(config: &Config, metrics: &Metrics) -> io::Result<Sender<()>> {
     let directory = config.data_dir.clone();
-    let metrics = metrics.thread_feature_metrics(DISK);
+    let metrics = metrics.thread(DISK);
     let measure = move || {
         let space = DiskSpace::measure(&directory).unwrap_or_default();
         metrics.disk_free_bytes.set(space.free_bytes);

@@ -70,9 +70,8 @@ pub(super) fn start_history_thread(
     }
     account_for_runs_without_history(&mut database, &[]);
 
-    let mut worker =
-        ArchiveWorker::attach_to_relays(database, relays, Arc::clone(shared), metrics.thread_feature_metrics(HISTORY))
-            .map_err(cannot_read)?;
+    let mut worker = ArchiveWorker::attach_to_relays(database, relays, Arc::clone(shared), metrics.thread(HISTORY))
+        .map_err(cannot_read)?;
     metrics.write_statuses().register("history", worker.write_status());
     worker.set_clock_confirmation_time(test_override_or_default("CLOCK_CONFIRMATION", CONFIRMATION_TIME));
 

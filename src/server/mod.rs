@@ -433,15 +433,14 @@ impl StartedRelay {
 
 #[cfg(test)]
 mod tests {
-    use crate::gateway::routes::route_label;
     use crate::ops::metrics;
     use crate::protocol::routes::Path;
 
     #[test]
     fn every_route_of_a_protocol_has_a_metric_label() {
         fn check<E>(paths: &[Path<E>]) {
-            for path in paths.iter().filter(|path| path.label == metrics::Endpoint::Other) {
-                assert!(route_label(path.pattern).is_some(), "{} needs a row in ROUTE_LABELS", path.pattern);
+            for path in paths {
+                assert_ne!(path.label, metrics::Endpoint::Other, "{} needs a label", path.pattern);
             }
         }
         check(crate::relay::endpoints::PATHS);

@@ -129,7 +129,7 @@ impl ConfigReloader {
 
     /// Sets the metric for the changed files that the relay has refused.
     pub(super) fn set_unusable_files_metric(&self, count: usize) {
-        self.metrics.thread_feature_metrics(RELOAD).unusable_files.set(count as u64);
+        self.metrics.thread(RELOAD).unusable_files.set(count as u64);
     }
 
     /// Logs, counts and remembers the result of a reload.

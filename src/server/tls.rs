@@ -7,7 +7,7 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CipherSuite, ServerConfig};
 
-use crate::ops::metrics::{CoreMetrics, FeatureMetrics, Metrics};
+use crate::ops::metrics::{CoreMetrics, Metrics};
 use crate::ops::tls::TlsIdentity;
 
 /// The cheapest suites on processors with AES instructions. Each event is encrypted once per consumer.
@@ -23,7 +23,6 @@ pub(super) struct ServerTls {
     config: Arc<ServerConfig>,
     certificate: Arc<CurrentCertificate>,
     metrics: Arc<CoreMetrics>,
-    feature_metrics: Arc<FeatureMetrics>,
 }
 
 #[derive(Debug)]
@@ -48,12 +47,7 @@ impl ServerTls {
         // Session tickets work neither after a restart nor on another relay. Their keys rotate every six hours.
         config.ticketer = Ticketer::new()?;
 
-        let tls = Self {
-            config: Arc::new(config),
-            certificate,
-            metrics: metrics.thread(thread),
-            feature_metrics: metrics.thread_feature_metrics(thread),
-        };
+        let tls = Self { config: Arc::new(config), certificate, metrics: metrics.thread(thread) };
         tls.report_validity(identity);
         Ok(tls)
     }
@@ -74,7 +68,7 @@ impl ServerTls {
 
     fn report_validity(&self, identity: &TlsIdentity) {
         self.metrics.tls_certificate_expiry_seconds.set(identity.expiry.as_secs());
-        self.feature_metrics.tls_certificate_lifetime_seconds.set(identity.lifetime().as_secs());
+        self.metrics.tls_certificate_lifetime_seconds.set(identity.lifetime().as_secs());
     }
 }
 

@@ -212,7 +212,7 @@ impl Sessions {
     /// Counts and logs the events that were rejected because their subscriptions were full.
     fn report_full_subscription_rejections(&mut self, out: &mut dyn Outbox, at: Moment) {
         for full in self.intake.take_full_subscription_rejections() {
-            out.extra_metrics().session_queue_full.increment();
+            out.metrics().session_queue_full.increment();
             if let Some(count) = self.shared.queue_full_log.record_and_count_if_due(at.now) {
                 warn!(
                     "subscription {} of session {:?} is full, so an event was rejected and its producer must post it \
@@ -416,7 +416,7 @@ impl Protocol for Sessions {
         self.advance_dead_letter_deletions(out.outbox());
         let work = self.owner.run(at, &mut self.sent);
         out.outbox()
-            .extra_metrics()
+            .metrics()
             .session_oldest_waiting_seconds
             .set_start_time(self.owner.state_mut().table.oldest_task_waiting_since_ms());
 
@@ -573,7 +573,7 @@ impl Leasable for Sessions {
     }
 
     fn end_connections(&mut self, out: &mut dyn Outbox) {
-        out.extra_metrics().session_oldest_waiting_seconds.set_start_time(None);
+        out.metrics().session_oldest_waiting_seconds.set_start_time(None);
         let attaching = self.streams.close_all_without_notifying_owners(out);
         for conn in
             attaching.into_iter().chain(self.intake.abandon_all_posts()).chain(self.admin.take_waiting_clients())

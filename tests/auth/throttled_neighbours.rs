@@ -46,7 +46,7 @@ fn expect_confirmation(agent: &mut Ws, bytes: usize) {
 }
 
 fn expect_most_of_the_flood_unread(server: &AuthRelay) {
-    let read = server.relay.metric_sum("bytes_in", "") as usize;
+    let read = server.relay.metric_sum("network_receive_bytes", "") as usize;
     assert!(read < AGENTS * EVENT_BYTES * 3 / 4, "{read} bytes were read");
 }
 

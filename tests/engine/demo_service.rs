@@ -297,7 +297,7 @@ pub fn text_response(status: u16, body: impl Into<Cow<'static, [u8]>>) -> Respon
 impl Service for DemoService {
     type Mail = DemoMail;
 
-    fn terms(&self, head: Option<&RequestHead<'_>>) -> Terms {
+    fn terms(&self, head: Option<&RequestHead<'_>>, _: Fields) -> Terms {
         let origin = head.and_then(|head| head.field("origin")).unwrap_or_default();
         let fields = vec![("For", String::from_utf8_lossy(origin).into_owned().into())];
         Terms { fields, endpoint: Endpoint::Stream }

@@ -78,7 +78,11 @@ fn drain_completes_an_upload_in_flight_and_rejects_a_new_request() {
     let mut late = server.connect();
     late.send("GET /now HT");
     server.wait_until_metric("all are there", |core| core.connections.value(ConnectionKind::Http), |n| n == 2);
-    server.wait_until_metric("their bytes too", |core| core.bytes_in.value(), |n| n >= (head.len() + 2 + 11) as u64);
+    server.wait_until_metric(
+        "their bytes too",
+        |core| core.network_receive_bytes.value(),
+        |n| n >= (head.len() + 2 + 11) as u64,
+    );
     server.request_stop();
     wait_until("nobody is let in any more", || TcpStream::connect(server.address).is_err());
     upload.send("llo");

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::time::{Duration, SystemTime};
 
-use aep_relay::ops::metrics::{Endpoint, RequestLabels, StatusClass};
+use aep_relay::ops::metrics::{Endpoint, StatusClass};
 
 use crate::harness::{start_demo_server, start_demo_server_with};
 
@@ -293,7 +293,7 @@ fn per_request_headers_and_metric_label_apply_to_every_kind_of_response() {
         limits.body_time = Duration::from_millis(200);
     });
     let count = |status: u16| {
-        let request = RequestLabels { endpoint: Endpoint::Stream, status: StatusClass::from_status(status) };
+        let request = (Endpoint::Stream, StatusClass::from_status(status));
         server.metrics.sum(|core| core.requests.value(request))
     };
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\

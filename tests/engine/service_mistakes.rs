@@ -81,7 +81,11 @@ fn drain_with_unanswered_request() {
     let request = "GET /forgotten HTTP/1.1\r\nHost: x\r\n\r\n";
     let mut client = server.connect();
     client.send(request);
-    server.wait_until_metric("it is asked", |core| core.bytes_in.value(), |bytes| bytes == request.len() as u64);
+    server.wait_until_metric(
+        "it is asked",
+        |core| core.network_receive_bytes.value(),
+        |bytes| bytes == request.len() as u64,
+    );
     server.request_stop();
     server.wait_for_exit();
 }

@@ -50,7 +50,7 @@ impl Service for SameDeadline {
         Work::Idle
     }
 
-    fn terms(&self, _: Option<&RequestHead<'_>>) -> Terms {
+    fn terms(&self, _: Option<&RequestHead<'_>>, _: Fields) -> Terms {
         Terms { fields: Vec::new(), endpoint: Endpoint::Other }
     }
 

@@ -254,7 +254,7 @@ fn a_flood_of_pings_is_answered_and_bounded() {
         }
     });
     // The 12 MB of pongs far exceed the socket buffers of a client that does not read.
-    server.wait_until_metric("the reading stops", |core| core.bytes_in.value(), |n| n > 100_000);
+    server.wait_until_metric("the reading stops", |core| core.network_receive_bytes.value(), |n| n > 100_000);
     for _ in 0..count {
         assert_eq!(client.read_frame().0, PONG);
     }

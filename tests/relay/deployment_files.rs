@@ -41,8 +41,6 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("aep_relay_jwt_issuers_without_keys", "an alert reports it"),
     ("aep_relay_tokens_refused_total", "only relays with scoped tokens count it"),
     ("aep_relay_admin_actions_total", "the log says what was asked for"),
-    ("aep_relay_bytes_in_total", "its new name is there"),
-    ("aep_relay_bytes_out_total", "its new name is there"),
     ("aep_relay_config_reloads_total", "an alert tells of those that are refused"),
     ("aep_relay_tls_certificate_expiry_seconds", "an alert covers it"),
     ("aep_relay_tls_certificate_lifetime_seconds", "an alert covers it"),

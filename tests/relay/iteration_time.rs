@@ -139,10 +139,10 @@ fn measure_large_event_uploads() -> IterationCounts {
 fn count_iterations_after_upload(relay: &Relay, event: &str) -> u64 {
     let post = request_bytes("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes());
     let (most, last) = post.split_at(post.len() - 1);
-    let expected = relay.metric_sum("bytes_in", "") + most.len() as u64;
+    let expected = relay.metric_sum("network_receive_bytes", "") + most.len() as u64;
     let mut http = Http::connect(relay);
     http.send(most);
-    wait_until("the relay has read the upload", || relay.metric_sum("bytes_in", "") >= expected);
+    wait_until("the relay has read the upload", || relay.metric_sum("network_receive_bytes", "") >= expected);
     let turns = measure_iterations(relay, || {
         http.send(last);
         http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);

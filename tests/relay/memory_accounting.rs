@@ -337,7 +337,7 @@ fn upload_memory_matches_its_accounting() {
     let measured = MeasuredRelay::start(&[("AEP_RECEIVE_BYTES", BUDGET)]);
     let head =
         format!("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: {MIB}\r\n\r\n");
-    let sent = measured.relay.metric_sum("bytes_in", "");
+    let sent = measured.relay.metric_sum("network_receive_bytes", "");
     let held: Vec<Http> = (0..40)
         .map(|_| {
             let mut http = Http::connect(&measured.relay);
@@ -346,7 +346,9 @@ fn upload_memory_matches_its_accounting() {
             http
         })
         .collect();
-    wait_until("the room is used up", || measured.relay.metric_sum("bytes_in", "") >= sent + (BUDGET - MIB) as u64);
+    wait_until("the room is used up", || {
+        measured.relay.metric_sum("network_receive_bytes", "") >= sent + (BUDGET - MIB) as u64
+    });
     // Two bodies may exceed the budget, and every upload may read 16 KiB. The metric counts buffer capacity, which
     // grows by doubling, so the last read of each of the two cores can add up to a whole body.
     let most = BUDGET + 2 * MIB + held.len() * (16 << 10) + 2 * MIB;

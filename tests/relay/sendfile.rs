@@ -107,7 +107,7 @@ fn consumers_receive_every_byte_unchanged_while_lent_blocks_are_reused() {
     for (seed, io_uring) in [(1, "auto"), (2, "off")] {
         let relay = start_relay(|options| _ = options.env("AEP_IO_URING", io_uring));
         let lent = check_delivery(&relay, seed);
-        assert!(lent > relay.metric_sum("bytes_out", "") / 2, "{lent}");
+        assert!(lent > relay.metric_sum("network_transmit_bytes", "") / 2, "{lent}");
     }
 }
 

@@ -36,7 +36,7 @@ fn post_request_head(bytes: usize) -> String {
 /// Exhausts a 1 MiB receive budget with stalled uploads, each smaller than [`FREE`].
 fn fill_receive_budget(relay: &Relay) -> Vec<Http> {
     const EACH: usize = 16_000;
-    let before = relay.metric_sum("bytes_in", "");
+    let before = relay.metric_sum("network_receive_bytes", "");
     let crowd: Vec<Http> = (0..80)
         .map(|_| {
             let mut http = Http::connect(relay);
@@ -51,12 +51,12 @@ fn fill_receive_budget(relay: &Relay) -> Vec<Http> {
 
 /// Waits until the `bytes_in` metric is at least `before + bytes`.
 fn wait_until_relay_has_read(relay: &Relay, before: u64, bytes: usize) {
-    wait_until("the relay has read that", || relay.metric_sum("bytes_in", "") >= before + bytes as u64);
+    wait_until("the relay has read that", || relay.metric_sum("network_receive_bytes", "") >= before + bytes as u64);
 }
 
 /// Posts only the first `bytes` bytes of `body`, and waits until the relay has read them.
 fn start_partial_post(relay: &Relay, body: &str, bytes: usize) -> Http {
-    let before = relay.metric_sum("bytes_in", "");
+    let before = relay.metric_sum("network_receive_bytes", "");
     let mut http = Http::connect(relay);
     http.send(post_request_head(body.len()));
     http.send(&body.as_bytes()[..bytes]);
@@ -67,7 +67,7 @@ fn start_partial_post(relay: &Relay, body: &str, bytes: usize) -> Http {
 /// Sends only the first `bytes` bytes of a WebSocket message, and waits until the relay has read them.
 fn start_partial_message(relay: &Relay, message: &str, bytes: usize) -> Ws {
     let mut ws = Ws::connect_with_role(relay, "both", "holder");
-    let before = relay.metric_sum("bytes_in", "");
+    let before = relay.metric_sum("network_receive_bytes", "");
     let frame = frame_bytes(true, opcode::TEXT, message.as_bytes());
     ws.send(&frame[..frame.len() - (message.len() - bytes)]);
     wait_until_relay_has_read(relay, before, bytes);

@@ -178,7 +178,7 @@ fn the_relay_is_not_ready_only_if_it_has_issuers_and_none_has_keys() {
     let vitals = Arc::new(RelayHealth::default());
     vitals.enter_phase(LifePhase::Serving);
     let authority = Authority::new(AccessPolicy::default(), Arc::default());
-    let sink = KeyStatusSink { vitals: Arc::clone(&vitals), metrics: Arc::default(), feature_metrics: Arc::default() };
+    let sink = KeyStatusSink { vitals: Arc::clone(&vitals), metrics: Arc::default() };
     authority.set_key_status_sink(sink);
     let issuers = [remote_issuer(&new_remote_keys()), issuer_settings(|_| {})];
 

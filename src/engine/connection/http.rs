@@ -17,7 +17,6 @@ use crate::base::time::Now;
 use crate::engine::connection::upload_timer::UploadTimer;
 use crate::engine::service::{Group, HttpError, Terms};
 use crate::limits::{DISCARD_BYTES_MAX, RECEIVE_BYTES_FREE};
-use crate::ops::metrics::{Endpoint, RouteLabel};
 use crate::wire::Decoded;
 use crate::wire::deflate::negotiation::CompressionOffer;
 use crate::wire::http1::body::{BodyDecoder, BodyError};
@@ -52,21 +51,6 @@ enum HttpState {
     },
 }
 
-/// The CORS headers and the metric label of a response.
-#[derive(Debug, Clone)]
-pub(in crate::engine) struct ResponseMetadata {
-    pub(in crate::engine) fields: Fields,
-    pub(in crate::engine) endpoint: Endpoint,
-    /// The label that is counted instead of `endpoint`.
-    pub(in crate::engine) route: Option<RouteLabel>,
-}
-
-impl ResponseMetadata {
-    pub(in crate::engine) fn new(Terms { fields, endpoint }: Terms, route: Option<RouteLabel>) -> Self {
-        Self { fields, endpoint, route }
-    }
-}
-
 /// The request that is being answered.
 #[derive(Debug)]
 struct Exchange {
@@ -78,7 +62,7 @@ struct Exchange {
     gzip: bool,
     /// The compression that the response may use. Empty if compression is off.
     offer: CompressionOffer,
-    terms: Option<ResponseMetadata>,
+    terms: Option<Terms>,
     /// The request has been passed to the service.
     passed_on: bool,
     /// An interim response has been sent, to find out whether the client has left.
@@ -178,9 +162,9 @@ impl Http {
     }
 
     /// Sets the CORS headers and metric label for the pending response.
-    pub(in crate::engine) fn set_response_metadata(&mut self, terms: Terms, route: Option<RouteLabel>) {
+    pub(in crate::engine) fn set_response_metadata(&mut self, terms: Terms) {
         if let HttpState::Answer(exchange) = &mut self.state {
-            exchange.terms = Some(ResponseMetadata::new(terms, route));
+            exchange.terms = Some(terms);
         }
     }
 
@@ -324,7 +308,7 @@ impl Http {
 
     /// Completes the current request. Returns how to encode the response, including whether the connection stays open,
     /// or `None` if no request awaits a response.
-    pub(in crate::engine) fn complete_request(&mut self, close: bool) -> Option<(ReplyTo, Option<ResponseMetadata>)> {
+    pub(in crate::engine) fn complete_request(&mut self, close: bool) -> Option<(ReplyTo, Option<Terms>)> {
         if !matches!(self.state, HttpState::Answer(_)) {
             return None;
         }
@@ -682,7 +666,7 @@ mod tests {
         let limits = HeadLimits::from(&Limits::default());
         http.decode_next(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n", &limits);
         assert!(!http.has_response_metadata() && !http.is_request_dispatched());
-        http.set_response_metadata(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events }, None);
+        http.set_response_metadata(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events });
         http.mark_request_dispatched();
         http.begin_receiving_body(0, Vec::new(), 9, Now(0), TIME).unwrap();
         http.prepare_error_response();

@@ -9,7 +9,7 @@ use crate::base::time::Deadline;
 use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
 use crate::engine::connection::Connection;
-use crate::engine::connection::http::ResponseMetadata;
+use crate::engine::connection::http::Terms;
 use crate::engine::connections::input_charges::InputCharges;
 use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::output::{CompressedOutput, Output};
@@ -20,7 +20,7 @@ use crate::engine::connections::spare_buffers::SpareBuffers;
 use crate::engine::process_state::{GlobalConnId, ProcessState};
 use crate::engine::service::{ClientReport, ConnId, CoreId};
 use crate::limits::{Limits, TIMER_TICK_MS};
-use crate::ops::metrics::{CoreMetrics, Endpoint, FeatureMetrics, RequestLabels, StatusClass};
+use crate::ops::metrics::{CoreMetrics, Endpoint, StatusClass};
 use crate::wire::http1::response::Field;
 
 #[derive(Debug)]
@@ -31,7 +31,6 @@ pub(in crate::engine) struct CoreResources {
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
     /// The current limits. A reload replaces them.
     pub(in crate::engine) limits: Arc<Limits>,
-    pub(in crate::engine) feature_metrics: Arc<FeatureMetrics>,
     pub(in crate::engine) wheel: TimerWheel<ConnId, TIMER_TICK_MS>,
     pub(in crate::engine) output: Output,
     pub(in crate::engine) spare: SpareBuffers,
@@ -94,13 +93,9 @@ impl CoreResources {
     }
 
     /// Counts a response, and returns its CORS headers.
-    pub(super) fn record_response<'a>(&self, terms: Option<&'a ResponseMetadata>, status: u16) -> &'a [Field] {
+    pub(super) fn record_response<'a>(&self, terms: Option<&'a Terms>, status: u16) -> &'a [Field] {
         let endpoint = terms.map_or(Endpoint::Other, |terms| terms.endpoint);
-        let status = StatusClass::from_status(status);
-        match terms.and_then(|terms| terms.route) {
-            Some(route) => self.feature_metrics.route_requests.increment((route, status)),
-            None => self.metrics.requests.increment(RequestLabels { endpoint, status }),
-        }
+        self.metrics.requests.increment((endpoint, StatusClass::from_status(status)));
         terms.map_or(&[], |terms| &terms.fields)
     }
 }
@@ -109,7 +104,7 @@ impl CoreResources {
 pub(super) fn leave_shared_stream(resources: &mut CoreResources, conn: &mut Connection) {
     if let Some(state) = &mut conn.compression {
         resources.compression.compressors.leave_shared_stream(state);
-        resources.feature_metrics.compressors.set(resources.compression.compressors.active_compressor_count() as u64);
+        resources.metrics.compressors.set(resources.compression.compressors.active_compressor_count() as u64);
     }
 }
 

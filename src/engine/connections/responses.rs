@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 use crate::engine::compression::CompressionState;
 use crate::engine::connection::event_stream::EventStream;
-use crate::engine::connection::http::ResponseMetadata;
+use crate::engine::connection::http::Terms;
 use crate::engine::connection::http::WaitingFor;
 use crate::engine::connection::timers::Jitter;
 use crate::engine::connection::websocket::WebSocket;
@@ -204,7 +204,7 @@ fn compression_offer(conn: &Connection) -> CompressionOffer {
 }
 
 /// Completes the pending request. Returns how to encode its response, or `None` if no request is pending.
-fn complete_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<ResponseMetadata>)> {
+fn complete_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<Terms>)> {
     let ProtocolState::Http(protocol) = &mut conn.protocol else { return None };
     let request = protocol.complete_request(close);
     debug_assert!(request.is_some(), "a request must be answered exactly once");
@@ -219,7 +219,7 @@ pub(in crate::engine) fn write_rejection(
     terms: Terms,
     response: &Response,
 ) -> bool {
-    let terms = ResponseMetadata::new(terms, None);
+    let terms = Terms::new(terms, None);
     // The client's HTTP version is unknown.
     let to = ReplyTo { version: Version::Http11, keep_alive: false, head: false };
     let date = resources.clock.http_date();
@@ -227,7 +227,7 @@ pub(in crate::engine) fn write_rejection(
     let encode = |out: &mut Vec<u8>| encode_response(out, to, date, response.status, fields, &response.body);
     let (taken, all) = resources.output.write_bypassing_queue(socket, encode);
     resources.metrics.writes.increment();
-    resources.metrics.bytes_out.add(taken as u64);
+    resources.metrics.network_transmit_bytes.add(taken as u64);
     socket.shutdown_write();
     all
 }

@@ -126,7 +126,7 @@ impl Connections {
                     id.map_or(0, |id| self.measure_and_handle_socket(id, resources, now, &mut stalled));
             } else {
                 self.scan.used_before = resources.socket_budget.used_bytes();
-                resources.feature_metrics.socket_bytes.set(progress.held_bytes as u64);
+                resources.metrics.socket_bytes.set(progress.held_bytes as u64);
                 if progress.held_bytes > 0 {
                     self.scan.schedule(now.after(SCAN_INTERVAL));
                 }

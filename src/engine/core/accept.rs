@@ -233,7 +233,7 @@ fn register_counted_connection<S: Service>(host: &mut ServiceHost<S>, registry: 
 
 /// Rejects a connection without waiting for its request, because its file descriptor is needed.
 fn reject_before_reading_request<S: Service>(host: &mut ServiceHost<S>, reader: &mut SocketReader, stream: TcpStream) {
-    let terms = host.service().terms(None);
+    let terms = host.service().terms(None, Vec::new());
     let response = host.service().refusal(HttpError::Busy, None);
     let resources = &mut host.context_mut().resources;
     resources.metrics.refused.increment();

@@ -56,7 +56,7 @@ fn move_connection_to_core<S: Service>(host: &mut ServiceHost<S>, id: ConnId, to
         is_stream_request: publish_ordering::has_stream_request(resources, id),
         state,
     };
-    resources.feature_metrics.connections_moved.increment();
+    resources.metrics.connections_moved.increment();
     if matches!(moved.conn.move_state, MoveState::Moved(_)) {
         resources.process.move_connection_count(resources.core, to);
     }

@@ -49,7 +49,7 @@ use crate::engine::poll_token;
 use crate::engine::process_state::ProcessState;
 use crate::engine::service::{CoreId, Outbox, Service, Work};
 use crate::engine::socket::ring::SendRing;
-use crate::ops::metrics::{CoreMetrics, FeatureMetrics};
+use crate::ops::metrics::CoreMetrics;
 
 /// The maximum number of readiness events per poll.
 const EVENTS_MAX: usize = 1024;
@@ -64,7 +64,6 @@ pub(in crate::engine) struct CoreParts<M> {
     pub(in crate::engine) mailbox: Mailbox<M>,
     pub(in crate::engine) handovers: Receiver<Handover>,
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
-    pub(in crate::engine) feature_metrics: Arc<FeatureMetrics>,
     pub(in crate::engine) clock: Clock,
     /// Whether to record the details of every connection.
     pub(in crate::engine) is_watched: bool,
@@ -88,18 +87,7 @@ pub(in crate::engine) struct Core<S: Service> {
 
 impl<S: Service> Core<S> {
     pub(in crate::engine) fn new(parts: CoreParts<S::Mail>, service: S) -> io::Result<Self> {
-        let CoreParts {
-            core,
-            poll,
-            listeners,
-            process,
-            mailbox,
-            handovers,
-            metrics,
-            feature_metrics,
-            clock,
-            is_watched,
-        } = parts;
+        let CoreParts { core, poll, listeners, process, mailbox, handovers, metrics, clock, is_watched } = parts;
 
         let acceptor = Acceptor::new(listeners, poll.registry(), process.is_port_inherited)?;
         process.opening[usize::from(core.0)].listeners.get_or_init(|| acceptor.listeners());
@@ -115,7 +103,6 @@ impl<S: Service> Core<S> {
             input_charges: InputCharges::new(Arc::clone(&process), Arc::clone(&metrics)),
             process,
             metrics,
-            feature_metrics,
             compression: CompressedOutput::new(&limits),
             delays_writes: !limits.write_delay.is_zero(),
             limits,

@@ -24,7 +24,7 @@ use std::time::{Duration, SystemTime};
 use crate::base::slab::slab_key;
 use crate::base::time::{Deadline, Now};
 use crate::limits::{Limits, QueueShare};
-use crate::ops::metrics::{Endpoint, FeatureMetrics, RouteLabel};
+use crate::ops::metrics::{CoreMetrics, Endpoint};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::response_value::Fields;
 
@@ -77,18 +77,8 @@ pub trait Service {
 
     /// Returns the CORS headers and metric label for a request's response, even if the engine rejects the request. The
     /// engine calls this before any other callback for the request. `head` is `None` if the headers are incomplete or
-    /// cannot be parsed.
-    fn terms(&self, head: Option<&RequestHead<'_>>) -> Terms;
-
-    /// Like [`Service::terms`], but may store the headers in the empty list `spare` instead of allocating one.
-    fn terms_in(&self, head: Option<&RequestHead<'_>>, _spare: Fields) -> Terms {
-        self.terms(head)
-    }
-
-    /// Returns the metric label of a request for which [`Service::terms`] gave [`Endpoint::Other`], if it has one.
-    fn route_label(&self, _head: &RequestHead<'_>) -> Option<RouteLabel> {
-        None
-    }
+    /// cannot be parsed. `spare` is an empty list that can hold the headers without an allocation.
+    fn terms(&self, head: Option<&RequestHead<'_>>, spare: Fields) -> Terms;
 
     /// Handles a request whose headers have arrived.
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict;
@@ -604,10 +594,8 @@ pub trait Outbox {
     fn cores(&self) -> usize;
     /// Returns the current limits, which follow reloads.
     fn limits(&self) -> &Limits;
-    /// Returns this core's values of the metrics that `CoreMetrics` has no field for.
-    fn extra_metrics(&self) -> &FeatureMetrics {
-        FeatureMetrics::unexported_instance()
-    }
+    /// Returns this core's metrics.
+    fn metrics(&self) -> &CoreMetrics;
     /// Returns read access to this core's connections, or `None` in a simulation.
     fn survey(&self) -> Option<&dyn Survey> {
         None

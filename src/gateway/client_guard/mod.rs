@@ -48,7 +48,7 @@ pub(super) struct Denial(AccessRefusal, Option<(&'static str, String)>);
 impl Denial {
     /// Counts a refused token, and returns its denial.
     fn from_token_error(out: &dyn Outbox, fault: TokenError) -> Self {
-        out.extra_metrics().tokens_refused.increment(fault.metric_label());
+        out.metrics().tokens_refused.increment(fault.metric_label());
         if let TokenError::Unavailable(reason, seconds) = fault {
             return Self(AccessRefusal::Unverifiable(reason), Some(("retry-after", seconds.to_string())));
         }

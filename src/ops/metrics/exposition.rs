@@ -11,10 +11,10 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-use super::features::FEATURE_ROWS;
 use super::process::process_metrics;
-use super::value::{BUCKETS, MetricKind};
-use super::{CoreMetrics, MetricRow, Metrics, ROWS, Sample};
+use super::table::{MetricRow, ROWS};
+use super::value::{BUCKETS, MetricKind, Sample};
+use super::{CoreMetrics, Metrics};
 use crate::base::time::Now;
 use crate::ops::log;
 use crate::ops::principals::{UsageMeasure, top_usage_reports};
@@ -29,14 +29,8 @@ const PRINCIPAL_GAUGES: [(&str, &str, UsageMeasure); 4] = [
     ("principal_history_bytes", "Stored history bytes, for the top 10 principals.", |report| report.history_bytes),
 ];
 
-/// A released row, and the row of the feature metrics whose series are reported under its name.
-const CONTINUED: (&str, &str) = ("requests", "route_requests");
-
 /// The only row of the table that is reported per core.
 const BY_CORE: &str = "connections";
-
-/// Metrics that are served under two names: the name in the table, and the conventional Prometheus name.
-const RENAMED: [(&str, &str); 2] = [("bytes_in", "network_receive_bytes"), ("bytes_out", "network_transmit_bytes")];
 
 const COMMIT: &str = match option_env!("AEP_COMMIT") {
     Some(commit) => commit,
@@ -115,32 +109,8 @@ impl Collector for RelayCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let Self(metrics) = self;
         for row in ROWS {
-            let help = row.help.trim_start();
-            let sets = &metrics.sets;
-            let more = FEATURE_ROWS.iter().filter(|more| CONTINUED == (row.name, more.name));
-            let more: Vec<Sample> = more.flat_map(|more| combine_samples(more, &metrics.feature_sets)).collect();
-            match RENAMED.iter().find(|(before, _)| *before == row.name) {
-                None => encode_metric_family(&mut encoder, row.name, help, row, sets, metrics.cores, &more)?,
-                Some((before, name)) => {
-                    encode_metric_family(&mut encoder, name, help, row, sets, metrics.cores, &more)?;
-                    let help = format!("Alias of aep_relay_{name}_total.");
-                    encode_metric_family(&mut encoder, before, &help, row, sets, metrics.cores, &more)?;
-                }
-            }
+            encode_metric_family(&mut encoder, row, metrics)?;
         }
-
-        for row in FEATURE_ROWS.iter().filter(|row| row.name != CONTINUED.1) {
-            encode_metric_family(
-                &mut encoder,
-                row.name,
-                row.help.trim_start(),
-                row,
-                &metrics.feature_sets,
-                metrics.cores,
-                &[],
-            )?;
-        }
-
         encode_busy_seconds(&mut encoder, metrics)?;
         encode_limits(&mut encoder, metrics)?;
         encode_principals(&mut encoder, metrics)?;
@@ -235,17 +205,9 @@ fn encode_limits(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt:
     Ok(())
 }
 
-/// Encodes one metric, followed by the series in `more`. The first `cores` of the `sets` belong to cores, and the rest
-/// to other threads.
-fn encode_metric_family<S>(
-    encoder: &mut DescriptorEncoder<'_>,
-    name: &str,
-    help: &str,
-    row: &MetricRow<S>,
-    sets: &[Arc<S>],
-    cores: usize,
-    more: &[Sample],
-) -> fmt::Result {
+/// Encodes one metric.
+fn encode_metric_family(encoder: &mut DescriptorEncoder<'_>, row: &MetricRow, metrics: &Metrics) -> fmt::Result {
+    let sets = &metrics.sets;
     let Some(first) = sets.first() else { return Ok(()) };
     let kind = (row.value)(first).kind();
     let metric_type = match kind {
@@ -253,7 +215,7 @@ fn encode_metric_family<S>(
         MetricKind::Gauge => MetricType::Gauge,
         MetricKind::Histogram => MetricType::Histogram,
     };
-    let mut metric = encoder.encode_descriptor(name, help, None, metric_type)?;
+    let mut metric = encoder.encode_descriptor(row.name, row.help.trim_start(), None, metric_type)?;
 
     if kind == MetricKind::Histogram {
         let mut values: Vec<u64> = combine_samples(row, sets).iter().map(|sample| sample.value).collect();
@@ -273,7 +235,7 @@ fn encode_metric_family<S>(
     };
 
     if row.name == BY_CORE {
-        for (core, set) in sets.iter().take(cores).enumerate() {
+        for (core, set) in metrics.per_core_metrics().enumerate() {
             for sample in (row.value)(set).samples() {
                 let mut labels = owned_labels(&sample);
                 labels.push(("core", core.to_string()));
@@ -283,14 +245,14 @@ fn encode_metric_family<S>(
         return Ok(());
     }
 
-    for sample in combine_samples(row, sets).iter().chain(more) {
+    for sample in &combine_samples(row, sets) {
         line(&owned_labels(sample), sample.value)?;
     }
     Ok(())
 }
 
 /// Combines each of the row's samples over all sets.
-fn combine_samples<S>(row: &MetricRow<S>, sets: &[Arc<S>]) -> Vec<Sample> {
+fn combine_samples(row: &MetricRow, sets: &[Arc<CoreMetrics>]) -> Vec<Sample> {
     let mut values = sets.iter().map(|set| (row.value)(set));
     let mut total = values.next().map(|value| value.samples()).unwrap_or_default();
     for value in values {

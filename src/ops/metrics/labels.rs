@@ -4,6 +4,9 @@
 
 /// A closed set of label values.
 pub trait Label: Copy {
+    /// The number of members.
+    const COUNT: usize;
+
     /// Returns all members in index order.
     fn members() -> impl Iterator<Item = Self>;
     /// Returns this member's position in [`Self::members`].
@@ -34,6 +37,8 @@ macro_rules! labels {
         }
 
         impl Label for $name {
+            const COUNT: usize = Self::MEMBERS.len();
+
             fn members() -> impl Iterator<Item = Self> {
                 Self::MEMBERS.iter().copied()
             }
@@ -48,8 +53,6 @@ macro_rules! labels {
         }
     };
 }
-
-pub(super) use labels;
 
 labels! {
     /// A connection's protocol.
@@ -120,6 +123,10 @@ labels! {
         Metrics => "metrics",
         /// `GET /` by a browser.
         Page => "page",
+        /// `/history`.
+        History => "history",
+        /// `/questions`.
+        Questions => "questions",
         /// Anything else, including preflights and unparsable requests.
         Other => "other",
     }
@@ -152,40 +159,20 @@ impl StatusClass {
     }
 }
 
-/// The labels of the request counter.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct RequestLabels {
-    /// The endpoint.
-    pub endpoint: Endpoint,
-    /// The status class.
-    pub status: StatusClass,
-}
+/// Two labels, with a series for each pair of their members.
+impl<A: Label, B: Label> Label for (A, B) {
+    const COUNT: usize = A::COUNT * B::COUNT;
 
-impl<L: Label> Label for (L, StatusClass) {
     fn members() -> impl Iterator<Item = Self> {
-        L::members().flat_map(|label| StatusClass::members().map(move |status| (label, status)))
+        A::members().flat_map(|first| B::members().map(move |second| (first, second)))
     }
 
     fn index(self) -> usize {
-        self.0.index() * StatusClass::MEMBERS.len() + self.1.index()
+        self.0.index() * B::COUNT + self.1.index()
     }
 
     fn labels(self) -> Vec<(&'static str, &'static str)> {
         [self.0.labels(), self.1.labels()].concat()
-    }
-}
-
-impl Label for RequestLabels {
-    fn members() -> impl Iterator<Item = Self> {
-        <(Endpoint, StatusClass)>::members().map(|(endpoint, status)| Self { endpoint, status })
-    }
-
-    fn index(self) -> usize {
-        (self.endpoint, self.status).index()
-    }
-
-    fn labels(self) -> Vec<(&'static str, &'static str)> {
-        (self.endpoint, self.status).labels()
     }
 }
 
@@ -263,29 +250,6 @@ labels! {
     }
 }
 
-/// The labels of the admin action counter.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct AdminLabels {
-    /// The action.
-    pub action: AdminAction,
-    /// Its outcome.
-    pub outcome: AdminOutcome,
-}
-
-impl Label for AdminLabels {
-    fn members() -> impl Iterator<Item = Self> {
-        AdminAction::members().flat_map(|action| AdminOutcome::members().map(move |outcome| Self { action, outcome }))
-    }
-
-    fn index(self) -> usize {
-        self.action.index() * AdminOutcome::MEMBERS.len() + self.outcome.index()
-    }
-
-    fn labels(self) -> Vec<(&'static str, &'static str)> {
-        [self.action.labels(), self.outcome.labels()].concat()
-    }
-}
-
 labels! {
     /// The outcome of a push notification.
     pub PushOutcome as "outcome" {
@@ -313,9 +277,6 @@ labels! {
 }
 
 impl LaggingOver {
-    /// The number of thresholds.
-    pub const COUNT: usize = Self::MEMBERS.len();
-
     /// Returns the threshold in bytes.
     #[must_use]
     pub const fn bytes(self) -> usize {
@@ -334,6 +295,60 @@ labels! {
         Applied => "applied",
         /// A setting was invalid or needs a restart. Nothing changed.
         Refused => "refused",
+    }
+}
+
+labels! {
+    /// Why events were removed from the stored history.
+    pub RemovalReason as "reason" {
+        /// They were older than `AEP_HISTORY_AGE`.
+        Age => "age",
+        /// The history had reached `AEP_HISTORY_BYTES`.
+        Size => "size",
+        /// Their session was erased.
+        Erasure => "erasure",
+    }
+}
+
+labels! {
+    /// A relay's role on a store's lease.
+    pub LeaseRole as "role" {
+        /// The relay holds the lease and serves the store.
+        Active => "active",
+        /// The relay waits to take over.
+        Standby => "standby",
+    }
+}
+
+labels! {
+    /// Why a scoped token was refused.
+    pub TokenRefusal as "reason" {
+        /// Neither a configured token nor a JWT.
+        Unknown => "unknown",
+        /// A JWT that cannot be decoded, or has an invalid standard claim.
+        Malformed => "malformed",
+        /// `iss` is not a configured issuer.
+        Issuer => "issuer",
+        /// No key has the JWT's `kid`.
+        UnknownKey => "unknown-key",
+        /// The signature is wrong.
+        Signature => "signature",
+        /// A logout token, or a token that is bound to a key.
+        Kind => "token-type",
+        /// `aud` is not a configured audience.
+        Audience => "audience",
+        /// The claims do not meet `require`.
+        Require => "require",
+        /// The grants are malformed or too many.
+        Grants => "grants",
+        /// `nbf` is in the future.
+        NotYetValid => "not-yet-valid",
+        /// `exp` has passed.
+        Expired => "expired",
+        /// The token was revoked, or lost a grant during a request.
+        Revoked => "revoked",
+        /// The token could not be checked, and the client was told to retry.
+        Unavailable => "unavailable",
     }
 }
 
@@ -356,12 +371,12 @@ mod tests {
         assert_members_distinct_and_ordered::<Ending>();
         assert_members_distinct_and_ordered::<Endpoint>();
         assert_members_distinct_and_ordered::<StatusClass>();
-        assert_members_distinct_and_ordered::<RequestLabels>();
+        assert_members_distinct_and_ordered::<(Endpoint, StatusClass)>();
         assert_members_distinct_and_ordered::<RejectionCode>();
         assert_members_distinct_and_ordered::<EvictionCause>();
         assert_members_distinct_and_ordered::<CommandOutcome>();
         assert_members_distinct_and_ordered::<PushOutcome>();
-        assert_members_distinct_and_ordered::<AdminLabels>();
+        assert_members_distinct_and_ordered::<(AdminAction, AdminOutcome)>();
         assert_members_distinct_and_ordered::<LaggingOver>();
         assert_members_distinct_and_ordered::<ReloadOutcome>();
     }

@@ -1,8 +1,7 @@
 //! Defines the Prometheus metrics.
 //!
-//! [`CoreMetrics`] is released and cannot gain fields, so new metrics go in the table in `metrics/features.rs`. In both
-//! tables, a row's doc comment is the help text, and the metric's name is `aep_relay_` plus the field's name. A row's
-//! type is [`Counter`], [`Gauge`] or [`Histogram`], or [`Counters`] or [`Gauges`] for one value per member of a label.
+//! `metrics/table.rs` lists them. A core counts through `Outbox::metrics` or [`Metrics::core`], and another thread
+//! through [`Metrics::thread`].
 //!
 //! Each core and each named thread is the only writer of its own [`CoreMetrics`], so counting is a plain load and store
 //! without contention. A scrape sums the sets. Connections and busy time are reported per core, to show the balance
@@ -12,229 +11,30 @@
 //! limits, and `metrics/process.rs` the `process_` metrics. `metrics/metrics_doc_tests.rs` generates
 //! `docs/reference/metrics.md` from the exposition.
 
-/// Declares a set of metrics: the struct, and the list of its rows for the exposition.
-macro_rules! table {
-    (
-        $(#[$meta:meta])* pub struct $name:ident, rows $rows:ident, fields $visibility:vis,
-        $(#[doc = $help:literal] $field:ident: $kind:ty,)*
-    ) => {
-        $(#[$meta])*
-        #[derive(Debug, Default)]
-        // Two cores' counters never share a cache line, nor the pair of lines that is prefetched together.
-        #[repr(align(128))]
-        pub struct $name {
-            $(#[doc = $help] $visibility $field: $kind,)*
-        }
-
-        pub(in crate::ops::metrics) const $rows: &[MetricRow<$name>] = &[$(MetricRow {
-            name: stringify!($field),
-            help: $help,
-            value: |set| &set.$field,
-        },)*];
-    };
-}
-
 mod exposition;
-mod features;
 mod labels;
 mod limit_usage;
 #[cfg(all(test, target_os = "linux"))]
 mod metrics_doc_tests;
 mod process;
+mod table;
 mod value;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub use exposition::Format;
-pub(crate) use features::FeatureMetrics;
-pub(crate) use features::refusals::TokenRefusal;
-pub(crate) use features::removals::RemovalReason;
-pub(crate) use features::roles::LeaseRole;
-pub(crate) use features::routes::RouteLabel;
 pub use labels::{
-    AdminAction, AdminLabels, AdminOutcome, CommandOutcome, ConnectionKind, Ending, Endpoint, EvictionCause, Label,
-    LaggingOver, PushOutcome, RejectionCode, ReloadOutcome, RequestLabels, StatusClass,
+    AdminAction, AdminOutcome, CommandOutcome, ConnectionKind, Ending, Endpoint, EvictionCause, Label, LaggingOver,
+    LeaseRole, PushOutcome, RejectionCode, ReloadOutcome, RemovalReason, StatusClass, TokenRefusal,
 };
+pub use table::CoreMetrics;
 pub use value::{Counter, Counters, Gauge, Gauges, Histogram};
 
 use crate::base::write_status::WriteStatuses;
 use crate::limits::Limits;
 use crate::ops::principals::PrincipalTable;
 use limit_usage::LimitRow;
-use value::{MetricValue, Sample};
-
-table! {
-    /// The metrics of one core, written by that core alone.
-    pub struct CoreMetrics, rows ROWS, fields pub,
-
-    /// Open connections.
-    connections: Gauges<ConnectionKind>,
-    /// Connections accepted.
-    accepted: Counter,
-    /// Connections rejected with 503 at the connection or file descriptor limit.
-    refused: Counter,
-    /// New connections moved to a core that had fewer connections.
-    handed_over: Counter,
-    /// TLS handshakes completed, resumed sessions included.
-    tls_handshakes: Counter,
-    /// TLS handshakes that resumed an earlier session.
-    tls_resumptions: Counter,
-    /// TLS handshakes that failed or timed out, including plain HTTP requests. AEP_LOG=debug shows the errors.
-    tls_handshake_failures: Counter,
-    /// Earliest expiry in the TLS certificate chain, as a Unix time; 0 without TLS.
-    tls_certificate_expiry_seconds: Gauge,
-    /// Connections closed. For devices, slow-consumer is close code 1013 and conflict is 4002.
-    endings: Counters<Ending>,
-    /// HTTP requests answered.
-    requests: Counters<RequestLabels>,
-    /// Time from receiving a complete publish request to queueing its 202 response, including fan-out to cores.
-    publish_seconds: Histogram,
-    /// Time that an event waits for its core to write it, excluding slow consumers and AEP_WRITE_DELAY.
-    delivery_seconds: Histogram,
-    /// Connections with a full socket buffer, by the further bytes that wait in the relay.
-    lagging: Gauges<LaggingOver>,
-    /// Bytes read from sockets.
-    bytes_in: Counter,
-    /// Bytes written to sockets.
-    bytes_out: Counter,
-    /// Socket write calls that wrote at least one byte.
-    writes: Counter,
-    /// Event loop iterations.
-    turns: Counter,
-    /// Duration of event loop iterations, excluding waits for I/O. Expect under 10 ms unless events reach 1 MiB.
-    turn_seconds: Histogram,
-    /// Event loop iterations that ended with backpressure on publishers.
-    congested_turns: Counter,
-    /// Bytes of inter-core messages waiting to be processed.
-    mailbox_bytes: Gauge,
-    /// Bytes of shared buffers that hold events being delivered.
-    delivery_block_bytes: Gauge,
-    /// Bytes held in the backlogs of slow consumers.
-    backlog_bytes: Gauge,
-    /// Bytes of requests, bodies and messages being received, and of large ones that wait to be processed.
-    receiving_bytes: Gauge,
-    /// Bytes used to store hello messages, subscriptions and session claims.
-    remembered_bytes: Gauge,
-    /// Activity events accepted, duplicates included.
-    events_in: Counter,
-    /// Accepted events that AEP_VALIDATE=strict would refuse.
-    events_nonconforming: Counter,
-    /// Activity events and batches rejected.
-    rejected: Counters<RejectionCode>,
-    /// Events whose source and id were already in the session's replay buffer.
-    duplicates: Counter,
-    /// Activity events queued for delivery, counted once per consumer.
-    deliveries: Counter,
-    /// Debug and info events dropped for slow consumers, counted once per consumer.
-    dropped: Counter,
-    /// Activity relay consumers disconnected for being too slow.
-    slow_consumers: Counter,
-    /// Open SSE streams and WebSocket subscriptions on the activity relay.
-    subscriptions: Gauge,
-    /// Replays started, including those of slow consumers that catch up by cursor.
-    replays: Counter,
-    /// Gap and replay-exhausted notices sent to consumers that asked for events that are gone.
-    replay_exhausted: Counter,
-    /// Sessions in the replay buffers.
-    sessions: Gauge,
-    /// Sessions evicted from the replay buffers, by the limit that was reached.
-    sessions_evicted: Counters<EvictionCause>,
-    /// Bytes used by replay buffers.
-    replay_bytes: Gauge,
-    /// Control commands.
-    commands: Counters<CommandOutcome>,
-    /// Events appended to session logs, counted once per log.
-    session_entries: Counter,
-    /// Tracked deliveries waiting to be acknowledged.
-    session_pending: Gauge,
-    /// Retries of tracked deliveries. Many retries with few dead letters suggest too short an ack_timeout_ms.
-    session_retries: Counter,
-    /// Tracked deliveries that were acknowledged.
-    session_acknowledged: Counter,
-    /// Tracked deliveries that became dead letters.
-    session_dead_letters: Counter,
-    /// Events marked at_least_once or replayable that matched no tracked subscription.
-    session_unmatched: Counter,
-    /// Tracked subscriptions whose session has timed out.
-    session_dormant_subscriptions: Gauge,
-    /// Absent workers' tracked subscriptions ended by AEP_SUBSCRIPTION_EXPIRY or AEP_SESSION_MAX_DORMANT.
-    session_subscriptions_expired: Counter,
-    /// Open connections of registered devices.
-    device_routes: Gauge,
-    /// Timeline updates sent to phones.
-    device_updates: Counter,
-    /// Updates dropped because a phone's queue or the memory for updates was full, counted once per phone.
-    device_updates_dropped: Counter,
-    /// Late or duplicate desktop replies, which matched no pending call.
-    device_replies_ignored: Counter,
-    /// Device frames dropped by the rate limit.
-    device_frames_dropped: Counter,
-    /// Duration of commits to the delivery database.
-    store_commit_seconds: Histogram,
-    /// Changes committed to the delivery database.
-    store_changes: Counter,
-    /// Failed writes to the delivery database.
-    store_failures: Counter,
-    /// Bytes waiting to be written to the delivery database. Above 64 MiB, posting a tracked event gets 500.
-    store_queue_bytes: Gauge,
-    /// Dead letters currently stored.
-    dead_letters: Gauge,
-    /// Dead letters deleted to stay within the limit of 1,000,000.
-    dead_letters_pushed_out: Counter,
-    /// Duration of account database queries, including time in the queue.
-    account_question_seconds: Histogram,
-    /// Account database queries queued or in flight.
-    account_questions: Gauge,
-    /// Account database queries that failed or timed out.
-    account_failures: Counter,
-    /// Finished push notifications.
-    pushes: Counters<PushOutcome>,
-    /// Push notifications waiting to be sent to the push server.
-    push_queue: Gauge,
-    /// Relays whose heartbeats this relay receives, including itself. 0 without a cluster.
-    cluster_members: Gauge,
-    /// Age in whole seconds of the oldest write that this relay has not read back from NATS.
-    cluster_lag_seconds: Gauge,
-    /// Records in NATS that this relay has yet to read.
-    cluster_lag_records: Gauge,
-    /// Bytes of events waiting to be stored in NATS.
-    cluster_queue_bytes: Gauge,
-    /// Records read from NATS.
-    cluster_records: Counter,
-    /// Invalid records and lines skipped in the NATS stream.
-    cluster_rejected: Counter,
-    /// Times that records were missing from the NATS stream.
-    cluster_gaps: Counter,
-    /// Sessions loaded from NATS so that a consumer could resume.
-    cluster_cold_reads: Counter,
-    /// Attempts to fetch a JWT issuer's keys from jwks-url.
-    jwks_fetches: Counter,
-    /// Failed attempts to fetch a JWT issuer's keys.
-    jwks_failures: Counter,
-    /// Actions requested through the admin API.
-    admin_actions: Counters<AdminLabels>,
-    /// 1 while /readyz reports that the relay is not ready, otherwise 0.
-    not_ready: Gauge,
-    /// Cores whose event loop has been stuck for five seconds. Requires the admin listener or the systemd watchdog.
-    hanging_cores: Gauge,
-    /// Configuration reloads.
-    config_reloads: Counters<ReloadOutcome>,
-}
-
-struct MetricRow<S> {
-    name: &'static str,
-    help: &'static str,
-    value: fn(&S) -> &dyn MetricValue,
-}
-
-impl CoreMetrics {
-    /// Returns the open connections of all kinds.
-    #[must_use]
-    pub fn open_connections(&self) -> u64 {
-        ConnectionKind::members().map(|kind| self.connections.value(kind)).sum()
-    }
-}
 
 /// The usage of one limit.
 #[derive(Debug, Clone, Copy)]
@@ -252,8 +52,6 @@ pub struct LimitUsage {
 pub struct Metrics {
     /// The cores' sets, then the threads'.
     sets: Arc<[Arc<CoreMetrics>]>,
-    /// One set for each of `sets`.
-    feature_sets: Arc<[Arc<FeatureMetrics>]>,
     cores: usize,
     threads: Arc<[&'static str]>,
     limit_rows: Arc<[LimitRow]>,
@@ -274,10 +72,8 @@ impl Metrics {
     #[must_use]
     pub fn with_threads(cores: usize, threads: &[&'static str]) -> Self {
         let sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
-        let feature_sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
         Self {
             sets,
-            feature_sets,
             cores,
             threads: threads.into(),
             limit_rows: Arc::default(),
@@ -309,17 +105,6 @@ impl Metrics {
     #[must_use]
     pub fn core(&self, index: usize) -> Arc<CoreMetrics> {
         self.sets.get(..self.cores).and_then(|cores| cores.get(index)).cloned().unwrap_or_default()
-    }
-
-    /// Returns the feature metrics of a named thread. The values of an unknown thread are not reported.
-    pub(crate) fn thread_feature_metrics(&self, name: &str) -> Arc<FeatureMetrics> {
-        let place = self.threads.iter().position(|thread| *thread == name);
-        place.and_then(|place| self.feature_sets.get(self.cores + place)).cloned().unwrap_or_default()
-    }
-
-    /// Returns the feature metrics of a core. The values of an unknown core are not reported.
-    pub(crate) fn core_feature_metrics(&self, index: usize) -> Arc<FeatureMetrics> {
-        self.feature_sets.get(..self.cores).and_then(|cores| cores.get(index)).cloned().unwrap_or_default()
     }
 
     pub(crate) fn principal_table(&self) -> &Arc<PrincipalTable> {
@@ -357,10 +142,9 @@ impl Metrics {
     ///
     /// These are not among the exported limits, whose alert would fire for a history that has reached its normal size.
     pub(crate) fn storage_usage(&self) -> impl Iterator<Item = LimitUsage> {
-        let sum = |value: fn(&FeatureMetrics) -> u64| self.feature_sets.iter().map(|set| value(set)).sum::<u64>();
-        let history_bytes = sum(|set| set.history_bytes.value());
-        let size = sum(|set| set.disk_size_bytes.value());
-        let free = sum(|set| set.disk_free_bytes.value());
+        let history_bytes = self.sum(|set| set.history_bytes.value());
+        let size = self.sum(|set| set.disk_size_bytes.value());
+        let free = self.sum(|set| set.disk_free_bytes.value());
 
         let history = LimitUsage { what: "history-bytes", used: history_bytes, max: self.history_bytes_max };
         let disk = LimitUsage { what: "disk-bytes", used: size.saturating_sub(free), max: size };
@@ -399,7 +183,7 @@ mod tests {
         second.events_in.add(4);
         second.connections.raise(ConnectionKind::EventStream);
         second.endings.increment(Ending::SlowConsumer);
-        first.requests.increment(RequestLabels { endpoint: Endpoint::Events, status: StatusClass::from_status(202) });
+        first.requests.increment((Endpoint::Events, StatusClass::from_status(202)));
         first.turn_seconds.observe(Duration::from_millis(7));
         second.turn_seconds.observe(Duration::from_millis(1500));
         first.sessions.set(5);
@@ -449,32 +233,21 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_metric_is_served_under_both_names() {
-        let metrics = Metrics::new(1);
-        metrics.core(0).bytes_in.add(5);
-        let text = exposition_without_process_metrics(&metrics);
-        assert!(text.contains("\naep_relay_network_receive_bytes_total 5\n"), "{text}");
-        assert!(text.contains("\n# HELP aep_relay_bytes_in_total Alias of"), "{text}");
-        assert!(text.contains("\naep_relay_bytes_in_total 5\n"), "{text}");
-    }
-
-    #[test]
     fn exposition_line_count_is_independent_of_metric_values() {
         let metrics = Metrics::new(3);
         let before = exposition_without_process_metrics(&metrics).lines().count();
         let core = metrics.core(1);
-        core.requests.increment(RequestLabels { endpoint: Endpoint::Other, status: StatusClass::from_status(777) });
+        core.requests.increment((Endpoint::Other, StatusClass::from_status(777)));
         core.rejected.increment(RejectionCode::InvalidEvent);
-        core.bytes_out.add(u64::MAX);
-        core.bytes_out.add(u64::MAX);
+        core.network_transmit_bytes.add(u64::MAX);
+        core.network_transmit_bytes.add(u64::MAX);
         assert_eq!(exposition_without_process_metrics(&metrics).lines().count(), before);
     }
 
     #[test]
     fn every_metric_name_and_help_text_is_valid_in_the_exposition() {
         let mut names = HashSet::new();
-        let features = features::FEATURE_ROWS.iter().map(|row| (row.name, row.help));
-        for (name, help) in ROWS.iter().map(|row| (row.name, row.help)).chain(features) {
+        for table::MetricRow { name, help, .. } in table::ROWS {
             assert!(names.insert(name), "{name} is defined twice");
             assert!(help.starts_with(' ') && help.ends_with('.'), "{name}: {help:?}");
             assert!(!name.ends_with("_total"), "{name}: the _total suffix is added automatically");

@@ -18,7 +18,7 @@ use crate::engine::service::{
     SendLane, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::{Limits, QueueShare};
-use crate::ops::metrics::FeatureMetrics;
+use crate::ops::metrics::CoreMetrics;
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::websocket::frame::encode_text;
 
@@ -61,7 +61,7 @@ pub(crate) struct SimOutbox<M> {
     blocks: Vec<Block>,
     next_block: u64,
     limits: Limits,
-    pub(crate) feature_metrics: FeatureMetrics,
+    pub(crate) metrics: CoreMetrics,
     /// Outgoing messages in order: whether each uses the ingest lane, its destination, and the message.
     pub(crate) mail: VecDeque<(bool, CoreId, SizedMail<M>)>,
     ingest_bytes: IngestBytes,
@@ -94,7 +94,7 @@ impl<M> SimOutbox<M> {
             blocks: (0..LANES).map(|_| Block::default()).collect(),
             next_block: 1,
             limits,
-            feature_metrics: FeatureMetrics::default(),
+            metrics: CoreMetrics::default(),
             mail: VecDeque::new(),
             ingest_bytes,
             undone: UnprocessedBytes::default(),
@@ -200,8 +200,8 @@ impl<M> Outbox for SimOutbox<M> {
         &self.limits
     }
 
-    fn extra_metrics(&self) -> &FeatureMetrics {
-        &self.feature_metrics
+    fn metrics(&self) -> &CoreMetrics {
+        &self.metrics
     }
 
     fn cores(&self) -> usize {

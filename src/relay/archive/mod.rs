@@ -26,7 +26,7 @@ use tracing::{error, info, warn};
 use crate::base::time::whole_ms;
 use crate::base::write_status::WriteStatus;
 use crate::engine::service::CoreId;
-use crate::ops::metrics::FeatureMetrics;
+use crate::ops::metrics::CoreMetrics;
 use crate::ops::principals::PrincipalUsage;
 use crate::relay::buffer::agent_hash;
 use crate::relay::cursor::CursorTimeline;
@@ -82,7 +82,7 @@ pub(crate) struct ArchiveWorker {
     database: HistoryDatabase,
     shared: Arc<Shared>,
     status: Arc<ArchiveStatus>,
-    metrics: Arc<FeatureMetrics>,
+    metrics: Arc<CoreMetrics>,
     parser: Parser,
     requests: Receiver<(CoreId, ArchiveRequest)>,
     /// The request that ended the last wait.
@@ -126,7 +126,7 @@ impl ArchiveWorker {
         mut database: HistoryDatabase,
         relays: impl IntoIterator<Item = &'a mut Relay>,
         shared: Arc<Shared>,
-        metrics: Arc<FeatureMetrics>,
+        metrics: Arc<CoreMetrics>,
     ) -> HistoryResult<Self> {
         let (sender, requests) = unbounded();
         let status = Arc::new(ArchiveStatus::default());

@@ -74,7 +74,7 @@ impl EvictionReport {
         if count == 0 || store.keeps_evicted_events() {
             return;
         }
-        out.extra_metrics().active_sessions_evicted.add(count);
+        out.metrics().active_sessions_evicted.add(count);
         if shared.counts.active_evictions.record_and_count_if_due(now).is_some() {
             warn!(
                 limit = shared.limits.sessions_max,

@@ -58,7 +58,7 @@ impl SweepSchedule {
         let wait = summary.next_ms.map(|next_ms| Duration::from_millis(next_ms - now_ms));
         self.due = wait.map(|wait| now.after(wait.clamp(SWEEP_INTERVAL, WAIT_MAX)));
         self.earliest = Some(now.after(SWEEP_INTERVAL));
-        let metrics = out.extra_metrics();
+        let metrics = out.metrics();
         metrics.open_questions.set(summary.open.count);
         metrics.oldest_question_seconds.set_start_time(summary.open.oldest_ms);
         metrics.answerable_questions.set(summary.answerable.count);

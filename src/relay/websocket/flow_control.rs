@@ -114,7 +114,7 @@ impl FlowControl {
 
         for message in std::mem::take(&mut self.deferred) {
             if closing.contains(&message.conn) || clients.get(message.conn).is_none() {
-                out.extra_metrics().history_events_refused.increment();
+                out.metrics().history_events_refused.increment();
                 out.resume(message.conn);
             } else {
                 self.deferred.push_back(message);

@@ -7,12 +7,12 @@ use tracing::{info, warn};
 
 use crate::base::time::whole_ms;
 use crate::ops::health::{LeaseStatus, RelayHealth};
-use crate::ops::metrics::{FeatureMetrics, LeaseRole};
+use crate::ops::metrics::{CoreMetrics, LeaseRole};
 use crate::store::leased::{LeaseSnapshot, SqlError};
 
 pub(super) struct LeaseReporter {
     status: LeaseStatus,
-    metrics: Arc<FeatureMetrics>,
+    metrics: Arc<CoreMetrics>,
     vitals: Arc<RelayHealth>,
     /// The term of another relay that was last logged.
     logged_term: Option<u64>,
@@ -23,7 +23,7 @@ pub(super) struct LeaseReporter {
 }
 
 impl LeaseReporter {
-    pub(super) fn new(store: &str, metrics: Arc<FeatureMetrics>, vitals: Arc<RelayHealth>) -> Self {
+    pub(super) fn new(store: &str, metrics: Arc<CoreMetrics>, vitals: Arc<RelayHealth>) -> Self {
         let status = LeaseStatus {
             store: store.to_owned(),
             role: "",

@@ -156,11 +156,8 @@ impl Failover {
         shutdown: &ShutdownControl,
     ) -> Result<LeaseThread, Box<dyn Error>> {
         let Self { lease, sessions, devices, stop: (stopper, stop) } = self;
-        let reporter = LeaseReporter::new(
-            &config.failover.store_name,
-            metrics.thread_feature_metrics(LEASE),
-            Arc::clone(&shutdown.vitals),
-        );
+        let reporter =
+            LeaseReporter::new(&config.failover.store_name, metrics.thread(LEASE), Arc::clone(&shutdown.vitals));
         let address = advertised_address(engine.address(), config.limits.tls);
 
         let config = config.clone();

@@ -56,7 +56,7 @@ impl OwnerState {
 
     /// Counts an event that is not sent because it has expired. The protocol has no notice for that.
     pub(super) fn count_skipped_expired_event(&self) {
-        self.shared.metrics.core_feature_metrics(self.core.0.into()).session_expired_skipped.increment();
+        self.shared.metrics.core(self.core.0.into()).session_expired_skipped.increment();
     }
 }
 

@@ -11,7 +11,7 @@ use aep_relay::engine::service::{ConnId, CoreId};
 use aep_relay::gateway::{Gateway, GatewayConfig, LiveSettings, Protocols};
 use aep_relay::limits::{DeviceLimits, Limits};
 use aep_relay::ops::auth::{Access, Token};
-use aep_relay::ops::metrics::{Endpoint, Metrics, RequestLabels, StatusClass};
+use aep_relay::ops::metrics::{Endpoint, Metrics, StatusClass};
 use aep_relay::ops::origins::Origins;
 use aep_relay::relay::{Relay, Shared};
 
@@ -299,11 +299,8 @@ fn each_route_enforces_its_own_access_rule() {
 #[test]
 fn deferred_response_is_counted_like_an_immediate_one() {
     let (server, _) = start_three_protocol_server(1, None);
-    let count = |endpoint, status| {
-        server
-            .metrics
-            .sum(|core| core.requests.value(RequestLabels { endpoint, status: StatusClass::from_status(status) }))
-    };
+    let count =
+        |endpoint, status| server.metrics.sum(|core| core.requests.value((endpoint, StatusClass::from_status(status))));
     let mut client = server.connect();
     send_request(&mut client, "GET /notes/one", "", "");
     read_response(&mut client);

@@ -86,7 +86,7 @@ fn a_burst_stays_unread_during_a_stall_and_is_then_accepted() {
             wait_until("the limit is reached", || input_bytes(relay) >= MIB);
 
             expect_large_and_gzipped_posts_to_pass(relay, protocol.other());
-            let read = relay.metric_sum("bytes_in", "") as usize;
+            let read = relay.metric_sum("network_receive_bytes", "") as usize;
             assert!(read < POSTS * LARGE * 3 / 4, "{read} bytes were read");
             drop(stall);
         });
@@ -218,7 +218,7 @@ fn throttled_websockets_stay_within_the_limit_and_delay_no_post() {
     for protocol in Protocol::BOTH {
         expect_large_and_gzipped_posts_to_pass(&relay, protocol);
     }
-    let read = relay.metric_sum("bytes_in", "") as usize;
+    let read = relay.metric_sum("network_receive_bytes", "") as usize;
     assert!(read < agents.len() * LARGE / 2, "{read} bytes were read");
 }
 
@@ -243,10 +243,10 @@ fn short_messages_of_another_token_pass_throttled_websockets() {
     // The first event uses up the rate, and the others wait.
     let mut agents: Vec<Ws> = (0..7).map(|_| Ws::connect_with_role(&relay, "emitter", "coder")).collect();
     for (number, agent) in agents.iter_mut().enumerate() {
-        let read = relay.metric_sum("bytes_in", "") as usize;
+        let read = relay.metric_sum("network_receive_bytes", "") as usize;
         agent.send_text(Protocol::Activity.event(number, LARGE));
         wait_until("the message is read", || {
-            relay.metric_sum("bytes_in", "") as usize >= read + LARGE || input_bytes(&relay) >= MIB
+            relay.metric_sum("network_receive_bytes", "") as usize >= read + LARGE || input_bytes(&relay) >= MIB
         });
     }
 

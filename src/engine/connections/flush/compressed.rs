@@ -89,10 +89,10 @@ fn compress_queue_front(conn: &mut Connection, resources: &mut CoreResources) ->
         // The socket will report only the encoded length.
         protocol.on_bytes_sent(used.saturating_sub(encoded.len()));
     }
-    resources.feature_metrics.compression_input_bytes.add(used as u64);
-    resources.feature_metrics.compression_output_bytes.add(encoded.len() as u64);
+    resources.metrics.compression_input_bytes.add(used as u64);
+    resources.metrics.compression_output_bytes.add(encoded.len() as u64);
     if work > 0 {
-        resources.feature_metrics.compressors.set(compressors.active_compressor_count() as u64);
+        resources.metrics.compressors.set(compressors.active_compressor_count() as u64);
     }
     work
 }

@@ -36,7 +36,7 @@ impl FlushBudget {
         {
             // The budget's last call is a plain write, which is not limited to one slice.
             let written = if may_lend(conn) && self.calls > 1 {
-                let lent_bytes = &resources.feature_metrics.sendfile_bytes;
+                let lent_bytes = &resources.metrics.sendfile_bytes;
                 resources.output.lend_or_write_once(&mut conn.socket, &mut conn.queue, lent_bytes)
             } else {
                 resources.output.write_queue_once(&mut conn.socket, &mut conn.queue)
@@ -58,7 +58,7 @@ impl FlushBudget {
 
         resources.update_backlog_totals(conn, backlog_before);
         resources.metrics.writes.add((calls_before - self.calls) as u64);
-        resources.metrics.bytes_out.add(sent as u64);
+        resources.metrics.network_transmit_bytes.add(sent as u64);
         resources.log.record_bytes_written(of.id, sent);
 
         match result {
@@ -99,7 +99,7 @@ impl ConnectionMut<'_> {
     #[inline(always)]
     pub(super) fn count_write_and_resume_waiting_work(&mut self, sent: usize) {
         self.resources.metrics.writes.increment();
-        self.resources.metrics.bytes_out.add(sent as u64);
+        self.resources.metrics.network_transmit_bytes.add(sent as u64);
         self.resources.log.record_bytes_written(self.id, sent);
         self.resume_work_waiting_for_write(sent);
     }

@@ -25,7 +25,7 @@ use crate::engine::service::{
 };
 use crate::limits::Limits;
 use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, QueueShare};
-use crate::ops::metrics::FeatureMetrics;
+use crate::ops::metrics::CoreMetrics;
 use crate::wire::http1::response::encode_interim_continue;
 use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
 
@@ -121,8 +121,8 @@ impl<M: Mail> Outbox for Context<M> {
         &self.resources.limits
     }
 
-    fn extra_metrics(&self) -> &FeatureMetrics {
-        &self.resources.feature_metrics
+    fn metrics(&self) -> &CoreMetrics {
+        &self.resources.metrics
     }
 
     fn cores(&self) -> usize {

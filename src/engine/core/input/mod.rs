@@ -124,7 +124,7 @@ impl SocketReader {
         }
 
         let resources = &mut host.context_mut().resources;
-        resources.metrics.bytes_in.add(read as u64);
+        resources.metrics.network_receive_bytes.add(read as u64);
         resources.log.record_bytes_read(id, read);
         if let Some(mut conn) = host.find_connection(id) {
             conn.update_receive_usage();

@@ -133,8 +133,7 @@ impl<S: Service> ServiceHost<S> {
     /// Passes a request to the service, unless it must wait. Returns `None` if the engine has refused the request.
     fn dispatch_request(&mut self, id: ConnId, head: &RequestHead<'_>) -> Option<Verdict> {
         let fields = self.context_mut().resources.spare.take_headers();
-        let terms = self.service().terms_in(Some(head), fields);
-        let route = if terms.endpoint == Endpoint::Other { self.service().route_label(head) } else { None };
+        let terms = self.service().terms(Some(head), fields);
         let is_passed_on = self.should_pass_to_service(LateInput::Request(head));
         let compresses = self.context().resources.limits.compression;
 
@@ -146,7 +145,7 @@ impl<S: Service> ServiceHost<S> {
             protocol.set_compression_offer(CompressionOffer::from_head(head));
         }
         let endpoint = terms.endpoint;
-        protocol.set_response_metadata(terms, route);
+        protocol.set_response_metadata(terms);
 
         if head.expect_other {
             self.reject_request(id, HttpError::Expectation);

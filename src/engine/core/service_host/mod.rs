@@ -127,7 +127,7 @@ impl<S: Service> ServiceHost<S> {
         protocol.prepare_error_response();
         let has_valid_head = protocol.has_response_metadata();
         if !has_valid_head {
-            protocol.set_response_metadata(self.service.terms(None), None);
+            protocol.set_response_metadata(self.service.terms(None, Vec::new()));
         }
         let response =
             response.unwrap_or_else(|| self.service.refusal(fault, protocol.is_request_dispatched().then_some(id)));

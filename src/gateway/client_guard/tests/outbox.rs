@@ -10,7 +10,7 @@ use crate::engine::service::{
     Outbox, Pushed, Response, Run, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::QueueShare;
-use crate::ops::metrics::FeatureMetrics;
+use crate::ops::metrics::CoreMetrics;
 
 #[derive(Debug, Default)]
 pub(super) struct GuardOutbox {
@@ -19,7 +19,7 @@ pub(super) struct GuardOutbox {
     /// A connection whose response has not begun. All others are streams.
     pub(super) unanswered: Option<ConnId>,
     pub(super) resumed: Vec<ConnId>,
-    pub(super) metrics: FeatureMetrics,
+    pub(super) metrics: CoreMetrics,
 }
 
 macro_rules! never_called {
@@ -41,7 +41,7 @@ impl Outbox for GuardOutbox {
         CoreId(0)
     }
 
-    fn extra_metrics(&self) -> &FeatureMetrics {
+    fn metrics(&self) -> &CoreMetrics {
         &self.metrics
     }
 

@@ -185,7 +185,7 @@ impl Ledger {
 
         let is_crowded = self.recent.insert(fingerprint, at.now.after(window), capacity);
         if is_crowded {
-            shared.metrics.core_feature_metrics(self.core.0.into()).session_fingerprints_dropped.increment();
+            shared.metrics.core(self.core.0.into()).session_fingerprints_dropped.increment();
         }
         if is_crowded && let Some(count) = shared.dedup_log.record_and_count_if_due(at.now) {
             warn!(

@@ -224,7 +224,7 @@ impl Scenario {
     }
 
     fn skipped_expired_count(&self) -> u64 {
-        self.machine.protocol(0).shared.metrics.core_feature_metrics(0).session_expired_skipped.value()
+        self.machine.protocol(0).shared.metrics.core(0).session_expired_skipped.value()
     }
 
     #[track_caller]

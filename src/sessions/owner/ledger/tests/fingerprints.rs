@@ -50,7 +50,7 @@ fn only_a_fingerprint_that_is_evicted_early_is_counted_and_logged() {
         record(&mut ledger, "second", &shared);
 
         let was_logged = shared.dedup_log.record_and_count_if_due(START.now).is_none();
-        assert_eq!(shared.metrics.core_feature_metrics(0).session_fingerprints_dropped.value(), dropped);
+        assert_eq!(shared.metrics.core(0).session_fingerprints_dropped.value(), dropped);
         assert_eq!(was_logged, dropped > 0);
     }
 }
