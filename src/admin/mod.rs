@@ -32,6 +32,7 @@ use crate::engine::spawn;
 use crate::gateway::admin_queries::QueryResult;
 use crate::ops::metrics::{AdminAction, AdminOutcome};
 use crate::protocol::conn_map::ConnMap;
+use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::Path;
 use crate::protocol::{Protocol, Refused, Request, transport_binding};
@@ -277,6 +278,7 @@ fn read_body_if_json<T>(request: &Request<'_>, remember: impl FnOnce() -> T) -> 
 impl Protocol for AdminListener {
     type Mail = AdminMail;
     type Endpoint = AdminEndpoint;
+    const GROUP: Group = GROUP;
 
     fn paths(&self) -> &'static [Path<AdminEndpoint>] {
         PATHS
@@ -288,6 +290,7 @@ impl Protocol for AdminListener {
         conn: ConnId,
         endpoint: AdminEndpoint,
         request: &Request<'_>,
+        _principal: Option<&Arc<Principal>>,
     ) -> Verdict {
         let watched = &self.watched;
         let probe = |is_healthy: bool| {
@@ -369,10 +372,6 @@ impl Protocol for AdminListener {
         if let Some(step) = self.listings.get_mut(conn).map(ListCollector::skip_core) {
             self.send_list_query_or_respond(out.outbox(), conn, step);
         }
-    }
-
-    fn group(&self) -> Group {
-        GROUP
     }
 
     fn on_mail(&mut self, out: &mut dyn Post<AdminMail>, _: CoreId, mail: AdminMail) {

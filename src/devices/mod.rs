@@ -11,7 +11,6 @@
 //! This file implements [`Protocol`] and passes each message to its component.
 
 pub mod api;
-mod compat;
 pub mod context;
 pub mod error;
 pub mod frame;
@@ -48,6 +47,7 @@ use crate::protocol::leased_protocol::{LEASE_LOST, Leasable, LeasedRoutes};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
+use crate::protocol::routes::Path;
 use crate::protocol::shares::DEVICES;
 use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
@@ -369,8 +369,49 @@ impl Devices {
 
 impl Protocol for Devices {
     type Mail = DeviceMail;
+    type Endpoint = ApiRoute;
+    const GROUP: Group = DEVICES.group;
+    const ENFORCES_GRANTS: bool = true;
 
-    crate::protocol::compat::released_routing!(compat::endpoints::DeviceEndpoint, compat::endpoints::PATHS);
+    fn paths(&self) -> &'static [Path<ApiRoute>] {
+        api::ROUTES
+    }
+
+    fn on_request(
+        &mut self,
+        out: &mut dyn Post<DeviceMail>,
+        conn: ConnId,
+        route: ApiRoute,
+        request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
+    ) -> Verdict {
+        let login = principal.map_or_else(|| token_login_query(route, request), |principal| jwt_login_query(principal));
+        let Some(login) = login else { return Verdict::Respond(api::unauthorized()) };
+        if route == ApiRoute::Socket {
+            return self.begin_upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);
+        }
+
+        let unchecked = UncheckedRequest::for_route(route, request);
+        if !route.has_body() {
+            self.submit_login_query(out.out(), conn, login, PendingQuery::RequestLogin(conn, unchecked));
+            return Verdict::Later;
+        }
+
+        let bytes_max = DEVICE_BODY_BYTES_MAX;
+        match BodyKind::from_headers(request.head, bytes_max) {
+            Ok(BodyKind::Single) => {
+                self.bodies.insert(conn, (login, unchecked));
+                Verdict::ReadBody { tag: 0, bytes_max }
+            }
+            Ok(BodyKind::Lines) | Err(BodyRejection::Unsupported(_)) => {
+                let rule = "send an uncompressed body with Content-Type: application/json";
+                Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
+            }
+            Err(BodyRejection::TooLarge) => {
+                Verdict::Respond(refusal::http_error_response(HttpError::BodyTooLarge(bytes_max)))
+            }
+        }
+    }
 
     fn refusal(&self, refused: Refused) -> Response {
         refusal::rejection_response(refused)
@@ -381,10 +422,6 @@ impl Protocol for Devices {
         devices.number("routes", self.shared.metrics.sum(|core| core.device_routes.value()));
         devices.raw("draining", if self.is_draining { b"true" } else { b"false" });
         members.raw("devices", &devices.finish());
-    }
-
-    fn group(&self) -> Group {
-        DEVICES.group
     }
 
     fn on_body(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, _tag: u32, body: Vec<u8>) {
@@ -505,48 +542,9 @@ impl Protocol for Devices {
 }
 
 impl Leasable for Devices {
-    type Route = ApiRoute;
-    const GROUP: Group = DEVICES.group;
-
     fn routes() -> &'static LeasedRoutes<ApiRoute> {
         static ROUTES: LazyLock<LeasedRoutes<ApiRoute>> = LazyLock::new(|| LeasedRoutes::new(api::ROUTES));
         &ROUTES
-    }
-
-    fn serve(
-        &mut self,
-        out: &mut dyn Post<DeviceMail>,
-        conn: ConnId,
-        route: ApiRoute,
-        request: &Request<'_>,
-        principal: Option<&Arc<Principal>>,
-    ) -> Verdict {
-        let login = principal.map_or_else(|| token_login_query(route, request), |principal| jwt_login_query(principal));
-        let Some(login) = login else { return Verdict::Respond(api::unauthorized()) };
-        if route == ApiRoute::Socket {
-            return self.begin_upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);
-        }
-
-        let unchecked = UncheckedRequest::for_route(route, request);
-        if !route.has_body() {
-            self.submit_login_query(out.out(), conn, login, PendingQuery::RequestLogin(conn, unchecked));
-            return Verdict::Later;
-        }
-
-        let bytes_max = DEVICE_BODY_BYTES_MAX;
-        match BodyKind::from_headers(request.head, bytes_max) {
-            Ok(BodyKind::Single) => {
-                self.bodies.insert(conn, (login, unchecked));
-                Verdict::ReadBody { tag: 0, bytes_max }
-            }
-            Ok(BodyKind::Lines) | Err(BodyRejection::Unsupported(_)) => {
-                let rule = "send an uncompressed body with Content-Type: application/json";
-                Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
-            }
-            Err(BodyRejection::TooLarge) => {
-                Verdict::Respond(refusal::http_error_response(HttpError::BodyTooLarge(bytes_max)))
-            }
-        }
     }
 
     fn rejection_response(refused: Refused) -> Response {

@@ -130,6 +130,21 @@ macro_rules! call {
     };
 }
 
+/// Passes a request to `protocol`, unless it has a scoped token whose grants the protocol would ignore.
+fn serve_if_grants_are_enforced<P: Protocol>(
+    protocol: &mut P,
+    out: &mut dyn Post<P::Mail>,
+    conn: ConnId,
+    endpoint: P::Endpoint,
+    request: &Request<'_>,
+    principal: Option<&Arc<Principal>>,
+) -> Verdict {
+    if principal.is_some() && !P::ENFORCES_GRANTS {
+        return Verdict::Respond(protocol.access_refusal(AccessRefusal::NO_SCOPED_TOKENS));
+    }
+    protocol.on_request(out, conn, endpoint, request, principal)
+}
+
 impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     /// Combines three protocols. Pass [`DisabledProtocol`](super::DisabledProtocol) for an unused slot.
     #[must_use]
@@ -226,10 +241,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
             ($protocol:ident, $slot:ident, $endpoint:ident) => {{
                 self.slot_of.insert(conn, ProtocolSlot::$slot);
                 let out = &mut WrappingPost { post: out, wrap: OneOf::$slot };
-                match principal {
-                    Some(principal) => self.$protocol.on_scoped_request(out, conn, $endpoint, request, principal),
-                    None => self.$protocol.on_request(out, conn, $endpoint, request),
-                }
+                serve_if_grants_are_enforced(&mut self.$protocol, out, conn, $endpoint, request, principal)
             }};
         }
         match endpoint {

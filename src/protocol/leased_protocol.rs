@@ -11,7 +11,7 @@ use crossbeam_channel::{Receiver, Sender};
 use super::conn_map::ConnMap;
 use super::principal::{Principal, TokenLapse};
 use super::refusal::retry_after_header;
-use super::routes::{self, Auth, Path};
+use super::routes::{Auth, Path};
 use super::{AccessRefusal, Protocol, Refused, Request, SessionRateQuery};
 use crate::base::lease_term::LeaseTerm;
 use crate::base::time::{Deadline, Now};
@@ -44,31 +44,18 @@ impl<R: Copy> LeasedRoutes<R> {
     pub(crate) fn new(table: &[Path<R>]) -> Self {
         let methods = &[("GET", Auth::Open, LeasedRoute::Role), ("HEAD", Auth::Open, LeasedRoute::Role)];
         let mut paths = vec![Path { pattern: "/healthz/active", label: metrics::Endpoint::Health, methods }];
-        paths.extend(routes::map_route_table_endpoints(table, |route| Some(LeasedRoute::Protocol(route))));
+        paths.extend(table.iter().map(|&Path { pattern, label, methods }| {
+            let methods = methods.iter().map(|&(name, auth, route)| (name, auth, LeasedRoute::Protocol(route)));
+            Path { pattern, label, methods: methods.collect::<Vec<_>>().leak() }
+        }));
         Self(paths)
     }
 }
 
 /// A protocol that can be disabled or have a standby. The items without `self` let a standby answer for it.
-///
-/// The server routes requests with [`Leasable::routes`] and [`Leasable::serve`]. The protocol's own
-/// [`Protocol::Endpoint`] is a released enum, which cannot gain routes.
 pub(crate) trait Leasable: Protocol {
-    type Route: Copy + 'static;
-    const GROUP: Group;
-
-    fn routes() -> &'static LeasedRoutes<Self::Route>;
-
-    /// Handles an authenticated request. `principal` is set if the request has a scoped token, whose grants the
-    /// protocol must enforce.
-    fn serve(
-        &mut self,
-        out: &mut dyn Post<Self::Mail>,
-        conn: ConnId,
-        route: Self::Route,
-        request: &Request<'_>,
-        principal: Option<&Arc<Principal>>,
-    ) -> Verdict;
+    /// Returns [`Protocol::paths`] with the route that reports the relay's role.
+    fn routes() -> &'static LeasedRoutes<Self::Endpoint>;
 
     /// Does what [`Protocol::refusal`] does.
     fn rejection_response(refused: Refused) -> Response;
@@ -225,36 +212,14 @@ impl<P: Leasable> LeasedProtocol<P> {
             }
         }
     }
-
-    /// Returns the protocol's verdict on a request, or the standby's.
-    fn serve_request(
-        &mut self,
-        out: LeasedPost<'_, P>,
-        conn: ConnId,
-        route: LeasedRoute<P::Route>,
-        request: &Request<'_>,
-        principal: Option<&Arc<Principal>>,
-    ) -> Verdict {
-        let verdict = match route {
-            LeasedRoute::Role => Some(Verdict::Respond(match self.call_if_running(out, |_, _| ()) {
-                Some(()) => json_response(200, Vec::new(), &br#"{"role":"active"}"#[..]),
-                None => json_response(503, retry_after_header(), &br#"{"role":"standby"}"#[..]),
-            })),
-            LeasedRoute::Protocol(route) => {
-                self.call_if_running(out, |protocol, out| protocol.serve(out, conn, route, request, principal))
-            }
-        };
-        if let (Self::WhileActive(follower), Some(Verdict::ReadBody { .. })) = (self, &verdict) {
-            follower.bodies.insert(conn, ());
-        }
-        verdict.unwrap_or_else(|| Verdict::Respond(P::unavailable_response(STANDBY)))
-    }
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would silently hide the protocol's own")]
 impl<P: Leasable> Protocol for LeasedProtocol<P> {
     type Mail = LeaseTermMail<P::Mail>;
-    type Endpoint = LeasedRoute<P::Route>;
+    type Endpoint = LeasedRoute<P::Endpoint>;
+    const GROUP: Group = P::GROUP;
+    const ENFORCES_GRANTS: bool = P::ENFORCES_GRANTS;
 
     fn paths(&self) -> &'static [Path<Self::Endpoint>] {
         match self {
@@ -262,10 +227,6 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
             Self::Always(_) => &P::routes().0[1..],
             Self::WhileActive(_) => &P::routes().0,
         }
-    }
-
-    fn group(&self) -> Group {
-        P::GROUP
     }
 
     fn refusal(&self, refused: Refused) -> Response {
@@ -282,19 +243,21 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
         conn: ConnId,
         route: Self::Endpoint,
         request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
     ) -> Verdict {
-        self.serve_request(out, conn, route, request, None)
-    }
-
-    fn on_scoped_request(
-        &mut self,
-        out: LeasedPost<'_, P>,
-        conn: ConnId,
-        route: Self::Endpoint,
-        request: &Request<'_>,
-        principal: &Arc<Principal>,
-    ) -> Verdict {
-        self.serve_request(out, conn, route, request, Some(principal))
+        let verdict = match route {
+            LeasedRoute::Role => Some(Verdict::Respond(match self.call_if_running(out, |_, _| ()) {
+                Some(()) => json_response(200, Vec::new(), &br#"{"role":"active"}"#[..]),
+                None => json_response(503, retry_after_header(), &br#"{"role":"standby"}"#[..]),
+            })),
+            LeasedRoute::Protocol(route) => {
+                self.call_if_running(out, |protocol, out| protocol.on_request(out, conn, route, request, principal))
+            }
+        };
+        if let (Self::WhileActive(follower), Some(Verdict::ReadBody { .. })) = (self, &verdict) {
+            follower.bodies.insert(conn, ());
+        }
+        verdict.unwrap_or_else(|| Verdict::Respond(P::unavailable_response(STANDBY)))
     }
 
     fn on_body(&mut self, out: LeasedPost<'_, P>, conn: ConnId, tag: u32, body: Vec<u8>) {
@@ -462,6 +425,4 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
             protocol.on_end();
         }
     }
-
-    super::compat::unused_methods!();
 }

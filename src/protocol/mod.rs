@@ -24,13 +24,11 @@
 //!
 //! # Adding a protocol
 //!
-//! 1. Implement [`Protocol`] for a crate-private type, with crate-private enums for its messages and endpoints.
+//! 1. Implement [`Protocol`], with one enum for its messages and one for its endpoints.
 //! 2. Add a row for the protocol to the table in [`shares`], which gives each protocol its own output buffers and
 //!    backpressure.
-//! 3. In `server/mod.rs`, pass the protocol to `Protocols::new`. Its three places are taken, and the type is released and
-//!    cannot grow. A fourth protocol needs a crate-private type that puts two protocols in one place.
-//! 4. Give the protocol's routes the label `Endpoint::Other`. Add their own labels to `RouteLabel` in
-//!    `ops/metrics/features.rs`, and their patterns to `ROUTE_LABELS` in `gateway/routes.rs`.
+//! 3. Give `Protocols` in `gateway/protocol_dispatch.rs` another slot, and fill it in `server/mod.rs`.
+//! 4. Add the metric labels of its routes to `Endpoint` in `ops/metrics/labels.rs`.
 //!
 //! For examples, see `simulation/notes` (SSE and request bodies), `simulation/chat` (WebSocket) and
 //! `tests/engine/three_protocols/stub_protocols.rs` (two protocols in one process).
@@ -335,7 +333,6 @@
 pub(crate) mod ack_barrier;
 pub(crate) mod body;
 pub(crate) mod broadcast_group;
-pub(crate) mod compat;
 pub(crate) mod conn_map;
 pub(crate) mod core_ownership;
 pub(crate) mod inbound_queue;
@@ -383,33 +380,25 @@ pub trait Protocol {
     type Mail: Mail;
     /// Identifies the handler of a route.
     type Endpoint: Copy + 'static;
+    /// The protocol's backpressure group, as assigned in [`shares`].
+    const GROUP: Group;
+    /// Whether [`Protocol::on_request`] enforces a principal's grants. Otherwise the gateway refuses scoped tokens and
+    /// JWTs with 403.
+    const ENFORCES_GRANTS: bool = false;
 
     /// Returns the route table. No two protocols may serve the same path.
     fn paths(&self) -> &'static [Path<Self::Endpoint>];
 
-    /// Handles an authorized request for one of the [`Protocol::paths`].
+    /// Handles an authorized request for one of the [`Protocol::paths`]. `principal` is set if the request has a scoped
+    /// token or a JWT, which requires [`Protocol::ENFORCES_GRANTS`].
     fn on_request(
         &mut self,
         out: &mut dyn Post<Self::Mail>,
         conn: ConnId,
         endpoint: Self::Endpoint,
         request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
     ) -> Verdict;
-
-    /// Handles a request that carries a scoped token. The default implementation refuses it with 403, so override it
-    /// only to enforce the token's grants.
-    fn on_scoped_request(
-        &mut self,
-        _out: &mut dyn Post<Self::Mail>,
-        _conn: ConnId,
-        _endpoint: Self::Endpoint,
-        _request: &Request<'_>,
-        _principal: &Arc<Principal>,
-    ) -> Verdict {
-        Verdict::Respond(self.access_refusal(AccessRefusal::NotGranted(
-            "this path does not accept scoped tokens or JWTs; use AEP_TOKEN",
-        )))
-    }
 
     /// Builds the response for an [`AccessRefusal`] in the protocol's error format.
     fn access_refusal(&self, refused: AccessRefusal) -> Response {
@@ -483,8 +472,6 @@ pub trait Protocol {
     fn on_overflow(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) {}
     /// Handles a connection's timer ([`Service::on_alarm`]).
     fn on_alarm(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) {}
-    /// Returns the protocol's backpressure group, as assigned in [`shares`].
-    fn group(&self) -> Group;
     /// Handles a message from a core or a background thread ([`Service::on_mail`]).
     fn on_mail(&mut self, out: &mut dyn Post<Self::Mail>, from: CoreId, mail: Self::Mail);
     /// Does a limited amount of queued work ([`Service::on_turn`]).
@@ -525,8 +512,6 @@ pub trait Protocol {
     }
     /// Sends closing messages at the end of a shutdown ([`Service::on_goodbye`]).
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
-
-    compat::unused_methods!();
 }
 
 /// Returns the [`ClientIdentity::filter`] of a connection that follows one session.
@@ -577,4 +562,6 @@ pub enum AccessRefusal {
 
 impl AccessRefusal {
     pub(crate) const NO_INSPECT: Self = Self::NotGranted("this path requires a token with the inspect permission");
+    pub(crate) const NO_SCOPED_TOKENS: Self =
+        Self::NotGranted("this path does not accept scoped tokens or JWTs; use AEP_TOKEN");
 }

@@ -3,7 +3,6 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::base::time::{Now, whole_ms};
-pub use crate::protocol::compat::moment::*;
 
 /// The monotonic and wall-clock time of an event loop iteration.
 #[derive(Debug, Clone, Copy)]

@@ -8,7 +8,6 @@ use std::borrow::Cow;
 
 use crate::engine::service::{HttpError, Response};
 use crate::limits::HEADER_FIELDS_MAX;
-pub use crate::protocol::compat::refusal::*;
 use crate::protocol::{AccessRefusal, Refused};
 use crate::wire::http1::response_value::{Fields, json_response};
 use crate::wire::json::ObjectWriter;

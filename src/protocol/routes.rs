@@ -4,7 +4,6 @@
 //! `{}`, which the handler must percent-decode. The first matching row wins, so list `/a/b` before `/a/{}`.
 
 use crate::ops::metrics;
-pub use crate::protocol::compat::routes::*;
 
 /// A row of a route table, with endpoints of type `E`.
 #[derive(Debug)]
@@ -88,19 +87,6 @@ pub fn find<'a, E: Copy>(paths: &'static [Path<E>], path: &'a str, method: &str)
 #[must_use]
 pub fn metric_label<E: Copy>(paths: &'static [Path<E>], path: &str) -> Option<metrics::Endpoint> {
     paths.iter().find(|known| match_pattern(known.pattern, path).is_some()).map(|known| known.label)
-}
-
-/// Copies a route table with another endpoint type, leaving out the routes for which `convert` returns `None`. The copy
-/// is never freed, so keep it in a `static`.
-pub(crate) fn map_route_table_endpoints<E: Copy, F>(
-    paths: &[Path<E>],
-    convert: impl Fn(E) -> Option<F>,
-) -> Vec<Path<F>> {
-    let rows = paths.iter().map(|&Path { pattern, label, methods }| {
-        let methods = methods.iter().filter_map(|&(name, auth, endpoint)| Some((name, auth, convert(endpoint)?)));
-        Path { pattern, label, methods: methods.collect::<Vec<_>>().leak() }
-    });
-    rows.filter(|row| !row.methods.is_empty()).collect()
 }
 
 impl<'a, E> Match<'a, E> {

@@ -439,6 +439,8 @@ impl Relay {
 impl Protocol for Relay {
     type Mail = RelayMail;
     type Endpoint = ActivityEndpoint;
+    const GROUP: Group = ACTIVITY.group;
+    const ENFORCES_GRANTS: bool = true;
 
     // ── Called by the gateway ──
 
@@ -452,19 +454,12 @@ impl Protocol for Relay {
         conn: ConnId,
         endpoint: ActivityEndpoint,
         request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
     ) -> Verdict {
-        self.principals.remove(conn);
-        self.serve_http_request(out, conn, endpoint, request, None)
-    }
-
-    fn on_scoped_request(
-        &mut self,
-        out: &mut dyn Post<RelayMail>,
-        conn: ConnId,
-        endpoint: ActivityEndpoint,
-        request: &Request<'_>,
-        principal: &Arc<Principal>,
-    ) -> Verdict {
+        let Some(principal) = principal else {
+            self.principals.remove(conn);
+            return self.serve_http_request(out, conn, endpoint, request, None);
+        };
         if let Some(refused) = endpoints::refusal_if_grant_missing(endpoint, principal) {
             return Verdict::Respond(self.access_refusal(refused));
         }
@@ -517,10 +512,6 @@ impl Protocol for Relay {
 
     fn on_token_lapse(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, lapse: TokenLapse) {
         self.fanout.close_for_lapsed_token(out.outbox(), conn, lapse);
-    }
-
-    fn group(&self) -> Group {
-        ACTIVITY.group
     }
 
     fn next_deadline(&self) -> Option<Deadline> {

@@ -22,8 +22,6 @@ use super::error;
 use super::event::EnvelopeVersion;
 use super::mail::{SessionName, StreamOptions};
 
-pub use crate::sessions::compat::endpoints::SessionEndpoint;
-
 /// The maximum length of a session, tenant or worker name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 /// The name of the default session.

@@ -13,7 +13,6 @@
 //! event through the components. Section numbers such as "protocol §2" refer to `docs/reference/protocol-sessions.md`.
 
 pub mod admin;
-mod compat;
 mod core_output;
 pub mod delivery_mode;
 pub mod endpoints;
@@ -48,6 +47,7 @@ use crate::protocol::inbound_queue::{InboundQueue, IterationLimits};
 use crate::protocol::leased_protocol::{LEASE_LOST, Leasable, LeasedRoutes};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::{Principal, TokenLapse};
+use crate::protocol::routes::Path;
 use crate::protocol::shares::SESSIONS;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request, session_filter_excerpt};
 use crate::store::StoreHandle;
@@ -338,8 +338,76 @@ fn send_response_if_any(out: &mut dyn Outbox, answer: Option<(ConnId, Response)>
 
 impl Protocol for Sessions {
     type Mail = SessionMail;
+    type Endpoint = SessionRoute;
+    const GROUP: Group = SESSIONS.group;
+    const ENFORCES_GRANTS: bool = true;
 
-    crate::protocol::compat::released_routing!(compat::endpoints::SessionEndpoint, compat::endpoints::PATHS);
+    fn paths(&self) -> &'static [Path<SessionRoute>] {
+        endpoints::ROUTES
+    }
+
+    fn on_request(
+        &mut self,
+        out: &mut dyn Post<SessionMail>,
+        conn: ConnId,
+        route: SessionRoute,
+        request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
+    ) -> Verdict {
+        // With a tenant, the request cannot read or change the data of other tenants.
+        let tenant = match principal
+            .map_or(Ok(None), |caller| endpoints::tenant_required_by_token(route, request.target, caller))
+        {
+            Ok(tenant) => tenant,
+            Err(refused) => return Verdict::Respond(error::access_denied_response(refused)),
+        };
+
+        let verdict = match route {
+            SessionRoute::Publish => {
+                out.outbox().count_body_as_waiting(conn, SESSIONS.group);
+                self.handle_publish_request(conn, request, tenant)
+            }
+            SessionRoute::Stream => self.handle_stream_request(out, conn, request, tenant),
+            SessionRoute::Stats => Ok(match tenant {
+                None => Verdict::Respond(self.stats_response()),
+                Some(tenant) => {
+                    self.admin.count_tenant_dead_letters(conn, tenant, None);
+                    Verdict::Later
+                }
+            }),
+            SessionRoute::List(of) => ListRequest::read(of, request.target).and_then(|ask| {
+                let ask = ListRequest { tenant: tenant.map(str::to_owned).or(ask.tenant), ..ask };
+                if of == AdminList::DeadLetters
+                    && let Some(session) = endpoints::parse_name_parameter(request.target, "session_id")?
+                {
+                    self.admin.list_session_dead_letters(conn, &session, ask);
+                    return Ok(Verdict::Later);
+                }
+
+                match (of, tenant) {
+                    (AdminList::DeadLetters, Some(tenant)) => {
+                        self.admin.count_tenant_dead_letters(conn, tenant, Some(ask))
+                    }
+                    (AdminList::DeadLetters, None) => self.admin.list_dead_letters(conn, ask),
+                    (AdminList::Pending | AdminList::Subscriptions, _) => self.admin.list(conn, ask),
+                }
+                Ok(Verdict::Later)
+            }),
+            SessionRoute::Redrive => endpoints::is_redrive_to_all_subscriptions(request.target)
+                .and_then(|to_all| self.admin.start_redrive(conn, request.segment.unwrap_or_default(), to_all, tenant))
+                .map(|()| Verdict::Later),
+            SessionRoute::Unsubscribe => {
+                self.admin.start_subscription_deletion(conn, request.segment.unwrap_or_default(), tenant);
+                Ok(Verdict::Later)
+            }
+            SessionRoute::Drop => self
+                .admin
+                .drop_tenant_dead_letter(conn, request.segment.unwrap_or_default(), tenant)
+                .map(|()| Verdict::Later),
+        };
+
+        verdict.unwrap_or_else(Verdict::Respond)
+    }
 
     fn refusal(&self, refused: Refused) -> Response {
         error::rejection_response(refused)
@@ -351,10 +419,6 @@ impl Protocol for Sessions {
 
     fn health(&self, members: &mut ObjectWriter) {
         members.number("open_sessions", self.shared.sessions() as u64);
-    }
-
-    fn group(&self) -> Group {
-        SESSIONS.group
     }
 
     fn on_body(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
@@ -488,75 +552,9 @@ impl Protocol for Sessions {
 }
 
 impl Leasable for Sessions {
-    type Route = SessionRoute;
-    const GROUP: Group = SESSIONS.group;
-
     fn routes() -> &'static LeasedRoutes<SessionRoute> {
         static ROUTES: LazyLock<LeasedRoutes<SessionRoute>> = LazyLock::new(|| LeasedRoutes::new(endpoints::ROUTES));
         &ROUTES
-    }
-
-    fn serve(
-        &mut self,
-        out: &mut dyn Post<SessionMail>,
-        conn: ConnId,
-        route: SessionRoute,
-        request: &Request<'_>,
-        principal: Option<&Arc<Principal>>,
-    ) -> Verdict {
-        // With a tenant, the request cannot read or change the data of other tenants.
-        let tenant = match principal
-            .map_or(Ok(None), |caller| endpoints::tenant_required_by_token(route, request.target, caller))
-        {
-            Ok(tenant) => tenant,
-            Err(refused) => return Verdict::Respond(error::access_denied_response(refused)),
-        };
-
-        let verdict = match route {
-            SessionRoute::Publish => {
-                out.outbox().count_body_as_waiting(conn, SESSIONS.group);
-                self.handle_publish_request(conn, request, tenant)
-            }
-            SessionRoute::Stream => self.handle_stream_request(out, conn, request, tenant),
-            SessionRoute::Stats => Ok(match tenant {
-                None => Verdict::Respond(self.stats_response()),
-                Some(tenant) => {
-                    self.admin.count_tenant_dead_letters(conn, tenant, None);
-                    Verdict::Later
-                }
-            }),
-            SessionRoute::List(of) => ListRequest::read(of, request.target).and_then(|ask| {
-                let ask = ListRequest { tenant: tenant.map(str::to_owned).or(ask.tenant), ..ask };
-                if of == AdminList::DeadLetters
-                    && let Some(session) = endpoints::parse_name_parameter(request.target, "session_id")?
-                {
-                    self.admin.list_session_dead_letters(conn, &session, ask);
-                    return Ok(Verdict::Later);
-                }
-
-                match (of, tenant) {
-                    (AdminList::DeadLetters, Some(tenant)) => {
-                        self.admin.count_tenant_dead_letters(conn, tenant, Some(ask))
-                    }
-                    (AdminList::DeadLetters, None) => self.admin.list_dead_letters(conn, ask),
-                    (AdminList::Pending | AdminList::Subscriptions, _) => self.admin.list(conn, ask),
-                }
-                Ok(Verdict::Later)
-            }),
-            SessionRoute::Redrive => endpoints::is_redrive_to_all_subscriptions(request.target)
-                .and_then(|to_all| self.admin.start_redrive(conn, request.segment.unwrap_or_default(), to_all, tenant))
-                .map(|()| Verdict::Later),
-            SessionRoute::Unsubscribe => {
-                self.admin.start_subscription_deletion(conn, request.segment.unwrap_or_default(), tenant);
-                Ok(Verdict::Later)
-            }
-            SessionRoute::Drop => self
-                .admin
-                .drop_tenant_dead_letter(conn, request.segment.unwrap_or_default(), tenant)
-                .map(|()| Verdict::Later),
-        };
-
-        verdict.unwrap_or_else(Verdict::Respond)
     }
 
     fn rejection_response(refused: Refused) -> Response {

@@ -1,5 +1,4 @@
-//! Simulates a protocol inside [`LeasedProtocol`], as the server runs it without failover. Only the wrapper has all of
-//! the protocol's routes.
+//! Simulates a protocol inside [`LeasedProtocol`], as the server runs it without failover.
 
 use super::machine::SimEngine;
 use super::outbox::FANOUT;

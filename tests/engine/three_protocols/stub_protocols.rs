@@ -10,6 +10,7 @@ use aep_relay::engine::service::{
 };
 use aep_relay::limits::QueueShare;
 use aep_relay::ops::metrics::Endpoint;
+use aep_relay::protocol::principal::Principal;
 use aep_relay::protocol::routes::{Auth, Path};
 use aep_relay::protocol::{Protocol, Refused, Request};
 use aep_relay::wire::http1::StreamFraming;
@@ -41,6 +42,7 @@ impl<P: Protocol> RecordingProtocol<P> {
 impl<P: Protocol> Protocol for RecordingProtocol<P> {
     type Mail = P::Mail;
     type Endpoint = P::Endpoint;
+    const GROUP: Group = P::GROUP;
 
     fn paths(&self) -> &'static [Path<P::Endpoint>] {
         self.protocol.paths()
@@ -52,9 +54,10 @@ impl<P: Protocol> Protocol for RecordingProtocol<P> {
         conn: ConnId,
         endpoint: P::Endpoint,
         request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
     ) -> Verdict {
         self.record_callback(out, conn, "request");
-        self.protocol.on_request(out, conn, endpoint, request)
+        self.protocol.on_request(out, conn, endpoint, request, principal)
     }
 
     fn refusal(&self, refused: Refused) -> Response {
@@ -88,10 +91,6 @@ impl<P: Protocol> Protocol for RecordingProtocol<P> {
     fn on_alarm(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
         self.record_callback(out, conn, "alarm");
         self.protocol.on_alarm(out, conn);
-    }
-
-    fn group(&self) -> Group {
-        self.protocol.group()
     }
 
     fn on_mail(&mut self, out: &mut dyn Post<P::Mail>, from: CoreId, mail: P::Mail) {
@@ -217,12 +216,20 @@ const NOTES: &[Path<NotesEndpoint>] = &[
 impl Protocol for Notes {
     type Mail = BroadcastText;
     type Endpoint = NotesEndpoint;
+    const GROUP: Group = GROUP;
 
     fn paths(&self) -> &'static [Path<NotesEndpoint>] {
         NOTES
     }
 
-    fn on_request(&mut self, out: Out<'_>, conn: ConnId, endpoint: NotesEndpoint, request: &Request<'_>) -> Verdict {
+    fn on_request(
+        &mut self,
+        out: Out<'_>,
+        conn: ConnId,
+        endpoint: NotesEndpoint,
+        request: &Request<'_>,
+        _: Option<&Arc<Principal>>,
+    ) -> Verdict {
         match endpoint {
             NotesEndpoint::Post => Verdict::ReadBody { tag: 0, bytes_max: self.body_bytes_max },
             NotesEndpoint::Show => {
@@ -305,10 +312,6 @@ impl Protocol for Notes {
     fn is_quiescent(&self) -> bool {
         self.later.is_empty()
     }
-
-    fn group(&self) -> Group {
-        GROUP
-    }
 }
 
 /// A protocol that broadcasts each WebSocket message. It does its own authentication.
@@ -322,12 +325,20 @@ const CHAT: &[Path<()>] = &[Path { pattern: "/chat", label: Endpoint::Other, met
 impl Protocol for Chat {
     type Mail = BroadcastText;
     type Endpoint = ();
+    const GROUP: Group = GROUP;
 
     fn paths(&self) -> &'static [Path<()>] {
         CHAT
     }
 
-    fn on_request(&mut self, _: Out<'_>, conn: ConnId, (): (), request: &Request<'_>) -> Verdict {
+    fn on_request(
+        &mut self,
+        _: Out<'_>,
+        conn: ConnId,
+        (): (),
+        request: &Request<'_>,
+        _: Option<&Arc<Principal>>,
+    ) -> Verdict {
         if request.head.field("authorization").is_some_and(|field| field != b"Bearer mine") {
             return Verdict::Respond(text_response(401, b"chat: not mine".as_slice()));
         }
@@ -386,10 +397,6 @@ impl Protocol for Chat {
 
     fn on_body(&mut self, _: Out<'_>, _: ConnId, _: u32, _: Vec<u8>) {
         panic!("it has no bodies")
-    }
-
-    fn group(&self) -> Group {
-        GROUP
     }
 
     fn on_turn(&mut self, _: Out<'_>) -> Work {

@@ -18,6 +18,7 @@ use crate::engine::service::{
 };
 use crate::limits::QueueShare;
 use crate::ops::metrics;
+use crate::protocol::principal::Principal;
 use crate::protocol::routes::{Auth, Path};
 use crate::protocol::simulation::outbox::FANOUT;
 use crate::protocol::{Protocol, Refused, Request};
@@ -89,12 +90,20 @@ impl Chat {
 impl Protocol for Chat {
     type Mail = SequencedMail<ChatMail>;
     type Endpoint = ();
+    const GROUP: Group = GROUP;
 
     fn paths(&self) -> &'static [Path<()>] {
         PATHS
     }
 
-    fn on_request(&mut self, _: Out<'_>, conn: ConnId, (): (), request: &Request<'_>) -> Verdict {
+    fn on_request(
+        &mut self,
+        _: Out<'_>,
+        conn: ConnId,
+        (): (),
+        request: &Request<'_>,
+        _: Option<&Arc<Principal>>,
+    ) -> Verdict {
         self.lifecycles.on_request(conn);
         self.lifecycles.on_open(conn);
         self.members.insert(conn, Member::default());
@@ -155,10 +164,6 @@ impl Protocol for Chat {
         if let Some(member) = self.members.get_mut(&conn) {
             assert!(std::mem::take(&mut member.awaits_drained), "on_drained was called without a request for it");
         }
-    }
-
-    fn group(&self) -> Group {
-        GROUP
     }
 
     fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: SequencedMail<ChatMail>) {

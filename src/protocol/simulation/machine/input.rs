@@ -60,10 +60,8 @@ impl<P: Protocol> SimEngine<P> {
         };
 
         let request = Request { head: &head, target, segment, is_foreign: false };
-        let verdict = match &principal {
-            Some(principal) => core.protocol.on_scoped_request(&mut core.out, at.conn, endpoint, &request, principal),
-            None => core.protocol.on_request(&mut core.out, at.conn, endpoint, &request),
-        };
+        assert!(principal.is_none() || P::ENFORCES_GRANTS, "the gateway would refuse this request");
+        let verdict = core.protocol.on_request(&mut core.out, at.conn, endpoint, &request, principal.as_ref());
 
         match verdict {
             Verdict::Defer => {

@@ -56,11 +56,7 @@ impl<P: Protocol> SimEngine<P> {
             (lane, from).hash(&mut node.out.trace);
             match node.lanes[lane][from].pop_front() {
                 Some(LaneEntry::Mail(SizedMail { mail, weight })) => {
-                    assert_eq!(
-                        mail.group(),
-                        node.protocol.group(),
-                        "a message must have its protocol's backpressure group"
-                    );
+                    assert_eq!(mail.group(), P::GROUP, "a message must have its protocol's backpressure group");
                     if lane == INGEST {
                         self.ingest_bytes[core].fetch_sub(weight, Ordering::Relaxed);
                     }

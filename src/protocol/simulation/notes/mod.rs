@@ -19,6 +19,7 @@ use crate::engine::service::{
 };
 use crate::limits::QueueShare;
 use crate::ops::metrics;
+use crate::protocol::principal::Principal;
 use crate::protocol::routes::{Auth, Path};
 use crate::protocol::simulation::outbox::{FANOUT, INGEST};
 use crate::protocol::{Protocol, Refused, Request};
@@ -113,12 +114,20 @@ fn http_response(status: u16, body: impl Into<Cow<'static, [u8]>>) -> Response {
 impl Protocol for NotesProtocol {
     type Mail = SequencedMail<Note>;
     type Endpoint = Endpoint;
+    const GROUP: Group = GROUP;
 
     fn paths(&self) -> &'static [Path<Endpoint>] {
         PATHS
     }
 
-    fn on_request(&mut self, out: Out<'_>, conn: ConnId, endpoint: Endpoint, request: &Request<'_>) -> Verdict {
+    fn on_request(
+        &mut self,
+        out: Out<'_>,
+        conn: ConnId,
+        endpoint: Endpoint,
+        request: &Request<'_>,
+        _: Option<&Arc<Principal>>,
+    ) -> Verdict {
         assert!(!self.is_draining, "a request arrived during the drain");
         self.lifecycles.on_request(conn);
 
@@ -178,10 +187,6 @@ impl Protocol for NotesProtocol {
         let mut chunk = Vec::new();
         StreamFraming::Chunked.encode(&mut chunk, b": beat\n\n");
         out.outbox().push(conn, &chunk, 0);
-    }
-
-    fn group(&self) -> Group {
-        GROUP
     }
 
     fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: SequencedMail<Note>) {

@@ -1,3 +1,0 @@
-//! The released route type.
-
-pub(super) mod endpoints;
