@@ -5,9 +5,6 @@ use tracing::warn;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::time::Now;
 
-/// The released log target, which log filters may name.
-const LOG_TARGET: &str = "aep_relay::engine::reached";
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProcessLimit {
     /// A connection exceeded the connection limit.
@@ -35,21 +32,15 @@ impl LimitWarnings {
 
         match limit {
             ProcessLimit::Connections => warn!(
-                target: LOG_TARGET,
                 times,
                 "AEP_MAX_CONNECTIONS is reached (or AEP_ADMIN_CONNECTIONS, for the admin listener): rejecting new \
                  connections; raise the limit to accept more"
             ),
             ProcessLimit::Descriptors => {
-                warn!(
-                    target: LOG_TARGET,
-                    times,
-                    "out of file descriptors: rejecting new connections; raise `ulimit -n` or LimitNOFILE"
-                )
+                warn!(times, "out of file descriptors: rejecting new connections; raise `ulimit -n` or LimitNOFILE")
             }
             ProcessLimit::Receiving => {
                 warn!(
-                    target: LOG_TARGET,
                     times,
                     "AEP_RECEIVE_BYTES is reached: rejecting large uploads; check for a stalled disk, or raise it to \
                      accept more at once"
@@ -57,18 +48,13 @@ impl LimitWarnings {
             }
             ProcessLimit::AbandonedRequests => {
                 warn!(
-                    target: LOG_TARGET,
                     times,
                     "AEP_MAX_CONNECTIONS is reached by waiting POSTs whose clients have left: rejecting new POSTs; \
                      check for a stalled disk or database"
                 )
             }
             ProcessLimit::Backlog => {
-                warn!(
-                    target: LOG_TARGET,
-                    times,
-                    "AEP_BACKLOG_BYTES is reached: disconnecting the slowest consumers to free memory"
-                )
+                warn!(times, "AEP_BACKLOG_BYTES is reached: disconnecting the slowest consumers to free memory")
             }
         }
     }

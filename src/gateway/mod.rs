@@ -211,9 +211,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
 
     fn close_for_lapsed_token(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId, lapse: TokenLapse) {
         let name = ConnName(out.out().core(), conn);
-        // Log filters may name this target, so it stays fixed.
         info!(
-            target: "aep_relay::gateway::scoped",
             conn = %name,
             principal = self.guard.as_ref().and_then(|guard| guard.principal(conn)),
             reason = lapse.as_str(),

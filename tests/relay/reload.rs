@@ -151,7 +151,7 @@ fn each_timeout_takes_effect_on_reload() {
 fn log_level_takes_effect_on_reload() {
     let reloading = ReloadableRelay::start("log", "log = \"info\"");
     let relay = &reloading.relay;
-    let over = " DEBUG aep_relay::engine::connections::trails: connection closed";
+    let over = " DEBUG aep_relay::engine::connections::log: connection closed";
     reloading.reload("log = \"debug\"");
     relay.fetch_healthz();
     wait_until(over, || relay.stderr().contains(over));

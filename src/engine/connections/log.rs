@@ -26,9 +26,6 @@ use crate::wire::http1::RequestHead;
 use crate::wire::json;
 use crate::wire::url::Target;
 
-/// The released log target, which log filters may name.
-pub(super) const LOG_TARGET: &str = "aep_relay::engine::connections::trails";
-
 /// The details of a core's connections.
 #[derive(Debug)]
 pub(in crate::engine) struct ConnectionLog {
@@ -75,7 +72,7 @@ impl ConnectionLog {
 
     /// Starts recording a new connection, if details are wanted.
     pub(in crate::engine) fn start_record(&mut self, id: ConnId, socket: &Socket, now: Now) {
-        if self.is_watched || enabled!(target: LOG_TARGET, Level::DEBUG) {
+        if self.is_watched || enabled!(Level::DEBUG) {
             let record = ConnectionRecord { peer: socket.client_address(), opened: now, ..ConnectionRecord::default() };
             self.insert_record(id, Some(Box::new(record)));
         }
@@ -115,7 +112,7 @@ impl ConnectionLog {
 
     /// Returns whether the connection's end will be logged.
     pub(in crate::engine) fn will_log_close(&mut self, id: ConnId) -> bool {
-        enabled!(target: LOG_TARGET, Level::DEBUG) && self.get_mut(id).is_some()
+        enabled!(Level::DEBUG) && self.get_mut(id).is_some()
     }
 
     /// Returns the sender of a connection's latest request, without its dropped events.
@@ -209,7 +206,6 @@ impl ConnectionLog {
         if let Some(details) = self.get(id) {
             let client = self.client_report(id, socket);
             debug!(
-                target: LOG_TARGET,
                 conn = %ConnName(core, id),
                 peer = details.peer.map(display),
                 request = &*details.request,
@@ -240,7 +236,6 @@ impl ConnectionLog {
         let (Some(details), Some(client)) = (self.take_record(id), client) else { return };
 
         debug!(
-            target: LOG_TARGET,
             conn = %ConnName(core, id),
             peer = details.peer.map(display),
             kind = conn.kind().word(),

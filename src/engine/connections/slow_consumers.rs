@@ -10,7 +10,6 @@ use tracing::info;
 use crate::base::time::{Now, whole_ms};
 use crate::engine::clock::Clock;
 use crate::engine::connection::Connection;
-use crate::engine::connections::log::LOG_TARGET;
 use crate::engine::service::{
     ClientIdentity, ClientReport, ConnId, ConnName, CoreId, DisconnectRecord, Ending, SlowOutcome,
 };
@@ -45,7 +44,6 @@ impl SlowConsumer {
     fn log(&self, core: CoreId, message: &str) {
         let Self { state, client } = self;
         info!(
-            target: LOG_TARGET,
             conn = %ConnName(core, state.conn),
             peer = state.peer.map(display),
             kind = state.kind.word(),

@@ -24,9 +24,6 @@ use crate::engine::service::{
     ClientIdentity, ConnId, CoreId, Ending, HttpError, LateInput, Outbox, Service, WebSocketClose, Work,
 };
 
-/// The released log target, which log filters may name.
-const LOG_TARGET: &str = "aep_relay::engine::core::hosted";
-
 /// The ingest messages processed per iteration. Fan-out messages have no such limit, because they free capacity.
 const INGEST_MESSAGES_MAX: usize = 512;
 
@@ -167,7 +164,6 @@ impl<S: Service> ServiceHost<S> {
         };
 
         debug!(
-            target: LOG_TARGET,
             slot = id.slot,
             ?fault,
             client = conn.client_report().address_for_log(),
