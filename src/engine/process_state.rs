@@ -8,7 +8,6 @@
 //! closed and their input is processed.
 //! A core may see a slightly stale count; every limit tolerates one extra connection per core.
 
-use std::panic::RefUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
@@ -156,9 +155,6 @@ impl GlobalConnId {
         Self(self.0 | ((1 << Self::CORE_SHIFT) - 1))
     }
 }
-
-// The TLS configuration has trait objects, which hide this auto trait. It is set once and then only read.
-impl RefUnwindSafe for ProcessState {}
 
 impl ProcessState {
     pub(super) fn new(limits: Limits, inboxes: Arc<[Inbox]>, is_port_inherited: bool) -> Self {

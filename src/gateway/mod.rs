@@ -27,7 +27,6 @@ pub(crate) mod routes;
 mod shared_token_users;
 
 use std::borrow::Cow;
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -100,10 +99,6 @@ pub struct Gateway<A, B, C> {
     /// The source of `/openapi.json`. `None` disables that path.
     description: Option<Box<ApiDescription>>,
 }
-
-// The trait objects in `auth` and `guard` hide these auto traits. They are a wake-up function and immutable grants.
-impl<A: UnwindSafe, B: UnwindSafe, C: UnwindSafe> UnwindSafe for Gateway<A, B, C> {}
-impl<A: RefUnwindSafe, B: RefUnwindSafe, C: RefUnwindSafe> RefUnwindSafe for Gateway<A, B, C> {}
 
 /// A request's handler: the gateway itself, or a protocol.
 #[derive(Debug, Clone, Copy)]

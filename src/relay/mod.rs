@@ -51,7 +51,6 @@ mod simulation;
 pub(crate) mod stream_params;
 pub(crate) mod websocket;
 
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -143,11 +142,6 @@ pub struct Relay {
     /// This core's traffic to and from the cluster thread. `None` outside a cluster, and while `poll_cluster` runs.
     cluster: Option<Box<CoreCluster>>,
 }
-
-// Trait objects hide these auto traits from the compiler: a principal's grants, which are immutable, and the function
-// that sends to the cluster thread's channel. A panic can leave neither in an inconsistent state.
-impl UnwindSafe for Relay {}
-impl RefUnwindSafe for Relay {}
 
 impl Relay {
     /// Creates the relay for `core`.
@@ -688,16 +682,5 @@ impl Relay {
         self.flow.check_empty();
         self.owner.check_empty();
         self.fanout.check_empty();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_relay_keeps_its_auto_traits() {
-        const fn assert_auto_traits<T: Send + Sync + UnwindSafe + RefUnwindSafe>() {}
-        assert_auto_traits::<Relay>();
     }
 }

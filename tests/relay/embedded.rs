@@ -255,14 +255,3 @@ fn embedded_relay_leaks_nothing_and_leaves_its_host_process_alone() {
     service_manager.set_nonblocking(true).unwrap();
     assert!(service_manager.recv(&mut [0; 64]).is_err(), "the service manager was notified");
 }
-
-/// These types had the traits in 0d44905. The compatibility check compares with a later release, which lacked them.
-#[test]
-fn released_types_keep_their_auto_traits() {
-    use aep_relay::gateway::{DisabledProtocol, Gateway, NoMail};
-    const fn assert_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
-    assert_unwind_safe::<aep_relay::engine::BoundEngine<NoMail>>();
-    assert_unwind_safe::<aep_relay::engine::EngineHandle>();
-    assert_unwind_safe::<aep_relay::ops::config::Config>();
-    assert_unwind_safe::<Gateway<DisabledProtocol, DisabledProtocol, DisabledProtocol>>();
-}

@@ -5,7 +5,6 @@ pub(crate) mod advice;
 mod client_provider;
 mod formats;
 
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -38,10 +37,6 @@ pub(crate) struct TlsIdentity {
     /// The validity period of each certificate.
     periods: Vec<[Duration; 2]>,
 }
-
-// The key is a trait object, which hides these auto traits. It never changes, so a panic cannot corrupt it.
-impl UnwindSafe for TlsIdentity {}
-impl RefUnwindSafe for TlsIdentity {}
 
 impl TlsIdentity {
     /// Checks that every certificate can be parsed, and that `key` belongs to the first one.
