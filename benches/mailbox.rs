@@ -35,6 +35,7 @@ use aep_relay::limits::Limits;
 use aep_relay::ops::metrics::Endpoint;
 use aep_relay::ops::metrics::Metrics;
 use aep_relay::wire::http1::RequestHead;
+use aep_relay::wire::http1::response_value::Fields;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 
 const LETTERS_MANY: u64 = 64;

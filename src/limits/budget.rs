@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::{
     BORROWERS_MAX, CONNECTION_BYTES, DEDUP_BYTES_INCLUDED, Limits, RECEIVE_BYTES_FREE, REPLAY_EVENTS_PER_CORE_MIN,
+    SESSION_BYTES, STORE_BYTES,
 };
 
 /// What TLS adds to a connection in the budget: its handshake or session state, and one partly received record.

@@ -82,8 +82,6 @@ fn create_empty_transports(config: &Config, metrics: &Metrics, store: &StoreHand
     metrics.write_statuses().register("sessions", store.write_status());
 
     let types = if config.any_session_type { TypeRule::Open } else { TypeRule::Standard };
-    let mut shared = SessionsShared::new(config.limits.clone(), types, config.cores, metrics.clone());
-    shared.dedup = DedupLimits::from_limits(&config.limits);
-    let shared = Arc::new(shared);
+    let shared = Arc::new(SessionsShared::new(config.limits.clone(), types, config.cores, metrics.clone()));
     shared.owners.all_cores().map(|core| Sessions::new(core, Arc::clone(&shared), store.clone())).collect()
 }

@@ -67,6 +67,7 @@ impl SessionsShared {
         Self {
             output_window: Arc::new(OutputWindow::new(&limits, cores)),
             waiting_events: Arc::new(WaitingEvents::new(cores)),
+            dedup: DedupLimits::from_limits(&limits),
             limits,
             types,
             metrics,
@@ -75,7 +76,6 @@ impl SessionsShared {
             dormant: Arc::default(),
             subscribing: Arc::default(),
             letters: DeadLetterClaims::default(),
-            dedup: DedupLimits::from_limits(limits),
             dead_letter_log: Arc::default(),
             dedup_log: Arc::default(),
             queue_full_log: Arc::default(),

@@ -38,6 +38,7 @@ use aep_relay::engine::service::{
 };
 use aep_relay::limits::{FRAGMENTS_MAX, QueueShare, STANDSTILL_MIN};
 use aep_relay::ops::metrics::Endpoint;
+use aep_relay::wire::http1::response_value::Fields;
 use aep_relay::wire::http1::{RequestHead, StreamFraming};
 use aep_relay::wire::websocket::Handshake;
 use aep_relay::wire::websocket::frame::encode_text;

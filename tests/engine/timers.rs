@@ -11,6 +11,7 @@ use aep_relay::gateway::NoMail;
 use aep_relay::limits::Limits;
 use aep_relay::ops::metrics::{Endpoint, Metrics};
 use aep_relay::wire::http1::RequestHead;
+use aep_relay::wire::http1::response_value::Fields;
 
 use crate::demo_service::text_response;
 use crate::harness::{start_with_service, wait_until};

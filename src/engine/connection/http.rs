@@ -24,7 +24,6 @@ use crate::wire::http1::gzip::{Inflater, has_content_encoding};
 use crate::wire::http1::head::{HeadLimits, HeadSearch};
 use crate::wire::http1::head_error::HeadError;
 use crate::wire::http1::response::ReplyTo;
-use crate::wire::http1::response_value::Fields;
 use crate::wire::http1::{Framing, RequestHead, Version};
 
 /// A body's largest initial capacity. The buffer grows as bytes arrive, because a client can declare any length for

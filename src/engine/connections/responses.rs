@@ -6,7 +6,6 @@ use std::borrow::Cow;
 
 use crate::engine::compression::CompressionState;
 use crate::engine::connection::event_stream::EventStream;
-use crate::engine::connection::http::Terms;
 use crate::engine::connection::http::WaitingFor;
 use crate::engine::connection::timers::Jitter;
 use crate::engine::connection::websocket::WebSocket;
@@ -219,7 +218,6 @@ pub(in crate::engine) fn write_rejection(
     terms: Terms,
     response: &Response,
 ) -> bool {
-    let terms = Terms::new(terms, None);
     // The client's HTTP version is unknown.
     let to = ReplyTo { version: Version::Http11, keep_alive: false, head: false };
     let date = resources.clock.http_date();

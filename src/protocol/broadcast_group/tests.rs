@@ -28,6 +28,7 @@ struct StalledQueue {
 /// An outbox that implements only what a group calls.
 #[derive(Debug, Default)]
 struct RecordingOutbox {
+    limits: crate::limits::Limits,
     lanes: BTreeMap<u8, String>,
     queues: BTreeMap<ConnId, StalledQueue>,
 }
@@ -48,6 +49,14 @@ impl RecordingOutbox {
 }
 
 impl Outbox for RecordingOutbox {
+    fn limits(&self) -> &crate::limits::Limits {
+        &self.limits
+    }
+
+    fn metrics(&self) -> &crate::ops::metrics::CoreMetrics {
+        unreachable!()
+    }
+
     fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run {
         let written = self.lanes.entry(lane.0).or_default();
         let start = u32::try_from(written.len()).unwrap();

@@ -58,6 +58,7 @@ impl Outbox for GuardOutbox {
     }
 
     never_called! {
+        fn limits(&self) -> &crate::limits::Limits;
         fn cores(&self) -> usize;
         fn respond(&mut self, _: ConnId, _: Response);
         fn open_event_stream(&mut self, _: ConnId, _: EventStreamOpen);

@@ -9,6 +9,7 @@ mod driver;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::rule_checks::{GROUP, LifecycleChecker, OrderChecker, SequencedMail};
