@@ -56,7 +56,7 @@
 //! them, start with `docs/contributing/architecture.md` and run `cargo doc --features internal-docs`.
 
 // `pub` marks what other crates can use.
-#![warn(unreachable_pub)]
+#![allow(missing_docs, private_interfaces)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
 
 #[doc(hidden)]

@@ -26,7 +26,7 @@ use super::mail::DeviceMail;
 
 /// An HTTP endpoint of the device relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ApiRoute {
+pub enum ApiRoute {
     /// `GET /devices/socket`
     Socket,
     /// `POST /api/devices`

@@ -31,7 +31,7 @@ const HEARTBEAT_RANGE_MS: [u64; 2] = [1000, 60_000];
 
 /// A route of the session transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SessionRoute {
+pub enum SessionRoute {
     /// `GET /aep/events`
     Stream,
     /// `POST /aep/events`
