@@ -13,7 +13,7 @@ use std::hint::black_box;
 use aep_relay::limits::Limits;
 use aep_relay::wire::Decoded;
 use aep_relay::wire::http1::StreamFraming;
-use aep_relay::wire::http1::head::{HeadLimits, decode_head};
+use aep_relay::wire::http1::head::{HeadLimits, HeadSearch};
 use aep_relay::wire::sse::{self, EventId};
 use aep_relay::wire::websocket::{frame, mask};
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
@@ -95,7 +95,7 @@ fn bench_request_heads(criterion: &mut Criterion) {
         group.throughput(Throughput::Bytes(bytes.len() as u64));
         group.bench_function(BenchmarkId::new("relay", name), |b| {
             b.iter(|| {
-                let decoded = decode_head(black_box(bytes), &limits);
+                let decoded = HeadSearch::default().decode(black_box(bytes), &limits);
                 assert!(matches!(decoded, Decoded::Done { consumed, .. } if consumed == bytes.len()));
             });
         });

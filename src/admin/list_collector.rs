@@ -102,16 +102,17 @@ impl ListCollector {
     /// session, not by the filters of its subscriptions.
     pub(super) fn for_connections(target: Target<'_>, cores: usize) -> Result<Self, Response> {
         let kind = query_parameter(target, "kind")?.map(|word| parse_connection_kind(&word)).transpose()?;
-        let which = ConnectionFilter { only: None, kind, most: None, text: query_parameter(target, "q")? };
-        let which = match query_parameter(target, "sort")?.as_deref() {
-            None => which,
-            Some("queue") => ConnectionFilter { most: Some(ConnectionSortKey::Queue), ..which },
-            Some("lag") => ConnectionFilter { most: Some(ConnectionSortKey::Lag), ..which },
-            Some("out") => ConnectionFilter { most: Some(ConnectionSortKey::Out), ..which },
-            Some("in") => which.sorted_by_input(),
+        let text = query_parameter(target, "q")?;
+        let sort_key = match query_parameter(target, "sort")?.as_deref() {
+            None => None,
+            Some("queue") => Some(ConnectionSortKey::Queue),
+            Some("lag") => Some(ConnectionSortKey::Lag),
+            Some("in") => Some(ConnectionSortKey::In),
+            Some("out") => Some(ConnectionSortKey::Out),
             Some(_) => return Err(bad_request("sort: must be `queue`, `lag`, `in` or `out`")),
         };
-        let order = if which.most.is_some() { ListKind::Top } else { ListKind::Page };
+        let which = ConnectionFilter { only: None, kind, sort_key, text };
+        let order = if sort_key.is_some() { ListKind::Top } else { ListKind::Page };
         let mut listing = Self::new(order, which, parse_page_size(target)?, cores);
         if let Some(after) = query_parameter(target, "after")? {
             let place = after.split_once('-').and_then(|(core, slot)| Some((core.parse().ok()?, slot.parse().ok()?)));
@@ -190,8 +191,10 @@ impl ListCollector {
         let about = match self.kind {
             ListKind::Session => QuerySubject::Session(self.which.text.clone().unwrap_or_default()),
             ListKind::Sessions => QuerySubject::Sessions { text: self.which.text.clone(), limit },
-            ListKind::BusiestSessions => QuerySubject::for_busiest_sessions(self.which.text.clone(), self.from, limit),
-            ListKind::Slow => QuerySubject::Cuts { text: self.which.text.clone(), limit },
+            ListKind::BusiestSessions => {
+                QuerySubject::BusiestSessions { text: self.which.text.clone(), from: self.from, limit }
+            }
+            ListKind::Slow => QuerySubject::SlowConsumers { text: self.which.text.clone(), limit },
             _ => {
                 let end = matches!(self.kind, ListKind::Disconnect { .. });
                 QuerySubject::Connections { which: self.which.clone(), from: self.from, limit, end }

@@ -9,7 +9,6 @@
 //! core. An admin client that does not read its stream misses messages and is then disconnected.
 
 mod accounts;
-mod compat;
 pub mod endpoints;
 mod list_collector;
 mod live_stats;
@@ -41,7 +40,6 @@ use crate::wire::http1::StreamFraming;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 
-pub use crate::admin::compat::root::*;
 use accounts::AccountCall;
 use endpoints::{AccountRoute, AdminEndpoint, PATHS};
 use list_collector::{ListCollector, ListStep};

@@ -17,7 +17,6 @@ use crate::ops::health::RelayHealth;
 use crate::ops::metrics::{AdminAction, AdminOutcome, CoreMetrics, Metrics};
 
 use super::AdminMail;
-pub use crate::admin::compat::relay_handles::*;
 
 /// The message type of the admin listener's event loop.
 pub type AllAdminMail = OneOf<AdminMail, NoMail, NoMail>;
@@ -72,7 +71,7 @@ pub struct RelayHandles {
 
 impl fmt::Debug for RelayHandles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchedRelay").field("address", &self.address).finish_non_exhaustive()
+        f.debug_struct("RelayHandles").field("address", &self.address).finish_non_exhaustive()
     }
 }
 

@@ -44,10 +44,9 @@
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
 //! | Batched sends through io_uring | `connections/flush/batch.rs`, `socket/ring.rs` |
 //! | Large broadcasts through `sendfile` | `delivery_blocks/lending.rs` |
-//! | Messages from background threads to the cores | `mailbox/external_sender/` |
+//! | Messages from background threads to the cores | `mailbox/external_sender.rs` |
 
 mod clock;
-mod compat;
 mod compression;
 mod connection;
 mod connection_handover;
@@ -97,7 +96,6 @@ use self::service::{CoreId, Mail, Service, UnprocessedBytes};
 use self::socket::ring::SendRing;
 use crate::base::listen_address::ListenAddress;
 use crate::base::time::Now;
-pub use crate::engine::compat::root::*;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
 use crate::ops::trusted_proxies::TrustedProxies;
@@ -385,8 +383,8 @@ impl Engine {
         let limits = &process.limits;
         let bounds = UnprocessedBytes { ingest: limits.stage_bytes(), fanout: limits.fanout_bytes_max() };
         let depths = Arc::new(MailDepths::new(cores, bounds));
-        let (mailboxes, [ingest, fanout]) = mailbox::create_mailboxes(&inboxes, &depths);
-        let poster = Poster::new(inboxes, ingest, fanout, depths);
+        let (mailboxes, fanout) = mailbox::create_mailboxes(&inboxes, &depths);
+        let poster = Poster::new(inboxes, fanout, depths);
 
         let core_io = polls.into_iter().zip(listeners).zip(mailboxes);
         let core_io =

@@ -16,7 +16,6 @@ use crate::engine::service::{
     ClientIdentity, ClientReport, ConnId, ConnName, ConnectionFacts, ConnectionKind, CoreId, DisconnectRecord, Outbox,
     Post, SlowOutcome, Survey,
 };
-pub use crate::gateway::compat::admin_queries::*;
 use crate::protocol::SessionRateQuery;
 use crate::protocol::moment::{format_rfc3339, unix_millis};
 use crate::protocol::principal::TokenLapse;
@@ -60,8 +59,17 @@ pub enum QuerySubject {
         /// The maximum number of rows.
         limit: usize,
     },
+    /// Lists the sessions with the most events per second.
+    BusiestSessions {
+        /// Text that a session's name must contain.
+        text: Option<String>,
+        /// The first slot to examine.
+        from: u32,
+        /// The maximum number of rows.
+        limit: usize,
+    },
     /// Lists recent forced disconnects, and the consumers that have lost events.
-    Cuts {
+    SlowConsumers {
         /// Text to search for in the entries.
         text: Option<String>,
         /// The maximum number of rows.
@@ -77,7 +85,7 @@ pub struct ConnectionFilter {
     /// Selects one kind of connection.
     pub kind: Option<ConnectionKind>,
     /// The sort key. Connections for which it is zero are excluded.
-    pub most: Option<ConnectionSortKey>,
+    pub sort_key: Option<ConnectionSortKey>,
     /// Text to search for, such as an address, an agent or a session name.
     pub text: Option<String>,
 }
@@ -89,6 +97,9 @@ pub enum ConnectionSortKey {
     Queue,
     /// How long the write queue has been continuously non-empty.
     Lag,
+    /// Bytes received. A core takes the query's limit as the length of the whole list, and omits the rows that cannot
+    /// be in it.
+    In,
     /// Bytes sent.
     Out,
 }
@@ -113,21 +124,21 @@ pub struct QueryRow {
 
 impl fmt::Debug for AdminQuery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inquiry").field("about", &self.about).finish_non_exhaustive()
+        f.debug_struct("AdminQuery").field("about", &self.about).finish_non_exhaustive()
     }
 }
 
 impl ConnectionFilter {
-    fn single_connection(&self) -> Option<ConnId> {
-        self.only.filter(|_| !self.is_sorted_by_input())
+    pub(crate) fn is_sorted_by_input(&self) -> bool {
+        self.sort_key == Some(ConnectionSortKey::In)
     }
 
     fn rank(&self, facts: &ConnectionFacts) -> Option<u64> {
-        if self.is_sorted_by_input() { Some(facts.bytes_in) } else { self.most.map(|key| key.sort_value(facts)) }
+        self.sort_key.map(|key| key.sort_value(facts))
     }
 
     fn includes(&self, conn: ConnId, facts: &ConnectionFacts) -> bool {
-        self.single_connection().is_none_or(|only| only == conn)
+        self.only.is_none_or(|only| only == conn)
             && self.kind.is_none_or(|kind| kind == facts.kind)
             && self.rank(facts) != Some(0)
     }
@@ -139,6 +150,7 @@ impl ConnectionSortKey {
             Self::Queue => facts.queued_bytes as u64,
             Self::Lag if facts.queued_bytes == 0 => 0,
             Self::Lag => whole_ms(facts.lag).max(1),
+            Self::In => facts.bytes_in,
             Self::Out => facts.bytes_out,
         }
     }
@@ -185,11 +197,6 @@ pub(super) fn run_admin_query<M>(
     out: &mut dyn Post<M>,
     about: QuerySubject,
 ) -> QueryResult {
-    if let Some((text, from, limit)) = about.as_busiest_sessions() {
-        let slots = from..from.saturating_add(QUERY_BUDGET as u32);
-        return list_busiest_sessions(watched, &SessionRateQuery { slots, text, limit }, out.out().now());
-    }
-
     match about {
         QuerySubject::Connections { which, from, limit, end } => {
             let (report, found) = list_connections(watched, out.out(), &which, from, limit, end);
@@ -212,19 +219,24 @@ pub(super) fn run_admin_query<M>(
             });
             QueryResult { rows, next: None }
         }
-        QuerySubject::Cuts { text, limit } => {
+        QuerySubject::BusiestSessions { text, from, limit } => {
+            let slots = from..from.saturating_add(QUERY_BUDGET as u32);
+            let query = SessionRateQuery { slots, text: text.as_deref().unwrap_or_default(), limit };
+            list_busiest_sessions(watched, &query, out.out().now())
+        }
+        QuerySubject::SlowConsumers { text, limit } => {
             let out = out.out();
             let mut slow = out.survey().map(Survey::slow_consumers).unwrap_or_default();
-            slow.sort_by_key(|(state, ..)| Reverse(state.at));
+            slow.sort_by_key(|(state, _)| Reverse(state.at));
 
             // The disconnects are few, and a search must reach them however many consumers are losing events.
             let searched = slow
                 .into_iter()
                 .enumerate()
-                .filter(|(index, (.., outcome))| *index < QUERY_BUDGET || *outcome == SlowOutcome::Disconnected);
-            let rows = searched.map(|(_, (state, client, outcome))| QueryRow {
+                .filter(|(index, (_, outcome))| *index < QUERY_BUDGET || *outcome == SlowOutcome::Disconnected);
+            let rows = searched.map(|(_, (state, outcome))| QueryRow {
                 rank: unix_millis(state.at),
-                json: slow_consumer_json(state, client, outcome, out.core()),
+                json: slow_consumer_json(state, outcome, out.core()),
             });
             let rows = rows.filter(|row| matches_search(&row.json, text.as_ref())).take(limit);
             QueryResult { rows: rows.collect(), next: None }
@@ -239,20 +251,21 @@ fn list_busiest_sessions<M>(watched: &dyn Inspectable<M>, query: &SessionRateQue
     QueryResult { rows, next: has_more.then_some(query.slots.end) }
 }
 
-fn slow_consumer_json(cut: &DisconnectRecord, client: &ClientReport, outcome: SlowOutcome, core: CoreId) -> Vec<u8> {
+fn slow_consumer_json(record: &DisconnectRecord, outcome: SlowOutcome, core: CoreId) -> Vec<u8> {
     let mut members = ObjectWriter::with_capacity(384);
-    members.string("id", &ConnName(core, cut.conn).to_string());
-    members.string("at", &format_rfc3339(unix_millis(cut.at)));
-    members.string("reason", if outcome == SlowOutcome::Disconnected { cut.ending.word() } else { "dropped-events" });
-    members.string("kind", cut.kind.word());
-    members.optional("address", cut.peer.map(|peer| peer.to_string()).as_deref());
-    members.optional("agent", cut.who.agent.as_deref());
-    members.optional("filter", cut.who.filter.as_deref());
-    members.number("queue_bytes", cut.queued_bytes as u64);
-    members.number("lag_ms", whole_ms(cut.lag));
-    members.number("quiet_ms", whole_ms(cut.quiet));
-    members.optional("principal", client.principal.as_deref());
-    write_client(&mut members, client);
+    members.string("id", &ConnName(core, record.conn).to_string());
+    members.string("at", &format_rfc3339(unix_millis(record.at)));
+    members
+        .string("reason", if outcome == SlowOutcome::Disconnected { record.ending.word() } else { "dropped-events" });
+    members.string("kind", record.kind.word());
+    members.optional("address", record.peer.map(|peer| peer.to_string()).as_deref());
+    members.optional("agent", record.who.agent.as_deref());
+    members.optional("filter", record.who.filter.as_deref());
+    members.number("queue_bytes", record.queued_bytes as u64);
+    members.number("lag_ms", whole_ms(record.lag));
+    members.number("quiet_ms", whole_ms(record.quiet));
+    members.optional("principal", record.client.principal.as_deref());
+    write_client(&mut members, &record.client);
     members.raw("connected", if outcome == SlowOutcome::LostEvents { b"true" } else { b"false" });
     members.finish()
 }
@@ -310,7 +323,7 @@ fn list_connections<M>(
         let who = if is_disconnect { watched.declared_identity(conn) } else { watched.client_identity(conn) };
         members.optional("agent", who.agent.as_deref());
         members.optional("filter", who.filter.as_deref());
-        watched.describe_connection(conn, &mut members, which.single_connection().is_some());
+        watched.describe_connection(conn, &mut members, which.only.is_some());
 
         // A disconnect searches less than a list, so that the text in an operator's script selects no further clients.
         if !is_disconnect || which.text.as_ref().is_some_and(|text| text.starts_with(r#""client":"#)) {

@@ -13,7 +13,6 @@
 
 pub mod admin_queries;
 pub(crate) mod client_guard;
-mod compat;
 mod cors;
 mod cross_origin;
 mod disabled_protocol;
@@ -56,7 +55,6 @@ pub use disabled_protocol::{DisabledProtocol, NoMail};
 pub use live_settings::LiveSettings;
 pub use protocol_dispatch::{OneOf, Protocols};
 
-pub use crate::gateway::compat::root::*;
 use admin_queries::{AdminQuery, Inspectable};
 use client_guard::ClientGuard;
 use client_guard::token_resolver::SharedAuth;

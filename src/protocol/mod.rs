@@ -198,10 +198,10 @@
 //!   thread's messages have the sender [`CoreId::OUTSIDE`], and the same ordering and size limits as messages between
 //!   cores. Messages sent before the cores have started are queued. Start background threads with [`spawn`], so that a
 //!   panic in one of them ends the process.
-//!   `engine/mail_from_other_threads::mail_from_another_thread_arrives_in_order_and_respects_backpressure`.
+//!   `engine/mail_from_other_threads::mail_from_another_thread_arrives_in_order`.
 //! - A graceful shutdown does not wait for background threads, and messages that are still queued when a core exits are
 //!   lost. To delay shutdown until a background thread replies, return false from [`Service::is_quiescent`] while the
-//!   reply is outstanding. `engine/mail_from_other_threads::backpressure_from_a_core_ends_when_it_exits`.
+//!   reply is outstanding. `engine/mail_from_other_threads::mail_to_an_exited_or_unknown_core_is_dropped`.
 //! - The engine asks for a message's size ([`Mail::weight`]) only once, when the message is sent.
 //!   `mailbox::lane_depth_uses_the_size_that_a_message_had_when_sent`.
 //!
@@ -343,12 +343,12 @@ pub mod principal;
 pub mod refusal;
 pub mod routes;
 pub(crate) mod scatter_gather;
-mod session_rate_query;
 pub mod shares;
 #[cfg(test)]
 pub(crate) mod simulation;
 pub(crate) mod transport_binding;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 #[cfg(doc)]
@@ -368,7 +368,6 @@ use crate::wire::websocket::close::CloseCode;
 
 use principal::{Principal, TokenLapse};
 use routes::Path;
-pub(crate) use session_rate_query::SessionRateQuery;
 
 /// One core's instance of a protocol.
 ///
@@ -421,14 +420,12 @@ pub trait Protocol {
 
     /// Returns [`Protocol::who`] without the descriptions that the relay composes, which must not select a connection
     /// for `POST /disconnect`.
-    #[doc(hidden)]
     fn declared_identity(&self, conn: ConnId) -> ClientIdentity {
         self.who(conn)
     }
 
     /// Returns a session that a connection follows by name or claims, and whose name contains `text`. A search of
     /// several names adds their number to `compared`.
-    #[doc(hidden)]
     fn find_named_session<'a>(&'a self, _conn: ConnId, _text: &'a str, _compared: &mut usize) -> Option<&'a str> {
         None
     }
@@ -441,7 +438,6 @@ pub trait Protocol {
 
     /// Passes the events per second and the JSON entry of the busiest sessions in some slots to `take`. Returns whether
     /// more slots follow.
-    #[doc(hidden)]
     fn busiest_sessions(&self, _query: &SessionRateQuery<'_>, _now: Now, _take: &mut dyn FnMut(u64, Vec<u8>)) -> bool {
         false
     }
@@ -512,6 +508,15 @@ pub trait Protocol {
     }
     /// Sends closing messages at the end of a shutdown ([`Service::on_goodbye`]).
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
+}
+
+/// Selects the sessions that [`Protocol::busiest_sessions`] ranks by their events per second.
+#[derive(Debug)]
+pub struct SessionRateQuery<'a> {
+    pub(crate) slots: Range<u32>,
+    /// Text that a session's name must contain.
+    pub(crate) text: &'a str,
+    pub(crate) limit: usize,
 }
 
 /// Returns the [`ClientIdentity::filter`] of a connection that follows one session.

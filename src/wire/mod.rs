@@ -2,7 +2,6 @@
 //!
 //! The codecs work on byte buffers. The codecs do no I/O and contain no logic specific to the relay's protocols.
 
-mod compat;
 pub(crate) mod deflate;
 mod digits;
 pub mod http1;

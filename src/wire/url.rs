@@ -6,7 +6,6 @@
 
 use std::borrow::Cow;
 
-pub use crate::wire::compat::url::*;
 use memchr::memchr2;
 
 /// A request target's path and query.

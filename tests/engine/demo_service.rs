@@ -75,8 +75,8 @@ pub struct Settings {
     /// Simulates an overloaded service. While this is set, group 0's ingest messages stay unprocessed and parked
     /// WebSockets stay parked. `GET /take` clears it.
     pub keeps_ingest: Arc<AtomicBool>,
-    /// Each [`NumberedMail`] that was processed, and the core that received it.
-    pub numbered: Arc<Mutex<Vec<(CoreId, NumberedMail)>>>,
+    /// The number of each [`DemoMail::Numbered`] that was processed, and the core that received it.
+    pub numbered: Arc<Mutex<Vec<(CoreId, usize)>>>,
     /// The milliseconds from `on_overflow` to the next `on_turn`, plus 1 so that 0 can mean "not measured yet".
     pub turn_after_overflow: Arc<AtomicU64>,
 }
@@ -165,20 +165,13 @@ pub enum DemoMail {
     /// An event that core 0 sends to every core, for delivery to its consumers.
     Deliver(Arc<[u8]>),
     /// A message from a thread outside the engine.
-    Numbered(NumberedMail),
+    Numbered(usize),
     /// Wakes a core, so that its `on_turn` processes the messages that were held back.
     Take,
 }
 
-/// A message for testing order. `ingest` says whether it was sent to the ingest queue or to the fan-out queue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NumberedMail {
-    pub ingest: bool,
-    pub number: usize,
-}
-
-/// The number of bytes that a [`NumberedMail`] counts towards a queue's limit.
-pub const NUMBERED_BYTES: usize = 100;
+/// The number of bytes that a [`DemoMail::Numbered`] counts towards a queue's limit.
+const NUMBERED_BYTES: usize = 100;
 
 impl Mail for DemoMail {
     fn weight(&self) -> usize {
@@ -199,7 +192,7 @@ impl Mail for DemoMail {
 
 impl DemoMail {
     const fn is_ingest(&self) -> bool {
-        matches!(self, Self::Admit(_) | Self::Numbered(NumberedMail { ingest: true, .. }))
+        matches!(self, Self::Admit(_))
     }
 }
 
@@ -261,7 +254,7 @@ impl DemoService {
     fn handle_mail(&mut self, out: Out<'_>, mail: DemoMail) {
         match mail {
             DemoMail::Take => {}
-            DemoMail::Numbered(letter) => self.settings.numbered.lock().unwrap().push((out.out().core(), letter)),
+            DemoMail::Numbered(number) => self.settings.numbered.lock().unwrap().push((out.out().core(), number)),
             DemoMail::Admit(event) => {
                 for core in (0..out.out().cores()).map(|core| CoreId(core as u16)) {
                     out.mail_fanout(core, DemoMail::Deliver(event.clone()));

@@ -12,8 +12,7 @@ use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::timers::NEVER;
 use crate::engine::connections::ConnectionMut;
 use crate::engine::connections::core_resources::leave_shared_stream;
-use crate::engine::connections::slow_consumers::SlowConsumer;
-use crate::engine::service::{Ending, WebSocketClose};
+use crate::engine::service::{DisconnectRecord, Ending, WebSocketClose};
 use crate::limits::{CLOSE_TIME, DISCARD_TIME};
 use crate::wire::http1::StreamFraming;
 use crate::wire::websocket::CloseCode;
@@ -128,7 +127,7 @@ impl ConnectionMut<'_> {
     pub(super) fn disconnect(&mut self, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
         let conn = &mut *self.conn;
         let client = self.resources.client_report(self.id, conn);
-        let consumer = SlowConsumer::capture(self.id, conn, client, ending, &self.resources.clock);
+        let consumer = DisconnectRecord::capture(self.id, conn, client, ending, &self.resources.clock);
         self.resources.slow_consumers.record_disconnect(consumer);
 
         let backlog = conn.queue.backlog_bytes();

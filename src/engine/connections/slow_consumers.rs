@@ -17,41 +17,35 @@ use crate::engine::service::{
 /// The number of disconnects that the admin API can list, and of closed connections that had lost events.
 const CLOSED_KEPT: usize = 256;
 
-#[derive(Debug, Clone)]
-pub(in crate::engine) struct SlowConsumer {
-    state: DisconnectRecord,
-    client: ClientReport,
-}
-
-impl SlowConsumer {
-    /// Captures a connection's state. The identity that its client has declared is added later in the iteration.
+impl DisconnectRecord {
+    /// Captures a connection's self. The identity that its client has declared is added later in the iteration.
     pub(super) fn capture(id: ConnId, conn: &Connection, client: ClientReport, ending: Ending, clock: &Clock) -> Self {
         let since = |then: Now| Duration::from_millis(clock.now().0.saturating_sub(then.0));
-        let state = DisconnectRecord {
+        Self {
             conn: id,
             at: clock.time_of_day(),
             peer: conn.socket.client_address(),
             kind: conn.kind(),
             who: ClientIdentity::default(),
+            client,
             ending,
             queued_bytes: conn.queue.bytes(),
             lag: since(conn.behind_since),
             quiet: since(conn.progress_at),
-        };
-        Self { state, client }
+        }
     }
 
     fn log(&self, core: CoreId, message: &str) {
-        let Self { state, client } = self;
+        let client = &self.client;
         info!(
-            conn = %ConnName(core, state.conn),
-            peer = state.peer.map(display),
-            kind = state.kind.word(),
-            agent = state.who.agent.as_deref(),
-            filter = state.who.filter.as_deref(),
-            queued_bytes = state.queued_bytes,
-            behind_ms = whole_ms(state.lag),
-            quiet_ms = whole_ms(state.quiet),
+            conn = %ConnName(core, self.conn),
+            peer = self.peer.map(display),
+            kind = self.kind.word(),
+            agent = self.who.agent.as_deref(),
+            filter = self.who.filter.as_deref(),
+            queued_bytes = self.queued_bytes,
+            behind_ms = whole_ms(self.lag),
+            quiet_ms = whole_ms(self.quiet),
             client = client.address_for_log(),
             principal = client.principal.as_deref(),
             dropped = (client.dropped > 0).then_some(client.dropped),
@@ -65,15 +59,13 @@ impl SlowConsumer {
 pub(in crate::engine) struct SlowConsumers {
     /// Whether the admin API is on. Otherwise closed connections are not kept.
     is_watched: bool,
-    unlogged: Vec<(SlowConsumer, SlowOutcome)>,
+    unlogged: Vec<(DisconnectRecord, SlowOutcome)>,
     /// The open connections that have lost events.
-    open: BTreeMap<ConnId, Box<SlowConsumer>>,
+    open: BTreeMap<ConnId, Box<DisconnectRecord>>,
     /// The connections that ended after losing events, without being disconnected. Oldest first.
-    left: VecDeque<SlowConsumer>,
+    left: VecDeque<DisconnectRecord>,
     /// The recent disconnects, oldest first.
-    cuts: VecDeque<DisconnectRecord>,
-    /// The client of each of `cuts`.
-    cut_clients: VecDeque<ClientReport>,
+    disconnects: VecDeque<DisconnectRecord>,
 }
 
 impl SlowConsumers {
@@ -85,18 +77,18 @@ impl SlowConsumers {
     pub(super) fn add_to_earlier_loss(&mut self, id: ConnId, count: u64, at: SystemTime) -> bool {
         let Some(consumer) = self.open.get_mut(&id) else { return false };
         consumer.client.dropped += count;
-        consumer.state.at = at;
+        consumer.at = at;
         true
     }
 
-    pub(super) fn record_first_loss(&mut self, mut consumer: SlowConsumer, count: u64) {
+    pub(super) fn record_first_loss(&mut self, mut consumer: DisconnectRecord, count: u64) {
         self.unlogged.push((consumer.clone(), SlowOutcome::LostEvents));
         consumer.client.dropped = count;
-        self.open.insert(consumer.state.conn, Box::new(consumer));
+        self.open.insert(consumer.conn, Box::new(consumer));
     }
 
-    pub(super) fn record_disconnect(&mut self, consumer: SlowConsumer) {
-        self.open.remove(&consumer.state.conn);
+    pub(super) fn record_disconnect(&mut self, consumer: DisconnectRecord) {
+        self.open.remove(&consumer.conn);
         self.unlogged.push((consumer, SlowOutcome::Disconnected));
     }
 
@@ -115,18 +107,17 @@ impl SlowConsumers {
     #[cold]
     pub(in crate::engine) fn log_new(&mut self, core: CoreId, identify: &dyn Fn(ConnId) -> ClientIdentity) {
         for (mut consumer, outcome) in std::mem::take(&mut self.unlogged) {
-            consumer.state.who = identify(consumer.state.conn);
+            consumer.who = identify(consumer.conn);
 
             if outcome == SlowOutcome::Disconnected {
-                consumer.log(core, &format!("{} disconnected", consumer.state.ending.word().replace('-', " ")));
+                consumer.log(core, &format!("{} disconnected", consumer.ending.word().replace('-', " ")));
                 if self.is_watched {
-                    keep_recent(&mut self.cuts, consumer.state);
-                    keep_recent(&mut self.cut_clients, consumer.client);
+                    keep_recent(&mut self.disconnects, consumer);
                 }
             } else {
                 consumer.log(core, "dropping events for a consumer that reads too slowly");
-                if let Some(listed) = self.open.get_mut(&consumer.state.conn) {
-                    listed.state.who = consumer.state.who;
+                if let Some(listed) = self.open.get_mut(&consumer.conn) {
+                    listed.who = consumer.who;
                 }
             }
         }
@@ -141,24 +132,19 @@ impl SlowConsumers {
         }
     }
 
-    pub(super) const fn recent_disconnects(&self) -> &VecDeque<DisconnectRecord> {
-        &self.cuts
-    }
-
     /// Returns the entries of `GET /slow`.
     ///
     /// With the reason `dropped-events`, `connected` says whether the consumer is still there, `at` is the time of its
     /// latest loss, and the queue's figures are those of its first. `dropped` counts events or phone updates.
-    pub(super) fn list(&self) -> Vec<(&DisconnectRecord, &ClientReport, SlowOutcome)> {
-        let cuts =
-            self.cuts.iter().zip(&self.cut_clients).map(|(cut, client)| (cut, client, SlowOutcome::Disconnected));
-        let left = self.left.iter().map(|slow| (&slow.state, &slow.client, SlowOutcome::LostEventsAndLeft));
-        let open = self.open.values().map(|slow| (&slow.state, &slow.client, SlowOutcome::LostEvents));
-        cuts.rev().chain(left).chain(open).collect()
+    pub(super) fn list(&self) -> Vec<(&DisconnectRecord, SlowOutcome)> {
+        let disconnects = self.disconnects.iter().rev().map(|record| (record, SlowOutcome::Disconnected));
+        let left = self.left.iter().map(|record| (record, SlowOutcome::LostEventsAndLeft));
+        let open = self.open.values().map(|record| (&**record, SlowOutcome::LostEvents));
+        disconnects.chain(left).chain(open).collect()
     }
 }
 
-fn keep_recent<T>(recent: &mut VecDeque<T>, newest: T) {
+fn keep_recent(recent: &mut VecDeque<DisconnectRecord>, newest: DisconnectRecord) {
     if recent.len() == CLOSED_KEPT {
         recent.pop_front();
     }

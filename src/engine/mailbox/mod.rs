@@ -153,8 +153,8 @@ pub(in crate::engine) type Senders<M> = Arc<[Sender<MailBatch<M>>]>;
 pub(in crate::engine) fn create_mailboxes<M: Mail>(
     inboxes: &Arc<[Inbox]>,
     depths: &Arc<MailDepths>,
-) -> (Vec<Mailbox<M>>, [Senders<M>; 2]) {
-    let (to_ingest, ingest) = create_lanes(inboxes.len());
+) -> (Vec<Mailbox<M>>, Senders<M>) {
+    let (_, ingest) = create_lanes(inboxes.len());
     let (to_fanout, fanout) = create_lanes(inboxes.len());
     let cores = (0..).map(CoreId);
     let both = ingest.into_iter().zip(fanout);
@@ -168,7 +168,7 @@ pub(in crate::engine) fn create_mailboxes<M: Mail>(
         undone: [UnprocessedBytes::default(); GROUPS],
         depths: Arc::clone(depths),
     });
-    (mailboxes.collect(), [to_ingest, to_fanout])
+    (mailboxes.collect(), to_fanout)
 }
 
 /// Creates one lane for each core. Returns the senders, and each core's end.

@@ -15,7 +15,6 @@ mod client_report;
 mod send_lane;
 
 use std::any::Any;
-use std::collections::VecDeque;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +30,6 @@ use crate::wire::http1::response_value::Fields;
 pub(crate) use client_report::{ClientReport, SlowOutcome};
 pub(crate) use send_lane::SendLane;
 
-pub use crate::engine::compat::service::*;
 pub use crate::ops::metrics::{ConnectionKind, Ending};
 pub use crate::wire::http1::response_value::Response;
 pub use crate::wire::websocket::Payload;
@@ -90,7 +88,6 @@ pub trait Service {
 
     /// Returns whether a WebSocket's client is above its rate limit. While memory for input is short, the engine leaves
     /// such a client's large messages unread, and continues to read those of other clients.
-    #[doc(hidden)]
     fn is_throttled(&self, _conn: ConnId, _now: Now) -> bool {
         false
     }
@@ -194,8 +191,6 @@ pub trait Service {
     /// Sends a closing message to a limited number of streams and WebSockets, after the cores have stopped exchanging
     /// messages in a shutdown. The engine repeats the call until it returns [`Work::Idle`]. Queued data is still sent.
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
-
-    super::compat::unused_service_methods!();
 }
 
 /// A client's identity, as declared by the client.
@@ -546,6 +541,8 @@ pub struct DisconnectRecord {
     pub kind: ConnectionKind,
     /// The client's declared identity.
     pub who: ClientIdentity,
+    /// The sender of the connection's latest request.
+    pub client: ClientReport,
     /// The reason for the disconnect.
     pub ending: Ending,
     /// Bytes that were in the write queue.
@@ -568,15 +565,10 @@ pub trait Survey {
     /// Returns the peer's address, and the method and path of its last request. Both are `None` unless the engine
     /// records connection details.
     fn came_from(&self, conn: ConnId) -> (Option<String>, Option<&str>);
-    /// Returns the connections that the relay disconnected most recently, oldest first. The list is empty unless the
-    /// engine records connection details.
-    fn cuts(&self) -> &VecDeque<DisconnectRecord>;
-    /// Returns [`Survey::cuts`] and the consumers that have lost events, in any order. The record of such a consumer
-    /// has the time of its latest loss, and the state of its queue at the first.
-    #[doc(hidden)]
-    fn slow_consumers(&self) -> Vec<(&DisconnectRecord, &ClientReport, SlowOutcome)> {
-        Vec::new()
-    }
+    /// Returns the consumers that have lost events and, if the engine records connection details, the most recent
+    /// disconnects, in any order. The record of such a consumer has the time of its latest loss, and the state of its
+    /// queue at the first.
+    fn slow_consumers(&self) -> Vec<(&DisconnectRecord, SlowOutcome)>;
 }
 
 /// The operations that a service can perform on its core's connections. A call with the [`ConnId`] of a closed
@@ -607,15 +599,12 @@ pub trait Outbox {
         None
     }
     /// Returns the sender of the connection's latest request. This may make a system call.
-    #[doc(hidden)]
     fn client_report(&self, _conn: ConnId) -> ClientReport {
         ClientReport::default()
     }
     /// Names the principal of the connection's current request in the log and the admin API.
-    #[doc(hidden)]
     fn record_principal(&mut self, _conn: ConnId, _name: &Arc<str>) {}
     /// Counts events that a consumer has lost by reading too slowly. The engine logs its first loss.
-    #[doc(hidden)]
     fn record_dropped_events(&mut self, _conn: ConnId, _count: u64) {}
 
     /// Responds to a request for which the service returned [`Verdict::Later`], or whose body has been read.
@@ -627,14 +616,11 @@ pub trait Outbox {
     /// Makes the current request's body count as waiting input of `group`. The engine then limits the memory of such
     /// bodies, and ends the connection if its client leaves. Call this from [`Service::on_request`]. After
     /// [`Service::on_body`], the service must respond even if the connection has closed.
-    #[doc(hidden)]
     fn count_body_as_waiting(&mut self, _conn: ConnId, _group: Group) {}
     /// Reports that the message that pauses a WebSocket waits for a rate limit ([`Service::is_throttled`]).
-    #[doc(hidden)]
     fn count_message_as_throttled(&mut self, _conn: ConnId) {}
     /// Returns when the engine first left the current request's body unread for lack of memory, if it did. Call this
     /// from [`Service::on_body`].
-    #[doc(hidden)]
     fn body_paused_at(&self, _conn: ConnId) -> Option<Now> {
         None
     }
@@ -708,7 +694,6 @@ pub trait Outbox {
     fn set_audience(&mut self, _consumers: usize) {}
     /// Reports that publishers wait for another thread to store their events, so that busy cores offer it their CPU.
     /// Call this in every iteration while they wait.
-    #[doc(hidden)]
     fn report_pending_commit(&mut self) {}
     /// Exempts a run from the write delay. A push that includes the run is written at once, with the bytes before it.
     fn mark_urgent(&mut self, _run: Run) {}
@@ -753,7 +738,6 @@ pub trait Outbox {
         false
     }
     /// Asks for a move like [`Outbox::move_connection`], but leaves it to the service to keep the cores balanced.
-    #[doc(hidden)]
     fn move_connection_without_limit(&mut self, _conn: ConnId, _to: CoreId, _message: Option<&[u8]>) -> bool {
         false
     }
@@ -800,6 +784,4 @@ pub trait Post<M> {
         let cores = (0..).map(CoreId).take(self.out().cores());
         cores.map(|core| self.ingest_room(core, group)).fold(Admits::Everything, Admits::min)
     }
-
-    super::compat::unused_post_methods!();
 }

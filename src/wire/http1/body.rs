@@ -8,7 +8,6 @@
 
 use super::framing::Framing;
 use super::head::is_tchar;
-pub use crate::wire::compat::http1_body::*;
 
 /// The limit on all chunk extensions of a body, above which it is malformed. Without it, a client could send endless
 /// input that has no content.

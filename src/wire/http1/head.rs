@@ -143,12 +143,6 @@ fn subslice_range(whole: &[u8], part: &[u8]) -> Range<u32> {
     start as u32..(start + part.len()) as u32
 }
 
-/// Decodes the head that `bytes` begin with. Use [`HeadSearch`] if it may arrive in pieces.
-#[must_use]
-pub fn decode_head<'a>(bytes: &'a [u8], limits: &HeadLimits) -> Decoded<RequestHead<'a>, HeadError> {
-    HeadSearch::default().decode(bytes, limits)
-}
-
 /// An incremental decoder for a connection's request heads. It resets itself after each complete head.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeadSearch {
@@ -311,6 +305,17 @@ fn has_http_version(lines: &[u8]) -> bool {
 }
 
 #[cfg(test)]
+impl<'a> RequestHead<'a> {
+    /// Decodes a complete head with the default limits. Returns `None` if it is incomplete or invalid.
+    pub(crate) fn decode_whole(bytes: &'a [u8]) -> Option<Self> {
+        match HeadSearch::default().decode(bytes, &HeadLimits::from(&Limits::default())) {
+            Decoded::Done { value, .. } => Some(value),
+            Decoded::Need | Decoded::Invalid(_) => None,
+        }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
@@ -346,7 +351,7 @@ mod tests {
     }
 
     fn decode_in_one_piece(bytes: &[u8], limits: &HeadLimits) -> Outcome {
-        to_comparable_outcome(decode_head(bytes, limits))
+        to_comparable_outcome(HeadSearch::default().decode(bytes, limits))
     }
 
     /// Decodes `bytes` in pieces that end at `cuts`, and returns the first definite outcome.
@@ -390,7 +395,7 @@ mod tests {
     fn head_is_parsed_and_following_bytes_are_not_consumed() {
         let bytes =
             b"POST /events?x=%20 HTTP/1.1\r\nHost: a\r\nContent-Length:  5 \t\r\nX-Empty:\r\nx-b: \xe9\r\n\r\nhello";
-        let Decoded::Done { value: head, consumed } = decode_head(bytes, &LIMITS) else {
+        let Decoded::Done { value: head, consumed } = HeadSearch::default().decode(bytes, &LIMITS) else {
             panic!("expected a request head")
         };
         assert_eq!((head.method, head.target, head.version), ("POST", "/events?x=%20", Version::Http11));

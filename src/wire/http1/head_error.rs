@@ -1,7 +1,5 @@
 //! HTTP versions, and the errors in a request head.
 
-pub use crate::wire::compat::http1_head_error::*;
-
 /// A supported HTTP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {

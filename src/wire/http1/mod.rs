@@ -11,7 +11,6 @@ pub mod response;
 pub mod response_value;
 pub mod status;
 
-pub use crate::wire::compat::http1::*;
 pub use body::BodyDecoder;
 pub use chunk::StreamFraming;
 pub use date::Date;

@@ -20,7 +20,6 @@ pub use string_and_token_helpers::{
     unescape, unescape_into, write_number, write_string,
 };
 
-pub use crate::wire::compat::json::*;
 use string_and_token_helpers::find_value_end;
 
 /// The type of a JSON value.

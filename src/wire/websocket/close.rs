@@ -2,8 +2,6 @@
 //!
 //! A [`CloseCode`] holds only codes that are allowed on the wire, so the reserved 1005, 1006 and 1015 are never sent.
 
-pub use crate::wire::compat::websocket_close::*;
-
 /// A status code that is allowed in a close frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CloseCode(pub(in crate::wire) u16);

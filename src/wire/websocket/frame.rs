@@ -5,7 +5,6 @@
 
 use super::close::{CloseCode, WebSocketError};
 use crate::wire::Decoded;
-pub use crate::wire::compat::websocket_frame::*;
 
 /// The longest frame header: two bytes, a 64-bit length and a mask.
 pub const HEAD_BYTES_MAX: usize = 14;
@@ -85,7 +84,7 @@ pub(super) fn starts_compressed_message(bytes: &[u8]) -> bool {
 /// again with the real length. Every error is thus reported at the earliest possible byte, without waiting for the
 /// mask.
 #[inline]
-pub(in crate::wire) fn decode_head_with_compression<E: From<WebSocketError>>(
+pub(in crate::wire) fn decode_head<E: From<WebSocketError>>(
     bytes: &[u8],
     is_compressed: bool,
     admit: impl Fn(Opcode, u64) -> Result<(), E>,
@@ -249,7 +248,7 @@ mod tests {
     use super::*;
 
     fn decode_head_without_limits(bytes: &[u8]) -> Decoded<FrameHead, WebSocketError> {
-        decode_head(bytes, |_, _| Ok(()))
+        decode_head(bytes, false, |_, _| Ok(()))
     }
 
     #[test]
@@ -295,10 +294,10 @@ mod tests {
             if refused { Err(WebSocketError::message_too_big("refused")) } else { Ok(()) }
         };
         for bytes in [&b"\x82"[..], b"\x81\xfe\x01\x2d", b"\x81\xff\0\0\0\0\0\x01\0\0"] {
-            assert!(matches!(decode_head(bytes, few), Decoded::Invalid(_)), "{bytes:02x?}");
-            assert_eq!(decode_head(&bytes[..bytes.len() - 1], few), Decoded::Need, "{bytes:02x?}");
+            assert!(matches!(decode_head(bytes, false, few), Decoded::Invalid(_)), "{bytes:02x?}");
+            assert_eq!(decode_head(&bytes[..bytes.len() - 1], false, few), Decoded::Need, "{bytes:02x?}");
         }
-        assert!(matches!(decode_head(b"\x81\xfe\x01\x2cmask", few), Decoded::Done { .. }));
+        assert!(matches!(decode_head(b"\x81\xfe\x01\x2cmask", false, few), Decoded::Done { .. }));
     }
 
     #[test]
@@ -371,7 +370,7 @@ mod tests {
     #[test]
     fn long_close_reason_is_truncated_at_a_character_boundary() {
         let mut out = Vec::new();
-        encode_close(&mut out, Some(CloseCode::NORMAL), &format!("{}€", "a".repeat(121)));
+        encode_close(&mut out, Some(CloseCode(1000)), &format!("{}€", "a".repeat(121)));
         assert_eq!(out.len(), 2 + 2 + 121);
         assert_eq!(out[1], 123);
         assert!(str::from_utf8(&out[4..]).is_ok());

@@ -16,7 +16,6 @@ pub mod message;
 mod fuzzing;
 mod reassembly;
 
-pub use crate::wire::compat::websocket::*;
 pub use close::{CloseCode, WebSocketError};
 #[cfg(fuzzing)]
 pub use fuzzing::fuzz_websocket_deflate;

@@ -6,8 +6,6 @@
 //!   whatever lengths the peer declares. A compressed message is inflated as it arrives, so its inflated bytes count
 //!   instead.
 
-use std::panic::AssertUnwindSafe;
-
 use flate2::{Decompress, FlushDecompress, Status};
 
 use super::close::WebSocketError;
@@ -28,8 +26,8 @@ pub(super) struct ReassemblyBuffer {
     /// The number of frames begun so far.
     fragments: u32,
     is_compressed: bool,
-    /// Allocated for the first compressed bytes. The wrapper keeps the public `MessageDecoder` unwind safe.
-    inflater: Option<AssertUnwindSafe<Box<Decompress>>>,
+    /// Allocated for the first compressed bytes.
+    inflater: Option<Box<Decompress>>,
 }
 
 impl ReassemblyBuffer {
@@ -50,7 +48,7 @@ impl ReassemblyBuffer {
     pub(super) fn inflate(&mut self, mut piece: &[u8], bytes_max: usize) -> Result<bool, WebSocketError> {
         let mut buffer = [0; 2 << 10];
         loop {
-            let inflater = self.inflater.get_or_insert_with(|| AssertUnwindSafe(Box::new(Decompress::new(false))));
+            let inflater = self.inflater.get_or_insert_with(|| Box::new(Decompress::new(false)));
             let read = inflater.total_in();
             let written = inflater.total_out();
             let status = inflater.decompress(piece, &mut buffer, FlushDecompress::None).map_err(|_| CORRUPT);

@@ -1,11 +1,10 @@
 //! Implements [`Survey`], which reports a core's connections to the admin API.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::base::time::Now;
 use crate::engine::connections::outbox::Context;
-use crate::engine::service::{ClientReport, ConnId, ConnectionFacts, DisconnectRecord, Mail, SlowOutcome, Survey};
+use crate::engine::service::{ConnId, ConnectionFacts, DisconnectRecord, Mail, SlowOutcome, Survey};
 
 impl<M: Mail> Survey for Context<M> {
     fn slots(&self) -> u32 {
@@ -39,11 +38,7 @@ impl<M: Mail> Survey for Context<M> {
         (details.peer.map(|peer| peer.to_string()), Some(&*details.request).filter(|request| !request.is_empty()))
     }
 
-    fn cuts(&self) -> &VecDeque<DisconnectRecord> {
-        self.resources.slow_consumers.recent_disconnects()
-    }
-
-    fn slow_consumers(&self) -> Vec<(&DisconnectRecord, &ClientReport, SlowOutcome)> {
+    fn slow_consumers(&self) -> Vec<(&DisconnectRecord, SlowOutcome)> {
         self.resources.slow_consumers.list()
     }
 }

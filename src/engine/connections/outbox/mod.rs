@@ -15,13 +15,12 @@ use crate::engine::connection::ProtocolState;
 use crate::engine::connection::timers::NEVER;
 use crate::engine::connections::backpressure;
 use crate::engine::connections::core_resources::CoreResources;
-use crate::engine::connections::slow_consumers::SlowConsumer;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::mailbox::Mailbox;
 use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::service::{
-    Admits, ClientReport, ConnId, CoreId, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox, Post, Pushed,
-    Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
+    Admits, ClientReport, ConnId, CoreId, DisconnectRecord, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox,
+    Post, Pushed, Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::Limits;
 use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, QueueShare};
@@ -156,7 +155,7 @@ impl<M: Mail> Outbox for Context<M> {
             && let Some(conn) = self.connections.get(id).filter(|conn| conn.accepts_outgoing_messages())
         {
             let client = resources.client_report(id, conn);
-            let consumer = SlowConsumer::capture(id, conn, client, Ending::SlowConsumer, &resources.clock);
+            let consumer = DisconnectRecord::capture(id, conn, client, Ending::SlowConsumer, &resources.clock);
             resources.slow_consumers.record_first_loss(consumer, count);
         }
     }

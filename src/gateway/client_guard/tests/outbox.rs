@@ -1,13 +1,12 @@
 //! An outbox that implements only what a guard calls.
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
     Admits, ConnId, ConnectionFacts, ConnectionKind, CoreId, DisconnectRecord, Ending, EventStreamOpen, Group, Lane,
-    Outbox, Pushed, Response, Run, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
+    Outbox, Pushed, Response, Run, SlowOutcome, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::QueueShare;
 use crate::ops::metrics::CoreMetrics;
@@ -102,6 +101,6 @@ impl Survey for GuardOutbox {
         fn slots(&self) -> u32;
         fn in_slot(&self, _: u32) -> Option<ConnId>;
         fn came_from(&self, _: ConnId) -> (Option<String>, Option<&str>);
-        fn cuts(&self) -> &VecDeque<DisconnectRecord>;
+        fn slow_consumers(&self) -> Vec<(&DisconnectRecord, SlowOutcome)>;
     }
 }

@@ -17,7 +17,7 @@
 use std::ops::{Deref, DerefMut, Range};
 
 use super::close::{CloseCode, WebSocketError, decode_close_code};
-use super::frame::{FrameHead, HEAD_BYTES_MAX, Opcode, decode_head_with_compression, starts_compressed_message};
+use super::frame::{FrameHead, HEAD_BYTES_MAX, Opcode, decode_head, starts_compressed_message};
 use super::mask::unmask;
 use super::reassembly::{NOT_UTF8, ReassemblyBuffer};
 use crate::wire::Decoded;
@@ -508,9 +508,7 @@ impl FrameRules {
     #[inline]
     fn decode_head(self, bytes: &[u8]) -> Decoded<(FrameHead, bool), DecodeStop> {
         let is_compressed = self.accepts_compressed && starts_compressed_message(bytes);
-        match decode_head_with_compression(bytes, is_compressed, |opcode, bytes| {
-            self.check_frame(opcode, bytes, is_compressed)
-        }) {
+        match decode_head(bytes, is_compressed, |opcode, bytes| self.check_frame(opcode, bytes, is_compressed)) {
             Decoded::Done { value, consumed } => Decoded::Done { value: (value, is_compressed), consumed },
             Decoded::Need => Decoded::Need,
             Decoded::Invalid(stop) => Decoded::Invalid(stop),
