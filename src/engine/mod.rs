@@ -63,6 +63,8 @@ mod process_state;
 mod receive_buffer;
 pub mod service;
 mod socket;
+#[cfg(test)]
+pub(crate) mod tests;
 mod thread;
 mod waiting_input;
 mod write_queue;

@@ -24,6 +24,8 @@ mod publisher_reserve;
 mod request_admission;
 pub(crate) mod routes;
 mod shared_token_users;
+#[cfg(test)]
+mod tests;
 
 use std::borrow::Cow;
 use std::sync::Arc;

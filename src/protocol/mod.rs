@@ -31,7 +31,7 @@
 //! 4. Add the metric labels of its routes to `Endpoint` in `ops/metrics/labels.rs`.
 //!
 //! For examples, see `simulation/notes` (SSE and request bodies), `simulation/chat` (WebSocket) and
-//! `tests/engine/three_protocols/stub_protocols.rs` (two protocols in one process).
+//! `gateway/tests/stub_protocols.rs` (two protocols in one process).
 //!
 //! The following sections give the rules for a protocol. Most rules end with the name of the test (`file::name`) or the
 //! text of the debug assertion that checks the rule.
@@ -41,22 +41,22 @@
 //! - The engine delivers a connection's input in order. When a protocol defers a response ([`Verdict::Later`]) or
 //!   pauses a WebSocket ([`Flow::Park`]), the engine holds back that connection's input until the protocol responds or
 //!   resumes. Input that is held back waits in the kernel and in a size-limited buffer.
-//!   `engine/http::pipelined_requests_are_answered_in_order_on_one_connection`,
-//!   `engine/websocket::paused_connection_resumes_reading_at_the_message_where_it_stopped`.
+//!   `engine/tests/http::pipelined_requests_are_answered_in_order_on_one_connection`,
+//!   `engine/tests/websocket::paused_connection_resumes_reading_at_the_message_where_it_stopped`.
 //! - A protocol can pause only WebSockets. An HTTP connection is already paused until its request is answered.
 //! - If a callback calls [`Outbox::resume`] and then asks to pause the same connection ([`Flow::Park`]), the connection
-//!   is not paused. `engine/service_mistakes::resuming_a_connection_before_it_is_paused_cancels_the_pause`.
+//!   is not paused. `engine/tests/service_mistakes::resuming_a_connection_before_it_is_paused_cancels_the_pause`.
 //! - Answer each request exactly once, either through the return value of `on_request` or later with
 //!   [`Outbox::respond`], [`Outbox::open_event_stream`] or [`Outbox::upgrade`]. An unanswered request keeps its
 //!   connection open until shutdown. "a request must be answered exactly once",
 //!   "a quiescent service has an unanswered request",
-//!   `engine/service_mistakes::unanswered_request_of_a_quiescent_service_panics_during_the_drain`.
+//!   `engine/tests/service_mistakes::unanswered_request_of_a_quiescent_service_panics_during_the_drain`.
 //! - When a request's headers arrive, the engine gets its CORS headers and metric label from [`Service::terms`]. The
 //!   engine adds the CORS headers to every response and counts every response, so protocols must do neither.
-//!   `engine/http::per_request_headers_and_metric_label_apply_to_every_kind_of_response`.
+//!   `engine/tests/http::per_request_headers_and_metric_label_apply_to_every_kind_of_response`.
 //! - When the engine rejects a request, it calls [`Service::refusal`] to build the error response. The engine passes
 //!   the connection's id to `refusal` only if the service has already seen the request.
-//!   `engine/http::rejection_includes_the_connection_id_only_if_the_service_saw_the_request`.
+//!   `engine/tests/http::rejection_includes_the_connection_id_only_if_the_service_saw_the_request`.
 //! - The engine adds framing headers, such as `Content-Length`, to a response. The protocol must set `Content-Type`
 //!   itself.
 //! - [`Outbox::respond`] does nothing on a closing connection. A client that has only shut down its sending side still
@@ -66,7 +66,7 @@
 //!   framing to a stream's first message, heartbeat and last message, so pass those without framing.
 //! - A protocol can accept a WebSocket immediately ([`Verdict::Upgrade`]) or later ([`Outbox::upgrade`]). Any bytes
 //!   that the client sent after its upgrade request become the WebSocket's first input.
-//!   `engine/websocket::frames_sent_with_the_upgrade_request_are_processed_even_if_it_is_deferred`.
+//!   `engine/tests/websocket::frames_sent_with_the_upgrade_request_are_processed_even_if_it_is_deferred`.
 //! - A protocol configures its WebSockets with one [`WebSocketRules`] value per core. The rules set the size limits,
 //!   the idle timeout, and whether slow clients cause backpressure.
 //! - The engine allocates a separate buffer for a WebSocket message that arrives in several pieces. Call
@@ -80,10 +80,10 @@
 //! - Queue only whole WebSocket frames or whole SSE messages, so that the engine can discard a slow client's queue
 //!   without splitting a message. Messages are sent in the order in which they were queued, each completely or not at
 //!   all. `write_queue::truncation_leaves_only_whole_messages`,
-//!   `engine/websocket::disconnected_slow_websocket_receives_only_whole_frames`.
+//!   `engine/tests/websocket::disconnected_slow_websocket_receives_only_whole_frames`.
 //! - To send the same bytes to many connections, store them once with [`Outbox::write_run`] and queue the returned
 //!   reference for each connection. A reference to stored bytes is valid only during the current event loop iteration;
-//!   queueing it later returns [`Pushed::Stale`]. `engine/service_mistakes::output_bytes_kept_from_an_earlier_iteration_are_rejected_as_stale`.
+//!   queueing it later returns [`Pushed::Stale`]. `engine/tests/service_mistakes::output_bytes_kept_from_an_earlier_iteration_are_rejected_as_stale`.
 //! - A core has several output buffers ([`Lane`]), and a write queue merges references to adjacent bytes into one
 //!   entry. Use a separate output buffer for each group of consumers, so that one group's events are stored next to
 //!   each other.
@@ -97,10 +97,10 @@
 //!   with the largest and most stalled queue. If the protocol does not disconnect that client, the engine does so
 //!   without a closing message.
 //! - [`Outbox::push_text`] and [`Outbox::write_text_run`] add the WebSocket frame header themselves, which saves
-//!   copying the text. `engine/websocket::text_of_any_length_is_sent_as_one_frame`.
+//!   copying the text. `engine/tests/websocket::text_of_any_length_is_sent_as_one_frame`.
 //! - Queueing data before the SSE stream or WebSocket is open returns [`Pushed::NotOpen`]. If a callback accepts a
 //!   WebSocket by returning [`Verdict::Upgrade`], the WebSocket is not yet open during that callback.
-//!   `engine/service_mistakes::push_before_the_stream_opens_returns_not_open`.
+//!   `engine/tests/service_mistakes::push_before_the_stream_opens_returns_not_open`.
 //! - [`Outbox::push_always`] ignores the write queue's size limit, so the protocol must limit such data itself.
 //! - [`Outbox::queued_bytes`] includes the engine's own output, such as headers, pongs and heartbeats. To count only
 //!   the protocol's data, iterate over the queue with [`Outbox::unsent`] and skip the engine's entries, whose `mark`
@@ -110,25 +110,25 @@
 //!
 //! - A protocol declares its paths ([`Protocol::paths`]) and the authentication for each method ([`routes::Auth`]). The
 //!   gateway passes a protocol only authorized requests for its own paths. The protocol must percent-decode path
-//!   parameters, such as an id, itself. `engine/three_protocols::each_route_enforces_its_own_access_rule`.
+//!   parameters, such as an id, itself. `gateway/tests/three_protocols::each_route_enforces_its_own_access_rule`.
 //! - All callbacks for a connection go to the protocol that handled its latest request. The next request on a
 //!   keep-alive connection may go to another protocol, so keep no state for an HTTP connection after responding. If a
 //!   connection's last request was for the gateway itself, such as `/healthz`, no protocol is notified when the
-//!   connection closes. `engine/three_protocols::each_protocol_gets_callbacks_only_for_its_own_connections`,
-//!   `engine/three_protocols::keep_alive_connection_belongs_to_the_protocol_of_its_last_request`.
+//!   connection closes. `gateway/tests/three_protocols::each_protocol_gets_callbacks_only_for_its_own_connections`,
+//!   `gateway/tests/three_protocols::keep_alive_connection_belongs_to_the_protocol_of_its_last_request`.
 //! - Once a request has been routed to a protocol, all error responses use that protocol's format
 //!   ([`Protocol::refusal`]). Errors that occur before routing use the gateway's format.
-//!   `engine/three_protocols::engine_rejection_uses_the_protocols_error_format_and_the_requests_cors_headers`.
+//!   `gateway/tests/three_protocols::engine_rejection_uses_the_protocols_error_format_and_the_requests_cors_headers`.
 //! - All protocols share one event loop, so a protocol that always has work keeps the core from sleeping. A protocol
 //!   that never finishes its pending requests makes the graceful shutdown time out for all protocols.
-//!   `engine/three_protocols::drain_closes_the_connections_of_all_three_protocols`.
+//!   `gateway/tests/three_protocols::drain_closes_the_connections_of_all_three_protocols`.
 //! - Each protocol has its own backpressure group, so its slow consumers and unprocessed messages pause only its own
 //!   publishers. A protocol passes its group when it opens a connection ([`EventStreamOpen`], [`WebSocketUpgrade`]),
 //!   accepts events ([`Outbox::admits`], [`Outbox::admitted`]) or sends a message to another core ([`Mail::group`]).
 //!   `shares::lane_outside_the_share_panics`,
-//!   `engine/backpressure::a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another`,
-//!   `engine/backpressure::slow_reader_exempt_from_backpressure_is_disconnected_and_no_publisher_waits`,
-//!   `engine/backpressure::paused_publisher_resumes_without_polling_when_ingest_capacity_is_freed`.
+//!   `engine/tests/backpressure::a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another`,
+//!   `engine/tests/backpressure::slow_reader_exempt_from_backpressure_is_disconnected_and_no_publisher_waits`,
+//!   `engine/tests/backpressure::paused_publisher_resumes_without_polling_when_ingest_capacity_is_freed`.
 //!
 //! # Order of callbacks
 //!
@@ -148,16 +148,16 @@
 //! - After any callback except [`Service::on_goodbye`], the engine calls `on_turn` before it sleeps. For callbacks that
 //!   come after the socket writes (steps 6 and 7), `on_turn` is called only in the next iteration. A callback that
 //!   comes after the socket writes must queue its output itself, because references to stored bytes expire at the end
-//!   of the iteration. `engine/service_mistakes::core_runs_another_iteration_without_sleeping_after_a_backlog_overflow`.
+//!   of the iteration. `engine/tests/service_mistakes::core_runs_another_iteration_without_sleeping_after_a_backlog_overflow`.
 //! - Never block, and limit the work done in each callback. If work remains, return [`Work::Left`] from `on_turn`, and
 //!   the engine calls `on_turn` again without sleeping. The metric `aep_relay_turn_seconds` reveals slow callbacks.
 //! - Do not poll while waiting for backpressure to end: return [`Work::Idle`], and check [`Outbox::admits`] or
 //!   [`Post::ingest_room`] again in the next `on_turn`. After a check has reported backpressure, the engine wakes the
 //!   core when the backpressure may have eased.
-//!   `engine/backpressure::publisher_paused_by_a_stalled_consumer_resumes_without_polling`.
+//!   `engine/tests/backpressure::publisher_paused_by_a_stalled_consumer_resumes_without_polling`.
 //! - For a timer that does not belong to a connection, return the timer's deadline from [`Service::next_deadline`]. The
 //!   engine calls `on_turn` at a protocol's deadline, never early and at most one timer tick late.
-//!   `engine/deadlines::service_deadline_wakes_an_idle_core_once_and_on_time`.
+//!   `engine/tests/deadlines::service_deadline_wakes_an_idle_core_once_and_on_time`.
 //! - After a configuration reload, the engine calls [`Protocol::on_reload`] at the start of an iteration, so that the
 //!   protocol can update its cached limits. Operations in flight keep the old limits.
 //!   `reload::each_limit_takes_effect_on_reload`.
@@ -185,7 +185,7 @@
 //! - [`Post::mail_ingest_reserved`] and [`Post::mail_fanout_reserved`] send a message even if the queue is full. Bypass
 //!   the queue limit only for a bounded number of messages: replies, or one request per connection. Send the reply to a
 //!   message from the ingest queue through the fan-out queue, and vice versa. A message that reports its size as zero
-//!   is never held back by a queue's size limit. `engine/backpressure::mail_sent_without_a_capacity_check_panics`.
+//!   is never held back by a queue's size limit. `engine/tests/backpressure::mail_sent_without_a_capacity_check_panics`.
 //! - In one event loop iteration, a core processes all waiting events for its consumers, but only a few hundred
 //!   messages of client input. Messages that arrive during an iteration wait for the next one.
 //!   `mailbox::later_batches_wait_for_the_next_iteration`.
@@ -198,10 +198,10 @@
 //!   thread's messages have the sender [`CoreId::OUTSIDE`], and the same ordering and size limits as messages between
 //!   cores. Messages sent before the cores have started are queued. Start background threads with [`spawn`], so that a
 //!   panic in one of them ends the process.
-//!   `engine/mail_from_other_threads::mail_from_another_thread_arrives_in_order`.
+//!   `engine/tests/mail_from_other_threads::mail_from_another_thread_arrives_in_order`.
 //! - A graceful shutdown does not wait for background threads, and messages that are still queued when a core exits are
 //!   lost. To delay shutdown until a background thread replies, return false from [`Service::is_quiescent`] while the
-//!   reply is outstanding. `engine/mail_from_other_threads::mail_to_an_exited_or_unknown_core_is_dropped`.
+//!   reply is outstanding. `engine/tests/mail_from_other_threads::mail_to_an_exited_or_unknown_core_is_dropped`.
 //! - The engine asks for a message's size ([`Mail::weight`]) only once, when the message is sent.
 //!   `mailbox::lane_depth_uses_the_size_that_a_message_had_when_sent`.
 //!
@@ -219,15 +219,15 @@
 //! - A connection closes in two stages. In the first stage (*finishing*), the engine writes the data that is already
 //!   queued, refuses new data with [`Pushed::Gone`] and discards input. In the second stage (*lingering*), the engine
 //!   waits for the client to close its side. Each stage of closing times out within seconds unless the client keeps
-//!   reading. A WebSocket starts closing with its close frame. `engine/websocket::server_close_waits_for_the_peers_close_frame`.
+//!   reading. A WebSocket starts closing with its close frame. `engine/tests/websocket::server_close_waits_for_the_peers_close_frame`.
 //! - The engine calls [`Service::on_closing`] exactly once, within one event loop iteration after a connection starts
 //!   to close, and always before `on_gone`. A connection starts to close on a close frame, a forced disconnect, an
 //!   error, a 413 or 408 response, or a shutdown. If the protocol closes a connection itself, with
 //!   [`Outbox::end_event_stream`] or [`Outbox::cut`], `on_closing` is called only after that call has returned.
-//!   `engine/close_notifications::service_gets_on_closing_and_on_gone_once_per_connection_not_per_request`.
+//!   `engine/tests/close_notifications::service_gets_on_closing_and_on_gone_once_per_connection_not_per_request`.
 //! - The engine calls [`Service::on_gone`] when a connection is fully closed. `on_gone` is called once for each
 //!   connection that made at least one request. Calls with the [`ConnId`] of a closed connection do nothing.
-//!   `engine/http::abruptly_closed_connections_are_all_removed`.
+//!   `engine/tests/http::abruptly_closed_connections_are_all_removed`.
 //! - Each connection has one timer, which the protocol sets with [`Outbox::arm`]. A closing connection's timer is
 //!   cancelled and cannot be set again, so do any cleanup in `on_gone` instead of in a timer.
 //! - A connection's timer never fires early. A timer fires up to one timer tick late, or later if its connection has
@@ -243,12 +243,12 @@
 //! - The engine announces a graceful shutdown (*drain*) by calling [`Service::on_drain`]. During a shutdown, a protocol
 //!   receives no new requests or WebSocket messages. A protocol still receives the bodies of requests that it has
 //!   already accepted, and all other callbacks.
-//!   `engine/drain::drain_completes_an_upload_in_flight_and_rejects_a_new_request`.
+//!   `engine/tests/drain::drain_completes_an_upload_in_flight_and_rejects_a_new_request`.
 //! - [`Limits::drain_work_time`] can give protocols a grace period to finish their work before the port closes. During
 //!   the grace period, a protocol still receives the new input that it selects with [`Protocol::hears_late`]. When the
 //!   grace period ends, the shutdown timeout starts, and protocols must stop waiting for client input.
-//!   `engine/drain::drain_with_pending_work_serves_only_the_requests_that_the_service_allows`,
-//!   `engine/drain::drain_timeout_starts_after_the_timeout_for_pending_work`.
+//!   `engine/tests/drain::drain_with_pending_work_serves_only_the_requests_that_the_service_allows`,
+//!   `engine/tests/drain::drain_timeout_starts_after_the_timeout_for_pending_work`.
 //! - The engine itself delays shutdown while a request body is arriving. Once a protocol has received a body in
 //!   [`Service::on_body`], it must delay shutdown by returning false from [`Service::is_quiescent`] until it has
 //!   responded. A shutdown does not close connections that are waiting for a response.
@@ -259,7 +259,7 @@
 //!   be lost.
 //! - When all cores have stopped sending messages, the engine calls [`Service::on_goodbye`] repeatedly, so that the
 //!   protocol can send its closing messages. The engine closes the remaining connections once `on_goodbye` returns
-//!   [`Work::Idle`]. `engine/drain::drain_delivers_accepted_events_and_then_closes_every_client`.
+//!   [`Work::Idle`]. `engine/tests/drain::drain_delivers_accepted_events_and_then_closes_every_client`.
 //! - If a protocol never finishes its work, the shutdown times out. When a shutdown times out, queued data is lost and
 //!   `on_gone` is not called.
 //!

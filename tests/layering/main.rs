@@ -46,7 +46,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("protocol", &["engine::service", "wire", "base", "limits", "ops::metrics", "ops::principals"]),
     ("cluster", &["relay", "engine::service", "engine::spawn", "wire", "base", "limits", "ops"]),
     ("auth", &["relay::filter", "protocol::principal", "engine::spawn", "wire", "base", "ops"]),
-    ("gateway", &["auth", "relay", "protocol", "engine::service", "wire", "base", "limits", "ops"]),
+    ("gateway", &["auth", "relay", "protocol", "engine::service", "engine::tests", "wire", "base", "limits", "ops"]),
     ("admin", &["gateway", "store::accounts", "protocol", "engine", "ops", "wire", "base", "limits"]),
     (
         "server",

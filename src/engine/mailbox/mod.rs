@@ -149,7 +149,7 @@ pub(in crate::engine) enum MailBatch<M> {
 /// Senders into one lane of every core.
 pub(in crate::engine) type Senders<M> = Arc<[Sender<MailBatch<M>>]>;
 
-/// Creates a connected mailbox for each core. Also returns senders into both lanes, for other threads.
+/// Creates a connected mailbox for each core. Also returns senders into the fan-out lanes, for other threads.
 pub(in crate::engine) fn create_mailboxes<M: Mail>(
     inboxes: &Arc<[Inbox]>,
     depths: &Arc<MailDepths>,

@@ -8,7 +8,7 @@
 //! cores share data by sending messages.
 //!
 //! The module documentation in `protocol/mod.rs` lists the rules of this interface and the tests that check them. For a
-//! small example, see `DemoService` in `tests/engine/demo_service.rs`.
+//! small example, see `DemoService` in `engine/tests/demo_service.rs`.
 
 pub(crate) mod audience_size;
 mod client_report;

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use aep_relay::engine::service::Liveness;
-use aep_relay::ops::metrics::{ConnectionKind, CoreMetrics, Ending};
-
-use crate::demo_service::STANDSTILL;
-use crate::harness::{client_frame, start_demo_server, start_demo_server_with};
+use crate::engine::service::Liveness;
+use crate::engine::tests::demo_service::STANDSTILL;
+use crate::engine::tests::harness::{client_frame, start_demo_server, start_demo_server_with};
+use crate::ops::metrics::{ConnectionKind, CoreMetrics, Ending};
 
 const TEXT: u8 = 0x81;
 const BINARY: u8 = 0x82;

@@ -1,22 +1,18 @@
 //! Runs the activity relay and two stub protocols behind one gateway.
 
-mod stub_protocols;
-
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aep_relay::engine::Outcome;
-use aep_relay::engine::service::{ConnId, CoreId};
-use aep_relay::gateway::{Gateway, GatewayConfig, LiveSettings, Protocols};
-use aep_relay::limits::{DeviceLimits, Limits};
-use aep_relay::ops::auth::{Access, Token};
-use aep_relay::ops::metrics::{Endpoint, Metrics, StatusClass};
-use aep_relay::ops::origins::Origins;
-use aep_relay::relay::{Relay, Shared};
-
-use crate::harness::{Client, Server, start_with_service, wait_until};
-use stub_protocols::{CallLog, Chat, Notes, RecordingProtocol};
+use crate::engine::service::{ConnId, CoreId};
+use crate::engine::tests::harness::{Client, Outcome, Server, start_with_service, wait_until};
+use crate::gateway::tests::stub_protocols::{CallLog, Chat, Notes, RecordingProtocol};
+use crate::gateway::{Gateway, GatewayConfig, LiveSettings, Protocols};
+use crate::limits::{DeviceLimits, Limits};
+use crate::ops::auth::{Access, Token};
+use crate::ops::metrics::{Endpoint, Metrics, StatusClass};
+use crate::ops::origins::Origins;
+use crate::relay::{Relay, Shared};
 
 const TOKEN: &str = "secret";
 const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
@@ -200,7 +196,7 @@ fn keep_alive_connection_belongs_to_the_protocol_of_its_last_request() {
     drop(client);
     server.wait_until_metric(
         "it is gone",
-        |core| core.connections.value(aep_relay::ops::metrics::ConnectionKind::Http),
+        |core| core.connections.value(crate::ops::metrics::ConnectionKind::Http),
         |now| now == 0,
     );
     let calls: Vec<_> = record.lock().unwrap().iter().map(|(protocol, _, _, call)| (*protocol, *call)).collect();

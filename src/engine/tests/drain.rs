@@ -5,12 +5,11 @@ use std::net::TcpStream;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use aep_relay::engine::Outcome;
-use aep_relay::limits::Limits;
-use aep_relay::ops::metrics::ConnectionKind;
-
-use crate::demo_service::Settings;
-use crate::harness::{Client, Server, start_demo_server, start_demo_server_with, wait_until};
+use crate::engine::Outcome;
+use crate::engine::tests::demo_service::Settings;
+use crate::engine::tests::harness::{Client, Server, start_demo_server, start_demo_server_with, wait_until};
+use crate::limits::Limits;
+use crate::ops::metrics::ConnectionKind;
 
 #[test]
 fn idle_engine_drains_at_once_and_releases_the_port() {

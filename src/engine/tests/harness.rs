@@ -6,30 +6,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use aep_relay::base::listen_address::ListenAddress;
-use aep_relay::engine::service::{CoreId, Mail, Service};
-use aep_relay::engine::{BoundEngine, Engine, EngineConfig, Outcome, Port};
-use aep_relay::limits::Limits;
-use aep_relay::ops::metrics::{CoreMetrics, Metrics};
-
-use crate::demo_service::{DemoService, Settings};
-pub use crate::wait::wait_until;
+use crate::base::listen_address::ListenAddress;
+pub(crate) use crate::engine::Outcome;
+use crate::engine::service::{CoreId, Mail, Service};
+use crate::engine::tests::demo_service::{DemoService, Settings};
+pub(crate) use crate::engine::tests::wait::wait_until;
+use crate::engine::{BoundEngine, Engine, EngineConfig, Port};
+use crate::limits::Limits;
+use crate::ops::metrics::{CoreMetrics, Metrics};
 
 /// The timeout for every wait. It is generous, because the machine may be busy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub struct Server {
+pub(crate) struct Server {
     engine: Option<Engine>,
-    pub address: SocketAddr,
-    pub metrics: Metrics,
+    pub(crate) address: SocketAddr,
+    pub(crate) metrics: Metrics,
     cuts: Arc<AtomicUsize>,
 }
 
-pub fn start_demo_server(cores: usize) -> Server {
+pub(crate) fn start_demo_server(cores: usize) -> Server {
     start_demo_server_with(cores, |_, _| {})
 }
 
-pub fn start_demo_server_with(cores: usize, change: impl FnOnce(&mut Limits, &mut Settings)) -> Server {
+pub(crate) fn start_demo_server_with(cores: usize, change: impl FnOnce(&mut Limits, &mut Settings)) -> Server {
     let mut limits = Limits::default();
     let mut settings = Settings::default();
     change(&mut limits, &mut settings);
@@ -40,7 +40,7 @@ pub fn start_demo_server_with(cores: usize, change: impl FnOnce(&mut Limits, &mu
 }
 
 /// Starts an engine, and calls `service` to create each core's service.
-pub fn start_with_service<S: Service + Send + 'static>(
+pub(crate) fn start_with_service<S: Service + Send + 'static>(
     cores: usize,
     limits: Limits,
     metrics: &Metrics,
@@ -50,7 +50,7 @@ pub fn start_with_service<S: Service + Send + 'static>(
 }
 
 /// Binds an engine to a free port without starting it.
-pub fn bind_engine<M: Mail>(cores: usize, limits: Limits, metrics: &Metrics) -> BoundEngine<M> {
+pub(crate) fn bind_engine<M: Mail>(cores: usize, limits: Limits, metrics: &Metrics) -> BoundEngine<M> {
     Engine::bind(
         EngineConfig { port: Port::At(SocketAddr::from(([127, 0, 0, 1], 0)).into()), cores, limits, is_watched: false },
         metrics,
@@ -58,13 +58,13 @@ pub fn bind_engine<M: Mail>(cores: usize, limits: Limits, metrics: &Metrics) -> 
     .unwrap()
 }
 
-pub fn tcp_address(address: &ListenAddress) -> SocketAddr {
+pub(crate) fn tcp_address(address: &ListenAddress) -> SocketAddr {
     let ListenAddress::Inet(address) = address else { panic!("{address} is no port") };
     *address
 }
 
 /// Starts the engine. It uses io_uring where that is available, unless `TEST_IO_URING` is `off`.
-pub fn start_bound_engine<S: Service + Send + 'static>(
+pub(crate) fn start_bound_engine<S: Service + Send + 'static>(
     mut bound: BoundEngine<S::Mail>,
     metrics: &Metrics,
     service: impl FnMut(CoreId) -> S,
@@ -86,11 +86,11 @@ impl Server {
         self
     }
 
-    pub fn connect(&self) -> Client {
+    pub(crate) fn connect(&self) -> Client {
         Client::connect(self.address)
     }
 
-    pub fn open_event_stream(&self) -> Client {
+    pub(crate) fn open_event_stream(&self) -> Client {
         let mut client = self.connect();
         client.send("GET /stream HTTP/1.1\r\nHost: x\r\n\r\n");
         client.read_until_inclusive("\r\n\r\n");
@@ -98,7 +98,7 @@ impl Server {
         client
     }
 
-    pub fn open_websocket(&self) -> Client {
+    pub(crate) fn open_websocket(&self) -> Client {
         let mut client = self.connect();
         client.send(
             "GET /socket HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
@@ -109,37 +109,42 @@ impl Server {
         client
     }
 
-    pub fn publish(&self, event: &str) {
+    pub(crate) fn publish(&self, event: &str) {
         let mut client = self.connect();
         client.publish(event);
     }
 
-    pub fn release_held_ingest_mail(&self) {
+    pub(crate) fn release_held_ingest_mail(&self) {
         let mut client = self.connect();
         client.send("GET /take HTTP/1.1\r\nHost: x\r\n\r\n");
         assert_eq!(client.read_response().0, 200);
     }
 
     /// Returns the number of slow consumers that the service has started to disconnect.
-    pub fn disconnect_count(&self) -> usize {
+    pub(crate) fn disconnect_count(&self) -> usize {
         self.cuts.load(Ordering::Relaxed)
     }
 
     /// Returns the total of all cores' event loop iterations, including those in progress.
-    pub fn iteration_count(&self) -> u64 {
+    pub(crate) fn iteration_count(&self) -> u64 {
         self.metrics.sum(|core| core.turns.value())
     }
 
-    pub fn request_stop(&self) {
+    pub(crate) fn request_stop(&self) {
         self.engine.as_ref().unwrap().handle().stop();
     }
 
-    pub fn wait_for_exit(&mut self) -> Outcome {
+    pub(crate) fn wait_for_exit(&mut self) -> Outcome {
         self.engine.take().unwrap().join()
     }
 
     /// Waits until a metric's sum over all cores satisfies `wanted`.
-    pub fn wait_until_metric(&self, what: &str, value: impl Fn(&CoreMetrics) -> u64, wanted: impl Fn(u64) -> bool) {
+    pub(crate) fn wait_until_metric(
+        &self,
+        what: &str,
+        value: impl Fn(&CoreMetrics) -> u64,
+        wanted: impl Fn(u64) -> bool,
+    ) {
         wait_until(what, || wanted(self.metrics.sum(&value)));
     }
 }
@@ -153,13 +158,13 @@ impl Drop for Server {
     }
 }
 
-pub struct Client {
-    pub stream: TcpStream,
+pub(crate) struct Client {
+    pub(crate) stream: TcpStream,
     buffer: Vec<u8>,
 }
 
 impl Client {
-    pub fn connect(address: SocketAddr) -> Self {
+    pub(crate) fn connect(address: SocketAddr) -> Self {
         let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -167,34 +172,34 @@ impl Client {
         Self { stream, buffer: Vec::new() }
     }
 
-    pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
+    pub(crate) fn send(&mut self, bytes: impl AsRef<[u8]>) {
         self.stream.write_all(bytes.as_ref()).unwrap();
     }
 
-    pub fn post(&mut self, path: &str, body: &str) {
+    pub(crate) fn post(&mut self, path: &str, body: &str) {
         self.send(format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
     }
 
-    pub fn publish(&mut self, event: &str) {
+    pub(crate) fn publish(&mut self, event: &str) {
         self.post("/publish", event);
         let (status, _) = self.read_response();
         assert_eq!(status, 202);
     }
 
-    pub fn shutdown_write(&mut self) {
+    pub(crate) fn shutdown_write(&mut self) {
         self.stream.shutdown(Shutdown::Write).unwrap();
     }
 
     /// Reads once into the buffer. Returns false at EOF, and panics on a reset.
     fn fill_buffer(&mut self) -> bool {
         let mut bytes = [0; 64 << 10];
-        let count = crate::wait::retry_on_interrupt(|| self.stream.read(&mut bytes)).unwrap();
+        let count = crate::engine::tests::wait::retry_on_interrupt(|| self.stream.read(&mut bytes)).unwrap();
         self.buffer.extend_from_slice(&bytes[..count]);
         count > 0
     }
 
     /// Returns whether data or EOF arrives within `time`.
-    pub fn has_response_within(&self, time: Duration) -> bool {
+    pub(crate) fn has_response_within(&self, time: Duration) -> bool {
         self.stream.set_read_timeout(Some(time)).unwrap();
         let answered = self.stream.peek(&mut [0]).is_ok();
         self.stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -202,7 +207,7 @@ impl Client {
     }
 
     #[track_caller]
-    pub fn read_until_inclusive(&mut self, text: &str) -> String {
+    pub(crate) fn read_until_inclusive(&mut self, text: &str) -> String {
         loop {
             if let Some(at) = memchr::memmem::find(&self.buffer, text.as_bytes()) {
                 let rest = self.buffer.split_off(at + text.len());
@@ -213,7 +218,7 @@ impl Client {
     }
 
     #[track_caller]
-    pub fn read_exactly(&mut self, count: usize) -> Vec<u8> {
+    pub(crate) fn read_exactly(&mut self, count: usize) -> Vec<u8> {
         while self.buffer.len() < count {
             assert!(self.fill_buffer(), "ended after {} of {count} bytes", self.buffer.len());
         }
@@ -223,7 +228,7 @@ impl Client {
 
     /// Reads a response, and returns its status and body.
     #[track_caller]
-    pub fn read_response(&mut self) -> (u16, Vec<u8>) {
+    pub(crate) fn read_response(&mut self) -> (u16, Vec<u8>) {
         let head = self.read_until_inclusive("\r\n\r\n");
         let status = head.strip_prefix("HTTP/1.1 ").unwrap()[..3].parse().unwrap();
         let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: "));
@@ -231,14 +236,14 @@ impl Client {
     }
 
     #[track_caller]
-    pub fn read_to_end(&mut self) -> Vec<u8> {
+    pub(crate) fn read_to_end(&mut self) -> Vec<u8> {
         while self.fill_buffer() {}
         std::mem::take(&mut self.buffer)
     }
 
     /// Reads the next HTTP chunk. Returns `None` for the terminating chunk.
     #[track_caller]
-    pub fn read_chunk(&mut self) -> Option<String> {
+    pub(crate) fn read_chunk(&mut self) -> Option<String> {
         let size = self.read_until_inclusive("\r\n");
         let size = usize::from_str_radix(size.trim_end(), 16).unwrap();
         let mut content = self.read_exactly(size + 2);
@@ -248,7 +253,7 @@ impl Client {
 
     /// Reads the data of the next SSE event, skipping comments. Returns `None` at the end of the stream.
     #[track_caller]
-    pub fn read_event(&mut self) -> Option<String> {
+    pub(crate) fn read_event(&mut self) -> Option<String> {
         loop {
             let chunk = self.read_chunk()?;
             if let Some(data) = chunk.strip_prefix("data: ") {
@@ -258,13 +263,13 @@ impl Client {
     }
 
     /// Sends a client frame, masked with zeros.
-    pub fn send_frame(&mut self, first: u8, payload: &[u8]) {
+    pub(crate) fn send_frame(&mut self, first: u8, payload: &[u8]) {
         self.send(client_frame(first, payload));
     }
 
     /// Reads a WebSocket frame, and returns its first byte and its payload.
     #[track_caller]
-    pub fn read_frame(&mut self) -> (u8, Vec<u8>) {
+    pub(crate) fn read_frame(&mut self) -> (u8, Vec<u8>) {
         let head = self.read_exactly(2);
         let length = match head[1] {
             126 => u16::from_be_bytes(self.read_exactly(2).try_into().unwrap()) as usize,
@@ -275,7 +280,7 @@ impl Client {
     }
 }
 
-pub fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = vec![first];
     match payload.len() {
         short @ ..126 => frame.push(0x80 | short as u8),

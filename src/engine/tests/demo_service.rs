@@ -30,18 +30,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use aep_relay::base::time::{Deadline, Now};
-use aep_relay::engine::service::{
+use crate::base::time::{Deadline, Now};
+use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, Flow, Group, HttpError, Lane, LateInput, Liveness, Mail, Message,
     Post, Pushed, Response, Run, Service, Terms, UnprocessedBytes, Verdict, WebSocketClose, WebSocketRules,
     WebSocketUpgrade, Work,
 };
-use aep_relay::limits::{FRAGMENTS_MAX, QueueShare, STANDSTILL_MIN};
-use aep_relay::ops::metrics::Endpoint;
-use aep_relay::wire::http1::response_value::Fields;
-use aep_relay::wire::http1::{RequestHead, StreamFraming};
-use aep_relay::wire::websocket::Handshake;
-use aep_relay::wire::websocket::frame::encode_text;
+use crate::limits::{FRAGMENTS_MAX, QueueShare, STANDSTILL_MIN};
+use crate::ops::metrics::Endpoint;
+use crate::wire::http1::response_value::Fields;
+use crate::wire::http1::{RequestHead, StreamFraming};
+use crate::wire::websocket::Handshake;
+use crate::wire::websocket::frame::encode_text;
 
 // Tags that `on_request` puts in `Verdict::ReadBody`, so that `on_body` knows the route.
 const ECHO: u32 = 1;
@@ -49,7 +49,7 @@ const PUBLISH: u32 = 2;
 const PUBLISH_PACED: u32 = 3;
 
 /// How long the `stand still` message blocks a core. This is long enough for the engine to detect a stall.
-pub const STANDSTILL: Duration = STANDSTILL_MIN.saturating_add(Duration::from_secs(1));
+pub(crate) const STANDSTILL: Duration = STANDSTILL_MIN.saturating_add(Duration::from_secs(1));
 
 /// The heartbeat interval that `GET /heartbeat` sets.
 const CHANGED_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
@@ -57,42 +57,42 @@ const CHANGED_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// The service's configuration, and its observations for tests to check. Clones share the `Arc` fields, so a test can
 /// read what all cores have recorded.
 #[derive(Debug, Clone)]
-pub struct Settings {
-    pub body_bytes_max: usize,
-    pub heartbeat_interval: Duration,
+pub(crate) struct Settings {
+    pub(crate) body_bytes_max: usize,
+    pub(crate) heartbeat_interval: Duration,
     /// The rules for WebSockets. `body_bytes_max` overrides both message size limits.
-    pub rules: WebSocketRules,
+    pub(crate) rules: WebSocketRules,
     /// The number of slow consumers that were disconnected.
-    pub cuts: Arc<AtomicUsize>,
+    pub(crate) cuts: Arc<AtomicUsize>,
     /// Events that the cores have delivered, counted once per core.
-    pub delivered: Arc<AtomicUsize>,
+    pub(crate) delivered: Arc<AtomicUsize>,
     /// The interval of a repeating service timer. `None` disables the timer.
-    pub deadline_interval: Option<Duration>,
+    pub(crate) deadline_interval: Option<Duration>,
     /// Each deadline of the service timer, and the time at which `on_turn` handled it.
-    pub dues: Arc<Mutex<Vec<(Deadline, Now)>>>,
+    pub(crate) dues: Arc<Mutex<Vec<(Deadline, Now)>>>,
     /// Every call of `on_closing` and `on_gone`. The calls of each core are in order.
-    pub told: Arc<Mutex<Vec<CloseNotification>>>,
+    pub(crate) told: Arc<Mutex<Vec<CloseNotification>>>,
     /// Simulates an overloaded service. While this is set, group 0's ingest messages stay unprocessed and parked
     /// WebSockets stay parked. `GET /take` clears it.
-    pub keeps_ingest: Arc<AtomicBool>,
+    pub(crate) keeps_ingest: Arc<AtomicBool>,
     /// The number of each [`DemoMail::Numbered`] that was processed, and the core that received it.
-    pub numbered: Arc<Mutex<Vec<(CoreId, usize)>>>,
+    pub(crate) numbered: Arc<Mutex<Vec<(CoreId, usize)>>>,
     /// The milliseconds from `on_overflow` to the next `on_turn`, plus 1 so that 0 can mean "not measured yet".
-    pub turn_after_overflow: Arc<AtomicU64>,
+    pub(crate) turn_after_overflow: Arc<AtomicU64>,
 }
 
 /// A record of one call of `on_closing` or `on_gone`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CloseNotification {
-    pub core: CoreId,
-    pub conn: ConnId,
-    pub end: CloseStage,
+pub(crate) struct CloseNotification {
+    pub(crate) core: CoreId,
+    pub(crate) conn: ConnId,
+    pub(crate) end: CloseStage,
     /// The time of the event loop iteration that made the call.
-    pub at: Now,
+    pub(crate) at: Now,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CloseStage {
+pub(crate) enum CloseStage {
     Closing,
     Gone,
 }
@@ -127,7 +127,7 @@ impl Default for Settings {
 
 /// The service's state on one core. It keeps one list of consumers for each way of framing an event.
 #[derive(Debug, Default)]
-pub struct DemoService {
+pub(crate) struct DemoService {
     settings: Settings,
     /// HTTP/1.1 event streams.
     chunked: Vec<ConnId>,
@@ -159,7 +159,7 @@ pub struct DemoService {
 
 /// A message to a core.
 #[derive(Debug)]
-pub enum DemoMail {
+pub(crate) enum DemoMail {
     /// A published event on its way to core 0, which orders all events.
     Admit(Arc<[u8]>),
     /// An event that core 0 sends to every core, for delivery to its consumers.
@@ -204,7 +204,7 @@ fn backpressure_group_for_event(event: &[u8]) -> Group {
 type Out<'a> = &'a mut dyn Post<DemoMail>;
 
 impl DemoService {
-    pub fn new(settings: Settings) -> Self {
+    pub(crate) fn new(settings: Settings) -> Self {
         let deadline = settings.deadline_interval.map(|interval| Now(0).after(interval));
         Self { settings, deadline, ..Self::default() }
     }
@@ -284,7 +284,7 @@ fn send_to_ordering_core(out: Out<'_>, event: &[u8]) {
     out.mail_ingest(CoreId(0), DemoMail::Admit(event.into()));
 }
 
-pub fn text_response(status: u16, body: impl Into<Cow<'static, [u8]>>) -> Response {
+pub(crate) fn text_response(status: u16, body: impl Into<Cow<'static, [u8]>>) -> Response {
     Response { status, fields: vec![("Content-Type", "text/plain".into())], body: body.into(), close: false }
 }
 

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use aep_relay::limits::TIMER_TICK_MS;
-
-use crate::harness::{start_demo_server_with, wait_until};
+use crate::engine::tests::harness::{start_demo_server_with, wait_until};
+use crate::limits::TIMER_TICK_MS;
 
 #[test]
 fn service_deadline_wakes_an_idle_core_once_and_on_time() {

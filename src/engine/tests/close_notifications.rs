@@ -4,11 +4,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use aep_relay::engine::Outcome;
-use aep_relay::limits::{CLOSE_TIME, Limits};
-
-use crate::demo_service::{CloseNotification, CloseStage, Settings};
-use crate::harness::{Server, start_demo_server_with, wait_until};
+use crate::engine::Outcome;
+use crate::engine::tests::demo_service::{CloseNotification, CloseStage, Settings};
+use crate::engine::tests::harness::{Server, start_demo_server_with, wait_until};
+use crate::limits::{CLOSE_TIME, Limits};
 
 type Log = Arc<Mutex<Vec<CloseNotification>>>;
 

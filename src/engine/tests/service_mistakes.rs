@@ -3,10 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use aep_relay::ops::metrics::Format;
-
-use crate::demo_service::Settings;
-use crate::harness::{client_frame, start_demo_server, start_demo_server_with, wait_until};
+use crate::engine::tests::demo_service::Settings;
+use crate::engine::tests::harness::{client_frame, start_demo_server, start_demo_server_with, wait_until};
+use crate::ops::metrics::Format;
 use crate::subprocess;
 
 const TEXT: u8 = 0x81;

@@ -3,11 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use aep_relay::engine::Outcome;
-use aep_relay::limits::Limits;
-
-use crate::demo_service::Settings;
-use crate::harness::{Client, Server, start_demo_server, start_demo_server_with, wait_until};
+use crate::engine::Outcome;
+use crate::engine::tests::demo_service::Settings;
+use crate::engine::tests::harness::{Client, Server, start_demo_server, start_demo_server_with, wait_until};
+use crate::limits::Limits;
 use crate::subprocess;
 
 /// Starts a server, and also returns the settings that its services share with the test.

@@ -3,9 +3,8 @@
 use std::io::{Read, Write};
 use std::time::{Duration, SystemTime};
 
-use aep_relay::ops::metrics::{Endpoint, StatusClass};
-
-use crate::harness::{start_demo_server, start_demo_server_with};
+use crate::engine::tests::harness::{start_demo_server, start_demo_server_with};
+use crate::ops::metrics::{Endpoint, StatusClass};
 
 #[test]
 fn pipelined_requests_are_answered_in_order_on_one_connection() {
@@ -253,8 +252,8 @@ fn abruptly_closed_connections_are_all_removed() {
     server.wait_until_metric("all gone", |core| core.connections.value(http_connection_kind()), |n| n == 0);
 }
 
-fn http_connection_kind() -> aep_relay::ops::metrics::ConnectionKind {
-    aep_relay::ops::metrics::ConnectionKind::Http
+fn http_connection_kind() -> crate::ops::metrics::ConnectionKind {
+    crate::ops::metrics::ConnectionKind::Http
 }
 
 #[test]

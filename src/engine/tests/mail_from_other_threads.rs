@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use aep_relay::engine::service::CoreId;
-use aep_relay::engine::{Outcome, Poster, spawn};
-use aep_relay::limits::Limits;
-use aep_relay::ops::metrics::Metrics;
-
-use crate::demo_service::{DemoMail, DemoService, Settings};
-use crate::harness::{Client, Server, bind_engine, start_bound_engine, tcp_address, wait_until};
+use crate::engine::service::CoreId;
+use crate::engine::tests::demo_service::{DemoMail, DemoService, Settings};
+use crate::engine::tests::harness::{Client, Server, bind_engine, start_bound_engine, tcp_address, wait_until};
+use crate::engine::{Outcome, Poster, spawn};
+use crate::limits::Limits;
+use crate::ops::metrics::Metrics;
 use crate::subprocess;
 
 const MESSAGES: usize = 100_000;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use rlimit::Resource;
 use socket2::{Domain, Socket, Type};
 
-use crate::harness::start_demo_server;
+use crate::engine::tests::harness::start_demo_server;
 use crate::subprocess;
 
 #[test]

@@ -3,22 +3,20 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use aep_relay::base::time::Deadline;
-use aep_relay::engine::service::{
+use crate::base::time::Deadline;
+use crate::engine::service::{
     ConnId, CoreId, Ending, Flow, HttpError, LateInput, Message, Post, Response, Service, Terms, Verdict, Work,
 };
-use aep_relay::gateway::NoMail;
-use aep_relay::limits::Limits;
-use aep_relay::ops::metrics::{Endpoint, Metrics};
-use aep_relay::wire::http1::RequestHead;
-use aep_relay::wire::http1::response_value::Fields;
-
-use crate::demo_service::text_response;
-use crate::harness::{start_with_service, wait_until};
+use crate::engine::tests::demo_service::{DemoMail, text_response};
+use crate::engine::tests::harness::{start_with_service, wait_until};
+use crate::limits::Limits;
+use crate::ops::metrics::{Endpoint, Metrics};
+use crate::wire::http1::RequestHead;
+use crate::wire::http1::response_value::Fields;
 
 const CLIENTS: usize = 200;
 
-type Out<'a> = &'a mut dyn Post<NoMail>;
+type Out<'a> = &'a mut dyn Post<DemoMail>;
 
 /// Gives all requests the same deadline, and answers each when its timer fires.
 #[derive(Default)]
@@ -30,7 +28,7 @@ struct SameDeadline {
 }
 
 impl Service for SameDeadline {
-    type Mail = NoMail;
+    type Mail = DemoMail;
 
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, _: &RequestHead<'_>) -> Verdict {
         self.waiting.push(conn);
@@ -86,7 +84,7 @@ impl Service for SameDeadline {
     fn on_body(&mut self, _: Out<'_>, _: ConnId, _: u32, _: Vec<u8>) {}
     fn on_drained(&mut self, _: Out<'_>, _: ConnId) {}
     fn on_overflow(&mut self, _: Out<'_>, _: ConnId) {}
-    fn on_mail(&mut self, _: Out<'_>, _: CoreId, _: NoMail) {}
+    fn on_mail(&mut self, _: Out<'_>, _: CoreId, _: DemoMail) {}
     fn on_closing(&mut self, _: Out<'_>, _: ConnId) {}
     fn on_gone(&mut self, _: Out<'_>, _: ConnId, _: Ending) {}
     fn on_drain(&mut self, _: Out<'_>) {}

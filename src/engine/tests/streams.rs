@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use aep_relay::ops::metrics::{ConnectionKind, Ending};
-
-use crate::harness::{Client, start_demo_server, start_demo_server_with};
+use crate::engine::tests::harness::{Client, start_demo_server, start_demo_server_with};
+use crate::ops::metrics::{ConnectionKind, Ending};
 
 #[test]
 fn every_reader_gets_every_event_in_order() {

@@ -3,34 +3,33 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use aep_relay::base::time::Deadline;
-use aep_relay::engine::service::{
+use crate::base::time::Deadline;
+use crate::engine::service::{
     ConnId, CoreId, Ending, EventStreamOpen, Flow, Group, HttpError, Lane, LateInput, Liveness, Mail, Message, Post,
     Pushed, Response, Verdict, WebSocketClose, WebSocketRules, WebSocketUpgrade, Work,
 };
-use aep_relay::limits::QueueShare;
-use aep_relay::ops::metrics::Endpoint;
-use aep_relay::protocol::principal::Principal;
-use aep_relay::protocol::routes::{Auth, Path};
-use aep_relay::protocol::{Protocol, Refused, Request};
-use aep_relay::wire::http1::StreamFraming;
-use aep_relay::wire::json::ObjectWriter;
-use aep_relay::wire::websocket::Handshake;
-use aep_relay::wire::websocket::frame::encode_text;
-
-use crate::demo_service::text_response;
+use crate::engine::tests::demo_service::text_response;
+use crate::limits::QueueShare;
+use crate::ops::metrics::Endpoint;
+use crate::protocol::principal::Principal;
+use crate::protocol::routes::{Auth, Path};
+use crate::protocol::{Protocol, Refused, Request};
+use crate::wire::http1::StreamFraming;
+use crate::wire::json::ObjectWriter;
+use crate::wire::websocket::Handshake;
+use crate::wire::websocket::frame::encode_text;
 
 type MovedState = Box<dyn std::any::Any + Send>;
 
 /// The protocol name, core, connection and callback name of each recorded call.
-pub type CallLog = Arc<Mutex<Vec<(&'static str, CoreId, ConnId, &'static str)>>>;
+pub(crate) type CallLog = Arc<Mutex<Vec<(&'static str, CoreId, ConnId, &'static str)>>>;
 
 /// Wraps a protocol and records its connection callbacks.
 #[derive(Debug)]
-pub struct RecordingProtocol<P> {
-    pub name: &'static str,
-    pub record: CallLog,
-    pub protocol: P,
+pub(crate) struct RecordingProtocol<P> {
+    pub(crate) name: &'static str,
+    pub(crate) record: CallLog,
+    pub(crate) protocol: P,
 }
 
 impl<P: Protocol> RecordingProtocol<P> {
@@ -154,7 +153,7 @@ const GROUP: Group = Group(1);
 
 /// A text to send to all of a protocol's clients, on every core.
 #[derive(Debug, Clone)]
-pub struct BroadcastText(Arc<[u8]>);
+pub(crate) struct BroadcastText(Arc<[u8]>);
 
 impl Mail for BroadcastText {
     fn weight(&self) -> usize {
@@ -177,7 +176,7 @@ fn broadcast_to_all_cores(out: Out<'_>, text: &[u8]) {
 
 /// A protocol that sends each posted body to all of its event streams.
 #[derive(Debug, Default)]
-pub struct Notes {
+pub(crate) struct Notes {
     body_bytes_max: usize,
     streams: Vec<ConnId>,
     later: Vec<ConnId>,
@@ -185,13 +184,13 @@ pub struct Notes {
 }
 
 impl Notes {
-    pub fn new(body_bytes_max: usize) -> Self {
+    pub(crate) fn new(body_bytes_max: usize) -> Self {
         Self { body_bytes_max, ..Self::default() }
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-pub enum NotesEndpoint {
+pub(crate) enum NotesEndpoint {
     Stream,
     Post,
     Show,
@@ -316,7 +315,7 @@ impl Protocol for Notes {
 
 /// A protocol that broadcasts each WebSocket message. It does its own authentication.
 #[derive(Debug, Default)]
-pub struct Chat {
+pub(crate) struct Chat {
     members: Vec<ConnId>,
 }
 

@@ -1,0 +1,4 @@
+//! Tests the gateway on the real engine, with the activity relay and two stub protocols.
+
+mod stub_protocols;
+mod three_protocols;
