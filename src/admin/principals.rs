@@ -1,8 +1,9 @@
 //! `GET /principals`: the principals that publish or hold the most.
 //!
 //! `bytes` and `events` include invalid POSTs. The rates are moving averages, like those of sessions. `history_bytes`
-//! omits the newest events, and is known for the 1,000 heaviest. A JWT subject is listed once it has presented a token
-//! to this process, or has sessions in the snapshot.
+//! omits the newest events, and is known only for the heaviest principals (`REPORTED_MAX` in
+//! `store/history/retention/principal_usage.rs`). A JWT subject is listed once it has presented a token to this
+//! process, or has sessions in the snapshot.
 
 use serde::Serialize;
 

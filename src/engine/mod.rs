@@ -36,8 +36,8 @@
 //! | Per-connection state machines | `connection/http.rs`, `connection/websocket.rs`, `connection/event_stream.rs` |
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox/mod.rs` |
 //! | Sharing one copy of an event among consumers | `delivery_blocks/mod.rs`, `write_queue/mod.rs`, `connections/message_queueing.rs`, `connections/flush/mod.rs` |
-//! | Upload limits and backpressure | `connections/receive_budget.rs`, `connections/backpressure.rs` |
-//! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_memory_scan.rs`, `connections/flush/memory_limited.rs` |
+//! | Upload limits and backpressure | `connections/input_budgets.rs`, `connections/input_queues.rs`, `connections/backpressure.rs` |
+//! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_memory_scan.rs` |
 //! | Handling a new subscription before a publish request that arrives with it | `connections/publish_ordering/mod.rs` |
 //! | Moving a connection to another core | `core/migration.rs`, `connections/migration.rs`, `connection_handover.rs` |
 //! | Compression and the write delay | `compression/mod.rs`, `connections/flush/compressed.rs`, `connections/write_delay.rs` |

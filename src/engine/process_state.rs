@@ -1,7 +1,7 @@
 //! The state that all cores share: atomic counts for the process-wide limits, and control flags.
 //! The only lock guards the upload priority, which is unused until the receive budget is full.
 //!
-//! The modules that read a count enforce its limit (`core/accept.rs`, `connections/receive_budget.rs`,
+//! The modules that read a count enforce its limit (`core/accept.rs`, `connections/input_budgets.rs`,
 //! `connections/backpressure.rs`).
 //!
 //! Invariants: whatever is added to a count is subtracted again, so the counts return to 0 when all connections have
@@ -56,7 +56,7 @@ pub(super) struct ProcessState {
     pub(super) waiting_bytes: WaitingBytes,
     /// The number of waiting POSTs whose connections have ended.
     pub(super) abandoned_requests: SourceCounts,
-    /// The connection that has receive priority, or had it last (`connections/receive_budget.rs`).
+    /// The connection that has receive priority, or had it last (`connections/input_budgets.rs`).
     priority_holder: AtomicU64,
     /// The time in milliseconds from which a waiting connection may take over the priority. `priority_holder` changes
     /// only under this lock. Otherwise a core could see a new holder with the previous one's time, and displace it.

@@ -1,5 +1,5 @@
 //! The process-wide counts of *waiting input*: complete bodies and messages that a protocol has not finished with.
-//! `connections/input_charges.rs` updates them, and `connections/paused_uploads.rs` acts on them.
+//! `connections/input_charges.rs` updates them, and `connections/input_budgets.rs` acts on them.
 //!
 //! All sources share each limit, but every source may always use an eighth of it. A stalled protocol therefore leaves
 //! the others enough to keep working, and costs little more than one limit.

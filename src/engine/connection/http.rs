@@ -19,10 +19,10 @@ use crate::engine::service::{Group, HttpError, Terms};
 use crate::limits::{DISCARD_BYTES_MAX, RECEIVE_BYTES_FREE};
 use crate::wire::Decoded;
 use crate::wire::deflate::negotiation::CompressionOffer;
+use crate::wire::http1::HeadError;
 use crate::wire::http1::body::{BodyDecoder, BodyError};
 use crate::wire::http1::gzip::{Inflater, has_content_encoding};
 use crate::wire::http1::head::{HeadLimits, HeadSearch};
-use crate::wire::http1::head_error::HeadError;
 use crate::wire::http1::response::ReplyTo;
 use crate::wire::http1::{Framing, RequestHead, Version};
 

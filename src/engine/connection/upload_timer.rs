@@ -1,4 +1,4 @@
-//! The timeouts of one request body or WebSocket message that is being received. `connections/receive_budget.rs` acts on
+//! The timeouts of one request body or WebSocket message that is being received. `connections/input_budgets.rs` acts on
 //! them.
 //!
 //! - An upload always gets its initial timeout. Each [`QUOTA_BYTES`] received extend the deadline to [`QUOTA_TIME`]

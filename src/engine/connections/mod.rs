@@ -12,15 +12,15 @@ mod close;
 pub(super) mod core_resources;
 pub(super) mod flush;
 mod flush_latency;
+pub(super) mod input_budgets;
 pub(super) mod input_charges;
+mod input_queues;
 pub(super) mod log;
 mod message_queueing;
 mod migration;
 pub(super) mod outbox;
 pub(super) mod output;
-mod paused_uploads;
 pub(super) mod publish_ordering;
-pub(super) mod receive_budget;
 mod receive_buffer_scan;
 mod request_senders;
 pub(super) mod responses;
@@ -40,6 +40,7 @@ use crate::engine::connection::{Connection, MoveState, ProtocolState};
 use crate::engine::connections::core_resources::{CoreResources, leave_shared_stream};
 use crate::engine::connections::flush::cpu_yield::YieldBudget;
 use crate::engine::connections::flush::crowd_pace::CrowdPace;
+use crate::engine::connections::flush::lagging::LaggingMetric;
 use crate::engine::connections::flush_latency::FlushLatency;
 use crate::engine::connections::receive_buffer_scan::ReceiveBufferScan;
 use crate::engine::connections::socket_memory_scan::SocketScan;
@@ -61,12 +62,9 @@ pub(in crate::engine) struct Connections {
     latency: [FlushLatency; AudienceSize::ALL.len()],
     crowd_pace: CrowdPace,
     yield_budget: YieldBudget,
-    scan: SocketScan,
+    socket_scan: SocketScan,
     receive_scan: ReceiveBufferScan,
-    /// When to update the metric of lagging consumers. `None` while there are none.
-    lagging_at: Option<Deadline>,
-    /// When the paused uploads of throttled clients are next checked.
-    throttled_check_at: Deadline,
+    lagging_metric: LaggingMetric,
 }
 
 /// A connection, borrowed together with its core's lists and resources.
@@ -88,10 +86,9 @@ impl Connections {
             latency: Default::default(),
             crowd_pace: CrowdPace::default(),
             yield_budget: YieldBudget::default(),
-            scan: SocketScan::default(),
+            socket_scan: SocketScan::default(),
             receive_scan: ReceiveBufferScan::default(),
-            lagging_at: None,
-            throttled_check_at: Deadline(0),
+            lagging_metric: LaggingMetric::default(),
         }
     }
 
@@ -122,7 +119,7 @@ impl Connections {
         resources.update_backlog_totals(&conn, backlog);
         resources.set_receive_usage(&mut conn, 0, false);
         conn.receive_buffer.return_growth_to_budget(&resources.process.receive_buffers);
-        self.account_for_closing_socket(&mut conn, resources);
+        self.socket_scan.account_for_closing_socket(&mut conn, resources);
         resources.process.release_upload_priority(resources.global_conn_id(id), resources.clock.now());
 
         match &conn.protocol {
@@ -175,6 +172,23 @@ impl Connections {
 
     pub(in crate::engine) const fn work_lists_mut(&mut self) -> &mut WorkLists {
         &mut self.lists
+    }
+
+    /// Lets some of the connections that wait for memory try to read again.
+    #[inline]
+    pub(in crate::engine) fn retry_memory_waiters(&mut self, resources: &CoreResources) {
+        self.lists.input_mut().retry_waiters(&mut self.all, resources);
+    }
+
+    /// Continues the scans of the sockets' kernel memory. Returns the connections that must be disconnected.
+    #[inline]
+    pub(in crate::engine) fn scan_sockets(&mut self, resources: &mut CoreResources) -> Vec<ConnId> {
+        self.receive_scan.run_if_requested(&mut self.all, resources);
+        self.socket_scan.run_if_due(&mut self.all, &mut self.lists, resources)
+    }
+
+    pub(in crate::engine) fn update_lagging_metric(&mut self, resources: &CoreResources) {
+        self.lagging_metric.update(&mut self.all, &mut self.lists, resources);
     }
 
     /// Returns the backlog that is the first to give up when memory runs out.
@@ -253,7 +267,7 @@ impl ConnectionMut<'_> {
 
     /// Puts the connection on the input list if it has input that can be processed.
     pub(in crate::engine) fn schedule_input_processing(&mut self) {
-        self.lists.schedule_input(self.id, self.conn);
+        self.lists.input_mut().schedule(self.id, self.conn);
     }
 
     /// Records that a WebSocket's peer is alive.

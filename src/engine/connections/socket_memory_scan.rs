@@ -7,17 +7,19 @@
 //!
 //! While socket memory is short, the relay resets the slow or silent consumers that it disconnects, and WebSockets that
 //! their clients have closed. Near the limit, it also resets heavily buffered connections that have delivered nothing
-//! for 30 seconds, except session workers that still answer packets.
+//! for `socket_budget::RESET_TIME`, except session workers that still acknowledge packets.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::base::slab::Slab;
 use crate::base::time::{Deadline, Now};
 use crate::engine::connection::socket_memory::SocketMemory;
 use crate::engine::connection::{Connection, ProtocolState};
+use crate::engine::connections::ConnectionMut;
 use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::connections::socket_budget::{SOCKET_BYTES_FREE, SocketBudget};
-use crate::engine::connections::{ConnectionMut, Connections};
+use crate::engine::connections::work_lists::WorkLists;
 use crate::engine::service::{ConnId, Ending};
 use crate::limits::PEER_SILENCE_MAX;
 
@@ -47,36 +49,35 @@ struct ScanProgress {
     held_bytes: usize,
 }
 
-impl Connections {
+impl SocketScan {
     /// Continues or starts a scan if one is due. Returns the connections that must be disconnected. Their sockets are
     /// no longer counted, and will be reset when they are closed.
     #[inline]
-    pub(in crate::engine) fn scan_sockets(&mut self, resources: &mut CoreResources) -> Vec<ConnId> {
-        self.shrink_idle_receive_buffers(resources);
-
-        let growth = resources.socket_budget.used_bytes().saturating_sub(self.scan.used_before);
+    pub(super) fn run_if_due(
+        &mut self,
+        all: &mut Slab<ConnId, Connection>,
+        lists: &mut WorkLists,
+        resources: &mut CoreResources,
+    ) -> Vec<ConnId> {
+        let growth = resources.socket_budget.used_bytes().saturating_sub(self.used_before);
         let is_large = growth > resources.socket_budget.limit() / 4;
-        if self.scan.next_at.is_none() && growth < SOCKET_BYTES_FREE && !is_large {
+        if self.next_at.is_none() && growth < SOCKET_BYTES_FREE && !is_large {
             return Vec::new();
         }
         let now = resources.clock.now();
-        let at = *self.scan.next_at.get_or_insert(now.after(SCAN_INTERVAL));
-        let is_due = self.scan.progress.is_some() || is_large || at.is_due(now);
-        let stalled = if is_due { self.continue_scan(resources, now) } else { Vec::new() };
-        if let Some(at) = self.scan.next_at {
-            resources.next_wakeup.request_no_later_than(if self.scan.progress.is_some() {
-                Deadline(now.0)
-            } else {
-                at
-            });
+        let at = *self.next_at.get_or_insert(now.after(SCAN_INTERVAL));
+        let is_due = self.progress.is_some() || is_large || at.is_due(now);
+        let stalled = if is_due { self.continue_scan(all, lists, resources, now) } else { Vec::new() };
+        if let Some(at) = self.next_at {
+            resources.next_wakeup.request_no_later_than(if self.progress.is_some() { Deadline(now.0) } else { at });
         }
         stalled
     }
 
     /// Makes sure that a scan follows soon, because a write waits for it.
-    pub(super) fn request_scan(&mut self, now: Now) {
-        let pause = 1 + self.slot_count() as usize / SOCKETS_PER_MS;
-        self.scan.schedule(Deadline(now.0 + pause as u64));
+    pub(super) fn request_scan(&mut self, slot_count: u32, now: Now) {
+        let pause = 1 + slot_count as usize / SOCKETS_PER_MS;
+        self.schedule(Deadline(now.0 + pause as u64));
     }
 
     /// Accounts for the socket of a removed connection, which is about to be closed.
@@ -102,40 +103,46 @@ impl Connections {
         if conn.flags.may_stall {
             conn.socket.set_stall_timeout(Some(PEER_SILENCE_MAX));
         }
-        self.scan.closed_bytes += conn.socket_use.bytes();
-        self.scan.closed.push_back((now.after(PEER_SILENCE_MAX), std::mem::take(&mut conn.socket_use)));
-        self.scan.schedule(now.after(SCAN_INTERVAL));
+        self.closed_bytes += conn.socket_use.bytes();
+        self.closed.push_back((now.after(PEER_SILENCE_MAX), std::mem::take(&mut conn.socket_use)));
+        self.schedule(now.after(SCAN_INTERVAL));
         resources.next_wakeup.request_no_later_than(now.after(SCAN_INTERVAL));
     }
 
     #[inline(never)]
-    fn continue_scan(&mut self, resources: &mut CoreResources, now: Now) -> Vec<ConnId> {
-        let mut progress = self.scan.progress.take().unwrap_or_else(|| {
-            self.scan.next_at = None;
+    fn continue_scan(
+        &mut self,
+        all: &mut Slab<ConnId, Connection>,
+        lists: &mut WorkLists,
+        resources: &mut CoreResources,
+        now: Now,
+    ) -> Vec<ConnId> {
+        let mut progress = self.progress.take().unwrap_or_else(|| {
+            self.next_at = None;
             resources.socket_budget.update_limit(&resources.process);
-            self.scan.expire_closed_sockets(&mut resources.socket_budget, now);
-            ScanProgress { next_slot: 0, held_bytes: self.scan.closed_bytes }
+            self.expire_closed_sockets(&mut resources.socket_budget, now);
+            ScanProgress { next_slot: 0, held_bytes: self.closed_bytes }
         });
 
         let mut stalled = Vec::new();
         for _ in 0..SOCKETS_PER_TURN {
-            if progress.next_slot < self.slot_count() {
-                let id = self.id_in_slot(progress.next_slot);
+            if progress.next_slot < all.slot_count() {
+                let id = all.key_in_slot(progress.next_slot);
                 progress.next_slot += 1;
                 progress.held_bytes +=
-                    id.map_or(0, |id| self.measure_and_handle_socket(id, resources, now, &mut stalled));
+                    id.map_or(0, |id| self.measure_and_handle_socket(id, all, lists, resources, &mut stalled));
             } else {
-                self.scan.used_before = resources.socket_budget.used_bytes();
+                self.used_before = resources.socket_budget.used_bytes();
                 resources.metrics.socket_bytes.set(progress.held_bytes as u64);
                 if progress.held_bytes > 0 {
-                    self.scan.schedule(now.after(SCAN_INTERVAL));
+                    self.schedule(now.after(SCAN_INTERVAL));
                 }
                 return stalled;
             }
         }
 
-        self.scan.progress = Some(progress);
-        self.scan.schedule(now.after(SCAN_INTERVAL));
+        self.progress = Some(progress);
+        self.schedule(now.after(SCAN_INTERVAL));
         stalled
     }
 
@@ -143,12 +150,14 @@ impl Connections {
     fn measure_and_handle_socket(
         &mut self,
         id: ConnId,
+        all: &mut Slab<ConnId, Connection>,
+        lists: &mut WorkLists,
         resources: &mut CoreResources,
-        now: Now,
         stalled: &mut Vec<ConnId>,
     ) -> usize {
-        let sockets = self.len();
-        let Some(conn) = self.all.get_mut(id) else { return 0 };
+        let now = resources.clock.now();
+        let sockets = all.len();
+        let Some(conn) = all.get_mut(id) else { return 0 };
         let budget = &mut resources.socket_budget;
         let holds_memory = budget.measure_socket(&conn.socket, &mut conn.socket_use, now);
         if holds_memory && budget.must_reset(&conn.socket, conn.socket_use, conn.flags.may_stall, sockets, now) {
@@ -167,15 +176,13 @@ impl Connections {
             && budget.writable_bytes_for_socket(conn.socket_use, now) > 0
         {
             conn.flags.awaits_socket_budget = false;
-            ConnectionMut { id, conn, lists: &mut self.lists, resources }.on_writable();
+            ConnectionMut { id, conn, lists, resources }.on_writable();
         } else if !conn.socket_use.is_stalled_for(SCAN_INTERVAL, now) {
-            self.request_scan(now);
+            self.request_scan(all.slot_count(), now);
         }
         held_bytes
     }
-}
 
-impl SocketScan {
     /// Stops counting the closed sockets that the kernel has given up by now.
     fn expire_closed_sockets(&mut self, budget: &mut SocketBudget, now: Now) {
         while let Some((_, mut socket_use)) = self.closed.pop_front_if(|(until, _)| until.is_due(now)) {

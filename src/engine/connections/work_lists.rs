@@ -8,14 +8,14 @@
 //!
 //! [`ListMembership`]: crate::engine::connection::list_membership::ListMembership
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use crate::base::slab::Slab;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::{Connection, ProtocolState};
+use crate::engine::connections::input_queues::InputQueues;
 use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::service::{ConnId, CoreId};
-use crate::engine::waiting_input::InputSource;
 
 /// A move that the service has asked for in this iteration.
 #[derive(Debug)]
@@ -35,18 +35,11 @@ pub(super) enum FlushList {
 
 #[derive(Debug, Default)]
 pub(in crate::engine) struct WorkLists {
-    /// Connections whose input can be processed.
-    input: VecDeque<ConnId>,
-    /// Connections with input for a TLS handshake. These have a separate budget.
-    handshakes: VecDeque<ConnId>,
-    /// Connections that wait for the receive budget, oldest first.
-    starved: VecDeque<ConnId>,
-    /// Connections whose source has too much waiting input, oldest first. They count as [`WorkList::Starved`] too.
-    paused_uploads: BTreeMap<InputSource, VecDeque<ConnId>>,
+    input: InputQueues,
     /// Connections that continue on another core.
     moves: VecDeque<RequestedMove>,
     /// HTTP connections with queued output. These are written first.
-    answers: VecDeque<ConnId>,
+    responses: VecDeque<ConnId>,
     /// SSE streams and WebSockets with queued output, by audience.
     consumers: [VecDeque<ConnId>; AudienceSize::ALL.len()],
     /// Connections whose replay or response waits for the compression budget.
@@ -66,64 +59,18 @@ pub(in crate::engine) struct WorkLists {
 impl WorkLists {
     /// Returns whether there is work that no readiness event will announce.
     pub(in crate::engine) fn has_work(&self) -> bool {
-        let has_output = !self.answers.is_empty() || self.consumers.iter().any(|list| !list.is_empty());
-        self.input_and_handshake_counts() != (0, 0)
-            || has_output
-            || !self.compressing.is_empty()
-            || !self.closing.is_empty()
+        let has_output = !self.responses.is_empty() || self.consumers.iter().any(|list| !list.is_empty());
+        !self.input.is_idle() || has_output || !self.compressing.is_empty() || !self.closing.is_empty()
     }
 
     // ── input ──
 
-    /// Puts a connection on the input list if it has input that can be processed.
-    #[inline]
-    pub(super) fn schedule_input(&mut self, id: ConnId, conn: &mut Connection) {
-        if !conn.membership.contains(WorkList::Starved)
-            && conn.has_input()
-            && conn.accepts_input()
-            && conn.membership.join(WorkList::Input)
-        {
-            let list = if conn.socket.is_handshaking() { &mut self.handshakes } else { &mut self.input };
-            list.push_back(id);
-        }
+    pub(in crate::engine) const fn input(&self) -> &InputQueues {
+        &self.input
     }
 
-    /// Returns the next connection that has input for its TLS handshake.
-    pub(in crate::engine) fn pop_pending_handshake(&mut self) -> Option<ConnId> {
-        self.handshakes.pop_front()
-    }
-
-    /// Returns how many established connections have input, and how many handshakes.
-    pub(in crate::engine) fn input_and_handshake_counts(&self) -> (usize, usize) {
-        (self.input.len(), self.handshakes.len())
-    }
-
-    /// Pops the next connection with input. The caller clears its membership.
-    pub(in crate::engine) fn pop_connection_with_input(&mut self) -> Option<ConnId> {
-        self.input.pop_front()
-    }
-
-    pub(super) fn add_receive_budget_waiter(&mut self, id: ConnId, conn: &mut Connection) {
-        conn.membership.join(WorkList::Starved);
-        self.starved.push_back(id);
-    }
-
-    /// Returns whether a connection may be waiting for the receive budget.
-    pub(in crate::engine) fn has_receive_budget_waiters(&self) -> bool {
-        !self.starved.is_empty()
-    }
-
-    pub(super) fn pop_receive_budget_waiter(&mut self) -> Option<ConnId> {
-        self.starved.pop_front()
-    }
-
-    pub(super) const fn paused_uploads_mut(&mut self) -> &mut BTreeMap<InputSource, VecDeque<ConnId>> {
-        &mut self.paused_uploads
-    }
-
-    /// Returns how many uploads wait for `source` or for the receive budget, including stale entries.
-    pub(super) fn waiting_upload_count(&self, source: InputSource) -> usize {
-        self.starved.len() + self.paused_uploads.get(&source).map_or(0, VecDeque::len)
+    pub(in crate::engine) const fn input_mut(&mut self) -> &mut InputQueues {
+        &mut self.input
     }
 
     pub(super) fn queue_move(&mut self, request: RequestedMove) {
@@ -141,7 +88,7 @@ impl WorkLists {
     pub(super) fn schedule_flush(&mut self, id: ConnId, conn: &mut Connection) {
         if conn.flags.writable && conn.membership.join(WorkList::Flush) {
             match conn.protocol {
-                ProtocolState::Http(_) => self.answers.push_back(id),
+                ProtocolState::Http(_) => self.responses.push_back(id),
                 ProtocolState::WebSocket(_) | ProtocolState::EventStream(_) => {
                     self.consumers[conn.audience as usize].push_back(id)
                 }
@@ -151,7 +98,7 @@ impl WorkLists {
 
     /// Returns how many HTTP connections and how many consumers of each audience wait for a flush.
     pub(super) fn pending_flush_counts(&self) -> (usize, [usize; AudienceSize::ALL.len()]) {
-        (self.answers.len(), self.consumers.each_ref().map(VecDeque::len))
+        (self.responses.len(), self.consumers.each_ref().map(VecDeque::len))
     }
 
     /// Returns whether consumers of a medium or large audience wait for a flush.
@@ -169,7 +116,7 @@ impl WorkLists {
     /// Pops the next connection to write. The caller clears its membership.
     pub(super) fn pop_connection_to_flush(&mut self, list: FlushList) -> Option<ConnId> {
         match list {
-            FlushList::Responses => self.answers.pop_front(),
+            FlushList::Responses => self.responses.pop_front(),
             FlushList::Consumers(audience) => self.consumers[audience as usize].pop_front(),
         }
     }
@@ -207,7 +154,7 @@ impl WorkLists {
 
     /// Returns the connections on all flush lists.
     pub(super) fn connections_awaiting_flush(&self) -> impl Iterator<Item = &ConnId> {
-        self.answers.iter().chain(self.consumers.iter().flatten()).chain(&self.compressing)
+        self.responses.iter().chain(self.consumers.iter().flatten()).chain(&self.compressing)
     }
 
     /// Returns the consumers that may have a backlog.

@@ -214,9 +214,7 @@ impl Drain {
 
         let work_left = has_work_left(host);
         match self.stage {
-            DrainStage::Sweep(until)
-                if context.connections.work_lists().input_and_handshake_counts() == (0, 0) || until.is_due(now) =>
-            {
+            DrainStage::Sweep(until) if context.connections.work_lists().input().is_idle() || until.is_due(now) => {
                 DrainStep::To(DrainStage::Answer)
             }
             DrainStage::Answer => {

@@ -292,7 +292,7 @@ impl<S: Service> Core<S> {
             || self.expiry.has_work()
             || self.accept_state.is_ready()
             || self.host.pending_work() == Work::Left
-            || (lists.has_receive_budget_waiters() && context.resources.process.has_receive_capacity())
+            || (lists.input().has_receive_budget_waiters() && context.resources.process.has_receive_capacity())
             || context.mailbox.has_mail();
         if busy {
             return Some(Duration::ZERO);

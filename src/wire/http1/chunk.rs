@@ -4,7 +4,7 @@
 //! nothing, because an empty chunk would end the body.
 
 use crate::wire::digits::{hex_len, push_hex};
-use crate::wire::http1::head_error::Version;
+use crate::wire::http1::Version;
 
 /// The chunk that ends a body, without trailers.
 pub const LAST_CHUNK: &[u8] = b"0\r\n\r\n";

@@ -3,7 +3,7 @@
 //!
 //! Where the RFCs allow a choice, this module takes the strict one to prevent request smuggling.
 
-use crate::wire::http1::head_error::{HeadError, Version};
+use crate::wire::http1::{HeadError, Version};
 
 /// How a request body is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -20,7 +20,7 @@ use memchr::memchr2;
 use smallvec::SmallVec;
 
 use super::framing::{Framing, FramingHeaders};
-use super::head_error::{HeadError, Version};
+use super::{HeadError, Version};
 use crate::limits::{HEADER_FIELDS_MAX, Limits};
 use crate::wire::Decoded;
 

@@ -6,13 +6,40 @@
 //! Invariant: an encoded header value never contains CR, LF or NUL.
 
 use std::borrow::Cow;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use memchr::memchr3;
 
-use super::date::Date;
 use super::status;
 use crate::wire::digits::push_decimal;
-use crate::wire::http1::head_error::Version;
+use crate::wire::http1::Version;
+
+/// The length of an IMF-fixdate in bytes.
+const DATE_BYTES: usize = 29;
+/// The last representable time, the end of the year 9999, in seconds since 1970.
+const DATE_SECONDS_MAX: u64 = 253_402_300_799;
+
+/// The value of the `Date` header (RFC 9110 §6.6.1) in IMF-fixdate format (§5.6.7). The caller caches it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Date([u8; DATE_BYTES]);
+
+impl Date {
+    /// Formats a time to the second, clamped to the years 1970 to 9999.
+    #[must_use]
+    pub fn at(moment: SystemTime) -> Self {
+        let seconds = moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()).min(DATE_SECONDS_MAX);
+        let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds));
+        let mut bytes = [b' '; DATE_BYTES];
+        for (byte, of_text) in bytes.iter_mut().zip(text.bytes()) {
+            *byte = of_text;
+        }
+        Self(bytes)
+    }
+
+    const fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
 
 /// The properties of a request that affect how its response is encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -246,5 +273,24 @@ mod tests {
             assert!(!status::reason(code).is_empty(), "{code}");
         }
         assert_eq!(encoded_response(KEPT, 299, &[], b""), "HTTP/1.1 299 \r\nContent-Length: 0\r\n\r\n", "RFC 9112 §4");
+    }
+
+    fn format_unix_seconds(seconds: u64) -> String {
+        String::from_utf8(Date::at(UNIX_EPOCH + Duration::from_secs(seconds)).as_bytes().to_vec()).unwrap()
+    }
+
+    #[test]
+    fn time_is_formatted_as_imf_fixdate() {
+        // RFC 9110 §5.6.7
+        assert_eq!(format_unix_seconds(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
+        assert_eq!(format_unix_seconds(951_782_400), "Tue, 29 Feb 2000 00:00:00 GMT");
+        assert_eq!(format_unix_seconds(0), "Thu, 01 Jan 1970 00:00:00 GMT");
+    }
+
+    #[test]
+    fn out_of_range_time_is_clamped() {
+        assert_eq!(format_unix_seconds(DATE_SECONDS_MAX), "Fri, 31 Dec 9999 23:59:59 GMT");
+        assert_eq!(format_unix_seconds(DATE_SECONDS_MAX + 1), format_unix_seconds(DATE_SECONDS_MAX));
+        assert_eq!(Date::at(UNIX_EPOCH - Duration::from_secs(1)), Date::at(UNIX_EPOCH));
     }
 }

@@ -8,7 +8,7 @@
 use aep_relay::wire::Decoded;
 use aep_relay::wire::http1::body::{BodyDecoder, BodyError};
 use aep_relay::wire::http1::head::{HeadLimits, HeadSearch};
-use aep_relay::wire::http1::head_error::HeadError;
+use aep_relay::wire::http1::HeadError;
 use aep_relay::wire::url::Target;
 use libfuzzer_sys::fuzz_target;
 

@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use crate::base::slab::Slab;
+use crate::base::time::Deadline;
 use crate::engine::connection::Connection;
 use crate::engine::connections::Connections;
 use crate::engine::connections::core_resources::CoreResources;
+use crate::engine::connections::work_lists::WorkLists;
+use crate::engine::service::ConnId;
 use crate::ops::metrics::{Label as _, LaggingOver};
 
 /// How often the metric of lagging consumers is updated.
@@ -34,20 +38,34 @@ impl Connections {
 
         !resources.process.is_backlog_far_over_limit()
     }
+}
 
+/// Keeps the metric of lagging consumers up to date.
+#[derive(Debug, Default)]
+pub(in crate::engine::connections) struct LaggingMetric {
+    /// The time of the next update. `None` while no consumer lags.
+    due_at: Option<Deadline>,
+}
+
+impl LaggingMetric {
     /// Periodically updates the metric of lagging consumers, and removes stale entries from their list.
-    pub(in crate::engine) fn update_lagging_metric(&mut self, resources: &CoreResources) {
-        if self.lists.lagging_count() == 0 && self.lagging_at.is_none() {
+    pub(in crate::engine::connections) fn update(
+        &mut self,
+        all: &mut Slab<ConnId, Connection>,
+        lists: &mut WorkLists,
+        resources: &CoreResources,
+    ) {
+        if lists.lagging_count() == 0 && self.due_at.is_none() {
             return;
         }
 
         let now = resources.clock.now();
-        let is_due = self.lagging_at.is_none_or(|at| at.is_due(now));
+        let is_due = self.due_at.is_none_or(|at| at.is_due(now));
         // A removed connection leaves its entry behind, so rapid reconnects would grow the list until the next update.
-        let is_mostly_stale = self.lists.lagging_count() > 2 * self.all.len() + 64;
+        let is_mostly_stale = lists.lagging_count() > 2 * all.len() + 64;
         if is_due || is_mostly_stale {
             let mut counts = [0; LaggingOver::COUNT];
-            self.lists.retain_lagging(&mut self.all, |conn| {
+            lists.retain_lagging(all, |conn| {
                 let lags = is_lagging(conn);
                 for (count, behind) in counts.iter_mut().zip(LaggingOver::members()) {
                     *count += u64::from(lags && conn.queue.bytes() > behind.bytes());
@@ -58,11 +76,11 @@ impl Connections {
             for (behind, count) in LaggingOver::members().zip(counts) {
                 resources.metrics.lagging.set(behind, count);
             }
-            self.lagging_at = (self.lists.lagging_count() > 0).then(|| now.after(COUNT_INTERVAL));
+            self.due_at = (lists.lagging_count() > 0).then(|| now.after(COUNT_INTERVAL));
         }
 
         // The metric must also fall when the last consumer catches up on an idle core.
-        if let Some(at) = self.lagging_at {
+        if let Some(at) = self.due_at {
             resources.next_wakeup.request_no_later_than(at);
         }
     }

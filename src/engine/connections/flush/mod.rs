@@ -50,7 +50,8 @@
 //!
 //! # The write itself
 //!
-//! [`Connections::visit_connection`] chooses between `memory_limited.rs`, `compressed.rs`, `batch.rs` and `write.rs`.
+//! [`Connections::visit_connection`] applies the limit on socket memory, and then chooses between `compressed.rs`,
+//! `batch.rs` and `write.rs`.
 //! A batch submits small writes together, so a large write to a small audience can reach its socket before a small
 //! response of the same flush. A consumer whose socket is full leaves the lists (`lagging.rs`). Only `write.rs`
 //! lends pages (`delivery_blocks/lending.rs`), and each of its calls counts towards the budget.
@@ -60,8 +61,7 @@ mod budget;
 mod compressed;
 pub(super) mod cpu_yield;
 pub(super) mod crowd_pace;
-mod lagging;
-mod memory_limited;
+pub(super) mod lagging;
 mod write;
 
 use std::time::Duration;
@@ -69,7 +69,8 @@ use std::time::Duration;
 use self::batch::{BatchOutcome, SendBatch};
 use self::budget::{BYTES_MAX, CALLS_MAX, CONNECTION_BYTES_MAX};
 use self::crowd_pace::OtherWork;
-use self::memory_limited::MemoryLimit;
+use crate::engine::connection::close_state::ClosePhase;
+use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connections::Connections;
 use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::connections::work_lists::FlushList;
@@ -90,6 +91,15 @@ type PerAudience = [usize; AudienceSize::ALL.len()];
 struct FlushBudget {
     calls: usize,
     bytes: usize,
+}
+
+/// Whether the limit on socket memory has decided a connection's write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MemoryLimit {
+    /// Part of the queue was written, or the connection waits for memory.
+    Applied,
+    /// The caller must write the queue as usual.
+    NotNeeded,
 }
 
 impl Connections {
@@ -263,6 +273,68 @@ impl Connections {
         {
             batch.submit(self, resources);
         }
+    }
+
+    /// Writes part of a connection's queue, or makes it wait, if its socket may not take all of it while kernel
+    /// memory is short (`socket_budget.rs`).
+    #[inline]
+    fn write_if_memory_limited(
+        &mut self,
+        id: ConnId,
+        resources: &mut CoreResources,
+        flush: &mut FlushBudget,
+    ) -> MemoryLimit {
+        if !resources.socket_budget.is_over_half_used() {
+            return MemoryLimit::NotNeeded;
+        }
+        self.write_within_socket_memory_limit(id, resources, flush)
+    }
+
+    #[cold]
+    fn write_within_socket_memory_limit(
+        &mut self,
+        id: ConnId,
+        resources: &mut CoreResources,
+        flush: &mut FlushBudget,
+    ) -> MemoryLimit {
+        let now = resources.clock.now();
+        let Some(mut of) = self.get_mut_with_resources(id, resources) else { return MemoryLimit::NotNeeded };
+        let conn = &mut *of.conn;
+        let resources = &mut *of.resources;
+        let is_due = conn.membership.contains(WorkList::Flush) && conn.close_state.phase() != ClosePhase::Over;
+        if !is_due || !conn.flags.writable || conn.queue.is_empty() {
+            return MemoryLimit::NotNeeded;
+        }
+
+        resources.socket_budget.measure_socket(&conn.socket, &mut conn.socket_use, now);
+        let capacity = resources.socket_budget.writable_bytes_for_socket(conn.socket_use, now);
+        // A compressed connection gets one small write per visit anyway.
+        if capacity >= conn.queue.bytes() || (capacity > 0 && conn.compression.is_some()) {
+            return MemoryLimit::NotNeeded;
+        }
+
+        conn.membership.leave(WorkList::Flush);
+        flush.calls = flush.calls.saturating_sub(1);
+        if capacity == 0 {
+            conn.flags.writable = false;
+            conn.flags.awaits_socket_budget = true;
+            of.resume_work_waiting_for_write(0);
+            self.socket_scan.request_scan(self.all.slot_count(), now);
+            return MemoryLimit::Applied;
+        }
+
+        let backlog_before = conn.queue.backlog_bytes();
+        let result = resources.output.write_at_most(&mut conn.socket, &mut conn.queue, capacity);
+        resources.update_backlog_totals(conn, backlog_before);
+        match result {
+            Ok((taken, offered)) => {
+                conn.flags.writable = taken == offered;
+                flush.bytes = flush.bytes.saturating_sub(taken);
+                of.count_write_and_resume_waiting_work(taken);
+            }
+            Err(error) => of.on_write_error(&error),
+        }
+        MemoryLimit::Applied
     }
 
     /// Makes at most one write call for one connection, outside the flush and its rules.

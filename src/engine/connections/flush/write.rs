@@ -142,7 +142,7 @@ impl ConnectionMut<'_> {
         }
 
         // Input may have been paused until the queue shrank.
-        self.lists.schedule_input(self.id, self.conn);
+        self.lists.input_mut().schedule(self.id, self.conn);
     }
 }
 

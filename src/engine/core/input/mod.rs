@@ -1,6 +1,6 @@
 //! Reads connections within the budget of one iteration.
 //!
-//! Each read checks the receive budget (`connections/receive_budget.rs`), decodes the bytes (`service_host/input_dispatch.rs`) and updates the
+//! Each read checks the receive budget (`connections/input_budgets.rs`), decodes the bytes (`service_host/input_dispatch.rs`) and updates the
 //! timeout.
 //!
 //! - Buffered input is processed before the next read. A connection whose [`Connection::accepts_input`] is false is
@@ -24,7 +24,7 @@ use crate::engine::connection::leftover_input::LeftoverInput;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::upload_timer::CONNECTION_BYTES_MAX;
 use crate::engine::connection::websocket::InputEnd;
-use crate::engine::connections::receive_budget::ReadPermit;
+use crate::engine::connections::input_budgets::ReadPermit;
 use crate::engine::core::service_host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, Service};
 use crate::engine::socket::{Received, Socket};
@@ -49,20 +49,19 @@ impl SocketReader {
     /// Processes the connections that have input, within the budget of one iteration.
     pub(super) fn read_ready_connections<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let context = host.context_mut();
-        context.connections.retry_receive_budget_waiters(&mut context.resources);
-        context.connections.resume_paused_uploads(&mut context.resources);
+        context.connections.retry_memory_waiters(&context.resources);
 
         let mut left = TURN_BYTES_MAX;
-        let (established, _) = context.connections.work_lists().input_and_handshake_counts();
+        let established = context.connections.work_lists().input().ready_count();
         for _ in 0..established {
             if left == 0 {
                 break;
             }
-            let Some(id) = host.context_mut().connections.work_lists_mut().pop_connection_with_input() else { break };
+            let Some(id) = host.context_mut().connections.work_lists_mut().input_mut().pop_ready() else { break };
             left = left.saturating_sub(self.read_connection(host, id));
         }
         let mut began = None;
-        while let Some(id) = host.context_mut().connections.work_lists_mut().pop_pending_handshake() {
+        while let Some(id) = host.context_mut().connections.work_lists_mut().input_mut().pop_handshake() {
             let began = *began.get_or_insert_with(|| host.context().resources.clock.elapsed_since(Duration::ZERO));
             self.read_connection(host, id);
             if host.context().resources.clock.elapsed_since(began) >= HANDSHAKE_TIME {

@@ -1,7 +1,9 @@
-//! Enforces the receive budget: the process-wide limit on memory for incomplete input.
+//! Decides how much a connection may read, given the two process-wide limits on memory for input. `input_queues.rs`
+//! holds the connections that must wait.
 //!
-//! The budget counts incomplete heads, bodies and messages. Complete ones have a separate limit
-//! (`paused_uploads.rs`). Below the limit, all connections are read. At the limit:
+//! # The receive budget
+//!
+//! The budget counts incomplete heads, bodies and messages. Below the limit, all connections are read. At the limit:
 //!
 //! - The first [`RECEIVE_BYTES_FREE`] of each head, body or message are still read, so small requests never wait.
 //! - One connection in the process has *priority* and is still read, which prevents deadlock and lets any permitted
@@ -15,25 +17,40 @@
 //! A stalled upload times out and frees its memory (`connection/upload_timer.rs`). Total memory is at most the limit, plus
 //! one read per core, [`BORROWERS_MAX`] bodies, and each connection's exempt bytes.
 //!
+//! # Waiting input
+//!
+//! Complete bodies and messages count as their source's waiting input (`engine/waiting_input.rs`). The large uploads of
+//! a source that has too much of it are paused.
+//!
+//! A paused upload stays unread, so TCP slows its sender down. It does not compete for the receive budget's priority,
+//! which remains available to the other sources. The first [`RECEIVE_BYTES_FREE`] of a body or message are always read.
+//!
+//! An upload is refused once its source has made no progress for the body timeout. A burst can therefore take longer
+//! than that timeout, which matters to clients that never retry.
+//!
+//! Sizes count after decompression. Principals above their rate limits do not block other principals' messages.
+//!
 //! [`BORROWERS_MAX`]: crate::limits::BORROWERS_MAX
 //! [`RECEIVE_BYTES_FREE`]: crate::limits::RECEIVE_BYTES_FREE
 //! [`FAVOUR_BYTES_PER_SECOND_MIN`]: crate::limits::FAVOUR_BYTES_PER_SECOND_MIN
 
 use std::io;
 
+use crate::base::time::Deadline;
 use crate::engine::connection::ProtocolState;
-use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::upload_timer::{CONNECTION_BYTES_MAX, UploadStatus, UploadTimer};
-use crate::engine::connections::core_resources::CoreResources;
-use crate::engine::connections::{ConnectionMut, Connections};
+use crate::engine::connections::ConnectionMut;
 use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::process_state::ReceiveGrant;
 use crate::engine::socket::Received;
 use crate::engine::waiting_input::InputSource;
-use crate::limits::RECEIVE_BYTES_FREE;
+use crate::limits::{ALLOWANCE_BYTES, RECEIVE_BYTES_FREE};
 
-/// The waiting connections that are retried per iteration. Many may wait, and most retries fail.
-const WOKEN_MAX: usize = 64;
+/// If more uploads than this wait in the process, their source's progress does not extend their timeouts. Each holds
+/// about 128 KiB in the kernel, also after its client has given up, so a lasting overload must shed some.
+const EXTENDED_WAITS_MAX: usize = 1024;
+/// The smallest share of [`EXTENDED_WAITS_MAX`] for one core, because uploads are not spread evenly.
+const EXTENDED_WAITS_PER_CORE_MIN: usize = 64;
 
 /// Whether a connection may be read now.
 #[derive(Debug, Clone, Copy)]
@@ -48,23 +65,6 @@ pub(in crate::engine) enum ReadPermit {
 pub(in crate::engine) enum MemoryShortage {
     ReceiveBudget,
     WaitingInput(InputSource),
-}
-
-impl Connections {
-    /// Retries the connections that have waited longest for the receive budget.
-    pub(in crate::engine) fn retry_receive_budget_waiters(&mut self, resources: &mut CoreResources) {
-        let mut left = WOKEN_MAX;
-        while left > 0
-            && let Some(id) = self.lists.pop_receive_budget_waiter()
-        {
-            if let Some(mut conn) = self.get_mut_with_resources(id, resources)
-                && conn.membership.leave(WorkList::Starved)
-            {
-                conn.schedule_input_processing();
-                left -= 1;
-            }
-        }
-    }
 }
 
 impl ConnectionMut<'_> {
@@ -151,7 +151,7 @@ impl ConnectionMut<'_> {
         }
 
         match shortage {
-            MemoryShortage::ReceiveBudget => self.lists.add_receive_budget_waiter(self.id, self.conn),
+            MemoryShortage::ReceiveBudget => self.lists.input_mut().wait_for_receive_budget(self.id, self.conn),
             MemoryShortage::WaitingInput(source) => self.pause_upload(source),
         }
     }
@@ -208,5 +208,73 @@ impl ConnectionMut<'_> {
             process.limit_warnings.record_limit_hit(ProcessLimit::Receiving, now);
         }
         Some(status)
+    }
+
+    /// Returns how many bytes the waiting input lets the connection read, or 0 if its upload must pause.
+    #[inline]
+    fn read_limit_from_waiting_input(&self) -> usize {
+        let waiting = &self.resources.process.waiting_bytes;
+        if !waiting.is_at_limit() {
+            return CONNECTION_BYTES_MAX;
+        }
+        let Some(received) = self.conn.received_bytes() else { return CONNECTION_BYTES_MAX };
+
+        // A request's source is unknown until its head is decoded. A longer read could include a whole large body.
+        let Some(source) = self.conn.input_source() else { return RECEIVE_BYTES_FREE };
+
+        // A borrower must finish, or the next upload of another source would make the relay reject it.
+        let is_borrower = self.conn.upload_timer().is_some_and(UploadTimer::is_over_budget);
+        if is_borrower || !waiting.is_full_for(source) {
+            return CONNECTION_BYTES_MAX;
+        }
+
+        // Backpressure lets a light publisher's short events pass, so they must not queue behind a flood here. That
+        // includes compressed ones, until inflating shows that they are large.
+        if let Some(content_bytes) = self.content_bytes_of_short_upload()
+            && !waiting.is_overfull_for(source)
+        {
+            return ALLOWANCE_BYTES.saturating_sub(content_bytes).min(RECEIVE_BYTES_FREE);
+        }
+
+        RECEIVE_BYTES_FREE.saturating_sub(received)
+    }
+
+    /// Returns the decoded bytes of the current upload, if its declared length is at most [`ALLOWANCE_BYTES`].
+    /// That needs a `Content-Length` or an unfragmented message.
+    fn content_bytes_of_short_upload(&self) -> Option<usize> {
+        match &self.conn.protocol {
+            ProtocolState::Http(http) if http.is_receiving_short_body(ALLOWANCE_BYTES) => Some(http.body_bytes()),
+            ProtocolState::WebSocket(websocket) if websocket.is_receiving_short_frame(ALLOWANCE_BYTES) => {
+                Some(websocket.current_message_bytes())
+            }
+            _ => None,
+        }
+    }
+
+    /// Stops reading until `source` has capacity or the wait times out.
+    fn pause_upload(&mut self, source: InputSource) {
+        let now = self.resources.clock.now();
+        self.lists.input_mut().pause_upload(self.id, self.conn, source);
+        self.resources.process.release_upload_priority(self.resources.global_conn_id(self.id), now);
+
+        // The next iteration registers for a wakeup. It also retries further waiters of the receive budget, which
+        // this connection may have been ahead of.
+        self.resources.next_wakeup.request_no_later_than(Deadline(now.0));
+    }
+
+    /// Restarts the timeout of an upload that waits for memory, from its source's last progress.
+    fn extend_wait_after_progress(&mut self) {
+        let Some(source) = self.conn.input_source() else { return };
+        let process = &self.resources.process;
+
+        let waits_max = (EXTENDED_WAITS_MAX / process.cores()).max(EXTENDED_WAITS_PER_CORE_MIN);
+        if self.lists.input().waiting_upload_count(source) > waits_max {
+            return;
+        }
+
+        if let Some(upload) = self.conn.protocol.upload_timer_mut() {
+            let progress_at = process.waiting_bytes.last_progress(source);
+            upload.extend_memory_wait(progress_at.after(self.resources.limits.body_time));
+        }
     }
 }
