@@ -22,13 +22,14 @@
 use std::borrow::Cow;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aep_relay::base::listen_address::ListenAddress;
-use aep_relay::base::time::Deadline;
+use aep_relay::base::time::{Deadline, Now};
 use aep_relay::engine::service::{
-    ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, Post, Response, Service, Terms, Verdict,
-    Work,
+    ClientIdentity, ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, MovedState, Post,
+    Response, Service, Terms, Verdict, Work,
 };
 use aep_relay::engine::{Engine, EngineConfig, Port};
 use aep_relay::limits::Limits;
@@ -174,6 +175,28 @@ impl Service for PingPongService {
     fn on_drain(&mut self, _out: Out<'_>) {}
     fn on_goodbye(&mut self, _out: Out<'_>) -> Work {
         Work::Idle
+    }
+
+    fn is_throttled(&self, _: ConnId, _: Now) -> bool {
+        false
+    }
+
+    fn temporary_refusal(&self, _: HttpError, _: &RequestHead<'_>) -> Option<Response> {
+        None
+    }
+
+    fn on_reload(&mut self) -> Option<Arc<Limits>> {
+        None
+    }
+
+    fn on_move_out(&mut self, _: Out<'_>, _: ConnId) -> MovedState {
+        unreachable!("this service moves no connection")
+    }
+
+    fn on_move_in(&mut self, _: Out<'_>, _: ConnId, _: MovedState) {}
+
+    fn who(&self, _: ConnId) -> ClientIdentity {
+        ClientIdentity::default()
     }
 }
 

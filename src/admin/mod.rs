@@ -252,7 +252,7 @@ impl AdminListener {
         }
 
         let is_quiet = |conn: &ConnId| {
-            let facts = out.survey().and_then(|survey| survey.facts(*conn));
+            let facts = out.survey().facts(*conn);
             facts.is_some_and(|facts| facts.queued_bytes > 0 && facts.quiet > STALL_TIMEOUT)
         };
         let streams = self.live_streams.iter().map(|(conn, _)| *conn).chain(self.tails.iter().map(|(conn, _)| conn));

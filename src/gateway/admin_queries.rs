@@ -226,7 +226,7 @@ pub(super) fn run_admin_query<M>(
         }
         QuerySubject::SlowConsumers { text, limit } => {
             let out = out.out();
-            let mut slow = out.survey().map(Survey::slow_consumers).unwrap_or_default();
+            let mut slow = out.survey().slow_consumers();
             slow.sort_by_key(|(state, _)| Reverse(state.at));
 
             // The disconnects are few, and a search must reach them however many consumers are losing events.
@@ -294,7 +294,7 @@ fn list_connections<M>(
 ) -> (QueryResult, Vec<ConnId>) {
     let mut report = QueryResult::default();
     let mut found = Vec::new();
-    let Some(survey) = out.survey() else { return (report, found) };
+    let survey = out.survey();
 
     let mut budget = QUERY_BUDGET;
     // The `limit` highest ranks so far, if sorted by input. Every connection has some, and few need an entry.

@@ -85,7 +85,7 @@ impl SharedTokenUsers {
             else {
                 continue;
             };
-            let kind = out.survey().and_then(|survey| survey.facts(conn)).map(|facts| facts.kind);
+            let kind = out.survey().facts(conn).map(|facts| facts.kind);
             if kind == Some(ConnectionKind::Http) {
                 // The response may yet turn out to be a stream, which can only be ended once it has begun.
                 self.scan_at.get_or_insert(out.now().after(CHECK_INTERVAL));

@@ -66,7 +66,7 @@ impl CoreId {
 }
 
 /// What a service knows of a connection that is on its way to another core.
-pub(crate) type MovedState = Box<dyn Any + Send>;
+pub type MovedState = Box<dyn Any + Send>;
 
 /// The callbacks through which the engine runs one or more protocols on a core.
 pub trait Service {
@@ -88,9 +88,7 @@ pub trait Service {
 
     /// Returns whether a WebSocket's client is above its rate limit. While memory for input is short, the engine leaves
     /// such a client's large messages unread, and continues to read those of other clients.
-    fn is_throttled(&self, _conn: ConnId, _now: Now) -> bool {
-        false
-    }
+    fn is_throttled(&self, conn: ConnId, now: Now) -> bool;
 
     /// Handles a complete request body that the service asked for with [`Verdict::ReadBody`]. The service responds
     /// through [`Outbox::respond`], now or later.
@@ -102,9 +100,7 @@ pub trait Service {
 
     /// Returns a response to send instead of [`Service::refusal`] to a request that is refused only for now, with
     /// [`HttpError::Draining`] or [`HttpError::Busy`].
-    fn temporary_refusal(&self, _fault: HttpError, _head: &RequestHead<'_>) -> Option<Response> {
-        None
-    }
+    fn temporary_refusal(&self, fault: HttpError, head: &RequestHead<'_>) -> Option<Response>;
 
     /// Handles a WebSocket message, or the notice that a connection's first message is too large. The service may
     /// overwrite the message's text.
@@ -137,9 +133,7 @@ pub trait Service {
 
     /// Applies reloaded settings to new requests. Returns the engine's new limits, if they changed. Only reloadable
     /// limits may differ from their values at startup.
-    fn on_reload(&mut self) -> Option<Arc<Limits>> {
-        None
-    }
+    fn on_reload(&mut self) -> Option<Arc<Limits>>;
 
     /// Reports that a connection has started to close, because of the peer, an error, the service or a shutdown. The
     /// service receives no more input from the connection, and attempts to queue data return [`Pushed::Gone`]. Data
@@ -152,12 +146,10 @@ pub trait Service {
 
     /// Forgets a connection that leaves this core after [`Outbox::move_connection`], and returns its state. Neither
     /// `on_closing` nor `on_gone` follows on this core.
-    fn on_move_out(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) -> MovedState {
-        Box::new(())
-    }
+    fn on_move_out(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) -> MovedState;
 
     /// Takes over a connection from another core, under a new id. `state` is from [`Service::on_move_out`].
-    fn on_move_in(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId, _state: MovedState) {}
+    fn on_move_in(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, state: MovedState);
 
     /// Reports that a graceful shutdown has begun. From now on the service receives only the request bodies in flight,
     /// and the input that [`Service::hears_late`] accepts.
@@ -172,9 +164,7 @@ pub trait Service {
 
     /// Returns the client's identity for a log line. The engine asks only when it logs, and before the connection is
     /// fully closed.
-    fn who(&self, _conn: ConnId) -> ClientIdentity {
-        ClientIdentity::default()
-    }
+    fn who(&self, conn: ConnId) -> ClientIdentity;
 
     /// Returns whether all work that this core accepted has been answered. During a shutdown, the core then notifies
     /// the other cores that it will send no more requests.
@@ -574,6 +564,8 @@ pub trait Survey {
 /// The operations that a service can perform on its core's connections. A call with the [`ConnId`] of a closed
 /// connection does nothing. The trait does not depend on a protocol's message type, so protocols can share code that
 /// uses it.
+///
+/// No method has a default, so that the simulation (`protocol/simulation/outbox.rs`) must model each call.
 pub trait Outbox {
     /// Returns the monotonic time of the current event loop iteration.
     fn now(&self) -> Now;
@@ -588,47 +580,37 @@ pub trait Outbox {
     fn limits(&self) -> &Limits;
     /// Returns this core's metrics.
     fn metrics(&self) -> &CoreMetrics;
-    /// Returns read access to this core's connections, or `None` in a simulation.
-    fn survey(&self) -> Option<&dyn Survey> {
-        None
-    }
+    /// Returns read access to this core's connections.
+    fn survey(&self) -> &dyn Survey;
 
     /// Returns the client's address from the PROXY protocol header, or else the peer's address. Returns `None` for a
     /// Unix socket or a closed connection.
-    fn peer(&self, _conn: ConnId) -> Option<SocketAddr> {
-        None
-    }
+    fn peer(&self, conn: ConnId) -> Option<SocketAddr>;
     /// Returns the sender of the connection's latest request. This may make a system call.
-    fn client_report(&self, _conn: ConnId) -> ClientReport {
-        ClientReport::default()
-    }
+    fn client_report(&self, conn: ConnId) -> ClientReport;
     /// Names the principal of the connection's current request in the log and the admin API.
-    fn record_principal(&mut self, _conn: ConnId, _name: &Arc<str>) {}
+    fn record_principal(&mut self, conn: ConnId, name: &Arc<str>);
     /// Counts events that a consumer has lost by reading too slowly. The engine logs its first loss.
-    fn record_dropped_events(&mut self, _conn: ConnId, _count: u64) {}
+    fn record_dropped_events(&mut self, conn: ConnId, count: u64);
 
     /// Responds to a request for which the service returned [`Verdict::Later`], or whose body has been read.
     fn respond(&mut self, conn: ConnId, response: Response);
     /// Like [`Outbox::respond`], for a response that the service sends repeatedly.
-    fn respond_with(&mut self, conn: ConnId, response: &Response) {
-        self.respond(conn, response.clone());
-    }
+    fn respond_with(&mut self, conn: ConnId, response: &Response);
     /// Makes the current request's body count as waiting input of `group`. The engine then limits the memory of such
     /// bodies, and ends the connection if its client leaves. Call this from [`Service::on_request`]. After
     /// [`Service::on_body`], the service must respond even if the connection has closed.
-    fn count_body_as_waiting(&mut self, _conn: ConnId, _group: Group) {}
+    fn count_body_as_waiting(&mut self, conn: ConnId, group: Group);
     /// Reports that the message that pauses a WebSocket waits for a rate limit ([`Service::is_throttled`]).
-    fn count_message_as_throttled(&mut self, _conn: ConnId) {}
+    fn count_message_as_throttled(&mut self, conn: ConnId);
     /// Returns when the engine first left the current request's body unread for lack of memory, if it did. Call this
     /// from [`Service::on_body`].
-    fn body_paused_at(&self, _conn: ConnId) -> Option<Now> {
-        None
-    }
+    fn body_paused_at(&self, conn: ConnId) -> Option<Now>;
     /// Takes back a buffer from [`Service::on_body`], so that a later request can reuse it.
-    fn recycle_body(&mut self, _body: Vec<u8>) {}
+    fn recycle_body(&mut self, body: Vec<u8>);
     /// Checks whether a client that waits for a response has left, and ends its connection if so. The engine does not
     /// read such a connection, so a service must call this repeatedly while it prepares a costly response.
-    fn probe_client(&mut self, _conn: ConnId) {}
+    fn probe_client(&mut self, conn: ConnId);
     /// Responds to a request with an SSE stream. The headers and the first message are sent at once.
     fn open_event_stream(&mut self, conn: ConnId, open: EventStreamOpen);
     /// Responds to a request with 101 and switches to WebSocket. Bytes that followed the request headers become the
@@ -643,43 +625,35 @@ pub trait Outbox {
     fn end_event_stream(&mut self, conn: ConnId, last: &[u8]);
     /// Ends a stream that has queued all that was requested. Unlike [`Outbox::end_event_stream`], this gives a slow
     /// reader as long as any response does.
-    fn complete_event_stream(&mut self, conn: ConnId, last: &[u8]) {
-        self.end_event_stream(conn, last);
-    }
+    fn complete_event_stream(&mut self, conn: ConnId, last: &[u8]);
     /// Sends a close frame after the queued data, and completes the close handshake.
     fn close_websocket(&mut self, conn: ConnId, close: WebSocketClose<'_>);
     /// Chooses whether a WebSocket stays open after its peer's close frame, EOF or protocol error, because the service
     /// still owes replies to earlier messages. The engine handles such an end as soon as the delay is turned off.
-    fn delay_close(&mut self, _conn: ConnId, _delay: bool) {}
+    fn delay_close(&mut self, conn: ConnId, delay: bool);
     /// Disconnects a client and discards its queued data, except for a partly written frame or chunk. A WebSocket then
     /// gets `last` (already framed) and a close frame. An SSE stream gets the end of its body. The client has
     /// [`crate::limits::CLOSE_TIME`] to read these. `ending` is the reason shown in the log and metrics.
     fn cut(&mut self, conn: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending);
     /// Turns the timeout for a peer that accepts no data off (`true`) or back on. Use it only while the service
     /// has other evidence that the peer is alive.
-    fn tolerate_stalls(&mut self, _conn: ConnId, _tolerate: bool) {}
+    fn tolerate_stalls(&mut self, conn: ConnId, tolerate: bool);
     /// Chooses whether a WebSocket stays open beyond its idle timeout. The engine then calls [`Service::on_alarm`] at
     /// each ping while the peer [is silent](Outbox::is_silent), and once when it is active again.
-    fn tolerate_silence(&mut self, _conn: ConnId, _tolerate: bool) {}
+    fn tolerate_silence(&mut self, conn: ConnId, tolerate: bool);
     /// Pings a WebSocket now. A peer that is not active within ten seconds is reported as silent, as after
     /// [`Outbox::tolerate_silence`]. On Linux, the connection ends if not even the peer's kernel acknowledges the ping.
-    fn probe_peer(&mut self, _conn: ConnId) {}
+    fn probe_peer(&mut self, conn: ConnId);
     /// Returns whether a WebSocket's peer has missed its idle timeout or a probe, and has not been active since.
-    fn is_silent(&self, _conn: ConnId) -> bool {
-        false
-    }
+    fn is_silent(&self, conn: ConnId) -> bool;
 
     /// Returns whether a connection arrived while the connection limit was reached.
-    fn is_above_limit(&self, _conn: ConnId) -> bool {
-        false
-    }
+    fn is_above_limit(&self, conn: ConnId) -> bool;
     /// Counts such a connection as refused. The service sends the response.
-    fn count_refused(&self) {}
+    fn count_refused(&self);
     /// Lets such a connection finish its request, or stay as a stream or WebSocket. Fails if the reserve is used up.
     /// `held` counts its client's streams and WebSockets in the reserve, which may take only half of it.
-    fn admit_above_limit(&mut self, _conn: ConnId, _held: usize) -> bool {
-        false
-    }
+    fn admit_above_limit(&mut self, conn: ConnId, held: usize) -> bool;
 
     /// Stores framed bytes in shared memory, so that many connections can queue them without copying.
     fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run;
@@ -691,22 +665,16 @@ pub trait Outbox {
     fn push_run(&mut self, conn: ConnId, run: Run, room: QueueShare, mark: u64) -> Pushed;
     /// Says how many of this core's consumers get the events that are pushed from now on. The engine shares its writes
     /// between small and large audiences. Set it back to 1 afterwards.
-    fn set_audience(&mut self, _consumers: usize) {}
+    fn set_audience(&mut self, consumers: usize);
     /// Reports that publishers wait for another thread to store their events, so that busy cores offer it their CPU.
     /// Call this in every iteration while they wait.
-    fn report_pending_commit(&mut self) {}
+    fn report_pending_commit(&mut self);
     /// Exempts a run from the write delay. A push that includes the run is written at once, with the bytes before it.
-    fn mark_urgent(&mut self, _run: Run) {}
+    fn mark_urgent(&mut self, run: Run);
     /// Lets consumers that are pushed the same runs share a compressor. The marks of those pushes must be offsets in
     /// one stream of bytes, which now ends at `end`. The engine sets `key`, and the caller keeps it for the next call.
     /// `joiners` are the consumers that have joined since the last call.
-    fn share_compression(
-        &mut self,
-        _key: &mut Option<(u32, u32)>,
-        _end: u64,
-        _joiners: &mut dyn Iterator<Item = ConnId>,
-    ) {
-    }
+    fn share_compression(&mut self, key: &mut Option<(u32, u32)>, end: u64, joiners: &mut dyn Iterator<Item = ConnId>);
     /// Queues framed bytes for this connection only.
     fn push(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed;
     /// Queues text as one WebSocket frame, for this connection only.
@@ -716,9 +684,7 @@ pub trait Outbox {
     fn push_always(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed;
     /// Queues framed bytes like [`Outbox::push`], but ahead of a long queue. Messages that are queued this way keep
     /// their order, and their mark is no offset in any stream.
-    fn push_ahead(&mut self, conn: ConnId, bytes: &[u8]) -> Pushed {
-        self.push(conn, bytes, 0)
-    }
+    fn push_ahead(&mut self, conn: ConnId, bytes: &[u8]) -> Pushed;
     /// Returns the bytes that have not been written to the socket, including headers, pongs and heartbeats.
     fn queued_bytes(&self, conn: ConnId) -> usize;
     /// Calls `visit` for each queue entry that has not been written to the socket, oldest first.
@@ -734,13 +700,9 @@ pub trait Outbox {
     /// connections with the same `key` are moved at a time, and each only once. Returns whether the engine agrees. The
     /// callback must then change nothing, and return [`Verdict::Defer`] or [`Flow::Park`]. The engine presents the
     /// input again: on the other core or, if the move fails, on this one.
-    fn move_connection(&mut self, _conn: ConnId, _to: CoreId, _key: u16, _message: Option<&[u8]>) -> bool {
-        false
-    }
+    fn move_connection(&mut self, conn: ConnId, to: CoreId, key: u16, message: Option<&[u8]>) -> bool;
     /// Asks for a move like [`Outbox::move_connection`], but leaves it to the service to keep the cores balanced.
-    fn move_connection_without_limit(&mut self, _conn: ConnId, _to: CoreId, _message: Option<&[u8]>) -> bool {
-        false
-    }
+    fn move_connection_without_limit(&mut self, conn: ConnId, to: CoreId, message: Option<&[u8]>) -> bool;
     /// Sets the connection's timer, replacing any earlier setting. Does nothing on a closing connection. If the client
     /// has sent no message yet, the engine reads its pending input before firing the timer.
     fn arm(&mut self, conn: ConnId, at: Deadline);

@@ -32,11 +32,11 @@ use std::time::{Duration, SystemTime};
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, EventStreamOpen, Flow, Group, HttpError, Lane, LateInput, Liveness, Mail, Message,
-    Post, Pushed, Response, Run, Service, Terms, UnprocessedBytes, Verdict, WebSocketClose, WebSocketRules,
-    WebSocketUpgrade, Work,
+    Admits, ClientIdentity, ConnId, CoreId, Ending, EventStreamOpen, Flow, Group, HttpError, Lane, LateInput, Liveness,
+    Mail, Message, MovedState, Post, Pushed, Response, Run, Service, Terms, UnprocessedBytes, Verdict, WebSocketClose,
+    WebSocketRules, WebSocketUpgrade, Work,
 };
-use crate::limits::{FRAGMENTS_MAX, QueueShare, STANDSTILL_MIN};
+use crate::limits::{FRAGMENTS_MAX, Limits, QueueShare, STANDSTILL_MIN};
 use crate::ops::metrics::Endpoint;
 use crate::wire::http1::response_value::Fields;
 use crate::wire::http1::{RequestHead, StreamFraming};
@@ -553,5 +553,27 @@ impl Service for DemoService {
             out.outbox().close_websocket(conn, WebSocketClose { code: 1001, reason: "bye" });
         }
         Work::Idle
+    }
+
+    fn is_throttled(&self, _: ConnId, _: Now) -> bool {
+        false
+    }
+
+    fn temporary_refusal(&self, _: HttpError, _: &RequestHead<'_>) -> Option<Response> {
+        None
+    }
+
+    fn on_reload(&mut self) -> Option<Arc<Limits>> {
+        None
+    }
+
+    fn on_move_out(&mut self, _: Out<'_>, _: ConnId) -> MovedState {
+        unreachable!("this service moves no connection")
+    }
+
+    fn on_move_in(&mut self, _: Out<'_>, _: ConnId, _: MovedState) {}
+
+    fn who(&self, _: ConnId) -> ClientIdentity {
+        ClientIdentity::default()
     }
 }

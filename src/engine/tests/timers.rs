@@ -3,9 +3,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    ConnId, CoreId, Ending, Flow, HttpError, LateInput, Message, Post, Response, Service, Terms, Verdict, Work,
+    ClientIdentity, ConnId, CoreId, Ending, Flow, HttpError, LateInput, Message, MovedState, Post, Response, Service,
+    Terms, Verdict, Work,
 };
 use crate::engine::tests::demo_service::{DemoMail, text_response};
 use crate::engine::tests::harness::{start_with_service, wait_until};
@@ -88,6 +89,28 @@ impl Service for SameDeadline {
     fn on_closing(&mut self, _: Out<'_>, _: ConnId) {}
     fn on_gone(&mut self, _: Out<'_>, _: ConnId, _: Ending) {}
     fn on_drain(&mut self, _: Out<'_>) {}
+
+    fn is_throttled(&self, _: ConnId, _: Now) -> bool {
+        false
+    }
+
+    fn temporary_refusal(&self, _: HttpError, _: &RequestHead<'_>) -> Option<Response> {
+        None
+    }
+
+    fn on_reload(&mut self) -> Option<Arc<Limits>> {
+        None
+    }
+
+    fn on_move_out(&mut self, _: Out<'_>, _: ConnId) -> MovedState {
+        unreachable!("this service moves no connection")
+    }
+
+    fn on_move_in(&mut self, _: Out<'_>, _: ConnId, _: MovedState) {}
+
+    fn who(&self, _: ConnId) -> ClientIdentity {
+        ClientIdentity::default()
+    }
 }
 
 #[test]

@@ -319,7 +319,7 @@ impl ClientGuard {
                 continue;
             }
             let Some(token) = &request.token else { continue };
-            let kind = || Some(out.survey()?.facts(conn)?.kind);
+            let kind = || Some(out.survey().facts(conn)?.kind);
             match policy.check_token_still_valid(token, now_ms) {
                 Ok(()) => self.earliest_expiry = self.earliest_expiry.min(token.expires_ms),
                 // A stream can only be ended once its response has begun, so the next scan tries again.

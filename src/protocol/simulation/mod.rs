@@ -8,6 +8,7 @@
 //! A failing run prints its seed. `AEP_SIMULATION_SEED=17 cargo test simulation` runs only that seed.
 
 mod chat;
+mod liveness;
 pub(crate) mod machine;
 mod notes;
 pub(crate) mod outbox;
@@ -16,6 +17,7 @@ mod rule_checks;
 mod seeds;
 pub(crate) mod server_wrapper;
 pub(crate) mod socket;
+mod survey;
 
 pub(crate) use seeds::{for_each_seed, runs_every_seed};
 

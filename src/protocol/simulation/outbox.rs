@@ -2,20 +2,21 @@
 //!
 //! It provides the guarantees of `engine/service/mod.rs`: ordering, whole messages, marks, and one `on_drained` per
 //! `notify_drained`. It asserts that a run is used only in the iteration that stored it, and that each request is
-//! answered once.
+//! answered once. A method that does nothing says why no protocol and no client can notice that.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
-use super::socket::{RequestState, Socket, SocketKind};
+use super::socket::{PRIORITY_MARK, RequestState, Socket, SocketKind};
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, EventStreamOpen, Group, LANES, Lane, Mail, Outbox, Post, Pushed, Response, Run,
-    SendLane, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
+    Admits, ClientReport, ConnId, CoreId, Ending, EventStreamOpen, Group, LANES, Lane, Mail, Outbox, Post, Pushed,
+    Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::{Limits, QueueShare};
 use crate::ops::metrics::CoreMetrics;
@@ -25,6 +26,19 @@ use crate::wire::websocket::frame::encode_text;
 /// The indices of the two inter-core lanes.
 pub(crate) const INGEST: usize = 0;
 pub(crate) const FANOUT: usize = 1;
+
+/// A message from [`Outbox::push_ahead`] overtakes a queue that exceeds its limit divided by this. The engine's fixed
+/// threshold is about that part of the default limit, and the small queues of a simulation would never reach it.
+const OVERTAKEN_DIVISOR: usize = 128;
+
+/// The calls that leave no trace in a socket, for tests of single components.
+#[derive(Debug, Default)]
+pub(crate) struct CallLog {
+    /// The connections of all [`Outbox::resume`] calls.
+    pub(crate) resumed: Vec<ConnId>,
+    /// The connection, bytes and mark of each successful [`Outbox::push_run`].
+    pub(crate) pushed_runs: Vec<(ConnId, Vec<u8>, u64)>,
+}
 
 #[derive(Debug, Default)]
 struct Block {
@@ -81,6 +95,10 @@ pub(crate) struct SimOutbox<M> {
     pub(crate) ended: [bool; 2],
     /// Whether the test driver can follow connections that move.
     pub(crate) allows_moves: bool,
+    /// How many connections this core may admit above the connection limit.
+    pub(crate) connection_reserve: usize,
+    /// Records calls if it is set.
+    pub(crate) calls: Option<CallLog>,
 }
 
 impl<M> SimOutbox<M> {
@@ -105,7 +123,24 @@ impl<M> SimOutbox<M> {
             checked_cores: RefCell::default(),
             ended: [false; 2],
             allows_moves: false,
+            connection_reserve: 0,
+            calls: None,
         }
+    }
+
+    /// Creates an outbox without an engine, which records calls, for testing one component.
+    pub(crate) fn standalone() -> Self {
+        let out = Self::new(CoreId(0), Limits::default(), Arc::new([AtomicUsize::new(0)]));
+        Self { calls: Some(CallLog::default()), ..out }
+    }
+
+    /// Returns a connection's socket. Opens an SSE stream if there is none.
+    pub(crate) fn socket_or_new_stream(&mut self, conn: ConnId) -> &mut Socket {
+        self.sockets.entry(conn).or_insert_with(|| {
+            let mut socket = Socket::new();
+            socket.kind = SocketKind::Stream;
+            socket
+        })
     }
 
     /// Advances both clocks.
@@ -159,6 +194,9 @@ impl<M> SimOutbox<M> {
         let is_request = self.sockets.get(&conn).is_some_and(|socket| socket.kind == SocketKind::Http);
         assert!(!is_request, "output was pushed before the stream or WebSocket was open");
         let Some(socket) = self.streaming_socket(conn) else { return Err(Pushed::Gone) };
+        if let Some(refusal) = socket.refusals.pop_front() {
+            return Err(refusal);
+        }
         let max = room.map_or(usize::MAX, |room| room.usable_bytes(socket.queue_bytes_max.unwrap_or(queue_bytes_max)));
         if !socket.unbounded && socket.queued > 0 && socket.queued.saturating_add(bytes) > max {
             return Err(Pushed::Full);
@@ -208,6 +246,31 @@ impl<M> Outbox for SimOutbox<M> {
         self.cores
     }
 
+    fn survey(&self) -> &dyn Survey {
+        self
+    }
+
+    fn peer(&self, conn: ConnId) -> Option<SocketAddr> {
+        self.sockets.contains_key(&conn).then(|| (Ipv4Addr::LOCALHOST, 1).into())
+    }
+
+    fn client_report(&self, conn: ConnId) -> ClientReport {
+        let recorded = self.sockets.get(&conn).map(|socket| socket.client.clone()).unwrap_or_default();
+        ClientReport { address: self.peer(conn).map(|peer| peer.ip()), ..recorded }
+    }
+
+    fn record_principal(&mut self, conn: ConnId, name: &Arc<str>) {
+        if let Some(socket) = self.sockets.get_mut(&conn) {
+            socket.client.principal = Some(Arc::clone(name));
+        }
+    }
+
+    fn record_dropped_events(&mut self, conn: ConnId, count: u64) {
+        if let Some(socket) = self.sockets.get_mut(&conn) {
+            socket.client.dropped += count;
+        }
+    }
+
     fn respond(&mut self, conn: ConnId, response: Response) {
         (conn, response.status, &response.body).hash(&mut self.trace);
         if let Some(socket) = self.mark_request_answered(conn) {
@@ -215,6 +278,30 @@ impl<M> Outbox for SimOutbox<M> {
                 socket.begin_close(Ending::Complete);
             }
             socket.answers.push_back(response);
+        }
+    }
+
+    fn respond_with(&mut self, conn: ConnId, response: &Response) {
+        self.respond(conn, response.clone());
+    }
+
+    /// The engine then delays other uploads, and notices a client that leaves. The simulation delays any input, and a
+    /// test driver may disconnect any client.
+    fn count_body_as_waiting(&mut self, _conn: ConnId, _group: Group) {}
+
+    /// This only chooses which uploads the engine delays, and the simulation delays any input.
+    fn count_message_as_throttled(&mut self, _conn: ConnId) {}
+
+    fn body_paused_at(&self, conn: ConnId) -> Option<Now> {
+        self.sockets.get(&conn)?.body_paused_at
+    }
+
+    /// This only saves an allocation.
+    fn recycle_body(&mut self, _body: Vec<u8>) {}
+
+    fn probe_client(&mut self, conn: ConnId) {
+        if let Some(socket) = self.sockets.get_mut(&conn).filter(|socket| socket.has_left_unnoticed) {
+            socket.begin_close(Ending::Peer);
         }
     }
 
@@ -231,9 +318,11 @@ impl<M> Outbox for SimOutbox<M> {
         if let Some(socket) = self.mark_request_answered(conn) {
             socket.kind = SocketKind::WebSocket;
             socket.queue_bytes_max = Some(upgrade.rules.queue_bytes_max);
+            socket.liveness.rules = Some(upgrade.rules.liveness);
         }
     }
 
+    /// The engine's heartbeats are comments, which clients ignore, and it sends them only from an empty queue.
     fn set_heartbeat(&mut self, _conn: ConnId, _interval: Duration) {}
 
     fn end_event_stream(&mut self, conn: ConnId, last: &[u8]) {
@@ -242,6 +331,20 @@ impl<M> Outbox for SimOutbox<M> {
             StreamFraming::Chunked.encode(&mut bytes, last);
             socket.queue_unshared_output(&bytes, 0);
             socket.begin_close(Ending::Complete);
+        }
+    }
+
+    /// The two ways to end a stream differ only in their timeout, and the test driver decides when a close completes.
+    fn complete_event_stream(&mut self, conn: ConnId, last: &[u8]) {
+        self.end_event_stream(conn, last);
+    }
+
+    fn delay_close(&mut self, conn: ConnId, delay: bool) {
+        if let Some(socket) = self.streaming_socket(conn).filter(|socket| socket.kind == SocketKind::WebSocket) {
+            socket.delays_close = delay;
+            if socket.has_delayed_close {
+                socket.on_input_end();
+            }
         }
     }
 
@@ -259,6 +362,45 @@ impl<M> Outbox for SimOutbox<M> {
             }
             socket.begin_close(ending);
         }
+    }
+
+    fn tolerate_stalls(&mut self, conn: ConnId, tolerate: bool) {
+        if let Some(socket) = self.streaming_socket(conn) {
+            socket.liveness.tolerates_stalls = tolerate;
+        }
+    }
+
+    fn tolerate_silence(&mut self, conn: ConnId, tolerate: bool) {
+        if let Some(socket) = self.streaming_socket(conn) {
+            socket.liveness.tolerates_silence = tolerate;
+        }
+    }
+
+    fn probe_peer(&mut self, conn: ConnId) {
+        let now = self.now;
+        if let Some(socket) = self.streaming_socket(conn) {
+            socket.liveness.probe(now);
+        }
+    }
+
+    fn is_silent(&self, conn: ConnId) -> bool {
+        self.sockets.get(&conn).is_some_and(|socket| socket.liveness.is_silent())
+    }
+
+    fn is_above_limit(&self, conn: ConnId) -> bool {
+        self.sockets.get(&conn).is_some_and(|socket| socket.is_above_limit)
+    }
+
+    /// This only changes a metric of the engine.
+    fn count_refused(&self) {}
+
+    fn admit_above_limit(&mut self, conn: ConnId, held: usize) -> bool {
+        let used = self.sockets.values().filter(|socket| socket.uses_reserve).count();
+        let has_capacity = used < self.connection_reserve && held <= self.connection_reserve.div_ceil(2);
+        let Some(socket) = self.sockets.get_mut(&conn) else { return false };
+
+        socket.uses_reserve |= socket.is_above_limit && has_capacity;
+        socket.uses_reserve || !socket.is_above_limit
     }
 
     fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run {
@@ -283,11 +425,26 @@ impl<M> Outbox for SimOutbox<M> {
         match self.socket_with_capacity(conn, bytes.len(), Some(room)) {
             Ok(socket) => {
                 socket.queue_output(&bytes, run, mark);
+                if let Some(calls) = &mut self.calls {
+                    calls.pushed_runs.push((conn, bytes, mark));
+                }
                 Pushed::Queued
             }
             Err(refused) => refused,
         }
     }
+
+    /// This only changes the order of a flush, and `FlushOrder::Shared` includes every order.
+    fn set_audience(&mut self, _consumers: usize) {}
+
+    /// This only changes when a background thread runs, which is random in the simulation.
+    fn report_pending_commit(&mut self) {}
+
+    /// This only changes which flush writes the run, and `FlushOrder::Shared` may postpone any write.
+    fn mark_urgent(&mut self, _run: Run) {}
+
+    /// A client decompresses the same bytes with any compressor, and the protocol only stores the key.
+    fn share_compression(&mut self, _key: &mut Option<(u32, u32)>, _end: u64, _: &mut dyn Iterator<Item = ConnId>) {}
 
     fn push(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {
         self.queue_unshared_bytes(conn, bytes, mark, Some(QueueShare::Whole))
@@ -299,6 +456,21 @@ impl<M> Outbox for SimOutbox<M> {
 
     fn push_always(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {
         self.queue_unshared_bytes(conn, bytes, mark, None)
+    }
+
+    fn push_ahead(&mut self, conn: ConnId, bytes: &[u8]) -> Pushed {
+        let default_bytes_max = self.limits.write_queue_bytes_max;
+        let socket = match self.socket_with_capacity(conn, bytes.len(), Some(QueueShare::Whole)) {
+            Ok(socket) => socket,
+            Err(refused) => return refused,
+        };
+
+        if socket.queued > socket.queue_bytes_max.unwrap_or(default_bytes_max) / OVERTAKEN_DIVISOR {
+            socket.queue_output_ahead(bytes);
+        } else {
+            socket.queue_unshared_output(bytes, PRIORITY_MARK);
+        }
+        Pushed::Queued
     }
 
     fn queued_bytes(&self, conn: ConnId) -> usize {
@@ -317,6 +489,9 @@ impl<M> Outbox for SimOutbox<M> {
     }
 
     fn resume(&mut self, conn: ConnId) {
+        if let Some(calls) = &mut self.calls {
+            calls.resumed.push(conn);
+        }
         if let Some(socket) = self.sockets.get_mut(&conn) {
             socket.parked = false;
         }
@@ -360,6 +535,7 @@ impl<M> Outbox for SimOutbox<M> {
         bytes.fetch_sub(before.ingest, Ordering::Relaxed);
     }
 
+    /// The engine derives backpressure from this. In the simulation, the test driver sets `admits` to any level.
     fn admitted(&mut self, _group: Group, _bytes: usize) {}
 
     fn admits(&self, _group: Group) -> Admits {

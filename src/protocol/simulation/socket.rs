@@ -3,11 +3,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::base::time::Deadline;
-use crate::engine::service::{CoreId, Ending, MovedState, Response, Run};
+use super::liveness::{PeerLiveness, SilenceAction};
+use crate::base::time::{Deadline, Now};
+use crate::engine::service::{ClientReport, CoreId, Ending, MovedState, Pushed, Response, Run};
 use crate::protocol::principal::Principal;
 use crate::wire::http1::chunk::chunk_len;
 use crate::wire::websocket::frame::frame_len;
+
+/// The mark of the messages that may overtake others, as in the engine.
+pub(super) const PRIORITY_MARK: u64 = u64::MAX;
 
 /// A client's request. The body arrives in fragments, the first together with the headers.
 #[derive(Debug, Clone)]
@@ -114,6 +118,23 @@ pub(crate) struct Socket {
     pub(crate) inbox: VecDeque<Vec<u8>>,
     /// Responses delivered to the peer that the test has not consumed.
     pub(crate) answers: VecDeque<Response>,
+    /// The principal and the dropped events that have been recorded.
+    pub(crate) client: ClientReport,
+    pub(super) liveness: PeerLiveness,
+    /// Whether the protocol keeps a WebSocket open after its peer has hung up.
+    pub(super) delays_close: bool,
+    /// Whether the peer has hung up while the close was delayed.
+    pub(super) has_delayed_close: bool,
+    /// Set by a test: the client has left, which only `probe_client` reveals.
+    pub(crate) has_left_unnoticed: bool,
+    /// Set by a test: the connection arrived above the connection limit.
+    pub(crate) is_above_limit: bool,
+    /// Whether the connection occupies a place in the reserve.
+    pub(super) uses_reserve: bool,
+    /// Set by a test: when the current request's body first waited for memory.
+    pub(crate) body_paused_at: Option<Now>,
+    /// Set by a test: the results of the next pushes, which then queue nothing.
+    pub(crate) refusals: VecDeque<Pushed>,
 }
 
 impl Socket {
@@ -139,6 +160,15 @@ impl Socket {
             requests: VecDeque::new(),
             inbox: VecDeque::new(),
             answers: VecDeque::new(),
+            client: ClientReport::default(),
+            liveness: PeerLiveness::default(),
+            delays_close: false,
+            has_delayed_close: false,
+            has_left_unnoticed: false,
+            is_above_limit: false,
+            uses_reserve: false,
+            body_paused_at: None,
+            refusals: VecDeque::new(),
         }
     }
 
@@ -157,7 +187,7 @@ impl Socket {
             (SocketKind::Http, RequestState::Body { .. }) => true,
             (SocketKind::Http, RequestState::Idle) => !is_blocked && !self.requests.is_empty(),
             (SocketKind::Http, RequestState::Answer) | (SocketKind::Stream, _) => false,
-            (SocketKind::WebSocket, _) => !is_blocked && !self.inbox.is_empty(),
+            (SocketKind::WebSocket, _) => !is_blocked && !self.has_delayed_close && !self.inbox.is_empty(),
         }
     }
 
@@ -170,6 +200,50 @@ impl Socket {
     pub(crate) fn begin_close(&mut self, ending: Ending) {
         self.ending.get_or_insert(ending);
         self.alarm = None;
+    }
+
+    /// Handles the peer's close frame or EOF. Nothing more is read.
+    pub(super) fn on_input_end(&mut self) {
+        self.has_delayed_close = self.delays_close;
+        if !self.delays_close {
+            self.begin_close(Ending::Peer);
+        }
+    }
+
+    /// Records that the peer is active, and fires the protocol's timer if that ends a reported silence.
+    pub(super) fn on_peer_activity(&mut self, now: Now) {
+        if self.liveness.on_activity() && !self.is_closing() {
+            self.alarm = Some(Deadline(now.0));
+        }
+    }
+
+    const fn is_read(&self) -> bool {
+        !self.parked && !self.has_delayed_close
+    }
+
+    /// Returns the next action about a frozen peer, and its time.
+    pub(super) fn next_silence_action(&self) -> Option<(Deadline, SilenceAction)> {
+        let is_stalled = self.kind == SocketKind::Stream && self.queued > 0 && self.window == 0;
+        self.liveness.next_action(is_stalled).filter(|_| self.is_read() && !self.is_closing())
+    }
+
+    /// Reports or disconnects a frozen peer, if that is due.
+    pub(super) fn check_liveness(&mut self, now: Now) {
+        if !self.is_read() {
+            self.liveness.on_paused(now);
+        }
+
+        match self.next_silence_action().filter(|(at, _)| at.is_due(now)) {
+            Some((_, SilenceAction::Report)) => {
+                self.liveness.on_reported(now);
+                self.alarm = Some(Deadline(now.0));
+            }
+            Some((_, SilenceAction::Disconnect)) => {
+                self.discard_unsent();
+                self.begin_close(Ending::Silent);
+            }
+            None => {}
+        }
     }
 
     /// Sends as many bytes as the window allows. Returns whether the queue is empty.
@@ -208,6 +282,14 @@ impl Socket {
     pub(crate) fn queue_unshared_output(&mut self, bytes: &[u8], mark: u64) {
         self.queue_output(bytes, Run { block: u64::MAX, start: 0, len: u32::try_from(bytes.len()).unwrap() }, mark);
         self.pieces.back_mut().unwrap().end = (u64::MAX, u32::MAX);
+    }
+
+    /// Queues bytes after the first piece, which may be partly sent, and after all pieces with [`PRIORITY_MARK`].
+    pub(super) fn queue_output_ahead(&mut self, bytes: &[u8]) {
+        let after = self.pieces.iter().rposition(|piece| piece.mark == PRIORITY_MARK).unwrap_or(0);
+        self.pieces
+            .insert(after + 1, QueuedBytes { bytes: bytes.to_vec(), mark: PRIORITY_MARK, end: (u64::MAX, u32::MAX) });
+        self.queued += bytes.len();
     }
 
     /// Iterates over the queue, yielding each piece's mark and unsent byte count.

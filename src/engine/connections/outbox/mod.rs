@@ -128,8 +128,8 @@ impl<M: Mail> Outbox for Context<M> {
         self.resources.process.cores()
     }
 
-    fn survey(&self) -> Option<&dyn Survey> {
-        Some(self)
+    fn survey(&self) -> &dyn Survey {
+        self
     }
 
     fn peer(&self, id: ConnId) -> Option<SocketAddr> {

@@ -6,6 +6,7 @@ use super::{PUBLISH, STREAM, TestCore, conn};
 use crate::base::time::Deadline;
 use crate::gateway::client_guard::CHECKS_PER_TURN;
 use crate::protocol::principal::TokenLapse::{Expired, Revoked};
+use crate::protocol::simulation::socket::SocketKind;
 
 #[test]
 fn each_stream_ends_at_the_first_check_after_its_token_expires() {
@@ -38,11 +39,11 @@ fn a_revocation_ends_only_the_streams_of_its_subject_without_waiting_for_a_check
 fn a_lapsed_stream_ends_only_once_its_response_has_begun() {
     let mut core = TestCore::start();
     core.admit(0, STREAM, &json!({}));
-    core.out.unanswered = Some(conn(0));
+    core.out.socket_or_new_stream(conn(0)).kind = SocketKind::Http;
     core.revoke_subject("ann");
     assert_eq!(core.poll_at(0), []);
 
-    core.out.unanswered = None;
+    core.out.socket_or_new_stream(conn(0)).kind = SocketKind::Stream;
 
     assert_eq!(core.poll_at(250), [(0, Revoked)]);
 }

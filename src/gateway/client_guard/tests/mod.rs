@@ -2,12 +2,11 @@
 
 mod lapses;
 mod limits;
-mod outbox;
 mod resolution;
 mod shared_token;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crossbeam_channel::{Receiver, unbounded};
 use serde_json::Value;
@@ -19,12 +18,13 @@ use crate::auth::client_usage::ClientUsage;
 use crate::auth::policy::{AccessPolicy, ScopedToken};
 use crate::auth::tests::fixture::{KEY, issuer_policy};
 use crate::auth::verifier::VerifyQueue;
+use crate::base::time::Now;
 use crate::engine::service::{ConnId, CoreId};
 use crate::ops::auth_settings::ClientLimits;
 use crate::ops::metrics::Endpoint;
 use crate::protocol::principal::TokenLapse;
+use crate::protocol::simulation::outbox::SimOutbox;
 use crate::wire::http1::RequestHead;
-use outbox::GuardOutbox;
 
 /// A request's method and endpoint.
 type Route = (&'static str, Endpoint);
@@ -38,7 +38,7 @@ fn conn(slot: u32) -> ConnId {
 
 struct TestCore {
     guard: Box<ClientGuard>,
-    out: GuardOutbox,
+    out: SimOutbox<()>,
     link: Arc<SharedAuth>,
     wakes: Receiver<CoreId>,
 }
@@ -55,7 +55,7 @@ impl TestCore {
         let verifier = VerifyQueue::start(Arc::clone(&authority)).unwrap().into();
         let (wake, wakes) = unbounded();
         let link = Arc::new(SharedAuth { authority, verifier, wake: Box::new(move |core| _ = wake.send(core)) });
-        Self { guard: ClientGuard::new(&link), out: GuardOutbox::default(), link, wakes }
+        Self { guard: ClientGuard::new(&link), out: SimOutbox::standalone(), link, wakes }
     }
 
     fn reload(&self, policy: AccessPolicy) {
@@ -75,6 +75,7 @@ impl TestCore {
     fn register(&mut self, slot: u32, route: Route, token: Option<Arc<ScopedToken>>) -> Result<(), Denial> {
         let text = format!("{} / HTTP/1.1\r\nHost: x\r\n\r\n", route.0);
         let head = RequestHead::decode_whole(text.as_bytes()).unwrap();
+        self.out.socket_or_new_stream(conn(slot));
         self.guard.register_request(&self.out, conn(slot), &head, Some(route.1), token)
     }
 
@@ -85,7 +86,8 @@ impl TestCore {
 
     /// Runs one event loop iteration. Returns the slots to disconnect, which the guard then forgets.
     fn poll_at(&mut self, now_ms: u64) -> Vec<(u32, TokenLapse)> {
-        self.out.now_ms = now_ms;
+        self.out.now = Now(now_ms);
+        self.out.time_of_day = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms);
         let lapsed = self.guard.resume_deferred_and_find_lapsed(&mut self.out);
         lapsed.iter().for_each(|(conn, _)| self.guard.on_closing(*conn));
         lapsed.into_iter().map(|(conn, lapse)| (conn.slot, lapse)).collect()
@@ -94,7 +96,7 @@ impl TestCore {
     /// Waits for the verifier's next result. Returns the connections that the guard resumes.
     fn await_verifier(&mut self) -> Vec<ConnId> {
         self.wakes.recv_timeout(Duration::from_secs(60)).unwrap();
-        self.poll_at(self.out.now_ms);
-        std::mem::take(&mut self.out.resumed)
+        self.poll_at(self.out.now.0);
+        std::mem::take(&mut self.out.calls.as_mut().unwrap().resumed)
     }
 }

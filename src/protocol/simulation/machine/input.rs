@@ -37,6 +37,7 @@ impl<P: Protocol> SimEngine<P> {
         let Some(socket) = core.out.sockets.get_mut(&at.conn) else { return };
         let Some(text) = socket.inbox.pop_front() else { return };
         (at.conn, &text).hash(&mut core.out.trace);
+        socket.on_peer_activity(core.out.now);
         // Pause first, so that a `resume` during the callback cancels the pause.
         socket.parked = true;
         let flow = core.protocol.on_message(&mut core.out, at.conn, Message::Text(Payload::Joined(text)));

@@ -188,13 +188,29 @@ impl<P: Protocol> SimEngine<P> {
         socket.received
     }
 
-    /// Starts closing a connection from the peer's side.
+    /// Starts closing a connection from the peer's side, unless the protocol has delayed that.
     pub(crate) fn hang_up(&mut self, at: SimConn) {
         let at = self.current_conn_location(at);
         self.complete_migration(at);
         if let Some(socket) = self.socket(at) {
-            socket.begin_close(Ending::Peer);
+            socket.on_input_end();
             self.cores[at.core].work = Work::Left;
+        }
+    }
+
+    /// Makes a peer stop answering pings, until it sends a message or [`Self::thaw_peer`] is called.
+    pub(crate) fn freeze_peer(&mut self, at: SimConn) {
+        let now = self.cores[self.current_conn_location(at).core].out.now;
+        if let Some(socket) = self.socket(at) {
+            socket.liveness.freeze(now);
+        }
+    }
+
+    /// Makes a frozen peer answer its pings.
+    pub(crate) fn thaw_peer(&mut self, at: SimConn) {
+        let now = self.cores[self.current_conn_location(at).core].out.now;
+        if let Some(socket) = self.socket(at) {
+            socket.on_peer_activity(now);
         }
     }
 
@@ -277,7 +293,8 @@ impl<P: Protocol> SimEngine<P> {
     pub(crate) fn sleep_until_next_timer(&mut self, core: usize, random: &mut Random) {
         let node = &mut self.cores[core];
         let alarms = node.out.sockets.values().filter_map(|socket| socket.alarm);
-        let due = alarms.chain(node.protocol.next_deadline()).min();
+        let silences = node.out.sockets.values().filter_map(|socket| Some(socket.next_silence_action()?.0));
+        let due = alarms.chain(silences).chain(node.protocol.next_deadline()).min();
         if let (Some(due), true) = (due, node.is_idle()) {
             node.out.advance_time(due.0.saturating_sub(node.out.now.0));
         }
@@ -292,6 +309,8 @@ impl<P: Protocol> SimEngine<P> {
     fn fire_timers(&mut self, core: usize, random: &mut Random) {
         let node = &mut self.cores[core];
         let now = node.out.now;
+        node.out.sockets.values_mut().for_each(|socket| socket.check_liveness(now));
+
         let due = |socket: &Socket| socket.arriving.is_none() && socket.alarm.is_some_and(|alarm| alarm.is_due(now));
         let sockets = node.out.sockets.iter();
         let due: Vec<ConnId> = sockets.filter(|(_, socket)| due(socket)).map(|(conn, _)| *conn).collect();
