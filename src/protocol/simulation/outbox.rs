@@ -1,6 +1,6 @@
 //! A simulated core's [`Outbox`], which records output and sends it as fast as the simulation allows.
 //!
-//! It provides the guarantees of `engine/service/mod.rs`: ordering, whole messages, marks, and one `on_drained` per
+//! It provides the guarantees of `engine/service/outbox.rs`: ordering, whole messages, marks, and one `on_drained` per
 //! `notify_drained`. It asserts that a run is used only in the iteration that stored it, and that each request is
 //! answered once. A method that does nothing says why no protocol and no client can notice that.
 
