@@ -39,7 +39,7 @@ use aep_relay::wire::http1::RequestHead;
 use aep_relay::wire::http1::response_value::Fields;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 
-const LETTERS_MANY: u64 = 64;
+const MESSAGES_MANY: u64 = 64;
 
 const MODES: [Mode; 4] = [Mode::Asleep, Mode::Awake, Mode::Own, Mode::Ingest];
 
@@ -114,7 +114,7 @@ impl Service for PingPongService {
     /// Handles `GET /HOPS/LETTERS/MODE`, which runs one measurement. The response is its duration in nanoseconds.
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
         let numbers: Vec<u64> = head.target.split('/').skip(1).map(|number| number.parse().unwrap()).collect();
-        let &[hops, letters, mode] = numbers.as_slice() else {
+        let &[hops, messages, mode] = numbers.as_slice() else {
             return Verdict::Respond(text_response(404, String::new()));
         };
         let mode = MODES[mode as usize];
@@ -123,8 +123,8 @@ impl Service for PingPongService {
             self.mode = mode;
             out.mail_fanout(CoreId(1 - out.out().core().0), PingPongMail::Begin(mode));
         }
-        self.running = Some((conn, Instant::now(), letters));
-        (0..letters).for_each(|_| self.send_ball_to_partner(out, hops));
+        self.running = Some((conn, Instant::now(), messages));
+        (0..messages).for_each(|_| self.send_ball_to_partner(out, hops));
         Verdict::Later
     }
 
@@ -132,9 +132,9 @@ impl Service for PingPongService {
         match mail {
             PingPongMail::Begin(mode) => self.mode = mode,
             PingPongMail::Ball { hops: 1 } => {
-                let Some((conn, began, letters)) = &mut self.running else { return };
-                *letters -= 1;
-                if *letters == 0 {
+                let Some((conn, began, messages)) = &mut self.running else { return };
+                *messages -= 1;
+                if *messages == 0 {
                     out.outbox().respond(*conn, text_response(200, format!("{:020}", began.elapsed().as_nanos())));
                 }
             }
@@ -154,7 +154,7 @@ impl Service for PingPongService {
         true
     }
 
-    fn refusal(&self, _fault: HttpError, _conn: Option<ConnId>) -> Response {
+    fn refusal(&self, _error: HttpError, _conn: Option<ConnId>) -> Response {
         text_response(400, String::new())
     }
 
@@ -201,8 +201,8 @@ impl Service for PingPongService {
 }
 
 /// Runs one measurement and returns its duration, as timed by the core that started it.
-fn time_ping_pong(client: &mut TcpStream, hops: u64, letters: u64, mode: Mode) -> Duration {
-    write!(client, "GET /{hops}/{letters}/{} HTTP/1.1\r\nHost: bench\r\n\r\n", mode as u64).unwrap();
+fn time_ping_pong(client: &mut TcpStream, hops: u64, messages: u64, mode: Mode) -> Duration {
+    write!(client, "GET /{hops}/{messages}/{} HTTP/1.1\r\nHost: bench\r\n\r\n", mode as u64).unwrap();
     let mut answer = Vec::new();
     let mut bytes = [0; 1024];
     loop {
@@ -236,19 +236,19 @@ fn bench_mailbox_hop(criterion: &mut Criterion) {
     client.set_nodelay(true).unwrap();
 
     let mut group = criterion.benchmark_group("mailbox hop");
-    for (name, letters, mode) in [
+    for (name, messages, mode) in [
         ("asleep", 1, Mode::Asleep),
         ("awake", 1, Mode::Awake),
-        ("awake, 64 letters", LETTERS_MANY, Mode::Awake),
+        ("awake, 64 letters", MESSAGES_MANY, Mode::Awake),
         ("own", 1, Mode::Own),
         ("ingest", 1, Mode::Ingest),
     ] {
-        group.throughput(Throughput::Elements(letters));
+        group.throughput(Throughput::Elements(messages));
         group.bench_function(name, |b| {
             b.iter_custom(|iterations| {
                 // After an even number of hops, a message is back on the core that holds the request.
                 let hops = iterations.next_multiple_of(2);
-                let took = time_ping_pong(&mut client, hops, letters, mode);
+                let took = time_ping_pong(&mut client, hops, messages, mode);
                 took.mul_f64(iterations as f64 / hops as f64)
             });
         });

@@ -23,7 +23,7 @@ const BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) enum ListStep {
     /// Send this numbered query to this core.
-    Ask(CoreId, u64, QuerySubject),
+    Query(CoreId, u64, QuerySubject),
     /// The list is complete.
     Done,
 }
@@ -59,7 +59,7 @@ impl ListKind {
 #[derive(Debug)]
 pub(super) struct ListCollector {
     kind: ListKind,
-    which: ConnectionFilter,
+    filter: ConnectionFilter,
     limit: usize,
     cores: u16,
     /// The core being queried. `from` is the slot at which the query starts.
@@ -74,7 +74,7 @@ pub(super) struct ListCollector {
 }
 
 impl ListCollector {
-    fn new(kind: ListKind, which: ConnectionFilter, limit: usize, cores: usize) -> Self {
+    fn new(kind: ListKind, filter: ConnectionFilter, limit: usize, cores: usize) -> Self {
         let cores = u16::try_from(cores).unwrap_or(u16::MAX);
         let core = 0;
         let from = 0;
@@ -82,7 +82,7 @@ impl ListCollector {
         let bytes = 0;
         Self {
             kind,
-            which,
+            filter,
             limit,
             cores,
             core,
@@ -111,9 +111,9 @@ impl ListCollector {
             Some("out") => Some(ConnectionSortKey::Out),
             Some(_) => return Err(bad_request("sort: must be `queue`, `lag`, `in` or `out`")),
         };
-        let which = ConnectionFilter { only: None, kind, sort_key, text };
+        let filter = ConnectionFilter { only: None, kind, sort_key, text };
         let order = if sort_key.is_some() { ListKind::Top } else { ListKind::Page };
-        let mut listing = Self::new(order, which, parse_page_size(target)?, cores);
+        let mut listing = Self::new(order, filter, parse_page_size(target)?, cores);
         if let Some(after) = query_parameter(target, "after")? {
             let place = after.split_once('-').and_then(|(core, slot)| Some((core.parse().ok()?, slot.parse().ok()?)));
             (listing.core, listing.from) = place.ok_or_else(|| {
@@ -131,8 +131,8 @@ impl ListCollector {
     /// `GET /sessions/{name}`, where `name` is percent-encoded.
     pub(super) fn for_session(name: &str, cores: usize) -> Result<Self, Response> {
         let name = decode_path_segment(name)?;
-        let which = ConnectionFilter { text: Some(name), ..ConnectionFilter::default() };
-        Ok(Self::new(ListKind::Session, which, 1, cores))
+        let filter = ConnectionFilter { text: Some(name), ..ConnectionFilter::default() };
+        Ok(Self::new(ListKind::Session, filter, 1, cores))
     }
 
     /// `GET /sessions?q=&sort=&limit=`
@@ -140,8 +140,8 @@ impl ListCollector {
         let is_by_rate = matches!(target.first("sort"), Some(Ok(key)) if key == "events_per_second");
         let kind = if is_by_rate { ListKind::BusiestSessions } else { ListKind::Sessions };
 
-        let which = ConnectionFilter { text: query_parameter(target, "q")?, ..ConnectionFilter::default() };
-        Ok(Self::new(kind, which, parse_page_size(target)?, cores))
+        let filter = ConnectionFilter { text: query_parameter(target, "q")?, ..ConnectionFilter::default() };
+        Ok(Self::new(kind, filter, parse_page_size(target)?, cores))
     }
 
     /// `GET /slow?q=&limit=`
@@ -150,8 +150,8 @@ impl ListCollector {
     }
 
     /// `POST /disconnect`
-    pub(super) fn for_disconnect(which: ConnectionFilter, limit: usize, cores: usize) -> Self {
-        Self::new(ListKind::Disconnect { is_named: false }, which, limit, cores)
+    pub(super) fn for_disconnect(filter: ConnectionFilter, limit: usize, cores: usize) -> Self {
+        Self::new(ListKind::Disconnect { is_named: false }, filter, limit, cores)
     }
 
     /// `POST /connections/{id}/disconnect`
@@ -170,7 +170,7 @@ impl ListCollector {
         self.core = core.ok_or_else(|| not_found_response("connection"))?;
         self.cores = self.core + 1;
         self.from = slot;
-        self.which.only = Some(ConnId { slot, generation });
+        self.filter.only = Some(ConnId { slot, generation });
         Ok(self)
     }
 
@@ -184,23 +184,23 @@ impl ListCollector {
         }
         let limit = match self.kind {
             // Rows arrive in slot order, so the highest may come last.
-            ListKind::Top if !self.which.is_sorted_by_input() => ENTRIES_MAX,
+            ListKind::Top if !self.filter.is_sorted_by_input() => ENTRIES_MAX,
             kind if kind.is_merged_by_rank() => self.limit,
             _ => self.limit.saturating_sub(self.processed_entry_count()),
         };
-        let about = match self.kind {
-            ListKind::Session => QuerySubject::Session(self.which.text.clone().unwrap_or_default()),
-            ListKind::Sessions => QuerySubject::Sessions { text: self.which.text.clone(), limit },
+        let subject = match self.kind {
+            ListKind::Session => QuerySubject::Session(self.filter.text.clone().unwrap_or_default()),
+            ListKind::Sessions => QuerySubject::Sessions { text: self.filter.text.clone(), limit },
             ListKind::BusiestSessions => {
-                QuerySubject::BusiestSessions { text: self.which.text.clone(), from: self.from, limit }
+                QuerySubject::BusiestSessions { text: self.filter.text.clone(), from: self.from, limit }
             }
-            ListKind::Slow => QuerySubject::SlowConsumers { text: self.which.text.clone(), limit },
+            ListKind::Slow => QuerySubject::SlowConsumers { text: self.filter.text.clone(), limit },
             _ => {
                 let end = matches!(self.kind, ListKind::Disconnect { .. });
-                QuerySubject::Connections { which: self.which.clone(), from: self.from, limit, end }
+                QuerySubject::Connections { filter: self.filter.clone(), from: self.from, limit, end }
             }
         };
-        ListStep::Ask(CoreId(self.core), self.number, about)
+        ListStep::Query(CoreId(self.core), self.number, subject)
     }
 
     /// Adds a core's reply, and returns the next step. Returns `None` for a reply to an earlier query.
@@ -338,8 +338,8 @@ mod tests {
     /// Returns a query's core, first slot and limit, or `None` if the list is complete.
     fn query_core_slot_and_limit(step: ListStep) -> Option<(u16, u32, usize)> {
         match step {
-            ListStep::Ask(core, _, QuerySubject::Connections { from, limit, .. }) => Some((core.0, from, limit)),
-            ListStep::Ask(..) => panic!("expected a query about connections"),
+            ListStep::Query(core, _, QuerySubject::Connections { from, limit, .. }) => Some((core.0, from, limit)),
+            ListStep::Query(..) => panic!("expected a query about connections"),
             ListStep::Done => None,
         }
     }

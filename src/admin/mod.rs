@@ -155,9 +155,9 @@ impl AdminListener {
     /// Sends a list's next query, or responds if the list is complete.
     fn send_list_query_or_respond(&mut self, out: &mut dyn Outbox, conn: ConnId, step: ListStep) {
         match step {
-            ListStep::Ask(core, number, about) => {
+            ListStep::Query(core, number, subject) => {
                 out.arm(conn, out.now().after(CORE_REPLY_TIMEOUT));
-                self.watched.query_core(core, about, conn, number);
+                self.watched.query_core(core, subject, conn, number);
             }
             ListStep::Done => {
                 let Some(listing) = self.listings.remove(conn) else { return };

@@ -96,8 +96,8 @@ impl Action {
                 let max = members.member("max").map_or(Some(usize::MAX), |max| max.text.parse().ok());
                 let max = max.filter(|max| *max > 0).ok_or_else(|| bad_request("max: must be a positive integer"))?;
 
-                let which = ConnectionFilter { kind, text, ..ConnectionFilter::default() };
-                Ok(ActionStep::Disconnect(ListCollector::for_disconnect(which, max, watched.cores)))
+                let filter = ConnectionFilter { kind, text, ..ConnectionFilter::default() };
+                Ok(ActionStep::Disconnect(ListCollector::for_disconnect(filter, max, watched.cores)))
             }
             ActionKind::Drain => {
                 let spread = parse_seconds(members, "spread_s", 0..=86_400)?.map(Duration::from_secs);

@@ -77,11 +77,11 @@ impl fmt::Debug for RelayHandles {
 
 impl RelayHandles {
     /// Sends a numbered query to a core on behalf of `conn`. A core that has exited never replies.
-    pub(super) fn query_core(&self, core: CoreId, about: QuerySubject, conn: ConnId, number: u64) {
+    pub(super) fn query_core(&self, core: CoreId, subject: QuerySubject, conn: ConnId, number: u64) {
         let send = self.admin_message_sender();
         let reply = Box::new(move |answer| send(AdminMail::Report(conn, number, answer)));
         if let Some(questions) = self.questions.get(usize::from(core.0)) {
-            let _gone = questions.send(AdminQuery { about, reply });
+            let _gone = questions.send(AdminQuery { subject, reply });
             self.engine.wake_core(core);
         }
     }

@@ -208,9 +208,9 @@ impl SseSplitter {
 mod tests {
     use super::*;
 
-    fn split_messages(stream: &[u8], cut: usize) -> Vec<Option<String>> {
+    fn split_messages(stream: &[u8], split: usize) -> Vec<Option<String>> {
         let mut messages = SseSplitter::default();
-        let taken = stream.chunks(cut).flat_map(|bytes| messages.feed(bytes)).collect::<Vec<_>>();
+        let taken = stream.chunks(split).flat_map(|bytes| messages.feed(bytes)).collect::<Vec<_>>();
         taken.into_iter().map(|message| message.map(|message| String::from_utf8(message).unwrap())).collect()
     }
 
@@ -219,8 +219,8 @@ mod tests {
         let stream =
             b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n: open\n\nid: a\nevent: b\ndata: {}\n\n";
         let expected = vec![Some(": open\n\n".to_owned()), Some("id: a\nevent: b\ndata: {}\n\n".to_owned())];
-        for cut in 1..stream.len() {
-            assert_eq!(split_messages(stream, cut), expected, "cut at {cut}");
+        for split in 1..stream.len() {
+            assert_eq!(split_messages(stream, split), expected, "split at {split}");
         }
     }
 

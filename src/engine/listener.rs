@@ -8,8 +8,8 @@
 //! - A Unix socket gets mode 0600. Its file remains after exit, and the next process replaces it.
 //! - Readiness is edge-triggered: [`Acceptor::accept`] must be called until it returns nothing.
 //! - No event announces a free file descriptor, so accepting is retried on a timer. Meanwhile, reserved descriptors are
-//!   released to accept clients as guests (`core/accept.rs`). Other cores may take a released descriptor for a
-//!   long-lived connection, so the last one is reclaimed at once.
+//!   released to accept clients as excess connections (`core/accept.rs`). Other cores may take a released descriptor
+//!   for a long-lived connection, so the last one is reclaimed at once.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -38,7 +38,7 @@ use crate::ops::platform::is_linux;
 
 /// The length of each listener's accept queue. The kernel may allow fewer.
 const BACKLOG: i32 = 4096;
-/// The file descriptors reserved for guests.
+/// The file descriptors reserved for excess connections.
 const RESERVE: usize = 8;
 /// The delay before retrying a failed accept.
 const RETRY: Duration = Duration::from_millis(100);
@@ -219,8 +219,8 @@ pub(super) enum Accepted {
     Connection(TcpStream),
     /// A connection that uses a reserved descriptor, and must be closed soon.
     OnReservedDescriptor(TcpStream),
-    /// A connection that uses the last reserved descriptor. The caller must close it or another guest now, and then
-    /// call [`Acceptor::refill_reserved_fds`].
+    /// A connection that uses the last reserved descriptor. The caller must close it or another excess connection now,
+    /// and then call [`Acceptor::refill_reserved_fds`].
     OnLastDescriptor(TcpStream),
     Nothing,
 }

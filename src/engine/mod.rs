@@ -6,7 +6,7 @@
 //!
 //! # One iteration of the event loop
 //!
-//! An iteration, called a *turn* in the code, has these steps:
+//! An iteration has these steps:
 //!
 //! 1. *Poll.* Read the clock before and after polling, and record each readiness event on its connection.
 //! 2. *Accept* new connections. A core with many more connections than another passes new ones to that core.
@@ -169,7 +169,7 @@ impl EngineHandle {
 
     /// Returns how many connections the drain has closed because their peers did not read the last bytes in time.
     pub(crate) fn drain_disconnect_count(&self) -> usize {
-        self.0.cut_in_drain.load(Ordering::Relaxed)
+        self.0.disconnected_in_drain.load(Ordering::Relaxed)
     }
 
     /// Returns whether TCP connections must use TLS.

@@ -74,7 +74,7 @@ pub(super) struct ProcessState {
     busy_cores: AtomicU64,
     pub(super) limit_warnings: LimitWarnings,
     /// Connections that were closed during the drain with bytes still queued.
-    pub(super) cut_in_drain: AtomicUsize,
+    pub(super) disconnected_in_drain: AtomicUsize,
     /// Set before the cores start if TCP connections must use TLS.
     pub(super) tls: OnceLock<Arc<ServerConfig>>,
     pub(super) proxy: ProxyPolicy,
@@ -184,7 +184,7 @@ impl ProcessState {
             control: ControlFlags::default(),
             is_port_inherited,
             busy_cores: AtomicU64::new(u64::MAX),
-            cut_in_drain: AtomicUsize::new(0),
+            disconnected_in_drain: AtomicUsize::new(0),
             limit_warnings: LimitWarnings::default(),
             tls: OnceLock::new(),
             proxy: ProxyPolicy::default(),
@@ -254,9 +254,10 @@ impl ProcessState {
         Some(core)
     }
 
-    /// Counts a guest of `core` as a connection. Fails if the reserve is full, or `held` exceeds half of it.
+    /// Counts an excess connection of `core` as a connection. Fails if the reserve is full, or `held` exceeds half of
+    /// it.
     pub(super) fn try_take_reserved_connection_slot(&self, core: CoreId, held: usize) -> bool {
-        // Without a reserve, a guest below the limit means that the descriptors have run out.
+        // Without a reserve, an excess connection below the limit means that the descriptors have run out.
         let Some(reserve) = self.connection_reserve.get().filter(|reserve| **reserve > 0) else { return false };
         if held > reserve.div_ceil(2) {
             return false;

@@ -31,7 +31,7 @@ const NAMES_PER_COST: usize = 8;
 /// An admin query to one core.
 pub struct AdminQuery {
     /// The subject of the query.
-    pub about: QuerySubject,
+    pub subject: QuerySubject,
     /// Receives the result, on the core's thread.
     pub reply: Box<dyn FnOnce(QueryResult) + Send>,
 }
@@ -42,7 +42,7 @@ pub enum QuerySubject {
     /// Lists connections.
     Connections {
         /// The filter.
-        which: ConnectionFilter,
+        filter: ConnectionFilter,
         /// The first slot to examine.
         from: u32,
         /// The maximum number of rows.
@@ -124,7 +124,7 @@ pub struct QueryRow {
 
 impl fmt::Debug for AdminQuery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AdminQuery").field("about", &self.about).finish_non_exhaustive()
+        f.debug_struct("AdminQuery").field("subject", &self.subject).finish_non_exhaustive()
     }
 }
 
@@ -195,11 +195,11 @@ pub(super) trait Inspectable<M> {
 pub(super) fn run_admin_query<M>(
     watched: &mut dyn Inspectable<M>,
     out: &mut dyn Post<M>,
-    about: QuerySubject,
+    subject: QuerySubject,
 ) -> QueryResult {
-    match about {
-        QuerySubject::Connections { which, from, limit, end } => {
-            let (report, found) = list_connections(watched, out.out(), &which, from, limit, end);
+    match subject {
+        QuerySubject::Connections { filter, from, limit, end } => {
+            let (report, found) = list_connections(watched, out.out(), &filter, from, limit, end);
             if end {
                 found.into_iter().for_each(|conn| watched.close_gracefully(out, conn));
             }
@@ -259,8 +259,8 @@ fn slow_consumer_json(record: &DisconnectRecord, outcome: SlowOutcome, core: Cor
         .string("reason", if outcome == SlowOutcome::Disconnected { record.ending.word() } else { "dropped-events" });
     members.string("kind", record.kind.word());
     members.optional("address", record.peer.map(|peer| peer.to_string()).as_deref());
-    members.optional("agent", record.who.agent.as_deref());
-    members.optional("filter", record.who.filter.as_deref());
+    members.optional("agent", record.identity.agent.as_deref());
+    members.optional("filter", record.identity.filter.as_deref());
     members.number("queue_bytes", record.queued_bytes as u64);
     members.number("lag_ms", whole_ms(record.lag));
     members.number("quiet_ms", whole_ms(record.quiet));
@@ -287,7 +287,7 @@ fn search_sessions<M>(watched: &dyn Inspectable<M>, conn: ConnId, text: &str, bu
 fn list_connections<M>(
     watched: &dyn Inspectable<M>,
     out: &dyn Outbox,
-    which: &ConnectionFilter,
+    filter: &ConnectionFilter,
     from: u32,
     limit: usize,
     is_disconnect: bool,
@@ -300,15 +300,15 @@ fn list_connections<M>(
     // The `limit` highest ranks so far, if sorted by input. Every connection has some, and few need an entry.
     let mut highest = BinaryHeap::new();
     for slot in from..survey.slots() {
-        if budget == 0 || (report.rows.len() >= limit && !which.is_sorted_by_input()) {
+        if budget == 0 || (report.rows.len() >= limit && !filter.is_sorted_by_input()) {
             report.next = Some(slot);
             break;
         }
 
         budget -= 1;
         let Some(conn) = survey.in_slot(slot) else { continue };
-        let Some(facts) = survey.facts(conn).filter(|facts| which.includes(conn, facts)) else { continue };
-        let rank = which.rank(&facts).unwrap_or(0);
+        let Some(facts) = survey.facts(conn).filter(|facts| filter.includes(conn, facts)) else { continue };
+        let rank = filter.rank(&facts).unwrap_or(0);
         if highest.len() >= limit && highest.peek().is_some_and(|Reverse(lowest)| rank <= *lowest) {
             continue;
         }
@@ -320,16 +320,16 @@ fn list_connections<M>(
         let client = out.client_report(conn);
         members.optional("principal", client.principal.as_deref());
 
-        let who = if is_disconnect { watched.declared_identity(conn) } else { watched.client_identity(conn) };
-        members.optional("agent", who.agent.as_deref());
-        members.optional("filter", who.filter.as_deref());
-        watched.describe_connection(conn, &mut members, which.only.is_some());
+        let identity = if is_disconnect { watched.declared_identity(conn) } else { watched.client_identity(conn) };
+        members.optional("agent", identity.agent.as_deref());
+        members.optional("filter", identity.filter.as_deref());
+        watched.describe_connection(conn, &mut members, filter.only.is_some());
 
         // A disconnect searches less than a list, so that the text in an operator's script selects no further clients.
-        if !is_disconnect || which.text.as_ref().is_some_and(|text| text.starts_with(r#""client":"#)) {
+        if !is_disconnect || filter.text.as_ref().is_some_and(|text| text.starts_with(r#""client":"#)) {
             write_client(&mut members, &client);
         }
-        let session = which
+        let session = filter
             .text
             .as_ref()
             .filter(|_| !is_disconnect)
@@ -340,13 +340,13 @@ fn list_connections<M>(
         }
 
         let json = members.finish();
-        if session.is_none() && !matches_search(&json, which.text.as_ref()) {
+        if session.is_none() && !matches_search(&json, filter.text.as_ref()) {
             continue;
         }
 
         report.rows.push(QueryRow { rank, json });
         found.push(conn);
-        if which.is_sorted_by_input() {
+        if filter.is_sorted_by_input() {
             highest.push(Reverse(rank));
             if highest.len() > limit {
                 highest.pop();

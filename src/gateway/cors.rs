@@ -114,8 +114,8 @@ mod tests {
             assert_eq!(cors.allows_write_or_upgrade(&head), may, "{fields}");
             let mut added = Vec::new();
             cors.add_headers(Some(&head), &mut added);
-            let told = added.iter().any(|(name, _)| *name == "access-control-allow-origin");
-            assert_eq!(told, may && !fields.is_empty(), "{fields}");
+            let is_allowed = added.iter().any(|(name, _)| *name == "access-control-allow-origin");
+            assert_eq!(is_allowed, may && !fields.is_empty(), "{fields}");
         }
     }
 }

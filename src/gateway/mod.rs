@@ -91,7 +91,7 @@ pub struct Gateway<A, B, C> {
     cors: Cors,
     protocols: Protocols<A, B, C>,
     /// Queries from the admin listener, if it is enabled.
-    questions: Option<Receiver<AdminQuery>>,
+    queries: Option<Receiver<AdminQuery>>,
     /// The state for verifying scoped tokens. `None` on the admin listener, which accepts none.
     auth: Option<Arc<SharedAuth>>,
     guard: Option<Box<ClientGuard>>,
@@ -128,7 +128,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             config,
             cors,
             protocols,
-            questions: None,
+            queries: None,
             auth: None,
             guard: None,
             shared_token_users,
@@ -143,16 +143,16 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
 
     /// Makes the gateway answer the admin listener's queries.
     #[must_use]
-    pub fn with_admin_queries(self, questions: Option<Receiver<AdminQuery>>) -> Self {
-        Self { questions, ..self }
+    pub fn with_admin_queries(self, queries: Option<Receiver<AdminQuery>>) -> Self {
+        Self { queries, ..self }
     }
 
     /// Answers the next admin query, if any.
     fn handle_admin_query(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) -> Work {
-        let Some(questions) = &self.questions else { return Work::Idle };
-        let Ok(AdminQuery { about, reply }) = questions.try_recv() else { return Work::Idle };
-        let work = if questions.is_empty() { Work::Idle } else { Work::Left };
-        reply(admin_queries::run_admin_query(&mut self.protocols, out, about));
+        let Some(queries) = &self.queries else { return Work::Idle };
+        let Ok(AdminQuery { subject, reply }) = queries.try_recv() else { return Work::Idle };
+        let work = if queries.is_empty() { Work::Idle } else { Work::Left };
+        reply(admin_queries::run_admin_query(&mut self.protocols, out, subject));
         work
     }
 
@@ -292,10 +292,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         self.handle_request(out, conn, head)
     }
 
-    fn temporary_refusal(&self, fault: HttpError, head: &RequestHead<'_>) -> Option<Response> {
+    fn temporary_refusal(&self, error: HttpError, head: &RequestHead<'_>) -> Option<Response> {
         let is_stream = self.metric_label(head) == Some(metrics::Endpoint::Stream) && head.method == "GET";
         (is_stream && crate::relay::stream_params::has_cursor(Target::parse(head.target)))
-            .then(|| crate::relay::stream_params::retry_later_response(fault == HttpError::Draining))
+            .then(|| crate::relay::stream_params::retry_later_response(error == HttpError::Draining))
     }
 
     fn is_throttled(&self, conn: ConnId, now: Now) -> bool {

@@ -186,8 +186,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     }
 
     /// Builds an error response in the format of the connection's protocol, if any.
-    pub(super) fn error_response_for_connection(&self, conn: ConnId, fault: HttpError) -> Option<Response> {
-        self.slot_of.get(conn).map(|which| self.error_response(*which, Refused::Fault(fault)))
+    pub(super) fn error_response_for_connection(&self, conn: ConnId, error: HttpError) -> Option<Response> {
+        self.slot_of.get(conn).map(|which| self.error_response(*which, Refused::Fault(error)))
     }
 
     fn error_response(&self, which: ProtocolSlot, refused: Refused) -> Response {

@@ -45,7 +45,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 }
             }
         };
-        // A token that leaks streams or WebSockets must leave room for other tokens.
+        // A token that leaks streams or WebSockets must leave capacity for other tokens.
         let held = principal.map_or(0, |principal| principal.usage.reserved_connections_in_use());
         is_entitled && out.admit_above_limit(conn, held as usize)
     }

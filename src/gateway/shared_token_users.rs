@@ -10,7 +10,7 @@ use crate::protocol::conn_map::ConnMap;
 use crate::protocol::routes::Auth;
 use crate::wire::http1::RequestHead;
 
-use super::client_guard::{CHECK_INTERVAL, CHECKS_PER_TURN};
+use super::client_guard::{CHECK_INTERVAL, CHECKS_PER_ITERATION};
 
 /// The number of times that reloads have changed a listener's shared token.
 pub(super) type TokenVersion = u32;
@@ -76,7 +76,7 @@ impl SharedTokenUsers {
         let Some(first) = self.scan.or_else(|| self.scan_at.take_if(|at| at.is_due(out.now())).map(|_| 0)) else {
             return Vec::new();
         };
-        let end = first + CHECKS_PER_TURN;
+        let end = first + CHECKS_PER_ITERATION;
         self.scan = (end < self.admitted_with.slot_count()).then_some(end);
 
         let mut revoked = Vec::new();

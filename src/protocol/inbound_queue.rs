@@ -28,7 +28,7 @@ pub(crate) struct IterationLimits {
 /// An iteration's remaining budget, and the progress through the first queued message.
 #[derive(Debug)]
 pub(crate) struct IterationBudget {
-    looks: usize,
+    work_left: usize,
     /// The index of the message's first unprocessed item.
     item: usize,
 }
@@ -36,7 +36,7 @@ pub(crate) struct IterationBudget {
 impl IterationBudget {
     /// Returns the next index below `items`, or `None` if the items or the budget are exhausted.
     pub(crate) fn next_item_index(&mut self, items: usize) -> Option<usize> {
-        if self.looks == 0 || self.item >= items {
+        if self.work_left == 0 || self.item >= items {
             return None;
         }
         self.item += 1;
@@ -49,8 +49,8 @@ impl IterationBudget {
         self.item >= items
     }
 
-    pub(crate) fn spend(&mut self, looks: usize) {
-        self.looks = self.looks.saturating_sub(looks);
+    pub(crate) fn spend(&mut self, work: usize) {
+        self.work_left = self.work_left.saturating_sub(work);
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct InboundQueue<M> {
 impl<M: Mail> InboundQueue<M> {
     #[must_use]
     pub(crate) fn new(pace: IterationLimits) -> Self {
-        let budget = IterationBudget { looks: pace.work_per_iteration, item: 0 };
+        let budget = IterationBudget { work_left: pace.work_per_iteration, item: 0 };
         Self { waiting: VecDeque::new(), bytes: 0, pace, budget, had_large: false }
     }
 
@@ -92,11 +92,11 @@ impl<M: Mail> InboundQueue<M> {
 
     /// Removes the next message if the budget allows it, and lends the budget for processing it.
     pub(crate) fn take(&mut self) -> Option<(CoreId, M, &mut IterationBudget)> {
-        if self.budget.looks == 0 {
+        if self.budget.work_left == 0 {
             return None;
         }
         let is_large = self.waiting.front().is_some_and(|waiting| waiting.weight >= self.pace.large_bytes);
-        if is_large && self.budget.looks < self.pace.work_per_iteration {
+        if is_large && self.budget.work_left < self.pace.work_per_iteration {
             return None;
         }
         let WaitingMail { from, mail, weight } = self.waiting.pop_front()?;
@@ -120,7 +120,7 @@ impl<M: Mail> InboundQueue<M> {
     /// Returns a message that is not ready to the front of the queue, and ends this iteration's work.
     pub(crate) fn put_back_and_end_iteration(&mut self, from: CoreId, mail: M) {
         self.put_back(from, mail);
-        self.budget.looks = 0;
+        self.budget.work_left = 0;
     }
 
     /// Resets the item index after a message with several items has been fully processed.
@@ -129,14 +129,14 @@ impl<M: Mail> InboundQueue<M> {
     }
 
     /// Charges work to this iteration's budget.
-    pub(crate) fn spend(&mut self, looks: usize) {
-        self.budget.spend(looks);
+    pub(crate) fn spend(&mut self, work: usize) {
+        self.budget.spend(work);
     }
 
     /// Records that a stage has processed an item of `bytes` bytes. A large item uses up the budget.
     pub(crate) fn record_processed_bytes(&mut self, bytes: usize) {
         if bytes >= self.pace.large_bytes {
-            self.budget.looks = 0;
+            self.budget.work_left = 0;
             self.had_large = true;
         }
     }
@@ -149,7 +149,7 @@ impl<M: Mail> InboundQueue<M> {
 
     /// Resets the budget for the next iteration.
     pub(crate) fn begin_iteration(&mut self) {
-        self.budget.looks = self.pace.work_per_iteration;
+        self.budget.work_left = self.pace.work_per_iteration;
         self.had_large = false;
     }
 

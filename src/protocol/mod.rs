@@ -433,8 +433,8 @@ pub trait Protocol {
     /// Lists this core's sessions for the admin API, most recently written first.
     ///
     /// Passes each session's recency rank, name and JSON entry to `take`. Stops when `take` returns false, or
-    /// after `looks` sessions.
-    fn sessions(&self, _looks: usize, _take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {}
+    /// after `visits_max` sessions.
+    fn sessions(&self, _visits_max: usize, _take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {}
 
     /// Passes the events per second and the JSON entry of the busiest sessions in some slots to `take`. Returns whether
     /// more slots follow.

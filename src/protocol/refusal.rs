@@ -141,8 +141,8 @@ impl<C: WireCode> Refusal<C> {
 
 /// Builds the response for an error that the engine detected.
 #[must_use]
-pub fn http_error_response(fault: HttpError) -> Response {
-    let refusal = match fault {
+pub fn http_error_response(error: HttpError) -> Response {
+    let refusal = match error {
         HttpError::Malformed(rule) => Refusal::new(HttpCode::BadRequest, rule),
         HttpError::Version => Refusal::new(HttpCode::VersionNotSupported, "unsupported HTTP version; use 1.1 or 1.0"),
         HttpError::UriTooLong => Refusal::new(HttpCode::UriTooLong, "AEP_HEAD_BYTES: the request line is too long"),
@@ -167,10 +167,10 @@ pub fn http_error_response(fault: HttpError) -> Response {
         HttpError::Draining => Refusal::new(HttpCode::Draining, "the relay is shutting down; retry later"),
     };
 
-    if let HttpError::BodyTooLarge(max) = fault {
+    if let HttpError::BodyTooLarge(max) = error {
         return refusal.response_with_numeric_members(Vec::new(), &[("max_bytes", max)]);
     }
-    let later = matches!(fault, HttpError::Busy | HttpError::NoRoom | HttpError::Draining);
+    let later = matches!(error, HttpError::Busy | HttpError::NoRoom | HttpError::Draining);
     refusal.response(if later { retry_after_header() } else { Vec::new() })
 }
 
@@ -184,7 +184,7 @@ pub fn rejection_response(refused: Refused) -> Response {
         }
         Refused::Unauthorized => json_response(401, Vec::new(), &b"{\"error\":\"unauthorized\"}"[..]),
         Refused::Forbidden => json_response(403, Vec::new(), &b"{\"error\":\"unauthorized\"}"[..]),
-        Refused::Fault(fault) => http_error_response(fault),
+        Refused::Fault(error) => http_error_response(error),
     }
 }
 

@@ -87,9 +87,9 @@ impl<G: ScatterGather> GatherQueue<G> {
         loop {
             let conn = self.order.pop_front()?;
             let Some(mut gathering) = self.waiting.remove(conn) else { continue };
-            let ask = gathering.first_query();
+            let query = gathering.first_query();
             self.open = Some(ActiveGather { conn, gathering, missing: cores });
-            return Some(ask);
+            return Some(query);
         }
     }
 
@@ -101,9 +101,9 @@ impl<G: ScatterGather> GatherQueue<G> {
         if open.missing > 0 {
             return None;
         }
-        if let Some(ask) = open.gathering.next_query() {
+        if let Some(query) = open.gathering.next_query() {
             open.missing = cores;
-            return Some(GatherStep::Ask(ask));
+            return Some(GatherStep::Ask(query));
         }
         self.open.take().map(|open| GatherStep::Answer(open.conn, open.gathering))
     }

@@ -145,7 +145,7 @@ impl ShutdownControl {
         kind: ConnectionKind,
         mut left: usize,
     ) {
-        let which = ConnectionFilter { kind: Some(kind), ..ConnectionFilter::default() };
+        let filter = ConnectionFilter { kind: Some(kind), ..ConnectionFilter::default() };
         let slots = self.metrics.core(usize::from(core.0)).accepted.value().max(1);
         let mut from = u32::try_from(RandomState::new().hash_one(core) % slots).unwrap_or(0);
 
@@ -153,9 +153,9 @@ impl ShutdownControl {
         for _ in 0..2 {
             while left > 0 {
                 let (sender, answer) = mpsc::channel();
-                let about = QuerySubject::Connections { which: which.clone(), from, limit: left, end: true };
+                let subject = QuerySubject::Connections { filter: filter.clone(), from, limit: left, end: true };
                 let reply = Box::new(move |answer| drop(sender.send(answer)));
-                let _gone = admin_queries.send(AdminQuery { about, reply });
+                let _gone = admin_queries.send(AdminQuery { subject, reply });
                 self.engine.wake_core(core);
 
                 let Ok(answer) = answer.recv_timeout(RESPONSE_TIMEOUT) else { return };

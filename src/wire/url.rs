@@ -184,8 +184,8 @@ mod tests {
 
     #[test]
     fn decoding_error_affects_only_its_parameter() {
-        let faulty = |fault| Pair { name: Ok("a".into()), value: Err(fault) };
-        for (query, fault) in [
+        let invalid = |error| Pair { name: Ok("a".into()), value: Err(error) };
+        for (query, error) in [
             ("a=%", QueryError::Escape),
             ("a=%4", QueryError::Escape),
             ("a=%4g", QueryError::Escape),
@@ -197,7 +197,7 @@ mod tests {
         ] {
             assert_eq!(
                 parse_query_pairs(&format!("b=1&{query}&c=2")),
-                [expected_query_pair("b", "1"), faulty(fault), expected_query_pair("c", "2")],
+                [expected_query_pair("b", "1"), invalid(error), expected_query_pair("c", "2")],
                 "{query}"
             );
         }

@@ -198,9 +198,9 @@ impl Compressors {
         }
     }
 
-    /// Removes a connection from its stream, if it has one. Call this after its queue has been cut.
+    /// Removes a connection from its stream, if it has one. Call this after its queue has been truncated.
     pub(super) fn leave_shared_stream(&mut self, state: &mut CompressionState) {
-        // A cut keeps only a message that is partly sent.
+        // A disconnect keeps only a message that is partly sent.
         if state.message_left == 0 {
             state.long_frame = None;
         }
@@ -318,8 +318,8 @@ impl Compressors {
     }
 
     /// Appends the next part of a long WebSocket message, of which `left` bytes remain at the start of `queued`.
-    /// Returns how many of those it replaces. The queue keeps some until the last part, so that a cut finishes the
-    /// frame.
+    /// Returns how many of those it replaces. The queue keeps some until the last part, so that a disconnect finishes
+    /// the frame.
     fn append_long_message_part(
         &mut self,
         state: &mut CompressionState,

@@ -144,10 +144,10 @@ impl TestCore {
         (lens, total_work)
     }
 
-    fn end_consumer(&mut self, index: usize, cuts: bool) {
+    fn end_consumer(&mut self, index: usize, disconnects: bool) {
         let consumer = &mut self.consumers[index];
         consumer.is_open = false;
-        if cuts {
+        if disconnects {
             let before = consumer.queue.bytes();
             let message_len: fn(&[u8]) -> Option<usize> = match self.coding {
                 Coding::Gzip { input: Chunked, .. } => chunk_len,
@@ -256,7 +256,7 @@ enum TestStep {
     Flush,
     Detach(usize),
     Move(usize),
-    End { index: usize, cuts: bool },
+    End { index: usize, disconnects: bool },
 }
 
 fn arbitrary_step() -> impl Strategy<Value = TestStep> {
@@ -275,7 +275,7 @@ fn arbitrary_step() -> impl Strategy<Value = TestStep> {
         6 => Just(TestStep::Flush),
         1 => index().prop_map(TestStep::Detach),
         1 => index().prop_map(TestStep::Move),
-        1 => (index(), any::<bool>()).prop_map(|(index, cuts)| TestStep::End { index, cuts }),
+        1 => (index(), any::<bool>()).prop_map(|(index, disconnects)| TestStep::End { index, disconnects }),
     ]
 }
 
@@ -323,7 +323,7 @@ proptest! {
                     consumer.group ^= 1;
                     core.compressors.join_shared_stream(&mut core.groups[consumer.group].0, &mut consumer.state);
                 }
-                TestStep::End { index, cuts } if is_open(index) => core.end_consumer(index, cuts),
+                TestStep::End { index, disconnects } if is_open(index) => core.end_consumer(index, disconnects),
                 _ => {}
             }
         }

@@ -103,7 +103,7 @@ pub(in crate::engine) enum HttpStep<'a> {
         body: Vec<u8>,
     },
     /// The request is invalid. It needs an error response, which closes the connection.
-    Fault(HttpError),
+    Invalid(HttpError),
     /// An unwanted body has ended. The next request follows.
     Discarded,
     /// An unwanted body is too long or malformed, so the connection must close.
@@ -281,7 +281,7 @@ impl Http {
 
         let HttpState::Answer(mut exchange) = std::mem::take(&mut self.state) else { return Ok(false) };
         exchange.unread = Framing::None;
-        let ask = exchange.expect_continue && unread != Framing::None;
+        let sends_continue = exchange.expect_continue && unread != Framing::None;
         buffer.reserve_exact(initial_body_capacity(unread).min(bytes_max));
         self.state = HttpState::Body(IncomingBody {
             exchange,
@@ -293,7 +293,7 @@ impl Http {
             upload: UploadTimer::new(now, time),
             framing: unread,
         });
-        Ok(ask)
+        Ok(sends_continue)
     }
 
     /// Prepares for an error response that closes the connection. Must not be called while a body is being discarded,
@@ -400,9 +400,9 @@ impl Http {
                 self.state = HttpState::Answer(Exchange::from_head(&value));
                 (consumed, HttpStep::Request(value))
             }
-            Decoded::Invalid(fault) => {
+            Decoded::Invalid(error) => {
                 self.state = HttpState::Answer(Exchange::for_invalid_request());
-                (0, HttpStep::Fault(head_error_to_http_error(fault)))
+                (0, HttpStep::Invalid(head_error_to_http_error(error)))
             }
         }
     }
@@ -423,13 +423,13 @@ impl Http {
                 self.enter_awaiting_response_state();
                 (progress.consumed, HttpStep::Body { tag, body: content })
             }
-            Err(fault) => {
-                let fault = match fault {
+            Err(error) => {
+                let error = match error {
                     BodyError::Malformed(rule) => HttpError::Malformed(rule),
                     BodyError::TooLarge => HttpError::BodyTooLarge(body.bytes_max),
                 };
                 self.prepare_error_response();
-                (0, HttpStep::Fault(fault))
+                (0, HttpStep::Invalid(error))
             }
         }
     }
@@ -497,8 +497,8 @@ const fn initial_body_capacity(content: Framing) -> usize {
     }
 }
 
-fn head_error_to_http_error(fault: HeadError) -> HttpError {
-    match fault {
+fn head_error_to_http_error(error: HeadError) -> HttpError {
+    match error {
         HeadError::Malformed(rule) => HttpError::Malformed(rule),
         HeadError::Version => HttpError::Version,
         HeadError::UriTooLong => HttpError::UriTooLong,
@@ -516,14 +516,14 @@ mod tests {
     const LIMIT: usize = 20;
     const TIME: Duration = Duration::from_secs(30);
 
-    /// Feeds the input in two parts, split at `cut`. Reads each POST body and responds to every request.
-    fn feed_split_input(input: &[u8], cut: usize) -> Vec<String> {
+    /// Feeds the input in two parts, split at `split`. Reads each POST body and responds to every request.
+    fn feed_split_input(input: &[u8], split: usize) -> Vec<String> {
         let mut http = Http::default();
         let limits = HeadLimits::from(&Limits::default());
         let mut log = Vec::new();
         let mut kept: Vec<u8> = Vec::new();
 
-        for piece in [&input[..cut], &input[cut..]] {
+        for piece in [&input[..split], &input[split..]] {
             kept.extend_from_slice(piece);
             loop {
                 let bytes = std::mem::take(&mut kept);
@@ -544,9 +544,9 @@ mod tests {
                         let method = head.method.to_owned();
                         match http.begin_receiving_body(7, Vec::new(), LIMIT, Now(0), TIME) {
                             Ok(_) => true,
-                            Err(fault) => {
+                            Err(error) => {
                                 http.prepare_error_response();
-                                answer(&mut http, format!("{method} {fault:?}"))
+                                answer(&mut http, format!("{method} {error:?}"))
                             }
                         }
                     }
@@ -557,7 +557,7 @@ mod tests {
                     HttpStep::Body { tag, body } => {
                         answer(&mut http, format!("{tag} {}", String::from_utf8_lossy(&body)))
                     }
-                    HttpStep::Fault(fault) => answer(&mut http, format!("{fault:?}")),
+                    HttpStep::Invalid(error) => answer(&mut http, format!("{error:?}")),
                     HttpStep::Discarded => true,
                     HttpStep::Abandon => {
                         log.push("abandon".to_owned());
@@ -576,8 +576,8 @@ mod tests {
 
     #[track_caller]
     fn assert_decode_steps_at_any_split(input: &str, expected: &[&str]) {
-        for cut in 0..=input.len() {
-            assert_eq!(feed_split_input(input.as_bytes(), cut), expected, "cut at {cut}");
+        for split in 0..=input.len() {
+            assert_eq!(feed_split_input(input.as_bytes(), split), expected, "split at {split}");
         }
     }
 

@@ -119,9 +119,9 @@ pub(in crate::engine) struct Flags {
     pub(in crate::engine) known: bool,
     /// Write progress does not extend the timeout of the WebSocket close handshake.
     pub(in crate::engine) strict: bool,
-    /// The connection counts towards the connection limit. Otherwise it is a guest (`core/accept.rs`).
+    /// The connection counts towards the connection limit. Otherwise it is an excess connection (`core/accept.rs`).
     pub(in crate::engine) counted: bool,
-    /// The connection arrived as a guest, so it may make only one request, even once it is counted.
+    /// The connection arrived as an excess connection, so it may make only one request, even once it is counted.
     pub(in crate::engine) is_above_limit: bool,
     /// The service wants a notification when the write queue is empty.
     pub(in crate::engine) notify_drained: bool,

@@ -40,7 +40,7 @@ pub(in crate::engine) enum UploadStatus {
     Good,
     TooSlow,
     /// The upload waited too long for memory, or must give up what it borrowed.
-    NoRoom,
+    OutOfMemory,
 }
 
 impl UploadTimer {
@@ -56,7 +56,7 @@ impl UploadTimer {
             return;
         }
         self.bytes = bytes;
-        // A wait for memory is not the sender's fault, so a new quota begins.
+        // A wait for memory is not caused by the sender, so a new quota begins.
         let waited = self.waits_until.take().is_some();
         if waited || bytes >= self.quota_at {
             self.quota_at = bytes + QUOTA_BYTES;
@@ -89,10 +89,15 @@ impl UploadTimer {
         self.borrow_check_at.map_or(end, |check_at| check_at.min(end))
     }
 
-    /// Checks the timeouts. `has_room` means that the receive budget has capacity. `must_give_back` means that another
-    /// upload needs the memory that this one has borrowed.
-    pub(in crate::engine) fn check_timeouts(&mut self, now: Now, has_room: bool, must_give_back: bool) -> UploadStatus {
-        if has_room {
+    /// Checks the timeouts. `has_capacity` means that the receive budget has capacity. `must_give_back` means that
+    /// another upload needs the memory that this one has borrowed.
+    pub(in crate::engine) fn check_timeouts(
+        &mut self,
+        now: Now,
+        has_capacity: bool,
+        must_give_back: bool,
+    ) -> UploadStatus {
+        if has_capacity {
             self.borrow_check_at = None;
             // Memory has just become free, so the upload is about to be read.
             if self.waits_until.is_some_and(|until| until.is_due(now)) {
@@ -101,7 +106,7 @@ impl UploadTimer {
         }
         let is_over = self.waits_until.unwrap_or(self.until).is_due(now);
         if (must_give_back && self.is_over_budget()) || (is_over && self.waits_until.is_some()) {
-            return UploadStatus::NoRoom;
+            return UploadStatus::OutOfMemory;
         }
         if is_over {
             return UploadStatus::TooSlow;
@@ -177,7 +182,7 @@ mod tests {
         upload.on_memory_wait(Now(20_000), TIME);
         assert_eq!(upload.deadline(), Deadline(32_000));
         assert_eq!(status_at_second(&mut upload, 31), UploadStatus::Good);
-        assert_eq!(status_at_second(&mut upload, 32), UploadStatus::NoRoom);
+        assert_eq!(status_at_second(&mut upload, 32), UploadStatus::OutOfMemory);
         // The wait does not time out if memory has become free.
         assert_eq!(upload.check_timeouts(Now(32_000), true, false), UploadStatus::Good);
         assert_eq!(upload.deadline(), Deadline(33_000));
@@ -196,7 +201,7 @@ mod tests {
         assert_eq!(upload.deadline(), Deadline(1_000));
         assert_eq!(upload.check_timeouts(Now(1_000), false, false), UploadStatus::Good);
         assert_eq!(upload.deadline(), Deadline(2_000));
-        assert_eq!(upload.check_timeouts(Now(2_000), false, true), UploadStatus::NoRoom);
+        assert_eq!(upload.check_timeouts(Now(2_000), false, true), UploadStatus::OutOfMemory);
         // Borrowing ends once the budget has capacity.
         assert_eq!(upload.check_timeouts(Now(3_000), true, false), UploadStatus::Good);
         assert!(!upload.is_over_budget());

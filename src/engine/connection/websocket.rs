@@ -61,7 +61,7 @@ pub(in crate::engine) struct WebSocket {
 #[derive(Debug, Clone, Copy)]
 pub(in crate::engine) enum InputEnd {
     Close(Option<CloseCode>),
-    Fault(WebSocketError),
+    Invalid(WebSocketError),
     Eof,
 }
 
@@ -69,7 +69,7 @@ impl InputEnd {
     pub(in crate::engine) const fn close_reason(self) -> Ending {
         match self {
             Self::Close(_) | Self::Eof => Ending::Peer,
-            Self::Fault(_) => Ending::ProtocolError,
+            Self::Invalid(_) => Ending::ProtocolError,
         }
     }
 }
@@ -95,7 +95,7 @@ pub(in crate::engine) enum WebSocketStep<'a> {
     /// The peer sent a close frame. Nothing more may be queued.
     Closed(Ending),
     /// The peer violated the protocol. The connection has ended as with `Closed`, unless replies are still owed.
-    Fault(Box<WebSocketError>, Option<Ending>),
+    Invalid(Box<WebSocketError>, Option<Ending>),
 }
 
 /// The result of a liveness check.
@@ -194,8 +194,8 @@ impl WebSocket {
             Some(Incoming::Close(code)) => {
                 self.on_input_end(InputEnd::Close(code), out).map_or(WebSocketStep::Done, WebSocketStep::Closed)
             }
-            Some(Incoming::Fault(fault)) => {
-                WebSocketStep::Fault(Box::new(fault), self.on_input_end(InputEnd::Fault(fault), out))
+            Some(Incoming::Invalid(error)) => {
+                WebSocketStep::Invalid(Box::new(error), self.on_input_end(InputEnd::Invalid(error), out))
             }
         };
         (used, step)
@@ -204,15 +204,15 @@ impl WebSocket {
     /// Logs why the peer is disconnected, at most once a minute for limits and once for other errors. A peer that is
     /// still sending often sees only a reset, and not the close frame.
     #[cold]
-    pub(in crate::engine) fn log_fault(&self, fault: WebSocketError, conn: ConnName, client: &ClientReport) {
+    pub(in crate::engine) fn log_error(&self, error: WebSocketError, conn: ConnName, client: &ClientReport) {
         static ABOVE_LIMIT: LazyLock<LogThrottle> = LazyLock::new(LogThrottle::default);
         static INVALID: LazyLock<LogThrottle> = LazyLock::new(LogThrottle::default);
 
-        let is_above_limit = fault.code == CloseCode::MESSAGE_TOO_BIG;
+        let is_above_limit = error.code == CloseCode::MESSAGE_TOO_BIG;
         let throttle = if is_above_limit { &ABOVE_LIMIT } else { &INVALID };
         let Some(times) = throttle.record_and_count_if_due(self.active_at) else { return };
 
-        let code = fault.code.value();
+        let code = error.code.value();
         let principal = client.principal.as_deref();
         let client = client.address_for_log();
         if is_above_limit {
@@ -225,10 +225,10 @@ impl WebSocket {
                 client,
                 principal,
                 "closed a WebSocket: {}",
-                fault.reason
+                error.reason
             );
         } else {
-            warn!(times, code, %conn, client, principal, "closed a WebSocket for invalid input: {}", fault.reason);
+            warn!(times, code, %conn, client, principal, "closed a WebSocket for invalid input: {}", error.reason);
         }
     }
 
@@ -259,7 +259,7 @@ impl WebSocket {
         match end {
             _ if !self.is_open() => {}
             InputEnd::Close(code) => encode_close(out, code, ""),
-            InputEnd::Fault(fault) => encode_close(out, Some(fault.code), fault.reason),
+            InputEnd::Invalid(error) => encode_close(out, Some(error.code), error.reason),
             InputEnd::Eof => {}
         }
         self.state = WebSocketState::Closed;
@@ -469,11 +469,11 @@ mod tests {
         frame
     }
 
-    /// Feeds the input in two parts, split at `cut`. Returns the decoded steps and the replies.
-    fn feed_split_input(ws: &mut WebSocket, input: &[u8], cut: usize) -> (Vec<String>, Vec<u8>) {
+    /// Feeds the input in two parts, split at `split`. Returns the decoded steps and the replies.
+    fn feed_split_input(ws: &mut WebSocket, input: &[u8], split: usize) -> (Vec<String>, Vec<u8>) {
         let mut log = Vec::new();
         let mut out = Vec::new();
-        for piece in [&input[..cut], &input[cut..]] {
+        for piece in [&input[..split], &input[split..]] {
             let mut piece = piece.to_vec();
             let mut at = 0;
             loop {
@@ -483,8 +483,8 @@ mod tests {
                     WebSocketStep::Need => break,
                     WebSocketStep::Text(payload) => log.push(format!("text {}", String::from_utf8_lossy(&payload))),
                     WebSocketStep::TooLarge => log.push("too large".to_owned()),
-                    WebSocketStep::Done | WebSocketStep::Fault(_, None) => {}
-                    WebSocketStep::Closed(ending) | WebSocketStep::Fault(_, Some(ending)) => {
+                    WebSocketStep::Done | WebSocketStep::Invalid(_, None) => {}
+                    WebSocketStep::Closed(ending) | WebSocketStep::Invalid(_, Some(ending)) => {
                         log.push(format!("{ending:?}"));
                         return (log, out);
                     }
@@ -496,10 +496,10 @@ mod tests {
 
     #[track_caller]
     fn assert_steps_and_replies(input: &[u8], log: &[&str], out: &[u8]) {
-        for cut in 0..=input.len() {
-            let (was, sent) = feed_split_input(&mut test_websocket(), input, cut);
-            assert_eq!(was, log, "cut at {cut}");
-            assert_eq!(sent, out, "cut at {cut}");
+        for split in 0..=input.len() {
+            let (was, sent) = feed_split_input(&mut test_websocket(), input, split);
+            assert_eq!(was, log, "split at {split}");
+            assert_eq!(sent, out, "split at {split}");
         }
     }
 

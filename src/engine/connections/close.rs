@@ -59,7 +59,7 @@ impl ConnectionMut<'_> {
     /// Ends a connection whose peer took too long to read the last bytes. Counts it if it loses data in a drain.
     pub(in crate::engine) fn close_on_linger_timeout(&mut self, ending: Ending) {
         if self.resources.draining && !self.conn.queue.is_empty() {
-            self.resources.process.cut_in_drain.fetch_add(1, Ordering::Relaxed);
+            self.resources.process.disconnected_in_drain.fetch_add(1, Ordering::Relaxed);
         }
         self.close_immediately(ending);
     }

@@ -20,9 +20,9 @@ pub(super) struct FlushLatency {
 
 impl FlushLatency {
     /// Records the length of the flush list at the start of a flush.
-    pub(super) fn begin_flush(&mut self, turn_began: Duration, consumers: usize) {
+    pub(super) fn begin_flush(&mut self, iteration_began: Duration, consumers: usize) {
         if consumers > self.count {
-            self.waiting.push_back((turn_began, consumers - self.count));
+            self.waiting.push_back((iteration_began, consumers - self.count));
             self.count = consumers;
         }
     }

@@ -196,15 +196,15 @@ impl ConnectionMut<'_> {
         let process = &self.resources.process;
         let has_budget =
             process.has_receive_capacity() || process.has_guaranteed_receive_capacity(self.conn.input_source());
-        let has_room = has_budget && self.read_limit_from_waiting_input() > 0;
+        let has_capacity = has_budget && self.read_limit_from_waiting_input() > 0;
 
         let upload = self.conn.protocol.upload_timer_mut()?;
         let must_give_back =
             upload.is_over_budget() && process.must_release_memory(self.resources.global_conn_id(self.id));
-        let status = upload.check_timeouts(now, has_room, must_give_back);
+        let status = upload.check_timeouts(now, has_capacity, must_give_back);
         if status == UploadStatus::Good {
             self.update_receive_usage();
-        } else if status == UploadStatus::NoRoom {
+        } else if status == UploadStatus::OutOfMemory {
             process.limit_warnings.record_limit_hit(ProcessLimit::Receiving, now);
         }
         Some(status)

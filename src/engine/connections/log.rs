@@ -225,7 +225,7 @@ impl ConnectionLog {
         id: ConnId,
         conn: &Connection,
         ending: Ending,
-        who: &ClientIdentity,
+        identity: &ClientIdentity,
     ) {
         if conn.flags.throttled {
             self.closed_while_throttled = Some((id, self.client_report(id, &conn.socket)));
@@ -239,7 +239,7 @@ impl ConnectionLog {
             conn = %ConnName(core, id),
             peer = details.peer.map(display),
             kind = conn.kind().word(),
-            agent = who.agent.as_deref(),
+            agent = identity.agent.as_deref(),
             request = non_empty(&details.request),
             reason = ending.word(),
             close = non_empty(&details.close),

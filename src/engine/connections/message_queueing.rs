@@ -13,7 +13,7 @@ use crate::limits::{Limits, QueueShare};
 const OVERTAKEN_BYTES_MIN: usize = 128 << 10;
 
 impl Connections {
-    /// Queues a run. If `room` is `None`, the queue's limit does not apply.
+    /// Queues a run. If `share` is `None`, the queue's limit does not apply.
     // A real call adds 3 % to a delivery's instructions, and the compiler does not inline it reliably.
     #[inline(always)]
     pub(super) fn queue_shared_bytes(
@@ -21,13 +21,13 @@ impl Connections {
         resources: &mut CoreResources,
         id: ConnId,
         run: Run,
-        room: Option<QueueShare>,
+        share: Option<QueueShare>,
         mark: u64,
     ) -> Pushed {
         let Some(conn) = self.all.get_mut(id).filter(|conn| conn.accepts_outgoing_messages()) else {
             return self.push_rejection_reason(id);
         };
-        if would_exceed_queue_limit(conn, run.len as usize, room, &resources.limits) {
+        if would_exceed_queue_limit(conn, run.len as usize, share, &resources.limits) {
             return Pushed::Full;
         }
 
@@ -51,20 +51,20 @@ impl Connections {
         Pushed::Queued
     }
 
-    /// Queues what `write` appends, at most `bytes` bytes, for this connection only. If `room` is `None`, the queue's
+    /// Queues what `write` appends, at most `bytes` bytes, for this connection only. If `share` is `None`, the queue's
     /// limit does not apply.
     pub(super) fn queue_bytes_for_one_connection(
         &mut self,
         resources: &mut CoreResources,
         id: ConnId,
         (bytes, write): (usize, impl FnOnce(&mut Vec<u8>)),
-        room: Option<QueueShare>,
+        share: Option<QueueShare>,
         mark: u64,
     ) -> Pushed {
         // Checking first avoids storing bytes that would be rejected.
         match self.get(id).filter(|conn| conn.accepts_outgoing_messages()) {
             None => self.push_rejection_reason(id),
-            Some(conn) if would_exceed_queue_limit(conn, bytes, room, &resources.limits) => Pushed::Full,
+            Some(conn) if would_exceed_queue_limit(conn, bytes, share, &resources.limits) => Pushed::Full,
             Some(_) => {
                 let run = resources.output.delivery_blocks().append_for_one_connection_with(bytes, write);
                 self.queue_shared_bytes(resources, id, run, None, mark)
@@ -114,7 +114,7 @@ impl Connections {
 pub(super) fn would_exceed_queue_limit(
     conn: &Connection,
     bytes: usize,
-    room: Option<QueueShare>,
+    share: Option<QueueShare>,
     limits: &Limits,
 ) -> bool {
     let queued = conn.queue.bytes();
@@ -122,5 +122,5 @@ pub(super) fn would_exceed_queue_limit(
         return false;
     }
     let queued = queued.saturating_sub(conn.delayed_bytes as usize);
-    queued > 0 && room.is_some_and(|room| queued + bytes > room.usable_bytes(conn.queue_bytes_max(limits)))
+    queued > 0 && share.is_some_and(|share| queued + bytes > share.usable_bytes(conn.queue_bytes_max(limits)))
 }

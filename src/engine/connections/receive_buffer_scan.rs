@@ -8,7 +8,7 @@ use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::service::ConnId;
 
 /// Connections examined per iteration. Only those with a grown buffer cost system calls.
-const CONNECTIONS_PER_TURN: u32 = 256;
+const CONNECTIONS_PER_ITERATION: u32 = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct ReceiveBufferScan {
@@ -36,7 +36,7 @@ impl ReceiveBufferScan {
     fn continue_scan(&mut self, all: &mut Slab<ConnId, Connection>, resources: &CoreResources) {
         let now = resources.clock.now();
         let end = self.slots_left;
-        let start = end.saturating_sub(CONNECTIONS_PER_TURN);
+        let start = end.saturating_sub(CONNECTIONS_PER_ITERATION);
 
         for slot in start..end {
             let Some(conn) = all.key_in_slot(slot).and_then(|id| all.get_mut(id)) else { continue };

@@ -26,7 +26,7 @@ impl DisconnectRecord {
             at: clock.time_of_day(),
             peer: conn.socket.client_address(),
             kind: conn.kind(),
-            who: ClientIdentity::default(),
+            identity: ClientIdentity::default(),
             client,
             ending,
             queued_bytes: conn.queue.bytes(),
@@ -41,8 +41,8 @@ impl DisconnectRecord {
             conn = %ConnName(core, self.conn),
             peer = self.peer.map(display),
             kind = self.kind.word(),
-            agent = self.who.agent.as_deref(),
-            filter = self.who.filter.as_deref(),
+            agent = self.identity.agent.as_deref(),
+            filter = self.identity.filter.as_deref(),
             queued_bytes = self.queued_bytes,
             behind_ms = whole_ms(self.lag),
             quiet_ms = whole_ms(self.quiet),
@@ -107,7 +107,7 @@ impl SlowConsumers {
     #[cold]
     pub(in crate::engine) fn log_new(&mut self, core: CoreId, identify: &dyn Fn(ConnId) -> ClientIdentity) {
         for (mut consumer, outcome) in std::mem::take(&mut self.unlogged) {
-            consumer.who = identify(consumer.conn);
+            consumer.identity = identify(consumer.conn);
 
             if outcome == SlowOutcome::Disconnected {
                 consumer.log(core, &format!("{} disconnected", consumer.ending.word().replace('-', " ")));
@@ -117,7 +117,7 @@ impl SlowConsumers {
             } else {
                 consumer.log(core, "dropping events for a consumer that reads too slowly");
                 if let Some(listed) = self.open.get_mut(&consumer.conn) {
-                    listed.who = consumer.who;
+                    listed.identity = consumer.identity;
                 }
             }
         }

@@ -24,7 +24,7 @@ use crate::engine::service::{ConnId, Ending};
 use crate::limits::PEER_SILENCE_MAX;
 
 /// Sockets examined per iteration: well under a millisecond.
-const SOCKETS_PER_TURN: usize = 512;
+const SOCKETS_PER_ITERATION: usize = 512;
 /// The time between two scans while sockets hold memory but no write waits.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// While a write waits, the pause between two scans is a millisecond for this many sockets, and one more.
@@ -125,7 +125,7 @@ impl SocketScan {
         });
 
         let mut stalled = Vec::new();
-        for _ in 0..SOCKETS_PER_TURN {
+        for _ in 0..SOCKETS_PER_ITERATION {
             if progress.next_slot < all.slot_count() {
                 let id = all.key_in_slot(progress.next_slot);
                 progress.next_slot += 1;

@@ -63,14 +63,14 @@ impl Connections {
         resources: &mut CoreResources,
         id: ConnId,
         run: Run,
-        room: QueueShare,
+        share: QueueShare,
         mark: u64,
     ) -> Pushed {
         let now = resources.clock.now();
         let delay = resources.limits.write_delay;
         let Some(conn) = self.all.get_mut(id).filter(|conn| conn.flags.delays && conn.accepts_outgoing_messages())
         else {
-            return self.queue_shared_bytes(resources, id, run, Some(room), mark);
+            return self.queue_shared_bytes(resources, id, run, Some(share), mark);
         };
 
         // The first event after a pause is not delayed. It starts the delay for those that follow.
@@ -81,15 +81,15 @@ impl Connections {
             || bytes > HELD_BYTES_MAX.min(resources.limits.large_queue_threshold_bytes() / 2)
         {
             conn.next_event_write = now.after(delay);
-            return self.queue_shared_bytes(resources, id, run, Some(room), mark);
+            return self.queue_shared_bytes(resources, id, run, Some(share), mark);
         }
 
         // A write is coming anyway, with the next flush or writable event.
         if !conn.flags.writable || conn.membership.contains(WorkList::Flush) {
-            return self.queue_shared_bytes(resources, id, run, Some(room), mark);
+            return self.queue_shared_bytes(resources, id, run, Some(share), mark);
         }
 
-        if would_exceed_queue_limit(conn, run.len as usize, Some(room), &resources.limits) {
+        if would_exceed_queue_limit(conn, run.len as usize, Some(share), &resources.limits) {
             return Pushed::Full;
         }
         if !conn.queue.push(resources.output.delivery_blocks(), run, mark) {

@@ -2,10 +2,11 @@
 //!
 //! A connection is counted before its core is chosen, so the limit is exact.
 //!
-//! A *guest* is a connection beyond the connection limit or the file descriptor limit. It has a short time to send one
-//! request. Requests that [`Service::answers_guests`] allows are served, so that a full relay can still be monitored.
-//! Other requests, and guests that send none, are rejected. If there are too many guests, the oldest gets its response
-//! and is closed. The service can also admit a guest from a reserve, and it then counts as a connection.
+//! An *excess* connection is one beyond the connection limit or the file descriptor limit. It has a short time to send
+//! one request. Requests that [`Service::answers_guests`] allows are served, so that a full relay can still be
+//! monitored. Other requests, and excess connections that send none, are rejected. If there are too many excess
+//! connections, the oldest gets its response and is closed. The service can also admit an excess connection from a
+//! reserve, and it then counts as a connection.
 
 use std::collections::VecDeque;
 
@@ -33,22 +34,22 @@ use crate::ops::metrics::ConnectionKind;
 
 /// The maximum number of connections accepted per iteration.
 const ACCEPTS_MAX: usize = 64;
-/// The maximum number of open guests per core. It exceeds what one iteration accepts.
-const GUESTS_MAX: usize = 256;
+/// The maximum number of open excess connections per core. It exceeds what one iteration accepts.
+const EXCESS_CONNECTIONS_MAX: usize = 256;
 
-/// A core's listener, handover channels and guests.
+/// A core's listener, handover channels and excess connections.
 #[derive(Debug)]
 pub(super) struct AcceptState {
     acceptor: Acceptor,
     /// The connections that other cores pass to this one.
     handovers: Receiver<Handover>,
     /// Oldest first. Some entries may be stale.
-    guests: VecDeque<ConnId>,
+    excess: VecDeque<ConnId>,
 }
 
 impl AcceptState {
     pub(super) const fn new(acceptor: Acceptor, handovers: Receiver<Handover>) -> Self {
-        Self { acceptor, handovers, guests: VecDeque::new() }
+        Self { acceptor, handovers, excess: VecDeque::new() }
     }
 
     pub(super) fn on_ready(&mut self) {
@@ -156,7 +157,7 @@ impl AcceptState {
         true
     }
 
-    /// Registers a guest, and closes the oldest one if there are too many.
+    /// Registers an excess connection, and closes the oldest one if there are too many.
     fn register_over_limit_connection<S: Service>(
         &mut self,
         host: &mut ServiceHost<S>,
@@ -164,15 +165,15 @@ impl AcceptState {
         registry: &Registry,
         stream: TcpStream,
     ) {
-        if self.guests.len() >= GUESTS_MAX {
-            self.guests.retain(|guest| host.context().connections.get(*guest).is_some_and(is_over_limit_connection));
+        if self.excess.len() >= EXCESS_CONNECTIONS_MAX {
+            self.excess.retain(|id| host.context().connections.get(*id).is_some_and(is_over_limit_connection));
         }
-        if self.guests.len() >= GUESTS_MAX {
+        if self.excess.len() >= EXCESS_CONNECTIONS_MAX {
             self.close_oldest_over_limit_connection(host, reader);
         }
         if let Some(id) = register_socket(host, registry, stream) {
-            self.guests.push_back(id);
-            // This second must cover a guest's TLS handshake and its request.
+            self.excess.push_back(id);
+            // This second must cover an excess connection's TLS handshake and its request.
             let until = host.now().after(CLOSE_TIME);
             if let Some(mut conn) = host.find_connection(id) {
                 conn.flags.is_above_limit = true;
@@ -181,11 +182,11 @@ impl AcceptState {
         }
     }
 
-    /// Closes the oldest guest. Reads it first, because its request may have arrived, and because closing with unread
-    /// input sends a reset, which makes some clients lose the response.
+    /// Closes the oldest excess connection. Reads it first, because its request may have arrived, and because closing
+    /// with unread input sends a reset, which makes some clients lose the response.
     fn close_oldest_over_limit_connection<S: Service>(&mut self, host: &mut ServiceHost<S>, reader: &mut SocketReader) {
         let connections = &host.context().connections;
-        let mut oldest = std::iter::from_fn(|| self.guests.pop_front());
+        let mut oldest = std::iter::from_fn(|| self.excess.pop_front());
         let Some(id) = oldest.find(|id| connections.get(*id).is_some_and(is_over_limit_connection)) else { return };
         // A TLS handshake would be costly, and could not finish any more.
         if let Some(mut conn) = host.find_connection(id).filter(|conn| !conn.socket.is_handshaking()) {

@@ -10,13 +10,13 @@ use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::socket::Socket;
 
 /// Sockets closed per iteration: about a millisecond.
-const CLOSES_PER_TURN: usize = 64;
+const CLOSES_PER_ITERATION: usize = 64;
 
 /// A core's sockets that wait to be closed.
 #[derive(Debug, Default)]
 pub(super) struct CloseQueue {
     sockets: VecDeque<Socket>,
-    closed_this_turn: usize,
+    closed_this_iteration: usize,
 }
 
 impl CloseQueue {
@@ -35,15 +35,15 @@ impl CloseQueue {
         if !self.is_empty() {
             self.close_within_budget(resources);
         }
-        self.closed_this_turn = 0;
+        self.closed_this_iteration = 0;
     }
 
     /// Closes the oldest sockets. A draining core closes all of them, because it may exit after any iteration.
     fn close_within_budget(&mut self, resources: &CoreResources) {
-        while (self.closed_this_turn < CLOSES_PER_TURN || resources.draining)
+        while (self.closed_this_iteration < CLOSES_PER_ITERATION || resources.draining)
             && let Some(socket) = self.sockets.pop_front()
         {
-            self.closed_this_turn += 1;
+            self.closed_this_iteration += 1;
             resources.process.release_connection(resources.core);
             socket.close();
         }

@@ -82,7 +82,7 @@ pub(in crate::engine) struct Core<S: Service> {
     /// The number of reloads that this core has applied.
     reloads: u64,
     /// When the last poll returned.
-    turn_began: Option<Duration>,
+    iteration_began: Option<Duration>,
 }
 
 impl<S: Service> Core<S> {
@@ -126,7 +126,7 @@ impl<S: Service> Core<S> {
             batch: None,
             drain: None,
             reloads: 0,
-            turn_began: None,
+            iteration_began: None,
         })
     }
 
@@ -247,11 +247,11 @@ impl<S: Service> Core<S> {
     // ── sleeping ──
 
     fn poll(&mut self, events: &mut Events) -> io::Result<()> {
-        let turn_ended = self.read_clock(Some(Duration::ZERO));
-        if let Some(began) = self.turn_began {
+        let iteration_ended = self.read_clock(Some(Duration::ZERO));
+        if let Some(began) = self.iteration_began {
             let Context { connections, resources, .. } = self.host.context_mut();
-            resources.metrics.turn_seconds.observe(turn_ended.saturating_sub(began));
-            connections.record_latency(turn_ended, resources);
+            resources.metrics.turn_seconds.observe(iteration_ended.saturating_sub(began));
+            connections.record_latency(iteration_ended, resources);
         }
 
         let begins_round = publish_ordering::begin_requested_sync_rounds(&mut self.host.context_mut().resources);
@@ -270,7 +270,7 @@ impl<S: Service> Core<S> {
         }
 
         // An unlimited sleep has no deadline to miss, so it is never treated as a stall.
-        self.turn_began = Some(self.read_clock(timeout));
+        self.iteration_began = Some(self.read_clock(timeout));
         self.host.context_mut().resources.clock.refresh_time_of_day();
         match result {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(()),

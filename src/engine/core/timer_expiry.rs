@@ -2,7 +2,7 @@
 //!
 //! - A connection with pending I/O is read and written before its timeout is enforced, because the awaited data may
 //!   have arrived while the process was busy or stopped. If I/O remains, the check is postponed again, at most
-//!   [`TURNS_MAX`] times, so that a client cannot postpone it for ever.
+//!   [`POSTPONEMENTS_MAX`] times, so that a client cannot postpone it for ever.
 //! - An alarm on a WebSocket that has already sent a message fires at once. Such an alarm does not wait for the peer,
 //!   and a paced update then costs only one check and one write.
 
@@ -17,10 +17,10 @@ use crate::engine::service::{ConnId, Service};
 
 /// How often a timeout may be postponed for pending I/O. This allows 16 MiB of input, which is more than the kernel
 /// buffers and more than any head or first message.
-const TURNS_MAX: usize = 64;
+const POSTPONEMENTS_MAX: usize = 64;
 /// The expired timers handled per iteration. Each may cause a write, so this is about half a millisecond. The others
 /// wait for the next iteration, so that a burst of heartbeats does not delay events.
-const TIMERS_PER_TURN: usize = 64;
+const TIMERS_PER_ITERATION: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct TimerExpiry {
@@ -36,7 +36,7 @@ pub(super) struct TimerExpiry {
 struct PostponedTimer {
     id: ConnId,
     /// The remaining postponements.
-    turns: usize,
+    postponements_left: usize,
 }
 
 impl TimerExpiry {
@@ -52,7 +52,7 @@ impl TimerExpiry {
         if !self.due.is_empty() {
             self.expired.extend(self.due.drain(..));
         }
-        let mut left = TIMERS_PER_TURN;
+        let mut left = TIMERS_PER_ITERATION;
         while left > 0
             && let Some(id) = self.expired.pop_front()
         {
@@ -62,7 +62,7 @@ impl TimerExpiry {
             }
             left -= 1;
             if schedule_io_before_timer(&mut conn, now) {
-                self.postponed.push(PostponedTimer { id, turns: TURNS_MAX });
+                self.postponed.push(PostponedTimer { id, postponements_left: POSTPONEMENTS_MAX });
             } else {
                 host.fire_timers(id);
             }
@@ -88,8 +88,8 @@ impl PostponedTimer {
             return true;
         }
         // Still being on a list means that the I/O exceeded one iteration's budget.
-        self.turns -= 1;
-        self.turns > 0 && has_pending_io(conn)
+        self.postponements_left -= 1;
+        self.postponements_left > 0 && has_pending_io(conn)
     }
 }
 

@@ -95,7 +95,7 @@ pub(in crate::engine) struct Mailbox<M> {
     /// The group and weight of the last received message, until it is subtracted from its lane's depth.
     taken: Option<(Group, UnprocessedBytes)>,
     /// The bytes that the service has reported as unprocessed, by group.
-    undone: [UnprocessedBytes; GROUPS],
+    unprocessed: [UnprocessedBytes; GROUPS],
     depths: Arc<MailDepths>,
 }
 
@@ -165,7 +165,7 @@ pub(in crate::engine) fn create_mailboxes<M: Mail>(
         fanout,
         destinations: Vec::new(),
         taken: None,
-        undone: [UnprocessedBytes::default(); GROUPS],
+        unprocessed: [UnprocessedBytes::default(); GROUPS],
         depths: Arc::clone(depths),
     });
     (mailboxes.collect(), to_fanout)
@@ -227,10 +227,10 @@ impl<M: Mail> Mailbox<M> {
     }
 
     /// Sets the bytes that the service has received for `group` but not yet processed.
-    pub(in crate::engine) fn set_unprocessed_bytes(&mut self, group: Group, undone: UnprocessedBytes) {
-        let before = std::mem::replace(&mut self.undone[group.index()], undone);
-        if before != undone {
-            self.update_depths(group, before, undone);
+    pub(in crate::engine) fn set_unprocessed_bytes(&mut self, group: Group, unprocessed: UnprocessedBytes) {
+        let before = std::mem::replace(&mut self.unprocessed[group.index()], unprocessed);
+        if before != unprocessed {
+            self.update_depths(group, before, unprocessed);
         }
     }
 

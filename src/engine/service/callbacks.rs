@@ -43,11 +43,11 @@ pub trait Service {
 
     /// Builds the error response for a request that the engine rejects. The engine then closes the connection. `conn`
     /// is set if the request has already been passed to [`Service::on_request`].
-    fn refusal(&self, fault: HttpError, conn: Option<ConnId>) -> Response;
+    fn refusal(&self, error: HttpError, conn: Option<ConnId>) -> Response;
 
     /// Returns a response to send instead of [`Service::refusal`] to a request that is refused only for now, with
     /// [`HttpError::Draining`] or [`HttpError::Busy`].
-    fn temporary_refusal(&self, fault: HttpError, head: &RequestHead<'_>) -> Option<Response>;
+    fn temporary_refusal(&self, error: HttpError, head: &RequestHead<'_>) -> Option<Response>;
 
     /// Handles a WebSocket message, or the notice that a connection's first message is too large. The service may
     /// overwrite the message's text.

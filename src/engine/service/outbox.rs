@@ -170,9 +170,9 @@ pub trait Outbox {
     /// Stores text in shared memory as one WebSocket frame, like [`Outbox::write_run`].
     fn write_text_run(&mut self, lane: Lane, text: &[u8]) -> Run;
     /// Queues shared bytes for a connection without copying. [`Outbox::unsent`] later reports `mark`, a number that the
-    /// service chooses. Returns [`Pushed::Full`] if the queue would exceed the limit that `room` selects. An empty
+    /// service chooses. Returns [`Pushed::Full`] if the queue would exceed the limit that `share` selects. An empty
     /// queue accepts a message of any size.
-    fn push_run(&mut self, conn: ConnId, run: Run, room: QueueShare, mark: u64) -> Pushed;
+    fn push_run(&mut self, conn: ConnId, run: Run, share: QueueShare, mark: u64) -> Pushed;
     /// Says how many of this core's consumers get the events that are pushed from now on. The engine shares its writes
     /// between small and large audiences. Set it back to 1 afterwards.
     fn set_audience(&mut self, consumers: usize);
@@ -224,7 +224,7 @@ pub trait Outbox {
     fn admits(&self, group: Group) -> Admits;
     /// Reports the bytes of inter-core messages that the service has queued for later. The value applies until the next
     /// report. These bytes count towards the limits of the inter-core queues, and so cause backpressure on every core.
-    fn tell_undone(&mut self, group: Group, undone: UnprocessedBytes);
+    fn tell_undone(&mut self, group: Group, unprocessed: UnprocessedBytes);
     /// Reports the size of newly accepted events. Call this once, when sending the events to the core that owns them.
     /// The engine uses the size to limit the group's publishing rate during backpressure.
     fn admitted(&mut self, group: Group, bytes: usize);

@@ -51,7 +51,7 @@ pub struct DisconnectRecord {
     /// The connection's transport: HTTP, SSE or WebSocket.
     pub kind: ConnectionKind,
     /// The client's declared identity.
-    pub who: ClientIdentity,
+    pub identity: ClientIdentity,
     /// The sender of the connection's latest request.
     pub client: ClientReport,
     /// The reason for the disconnect.

@@ -67,7 +67,7 @@ fn a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another() {
         });
         assert_eq!(server.disconnect_count(), 0);
         (read..published).for_each(|_| read_event());
-        wait_until("nobody waits any more", || fetch_admission_levels(&server) == "[Everything, Everything]");
+        wait_until("no publisher waits any more", || fetch_admission_levels(&server) == "[Everything, Everything]");
     }
 }
 
@@ -111,9 +111,13 @@ fn paused_publisher_resumes_without_polling_when_ingest_capacity_is_freed() {
             assert_eq!(reader.read_event(), Some(format!("1 {n}")), "another group's does not wait: {cores} cores");
         }
         let before = server.iteration_count();
-        assert!(!waiting.has_response_within(Duration::from_millis(200)), "there is no room");
+        assert!(!waiting.has_response_within(Duration::from_millis(200)), "the ingest queue is full");
         // Allow a few iterations for closing the previous publisher's connection.
-        assert!(server.iteration_count() - before <= 4, "{} turns of {cores} cores", server.iteration_count() - before);
+        assert!(
+            server.iteration_count() - before <= 4,
+            "{} iterations of {cores} cores",
+            server.iteration_count() - before
+        );
         server.release_held_ingest_mail();
         assert_eq!(waiting.read_response().0, 202);
         for event in [filler.as_str(), "0 waits"] {
@@ -135,11 +139,11 @@ fn publisher_paused_by_a_stalled_consumer_resumes_without_polling() {
             publisher.post("/publish/paced", &event);
             let before = server.iteration_count();
             let waits = !publisher.has_response_within(Duration::from_millis(100));
-            let turns = server.iteration_count() - before;
+            let iterations = server.iteration_count() - before;
             assert_eq!(publisher.read_response().0, 202);
             if waits {
                 // Receiving the body takes several iterations.
-                assert!(turns < 50, "{turns} turns of {cores} cores");
+                assert!(iterations < 50, "{iterations} iterations of {cores} cores");
                 break;
             }
         }

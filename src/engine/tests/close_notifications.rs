@@ -15,13 +15,13 @@ fn start_with_close_log(cores: usize, change: impl FnOnce(&mut Limits, &mut Sett
     let mut log = Log::default();
     let server = start_demo_server_with(cores, |limits, settings| {
         change(limits, settings);
-        log = Arc::clone(&settings.told);
+        log = Arc::clone(&settings.close_notifications);
     });
     (server, log)
 }
 
 fn logged_close_stages(log: &Log) -> Vec<CloseStage> {
-    log.lock().unwrap().iter().map(|told| told.end).collect()
+    log.lock().unwrap().iter().map(|notification| notification.end).collect()
 }
 
 #[test]
@@ -81,9 +81,9 @@ fn service_gets_on_closing_and_on_gone_once_per_connection_not_per_request() {
         let mut once = server.connect();
         once.send("GET /now HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         assert_eq!(once.read_response().0, 200);
-        let mut faulty = server.open_websocket();
-        faulty.send_frame(0x83, b"x");
-        assert_eq!(faulty.read_frame().0, 0x88);
+        let mut invalid = server.open_websocket();
+        invalid.send_frame(0x83, b"x");
+        assert_eq!(invalid.read_frame().0, 0x88);
         let mut asking = server.open_websocket();
         asking.send_frame(0x81, b"close");
         assert_eq!(asking.read_frame().0, 0x88);
@@ -94,11 +94,11 @@ fn service_gets_on_closing_and_on_gone_once_per_connection_not_per_request() {
         for client in &mut staying {
             assert!(!client.read_to_end().is_empty(), "said goodbye to");
         }
-        drop((kept, silent, once, faulty, asking, staying));
+        drop((kept, silent, once, invalid, asking, staying));
         assert_eq!(server.wait_for_exit(), Outcome::Drained);
         let mut by_connection: HashMap<_, Vec<CloseStage>> = HashMap::new();
-        for told in log.lock().unwrap().iter() {
-            by_connection.entry((told.core, told.conn)).or_default().push(told.end);
+        for notification in log.lock().unwrap().iter() {
+            by_connection.entry((notification.core, notification.conn)).or_default().push(notification.end);
         }
         assert_eq!(by_connection.len(), 8, "{cores} cores");
         assert!(

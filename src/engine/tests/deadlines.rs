@@ -16,9 +16,9 @@ fn service_deadline_wakes_an_idle_core_once_and_on_time() {
     });
     wait_until("deadlines come", || dues.lock().unwrap().len() >= COUNT);
     // An early wake-up would add an iteration. Allow two extra ones: the first, and one in progress.
-    let turns = server.metrics.sum(|core| core.turns.value());
+    let iterations = server.metrics.sum(|core| core.turns.value());
     let dues = dues.lock().unwrap().clone();
-    assert!(turns <= dues.len() as u64 + 2, "{turns} turns for {} deadlines", dues.len());
+    assert!(iterations <= dues.len() as u64 + 2, "{iterations} iterations for {} deadlines", dues.len());
     // A busy machine can delay any one wake-up, so check only the most punctual.
     let late = dues.iter().map(|(due, now)| now.0 - due.0).min();
     assert!(late.is_some_and(|late| late <= TIMER_TICK_MS), "{late:?} ms late at the best");

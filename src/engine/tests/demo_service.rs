@@ -63,7 +63,7 @@ pub(crate) struct Settings {
     /// The rules for WebSockets. `body_bytes_max` overrides both message size limits.
     pub(crate) rules: WebSocketRules,
     /// The number of slow consumers that were disconnected.
-    pub(crate) cuts: Arc<AtomicUsize>,
+    pub(crate) disconnects: Arc<AtomicUsize>,
     /// Events that the cores have delivered, counted once per core.
     pub(crate) delivered: Arc<AtomicUsize>,
     /// The interval of a repeating service timer. `None` disables the timer.
@@ -71,14 +71,14 @@ pub(crate) struct Settings {
     /// Each deadline of the service timer, and the time at which `on_turn` handled it.
     pub(crate) dues: Arc<Mutex<Vec<(Deadline, Now)>>>,
     /// Every call of `on_closing` and `on_gone`. The calls of each core are in order.
-    pub(crate) told: Arc<Mutex<Vec<CloseNotification>>>,
+    pub(crate) close_notifications: Arc<Mutex<Vec<CloseNotification>>>,
     /// Simulates an overloaded service. While this is set, group 0's ingest messages stay unprocessed and parked
     /// WebSockets stay parked. `GET /take` clears it.
     pub(crate) keeps_ingest: Arc<AtomicBool>,
     /// The number of each [`DemoMail::Numbered`] that was processed, and the core that received it.
     pub(crate) numbered: Arc<Mutex<Vec<(CoreId, usize)>>>,
     /// The milliseconds from `on_overflow` to the next `on_turn`, plus 1 so that 0 can mean "not measured yet".
-    pub(crate) turn_after_overflow: Arc<AtomicU64>,
+    pub(crate) iteration_after_overflow: Arc<AtomicU64>,
 }
 
 /// A record of one call of `on_closing` or `on_gone`.
@@ -113,14 +113,14 @@ impl Default for Settings {
                 },
                 slows: true,
             },
-            cuts: Arc::default(),
+            disconnects: Arc::default(),
             delivered: Arc::default(),
             deadline_interval: None,
             dues: Arc::default(),
-            told: Arc::default(),
+            close_notifications: Arc::default(),
             keeps_ingest: Arc::default(),
             numbered: Arc::default(),
-            turn_after_overflow: Arc::default(),
+            iteration_after_overflow: Arc::default(),
         }
     }
 }
@@ -135,7 +135,7 @@ pub(crate) struct DemoService {
     until_close: Vec<ConnId>,
     websockets: Vec<ConnId>,
     /// The WebSockets from `/socket/later`, whose messages are still accepted during a shutdown.
-    heard_late: Vec<ConnId>,
+    received_late: Vec<ConnId>,
     /// Requests that are answered in the next call of `on_turn`.
     later: Vec<ConnId>,
     /// Upgrades that are completed in the next call of `on_turn`.
@@ -246,7 +246,7 @@ impl DemoService {
         let mut last = Vec::new();
         encode_text(&mut last, b"too slow");
         out.outbox().cut(conn, &last, WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
-        self.settings.cuts.fetch_add(1, Ordering::Relaxed);
+        self.settings.disconnects.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -268,7 +268,7 @@ impl DemoService {
     }
 
     fn record_close_stage(&self, out: Out<'_>, conn: ConnId, end: CloseStage) {
-        self.settings.told.lock().unwrap().push(CloseNotification {
+        self.settings.close_notifications.lock().unwrap().push(CloseNotification {
             core: out.out().core(),
             conn,
             end,
@@ -280,7 +280,7 @@ impl DemoService {
 /// Sends an event to core 0, which orders all events.
 fn send_to_ordering_core(out: Out<'_>, event: &[u8]) {
     // The engine requires a capacity check before each send. Only `/publish/paced` waits for capacity, in `on_turn`.
-    let _room = out.ingest_room(CoreId(0), backpressure_group_for_event(event));
+    let _capacity = out.ingest_room(CoreId(0), backpressure_group_for_event(event));
     out.mail_ingest(CoreId(0), DemoMail::Admit(event.into()));
 }
 
@@ -374,7 +374,7 @@ impl Service for DemoService {
             ("GET", "/socket/later") => {
                 let upgrade = self.accept_websocket_upgrade(conn, [b'x'; 28]);
                 self.upgrades.push((conn, upgrade));
-                self.heard_late.push(conn);
+                self.received_late.push(conn);
                 Verdict::Later
             }
             _ => Verdict::Respond(text_response(404, b"".as_slice())),
@@ -396,8 +396,8 @@ impl Service for DemoService {
         }
     }
 
-    fn refusal(&self, fault: HttpError, conn: Option<ConnId>) -> Response {
-        let status = match fault {
+    fn refusal(&self, error: HttpError, conn: Option<ConnId>) -> Response {
+        let status = match error {
             HttpError::Malformed(_) => 400,
             HttpError::Version => 505,
             HttpError::UriTooLong => 414,
@@ -407,7 +407,7 @@ impl Service for DemoService {
             HttpError::Timeout => 408,
             HttpError::Busy | HttpError::NoRoom | HttpError::Draining => 503,
         };
-        text_response(status, format!("{fault:?} {}", conn.is_some()).into_bytes())
+        text_response(status, format!("{error:?} {}", conn.is_some()).into_bytes())
     }
 
     fn on_message(&mut self, out: Out<'_>, conn: ConnId, message: Message<'_>) -> Flow {
@@ -491,7 +491,7 @@ impl Service for DemoService {
             out.outbox().respond(conn, text_response(202, b"".as_slice()));
         }
         if let Some(overflow_at) = self.overflow_at.take() {
-            self.settings.turn_after_overflow.store(1 + out.out().now().0 - overflow_at.0, Ordering::Relaxed);
+            self.settings.iteration_after_overflow.store(1 + out.out().now().0 - overflow_at.0, Ordering::Relaxed);
         }
         for conn in self.later.drain(..) {
             out.outbox().respond(conn, text_response(200, b"later".as_slice()));
@@ -532,7 +532,7 @@ impl Service for DemoService {
     fn hears_late(&self, input: LateInput<'_>) -> bool {
         match input {
             LateInput::Request(head) => ["/now", "/socket/later"].contains(&head.target),
-            LateInput::Message(conn) => self.heard_late.contains(&conn),
+            LateInput::Message(conn) => self.received_late.contains(&conn),
         }
     }
 

@@ -43,7 +43,7 @@ fn run_descriptor_exhaustion_scenario() {
         clients.push(client);
     }
     before.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(before.read_response().0, 200, "who was there before is served");
+    assert_eq!(before.read_response().0, 200, "an existing connection is still served");
 
     rlimit::setrlimit(Resource::NOFILE, hard, hard).unwrap();
     let mut after = server.connect();

@@ -83,7 +83,7 @@ fn drain_completes_an_upload_in_flight_and_rejects_a_new_request() {
         |n| n >= (head.len() + 2 + 11) as u64,
     );
     server.request_stop();
-    wait_until("nobody is let in any more", || TcpStream::connect(server.address).is_err());
+    wait_until("the port is closed", || TcpStream::connect(server.address).is_err());
     upload.send("llo");
     assert_eq!(upload.read_response(), (200, b"hello".to_vec()));
     late.send("TP/1.1\r\nHost: x\r\n\r\n");

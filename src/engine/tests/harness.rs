@@ -22,7 +22,7 @@ pub(crate) struct Server {
     engine: Option<Engine>,
     pub(crate) address: SocketAddr,
     pub(crate) metrics: Metrics,
-    cuts: Arc<AtomicUsize>,
+    disconnects: Arc<AtomicUsize>,
 }
 
 pub(crate) fn start_demo_server(cores: usize) -> Server {
@@ -34,9 +34,9 @@ pub(crate) fn start_demo_server_with(cores: usize, change: impl FnOnce(&mut Limi
     let mut settings = Settings::default();
     change(&mut limits, &mut settings);
     settings.rules.queue_bytes_max = settings.rules.queue_bytes_max.min(limits.write_queue_bytes_max);
-    let cuts = settings.cuts.clone();
+    let disconnects = settings.disconnects.clone();
     let server = start_with_service(cores, limits, &Metrics::new(cores), |_| DemoService::new(settings.clone()));
-    server.with_disconnect_counter(cuts)
+    server.with_disconnect_counter(disconnects)
 }
 
 /// Starts an engine, and calls `service` to create each core's service.
@@ -77,12 +77,12 @@ pub(crate) fn start_bound_engine<S: Service + Send + 'static>(
     }
     let engine = bound.start(service).unwrap();
     let address = tcp_address(engine.address());
-    Server { address, engine: Some(engine), metrics: metrics.clone(), cuts: Arc::default() }
+    Server { address, engine: Some(engine), metrics: metrics.clone(), disconnects: Arc::default() }
 }
 
 impl Server {
-    fn with_disconnect_counter(mut self, cuts: Arc<AtomicUsize>) -> Self {
-        self.cuts = cuts;
+    fn with_disconnect_counter(mut self, disconnects: Arc<AtomicUsize>) -> Self {
+        self.disconnects = disconnects;
         self
     }
 
@@ -122,7 +122,7 @@ impl Server {
 
     /// Returns the number of slow consumers that the service has started to disconnect.
     pub(crate) fn disconnect_count(&self) -> usize {
-        self.cuts.load(Ordering::Relaxed)
+        self.disconnects.load(Ordering::Relaxed)
     }
 
     /// Returns the total of all cores' event loop iterations, including those in progress.

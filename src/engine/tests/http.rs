@@ -206,7 +206,7 @@ fn client_over_the_connection_limit_gets_503_until_a_slot_is_free() {
 }
 
 #[test]
-fn uploads_that_exceed_the_receive_memory_budget_are_accepted_in_turn() {
+fn uploads_that_exceed_the_receive_memory_budget_are_accepted_one_after_another() {
     let server = start_demo_server_with(2, |limits, _| limits.receiving_bytes_max = 100 << 10);
     let threads: Vec<_> = (0..8)
         .map(|n| {
@@ -279,9 +279,9 @@ fn service_sees_the_wall_clock_time_of_the_current_iteration() {
         // Any iteration in progress began before this time, so a stale clock would fail the check.
         let before = nanos();
         client.send("GET /time HTTP/1.1\r\nHost: x\r\n\r\n");
-        let told: u128 = String::from_utf8(client.read_response().1).unwrap().parse().unwrap();
-        assert!((before..=nanos()).contains(&told) && told > last, "{told} asked for at {before}");
-        last = told;
+        let reported: u128 = String::from_utf8(client.read_response().1).unwrap().parse().unwrap();
+        assert!((before..=nanos()).contains(&reported) && reported > last, "{reported} asked for at {before}");
+        last = reported;
     }
 }
 
@@ -329,7 +329,7 @@ fn per_request_headers_and_metric_label_apply_to_every_kind_of_response() {
 #[test]
 fn rejection_includes_the_connection_id_only_if_the_service_saw_the_request() {
     let server = start_demo_server_with(1, |_, settings| settings.body_bytes_max = 1000);
-    for (request, heard) in [
+    for (request, is_dispatched) in [
         ("POST /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 1001\r\n\r\n", true),
         ("POST /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n", true),
         ("GET /now HTTP/1.1\r\nHost: x\r\nExpect: tea\r\n\r\n", false),
@@ -343,7 +343,7 @@ fn rejection_includes_the_connection_id_only_if_the_service_saw_the_request() {
         client.send(request);
         let (_, text) = client.read_response();
         let text = String::from_utf8(text).unwrap();
-        assert!(text.ends_with(&heard.to_string()), "{request}: {text}");
+        assert!(text.ends_with(&is_dispatched.to_string()), "{request}: {text}");
     }
 }
 

@@ -71,7 +71,7 @@ fn mail_and_clients_that_arrive_before_the_start_are_served_after_it() {
     .unwrap()
     .join()
     .unwrap();
-    assert!(!client.has_response_within(Duration::from_millis(50)), "nobody serves it yet");
+    assert!(!client.has_response_within(Duration::from_millis(50)), "no core runs yet");
     let _server = start_bound_engine(bound, &metrics, |_| {
         assert_eq!(metrics.sum(|core| core.accepted.value()), 0);
         DemoService::new(settings.clone())

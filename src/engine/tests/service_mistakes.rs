@@ -60,10 +60,10 @@ fn core_runs_another_iteration_without_sleeping_after_a_backlog_overflow() {
         publisher.publish(&filler);
         wait_until("the core sleeps", sleeps);
     }
-    let turn = || settings.turn_after_overflow.load(Ordering::Relaxed);
-    wait_until("a turn", || turn() > 0);
+    let delay_ms = || settings.iteration_after_overflow.load(Ordering::Relaxed);
+    wait_until("an iteration has followed", || delay_ms() > 0);
     // If the core had slept, its next timer would have woken it after 500 ms.
-    assert!(turn() < 250, "{} ms", turn());
+    assert!(delay_ms() < 250, "{} ms", delay_ms());
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn drain_with_unanswered_request() {
     let mut client = server.connect();
     client.send(request);
     server.wait_until_metric(
-        "it is asked",
+        "the request has been read",
         |core| core.network_receive_bytes.value(),
         |bytes| bytes == request.len() as u64,
     );

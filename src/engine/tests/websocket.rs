@@ -200,7 +200,7 @@ fn server_close_waits_for_the_peers_close_frame() {
     client.send_frame(TEXT, b"close");
     let (first, payload) = client.read_frame();
     assert_eq!((first, payload.as_slice()), (CLOSE, b"\x03\xe8asked".as_slice()));
-    client.send_frame(TEXT, b"nobody hears this");
+    client.send_frame(TEXT, b"this is discarded");
     client.send_frame(CLOSE, b"\x03\xe8");
     assert!(client.read_to_end().is_empty());
     drop(client);
@@ -214,7 +214,11 @@ fn peer_that_never_answers_a_close_frame_is_disconnected() {
     let mut client = server.open_websocket();
     client.send_frame(TEXT, b"close");
     assert_eq!(client.read_frame().0, CLOSE);
-    server.wait_until_metric("cut", |core| core.connections.value(ConnectionKind::WebSocket), |n| n == 0);
+    server.wait_until_metric(
+        "the client is disconnected",
+        |core| core.connections.value(ConnectionKind::WebSocket),
+        |n| n == 0,
+    );
 }
 
 #[test]

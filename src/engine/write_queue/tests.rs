@@ -265,8 +265,8 @@ enum Step {
     SendFirstPiece,
     SetEncoded(usize),
     Detach(usize),
-    Cut,
-    EndTurn,
+    Truncate,
+    EndIteration,
 }
 
 fn arbitrary_step() -> impl Strategy<Value = Step> {
@@ -279,8 +279,8 @@ fn arbitrary_step() -> impl Strategy<Value = Step> {
         1 => (0..3_usize).prop_map(Step::Detach),
         1 => Just(Step::SendFirstPiece),
         1 => (0..2_usize).prop_map(Step::SetEncoded),
-        1 => Just(Step::Cut),
-        1 => Just(Step::EndTurn),
+        1 => Just(Step::Truncate),
+        1 => Just(Step::EndIteration),
     ]
 }
 
@@ -343,12 +343,12 @@ proptest! {
                     let age = blocks.seal_oldest_blocks_over_limit(keep * BLOCK_BYTES);
                     queue.move_to_backlog(&mut blocks, age);
                 }
-                Step::Cut => {
+                Step::Truncate => {
                     queue.truncate_at_message_boundary(&mut blocks, message_len);
                     model.truncate(begun);
                     inserted_end = inserted_end.min(begun);
                 }
-                Step::EndTurn => blocks.end_iteration(),
+                Step::EndIteration => blocks.end_iteration(),
             }
 
             prop_assert_eq!(queue.bytes(), model.len() + encoded);

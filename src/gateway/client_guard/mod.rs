@@ -32,7 +32,7 @@ use token_resolver::{DeferredToken, SharedAuth, TokenResolver};
 /// How often a core compares the wall clock, which may jump, with the earliest expiry.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of connection slots that one event loop iteration checks.
-pub(super) const CHECKS_PER_TURN: u32 = 1024;
+pub(super) const CHECKS_PER_ITERATION: u32 = 1024;
 
 const ADDRESS_FULL: &str = "AEP_ADDRESS_CONNECTIONS: too many connections from this IP address; close one and retry";
 const PRINCIPAL_FULL: &str =
@@ -47,12 +47,12 @@ pub(super) struct Denial(AccessRefusal, Option<(&'static str, String)>);
 
 impl Denial {
     /// Counts a refused token, and returns its denial.
-    fn from_token_error(out: &dyn Outbox, fault: TokenError) -> Self {
-        out.metrics().tokens_refused.increment(fault.metric_label());
-        if let TokenError::Unavailable(reason, seconds) = fault {
+    fn from_token_error(out: &dyn Outbox, error: TokenError) -> Self {
+        out.metrics().tokens_refused.increment(error.metric_label());
+        if let TokenError::Unavailable(reason, seconds) = error {
             return Self(AccessRefusal::Unverifiable(reason), Some(("retry-after", seconds.to_string())));
         }
-        let challenge = format!("Bearer error=\"invalid_token\", error_description=\"{}\"", fault.reason());
+        let challenge = format!("Bearer error=\"invalid_token\", error_description=\"{}\"", error.reason());
         Self(AccessRefusal::InvalidToken, Some(("www-authenticate", challenge)))
     }
 
@@ -136,14 +136,14 @@ impl ClientGuard {
         conn: ConnId,
         token: &[u8],
     ) -> Option<Result<Arc<ScopedToken>, Denial>> {
-        Some(self.tokens.resolve(out, conn, token)?.map_err(|fault| {
+        Some(self.tokens.resolve(out, conn, token)?.map_err(|error| {
             debug!(
                 conn = %ConnName(out.core(), conn),
-                reason = fault.reason(),
+                reason = error.reason(),
                 client = out.client_report(conn).address_for_log(),
                 "token refused"
             );
-            Denial::from_token_error(out, fault)
+            Denial::from_token_error(out, error)
         }))
     }
 
@@ -309,7 +309,7 @@ impl ClientGuard {
         }
 
         let Some(first) = self.scan else { return Vec::new() };
-        let end = first + CHECKS_PER_TURN;
+        let end = first + CHECKS_PER_ITERATION;
         let now_ms = unix_millis(out.time_of_day());
         let mut lapsed = Vec::new();
         self.scan = (end < self.requests.slot_count()).then_some(end);

@@ -21,13 +21,13 @@ pub(crate) enum BatchFormatError {
 }
 
 impl BatchFormatError {
-    /// Examines a text that should have been one event. `fault` is its JSON error, if it has one.
+    /// Examines a text that should have been one event. `error` is its JSON error, if it has one.
     #[cold]
-    pub(crate) fn detect_in_event(text: &[u8], fault: Option<&JsonError>) -> Option<Self> {
+    pub(crate) fn detect_in_event(text: &[u8], error: Option<&JsonError>) -> Option<Self> {
         match prefix_to_inspect(text).trim_ascii_start().split_first()? {
             // A log line such as `[INFO] started` is not an array.
-            (b'[', rest) if fault.is_none() || matches!(rest.trim_ascii_start(), [] | [b'{', ..]) => Some(Self::Array),
-            (b'{', _) => Self::detect_in_object(text, fault?),
+            (b'[', rest) if error.is_none() || matches!(rest.trim_ascii_start(), [] | [b'{', ..]) => Some(Self::Array),
+            (b'{', _) => Self::detect_in_object(text, error?),
             _ => None,
         }
     }
@@ -40,10 +40,10 @@ impl BatchFormatError {
         Self::detect_in_event(line, scan(line).err().as_ref())
     }
 
-    fn detect_in_object(text: &[u8], fault: &JsonError) -> Option<Self> {
-        let (before, after) = text.split_at_checked(fault.at)?;
+    fn detect_in_object(text: &[u8], error: &JsonError) -> Option<Self> {
+        let (before, after) = text.split_at_checked(error.at)?;
         let mut gap = before.iter().rev().take(WINDOW_BYTES).take_while(|byte| byte.is_ascii_whitespace());
-        match (fault.kind, after.first()) {
+        match (error.kind, after.first()) {
             (JsonErrorKind::Trailing, Some(b',')) => Some(Self::CommaSeparated),
             (JsonErrorKind::Trailing, Some(b'{')) if gap.any(|byte| *byte == b'\n') => Some(Self::SeveralLines),
             (JsonErrorKind::Trailing, Some(b'{')) => Some(Self::OneLine),

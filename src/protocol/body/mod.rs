@@ -130,11 +130,11 @@ impl BodyLines {
         self.line.end + 1 >= self.body.len()
     }
 
-    /// Describes the current line's `error`, with advice if the body is a batch in the wrong format. `fault` is the
-    /// line's JSON error, if it has one.
+    /// Describes the current line's `error`, with advice if the body is a batch in the wrong format. `json_error` is
+    /// the line's JSON error, if it has one.
     #[cold]
-    pub(crate) fn describe_error(&self, error: &dyn Display, fault: Option<&JsonError>) -> String {
-        match self.current_line().and_then(|(_, line)| BatchFormatError::detect_in_event(line, fault)) {
+    pub(crate) fn describe_error(&self, error: &dyn Display, json_error: Option<&JsonError>) -> String {
+        match self.current_line().and_then(|(_, line)| BatchFormatError::detect_in_event(line, json_error)) {
             // No line continues the event, so it is truncated.
             Some(BatchFormatError::Unfinished) if self.is_last() => error.to_string(),
             Some(mistake) => format!("{error}: {}", mistake.advice()),

@@ -55,8 +55,8 @@ fn expected_pushes<const N: usize>(pushes: [(&str, u64); N]) -> Vec<(String, u64
 fn adjacent_frames_are_queued_with_one_push_per_member() {
     let mut out = StalledStreams::new();
     let mut group = group_with_members(&[7, 8, 9]);
-    for (turn, mark) in [["one", "2", "iii"], ["4", "five", "vi"]].into_iter().zip([7, 14]) {
-        for frame in turn {
+    for (frames, mark) in [["one", "2", "iii"], ["4", "five", "vi"]].into_iter().zip([7, 14]) {
+        for frame in frames {
             let run = out.write(0, frame);
             group.add_frame(run, QueueShare::Unreserved);
         }
@@ -64,7 +64,7 @@ fn adjacent_frames_are_queued_with_one_push_per_member() {
         let settled = group.flush(&mut out.0);
         assert_eq!((settled.queued, settled.behind), (9, vec![]));
         for slot in [7, 8, 9] {
-            assert_eq!(out.take_pushes(slot), expected_pushes([(&turn.concat(), mark)]), "{slot}");
+            assert_eq!(out.take_pushes(slot), expected_pushes([(&frames.concat(), mark)]), "{slot}");
         }
         group.recycle_frame_vector(settled.pieces);
         assert!(group.is_flushed(), "frames must not be pushed twice");
@@ -135,9 +135,9 @@ fn frame_uses_the_queue_reserve_only_if_allowed() {
     let mut group = group_with_members(&[7, 8]);
     out.queue(7).queued = UNRESERVED - 3;
     out.queue(8).queued = UNRESERVED - 2;
-    for (frame, room) in [("aaa", QueueShare::Unreserved), ("bbb", QueueShare::Whole)] {
+    for (frame, share) in [("aaa", QueueShare::Unreserved), ("bbb", QueueShare::Whole)] {
         let run = out.write(0, frame);
-        group.add_frame(run, room);
+        group.add_frame(run, share);
     }
     let settled = group.flush(&mut out.0);
     assert_eq!(out.take_pushes(7), expected_pushes([("aaa", 3), ("bbb", 6)]), "the second frame may use the reserve");

@@ -45,7 +45,7 @@ struct Block {
     number: u64,
     bytes: Vec<u8>,
     /// The offset at which this iteration's bytes begin.
-    turn: usize,
+    iteration_start: usize,
 }
 
 /// A message, with the size that it reported when it was sent.
@@ -80,7 +80,7 @@ pub(crate) struct SimOutbox<M> {
     pub(crate) mail: VecDeque<(bool, CoreId, SizedMail<M>)>,
     ingest_bytes: IngestBytes,
     /// The unprocessed bytes that the protocol last reported.
-    undone: UnprocessedBytes,
+    unprocessed: UnprocessedBytes,
     /// A hash of all client input and output, and of the order of inter-core messages.
     pub(crate) trace: DefaultHasher,
     /// The backpressure that [`Outbox::admits`] reports.
@@ -115,7 +115,7 @@ impl<M> SimOutbox<M> {
             metrics: CoreMetrics::default(),
             mail: VecDeque::new(),
             ingest_bytes,
-            undone: UnprocessedBytes::default(),
+            unprocessed: UnprocessedBytes::default(),
             trace: DefaultHasher::new(),
             admits: Admits::Everything,
             ingest_room: Admits::Everything,
@@ -151,7 +151,7 @@ impl<M> SimOutbox<M> {
 
     /// Returns the backpressure caused by this core's undelivered events.
     pub(crate) fn local_backpressure(&self) -> Admits {
-        Admits::for_queue_size(self.undone.fanout, self.limits.fanout_bytes_max())
+        Admits::for_queue_size(self.unprocessed.fanout, self.limits.fanout_bytes_max())
     }
 
     fn record_backpressure(&self, admits: Admits) -> Admits {
@@ -167,7 +167,7 @@ impl<M> SimOutbox<M> {
                 *block = Block { number: self.next_block, ..Block::default() };
                 self.next_block += 1;
             }
-            block.turn = block.bytes.len();
+            block.iteration_start = block.bytes.len();
         }
     }
 
@@ -188,7 +188,7 @@ impl<M> SimOutbox<M> {
         &mut self,
         conn: ConnId,
         bytes: usize,
-        room: Option<QueueShare>,
+        share: Option<QueueShare>,
     ) -> Result<&mut Socket, Pushed> {
         let queue_bytes_max = self.limits.write_queue_bytes_max;
         let is_request = self.sockets.get(&conn).is_some_and(|socket| socket.kind == SocketKind::Http);
@@ -197,15 +197,16 @@ impl<M> SimOutbox<M> {
         if let Some(refusal) = socket.refusals.pop_front() {
             return Err(refusal);
         }
-        let max = room.map_or(usize::MAX, |room| room.usable_bytes(socket.queue_bytes_max.unwrap_or(queue_bytes_max)));
+        let max =
+            share.map_or(usize::MAX, |share| share.usable_bytes(socket.queue_bytes_max.unwrap_or(queue_bytes_max)));
         if !socket.unbounded && socket.queued > 0 && socket.queued.saturating_add(bytes) > max {
             return Err(Pushed::Full);
         }
         Ok(socket)
     }
 
-    fn queue_unshared_bytes(&mut self, conn: ConnId, bytes: &[u8], mark: u64, room: Option<QueueShare>) -> Pushed {
-        match self.socket_with_capacity(conn, bytes.len(), room) {
+    fn queue_unshared_bytes(&mut self, conn: ConnId, bytes: &[u8], mark: u64, share: Option<QueueShare>) -> Pushed {
+        match self.socket_with_capacity(conn, bytes.len(), share) {
             Ok(socket) => {
                 socket.queue_unshared_output(bytes, mark);
                 Pushed::Queued
@@ -414,15 +415,15 @@ impl<M> Outbox for SimOutbox<M> {
         self.write_run(lane, &encode_text_frame(text))
     }
 
-    fn push_run(&mut self, conn: ConnId, run: Run, room: QueueShare, mark: u64) -> Pushed {
+    fn push_run(&mut self, conn: ConnId, run: Run, share: QueueShare, mark: u64) -> Pushed {
         let block = &self.blocks[usize::try_from(run.block & 0xff).unwrap()];
         let start = run.start as usize;
         assert!(
-            block.number == run.block >> 8 && start >= block.turn,
+            block.number == run.block >> 8 && start >= block.iteration_start,
             "a run must be used in the iteration that wrote it"
         );
         let bytes = block.bytes[start..start + run.len as usize].to_vec();
-        match self.socket_with_capacity(conn, bytes.len(), Some(room)) {
+        match self.socket_with_capacity(conn, bytes.len(), Some(share)) {
             Ok(socket) => {
                 socket.queue_output(&bytes, run, mark);
                 if let Some(calls) = &mut self.calls {
@@ -528,10 +529,10 @@ impl<M> Outbox for SimOutbox<M> {
         }
     }
 
-    fn tell_undone(&mut self, _group: Group, undone: UnprocessedBytes) {
-        let before = std::mem::replace(&mut self.undone, undone);
+    fn tell_undone(&mut self, _group: Group, unprocessed: UnprocessedBytes) {
+        let before = std::mem::replace(&mut self.unprocessed, unprocessed);
         let bytes = &self.ingest_bytes[usize::from(self.core.0)];
-        bytes.fetch_add(undone.ingest, Ordering::Relaxed);
+        bytes.fetch_add(unprocessed.ingest, Ordering::Relaxed);
         bytes.fetch_sub(before.ingest, Ordering::Relaxed);
     }
 

@@ -263,13 +263,13 @@ mod tests {
     fn decode_in_pieces(
         framing: Framing,
         bytes: &[u8],
-        cuts: impl IntoIterator<Item = usize>,
+        splits: impl IntoIterator<Item = usize>,
         bytes_max: usize,
     ) -> Outcome {
         let mut decoder = BodyDecoder::new(framing);
         let mut content = Vec::new();
         let mut start = 0;
-        for end in cuts.into_iter().chain([bytes.len()]) {
+        for end in splits.into_iter().chain([bytes.len()]) {
             let progress = decoder.decode(&bytes[start..end.max(start)], bytes_max, &mut content)?;
             start += progress.consumed;
             assert_eq!(progress.done, decoder.is_done());
@@ -285,8 +285,8 @@ mod tests {
     fn decode(framing: Framing, bytes: impl AsRef<[u8]>) -> Outcome {
         let bytes = bytes.as_ref();
         let whole = decode_in_pieces(framing, bytes, [], BYTES_MAX);
-        for cut in 0..bytes.len() {
-            assert_eq!(decode_in_pieces(framing, bytes, [cut], BYTES_MAX), whole, "cut at {cut}: {bytes:?}");
+        for split in 0..bytes.len() {
+            assert_eq!(decode_in_pieces(framing, bytes, [split], BYTES_MAX), whole, "split at {split}: {bytes:?}");
         }
         assert_eq!(decode_in_pieces(framing, bytes, 0..bytes.len(), BYTES_MAX), whole, "byte by byte: {bytes:?}");
         if whole != Err(BodyError::TooLarge) {
@@ -440,7 +440,7 @@ mod tests {
         #[test]
         fn encoded_chunks_decode_to_their_content_however_they_are_split(
             chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..40), 0..8),
-            mut cuts in proptest::collection::vec(0_usize..400, 0..8),
+            mut splits in proptest::collection::vec(0_usize..400, 0..8),
         ) {
             let mut bytes = Vec::new();
             for chunk in &chunks {
@@ -449,9 +449,9 @@ mod tests {
             bytes.extend_from_slice(LAST_CHUNK);
             let end = bytes.len();
             bytes.extend_from_slice(b"GET / HTTP/1.1\r\n");
-            cuts.iter_mut().for_each(|cut| *cut %= bytes.len());
-            cuts.sort_unstable();
-            prop_assert_eq!(decode_in_pieces(Framing::Chunked, &bytes, cuts, usize::MAX), Ok(Some((chunks.concat(), end))));
+            splits.iter_mut().for_each(|split| *split %= bytes.len());
+            splits.sort_unstable();
+            prop_assert_eq!(decode_in_pieces(Framing::Chunked, &bytes, splits, usize::MAX), Ok(Some((chunks.concat(), end))));
         }
 
         #[test]

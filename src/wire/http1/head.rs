@@ -163,7 +163,7 @@ enum HeadLines {
     Complete,
     Incomplete,
     /// The line at `line_start` is invalid.
-    Fault(HeadError),
+    Invalid(HeadError),
 }
 
 impl HeadSearch {
@@ -176,25 +176,25 @@ impl HeadSearch {
         }
 
         let window = bytes.get(..limits.head_bytes_max).unwrap_or(bytes);
-        let fault = match self.find_head_end(window) {
+        let error = match self.find_head_end(window) {
             HeadLines::Complete => {
                 let consumed = self.line_start;
                 let lines = window.get(self.start..consumed).unwrap_or_default();
                 *self = Self::default();
                 return match RequestHead::from_lines(lines) {
                     Ok(value) => Decoded::Done { value, consumed },
-                    Err(fault) => Decoded::Invalid(fault),
+                    Err(error) => Decoded::Invalid(error),
                 };
             }
-            HeadLines::Fault(fault) => Some(fault),
+            HeadLines::Invalid(error) => Some(error),
             HeadLines::Incomplete if window.len() < limits.head_bytes_max => None,
             HeadLines::Incomplete if self.lines == 0 => Some(HeadError::UriTooLong),
             HeadLines::Incomplete => Some(HeadError::HeadTooLarge),
         };
 
         // Report the earliest error in the input, whether `validate_new_lines` or `find_head_end` found it.
-        match self.validate_new_lines(window).err().or(fault) {
-            Some(fault) => Decoded::Invalid(fault),
+        match self.validate_new_lines(window).err().or(error) {
+            Some(error) => Decoded::Invalid(error),
             None => Decoded::Need,
         }
     }
@@ -211,29 +211,31 @@ impl HeadSearch {
         while let Some(found) = window.get(self.scanned..).and_then(|rest| memchr2(b'\r', b'\n', rest)) {
             self.scanned += found;
             if window.get(self.scanned) == Some(&b'\n') {
-                return HeadLines::Fault(HeadError::Malformed("a request or header line ends in LF instead of CR LF"));
+                return HeadLines::Invalid(HeadError::Malformed(
+                    "a request or header line ends in LF instead of CR LF",
+                ));
             }
             match window.get(self.scanned + 1) {
                 None => return HeadLines::Incomplete,
                 Some(b'\n') => {}
-                Some(_) => return HeadLines::Fault(HeadError::Malformed("the headers contain a CR without LF")),
+                Some(_) => return HeadLines::Invalid(HeadError::Malformed("the headers contain a CR without LF")),
             }
 
             let next_line = self.scanned + 2;
             if self.line_start < self.scanned {
                 let first = window.get(self.line_start);
                 if self.lines > 0 && matches!(first, Some(b' ' | b'\t')) {
-                    return HeadLines::Fault(HeadError::Malformed("a header line begins with whitespace"));
+                    return HeadLines::Invalid(HeadError::Malformed("a header line begins with whitespace"));
                 }
                 if self.lines > HEADER_FIELDS_MAX {
-                    return HeadLines::Fault(HeadError::TooManyFields);
+                    return HeadLines::Invalid(HeadError::TooManyFields);
                 }
                 self.lines += 1;
             } else if self.lines > 0 {
                 self.line_start = next_line;
                 return HeadLines::Complete;
             } else if self.start > 0 {
-                return HeadLines::Fault(HeadError::Malformed("more than one empty line before the request line"));
+                return HeadLines::Invalid(HeadError::Malformed("more than one empty line before the request line"));
             } else {
                 self.start = next_line;
                 self.checked = next_line;
@@ -327,7 +329,7 @@ mod tests {
     enum Outcome {
         Head { line: String, framing: Framing, keep_alive: bool, expect: (bool, bool), fields: String, consumed: usize },
         Need,
-        Fault(HeadError),
+        Invalid(HeadError),
     }
 
     fn to_comparable_outcome(decoded: Decoded<RequestHead<'_>, HeadError>) -> Outcome {
@@ -346,7 +348,7 @@ mod tests {
                 consumed,
             },
             Decoded::Need => Outcome::Need,
-            Decoded::Invalid(fault) => Outcome::Fault(fault),
+            Decoded::Invalid(error) => Outcome::Invalid(error),
         }
     }
 
@@ -354,11 +356,11 @@ mod tests {
         to_comparable_outcome(HeadSearch::default().decode(bytes, limits))
     }
 
-    /// Decodes `bytes` in pieces that end at `cuts`, and returns the first definite outcome.
-    fn decode_in_pieces(bytes: &[u8], cuts: impl IntoIterator<Item = usize>, limits: &HeadLimits) -> Outcome {
+    /// Decodes `bytes` in pieces that end at `splits`, and returns the first definite outcome.
+    fn decode_in_pieces(bytes: &[u8], splits: impl IntoIterator<Item = usize>, limits: &HeadLimits) -> Outcome {
         let mut search = HeadSearch::default();
-        for cut in cuts {
-            match to_comparable_outcome(search.decode(&bytes[..cut], limits)) {
+        for split in splits {
+            match to_comparable_outcome(search.decode(&bytes[..split], limits)) {
                 Outcome::Need => {}
                 decided => return decided,
             }
@@ -370,11 +372,11 @@ mod tests {
     fn decode(bytes: impl AsRef<[u8]>) -> Outcome {
         let bytes = bytes.as_ref();
         let whole = decode_in_one_piece(bytes, &LIMITS);
-        for cut in 0..bytes.len() {
+        for split in 0..bytes.len() {
             assert_eq!(
-                decode_in_pieces(bytes, [cut], &LIMITS),
+                decode_in_pieces(bytes, [split], &LIMITS),
                 whole,
-                "cut at {cut}: {:?}",
+                "split at {split}: {:?}",
                 String::from_utf8_lossy(bytes)
             );
         }
@@ -388,7 +390,7 @@ mod tests {
     }
 
     fn is_malformed(bytes: impl AsRef<[u8]>) -> bool {
-        matches!(decode(bytes), Outcome::Fault(HeadError::Malformed(_)))
+        matches!(decode(bytes), Outcome::Invalid(HeadError::Malformed(_)))
     }
 
     #[test]
@@ -496,11 +498,11 @@ mod tests {
         for version in ["HTTP/0.9", "HTTP/1.2", "HTTP/2.0", "HTTP/2", "HTTP/3", "HTTP/11.1"] {
             assert_eq!(
                 decode(format!("GET / {version}\r\nHost: a\r\n\r\n")),
-                Outcome::Fault(HeadError::Version),
+                Outcome::Invalid(HeadError::Version),
                 "{version}"
             );
         }
-        assert_eq!(decode("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), Outcome::Fault(HeadError::Version));
+        assert_eq!(decode("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), Outcome::Invalid(HeadError::Version));
     }
 
     #[test]
@@ -568,7 +570,7 @@ mod tests {
         ] {
             assert!(is_malformed(bytes), "{bytes:?}");
         }
-        assert_eq!(decode("GET / HTTP/2.0\r\n"), Outcome::Fault(HeadError::Version));
+        assert_eq!(decode("GET / HTTP/2.0\r\n"), Outcome::Invalid(HeadError::Version));
         assert_eq!(decode("GET / HTTP/1.1\r\nHost: a\r\n"), Outcome::Need);
     }
 
@@ -579,17 +581,17 @@ mod tests {
         assert!(matches!(decode(head(padding)), Outcome::Head { .. }), "a head at the limit should be accepted");
         assert_eq!(
             decode(head(padding + 1)),
-            Outcome::Fault(HeadError::HeadTooLarge),
+            Outcome::Invalid(HeadError::HeadTooLarge),
             "a head over the limit should be refused"
         );
-        assert_eq!(decode(&head(padding + 1)[..LIMITS.head_bytes_max]), Outcome::Fault(HeadError::HeadTooLarge));
+        assert_eq!(decode(&head(padding + 1)[..LIMITS.head_bytes_max]), Outcome::Invalid(HeadError::HeadTooLarge));
         assert_eq!(decode(&head(padding + 1)[..LIMITS.head_bytes_max - 1]), Outcome::Need);
 
         let line = |padding: usize| format!("GET /{} HTTP/1.1\r\n", "x".repeat(padding));
         let padding = LIMITS.head_bytes_max - line(0).len();
-        assert_eq!(decode(line(padding)), Outcome::Fault(HeadError::HeadTooLarge), "a line that fills the head");
-        assert_eq!(decode(line(padding + 1)), Outcome::Fault(HeadError::UriTooLong));
-        assert_eq!(decode("x".repeat(LIMITS.head_bytes_max)), Outcome::Fault(HeadError::UriTooLong));
+        assert_eq!(decode(line(padding)), Outcome::Invalid(HeadError::HeadTooLarge), "a line that fills the head");
+        assert_eq!(decode(line(padding + 1)), Outcome::Invalid(HeadError::UriTooLong));
+        assert_eq!(decode("x".repeat(LIMITS.head_bytes_max)), Outcome::Invalid(HeadError::UriTooLong));
     }
 
     #[test]
@@ -598,8 +600,11 @@ mod tests {
         let head = |fields: usize| format!("GET / HTTP/1.0\r\n{}\r\n", "X: a\r\n".repeat(fields));
         assert!(matches!(decode_in_one_piece(head(HEADER_FIELDS_MAX).as_bytes(), &limits), Outcome::Head { .. }));
         let over = head(HEADER_FIELDS_MAX + 1);
-        assert_eq!(decode_in_one_piece(over.as_bytes(), &limits), Outcome::Fault(HeadError::TooManyFields));
-        assert_eq!(decode_in_pieces(over.as_bytes(), 0..over.len(), &limits), Outcome::Fault(HeadError::TooManyFields));
+        assert_eq!(decode_in_one_piece(over.as_bytes(), &limits), Outcome::Invalid(HeadError::TooManyFields));
+        assert_eq!(
+            decode_in_pieces(over.as_bytes(), 0..over.len(), &limits),
+            Outcome::Invalid(HeadError::TooManyFields)
+        );
     }
 
     /// Generates fragments of valid and invalid heads.

@@ -102,18 +102,18 @@ mod tests {
     #[test]
     fn close_body_yields_its_code_or_an_error() {
         let code = |number| Ok(CloseCode::from_wire(number));
-        let fault = |number| Err(CloseCode::from_wire(number));
+        let closes_with = |number| Err(CloseCode::from_wire(number));
         for (body, expected) in [
             (&b""[..], Ok(None)),
-            (b"\x03", fault(1002)),
+            (b"\x03", closes_with(1002)),
             (b"\x03\xe8", code(1000)),
             (b"\x03\xe8bye", code(1000)),
             (b"\x0f\xa0\xe2\x82\xac", code(4000)),
-            (b"\x03\xed", fault(1002)),
-            (b"\x03\xe8\xff\xfe", fault(1007)),
-            (b"\x03\xe8\xe2\x82", fault(1007)),
+            (b"\x03\xed", closes_with(1002)),
+            (b"\x03\xe8\xff\xfe", closes_with(1007)),
+            (b"\x03\xe8\xe2\x82", closes_with(1007)),
         ] {
-            assert_eq!(decode_close_code(body).map_err(|fault| Some(fault.code)), expected, "{body:02x?}");
+            assert_eq!(decode_close_code(body).map_err(|error| Some(error.code)), expected, "{body:02x?}");
         }
     }
 }

@@ -315,8 +315,8 @@ mod tests {
             let mut bytes = bytes.to_vec();
             bytes.extend_from_slice(b"mask");
             let value = FrameHead { fin: true, opcode: Opcode::Text, mask: *b"mask", payload_bytes };
-            for cut in 0..bytes.len() {
-                assert_eq!(decode_head_without_limits(&bytes[..cut]), Decoded::Need);
+            for split in 0..bytes.len() {
+                assert_eq!(decode_head_without_limits(&bytes[..split]), Decoded::Need);
             }
             let consumed = bytes.len();
             assert_eq!(decode_head_without_limits(&bytes), Decoded::Done { value, consumed });
@@ -341,8 +341,8 @@ mod tests {
             let text = vec![b'a'; len];
             encode_text(&mut frame, &text);
             assert_eq!(frame, [head, &text].concat());
-            for cut in 0..head.len() {
-                assert_eq!(frame_len(&frame[..cut]), None);
+            for split in 0..head.len() {
+                assert_eq!(frame_len(&frame[..split]), None);
             }
             assert_eq!(frame_len(head), Some(frame.len()));
             frame.extend_from_slice(b"\x81\x01a");

@@ -15,7 +15,7 @@ enum DecoderOutput {
     Pong,
     TooLarge,
     Close(Option<u16>),
-    Fault(u16),
+    Invalid(u16),
 }
 
 /// Checks that compressed input gives the same result however it is split, within the memory limit, and that a
@@ -36,7 +36,7 @@ pub fn fuzz_websocket_deflate(input: &[u8]) {
     deflate(Some(&mut new_compressor()), text.as_bytes(), &mut deflated);
     let frames =
         frame_as_compressed_message(deflated.strip_suffix(&SYNC_TAIL).expect("deflate flushes"), read.min(125));
-    let expected = if text.len() <= first_max { DecoderOutput::Text(text) } else { DecoderOutput::Fault(1009) };
+    let expected = if text.len() <= first_max { DecoderOutput::Text(text) } else { DecoderOutput::Invalid(1009) };
     assert_eq!(decode_frames_in_chunks(&frames, read, (first_max, first_max), false), [expected]);
 }
 
@@ -91,6 +91,6 @@ fn to_decoder_output(incoming: Incoming<'_>, bytes_max: usize) -> DecoderOutput 
         Incoming::Pong => DecoderOutput::Pong,
         Incoming::TooLarge => DecoderOutput::TooLarge,
         Incoming::Close(code) => DecoderOutput::Close(code.map(|code| code.value())),
-        Incoming::Fault(fault) => DecoderOutput::Fault(fault.code.value()),
+        Incoming::Invalid(error) => DecoderOutput::Invalid(error.code.value()),
     }
 }

@@ -35,15 +35,15 @@ mod tests {
     proptest! {
         #[test]
         fn unmasking_in_pieces_matches_the_rfc_definition(
-            payload in prop::collection::vec(any::<u8>(), 0..300), mask: [u8; 4], cuts in prop::collection::vec(0_usize..300, 0..6)
+            payload in prop::collection::vec(any::<u8>(), 0..300), mask: [u8; 4], splits in prop::collection::vec(0_usize..300, 0..6)
         ) {
             let expected: Vec<u8> = payload.iter().enumerate().map(|(i, byte)| byte ^ mask[i % 4]).collect();
             let mut pieces = payload.clone();
-            let mut cuts: Vec<usize> = cuts.into_iter().map(|cut| cut.min(payload.len())).collect();
-            cuts.extend([0, payload.len()]);
-            cuts.sort_unstable();
-            for cut in cuts.windows(2) {
-                unmask(&mut pieces[cut[0]..cut[1]], mask, cut[0]);
+            let mut splits: Vec<usize> = splits.into_iter().map(|split| split.min(payload.len())).collect();
+            splits.extend([0, payload.len()]);
+            splits.sort_unstable();
+            for split in splits.windows(2) {
+                unmask(&mut pieces[split[0]..split[1]], mask, split[0]);
             }
             prop_assert_eq!(pieces, expected);
         }

@@ -95,8 +95,8 @@ impl ReassemblyBuffer {
     pub(super) fn push(&mut self, piece: &[u8], bytes_max: usize) -> Result<(), WebSocketError> {
         let needed = self.bytes.len() + piece.len();
         if needed > self.bytes.capacity() {
-            let roomy = self.bytes.capacity().saturating_mul(2).max(GROWTH_MIN).min(bytes_max);
-            self.bytes.reserve_exact(roomy.max(needed) - self.bytes.len());
+            let doubled = self.bytes.capacity().saturating_mul(2).max(GROWTH_MIN).min(bytes_max);
+            self.bytes.reserve_exact(doubled.max(needed) - self.bytes.len());
         }
         self.bytes.extend_from_slice(piece);
         self.validate_utf8()

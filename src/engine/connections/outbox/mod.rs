@@ -35,20 +35,20 @@ pub(in crate::engine) struct Context<M> {
     pub(in crate::engine) resources: CoreResources,
     pub(in crate::engine) mailbox: Mailbox<M>,
     /// For each group, one bit per core whose ingest capacity the service has checked in this iteration.
-    asked: Cell<[u64; GROUPS]>,
+    checked_cores: Cell<[u64; GROUPS]>,
 }
 
 impl<M: Mail> Context<M> {
     pub(in crate::engine) fn new(resources: CoreResources, mailbox: Mailbox<M>) -> Self {
-        Self { connections: Connections::new(), resources, mailbox, asked: Cell::default() }
+        Self { connections: Connections::new(), resources, mailbox, checked_cores: Cell::default() }
     }
 }
 
 /// Sends the batched messages, resets the capacity checks and frees unreferenced delivery blocks.
 pub(in crate::engine) fn end_iteration<M: Mail>(context: &mut Context<M>) {
-    let Context { resources, mailbox, asked, .. } = context;
+    let Context { resources, mailbox, checked_cores, .. } = context;
     mailbox.send_batches();
-    asked.take();
+    checked_cores.take();
     if resources.input_charges.has_abandoned_messages() {
         release_abandoned_messages(resources, mailbox);
     }
@@ -83,8 +83,8 @@ fn find_open_connection<M: Mail>(context: &mut Context<M>, id: ConnId) -> Option
 fn queue_mail<M: Mail>(context: &mut Context<M>, to: CoreId, lane: SendLane, mail: M) {
     match lane {
         SendLane::Ingest => {
-            let asked = context.asked.get()[mail.group().index()] & core_bit(to) != 0;
-            debug_assert!(asked, "client input was sent without a check for capacity");
+            let is_checked = context.checked_cores.get()[mail.group().index()] & core_bit(to) != 0;
+            debug_assert!(is_checked, "client input was sent without a check for capacity");
             debug_assert!(
                 !context.mailbox.has_sent_ingest_end_marker(),
                 "only replies may be sent after the end of a lane"
@@ -322,11 +322,11 @@ impl<M: Mail> Outbox for Context<M> {
         self.resources.output.delivery_blocks().append_shared_with(lane, bytes_max, write)
     }
 
-    fn push_run(&mut self, conn: ConnId, run: Run, room: QueueShare, mark: u64) -> Pushed {
+    fn push_run(&mut self, conn: ConnId, run: Run, share: QueueShare, mark: u64) -> Pushed {
         if self.resources.delays_writes {
-            return self.connections.queue_with_write_delay(&mut self.resources, conn, run, room, mark);
+            return self.connections.queue_with_write_delay(&mut self.resources, conn, run, share, mark);
         }
-        self.connections.queue_shared_bytes(&mut self.resources, conn, run, Some(room), mark)
+        self.connections.queue_shared_bytes(&mut self.resources, conn, run, Some(share), mark)
     }
 
     fn set_audience(&mut self, consumers: usize) {
@@ -440,8 +440,8 @@ impl<M: Mail> Outbox for Context<M> {
         }
     }
 
-    fn tell_undone(&mut self, group: Group, undone: UnprocessedBytes) {
-        self.mailbox.set_unprocessed_bytes(group, undone);
+    fn tell_undone(&mut self, group: Group, unprocessed: UnprocessedBytes) {
+        self.mailbox.set_unprocessed_bytes(group, unprocessed);
     }
 
     fn admitted(&mut self, group: Group, bytes: usize) {
@@ -479,16 +479,16 @@ impl<M: Mail> Post<M> for Context<M> {
     }
 
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
-        let mut asked = self.asked.get();
-        asked[group.index()] |= core_bit(to);
-        self.asked.set(asked);
+        let mut checked_cores = self.checked_cores.get();
+        checked_cores[group.index()] |= core_bit(to);
+        self.checked_cores.set(checked_cores);
         backpressure::ingest_backpressure_level(&self.mailbox, to, group)
     }
 
     fn least_ingest_room(&self, group: Group) -> Admits {
-        let mut asked = self.asked.get();
-        asked[group.index()] = u64::MAX;
-        self.asked.set(asked);
+        let mut checked_cores = self.checked_cores.get();
+        checked_cores[group.index()] = u64::MAX;
+        self.checked_cores.set(checked_cores);
         backpressure::strictest_ingest_backpressure_level(&self.mailbox, group)
     }
 }

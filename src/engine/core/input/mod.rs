@@ -5,8 +5,8 @@
 //!
 //! - Buffered input is processed before the next read. A connection whose [`Connection::accepts_input`] is false is
 //!   skipped and keeps its readiness flag.
-//! - Reading stops at [`CONNECTION_BYTES_MAX`] per connection and [`TURN_BYTES_MAX`] in total. Connections with more
-//!   input stay on the list.
+//! - Reading stops at [`CONNECTION_BYTES_MAX`] per connection and [`ITERATION_BYTES_MAX`] in total. Connections with
+//!   more input stay on the list.
 //!
 //! [`Connection::accepts_input`]: crate::engine::connection::Connection::accepts_input
 
@@ -30,7 +30,7 @@ use crate::engine::service::{ConnId, Ending, Service};
 use crate::engine::socket::{Received, Socket};
 
 /// The input budget of one iteration, for all connections together.
-const TURN_BYTES_MAX: usize = 4 << 20;
+const ITERATION_BYTES_MAX: usize = 4 << 20;
 /// The time per iteration for TLS handshakes. Their cost depends on the key type, so a count would not limit it.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(1);
 
@@ -51,7 +51,7 @@ impl SocketReader {
         let context = host.context_mut();
         context.connections.retry_memory_waiters(&context.resources);
 
-        let mut left = TURN_BYTES_MAX;
+        let mut left = ITERATION_BYTES_MAX;
         let established = context.connections.work_lists().input().ready_count();
         for _ in 0..established {
             if left == 0 {
@@ -92,7 +92,7 @@ impl SocketReader {
                 conn.schedule_input_processing();
                 break;
             }
-            let room = match permit {
+            let bytes_max = match permit {
                 ReadPermit::Bytes(bytes) => bytes,
                 ReadPermit::Wait(shortage) => {
                     conn.wait_for_memory(shortage);
@@ -112,9 +112,9 @@ impl SocketReader {
             let bytes = if conn.socket.awaits_proxy_header() {
                 proxy_header::read_header(host, id, &mut self.buffer)
             } else if conn.socket.tls().is_some() {
-                self.tls.read_once(host, id, room)
+                self.tls.read_once(host, id, bytes_max)
             } else {
-                read_and_process(host, id, self.buffer.get_mut(..room).unwrap_or_default())
+                read_and_process(host, id, self.buffer.get_mut(..bytes_max).unwrap_or_default())
             };
             match bytes {
                 Some(bytes) => read += bytes,

@@ -22,12 +22,12 @@ pub(super) struct TlsReader {
 }
 
 impl TlsReader {
-    /// Reads up to `room` bytes and processes them. Returns their number, or `None` if no more will come.
+    /// Reads up to `bytes_max` bytes and processes them. Returns their number, or `None` if no more will come.
     pub(super) fn read_once<S: Service>(
         &mut self,
         host: &mut ServiceHost<S>,
         id: ConnId,
-        room: usize,
+        bytes_max: usize,
     ) -> Option<usize> {
         let tls = host.context().connections.get(id)?.socket.tls()?;
         if tls.has_peer_closed() {
@@ -42,8 +42,8 @@ impl TlsReader {
         }
         self.ciphertext[..held].copy_from_slice(tls.incomplete_record_bytes());
 
-        let room = room.clamp(READ_BYTES_MIN, CONNECTION_BYTES_MAX);
-        let read = read_from_socket(host, id, &mut self.ciphertext[held..held + room])?;
+        let bytes_max = bytes_max.clamp(READ_BYTES_MIN, CONNECTION_BYTES_MAX);
+        let read = read_from_socket(host, id, &mut self.ciphertext[held..held + bytes_max])?;
         if read == 0 {
             return Some(0);
         }

@@ -83,7 +83,7 @@ impl<S: Service> ServiceHost<S> {
         let limits = &*self.context().resources.limits;
         let head_limits = HeadLimits::from(limits);
         let head_until = self.now().after(limits.head_time);
-        let turn_began = self.context().resources.clock.precise_now();
+        let iteration_began = self.context().resources.clock.precise_now();
         let Some(mut conn) = self.find_connection(id) else { return (input.len(), false) };
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return (0, false) };
 
@@ -92,8 +92,8 @@ impl<S: Service> ServiceHost<S> {
         match step {
             HttpStep::Need if protocol.is_inflating() => return (used, used == input.len()),
             HttpStep::Need => {
-                // The head timeout starts at the first byte. A guest keeps the timeout that started when it was
-                // accepted.
+                // The head timeout starts at the first byte. An excess connection keeps the timeout that started when
+                // it was accepted.
                 if !had_begun && protocol.has_partial_head() && conn.flags.counted {
                     conn.set_deadline(head_until);
                 }
@@ -109,7 +109,7 @@ impl<S: Service> ServiceHost<S> {
                 }
             }
             HttpStep::Body { tag, body } => {
-                protocol.record_body_complete(turn_began);
+                protocol.record_body_complete(iteration_began);
                 let group = protocol.body_group();
                 conn.set_deadline(NEVER);
                 if conn.flags.peer_ended {
@@ -121,9 +121,9 @@ impl<S: Service> ServiceHost<S> {
                 }
                 self.call_service(|service, context| service.on_body(context, id, tag, body));
             }
-            HttpStep::Fault(fault) => {
+            HttpStep::Invalid(error) => {
                 self.log_unexpected_proxy_header(id, input);
-                self.reject_request(id, fault);
+                self.reject_request(id, error);
             }
             HttpStep::Abandon => conn.close_gracefully(Ending::ProtocolError),
         }
@@ -139,7 +139,7 @@ impl<S: Service> ServiceHost<S> {
 
         let mut conn = self.find_connection(id)?;
         conn.record_request(head);
-        let is_guest = !conn.flags.counted;
+        let is_excess = !conn.flags.counted;
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return None };
         if compresses {
             protocol.set_compression_offer(CompressionOffer::from_head(head));
@@ -156,7 +156,7 @@ impl<S: Service> ServiceHost<S> {
             self.reject_with_response(id, HttpError::Draining, response);
             return None;
         }
-        if is_guest && !self.service().answers_guests(head) {
+        if is_excess && !self.service().answers_guests(head) {
             self.context_mut().resources.metrics.refused.increment();
             let response = self.service().temporary_refusal(HttpError::Busy, head);
             self.reject_with_response(id, HttpError::Busy, response);
@@ -226,7 +226,7 @@ impl<S: Service> ServiceHost<S> {
                     conn.queue_ignoring_limit_and_close(|_, out| encode_interim_continue(out));
                 }
             }
-            Err(fault) => self.reject_request(id, fault),
+            Err(error) => self.reject_request(id, error),
         }
     }
 
@@ -262,9 +262,9 @@ impl<S: Service> ServiceHost<S> {
             WebSocketStep::Text(text) if is_passed_on => Message::Text(text),
             WebSocketStep::TooLarge if is_passed_on => Message::TooLarge,
             WebSocketStep::Text(_) | WebSocketStep::TooLarge | WebSocketStep::Done => return (used, false),
-            WebSocketStep::Fault(fault, ending) => {
+            WebSocketStep::Invalid(error, ending) => {
                 if let ProtocolState::WebSocket(protocol) = &conn.protocol {
-                    protocol.log_fault(*fault, conn.name(), &conn.client_report());
+                    protocol.log_error(*error, conn.name(), &conn.client_report());
                 }
                 if let Some(ending) = ending {
                     conn.close_gracefully(ending);

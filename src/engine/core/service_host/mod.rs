@@ -101,15 +101,15 @@ impl<S: Service> ServiceHost<S> {
     // ── refusals ──
 
     /// Sends an error response and closes the connection.
-    pub(super) fn reject_request(&mut self, id: ConnId, fault: HttpError) {
-        self.reject_with_response(id, fault, None);
+    pub(super) fn reject_request(&mut self, id: ConnId, error: HttpError) {
+        self.reject_with_response(id, error, None);
     }
 
     /// Refuses a request like [`ServiceHost::reject_request`], with `response` instead of the service's usual one.
     pub(super) fn reject_with_response(
         &mut self,
         id: ConnId,
-        fault: HttpError,
+        error: HttpError,
         response: Option<crate::engine::service::Response>,
     ) {
         let Some(mut conn) = self.context.connections.get_mut_with_resources(id, &mut self.context.resources) else {
@@ -117,7 +117,7 @@ impl<S: Service> ServiceHost<S> {
         };
         if conn.socket.is_handshaking() {
             // No response can be sent before the TLS handshake is complete.
-            conn.close_immediately(close_reason_for_error(fault));
+            conn.close_immediately(close_reason_for_error(error));
             return self.context.resources.metrics.tls_handshake_failures.increment();
         }
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return };
@@ -127,12 +127,12 @@ impl<S: Service> ServiceHost<S> {
             protocol.set_response_metadata(self.service.terms(None, Vec::new()));
         }
         let response =
-            response.unwrap_or_else(|| self.service.refusal(fault, protocol.is_request_dispatched().then_some(id)));
+            response.unwrap_or_else(|| self.service.refusal(error, protocol.is_request_dispatched().then_some(id)));
 
         if !has_valid_head {
             conn.forget_previous_sender();
         }
-        conn.respond(&response, close_reason_for_error(fault));
+        conn.respond(&response, close_reason_for_error(error));
     }
 
     /// Logs the cause if `input` is being refused because it starts with an unexpected PROXY protocol header.
@@ -151,13 +151,13 @@ impl<S: Service> ServiceHost<S> {
     /// Enforces the timeouts of a connection's upload. Returns whether the upload was rejected.
     pub(super) fn enforce_upload_timeouts(&mut self, id: ConnId) -> bool {
         let Some(mut conn) = self.find_connection(id) else { return false };
-        let (fault, close, ending) = match conn.check_upload_timeouts() {
+        let (error, close, ending) = match conn.check_upload_timeouts() {
             None | Some(UploadStatus::Good) => return false,
             Some(UploadStatus::TooSlow) => {
                 let reason = "AEP_BODY_TIME: timed out while receiving the message";
                 (HttpError::Timeout, WebSocketClose { code: 1008, reason }, Ending::Timeout)
             }
-            Some(UploadStatus::NoRoom) => {
+            Some(UploadStatus::OutOfMemory) => {
                 let reason = "AEP_RECEIVE_BYTES: receive buffers are full; reconnect and resend the message";
                 (HttpError::NoRoom, WebSocketClose { code: 1013, reason }, Ending::Refused)
             }
@@ -165,13 +165,13 @@ impl<S: Service> ServiceHost<S> {
 
         debug!(
             slot = id.slot,
-            ?fault,
+            fault = ?error,
             client = conn.client_report().address_for_log(),
             principal = conn.client_report().principal.as_deref(),
             "rejected a request body or message: the sender is too slow or the receive buffers are full"
         );
         if matches!(conn.protocol, ProtocolState::Http(_)) {
-            self.reject_request(id, fault);
+            self.reject_request(id, error);
         } else {
             conn.close_websocket(close, ending);
         }
@@ -195,7 +195,8 @@ impl<S: Service> ServiceHost<S> {
 
             let Some(id) = self.context.connections.work_lists_mut().pop_ended_connection() else { break };
             let resources = &mut self.context.resources;
-            let who = if resources.log.will_log_close(id) { self.service.who(id) } else { ClientIdentity::default() };
+            let identity =
+                if resources.log.will_log_close(id) { self.service.who(id) } else { ClientIdentity::default() };
             let Some(conn) = self.context.connections.remove(id, resources) else { continue };
 
             let ending = conn.close_state.reason().unwrap_or(Ending::Peer);
@@ -204,7 +205,7 @@ impl<S: Service> ServiceHost<S> {
             }
             resources.metrics.endings.increment(ending);
             resources.slow_consumers.on_removed(resources.core, id);
-            resources.log.log_closed(resources.core, id, &conn, ending, &who);
+            resources.log.log_closed(resources.core, id, &conn, ending, &identity);
 
             if conn.flags.counted {
                 self.closing.push(conn.socket, resources);
@@ -331,8 +332,8 @@ impl<S: Service> ServiceHost<S> {
     }
 }
 
-const fn close_reason_for_error(fault: HttpError) -> Ending {
-    match fault {
+const fn close_reason_for_error(error: HttpError) -> Ending {
+    match error {
         HttpError::Timeout => Ending::Timeout,
         HttpError::Busy | HttpError::NoRoom => Ending::Refused,
         HttpError::Draining => Ending::Drain,

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{PUBLISH, STREAM, TestCore, conn};
 use crate::base::time::Deadline;
-use crate::gateway::client_guard::CHECKS_PER_TURN;
+use crate::gateway::client_guard::CHECKS_PER_ITERATION;
 use crate::protocol::principal::TokenLapse::{Expired, Revoked};
 use crate::protocol::simulation::socket::SocketKind;
 
@@ -52,13 +52,13 @@ fn a_lapsed_stream_ends_only_once_its_response_has_begun() {
 fn a_long_scan_continues_at_once_and_finishes_before_the_next_begins() {
     let mut core = TestCore::start();
     core.admit(0, STREAM, &json!({"sub": "bob"}));
-    core.admit(CHECKS_PER_TURN, STREAM, &json!({"exp": 1}));
+    core.admit(CHECKS_PER_ITERATION, STREAM, &json!({"exp": 1}));
 
     assert_eq!(core.poll_at(1000), []);
     assert_eq!(core.guard.next_deadline(), Some(Deadline(0)));
 
     core.revoke_subject("bob");
-    assert_eq!(core.poll_at(1000), [(CHECKS_PER_TURN, Expired)]);
+    assert_eq!(core.poll_at(1000), [(CHECKS_PER_ITERATION, Expired)]);
     assert_eq!(core.poll_at(1000), [(0, Revoked)]);
 }
 

@@ -2,7 +2,7 @@
 
 use super::conn;
 use crate::base::time::Deadline;
-use crate::gateway::client_guard::CHECKS_PER_TURN;
+use crate::gateway::client_guard::CHECKS_PER_ITERATION;
 use crate::gateway::shared_token_users::SharedTokenUsers;
 use crate::protocol::simulation::outbox::SimOutbox;
 use crate::protocol::simulation::socket::SocketKind;
@@ -42,11 +42,11 @@ fn a_replacement_during_a_long_scan_causes_another_scan() {
     let out = SimOutbox::<()>::standalone();
     let mut users = SharedTokenUsers::new(1);
     users.attach_after_move(conn(0), 1);
-    users.attach_after_move(conn(CHECKS_PER_TURN), 0);
+    users.attach_after_move(conn(CHECKS_PER_ITERATION), 0);
     assert_eq!(users.take_revoked(&out), []);
 
     users.on_reload(2);
 
-    assert_eq!(users.take_revoked(&out), [conn(CHECKS_PER_TURN)]);
+    assert_eq!(users.take_revoked(&out), [conn(CHECKS_PER_ITERATION)]);
     assert_eq!(users.take_revoked(&out), [conn(0)]);
 }

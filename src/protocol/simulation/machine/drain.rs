@@ -34,8 +34,9 @@ impl<P: Protocol> Core<P> {
         match (self.stage, socket.kind, socket.requests.front()) {
             (ShutdownStage::Serve, _, _) => false,
             (ShutdownStage::Answer, SocketKind::WebSocket, _) => !self.protocol.hears_late(LateInput::Message(conn)),
-            (ShutdownStage::Answer, SocketKind::Http, Some(ask)) => {
-                let head = RequestHead::decode_whole(ask.head.as_bytes()).expect("the request head should be valid");
+            (ShutdownStage::Answer, SocketKind::Http, Some(request)) => {
+                let head =
+                    RequestHead::decode_whole(request.head.as_bytes()).expect("the request head should be valid");
                 !self.protocol.hears_late(LateInput::Request(&head))
             }
             _ => true,

@@ -160,9 +160,9 @@ impl<P: Protocol> SimEngine<P> {
     }
 
     /// Opens a connection, and delivers its first request at once.
-    pub(crate) fn connect(&mut self, core: usize, ask: SimRequest) -> SimConn {
+    pub(crate) fn connect(&mut self, core: usize, request: SimRequest) -> SimConn {
         let mut socket = Socket::new();
-        socket.requests.push_back(ask);
+        socket.requests.push_back(request);
         let at = SimConn { core, conn: self.cores[core].add_socket(socket) };
         self.deliver_next_input(at);
         at

@@ -49,8 +49,8 @@ impl NotesDriver {
         world
     }
 
-    fn connect(&mut self, core: usize, ask: SimRequest, is_stream: bool) {
-        let at = self.machine.connect(core, ask);
+    fn connect(&mut self, core: usize, request: SimRequest, is_stream: bool) {
+        let at = self.machine.connect(core, request);
         let expected = VecDeque::new();
         let last = BTreeMap::new();
         self.peers.push(Peer { at, is_stream, expected, rest: Vec::new(), last, notes: 0, beats: 0 });
@@ -81,15 +81,15 @@ impl NotesDriver {
         match self.random.number_below(20) {
             0 if self.peers.len() < 12 => self.connect(core, SimRequest::new("GET /notes", ""), true),
             1..=3 if self.peers.len() < 12 => {
-                let (ask, answer) = self.random_request();
-                self.connect(core, ask, false);
+                let (request, answer) = self.random_request();
+                self.connect(core, request, false);
                 self.peers.last_mut().unwrap().expected.push_back(answer);
             }
             4..=7 => {
-                let (ask, answer) = self.random_request();
+                let (request, answer) = self.random_request();
                 if let Some(index) = self.pick_random_client(false) {
                     let at = self.peers[index].at;
-                    self.machine.socket(at).unwrap().requests.push_back(ask);
+                    self.machine.socket(at).unwrap().requests.push_back(request);
                     self.peers[index].expected.push_back(answer);
                 }
             }

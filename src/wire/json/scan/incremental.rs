@@ -123,7 +123,7 @@ impl SlicedScan {
                     scanner.slice.runs.clear();
                 }
                 Err(ScanStop::Pause) => break Ok(false),
-                Err(ScanStop::Fault(fault)) => break Err(fault),
+                Err(ScanStop::Invalid(error)) => break Err(error),
             }
         };
 

@@ -122,7 +122,7 @@ pub fn scan_members(text: &[u8], on_member: impl FnMut(MemberSpan)) -> Result<Do
         Scanner::<_, false> { bytes: text, place: ScanPosition::BEGINNING, on_member, slice: ScanSlice::default() };
     let (kind, start, end) = match scanner.scan_document() {
         Ok(document) => document,
-        Err(ScanStop::Fault(fault)) => return Err(fault),
+        Err(ScanStop::Invalid(error)) => return Err(error),
         // Unreachable: only a sliced scan pauses.
         Err(ScanStop::Pause) => return Err(scanner.error_at_position(JsonErrorKind::Empty)),
     };
@@ -134,7 +134,7 @@ pub fn scan_members(text: &[u8], on_member: impl FnMut(MemberSpan)) -> Result<Do
 /// Locates invalid UTF-8 with a slower second pass.
 #[cold]
 fn locate_utf8_error(text: &[u8]) -> JsonError {
-    let at = std::str::from_utf8(text).err().map_or(0, |fault| fault.valid_up_to());
+    let at = std::str::from_utf8(text).err().map_or(0, |error| error.valid_up_to());
     JsonError { kind: JsonErrorKind::InvalidUtf8, at }
 }
 
@@ -150,7 +150,7 @@ const NO_MEMBER: MemberSpan = MemberSpan {
 
 /// Why a scanner stops.
 enum ScanStop {
-    Fault(JsonError),
+    Invalid(JsonError),
     /// The slice is exhausted. The scan will resume from the last token boundary.
     Pause,
 }
@@ -471,7 +471,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
 
     #[inline(always)]
     fn stop_with_error(&self, kind: JsonErrorKind) -> ScanStop {
-        ScanStop::Fault(self.error_at_position(kind))
+        ScanStop::Invalid(self.error_at_position(kind))
     }
 
     #[inline(always)]

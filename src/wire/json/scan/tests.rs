@@ -123,8 +123,8 @@ fn depth_is_bounded_at_128_for_arrays_and_objects() {
     assert!(scan(objects(128).as_bytes()).is_ok());
     assert_eq!(scan_error_kind(objects(129).as_bytes()), JsonErrorKind::TooDeep);
     assert!(scan(format!("[{}]", ["[]"; 500].join(",")).as_bytes()).is_ok(), "sibling arrays must not count as depth");
-    let fault = scan(format!("{}0", "[".repeat(100_000)).as_bytes()).unwrap_err();
-    assert_eq!(fault.to_string(), "nesting deeper than 128 at byte 128");
+    let error = scan(format!("{}0", "[".repeat(100_000)).as_bytes()).unwrap_err();
+    assert_eq!(error.to_string(), "nesting deeper than 128 at byte 128");
 }
 
 #[test]
@@ -194,7 +194,7 @@ proptest! {
             match scan.walk(&text, &mut left) {
                 Ok(false) => prop_assert!(scan.slice.stop - before <= budget),
                 Ok(true) => break scan.finish(&text).map(|(document, members)| (document, members.to_vec())),
-                Err(fault) => break Err(fault),
+                Err(error) => break Err(error),
             }
         };
         prop_assert_eq!(sliced, whole.map(|document| (document, members)), "{}", text.escape_ascii());

@@ -12,7 +12,7 @@
 //! - `partial` is `Some` exactly while a header, frame or message is incomplete. It holds at most `message_bytes_max`
 //!   bytes and one control frame.
 //! - Once the decoder discards messages, it returns only control frames.
-//! - Nothing is decoded after [`Incoming::Fault`], which loses the framing, or after [`Incoming::Close`] (§5.5.1).
+//! - Nothing is decoded after [`Incoming::Invalid`], which loses the framing, or after [`Incoming::Close`] (§5.5.1).
 
 use std::ops::{Deref, DerefMut, Range};
 
@@ -47,7 +47,7 @@ pub enum Incoming<'a> {
     /// A close frame, with the code to echo.
     Close(Option<CloseCode>),
     /// A protocol error. No further input can be decoded.
-    Fault(WebSocketError),
+    Invalid(WebSocketError),
 }
 
 /// A message's bytes, borrowed or owned. The receiver may overwrite them.
@@ -158,13 +158,13 @@ enum PayloadLocation {
 
 /// Why decoding cannot continue normally.
 enum DecodeStop {
-    Fault(WebSocketError),
+    Invalid(WebSocketError),
     TooLarge,
 }
 
 impl From<WebSocketError> for DecodeStop {
-    fn from(fault: WebSocketError) -> Self {
-        Self::Fault(fault)
+    fn from(error: WebSocketError) -> Self {
+        Self::Invalid(error)
     }
 }
 
@@ -258,14 +258,14 @@ impl MessageDecoder {
         let incoming = match found {
             Ok(found) => found.map(|found| frame_to_incoming_message(found, cursor.bytes)),
             Err(DecodeStop::TooLarge) => Some(Incoming::TooLarge),
-            Err(DecodeStop::Fault(fault)) => Some(Incoming::Fault(fault)),
+            Err(DecodeStop::Invalid(error)) => Some(Incoming::Invalid(error)),
         };
 
         match &incoming {
             Some(Incoming::Text(_)) => self.next_bytes_max = self.message_bytes_max,
             // The frame's header may not have been consumed. If so, it is decoded again and the frame is skipped.
             Some(Incoming::TooLarge) => self.start_discarding_messages(),
-            Some(Incoming::Close(_) | Incoming::Fault(_)) => {
+            Some(Incoming::Close(_) | Incoming::Invalid(_)) => {
                 self.ended = true;
                 self.inflate_work = 0;
                 self.partial = None;
@@ -275,7 +275,7 @@ impl MessageDecoder {
         self.drop_partial_input_if_empty();
 
         match incoming {
-            Some(Incoming::Fault(_)) => (all, incoming),
+            Some(Incoming::Invalid(_)) => (all, incoming),
             _ => (at, incoming),
         }
     }
@@ -498,7 +498,7 @@ fn frame_to_incoming_message(found: FoundFrame, input: &mut [u8]) -> Incoming<'_
         FrameKind::Pong => Incoming::Pong,
         FrameKind::Close => match decode_close_code(&payload) {
             Ok(code) => Incoming::Close(code),
-            Err(fault) => Incoming::Fault(fault),
+            Err(error) => Incoming::Invalid(error),
         },
     }
 }

@@ -46,7 +46,7 @@ enum OwnedIncoming {
     Ping(Vec<u8>),
     Pong,
     Close(Option<u16>),
-    Fault(u16),
+    Invalid(u16),
 }
 
 fn to_owned_incoming(incoming: &Incoming<'_>) -> OwnedIncoming {
@@ -56,7 +56,7 @@ fn to_owned_incoming(incoming: &Incoming<'_>) -> OwnedIncoming {
         Incoming::Ping(payload) => OwnedIncoming::Ping(payload.to_vec()),
         Incoming::Pong => OwnedIncoming::Pong,
         Incoming::Close(code) => OwnedIncoming::Close(code.map(CloseCode::value)),
-        Incoming::Fault(fault) => OwnedIncoming::Fault(fault.code.value()),
+        Incoming::Invalid(error) => OwnedIncoming::Invalid(error.code.value()),
     }
 }
 
@@ -126,9 +126,9 @@ fn mixed_frames_and_expected_messages() -> (Vec<u8>, Vec<OwnedIncoming>) {
 fn stream_of_every_frame_type_decodes_when_split_at_any_byte() {
     let (stream, expected) = mixed_frames_and_expected_messages();
     assert_eq!(decode_all(&stream), expected);
-    for cut in 0..stream.len() {
-        let (head, tail) = stream.split_at(cut);
-        assert_eq!(decode_pieces([head, tail]), expected, "cut at {cut}");
+    for split in 0..stream.len() {
+        let (head, tail) = stream.split_at(split);
+        assert_eq!(decode_pieces([head, tail]), expected, "split at {split}");
     }
     for size in [1, 2, 3, 7, 64] {
         assert_eq!(decode_pieces(stream.chunks(size)), expected, "pieces of {size}");
@@ -140,9 +140,9 @@ fn every_length_form_decodes_when_its_header_is_split() {
     for len in [0, 1, 125, 126, 65_535, 65_536, 200_000] {
         let message = "a".repeat(len);
         let stream = client_frame(FIN | TEXT, message.as_bytes());
-        for cut in (0..16.min(stream.len())).chain([stream.len() - 1]) {
-            let (head, tail) = stream.split_at(cut);
-            assert_eq!(decode_pieces([head, tail]), [text_message(&message)], "{len} bytes cut at {cut}");
+        for split in (0..16.min(stream.len())).chain([stream.len() - 1]) {
+            let (head, tail) = stream.split_at(split);
+            assert_eq!(decode_pieces([head, tail]), [text_message(&message)], "{len} bytes split at {split}");
         }
     }
 }
@@ -181,11 +181,11 @@ fn invalid_frames_get_the_rfc_close_code() {
         // Input after an error is discarded, and no part of the message is delivered.
         let stream = [frames.concat(), client_frame(FIN | TEXT, b"behind")].concat();
         let came: Vec<_> = decode_all(&stream).into_iter().filter(|owned| *owned != text_message("")).collect();
-        assert_eq!(came, [OwnedIncoming::Fault(code)], "{section}");
+        assert_eq!(came, [OwnedIncoming::Invalid(code)], "{section}");
 
         let came: Vec<_> =
             decode_pieces(stream.chunks(3)).into_iter().filter(|owned| *owned != text_message("")).collect();
-        assert_eq!(came, [OwnedIncoming::Fault(code)], "{section} in pieces");
+        assert_eq!(came, [OwnedIncoming::Invalid(code)], "{section} in pieces");
     }
 }
 
@@ -193,9 +193,9 @@ fn invalid_frames_get_the_rfc_close_code() {
 fn reserved_close_codes_are_answered_as_protocol_errors() {
     assert_eq!(decode_all(b"\x88\x80\0\0\0\0"), [OwnedIncoming::Close(None)]);
     for code in [1005_u16, 1006, 1015, 999, 5000] {
-        assert_eq!(decode_all(&client_frame(CLOSE, &code.to_be_bytes())), [OwnedIncoming::Fault(1002)], "{code}");
+        assert_eq!(decode_all(&client_frame(CLOSE, &code.to_be_bytes())), [OwnedIncoming::Invalid(1002)], "{code}");
     }
-    assert_eq!(decode_all(&client_frame(CLOSE, b"\x03")), [OwnedIncoming::Fault(1002)]);
+    assert_eq!(decode_all(&client_frame(CLOSE, b"\x03")), [OwnedIncoming::Invalid(1002)]);
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn message_is_rejected_only_above_the_fragment_limit() {
             let mut all = Vec::new();
             feed_decoder(&mut decoder, &stream, &mut all);
             let expected =
-                if fits { OwnedIncoming::Text(payload.repeat(fragments)) } else { OwnedIncoming::Fault(1009) };
+                if fits { OwnedIncoming::Text(payload.repeat(fragments)) } else { OwnedIncoming::Invalid(1009) };
             assert_eq!(all, [expected], "{fragments} fragments");
         }
     }
@@ -264,11 +264,11 @@ fn character_split_across_fragments_decodes_despite_pings_between() {
 #[test]
 fn invalid_utf8_is_never_delivered() {
     for bad in [&b"\xed\xa0\x80"[..], b"\xf4\x90\x80\x80", b"\xc0\xaf", b"\xe2\x82"] {
-        assert_eq!(decode_all(&client_frame(FIN | TEXT, bad)), [OwnedIncoming::Fault(1007)], "{bad:02x?}");
-        for cut in 0..=bad.len() {
-            let (one, two) = bad.split_at(cut);
+        assert_eq!(decode_all(&client_frame(FIN | TEXT, bad)), [OwnedIncoming::Invalid(1007)], "{bad:02x?}");
+        for split in 0..=bad.len() {
+            let (one, two) = bad.split_at(split);
             let stream = [client_frame(TEXT, one), client_frame(FIN | CONTINUATION, two)].concat();
-            assert_eq!(decode_all(&stream), [OwnedIncoming::Fault(1007)], "{bad:02x?} in fragments cut at {cut}");
+            assert_eq!(decode_all(&stream), [OwnedIncoming::Invalid(1007)], "{bad:02x?} in fragments split at {split}");
         }
     }
 }
@@ -277,8 +277,8 @@ fn invalid_utf8_is_never_delivered() {
 fn a_bad_byte_is_reported_before_its_frame_or_message_ends() {
     let mut frame = client_frame(FIN | TEXT, &[b"good \xed\xa0".as_slice(), &[b'a'; 100]].concat());
     frame.truncate(6 + 7);
-    assert_eq!(decode_pieces([&frame[..12], &frame[12..]]), [OwnedIncoming::Fault(1007)]);
-    assert_eq!(decode_all(&frame), [OwnedIncoming::Fault(1007)]);
+    assert_eq!(decode_pieces([&frame[..12], &frame[12..]]), [OwnedIncoming::Invalid(1007)]);
+    assert_eq!(decode_all(&frame), [OwnedIncoming::Invalid(1007)]);
     assert_eq!(decode_all(&frame[..12]), [], "0xed can still begin a valid character");
 }
 
@@ -294,12 +294,12 @@ fn oversized_message_is_rejected_at_its_frame_header() {
     assert_eq!(all.len(), 2);
     assert_eq!(decoder.held_bytes(), 1_000);
     feed_decoder(&mut decoder, &client_frame(FIN | CONTINUATION, b"a")[..2], &mut all);
-    assert_eq!(all[2..], [OwnedIncoming::Fault(1009)]);
+    assert_eq!(all[2..], [OwnedIncoming::Invalid(1009)]);
     assert_eq!(decoder.held_bytes(), 0);
 
     let mut huge = b"\x81\xff\x7f\xff\xff\xff\xff\xff\xff\xff".to_vec();
     huge.extend(MASK);
-    assert_eq!(decode_all(&huge), [OwnedIncoming::Fault(1009)]);
+    assert_eq!(decode_all(&huge), [OwnedIncoming::Invalid(1009)]);
 }
 
 #[test]
@@ -311,8 +311,8 @@ fn unacceptable_frame_fails_before_its_mask_arrives() {
         (b"\x81\xff\0\0\0\0\0\x10\0\x01", 1009),
         (b"\x01\xff\x7f\xff\xff\xff\xff\xff\xff\xff", 1009),
     ] {
-        assert_eq!(decode_all(bytes), [OwnedIncoming::Fault(code)], "{bytes:02x?}");
-        assert_eq!(decode_pieces(bytes.chunks(1)), [OwnedIncoming::Fault(code)], "{bytes:02x?}");
+        assert_eq!(decode_all(bytes), [OwnedIncoming::Invalid(code)], "{bytes:02x?}");
+        assert_eq!(decode_pieces(bytes.chunks(1)), [OwnedIncoming::Invalid(code)], "{bytes:02x?}");
         assert_eq!(decode_all(&bytes[..bytes.len() - 1]), [], "{bytes:02x?}");
     }
 }
@@ -357,7 +357,7 @@ fn oversized_first_message_is_reported_at_once_and_discarded() {
         assert_eq!(first(&announced, size, 0), expected, "pieces of {size}");
 
         // Exceeding the general limit is a protocol error.
-        assert_eq!(first(&[client_frame(FIN | TEXT, long(1_001).as_bytes())], size, 0), [OwnedIncoming::Fault(1009)]);
+        assert_eq!(first(&[client_frame(FIN | TEXT, long(1_001).as_bytes())], size, 0), [OwnedIncoming::Invalid(1009)]);
     }
 
     // The declared length is enough, even before the mask has arrived.
@@ -553,6 +553,6 @@ fn decoder_does_not_stay_paused_after_a_compressed_message_is_too_big() {
     decoder.allow_compressed_messages();
     let mut all = Vec::new();
     feed_decoder(&mut decoder, &client_frame(FIN | 0x40 | TEXT, &deflated), &mut all);
-    assert_eq!(all, [OwnedIncoming::Fault(1009)]);
+    assert_eq!(all, [OwnedIncoming::Invalid(1009)]);
     assert!(!decoder.is_inflation_paused());
 }
