@@ -46,7 +46,7 @@ pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write
     // An older relay accepts the event, but ignores its meaning.
     let left = fetch_all_questions(&subscription)?;
     if left.iter().any(|question| open.iter().any(|dismissed| dismissed.request == question.request)) {
-        return Err("the relay still lists the question; it must be an aep-relay after version 0.5.0".into());
+        return Err("the relay still lists the question; upgrade the relay, which does not support dismissals".into());
     }
     Ok(0)
 }

@@ -138,13 +138,10 @@ impl<const N: usize> EntryList<N> {
         answer.member(self.0).into_iter().flat_map(|list| list.elements())
     }
 
-    pub(super) fn has_first_column(&self, entry: Value<'_>) -> bool {
-        entry.member(self.2[0]).is_some()
-    }
-
     /// Returns whether an older relay has ignored `sort`, and listed its latest sessions in place of the busiest.
     fn lacks_rates(&self, page: Value<'_>) -> bool {
-        self.2[0] == BUSIEST_SESSIONS.2[0] && self.entries_in_response(page).any(|entry| !self.has_first_column(entry))
+        let rate = BUSIEST_SESSIONS.2[0];
+        self.2[0] == rate && self.entries_in_response(page).any(|entry| entry.member(rate).is_none())
     }
 
     pub(super) fn table_cells_for_entry(&self, entry: Value<'_>) -> [String; N] {

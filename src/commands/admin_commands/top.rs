@@ -128,8 +128,7 @@ fn render_principals(link: &RelayLink) -> Option<String> {
     let mut rows: Vec<[String; 5]> = Vec::new();
 
     for key in ["events_per_second", "bytes"] {
-        // An older relay refuses to sort by rate.
-        let Ok(answer) = link.get(&format!("/principals?sort={key}&limit={PRINCIPALS_MAX}")) else { continue };
+        let answer = link.get(&format!("/principals?sort={key}&limit={PRINCIPALS_MAX}")).ok()?;
 
         for entry in TOP_PRINCIPALS.entries_in_response(value_at(&answer, 0)?) {
             let row = TOP_PRINCIPALS.table_cells_for_entry(entry);
@@ -151,9 +150,7 @@ fn render_list<const N: usize>(link: &RelayLink, list: &EntryList<N>, target: &s
         Err(error) => return Some(format!("{title}: {error}\n")),
     };
 
-    // An older relay lists its latest sessions, without rates, in place of the busiest.
-    let mut entries =
-        list.entries_in_response(value_at(&answer, 0)?).filter(|entry| list.has_first_column(*entry)).peekable();
+    let mut entries = list.entries_in_response(value_at(&answer, 0)?).peekable();
     entries.peek()?;
     let table = list.new_text_table().format_page(entries.map(|entry| list.table_cells_for_entry(entry)));
     Some(format!("{title}\n{table}"))

@@ -81,14 +81,14 @@ pub(super) fn define() -> Command {
     let id = || Arg::new("id").value_name("ID").help("The dead letter's id, as shown by `dlq list`");
     let tenant = || flag("tenant-id", "Select only this tenant's dead letters").value_name("TENANT");
     let selecting = |verb: Command| {
-        let session = flag("session", "Select all dead letters of this session").value_name("NAME").alias("session-id");
+        let session = flag("session", "Select all dead letters of this session").value_name("NAME");
         verb.args([id(), session, tenant().conflicts_with("id")])
             .group(ArgGroup::new("selection").args(["id", "session"]).required(true))
     };
 
     let list = verb("list", "List dead letters, oldest first", "list --limit 20").args([
         tenant(),
-        flag("session", "Select only this session's dead letters").value_name("NAME").alias("session-id"),
+        flag("session", "Select only this session's dead letters").value_name("NAME"),
         flag("limit", "Maximum number of dead letters to list").value_name("COUNT").value_parser(value_parser!(u64)),
         flag("json", "Print each complete record as a line of JSON").action(ArgAction::SetTrue),
     ]);
