@@ -9,9 +9,12 @@ use std::error::Error;
 use std::io::{self, Write};
 use std::time::{Duration, UNIX_EPOCH};
 
+use super::jwt;
 use super::table::TextTable;
 use crate::client::terminal_escaping::escape_unprintable;
-use crate::ops::config::{AccountCommand, Config, DatabaseUrl, Source};
+use crate::ops::config::{
+    AccountCommand, Config, DatabaseUrl, DeviceCommand, KeyCommand, NewCredential, Source, TokenCommand,
+};
 use crate::store::accounts::ids::{CredentialId, DeviceId};
 use crate::store::accounts::management::{
     CredentialRow, LIFETIME_SECONDS, ListRange, ManagementOperation, ManagementResult, check_name,
@@ -29,50 +32,67 @@ const TOKEN_DEVICES_MAX: usize = 20;
 /// A relay locks rows in the order of its requests, so PostgreSQL may abort a deletion to end a deadlock.
 const DELETE_ATTEMPTS: usize = 4;
 
-/// Runs a command and prints its result.
-pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    let range = ListRange { after: String::new(), limit: PAGE_ROWS };
-    let is_token = matches!(command, AccountCommand::RevokeToken(_) | AccountCommand::ListTokens(_));
+const FIRST_PAGE: ListRange = ListRange { after: String::new(), limit: PAGE_ROWS };
 
+pub(super) fn run_account(
+    command: &AccountCommand,
+    config: &Config,
+    out: &mut dyn Write,
+) -> Result<(), Box<dyn Error>> {
     let operation = match command.clone() {
-        AccountCommand::Add(name) => check_name(&name).map(|()| ManagementOperation::AddAccount(name))?,
-        AccountCommand::List => ManagementOperation::ListAccounts(range),
-        AccountCommand::Delete(name) => ManagementOperation::DeleteAccount(name),
-        AccountCommand::RevokeAll(name) => ManagementOperation::RevokeAll(name),
-        AccountCommand::IssueToken(account) => build_issue_credential_operation(account, None, None)?,
-        AccountCommand::IssueKey { account, scopes } => build_issue_credential_operation(account, Some(&scopes), None)?,
-        AccountCommand::IssueExpiring { account, scopes, lifetime } => {
-            build_issue_credential_operation(account, scopes.as_deref(), Some(lifetime))?
-        }
-        AccountCommand::ListTokens(account) | AccountCommand::ListKeys(account) => {
-            ManagementOperation::ListCredentials { account, is_token, range }
-        }
-        AccountCommand::RevokeToken(id) | AccountCommand::RevokeKey(id) => ManagementOperation::Revoke {
-            credential: CredentialId::parse(id.trim()).unwrap_or(CredentialId::NIL),
-            is_token,
-        },
-        AccountCommand::ListDevices(account) => {
-            let mut accounts = open_database(config, false)?;
-            let user = accounts.account(&account)?.ok_or(NO_ACCOUNT)?;
-            let devices = accounts.devices(user)?;
-            out.write_all(
-                TextTable::new(DEVICE_HEAD).format_page(devices.into_iter().map(device_table_cells)).as_bytes(),
-            )?;
-            return Ok(out.flush()?);
-        }
+        AccountCommand::Add { name } => check_name(&name).map(|()| ManagementOperation::AddAccount(name))?,
+        AccountCommand::List => ManagementOperation::ListAccounts(FIRST_PAGE),
+        AccountCommand::Delete { name } => ManagementOperation::DeleteAccount(name),
+        AccountCommand::RevokeAll { name } => ManagementOperation::RevokeAll(name),
     };
+    run_operation(operation, config, out)
+}
 
-    run_operation(&mut open_database(config, matches!(command, AccountCommand::Add(_)))?, operation, out)?;
+pub(super) fn run_token(command: &TokenCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    let operation = match command.clone() {
+        TokenCommand::Issue(credential) => build_issue_credential_operation(credential, None)?,
+        TokenCommand::List { name } => {
+            ManagementOperation::ListCredentials { account: name, is_token: true, range: FIRST_PAGE }
+        }
+        TokenCommand::Revoke { id } => ManagementOperation::Revoke { credential: credential_id(&id), is_token: true },
+        TokenCommand::Jwt(command) => return jwt::run(&command, config, out),
+    };
+    run_operation(operation, config, out)
+}
+
+pub(super) fn run_key(command: &KeyCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    let operation = match command.clone() {
+        KeyCommand::Issue { scopes, credential } => build_issue_credential_operation(credential, Some(&scopes))?,
+        KeyCommand::List { name } => {
+            ManagementOperation::ListCredentials { account: name, is_token: false, range: FIRST_PAGE }
+        }
+        KeyCommand::Revoke { id } => ManagementOperation::Revoke { credential: credential_id(&id), is_token: false },
+    };
+    run_operation(operation, config, out)
+}
+
+pub(super) fn run_device(command: &DeviceCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    match command {
+        DeviceCommand::List { name } => list_devices(name, config, out),
+        DeviceCommand::Delete { name, id } => delete_device(name, id, config, out),
+    }
+}
+
+/// Parses an id. An invalid one matches no credential.
+fn credential_id(text: &str) -> CredentialId {
+    CredentialId::parse(text.trim()).unwrap_or(CredentialId::NIL)
+}
+
+fn list_devices(account: &str, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    let mut accounts = open_database(config, false)?;
+    let user = accounts.account(account)?.ok_or(NO_ACCOUNT)?;
+    let rows = accounts.devices(user)?.into_iter().map(device_table_cells);
+    out.write_all(TextTable::new(DEVICE_HEAD).format_page(rows).as_bytes())?;
     Ok(out.flush()?)
 }
 
 /// Deletes a device. Prints the revoked tokens, and each valid credential that the device may still hold.
-pub(super) fn delete_device(
-    account: &str,
-    id: &str,
-    config: &Config,
-    out: &mut dyn Write,
-) -> Result<(), Box<dyn Error>> {
+fn delete_device(account: &str, id: &str, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     let mut accounts = open_database(config, false)?;
     let user = accounts.account(account)?.ok_or(NO_ACCOUNT)?;
     let device = DeviceId::parse(id.trim()).ok_or(NO_DEVICE)?;
@@ -104,9 +124,8 @@ pub(super) fn delete_device(
 }
 
 fn build_issue_credential_operation(
-    account: String,
+    NewCredential { account, lifetime }: NewCredential,
     scopes: Option<&[String]>,
-    lifetime: Option<Duration>,
 ) -> Result<ManagementOperation, &'static str> {
     if lifetime.is_some_and(|lifetime| !LIFETIME_SECONDS.contains(&lifetime.as_secs())) {
         return Err("--expires-in must be between 1 second and 100 years");
@@ -147,10 +166,11 @@ fn open_database(config: &Config, may_create: bool) -> Result<AccountsDatabase, 
 
 /// Runs an operation and prints its result. A list is fetched page by page.
 fn run_operation(
-    accounts: &mut AccountsDatabase,
     mut operation: ManagementOperation,
+    config: &Config,
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
+    let accounts = &mut open_database(config, matches!(operation, ManagementOperation::AddAccount(_)))?;
     let mut account_table = TextTable::new(["ID", "NAME"]);
     let mut key_table = TextTable::new(["ID", "SCOPES", "ISSUED", "EXPIRES"]);
     let mut token_table = TextTable::new(["ID", "SCOPES", "ISSUED", "EXPIRES", "DEVICES"]);
@@ -200,7 +220,7 @@ fn run_operation(
                 ManagementOperation::ListAccounts(range) | ManagementOperation::ListCredentials { range, .. },
                 Some(last),
             ) => range.after = last,
-            _ => return Ok(()),
+            _ => return Ok(out.flush()?),
         }
     }
 }

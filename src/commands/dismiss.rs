@@ -22,7 +22,7 @@ use crate::relay::event::DISMISSAL_EXTENSION;
 const BATCH_EVENTS: usize = 500;
 
 pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
-    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.client.relay.url, config));
     let mut having = vec![("session", vec![command.session.clone()])];
     having.extend(command.id.clone().map(|id| ("id", vec![id])));
     // A relay refuses `*` in a filter, so such a name is compared only below.
@@ -39,7 +39,7 @@ pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write
         return Err("no such question is open; `aep-relay questions` lists the sessions and ids".into());
     }
 
-    let format = OutputFormat::for_stdout(command.json, true);
+    let format = OutputFormat::for_stdout(command.client.output.json, true);
     open.chunks(BATCH_EVENTS).try_for_each(|batch| dismiss_batch(&link, batch, format, out))?;
     out.flush()?;
 

@@ -11,7 +11,7 @@ use crate::wire::json::{Kind, value_at};
 
 pub(super) fn run(command: &EraseCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     let query: String = form_urlencoded::byte_serialize(command.session.as_bytes()).collect();
-    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.relay.url, config));
     let answer = link.delete(&format!("/history?session={query}"))?;
     let erased = value_at(&answer, 0).and_then(|answer| answer.member("erased"));
     let session = escape_unprintable(&command.session);

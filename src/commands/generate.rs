@@ -10,28 +10,12 @@ use std::path::Path;
 use clap::Command;
 use clap_mangen::Man;
 
-use crate::ops::config::{GenerateCommand, GeneratedFilesKind, KubernetesCommand, documented_command, example_file};
-
-pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    print_or_write_files(generate_files(command.kind)?, command.output.as_deref(), out)
-}
-
-pub(super) fn generate_kubernetes(command: &KubernetesCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    let (name, content) = if command.is_cluster {
-        ("kubernetes-cluster.yaml", include_str!("../deploy/kubernetes-cluster.yaml"))
-    } else {
-        ("kubernetes.yaml", include_str!("../deploy/kubernetes.yaml"))
-    };
-    print_or_write_files(vec![(name.to_owned(), content.into())], command.output.as_deref(), out)
-}
+use crate::ops::config::{GenerateCommand, GeneratedFilesKind, documented_command, example_file};
 
 /// Prints the files, or writes them to the output directory and prints their paths.
-fn print_or_write_files(
-    files: Vec<(String, Vec<u8>)>,
-    output: Option<&Path>,
-    out: &mut dyn Write,
-) -> Result<(), Box<dyn Error>> {
-    let Some(directory) = output else {
+pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    let files = generate_files(command.kind)?;
+    let Some(directory) = &command.output else {
         for (_, content) in files {
             out.write_all(&content)?;
         }
@@ -72,6 +56,12 @@ fn generate_files(kind: GeneratedFilesKind) -> io::Result<Vec<(String, Vec<u8>)>
         GeneratedFilesKind::Nginx => vec![kept("nginx.conf", include_str!("../deploy/nginx.conf"))],
         GeneratedFilesKind::Haproxy => vec![kept("haproxy.cfg", include_str!("../deploy/haproxy.cfg"))],
         GeneratedFilesKind::Container => vec![kept("Containerfile", include_str!("../deploy/Containerfile"))],
+        GeneratedFilesKind::Kubernetes { cluster: false } => {
+            vec![kept("kubernetes.yaml", include_str!("../deploy/kubernetes.yaml"))]
+        }
+        GeneratedFilesKind::Kubernetes { cluster: true } => {
+            vec![kept("kubernetes-cluster.yaml", include_str!("../deploy/kubernetes-cluster.yaml"))]
+        }
         GeneratedFilesKind::Config => vec![kept("config.toml", &example_file())],
         GeneratedFilesKind::Man => {
             let mut command = documented_command();
@@ -81,7 +71,7 @@ fn generate_files(kind: GeneratedFilesKind) -> io::Result<Vec<(String, Vec<u8>)>
             add_man_pages(command, &source, &mut pages)?;
             pages
         }
-        GeneratedFilesKind::Completions(shell) => {
+        GeneratedFilesKind::Completions { shell } => {
             let mut command = documented_command();
             let name = command.get_name().to_owned();
             let mut script = Vec::new();

@@ -45,9 +45,10 @@ pub(super) fn run(command: &JwtCommand, config: &Config, out: &mut dyn Write) ->
         JwtCommand::Sign { subject, grants, lifetime } => {
             Ok(writeln!(out, "{}", sign_token(&policy, subject, grants.as_deref(), now, *lifetime)?)?)
         }
-        JwtCommand::Inspect(token) => {
+        JwtCommand::Inspect { token } => {
             let token = token
                 .clone()
+                .filter(|token| token != "-")
                 .map_or_else(|| text_encoding::read_and_decode(io::stdin(), 4 * JWT_BYTES_MAX as u64), Ok)?;
             let token = text_encoding::trim_bom_and_whitespace(&token).as_bytes();
 

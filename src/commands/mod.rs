@@ -49,9 +49,9 @@ use crate::client::terminal_escaping::TerminalOutput;
 use crate::client::{event_output::OutputFormat, interrupt, relay_access::RelayAccess, relay_link::RelayLink};
 #[cfg(feature = "client")]
 use crate::coding_agents::{hook, notify, setup};
-#[cfg(feature = "client")]
-use crate::ops::config::{ClientOptions, ClientTask};
 use crate::ops::config::{Command, Config, EarlyExit};
+#[cfg(feature = "client")]
+use crate::ops::{config::OutputOptions, relay_url::RelayUrl};
 
 #[cfg(all(fuzzing, feature = "client"))]
 pub use hook::fuzzing::fuzz_hook_input;
@@ -62,12 +62,12 @@ pub fn dispatch(config: &Config) -> Option<ExitCode> {
     let command = config.command.as_ref()?;
 
     // The server and `check-config` report these along with their other warnings.
-    if !matches!(command, Command::CheckConfig(_)) {
+    if !matches!(command, Command::CheckConfig { .. }) {
         for warning in &config.value_warnings {
             print_notice(&format!("warning: {warning}"));
         }
     }
-    Some(run_command(command, config, &mut io::stdout()))
+    run_command(command, config, &mut io::stdout())
 }
 
 /// Reports help, the version or an invalid setting, and returns the exit status.
@@ -84,21 +84,23 @@ pub fn report(stop: EarlyExit) -> ExitCode {
 }
 
 /// Runs a subcommand and writes its output to `out`. An error is printed on standard error and gives exit status 1.
-/// A closed output pipe is not an error.
-fn run_command(command: &Command, config: &Config, out: &mut dyn Write) -> ExitCode {
+/// A closed output pipe is not an error. Returns `None` for `serve`.
+fn run_command(command: &Command, config: &Config, out: &mut dyn Write) -> Option<ExitCode> {
     let out = &mut TerminalOutput::new(out);
     let done = match command {
-        Command::CheckConfig(_) => check_config::run(config, out),
-        Command::Backup(target) => backup::run(target, config, out).map(|()| 0),
-        Command::Restore(source) => backup::restore(source, config, out).map(|()| 0),
+        Command::Serve => return None,
+        Command::CheckConfig { .. } => check_config::run(config, out),
+        Command::Backup { directory } => backup::run(directory, config, out).map(|()| 0),
+        Command::Restore { directory } => backup::restore(directory, config, out).map(|()| 0),
         Command::Migrate => migrate::run(config, out).map(|()| 0),
         Command::CopySessions => copy_sessions::run(config, out).map(|()| 0),
-        Command::DeadLetters(options) => dead_letters::run(options, config, out).map(|()| 0),
-        Command::Accounts(command) => accounts::run(command, config, out).map(|()| 0),
-        Command::DeleteDevice { account, id } => accounts::delete_device(account, id, config, out).map(|()| 0),
-        Command::Jwt(command) => jwt::run(command, config, out).map(|()| 0),
+        Command::DeadLetters(command) => dead_letters::run(command, config, out).map(|()| 0),
+        Command::Account(command) => accounts::run_account(command, config, out).map(|()| 0),
+        Command::Token(command) => accounts::run_token(command, config, out).map(|()| 0),
+        Command::Key(command) => accounts::run_key(command, config, out).map(|()| 0),
+        Command::Device(command) => accounts::run_device(command, config, out).map(|()| 0),
         #[cfg(feature = "client")]
-        Command::Demo => return demo::run(config.clone()),
+        Command::Demo => return Some(demo::run(config.clone())),
         #[cfg(feature = "client")]
         Command::Setup(command) => setup::run(command, config),
         #[cfg(feature = "client")]
@@ -108,7 +110,20 @@ fn run_command(command: &Command, config: &Config, out: &mut dyn Write) -> ExitC
         #[cfg(feature = "client")]
         Command::Notify(command) => notify::run(command, config),
         #[cfg(feature = "client")]
-        Command::Client(options, task) => run_client_task(options, task, config, out),
+        Command::Tail(command) => prepare_client(&command.client.relay.url, &command.client.output, config)
+            .and_then(|(link, format)| tail::run(&link, command, format, out)),
+        #[cfg(feature = "client")]
+        Command::Pub(command) => prepare_client(&command.client.relay.url, &command.client.output, config)
+            .and_then(|(link, format)| publish::run(&link, &command.input(), format, out)),
+        #[cfg(feature = "client")]
+        Command::Send(command) => prepare_client(&command.client.relay.url, &command.client.output, config)
+            .and_then(|(link, format)| send_command::run(&link, command, format, out)),
+        #[cfg(feature = "client")]
+        Command::Roster(client) => prepare_client(&client.relay.url, &client.output, config)
+            .and_then(|(link, format)| roster::run(&link, format, out)),
+        #[cfg(feature = "client")]
+        Command::Check(command) => prepare_client(command.url(), &command.output, config)
+            .and_then(|(link, _)| relay_check::run(&link, [command.warn, command.critical], command.output.json, out)),
         #[cfg(feature = "client")]
         Command::Questions(command) => questions::run(command, config, out),
         #[cfg(feature = "client")]
@@ -118,33 +133,21 @@ fn run_command(command: &Command, config: &Config, out: &mut dyn Write) -> ExitC
         #[cfg(feature = "client")]
         Command::Operator(command) => admin_commands::run(command, config, out),
         #[cfg(feature = "client")]
-        Command::ReloadThrough(socket) => admin_commands::reload_via_socket(socket, out).map(|()| 0),
-        #[cfg(feature = "client")]
         Command::Generate(command) => generate::run(command, out).map(|()| 0),
-        #[cfg(feature = "client")]
-        Command::Kubernetes(command) => generate::generate_kubernetes(command, out).map(|()| 0),
     };
-    exit_status(done)
+    Some(exit_status(done))
 }
 
-/// Runs a client command and returns its exit status.
+/// Installs the signal handlers of a client command, and returns its link to the relay and its output format.
 #[cfg(feature = "client")]
-fn run_client_task(
-    options: &ClientOptions,
-    task: &ClientTask,
+fn prepare_client(
+    url: &RelayUrl,
+    output: &OutputOptions,
     config: &Config,
-    out: &mut dyn Write,
-) -> Result<u8, Box<dyn Error>> {
+) -> Result<(RelayLink, OutputFormat), Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
-    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&options.url, config));
-    let format = OutputFormat::for_stdout(options.json, options.colorless);
-    match task {
-        ClientTask::Tail(tail) => tail::run(&link, tail, format, out),
-        ClientTask::Publish(input) => publish::run(&link, input, format, out),
-        ClientTask::Send(args) => send_command::run(&link, args, format, out),
-        ClientTask::Roster => roster::run(&link, format, out),
-        ClientTask::Check(limits) => relay_check::run(&link, [limits.warn, limits.critical], options.json, out),
-    }
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(url, config));
+    Ok((link, OutputFormat::for_stdout(output.json, output.no_color)))
 }
 
 fn exit_status(done: Result<u8, Box<dyn Error>>) -> ExitCode {

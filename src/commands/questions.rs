@@ -24,9 +24,10 @@ const INDENT: usize = 2;
 
 pub(super) fn run(command: &QuestionsCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
-    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
-    let subscription = TailSubscription::new(&link, &command.selection)?;
-    let format = OutputFormat::for_stdout(command.json, true);
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.client.relay.url, config));
+    let selection = command.selection();
+    let subscription = TailSubscription::new(&link, &selection)?;
+    let format = OutputFormat::for_stdout(command.client.output.json, true);
 
     let mut table = TextTable::new(HEAD);
     let mut before = None;

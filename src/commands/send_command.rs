@@ -13,25 +13,25 @@ use crate::client::event_attributes::EventAttributes;
 use crate::client::event_builder;
 use crate::client::event_output::{OutputFormat, format_duration};
 use crate::client::relay_link::RelayLink;
-use crate::ops::config::SendArgs;
+use crate::ops::config::SendCommand;
 use crate::wire::json::{Kind, ObjectWriter, Value};
 
 /// Sends the command and prints the acknowledgement that names it as its cause. A rejection is status 1.
 pub(super) fn run(
     link: &RelayLink,
-    steering: &SendArgs,
+    args: &SendCommand,
     format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
-    let SendArgs { session, kind, attributes, wait, .. } = steering;
+    let SendCommand { session, kind, wait, .. } = args;
     let (id, mut command) = event_builder::begin_event(kind, "aep-relay");
     command.string("session", session);
-    let data = build_payload(steering)?;
+    let data = build_payload(args)?;
     if payload_may_contain_free_text(event_builder::parse_object_argument("--data", data.as_deref().unwrap_or("{}"))?) {
         // Nothing redacts what the user typed. Marking it `full` lets capture ceilings hide it from subscribers.
         command.string("capture", "full");
     }
-    let command = event_builder::finish_event(command, attributes, None, data.as_deref())?;
+    let command = event_builder::finish_event(command, &args.attributes(), None, data.as_deref())?;
 
     let mut filter = ObjectWriter::default();
     filter.string("session", session);
@@ -64,15 +64,15 @@ pub(super) fn run(
 }
 
 /// Returns the command's `data`, checked against its schema. Adds the scope that `control.cancel` requires.
-fn build_payload(SendArgs { kind, attributes, data, .. }: &SendArgs) -> Result<Option<String>, String> {
+fn build_payload(args: &SendCommand) -> Result<Option<String>, String> {
+    let data = args.payload();
     let given = event_builder::parse_object_argument("--data", data.as_deref().unwrap_or("{}"))?;
-    let has = |flag: &str| attributes.iter().any(|(name, _)| *name == flag);
 
-    match kind.as_str() {
+    match args.kind.as_str() {
         "control.cancel" => {
             check_optional_member_type(given, "reason", Kind::String)?;
             let Some(scope) = given.member("scope") else {
-                let scope = if has("run") { "run" } else { "session" };
+                let scope = if args.run.is_some() { "run" } else { "session" };
                 let separator = if given.members().next().is_some() { "," } else { "" };
                 return Ok(Some(format!(r#"{{"scope":"{scope}"{separator}{}"#, &given.text[1..])));
             };
@@ -88,7 +88,7 @@ fn build_payload(SendArgs { kind, attributes, data, .. }: &SendArgs) -> Result<O
             check_optional_member_type(answer, "text", Kind::String)?;
             check_optional_member_type(answer, "values", Kind::Object)?;
 
-            if !has("subject") && !has("cause") {
+            if args.subject.is_none() && args.cause.is_none() {
                 return Err(
                     "the respond command needs the id of the agent's question; pass --subject with the id that \
                      `questions` shows"
@@ -99,7 +99,7 @@ fn build_payload(SendArgs { kind, attributes, data, .. }: &SendArgs) -> Result<O
         _ => {}
     }
 
-    Ok(data.clone())
+    Ok(data)
 }
 
 /// Returns whether a payload holds anything besides a cancel scope or the id of a chosen option.

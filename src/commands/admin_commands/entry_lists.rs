@@ -8,7 +8,6 @@ use crate::client::http_client::percent_encode;
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
 use crate::commands::table::TextTable;
-use crate::ops::config::EntrySelection;
 use crate::wire::json::{Kind, Value, value_at};
 
 /// Maximum entries per request.
@@ -165,22 +164,23 @@ fn slow_consumer_state(entry: Value<'_>) -> &'static str {
     }
 }
 
-/// Prints a list page by page, up to the selection's limit.
+/// Prints a list page by page, up to `limit` entries. `query` holds the parameters that select and sort them.
 pub(super) fn print_list<const N: usize>(
     link: &RelayLink,
     list: &EntryList<N>,
-    selection: &EntrySelection,
+    query: &[(&str, Option<&str>)],
+    limit: Option<u64>,
     format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
-    let which: String =
-        selection.which.iter().map(|(name, value)| format!("&{name}={}", percent_encode(value))).collect();
+    let query: String =
+        query.iter().filter_map(|(name, value)| Some(format!("&{name}={}", percent_encode((*value)?)))).collect();
     let mut table = list.new_text_table();
-    let mut left = selection.limit.unwrap_or(u64::MAX);
+    let mut left = limit.unwrap_or(u64::MAX);
     let mut after = String::new();
 
     loop {
-        let answer = link.get(&format!("/{}?limit={}{which}{after}", list.0, left.min(PAGE_MAX)))?;
+        let answer = link.get(&format!("/{}?limit={}{query}{after}", list.0, left.min(PAGE_MAX)))?;
         let page = value_at(&answer, 0)
             .ok_or("the response is not JSON; check that --admin-url points to an admin listener")?;
         if list.lacks_rates(page) {

@@ -6,7 +6,6 @@ mod top;
 
 use std::error::Error;
 use std::io::Write;
-use std::path::Path;
 
 use crate::client::connection::has_loopback_host;
 use crate::client::error::{LinkError, RelayRejection};
@@ -17,9 +16,10 @@ use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::client::relay_response::PROXY_ADVICE;
 use crate::client::terminal_escaping::escape_unprintable;
-use crate::ops::config::{Config, EntrySelection, OperatorAction, OperatorCommand};
+use crate::ops::config::{Config, ConnectionSelection, OperatorCommand};
 use crate::server::request_reload;
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
+use entry_lists::{BUSIEST_SESSIONS, CONNECTIONS, SESSIONS, SLOW, print_list};
 
 const NEEDS_ADMIN_LISTENER: &str =
     "this command needs the admin listener: start the relay with --admin 8788, or name its listener with --admin-url";
@@ -29,32 +29,35 @@ const WITHOUT_ADMIN_TOKEN: &str = "; if the relay has none, set its AEP_TOKEN or
 
 /// Runs an operator command and returns its exit status.
 pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
+    if let OperatorCommand::Reload { socket: Some(socket), .. } = command {
+        writeln!(out, "configuration reloaded: {}", escape_unprintable(&request_reload(socket)?))?;
+        return Ok(0);
+    }
+
     interrupt::install_signal_handlers()?;
-    let link_with = |token| RelayLink::new(RelayAccess::with_token(&command.url, token, config));
+    let link_with = |token| RelayLink::new(RelayAccess::with_token(&command.options().url, token, config));
 
     let mut done = perform(command, &link_with(config.admin_token.as_ref()), out);
     // The relay's token may be meant for another server, so it is sent only when asked for and never leaves this machine.
     if let Some(token) = &config.token
-        && has_loopback_host(&command.url)
-        && only_reads(&command.action)
+        && has_loopback_host(&command.options().url)
+        && only_reads(command)
         && let Err(error) = &done
         && matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if refusal.status == 401 && refusal.is_from_relay())
     {
         done = perform(command, &link_with(Some(token)), out);
     }
 
-    done.map(|()| 0).map_err(|error| reword_admin_error(error, &command.action))
+    done.map(|()| 0).map_err(|error| reword_admin_error(error, command))
 }
 
-const fn only_reads(action: &OperatorAction) -> bool {
-    matches!(
-        action,
-        OperatorAction::Top | OperatorAction::Connections(_) | OperatorAction::Slow(_) | OperatorAction::Sessions(_)
-    )
+const fn only_reads(command: &OperatorCommand) -> bool {
+    use OperatorCommand::{Connections, Sessions, Slow, Top};
+    matches!(command, Top(_) | Connections { .. } | Slow { .. } | Sessions { .. })
 }
 
 fn perform(command: &OperatorCommand, link: &RelayLink, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    let format = OutputFormat::for_stdout(command.json, true);
+    let format = OutputFormat::for_stdout(command.options().json, true);
 
     let mut act = |target: &str, body: &[u8]| -> Result<(), Box<dyn Error>> {
         let answer = link.post(target, body, "application/json")?;
@@ -66,24 +69,33 @@ fn perform(command: &OperatorCommand, link: &RelayLink, out: &mut dyn Write) -> 
         Ok(out.flush()?)
     };
 
-    match &command.action {
-        OperatorAction::Top => top::run(link, format, out),
-        OperatorAction::Connections(which) => {
-            entry_lists::print_list(link, &entry_lists::CONNECTIONS, which, format, out)
+    match command {
+        OperatorCommand::Top(_) => top::run(link, format, out),
+        OperatorCommand::Connections { selection, behind, sort, .. } => {
+            let sort = if *behind { Some("queue") } else { sort.as_deref() };
+            let query = [("q", selection.find.as_deref()), ("kind", selection.kind.as_deref()), ("sort", sort)];
+            print_list(link, &CONNECTIONS, &query, selection.limit, format, out)
         }
-        OperatorAction::Slow(which) => entry_lists::print_list(link, &entry_lists::SLOW, which, format, out),
-        OperatorAction::Sessions(which) if which.which.iter().any(|(name, _)| *name == "sort") => {
-            entry_lists::print_list(link, &entry_lists::BUSIEST_SESSIONS, which, format, out)
+        OperatorCommand::Slow { selection, .. } => {
+            print_list(link, &SLOW, &[("q", selection.find.as_deref())], selection.limit, format, out)
         }
-        OperatorAction::Sessions(which) => entry_lists::print_list(link, &entry_lists::SESSIONS, which, format, out),
-        OperatorAction::DisconnectOne(id) => act(&format!("/connections/{}/disconnect", percent_encode(id)), b"{}"),
-        OperatorAction::Disconnect(which) => act("/disconnect", &disconnect_request_body(which)),
-        OperatorAction::Drain(seconds) => {
+        OperatorCommand::Sessions { selection, busiest: true, .. } => {
+            let query = [("q", selection.find.as_deref()), ("sort", Some("events_per_second"))];
+            print_list(link, &BUSIEST_SESSIONS, &query, selection.limit, format, out)
+        }
+        OperatorCommand::Sessions { selection, .. } => {
+            print_list(link, &SESSIONS, &[("q", selection.find.as_deref())], selection.limit, format, out)
+        }
+        OperatorCommand::Disconnect { id: Some(id), .. } => {
+            act(&format!("/connections/{}/disconnect", percent_encode(id)), b"{}")
+        }
+        OperatorCommand::Disconnect { selection, .. } => act("/disconnect", &disconnect_request_body(selection)),
+        OperatorCommand::Drain { seconds, .. } => {
             act("/drain", &finish_json_with_optional_seconds(ObjectWriter::default(), "spread_s", *seconds))
         }
-        OperatorAction::Ready(ready) => act("/ready", format!("{{\"ready\":{ready}}}").as_bytes()),
-        OperatorAction::Reload => act("/reload", b"{}"),
-        OperatorAction::Log(filter, seconds) => {
+        OperatorCommand::Ready { ready, .. } => act("/ready", format!("{{\"ready\":{ready}}}").as_bytes()),
+        OperatorCommand::Reload { .. } => act("/reload", b"{}"),
+        OperatorCommand::Log { filter, seconds, .. } => {
             let mut body = ObjectWriter::default();
             body.string("filter", filter);
             act("/log", &finish_json_with_optional_seconds(body, "for_s", *seconds))
@@ -91,19 +103,15 @@ fn perform(command: &OperatorCommand, link: &RelayLink, out: &mut dyn Write) -> 
     }
 }
 
-/// Reloads a relay through its `AEP_RELOAD_SOCKET`. Fails if the relay refuses the configuration.
-pub(super) fn reload_via_socket(socket: &Path, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    Ok(writeln!(out, "configuration reloaded: {}", escape_unprintable(&request_reload(socket)?))?)
-}
-
 fn finish_json_with_optional_seconds(mut body: ObjectWriter, name: &str, seconds: Option<u64>) -> Vec<u8> {
     seconds.into_iter().for_each(|seconds| body.number(name, seconds));
     body.finish()
 }
 
-fn disconnect_request_body(selection: &EntrySelection) -> Vec<u8> {
+fn disconnect_request_body(selection: &ConnectionSelection) -> Vec<u8> {
     let mut body = ObjectWriter::default();
-    selection.which.iter().for_each(|(name, value)| body.string(name, value));
+    selection.find.iter().for_each(|text| body.string("q", text));
+    selection.kind.iter().for_each(|kind| body.string("kind", kind));
     selection.limit.into_iter().for_each(|limit| body.number("max", limit));
     body.finish()
 }
@@ -127,7 +135,7 @@ fn is_unknown_route(refusal: &RelayRejection) -> bool {
 }
 
 /// Rewords a refusal by the admin listener, which has its own token and may list settings instead of an error code.
-fn reword_admin_error(error: Box<dyn Error>, action: &OperatorAction) -> Box<dyn Error> {
+fn reword_admin_error(error: Box<dyn Error>, command: &OperatorCommand) -> Box<dyn Error> {
     let refusal = match error.downcast_ref() {
         Some(LinkError::Refused(refusal)) if !is_unknown_route(refusal) => refusal,
         Some(LinkError::Timeout(_)) | None => return error,
@@ -139,7 +147,7 @@ fn reword_admin_error(error: Box<dyn Error>, action: &OperatorAction) -> Box<dyn
             return format!("the request got status 401; {PROXY_ADVICE}").into();
         }
         (401, code, _) if refusal.is_from_relay() => {
-            let alternative = if only_reads(action) { WITHOUT_ADMIN_TOKEN } else { "" };
+            let alternative = if only_reads(command) { WITHOUT_ADMIN_TOKEN } else { "" };
             format!("{code} (401); set the admin token with AEP_ADMIN_TOKEN or --admin-token-file{alternative}")
         }
         (403, "unauthorized", _) => "unauthorized (403); the admin listener is read-only because it has no token; \

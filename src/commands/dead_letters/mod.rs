@@ -18,7 +18,7 @@ use std::fmt;
 use std::io::Write;
 
 use super::table::TextTable;
-use crate::ops::config::{Config, DeadLetterAction, DeadLetterListing, DeadLetterOptions, DeadLetterSelection};
+use crate::ops::config::{Config, DeadLetterAction, DeadLetterCommand, DeadLetterSelection};
 use crate::ops::relay_url::RelayUrl;
 use crate::server::session_store_location;
 use crate::store::leased::OfflineStore;
@@ -87,27 +87,39 @@ trait DeadLetterSource {
     }
 }
 
-pub(super) fn run(options: &DeadLetterOptions, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    use DeadLetterSelection::{Id, Session};
-
-    let mut source = open_source(options.relay_url.as_ref(), config)?;
-    match &options.action {
-        DeadLetterAction::List(DeadLetterListing { tenant, session, limit, json }) => {
+pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    let source = &mut *open_source(command.url.as_ref(), config)?;
+    match &command.action {
+        DeadLetterAction::List { tenant, session, limit, json } => {
             let shown = if *json { None } else { Some(TextTable::new(LETTER_HEAD)) };
             let filter = DeadLetterFilter { tenant: tenant.as_deref(), session: session.as_deref() };
-            print_dead_letter_list(&*source, filter, limit.unwrap_or(u64::MAX), shown, out)
+            print_dead_letter_list(source, filter, limit.unwrap_or(u64::MAX), shown, out)
         }
-        DeadLetterAction::Show(id) => print_dead_letter(&*source, id, out),
-        DeadLetterAction::Redrive { selection: Id(id), to_all } => source.redrive(id, *to_all),
-        DeadLetterAction::Redrive { selection: Session { session, tenant }, to_all } => {
-            let ids = collect_session_ids(&*source, session, tenant.as_deref())?;
-            apply_to_each_dead_letter(&mut *source, BulkAction::Redrive { to_all: *to_all }, &ids, out)
+        DeadLetterAction::Show { id } => print_dead_letter(source, id, out),
+        DeadLetterAction::Redrive { selection, to_all } => {
+            apply_to_selection(source, BulkAction::Redrive { to_all: *to_all }, selection, out)
         }
-        DeadLetterAction::Drop(Id(id)) => source.delete(id),
-        DeadLetterAction::Drop(Session { session, tenant }) => {
-            let ids = collect_session_ids(&*source, session, tenant.as_deref())?;
-            apply_to_each_dead_letter(&mut *source, BulkAction::Drop, &ids, out)
-        }
+        DeadLetterAction::Drop(selection) => apply_to_selection(source, BulkAction::Drop, selection, out),
+    }
+}
+
+fn apply_to_selection(
+    source: &mut dyn DeadLetterSource,
+    action: BulkAction,
+    selection: &DeadLetterSelection,
+    out: &mut dyn Write,
+) -> ActionResult {
+    let Some(session) = &selection.session else {
+        return apply_to_one(source, action, selection.id.as_deref().unwrap_or_default());
+    };
+    let ids = collect_session_ids(source, session, selection.tenant.as_deref())?;
+    apply_to_each_dead_letter(source, action, &ids, out)
+}
+
+fn apply_to_one(source: &mut dyn DeadLetterSource, action: BulkAction, id: &str) -> ActionResult {
+    match action {
+        BulkAction::Redrive { to_all } => source.redrive(id, to_all),
+        BulkAction::Drop => source.delete(id),
     }
 }
 
@@ -172,10 +184,7 @@ fn apply_to_each_dead_letter(
     while !must_stop && let Some(first) = rest.as_slice().first() {
         let mut results = source.apply_to_batch(action, rest.as_slice());
         if results.is_empty() {
-            results.push(match action {
-                BulkAction::Redrive { to_all } => source.redrive(first, to_all),
-                BulkAction::Drop => source.delete(first),
-            });
+            results.push(apply_to_one(source, action, first));
         }
 
         for (result, id) in results.into_iter().zip(&mut rest) {

@@ -39,7 +39,7 @@ use crate::client::http_client::percent_encode;
 use crate::client::relay_link::RelayLink;
 use crate::client::subscription::{FROM_BYTES_MAX, TailSubscription};
 use crate::client::{interrupt, print_notice};
-use crate::ops::config::{TailFrom, TailOptions};
+use crate::ops::config::{TailCommand, TailFrom};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
 use feed_printer::{FeedEnd, FeedPrinter};
@@ -57,12 +57,13 @@ type FeedResult = Result<FeedEnd, Box<dyn Error>>;
 /// Follows events until `--count` is reached or the output is closed.
 pub(super) fn run(
     link: &RelayLink,
-    args: &TailOptions,
+    args: &TailCommand,
     format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     interrupt::exit_when_output_closes()?;
-    let subscription = TailSubscription::new(link, &args.selection)?.with_websocket(args.ws);
+    let selection = args.selection();
+    let subscription = TailSubscription::new(link, &selection)?.with_websocket(args.ws);
 
     let mut file = args.positions.as_ref().map(|path| PositionsFile::new(path, &subscription.filter));
     let saved = file.as_mut().map(PositionsFile::load).transpose()?.flatten();
@@ -70,13 +71,13 @@ pub(super) fn run(
 
     let is_first_run = saved.is_none();
     let mut sessions = saved.unwrap_or_default();
-    if let (0, TailFrom::Positions(positions)) = (sessions.count(), &args.from) {
-        positions.iter().for_each(|(session, epoch, seq)| {
-            sessions.advance_position(session, EventPosition { epoch: *epoch, seq: *seq });
-        });
+    if sessions.count() == 0 {
+        for (session, epoch, seq) in args.start_positions() {
+            sessions.advance_position(session, EventPosition { epoch, seq });
+        }
     }
 
-    let from_all = args.from == TailFrom::All || (args.no_follow && args.from == TailFrom::Latest);
+    let from_all = *args.start() == TailFrom::All || (args.no_follow && *args.start() == TailFrom::Latest);
     let mut tail = TailRun {
         subscription,
         is_raw: args.raw,

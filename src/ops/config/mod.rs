@@ -1,7 +1,7 @@
 //! Resolves flags, environment variables and the configuration file into a [`Config`].
 //!
 //! A flag overrides a variable, and a variable overrides the file. An empty variable counts as unset. `table/mod.rs`
-//! defines the settings, `setting/mod.rs` reads one of them, `command/table.rs` lists the subcommands, and `reload.rs`
+//! defines the settings, `setting/mod.rs` reads one of them, `command/mod.rs` lists the subcommands, and `reload.rs`
 //! compares a new configuration with the running one.
 //!
 //! A [`Config`] satisfies every relation between limits that `limits/mod.rs` states. A value that breaks one is refused
@@ -32,34 +32,19 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 pub use admin_listener::AdminSettings;
-pub use command::account::AccountCommand;
+pub(crate) use command::Command;
+pub(crate) use command::account::{AccountCommand, DeviceCommand, JwtCommand, KeyCommand, NewCredential, TokenCommand};
+pub(crate) use command::dead_letter::{DeadLetterAction, DeadLetterCommand, DeadLetterSelection};
 #[cfg(feature = "client")]
-pub use command::admin::{EntrySelection, OperatorAction, OperatorCommand};
-#[cfg(feature = "client")]
-pub(crate) use command::client::{
-    CheckLimits, ClientOptions, ClientTask, EventFlags, EventLines, EventSelection, PublishInput, TailOptions,
+pub(crate) use command::{
+    admin::{ConnectionSelection, OperatorCommand},
+    client::{DismissCommand, EraseCommand, EventFlags, EventLines, OutputOptions, PublishInput, SendCommand},
+    generate::{GenerateCommand, GeneratedFilesKind},
+    hook::{CodingAgent, HookAction, HookCommand},
+    notify::{NotifyCommand, NotifyFormat, SecretSource},
+    setup::SetupCommand,
+    tail::{EventSelection, QuestionsCommand, TailCommand, TailFrom},
 };
-#[cfg(feature = "client")]
-pub use command::client::{SendArgs, TailFrom};
-pub(crate) use command::dead_letter::{DeadLetterAction, DeadLetterListing, DeadLetterOptions, DeadLetterSelection};
-#[cfg(feature = "client")]
-pub(crate) use command::dismiss::DismissCommand;
-#[cfg(feature = "client")]
-pub(crate) use command::erase::EraseCommand;
-#[cfg(feature = "client")]
-pub(crate) use command::generate::KubernetesCommand;
-#[cfg(feature = "client")]
-pub use command::generate::{GenerateCommand, GeneratedFilesKind};
-#[cfg(feature = "client")]
-pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
-pub use command::jwt::JwtCommand;
-#[cfg(feature = "client")]
-pub(crate) use command::notify::{NotifyCommand, NotifyFormat, SecretSource};
-pub(crate) use command::parsed::Command;
-#[cfg(feature = "client")]
-pub(crate) use command::questions::QuestionsCommand;
-#[cfg(feature = "client")]
-pub(crate) use command::setup::SetupCommand;
 pub use database_url::DatabaseUrl;
 pub(crate) use embedded::EmbeddedSettings;
 pub use reload::ReloadError;
@@ -596,7 +581,7 @@ impl Config {
 /// Completes the subcommand's arguments that depend on the environment or on settings.
 fn resolve_command(args: &CommandLine, settings: &Settings<'_>) -> Result<Option<Command>, ConfigError> {
     let Some(mut command) = args.command().cloned() else { return Ok(None) };
-    if let Command::Backup(directory) = &mut command {
+    if let Command::Backup { directory } = &mut command {
         let value = directory.to_string_lossy().into_owned();
         *directory = settings.parse_path(&Setting { name: "DIR".to_owned(), source: Source::Flag, value })?;
     }

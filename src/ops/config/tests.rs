@@ -98,15 +98,16 @@ fn flags_may_precede_or_follow_a_subcommand_and_the_last_wins() {
         });
         (action, config.data_dir.to_str().unwrap().parse::<u8>().unwrap(), config.limits.sessions)
     };
-    let list = |limit| Some(DeadLetterAction::List(DeadLetterListing { limit, ..DeadLetterListing::default() }));
+    let list = |limit| Some(DeadLetterAction::List { tenant: None, session: None, limit, json: false });
     assert_eq!(written(&["--data-dir=1", "--sessions"]), (None, 1, true));
     assert_eq!(written(&["--data-dir=1", "--sessions", "dlq", "list"]), (list(None), 1, true));
     assert_eq!(written(&["dlq", "--data-dir=1", "list", "--sessions", "--limit=7"]), (list(Some(7)), 1, true));
+    assert_eq!(written(&["dlq", "--sessions", "list", "--data-dir=1"]), (list(None), 1, true));
 
-    let show = Some(DeadLetterAction::Show("x".to_owned()));
+    let show = Some(DeadLetterAction::Show { id: "x".to_owned() });
     assert_eq!(written(&["--data-dir=1", "dlq", "--data-dir=2", "show", "x", "--data-dir=3"]), (show, 3, false));
 
-    let selection = DeadLetterSelection::Id("x".to_owned());
+    let selection = DeadLetterSelection { id: Some("x".to_owned()), session: None, tenant: None };
     assert_eq!(written(&["--data-dir=1", "dlq", "drop", "x"]).0, Some(DeadLetterAction::Drop(selection.clone())));
     let redrive = DeadLetterAction::Redrive { selection, to_all: false };
     assert_eq!(written(&["dlq", "redrive", "x", "--data-dir=1"]).0, Some(redrive));
@@ -114,19 +115,24 @@ fn flags_may_precede_or_follow_a_subcommand_and_the_last_wins() {
 
 #[test]
 fn every_account_command_is_parsed() {
-    let written = |arguments: &[&str]| match resolve_with(arguments, &[]).unwrap().command {
-        Some(Command::Accounts(command)) => command,
-        other => panic!("{other:?}"),
-    };
     let x = || "x".to_owned();
+    let credential = || NewCredential { account: x(), lifetime: None };
     let scopes = vec!["rpc".to_owned(), "read".to_owned()];
-    assert_eq!(written(&["account", "add", "x"]), AccountCommand::Add(x()));
-    assert_eq!(written(&["token", "issue", "x"]), AccountCommand::IssueToken(x()));
-    assert_eq!(written(&["token", "revoke", "x"]), AccountCommand::RevokeToken(x()));
-    let key = AccountCommand::IssueKey { account: x(), scopes };
-    assert_eq!(written(&["key", "issue", "x", "--scopes", "rpc,read", "--data-dir=1"]), key);
-    assert_eq!(written(&["key", "revoke", "x"]), AccountCommand::RevokeKey(x()));
-    assert_eq!(written(&["device", "list", "x"]), AccountCommand::ListDevices(x()));
+    for (line, expected) in [
+        ("account add x", Command::Account(AccountCommand::Add { name: x() })),
+        ("token issue x", Command::Token(TokenCommand::Issue(credential()))),
+        ("token revoke x", Command::Token(TokenCommand::Revoke { id: x() })),
+        (
+            "key issue x --scopes rpc,read --data-dir=1",
+            Command::Key(KeyCommand::Issue { scopes, credential: credential() }),
+        ),
+        ("key revoke x", Command::Key(KeyCommand::Revoke { id: x() })),
+        ("device list x", Command::Device(DeviceCommand::List { name: x() })),
+    ] {
+        let command = resolve_with(&Vec::from_iter(line.split(' ')), &[]).unwrap().command.unwrap();
+        assert_eq!(format!("{command:?}"), format!("{expected:?}"));
+    }
+
     for wrong in [&["key", "issue", "x"][..], &["key", "issue", "x", "--scopes=admin"], &["account"], &["token", "x"]] {
         assert!(CommandLine::parse(["aep-relay"].iter().chain(wrong)).is_err(), "{wrong:?}");
     }
@@ -636,8 +642,9 @@ fn commands_connect_to_the_address_in_flags_or_the_file() {
         (&["--admin=3", "drain"], "http://127.0.0.1:3"),
     ] {
         let url = match resolve_with(arguments, &[("AEP_CONFIG", file.path()), ("AEP_PORT", "x")]).unwrap().command {
-            Some(Command::Client(options, _)) => options.url,
-            Some(Command::Operator(command)) => command.url,
+            Some(Command::Tail(command)) => command.client.relay.url,
+            Some(Command::Check(command)) => command.url().clone(),
+            Some(Command::Operator(command)) => command.options().url.clone(),
             other => panic!("{other:?}"),
         };
         assert_eq!(url.to_string(), expected, "{arguments:?}");

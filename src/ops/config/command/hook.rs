@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand, ValueEnum, value_parser};
 
-use super::client::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
+use super::client::{CAPTURE_LEVELS, UrlArgument};
+use super::resolved_arguments::resolved_from;
 use crate::ops::config::setting::Source;
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
@@ -26,7 +27,7 @@ const NAME_BYTES_MAX: usize = 256;
 type ContentFlags<'a> = (Option<&'a str>, bool, bool, &'a [String]);
 
 /// A coding agent whose hooks the command understands.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum CodingAgent {
     ClaudeCode,
     Codex,
@@ -131,11 +132,11 @@ impl HookCommand {
     /// Parses the `arguments` that `hook install` writes, starting with `hook`. Also returns their token file.
     pub(crate) fn parse_installed(arguments: &[String]) -> Option<(Self, Option<PathBuf>)> {
         let file = |name: &'static str| Arg::new(name).long(name).global(true).value_parser(value_parser!(PathBuf));
-        let definition = define().args([file("token-file"), file("tls-ca")]);
+        let definition = Self::augment_args(Command::new("hook")).args([file("token-file"), file("tls-ca")]);
 
         let matches = definition.try_get_matches_from(arguments).ok()?;
-        let command = Self { tls_ca: optional_value(&matches, "tls-ca"), ..Self::from_matches(&matches)? };
-        Some((command, optional_value(&matches, "token-file")))
+        let command = Self { tls_ca: matches.get_one("tls-ca").cloned(), ..Self::from_arg_matches(&matches).ok()? };
+        Some((command, matches.get_one("token-file").cloned()))
     }
 
     /// Returns what the flags let a session reveal.
@@ -171,236 +172,264 @@ impl HookCommand {
             ..self.clone()
         })
     }
+}
 
-    pub(super) fn from_matches(matches: &ArgMatches) -> Option<Self> {
-        let (verb, given) = matches.subcommand()?;
-        let (action, agent) = match verb {
-            "install" => {
-                (HookAction::Install(given_hook_flags_as_words(given)), optional_value::<String>(given, "agent")?)
-            }
-            "uninstall" => (HookAction::Uninstall, optional_value(given, "agent")?),
-            _ if optional_value(given, "send-backlog") == Some(true) => (HookAction::SendBacklog, verb.to_owned()),
-            _ if let Some(session) = optional_value(given, "monitor") => {
-                (HookAction::Monitor(session), verb.to_owned())
-            }
-            _ if let Some(session) = optional_value(given, "listen-for") => {
-                (HookAction::Listen(session), verb.to_owned())
-            }
-            _ if optional_value(given, "share-question") == Some(true) => (HookAction::ShareQuestion, verb.to_owned()),
-            _ => (HookAction::Publish, verb.to_owned()),
-        };
+resolved_from!(HookCommand, HookArguments);
 
-        let secret_lists = given.try_get_many::<String>("secret-env").ok().flatten().into_iter().flatten();
-        let secret_variables = secret_lists.flat_map(|list| list.split(',')).map(str::trim);
-        let agent = CodingAgent::from_name(&agent)?;
-        let removed_lists = given.try_get_many::<Vec<String>>("remove-hook-flags").ok().flatten().into_iter().flatten();
+#[derive(Args)]
+#[command(arg_required_else_help = false, after_help = "Example:\n  aep-relay hook install codex")]
+struct HookArguments {
+    #[command(subcommand)]
+    verb: HookVerb,
+}
 
-        let waits_while_away = optional_value(given, "wait-while-away") == Some(true);
-        let wait = optional_value(given, "wait").unwrap_or_default();
-        let shared_wait = if has_default_value(given, "wait") { DURATION_MAX } else { wait };
-        let wait = if waits_while_away { shared_wait } else { wait };
-        let unattended_wait: Option<Duration> = optional_value(given, "wait-unattended");
+#[derive(Subcommand)]
+#[command(defer = true)]
+enum HookVerb {
+    /// Add the hooks to an agent's settings
+    #[command(after_help = INSTALL_HELP)]
+    Install {
+        #[command(flatten)]
+        target: EditedSettings,
+        #[command(flatten)]
+        relay: UrlArgument,
+        #[command(flatten)]
+        flags: HookFlags,
+        /// Do not keep these installed flags, such as --secret-env
+        #[arg(long, value_name = "FLAGS", allow_hyphen_values = true, value_parser = split_flags)]
+        remove_hook_flags: Vec<FlagList>,
+        /// Do not ask the relay whether the token may publish
+        #[arg(long)]
+        no_check: bool,
+    },
+    /// Remove the hooks from an agent's settings
+    #[command(after_help = "Example:\n  aep-relay hook uninstall codex")]
+    Uninstall(EditedSettings),
+    /// Publish one Claude Code hook; the agent runs this command
+    #[command(after_help = publish_help(CodingAgent::ClaudeCode))]
+    ClaudeCode(PublishArguments),
+    /// Publish one Codex hook; the agent runs this command
+    #[command(after_help = publish_help(CodingAgent::Codex))]
+    Codex(PublishArguments),
+    /// Publish one Qwen Code hook; the agent runs this command
+    #[command(after_help = publish_help(CodingAgent::QwenCode))]
+    QwenCode(PublishArguments),
+    /// Publish one Gemini CLI hook; the agent runs this command
+    #[command(after_help = publish_help(CodingAgent::GeminiCli))]
+    GeminiCli(PublishArguments),
+}
 
-        Some(Self {
-            action,
-            agent,
-            url: optional_value(given, "url").or_else(|| RelayUrl::parse("").ok())?,
-            url_source: None,
-            removed_flags: removed_lists.flatten().cloned().collect(),
-            tls_ca: None,
-            settings: optional_value(given, "settings"),
-            capture: optional_value(given, "capture"),
-            wait: wait.min(agent.max_hook_decision_wait()),
-            shared_wait,
-            is_interactive_only: optional_value(given, "interactive-only").unwrap_or(false),
-            allows_cancel: agent == CodingAgent::Codex && optional_value(given, "allow-cancel") == Some(true),
-            unattended_wait: unattended_wait.or(waits_while_away.then_some(AWAY_UNATTENDED_WAIT)),
-            is_default_unattended_wait: unattended_wait.is_none(),
-            waits_while_away,
-            away_after: optional_value(given, "away-after").unwrap_or_default(),
-            timeout: optional_value(given, "timeout").unwrap_or_default(),
-            is_default_timeout: has_default_value(given, "timeout"),
-            sends_in_background: optional_value(given, "send-in-background").unwrap_or(false),
-            secret_variables: secret_variables.map(str::to_owned).collect(),
-            keeps_pii: optional_value(given, "keep-pii").unwrap_or(false),
-            shows_tool_output: match optional_value::<String>(given, "capture").as_deref() {
-                Some("redacted") => optional_value(given, "tool-output") == Some(true),
-                level => level == Some("full"),
+impl HookArguments {
+    fn resolve(self, given: &ArgMatches) -> HookCommand {
+        let given = given.subcommand().map_or(given, |(_, verb)| verb);
+        match self.verb {
+            HookVerb::Install { target, relay, flags, remove_hook_flags, no_check } => HookCommand {
+                action: HookAction::Install(given_hook_flags_as_words(given)),
+                settings: target.settings,
+                removed_flags: remove_hook_flags.concat(),
+                skips_check: no_check,
+                ..flags.resolve(target.agent, relay.url, given)
             },
-            session_prefix: optional_value(given, "session-prefix").unwrap_or_default(),
-            machine: optional_value(given, "machine"),
-            skips_check: optional_value(given, "no-check").unwrap_or(false),
-        })
+            HookVerb::Uninstall(target) => {
+                let url = RelayUrl::parse(RelayUrl::DEFAULT).expect("the default URL is valid");
+                let command = HookFlags::default().resolve(target.agent, url, given);
+                HookCommand { action: HookAction::Uninstall, settings: target.settings, ..command }
+            }
+            HookVerb::ClaudeCode(arguments) => arguments.resolve(CodingAgent::ClaudeCode, given),
+            HookVerb::Codex(arguments) => arguments.resolve(CodingAgent::Codex, given),
+            HookVerb::QwenCode(arguments) => arguments.resolve(CodingAgent::QwenCode, given),
+            HookVerb::GeminiCli(arguments) => arguments.resolve(CodingAgent::GeminiCli, given),
+        }
     }
 }
 
-/// Returns the value of an argument that not every subcommand defines.
-fn optional_value<T: Clone + Send + Sync + 'static>(given: &ArgMatches, id: &str) -> Option<T> {
-    given.try_get_one::<T>(id).ok().flatten().cloned()
+#[derive(Args)]
+struct EditedSettings {
+    /// The coding agent
+    agent: CodingAgent,
+    /// File to edit [default: the agent's settings in your home directory]
+    #[arg(long, value_name = "FILE")]
+    settings: Option<PathBuf>,
 }
 
-/// Returns whether an argument is defined with a default, and was left out.
-fn has_default_value(given: &ArgMatches, id: &str) -> bool {
-    given.try_contains_id(id).is_ok_and(|is_defined| is_defined)
-        && given.value_source(id) == Some(ValueSource::DefaultValue)
+// The arguments of the command that an agent runs. `HookAction` describes the first four hidden flags.
+#[derive(Args)]
+struct PublishArguments {
+    #[command(flatten)]
+    relay: UrlArgument,
+    #[command(flatten)]
+    flags: HookFlags,
+    #[arg(long, value_name = "SESSION", hide = true)]
+    listen_for: Option<String>,
+    #[arg(long, value_name = "SESSION", hide = true)]
+    monitor: Option<String>,
+    #[arg(long, hide = true)]
+    send_backlog: bool,
+    #[arg(long, hide = true)]
+    share_question: bool,
+    // Its only effect is to make the command differ from that of another settings file.
+    #[arg(long, value_name = "FILE", hide = true)]
+    settings: Option<PathBuf>,
 }
 
-/// Returns the [`hook_arguments`] that were given, as words of a command line.
+impl PublishArguments {
+    fn resolve(self, agent: CodingAgent, given: &ArgMatches) -> HookCommand {
+        let action = match (self.monitor, self.listen_for) {
+            _ if self.send_backlog => HookAction::SendBacklog,
+            (Some(session), _) => HookAction::Monitor(session),
+            (_, Some(session)) => HookAction::Listen(session),
+            _ if self.share_question => HookAction::ShareQuestion,
+            _ => HookAction::Publish,
+        };
+        HookCommand { action, settings: self.settings, ..self.flags.resolve(agent, self.relay.url, given) }
+    }
+}
+
+// The flags that `hook install` copies into the agent's settings.
+#[derive(Default, Args)]
+struct HookFlags {
+    /// Start each session's name with this text, such as pay- for the grant pay-*
+    #[arg(long, value_name = "TEXT", value_parser = parse_session_prefix)]
+    session_prefix: Option<String>,
+    /// Name of this machine in each event's source [default: the host name]
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    machine: Option<String>,
+    /// How much content to publish [default: metadata, and redacted for questions]
+    #[arg(long, value_name = "LEVEL", value_parser = CAPTURE_LEVELS)]
+    capture: Option<String>,
+    /// How long a question waits for an answer before the agent asks in its terminal
+    #[arg(long, value_name = "DURATION", default_value = "55s", value_parser = parse_hook_duration)]
+    wait: Duration,
+    /// End that wait after this time, such as 1s, if no watch page can answer
+    #[arg(long, value_name = "DURATION", value_parser = parse_hook_duration)]
+    wait_unattended: Option<Duration>,
+    /// Wait only while the user is away from the terminal, by default as long as the agent allows
+    #[arg(long)]
+    wait_while_away: bool,
+    /// Time without input in the terminal after which the user counts as away
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_idle_time)]
+    #[arg(requires = "wait_while_away")]
+    away_after: Duration,
+    /// Do not wait for an answer in a scripted run that has no prompt: codex exec, claude -p or qwen -p
+    #[arg(long)]
+    interactive_only: bool,
+    /// Let control.cancel stop a turn in Codex's daemon; other agents ignore this
+    #[arg(long)]
+    allow_cancel: bool,
+    /// Let the agent continue before a distant relay has accepted an event
+    #[arg(long)]
+    send_in_background: bool,
+    /// How long the agent waits for the relay; unless given, a question gets 5s and a turn's end 3s
+    #[arg(long, value_name = "DURATION", default_value = "800ms", value_parser = parse_hook_duration)]
+    timeout: Duration,
+    /// Mask the value of this environment variable when redacting (repeatable)
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    secret_env: Vec<String>,
+    /// Do not mask email addresses and phone numbers when redacting
+    #[arg(long)]
+    keep_pii: bool,
+    /// With --capture redacted, also publish tools' output; masking can miss its secrets
+    #[arg(long)]
+    tool_output: bool,
+}
+
+impl HookFlags {
+    /// Returns the command that publishes a hook with these flags.
+    fn resolve(self, agent: CodingAgent, url: RelayUrl, given: &ArgMatches) -> HookCommand {
+        // `hook uninstall` does not define these flags.
+        let is_default =
+            |id| given.try_contains_id(id).is_ok() && given.value_source(id) == Some(ValueSource::DefaultValue);
+        let shared_wait = if is_default("wait") { DURATION_MAX } else { self.wait };
+        let wait = if self.wait_while_away { shared_wait } else { self.wait };
+        let secret_variables = self.secret_env.iter().flat_map(|list| list.split(',')).map(str::trim);
+
+        HookCommand {
+            action: HookAction::Publish,
+            agent,
+            url,
+            url_source: None,
+            removed_flags: Vec::new(),
+            tls_ca: None,
+            settings: None,
+            shows_tool_output: match self.capture.as_deref() {
+                Some("redacted") => self.tool_output,
+                level => level == Some("full"),
+            },
+            capture: self.capture,
+            wait: wait.min(agent.max_hook_decision_wait()),
+            shared_wait,
+            is_interactive_only: self.interactive_only,
+            allows_cancel: agent == CodingAgent::Codex && self.allow_cancel,
+            unattended_wait: self.wait_unattended.or(self.wait_while_away.then_some(AWAY_UNATTENDED_WAIT)),
+            is_default_unattended_wait: self.wait_unattended.is_none(),
+            waits_while_away: self.wait_while_away,
+            away_after: self.away_after,
+            timeout: self.timeout,
+            is_default_timeout: is_default("timeout"),
+            sends_in_background: self.send_in_background,
+            secret_variables: secret_variables.map(str::to_owned).collect(),
+            keeps_pii: self.keep_pii,
+            session_prefix: self.session_prefix.unwrap_or_default(),
+            machine: self.machine,
+            skips_check: false,
+        }
+    }
+}
+
+/// Returns the [`HookFlags`] that were given, as words of a command line.
 fn given_hook_flags_as_words(given: &ArgMatches) -> Vec<String> {
     let mut words = Vec::new();
-    for option in hook_arguments() {
+    for option in HookFlags::augment_args(Command::new("install")).get_arguments() {
         let id = option.get_id().as_str();
-        if given.value_source(id) != Some(ValueSource::CommandLine) {
+        let (Some(flag), Some(ValueSource::CommandLine)) = (option.get_long(), given.value_source(id)) else {
             continue;
-        }
+        };
+
         for value in given.get_raw(id).into_iter().flatten() {
             match value.to_string_lossy() {
-                _ if !option.get_action().takes_values() => words.push(format!("--{id}")),
+                _ if !option.get_action().takes_values() => words.push(format!("--{flag}")),
                 // As a separate word, this value would be read as a flag.
-                value if value.starts_with('-') => words.push(format!("--{id}={value}")),
-                value => words.extend([format!("--{id}"), value.into_owned()]),
+                value if value.starts_with('-') => words.push(format!("--{flag}={value}")),
+                value => words.extend([format!("--{flag}"), value.into_owned()]),
             }
         }
     }
     words
 }
 
-/// Defines the flags that `hook install` copies into the agent's settings.
-fn hook_arguments() -> [Arg; 14] {
-    let duration = |text: &str| {
-        parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
-    };
-    let idle_time = move |text: &str| {
-        duration(text).ok().filter(|time| *time >= AWAY_AFTER_MIN).ok_or("expected a duration from 10s to 24h")
-    };
-
-    let name = |text: &str| {
-        let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
-        let expected = format!("expected 1 to {NAME_BYTES_MAX} bytes without control characters");
-        is_valid.then(|| text.to_owned()).ok_or(expected)
-    };
-    let prefix = move |text: &str| {
-        if text.ends_with('*') { Err("expected the prefix without the grant's final *".to_owned()) } else { name(text) }
-    };
-
-    [
-        value_argument(
-            "session-prefix",
-            "TEXT",
-            "Start each session's name with this text, such as pay- for the grant pay-*",
-        )
-        .value_parser(prefix),
-        value_argument("machine", "NAME", "Name of this machine in each event's source [default: the host name]")
-            .value_parser(name),
-        value_argument(
-            "capture",
-            "LEVEL",
-            "How much content to publish [default: metadata, and redacted for questions]",
-        )
-        .value_parser(CAPTURE_LEVELS),
-        value_argument(
-            "wait",
-            "DURATION",
-            "How long a question waits for an answer before the agent asks in its terminal",
-        )
-        .default_value("55s")
-        .value_parser(duration),
-        value_argument(
-            "wait-unattended",
-            "DURATION",
-            "End that wait after this time, such as 1s, if no watch page can answer",
-        )
-        .value_parser(duration),
-        switch_argument(
-            "wait-while-away",
-            "Wait only while the user is away from the terminal, by default as long as the agent allows",
-        ),
-        value_argument(
-            "away-after",
-            "DURATION",
-            "Time without input in the terminal after which the user counts as away",
-        )
-        .default_value("30s")
-        .requires("wait-while-away")
-        .value_parser(idle_time),
-        switch_argument(
-            "interactive-only",
-            "Do not wait for an answer in a scripted run that has no prompt: codex exec, claude -p or qwen -p",
-        ),
-        switch_argument("allow-cancel", "Let control.cancel stop a turn in Codex's daemon; other agents ignore this"),
-        switch_argument("send-in-background", "Let the agent continue before a distant relay has accepted an event"),
-        value_argument(
-            "timeout",
-            "DURATION",
-            "How long the agent waits for the relay; unless given, a question gets 5s and a turn's end 3s",
-        )
-        .default_value("800ms")
-        .value_parser(duration),
-        value_argument("secret-env", "NAME", "Mask the value of this environment variable when redacting (repeatable)")
-            .action(ArgAction::Append)
-            .value_parser(NonEmptyStringValueParser::new()),
-        switch_argument("keep-pii", "Do not mask email addresses and phone numbers when redacting"),
-        switch_argument(
-            "tool-output",
-            "With --capture redacted, also publish tools' output; masking can miss its secrets",
-        ),
-    ]
+fn parse_hook_duration(text: &str) -> Result<Duration, &'static str> {
+    parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
 }
 
-/// Defines an option whose value is a list of flags, quoted as in a shell.
-pub(super) fn flags_argument(name: &'static str, help: &'static str) -> Arg {
-    let split = |text: &str| shlex::split(text).ok_or("a quotation mark is not closed");
-    value_argument(name, "FLAGS", help).allow_hyphen_values(true).value_parser(split)
+fn parse_idle_time(text: &str) -> Result<Duration, &'static str> {
+    parse_hook_duration(text).ok().filter(|time| *time >= AWAY_AFTER_MIN).ok_or("expected a duration from 10s to 24h")
 }
 
-pub(super) fn define() -> Command {
-    let url = || url_argument().long("url");
-    let publish = |agent: CodingAgent, about: &'static str| {
-        let listen = Arg::new("listen-for").long("listen-for").hide(true);
-        let monitor = Arg::new("monitor").long("monitor").hide(true);
-        let send = Arg::new("send-backlog").long("send-backlog").action(ArgAction::SetTrue).hide(true);
-        let share = Arg::new("share-question").long("share-question").action(ArgAction::SetTrue).hide(true);
-        // Its only effect is to make the command differ from that of another settings file.
-        let settings = Arg::new("settings").long("settings").value_parser(value_parser!(PathBuf)).hide(true);
-        let help = format!("Example:\n  aep-relay hook {} < payload.json\n\n{PUBLISH_HELP}", agent.name());
-        Command::new(agent.name())
-            .about(about)
-            .arg(url())
-            .args(hook_arguments())
-            .args([listen, monitor, send, share, settings])
-            .after_help(help)
-    };
+fn parse_name(text: &str) -> Result<String, String> {
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or_else(|| format!("expected 1 to {NAME_BYTES_MAX} bytes without control characters"))
+}
 
-    let edit = |name: &'static str, about: &'static str| {
-        let agent = Arg::new("agent").value_name("AGENT").required(true).help("The coding agent");
-        Command::new(name).about(about).args([
-            agent.value_parser(CodingAgent::ALL.map(CodingAgent::name)),
-            value_argument("settings", "FILE", "File to edit [default: the agent's settings in your home directory]")
-                .value_parser(value_parser!(PathBuf)),
-        ])
-    };
+fn parse_session_prefix(text: &str) -> Result<String, String> {
+    if text.ends_with('*') {
+        Err("expected the prefix without the grant's final *".to_owned())
+    } else {
+        parse_name(text)
+    }
+}
 
-    Command::new("hook")
-        .about("Connect Claude Code, Codex, Qwen Code or Gemini CLI to the relay")
-        .subcommand_required(true)
-        .after_help("Example:\n  aep-relay hook install codex")
-        .subcommands([
-            edit("install", "Add the hooks to an agent's settings")
-                .arg(url())
-                .args(hook_arguments())
-                .arg(
-                    flags_argument("remove-hook-flags", "Do not keep these installed flags, such as --secret-env")
-                        .action(ArgAction::Append),
-                )
-                .arg(switch_argument("no-check", "Do not ask the relay whether the token may publish"))
-                .after_help(INSTALL_HELP),
-            edit("uninstall", "Remove the hooks from an agent's settings")
-                .after_help("Example:\n  aep-relay hook uninstall codex"),
-            publish(CodingAgent::ClaudeCode, "Publish one Claude Code hook; the agent runs this command"),
-            publish(CodingAgent::Codex, "Publish one Codex hook; the agent runs this command"),
-            publish(CodingAgent::QwenCode, "Publish one Qwen Code hook; the agent runs this command"),
-            publish(CodingAgent::GeminiCli, "Publish one Gemini CLI hook; the agent runs this command"),
-        ])
+/// The words of one value of an option such as `--hook-flags`. Without the alias, clap would expect a value per word.
+pub(super) type FlagList = Vec<String>;
+
+/// Splits a list of flags that is quoted as in a shell.
+pub(super) fn split_flags(text: &str) -> Result<FlagList, &'static str> {
+    shlex::split(text).ok_or("a quotation mark is not closed")
+}
+
+fn publish_help(agent: CodingAgent) -> String {
+    format!("Example:\n  aep-relay hook {} < payload.json\n\n{PUBLISH_HELP}", agent.name())
 }
 
 const PUBLISH_HELP: &str = "Reads the hook's JSON from standard input. For a question, waits for an answer and prints \

@@ -1,5 +1,9 @@
-//! The subcommands: `table.rs` lists them, and the files beside it define their arguments. Subcommands that need no
-//! type for their arguments are defined here.
+//! The subcommands and their arguments, from which clap derives the parser, the help and the man pages.
+//!
+//! A subcommand is a variant of [`Command`], and has an entry in `table.rs`. A flag is a field. The doc comment of a
+//! variant or field is its help text.
+//!
+//! A struct that derives `Args` has a plain comment, because a doc comment would replace its subcommand's summary.
 
 pub(super) mod account;
 #[cfg(feature = "client")]
@@ -8,24 +12,19 @@ pub(super) mod admin;
 pub(super) mod client;
 pub(super) mod dead_letter;
 #[cfg(feature = "client")]
-pub(super) mod dismiss;
-#[cfg(feature = "client")]
-pub(super) mod erase;
-#[cfg(feature = "client")]
 pub(super) mod generate;
-pub(super) mod help_groups;
 #[cfg(feature = "client")]
 pub(super) mod hook;
-pub(super) mod jwt;
 #[cfg(feature = "client")]
 pub(super) mod notify;
-pub(super) mod parsed;
 #[cfg(feature = "client")]
-pub(super) mod questions;
+mod resolved_arguments;
 pub(super) mod setting_scope;
 #[cfg(feature = "client")]
 pub(super) mod setup;
 pub(super) mod table;
+#[cfg(feature = "client")]
+pub(super) mod tail;
 #[cfg(feature = "client")]
 pub(super) mod target_url;
 #[cfg(test)]
@@ -34,77 +33,187 @@ pub(super) mod value_warnings;
 
 use std::path::PathBuf;
 
-use clap::{Arg, Command, value_parser};
+use clap::Subcommand;
+
+#[cfg(feature = "client")]
+use crate::ops::relay_url::RelayUrl;
+use setting_scope::SettingScope;
 
 /// The subcommand that means the same as none.
 pub(super) const SERVE: &str = "serve";
 
-fn define_serve() -> Command {
-    Command::new(SERVE)
-        .about("Run the relay, as aep-relay does without a command")
-        .after_help("Examples:\n  aep-relay serve\n  aep-relay serve --history --port 9000")
+/// A subcommand with all its arguments.
+// With `defer`, clap defines only the chosen subcommand's arguments. An agent starts `hook` for every tool call.
+#[derive(Debug, Clone, Subcommand)]
+#[command(defer = true)]
+#[allow(clippy::large_enum_variant, reason = "a process has only one command")]
+pub(crate) enum Command {
+    /// Try the relay in a browser, with simulated agents
+    #[cfg(feature = "client")]
+    #[command(after_help = DEMO_HELP)]
+    Demo,
+    /// Connect your coding agents, and run the relay as a user service
+    #[cfg(feature = "client")]
+    Setup(setup::SetupCommand),
+    /// Check what setup installed, from the hooks to the notifications
+    #[cfg(feature = "client")]
+    #[command(after_help = setup::DOCTOR_HELP)]
+    Doctor,
+    /// Run the relay, as aep-relay does without a command
+    #[command(after_help = "Examples:\n  aep-relay serve\n  aep-relay serve --history --port 9000")]
+    Serve,
+
+    /// Print events as they arrive
+    #[cfg(feature = "client")]
+    Tail(tail::TailCommand),
+    /// Publish events from a file, standard input or flags
+    #[cfg(feature = "client")]
+    Pub(client::PublishCommand),
+    /// Send a control command to the agent of a session
+    #[cfg(feature = "client")]
+    Send(client::SendCommand),
+    /// List the questions that wait for an answer
+    #[cfg(feature = "client")]
+    Questions(tail::QuestionsCommand),
+    /// Close a question for all users without answering it
+    #[cfg(feature = "client")]
+    Dismiss(client::DismissCommand),
+    /// List connected agents and the commands they accept
+    #[cfg(feature = "client")]
+    #[command(after_help = client::client_help("Example:\n  aep-relay roster"))]
+    Roster(client::ClientOptions),
+    /// Send a notification when an agent waits or fails
+    #[cfg(feature = "client")]
+    Notify(notify::NotifyCommand),
+    /// Connect Claude Code, Codex, Qwen Code or Gemini CLI to the relay
+    #[cfg(feature = "client")]
+    Hook(hook::HookCommand),
+
+    /// Test a relay end to end, for use in monitoring
+    #[cfg(feature = "client")]
+    Check(client::CheckCommand),
+    #[cfg(feature = "client")]
+    #[command(flatten)]
+    Operator(admin::OperatorCommand),
+
+    /// Check the configuration and print every setting
+    #[command(after_help = CHECK_CONFIG_HELP)]
+    CheckConfig {
+        /// Configuration file, as with --config
+        file: Option<String>,
+    },
+    /// Generate deployment files, man pages or shell completions
+    #[cfg(feature = "client")]
+    Generate(generate::GenerateCommand),
+
+    /// Copy the databases to a directory, even while the relay runs
+    #[command(after_help = BACKUP_HELP)]
+    Backup {
+        /// Directory for the copy. It is created if needed and must not contain a database
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
+    /// Replace the databases with those of a backup
+    #[command(after_help = RESTORE_HELP)]
+    Restore {
+        /// Directory that holds the backup
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
+    /// Erase a session from a relay's memory and disk, or from its whole cluster
+    #[cfg(feature = "client")]
+    Erase(client::EraseCommand),
+    /// List, show, resend or drop dead letters (events whose delivery failed)
+    #[command(name = "dlq")]
+    DeadLetters(dead_letter::DeadLetterCommand),
+    /// Create or upgrade the database tables
+    #[command(after_help = MIGRATE_HELP)]
+    Migrate,
+    /// Copy delivery.db into a PostgreSQL store
+    #[command(after_help = COPY_SESSIONS_HELP)]
+    CopySessions,
+
+    /// Sign JWTs, inspect scoped tokens, and manage device relay tokens
+    #[command(subcommand)]
+    Token(account::TokenCommand),
+    /// Add, list and delete device relay accounts
+    #[command(subcommand)]
+    Account(account::AccountCommand),
+    /// Issue, list and revoke API keys
+    #[command(subcommand)]
+    Key(account::KeyCommand),
+    /// List and delete an account's devices
+    #[command(subcommand)]
+    Device(account::DeviceCommand),
 }
 
-fn define_check_config() -> Command {
-    Command::new("check-config")
-        .about("Check the configuration and print every setting")
-        .arg(Arg::new("file").value_name("FILE").help("Configuration file, as with --config"))
-        .after_help(
-            "Checks the settings and the files that they name, without starting the server. Accepts every server \
-             flag. Run it as the user that runs the relay. Exit status: 0 if the configuration is usable, 2 if not.\n\n\
-             Example:\n  aep-relay check-config /etc/aep-relay/config.toml",
-        )
-}
+impl Command {
+    /// Returns the settings that this command reads, if they differ from those of the other commands of its name.
+    pub(super) const fn own_setting_scope(&self) -> Option<SettingScope> {
+        match self {
+            Self::Token(account::TokenCommand::Jwt(_)) => Some(SettingScope::Jwt),
+            // The relay itself must check the configuration, so that it logs and counts a refusal.
+            #[cfg(feature = "client")]
+            Self::Operator(admin::OperatorCommand::Reload { socket: Some(_), .. }) => Some(SettingScope::Generate),
+            _ => None,
+        }
+    }
 
-fn define_backup() -> Command {
-    let directory = Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf));
-    Command::new("backup")
-        .about("Copy the databases to a directory, even while the relay runs")
-        .arg(directory.help("Directory for the copy. It is created if needed and must not contain a database"))
-        .after_help(
-            "Copies history.db, delivery.db and accounts.db. The copy is a complete data directory: pass it as \
-             --data-dir to inspect it, or to `aep-relay restore`. Accounts in PostgreSQL are not included. \
-             Exit status: 0 on success, \
-             1 on failure.\n\n\
-             Example:\n  aep-relay backup /var/backups/aep-relay/$(date +%F) --data-dir /var/lib/aep-relay",
-        )
+    /// Returns the URL that settings may replace, if the command connects to a relay or its admin listener.
+    #[cfg(feature = "client")]
+    pub(super) fn url_mut(&mut self) -> Option<&mut RelayUrl> {
+        Some(match self {
+            Self::Tail(command) => &mut command.client.relay.url,
+            Self::Pub(command) => &mut command.client.relay.url,
+            Self::Send(command) => &mut command.client.relay.url,
+            Self::Questions(command) => &mut command.client.relay.url,
+            Self::Dismiss(command) => &mut command.client.relay.url,
+            Self::Roster(client) => &mut client.relay.url,
+            Self::Notify(command) => &mut command.url,
+            Self::Hook(command) => &mut command.url,
+            Self::Check(command) => command.url_flag.as_mut().unwrap_or(&mut command.url),
+            Self::Operator(command) => &mut command.options_mut().url,
+            Self::Erase(command) => &mut command.relay.url,
+            _ => return None,
+        })
+    }
 }
 
 #[cfg(feature = "client")]
-fn define_demo() -> Command {
-    Command::new("demo").about("Try the relay in a browser, with simulated agents").after_help(
-        "Starts a relay on 127.0.0.1 with a generated token and prints a URL that opens the watch page. One simulated \
-         agent asks for permission and reacts to your answer. Nothing is stored. Press Ctrl-C to stop.\n\n\
-         Examples:\n  aep-relay demo\n  aep-relay demo --port 9000",
-    )
-}
+const DEMO_HELP: &str = "\
+Starts a relay on 127.0.0.1 with a generated token and prints a URL that opens the watch page. One simulated agent \
+asks for permission and reacts to your answer. Nothing is stored. Press Ctrl-C to stop.
 
-fn define_copy_sessions() -> Command {
-    Command::new("copy-sessions").about("Copy delivery.db into a PostgreSQL store").after_help(
-        "Copies the sessions, tasks and dead letters in --data-dir to the database at AEP_SESSION_DATABASE_URL, in one \
-         transaction. Stop the relay first. The store must be empty and have no active relay. Exit status: 0 on \
-         success, 1 on failure.\n\n\
-         Example:\n  aep-relay copy-sessions --data-dir /var/lib/aep-relay",
-    )
-}
+Examples:\n  aep-relay demo\n  aep-relay demo --port 9000";
 
-fn define_migrate() -> Command {
-    Command::new("migrate").about("Create or upgrade the database tables").after_help(
-        "Creates or upgrades the tables at AEP_DATABASE_URL and AEP_SESSION_DATABASE_URL. Use the role that owns them. \
-         In place of a URL that is not set, upgrades the existing file in --data-dir. An older relay cannot start on \
-         upgraded tables. Exit status: 0 on success, 1 on failure.\n\n\
-         Example:\n  AEP_SESSION_DATABASE_URL=postgres://owner@db.example/relay aep-relay migrate",
-    )
-}
+const CHECK_CONFIG_HELP: &str = "\
+Checks the settings and the files that they name, without starting the server. Accepts every server flag. Run it as \
+the user that runs the relay. Exit status: 0 if the configuration is usable, 2 if not.
 
-fn define_restore() -> Command {
-    let directory = Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf));
-    Command::new("restore")
-        .about("Replace the databases with those of a backup")
-        .arg(directory.help("Directory that holds the backup"))
-        .after_help(
-            "Replaces each database in --data-dir that the backup has. Stop the relay first. Clients that resume from \
-             an event after the backup are told of the loss. Exit status: 0 on success, 1 on failure.\n\n\
-             Example:\n  aep-relay restore /var/backups/aep-relay/2026-12-01 --data-dir /var/lib/aep-relay",
-        )
-}
+Example:\n  aep-relay check-config /etc/aep-relay/config.toml";
+
+const BACKUP_HELP: &str = "\
+Copies history.db, delivery.db and accounts.db. The copy is a complete data directory: pass it as --data-dir to \
+inspect it, or to `aep-relay restore`. Accounts in PostgreSQL are not included. Exit status: 0 on success, 1 on failure.
+
+Example:\n  aep-relay backup /var/backups/aep-relay/$(date +%F) --data-dir /var/lib/aep-relay";
+
+const RESTORE_HELP: &str = "\
+Replaces each database in --data-dir that the backup has. Stop the relay first. Clients that resume from an event \
+after the backup are told of the loss. Exit status: 0 on success, 1 on failure.
+
+Example:\n  aep-relay restore /var/backups/aep-relay/2026-12-01 --data-dir /var/lib/aep-relay";
+
+const MIGRATE_HELP: &str = "\
+Creates or upgrades the tables at AEP_DATABASE_URL and AEP_SESSION_DATABASE_URL. Use the role that owns them. In place \
+of a URL that is not set, upgrades the existing file in --data-dir. An older relay cannot start on upgraded tables. \
+Exit status: 0 on success, 1 on failure.
+
+Example:\n  AEP_SESSION_DATABASE_URL=postgres://owner@db.example/relay aep-relay migrate";
+
+const COPY_SESSIONS_HELP: &str = "\
+Copies the sessions, tasks and dead letters in --data-dir to the database at AEP_SESSION_DATABASE_URL, in one \
+transaction. Stop the relay first. The store must be empty and have no active relay. Exit status: 0 on success, 1 on \
+failure.
+
+Example:\n  aep-relay copy-sessions --data-dir /var/lib/aep-relay";

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::parser::ValueSource;
-use clap::{ArgAction, ArgMatches, Command, value_parser};
+use clap::{ArgMatches, Args, ValueEnum};
 
-use super::client::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
+use super::client::{CAPTURE_LEVELS, UrlArgument};
+use super::resolved_arguments::resolved_from;
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
@@ -38,7 +39,7 @@ pub(crate) struct NotifyCommand {
     pub(crate) state: Option<PathBuf>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum NotifyFormat {
     Ntfy,
     Slack,
@@ -58,34 +59,89 @@ impl fmt::Debug for SecretSource {
     }
 }
 
-impl NotifyCommand {
-    pub(super) fn from_matches(given: &ArgMatches) -> Option<Self> {
-        let secret = |value: &str, file: &str| {
-            let value = given.get_one::<String>(value).filter(|value| !value.is_empty());
-            given.get_one(file).cloned().map(SecretSource::File).or_else(|| value.cloned().map(SecretSource::Value))
-        };
-        let values = |name: &'static str| Some((name, given.get_many(name)?.cloned().collect()));
+resolved_from!(NotifyCommand, NotifyArguments);
 
-        Some(Self {
-            url: given.get_one("url").cloned()?,
-            to: secret("to", "to-file"),
-            secret: secret("secret", "secret-file"),
-            proxy: secret("proxy", "proxy-file"),
-            format: match given.get_one::<String>("format")?.as_str() {
-                "ntfy" => NotifyFormat::Ntfy,
-                "slack" => NotifyFormat::Slack,
-                _ => NotifyFormat::Json,
-            },
-            link: given.get_one("link").cloned(),
-            after: *given.get_one("after")?,
-            max_age: *given.get_one("max-age")?,
-            reports_old_questions: given.value_source("max-age") == Some(ValueSource::DefaultValue),
-            reports_finished: given.get_flag("finished"),
-            having: ["session", "agent"].into_iter().filter_map(values).collect(),
-            filter: given.get_one("filter").cloned(),
-            capture: given.get_one("capture").cloned()?,
-            state: given.get_one("state").cloned(),
-        })
+#[derive(Args)]
+#[command(after_help = AFTER_HELP)]
+struct NotifyArguments {
+    #[command(flatten)]
+    relay: UrlArgument,
+    /// URL of the ntfy topic, Slack webhook or other webhook
+    #[arg(long, value_name = "URL", env = "AEP_NOTIFY_TO", hide_env_values = true)]
+    to: Option<String>,
+    /// Read the URL from FILE, instead of --to
+    #[arg(long, value_name = "FILE")]
+    to_file: Option<PathBuf>,
+    /// Reach the destination through this HTTP proxy. HTTPS_PROXY is ignored
+    #[arg(long, value_name = "URL")]
+    proxy: Option<String>,
+    /// Read the proxy's URL from FILE, instead of --proxy. Use this if it has a password
+    #[arg(long, value_name = "FILE", conflicts_with = "proxy")]
+    proxy_file: Option<PathBuf>,
+    /// What the destination expects
+    #[arg(long)]
+    format: NotifyFormat,
+    /// Address of the watch page. Messages link to it, and hooks wait for an answer there
+    #[arg(long, value_name = "URL", value_parser = parse_link)]
+    link: Option<RelayUrl>,
+    /// Report a question once it has been open for this long
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_age)]
+    after: Duration,
+    /// Do not report questions and runs that are older than this. The default spares questions that are answerable or
+    /// have yet to expire
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_age)]
+    max_age: Duration,
+    /// Also report runs that have finished
+    #[arg(long)]
+    finished: bool,
+    /// Report only this session (repeatable)
+    #[arg(long)]
+    session: Vec<String>,
+    /// Report only this agent (repeatable)
+    #[arg(long)]
+    agent: Vec<String>,
+    /// With --format json: forward every event that matches, instead
+    #[arg(long, value_name = "JSON", conflicts_with_all = ["after", "max_age", "finished"])]
+    filter: Option<String>,
+    /// How much content to send. redacted and full add prompts and commands
+    #[arg(long, value_name = "LEVEL", default_value = "metadata", value_parser = CAPTURE_LEVELS)]
+    capture: String,
+    /// Save progress in FILE, and resume from it after a restart
+    #[arg(long, value_name = "FILE")]
+    state: Option<PathBuf>,
+    /// Signing secret
+    // Defined for its variable. The flag is hidden, because other users can read a process's arguments.
+    #[arg(long, env = "AEP_NOTIFY_SECRET", hide = true)]
+    secret: Option<String>,
+    /// With --format json: read the signing secret from FILE, instead of AEP_NOTIFY_SECRET
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+}
+
+impl NotifyArguments {
+    fn resolve(self, given: &ArgMatches) -> NotifyCommand {
+        let secret = |value: Option<String>, file: Option<PathBuf>| {
+            file.map(SecretSource::File).or(value.filter(|value| !value.is_empty()).map(SecretSource::Value))
+        };
+        let mut having = vec![("session", self.session), ("agent", self.agent)];
+        having.retain(|(_, values)| !values.is_empty());
+
+        NotifyCommand {
+            url: self.relay.url,
+            to: secret(self.to, self.to_file),
+            secret: secret(self.secret, self.secret_file),
+            proxy: secret(self.proxy, self.proxy_file),
+            format: self.format,
+            link: self.link,
+            after: self.after,
+            max_age: self.max_age,
+            reports_old_questions: given.value_source("max_age") == Some(ValueSource::DefaultValue),
+            reports_finished: self.finished,
+            having,
+            filter: self.filter,
+            capture: self.capture,
+            state: self.state,
+        }
     }
 }
 
@@ -95,59 +151,13 @@ pub(super) fn parse_link(text: &str) -> Result<RelayUrl, &'static str> {
     url.ok_or("expected http://HOST[:PORT][/PATH] or https://..., without credentials, a query or a fragment")
 }
 
-pub(super) fn define() -> Command {
-    let duration = |name, default: &'static str, help| {
-        value_argument(name, "DURATION", help).default_value(default).value_parser(|text: &str| {
-            let duration = parse_duration(text).filter(|duration| *duration <= Duration::from_secs(30 * 86_400));
-            duration.ok_or("expected a duration of up to 30 days, such as 5s or 1h")
-        })
-    };
-    let file = |name, help| value_argument(name, "FILE", help).value_parser(value_parser!(PathBuf));
-
-    Command::new("notify")
-        .about("Send a notification when an agent waits or fails")
-        .args([
-            url_argument().long("url"),
-            value_argument("to", "URL", "URL of the ntfy topic, Slack webhook or other webhook")
-                .env("AEP_NOTIFY_TO")
-                .hide_env_values(true),
-            file("to-file", "Read the URL from FILE, instead of --to"),
-            value_argument("proxy", "URL", "Reach the destination through this HTTP proxy. HTTPS_PROXY is ignored"),
-            file("proxy-file", "Read the proxy's URL from FILE, instead of --proxy. Use this if it has a password")
-                .conflicts_with("proxy"),
-            value_argument("format", "FORMAT", "What the destination expects")
-                .required(true)
-                .value_parser(["ntfy", "slack", "json"]),
-            value_argument(
-                "link",
-                "URL",
-                "Address of the watch page. Messages link to it, and hooks wait for an answer there",
-            )
-            .value_parser(parse_link),
-            duration("after", "5s", "Report a question once it has been open for this long"),
-            duration(
-                "max-age",
-                "1h",
-                "Do not report questions and runs that are older than this. The default spares questions that are \
-                 answerable or have yet to expire",
-            ),
-            switch_argument("finished", "Also report runs that have finished"),
-            value_argument("session", "SESSION", "Report only this session (repeatable)").action(ArgAction::Append),
-            value_argument("agent", "AGENT", "Report only this agent (repeatable)").action(ArgAction::Append),
-            value_argument("filter", "JSON", "With --format json: forward every event that matches, instead")
-                .conflicts_with_all(["after", "max-age", "finished"]),
-            value_argument("capture", "LEVEL", "How much content to send. redacted and full add prompts and commands")
-                .default_value("metadata")
-                .value_parser(CAPTURE_LEVELS),
-            file("state", "Save progress in FILE, and resume from it after a restart"),
-            // Defined for its variable. The flag is hidden, because other users can read a process's arguments.
-            value_argument("secret", "SECRET", "Signing secret").env("AEP_NOTIFY_SECRET").hide(true),
-            file("secret-file", "With --format json: read the signing secret from FILE, instead of AEP_NOTIFY_SECRET"),
-        ])
-        .after_help(
-            "Example:\n  aep-relay notify --to https://ntfy.example.com/agents --format ntfy \
-             --link https://relay.example.com\n\n\
-             Set the relay's token with AEP_TOKEN or --token-file.\n\
-             Exit status: 1 refused or failed, 2 invalid arguments, 130 interrupted.",
-        )
+fn parse_age(text: &str) -> Result<Duration, &'static str> {
+    let age = parse_duration(text).filter(|age| *age <= Duration::from_secs(30 * 86_400));
+    age.ok_or("expected a duration of up to 30 days, such as 5s or 1h")
 }
+
+const AFTER_HELP: &str = "Example:
+  aep-relay notify --to https://ntfy.example.com/agents --format ntfy --link https://relay.example.com
+
+Set the relay's token with AEP_TOKEN or --token-file.
+Exit status: 1 refused or failed, 2 invalid arguments, 130 interrupted.";

@@ -1,10 +1,19 @@
-//! Tests the rules for the table of subcommands that the compiler does not enforce.
+//! Tests the rules for subcommands that the compiler does not enforce.
 
-use clap::{Arg, ArgGroup};
+use clap::{Arg, ArgGroup, Command, Subcommand};
 
-use super::table::all_subcommand_rows;
-use super::{Command, SERVE};
+use super::{SERVE, table};
 use crate::ops::config::CommandLine;
+
+fn definition() -> Command {
+    super::Command::augment_subcommands(Command::new("aep-relay").disable_help_subcommand(true))
+}
+
+/// Defines the deferred arguments.
+fn built(mut command: Command) -> Command {
+    command.build();
+    command
+}
 
 /// Returns the shortest valid command line for `command`, or one for each of its nested subcommands.
 fn shortest_lines(command: &Command) -> Vec<String> {
@@ -23,9 +32,9 @@ fn shortest_lines(command: &Command) -> Vec<String> {
 
 fn example_word(argument: &Arg) -> String {
     let choices = argument.get_possible_values();
-    let value = match argument.get_id().as_str() {
-        "type" => "cancel",
-        "ready" => "on",
+    let value = match argument.get_value_names().map(|names| names[0].as_str()) {
+        Some("TYPE") => "cancel",
+        Some("on|off") => "on",
         _ => choices.first().map_or("x", |choice| choice.get_name()),
     };
     argument.get_long().map_or_else(|| value.to_owned(), |flag| format!("--{flag}={value}"))
@@ -33,11 +42,37 @@ fn example_word(argument: &Arg) -> String {
 
 /// Parses a shortest command line for every subcommand, including nested ones.
 fn parse_every_subcommand() -> impl Iterator<Item = (String, CommandLine)> {
-    all_subcommand_rows().flat_map(|row| shortest_lines(&(row.define)())).map(|line| {
+    let lines: Vec<String> = built(definition()).get_subcommands().flat_map(shortest_lines).collect();
+    lines.into_iter().map(|line| {
         let words = ["aep-relay"].into_iter().chain(line.split_whitespace());
         let parsed = CommandLine::parse(words).unwrap_or_else(|error| panic!("{line}: {error}"));
         (line.trim().to_owned(), parsed)
     })
+}
+
+#[test]
+fn every_subcommand_is_in_the_table() {
+    for command in definition().get_subcommands() {
+        assert!(table::setting_scope(command.get_name()).is_some(), "{}", command.get_name());
+    }
+}
+
+#[test]
+fn doc_comments_of_structs_do_not_replace_a_summary() {
+    for command in definition().get_subcommands() {
+        assert_eq!(built(command.clone()).get_about(), command.get_about(), "{}", command.get_name());
+    }
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn parsing_a_hook_defines_no_arguments_of_other_subcommands() {
+    let mut parser = definition();
+    parser.try_get_matches_from_mut(["aep-relay", "hook", "codex"]).unwrap();
+
+    let verbs = parser.get_subcommands().flat_map(Command::get_subcommands);
+    let defined = parser.get_subcommands().chain(verbs).filter(|command| command.get_arguments().next().is_some());
+    assert_eq!(defined.map(Command::get_name).collect::<Vec<_>>(), ["hook", "codex"]);
 }
 
 #[test]

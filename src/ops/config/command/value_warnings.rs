@@ -21,13 +21,14 @@ pub(in crate::ops::config) fn warnings(command: &Command, given: &ArgMatches) ->
     }
     let is_typed = |argument: &&Arg| given.value_source(argument.get_id().as_str()) == Some(ValueSource::CommandLine);
     let mut warnings = Vec::new();
-    for argument in command.get_arguments().filter(is_typed) {
+    // The settings, which have headings, are checked when they are resolved.
+    for argument in command.get_arguments().filter(|argument| argument.get_help_heading().is_none()).filter(is_typed) {
         let id = argument.get_id().as_str();
         match id {
-            "hook-flags" | "add-hook-flags" => {
+            "hook_flags" | "add_hook_flags" => {
                 warnings.extend(installed_flag_warnings(&["hook", "install", "codex"], given, id))
             }
-            "notify-flags" | "add-notify-flags" => {
+            "notify_flags" | "add_notify_flags" => {
                 warnings.extend(installed_flag_warnings(&["notify", "--format=json"], given, id))
             }
             _ => {

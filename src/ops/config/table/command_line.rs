@@ -4,15 +4,14 @@ use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 
 use clap::error::ErrorKind;
-use clap::{Arg, ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command, FromArgMatches, Subcommand};
 
 use super::{SettingRow, all_setting_rows};
-use crate::ops::config::command::parsed::Command as ParsedCommand;
 use crate::ops::config::command::setting_scope::SettingScope;
-use crate::ops::config::command::table::{SubcommandRow, all_subcommand_rows};
-use crate::ops::config::command::{SERVE, help_groups, value_warnings};
+use crate::ops::config::command::table::{setting_scope, with_grouped_help};
+use crate::ops::config::command::{Command as ParsedCommand, SERVE, value_warnings};
 #[cfg(feature = "client")]
-use crate::ops::config::setting::Source;
+use crate::ops::config::{TailFrom, command::client::RESPOND, setting::Source};
 
 /// The version, with the commit and target from `src/build.rs`.
 pub(crate) const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("AEP_BUILD"), ")");
@@ -81,19 +80,17 @@ impl CommandLine {
         let named: Vec<_> =
             all_setting_rows().filter(|row| arguments.iter().any(|word| row.matches_argument(word))).collect();
         let mut warnings: Vec<_> = named.iter().filter_map(|row| row.repeated_list_warning(&arguments)).collect();
-        let mut matches = match_arguments(command_with_settings(&named), arguments.clone())
+        let mut parser = command_with_settings(&named);
+        let mut matches = match_arguments(&mut parser, arguments.clone())
             .map_err(|error| reparse_with_all_settings(error, arguments))?;
         #[cfg(feature = "client")]
-        crate::ops::config::command::client::reject_ignored_arguments(&matches)?;
+        reject_ignored_arguments(&matches)?;
 
         let mut flags: HashMap<_, _> =
             named.iter().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
-        let (name, mut given) =
-            matches.remove_subcommand().unwrap_or_else(|| (SERVE.to_owned(), ArgMatches::default()));
-        let unreadable = || clap::Error::raw(ErrorKind::InvalidSubcommand, format!("cannot parse 'aep-relay {name}'"));
-        let subcommand = find_subcommand(&name).ok_or_else(unreadable)?;
-        let scope = subcommand.scope;
-        warnings.extend(value_warnings::warnings(&(subcommand.define)(), &given));
+        let name = matches.subcommand_name().unwrap_or(SERVE);
+        let scope = setting_scope(name).unwrap_or_default();
+        warnings.extend(value_warnings::warnings(&parser, &matches));
 
         let applies = |flag| scope.includes(flag) || scope.relay_address_setting_names().contains(&flag);
         if let Some(row) = all_setting_rows().find(|row| flags.contains_key(row.flag) && !applies(row.flag)) {
@@ -102,15 +99,11 @@ impl CommandLine {
         }
 
         #[cfg(feature = "client")]
-        let url_source = source_of_url_argument(&given);
-        let command = (subcommand.parse)(&name, &mut given);
-        // No command means the server, which only `serve` may start.
-        if command.is_none() && name != SERVE {
-            return Err(unreadable());
-        }
+        let url_source = source_of_url_argument(&matches);
+        let command = if name == SERVE { None } else { Some(ParsedCommand::from_arg_matches_mut(&mut matches)?) };
         let scope = command.as_ref().and_then(ParsedCommand::own_setting_scope).unwrap_or(scope);
 
-        if let Some(ParsedCommand::CheckConfig(Some(file))) = &command
+        if let Some(ParsedCommand::CheckConfig { file: Some(file) }) = &command
             && flags.insert("config", file.clone()).is_some_and(|other| other != *file)
         {
             let message = "--config and the FILE argument name different files; remove one of them";
@@ -140,8 +133,24 @@ impl CommandLine {
     }
 }
 
-fn find_subcommand(name: &str) -> Option<&'static SubcommandRow> {
-    all_subcommand_rows().find(|row| (row.define)().get_name() == name)
+/// Refuses combinations of arguments in which one would be ignored, where clap cannot express the rule.
+#[cfg(feature = "client")]
+fn reject_ignored_arguments(matches: &ArgMatches) -> Result<(), clap::Error> {
+    use clap::parser::ValueSource;
+    let Some((name, args)) = matches.subcommand() else { return Ok(()) };
+    let has = |id: &str| args.value_source(id) == Some(ValueSource::CommandLine);
+    let from = || args.get_many::<TailFrom>("from").into_iter().flatten();
+    let is_position = |from: &TailFrom| matches!(from, TailFrom::Position(..));
+    let is_answer = || args.get_one::<String>("kind").is_some_and(|kind| kind == RESPOND);
+    let conflict = match name {
+        "check" if has("url") && has("url_flag") => "the URL is given twice; use either --url or the argument",
+        "tail" if from().any(is_position) && !from().all(is_position) => {
+            "use either --from SESSION:EPOCH:SEQ or --from all (or latest), not both"
+        }
+        "send" if (has("option") || has("text")) && !is_answer() => "--option and --text apply only to `respond`",
+        _ => return Ok(()),
+    };
+    Err(clap::Error::raw(ErrorKind::ArgumentConflict, conflict))
 }
 
 /// Finds where a subcommand's URL came from. Every URL argument has `url` in its id.
@@ -168,7 +177,7 @@ pub(crate) fn is_agent_hook(arguments: impl IntoIterator<Item = OsString>) -> bo
         if word == "hook" {
             return !words.any(|word| word == "install" || word == "uninstall");
         }
-        if find_subcommand(&word).is_some() {
+        if setting_scope(&word).is_some() {
             break;
         }
         if all_setting_rows().any(|row| Some(row.flag) == word.strip_prefix("--") && !row.is_switch()) {
@@ -185,29 +194,40 @@ fn reparse_with_all_settings(error: clap::Error, arguments: Vec<OsString>) -> cl
     }
     let is_brief = arguments.iter().any(|word| word == "-h");
     let parser = if is_brief { with_brief_help(build_full_parser()) } else { build_full_parser() };
-    match_arguments(help_groups::with_grouped_help(parser, is_brief), arguments).err().unwrap_or(error)
+    match_arguments(&mut with_grouped_help(parser, is_brief), arguments).err().unwrap_or(error)
 }
 
-fn match_arguments(parser: Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
-    add_implicit_switch_values(&mut arguments, &parser);
-    parser.try_get_matches_from(arguments)
+fn match_arguments(parser: &mut Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
+    add_implicit_switch_values(&mut arguments);
+    parser.try_get_matches_from_mut(arguments)
 }
 
 /// Rewrites `--sessions dlq` to `--sessions=on dlq`, so that a switch does not take a subcommand as its value. Other
 /// flags always take the next word, even in `--data-dir sessions`.
-fn add_implicit_switch_values(arguments: &mut [OsString], parser: &Command) {
+fn add_implicit_switch_values(arguments: &mut [OsString]) {
     let mut arguments = arguments.iter_mut().take_while(|argument| *argument != "--").peekable();
     while let Some(argument) = arguments.next() {
         let flag = argument.to_str().and_then(|argument| argument.strip_prefix("--"));
         let is_switch = all_setting_rows().any(|row| Some(row.flag) == flag && row.is_switch());
-        if is_switch && arguments.peek().is_some_and(|next| is_subcommand(parser, next)) {
+        if is_switch && arguments.peek().is_some_and(|next| is_subcommand(next)) {
             argument.push("=on");
         }
     }
 }
 
-fn is_subcommand(parent: &Command, word: &OsStr) -> bool {
-    word == "help" || parent.get_subcommands().any(|command| word == command.get_name() || is_subcommand(command, word))
+/// Returns whether `word` names a subcommand at any depth.
+fn is_subcommand(word: &OsStr) -> bool {
+    fn contains(parent: &Command, word: &OsStr) -> bool {
+        parent.get_subcommands().any(|command| word == command.get_name() || contains(command, word))
+    }
+
+    // A switch is usually followed by another flag, which spares the server's startup the deferred definitions.
+    if word.as_encoded_bytes().starts_with(b"-") {
+        return false;
+    }
+    let mut root = root_command().disable_help_subcommand(true);
+    root.build();
+    word == "help" || contains(&root, word)
 }
 
 /// Builds the parser with all settings.
@@ -218,33 +238,27 @@ pub(in crate::ops::config) fn build_full_parser() -> Command {
 /// Builds a parser that accepts `settings` before or after any subcommand. Each subcommand gets its own definitions of
 /// them, so that its help lists those that it reads.
 fn command_with_settings(settings: &[&SettingRow]) -> Command {
-    let with_settings = |&SubcommandRow { define, scope, .. }| {
-        let command = define();
-        let arguments: Vec<Arg> = settings.iter().map(|row| row.to_subcommand_argument(&command, scope)).collect();
+    root_command().args(settings.iter().map(|row| row.to_argument())).mut_subcommands(|command| {
+        let arguments: Vec<Arg> = settings.iter().map(|row| row.to_subcommand_argument(command.get_name())).collect();
         command.args(arguments)
-    };
-    root_command()
-        .args(settings.iter().map(|row| row.to_argument()))
-        .subcommands(all_subcommand_rows().map(with_settings))
+    })
 }
 
 /// Builds the command line for man pages and shell completions. Each subcommand has only the settings that it reads.
 #[cfg(feature = "client")]
 #[must_use]
 pub fn documented_command() -> Command {
-    let with_settings = |&SubcommandRow { define, scope, .. }| {
-        let command = define();
-        let arguments: Vec<Arg> = all_setting_rows().map(|row| row.to_subcommand_argument(&command, scope)).collect();
+    let root = root_command().disable_help_subcommand(true);
+    root.args(all_setting_rows().map(|row| row.to_argument().global(false))).mut_subcommands(|command| {
+        let arguments: Vec<Arg> =
+            all_setting_rows().map(|row| row.to_subcommand_argument(command.get_name())).collect();
         command.args(arguments.into_iter().filter(|setting| !setting.is_hide_set()))
-    };
-    let root = root_command()
-        .disable_help_subcommand(true)
-        .args(all_setting_rows().map(|row| row.to_argument().global(false)));
-    root.subcommands(all_subcommand_rows().map(with_settings))
+    })
 }
 
+/// Builds the parser without settings.
 fn root_command() -> Command {
-    Command::new("aep-relay")
+    ParsedCommand::augment_subcommands(Command::new("aep-relay"))
         .version(VERSION)
         .about("A relay for agent activity events. Without a command, it starts the server.")
         .args_override_self(true)
@@ -296,10 +310,12 @@ impl SettingRow {
     }
 
     /// Returns the flag as a subcommand's help describes it.
-    fn to_subcommand_argument(&self, command: &Command, scope: SettingScope) -> Arg {
-        if command.get_name() == SERVE {
+    fn to_subcommand_argument(&self, subcommand: &str) -> Arg {
+        if subcommand == SERVE {
             return self.to_argument();
         }
+
+        let scope = setting_scope(subcommand).unwrap_or_default();
         let arg = self.to_argument().help_heading("Settings");
         match (scope, self.flag) {
             (SettingScope::Client, "host") => arg.help("Host of the relay, as an alternative to --url"),
