@@ -9,6 +9,9 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use simd_json::json;
+use simd_json::prelude::Writable;
+
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::LinkError;
 use crate::client::event_attributes::EventAttributes;
@@ -192,7 +195,7 @@ fn failed_check_error(why: &str) -> LinkError {
 
 /// Opens an event stream that resumes after `seq`, and waits for its first bytes.
 fn open_feed(link: &RelayLink, seq: u64) -> Result<Feed, LinkError> {
-    let from = percent_encode(&format!(r#"[{{"session":"{SESSION}","epoch":0,"seq":{seq}}}]"#));
+    let from = percent_encode(&json!([{"session": SESSION, "epoch": 0, "seq": seq}]).encode());
     let mut feed = Feed::Stream(
         link.open_stream(&format!("/stream?filter={}&from={from}", percent_encode(FILTER)), DEFAULT_TIMEOUT)?,
     );

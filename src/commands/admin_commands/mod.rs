@@ -7,6 +7,9 @@ mod top;
 use std::error::Error;
 use std::io::Write;
 
+use simd_json::json;
+use simd_json::prelude::Writable;
+
 use crate::client::connection::has_loopback_host;
 use crate::client::error::{LinkError, RelayRejection};
 use crate::client::event_output::OutputFormat;
@@ -93,7 +96,7 @@ fn perform(command: &OperatorCommand, link: &RelayLink, out: &mut dyn Write) -> 
         OperatorCommand::Drain { seconds, .. } => {
             act("/drain", &finish_json_with_optional_seconds(ObjectWriter::default(), "spread_s", *seconds))
         }
-        OperatorCommand::Ready { ready, .. } => act("/ready", format!("{{\"ready\":{ready}}}").as_bytes()),
+        OperatorCommand::Ready { ready, .. } => act("/ready", json!({"ready": ready}).encode().as_bytes()),
         OperatorCommand::Reload { .. } => act("/reload", b"{}"),
         OperatorCommand::Log { filter, seconds, .. } => {
             let mut body = ObjectWriter::default();
@@ -110,8 +113,8 @@ fn finish_json_with_optional_seconds(mut body: ObjectWriter, name: &str, seconds
 
 fn disconnect_request_body(selection: &ConnectionSelection) -> Vec<u8> {
     let mut body = ObjectWriter::default();
-    selection.find.iter().for_each(|text| body.string("q", text));
-    selection.kind.iter().for_each(|kind| body.string("kind", kind));
+    body.optional("q", selection.find.as_deref());
+    body.optional("kind", selection.kind.as_deref());
     selection.limit.into_iter().for_each(|limit| body.number("max", limit));
     body.finish()
 }

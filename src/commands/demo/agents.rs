@@ -6,6 +6,9 @@ use std::error::Error;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use simd_json::json;
+use simd_json::prelude::Writable;
+
 use super::script::{self, ScriptedEvent};
 use crate::client::event_attributes::{EventAttributes, EventPosition};
 use crate::client::event_builder;
@@ -58,12 +61,15 @@ struct SimulatedAgent {
 impl SimulatedAgent {
     fn connect(link: &RelayLink, role: &str, script: &'static [ScriptedEvent]) -> Result<Self, Box<dyn Error>> {
         let name = format!("simulated-{role}");
-        let hello = format!(
-            r#"{{"type":"hello","versions":["0.1"],"role":"emitter","identity":{{"agent":"{name}","instance":"demo"}},
-                "capabilities":{{"control":{{"accepts":["control.attention.respond","control.cancel"]}}}}}}"#
-        );
+        let hello = json!({
+            "type": "hello",
+            "versions": ["0.1"],
+            "role": "emitter",
+            "identity": {"agent": &name, "instance": "demo"},
+            "capabilities": {"control": {"accepts": ["control.attention.respond", "control.cancel"]}},
+        });
         Ok(Self {
-            socket: link.open_websocket_with_hello(&hello)?,
+            socket: link.open_websocket_with_hello(&hello.encode())?,
             name,
             session: format!("demo-{role}"),
             script,
@@ -140,7 +146,7 @@ impl SimulatedAgent {
             );
         };
         self.acknowledge(command, Ok(()))?;
-        let answer = format!(r#"{{"answer":{{"option":"{option}"}},"via":"control"}}"#);
+        let answer = json!({"answer": {"option": option}, "via": "control"}).encode();
         let (answered, _) =
             self.emit(("attention.answered", "info", &answer), &[("subject", &question), ("cause", &command.id)])?;
         let resolved = ("attention.resolved", "info", r#"{"resolution":"answered"}"#);
@@ -178,11 +184,11 @@ impl SimulatedAgent {
         Ok(())
     }
 
-    /// Accepts a command, or rejects it with a reason that needs no JSON escaping.
+    /// Accepts a command, or rejects it with a reason.
     fn acknowledge(&mut self, command: &EventAttributes<'_>, verdict: Result<(), &str>) -> Result<(), Box<dyn Error>> {
         let (kind, data) = match verdict {
             Ok(()) => ("control.accepted", "{}".to_owned()),
-            Err(detail) => ("control.rejected", format!(r#"{{"reason":"invalid","detail":"{detail}"}}"#)),
+            Err(detail) => ("control.rejected", json!({"reason": "invalid", "detail": detail}).encode()),
         };
         let (_, ack) = self.emit((kind, "notice", &data), &[("cause", &command.id)])?;
         self.acks.push_front(([command.source.to_string(), command.id.to_string()], ack));

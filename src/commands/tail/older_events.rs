@@ -4,6 +4,9 @@
 //! at which such a replay opens. A relay that has restarted without a store, or has no cursors, reports nothing that
 //! way. The only signs are then a session whose events do not begin at `seq` 0 or 1, and a named session without any.
 
+use simd_json::json;
+use simd_json::prelude::Writable;
+
 use super::feed_printer::FeedPrinter;
 use crate::client::concurrent_reads::retry_while_throttled;
 use crate::client::connection::DEFAULT_TIMEOUT;
@@ -13,7 +16,7 @@ use crate::client::feed::message::ServerMessage;
 use crate::client::http_client::percent_encode;
 use crate::client::print_notice;
 use crate::client::subscription::TailSubscription;
-use crate::wire::json::{array, quoted, value_at};
+use crate::wire::json::value_at;
 
 /// How many of the most recently active sessions are checked if the filter names none.
 const CHECKED_SESSIONS: usize = 100;
@@ -61,8 +64,7 @@ fn ask_relay_for_loss(
 fn find_session_without_beginning(subscription: &TailSubscription<'_>) -> Result<Option<String>, LinkError> {
     let named = subscription.sessions_named_in_filter();
     let query = named.as_ref().map_or(format!("limit={CHECKED_SESSIONS}"), |names| {
-        let list = array(names.iter().map(|name| quoted(name)));
-        let filter = format!(r#"{{"session":{}}}"#, String::from_utf8_lossy(&list));
+        let filter = json!({"session": names}).encode();
         format!("limit={}&filter={}", names.len(), percent_encode(&filter))
     });
     let text = subscription.link.get(&format!("/history?capture=none&{query}"))?;
