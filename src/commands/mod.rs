@@ -21,8 +21,6 @@ mod dismiss;
 mod erase;
 #[cfg(feature = "client")]
 mod generate;
-#[cfg(feature = "client")]
-mod hook_request_check;
 mod jwt;
 mod migrate;
 #[cfg(feature = "client")]

@@ -23,11 +23,17 @@ use crate::client::http_client::percent_encode;
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
 use crate::client::terminal_escaping::escape_unprintable;
-use crate::commands::hook_request_check;
 use crate::wire::json::ObjectWriter;
 
 const SESSION: &str = "aep-relay-check";
 const FILTER: &str = r#"{"session":"aep-relay-check"}"#;
+/// Short, because a monitoring system limits the time of the whole check.
+const HOOK_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Makes the test batch about as large as a hook's first one.
+const PADDING_BYTES: usize = 15 << 10;
+
+type SendRequest<'a> = &'a dyn Fn() -> Result<String, LinkError>;
+
 /// The grants of a scoped token that the steps need, as in a configuration file.
 const NEEDED_GRANTS: &str =
     r#"publish = [{ session = "aep-relay-check" }] and read = [{ filter = { session = "aep-relay-check" } }]"#;
@@ -64,7 +70,7 @@ pub(super) fn run(
 
     // After a failed step, more requests would only repeat its error, and could take as long.
     if check.steps.iter().all(|step| step.error.is_none()) {
-        hook_request_check::warn_about_blocked_requests(link, &build_test_event(0).1);
+        warn_about_blocked_requests(link, &build_test_event(0).1);
     }
 
     Ok(status)
@@ -187,6 +193,35 @@ fn describe_step_error(error: &LinkError) -> String {
 
 fn to_millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
+}
+
+/// Makes the kinds of request that hooks make and the steps do not, to find a proxy that blocks them. Prints a warning
+/// for each one that the relay does not answer itself. `event` is a valid event, as JSON, and is not published.
+fn warn_about_blocked_requests(link: &RelayLink, event: &[u8]) {
+    // A relay discards the whole batch because of its last line, as it does when a hook tests its token.
+    let batch = [event, &[b' '; PADDING_BYTES], b"\n{"].concat();
+
+    let requests: [(&str, SendRequest<'_>); 3] = [
+        ("publish batches of NDJSON", &|| {
+            link.publish_with_timeout(&batch, "application/x-ndjson", HOOK_REQUEST_TIMEOUT)
+        }),
+        ("read GET /events before they publish a task", &|| link.get_with_timeout("/events", HOOK_REQUEST_TIMEOUT)),
+        ("poll GET /healthz after an outage", &|| link.get_with_timeout("/healthz", HOOK_REQUEST_TIMEOUT)),
+    ];
+
+    for (purpose, request) in requests {
+        let Err(error) = request() else { continue };
+
+        // The relay's own refusal shows that the request has arrived. The hooks may have a different token.
+        if matches!(&error, LinkError::Refused(refusal) if refusal.is_from_relay()) {
+            continue;
+        }
+
+        print_notice(&format!("warning: hooks {purpose}, and such a request failed: {error}"));
+        if matches!(error, LinkError::Timeout(_)) {
+            return;
+        }
+    }
 }
 
 fn failed_check_error(why: &str) -> LinkError {

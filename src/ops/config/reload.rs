@@ -7,7 +7,8 @@
 //!
 //! - `heartbeat` applies to new streams, and the TLS files to new connections.
 //! - `max-body`, `hello-bytes` and `hello-time` do not change for open WebSockets.
-//! - A lower `buffer` applies gradually: each new event evicts up to 1,000 old events of its session.
+//! - A lower `buffer` applies gradually: each new event evicts up to `EVICTIONS_MAX` (`relay/buffer/mod.rs`) old
+//!   events of its session.
 //! - `queue-bytes` and `delivery-bytes` are fixed at startup, and must stay at least `max-body` plus 64 KiB.
 
 use std::collections::HashMap;

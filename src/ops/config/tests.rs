@@ -470,7 +470,7 @@ fn ten_times_the_named_tokens_cost_at_most_twice_as_much_each_and_errors_keep_th
         let file = TomlFile::with_text("tokens", &(entry(token.path()).repeat(count) + &entry("/missing")));
         let error = resolve_error_message(&["--config", file.path()], &[]);
         assert!(error.contains(&format!("{}:{}: file", file.path(), 3 * count + 1)), "{error}");
-        file::line_index::SEARCHED_BYTES.take()
+        file::SEARCHED_BYTES.take()
     };
 
     let [few, many] = [80, 800].map(searched_bytes);

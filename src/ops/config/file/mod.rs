@@ -4,14 +4,12 @@
 //! repeated keys are errors. These errors give the file and line but not the value, which could be a misplaced secret.
 
 mod auth;
-pub(super) mod line_index;
 
 use std::collections::HashMap;
 
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
-use self::line_index::LineIndex;
 use super::setting::{ConfigError, Setting, Settings, Source, variable_to_flag};
 use super::table::{SettingRow, all_setting_rows};
 use super::unknown_variables::closest_setting_name;
@@ -100,6 +98,28 @@ fn to_flag_value(row: &SettingRow, value: Spanned<DeValue<'_>>) -> Result<String
 }
 
 #[cfg(test)]
+thread_local! {
+    /// The bytes that this thread has searched for line breaks, by which tests measure work.
+    pub(super) static SEARCHED_BYTES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+/// The offsets of a text's line breaks, which find an offset's line without counting from the start each time.
+struct LineIndex(Vec<usize>);
+
+impl LineIndex {
+    fn new(text: &str) -> Self {
+        #[cfg(test)]
+        SEARCHED_BYTES.set(SEARCHED_BYTES.get() + text.len());
+        Self(text.match_indices('\n').map(|(offset, _)| offset).collect())
+    }
+
+    /// Returns the number of the line that contains `offset`. The first line has number 1.
+    fn line_number_at(&self, offset: usize) -> usize {
+        self.0.partition_point(|line_break| *line_break < offset) + 1
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -140,5 +160,11 @@ mod tests {
         let line = parse_error_message("port = 1\ntoken-file = hunter2");
         assert!(line.starts_with("relay.toml:2: ") && !line.contains("hunter2"), "{line}");
         assert_eq!(parse_error_message("\"a\\nb\" = 1").lines().count(), 1);
+    }
+
+    #[test]
+    fn a_line_break_belongs_to_the_line_that_it_ends() {
+        let lines = LineIndex::new("a\n\nb\r\n");
+        assert_eq!([0, 1, 2, 3, 4, 5, 6, 99].map(|offset| lines.line_number_at(offset)), [1, 1, 2, 3, 3, 3, 4, 4]);
     }
 }

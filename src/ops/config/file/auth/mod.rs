@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::line_index::LineIndex;
+use super::LineIndex;
 use crate::base::text_encoding;
 use crate::ops::auth::{Token, hash_token};
 use crate::ops::auth_settings::{AuthSettings, NamedToken, PrincipalLimits};
