@@ -1,6 +1,6 @@
 //! `aep-relay check-config`: runs the startup checks and prints every setting.
 //!
-//! The listing says whether a reload can change each setting, and shows secrets only as `set` or `unset`. The check
+//! The listing shows whether a reload can change each setting, and shows secrets only as `set` or `unset`. The check
 //! tests write access, but not whether the port is free or the databases are intact. Only a terminal gets the final
 //! summary: the settings that were set, the number of named tokens and JWT issuers, the warnings and a verdict. For an
 //! unusable configuration, the only output is the error.

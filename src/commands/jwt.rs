@@ -159,7 +159,7 @@ fn verify_and_get_lifetime(
         return Err(refusal("a JWT must have three dot-separated parts and be at most 16 KiB long"));
     }
     let verified = policy.verify_jwt(token, &ClientUsage::default(), whole_ms(now), trace);
-    let token = verified.map_err(|fault| refusal(fault.reason()))?;
+    let token = verified.map_err(|error| refusal(error.reason()))?;
     trace(format_args!("principal: {}", token.principal.name));
     policy.check_token_still_valid(&token, whole_ms(now)).map_err(|lapse| refusal(lapse.as_str()))?;
     Ok(Duration::from_secs(token.expires_ms / 1000 - now.as_secs()))

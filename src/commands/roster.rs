@@ -14,8 +14,8 @@ const HEAD: [&str; 4] = ["SESSION", "AGENT", "INSTANCE", "ACCEPTS"];
 pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     let mut socket = link.open_websocket()?;
     socket.send(r#"{"type":"roster","id":"roster"}"#)?;
-    let answer = socket.expect_frame("roster")?;
-    let roster = value_at(&answer, 0).ok_or("the relay's list of agents is not valid JSON")?;
+    let response = socket.expect_frame("roster")?;
+    let roster = value_at(&response, 0).ok_or("the relay's list of agents is not valid JSON")?;
     let entries = roster.member("entries").ok_or("the response has no list of agents; check the URL")?.elements();
     let text = match format {
         OutputFormat::Json => entries.map(|entry| format!("{}\n", entry.text)).collect(),

@@ -70,7 +70,7 @@ pub(super) const SLOW: EntryList<14> = EntryList(
     ],
 );
 
-// The lists of `top` name the client first, because its lines are cut at the edge of the screen.
+// The lists of `top` name the client first, because its lines are truncated at the edge of the screen.
 pub(super) const TOP_SLOW: EntryList<8> = EntryList(
     "slow",
     ["ID", "CLIENT", "PRINCIPAL", "DROPPED", "STATE", "TIME", "KIND", "AGENT"],
@@ -133,8 +133,8 @@ impl<const N: usize> EntryList<N> {
         TextTable::new(self.1)
     }
 
-    pub(super) fn entries_in_response<'a>(&self, answer: Value<'a>) -> impl Iterator<Item = Value<'a>> + use<'a, N> {
-        answer.member(self.0).into_iter().flat_map(|list| list.elements())
+    pub(super) fn entries_in_response<'a>(&self, response: Value<'a>) -> impl Iterator<Item = Value<'a>> + use<'a, N> {
+        response.member(self.0).into_iter().flat_map(|list| list.elements())
     }
 
     /// Returns whether an older relay has ignored `sort`, and listed its latest sessions in place of the busiest.
@@ -180,8 +180,8 @@ pub(super) fn print_list<const N: usize>(
     let mut after = String::new();
 
     loop {
-        let answer = link.get(&format!("/{}?limit={}{query}{after}", list.0, left.min(PAGE_MAX)))?;
-        let page = value_at(&answer, 0)
+        let response = link.get(&format!("/{}?limit={}{query}{after}", list.0, left.min(PAGE_MAX)))?;
+        let page = value_at(&response, 0)
             .ok_or("the response is not JSON; check that --admin-url points to an admin listener")?;
         if list.lacks_rates(page) {
             return Err("the relay is too old for --busiest and reports no rates; upgrade it, or omit --busiest".into());

@@ -63,10 +63,10 @@ fn perform(command: &OperatorCommand, link: &RelayLink, out: &mut dyn Write) -> 
     let format = OutputFormat::for_stdout(command.options().json, true);
 
     let mut act = |target: &str, body: &[u8]| -> Result<(), Box<dyn Error>> {
-        let answer = link.post(target, body, "application/json")?;
-        let text = match value_at(&answer, 0) {
-            Some(response) if format != OutputFormat::Json => format_response(response),
-            _ => answer,
+        let response = link.post(target, body, "application/json")?;
+        let text = match value_at(&response, 0) {
+            Some(parsed) if format != OutputFormat::Json => format_response(parsed),
+            _ => response,
         };
         writeln!(out, "{text}")?;
         Ok(out.flush()?)
@@ -120,9 +120,9 @@ fn disconnect_request_body(selection: &ConnectionSelection) -> Vec<u8> {
 }
 
 /// Formats a JSON response as text, such as `changed: origins, token`.
-fn format_response(answer: Value<'_>) -> String {
+fn format_response(response: Value<'_>) -> String {
     let word = |value: Value<'_>| value.string().unwrap_or_else(|| value.text.into()).into_owned();
-    let text = answer.members().map(|member| {
+    let text = response.members().map(|member| {
         let value = match member.value.kind {
             Kind::Array => member.value.elements().map(word).collect::<Vec<_>>().join(", "),
             _ => word(member.value),

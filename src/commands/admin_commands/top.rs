@@ -87,7 +87,7 @@ fn terminal_height() -> usize {
 
 /// Returns at most `height` lines, with an empty one before each list.
 ///
-/// The later lists lose their rows first. The summary is cut only if it would hide the first list.
+/// The later lists lose their rows first. The summary is truncated only if it would hide the first list.
 fn fit_to_height<'a>(summary: &'a str, lists: &'a [String], height: usize) -> Vec<&'a str> {
     let mut lines: Vec<&str> = summary.lines().collect();
     let mut lists: Vec<Vec<&str>> = lists.iter().map(|list| list.lines().collect()).collect();
@@ -128,9 +128,9 @@ fn render_principals(link: &RelayLink) -> Option<String> {
     let mut rows: Vec<[String; 5]> = Vec::new();
 
     for key in ["events_per_second", "bytes"] {
-        let answer = link.get(&format!("/principals?sort={key}&limit={PRINCIPALS_MAX}")).ok()?;
+        let response = link.get(&format!("/principals?sort={key}&limit={PRINCIPALS_MAX}")).ok()?;
 
-        for entry in TOP_PRINCIPALS.entries_in_response(value_at(&answer, 0)?) {
+        for entry in TOP_PRINCIPALS.entries_in_response(value_at(&response, 0)?) {
             let row = TOP_PRINCIPALS.table_cells_for_entry(entry);
             let has_sent = entry.member(key).is_some_and(|amount| amount.text != "0");
             if has_sent && rows.iter().all(|listed| listed[0] != row[0]) {
@@ -145,12 +145,12 @@ fn render_principals(link: &RelayLink) -> Option<String> {
 
 /// Returns `title` with the table of a list, or with the error. Returns `None` if the list is empty.
 fn render_list<const N: usize>(link: &RelayLink, list: &EntryList<N>, target: &str, title: &str) -> Option<String> {
-    let answer = match link.get(target) {
-        Ok(answer) => answer,
+    let response = match link.get(target) {
+        Ok(response) => response,
         Err(error) => return Some(format!("{title}: {error}\n")),
     };
 
-    let mut entries = list.entries_in_response(value_at(&answer, 0)?).peekable();
+    let mut entries = list.entries_in_response(value_at(&response, 0)?).peekable();
     entries.peek()?;
     let table = list.new_text_table().format_page(entries.map(|entry| list.table_cells_for_entry(entry)));
     Some(format!("{title}\n{table}"))
@@ -175,11 +175,11 @@ fn render_screen(second: Value<'_>) -> String {
     let kinds: String = kinds.map(|kind| format!("   {} {}", kind.value.text, kind.name)).collect();
     let ready = if format_cell(second, "ready") == "true" { "ready" } else { "not ready" };
     let rates = RATES.map(|(word, member)| format!("{word} {}/s", format_cell(second, member))).join("   ");
-    let hanging: Vec<&str> = elements("hanging").map(|core| core.text).collect();
+    let stuck: Vec<&str> = elements("hanging").map(|core| core.text).collect();
     let cores = elements("cores").enumerate().map(|(index, core)| {
         let busy = core.member("busy_percent").and_then(|busy| busy.text.parse().ok()).unwrap_or(0).min(100);
         let full = (busy * BAR_WIDTH).div_ceil(100);
-        let load = if hanging.contains(&&*index.to_string()) { "stuck".to_owned() } else { format!("{busy:>3} %") };
+        let load = if stuck.contains(&&*index.to_string()) { "stuck".to_owned() } else { format!("{busy:>3} %") };
         let end = if (index + 1) % CORES_IN_LINE == 0 { "\n" } else { "   " };
         format!("core {index:<2} {}{} {load}{end}", "█".repeat(full), "░".repeat(BAR_WIDTH - full))
     });

@@ -30,7 +30,7 @@ use http_client::DeadLetterClient;
 const PAGE_RECORDS_MAX: u64 = 1000;
 /// A longer id is not a relay's, and fails the command.
 const ID_BYTES_MAX: usize = 64;
-/// The table cuts longer cells, because each of its rows is padded to the widest.
+/// The table truncates longer cells, because each of its rows is padded to the widest.
 const CELL_CHARS_MAX: usize = 1024;
 
 const LETTER_HEAD: [&str; 7] = ["ID", "FAILED AT", "SESSION", "EVENT", "TYPE", "ATTEMPTS", "ERROR"];
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_cell_is_cut() {
+    fn a_long_cell_is_truncated() {
         let record = format!(r#"{{"original_event":{{"type":"{}"}}}}"#, "a".repeat(70_000));
         assert_eq!(dead_letter_table_cells(value_at(&record, 0).unwrap())[4].len(), CELL_CHARS_MAX);
     }

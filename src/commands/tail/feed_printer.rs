@@ -25,7 +25,7 @@ pub(super) enum FeedEnd {
     Done,
     /// The relay has sent everything and ended the feed.
     Ended,
-    /// The feed was cut short, for this reason.
+    /// The feed ended early, for this reason.
     Broken(String),
 }
 

@@ -55,7 +55,7 @@ impl<'a> HistoryClient<'a> {
         self.notes
     }
 
-    /// Returns whether the last list said that the relay cannot list all matching sessions.
+    /// Returns whether the last list reported that the relay cannot list all matching sessions.
     pub(super) fn is_incomplete(&self) -> bool {
         self.is_incomplete
     }

@@ -372,7 +372,7 @@ impl TailRun<'_, '_> {
         CatchUp::plan_if_needed(sessions, includes_new_sessions)
     }
 
-    /// Reports the end of an outage. `is_whole` says whether sessions that began during it are read from their start.
+    /// Reports the end of an outage. `is_whole` is true if sessions that began during it are read from their start.
     fn report_reconnect(&mut self, is_whole: bool) {
         if let Some(lost) = self.lost {
             let after = format_duration(lost.elapsed().as_secs_f64() * 1000.0);

@@ -1,7 +1,7 @@
 //! `FILE.aep-journal`: the progress that `tail` has made since it last wrote the positions file.
 //!
 //! Each line is a JSON object: a [`JournalHeader`], and then one [`JournalEntry`] for each save. Reading stops at the
-//! first damaged line, so a write that was cut short can repeat events but never skip one.
+//! first damaged line, so an incomplete write can repeat events but never skip one.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};

@@ -17,7 +17,7 @@ pub struct AdminSettings {
     pub connections_max: usize,
     /// Allowed `Host` headers.
     pub hosts: Hosts,
-    /// The highest capture level that viewers are shown.
+    /// The highest capture level that the admin listener shows.
     pub capture: &'static str,
 }
 

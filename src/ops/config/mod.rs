@@ -235,7 +235,7 @@ impl fmt::Display for Host {
 #[derive(Debug)]
 pub enum EarlyExit {
     /// `--help` or `--version`: text for standard output, exit status 0.
-    Answer(String),
+    Output(String),
     /// An invalid setting: one line for standard error, exit status 2.
     Refusal(ConfigError),
 }
@@ -245,7 +245,7 @@ impl EarlyExit {
     pub fn report(self) -> ExitCode {
         // Write errors are ignored: the pipe may be closed.
         match self {
-            Self::Answer(text) => {
+            Self::Output(text) => {
                 let _ = io::stdout().write_all(text.as_bytes());
                 ExitCode::SUCCESS
             }
@@ -267,7 +267,7 @@ impl Config {
             if error.use_stderr() {
                 EarlyExit::Refusal(ConfigError::from_usage_error(&error))
             } else {
-                EarlyExit::Answer(error.to_string())
+                EarlyExit::Output(error.to_string())
             }
         })?;
         let config = Self::resolve(&args, &|name| std::env::var_os(name), Machine::raise_limit_and_detect())

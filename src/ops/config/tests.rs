@@ -330,7 +330,7 @@ fn too_few_descriptors_are_warned_of() {
 }
 
 #[test]
-fn without_a_token_the_notice_says_who_has_access() {
+fn without_a_token_a_notice_reports_the_open_access() {
     let notices = |arguments: &[&str]| resolve_with(arguments, &[]).unwrap().notices().concat();
     assert!(notices(&[]).contains("every program on this machine"));
     assert!(notices(&["--host=::ffff:127.0.0.1"]).contains("every program on this machine"));

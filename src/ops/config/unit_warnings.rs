@@ -33,7 +33,7 @@ pub(super) fn unitless_duration_warnings(settings: &Settings<'_>) -> Vec<String>
 
 /// Checks a duration in which `M` means minutes. `default` is zero if there is none.
 pub(super) fn duration_problem(value: &str, default: Duration) -> Option<String> {
-    // Nobody means months in `1H30M`.
+    // In `1H30M`, `M` is never meant as months.
     let follows_hours = units(value).take_while(|unit| *unit != "M").any(|unit| unit.starts_with(['h', 'H']));
     if has_capital_m(value) && !follows_hours {
         return Some("in which M means minutes, not months; write m for minutes, or months".to_owned());
