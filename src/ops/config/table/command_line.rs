@@ -252,7 +252,9 @@ pub fn documented_command() -> Command {
     root.args(all_setting_rows().map(|row| row.to_argument().global(false))).mut_subcommands(|command| {
         let arguments: Vec<Arg> =
             all_setting_rows().map(|row| row.to_subcommand_argument(command.get_name())).collect();
-        command.args(arguments.into_iter().filter(|setting| !setting.is_hide_set()))
+        // The subcommand's own arguments are defined later, but must come first in a synopsis.
+        let shown = arguments.into_iter().filter(|setting| !setting.is_hide_set());
+        command.args(shown.zip(500..).map(|(setting, place)| setting.display_order(place)))
     })
 }
 
