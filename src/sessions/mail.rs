@@ -19,8 +19,7 @@ use crate::engine::service::{ConnId, CoreId, Group, Mail, SendLane};
 use crate::protocol::shares::SESSIONS;
 use crate::store::{QueryResult, StoreResponse};
 
-use super::admin::FIRST_TOKEN;
-use super::admin::queries::{AdminPart, AdminQuery};
+use super::admin::queries::{AdminPart, AdminQuery, FIRST_TOKEN};
 use super::error::SessionProtocolError;
 use super::event::{EnvelopeVersion, SessionEvent};
 
@@ -36,7 +35,7 @@ pub struct SessionRef {
 slab_key!(SessionRef);
 
 /// Messages to be sent, in order, each with its destination.
-pub type Outbound = VecDeque<(CoreId, SessionMail)>;
+pub(crate) type Outbound = VecDeque<(CoreId, SessionMail)>;
 
 /// The session that a request names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -231,7 +230,7 @@ pub struct StreamOptions {
     pub worker: Option<Arc<str>>,
     /// The sorted sequences of the tasks that a reconnecting worker still holds.
     pub resumed: Option<Vec<u64>>,
-    pub version: Option<EnvelopeVersion>,
+    pub(crate) version: Option<EnvelopeVersion>,
     /// Whether the stream has `worker_events=own`.
     pub own_reports_only: bool,
 }

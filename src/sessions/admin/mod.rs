@@ -24,7 +24,7 @@ use super::mail::{MailForOwner, Outbound};
 use super::shared::SessionsShared;
 use claims::{DeadLetterClaim, DeadLetterClaims};
 use lists::{AdminList, LIST_BYTES_MAX, ListPart, ListRequest};
-use queries::{AdminPart, AdminQuery};
+use queries::{AdminPart, AdminQuery, FIRST_TOKEN};
 
 /// A response that is being assembled from all cores' replies.
 #[derive(Debug)]
@@ -136,9 +136,6 @@ pub struct Admin {
     /// In the order of their commits.
     deleting: VecDeque<DeadLetterDeletion>,
 }
-
-/// The lowest store query token of the admin API. Lower tokens belong to the owner.
-pub const FIRST_TOKEN: u64 = 1 << 63;
 
 impl Admin {
     /// Creates the admin API state of `core`.

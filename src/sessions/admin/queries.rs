@@ -5,6 +5,9 @@ use std::sync::Arc;
 use super::lists::{ListPart, ListRequest};
 use crate::store::DeadLetterRow;
 
+/// The lowest store query token of the admin API. Lower tokens belong to the owner.
+pub(crate) const FIRST_TOKEN: u64 = 1 << 63;
+
 /// An admin query that is sent to every core.
 #[derive(Debug, Clone)]
 pub enum AdminQuery {
