@@ -29,7 +29,7 @@ use aep_relay::base::listen_address::ListenAddress;
 use aep_relay::base::time::{Deadline, Now};
 use aep_relay::engine::service::{
     ClientIdentity, ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, MovedState, Post,
-    Response, Service, Terms, Verdict, Work,
+    Response, ResponseContext, Service, Verdict, Work,
 };
 use aep_relay::engine::{Engine, EngineConfig, Port};
 use aep_relay::limits::Limits;
@@ -103,11 +103,11 @@ impl PingPongService {
 impl Service for PingPongService {
     type Mail = PingPongMail;
 
-    fn terms(&self, _head: Option<&RequestHead<'_>>, _: Fields) -> Terms {
-        Terms { fields: Vec::new(), endpoint: Endpoint::Other }
+    fn response_context(&self, _head: Option<&RequestHead<'_>>, _: Fields) -> ResponseContext {
+        ResponseContext { fields: Vec::new(), endpoint: Endpoint::Other }
     }
 
-    fn hears_late(&self, _input: LateInput<'_>) -> bool {
+    fn accepts_during_drain(&self, _input: LateInput<'_>) -> bool {
         false
     }
 
@@ -142,7 +142,7 @@ impl Service for PingPongService {
         }
     }
 
-    fn on_turn(&mut self, _out: Out<'_>) -> Work {
+    fn on_iteration(&mut self, _out: Out<'_>) -> Work {
         if self.mode == Mode::Awake { Work::Left } else { Work::Idle }
     }
 
@@ -162,7 +162,7 @@ impl Service for PingPongService {
         Flow::Continue
     }
 
-    fn answers_guests(&self, _head: &RequestHead<'_>) -> bool {
+    fn serves_above_limit(&self, _head: &RequestHead<'_>) -> bool {
         false
     }
 
@@ -195,7 +195,7 @@ impl Service for PingPongService {
 
     fn on_move_in(&mut self, _: Out<'_>, _: ConnId, _: MovedState) {}
 
-    fn who(&self, _: ConnId) -> ClientIdentity {
+    fn identity(&self, _: ConnId) -> ClientIdentity {
         ClientIdentity::default()
     }
 }

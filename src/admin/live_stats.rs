@@ -100,17 +100,17 @@ impl StatsHistory {
 
         let busy = self.busy.iter_mut().zip(&mut self.busy_percent);
         let cores = self.cores.iter().zip(busy).map(|(core, (before, percent))| {
-            let now = core.turn_seconds.total_us();
+            let now = core.iteration_seconds.total_us();
             *percent = (now.saturating_sub(std::mem::replace(before, now)) / 10 / passed).min(100);
             state_endpoint::begin_core_json(core, *percent).finish()
         });
         second.raw("cores", &array(cores));
 
         second.raw("budget", &state_endpoint::limit_usage_json(watched));
-        second.raw("ready", if watched.vitals.is_ready() { b"true" } else { b"false" });
+        second.raw("ready", if watched.health.is_ready() { b"true" } else { b"false" });
         failures.write_json(&mut second, watched, now);
-        second.string("phase", watched.vitals.phase().as_str());
-        second.raw("hanging", &array(watched.vitals.stuck_cores().map(|core| core.to_string())));
+        second.string("phase", watched.health.phase().as_str());
+        second.raw("hanging", &array(watched.health.stuck_cores().map(|core| core.to_string())));
 
         if self.seconds.len() == SECONDS {
             self.seconds.pop_front();

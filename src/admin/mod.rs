@@ -236,7 +236,7 @@ impl AdminListener {
             self.log_until = None;
             self.watched.steering.log_through(None);
         }
-        self.watched.own_metrics.not_ready.set(u64::from(!self.watched.vitals.is_ready()));
+        self.watched.own_metrics.not_ready.set(u64::from(!self.watched.health.is_ready()));
 
         self.store_failures.update(&self.watched, out.now());
 
@@ -258,7 +258,7 @@ impl AdminListener {
         let streams = self.live_streams.iter().map(|(conn, _)| *conn).chain(self.tails.iter().map(|(conn, _)| conn));
         let quiet: Vec<ConnId> = streams.filter(is_quiet).collect();
         for conn in quiet {
-            out.cut(conn, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
+            out.disconnect(conn, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
         }
     }
 }
@@ -298,8 +298,8 @@ impl Protocol for AdminListener {
 
         let listing = match endpoint {
             AdminEndpoint::Page(file) => return Verdict::Respond(page::file_response(file, request.head)),
-            AdminEndpoint::Livez => return probe(watched.vitals.is_live()),
-            AdminEndpoint::Readyz => return probe(watched.vitals.is_ready()),
+            AdminEndpoint::Livez => return probe(watched.health.is_live()),
+            AdminEndpoint::Readyz => return probe(watched.health.is_ready()),
             AdminEndpoint::State if request.target.path == principals::PATH => {
                 let (Ok(response) | Err(response)) = principals::list_response(watched, request.target);
                 return Verdict::Respond(response);
@@ -390,7 +390,7 @@ impl Protocol for AdminListener {
         }
     }
 
-    fn on_turn(&mut self, out: &mut dyn Post<AdminMail>) -> Work {
+    fn on_iteration(&mut self, out: &mut dyn Post<AdminMail>) -> Work {
         if self.next_second.is_due(out.out().now()) {
             self.next_second = out.out().now().after(Duration::from_secs(1));
             self.run_per_second_tasks(out.outbox());
@@ -407,7 +407,7 @@ impl Protocol for AdminListener {
         self.actions.remove(conn);
         self.account_calls.remove(conn);
         self.tails.remove(conn);
-        self.live_streams.retain(|(viewer, _)| *viewer != conn);
+        self.live_streams.retain(|(client, _)| *client != conn);
     }
 
     /// Responds with partial lists, so that waiting for a core does not delay the shutdown.

@@ -113,14 +113,14 @@ impl Action {
                     Some(Kind::False) => false,
                     _ => return Err(bad_request("ready: must be true or false")),
                 };
-                if watched.vitals.phase() == LifePhase::Draining && ready {
+                if watched.health.phase() == LifePhase::Draining && ready {
                     watched.record_action(AdminAction::Ready, "true, during shutdown", AdminOutcome::Refused);
                     return Err(json_response(409, Vec::new(), &b"{\"error\":\"draining\"}"[..]));
                 }
 
-                watched.vitals.set_operator_ready(ready);
+                watched.health.set_operator_ready(ready);
                 watched.record_action(AdminAction::Ready, if ready { "true" } else { "false" }, AdminOutcome::Done);
-                let body = format!("{{\"ready\":{}}}", watched.vitals.is_ready());
+                let body = format!("{{\"ready\":{}}}", watched.health.is_ready());
                 Ok(ActionStep::Answer(json_response(200, Vec::new(), body.into_bytes())))
             }
         }

@@ -52,7 +52,7 @@ pub struct RelayHandles {
     /// The admin listener's own metrics, which are summed with the cores'.
     pub own_metrics: Arc<CoreMetrics>,
     /// Liveness and readiness.
-    pub vitals: Arc<RelayHealth>,
+    pub health: Arc<RelayHealth>,
     /// The process's start time.
     pub started: SystemTime,
     /// The address of the client listener.

@@ -10,7 +10,7 @@ use super::store_failures::StoreFailures;
 
 /// Builds the JSON body. `busy_percent` holds each core's utilization during the last second.
 pub(super) fn state_json(watched: &RelayHandles, failures: &StoreFailures, now: Now, busy_percent: &[u64]) -> Vec<u8> {
-    let vitals = &watched.vitals;
+    let health = &watched.health;
     let mut members = ObjectWriter::with_capacity(4096);
     members.string("version", env!("CARGO_PKG_VERSION"));
     members.number("pid", u64::from(watched.pid));
@@ -19,21 +19,21 @@ pub(super) fn state_json(watched: &RelayHandles, failures: &StoreFailures, now: 
     members.string("started", &format_rfc3339(unix_millis(watched.started)));
     members.number("uptime_s", now.0 / 1000);
 
-    members.string("phase", vitals.phase().as_str());
-    members.raw("ready", if vitals.is_ready() { b"true" } else { b"false" });
+    members.string("phase", health.phase().as_str());
+    members.raw("ready", if health.is_ready() { b"true" } else { b"false" });
     failures.write_json(&mut members, watched, now);
-    if let Some(cluster) = vitals.cluster_status().and_then(|cluster| simd_json::to_vec(&cluster).ok()) {
+    if let Some(cluster) = health.cluster_status().and_then(|cluster| simd_json::to_vec(&cluster).ok()) {
         members.raw("cluster", &cluster);
     }
-    if let Some(lease) = vitals.lease_status().and_then(|lease| simd_json::to_vec(&lease).ok()) {
+    if let Some(lease) = health.lease_status().and_then(|lease| simd_json::to_vec(&lease).ok()) {
         members.raw("lease", &lease);
     }
 
-    members.raw("hanging", &array(vitals.stuck_cores().map(|core| core.to_string())));
+    members.raw("hanging", &array(health.stuck_cores().map(|core| core.to_string())));
     let cores = busy_percent.iter().enumerate().map(|(index, busy)| {
         let metrics = watched.metrics.core(index);
         let mut members = begin_core_json(&metrics, *busy);
-        members.number("turns", metrics.turns.value());
+        members.number("turns", metrics.iterations.value());
         members.number("replay_bytes", metrics.replay_bytes.value());
         members.number("delivery_bytes", metrics.delivery_block_bytes.value());
         members.finish()

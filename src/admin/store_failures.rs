@@ -42,7 +42,7 @@ pub(super) struct StoreFailures {
 impl StoreFailures {
     /// Records the failures since the last call, and those that continue. Call this once a second.
     pub(super) fn update(&mut self, watched: &RelayHandles, now: Now) {
-        self.has_been_ready |= watched.vitals.is_ready();
+        self.has_been_ready |= watched.health.is_ready();
 
         for failure in watched.metrics.write_statuses().take_new_failures().into_iter().chain(failing_stores(watched)) {
             // Every relay is behind its cluster while it starts.
@@ -72,10 +72,10 @@ impl StoreFailures {
 fn failing_stores(watched: &RelayHandles) -> Vec<FailingStore> {
     let mut stores = watched.metrics.write_statuses().failing_stores();
 
-    if let Some(error) = watched.vitals.lease_status().and_then(|lease| lease.error) {
+    if let Some(error) = watched.health.lease_status().and_then(|lease| lease.error) {
         stores.push(FailingStore { store: "lease", error });
     }
-    if watched.vitals.cluster_status().is_some_and(|cluster| !cluster.ready) {
+    if watched.health.cluster_status().is_some_and(|cluster| !cluster.ready) {
         let error = "this relay cannot write to NATS or is behind in reading from it; see the log".to_owned();
         stores.push(FailingStore { store: CLUSTER, error });
     }

@@ -1,7 +1,6 @@
-//! `GET /tail`: a thread subscribes to the relay as an ordinary client, and forwards events to an admin client
-//! (viewer).
+//! `GET /tail`: a thread subscribes to the relay as an ordinary client, and forwards events to an admin client.
 //!
-//! The thread always reads, so a slow viewer never causes backpressure in the relay. Events that the viewer cannot keep
+//! The thread always reads, so a slow client never causes backpressure in the relay. Events that the client cannot keep
 //! up with are dropped here, whatever their severity, and an SSE comment reports how many.
 //!
 //! Invariant: the thread forwards nothing while more than [`WAITING_BYTES_MAX`] bytes are queued for the admin
@@ -26,10 +25,10 @@ use crate::wire::http1::StreamFraming;
 use super::AdminMail;
 use super::relay_handles::RelayHandles;
 
-/// The byte limit for one message, for the queue between the two threads, and for the viewer's write queue. Events
+/// The byte limit for one message, for the queue between the two threads, and for the client's write queue. Events
 /// above it are dropped.
 const WAITING_BYTES_MAX: usize = 256 << 10;
-/// The connect and read timeout, and so the longest time until the thread notices that its viewer has left.
+/// The connect and read timeout, and so the longest time until the thread notices that its client has left.
 const IO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The capture levels, from least to most sensitive.
 const LEVELS: [&str; 4] = ["none", "metadata", "redacted", "full"];
@@ -37,11 +36,11 @@ const LEVELS: [&str; 4] = ["none", "metadata", "redacted", "full"];
 /// The state that the subscriber thread shares with the listener.
 #[derive(Debug, Default)]
 struct TailState {
-    /// Whether the viewer has disconnected.
+    /// Whether the client has disconnected.
     is_closed: AtomicBool,
     /// Bytes forwarded by the thread that the listener has not handled yet.
     waiting: AtomicUsize,
-    /// The number of dropped events not yet reported to the viewer.
+    /// The number of dropped events not yet reported to the client.
     dropped: AtomicU64,
 }
 
@@ -83,7 +82,7 @@ impl TailStream {
                 shared.waiting.fetch_add(messages.len(), Ordering::Relaxed);
                 send(AdminMail::Tail(conn, Some(messages)));
             };
-            // The viewer's stream ends the same way after an error as after a normal close.
+            // The client's stream ends the same way after an error as after a normal close.
             let _ended = connect_to_client_listener(&engine, &address)
                 .and_then(|stream| forward_events(stream, &head, sample, &shared, forward));
             send(AdminMail::Tail(conn, None));
@@ -92,7 +91,7 @@ impl TailStream {
         Ok(Self { framing: StreamFraming::for_version(request.head.version), state })
     }
 
-    /// Queues messages for the viewer, after a comment that counts any dropped events.
+    /// Queues messages for the client, after a comment that counts any dropped events.
     pub(super) fn queue_messages(&self, out: &mut dyn Outbox, conn: ConnId, messages: &[u8]) {
         self.state.waiting.fetch_sub(messages.len(), Ordering::Relaxed);
         let dropped = self.state.dropped.swap(0, Ordering::Relaxed);
@@ -123,7 +122,7 @@ fn connect_to_client_listener(engine: &EngineHandle, address: &ListenAddress) ->
     }
 }
 
-/// Requests the event stream and forwards its messages until the viewer or the relay closes.
+/// Requests the event stream and forwards its messages until the client or the relay closes.
 fn forward_events(
     mut stream: TcpStream,
     head: &str,

@@ -49,7 +49,7 @@ pub(crate) struct VerifyJob {
 /// Where the state of the JWT keys is reported.
 #[derive(Debug)]
 pub(crate) struct KeyStatusSink {
-    pub(crate) vitals: Arc<RelayHealth>,
+    pub(crate) health: Arc<RelayHealth>,
     pub(crate) metrics: Arc<CoreMetrics>,
 }
 
@@ -97,7 +97,7 @@ impl Authority {
             self.report_key_status(|report| {
                 report.metrics.jwt_issuers_without_keys.set(keyless as u64);
                 // One provider's outage must not make the relay unavailable to the users of the other providers.
-                report.vitals.set_lacks_keys(keyless > 0 && keyless == policy.issuers().len());
+                report.health.set_lacks_keys(keyless > 0 && keyless == policy.issuers().len());
             });
         }
     }

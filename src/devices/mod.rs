@@ -184,7 +184,7 @@ impl Devices {
             }
         }
         let unprocessed = UnprocessedBytes { ingest: 0, fanout: self.inflow.bytes() };
-        out.outbox().tell_undone(DEVICES.group, unprocessed);
+        out.outbox().report_unprocessed(DEVICES.group, unprocessed);
     }
 
     /// Handles an inter-core message. Output for connections is queued in `inflow`.
@@ -447,7 +447,7 @@ impl Protocol for Devices {
         self.process_mail(out);
     }
 
-    fn on_turn(&mut self, out: &mut dyn Post<DeviceMail>) -> Work {
+    fn on_iteration(&mut self, out: &mut dyn Post<DeviceMail>) -> Work {
         let now = out.out().now();
         if self.drain_deadline.take_if(|at| at.is_due(now)).is_some() {
             self.queries.fail_all();
@@ -502,7 +502,7 @@ impl Protocol for Devices {
         self.process_mail(out);
     }
 
-    fn hears_late(&self, input: LateInput<'_>) -> bool {
+    fn accepts_during_drain(&self, input: LateInput<'_>) -> bool {
         match input {
             LateInput::Request(head) => Target::parse(head.target).path == api::SOCKET,
             LateInput::Message(conn) => self.sockets.headers_and_caller_if_unregistered(conn).is_some(),
@@ -517,7 +517,7 @@ impl Protocol for Devices {
         self.sockets.watched_session(conn).filter(|name| name.contains(text))
     }
 
-    fn who(&self, conn: ConnId) -> ClientIdentity {
+    fn identity(&self, conn: ConnId) -> ClientIdentity {
         // A listen-only connection has a private id, which would mean nothing to an operator.
         let agent = self.sockets.sender(conn).map(|Sender { user, device, may_send, .. }| {
             if may_send { format!("device {device} of account {user}") } else { format!("account {user}") }

@@ -276,7 +276,7 @@ impl Sockets {
         let mut run = None;
         let mut recipients = 0;
         for conn in members.filter(|conn| Some(*conn) != except) {
-            let run = *run.get_or_insert_with(|| out.write_text_run(DEVICES.lane(0), text));
+            let run = *run.get_or_insert_with(|| out.write_text_run(DEVICES.buffer(0), text));
             if out.push_run(conn, run, QueueShare::Whole, 0) == Pushed::Full {
                 self.close(out, conn, DeviceClose::Slow);
             }
@@ -301,7 +301,7 @@ impl Sockets {
         let (code, reason) = why.code_and_reason();
         let close = WebSocketClose { code, reason };
         match why.forced_disconnect_outcome() {
-            Some(ending) => out.cut(conn, b"", close, ending),
+            Some(ending) => out.disconnect(conn, b"", close, ending),
             None => out.close_websocket(conn, close),
         }
     }

@@ -110,7 +110,7 @@ impl Devices {
         let Some(Sender { user, device, .. }) = self.sockets.sender(conn) else { return Flow::Continue };
         let owner = self.shared.owners.owner_of(user.0.as_bytes());
         let needed = if frame.1.len() <= ALLOWANCE_BYTES { Admits::Little } else { Admits::Everything };
-        if out.ingest_room(owner, DEVICES.group).min(out.out().admits(DEVICES.group)) < needed {
+        if out.ingest_capacity(owner, DEVICES.group).min(out.out().admits(DEVICES.group)) < needed {
             self.sockets.hold(conn, frame);
             self.held.push_back(conn);
             return Flow::Park;

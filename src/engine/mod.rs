@@ -16,7 +16,7 @@
 //!    connections that the service wants to continue on another core.
 //! 5. *Exchange* messages with other cores. Process all incoming events for consumers, and a limited amount of client
 //!    input that other cores have forwarded.
-//! 6. *Work.* Call [`Service::on_turn`], then send the messages that the service has produced for other cores.
+//! 6. *Work.* Call [`Service::on_iteration`], then send the messages that the service has produced for other cores.
 //! 7. *Flush.* Write responses first, then each consumer's queued data. Then fire the postponed timers.
 //! 8. *Enforce limits* on queued output, update backpressure, and free the shared buffers that no write queue refers
 //!    to.

@@ -59,7 +59,7 @@ impl Protocol for DisabledProtocol {
         match mail {}
     }
 
-    fn on_turn(&mut self, _: NoMailPost<'_>) -> Work {
+    fn on_iteration(&mut self, _: NoMailPost<'_>) -> Work {
         Work::Idle
     }
 

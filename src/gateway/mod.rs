@@ -38,7 +38,7 @@ use tracing::info;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
     ClientIdentity, ConnId, ConnName, CoreId, Ending, Flow, HttpError, LateInput, Message, MovedState, Outbox, Post,
-    Response, Service, Terms, Verdict, Work,
+    Response, ResponseContext, Service, Verdict, Work,
 };
 use crate::limits::Limits;
 use crate::ops::allowed_hosts::Hosts;
@@ -278,13 +278,13 @@ fn first_subprotocol(head: &RequestHead<'_>) -> Option<String> {
 impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     type Mail = OneOf<A::Mail, B::Mail, C::Mail>;
 
-    fn terms(&self, head: Option<&RequestHead<'_>>, mut fields: Fields) -> Terms {
+    fn response_context(&self, head: Option<&RequestHead<'_>>, mut fields: Fields) -> ResponseContext {
         let label = head.and_then(|head| self.metric_label(head));
         self.cors.add_headers(head, &mut fields);
         if label == Some(metrics::Endpoint::Socket) {
             fields.extend(head.and_then(first_subprotocol).map(|name| ("sec-websocket-protocol", Cow::Owned(name))));
         }
-        Terms { fields, endpoint: label.unwrap_or(metrics::Endpoint::Other) }
+        ResponseContext { fields, endpoint: label.unwrap_or(metrics::Endpoint::Other) }
     }
 
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
@@ -302,7 +302,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         self.guard.as_ref().is_some_and(|guard| guard.is_over_rate(conn, now))
     }
 
-    fn answers_guests(&self, head: &RequestHead<'_>) -> bool {
+    fn serves_above_limit(&self, head: &RequestHead<'_>) -> bool {
         // Monitoring must keep working at the connection limit.
         matches!(self.metric_label(head), Some(metrics::Endpoint::Health | metrics::Endpoint::Metrics))
             || self.route_may_use_publisher_reserve(head)
@@ -346,7 +346,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         self.protocols.on_inter_core_message(out, from, mail);
     }
 
-    fn on_turn(&mut self, out: &mut dyn Post<Self::Mail>) -> Work {
+    fn on_iteration(&mut self, out: &mut dyn Post<Self::Mail>) -> Work {
         if self.guard.is_some() {
             self.poll_client_guard(out);
         }
@@ -411,7 +411,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         self.protocols.on_drain(out);
     }
 
-    fn hears_late(&self, input: LateInput<'_>) -> bool {
+    fn accepts_during_drain(&self, input: LateInput<'_>) -> bool {
         let path = match input {
             LateInput::Request(head) => Some(Target::parse(head.target).path),
             LateInput::Message(_) => None,
@@ -421,7 +421,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
             || self.protocols.accepts_input_during_shutdown(input)
     }
 
-    fn who(&self, conn: ConnId) -> ClientIdentity {
+    fn identity(&self, conn: ConnId) -> ClientIdentity {
         self.protocols.client_identity(conn)
     }
 

@@ -107,12 +107,12 @@ impl<M, W> Post<M> for WrappingPost<'_, M, W> {
         self.post.mail_fanout_reserved(to, (self.wrap)(mail));
     }
 
-    fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
-        self.post.ingest_room(to, group)
+    fn ingest_capacity(&self, to: CoreId, group: Group) -> Admits {
+        self.post.ingest_capacity(to, group)
     }
 
-    fn least_ingest_room(&self, group: Group) -> Admits {
-        self.post.least_ingest_room(group)
+    fn least_ingest_capacity(&self, group: Group) -> Admits {
+        self.post.least_ingest_capacity(group)
     }
 }
 
@@ -187,7 +187,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
 
     /// Builds an error response in the format of the connection's protocol, if any.
     pub(super) fn error_response_for_connection(&self, conn: ConnId, error: HttpError) -> Option<Response> {
-        self.slot_of.get(conn).map(|which| self.error_response(*which, Refused::Fault(error)))
+        self.slot_of.get(conn).map(|which| self.error_response(*which, Refused::Http(error)))
     }
 
     fn error_response(&self, which: ProtocolSlot, refused: Refused) -> Response {
@@ -215,9 +215,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
             LateInput::Message(conn) => self.slot_of.get(conn).copied(),
         };
         which.is_some_and(|which| match which {
-            ProtocolSlot::First => self.first.hears_late(input),
-            ProtocolSlot::Second => self.second.hears_late(input),
-            ProtocolSlot::Third => self.third.hears_late(input),
+            ProtocolSlot::First => self.first.accepts_during_drain(input),
+            ProtocolSlot::Second => self.second.accepts_during_drain(input),
+            ProtocolSlot::Third => self.third.accepts_during_drain(input),
         })
     }
 
@@ -333,9 +333,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     // Callbacks for all protocols.
 
     pub(super) fn on_loop_iteration(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) -> Work {
-        let first = call!(self.first.on_turn(out as OneOf::First));
-        let second = call!(self.second.on_turn(out as OneOf::Second));
-        let third = call!(self.third.on_turn(out as OneOf::Third));
+        let first = call!(self.first.on_iteration(out as OneOf::First));
+        let second = call!(self.second.on_iteration(out as OneOf::Second));
+        let third = call!(self.third.on_iteration(out as OneOf::Third));
         first.and(second).and(third)
     }
 
@@ -383,9 +383,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Inspectable<MailOf<A, B, C>> for Pro
 
     fn client_identity(&self, conn: ConnId) -> ClientIdentity {
         match self.slot_of.get(conn) {
-            Some(ProtocolSlot::First) => self.first.who(conn),
-            Some(ProtocolSlot::Second) => self.second.who(conn),
-            Some(ProtocolSlot::Third) => self.third.who(conn),
+            Some(ProtocolSlot::First) => self.first.identity(conn),
+            Some(ProtocolSlot::Second) => self.second.identity(conn),
+            Some(ProtocolSlot::Third) => self.third.identity(conn),
             None => ClientIdentity::default(),
         }
     }

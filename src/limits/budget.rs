@@ -57,7 +57,7 @@ impl Limits {
                 ("receive buffers", self.receiving_bytes_max.saturating_add(lent)),
                 ("queues between threads", in_flight.saturating_mul(cores)),
                 ("connections", (CONNECTION_BYTES + RECEIVE_BYTES_FREE).saturating_mul(self.connections_max)),
-                ("subscriptions and routing tables", self.remembered_bytes_max),
+                ("subscriptions and routing tables", self.subscription_bytes_max),
                 ("the process itself", CORE_BYTES.saturating_mul(cores).saturating_add(PROCESS_BYTES)),
             ],
         };
@@ -148,7 +148,7 @@ mod tests {
             delivery_bytes_max: 3 << 20,
             backlog_bytes_max: 2 << 20,
             receiving_bytes_max: 1 << 20,
-            remembered_bytes_max: 5 << 20,
+            subscription_bytes_max: 5 << 20,
             body_bytes_max: 1 << 20,
             connections_max: 1024,
             ..Limits::default()
@@ -172,7 +172,7 @@ mod tests {
                 backlog_bytes_max: body_bytes_max,
                 delivery_bytes_max: body_bytes_max,
                 receiving_bytes_max: body_bytes_max,
-                remembered_bytes_max: body_bytes_max,
+                subscription_bytes_max: body_bytes_max,
                 replay_bytes_max: Limits::replay_bytes_min(cores, body_bytes_max),
                 ..Limits::default()
             };

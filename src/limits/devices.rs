@@ -20,9 +20,9 @@ pub struct DeviceLimits {
     /// Timeout of a database query, after which the database counts as unavailable.
     pub validation_time: Duration,
     /// Maximum pending database queries. Above it, the database counts as unavailable.
-    pub questions_max: usize,
+    pub queries_max: usize,
     /// How often the database is polled for revoked tokens and keys.
-    pub look_interval: Duration,
+    pub poll_interval: Duration,
     /// Minimum time between a device's registrations. An earlier one is delayed.
     pub register_interval: Duration,
     /// How often a device is pinged and its idle timeout is checked.
@@ -80,8 +80,8 @@ impl Default for DeviceLimits {
             frames_burst: 300,
             register_time: Duration::from_secs(10),
             validation_time: Duration::from_secs(5),
-            questions_max: 1000,
-            look_interval: Duration::from_secs(10),
+            queries_max: 1000,
+            poll_interval: Duration::from_secs(10),
             register_interval: Duration::from_secs(1),
             ping_interval: Duration::from_secs(30),
             silence_time: Duration::from_secs(180),

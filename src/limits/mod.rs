@@ -41,7 +41,7 @@ pub struct Limits {
     pub receiving_bytes_max: usize,
     /// Maximum total bytes of hellos, subscriptions with their positions, and claims. Above it, subscriptions and
     /// hellos larger than [`CONNECTION_BYTES`] are refused, and a connection that adds a claim keeps only its newest.
-    pub remembered_bytes_max: usize,
+    pub subscription_bytes_max: usize,
     /// Maximum bytes of a request line and headers. A larger request gets 431, or 414 if the line alone is too long.
     pub head_bytes_max: usize,
     /// Timeout from a request's first byte to the end of its headers. A slower request gets 408.
@@ -214,7 +214,7 @@ pub const TOMBSTONES_MAX: usize = 4096;
 pub const TOMBSTONES_SHARE: usize = 16;
 /// Memory per connection for subscriptions, and the same amount for claims. Above it, a subscription gets
 /// `limit-exceeded`, or the oldest claim is released. See [`Limits::connection_subscription_bytes_max`].
-pub const REMEMBERED_BYTES_MAX: usize = 16 << 20;
+pub const CONNECTION_SUBSCRIPTION_BYTES_MAX: usize = 16 << 20;
 /// `closing` frames omit sessions with longer names, to bound the memory of each consumer's positions.
 pub const CLOSING_NAME_BYTES_MAX: usize = 4 << 10;
 /// Maximum bytes of log lines queued for standard error. Further lines are dropped and counted. As many bytes may be in
@@ -296,7 +296,7 @@ impl Default for Limits {
             backlog_bytes_max: 512 << 20,
             delivery_bytes_max: 64 << 20,
             receiving_bytes_max: 512 << 20,
-            remembered_bytes_max: 512 << 20,
+            subscription_bytes_max: 512 << 20,
             head_bytes_max: 64 << 10,
             head_time: Duration::from_secs(10),
             body_time: Duration::from_secs(30),
@@ -436,10 +436,10 @@ impl Limits {
         if self.sessions { cores.saturating_mul(self.body_bytes_max).saturating_mul(2) } else { 1 }
     }
 
-    /// Returns [`REMEMBERED_BYTES_MAX`], raised to one message so that any accepted message can be a subscription.
+    /// Returns [`CONNECTION_SUBSCRIPTION_BYTES_MAX`], raised to one message so that any accepted message can be a subscription.
     #[must_use]
     pub fn connection_subscription_bytes_max(&self) -> usize {
-        self.body_bytes_max.max(REMEMBERED_BYTES_MAX)
+        self.body_bytes_max.max(CONNECTION_SUBSCRIPTION_BYTES_MAX)
     }
 }
 

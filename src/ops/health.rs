@@ -182,17 +182,17 @@ impl Watchdog {
         Self { seen: vec![(0, 0); cores] }
     }
 
-    /// Checks every core, and returns those that have just become stuck. `turns_of` must wake a core and return its
+    /// Checks every core, and returns those that have just become stuck. `iterations_of` must wake a core and return its
     /// iteration count, or `None` if it has exited.
-    pub fn check_cores(&mut self, vitals: &RelayHealth, turns_of: impl Fn(usize) -> Option<u64>) -> Vec<usize> {
+    pub fn check_cores(&mut self, health: &RelayHealth, iterations_of: impl Fn(usize) -> Option<u64>) -> Vec<usize> {
         let mut hanging = 0;
-        for (index, (turns, checks)) in self.seen.iter_mut().enumerate() {
-            let now = turns_of(index);
-            *checks = if now == Some(*turns) { *checks + 1 } else { 0 };
-            *turns = now.unwrap_or(0);
+        for (index, (iterations, checks)) in self.seen.iter_mut().enumerate() {
+            let now = iterations_of(index);
+            *checks = if now == Some(*iterations) { *checks + 1 } else { 0 };
+            *iterations = now.unwrap_or(0);
             hanging |= u64::from(*checks >= STUCK_AFTER_CHECKS) << index;
         }
-        let before = vitals.hanging.swap(hanging, Ordering::Relaxed);
+        let before = health.hanging.swap(hanging, Ordering::Relaxed);
         (0..self.seen.len()).filter(|core| (hanging & !before) >> core & 1 == 1).collect()
     }
 }
@@ -203,32 +203,32 @@ mod tests {
 
     #[test]
     fn a_core_without_new_iterations_is_reported_as_stuck() {
-        let vitals = RelayHealth::default();
+        let health = RelayHealth::default();
         let mut watchdog = Watchdog::new(2);
-        vitals.enter_phase(LifePhase::Serving);
+        health.enter_phase(LifePhase::Serving);
         // Core 0 has exited.
-        let mut find_stuck = |turns| watchdog.check_cores(&vitals, |core| (core == 1).then_some(turns));
+        let mut find_stuck = |iterations| watchdog.check_cores(&health, |core| (core == 1).then_some(iterations));
         for _ in 0..=STUCK_AFTER_CHECKS - 1 {
-            assert!(find_stuck(9).is_empty() && vitals.is_ready());
+            assert!(find_stuck(9).is_empty() && health.is_ready());
         }
         assert_eq!(find_stuck(9), [1]);
         assert!(find_stuck(9).is_empty(), "a stuck core should be reported only once");
-        let hanging: Vec<usize> = vitals.stuck_cores().collect();
-        assert_eq!((vitals.is_live(), vitals.is_ready(), hanging), (false, false, vec![1]));
-        assert!(find_stuck(10).is_empty() && vitals.is_ready(), "a core that makes progress again should be ready");
+        let hanging: Vec<usize> = health.stuck_cores().collect();
+        assert_eq!((health.is_live(), health.is_ready(), hanging), (false, false, vec![1]));
+        assert!(find_stuck(10).is_empty() && health.is_ready(), "a core that makes progress again should be ready");
     }
 
     #[test]
     fn the_relay_is_ready_only_while_serving_and_marked_ready() {
-        let vitals = RelayHealth::default();
-        assert!(!vitals.is_ready() && vitals.is_live());
-        vitals.enter_phase(LifePhase::Serving);
-        vitals.set_operator_ready(false);
-        assert!(!vitals.is_ready());
-        vitals.set_operator_ready(true);
-        assert!(vitals.is_ready());
-        vitals.enter_phase(LifePhase::Draining);
-        vitals.enter_phase(LifePhase::Serving);
-        assert_eq!((vitals.is_ready(), vitals.phase().as_str()), (false, "draining"));
+        let health = RelayHealth::default();
+        assert!(!health.is_ready() && health.is_live());
+        health.enter_phase(LifePhase::Serving);
+        health.set_operator_ready(false);
+        assert!(!health.is_ready());
+        health.set_operator_ready(true);
+        assert!(health.is_ready());
+        health.enter_phase(LifePhase::Draining);
+        health.enter_phase(LifePhase::Serving);
+        assert_eq!((health.is_ready(), health.phase().as_str()), (false, "draining"));
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! The queue is usually empty. But one message can hold hundreds of items, and an item may have to be matched against
 //! thousands of consumers. Work beyond an iteration's budget therefore waits, so that the core can serve its sockets.
-//! The protocol reports the queued bytes with [`Outbox::tell_undone`](crate::engine::service::Outbox::tell_undone), and
+//! The protocol reports the queued bytes with [`Outbox::report_unprocessed`](crate::engine::service::Outbox::report_unprocessed), and
 //! the resulting backpressure bounds the queue.
 //!
-//! The budget is reset at the end of [`Service::on_turn`](crate::engine::service::Service::on_turn), so it also covers
+//! The budget is reset at the end of [`Service::on_iteration`](crate::engine::service::Service::on_iteration), so it also covers
 //! the messages that arrive before the next call. An item of [`IterationLimits::large_bytes`] or more takes milliseconds
 //! in each stage: parsing, buffering and delivery. Such an item uses up the budget in any stage
 //! ([`InboundQueue::record_processed_bytes`]), and a message of that size starts only on a full budget.

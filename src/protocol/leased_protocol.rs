@@ -128,8 +128,8 @@ impl<M> Post<M> for LeaseTermSender<'_, M> {
         self.post.mail_fanout_reserved(to, LeaseTermMail { term: self.term, mail });
     }
 
-    fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
-        self.post.ingest_room(to, group)
+    fn ingest_capacity(&self, to: CoreId, group: Group) -> Admits {
+        self.post.ingest_capacity(to, group)
     }
 }
 
@@ -166,7 +166,7 @@ impl<P: Leasable> LeaseFollower<P> {
     fn end_lapsed_term(&mut self, out: &mut dyn Outbox) {
         if let Some(mut offer) = self.current.take_if(|offer| offer.term.has_ended()) {
             offer.protocol.end_connections(out);
-            out.tell_undone(P::GROUP, UnprocessedBytes::default());
+            out.report_unprocessed(P::GROUP, UnprocessedBytes::default());
             self.bodies = ConnMap::default();
         }
     }
@@ -271,7 +271,7 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
     }
 
     fn on_message(&mut self, out: LeasedPost<'_, P>, conn: ConnId, message: Message<'_>) -> Flow {
-        // If the term has just ended, this iteration's `on_turn` closes the connection.
+        // If the term has just ended, this iteration's `on_iteration` closes the connection.
         self.call_if_running(out, |protocol, out| protocol.on_message(out, conn, message)).unwrap_or(Flow::Continue)
     }
 
@@ -284,8 +284,8 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
         self.call_if_running(out, |protocol, out| protocol.on_mail(out, from, mail));
     }
 
-    fn on_turn(&mut self, out: LeasedPost<'_, P>) -> Work {
-        let work = self.call_if_running(out, P::on_turn);
+    fn on_iteration(&mut self, out: LeasedPost<'_, P>) -> Work {
+        let work = self.call_if_running(out, P::on_iteration);
         if let (Self::WhileActive(follower), None) = (self, work) {
             follower.end_lapsed_term(out.outbox());
         }
@@ -408,12 +408,12 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
         self.running_protocol()?.session(name)
     }
 
-    fn hears_late(&self, input: LateInput<'_>) -> bool {
-        self.running_protocol().is_some_and(|protocol| protocol.hears_late(input))
+    fn accepts_during_drain(&self, input: LateInput<'_>) -> bool {
+        self.running_protocol().is_some_and(|protocol| protocol.accepts_during_drain(input))
     }
 
-    fn who(&self, conn: ConnId) -> ClientIdentity {
-        self.running_protocol().map(|protocol| protocol.who(conn)).unwrap_or_default()
+    fn identity(&self, conn: ConnId) -> ClientIdentity {
+        self.running_protocol().map(|protocol| protocol.identity(conn)).unwrap_or_default()
     }
 
     fn is_quiescent(&self) -> bool {

@@ -51,7 +51,7 @@
 //!   connection open until shutdown. "a request must be answered exactly once",
 //!   "a quiescent service has an unanswered request",
 //!   `engine/tests/service_mistakes::unanswered_request_of_a_quiescent_service_panics_during_the_drain`.
-//! - When a request's headers arrive, the engine gets its CORS headers and metric label from [`Service::terms`]. The
+//! - When a request's headers arrive, the engine gets its CORS headers and metric label from [`Service::response_context`]. The
 //!   engine adds the CORS headers to every response and counts every response, so protocols must do neither.
 //!   `engine/tests/http::per_request_headers_and_metric_label_apply_to_every_kind_of_response`.
 //! - When the engine rejects a request, it calls [`Service::refusal`] to build the error response. The engine passes
@@ -84,7 +84,7 @@
 //! - To send the same bytes to many connections, store them once with [`Outbox::write_run`] and queue the returned
 //!   reference for each connection. A reference to stored bytes is valid only during the current event loop iteration;
 //!   queueing it later returns [`Pushed::Stale`]. `engine/tests/service_mistakes::output_bytes_kept_from_an_earlier_iteration_are_rejected_as_stale`.
-//! - A core has several output buffers ([`Lane`]), and a write queue merges references to adjacent bytes into one
+//! - A core has several output buffers ([`OutputBuffer`]), and a write queue merges references to adjacent bytes into one
 //!   entry. Use a separate output buffer for each group of consumers, so that one group's events are stored next to
 //!   each other.
 //! - A protocol attaches a number (*mark*) to the data that it queues, so that it can later find out which data is
@@ -92,7 +92,7 @@
 //!   second entry, as stream offsets do. `write_queue::adjacent_bytes_with_unrelated_stream_offsets_stay_separate_pieces`.
 //! - If a connection's write queue is full, nothing is queued and the call returns [`Pushed::Full`]. The protocol can
 //!   then wait for the queue to empty ([`Outbox::notify_drained`]), drop the message and notify the client later, or
-//!   disconnect the client ([`Outbox::cut`]).
+//!   disconnect the client ([`Outbox::disconnect`]).
 //! - When all write queues together exceed their limit, the engine calls [`Service::on_overflow`] for the connection
 //!   with the largest and most stalled queue. If the protocol does not disconnect that client, the engine does so
 //!   without a closing message.
@@ -125,7 +125,7 @@
 //! - Each protocol has its own backpressure group, so its slow consumers and unprocessed messages pause only its own
 //!   publishers. A protocol passes its group when it opens a connection ([`EventStreamOpen`], [`WebSocketUpgrade`]),
 //!   accepts events ([`Outbox::admits`], [`Outbox::admitted`]) or sends a message to another core ([`Mail::group`]).
-//!   `shares::lane_outside_the_share_panics`,
+//!   `shares::buffer_outside_the_share_panics`,
 //!   `engine/tests/backpressure::a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another`,
 //!   `engine/tests/backpressure::slow_reader_exempt_from_backpressure_is_disconnected_and_no_publisher_waits`,
 //!   `engine/tests/backpressure::paused_publisher_resumes_without_polling_when_ingest_capacity_is_freed`.
@@ -138,25 +138,25 @@
 //! 2. For new requests, request bodies and WebSocket messages.
 //! 3. For connections that have closed.
 //! 4. For messages from other cores: first events for consumers, then client input.
-//! 5. [`Service::on_turn`], after which the engine writes the queued data to the sockets.
+//! 5. [`Service::on_iteration`], after which the engine writes the queued data to the sockets.
 //! 6. For expired timers that were held back so that their connection's pending I/O could be handled first.
 //! 7. For write queues that have emptied ([`Service::on_drained`]) or grown too large ([`Service::on_overflow`]), and
 //!    for further closed connections.
 //!
 //! These rules apply:
 //!
-//! - After any callback except [`Service::on_goodbye`], the engine calls `on_turn` before it sleeps. For callbacks that
-//!   come after the socket writes (steps 6 and 7), `on_turn` is called only in the next iteration. A callback that
+//! - After any callback except [`Service::on_goodbye`], the engine calls `on_iteration` before it sleeps. For callbacks that
+//!   come after the socket writes (steps 6 and 7), `on_iteration` is called only in the next iteration. A callback that
 //!   comes after the socket writes must queue its output itself, because references to stored bytes expire at the end
 //!   of the iteration. `engine/tests/service_mistakes::core_runs_another_iteration_without_sleeping_after_a_backlog_overflow`.
-//! - Never block, and limit the work done in each callback. If work remains, return [`Work::Left`] from `on_turn`, and
-//!   the engine calls `on_turn` again without sleeping. The metric `aep_relay_turn_seconds` reveals slow callbacks.
+//! - Never block, and limit the work done in each callback. If work remains, return [`Work::Left`] from `on_iteration`, and
+//!   the engine calls `on_iteration` again without sleeping. The metric `aep_relay_turn_seconds` reveals slow callbacks.
 //! - Do not poll while waiting for backpressure to end: return [`Work::Idle`], and check [`Outbox::admits`] or
-//!   [`Post::ingest_room`] again in the next `on_turn`. After a check has reported backpressure, the engine wakes the
+//!   [`Post::ingest_capacity`] again in the next `on_iteration`. After a check has reported backpressure, the engine wakes the
 //!   core when the backpressure may have eased.
 //!   `engine/tests/backpressure::publisher_paused_by_a_stalled_consumer_resumes_without_polling`.
 //! - For a timer that does not belong to a connection, return the timer's deadline from [`Service::next_deadline`]. The
-//!   engine calls `on_turn` at a protocol's deadline, never early and at most one timer tick late.
+//!   engine calls `on_iteration` at a protocol's deadline, never early and at most one timer tick late.
 //!   `engine/tests/deadlines::service_deadline_wakes_an_idle_core_once_and_on_time`.
 //! - After a configuration reload, the engine calls [`Protocol::on_reload`] at the start of an iteration, so that the
 //!   protocol can update its cached limits. Operations in flight keep the old limits.
@@ -167,19 +167,19 @@
 //! The code calls a message between cores *mail*, and each of the two queues that carry such messages a *lane*.
 //!
 //! - The *ingest* queue carries client input to the core that owns the session or account. Before sending client input
-//!   to another core, check [`Post::ingest_room`] in the same iteration, and stop reading from the client if that
+//!   to another core, check [`Post::ingest_capacity`] in the same iteration, and stop reading from the client if that
 //!   core's queue is full. "client input was sent without a check for capacity".
 //! - The *fan-out* queue carries events from the core that owns a session to the cores that serve its consumers.
 //!   Sending events to another core never blocks, so two cores cannot deadlock.
 //! - To keep the queues between cores bounded, accept a published event only if both [`Outbox::admits`] and
-//!   [`Post::ingest_room`] allow it. `admits` reports backpressure when consumers are slow, or when other cores have
+//!   [`Post::ingest_capacity`] allow it. `admits` reports backpressure when consumers are slow, or when other cores have
 //!   many events left to deliver. There are three levels of backpressure: all publishers may continue
 //!   ([`Admits::Everything`]), only low-volume publishers may continue ([`Admits::Little`]), or all must wait
 //!   ([`Admits::Nothing`]). `group_backpressure::light_publishers_are_paused_later_than_heavy_ones`.
 //! - Report the size of accepted events once, with [`Outbox::admitted`], when you send them to the core that owns their
 //!   session. The engine uses the reported sizes to limit the publishing rate while consumers are behind.
 //! - A protocol cannot refuse a message from another core. If a protocol queues messages to process later, it must
-//!   report their size with [`Outbox::tell_undone`], even for work that came from its own core. The engine applies
+//!   report their size with [`Outbox::report_unprocessed`], even for work that came from its own core. The engine applies
 //!   backpressure when a protocol reports too many unprocessed messages.
 //!   `mailbox::lane_depth_counts_unprocessed_messages`.
 //! - [`Post::mail_ingest_reserved`] and [`Post::mail_fanout_reserved`] send a message even if the queue is full. Bypass
@@ -223,7 +223,7 @@
 //! - The engine calls [`Service::on_closing`] exactly once, within one event loop iteration after a connection starts
 //!   to close, and always before `on_gone`. A connection starts to close on a close frame, a forced disconnect, an
 //!   error, a 413 or 408 response, or a shutdown. If the protocol closes a connection itself, with
-//!   [`Outbox::end_event_stream`] or [`Outbox::cut`], `on_closing` is called only after that call has returned.
+//!   [`Outbox::end_event_stream`] or [`Outbox::disconnect`], `on_closing` is called only after that call has returned.
 //!   `engine/tests/close_notifications::service_gets_on_closing_and_on_gone_once_per_connection_not_per_request`.
 //! - The engine calls [`Service::on_gone`] when a connection is fully closed. `on_gone` is called once for each
 //!   connection that made at least one request. Calls with the [`ConnId`] of a closed connection do nothing.
@@ -245,7 +245,7 @@
 //!   already accepted, and all other callbacks.
 //!   `engine/tests/drain::drain_completes_an_upload_in_flight_and_rejects_a_new_request`.
 //! - [`Limits::drain_work_time`] can give protocols a grace period to finish their work before the port closes. During
-//!   the grace period, a protocol still receives the new input that it selects with [`Protocol::hears_late`]. When the
+//!   the grace period, a protocol still receives the new input that it selects with [`Protocol::accepts_during_drain`]. When the
 //!   grace period ends, the shutdown timeout starts, and protocols must stop waiting for client input.
 //!   `engine/tests/drain::drain_with_pending_work_serves_only_the_requests_that_the_service_allows`,
 //!   `engine/tests/drain::drain_timeout_starts_after_the_timeout_for_pending_work`.
@@ -276,21 +276,21 @@
 //! [`Admits::Everything`]: crate::engine::service::Admits::Everything
 //! [`Admits::Little`]: crate::engine::service::Admits::Little
 //! [`Admits::Nothing`]: crate::engine::service::Admits::Nothing
-//! [`Outbox::cut`]: crate::engine::service::Outbox::cut
+//! [`Outbox::disconnect`]: crate::engine::service::Outbox::disconnect
 //! [`Outbox::end_event_stream`]: crate::engine::service::Outbox::end_event_stream
 //! [`Outbox::move_connection`]: crate::engine::service::Outbox::move_connection
 //! [`Outbox::notify_drained`]: crate::engine::service::Outbox::notify_drained
 //! [`Pushed::Full`]: crate::engine::service::Pushed::Full
 //! [`Flow::Park`]: crate::engine::service::Flow::Park
 //! [`EventStreamOpen`]: crate::engine::service::EventStreamOpen
-//! [`Lane`]: crate::engine::service::Lane
+//! [`OutputBuffer`]: crate::engine::service::OutputBuffer
 //! [`Mail::group`]: crate::engine::service::Mail::group
 //! [`Mail::weight`]: crate::engine::service::Mail::weight
 //! [`Outbox::admits`]: crate::engine::service::Outbox::admits
 //! [`Outbox::arm`]: crate::engine::service::Outbox::arm
 //! [`Outbox::disarm`]: crate::engine::service::Outbox::disarm
 //! [`Outbox::admitted`]: crate::engine::service::Outbox::admitted
-//! [`Post::ingest_room`]: crate::engine::service::Post::ingest_room
+//! [`Post::ingest_capacity`]: crate::engine::service::Post::ingest_capacity
 //! [`Post::mail_fanout_reserved`]: crate::engine::service::Post::mail_fanout_reserved
 //! [`Post::mail_ingest_reserved`]: crate::engine::service::Post::mail_ingest_reserved
 //! [`WebSocketRules`]: crate::engine::service::WebSocketRules
@@ -303,7 +303,7 @@
 //! [`Outbox::queued_bytes`]: crate::engine::service::Outbox::queued_bytes
 //! [`Outbox::respond`]: crate::engine::service::Outbox::respond
 //! [`Outbox::resume`]: crate::engine::service::Outbox::resume
-//! [`Outbox::tell_undone`]: crate::engine::service::Outbox::tell_undone
+//! [`Outbox::report_unprocessed`]: crate::engine::service::Outbox::report_unprocessed
 //! [`Outbox::unsent`]: crate::engine::service::Outbox::unsent
 //! [`Outbox::upgrade`]: crate::engine::service::Outbox::upgrade
 //! [`Outbox::write_run`]: crate::engine::service::Outbox::write_run
@@ -322,9 +322,9 @@
 //! [`Service::on_goodbye`]: crate::engine::service::Service::on_goodbye
 //! [`Service::on_overflow`]: crate::engine::service::Service::on_overflow
 //! [`Service::on_request`]: crate::engine::service::Service::on_request
-//! [`Service::on_turn`]: crate::engine::service::Service::on_turn
+//! [`Service::on_iteration`]: crate::engine::service::Service::on_iteration
 //! [`Service::refusal`]: crate::engine::service::Service::refusal
-//! [`Service::terms`]: crate::engine::service::Service::terms
+//! [`Service::response_context`]: crate::engine::service::Service::response_context
 //! [`Verdict::Later`]: crate::engine::service::Verdict::Later
 //! [`Verdict::Upgrade`]: crate::engine::service::Verdict::Upgrade
 //! [`Work::Idle`]: crate::engine::service::Work::Idle
@@ -418,10 +418,10 @@ pub trait Protocol {
     /// Adds a connection's details to its admin API entry: a short summary, or everything if `in_full` is set.
     fn describe(&self, _conn: ConnId, _members: &mut ObjectWriter, _in_full: bool) {}
 
-    /// Returns [`Protocol::who`] without the descriptions that the relay composes, which must not select a connection
+    /// Returns [`Protocol::identity`] without the descriptions that the relay composes, which must not select a connection
     /// for `POST /disconnect`.
     fn declared_identity(&self, conn: ConnId) -> ClientIdentity {
-        self.who(conn)
+        self.identity(conn)
     }
 
     /// Returns a session that a connection follows by name or claims, and whose name contains `text`. A search of
@@ -470,8 +470,8 @@ pub trait Protocol {
     fn on_alarm(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) {}
     /// Handles a message from a core or a background thread ([`Service::on_mail`]).
     fn on_mail(&mut self, out: &mut dyn Post<Self::Mail>, from: CoreId, mail: Self::Mail);
-    /// Does a limited amount of queued work ([`Service::on_turn`]).
-    fn on_turn(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
+    /// Does a limited amount of queued work ([`Service::on_iteration`]).
+    fn on_iteration(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
     /// Returns the earliest timer that belongs to no connection ([`Service::next_deadline`]).
     fn next_deadline(&self) -> Option<Deadline> {
         None
@@ -490,12 +490,12 @@ pub trait Protocol {
     fn on_move_in(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId, _state: MovedState) {}
     /// Handles the start of a graceful shutdown ([`Service::on_drain`]).
     fn on_drain(&mut self, _out: &mut dyn Post<Self::Mail>) {}
-    /// Returns whether to accept this input during a shutdown's grace period ([`Service::hears_late`]).
-    fn hears_late(&self, _input: LateInput<'_>) -> bool {
+    /// Returns whether to accept this input during a shutdown's grace period ([`Service::accepts_during_drain`]).
+    fn accepts_during_drain(&self, _input: LateInput<'_>) -> bool {
         false
     }
-    /// Returns the client's identity for the log and the admin API ([`Service::who`]).
-    fn who(&self, _conn: ConnId) -> ClientIdentity {
+    /// Returns the client's identity for the log and the admin API ([`Service::identity`]).
+    fn identity(&self, _conn: ConnId) -> ClientIdentity {
         ClientIdentity::default()
     }
     /// Returns whether all accepted work has been answered ([`Service::is_quiescent`]).
@@ -549,7 +549,7 @@ pub enum Refused {
     /// 403: the route requires a token, but none is configured.
     Forbidden,
     /// An error that the engine detected while waiting for the body or reading it.
-    Fault(HttpError),
+    Http(HttpError),
 }
 
 /// Why a scoped token or a per-client limit stops a request.

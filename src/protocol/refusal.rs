@@ -161,7 +161,7 @@ pub fn http_error_response(error: HttpError) -> Response {
         ),
         HttpError::Timeout => Refusal::new(HttpCode::Timeout, "timed out while receiving the request"),
         HttpError::Busy => Refusal::new(HttpCode::Busy, "AEP_MAX_CONNECTIONS: too many connections; retry later"),
-        HttpError::NoRoom => {
+        HttpError::ReceiveBudgetFull => {
             Refusal::new(HttpCode::Busy, "AEP_RECEIVE_BYTES: too many large uploads are in progress; retry later")
         }
         HttpError::Draining => Refusal::new(HttpCode::Draining, "the relay is shutting down; retry later"),
@@ -170,7 +170,7 @@ pub fn http_error_response(error: HttpError) -> Response {
     if let HttpError::BodyTooLarge(max) = error {
         return refusal.response_with_numeric_members(Vec::new(), &[("max_bytes", max)]);
     }
-    let later = matches!(error, HttpError::Busy | HttpError::NoRoom | HttpError::Draining);
+    let later = matches!(error, HttpError::Busy | HttpError::ReceiveBudgetFull | HttpError::Draining);
     refusal.response(if later { retry_after_header() } else { Vec::new() })
 }
 
@@ -184,7 +184,7 @@ pub fn rejection_response(refused: Refused) -> Response {
         }
         Refused::Unauthorized => json_response(401, Vec::new(), &b"{\"error\":\"unauthorized\"}"[..]),
         Refused::Forbidden => json_response(403, Vec::new(), &b"{\"error\":\"unauthorized\"}"[..]),
-        Refused::Fault(error) => http_error_response(error),
+        Refused::Http(error) => http_error_response(error),
     }
 }
 

@@ -181,7 +181,7 @@ fn is_known_version(version: &[u8]) -> bool {
 /// Builds the response for a request that the gateway or the engine has refused.
 pub(super) fn rejection_response(refused: Refused) -> Response {
     // Only `POST /events` has a body that can time out.
-    if matches!(refused, Refused::Fault(HttpError::Timeout)) {
+    if matches!(refused, Refused::Http(HttpError::Timeout)) {
         let detail = "AEP_BODY_TIME: timed out while receiving the request, so none of its events was published; \
                       a POST must end, so pipe a continuous stream into `aep-relay pub` instead";
         return Refusal::new(HttpCode::Timeout, detail).response(Vec::new());

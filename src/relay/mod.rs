@@ -11,7 +11,7 @@
 //!
 //! Events are kept in memory, in a stored history or in a cluster. [`Store`] holds that choice.
 //!
-//! This file implements [`Protocol`]. To publish an event, `on_turn` parses it, sends it to the core that owns its
+//! This file implements [`Protocol`]. To publish an event, `on_iteration` parses it, sends it to the core that owns its
 //! session, buffers it and queues it for consumers. The relay then evicts old sessions if there are too many, and
 //! responds with 202.
 //!
@@ -327,7 +327,7 @@ impl Relay {
     }
 }
 
-/// The phases of `on_turn`, in order. A large event takes milliseconds to parse, buffer or deliver, so once an
+/// The phases of `on_iteration`, in order. A large event takes milliseconds to parse, buffer or deliver, so once an
 /// iteration has handled one, it skips the remaining parsing and buffering.
 impl Relay {
     fn parse_input(&mut self, out: &mut dyn Post<RelayMail>) {
@@ -403,7 +403,7 @@ impl Relay {
 
     /// Renews the work budget, reports the backlog, and resumes the parked WebSockets that may publish again.
     fn prepare_next_iteration(&mut self, out: &mut dyn Post<RelayMail>) {
-        // The budget is renewed here because `on_mail` already spends from it before the next `on_turn`.
+        // The budget is renewed here because `on_mail` already spends from it before the next `on_iteration`.
         self.inflow.begin_iteration();
         self.report_backlog(out.outbox());
         self.resume_parked_websockets(out);
@@ -604,7 +604,7 @@ impl Protocol for Relay {
 
     /// Runs the phases of one event loop iteration. They follow the path of an event, so that a small event whose owner
     /// is this core is parsed, buffered, delivered and acknowledged within one iteration.
-    fn on_turn(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
+    fn on_iteration(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
         self.allowances.begin_iteration();
         // First, so that an outage refuses waiting POSTs before more of their batches are sent.
         let cluster_has_work = self.cluster.is_some() && self.poll_cluster(out) == Work::Left;
@@ -623,7 +623,7 @@ impl Protocol for Relay {
         if cluster_has_work || self.has_runnable_work(out) { Work::Left } else { Work::Idle }
     }
 
-    fn who(&self, conn: ConnId) -> ClientIdentity {
+    fn identity(&self, conn: ConnId) -> ClientIdentity {
         let hello = self.clients.get(conn).and_then(|client| client.hello.as_ref());
         ClientIdentity {
             agent: hello.and_then(|hello| hello.agent_name_for_log()),

@@ -107,7 +107,7 @@ pub(super) fn start_admin_listener(
         cores: config.cores,
         metrics: metrics.clone(),
         own_metrics: metrics.thread(ADMIN),
-        vitals: Arc::clone(&steering.shutdown.vitals),
+        health: Arc::clone(&steering.shutdown.health),
         started: SystemTime::now(),
         address: address.clone(),
         capture: admin.capture,

@@ -28,12 +28,12 @@ pub(super) fn create_shared_auth(config: &Config, cores: EngineHandle, metrics: 
 pub(super) fn apply_initial_auth_config(
     link: &SharedAuth,
     config: &Config,
-    vitals: &Arc<RelayHealth>,
+    health: &Arc<RelayHealth>,
     metrics: &Metrics,
     thread: &str,
 ) -> Result<(), String> {
-    let vitals = Arc::clone(vitals);
-    link.authority.set_key_status_sink(KeyStatusSink { vitals, metrics: metrics.thread(thread) });
+    let health = Arc::clone(health);
+    link.authority.set_key_status_sink(KeyStatusSink { health, metrics: metrics.thread(thread) });
     apply_principal_limits(link, config);
     apply_token_config(link, config)
 }

@@ -41,7 +41,7 @@ pub(super) fn join(
     relays: &mut [Relay],
     poster: Poster<AllMail>,
     metrics: Arc<CoreMetrics>,
-    vitals: &Arc<RelayHealth>,
+    health: &Arc<RelayHealth>,
     stop_requested: &AtomicBool,
 ) -> Result<ClusterMembership, String> {
     #[cfg(feature = "cluster")]
@@ -54,7 +54,7 @@ pub(super) fn join(
             relays,
             Box::new(post),
             metrics,
-            Arc::clone(vitals),
+            Arc::clone(health),
             stop_requested,
         )
         .map_err(|error| format!("cannot join the cluster: {error}"))?;

@@ -164,7 +164,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         tls,
         manager,
     ));
-    auth::apply_initial_auth_config(&reloader.auth, &config, &shutdown.vitals, &metrics, RELOAD)?;
+    auth::apply_initial_auth_config(&reloader.auth, &config, &shutdown.health, &metrics, RELOAD)?;
     let _renewal = file_watcher::start(&reloader)?;
     let _disk_monitor = disk_monitor::is_needed(&config).then(|| disk_monitor::start(&config, &metrics)).transpose()?;
 
@@ -218,7 +218,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
     );
 
     let cluster =
-        cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.vitals, stop_requested)?;
+        cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.health, stop_requested)?;
 
     let mut relays = relays.into_iter();
     let mut admin_queries = admin_queries.into_iter();
@@ -236,12 +236,12 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
     let lease = failover.map(|failover| failover.start(&config, &engine, poster, &metrics, &shutdown));
     let lease = lease.transpose().inspect_err(|_| engine.handle().stop())?;
     let watchdog = (admin.is_some() || shutdown.manager.has_watchdog()).then(|| {
-        watchdog::start(engine.handle(), metrics, config.cores, Arc::clone(&shutdown.vitals), shutdown.manager)
+        watchdog::start(engine.handle(), metrics, config.cores, Arc::clone(&shutdown.health), shutdown.manager)
     });
     let watchdog = watchdog.transpose().inspect_err(|_| engine.handle().stop())?;
 
     cluster.wait_for_buffer_refill();
-    shutdown.vitals.enter_phase(LifePhase::Serving);
+    shutdown.health.enter_phase(LifePhase::Serving);
     log_started(&config, engine.address(), admin.as_ref().map(AdminEngine::address));
     Ok(StartedRelay {
         engine,

@@ -32,7 +32,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct ShutdownControl {
     pub(super) engine: EngineHandle,
-    pub(super) vitals: Arc<RelayHealth>,
+    pub(super) health: Arc<RelayHealth>,
     pub(super) manager: ServiceManager,
     metrics: Metrics,
     /// One channel per core. Empty if neither the admin listener nor `AEP_DRAIN_SPREAD` is set.
@@ -58,14 +58,14 @@ impl ShutdownControl {
         let channel_count = if needs_queries { config.cores } else { 0 };
         let (admin_queries, receivers) = (0..channel_count).map(|_| unbounded()).unzip();
         let metrics = metrics.clone();
-        let vitals = Arc::default();
+        let health = Arc::default();
         let delay = config.limits.drain_delay;
-        (Arc::new(Self { engine, vitals, manager, metrics, admin_queries, spread, delay, handover }), receivers)
+        (Arc::new(Self { engine, health, manager, metrics, admin_queries, spread, delay, handover }), receivers)
     }
 
     /// Starts the shutdown, spread over `spread` or else the configured time. A repeated call starts the drain at once.
     pub(super) fn begin_shutdown(self: &Arc<Self>, spread: Option<Duration>) {
-        if !self.vitals.enter_phase(LifePhase::Draining) {
+        if !self.health.enter_phase(LifePhase::Draining) {
             return self.close_port_and_drain(Duration::ZERO);
         }
         let shutdown = Arc::clone(self);

@@ -19,7 +19,7 @@ pub(super) fn start(
     engine: EngineHandle,
     metrics: Metrics,
     cores: usize,
-    vitals: Arc<RelayHealth>,
+    health: Arc<RelayHealth>,
     manager: ServiceManager,
 ) -> std::io::Result<Sender<()>> {
     let mut watchdog = Watchdog::new(cores);
@@ -28,25 +28,25 @@ pub(super) fn start(
 
     spawn("watchdog", move || {
         while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
-            let read_turns = |core| {
+            let read_iterations = |core| {
                 let is_alive = engine.wake_core(CoreId(u16::try_from(core).unwrap_or(u16::MAX)));
-                is_alive.then(|| metrics.core(core).turns.value())
+                is_alive.then(|| metrics.core(core).iterations.value())
             };
-            for core in watchdog.check_cores(&vitals, read_turns) {
+            for core in watchdog.check_cores(&health, read_iterations) {
                 tracing::error!(
                     core,
                     "an event-loop thread is stuck; restart the relay if the thread does not recover"
                 );
             }
 
-            let hanging: Vec<usize> = vitals.stuck_cores().collect();
+            let hanging: Vec<usize> = health.stuck_cores().collect();
             (0..cores).for_each(|core| metrics.core(core).hanging_cores.set(hanging.contains(&core).into()));
             if hanging.is_empty() {
                 manager.ping_watchdog();
             }
 
             checks += 1;
-            if checks.is_multiple_of(STATUS_EVERY) && vitals.phase() == LifePhase::Serving {
+            if checks.is_multiple_of(STATUS_EVERY) && health.phase() == LifePhase::Serving {
                 let connections = metrics.sum(CoreMetrics::open_connections);
                 let sessions = metrics.sum(|core| core.sessions.value());
                 manager.set_status(&format!("{connections} connections, {sessions} sessions"));

@@ -191,7 +191,7 @@ pub(super) fn parse_heartbeat_interval(milliseconds: &str) -> Option<Duration> {
 pub(super) fn check_body_headers(request: &Request<'_>, bytes_max: usize) -> Result<BodyKind, Response> {
     BodyKind::from_headers(request.head, bytes_max).map_err(|refusal| match refusal {
         BodyRejection::Unsupported(rule) => error::error_response(415, Cow::Borrowed(rule)),
-        BodyRejection::TooLarge => error::rejection_response(Refused::Fault(HttpError::BodyTooLarge(bytes_max))),
+        BodyRejection::TooLarge => error::rejection_response(Refused::Http(HttpError::BodyTooLarge(bytes_max))),
     })
 }
 

@@ -123,13 +123,13 @@ pub fn rejection_response(refused: Refused) -> Response {
         Refused::Forbidden => {
             error_response(403, "AEP_TOKEN is not set; start the relay with a token to allow this request")
         }
-        Refused::Fault(error) => match error {
+        Refused::Http(error) => match error {
             HttpError::BodyTooLarge(max) => {
                 error_response(413, format!("AEP_MAX_BODY: the body is larger than {max} bytes; send smaller batches"))
             }
             HttpError::Timeout => error_response(408, "the request did not arrive in time; send it again"),
             HttpError::Expectation => error_response(417, "expect: this header supports only 100-continue"),
-            HttpError::NoRoom => {
+            HttpError::ReceiveBudgetFull => {
                 error_response(503, "AEP_RECEIVE_BYTES: other uploads are using all receive memory; retry shortly")
             }
             HttpError::Draining => error_response(503, "the relay is shutting down; retry shortly"),

@@ -247,7 +247,7 @@ impl Sessions {
         let mut is_held = false;
         let mut passed_bytes = 0;
         let mut capacity = |session: &mail::SessionName, part: PartEvents<'_>| {
-            let capacity = out.ingest_room(owners.owner_of(session.name.as_bytes()), SESSIONS.group).min(admits);
+            let capacity = out.ingest_capacity(owners.owner_of(session.name.as_bytes()), SESSIONS.group).min(admits);
             if capacity != Admits::Everything {
                 is_engine_limiting = true;
             } else if self.shared.waiting_events.must_hold(session, part, &mut passed_bytes) {
@@ -322,7 +322,7 @@ impl Sessions {
     fn report_backlog(&self, out: &mut dyn Outbox) {
         let fanout = self.for_clients.bytes().max(self.owner.backpressure_bytes());
         let unprocessed = UnprocessedBytes { ingest: self.for_owner.bytes(), fanout };
-        out.tell_undone(SESSIONS.group, unprocessed);
+        out.report_unprocessed(SESSIONS.group, unprocessed);
     }
 }
 
@@ -461,7 +461,7 @@ impl Protocol for Sessions {
         state.table.reload(&self.shared);
     }
 
-    fn on_turn(&mut self, out: &mut dyn Post<SessionMail>) -> Work {
+    fn on_iteration(&mut self, out: &mut dyn Post<SessionMail>) -> Work {
         let at = Moment { now: out.out().now(), time: out.out().time_of_day() };
         self.unwritten.check_write_queues(at.now, |conn| out.out().queued_bytes(conn));
         self.handle_client_mail(out.outbox(), at.now);
@@ -528,7 +528,7 @@ impl Protocol for Sessions {
         self.streams.session_name(conn).filter(|name| name.contains(text))
     }
 
-    fn who(&self, conn: ConnId) -> ClientIdentity {
+    fn identity(&self, conn: ConnId) -> ClientIdentity {
         ClientIdentity { agent: None, filter: self.streams.session_name(conn).map(session_filter_excerpt) }
     }
 

@@ -236,7 +236,7 @@ impl Streams {
             let framing = FRAMINGS[index % FRAMINGS.len()];
             let mut framed = Vec::with_capacity(text.len() + 16);
             framing.encode(&mut framed, text);
-            let run = out.write_run(SESSIONS.lane(group_index_for_framing(framing)), &framed);
+            let run = out.write_run(SESSIONS.buffer(group_index_for_framing(framing)), &framed);
             if group.is_flushed() {
                 self.unflushed.push(address);
             }
@@ -464,7 +464,7 @@ const fn group_index_for_framing(framing: StreamFraming) -> usize {
 /// Disconnects a stream whose write queue is full. Its client can resume with `Last-Event-ID`.
 pub fn disconnect_slow_stream(out: &mut dyn Outbox, conn: ConnId) {
     // An event stream has no close code.
-    out.cut(conn, b"", WebSocketClose { code: 0, reason: "" }, Ending::SlowConsumer);
+    out.disconnect(conn, b"", WebSocketClose { code: 0, reason: "" }, Ending::SlowConsumer);
 }
 
 #[cfg(test)]

@@ -175,15 +175,15 @@ fn keys_are_not_looked_up_for_an_expired_or_symmetric_token() {
 
 #[test]
 fn the_relay_is_not_ready_only_if_it_has_issuers_and_none_has_keys() {
-    let vitals = Arc::new(RelayHealth::default());
-    vitals.enter_phase(LifePhase::Serving);
+    let health = Arc::new(RelayHealth::default());
+    health.enter_phase(LifePhase::Serving);
     let authority = Authority::new(AccessPolicy::default(), Arc::default());
-    let sink = KeyStatusSink { vitals: Arc::clone(&vitals), metrics: Arc::default() };
+    let sink = KeyStatusSink { health: Arc::clone(&health), metrics: Arc::default() };
     authority.set_key_status_sink(sink);
     let issuers = [remote_issuer(&new_remote_keys()), issuer_settings(|_| {})];
 
     for (count, is_ready) in [(0, true), (1, false), (2, true)] {
         authority.update_policy(|_| Some(try_policy(&[], &issuers[..count]).unwrap()));
-        assert_eq!(vitals.is_ready(), is_ready, "{count} issuers");
+        assert_eq!(health.is_ready(), is_ready, "{count} issuers");
     }
 }

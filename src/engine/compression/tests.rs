@@ -7,7 +7,7 @@ use flate2::{Decompress, FlushDecompress};
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::service::Lane;
+use crate::engine::service::OutputBuffer;
 use crate::limits::LONG_FRAMES_BYTES_MAX;
 use crate::wire::http1::StreamFraming::{Chunked, UntilClose};
 use crate::wire::http1::chunk::chunk_len;
@@ -89,7 +89,7 @@ impl TestCore {
     /// Sends an event to the groups in the bit set `groups`, except to the consumer `dropped`.
     fn publish(&mut self, len: usize, groups: u8, dropped: Option<usize>) {
         let event = self.next_event(len);
-        let run = self.blocks.append_shared(Lane(0), &event);
+        let run = self.blocks.append_shared(OutputBuffer(0), &event);
         for (group, (key, end)) in self.groups.iter_mut().enumerate().filter(|(group, _)| groups >> group & 1 == 1) {
             *end += event.len() as u64;
             key.iter().for_each(|key| self.compressors.set_stream_end_offset(*key, *end));

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::base::time::Now;
 use crate::engine::connection::upload_timer::UploadTimer;
-use crate::engine::service::{Group, HttpError, Terms};
+use crate::engine::service::{Group, HttpError, ResponseContext};
 use crate::limits::{DISCARD_BYTES_MAX, RECEIVE_BYTES_FREE};
 use crate::wire::Decoded;
 use crate::wire::deflate::negotiation::CompressionOffer;
@@ -61,7 +61,7 @@ struct Exchange {
     gzip: bool,
     /// The compression that the response may use. Empty if compression is off.
     offer: CompressionOffer,
-    terms: Option<Terms>,
+    response_context: Option<ResponseContext>,
     /// The request has been passed to the service.
     passed_on: bool,
     /// An interim response has been sent, to find out whether the client has left.
@@ -161,9 +161,9 @@ impl Http {
     }
 
     /// Sets the CORS headers and metric label for the pending response.
-    pub(in crate::engine) fn set_response_metadata(&mut self, terms: Terms) {
+    pub(in crate::engine) fn set_response_metadata(&mut self, response_context: ResponseContext) {
         if let HttpState::Answer(exchange) = &mut self.state {
-            exchange.terms = Some(terms);
+            exchange.response_context = Some(response_context);
         }
     }
 
@@ -180,7 +180,7 @@ impl Http {
     }
 
     pub(in crate::engine) const fn has_response_metadata(&self) -> bool {
-        matches!(&self.state, HttpState::Answer(Exchange { terms: Some(_), .. }))
+        matches!(&self.state, HttpState::Answer(Exchange { response_context: Some(_), .. }))
     }
 
     /// Records that the current request is being passed to the service.
@@ -307,7 +307,7 @@ impl Http {
 
     /// Completes the current request. Returns how to encode the response, including whether the connection stays open,
     /// or `None` if no request awaits a response.
-    pub(in crate::engine) fn complete_request(&mut self, close: bool) -> Option<(ReplyTo, Option<Terms>)> {
+    pub(in crate::engine) fn complete_request(&mut self, close: bool) -> Option<(ReplyTo, Option<ResponseContext>)> {
         if !matches!(self.state, HttpState::Answer(_)) {
             return None;
         }
@@ -323,7 +323,7 @@ impl Http {
         if to.keep_alive && exchange.unread != Framing::None {
             self.state = HttpState::Discard { decoder: BodyDecoder::new(exchange.unread), bytes: 0 };
         }
-        Some((to, exchange.terms))
+        Some((to, exchange.response_context))
     }
 
     /// Returns whether the current request has a body that the service has not asked for.
@@ -460,7 +460,7 @@ impl Exchange {
             gzip: !matches!(head.framing, Framing::None | Framing::Length(0))
                 && has_content_encoding(head, &["gzip", "x-gzip"]),
             offer: CompressionOffer::NONE,
-            terms: None,
+            response_context: None,
             passed_on: false,
             is_probed: false,
             has_begun_status_line: false,
@@ -478,7 +478,7 @@ impl Exchange {
             expect_continue: false,
             gzip: false,
             offer: CompressionOffer::NONE,
-            terms: None,
+            response_context: None,
             passed_on: false,
             is_probed: false,
             has_begun_status_line: false,
@@ -665,13 +665,20 @@ mod tests {
         let limits = HeadLimits::from(&Limits::default());
         http.decode_next(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n", &limits);
         assert!(!http.has_response_metadata() && !http.is_request_dispatched());
-        http.set_response_metadata(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events });
+        http.set_response_metadata(ResponseContext {
+            fields: vec![("vary", "origin".into())],
+            endpoint: Endpoint::Events,
+        });
         http.mark_request_dispatched();
         http.begin_receiving_body(0, Vec::new(), 9, Now(0), TIME).unwrap();
         http.prepare_error_response();
         assert!(http.has_response_metadata() && http.is_request_dispatched());
-        let (to, terms) = http.complete_request(false).unwrap();
-        assert!(!to.keep_alive && terms.is_some_and(|terms| terms.fields == [("vary", "origin".into())]));
+        let (to, response_context) = http.complete_request(false).unwrap();
+        assert!(
+            !to.keep_alive
+                && response_context
+                    .is_some_and(|response_context| response_context.fields == [("vary", "origin".into())])
+        );
         assert!(!http.has_response_metadata());
     }
 }

@@ -2,7 +2,7 @@
 //! itself is behind.
 //!
 //! Each backpressure group is independent. Heavy publishers may use only part of each limit, which reserves the rest
-//! for light ones. The service classifies and pauses its publishers ([`Outbox::admits`], [`Post::ingest_room`]).
+//! for light ones. The service classifies and pauses its publishers ([`Outbox::admits`], [`Post::ingest_capacity`]).
 //!
 //! | Condition | Heavy publishers wait from | Light publishers wait from |
 //! |---|---|---|
@@ -22,7 +22,7 @@
 //! each connection with a large queue.
 //!
 //! [`Outbox::admits`]: crate::engine::service::Outbox::admits
-//! [`Post::ingest_room`]: crate::engine::service::Post::ingest_room
+//! [`Post::ingest_capacity`]: crate::engine::service::Post::ingest_capacity
 
 use crate::base::time::Now;
 use crate::engine::connection::Connection;
@@ -62,7 +62,7 @@ impl Connections {
         }
 
         if is_congested {
-            resources.metrics.congested_turns.increment();
+            resources.metrics.congested_iterations.increment();
         }
     }
 

@@ -17,7 +17,7 @@ use crate::engine::connections::slow_consumers::SlowConsumers;
 use crate::engine::connections::socket_budget::SocketBudget;
 use crate::engine::connections::spare_buffers::SpareBuffers;
 use crate::engine::process_state::{GlobalConnId, ProcessState};
-use crate::engine::service::{ClientReport, ConnId, CoreId, Terms};
+use crate::engine::service::{ClientReport, ConnId, CoreId, ResponseContext};
 use crate::limits::{Limits, TIMER_TICK_MS};
 use crate::ops::metrics::{CoreMetrics, Endpoint, StatusClass};
 use crate::wire::http1::response::Field;
@@ -41,7 +41,7 @@ pub(in crate::engine) struct CoreResources {
     pub(in crate::engine) opening: OpeningOrder,
     /// A graceful shutdown has begun, so every response closes its connection.
     pub(in crate::engine) draining: bool,
-    /// The port is still open during the shutdown, so `Service::hears_late` decides which input is served.
+    /// The port is still open during the shutdown, so `Service::accepts_during_drain` decides which input is served.
     pub(in crate::engine) accepts_late_input: bool,
     pub(in crate::engine) log: ConnectionLog,
     pub(in crate::engine) slow_consumers: SlowConsumers,
@@ -92,10 +92,14 @@ impl CoreResources {
     }
 
     /// Counts a response, and returns its CORS headers.
-    pub(super) fn record_response<'a>(&self, terms: Option<&'a Terms>, status: u16) -> &'a [Field] {
-        let endpoint = terms.map_or(Endpoint::Other, |terms| terms.endpoint);
+    pub(super) fn record_response<'a>(
+        &self,
+        response_context: Option<&'a ResponseContext>,
+        status: u16,
+    ) -> &'a [Field] {
+        let endpoint = response_context.map_or(Endpoint::Other, |response_context| response_context.endpoint);
         self.metrics.requests.increment((endpoint, StatusClass::from_status(status)));
-        terms.map_or(&[], |terms| &terms.fields)
+        response_context.map_or(&[], |response_context| &response_context.fields)
     }
 }
 

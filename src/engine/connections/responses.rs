@@ -12,7 +12,7 @@ use crate::engine::connection::websocket::WebSocket;
 use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::ConnectionMut;
 use crate::engine::connections::core_resources::CoreResources;
-use crate::engine::service::{Ending, EventStreamOpen, Response, Terms, WebSocketUpgrade};
+use crate::engine::service::{Ending, EventStreamOpen, Response, ResponseContext, WebSocketUpgrade};
 use crate::engine::socket::Socket;
 use crate::limits::DISCARD_TIME;
 use crate::ops::metrics::Endpoint;
@@ -56,8 +56,8 @@ impl ConnectionMut<'_> {
             && compression_offer(self.conn).gzip
             && response.fields.contains(&VARY);
 
-        let Some((mut to, terms)) = complete_request(self.conn, close) else { return };
-        let fields = [self.resources.record_response(terms.as_ref(), response.status), &response.fields];
+        let Some((mut to, response_context)) = complete_request(self.conn, close) else { return };
+        let fields = [self.resources.record_response(response_context.as_ref(), response.status), &response.fields];
         if compresses && !to.head {
             // The length is not known in advance, and HTTP/1.0 has no chunks.
             to.keep_alive &= to.version == Version::Http11;
@@ -74,8 +74,8 @@ impl ConnectionMut<'_> {
             });
         }
 
-        if let Some(terms) = terms {
-            self.resources.spare.recycle_headers(terms.fields);
+        if let Some(response_context) = response_context {
+            self.resources.spare.recycle_headers(response_context.fields);
         }
         if let Some(read_at) = read_at
             && response.status == ACCEPTED
@@ -109,12 +109,13 @@ impl ConnectionMut<'_> {
         }
 
         let offer = compression_offer(self.conn);
-        let Some((_, terms)) = complete_request(self.conn, true) else { return };
+        let Some((_, response_context)) = complete_request(self.conn, true) else { return };
         // The device relay's frames carry secrets, so they are neither compressed nor delayed.
-        let is_activity = terms.as_ref().is_some_and(|terms| terms.endpoint == Endpoint::Socket);
+        let is_activity =
+            response_context.as_ref().is_some_and(|response_context| response_context.endpoint == Endpoint::Socket);
         let deflate = if is_activity { offer.deflate } else { None };
 
-        let mut fields = Cow::Borrowed(self.resources.record_response(terms.as_ref(), 101));
+        let mut fields = Cow::Borrowed(self.resources.record_response(response_context.as_ref(), 101));
         if let Some(deflate) = deflate {
             fields.to_mut().push(("sec-websocket-extensions", deflate.response_header_value().into()));
         }
@@ -140,9 +141,9 @@ impl ConnectionMut<'_> {
         let now = self.resources.clock.now();
         let date = self.resources.clock.http_date();
         let offer = compression_offer(self.conn);
-        let Some((to, terms)) = complete_request(self.conn, true) else { return };
+        let Some((to, response_context)) = complete_request(self.conn, true) else { return };
 
-        let endpoint = terms.as_ref().map(|terms| terms.endpoint);
+        let endpoint = response_context.as_ref().map(|response_context| response_context.endpoint);
         let may_compress =
             self.resources.limits.compression && matches!(endpoint, Some(Endpoint::Stream | Endpoint::SessionEvents));
         let mut own_fields = Cow::Borrowed(&open.fields[..]);
@@ -150,7 +151,7 @@ impl ConnectionMut<'_> {
             own_fields.to_mut().push(VARY);
         }
 
-        let fields = [self.resources.record_response(terms.as_ref(), 200), &own_fields];
+        let fields = [self.resources.record_response(response_context.as_ref(), 200), &own_fields];
         let framing = StreamFraming::for_version(to.version);
         if may_compress && offer.gzip {
             self.queue_gzip_head(to, fields, framing, open.first);
@@ -203,7 +204,7 @@ fn compression_offer(conn: &Connection) -> CompressionOffer {
 }
 
 /// Completes the pending request. Returns how to encode its response, or `None` if no request is pending.
-fn complete_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<Terms>)> {
+fn complete_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<ResponseContext>)> {
     let ProtocolState::Http(protocol) = &mut conn.protocol else { return None };
     let request = protocol.complete_request(close);
     debug_assert!(request.is_some(), "a request must be answered exactly once");
@@ -215,13 +216,13 @@ fn complete_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Opti
 pub(in crate::engine) fn write_rejection(
     socket: &mut Socket,
     resources: &mut CoreResources,
-    terms: Terms,
+    response_context: ResponseContext,
     response: &Response,
 ) -> bool {
     // The client's HTTP version is unknown.
     let to = ReplyTo { version: Version::Http11, keep_alive: false, head: false };
     let date = resources.clock.http_date();
-    let fields = [resources.record_response(Some(&terms), response.status), &response.fields];
+    let fields = [resources.record_response(Some(&response_context), response.status), &response.fields];
     let encode = |out: &mut Vec<u8>| encode_response(out, to, date, response.status, fields, &response.body);
     let (taken, all) = resources.output.write_bypassing_queue(socket, encode);
     resources.metrics.writes.increment();

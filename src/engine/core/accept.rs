@@ -3,7 +3,7 @@
 //! A connection is counted before its core is chosen, so the limit is exact.
 //!
 //! An *excess* connection is one beyond the connection limit or the file descriptor limit. It has a short time to send
-//! one request. Requests that [`Service::answers_guests`] allows are served, so that a full relay can still be
+//! one request. Requests that [`Service::serves_above_limit`] allows are served, so that a full relay can still be
 //! monitored. Other requests, and excess connections that send none, are rejected. If there are too many excess
 //! connections, the oldest gets its response and is closed. The service can also admit an excess connection from a
 //! reserve, and it then counts as a connection.
@@ -234,14 +234,14 @@ fn register_counted_connection<S: Service>(host: &mut ServiceHost<S>, registry: 
 
 /// Rejects a connection without waiting for its request, because its file descriptor is needed.
 fn reject_before_reading_request<S: Service>(host: &mut ServiceHost<S>, reader: &mut SocketReader, stream: TcpStream) {
-    let terms = host.service().terms(None, Vec::new());
+    let response_context = host.service().response_context(None, Vec::new());
     let response = host.service().refusal(HttpError::Busy, None);
     let resources = &mut host.context_mut().resources;
     resources.metrics.refused.increment();
     let Ok(mut socket) = Socket::from_accepted(stream, resources.process.tls.get()) else { return };
     debug!(peer = socket.client_address().map(display), "connection rejected: out of file descriptors");
     // A TLS client could not read a refusal without a handshake, and the descriptor is needed now.
-    if !socket.is_handshaking() && write_rejection(&mut socket, resources, terms, &response) {
+    if !socket.is_handshaking() && write_rejection(&mut socket, resources, response_context, &response) {
         reader.read_and_discard(&mut socket);
     }
 }

@@ -3,7 +3,7 @@
 //! Each core passes through these stages in order:
 //!
 //! 1. *Work*: for up to [`Limits::drain_work_time`], the port stays open while any core is busy. New requests and
-//!    messages are served only if [`Service::hears_late`] accepts them.
+//!    messages are served only if [`Service::accepts_during_drain`] accepts them.
 //! 2. *Sweep*: the core empties its accept queue, closes its listener and reads pending input. All new requests are
 //!    rejected. Idle connections stay open briefly, in any stage, because closing would reset a request in transit.
 //! 3. *Answer*: bodies in flight get half of the drain timeout. A stalled one is rejected sooner, because it delays

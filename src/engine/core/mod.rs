@@ -153,7 +153,7 @@ impl<S: Service> Core<S> {
     /// Runs one iteration of the event loop. The parent module describes its steps.
     fn run_iteration(&mut self, events: &Events) -> Option<Outcome> {
         let Context { resources, mailbox, .. } = self.host.context();
-        resources.metrics.turns.increment();
+        resources.metrics.iterations.increment();
         resources.next_wakeup.clear();
         mailbox.inbox().clear_notification();
 
@@ -250,7 +250,7 @@ impl<S: Service> Core<S> {
         let iteration_ended = self.read_clock(Some(Duration::ZERO));
         if let Some(began) = self.iteration_began {
             let Context { connections, resources, .. } = self.host.context_mut();
-            resources.metrics.turn_seconds.observe(iteration_ended.saturating_sub(began));
+            resources.metrics.iteration_seconds.observe(iteration_ended.saturating_sub(began));
             connections.record_latency(iteration_ended, resources);
         }
 

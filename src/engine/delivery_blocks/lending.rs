@@ -166,7 +166,7 @@ fn create_memory_file() -> io::Result<File> {
 mod tests {
     use super::super::BLOCK_BYTES;
     use super::*;
-    use crate::engine::service::{Lane, Run};
+    use crate::engine::service::{OutputBuffer, Run};
 
     fn lending_blocks() -> DeliveryBlocks {
         let mut blocks = DeliveryBlocks::default();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     fn broadcast(blocks: &mut DeliveryBlocks, bytes: &[u8]) -> Vec<BlockSlice> {
-        let run = blocks.append_shared(Lane(0), bytes);
+        let run = blocks.append_shared(OutputBuffer(0), bytes);
         queue_for(blocks, run, SHARING_QUEUES_MIN)
     }
 
@@ -202,7 +202,7 @@ mod tests {
             (LENT_BYTES_MIN, SHARING_QUEUES_MIN - 1, false),
         ] {
             let mut blocks = lending_blocks();
-            let run = blocks.append_shared(Lane(0), &vec![1; len]);
+            let run = blocks.append_shared(OutputBuffer(0), &vec![1; len]);
             let slice = queue_for(&mut blocks, run, queues)[0];
             assert_eq!(blocks.is_worth_lending(slice), is_lent, "{len} {queues}");
         }
@@ -212,7 +212,7 @@ mod tests {
     fn events_with_one_consumer_each_and_private_output_are_not_lent() {
         let mut blocks = lending_blocks();
         let runs: Vec<Run> =
-            (0..SHARING_QUEUES_MIN).map(|_| blocks.append_shared(Lane(0), &[1; LENT_BYTES_MIN])).collect();
+            (0..SHARING_QUEUES_MIN).map(|_| blocks.append_shared(OutputBuffer(0), &[1; LENT_BYTES_MIN])).collect();
         let slices: Vec<BlockSlice> = runs.iter().map(|run| blocks.acquire_slice(*run, 0).unwrap()).collect();
         assert!(!blocks.is_worth_lending(slices[0]));
 

@@ -1,7 +1,7 @@
 //! Delivery blocks: the shared memory that a core's write queues refer to.
 //!
-//! Each [`Lane`] appends to its own open block, so that its runs are contiguous. Bytes for a single connection use one
-//! further lane. Write queues hold reference-counted [`BlockSlice`]s and must release each one. `lending.rs`
+//! Each [`OutputBuffer`] appends to its own open block, so that its runs are contiguous. Bytes for a single connection use one
+//! further buffer. Write queues hold reference-counted [`BlockSlice`]s and must release each one. `lending.rs`
 //! lets sockets refer to a block's bytes too.
 //!
 //! Invariants:
@@ -14,14 +14,14 @@
 pub(super) mod lending;
 
 use self::lending::{BlockFile, Lending};
-use crate::engine::service::{LANES, Lane, Run};
+use crate::engine::service::{OUTPUT_BUFFERS, OutputBuffer, Run};
 
-/// The size of a block. It holds a busy lane's output of one iteration, and limits what one stalled slice can pin.
+/// The size of a block. It holds a busy buffer's output of one iteration, and limits what one stalled slice can pin.
 pub(super) const BLOCK_BYTES: usize = 128 << 10;
 /// The number of free blocks kept for reuse.
 const POOL_BLOCKS_MAX: usize = 8;
-/// The lane for bytes that go to a single connection.
-const PRIVATE_LANE: usize = LANES;
+/// The buffer for bytes that go to a single connection.
+const PRIVATE_BUFFER: usize = OUTPUT_BUFFERS;
 /// The bits of [`Run::block`] that hold the index. The rest hold the age.
 const INDEX_BITS: u32 = 24;
 
@@ -42,7 +42,7 @@ pub(super) struct DeliveryBlocks {
     /// Unused indices of `blocks`.
     vacant: Vec<u32>,
     pool: Vec<Vec<u8>>,
-    open: [Option<u32>; LANES + 1],
+    open: [Option<u32>; OUTPUT_BUFFERS + 1],
     /// The blocks for [`DeliveryBlocks::end_iteration`] to check: those written, sealed or fully released in this iteration.
     touched: Vec<u32>,
     /// The age of the next block.
@@ -58,7 +58,7 @@ struct Block {
     slices: u32,
     open: bool,
     touched: bool,
-    /// False if the block belongs to [`PRIVATE_LANE`].
+    /// False if the block belongs to [`PRIVATE_BUFFER`].
     is_shared: bool,
     /// The total length of the slices that were acquired since the block was last cleared.
     queued_bytes: u64,
@@ -66,15 +66,20 @@ struct Block {
 }
 
 impl DeliveryBlocks {
-    /// Appends bytes to the lane's open block. The limits on message size keep them below 4 GiB.
-    pub(super) fn append_shared(&mut self, lane: Lane, bytes: &[u8]) -> Run {
-        self.append_shared_with(lane, bytes.len(), |block| block.extend_from_slice(bytes))
+    /// Appends bytes to the buffer's open block. The limits on message size keep them below 4 GiB.
+    pub(super) fn append_shared(&mut self, buffer: OutputBuffer, bytes: &[u8]) -> Run {
+        self.append_shared_with(buffer, bytes.len(), |block| block.extend_from_slice(bytes))
     }
 
-    /// Lets `write` append at most `bytes_max` bytes to the lane's open block.
-    pub(super) fn append_shared_with(&mut self, lane: Lane, bytes_max: usize, write: impl FnOnce(&mut Vec<u8>)) -> Run {
-        debug_assert!(usize::from(lane.0) < LANES, "a core has {LANES} lanes");
-        self.append_to_lane(usize::from(lane.0) % LANES, bytes_max, write)
+    /// Lets `write` append at most `bytes_max` bytes to the buffer's open block.
+    pub(super) fn append_shared_with(
+        &mut self,
+        buffer: OutputBuffer,
+        bytes_max: usize,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) -> Run {
+        debug_assert!(usize::from(buffer.0) < OUTPUT_BUFFERS, "a core has {OUTPUT_BUFFERS} buffers");
+        self.append_to_buffer(usize::from(buffer.0) % OUTPUT_BUFFERS, bytes_max, write)
     }
 
     /// Stores bytes for a single connection.
@@ -84,7 +89,7 @@ impl DeliveryBlocks {
 
     /// Lets `write` store at most `bytes_max` bytes for a single connection.
     pub(super) fn append_for_one_connection_with(&mut self, bytes_max: usize, write: impl FnOnce(&mut Vec<u8>)) -> Run {
-        self.append_to_lane(PRIVATE_LANE, bytes_max, write)
+        self.append_to_buffer(PRIVATE_BUFFER, bytes_max, write)
     }
 
     /// Returns a counted slice of `run`, or `None` if its block has been cleared since.
@@ -186,8 +191,8 @@ impl DeliveryBlocks {
         age
     }
 
-    fn append_to_lane(&mut self, lane: usize, bytes_max: usize, write: impl FnOnce(&mut Vec<u8>)) -> Run {
-        let index = self.block_with_capacity(lane, bytes_max);
+    fn append_to_buffer(&mut self, buffer: usize, bytes_max: usize, write: impl FnOnce(&mut Vec<u8>)) -> Run {
+        let index = self.block_with_capacity(buffer, bytes_max);
         self.mark_for_iteration_end_check(index);
         let mut run = Run { block: u64::from(index), start: 0, len: 0 };
         if let Some(block) = self.blocks.get_mut(index as usize) {
@@ -202,12 +207,12 @@ impl DeliveryBlocks {
         run
     }
 
-    /// Returns the lane's open block, or a new one if `len` bytes do not fit. An oversized run gets a dedicated block.
-    fn block_with_capacity(&mut self, lane: usize, len: usize) -> u32 {
+    /// Returns the buffer's open block, or a new one if `len` bytes do not fit. An oversized run gets a dedicated block.
+    fn block_with_capacity(&mut self, buffer: usize, len: usize) -> u32 {
         if len > BLOCK_BYTES {
-            return self.add_block(Vec::with_capacity(len), lane, false);
+            return self.add_block(Vec::with_capacity(len), buffer, false);
         }
-        let open = self.open.get(lane).copied().flatten();
+        let open = self.open.get(buffer).copied().flatten();
         if let Some(index) = open {
             if self.blocks.get(index as usize).is_some_and(|block| block.bytes.len() + len <= BLOCK_BYTES) {
                 return index;
@@ -215,16 +220,16 @@ impl DeliveryBlocks {
             self.seal_block(index);
         }
         let memory = self.pool.pop().unwrap_or_else(|| Vec::with_capacity(BLOCK_BYTES));
-        let index = self.add_block(memory, lane, true);
-        if let Some(open) = self.open.get_mut(lane) {
+        let index = self.add_block(memory, buffer, true);
+        if let Some(open) = self.open.get_mut(buffer) {
             *open = Some(index);
         }
         index
     }
 
-    fn add_block(&mut self, memory: Vec<u8>, lane: usize, open: bool) -> u32 {
+    fn add_block(&mut self, memory: Vec<u8>, buffer: usize, open: bool) -> u32 {
         self.bytes += memory.capacity();
-        let is_shared = lane != PRIVATE_LANE;
+        let is_shared = buffer != PRIVATE_BUFFER;
         let block = Block { bytes: memory, age: self.next_age, open, is_shared, ..Block::default() };
         self.next_age += 1;
         if let Some(index) = self.vacant.pop()
@@ -271,11 +276,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn consecutive_writes_are_contiguous_only_within_the_same_lane() {
+    fn consecutive_writes_are_contiguous_only_within_the_same_buffer() {
         let mut blocks = DeliveryBlocks::default();
-        let first = blocks.append_shared(Lane(0), b"one");
-        let other = blocks.append_shared(Lane(1), b"xxx");
-        let second = blocks.append_shared(Lane(0), b"two");
+        let first = blocks.append_shared(OutputBuffer(0), b"one");
+        let other = blocks.append_shared(OutputBuffer(1), b"xxx");
+        let second = blocks.append_shared(OutputBuffer(0), b"two");
         let joined = first.join(second).unwrap();
         assert_eq!(first.join(other), None);
         let slice = blocks.acquire_slice(joined, 7).unwrap();
@@ -286,13 +291,13 @@ mod tests {
     #[test]
     fn unreferenced_open_block_is_cleared_at_the_end_of_an_iteration() {
         let mut blocks = DeliveryBlocks::default();
-        let run = blocks.append_shared(Lane(0), b"one");
+        let run = blocks.append_shared(OutputBuffer(0), b"one");
         let slice = blocks.acquire_slice(run, 0).unwrap();
         blocks.end_iteration();
-        assert_eq!(blocks.append_shared(Lane(0), b"two").start, 3, "a held slice keeps the block");
+        assert_eq!(blocks.append_shared(OutputBuffer(0), b"two").start, 3, "a held slice keeps the block");
         blocks.release_slice(slice);
         blocks.end_iteration();
-        let again = blocks.append_shared(Lane(0), b"three");
+        let again = blocks.append_shared(OutputBuffer(0), b"three");
         assert_eq!(again.start, 0);
         assert_ne!(again.block, run.block, "a run from an earlier iteration must not match the reused block");
         assert_eq!(blocks.bytes_in_use(), BLOCK_BYTES);
@@ -301,10 +306,10 @@ mod tests {
     #[test]
     fn released_block_keeps_its_bytes_until_the_iteration_ends() {
         let mut blocks = DeliveryBlocks::default();
-        let run = blocks.append_shared(Lane(0), &[1; BLOCK_BYTES]);
+        let run = blocks.append_shared(OutputBuffer(0), &[1; BLOCK_BYTES]);
         let slice = blocks.acquire_slice(run, 0).unwrap();
         blocks.release_slice(slice);
-        let _seals_the_first = blocks.append_shared(Lane(0), &[2; BLOCK_BYTES]);
+        let _seals_the_first = blocks.append_shared(OutputBuffer(0), &[2; BLOCK_BYTES]);
         let slice = blocks.acquire_slice(run, 0).unwrap();
         assert_eq!(blocks.slice_bytes(&slice), &[1; BLOCK_BYTES]);
         blocks.release_slice(slice);
@@ -315,9 +320,9 @@ mod tests {
     #[test]
     fn a_write_larger_than_a_block_gets_a_dedicated_block() {
         let mut blocks = DeliveryBlocks::default();
-        let small = blocks.append_shared(Lane(0), b"a");
-        let long = blocks.append_shared(Lane(0), &vec![3; 2 * BLOCK_BYTES]);
-        let small_again = blocks.append_shared(Lane(0), b"b");
+        let small = blocks.append_shared(OutputBuffer(0), b"a");
+        let long = blocks.append_shared(OutputBuffer(0), &vec![3; 2 * BLOCK_BYTES]);
+        let small_again = blocks.append_shared(OutputBuffer(0), b"b");
         assert_ne!(long.block, small.block);
         assert!(small.join(small_again).is_some());
         let slice = blocks.acquire_slice(long, 0).unwrap();
@@ -333,7 +338,7 @@ mod tests {
         let mut blocks = DeliveryBlocks::default();
         let mut slices = Vec::new();
         for _ in 0..4 {
-            let run = blocks.append_shared(Lane(0), &[0; BLOCK_BYTES]);
+            let run = blocks.append_shared(OutputBuffer(0), &[0; BLOCK_BYTES]);
             slices.push(blocks.acquire_slice(run, 0).unwrap());
         }
         blocks.end_iteration();

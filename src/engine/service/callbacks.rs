@@ -23,7 +23,7 @@ pub trait Service {
     /// Returns the CORS headers and metric label for a request's response, even if the engine rejects the request. The
     /// engine calls this before any other callback for the request. `head` is `None` if the headers are incomplete or
     /// cannot be parsed. `spare` is an empty list that can hold the headers without an allocation.
-    fn terms(&self, head: Option<&RequestHead<'_>>, spare: Fields) -> Terms;
+    fn response_context(&self, head: Option<&RequestHead<'_>>, spare: Fields) -> ResponseContext;
 
     /// Handles a request whose headers have arrived.
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict;
@@ -31,7 +31,7 @@ pub trait Service {
     /// Returns whether to serve this request even at the connection limit, as for health checks. The service must
     /// respond to such a request immediately, or call [`Outbox::admit_above_limit`]. Other requests above the limit
     /// fail with [`HttpError::Busy`].
-    fn answers_guests(&self, head: &RequestHead<'_>) -> bool;
+    fn serves_above_limit(&self, head: &RequestHead<'_>) -> bool;
 
     /// Returns whether a WebSocket's client is above its rate limit. While memory for input is short, the engine leaves
     /// such a client's large messages unread, and continues to read those of other clients.
@@ -57,7 +57,7 @@ pub trait Service {
     fn on_drained(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
     /// Reports that the total of all backlogs (queued bytes in private buffers) exceeds its limit, and that this
-    /// connection has the largest one. The service should disconnect the client with [`Outbox::cut`]. Otherwise the
+    /// connection has the largest one. The service should disconnect the client with [`Outbox::disconnect`]. Otherwise the
     /// engine disconnects the client without a closing message.
     fn on_overflow(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
@@ -65,16 +65,16 @@ pub trait Service {
     fn on_alarm(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
     /// Handles a message from a core or another thread. If the service queues the message for later, it must report the
-    /// queued bytes with [`Outbox::tell_undone`].
+    /// queued bytes with [`Outbox::report_unprocessed`].
     fn on_mail(&mut self, out: &mut dyn Post<Self::Mail>, from: CoreId, mail: Self::Mail);
 
     /// Does a limited amount of queued work, such as fan-out or replay. The engine calls this once per event loop
     /// iteration, after reading input and before writing to sockets. If work remains, the next iteration starts without
     /// sleeping.
-    fn on_turn(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
+    fn on_iteration(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
 
     /// Returns the time of the service's next timer that does not belong to a connection. The engine asks before it
-    /// sleeps, and calls `on_turn` at that time: never early, and at most one timer tick late. Returning a time in the
+    /// sleeps, and calls `on_iteration` at that time: never early, and at most one timer tick late. Returning a time in the
     /// past keeps the core from sleeping.
     fn next_deadline(&self) -> Option<Deadline>;
 
@@ -99,7 +99,7 @@ pub trait Service {
     fn on_move_in(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, state: MovedState);
 
     /// Reports that a graceful shutdown has begun. From now on the service receives only the request bodies in flight,
-    /// and the input that [`Service::hears_late`] accepts.
+    /// and the input that [`Service::accepts_during_drain`] accepts.
     fn on_drain(&mut self, out: &mut dyn Post<Self::Mail>);
 
     /// Returns whether the service still wants this input during a shutdown. The engine asks only while it keeps the
@@ -107,11 +107,11 @@ pub trait Service {
     /// other WebSocket messages.
     ///
     /// [`Limits::drain_work_time`]: crate::limits::Limits::drain_work_time
-    fn hears_late(&self, input: LateInput<'_>) -> bool;
+    fn accepts_during_drain(&self, input: LateInput<'_>) -> bool;
 
     /// Returns the client's identity for a log line. The engine asks only when it logs, and before the connection is
     /// fully closed.
-    fn who(&self, conn: ConnId) -> ClientIdentity;
+    fn identity(&self, conn: ConnId) -> ClientIdentity;
 
     /// Returns whether all work that this core accepted has been answered. During a shutdown, the core then notifies
     /// the other cores that it will send no more requests.
@@ -132,7 +132,7 @@ pub trait Service {
 
 /// The headers and metric label that apply to any response to a request.
 #[derive(Debug, Clone)]
-pub struct Terms {
+pub struct ResponseContext {
     /// CORS headers, which are sent before the response's own headers.
     pub fields: Fields,
     /// The `endpoint` label under which the response is counted.
@@ -231,7 +231,7 @@ pub enum HttpError {
     /// 503 with `Retry-After`: the relay is at its connection limit.
     Busy,
     /// 503 with `Retry-After`: other uploads used all the memory for request bodies for too long.
-    NoRoom,
+    ReceiveBudgetFull,
     /// 503: the relay is shutting down.
     Draining,
 }

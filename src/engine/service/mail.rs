@@ -19,7 +19,7 @@ pub trait Post<M> {
     fn outbox(&mut self) -> &mut dyn Outbox;
     /// Returns the outbox, for queries.
     fn out(&self) -> &dyn Outbox;
-    /// Sends client input to a core's ingest queue. First check [`Post::ingest_room`] in the same event loop iteration,
+    /// Sends client input to a core's ingest queue. First check [`Post::ingest_capacity`] in the same event loop iteration,
     /// and stop reading from the client if the queue is full. Must not be called after shutdown has closed the queue.
     fn mail_ingest(&mut self, to: CoreId, mail: M);
     /// Sends events for consumers to a core's fan-out queue, without blocking. Must not be called after shutdown has
@@ -32,11 +32,11 @@ pub trait Post<M> {
     fn mail_fanout_reserved(&mut self, to: CoreId, mail: M);
     /// Returns which of the group's publishers may send to a core, given the unprocessed messages in its ingest queue.
     /// As with [`Outbox::admits`], the engine wakes this core when there may be more capacity.
-    fn ingest_room(&self, to: CoreId, group: Group) -> Admits;
-    /// Returns the most restrictive [`Post::ingest_room`] of all cores.
-    fn least_ingest_room(&self, group: Group) -> Admits {
+    fn ingest_capacity(&self, to: CoreId, group: Group) -> Admits;
+    /// Returns the most restrictive [`Post::ingest_capacity`] of all cores.
+    fn least_ingest_capacity(&self, group: Group) -> Admits {
         let cores = (0..).map(CoreId).take(self.out().cores());
-        cores.map(|core| self.ingest_room(core, group)).fold(Admits::Everything, Admits::min)
+        cores.map(|core| self.ingest_capacity(core, group)).fold(Admits::Everything, Admits::min)
     }
 }
 

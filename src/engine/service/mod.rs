@@ -23,10 +23,10 @@ use std::fmt;
 use crate::base::slab::slab_key;
 
 pub use backpressure::{Admits, GROUPS, Group, UnprocessedBytes};
-pub use callbacks::{Flow, HttpError, LateInput, Message, MovedState, Service, Terms, Verdict, Work};
+pub use callbacks::{Flow, HttpError, LateInput, Message, MovedState, ResponseContext, Service, Verdict, Work};
 pub(crate) use mail::SendLane;
 pub use mail::{Mail, Post};
-pub use outbox::{LANES, Lane, Outbox, Pushed, Run, Unsent};
+pub use outbox::{OUTPUT_BUFFERS, Outbox, OutputBuffer, Pushed, Run, Unsent};
 pub use survey::{ClientIdentity, ClientReport, ConnectionFacts, DisconnectRecord, SlowOutcome, Survey};
 pub use transports::{EventStreamOpen, Liveness, WebSocketClose, WebSocketRules, WebSocketUpgrade};
 

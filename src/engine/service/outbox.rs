@@ -17,10 +17,10 @@ use crate::ops::metrics::CoreMetrics;
 /// Identifies one of a core's output buffers. Data written consecutively to one buffer is contiguous, so a write queue
 /// can merge it into one entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Lane(pub u8);
+pub struct OutputBuffer(pub u8);
 
 /// The number of output buffers per core.
-pub const LANES: usize = 28;
+pub const OUTPUT_BUFFERS: usize = 28;
 
 /// A range of serialized bytes in one of the core's shared memory blocks. A `Run` is valid only during the event loop
 /// iteration that wrote it.
@@ -144,7 +144,7 @@ pub trait Outbox {
     /// Disconnects a client and discards its queued data, except for a partly written frame or chunk. A WebSocket then
     /// gets `last` (already framed) and a close frame. An SSE stream gets the end of its body. The client has
     /// [`crate::limits::CLOSE_TIME`] to read these. `ending` is the reason shown in the log and metrics.
-    fn cut(&mut self, conn: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending);
+    fn disconnect(&mut self, conn: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending);
     /// Turns the timeout for a peer that accepts no data off (`true`) or back on. Use it only while the service
     /// has other evidence that the peer is alive.
     fn tolerate_stalls(&mut self, conn: ConnId, tolerate: bool);
@@ -166,9 +166,9 @@ pub trait Outbox {
     fn admit_above_limit(&mut self, conn: ConnId, held: usize) -> bool;
 
     /// Stores framed bytes in shared memory, so that many connections can queue them without copying.
-    fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run;
+    fn write_run(&mut self, buffer: OutputBuffer, bytes: &[u8]) -> Run;
     /// Stores text in shared memory as one WebSocket frame, like [`Outbox::write_run`].
-    fn write_text_run(&mut self, lane: Lane, text: &[u8]) -> Run;
+    fn write_text_run(&mut self, buffer: OutputBuffer, text: &[u8]) -> Run;
     /// Queues shared bytes for a connection without copying. [`Outbox::unsent`] later reports `mark`, a number that the
     /// service chooses. Returns [`Pushed::Full`] if the queue would exceed the limit that `share` selects. An empty
     /// queue accepts a message of any size.
@@ -224,7 +224,7 @@ pub trait Outbox {
     fn admits(&self, group: Group) -> Admits;
     /// Reports the bytes of inter-core messages that the service has queued for later. The value applies until the next
     /// report. These bytes count towards the limits of the inter-core queues, and so cause backpressure on every core.
-    fn tell_undone(&mut self, group: Group, unprocessed: UnprocessedBytes);
+    fn report_unprocessed(&mut self, group: Group, unprocessed: UnprocessedBytes);
     /// Reports the size of newly accepted events. Call this once, when sending the events to the core that owns them.
     /// The engine uses the size to limit the group's publishing rate during backpressure.
     fn admitted(&mut self, group: Group, bytes: usize);

@@ -16,7 +16,7 @@ fn service_deadline_wakes_an_idle_core_once_and_on_time() {
     });
     wait_until("deadlines come", || dues.lock().unwrap().len() >= COUNT);
     // An early wake-up would add an iteration. Allow two extra ones: the first, and one in progress.
-    let iterations = server.metrics.sum(|core| core.turns.value());
+    let iterations = server.metrics.sum(|core| core.iterations.value());
     let dues = dues.lock().unwrap().clone();
     assert!(iterations <= dues.len() as u64 + 2, "{iterations} iterations for {} deadlines", dues.len());
     // A busy machine can delay any one wake-up, so check only the most punctual.

@@ -14,7 +14,7 @@
 //! 5. On each core, `broadcast_to_consumers` queues the event, and disconnects any consumer whose write queue is full.
 //!    The engine then writes to the sockets.
 //!
-//! `POST /publish/paced` adds backpressure, as a real service must: its event waits until `on_turn`, which runs once
+//! `POST /publish/paced` adds backpressure, as a real service must: its event waits until `on_iteration`, which runs once
 //! per event loop iteration, finds capacity for it. Backpressure applies separately to each [`Group`].
 //!
 //! In a graceful shutdown, the engine waits for `is_quiescent`, and then lets `on_goodbye` notify the consumers.
@@ -32,9 +32,9 @@ use std::time::{Duration, SystemTime};
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    Admits, ClientIdentity, ConnId, CoreId, Ending, EventStreamOpen, Flow, Group, HttpError, Lane, LateInput, Liveness,
-    Mail, Message, MovedState, Post, Pushed, Response, Run, Service, Terms, UnprocessedBytes, Verdict, WebSocketClose,
-    WebSocketRules, WebSocketUpgrade, Work,
+    Admits, ClientIdentity, ConnId, CoreId, Ending, EventStreamOpen, Flow, Group, HttpError, LateInput, Liveness, Mail,
+    Message, MovedState, OutputBuffer, Post, Pushed, Response, ResponseContext, Run, Service, UnprocessedBytes,
+    Verdict, WebSocketClose, WebSocketRules, WebSocketUpgrade, Work,
 };
 use crate::limits::{FRAGMENTS_MAX, Limits, QueueShare, STANDSTILL_MIN};
 use crate::ops::metrics::Endpoint;
@@ -68,7 +68,7 @@ pub(crate) struct Settings {
     pub(crate) delivered: Arc<AtomicUsize>,
     /// The interval of a repeating service timer. `None` disables the timer.
     pub(crate) deadline_interval: Option<Duration>,
-    /// Each deadline of the service timer, and the time at which `on_turn` handled it.
+    /// Each deadline of the service timer, and the time at which `on_iteration` handled it.
     pub(crate) dues: Arc<Mutex<Vec<(Deadline, Now)>>>,
     /// Every call of `on_closing` and `on_gone`. The calls of each core are in order.
     pub(crate) close_notifications: Arc<Mutex<Vec<CloseNotification>>>,
@@ -77,7 +77,7 @@ pub(crate) struct Settings {
     pub(crate) keeps_ingest: Arc<AtomicBool>,
     /// The number of each [`DemoMail::Numbered`] that was processed, and the core that received it.
     pub(crate) numbered: Arc<Mutex<Vec<(CoreId, usize)>>>,
-    /// The milliseconds from `on_overflow` to the next `on_turn`, plus 1 so that 0 can mean "not measured yet".
+    /// The milliseconds from `on_overflow` to the next `on_iteration`, plus 1 so that 0 can mean "not measured yet".
     pub(crate) iteration_after_overflow: Arc<AtomicU64>,
 }
 
@@ -136,11 +136,11 @@ pub(crate) struct DemoService {
     websockets: Vec<ConnId>,
     /// The WebSockets from `/socket/later`, whose messages are still accepted during a shutdown.
     received_late: Vec<ConnId>,
-    /// Requests that are answered in the next call of `on_turn`.
+    /// Requests that are answered in the next call of `on_iteration`.
     later: Vec<ConnId>,
-    /// Upgrades that are completed in the next call of `on_turn`.
+    /// Upgrades that are completed in the next call of `on_iteration`.
     upgrades: Vec<(ConnId, WebSocketUpgrade)>,
-    /// WebSockets whose input is paused by [`Flow::Park`] until `on_turn` resumes them.
+    /// WebSockets whose input is paused by [`Flow::Park`] until `on_iteration` resumes them.
     parked: Vec<ConnId>,
     deadline: Option<Deadline>,
     /// The messages held back by [`Settings::keeps_ingest`]. `kept_bytes` is their total weight.
@@ -166,7 +166,7 @@ pub(crate) enum DemoMail {
     Deliver(Arc<[u8]>),
     /// A message from a thread outside the engine.
     Numbered(usize),
-    /// Wakes a core, so that its `on_turn` processes the messages that were held back.
+    /// Wakes a core, so that its `on_iteration` processes the messages that were held back.
     Take,
 }
 
@@ -210,17 +210,17 @@ impl DemoService {
     }
 
     /// Queues an event for this core's consumers. It is encoded once per framing, into a [`Run`] of bytes that their
-    /// write queues share. Each framing has its own [`Lane`], so that consecutive events are contiguous in memory.
+    /// write queues share. Each framing has its own [`OutputBuffer`], so that consecutive events are contiguous in memory.
     fn broadcast_to_consumers(&mut self, out: Out<'_>, event: &[u8]) {
         let message = [b"data: ", event, b"\n\n"].concat();
-        let mut run = |lane, encode: &dyn Fn(&mut Vec<u8>)| {
+        let mut run = |buffer, encode: &dyn Fn(&mut Vec<u8>)| {
             self.framed.clear();
             encode(&mut self.framed);
-            out.outbox().write_run(Lane(lane), &self.framed)
+            out.outbox().write_run(OutputBuffer(buffer), &self.framed)
         };
         let chunked = run(0, &|framed| StreamFraming::Chunked.encode(framed, &message));
         let until_close = run(1, &|framed| StreamFraming::UntilClose.encode(framed, &message));
-        let websocket = out.outbox().write_text_run(Lane(2), event);
+        let websocket = out.outbox().write_text_run(OutputBuffer(2), event);
         self.push_to_consumers(out, &self.chunked, chunked);
         self.push_to_consumers(out, &self.until_close, until_close);
         self.push_to_consumers(out, &self.websockets, websocket);
@@ -245,7 +245,7 @@ impl DemoService {
     fn disconnect_slow_consumer(&self, out: Out<'_>, conn: ConnId) {
         let mut last = Vec::new();
         encode_text(&mut last, b"too slow");
-        out.outbox().cut(conn, &last, WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
+        out.outbox().disconnect(conn, &last, WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
         self.settings.disconnects.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -279,8 +279,8 @@ impl DemoService {
 
 /// Sends an event to core 0, which orders all events.
 fn send_to_ordering_core(out: Out<'_>, event: &[u8]) {
-    // The engine requires a capacity check before each send. Only `/publish/paced` waits for capacity, in `on_turn`.
-    let _capacity = out.ingest_room(CoreId(0), backpressure_group_for_event(event));
+    // The engine requires a capacity check before each send. Only `/publish/paced` waits for capacity, in `on_iteration`.
+    let _capacity = out.ingest_capacity(CoreId(0), backpressure_group_for_event(event));
     out.mail_ingest(CoreId(0), DemoMail::Admit(event.into()));
 }
 
@@ -291,10 +291,10 @@ pub(crate) fn text_response(status: u16, body: impl Into<Cow<'static, [u8]>>) ->
 impl Service for DemoService {
     type Mail = DemoMail;
 
-    fn terms(&self, head: Option<&RequestHead<'_>>, _: Fields) -> Terms {
+    fn response_context(&self, head: Option<&RequestHead<'_>>, _: Fields) -> ResponseContext {
         let origin = head.and_then(|head| head.field("origin")).unwrap_or_default();
         let fields = vec![("For", String::from_utf8_lossy(origin).into_owned().into())];
-        Terms { fields, endpoint: Endpoint::Stream }
+        ResponseContext { fields, endpoint: Endpoint::Stream }
     }
 
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
@@ -345,7 +345,7 @@ impl Service for DemoService {
                 self.late = Some(head.target == "/late/ingest");
                 Verdict::Respond(text_response(200, b"".as_slice()))
             }
-            // A deliberate mistake: sends without calling `ingest_room` first.
+            // A deliberate mistake: sends without calling `ingest_capacity` first.
             ("GET", "/unasked") => {
                 out.mail_ingest(CoreId(0), DemoMail::Admit(b"0".as_slice().into()));
                 Verdict::Later
@@ -381,7 +381,7 @@ impl Service for DemoService {
         }
     }
 
-    fn answers_guests(&self, head: &RequestHead<'_>) -> bool {
+    fn serves_above_limit(&self, head: &RequestHead<'_>) -> bool {
         head.target == "/watched"
     }
 
@@ -405,7 +405,7 @@ impl Service for DemoService {
             HttpError::Expectation => 417,
             HttpError::BodyTooLarge(_) => 413,
             HttpError::Timeout => 408,
-            HttpError::Busy | HttpError::NoRoom | HttpError::Draining => 503,
+            HttpError::Busy | HttpError::ReceiveBudgetFull | HttpError::Draining => 503,
         };
         text_response(status, format!("{error:?} {}", conn.is_some()).into_bytes())
     }
@@ -420,7 +420,7 @@ impl Service for DemoService {
             return Flow::Continue;
         }
         if &*text == b"conflict" {
-            out.outbox().cut(conn, b"", WebSocketClose { code: 4002, reason: "conflict" }, Ending::Conflict);
+            out.outbox().disconnect(conn, b"", WebSocketClose { code: 4002, reason: "conflict" }, Ending::Conflict);
             return Flow::Continue;
         }
         if &*text == b"stand still" {
@@ -437,7 +437,7 @@ impl Service for DemoService {
             out.outbox().push_text(conn, &text, 0);
         }
         if &*text == b"keep" {
-            self.kept = Some(out.outbox().write_text_run(Lane(3), &text));
+            self.kept = Some(out.outbox().write_text_run(OutputBuffer(3), &text));
         }
         if text.starts_with(b"resume and park") {
             out.outbox().resume(conn);
@@ -466,23 +466,23 @@ impl Service for DemoService {
             self.kept_bytes += mail.weight();
             self.kept_mail.push(mail);
             // Held messages cause backpressure only if the engine knows their size.
-            out.outbox().tell_undone(Group(0), UnprocessedBytes { ingest: self.kept_bytes, fanout: 0 });
+            out.outbox().report_unprocessed(Group(0), UnprocessedBytes { ingest: self.kept_bytes, fanout: 0 });
         } else {
             self.handle_mail(out, mail);
         }
     }
 
-    fn on_turn(&mut self, out: Out<'_>) -> Work {
+    fn on_iteration(&mut self, out: Out<'_>) -> Work {
         if !self.settings.keeps_ingest.load(Ordering::Relaxed) && !self.kept_mail.is_empty() {
             std::mem::take(&mut self.kept_mail).into_iter().for_each(|mail| self.handle_mail(out, mail));
             self.kept_bytes = 0;
-            out.outbox().tell_undone(Group(0), UnprocessedBytes::default());
+            out.outbox().report_unprocessed(Group(0), UnprocessedBytes::default());
         }
         // Both the ingest queue and the group's consumers need capacity. If either lacks it, the engine wakes this core
         // when that may have changed, so there is no need to poll.
         while let Some((conn, event)) = self.waiting.pop_front() {
             let group = backpressure_group_for_event(&event);
-            if out.ingest_room(CoreId(0), group).min(out.out().admits(group)) != Admits::Everything {
+            if out.ingest_capacity(CoreId(0), group).min(out.out().admits(group)) != Admits::Everything {
                 self.waiting.push_front((conn, event));
                 break;
             }
@@ -529,7 +529,7 @@ impl Service for DemoService {
 
     fn on_drain(&mut self, _out: Out<'_>) {}
 
-    fn hears_late(&self, input: LateInput<'_>) -> bool {
+    fn accepts_during_drain(&self, input: LateInput<'_>) -> bool {
         match input {
             LateInput::Request(head) => ["/now", "/socket/later"].contains(&head.target),
             LateInput::Message(conn) => self.received_late.contains(&conn),
@@ -573,7 +573,7 @@ impl Service for DemoService {
 
     fn on_move_in(&mut self, _: Out<'_>, _: ConnId, _: MovedState) {}
 
-    fn who(&self, _: ConnId) -> ClientIdentity {
+    fn identity(&self, _: ConnId) -> ClientIdentity {
         ClientIdentity::default()
     }
 }

@@ -127,7 +127,7 @@ impl Server {
 
     /// Returns the total of all cores' event loop iterations, including those in progress.
     pub(crate) fn iteration_count(&self) -> u64 {
-        self.metrics.sum(|core| core.turns.value())
+        self.metrics.sum(|core| core.iterations.value())
     }
 
     pub(crate) fn request_stop(&self) {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    ClientIdentity, ConnId, CoreId, Ending, Flow, HttpError, LateInput, Message, MovedState, Post, Response, Service,
-    Terms, Verdict, Work,
+    ClientIdentity, ConnId, CoreId, Ending, Flow, HttpError, LateInput, Message, MovedState, Post, Response,
+    ResponseContext, Service, Verdict, Work,
 };
 use crate::engine::tests::demo_service::{DemoMail, text_response};
 use crate::engine::tests::harness::{start_with_service, wait_until};
@@ -45,20 +45,20 @@ impl Service for SameDeadline {
         out.outbox().respond(conn, text_response(200, b"".as_slice()));
     }
 
-    fn on_turn(&mut self, _: Out<'_>) -> Work {
+    fn on_iteration(&mut self, _: Out<'_>) -> Work {
         self.bursts.lock().unwrap().extend(Some(std::mem::take(&mut self.fired)).filter(|fired| *fired > 0));
         Work::Idle
     }
 
-    fn terms(&self, _: Option<&RequestHead<'_>>, _: Fields) -> Terms {
-        Terms { fields: Vec::new(), endpoint: Endpoint::Other }
+    fn response_context(&self, _: Option<&RequestHead<'_>>, _: Fields) -> ResponseContext {
+        ResponseContext { fields: Vec::new(), endpoint: Endpoint::Other }
     }
 
     fn refusal(&self, _: HttpError, _: Option<ConnId>) -> Response {
         text_response(400, b"".as_slice())
     }
 
-    fn answers_guests(&self, _: &RequestHead<'_>) -> bool {
+    fn serves_above_limit(&self, _: &RequestHead<'_>) -> bool {
         false
     }
 
@@ -70,7 +70,7 @@ impl Service for SameDeadline {
         None
     }
 
-    fn hears_late(&self, _: LateInput<'_>) -> bool {
+    fn accepts_during_drain(&self, _: LateInput<'_>) -> bool {
         false
     }
 
@@ -108,7 +108,7 @@ impl Service for SameDeadline {
 
     fn on_move_in(&mut self, _: Out<'_>, _: ConnId, _: MovedState) {}
 
-    fn who(&self, _: ConnId) -> ClientIdentity {
+    fn identity(&self, _: ConnId) -> ClientIdentity {
         ClientIdentity::default()
     }
 }

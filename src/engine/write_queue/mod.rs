@@ -22,7 +22,7 @@ use crate::engine::delivery_blocks::{BlockSlice, DeliveryBlocks};
 use crate::engine::service::{Run, Unsent};
 use crate::engine::write_queue::backlog::{Backlog, QueuedPiece};
 
-/// The capacity that `more` keeps when the queue empties, so that consumers of a few lanes do not allocate.
+/// The capacity that `more` keeps when the queue empties, so that consumers of a few buffers do not allocate.
 const SLICES_KEPT: usize = 8;
 
 /// The mark of the messages that may overtake others. No stream reaches this offset.

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::engine::delivery_blocks::BLOCK_BYTES;
-use crate::engine::service::Lane;
+use crate::engine::service::OutputBuffer;
 
 /// Returns the total length of a test message, whose first byte is the length of its payload.
 fn message_len(bytes: &[u8]) -> Option<usize> {
@@ -31,8 +31,8 @@ fn has_held_slices(blocks: &mut DeliveryBlocks) -> bool {
     blocks.seal_oldest_blocks_over_limit(0) > 0
 }
 
-fn push(queue: &mut WriteQueue, blocks: &mut DeliveryBlocks, lane: u8, bytes: &[u8], mark: u64) {
-    let run = blocks.append_shared(Lane(lane), bytes);
+fn push(queue: &mut WriteQueue, blocks: &mut DeliveryBlocks, buffer: u8, bytes: &[u8], mark: u64) {
+    let run = blocks.append_shared(OutputBuffer(buffer), bytes);
     assert!(queue.push(blocks, run, mark));
 }
 
@@ -63,12 +63,12 @@ fn adjacent_bytes_of_one_stream_merge_and_keep_the_newest_offset() {
 
 #[test]
 fn bytes_with_the_same_mark_merge_only_if_they_are_adjacent_in_one_block() {
-    for (lane, between, expected) in [(0, "", &[(7, 6)][..]), (0, "gap", &[(7, 3); 2]), (1, "gap", &[(7, 3); 2])] {
+    for (buffer, between, expected) in [(0, "", &[(7, 6)][..]), (0, "gap", &[(7, 3); 2]), (1, "gap", &[(7, 3); 2])] {
         let mut queue = WriteQueue::default();
         let mut blocks = DeliveryBlocks::default();
         push(&mut queue, &mut blocks, 0, b"one", 7);
-        blocks.append_shared(Lane(lane), between.as_bytes());
-        push(&mut queue, &mut blocks, lane, b"two", 7);
+        blocks.append_shared(OutputBuffer(buffer), between.as_bytes());
+        push(&mut queue, &mut blocks, buffer, b"two", 7);
 
         assert_eq!(unsent_pieces(&queue), expected);
         assert_eq!(queued_bytes(&queue, &blocks), b"onetwo");
@@ -79,7 +79,7 @@ fn bytes_with_the_same_mark_merge_only_if_they_are_adjacent_in_one_block() {
 fn an_empty_or_stale_run_adds_no_piece() {
     let mut queue = WriteQueue::default();
     let mut blocks = DeliveryBlocks::default();
-    let stale = blocks.append_shared(Lane(1), b"old");
+    let stale = blocks.append_shared(OutputBuffer(1), b"old");
     blocks.end_iteration();
     push(&mut queue, &mut blocks, 0, b"one", 1);
 
@@ -130,7 +130,7 @@ fn an_emptied_queue_keeps_memory_for_few_slices_and_none_after_a_head() {
 fn truncation_after_a_sent_head_finds_the_end_of_the_next_message() {
     let mut queue = WriteQueue::default();
     let mut blocks = DeliveryBlocks::default();
-    let head = blocks.append_shared(Lane(0), b"head");
+    let head = blocks.append_shared(OutputBuffer(0), b"head");
     queue.push_http_head(&mut blocks, head);
     push(&mut queue, &mut blocks, 0, &length_prefixed_message(2, b'x').repeat(2), 0);
 
@@ -160,8 +160,8 @@ fn truncation_leaves_only_whole_messages() {
     for sent in 0..=9 {
         let mut queue = WriteQueue::default();
         let mut blocks = DeliveryBlocks::default();
-        for (lane, mark) in [(0, 1), (0, 2), (1, 3)] {
-            push(&mut queue, &mut blocks, lane, &length_prefixed_message(2, b'x'), mark);
+        for (buffer, mark) in [(0, 1), (0, 2), (1, 3)] {
+            push(&mut queue, &mut blocks, buffer, &length_prefixed_message(2, b'x'), mark);
         }
         queue.discard_sent_bytes(&mut blocks, sent);
         queue.truncate_at_message_boundary(&mut blocks, message_len);
@@ -258,7 +258,7 @@ fn large_unshared_piece_moves_to_the_backlog_without_copying() {
 
 #[derive(Debug, Clone)]
 enum Step {
-    Push { lane: u8, len: u8 },
+    Push { buffer: u8, len: u8 },
     PushLong,
     InsertAhead(u8),
     Advance(usize),
@@ -271,7 +271,7 @@ enum Step {
 
 fn arbitrary_step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        4 => (0..3_u8, any::<u8>()).prop_map(|(lane, len)| Step::Push { lane, len }),
+        4 => (0..3_u8, any::<u8>()).prop_map(|(buffer, len)| Step::Push { buffer, len }),
         1 => Just(Step::PushLong),
         2 => any::<u8>().prop_map(Step::InsertAhead),
         3 => (0..600_usize).prop_map(Step::Advance),
@@ -301,9 +301,9 @@ proptest! {
 
         for step in steps {
             match step {
-                Step::Push { lane, len } => {
+                Step::Push { buffer, len } => {
                     mark += 1;
-                    push(&mut queue, &mut blocks, lane, &length_prefixed_message(len, mark as u8), mark);
+                    push(&mut queue, &mut blocks, buffer, &length_prefixed_message(len, mark as u8), mark);
                     model.extend(length_prefixed_message(len, mark as u8));
                 }
                 Step::PushLong => {
@@ -366,7 +366,7 @@ proptest! {
 
         queue.clear(&mut blocks);
         blocks.end_iteration();
-        // Each of the three lanes keeps its open block, and so do private messages.
+        // Each of the three buffers keeps its open block, and so do private messages.
         prop_assert!(blocks.bytes_in_use() <= 4 * BLOCK_BYTES);
         prop_assert!(!has_held_slices(&mut blocks));
     }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    ConnId, CoreId, Ending, EventStreamOpen, Flow, Group, HttpError, Lane, LateInput, Liveness, Mail, Message, Post,
-    Pushed, Response, Verdict, WebSocketClose, WebSocketRules, WebSocketUpgrade, Work,
+    ConnId, CoreId, Ending, EventStreamOpen, Flow, Group, HttpError, LateInput, Liveness, Mail, Message, OutputBuffer,
+    Post, Pushed, Response, Verdict, WebSocketClose, WebSocketRules, WebSocketUpgrade, Work,
 };
 use crate::engine::tests::demo_service::text_response;
 use crate::limits::QueueShare;
@@ -96,8 +96,8 @@ impl<P: Protocol> Protocol for RecordingProtocol<P> {
         self.protocol.on_mail(out, from, mail);
     }
 
-    fn on_turn(&mut self, out: &mut dyn Post<P::Mail>) -> Work {
-        self.protocol.on_turn(out)
+    fn on_iteration(&mut self, out: &mut dyn Post<P::Mail>) -> Work {
+        self.protocol.on_iteration(out)
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
@@ -135,8 +135,8 @@ impl<P: Protocol> Protocol for RecordingProtocol<P> {
         self.protocol.on_drain(out);
     }
 
-    fn hears_late(&self, input: LateInput<'_>) -> bool {
-        self.protocol.hears_late(input)
+    fn accepts_during_drain(&self, input: LateInput<'_>) -> bool {
+        self.protocol.accepts_during_drain(input)
     }
 
     fn is_quiescent(&self) -> bool {
@@ -259,9 +259,9 @@ impl Protocol for Notes {
             Refused::Method => 405,
             Refused::Unauthorized => 401,
             Refused::Forbidden => 403,
-            Refused::Fault(HttpError::BodyTooLarge(_)) => 413,
-            Refused::Fault(HttpError::Timeout) => 408,
-            Refused::Fault(_) => 400,
+            Refused::Http(HttpError::BodyTooLarge(_)) => 413,
+            Refused::Http(HttpError::Timeout) => 408,
+            Refused::Http(_) => 400,
         };
         text_response(status, format!("notes: {refused:?}").into_bytes())
     }
@@ -278,13 +278,13 @@ impl Protocol for Notes {
     fn on_mail(&mut self, out: Out<'_>, _from: CoreId, BroadcastText(text): BroadcastText) {
         let mut framed = Vec::new();
         StreamFraming::Chunked.encode(&mut framed, &[b"data: ", &*text, b"\n\n"].concat());
-        let run = out.outbox().write_run(Lane(13), &framed);
+        let run = out.outbox().write_run(OutputBuffer(13), &framed);
         for &conn in &self.streams {
             assert_ne!(out.outbox().push_run(conn, run, QueueShare::Whole, 0), Pushed::Full);
         }
     }
 
-    fn on_turn(&mut self, out: Out<'_>) -> Work {
+    fn on_iteration(&mut self, out: Out<'_>) -> Work {
         for conn in self.later.drain(..) {
             out.outbox().respond(conn, text_response(200, b"later".as_slice()));
         }
@@ -373,13 +373,13 @@ impl Protocol for Chat {
     fn on_mail(&mut self, out: Out<'_>, _from: CoreId, BroadcastText(text): BroadcastText) {
         let mut framed = Vec::new();
         encode_text(&mut framed, &text);
-        let run = out.outbox().write_run(Lane(14), &framed);
+        let run = out.outbox().write_run(OutputBuffer(14), &framed);
         for &conn in &self.members {
             assert_ne!(out.outbox().push_run(conn, run, QueueShare::Whole, 0), Pushed::Full);
         }
     }
 
-    fn hears_late(&self, _: LateInput<'_>) -> bool {
+    fn accepts_during_drain(&self, _: LateInput<'_>) -> bool {
         true
     }
 
@@ -398,7 +398,7 @@ impl Protocol for Chat {
         panic!("it has no bodies")
     }
 
-    fn on_turn(&mut self, _: Out<'_>) -> Work {
+    fn on_iteration(&mut self, _: Out<'_>) -> Work {
         Work::Idle
     }
 

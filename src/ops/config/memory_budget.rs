@@ -171,7 +171,7 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
             let mut raised = limits.clone();
             raised.connections_max = connections;
             if !is_set("subscription-bytes") {
-                raised.remembered_bytes_max = limits.remembered_bytes_max.max(connections * SUBSCRIPTION_BYTES);
+                raised.subscription_bytes_max = limits.subscription_bytes_max.max(connections * SUBSCRIPTION_BYTES);
             }
             raised
         };
@@ -221,7 +221,7 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
     fn resolve_planned_limits(&self) -> Result<Limits, ConfigError> {
         let Self { settings, cores, machine, memory, message_bytes, connections, share } = *self;
         let defaults = Limits::default();
-        let share = share.max((connections * SUBSCRIPTION_BYTES * SHARES).div_ceil(defaults.remembered_bytes_max));
+        let share = share.max((connections * SUBSCRIPTION_BYTES * SHARES).div_ceil(defaults.subscription_bytes_max));
         let scaled = |default: usize| default * share / SHARES;
 
         let sessions = settings.read_switch("sessions", false)?;
@@ -319,7 +319,7 @@ mod tests {
         assert!(config.budget().total_bytes() <= mib << 20, "{}", config.budget());
         let connections = mib.min(1000).min(config.machine.connection_capacity(config.cores));
         assert!(limits.connections_max >= connections, "{} of {descriptors} descriptors", limits.connections_max);
-        assert!(limits.remembered_bytes_max >= connections * 2048, "{}", config.budget());
+        assert!(limits.subscription_bytes_max >= connections * 2048, "{}", config.budget());
         assert!(limits.body_bytes_max.min(limits.devices.frame_bytes_max) >= 256 << 10, "{limits:?}");
     }
 
@@ -425,16 +425,16 @@ mod tests {
                 let config = resolve_test_config(mib, cores, features, descriptors).unwrap();
                 let whole_queues = [features, &["--device-waiting-bytes=256MiB"]].concat();
                 let untraded = resolve_test_config(mib, cores, &whole_queues, descriptors).unwrap();
-                let Limits { connections_max, remembered_bytes_max, .. } = config.limits;
+                let Limits { connections_max, subscription_bytes_max, .. } = config.limits;
 
                 assert_usable_limits(&config, mib, descriptors);
                 assert!(connections_max >= config.machine.connection_capacity_with_reserve(cores).min(3840));
-                assert!(remembered_bytes_max >= untraded.limits.remembered_bytes_max.max(connections_max * 2048));
+                assert!(subscription_bytes_max >= untraded.limits.subscription_bytes_max.max(connections_max * 2048));
                 assert!(config.reserved_publisher_connections() >= untraded.reserved_publisher_connections());
                 assert!(config.limits.devices.waiting_bytes_max >= 128 << 20);
                 assert_eq!(untraded.limits.devices.waiting_bytes_max, 256 << 20);
 
-                let mut expected = Limits { connections_max, remembered_bytes_max, ..untraded.limits };
+                let mut expected = Limits { connections_max, subscription_bytes_max, ..untraded.limits };
                 expected.devices.waiting_bytes_max = config.limits.devices.waiting_bytes_max;
                 assert_eq!(config.limits, expected);
 

@@ -404,14 +404,14 @@ fn default_process_wide_byte_limits_grow_with_the_memory_budget() {
     };
     for (cores, memory, times) in [("2", "15GiB", 1), ("2", "16GiB", 2), ("8", "64GiB", 8), ("64", "512GiB", 64)] {
         let limits = resolve(cores, memory, "--port=0");
-        let totals = [limits.remembered_bytes_max, limits.backlog_bytes_max, limits.receiving_bytes_max];
+        let totals = [limits.subscription_bytes_max, limits.backlog_bytes_max, limits.receiving_bytes_max];
         assert_eq!((totals, limits.replay_bytes_max), ([times * (512 << 20); 3], times << 30), "{memory}");
         assert_eq!(limits.connections_max, (times * 100_000).min(1_000_000), "{memory}");
         assert_eq!((limits.sessions_max, limits.delivery_bytes_max), (10_000, 64 << 20), "{memory}");
     }
     // An explicit limit is kept, and the others grow only as far as the rest of the budget allows.
     let beside = resolve("2", "64GiB", "--buffer-bytes=56GiB");
-    assert!(((1 << 30)..(2 << 30)).contains(&beside.remembered_bytes_max), "{}", beside.remembered_bytes_max);
+    assert!(((1 << 30)..(2 << 30)).contains(&beside.subscription_bytes_max), "{}", beside.subscription_bytes_max);
     assert_eq!(config_with_memory("512GiB", &[]).limits.connections_max, MACHINE.connection_capacity(2));
 }
 

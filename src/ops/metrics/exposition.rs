@@ -159,13 +159,13 @@ impl Collector for ProcessCollector {
     }
 }
 
-/// Encodes each core's sum of `turn_seconds`.
+/// Encodes each core's sum of `iteration_seconds`.
 fn encode_busy_seconds(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
     let help = "Time each core spent working. Its rate is the core's utilization, from 0 to 1.";
     let mut metric = encoder.encode_descriptor("core_busy_seconds", help, None, MetricType::Counter)?;
     for (core, set) in metrics.per_core_metrics().enumerate() {
         let labels = [("core", core.to_string())];
-        metric.encode_family(&labels)?.encode_counter::<NoLabelSet, f64, f64>(&set.turn_seconds.sum(), None)?;
+        metric.encode_family(&labels)?.encode_counter::<NoLabelSet, f64, f64>(&set.iteration_seconds.sum(), None)?;
     }
     Ok(())
 }

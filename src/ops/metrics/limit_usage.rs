@@ -27,14 +27,14 @@ pub(super) fn exported_limit_rows(limits: &Limits, cores: usize) -> Vec<LimitRow
         row("delivery-bytes", |core| core.delivery_block_bytes.value(), limits.delivery_bytes_max * cores),
         row("backlog-bytes", |core| core.backlog_bytes.value(), limits.backlog_bytes_max),
         row("receive-bytes", |core| core.receiving_bytes.value(), limits.receiving_bytes_max),
-        row("subscription-bytes", |core| core.remembered_bytes.value(), limits.remembered_bytes_max),
+        row("subscription-bytes", |core| core.subscription_bytes.value(), limits.subscription_bytes_max),
     ];
     if limits.sessions {
         // The budget is twice the size at which the store refuses new events.
         rows.push(row("store-bytes", |core| core.store_queue_bytes.value(), STORE_BYTES / 2));
     }
     if limits.devices.on {
-        rows.push(row("device-max-questions", |core| core.account_questions.value(), limits.devices.questions_max));
+        rows.push(row("device-max-questions", |core| core.account_queries.value(), limits.devices.queries_max));
     }
     rows
 }

@@ -184,8 +184,8 @@ mod tests {
         second.connections.raise(ConnectionKind::EventStream);
         second.endings.increment(Ending::SlowConsumer);
         first.requests.increment((Endpoint::Events, StatusClass::from_status(202)));
-        first.turn_seconds.observe(Duration::from_millis(7));
-        second.turn_seconds.observe(Duration::from_millis(1500));
+        first.iteration_seconds.observe(Duration::from_millis(7));
+        second.iteration_seconds.observe(Duration::from_millis(1500));
         first.sessions.set(5);
         second.sessions.set(6);
 
@@ -258,7 +258,7 @@ mod tests {
     fn an_unknown_core_is_not_reported() {
         let metrics = Metrics::new(1);
         let before = exposition_without_process_metrics(&metrics);
-        metrics.core(1).turns.increment();
+        metrics.core(1).iterations.increment();
         assert_eq!(exposition_without_process_metrics(&metrics), before);
     }
 

@@ -1,7 +1,8 @@
 //! The table of all metrics that cores and named threads count.
 //!
-//! A row's doc comment is the help text, and the metric's name is `aep_relay_` plus the field's name. A row's type is
-//! [`Counter`], [`Gauge`] or [`Histogram`], or [`Counters`] or [`Gauges`] for one value per member of a label.
+//! A row's doc comment is the help text, and the metric's name is `aep_relay_` plus the field's name, or plus the name
+//! after `as`. A row's type is [`Counter`], [`Gauge`] or [`Histogram`], or [`Counters`] or [`Gauges`] for one value per
+//! member of a label.
 
 use super::labels::{
     AdminAction, AdminOutcome, CommandOutcome, ConnectionKind, Ending, Endpoint, EvictionCause, Label, LaggingOver,
@@ -18,7 +19,7 @@ pub(super) struct MetricRow {
 
 /// Declares [`CoreMetrics`] and [`ROWS`].
 macro_rules! table {
-    ($(#[doc = $help:literal] $field:ident: $kind:ty,)*) => {
+    ($(#[doc = $help:literal] $field:ident $(as $name:ident)?: $kind:ty,)*) => {
         /// The metrics of one core or thread, written by it alone.
         #[derive(Debug, Default)]
         // Two cores' counters never share a cache line, nor the pair of lines that is prefetched together.
@@ -29,7 +30,7 @@ macro_rules! table {
 
         /// All metrics, in the order of the exposition.
         pub(super) const ROWS: &[MetricRow] =
-            &[$(MetricRow { name: stringify!($field), help: $help, value: |set| &set.$field },)*];
+            &[$(MetricRow { name: [$(stringify!($name),)? stringify!($field)][0], help: $help, value: |set| &set.$field },)*];
     };
 }
 
@@ -67,11 +68,11 @@ table! {
     /// Socket write calls that wrote at least one byte.
     writes: Counter,
     /// Event loop iterations.
-    turns: Counter,
+    iterations as turns: Counter,
     /// Duration of event loop iterations, excluding waits for I/O. Expect under 10 ms unless events reach 1 MiB.
-    turn_seconds: Histogram,
+    iteration_seconds as turn_seconds: Histogram,
     /// Event loop iterations that ended with backpressure on publishers.
-    congested_turns: Counter,
+    congested_iterations as congested_turns: Counter,
     /// Bytes of inter-core messages waiting to be processed.
     mailbox_bytes: Gauge,
     /// Bytes of shared buffers that hold events being delivered.
@@ -81,7 +82,7 @@ table! {
     /// Bytes of requests, bodies and messages being received, and of large ones that wait to be processed.
     receiving_bytes: Gauge,
     /// Bytes used to store hello messages, subscriptions and session claims.
-    remembered_bytes: Gauge,
+    subscription_bytes as remembered_bytes: Gauge,
     /// Activity events accepted, duplicates included.
     events_in: Counter,
     /// Accepted events that AEP_VALIDATE=strict would refuse.
@@ -149,9 +150,9 @@ table! {
     /// Dead letters deleted to stay within the limit of 1,000,000.
     dead_letters_pushed_out: Counter,
     /// Duration of account database queries, including time in the queue.
-    account_question_seconds: Histogram,
+    account_query_seconds as account_question_seconds: Histogram,
     /// Account database queries queued or in flight.
-    account_questions: Gauge,
+    account_queries as account_questions: Gauge,
     /// Account database queries that failed or timed out.
     account_failures: Counter,
     /// Finished push notifications.

@@ -35,7 +35,7 @@ pub(crate) struct GroupMember<K> {
 pub(crate) struct PendingFrame {
     pub(crate) run: Run,
     /// How much of a write queue's capacity the frame may use.
-    pub(crate) room: QueueShare,
+    pub(crate) share: QueueShare,
     /// The frame's end offset in the group's stream.
     pub(crate) end: u64,
 }
@@ -134,10 +134,10 @@ impl<K: Copy> BroadcastGroup<K> {
     }
 
     /// Adds a frame that was stored in this iteration. Returns its range in the stream.
-    pub(crate) fn add_frame(&mut self, run: Run, room: QueueShare) -> Range<u64> {
+    pub(crate) fn add_frame(&mut self, run: Run, share: QueueShare) -> Range<u64> {
         let start = self.bytes;
         self.bytes += u64::from(run.len);
-        self.pieces.push(PendingFrame { run, room, end: self.bytes });
+        self.pieces.push(PendingFrame { run, share, end: self.bytes });
         start..self.bytes
     }
 
@@ -185,7 +185,7 @@ impl<K: Copy> BroadcastGroup<K> {
 
         behind.retain_mut(|BackloggedMember { member, first }| {
             while let Some(piece) = pieces.get(*first) {
-                match out.push_run(member.conn, piece.run, piece.room, piece.end) {
+                match out.push_run(member.conn, piece.run, piece.share, piece.end) {
                     Pushed::Queued => *first += 1,
                     Pushed::Full => break,
                     Pushed::Gone | Pushed::NotOpen | Pushed::Stale => {

@@ -1,7 +1,7 @@
 //! Tests [`BroadcastGroup`] against an outbox that records each push.
 
 use super::*;
-use crate::engine::service::Lane;
+use crate::engine::service::OutputBuffer;
 use crate::protocol::simulation::outbox::SimOutbox;
 use crate::protocol::simulation::socket::Socket;
 
@@ -18,8 +18,8 @@ impl StalledStreams {
         streams
     }
 
-    fn write(&mut self, lane: u8, frame: &str) -> Run {
-        self.0.write_run(Lane(lane), frame.as_bytes())
+    fn write(&mut self, buffer: u8, frame: &str) -> Run {
+        self.0.write_run(OutputBuffer(buffer), frame.as_bytes())
     }
 
     fn queue(&mut self, slot: u32) -> &mut Socket {
@@ -75,8 +75,8 @@ fn adjacent_frames_are_queued_with_one_push_per_member() {
 fn non_adjacent_frames_are_pushed_in_order() {
     let mut out = StalledStreams::new();
     let mut group = group_with_members(&[7]);
-    for (lane, frame) in [(0, "a"), (1, "b"), (0, "c"), (0, "d"), (1, "e")] {
-        let run = out.write(lane, frame);
+    for (buffer, frame) in [(0, "a"), (1, "b"), (0, "c"), (0, "d"), (1, "e")] {
+        let run = out.write(buffer, frame);
         group.add_frame(run, QueueShare::Unreserved);
     }
     assert_eq!(group.flush(&mut out.0).queued, 5);
@@ -150,8 +150,8 @@ fn frame_uses_the_queue_reserve_only_if_allowed() {
 fn full_member_is_reported_with_its_progress_across_separate_runs() {
     let mut out = StalledStreams::new();
     let mut group = group_with_members(&[7]);
-    for (lane, frame) in [(0, "aa"), (0, "aa"), (1, "bb"), (1, "bb"), (1, "bb")] {
-        let run = out.write(lane, frame);
+    for (buffer, frame) in [(0, "aa"), (0, "aa"), (1, "bb"), (1, "bb"), (1, "bb")] {
+        let run = out.write(buffer, frame);
         group.add_frame(run, QueueShare::Unreserved);
     }
     let settled = group.flush(&mut out.0);
@@ -169,8 +169,8 @@ fn closed_member_is_skipped_and_not_reported() {
     let mut group = group_with_members(&[7, 8, 9]);
     out.queue(7).refusals = [Pushed::Gone].into();
     out.queue(8).refusals = [Pushed::Full, Pushed::Gone].into();
-    for lane in [0, 1] {
-        let run = out.write(lane, "x");
+    for buffer in [0, 1] {
+        let run = out.write(buffer, "x");
         group.add_frame(run, QueueShare::Unreserved);
     }
     let settled = group.flush(&mut out.0);

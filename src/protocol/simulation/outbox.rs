@@ -15,8 +15,8 @@ use std::time::{Duration, SystemTime};
 use super::socket::{PRIORITY_MARK, RequestState, Socket, SocketKind};
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    Admits, ClientReport, ConnId, CoreId, Ending, EventStreamOpen, Group, LANES, Lane, Mail, Outbox, Post, Pushed,
-    Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
+    Admits, ClientReport, ConnId, CoreId, Ending, EventStreamOpen, Group, Mail, OUTPUT_BUFFERS, Outbox, OutputBuffer,
+    Post, Pushed, Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::{Limits, QueueShare};
 use crate::ops::metrics::CoreMetrics;
@@ -85,11 +85,11 @@ pub(crate) struct SimOutbox<M> {
     pub(crate) trace: DefaultHasher,
     /// The backpressure that [`Outbox::admits`] reports.
     pub(crate) admits: Admits,
-    /// The best result that [`Post::ingest_room`] can give.
-    pub(crate) ingest_room: Admits,
+    /// The best result that [`Post::ingest_capacity`] can give.
+    pub(crate) ingest_capacity: Admits,
     /// Whether the protocol saw backpressure in this iteration, so that another must follow.
     pub(crate) saw_backpressure: Cell<bool>,
-    /// The cores whose `ingest_room` the protocol has checked in this iteration.
+    /// The cores whose `ingest_capacity` the protocol has checked in this iteration.
     checked_cores: RefCell<BTreeSet<CoreId>>,
     /// Whether this core has ended each lane.
     pub(crate) ended: [bool; 2],
@@ -109,7 +109,7 @@ impl<M> SimOutbox<M> {
             now: Now(0),
             time_of_day: SystemTime::UNIX_EPOCH,
             sockets: BTreeMap::new(),
-            blocks: (0..LANES).map(|_| Block::default()).collect(),
+            blocks: (0..OUTPUT_BUFFERS).map(|_| Block::default()).collect(),
             next_block: 1,
             limits,
             metrics: CoreMetrics::default(),
@@ -118,7 +118,7 @@ impl<M> SimOutbox<M> {
             unprocessed: UnprocessedBytes::default(),
             trace: DefaultHasher::new(),
             admits: Admits::Everything,
-            ingest_room: Admits::Everything,
+            ingest_capacity: Admits::Everything,
             saw_backpressure: Cell::new(false),
             checked_cores: RefCell::default(),
             ended: [false; 2],
@@ -355,7 +355,7 @@ impl<M> Outbox for SimOutbox<M> {
         }
     }
 
-    fn cut(&mut self, conn: ConnId, last: &[u8], _close: WebSocketClose<'_>, ending: Ending) {
+    fn disconnect(&mut self, conn: ConnId, last: &[u8], _close: WebSocketClose<'_>, ending: Ending) {
         if let Some(socket) = self.streaming_socket(conn) {
             socket.discard_unsent();
             if !last.is_empty() {
@@ -404,15 +404,15 @@ impl<M> Outbox for SimOutbox<M> {
         socket.uses_reserve || !socket.is_above_limit
     }
 
-    fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run {
-        let block = &mut self.blocks[usize::from(lane.0)];
+    fn write_run(&mut self, buffer: OutputBuffer, bytes: &[u8]) -> Run {
+        let block = &mut self.blocks[usize::from(buffer.0)];
         let start = u32::try_from(block.bytes.len()).unwrap();
         block.bytes.extend_from_slice(bytes);
-        Run { block: (block.number << 8) | u64::from(lane.0), start, len: u32::try_from(bytes.len()).unwrap() }
+        Run { block: (block.number << 8) | u64::from(buffer.0), start, len: u32::try_from(bytes.len()).unwrap() }
     }
 
-    fn write_text_run(&mut self, lane: Lane, text: &[u8]) -> Run {
-        self.write_run(lane, &encode_text_frame(text))
+    fn write_text_run(&mut self, buffer: OutputBuffer, text: &[u8]) -> Run {
+        self.write_run(buffer, &encode_text_frame(text))
     }
 
     fn push_run(&mut self, conn: ConnId, run: Run, share: QueueShare, mark: u64) -> Pushed {
@@ -529,7 +529,7 @@ impl<M> Outbox for SimOutbox<M> {
         }
     }
 
-    fn tell_undone(&mut self, _group: Group, unprocessed: UnprocessedBytes) {
+    fn report_unprocessed(&mut self, _group: Group, unprocessed: UnprocessedBytes) {
         let before = std::mem::replace(&mut self.unprocessed, unprocessed);
         let bytes = &self.ingest_bytes[usize::from(self.core.0)];
         bytes.fetch_add(unprocessed.ingest, Ordering::Relaxed);
@@ -592,9 +592,9 @@ impl<M: Mail> Post<M> for SimOutbox<M> {
         self.check_and_queue_mail(to, SendLane::FanoutReserved, mail);
     }
 
-    fn ingest_room(&self, to: CoreId, _group: Group) -> Admits {
+    fn ingest_capacity(&self, to: CoreId, _group: Group) -> Admits {
         self.checked_cores.borrow_mut().insert(to);
         let bytes = self.ingest_bytes[usize::from(to.0)].load(Ordering::Relaxed);
-        self.record_backpressure(self.ingest_room.min(Admits::for_queue_size(bytes, self.limits.stage_bytes())))
+        self.record_backpressure(self.ingest_capacity.min(Admits::for_queue_size(bytes, self.limits.stage_bytes())))
     }
 }

@@ -8,7 +8,7 @@ pub(crate) mod discovery;
 pub(crate) mod message;
 pub(crate) mod ping;
 
-use crate::engine::service::{CoreId, Lane, Outbox, Run};
+use crate::engine::service::{CoreId, Outbox, OutputBuffer, Run};
 use crate::protocol::shares::ACTIVITY;
 use crate::protocol::transport_binding::{BINDINGS, Binding};
 use crate::wire::http1::chunk::StreamFraming;
@@ -19,22 +19,22 @@ use super::cursor::CursorScope;
 use super::event::{Capture, Event, Position, Scope, Severity};
 
 pub(crate) const CEILINGS: usize = 4;
-/// The number of SSE bindings, which have extra lanes for cursor subscriptions.
+/// The number of SSE bindings, which have extra buffers for cursor subscriptions.
 const STREAM_BINDINGS: usize = 2;
-/// The row of lanes for SSE frames whose cursor has one owner's entry. In the other rows, these frames would split the
+/// The row of buffers for SSE frames whose cursor has one owner's entry. In the other rows, these frames would split the
 /// runs of the consumers that watch all owners.
 const ONE_OWNER_ROW: usize = BINDINGS + STREAM_BINDINGS;
-const _: () = assert!((ONE_OWNER_ROW + 1) * CEILINGS == ACTIVITY.lanes());
+const _: () = assert!((ONE_OWNER_ROW + 1) * CEILINGS == ACTIVITY.buffers());
 
-/// Returns the lane for frames of one binding and ceiling. Frames that follow each other in a lane are queued as one.
-pub(crate) fn output_lane(binding: Binding, ceiling: Capture) -> Lane {
-    ACTIVITY.lane(binding.index() * CEILINGS + ceiling as usize)
+/// Returns the buffer for frames of one binding and ceiling. Frames that follow each other in a buffer are queued as one.
+pub(crate) fn output_buffer(binding: Binding, ceiling: Capture) -> OutputBuffer {
+    ACTIVITY.buffer(binding.index() * CEILINGS + ceiling as usize)
 }
 
 /// Stores an event's frame in shared memory.
 #[inline]
-fn write_event(out: &mut dyn Outbox, lane: Lane, event: &Event<'_>, frame: &[u8]) -> Run {
-    let run = out.write_run(lane, frame);
+fn write_event(out: &mut dyn Outbox, buffer: OutputBuffer, event: &Event<'_>, frame: &[u8]) -> Run {
+    let run = out.write_run(buffer, frame);
     if skips_write_delay(event) {
         out.mark_urgent(run);
     }
@@ -69,8 +69,8 @@ pub(crate) struct FrameEncoder {
     /// The event that `continue_capture_lowering` is lowering.
     prepared: Option<EventArrival>,
     runs: [[Option<Run>; CEILINGS]; BINDINGS],
-    /// The event's frames for SSE cursor subscriptions, by lane, by framing and by whether they carry a cursor.
-    cursor_runs: Vec<((Lane, StreamFraming, bool), Run)>,
+    /// The event's frames for SSE cursor subscriptions, by buffer, by framing and by whether they carry a cursor.
+    cursor_runs: Vec<((OutputBuffer, StreamFraming, bool), Run)>,
 }
 
 impl FrameEncoder {
@@ -133,7 +133,7 @@ impl FrameEncoder {
         if let Some(run) = self.runs[row][column] {
             return run;
         }
-        let run = write_event(out, output_lane(binding, ceiling), event, self.encode(event, binding, ceiling));
+        let run = write_event(out, output_buffer(binding, ceiling), event, self.encode(event, binding, ceiling));
         self.runs[row][column] = Some(run);
         run
     }
@@ -154,9 +154,9 @@ impl FrameEncoder {
             // An event has one owner, so all scopes of a single owner that receive it are the same.
             CursorScope::Owner(_) => ONE_OWNER_ROW,
         };
-        let lane = ACTIVITY.lane(row * CEILINGS + ceiling as usize);
+        let buffer = ACTIVITY.buffer(row * CEILINGS + ceiling as usize);
 
-        let key = (lane, framing, cursor.is_some());
+        let key = (buffer, framing, cursor.is_some());
         if let Some((_, run)) = self.cursor_runs.iter().find(|(known, _)| *known == key) {
             return *run;
         }
@@ -164,7 +164,7 @@ impl FrameEncoder {
         let mut frame = std::mem::take(&mut self.frame);
         frame.clear();
         cursor::append_sse_event(&mut frame, framing, cursor, self.event_json(event, ceiling));
-        let run = write_event(out, lane, event, &frame);
+        let run = write_event(out, buffer, event, &frame);
         self.frame = frame;
 
         self.cursor_runs.push((key, run));

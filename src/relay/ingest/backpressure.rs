@@ -18,7 +18,7 @@ use crate::relay::{Relay, RelayMail};
 impl Relay {
     /// Reports the bytes that wait for this core's owner and fan-out to the engine.
     pub(in crate::relay) fn report_backlog(&self, out: &mut dyn Outbox) {
-        out.tell_undone(
+        out.report_unprocessed(
             ACTIVITY.group,
             measure_backlog(&self.owner, self.ingest.unsent_websocket_bytes(), &self.inflow),
         );
@@ -54,7 +54,7 @@ impl Relay {
             let input = OwnerInput::Events(batch);
             if to == *core {
                 owner.push(to, input);
-                out.outbox().tell_undone(ACTIVITY.group, measure_backlog(owner, websocket_events, inflow));
+                out.outbox().report_unprocessed(ACTIVITY.group, measure_backlog(owner, websocket_events, inflow));
             } else {
                 out.mail_ingest(to, RelayMail::Owner(input));
             }
@@ -67,7 +67,7 @@ impl Relay {
         if let Some(cluster) = &self.cluster {
             return cluster.queue_admission_level().min(out.out().admits(ACTIVITY.group));
         }
-        out.least_ingest_room(ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
+        out.least_ingest_capacity(ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
     }
 
     /// Resumes the parked WebSockets that may publish again.
@@ -82,7 +82,7 @@ impl Relay {
 
 /// Returns which publishers may send events to `owner`, outside a cluster.
 pub(in crate::relay) fn owner_admission_level(out: &dyn Post<RelayMail>, owner: CoreId) -> Admits {
-    out.ingest_room(owner, ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
+    out.ingest_capacity(owner, ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
 }
 
 /// Returns the backlog of the owner, plus `websocket_bytes` of unsent WebSocket events, and the backlog of the fan-out.

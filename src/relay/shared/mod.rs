@@ -177,13 +177,13 @@ impl Shared {
 
     /// Returns whether replays use so much memory that a connection may not begin many at once.
     pub(crate) fn is_replay_memory_high(&self) -> bool {
-        self.counts.replay_bytes.load(Ordering::Relaxed) > self.limits.remembered_bytes_max / MANY_REPLAYS_SHARE
+        self.counts.replay_bytes.load(Ordering::Relaxed) > self.limits.subscription_bytes_max / MANY_REPLAYS_SHARE
     }
 
     /// Returns whether `more` additional bytes would exceed `AEP_SUBSCRIPTION_BYTES`.
     #[must_use]
     pub fn would_exceed_subscription_limit(&self, more: usize) -> bool {
-        self.counts.subscription_bytes.load(Ordering::Relaxed).saturating_add(more) > self.limits.remembered_bytes_max
+        self.counts.subscription_bytes.load(Ordering::Relaxed).saturating_add(more) > self.limits.subscription_bytes_max
     }
 
     /// Checks [`Shared::would_exceed_subscription_limit`] for a new subscription or hello. If the limit is exceeded, logs a warning
@@ -196,7 +196,7 @@ impl Shared {
     /// Like [`Shared::should_reject_memory_reservation`], but lets the total exceed the limit by `headroom` bytes.
     pub(crate) fn should_reject_memory_with_headroom(&self, headroom: usize, more: usize, now: Now) -> bool {
         let total = self.counts.subscription_bytes.load(Ordering::Relaxed).saturating_add(more);
-        let refuses = total > self.limits.remembered_bytes_max.saturating_add(headroom);
+        let refuses = total > self.limits.subscription_bytes_max.saturating_add(headroom);
         if refuses && let Some(times) = self.counts.refusals.record_and_count_if_due(now) {
             warn!(
                 times,
@@ -322,10 +322,10 @@ impl Shared {
 /// Changes a share of `total`, and of the core's gauge, from `before` to `after` bytes.
 fn update_byte_total(total: &AtomicUsize, metrics: &CoreMetrics, before: usize, after: usize) {
     if after > before {
-        metrics.remembered_bytes.raise((after - before) as u64);
+        metrics.subscription_bytes.raise((after - before) as u64);
         total.fetch_add(after - before, Ordering::Relaxed);
     } else if after < before {
-        metrics.remembered_bytes.lower((before - after) as u64);
+        metrics.subscription_bytes.lower((before - after) as u64);
         total.fetch_sub(before - after, Ordering::Relaxed);
     }
 }

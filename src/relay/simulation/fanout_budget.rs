@@ -80,7 +80,7 @@ fn a_client_with_many_subscriptions_does_not_block_others() {
                 machine.run_iteration(core, &mut random);
             }
             let new = parse_event_numbers(&take_received_text(&mut machine, one));
-            // At most one event when the message arrives, and one in each of up to two calls of `on_turn`.
+            // At most one event when the message arrives, and one in each of up to two calls of `on_iteration`.
             assert!(new.len() <= 3, "seed {seed}, {cores} cores: {} events in one iteration", new.len());
             to_one.extend(new);
             to_many.extend(parse_event_numbers(&take_received_text(&mut machine, many)));

@@ -177,11 +177,11 @@ fn equal_grants_share_a_delivery_class_and_unrelated_classes_are_not_candidates(
 fn a_deferred_gap_notice_counts_against_the_memory_limit() {
     let other = "o".repeat(2000);
     let from = percent_encode(&format!(r#"[{{"session":"{other}0","seq":0}}]"#));
-    let outcome = |remembered_bytes_max| {
+    let outcome = |subscription_bytes_max| {
         let mut random = Random(0);
         let mut machine = simulated_relays(
             1,
-            &Limits { buffer_events_max: 1, remembered_bytes_max, ..Limits::default() },
+            &Limits { buffer_events_max: 1, subscription_bytes_max, ..Limits::default() },
             &mut random,
         );
         machine.connect(0, publish_request([2, 4].map(|seq| event_json("x", &other, seq)).join("\n").into()));

@@ -41,7 +41,7 @@ impl ScaleWorld {
         let limits = Limits {
             sessions_max: sessions,
             replay_bytes_max: 4 << 30,
-            remembered_bytes_max: consumers * BYTES_PER_CONSUMER,
+            subscription_bytes_max: consumers * BYTES_PER_CONSUMER,
             ..Limits::default()
         };
         let mut random = Random(seed);
@@ -54,7 +54,7 @@ impl ScaleWorld {
     }
 
     fn reserved_bytes_on_all_cores(&self) -> usize {
-        self.machine.cores.iter().map(|core| core.protocol.metrics.remembered_bytes.value() as usize).sum()
+        self.machine.cores.iter().map(|core| core.protocol.metrics.subscription_bytes.value() as usize).sum()
     }
 
     /// Runs one iteration of every core. Returns whether work is left.

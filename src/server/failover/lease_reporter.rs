@@ -13,7 +13,7 @@ use crate::store::leased::{LeaseSnapshot, SqlError};
 pub(super) struct LeaseReporter {
     status: LeaseStatus,
     metrics: Arc<CoreMetrics>,
-    vitals: Arc<RelayHealth>,
+    health: Arc<RelayHealth>,
     /// The term of another relay that was last logged.
     logged_term: Option<u64>,
     /// The kind of the database error that was last logged.
@@ -23,7 +23,7 @@ pub(super) struct LeaseReporter {
 }
 
 impl LeaseReporter {
-    pub(super) fn new(store: &str, metrics: Arc<CoreMetrics>, vitals: Arc<RelayHealth>) -> Self {
+    pub(super) fn new(store: &str, metrics: Arc<CoreMetrics>, health: Arc<RelayHealth>) -> Self {
         let status = LeaseStatus {
             store: store.to_owned(),
             role: "",
@@ -33,7 +33,7 @@ impl LeaseReporter {
             error: None,
             is_refused: false,
         };
-        let mut reporter = Self { status, metrics, vitals, logged_term: None, logged_error: None, is_loading: false };
+        let mut reporter = Self { status, metrics, health, logged_term: None, logged_error: None, is_loading: false };
         reporter.set_active(false);
         reporter
     }
@@ -114,6 +114,6 @@ impl LeaseReporter {
         // Alerts read 0 as "no relay is active". Relays that cannot load the store still take the lease in turn.
         let served_ms = if self.is_loading { 0 } else { self.status.remaining_ms };
         self.metrics.lease_remaining_seconds.set(served_ms.div_ceil(1000));
-        self.vitals.set_lease_status(self.status.clone());
+        self.health.set_lease_status(self.status.clone());
     }
 }

@@ -157,7 +157,7 @@ impl Failover {
     ) -> Result<LeaseThread, Box<dyn Error>> {
         let Self { lease, sessions, devices, stop: (stopper, stop) } = self;
         let reporter =
-            LeaseReporter::new(&config.failover.store_name, metrics.thread(LEASE), Arc::clone(&shutdown.vitals));
+            LeaseReporter::new(&config.failover.store_name, metrics.thread(LEASE), Arc::clone(&shutdown.health));
         let address = advertised_address(engine.address(), config.limits.tls);
 
         let config = config.clone();

@@ -75,9 +75,9 @@ pub struct AccountsLimits {
 impl From<&DeviceLimits> for AccountsLimits {
     fn from(limits: &DeviceLimits) -> Self {
         Self {
-            pending_max: limits.questions_max,
+            pending_max: limits.queries_max,
             validation_time: limits.validation_time,
-            poll_interval: limits.look_interval,
+            poll_interval: limits.poll_interval,
             devices_max: limits.devices_max,
             history_max: limits.history_max,
         }

@@ -19,8 +19,9 @@ use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::mailbox::Mailbox;
 use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::service::{
-    Admits, ClientReport, ConnId, CoreId, DisconnectRecord, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox,
-    Post, Pushed, Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
+    Admits, ClientReport, ConnId, CoreId, DisconnectRecord, Ending, EventStreamOpen, GROUPS, Group, Mail, Outbox,
+    OutputBuffer, Post, Pushed, Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose,
+    WebSocketUpgrade,
 };
 use crate::limits::Limits;
 use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, QueueShare};
@@ -254,7 +255,7 @@ impl<M: Mail> Outbox for Context<M> {
         }
     }
 
-    fn cut(&mut self, id: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
+    fn disconnect(&mut self, id: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
         if let Some(mut conn) = find_open_connection(self, id) {
             conn.disconnect(last, close, ending);
         }
@@ -313,13 +314,13 @@ impl<M: Mail> Outbox for Context<M> {
         conn.flags.counted
     }
 
-    fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run {
-        self.resources.output.delivery_blocks().append_shared(lane, bytes)
+    fn write_run(&mut self, buffer: OutputBuffer, bytes: &[u8]) -> Run {
+        self.resources.output.delivery_blocks().append_shared(buffer, bytes)
     }
 
-    fn write_text_run(&mut self, lane: Lane, text: &[u8]) -> Run {
+    fn write_text_run(&mut self, buffer: OutputBuffer, text: &[u8]) -> Run {
         let (bytes_max, write) = text_frame_writer(text);
-        self.resources.output.delivery_blocks().append_shared_with(lane, bytes_max, write)
+        self.resources.output.delivery_blocks().append_shared_with(buffer, bytes_max, write)
     }
 
     fn push_run(&mut self, conn: ConnId, run: Run, share: QueueShare, mark: u64) -> Pushed {
@@ -440,7 +441,7 @@ impl<M: Mail> Outbox for Context<M> {
         }
     }
 
-    fn tell_undone(&mut self, group: Group, unprocessed: UnprocessedBytes) {
+    fn report_unprocessed(&mut self, group: Group, unprocessed: UnprocessedBytes) {
         self.mailbox.set_unprocessed_bytes(group, unprocessed);
     }
 
@@ -478,14 +479,14 @@ impl<M: Mail> Post<M> for Context<M> {
         queue_mail(self, to, SendLane::FanoutReserved, mail);
     }
 
-    fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
+    fn ingest_capacity(&self, to: CoreId, group: Group) -> Admits {
         let mut checked_cores = self.checked_cores.get();
         checked_cores[group.index()] |= core_bit(to);
         self.checked_cores.set(checked_cores);
         backpressure::ingest_backpressure_level(&self.mailbox, to, group)
     }
 
-    fn least_ingest_room(&self, group: Group) -> Admits {
+    fn least_ingest_capacity(&self, group: Group) -> Admits {
         let mut checked_cores = self.checked_cores.get();
         checked_cores[group.index()] = u64::MAX;
         self.checked_cores.set(checked_cores);

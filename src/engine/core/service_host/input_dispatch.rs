@@ -133,7 +133,7 @@ impl<S: Service> ServiceHost<S> {
     /// Passes a request to the service, unless it must wait. Returns `None` if the engine has refused the request.
     fn dispatch_request(&mut self, id: ConnId, head: &RequestHead<'_>) -> Option<Verdict> {
         let fields = self.context_mut().resources.spare.take_headers();
-        let terms = self.service().terms(Some(head), fields);
+        let response_context = self.service().response_context(Some(head), fields);
         let is_passed_on = self.should_pass_to_service(LateInput::Request(head));
         let compresses = self.context().resources.limits.compression;
 
@@ -144,8 +144,8 @@ impl<S: Service> ServiceHost<S> {
         if compresses {
             protocol.set_compression_offer(CompressionOffer::from_head(head));
         }
-        let endpoint = terms.endpoint;
-        protocol.set_response_metadata(terms);
+        let endpoint = response_context.endpoint;
+        protocol.set_response_metadata(response_context);
 
         if head.expect_other {
             self.reject_request(id, HttpError::Expectation);
@@ -156,7 +156,7 @@ impl<S: Service> ServiceHost<S> {
             self.reject_with_response(id, HttpError::Draining, response);
             return None;
         }
-        if is_excess && !self.service().answers_guests(head) {
+        if is_excess && !self.service().serves_above_limit(head) {
             self.context_mut().resources.metrics.refused.increment();
             let response = self.service().temporary_refusal(HttpError::Busy, head);
             self.reject_with_response(id, HttpError::Busy, response);

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - The service is never called in the middle of a change to a connection. Notifications are queued on lists and
 //!   delivered afterwards.
-//! - [`Service::on_turn`] runs after any other callback and before the core sleeps, except after `on_goodbye`.
+//! - [`Service::on_iteration`] runs after any other callback and before the core sleeps, except after `on_goodbye`.
 
 mod input_dispatch;
 mod timeouts;
@@ -31,7 +31,7 @@ const INGEST_MESSAGES_MAX: usize = 512;
 pub(super) struct ServiceHost<S: Service> {
     service: S,
     context: Context<S::Mail>,
-    /// The last result of `on_turn`, or [`Work::Left`] if the service has been called since.
+    /// The last result of `on_iteration`, or [`Work::Left`] if the service has been called since.
     work: Work,
     ends: LaneEnds,
     closing: CloseQueue,
@@ -69,7 +69,7 @@ impl<S: Service> ServiceHost<S> {
         self.context.connections.get_mut_with_resources(id, &mut self.context.resources)
     }
 
-    /// Calls the service, and keeps the core awake until the next `on_turn`.
+    /// Calls the service, and keeps the core awake until the next `on_iteration`.
     pub(super) fn call_service<R>(&mut self, call: impl FnOnce(&mut S, &mut Context<S::Mail>) -> R) -> R {
         self.work = Work::Left;
         call(&mut self.service, &mut self.context)
@@ -86,7 +86,7 @@ impl<S: Service> ServiceHost<S> {
     /// Returns whether to pass `input` to the service. This is always true outside a shutdown.
     pub(super) fn should_pass_to_service(&self, input: LateInput<'_>) -> bool {
         let resources = &self.context.resources;
-        !resources.draining || (resources.accepts_late_input && self.service.hears_late(input))
+        !resources.draining || (resources.accepts_late_input && self.service.accepts_during_drain(input))
     }
 
     pub(super) fn stop_service(self) {
@@ -124,7 +124,7 @@ impl<S: Service> ServiceHost<S> {
         protocol.prepare_error_response();
         let has_valid_head = protocol.has_response_metadata();
         if !has_valid_head {
-            protocol.set_response_metadata(self.service.terms(None, Vec::new()));
+            protocol.set_response_metadata(self.service.response_context(None, Vec::new()));
         }
         let response =
             response.unwrap_or_else(|| self.service.refusal(error, protocol.is_request_dispatched().then_some(id)));
@@ -159,7 +159,7 @@ impl<S: Service> ServiceHost<S> {
             }
             Some(UploadStatus::OutOfMemory) => {
                 let reason = "AEP_RECEIVE_BYTES: receive buffers are full; reconnect and resend the message";
-                (HttpError::NoRoom, WebSocketClose { code: 1013, reason }, Ending::Refused)
+                (HttpError::ReceiveBudgetFull, WebSocketClose { code: 1013, reason }, Ending::Refused)
             }
         };
 
@@ -184,7 +184,7 @@ impl<S: Service> ServiceHost<S> {
     pub(super) fn remove_ended_connections(&mut self) {
         let resources = &mut self.context.resources;
         if resources.slow_consumers.has_unlogged() {
-            resources.slow_consumers.log_new(resources.core, &|id| self.service.who(id));
+            resources.slow_consumers.log_new(resources.core, &|id| self.service.identity(id));
         }
 
         // A callback may close further connections.
@@ -196,7 +196,7 @@ impl<S: Service> ServiceHost<S> {
             let Some(id) = self.context.connections.work_lists_mut().pop_ended_connection() else { break };
             let resources = &mut self.context.resources;
             let identity =
-                if resources.log.will_log_close(id) { self.service.who(id) } else { ClientIdentity::default() };
+                if resources.log.will_log_close(id) { self.service.identity(id) } else { ClientIdentity::default() };
             let Some(conn) = self.context.connections.remove(id, resources) else { continue };
 
             let ending = conn.close_state.reason().unwrap_or(Ending::Peer);
@@ -291,7 +291,7 @@ impl<S: Service> ServiceHost<S> {
         self.context.resources.process.limit_warnings.record_limit_hit(ProcessLimit::Backlog, self.now());
         self.call_service(|service, context| service.on_overflow(context, id));
         // If the service did not disconnect the consumer, it gets no closing message.
-        self.context.cut(id, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
+        self.context.disconnect(id, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
     }
 
     // ── messages and work ──
@@ -315,7 +315,7 @@ impl<S: Service> ServiceHost<S> {
                 None => break,
             }
         }
-        self.work = self.service.on_turn(&mut self.context);
+        self.work = self.service.on_iteration(&mut self.context);
         self.context.mailbox.send_batches();
     }
 
@@ -335,7 +335,7 @@ impl<S: Service> ServiceHost<S> {
 const fn close_reason_for_error(error: HttpError) -> Ending {
     match error {
         HttpError::Timeout => Ending::Timeout,
-        HttpError::Busy | HttpError::NoRoom => Ending::Refused,
+        HttpError::Busy | HttpError::ReceiveBudgetFull => Ending::Refused,
         HttpError::Draining => Ending::Drain,
         HttpError::BodyTooLarge(_) | HttpError::Expectation => Ending::Complete,
         HttpError::Malformed(_)

@@ -103,12 +103,12 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     count_row(
         "device-max-questions",
         "Maximum pending account database queries, and as many again for device lists. Further requests are refused",
-        |limits| &mut limits.devices.questions_max,
+        |limits| &mut limits.devices.queries_max,
     ),
     duration_row(
         "device-look-interval",
         "How often to check the database for revoked and expired credentials",
-        |limits| &mut limits.devices.look_interval,
+        |limits| &mut limits.devices.poll_interval,
     ),
     duration_row("device-ping-interval", "How often to ping each device and check its idle timeout", |limits| {
         &mut limits.devices.ping_interval

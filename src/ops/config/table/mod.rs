@@ -444,7 +444,7 @@ const TABLE: &[SettingRow] = &[
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
-            field: |limits| &mut limits.remembered_bytes_max,
+            field: |limits| &mut limits.subscription_bytes_max,
             min: |limits, _| limits.body_bytes_max,
             why: "AEP_MAX_BODY",
         },

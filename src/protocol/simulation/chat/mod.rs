@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::rule_checks::{GROUP, LifecycleChecker, OrderChecker, SequencedMail};
 use crate::engine::service::{
-    ConnId, CoreId, Ending, Flow, Group, Lane, LateInput, Liveness, Message, Post, Pushed, Response, Verdict,
+    ConnId, CoreId, Ending, Flow, Group, LateInput, Liveness, Message, OutputBuffer, Post, Pushed, Response, Verdict,
     WebSocketClose, WebSocketRules, WebSocketUpgrade, Work,
 };
 use crate::limits::QueueShare;
@@ -77,11 +77,11 @@ impl Chat {
     fn send_to_local_members(&self, out: Out<'_>, chat_message: ChatMessage) {
         let mut frame = Vec::new();
         encode_text(&mut frame, format!("{} {}", chat_message.speaker, chat_message.number).as_bytes());
-        let run = out.outbox().write_run(Lane(5), &frame);
+        let run = out.outbox().write_run(OutputBuffer(5), &frame);
         for &conn in self.members.keys() {
             if out.outbox().push_run(conn, run, QueueShare::Whole, 0) == Pushed::Full {
                 let close = WebSocketClose { code: 1013, reason: "" };
-                out.outbox().cut(conn, b"", close, Ending::SlowConsumer);
+                out.outbox().disconnect(conn, b"", close, Ending::SlowConsumer);
             }
         }
     }
@@ -184,7 +184,7 @@ impl Protocol for Chat {
         }
     }
 
-    fn on_turn(&mut self, _: Out<'_>) -> Work {
+    fn on_iteration(&mut self, _: Out<'_>) -> Work {
         Work::Idle
     }
 
@@ -198,7 +198,7 @@ impl Protocol for Chat {
         self.lifecycles.on_gone(conn);
     }
 
-    fn hears_late(&self, input: LateInput<'_>) -> bool {
+    fn accepts_during_drain(&self, input: LateInput<'_>) -> bool {
         matches!(input, LateInput::Message(_))
     }
 

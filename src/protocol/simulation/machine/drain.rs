@@ -29,15 +29,17 @@ impl<P: Protocol> Core<P> {
     }
 
     /// Returns whether the shutdown blocks a connection's input, apart from a body in flight. Input that passes
-    /// `hears_late` is accepted until the ingest lane ends.
+    /// `accepts_during_drain` is accepted until the ingest lane ends.
     pub(in crate::protocol::simulation) fn shutdown_blocks_input_of(&self, conn: ConnId, socket: &Socket) -> bool {
         match (self.stage, socket.kind, socket.requests.front()) {
             (ShutdownStage::Serve, _, _) => false,
-            (ShutdownStage::Answer, SocketKind::WebSocket, _) => !self.protocol.hears_late(LateInput::Message(conn)),
+            (ShutdownStage::Answer, SocketKind::WebSocket, _) => {
+                !self.protocol.accepts_during_drain(LateInput::Message(conn))
+            }
             (ShutdownStage::Answer, SocketKind::Http, Some(request)) => {
                 let head =
                     RequestHead::decode_whole(request.head.as_bytes()).expect("the request head should be valid");
-                !self.protocol.hears_late(LateInput::Request(&head))
+                !self.protocol.accepts_during_drain(LateInput::Request(&head))
             }
             _ => true,
         }

@@ -94,7 +94,7 @@ impl<P: Protocol> SimEngine<P> {
         let bytes_max = *bytes_max;
         if bytes.len() > bytes_max {
             *exchange = RequestState::Answer;
-            let refusal = core.protocol.refusal(Refused::Fault(HttpError::BodyTooLarge(bytes_max)));
+            let refusal = core.protocol.refusal(Refused::Http(HttpError::BodyTooLarge(bytes_max)));
             core.out.respond(at.conn, refusal);
             core.out
                 .sockets

@@ -1,7 +1,7 @@
 //! The simulated engine: cores, connected by FIFO queues that are delivered in random interleavings.
 //!
 //! An iteration follows the order of `engine/core/`: timers, input, closing connections, inter-core messages,
-//! [`Protocol::on_turn`], the flush and the callbacks after it. The test driver decides when a core runs. Each core has
+//! [`Protocol::on_iteration`], the flush and the callbacks after it. The test driver decides when a core runs. Each core has
 //! its own monotonic clock.
 
 pub(crate) mod drain;
@@ -263,7 +263,7 @@ impl<P: Protocol> SimEngine<P> {
         self.deliver_mail(core, random);
         for _ in 0..=random.number_below(2) {
             let node = &mut self.cores[core];
-            node.work = node.protocol.on_turn(&mut node.out);
+            node.work = node.protocol.on_iteration(&mut node.out);
             self.dispatch_outgoing_mail(core);
         }
 
@@ -282,7 +282,7 @@ impl<P: Protocol> SimEngine<P> {
                 self.deliver_mail(core, random);
             }
             let node = &mut self.cores[core];
-            node.work = node.protocol.on_turn(&mut node.out);
+            node.work = node.protocol.on_iteration(&mut node.out);
             node.out.end_iteration(true);
             self.dispatch_outgoing_mail(core);
         }
@@ -367,9 +367,9 @@ impl<P: Protocol> SimEngine<P> {
         for conn in drained {
             node.protocol.on_drained(&mut node.out, conn);
             node.work = Work::Left;
-            // The engine calls `on_drained` after the flush, and `on_turn` may follow at once or later.
+            // The engine calls `on_drained` after the flush, and `on_iteration` may follow at once or later.
             if random.is_true_with_odds(1, 2) {
-                node.work = node.protocol.on_turn(&mut node.out);
+                node.work = node.protocol.on_iteration(&mut node.out);
             }
         }
     }
@@ -380,7 +380,7 @@ impl<P: Protocol> SimEngine<P> {
             for core in 0..self.cores.len() {
                 let out = &mut self.cores[core].out;
                 out.admits = Admits::Everything;
-                out.ingest_room = Admits::Everything;
+                out.ingest_capacity = Admits::Everything;
                 out.sockets.values_mut().for_each(|socket| socket.window = usize::MAX);
                 self.run_iteration(core, random);
             }

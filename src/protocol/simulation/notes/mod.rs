@@ -15,7 +15,7 @@ use std::time::Duration;
 use super::rule_checks::{GROUP, LifecycleChecker, OrderChecker, SequencedMail};
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, EventStreamOpen, Group, HttpError, Lane, Post, Pushed, Response, Verdict,
+    Admits, ConnId, CoreId, Ending, EventStreamOpen, Group, HttpError, OutputBuffer, Post, Pushed, Response, Verdict,
     WebSocketClose, Work,
 };
 use crate::limits::QueueShare;
@@ -86,7 +86,7 @@ impl NotesProtocol {
     /// Sends waiting notes until an owner's queue is full.
     fn send_waiting_notes(&mut self, out: Out<'_>) -> Work {
         while let Some((owner, note)) = self.waiting.pop_front() {
-            if out.ingest_room(owner, GROUP) < Admits::Everything {
+            if out.ingest_capacity(owner, GROUP) < Admits::Everything {
                 self.waiting.push_front((owner, note));
                 return Work::Idle;
             }
@@ -98,11 +98,11 @@ impl NotesProtocol {
     fn send_to_local_streams(&self, out: Out<'_>, text: &str) {
         let mut chunk = Vec::new();
         StreamFraming::Chunked.encode(&mut chunk, text.as_bytes());
-        let run = out.outbox().write_run(Lane(3), &chunk);
+        let run = out.outbox().write_run(OutputBuffer(3), &chunk);
         for &conn in self.streams.keys() {
             if out.outbox().push_run(conn, run, QueueShare::Whole, 0) == Pushed::Full {
                 let close = WebSocketClose { code: 1013, reason: "" };
-                out.outbox().cut(conn, b"", close, Ending::SlowConsumer);
+                out.outbox().disconnect(conn, b"", close, Ending::SlowConsumer);
             }
         }
     }
@@ -164,7 +164,7 @@ impl Protocol for NotesProtocol {
     }
 
     fn refusal(&self, refused: Refused) -> Response {
-        assert_eq!(refused, Refused::Fault(HttpError::BodyTooLarge(BODY_BYTES_MAX)));
+        assert_eq!(refused, Refused::Http(HttpError::BodyTooLarge(BODY_BYTES_MAX)));
         http_response(413, b"".as_slice())
     }
 
@@ -213,7 +213,7 @@ impl Protocol for NotesProtocol {
         }
     }
 
-    fn on_turn(&mut self, out: Out<'_>) -> Work {
+    fn on_iteration(&mut self, out: Out<'_>) -> Work {
         let now = out.out().now();
         while let Some((_, conn)) = self.later.first().filter(|(due, _)| due.is_due(now)).copied() {
             self.later.pop_first();

@@ -98,8 +98,8 @@ impl Consumers {
     fn write_cursor_frame(&mut self, out: &mut dyn Outbox, ceiling: Capture, scope: CursorScope) -> Run {
         self.cursor_frame.clear();
         cursor::append_cursor_message(&mut self.cursor_frame, Binding::WebSocket, "", self.cursor.text(scope), false);
-        // In the lane of a class's events, the frame usually joins them in one queue entry.
-        out.write_run(frames::output_lane(Binding::WebSocket, ceiling), &self.cursor_frame)
+        // In the buffer of a class's events, the frame usually joins them in one queue entry.
+        out.write_run(frames::output_buffer(Binding::WebSocket, ceiling), &self.cursor_frame)
     }
 
     /// Queues the core's cursor for a consumer with a live cursor subscription. The consumer must have no events

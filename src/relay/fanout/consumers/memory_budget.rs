@@ -41,7 +41,7 @@ impl Consumers {
             return self.shared.should_reject_memory_reservation(whole + resume.bytes_freed_after_replay(), now);
         }
         let headroom =
-            if spec.from.is_resume() { self.shared.limits.remembered_bytes_max / RESUME_HEADROOM_SHARE } else { 0 };
+            if spec.from.is_resume() { self.shared.limits.subscription_bytes_max / RESUME_HEADROOM_SHARE } else { 0 };
         self.shared.should_reject_memory_with_headroom(headroom, whole - resume.kept, now)
     }
 

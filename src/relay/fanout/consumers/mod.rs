@@ -405,7 +405,7 @@ impl Consumers {
             // Both lists are sorted by offset.
             let first = positions.partition_point(|(end, ..)| *end < piece.end);
             let at = positions.get(first).filter(|(end, ..)| *end == piece.end).map(|(_, at)| at);
-            self.deliver(out, member.conn, piece.run, piece.room, std::iter::once(member.key), at);
+            self.deliver(out, member.conn, piece.run, piece.share, std::iter::once(member.key), at);
         }
     }
 
@@ -494,7 +494,7 @@ impl Consumers {
             Binding::Stream(_) => Vec::new(),
         };
         let close = WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason: REASON_SLOW };
-        out.cut(conn, &last, close, Ending::SlowConsumer);
+        out.disconnect(conn, &last, close, Ending::SlowConsumer);
     }
 
     /// Closes a consumer after its queued data. If `with_retry_delay` is set, sends a random reconnect delay, so that

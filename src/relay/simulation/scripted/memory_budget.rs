@@ -7,8 +7,8 @@ fn resume_of(count: usize) -> Value {
     json!({"from": (0..count).map(|index| json!({"session": format!("p{index}"), "seq": 0})).collect::<Vec<_>>()})
 }
 
-fn relay_with_budget(remembered_bytes_max: usize) -> Scenario {
-    Scenario::with_limits(1, &Limits { remembered_bytes_max, ..small_queues() })
+fn relay_with_budget(subscription_bytes_max: usize) -> Scenario {
+    Scenario::with_limits(1, &Limits { subscription_bytes_max, ..small_queues() })
 }
 
 #[test]

@@ -184,7 +184,7 @@ impl Scenario {
 
     /// Returns the bytes that core 0 counts against `AEP_SUBSCRIPTION_BYTES`.
     fn subscription_bytes(&self) -> usize {
-        self.relay().metrics.remembered_bytes.value() as usize
+        self.relay().metrics.subscription_bytes.value() as usize
     }
 }
 

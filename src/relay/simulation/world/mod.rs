@@ -155,7 +155,7 @@ impl World {
                     let ingest_admits = self.random_backpressure();
                     let out = &mut self.machine.cores[core].out;
                     out.admits = admits;
-                    out.ingest_room = ingest_admits;
+                    out.ingest_capacity = ingest_admits;
                     self.machine.run_iteration_under_load(core, &mut self.random);
                     self.machine.check_invariants();
                 }

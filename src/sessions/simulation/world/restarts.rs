@@ -32,7 +32,7 @@ impl World {
             self.advance_core_clock(core);
             let out = &mut self.machine.cores[core].out;
             out.admits = Admits::Everything;
-            out.ingest_room = Admits::Everything;
+            out.ingest_capacity = Admits::Everything;
         }
 
         let store = &mut self.store;

@@ -147,7 +147,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         while let Ok(queued) = self.queue.try_recv() {
             self.enqueue(queued);
         }
-        self.metrics.account_questions.set(self.pending.total());
+        self.metrics.account_queries.set(self.pending.total());
         ControlFlow::Continue(())
     }
 
@@ -179,8 +179,8 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     /// Releases the task's slot and delivers its result.
     fn finish_task(&mut self, queued: QueuedTask, result: TaskResult) {
         self.pending.release_slot(queued.slot);
-        self.metrics.account_questions.set(self.pending.total());
-        self.metrics.account_question_seconds.observe(queued.at.elapsed());
+        self.metrics.account_queries.set(self.pending.total());
+        self.metrics.account_query_seconds.observe(queued.at.elapsed());
         match (queued.task, result) {
             (AccountTask::Query(core, token, query), TaskResult::Query(result)) => {
                 if let AccountQuery::Registration { credential, .. } = query
