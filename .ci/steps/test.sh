@@ -117,11 +117,11 @@ baselines() {
     nextest "kind(bin) or $matching" --features load --bin aep-chart --test aep_load
 }
 
-# Repeats the engine suite without io_uring, and the wire suites over TLS. The skipped tests expect an http:// startup
-# line.
+# Repeats the engine's tests without io_uring, and the wire suites over TLS. The skipped tests expect an http://
+# startup line.
 other_transports() {
     steps conda_programs build_tests
-    TEST_IO_URING=off run_suite engine
+    TEST_IO_URING=off nextest 'test(/^(engine|gateway)::tests::/)' --run-ignored all --lib
     TEST_TLS=1 run_suite relay \
         http:: http_framing:: sse:: websocket:: websocket_messages:: drain:: slow_consumers:: --skip boot_line --skip ipv6
     TEST_TLS=1 run_suite backpressure bursts::

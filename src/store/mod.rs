@@ -59,16 +59,6 @@ pub(crate) use rows::{ENDED_KEPT_MS, LeaseRow, ReleaseRow, shared_payload_bytes}
 /// The maximum number of dead letters. Above it, the session that has the most loses its oldest.
 pub const DEAD_LETTERS_MAX: u64 = 1_000_000;
 
-/// Only `commands/dead_letters/database.rs` still uses this name and [`StoreQuery::Released`].
-pub(crate) type DeliveryQuery = StoreQuery;
-
-impl StoreQuery {
-    #[expect(non_snake_case, reason = "stands in for a variant until its last caller has changed")]
-    pub(crate) const fn Released(query: Self) -> Self {
-        query
-    }
-}
-
 /// The name of the lock file in the data directory.
 const LOCK: &str = "lock";
 
@@ -138,7 +128,7 @@ impl OpenStore {
     }
 
     /// Runs a query without the store's thread.
-    pub(crate) fn run_store_query(&self, query: &StoreQuery) -> Result<QueryResult, StoreError> {
+    pub(crate) fn run_query(&self, query: &StoreQuery) -> Result<QueryResult, StoreError> {
         self.backend.database().query(query).map_err(|error| self.backend.error_with_database_path(error))
     }
 

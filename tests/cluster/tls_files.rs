@@ -61,7 +61,7 @@ fn tls_files_work_as_editors_and_other_tools_save_them() {
     let formats: [Format; 8] = [
         |pem| format!("\u{feff}{pem}").into(),
         utf16_le,
-        |pem| pem.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        |pem| format!("\u{feff}{pem}").encode_utf16().flat_map(u16::to_be_bytes).collect(),
         |pem| pem.replace('\n', " \n  ").into(),
         |pem| [b"subject=M\xfcller\n", pem.as_bytes()].concat(),
         |pem| format!("{pem}-----BEGIN TRUSTED CERTIFICATE-----\nAAAA\n-----END TRUSTED CERTIFICATE-----\n").into(),

@@ -7,14 +7,14 @@ use super::http_client::DeadLetterClient;
 use super::{ActionResult, BulkAction, DeadLetterError, DeadLetterFilter, DeadLetterSource};
 use crate::sessions::admin::lists::{self, LIST_BYTES_MAX};
 use crate::store::leased::OfflineStore;
-use crate::store::{DeadLetterRow, DeliveryQuery, Edit, OpenStore, QueryResult, SessionDeadLetterQuery, StoreQuery};
+use crate::store::{DeadLetterRow, Edit, OpenStore, QueryResult, SessionDeadLetterQuery, StoreQuery};
 
 /// The dead letters in `delivery.db`.
 pub(super) struct SqliteDeadLetters(pub(super) OpenStore);
 
 impl DeadLetterSource for SqliteDeadLetters {
     fn read_page(&self, filter: DeadLetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
-        page_as_api_json(self.0.run_store_query(&page_query(filter, after, limit)?)?)
+        page_as_api_json(self.0.run_query(&page_query(filter, after, limit)?)?)
     }
 
     fn redrive(&self, _: &str, _: bool) -> Result<(), Box<dyn Error>> {
@@ -22,9 +22,7 @@ impl DeadLetterSource for SqliteDeadLetters {
     }
 
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>> {
-        let (rows, _) = into_dead_letter_rows(
-            self.0.run_store_query(&StoreQuery::Released(DeliveryQuery::DeadLetter(id.to_owned())))?,
-        )?;
+        let (rows, _) = into_dead_letter_rows(self.0.run_query(&StoreQuery::DeadLetter(id.to_owned()))?)?;
         let letter = rows.into_iter().next().ok_or("no such dead letter")?;
         Ok(self.0.edit(&Edit::DropDeadLetter(letter.id))?)
     }
@@ -86,7 +84,7 @@ fn page_query(filter: DeadLetterFilter<'_>, after: &str, limit: u64) -> Result<S
         Some(session) => {
             StoreQuery::SessionLetters(SessionDeadLetterQuery { session, tenant, after, limit, bytes_max })
         }
-        None => StoreQuery::Released(DeliveryQuery::DeadLetters { tenant, after: Some(after), limit, bytes_max }),
+        None => StoreQuery::DeadLetters { tenant, after: Some(after), limit, bytes_max },
     })
 }
 
