@@ -14,9 +14,7 @@
 
 use std::hint::black_box;
 
-use aep_relay::relay::event::Batch;
-use aep_relay::relay::event::{Fingerprinter, Parser};
-use aep_relay::wire::json;
+use aep_relay::internals::{Batch, Fingerprinter, Parser, scan_members};
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use simd_json::{Buffers, INPUT_PADDING, Node, Tape};
 
@@ -144,7 +142,7 @@ fn bench_admission(criterion: &mut Criterion) {
             bencher.iter(|| {
                 for line in &lines {
                     members.clear();
-                    black_box(json::scan_members(line, |member| members.push(member)).unwrap());
+                    black_box(scan_members(line, |member| members.push(member)).unwrap());
                     black_box(&members);
                 }
             });

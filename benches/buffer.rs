@@ -4,10 +4,9 @@
 
 use std::hint::black_box;
 
-use aep_relay::base::segment_pool::{PoolBudget, SegmentClass, SegmentPool};
-use aep_relay::relay::Directory;
-use aep_relay::relay::buffer::{NewEvent, SessionBuffer};
-use aep_relay::relay::event::{Outline, Position};
+use aep_relay::internals::{
+    Directory, NewEvent, Outline, PoolBudget, Position, SegmentClass, SegmentPool, SessionBuffer,
+};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 
 const EVENTS_MAX: usize = 10_000;

@@ -3,8 +3,7 @@
 //!
 //! Run with `cargo bench --bench capture`.
 
-use aep_relay::relay::capture::{Lowered, lower};
-use aep_relay::relay::event::{Capture, Fingerprinter, Parser};
+use aep_relay::internals::{Capture, Fingerprinter, Lowered, Parser, lower};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use std::hint::black_box;
 

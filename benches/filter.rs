@@ -5,9 +5,7 @@
 //!
 //! Run with `cargo bench --bench filter`.
 
-use aep_relay::relay::event::{Event, Fingerprinter, Parser};
-use aep_relay::relay::filter::Filter;
-use aep_relay::relay::filter::index::Index;
+use aep_relay::internals::{Event, Filter, Fingerprinter, Index, Parser};
 use criterion::{Criterion, criterion_group, criterion_main};
 use std::hint::black_box;
 

@@ -25,18 +25,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use aep_relay::base::listen_address::ListenAddress;
-use aep_relay::base::time::{Deadline, Now};
-use aep_relay::engine::service::{
-    ClientIdentity, ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, MovedState, Post,
-    Response, ResponseContext, Service, Verdict, Work,
+use aep_relay::internals::{
+    ClientIdentity, ConnId, CoreId, Deadline, Ending, Endpoint, Engine, EngineConfig, Fields, Flow, Group, HttpError,
+    LateInput, Limits, ListenAddress, Mail, Message, Metrics, MovedState, Now, Port, Post, RequestHead, Response,
+    ResponseContext, Service, Verdict, Work,
 };
-use aep_relay::engine::{Engine, EngineConfig, Port};
-use aep_relay::limits::Limits;
-use aep_relay::ops::metrics::Endpoint;
-use aep_relay::ops::metrics::Metrics;
-use aep_relay::wire::http1::RequestHead;
-use aep_relay::wire::http1::response_value::Fields;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 
 const MESSAGES_MANY: u64 = 64;

@@ -10,12 +10,9 @@
 
 use std::hint::black_box;
 
-use aep_relay::limits::Limits;
-use aep_relay::wire::Decoded;
-use aep_relay::wire::http1::StreamFraming;
-use aep_relay::wire::http1::head::{HeadLimits, HeadSearch};
-use aep_relay::wire::sse::{self, EventId};
-use aep_relay::wire::websocket::{frame, mask};
+use aep_relay::internals::{
+    Decoded, EventId, HeadLimits, HeadSearch, Limits, StreamFraming, encode_event, encode_text, unmask,
+};
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 
 const SIZES: [usize; 3] = [64, 300, 16 << 10];
@@ -40,7 +37,7 @@ fn bench_framing(criterion: &mut Criterion) {
         group.bench_function(BenchmarkId::new("sse", bytes), |b| {
             b.iter(|| {
                 out.clear();
-                sse::encode_event(&mut out, StreamFraming::Chunked, black_box(id), "tool.completed", black_box(&data));
+                encode_event(&mut out, StreamFraming::Chunked, black_box(id), "tool.completed", black_box(&data));
                 black_box(out.last());
             });
         });
@@ -48,7 +45,7 @@ fn bench_framing(criterion: &mut Criterion) {
         group.bench_function(BenchmarkId::new("websocket", bytes), |b| {
             b.iter(|| {
                 out.clear();
-                frame::encode_text(&mut out, black_box(&data));
+                encode_text(&mut out, black_box(&data));
                 black_box(out.last());
             });
         });
@@ -63,7 +60,7 @@ fn bench_unmasking(criterion: &mut Criterion) {
         let mut payload = vec![b'x'; bytes];
         group.throughput(Throughput::Bytes(bytes as u64));
         group.bench_function(BenchmarkId::new("relay", bytes), |b| {
-            b.iter(|| mask::unmask(black_box(&mut payload), black_box(MASK), 0));
+            b.iter(|| unmask(black_box(&mut payload), black_box(MASK), 0));
         });
         group.bench_function(BenchmarkId::new("byte by byte", bytes), |b| {
             b.iter(|| {

@@ -7,23 +7,6 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "in a test a panic is the report"))]
 
-// These files are the relay's own. Including them shares their code without making it public API.
-#[allow(dead_code, reason = "aep-load uses a part of it")]
-#[path = "../src/base"]
-mod base {
-    pub(crate) mod text_encoding;
-}
-#[allow(dead_code, reason = "aep-load uses a part of it")]
-#[path = "../src/ops/config/setting/value.rs"]
-mod relay_values;
-#[path = "../src/ops/tls/advice.rs"]
-mod tls_advice;
-#[path = "../src/ops/tls/client_provider.rs"]
-mod tls_client_provider;
-#[allow(dead_code, reason = "aep-load uses a part of it")]
-#[path = "../src/ops/tls/formats.rs"]
-mod tls_formats;
-
 mod load;
 mod palette;
 mod plot;

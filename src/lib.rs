@@ -49,60 +49,44 @@
 //! - It neither installs nor uses `jsonwebtoken`'s default provider.
 //! - If SQLite cannot write temporary files when the relay opens a database, the relay sets `temp_store_directory` to
 //!   that database's directory. This also affects your own `rusqlite` connections. A writable `TMPDIR` prevents it.
-//!
-//! # Internal modules
-//!
-//! The crate's other public modules are hidden from this documentation. They can change in any release. To read
-//! them, start with `docs/contributing/architecture.md` and run `cargo doc --features internal-docs`.
 
 // `pub` marks what other crates can use.
-#![allow(missing_docs, private_interfaces)]
+#![warn(unreachable_pub)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
 
-#[doc(hidden)]
-pub mod admin;
+mod admin;
 mod auth;
-#[doc(hidden)]
-pub mod base;
+mod base;
 mod client;
 #[cfg(feature = "cluster")]
 mod cluster;
 #[cfg(feature = "client")]
 mod coding_agents;
+mod commands;
+mod devices;
+mod engine;
+#[cfg(fuzzing)]
+pub mod fuzzing;
+mod gateway;
 #[doc(hidden)]
-pub mod commands;
-#[doc(hidden)]
-pub mod devices;
-#[doc(hidden)]
-pub mod engine;
-#[doc(hidden)]
-pub mod gateway;
-#[doc(hidden)]
-pub mod limits;
-#[doc(hidden)]
-pub mod ops;
-#[doc(hidden)]
-pub mod protocol;
-#[doc(hidden)]
-pub mod relay;
+pub mod internals;
+mod limits;
+mod ops;
+mod protocol;
+mod relay;
 #[cfg(test)]
 #[allow(dead_code, unreachable_pub, reason = "shared with the integration tests")]
 #[path = "../tests/support/require.rs"]
 mod require;
-#[doc(hidden)]
-pub mod server;
-#[doc(hidden)]
-pub mod sessions;
-#[doc(hidden)]
-pub mod store;
+mod server;
+mod sessions;
+mod store;
 #[cfg(test)]
 #[allow(dead_code, unreachable_pub, reason = "shared with the integration tests")]
 #[path = "../tests/support/subprocess.rs"]
 mod subprocess;
-#[doc(hidden)]
-pub mod wire;
+mod wire;
 
-#[cfg(fuzzing)]
-pub use auth::fuzzing::fuzz_claim_rules;
-#[doc(inline)]
+#[doc(hidden)]
+pub use commands::main;
 pub use server::{Server, ServerAddress, ServerBuilder, ServerError, ServerErrorKind};

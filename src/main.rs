@@ -1,9 +1,6 @@
-//! The `aep-relay` program: reads the [`Config`], then runs a subcommand or the server.
+//! The `aep-relay` program. Its code is in the library, starting at `commands/mod.rs`.
 
 use std::process::ExitCode;
-
-use aep_relay::ops::config::Config;
-use aep_relay::{commands, server};
 
 /// musl's allocator is slow, and has one lock for all threads.
 #[cfg(target_env = "musl")]
@@ -11,8 +8,5 @@ use aep_relay::{commands, server};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    match Config::from_process() {
-        Err(stop) => commands::report(stop),
-        Ok(config) => commands::dispatch(&config).unwrap_or_else(|| server::run(config, |_| Ok(String::new()))),
-    }
+    aep_relay::main()
 }

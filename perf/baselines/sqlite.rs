@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use aep_relay::store::OpenStore;
+use aep_relay::internals::OpenStore;
 use clap::Parser;
 use hdrhistogram::Histogram;
 use rusqlite::{Connection, params};

@@ -7,14 +7,13 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use aep_relay::ops::auth::Token;
+use aep_relay::internals::{Token, text_encoding};
 
 use super::arguments::{CommonArgs, ServerKind};
 use super::config_file::ConfigFile;
 use super::failure::Failure;
 use super::transport::check_ca_file;
 use super::url::{canonical_list, canonical_url};
-use crate::base::text_encoding;
 
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -129,7 +128,7 @@ fn read_token(path: &Path) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use aep_relay::ops::relay_url::RelayUrl;
+    use aep_relay::internals::RelayUrl;
     use clap::Parser as _;
 
     use super::*;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use toml::de::{DeTable, DeValue};
 
-use crate::base::text_encoding;
+use aep_relay::internals::text_encoding;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const PORT_DEFAULT: &str = "8787";

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-use aep_relay::base::listen_address::ListenAddress;
+use aep_relay::internals::ListenAddress;
 
 /// The reason why a run has no results, or only partial ones.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use aep_relay::base::listen_address::ListenAddress;
+use aep_relay::internals::ListenAddress;
 
 use super::failure::Failure;
 use super::process_stats;

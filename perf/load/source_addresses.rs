@@ -9,7 +9,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use aep_relay::base::listen_address::ListenAddress;
+use aep_relay::internals::ListenAddress;
 use socket2::{Domain, Socket, Type};
 
 use super::failure::Failure;

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use aep_relay::base::listen_address::{ListenAddress, unix_path};
+use aep_relay::internals::{ListenAddress, explain_certificate_error, unix_path};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustix::io::Errno;
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -26,7 +26,6 @@ use super::failure::Failure;
 use super::source_addresses::SourceAddresses;
 use super::transport::{TlsClient, Transport};
 use super::url::{ServerUrl, split_list};
-use crate::tls_advice::explain_certificate_error;
 
 /// The timeout for blocking connects and reads.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);

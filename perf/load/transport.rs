@@ -11,9 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
-use crate::base::text_encoding::read_limited;
-use crate::tls_client_provider::client_provider;
-use crate::tls_formats::parse_certificates;
+use aep_relay::internals::{client_provider, parse_certificates, text_encoding::read_limited};
 
 const CA_FILE_BYTES_MAX: u64 = 16 << 20;
 

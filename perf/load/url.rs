@@ -3,8 +3,7 @@
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
-use aep_relay::base::listen_address::unix_path;
-use aep_relay::ops::relay_url::RelayUrl;
+use aep_relay::internals::{RelayUrl, unix_path};
 use ureq::http::Uri;
 
 /// How long one of a host's several addresses may take to accept a connection.

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::relay_values;
+use aep_relay::internals;
 
 pub(crate) fn parse_size(text: &str) -> Result<usize, &'static str> {
-    relay_values::parse_bytes(text).ok_or("expected a number of bytes, or a size such as 4KiB or 1MB")
+    internals::parse_bytes(text).ok_or("expected a number of bytes, or a size such as 4KiB or 1MB")
 }
 
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
@@ -21,7 +21,7 @@ pub(crate) fn parse_latency(text: &str) -> Result<Duration, &'static str> {
 
 /// Returns `None` for text that is not a duration. Refuses `M`: minutes for the relay, but months for `humantime`.
 fn parse_unambiguous_duration(text: &str) -> Result<Option<Duration>, &'static str> {
-    let duration = relay_values::parse_duration(text);
+    let duration = internals::parse_duration(text);
     if humantime::parse_duration(text).is_ok_and(|other| Some(other) != duration) {
         return Err("the unit M is ambiguous; write m for minutes, or months");
     }

@@ -5,7 +5,7 @@ use crate::protocol::routes::{Auth, Path};
 
 /// An endpoint of the admin API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AdminEndpoint {
+pub(crate) enum AdminEndpoint {
     /// `GET /` and the page's assets.
     Page(PageFile),
     /// `GET /livez`: whether every core's event loop is running.
@@ -37,7 +37,7 @@ pub enum AdminEndpoint {
 /// A request to the account API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum AccountRoute {
+pub(crate) enum AccountRoute {
     /// `GET /accounts`
     List,
     /// `POST /accounts`
@@ -62,7 +62,7 @@ pub enum AccountRoute {
 
 /// A file of the admin page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PageFile {
+pub(crate) enum PageFile {
     /// `/`
     Html,
     /// `/page.css`
@@ -73,7 +73,7 @@ pub enum PageFile {
 
 /// An operator action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ActionKind {
+pub(crate) enum ActionKind {
     /// Disconnects one connection.
     DisconnectOne,
     /// Disconnects the connections that match a filter.

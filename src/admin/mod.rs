@@ -9,13 +9,13 @@
 //! core. An admin client that does not read its stream misses messages and is then disconnected.
 
 mod accounts;
-pub mod endpoints;
+pub(crate) mod endpoints;
 mod list_collector;
 mod live_stats;
 mod operator_actions;
 mod page;
 mod principals;
-pub mod relay_handles;
+pub(crate) mod relay_handles;
 mod state_endpoint;
 mod store_failures;
 mod tail;
@@ -67,7 +67,7 @@ const UNAUTHORIZED: &str = concat!(
 
 /// A message from another thread to the admin listener.
 #[derive(Debug)]
-pub enum AdminMail {
+pub(crate) enum AdminMail {
     /// A core's reply to the numbered query that was made for a connection.
     Report(ConnId, u64, QueryResult),
     /// The response to a connection's request.
@@ -94,7 +94,7 @@ const GROUP: Group = Group(0);
 
 /// The protocol that serves the admin API.
 #[derive(Debug)]
-pub struct AdminListener {
+pub(crate) struct AdminListener {
     watched: Arc<RelayHandles>,
     listings: ConnMap<ListCollector>,
     /// Actions whose body is being read.
@@ -116,7 +116,7 @@ pub struct AdminListener {
 impl AdminListener {
     /// Creates the admin protocol for a relay.
     #[must_use]
-    pub fn new(watched: Arc<RelayHandles>) -> Self {
+    pub(crate) fn new(watched: Arc<RelayHandles>) -> Self {
         let history = StatsHistory::new(&watched);
         Self {
             watched,

@@ -19,10 +19,10 @@ use crate::ops::metrics::{AdminAction, AdminOutcome, CoreMetrics, Metrics};
 use super::AdminMail;
 
 /// The message type of the admin listener's event loop.
-pub type AllAdminMail = OneOf<AdminMail, NoMail, NoMail>;
+pub(crate) type AllAdminMail = OneOf<AdminMail, NoMail, NoMail>;
 
 /// Process-wide controls and settings.
-pub trait RelayControl: Send + Sync {
+pub(crate) trait RelayControl: Send + Sync {
     /// Starts a graceful shutdown, as a signal does. `spread` overrides the configured time over which clients are
     /// disconnected.
     fn drain(&self, spread: Option<Duration>);
@@ -42,7 +42,7 @@ pub trait RelayControl: Send + Sync {
 }
 
 /// Handles to the relay that the admin listener monitors.
-pub struct RelayHandles {
+pub(crate) struct RelayHandles {
     /// The process id.
     pub pid: u32,
     /// The number of cores.
@@ -50,9 +50,9 @@ pub struct RelayHandles {
     /// The cores' metrics.
     pub metrics: Metrics,
     /// The admin listener's own metrics, which are summed with the cores'.
-    pub own_metrics: Arc<CoreMetrics>,
+    pub(crate) own_metrics: Arc<CoreMetrics>,
     /// Liveness and readiness.
-    pub health: Arc<RelayHealth>,
+    pub(crate) health: Arc<RelayHealth>,
     /// The process's start time.
     pub started: SystemTime,
     /// The address of the client listener.
@@ -62,11 +62,11 @@ pub struct RelayHandles {
     /// The relay's engine.
     pub engine: EngineHandle,
     /// The process-wide controls.
-    pub steering: Arc<dyn RelayControl>,
+    pub(crate) steering: Arc<dyn RelayControl>,
     /// Each core's query channel.
     pub questions: Vec<Sender<AdminQuery>>,
     /// Sends replies to the admin listener.
-    pub poster: Poster<AllAdminMail>,
+    pub(crate) poster: Poster<AllAdminMail>,
 }
 
 impl fmt::Debug for RelayHandles {

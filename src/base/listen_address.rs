@@ -14,7 +14,7 @@ pub enum ListenAddress {
 }
 
 /// The syntax of a Unix socket address, for messages.
-pub const UNIX: &str = "unix:/PATH";
+pub(crate) const UNIX: &str = "unix:/PATH";
 
 /// Returns the absolute path in an address of the form `unix:/PATH`.
 #[must_use]
@@ -27,7 +27,7 @@ pub fn unix_path(text: &str) -> Option<&Path> {
 impl ListenAddress {
     /// Returns the address at which a local client reaches this listener: a wildcard becomes the loopback address.
     #[must_use]
-    pub fn for_connecting(mut self) -> Self {
+    pub(crate) fn for_connecting(mut self) -> Self {
         match &mut self {
             Self::Inet(SocketAddr::V4(address)) if address.ip().is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST),
             Self::Inet(SocketAddr::V6(address)) if address.ip().is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST),
@@ -38,7 +38,7 @@ impl ListenAddress {
 
     /// Returns whether only this machine can connect to the address.
     #[must_use]
-    pub const fn is_local(&self) -> bool {
+    pub(crate) const fn is_local(&self) -> bool {
         match self {
             Self::Inet(address) => address.ip().is_loopback(),
             Self::Unix(_) => true,

@@ -22,11 +22,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Bytes that a pool takes from its budget at a time; also the largest segment.
-pub const CHUNK_BYTES: usize = 64 << 10;
+pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 /// The bytes per bit of a chunk's mask; also the smallest segment.
 const UNIT_BYTES: usize = 1 << 10;
 /// The maximum number of free chunks that a core caches: 1 MiB.
-pub const CHUNKS_CACHED_MAX: usize = 16;
+pub(crate) const CHUNKS_CACHED_MAX: usize = 16;
 
 const _: () = assert!(CHUNK_BYTES / UNIT_BYTES == u64::BITS as usize);
 
@@ -61,19 +61,19 @@ impl PoolBudget {
 
     /// Returns the limit in bytes.
     #[must_use]
-    pub fn capacity_bytes(&self) -> usize {
+    pub(crate) fn capacity_bytes(&self) -> usize {
         self.capacity_bytes
     }
 
     /// Returns the bytes that all pools hold.
     #[must_use]
-    pub fn used_bytes(&self) -> usize {
+    pub(crate) fn used_bytes(&self) -> usize {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the bytes still available.
     #[must_use]
-    pub fn free_bytes(&self) -> usize {
+    pub(crate) fn free_bytes(&self) -> usize {
         self.capacity_bytes.saturating_sub(self.used_bytes())
     }
 
@@ -126,13 +126,13 @@ impl SegmentClass {
 
     /// Returns the smallest class that holds `bytes`, if any does.
     #[must_use]
-    pub fn smallest_for(bytes: usize) -> Option<Self> {
+    pub(crate) fn smallest_for(bytes: usize) -> Option<Self> {
         Self::ALL.into_iter().find(|class| class.bytes() >= bytes)
     }
 
     /// Returns the next smaller class.
     #[must_use]
-    pub const fn smaller(self) -> Option<Self> {
+    pub(crate) const fn smaller(self) -> Option<Self> {
         match self {
             Self::Kib1 => None,
             Self::Kib4 => Some(Self::Kib1),
@@ -242,13 +242,13 @@ impl SegmentPool {
 
     /// Returns the pool's budget.
     #[must_use]
-    pub fn budget(&self) -> &Arc<PoolBudget> {
+    pub(crate) fn budget(&self) -> &Arc<PoolBudget> {
         &self.budget
     }
 
     /// Returns this pool's share of the budget: its chunks in use and its charges.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
@@ -274,7 +274,7 @@ impl SegmentPool {
     }
 
     /// Charges other memory, such as an index, to the budget.
-    pub fn charge(&mut self, bytes: usize) -> Result<(), PoolFull> {
+    pub(crate) fn charge(&mut self, bytes: usize) -> Result<(), PoolFull> {
         self.budget.charge(bytes)?;
         self.held_bytes += bytes;
         Ok(())
@@ -295,7 +295,7 @@ impl SegmentPool {
     }
 
     /// Returns the bytes of one of this pool's segments, for writing.
-    pub fn bytes_mut(&mut self, segment: &Segment) -> &mut [u8] {
+    pub(crate) fn bytes_mut(&mut self, segment: &Segment) -> &mut [u8] {
         let start = segment.offset_in_chunk();
         &mut self.chunks[segment.chunk as usize].bytes[start..start + segment.bytes()]
     }

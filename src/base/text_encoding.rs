@@ -12,12 +12,12 @@ use std::io::{self, BufRead, Cursor, ErrorKind, Read};
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 
 /// Reads and [decodes](decode) a whole file. Fails if it is larger than `bytes_max`, without reading the rest.
-pub(crate) fn read_and_decode(file: impl Read, bytes_max: u64) -> io::Result<String> {
+pub fn read_and_decode(file: impl Read, bytes_max: u64) -> io::Result<String> {
     decode(&read_limited(file, bytes_max)?)
 }
 
 /// Reads a whole file. Fails if it is larger than `bytes_max`, without reading the rest.
-pub(crate) fn read_limited(file: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
+pub fn read_limited(file: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
@@ -28,19 +28,19 @@ pub(crate) fn read_limited(file: impl Read, bytes_max: u64) -> io::Result<Vec<u8
 
 /// Decodes UTF-8 or UTF-16. The result has LF line endings, no BOM and no trailing whitespace. Line numbers are
 /// preserved.
-pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
+pub fn decode(bytes: &[u8]) -> io::Result<String> {
     Ok(decode_verbatim(bytes)?.trim_end().replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// Decodes UTF-8 or UTF-16. The text loses only its BOM.
-pub(crate) fn decode_verbatim(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
+pub fn decode_verbatim(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
     let (encoding, bom_bytes) = Encoding::for_bom(bytes).unwrap_or((UTF_8, 0));
     let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[bom_bytes..]);
     text.filter(|text| !text.contains('\0')).ok_or_else(invalid_text_error)
 }
 
 /// Removes a BOM and surrounding whitespace from a single value, such as a token or a URL.
-pub(crate) fn trim_bom_and_whitespace(value: &str) -> &str {
+pub fn trim_bom_and_whitespace(value: &str) -> &str {
     value.trim_start_matches('\u{feff}').trim()
 }
 

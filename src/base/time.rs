@@ -15,21 +15,21 @@ pub struct Deadline(pub u64);
 impl Now {
     /// Returns the deadline `after` from now, saturating on overflow.
     #[must_use]
-    pub fn after(self, after: Duration) -> Deadline {
+    pub(crate) fn after(self, after: Duration) -> Deadline {
         Deadline(self.0.saturating_add(whole_ms(after)))
     }
 }
 
 /// Converts a duration to whole milliseconds, saturating on overflow.
 #[must_use]
-pub fn whole_ms(time: Duration) -> u64 {
+pub(crate) fn whole_ms(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Deadline {
     /// Returns whether the deadline has been reached.
     #[must_use]
-    pub fn is_due(self, now: Now) -> bool {
+    pub(crate) fn is_due(self, now: Now) -> bool {
         self.0 <= now.0
     }
 

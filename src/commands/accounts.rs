@@ -141,7 +141,7 @@ pub(super) fn accounts_config(config: &Config) -> AccountsConfig {
         database_url: config.database_url.as_ref().map(DatabaseUrl::secret).map(str::to_owned),
         policy: None,
         // A migration, or the deletion of a large account, may take longer than a relay would wait.
-        limits: AccountsLimits { validation_time: Duration::from_secs(30), ..AccountsLimits::default() },
+        limits: AccountsLimits { query_timeout: Duration::from_secs(30), ..AccountsLimits::default() },
     }
 }
 

@@ -51,12 +51,17 @@ use crate::ops::config::{Command, Config, EarlyExit};
 #[cfg(feature = "client")]
 use crate::ops::{config::OutputOptions, relay_url::RelayUrl};
 
-#[cfg(all(fuzzing, feature = "client"))]
-pub use hook::fuzzing::fuzz_hook_input;
+/// Runs the `aep-relay` program: reads the [`Config`], then runs a subcommand or the server.
+#[must_use]
+pub fn main() -> ExitCode {
+    match Config::from_process() {
+        Err(stop) => report(stop),
+        Ok(config) => dispatch(&config).unwrap_or_else(|| crate::server::run(config, |_| Ok(String::new()))),
+    }
+}
 
 /// Runs the subcommand that `config` names, with output on standard output. Returns `None` if there is none.
-#[must_use]
-pub fn dispatch(config: &Config) -> Option<ExitCode> {
+fn dispatch(config: &Config) -> Option<ExitCode> {
     let command = config.command.as_ref()?;
 
     // The server and `check-config` report these along with their other warnings.
@@ -71,8 +76,7 @@ pub fn dispatch(config: &Config) -> Option<ExitCode> {
 /// Reports help, the version or an invalid setting, and returns the exit status.
 ///
 /// An agent's hook ends with status 0 instead of 2, because status 2 would block the agent's tool.
-#[must_use]
-pub fn report(stop: EarlyExit) -> ExitCode {
+fn report(stop: EarlyExit) -> ExitCode {
     let status = stop.report();
     #[cfg(feature = "client")]
     if hook::is_invoked_as_hook() {

@@ -26,7 +26,7 @@ use super::mail::DeviceMail;
 
 /// An HTTP endpoint of the device relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ApiRoute {
+pub(crate) enum ApiRoute {
     /// `GET /devices/socket`
     Socket,
     /// `POST /api/devices`
@@ -44,7 +44,7 @@ pub enum ApiRoute {
 }
 
 /// The path of the WebSocket endpoint.
-pub const SOCKET: &str = "/devices/socket";
+pub(crate) const SOCKET: &str = "/devices/socket";
 
 pub(crate) const ROUTES: &[Path<ApiRoute>] = &[
     Path { pattern: SOCKET, label: metrics::Endpoint::DeviceSocket, methods: &[("GET", Auth::Own, ApiRoute::Socket)] },
@@ -107,7 +107,7 @@ impl WireCode for AccountErrorCode {
 
 /// A request whose caller is being looked up.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UncheckedRequest {
+pub(crate) struct UncheckedRequest {
     route: ApiRoute,
     /// The device id in the path, if present and valid.
     device: Option<DeviceId>,
@@ -116,7 +116,7 @@ pub struct UncheckedRequest {
 
 /// The kind of request that a database result belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RequestKind {
+pub(crate) enum RequestKind {
     /// Needs no special handling.
     Plain,
     /// Deletes this device.
@@ -137,7 +137,7 @@ impl UncheckedRequest {
 
     /// Attaches the body.
     #[must_use]
-    pub fn with_body(self, body: Vec<u8>) -> Self {
+    pub(crate) fn with_body(self, body: Vec<u8>) -> Self {
         Self { body, ..self }
     }
 
@@ -145,7 +145,7 @@ impl UncheckedRequest {
     ///
     /// # Errors
     /// A response with status 403, 400 or 404, checked in that order.
-    pub fn check(&self, caller: &Caller) -> Result<AccountQuery, Response> {
+    pub(crate) fn check(&self, caller: &Caller) -> Result<AccountQuery, Response> {
         if !self.route.permits_caller(caller) {
             let detail =
                 "this API key does not permit this request; use a user token, or a key with the required scope";
@@ -216,7 +216,7 @@ fn parse_device_name(body: &FlatObject<'_>) -> Option<String> {
 
 /// Returns the kind of request that runs `query`.
 #[must_use]
-pub const fn request_kind_for_query(query: &AccountQuery) -> RequestKind {
+pub(crate) const fn request_kind_for_query(query: &AccountQuery) -> RequestKind {
     match query.without_credential() {
         AccountQuery::ForgetDevice { device, .. } => RequestKind::Forget(*device),
         AccountQuery::Revoke(_) => RequestKind::Logout,
@@ -226,7 +226,7 @@ pub const fn request_kind_for_query(query: &AccountQuery) -> RequestKind {
 
 /// Returns the 401 response for a missing or invalid token or key.
 #[must_use]
-pub fn unauthorized() -> Response {
+pub(crate) fn unauthorized() -> Response {
     let mut response = refusal::rejection_response(Refused::Unauthorized);
     response.fields.insert(0, ("www-authenticate", Cow::Borrowed("Bearer")));
     response
@@ -238,14 +238,14 @@ fn device_not_found_response() -> Response {
 
 /// Returns the 503 response for an unavailable database.
 #[must_use]
-pub fn unavailable_response() -> Response {
+pub(crate) fn unavailable_response() -> Response {
     Refusal::new(HttpCode::Busy, "the account database is unavailable or busy; retry later")
         .response(refusal::retry_after_header())
 }
 
 /// Converts a database result to an HTTP response.
 #[must_use]
-pub fn respond(kind: RequestKind, result: &AccountQueryResult) -> Response {
+pub(crate) fn respond(kind: RequestKind, result: &AccountQueryResult) -> Response {
     match (kind, result) {
         (_, AccountQueryResult::Saved(device, is_new)) => {
             json_response(if *is_new { 201 } else { 200 }, Vec::new(), encode_device(device))
@@ -264,7 +264,7 @@ pub fn respond(kind: RequestKind, result: &AccountQueryResult) -> Response {
 /// Converts the accounts thread's output to an inter-core message. Device lists are serialized here, on that thread,
 /// because a long one would block a core.
 #[must_use]
-pub fn to_device_mail(message: AccountsMessage) -> DeviceMail {
+pub(crate) fn to_device_mail(message: AccountsMessage) -> DeviceMail {
     match message {
         AccountsMessage::QueryResult(_, token, AccountQueryResult::Devices(devices)) => {
             DeviceMail::Listed(token, Box::new(json_response(200, Vec::new(), encode_device_list(&devices))))

@@ -16,7 +16,7 @@ use super::shared::DevicesShared;
 
 /// The current time, shared state, and the queues for outgoing messages and database queries.
 #[derive(Debug)]
-pub struct OwnerContext<'a> {
+pub(crate) struct OwnerContext<'a> {
     at: Moment,
     shared: &'a DevicesShared,
     queries: &'a mut PendingQueries,
@@ -25,7 +25,7 @@ pub struct OwnerContext<'a> {
 
 impl<'a> OwnerContext<'a> {
     /// Creates a context for the time `at`.
-    pub fn new(
+    pub(crate) fn new(
         at: Moment,
         shared: &'a DevicesShared,
         queries: &'a mut PendingQueries,
@@ -36,35 +36,35 @@ impl<'a> OwnerContext<'a> {
 
     /// Returns the monotonic time.
     #[must_use]
-    pub const fn now(&self) -> Now {
+    pub(crate) const fn now(&self) -> Now {
         self.at.now
     }
 
     /// Returns the wall-clock time in milliseconds since 1970.
     #[must_use]
-    pub fn epoch_ms(&self) -> u64 {
+    pub(crate) fn epoch_ms(&self) -> u64 {
         unix_millis(self.at.time)
     }
 
     /// Returns the state that all cores share.
     #[must_use]
-    pub const fn shared(&self) -> &'a DevicesShared {
+    pub(crate) const fn shared(&self) -> &'a DevicesShared {
         self.shared
     }
 
     /// Returns the configured limits.
     #[must_use]
-    pub const fn limits(&self) -> &'a DeviceLimits {
+    pub(crate) const fn limits(&self) -> &'a DeviceLimits {
         &self.shared.limits
     }
 
     /// Sends a command to one connection.
-    pub fn send_command(&mut self, to: Address, command: SocketCommand) {
+    pub(crate) fn send_command(&mut self, to: Address, command: SocketCommand) {
         self.send(to.core, DeviceOutput::Command(to.conn, command));
     }
 
     /// Broadcasts a frame to the account's connections on `cores`, skipping `except`.
-    pub fn broadcast(
+    pub(crate) fn broadcast(
         &mut self,
         user: UserId,
         cores: impl Iterator<Item = CoreId>,
@@ -76,7 +76,7 @@ impl<'a> OwnerContext<'a> {
     }
 
     /// Sends output to a core's connections.
-    pub fn send(&mut self, to: CoreId, output: DeviceOutput) {
+    pub(crate) fn send(&mut self, to: CoreId, output: DeviceOutput) {
         self.outgoing.push_back((to, DeviceMail::Output(output)));
     }
 
@@ -88,7 +88,7 @@ impl<'a> OwnerContext<'a> {
     }
 
     /// Queues a database query.
-    pub fn submit_query(&mut self, pending: PendingQuery, query: AccountQuery) {
+    pub(crate) fn submit_query(&mut self, pending: PendingQuery, query: AccountQuery) {
         self.queries.submit(self.at.now, pending, query);
     }
 }

@@ -6,7 +6,7 @@ use crate::store::accounts::version_policy::PolicyError;
 
 /// Why a registration is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RegistrationError {
+pub(crate) enum RegistrationError {
     /// The first frame was late or not a `register` frame.
     Required,
     /// The relay is shutting down.
@@ -42,7 +42,7 @@ pub enum RegistrationError {
 impl RegistrationError {
     /// Returns the error code and message.
     #[must_use]
-    pub const fn code_and_message(self) -> (&'static str, &'static str) {
+    pub(crate) const fn code_and_message(self) -> (&'static str, &'static str) {
         match self {
             Self::Required => ("registrationRequired", "send a register frame first, promptly after connecting"),
             Self::Draining => ("relayDraining", "the relay is shutting down: connect again"),
@@ -87,7 +87,7 @@ impl RegistrationError {
 
     /// Returns the WebSocket close code.
     #[must_use]
-    pub const fn close_code(self) -> u16 {
+    pub(crate) const fn close_code(self) -> u16 {
         match self {
             Self::Draining => 1012,
             Self::Policy(_) | Self::Database(_) => 1011,
@@ -98,7 +98,7 @@ impl RegistrationError {
 
 /// Why a frame is rejected. The connection stays open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FrameErrorCode {
+pub(crate) enum FrameErrorCode {
     /// The frame is malformed.
     Frame,
     /// The sender may not send this frame.
@@ -112,7 +112,7 @@ pub enum FrameErrorCode {
 impl FrameErrorCode {
     /// Returns the error code and message.
     #[must_use]
-    pub const fn code_and_message(self) -> (&'static str, &'static str) {
+    pub(crate) const fn code_and_message(self) -> (&'static str, &'static str) {
         match self {
             Self::Frame => ("invalidFrame", "the frame is not a valid JSON object, or a field is missing or invalid"),
             Self::Forbidden => ("forbidden", "this device or API key is not allowed to send this frame"),
@@ -124,7 +124,7 @@ impl FrameErrorCode {
 
 /// Why the relay itself fails a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CallError {
+pub(crate) enum CallError {
     /// The desktop already has an open call with this id.
     Repeated,
     /// The desktop is offline.
@@ -140,7 +140,7 @@ pub enum CallError {
 impl CallError {
     /// Returns the error code, the message, and whether the call is safe to retry.
     #[must_use]
-    pub const fn error_details(self) -> (i32, &'static str, bool) {
+    pub(crate) const fn error_details(self) -> (i32, &'static str, bool) {
         match self {
             Self::Repeated => (-32600, "A call with this id is already in progress", false),
             Self::Offline => (-32010, "Desktop is offline", true),
@@ -153,7 +153,7 @@ impl CallError {
 
 /// Why the relay closes the connection of a registered device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DeviceClose {
+pub(crate) enum DeviceClose {
     /// The desktop made itself invisible.
     Hidden,
     /// The device has registered on another connection.
@@ -175,7 +175,7 @@ pub enum DeviceClose {
 impl DeviceClose {
     /// Returns the close code and reason.
     #[must_use]
-    pub const fn code_and_reason(self) -> (u16, &'static str) {
+    pub(crate) const fn code_and_reason(self) -> (u16, &'static str) {
         match self {
             Self::Hidden => (1000, "hidden"),
             Self::Replaced => (4001, "replaced"),
@@ -190,7 +190,7 @@ impl DeviceClose {
 
     /// Returns the outcome to record if queued output is dropped, or `None` if that output is sent first.
     #[must_use]
-    pub const fn forced_disconnect_outcome(self) -> Option<Ending> {
+    pub(crate) const fn forced_disconnect_outcome(self) -> Option<Ending> {
         match self {
             Self::Conflict => Some(Ending::Conflict),
             Self::Slow => Some(Ending::SlowConsumer),

@@ -11,7 +11,7 @@ use super::mail::{Address, Registration};
 
 /// The device's settings in its upgrade request.
 #[derive(Debug, Clone, Copy)]
-pub struct ClientHeaders {
+pub(crate) struct ClientHeaders {
     /// The client type, if present and valid.
     pub kind: Option<DeviceKind>,
     /// A phone's target desktop. The `register` frame overrides it.
@@ -21,7 +21,7 @@ pub struct ClientHeaders {
 impl ClientHeaders {
     /// Reads the settings from a request.
     #[must_use]
-    pub fn from_request(request: &Request<'_>) -> Self {
+    pub(crate) fn from_request(request: &Request<'_>) -> Self {
         let text = |name| request.head.field(name).and_then(|value| std::str::from_utf8(value).ok());
         // Browsers cannot set headers on a WebSocket.
         let query = request.target.first("clientType").and_then(Result::ok);
@@ -36,7 +36,7 @@ impl ClientHeaders {
     ///
     /// # Errors
     /// The frame is not a `register` frame, the client type is unknown, or the `read` scope is missing.
-    pub fn parse_registration(
+    pub(crate) fn parse_registration(
         self,
         at: Address,
         caller: Caller,

@@ -24,11 +24,11 @@ use super::frame::Content;
 use super::update_queue::TimelineUpdate;
 
 /// Messages to send, with their destinations.
-pub type OutgoingMail = VecDeque<(CoreId, DeviceMail)>;
+pub(crate) type OutgoingMail = VecDeque<(CoreId, DeviceMail)>;
 
 /// Identifies a connection across cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Address {
+pub(crate) struct Address {
     /// The core.
     pub core: CoreId,
     /// The id on that core.
@@ -37,11 +37,11 @@ pub struct Address {
 
 /// A registration that still needs the database checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Registration {
+pub(crate) struct Registration {
     /// The connection.
     pub at: Address,
     /// The caller, or [`Caller::UNKNOWN`] if the lookup failed.
-    pub caller: Caller,
+    pub(crate) caller: Caller,
     /// The declared client type.
     pub kind: DeviceKind,
     /// The device id. Nil if missing or invalid.
@@ -51,7 +51,7 @@ pub struct Registration {
     /// A phone's target desktop.
     pub target: Option<DeviceId>,
     /// The token of the session to resume.
-    pub resume_token: Option<String>,
+    pub(crate) resume_token: Option<String>,
 }
 
 impl Registration {
@@ -74,7 +74,7 @@ pub(super) fn listen_only_device_id(device: DeviceId, credential: CredentialId) 
 
 /// A validated, authorized HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AccountRequest {
+pub(crate) struct AccountRequest {
     /// The connection.
     pub at: Address,
     /// The account.
@@ -85,7 +85,7 @@ pub struct AccountRequest {
 
 /// An owner's command to a connection.
 #[derive(Debug)]
-pub enum SocketCommand {
+pub(crate) enum SocketCommand {
     /// Completes the registration and sends these frames.
     Registered(Vec<Vec<u8>>),
     /// Refuses the registration.
@@ -103,7 +103,7 @@ pub enum SocketCommand {
 impl SocketCommand {
     /// Returns the bytes that count against queue limits.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         match self {
             Self::Text(text) => text.len(),
             Self::Update(update) => update.text().len(),
@@ -114,7 +114,7 @@ impl SocketCommand {
 
 /// An inter-core message of the device relay.
 #[derive(Debug)]
-pub enum DeviceMail {
+pub(crate) enum DeviceMail {
     /// Core → owner: a device wants to register.
     Register(Box<Registration>),
     /// Core → owner: a registered device's frame.
@@ -177,7 +177,7 @@ impl Mail for DeviceMail {
 
 /// An owner's output, which waits in a core's queue until it is delivered to that core's connections.
 #[derive(Debug)]
-pub enum DeviceOutput {
+pub(crate) enum DeviceOutput {
     /// A command for one connection.
     Command(ConnId, SocketCommand),
     /// A frame for the account's registered connections, except the given one.

@@ -10,27 +10,27 @@ use super::error::{CallError, RegistrationError};
 use super::frame::{CallId, FrameError, FrameRejection};
 
 /// The reply to a heartbeat.
-pub const PONG: &[u8] = b"{\"type\":\"pong\"}";
+pub(crate) const PONG: &[u8] = b"{\"type\":\"pong\"}";
 
 /// The reply to a successful registration.
 #[derive(Debug, Clone, Copy)]
-pub struct Registered<'a> {
+pub(crate) struct Registered<'a> {
     /// The resume session's id.
     pub session: Uuid,
     /// The new resume token, or `None` if the device resumed.
-    pub resume_token: Option<&'a str>,
+    pub(crate) resume_token: Option<&'a str>,
     /// When the session expires if unused, in milliseconds since 1970.
     pub expires_at_ms: u64,
     /// The relay process's id.
-    pub instance: Uuid,
+    pub(crate) instance: Uuid,
     /// How many times the device has registered with this process.
-    pub generation: u64,
+    pub(crate) generation: u64,
 }
 
 impl Registered<'_> {
     /// Encodes a `registered` or `resumed` frame.
     #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut frame = ObjectWriter::with_capacity(256);
         frame.string("type", if self.resume_token.is_some() { "registered" } else { "resumed" });
         frame.string("sessionId", &self.session.to_string());
@@ -55,13 +55,13 @@ fn encode_error((code, message): (&str, &str), id: Option<&CallId>) -> Vec<u8> {
 
 /// Encodes the error for a refused registration.
 #[must_use]
-pub fn registration_error(error: RegistrationError) -> Vec<u8> {
+pub(crate) fn registration_error(error: RegistrationError) -> Vec<u8> {
     encode_error(error.code_and_message(), None)
 }
 
 /// Encodes the error for a rejected frame.
 #[must_use]
-pub fn frame_error(refused: &FrameError) -> Vec<u8> {
+pub(crate) fn frame_error(refused: &FrameError) -> Vec<u8> {
     encode_error(refused.code.code_and_message(), refused.id.as_ref())
 }
 
@@ -78,7 +78,7 @@ pub(super) fn encode_frame_rejection(rejection: &FrameRejection) -> Vec<u8> {
 
 /// Encodes the reply to a call that the relay fails.
 #[must_use]
-pub fn call_error(id: &CallId, reason: CallError) -> Vec<u8> {
+pub(crate) fn call_error(id: &CallId, reason: CallError) -> Vec<u8> {
     let (code, message, retryable) = reason.error_details();
     let mut error = ObjectWriter::with_capacity(80);
     error.raw("code", code.to_string().as_bytes());
@@ -103,7 +103,7 @@ fn encode_event(kind: &str, payload: ObjectWriter) -> Vec<u8> {
 
 /// Encodes `device-status`, which reports a desktop's presence.
 #[must_use]
-pub fn device_status(device: DeviceId, presence: Presence, instance: Uuid) -> Vec<u8> {
+pub(crate) fn device_status(device: DeviceId, presence: Presence, instance: Uuid) -> Vec<u8> {
     let (status, reason) = match presence {
         Presence::Offline => ("disconnected", Some("reconnect_timeout")),
         there => (there.as_str(), None),
@@ -118,7 +118,7 @@ pub fn device_status(device: DeviceId, presence: Presence, instance: Uuid) -> Ve
 
 /// Encodes `device-unlinked`, which reports a deleted device.
 #[must_use]
-pub fn device_unlinked(device: DeviceId) -> Vec<u8> {
+pub(crate) fn device_unlinked(device: DeviceId) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(64);
     payload.string("deviceId", &device.to_string());
     encode_event("device-unlinked", payload)
@@ -126,25 +126,25 @@ pub fn device_unlinked(device: DeviceId) -> Vec<u8> {
 
 /// The lease state of a session, as sent to its desktop.
 #[derive(Debug, Clone, Copy)]
-pub struct InterestState<'a> {
+pub(crate) struct InterestState<'a> {
     /// The base session.
     pub session: &'a str,
     /// Whether any phone has a lease.
-    pub is_active: bool,
+    pub(crate) is_active: bool,
     /// When the last lease expires, in milliseconds since 1970.
     pub expires_at_ms: u64,
     /// The id that updates must include.
-    pub authorization: &'a str,
+    pub(crate) authorization: &'a str,
     /// Increases with each lease state of the account.
-    pub revision: u64,
+    pub(crate) revision: u64,
     /// The relay process's id.
-    pub instance: Uuid,
+    pub(crate) instance: Uuid,
 }
 
 impl InterestState<'_> {
     /// Encodes `chat:timeline-interest-updated`.
     #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut payload = ObjectWriter::with_capacity(256 + self.session.len());
         payload.string("appSessionId", self.session);
         payload.raw("active", if self.is_active { b"true" } else { b"false" });

@@ -10,22 +10,22 @@
 //!
 //! This file implements [`Protocol`] and passes each message to its component.
 
-pub mod api;
-pub mod context;
-pub mod error;
-pub mod frame;
-pub mod handshake;
-pub mod mail;
-pub mod message;
-pub mod owner;
-pub mod pending_queries;
+pub(crate) mod api;
+pub(crate) mod context;
+pub(crate) mod error;
+pub(crate) mod frame;
+pub(crate) mod handshake;
+pub(crate) mod mail;
+pub(crate) mod message;
+pub(crate) mod owner;
+pub(crate) mod pending_queries;
 mod refusal_log;
-pub mod secrets;
-pub mod shared;
+pub(crate) mod secrets;
+pub(crate) mod shared;
 #[cfg(test)]
 mod simulation;
-pub mod sockets;
-pub mod update_queue;
+pub(crate) mod sockets;
+pub(crate) mod update_queue;
 mod websocket_input;
 
 use std::borrow::Cow;
@@ -98,7 +98,7 @@ fn jwt_login_query(principal: &Principal) -> Option<AccountQuery> {
 
 /// The device relay of one core.
 #[derive(Debug)]
-pub struct Devices {
+pub(crate) struct Devices {
     core: CoreId,
     shared: Arc<DevicesShared>,
     sockets: Sockets,
@@ -125,13 +125,13 @@ pub struct Devices {
 impl Devices {
     /// Creates the device relay of `core`.
     #[must_use]
-    pub fn new(core: CoreId, shared: Arc<DevicesShared>, accounts: AccountsHandle) -> Self {
+    pub(crate) fn new(core: CoreId, shared: Arc<DevicesShared>, accounts: AccountsHandle) -> Self {
         let limits = &shared.limits;
         Self {
             core,
             sockets: Sockets::new(core, Arc::clone(&shared)),
             owner: AccountOwner::default(),
-            queries: PendingQueries::new(core, accounts, limits.validation_time),
+            queries: PendingQueries::new(core, accounts, limits.query_timeout),
             bodies: ConnMap::default(),
             requests: BTreeSet::new(),
             large_frames: VecDeque::new(),

@@ -19,7 +19,7 @@ use super::owner::unsaved_changes::ChangeTicket;
 
 /// The purpose of a database query.
 #[derive(Debug)]
-pub enum PendingQuery {
+pub(crate) enum PendingQuery {
     /// Authenticates a WebSocket upgrade.
     Upgrade(ConnId),
     /// Authenticates an HTTP request.
@@ -38,7 +38,7 @@ pub enum PendingQuery {
 
 /// A core's pending database queries.
 #[derive(Debug)]
-pub struct PendingQueries {
+pub(crate) struct PendingQueries {
     core: CoreId,
     handle: AccountsHandle,
     time: Duration,
@@ -52,7 +52,7 @@ pub struct PendingQueries {
 impl PendingQueries {
     /// Creates an empty set. Queries time out after `time`.
     #[must_use]
-    pub fn new(core: CoreId, handle: AccountsHandle, time: Duration) -> Self {
+    pub(crate) fn new(core: CoreId, handle: AccountsHandle, time: Duration) -> Self {
         Self { core, handle, time, in_flight: BTreeMap::new(), next: 0, failed: VecDeque::new() }
     }
 
@@ -61,7 +61,7 @@ impl PendingQueries {
     }
 
     /// Sends a query. Even a refusal is reported later, not during this call.
-    pub fn submit(&mut self, now: Now, pending: PendingQuery, query: AccountQuery) {
+    pub(crate) fn submit(&mut self, now: Now, pending: PendingQuery, query: AccountQuery) {
         let pool = match (&pending, query.without_credential()) {
             (PendingQuery::RequestLogin(_, request), _) if request.lists_devices() => SlotPool::DeviceLists,
             (_, AccountQuery::Devices(_)) => SlotPool::DeviceLists,
@@ -77,12 +77,12 @@ impl PendingQueries {
     }
 
     /// Removes a pending query and returns its purpose.
-    pub fn take_pending(&mut self, token: u64) -> Option<PendingQuery> {
+    pub(crate) fn take_pending(&mut self, token: u64) -> Option<PendingQuery> {
         self.in_flight.remove(&token).map(|(_, pending)| pending)
     }
 
     /// Returns the next query that has failed or timed out, with its error.
-    pub fn next_failed(&mut self, now: Now) -> Option<(PendingQuery, AccountQueryResult)> {
+    pub(crate) fn next_failed(&mut self, now: Now) -> Option<(PendingQuery, AccountQueryResult)> {
         let failed = self.failed.pop_front().or_else(|| self.next_timed_out(now))?;
         Some((failed, AccountQueryResult::Failed(AccountQueryError::Unreachable)))
     }
@@ -105,24 +105,24 @@ impl PendingQueries {
 
     /// Returns when the next query times out.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<Deadline> {
+    pub(crate) fn next_deadline(&self) -> Option<Deadline> {
         self.in_flight.values().find_map(|(until, _)| *until)
     }
 
     /// Returns whether refused or abandoned queries are still to be reported.
     #[must_use]
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         !self.failed.is_empty()
     }
 
     /// Returns whether no queries are pending.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && self.failed.is_empty()
     }
 
     /// Fails all pending queries.
-    pub fn fail_all(&mut self) {
+    pub(crate) fn fail_all(&mut self) {
         let in_flight = std::mem::take(&mut self.in_flight);
         self.failed.extend(in_flight.into_values().map(|(_, pending)| pending));
     }

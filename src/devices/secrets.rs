@@ -6,7 +6,7 @@ use uuid::{Builder, Uuid};
 
 /// The system's random source, or a seeded counter in simulations.
 #[derive(Debug, Default)]
-pub struct Secrets {
+pub(crate) struct Secrets {
     #[cfg(test)]
     seed: Option<std::sync::atomic::AtomicU64>,
 }
@@ -14,13 +14,13 @@ pub struct Secrets {
 impl Secrets {
     /// Creates a deterministic source.
     #[cfg(test)]
-    pub fn seeded(seed: u64) -> Self {
+    pub(crate) fn seeded(seed: u64) -> Self {
         Self { seed: Some(seed.into()) }
     }
 
     /// Returns `BYTES` random bytes.
     #[must_use]
-    pub fn random_bytes<const BYTES: usize>(&self) -> [u8; BYTES] {
+    pub(crate) fn random_bytes<const BYTES: usize>(&self) -> [u8; BYTES] {
         let mut bytes = [0; BYTES];
         #[cfg(test)]
         if let Some(seed) = &self.seed {
@@ -35,13 +35,13 @@ impl Secrets {
 
     /// Returns 32 random bytes in base64url.
     #[must_use]
-    pub fn token(&self) -> String {
+    pub(crate) fn token(&self) -> String {
         URL_SAFE_NO_PAD.encode(self.random_bytes::<32>())
     }
 
     /// Returns a random UUID.
     #[must_use]
-    pub fn uuid(&self) -> Uuid {
+    pub(crate) fn uuid(&self) -> Uuid {
         Builder::from_random_bytes(self.random_bytes()).into_uuid()
     }
 }

@@ -18,7 +18,7 @@ use super::update_queue::QueuedByteCounter;
 
 /// The device relay's process-wide settings and counters.
 #[derive(Debug)]
-pub struct DevicesShared {
+pub(crate) struct DevicesShared {
     /// The configured limits.
     pub limits: DeviceLimits,
     /// The metrics of all cores.
@@ -26,13 +26,13 @@ pub struct DevicesShared {
     /// Maps accounts to owner cores.
     pub owners: Owners,
     /// The `relayInstanceId` of this process.
-    pub instance: Uuid,
+    pub(crate) instance: Uuid,
     /// The push queue, if push is enabled.
     pub push: Option<PushHandle>,
     /// The random source.
-    pub secrets: Secrets,
+    pub(crate) secrets: Secrets,
     /// The total size of the updates queued for phones.
-    pub waiting_bytes: QueuedByteCounter,
+    pub(crate) waiting_bytes: QueuedByteCounter,
     pub(super) refusals: RefusalLog,
     /// Hash keys for route tags.
     tag_keys: (u64, u64),
@@ -41,7 +41,7 @@ pub struct DevicesShared {
 impl DevicesShared {
     /// Creates the state for `cores` cores.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         limits: DeviceLimits,
         cores: usize,
         metrics: Metrics,
@@ -69,14 +69,14 @@ impl DevicesShared {
     /// Returns whether a phone's queue may grow to `bytes`. Above `event_bytes` it may grow only while total usage is
     /// within half the limit, so that stalled phones leave space for others.
     #[must_use]
-    pub fn has_queue_capacity(&self, bytes: usize) -> bool {
+    pub(crate) fn has_queue_capacity(&self, bytes: usize) -> bool {
         let share = if bytes > self.limits.event_bytes { 2 } else { 1 };
         self.waiting_bytes.get() <= self.limits.waiting_bytes_max / share
     }
 
     /// Returns a phone's route tag, a keyed hash that is stable within this process.
     #[must_use]
-    pub fn route_tag(&self, user: UserId, phone: DeviceId) -> RouteTag {
+    pub(crate) fn route_tag(&self, user: UserId, phone: DeviceId) -> RouteTag {
         let mut hasher = SipHasher13::new_with_keys(self.tag_keys.0, self.tag_keys.1);
         hasher.write(user.0.as_bytes());
         hasher.write(phone.0.as_bytes());

@@ -75,7 +75,7 @@ struct RegisteredSocket {
 
 /// A core's device connections.
 #[derive(Debug)]
-pub struct Sockets {
+pub(crate) struct Sockets {
     stages: ConnMap<DeviceStage>,
     members: BTreeSet<(UserId, ConnId)>,
     rules: Arc<WebSocketRules>,
@@ -88,7 +88,7 @@ pub struct Sockets {
 impl Sockets {
     /// Creates an empty set.
     #[must_use]
-    pub fn new(core: CoreId, shared: Arc<DevicesShared>) -> Self {
+    pub(crate) fn new(core: CoreId, shared: Arc<DevicesShared>) -> Self {
         let number = |count| u32::try_from(count).unwrap_or(u32::MAX);
         let limits = &shared.limits;
         Self {
@@ -102,19 +102,19 @@ impl Sockets {
     }
 
     /// Records an upgrade whose caller is being looked up.
-    pub fn begin_upgrade(&mut self, conn: ConnId, headers: ClientHeaders, accept: [u8; 28]) {
+    pub(crate) fn begin_upgrade(&mut self, conn: ConnId, headers: ClientHeaders, accept: [u8; 28]) {
         self.stages.insert(conn, DeviceStage::Upgrading(headers, accept));
     }
 
     /// Returns the pending upgrades.
     #[must_use]
-    pub fn pending_upgrades(&self) -> Vec<ConnId> {
+    pub(crate) fn pending_upgrades(&self) -> Vec<ConnId> {
         let upgrading = self.stages.iter().filter(|(_, stage)| matches!(stage, DeviceStage::Upgrading(..)));
         upgrading.map(|(conn, _)| conn).collect()
     }
 
     /// Completes an upgrade and starts the registration timeout.
-    pub fn open(&mut self, out: &mut dyn Outbox, conn: ConnId, caller: Caller) {
+    pub(crate) fn open(&mut self, out: &mut dyn Outbox, conn: ConnId, caller: Caller) {
         let Some(stage) = self.stages.get_mut(conn) else { return };
         let DeviceStage::Upgrading(headers, accept) = *stage else { return };
         *stage = DeviceStage::Open(headers, caller);
@@ -123,7 +123,7 @@ impl Sockets {
     }
 
     /// Removes a pending upgrade whose credential is invalid. Ignores connections in other stages.
-    pub fn refuse_upgrade(&mut self, conn: ConnId) {
+    pub(crate) fn refuse_upgrade(&mut self, conn: ConnId) {
         if matches!(self.stages.get(conn), Some(DeviceStage::Upgrading(..))) {
             self.stages.remove(conn);
         }
@@ -131,7 +131,7 @@ impl Sockets {
 
     /// Returns the headers and caller of a connection that has not sent its first frame.
     #[must_use]
-    pub fn headers_and_caller_if_unregistered(&self, conn: ConnId) -> Option<(ClientHeaders, Caller)> {
+    pub(crate) fn headers_and_caller_if_unregistered(&self, conn: ConnId) -> Option<(ClientHeaders, Caller)> {
         match self.stages.get(conn) {
             Some(DeviceStage::Open(headers, caller)) => Some((*headers, *caller)),
             _ => None,
@@ -139,19 +139,19 @@ impl Sockets {
     }
 
     /// Marks a connection as registering, and cancels its registration timeout.
-    pub fn register(&mut self, out: &mut dyn Outbox, conn: ConnId, sender: Sender) {
+    pub(crate) fn register(&mut self, out: &mut dyn Outbox, conn: ConnId, sender: Sender) {
         out.disarm(conn);
         self.stages.insert(conn, DeviceStage::Registering(sender));
     }
 
     /// Returns whether any registration is undecided.
     #[must_use]
-    pub fn is_registering(&self) -> bool {
+    pub(crate) fn is_registering(&self) -> bool {
         self.stages.iter().any(|(_, stage)| matches!(stage, DeviceStage::Registering(..)))
     }
 
     /// Logs and sends a registration error, and closes the connection.
-    pub fn reject_registration(&self, out: &mut dyn Outbox, conn: ConnId, error: RegistrationError) {
+    pub(crate) fn reject_registration(&self, out: &mut dyn Outbox, conn: ConnId, error: RegistrationError) {
         let (account, device) = match self.stages.get(conn) {
             // A listen-only connection has a private id, which would mean nothing to an operator.
             Some(DeviceStage::Registering(sender)) => (Some(sender.user), sender.may_send.then_some(sender.device)),
@@ -166,7 +166,7 @@ impl Sockets {
 
     /// Applies the rate limit to a registered device's frame, and returns the sender. `None` means that the frame is
     /// dropped; a dropped call may have received an error reply.
-    pub fn apply_rate_limit(
+    pub(crate) fn apply_rate_limit(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
@@ -190,7 +190,7 @@ impl Sockets {
 
     /// Returns the identity of a registered connection.
     #[must_use]
-    pub fn sender(&self, conn: ConnId) -> Option<Sender> {
+    pub(crate) fn sender(&self, conn: ConnId) -> Option<Sender> {
         match self.stages.get(conn) {
             Some(DeviceStage::Registered(socket)) => Some(socket.sender),
             _ => None,
@@ -204,14 +204,14 @@ impl Sockets {
     }
 
     /// Holds a frame under backpressure.
-    pub fn hold(&mut self, conn: ConnId, frame: ParsedFrame) {
+    pub(crate) fn hold(&mut self, conn: ConnId, frame: ParsedFrame) {
         if let Some(DeviceStage::Registered(socket)) = self.stages.get_mut(conn) {
             socket.held = Some(frame);
         }
     }
 
     /// Takes the held frame, if any.
-    pub fn take_held(&mut self, conn: ConnId) -> Option<ParsedFrame> {
+    pub(crate) fn take_held(&mut self, conn: ConnId) -> Option<ParsedFrame> {
         match self.stages.get_mut(conn) {
             Some(DeviceStage::Registered(socket)) => socket.held.take(),
             _ => None,
@@ -219,7 +219,7 @@ impl Sockets {
     }
 
     /// Applies an owner's command to a connection.
-    pub fn apply_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: SocketCommand) {
+    pub(crate) fn apply_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: SocketCommand) {
         match command {
             SocketCommand::Registered(texts) => {
                 // If the connection has closed meanwhile, the owner receives `Leave`.
@@ -270,7 +270,7 @@ impl Sockets {
     }
 
     /// Broadcasts a frame to an account's connections, skipping `except`. Returns the number of recipients.
-    pub fn broadcast(&self, out: &mut dyn Outbox, user: UserId, except: Option<ConnId>, text: &[u8]) -> usize {
+    pub(crate) fn broadcast(&self, out: &mut dyn Outbox, user: UserId, except: Option<ConnId>, text: &[u8]) -> usize {
         let [first, last] = CONN_ID_RANGE.map(|conn| (user, conn));
         let members = self.members.range(first..=last).map(|(_, conn)| *conn);
         let mut run = None;
@@ -292,12 +292,12 @@ impl Sockets {
     }
 
     /// Sends a reply that does not involve the owner.
-    pub fn send_reply(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8]) {
+    pub(crate) fn send_reply(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8]) {
         self.send_or_close_if_full(out, conn, text, 0);
     }
 
     /// Closes a connection.
-    pub fn close(&self, out: &mut dyn Outbox, conn: ConnId, why: DeviceClose) {
+    pub(crate) fn close(&self, out: &mut dyn Outbox, conn: ConnId, why: DeviceClose) {
         let (code, reason) = why.code_and_reason();
         let close = WebSocketClose { code, reason };
         match why.forced_disconnect_outcome() {
@@ -307,7 +307,7 @@ impl Sockets {
     }
 
     /// Handles a connection's timer: the registration timeout, or a phone's next update.
-    pub fn on_alarm(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+    pub(crate) fn on_alarm(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         match self.stages.get_mut(conn) {
             Some(DeviceStage::Open(..)) => self.reject_registration(out, conn, RegistrationError::Required),
             Some(DeviceStage::Registered(_)) => self.flush(out, conn),
@@ -338,7 +338,7 @@ impl Sockets {
     }
 
     /// Removes a closing connection. Returns its sender and held frame, if the owner must be notified.
-    pub fn remove(&mut self, conn: ConnId) -> Option<(Sender, Option<ParsedFrame>)> {
+    pub(crate) fn remove(&mut self, conn: ConnId) -> Option<(Sender, Option<ParsedFrame>)> {
         match self.stages.remove(conn)? {
             DeviceStage::Registering(sender) => Some((sender, None)),
             DeviceStage::Registered(socket) => {
@@ -351,7 +351,7 @@ impl Sockets {
     }
 
     /// Closes all connections at shutdown.
-    pub fn close_all(&self, out: &mut dyn Outbox) {
+    pub(crate) fn close_all(&self, out: &mut dyn Outbox) {
         self.stages.iter().for_each(|(conn, _)| self.close(out, conn, DeviceClose::Draining));
     }
 

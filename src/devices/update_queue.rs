@@ -21,19 +21,19 @@ use super::frame::event::UpdateMetadata;
 
 /// A shared counter of the bytes of updates in flight or queued. An update counts once, however many phones it is for.
 #[derive(Debug, Clone, Default)]
-pub struct QueuedByteCounter(Arc<AtomicUsize>);
+pub(crate) struct QueuedByteCounter(Arc<AtomicUsize>);
 
 impl QueuedByteCounter {
     /// Returns the current count.
     #[must_use]
-    pub fn get(&self) -> usize {
+    pub(crate) fn get(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// A session update to send to phones.
 #[derive(Debug)]
-pub struct TimelineUpdate {
+pub(crate) struct TimelineUpdate {
     counted: QueuedByteCounter,
     /// The account's part of `counted`.
     account_bytes: Option<QueuedByteCounter>,
@@ -47,7 +47,7 @@ pub struct TimelineUpdate {
 impl TimelineUpdate {
     /// Creates an update, which counts in `counted` until it is dropped.
     #[must_use]
-    pub fn new(head: UpdateMetadata, text: Vec<u8>, counted: QueuedByteCounter) -> Self {
+    pub(crate) fn new(head: UpdateMetadata, text: Vec<u8>, counted: QueuedByteCounter) -> Self {
         let UpdateMetadata { session, thread, order, snapshot, .. } = head;
         counted.0.fetch_add(text.len(), Ordering::Relaxed);
         Self { counted, account_bytes: None, session, thread, order, snapshot, text }
@@ -62,7 +62,7 @@ impl TimelineUpdate {
 
     /// Returns the frame's text.
     #[must_use]
-    pub fn text(&self) -> &[u8] {
+    pub(crate) fn text(&self) -> &[u8] {
         &self.text
     }
 
@@ -85,11 +85,11 @@ impl Drop for TimelineUpdate {
 
 /// The error for two updates with the same revision but different snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Conflict;
+pub(crate) struct Conflict;
 
 /// A phone's update queue.
 #[derive(Debug, Default)]
-pub struct Timeline {
+pub(crate) struct Timeline {
     /// The leased session and the lease's expiry.
     lease: Option<(Box<str>, Deadline)>,
     /// In sending order.
@@ -102,7 +102,7 @@ pub struct Timeline {
 
 impl Timeline {
     /// Sets or ends the lease. A change of session empties the queue.
-    pub fn set_lease(&mut self, lease: Option<(Box<str>, Deadline)>) {
+    pub(crate) fn set_lease(&mut self, lease: Option<(Box<str>, Deadline)>) {
         if self.lease.as_ref().map(|(session, _)| session) != lease.as_ref().map(|(session, _)| session) {
             self.clear();
         }
@@ -120,7 +120,7 @@ impl Timeline {
 
     /// Returns the queue's size in bytes with `update` added, or 0 if `update` replaces another.
     #[must_use]
-    pub fn bytes_with(&self, update: &TimelineUpdate) -> usize {
+    pub(crate) fn bytes_with(&self, update: &TimelineUpdate) -> usize {
         let others = self.waiting.iter().map(|waiting| waiting.text.len()).sum::<usize>();
         let replaces = self.waiting.iter().any(|waiting| waiting.is_same_thread(update));
         if replaces { 0 } else { others + update.text.len() }
@@ -128,7 +128,7 @@ impl Timeline {
 
     /// Returns when to call [`Timeline::next`].
     #[must_use]
-    pub const fn next_deadline(&self) -> Option<Deadline> {
+    pub(crate) const fn next_deadline(&self) -> Option<Deadline> {
         self.due
     }
 
@@ -186,7 +186,7 @@ impl Timeline {
 
     /// Removes the next update if it is due and has at most `capacity` bytes. A larger one stays queued and can still
     /// be replaced. Empties the queue if the lease has expired.
-    pub fn next(&mut self, now: Now, capacity: usize, limits: &DeviceLimits) -> Option<Arc<TimelineUpdate>> {
+    pub(crate) fn next(&mut self, now: Now, capacity: usize, limits: &DeviceLimits) -> Option<Arc<TimelineUpdate>> {
         self.due.filter(|due| due.is_due(now))?;
         if self.lease.as_ref().is_none_or(|(_, until)| until.is_due(now)) {
             self.clear();

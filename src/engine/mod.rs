@@ -61,7 +61,7 @@ mod mailbox;
 mod poll_token;
 mod process_state;
 mod receive_buffer;
-pub mod service;
+pub(crate) mod service;
 mod socket;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -81,12 +81,12 @@ use ::mio::net::{TcpListener, TcpStream};
 use ::mio::{Poll, Waker};
 use crossbeam_channel::unbounded;
 
-pub use self::core::drain::Outcome;
+pub(crate) use self::core::drain::Outcome;
 pub(crate) use self::listener::listen_unix;
 pub(crate) use clock::EngineClock;
-pub use mailbox::external_sender::Poster;
+pub(crate) use mailbox::external_sender::Poster;
 pub(crate) use thread::ThreadGroup;
-pub use thread::spawn;
+pub(crate) use thread::spawn;
 
 use self::clock::Clock;
 use self::connection_handover::Handover;
@@ -145,7 +145,7 @@ impl EngineHandle {
     }
 
     /// Makes every core call [`Service::on_reload`] in its next iteration.
-    pub fn reload(&self) {
+    pub(crate) fn reload(&self) {
         self.0.control.reloads.fetch_add(1, Ordering::Release);
         self.0.inboxes.iter().for_each(Inbox::wake_if_sleeping);
     }
@@ -157,12 +157,12 @@ impl EngineHandle {
 
     /// Returns whether a graceful shutdown has been requested.
     #[must_use]
-    pub fn is_draining(&self) -> bool {
+    pub(crate) fn is_draining(&self) -> bool {
         self.0.control.drain.load(Ordering::Acquire)
     }
 
     /// Closes the listeners. Open connections are still served.
-    pub fn close_port(&self) {
+    pub(crate) fn close_port(&self) {
         self.0.control.close_port.store(true, Ordering::Release);
         self.0.inboxes.iter().for_each(Inbox::force_wake);
     }
@@ -192,7 +192,7 @@ impl EngineHandle {
     }
 
     /// Makes a core run another event-loop iteration. Returns false if the core does not exist or has exited.
-    pub fn wake_core(&self, core: CoreId) -> bool {
+    pub(crate) fn wake_core(&self, core: CoreId) -> bool {
         let inbox = self.0.inboxes.get(usize::from(core.0)).filter(|inbox| !inbox.has_ended());
         inbox.inspect(|inbox| inbox.force_wake()).is_some()
     }
@@ -272,7 +272,7 @@ impl<M: Mail> BoundEngine<M> {
     ///
     /// # Errors
     /// io_uring is unavailable or forbidden. The cores then use `send`.
-    pub fn use_io_uring(&mut self) -> Result<(), Error> {
+    pub(crate) fn use_io_uring(&mut self) -> Result<(), Error> {
         self.rings = self.core_io.iter().map(|_| SendRing::new()).collect::<Result<_, _>>()?;
         Ok(())
     }
@@ -316,7 +316,7 @@ impl<M: Mail> BoundEngine<M> {
 
     /// Returns a sender of messages to the cores, for other threads. Messages sent before the start are queued.
     #[must_use]
-    pub fn poster(&self) -> Poster<M> {
+    pub(crate) fn poster(&self) -> Poster<M> {
         self.poster.clone()
     }
 

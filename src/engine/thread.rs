@@ -20,7 +20,7 @@ thread_local! {
 ///
 /// # Errors
 /// The system is out of memory or at its limit on threads.
-pub fn spawn<T: Send + 'static>(
+pub(crate) fn spawn<T: Send + 'static>(
     name: impl Into<String>,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {

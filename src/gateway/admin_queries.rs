@@ -29,7 +29,7 @@ const ENTRY_COST: usize = 8;
 const NAMES_PER_COST: usize = 8;
 
 /// An admin query to one core.
-pub struct AdminQuery {
+pub(crate) struct AdminQuery {
     /// The subject of the query.
     pub subject: QuerySubject,
     /// Receives the result, on the core's thread.
@@ -38,7 +38,7 @@ pub struct AdminQuery {
 
 /// The subject of an admin query.
 #[derive(Debug, Clone)]
-pub enum QuerySubject {
+pub(crate) enum QuerySubject {
     /// Lists connections.
     Connections {
         /// The filter.
@@ -79,20 +79,20 @@ pub enum QuerySubject {
 
 /// A connection filter. The default matches all connections.
 #[derive(Debug, Clone, Default)]
-pub struct ConnectionFilter {
+pub(crate) struct ConnectionFilter {
     /// Selects one connection.
-    pub only: Option<ConnId>,
+    pub(crate) only: Option<ConnId>,
     /// Selects one kind of connection.
     pub kind: Option<ConnectionKind>,
     /// The sort key. Connections for which it is zero are excluded.
-    pub sort_key: Option<ConnectionSortKey>,
+    pub(crate) sort_key: Option<ConnectionSortKey>,
     /// Text to search for, such as an address, an agent or a session name.
     pub text: Option<String>,
 }
 
 /// A sort key for connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConnectionSortKey {
+pub(crate) enum ConnectionSortKey {
     /// Bytes in the write queue.
     Queue,
     /// How long the write queue has been continuously non-empty.
@@ -106,18 +106,18 @@ pub enum ConnectionSortKey {
 
 /// A core's result for an [`AdminQuery`].
 #[derive(Debug, Default)]
-pub struct QueryResult {
+pub(crate) struct QueryResult {
     /// Connections in slot order, or sessions or disconnects with the newest first.
-    pub rows: Vec<QueryRow>,
+    pub(crate) rows: Vec<QueryRow>,
     /// The slot at which to continue, if there may be more rows.
     pub next: Option<u32>,
 }
 
 /// One connection, session or disconnect in a [`QueryResult`].
 #[derive(Debug)]
-pub struct QueryRow {
+pub(crate) struct QueryRow {
     /// The key for merging the cores' rows, highest first: the [`ConnectionSortKey`], or the recency of the write or disconnect.
-    pub rank: u64,
+    pub(crate) rank: u64,
     /// The row as a JSON object.
     pub json: Vec<u8>,
 }

@@ -12,11 +12,11 @@ use crate::wire::json::ObjectWriter;
 
 /// Fills an unused slot of [`Protocols`](super::Protocols).
 #[derive(Debug, Clone, Copy, Default)]
-pub struct DisabledProtocol;
+pub(crate) struct DisabledProtocol;
 
 /// The uninhabited message type of [`DisabledProtocol`].
 #[derive(Debug)]
-pub enum NoMail {}
+pub(crate) enum NoMail {}
 
 impl Mail for NoMail {
     fn weight(&self) -> usize {

@@ -11,19 +11,19 @@ type LiveValues = (Arc<GatewayConfig>, Arc<Limits>, TokenVersion);
 
 /// The current access rules and limits, shared by all cores.
 #[derive(Debug)]
-pub struct LiveSettings {
+pub(crate) struct LiveSettings {
     values: Mutex<LiveValues>,
 }
 
 impl LiveSettings {
     /// Creates the settings with their values at startup.
     #[must_use]
-    pub fn new(config: GatewayConfig, limits: Limits) -> Self {
+    pub(crate) fn new(config: GatewayConfig, limits: Limits) -> Self {
         Self { values: Mutex::new((Arc::new(config), Arc::new(limits), 0)) }
     }
 
     /// Replaces the settings. The caller must then tell the cores to reload.
-    pub fn replace(&self, config: GatewayConfig, limits: Limits) {
+    pub(crate) fn replace(&self, config: GatewayConfig, limits: Limits) {
         let mut values = lock(&self.values);
         let (previous, _, version) = &*values;
         let version = version + TokenVersion::from(!config.access.has_same_token(&previous.access));

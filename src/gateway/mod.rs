@@ -11,7 +11,7 @@
 //! For each connection, the gateway remembers which protocol serves it and which token it used
 //! (`client_guard/mod.rs`, `shared_token_users.rs`).
 
-pub mod admin_queries;
+pub(crate) mod admin_queries;
 pub(crate) mod client_guard;
 mod cors;
 mod cross_origin;
@@ -53,9 +53,9 @@ use crate::wire::http1::response_value::{Fields, json_response};
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
-pub use disabled_protocol::{DisabledProtocol, NoMail};
-pub use live_settings::LiveSettings;
-pub use protocol_dispatch::{OneOf, Protocols};
+pub(crate) use disabled_protocol::{DisabledProtocol, NoMail};
+pub(crate) use live_settings::LiveSettings;
+pub(crate) use protocol_dispatch::{OneOf, Protocols};
 
 use admin_queries::{AdminQuery, Inspectable};
 use client_guard::ClientGuard;
@@ -70,22 +70,22 @@ const PRINCIPAL_DIGEST_HEADER: &str = "aep-principal-digest";
 
 /// The gateway settings that all cores share.
 #[derive(Debug)]
-pub struct GatewayConfig {
+pub(crate) struct GatewayConfig {
     /// The token, and the access that it grants.
-    pub access: Access,
+    pub(crate) access: Access,
     /// The browser origins that are allowed.
-    pub origins: Origins,
+    pub(crate) origins: Origins,
     /// The allowed hosts, or `None` to allow all.
     pub hosts: Option<Hosts>,
     /// The source for `/metrics`, or `None` to disable that path.
-    pub exposition: Option<Metrics>,
+    pub(crate) exposition: Option<Metrics>,
     /// Whether to serve the watch page.
     pub page: bool,
 }
 
 /// One core's HTTP router and its protocols.
 #[derive(Debug)]
-pub struct Gateway<A, B, C> {
+pub(crate) struct Gateway<A, B, C> {
     live: Arc<LiveSettings>,
     config: Arc<GatewayConfig>,
     cors: Cors,
@@ -119,7 +119,7 @@ type HandlerOf<A, B, C> = Handler<EndpointOf<A, B, C>>;
 impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     /// Creates a core's gateway.
     #[must_use]
-    pub fn new(live: Arc<LiveSettings>, protocols: Protocols<A, B, C>) -> Self {
+    pub(crate) fn new(live: Arc<LiveSettings>, protocols: Protocols<A, B, C>) -> Self {
         let (config, _, token_version) = live.current();
         let shared_token_users = SharedTokenUsers::new(token_version);
         let cors = Cors::new(config.origins.clone());
@@ -143,7 +143,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
 
     /// Makes the gateway answer the admin listener's queries.
     #[must_use]
-    pub fn with_admin_queries(self, queries: Option<Receiver<AdminQuery>>) -> Self {
+    pub(crate) fn with_admin_queries(self, queries: Option<Receiver<AdminQuery>>) -> Self {
         Self { queries, ..self }
     }
 

@@ -24,7 +24,7 @@ use super::admin_queries::Inspectable;
 
 /// A value, such as a message or an endpoint, of one of the three protocols.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OneOf<A, B, C> {
+pub(crate) enum OneOf<A, B, C> {
     /// A value of the first protocol.
     First(A),
     /// A value of the second protocol.
@@ -69,7 +69,7 @@ pub(super) struct MovedProtocol(ProtocolSlot, MovedState);
 
 /// The protocols of one core.
 #[derive(Debug)]
-pub struct Protocols<A, B, C> {
+pub(crate) struct Protocols<A, B, C> {
     first: A,
     second: B,
     third: C,
@@ -148,7 +148,7 @@ fn serve_if_grants_are_enforced<P: Protocol>(
 impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     /// Combines three protocols. Pass [`DisabledProtocol`](super::DisabledProtocol) for an unused slot.
     #[must_use]
-    pub fn new(first: A, second: B, third: C) -> Self {
+    pub(crate) fn new(first: A, second: B, third: C) -> Self {
         Self { first, second, third, slot_of: ConnMap::default() }
     }
 

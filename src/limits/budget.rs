@@ -45,7 +45,7 @@ impl Limits {
     /// memory. Receiving can exceed its limit by [`BORROWERS_MAX`] messages, plus [`RECEIVE_BYTES_FREE`] per
     /// connection.
     #[must_use]
-    pub fn memory_budget(&self, cores: usize) -> MemoryBudget {
+    pub(crate) fn memory_budget(&self, cores: usize) -> MemoryBudget {
         let largest = self.largest_message_bytes();
         let lent = largest.saturating_mul(BORROWERS_MAX);
         let in_flight = self.stage_bytes().max(largest).saturating_mul(STAGES);
@@ -113,14 +113,14 @@ impl Limits {
 
 /// The most memory that the limits allow, by purpose. Displayed on one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemoryBudget {
+pub(crate) struct MemoryBudget {
     items: Vec<(&'static str, usize)>,
 }
 
 impl MemoryBudget {
     /// Returns the saturating sum.
     #[must_use]
-    pub fn total_bytes(&self) -> usize {
+    pub(crate) fn total_bytes(&self) -> usize {
         self.items.iter().fold(0, |sum, (_, bytes)| sum.saturating_add(*bytes))
     }
 }

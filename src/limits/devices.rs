@@ -18,7 +18,7 @@ pub struct DeviceLimits {
     /// Timeout from the upgrade to the first frame, after which the device gets `registrationRequired`.
     pub register_time: Duration,
     /// Timeout of a database query, after which the database counts as unavailable.
-    pub validation_time: Duration,
+    pub query_timeout: Duration,
     /// Maximum pending database queries. Above it, the database counts as unavailable.
     pub queries_max: usize,
     /// How often the database is polled for revoked tokens and keys.
@@ -62,13 +62,13 @@ pub struct DeviceLimits {
 }
 
 /// Maximum bytes of a device API request body.
-pub const DEVICE_BODY_BYTES_MAX: usize = 64 << 10;
+pub(crate) const DEVICE_BODY_BYTES_MAX: usize = 64 << 10;
 /// Maximum bytes of a registration.
-pub const REGISTRATION_BYTES_MAX: usize = 64 << 10;
+pub(crate) const REGISTRATION_BYTES_MAX: usize = 64 << 10;
 /// Maximum bytes of a device's name.
-pub const DEVICE_NAME_BYTES_MAX: usize = 256;
+pub(crate) const DEVICE_NAME_BYTES_MAX: usize = 256;
 /// Maximum bytes of a project directory or a push token.
-pub const DEVICE_TEXT_BYTES_MAX: usize = 4 << 10;
+pub(crate) const DEVICE_TEXT_BYTES_MAX: usize = 4 << 10;
 
 impl Default for DeviceLimits {
     fn default() -> Self {
@@ -79,7 +79,7 @@ impl Default for DeviceLimits {
             frames_per_second: 150,
             frames_burst: 300,
             register_time: Duration::from_secs(10),
-            validation_time: Duration::from_secs(5),
+            query_timeout: Duration::from_secs(5),
             queries_max: 1000,
             poll_interval: Duration::from_secs(10),
             register_interval: Duration::from_secs(1),

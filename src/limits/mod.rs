@@ -17,8 +17,8 @@ mod devices;
 
 use std::time::Duration;
 
-pub use crate::limits::budget::MemoryBudget;
-pub use crate::limits::devices::{
+pub(crate) use crate::limits::budget::MemoryBudget;
+pub(crate) use crate::limits::devices::{
     DEVICE_BODY_BYTES_MAX, DEVICE_NAME_BYTES_MAX, DEVICE_TEXT_BYTES_MAX, DeviceLimits, REGISTRATION_BYTES_MAX,
 };
 
@@ -156,108 +156,108 @@ pub struct Limits {
 
 /// Bytes per second, and burst, that each connection may publish while heavier publishers are under backpressure; see
 /// [`Limits::allowance_bytes`].
-pub const ALLOWANCE_BYTES: usize = 32 << 10;
+pub(crate) const ALLOWANCE_BYTES: usize = 32 << 10;
 /// The capacity of a core's fan-out lane, in units of [`Limits::stage_bytes`].
-pub const FANOUT_STAGES: usize = 4;
+pub(crate) const FANOUT_STAGES: usize = 4;
 /// Queued bytes above which a consumer can cause backpressure; see [`Limits::large_queue_threshold_bytes`].
-pub const HEAVY_BYTES: usize = 1 << 20;
+pub(crate) const HEAVY_BYTES: usize = 1 << 20;
 /// How long after its last progress a consumer with a full socket still counts as reading.
-pub const READING_TIME: Duration = Duration::from_secs(2);
+pub(crate) const READING_TIME: Duration = Duration::from_secs(2);
 /// How long a lagging consumer that keeps reading can cause backpressure, so that a trickle cannot slow publishers
 /// forever.
-pub const CATCH_UP_TIME: Duration = Duration::from_secs(15);
+pub(crate) const CATCH_UP_TIME: Duration = Duration::from_secs(15);
 /// The minimum rate of a body or message after `body_time`. A slower sender gets 408 or close code 1008.
-pub const BODY_BYTES_PER_SECOND_MIN: usize = 1024;
+pub(crate) const BODY_BYTES_PER_SECOND_MIN: usize = 1024;
 /// The window over which [`BODY_BYTES_PER_SECOND_MIN`] is measured. Earlier bytes earn no credit.
-pub const BODY_RATE_TIME: Duration = Duration::from_secs(10);
+pub(crate) const BODY_RATE_TIME: Duration = Duration::from_secs(10);
 /// Bytes that each connection may buffer even when `receiving_bytes_max` is exhausted.
-pub const RECEIVE_BYTES_FREE: usize = 16 << 10;
+pub(crate) const RECEIVE_BYTES_FREE: usize = 16 << 10;
 /// The minimum rate of the one connection that may read beyond `receiving_bytes_max` (the *favoured* one). Below it, a
 /// waiting connection takes its place.
-pub const FAVOUR_BYTES_PER_SECOND_MIN: usize = 64 << 10;
+pub(crate) const FAVOUR_BYTES_PER_SECOND_MIN: usize = 64 << 10;
 /// How long the favoured connection may stay below [`FAVOUR_BYTES_PER_SECOND_MIN`].
-pub const FAVOUR_TIME: Duration = Duration::from_secs(1);
+pub(crate) const FAVOUR_TIME: Duration = Duration::from_secs(1);
 /// Connections that may hold memory beyond `receiving_bytes_max`: the favoured one and one predecessor. To admit
 /// another, a predecessor gets 503 or close code 1013.
-pub const BORROWERS_MAX: usize = 2;
+pub(crate) const BORROWERS_MAX: usize = 2;
 /// Maximum headers per request. A request with more gets 431.
-pub const HEADER_FIELDS_MAX: usize = 100;
+pub(crate) const HEADER_FIELDS_MAX: usize = 100;
 /// Maximum fragments per WebSocket message. A message with more gets close code 1009.
 ///
 /// Client libraries choose the size of fragments, so this allows one for each byte of the largest default message.
 /// Fragments take no memory, and the upload timeout ends a message that does not grow.
-pub const FRAGMENTS_MAX: u32 = 32 << 20;
+pub(crate) const FRAGMENTS_MAX: u32 = 32 << 20;
 /// Idle time after which a WebSocket peer is pinged.
-pub const PING_INTERVAL: Duration = Duration::from_secs(30);
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a WebSocket peer has to answer a ping when another connection competes for its commands.
 pub(crate) const PROBE_TIME: Duration = Duration::from_secs(10);
 /// A probed peer whose TCP stack has also answered nothing for this long is disconnected.
 pub(crate) const PROBE_ACK_TIME: Duration = Duration::from_secs(9);
 /// A core that oversleeps by this much counts as paused, and restarts its WebSocket peers' idle timeouts.
-pub const STANDSTILL_MIN: Duration = Duration::from_secs(2);
+pub(crate) const STANDSTILL_MIN: Duration = Duration::from_secs(2);
 /// The resolution of connection timers. Timeouts are far longer, and timers wake a core at most 125 times a second.
-pub const TIMER_TICK_MS: u64 = 8;
+pub(crate) const TIMER_TICK_MS: u64 = 8;
 /// The idle timeout of a WebSocket. Also closes any connection whose peer acknowledges or reads nothing for this long
 /// (`TCP_USER_TIMEOUT`).
-pub const PEER_SILENCE_MAX: Duration = Duration::from_secs(90);
+pub(crate) const PEER_SILENCE_MAX: Duration = Duration::from_secs(90);
 /// Timeout for the peer to confirm a close.
-pub const CLOSE_TIME: Duration = Duration::from_secs(1);
+pub(crate) const CLOSE_TIME: Duration = Duration::from_secs(1);
 /// Bytes of a refused upload that are read and discarded, so that the client can read the error.
-pub const DISCARD_BYTES_MAX: usize = 64 << 20;
+pub(crate) const DISCARD_BYTES_MAX: usize = 64 << 20;
 /// How long a refused upload is read and discarded.
-pub const DISCARD_TIME: Duration = Duration::from_secs(5);
+pub(crate) const DISCARD_TIME: Duration = Duration::from_secs(5);
 /// Maximum nesting of JSON arrays and objects.
-pub const JSON_DEPTH_MAX: usize = 128;
+pub(crate) const JSON_DEPTH_MAX: usize = 128;
 /// Evicted sessions that are remembered, to report a gap on resume.
-pub const TOMBSTONES_MAX: usize = 4096;
+pub(crate) const TOMBSTONES_MAX: usize = 4096;
 /// Tombstones, names included, use at most `replay_bytes_max` divided by this. The oldest are forgotten first.
-pub const TOMBSTONES_SHARE: usize = 16;
+pub(crate) const TOMBSTONES_SHARE: usize = 16;
 /// Memory per connection for subscriptions, and the same amount for claims. Above it, a subscription gets
 /// `limit-exceeded`, or the oldest claim is released. See [`Limits::connection_subscription_bytes_max`].
-pub const CONNECTION_SUBSCRIPTION_BYTES_MAX: usize = 16 << 20;
+pub(crate) const CONNECTION_SUBSCRIPTION_BYTES_MAX: usize = 16 << 20;
 /// `closing` frames omit sessions with longer names, to bound the memory of each consumer's positions.
-pub const CLOSING_NAME_BYTES_MAX: usize = 4 << 10;
+pub(crate) const CLOSING_NAME_BYTES_MAX: usize = 4 << 10;
 /// Maximum bytes of log lines queued for standard error. Further lines are dropped and counted. As many bytes may be in
 /// the writer's batch.
-pub const LOG_BYTES_MAX: usize = 256 << 10;
+pub(crate) const LOG_BYTES_MAX: usize = 256 << 10;
 /// The sustained log rate of each level, about 700 MB a day. Further lines are dropped and counted.
-pub const LOG_BYTES_PER_SECOND: u64 = 8 << 10;
+pub(crate) const LOG_BYTES_PER_SECOND: u64 = 8 << 10;
 /// The burst size of each log level.
-pub const LOG_BURST_BYTES: usize = 1 << 20;
+pub(crate) const LOG_BURST_BYTES: usize = 1 << 20;
 /// Timeout for flushing the log at exit.
-pub const LOG_EXIT_TIME: Duration = Duration::from_millis(500);
+pub(crate) const LOG_EXIT_TIME: Duration = Duration::from_millis(500);
 /// Maximum cores, so that a set of cores fits in a `u64`.
-pub const CORES_MAX: usize = 64;
+pub(crate) const CORES_MAX: usize = 64;
 /// Maximum bytes of a roster or a `GET /connections` response, so that it fits in a write queue beside other output and
 /// is copied in one iteration. Above it, entries are omitted from the clients that have the most.
-pub const LISTING_BYTES_MAX: usize = 8 << 20;
+pub(crate) const LISTING_BYTES_MAX: usize = 8 << 20;
 /// Rosters and `GET /connections` omit sessions with longer names, and are then marked as truncated.
-pub const LISTED_NAME_BYTES_MAX: usize = 64 << 10;
+pub(crate) const LISTED_NAME_BYTES_MAX: usize = 64 << 10;
 /// Bytes of a write queue, at most half of it, that droppable `debug` and `info` events may not use.
-pub const QUEUE_RESERVE_BYTES: usize = 64 << 10;
+pub(crate) const QUEUE_RESERVE_BYTES: usize = 64 << 10;
 /// Bytes that extra framing may add to one message in a write queue.
-pub const FRAMING_BYTES: usize = 64 << 10;
+pub(crate) const FRAMING_BYTES: usize = 64 << 10;
 /// The largest `body_bytes_max`. Offsets have 32 bits; a quarter of their range leaves space for framing and for other
 /// messages in the same block.
-pub const MESSAGE_BYTES_MAX: usize = 1 << 30;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 30;
 /// Maximum-size events that replay memory must hold per core: the one being admitted, and headroom while segments are
 /// compacted and freed.
-pub const REPLAY_EVENTS_PER_CORE_MIN: usize = 4;
+pub(crate) const REPLAY_EVENTS_PER_CORE_MIN: usize = 4;
 /// Maximum length of a configured token. Tokens are padded to this size for comparison.
-pub const TOKEN_BYTES_MAX: usize = 1024;
+pub(crate) const TOKEN_BYTES_MAX: usize = 1024;
 /// Budgeted memory per open session, excluding its log.
-pub const SESSION_BYTES: usize = 1 << 10;
+pub(crate) const SESSION_BYTES: usize = 1 << 10;
 /// Budgeted memory for database writes and the smallest default of deduplication: twice the store's queue limit.
-pub const STORE_BYTES: usize = 128 << 20;
+pub(crate) const STORE_BYTES: usize = 128 << 20;
 /// The default of [`Limits::long_frames_bytes_max`].
 pub(crate) const LONG_FRAMES_BYTES_MAX: usize = 8 << 20;
 /// The smallest default of [`Limits::session_dedup_bytes_max`], which holds 1,024 deliveries on each of 64 cores.
 /// It is part of the budget for database writes, so that a small budget pays for it with no other limit.
 pub(crate) const DEDUP_BYTES_INCLUDED: usize = 8 << 20;
 /// The largest `connections_max`.
-pub const CONNECTIONS_MAX: usize = 1_000_000;
+pub(crate) const CONNECTIONS_MAX: usize = 1_000_000;
 /// Budgeted memory per connection: slab entry, subscription and class membership.
-pub const CONNECTION_BYTES: usize = 1 << 10;
+pub(crate) const CONNECTION_BYTES: usize = 1 << 10;
 
 const _: () = assert!(MESSAGE_BYTES_MAX + FRAMING_BYTES < u32::MAX as usize / 2);
 const _: () = assert!(CORES_MAX <= u64::BITS as usize);
@@ -278,7 +278,7 @@ pub enum QueueShare {
 impl QueueShare {
     /// Returns the usable bytes of a queue of `queue_bytes_max`.
     #[must_use]
-    pub fn usable_bytes(self, queue_bytes_max: usize) -> usize {
+    pub(crate) fn usable_bytes(self, queue_bytes_max: usize) -> usize {
         match self {
             Self::Unreserved => queue_bytes_max - QUEUE_RESERVE_BYTES.min(queue_bytes_max / 2),
             Self::Whole => queue_bytes_max,
@@ -353,7 +353,7 @@ impl Default for Limits {
 impl Limits {
     /// Returns the largest body or message that any enabled protocol accepts.
     #[must_use]
-    pub const fn largest_message_bytes(&self) -> usize {
+    pub(crate) const fn largest_message_bytes(&self) -> usize {
         let frame_bytes_max = if self.devices.on { self.devices.frame_bytes_max } else { 0 };
         if frame_bytes_max > self.body_bytes_max { frame_bytes_max } else { self.body_bytes_max }
     }
@@ -361,7 +361,7 @@ impl Limits {
     /// Returns how long the port may stay open after a shutdown signal, for protocols to finish their work. `None`
     /// closes it at once.
     #[must_use]
-    pub fn drain_work_time(&self) -> Option<Duration> {
+    pub(crate) fn drain_work_time(&self) -> Option<Duration> {
         self.devices.on.then_some(self.devices.drain_time)
     }
 
@@ -369,76 +369,76 @@ impl Limits {
     /// iteration. It is much smaller than a write queue, so that events in flight cannot overflow one when backpressure
     /// starts.
     #[must_use]
-    pub fn stage_bytes(&self) -> usize {
+    pub(crate) fn stage_bytes(&self) -> usize {
         (self.write_queue_bytes_max / 16).clamp(4 << 10, 512 << 10)
     }
 
     /// Returns the capacity of a core's fan-out lane.
     #[must_use]
-    pub fn fanout_bytes_max(&self) -> usize {
+    pub(crate) fn fanout_bytes_max(&self) -> usize {
         FANOUT_STAGES * self.stage_bytes()
     }
 
     /// Returns the total backlog at which all publishers of a backpressure group must wait while a consumer with a
     /// backlog is still reading. That keeps such a consumer from being disconnected for lack of memory.
     #[must_use]
-    pub fn group_backlog_bytes_max(&self) -> usize {
+    pub(crate) fn group_backlog_bytes_max(&self) -> usize {
         self.backlog_bytes_max / 4 * 3
     }
 
     /// Returns the queued bytes above which a consumer is checked for backpressure in each iteration.
     #[must_use]
-    pub fn large_queue_threshold_bytes(&self) -> usize {
+    pub(crate) fn large_queue_threshold_bytes(&self) -> usize {
         HEAVY_BYTES.min(self.write_queue_bytes_max / 8)
     }
 
     /// Returns the publishing rate while a lagging consumer catches up: half a write queue per [`READING_TIME`].
     #[must_use]
-    pub fn slowed_bytes_per_second(&self) -> usize {
+    pub(crate) fn slowed_bytes_per_second(&self) -> usize {
         self.write_queue_bytes_max / 2 / READING_TIME.as_secs() as usize
     }
 
     /// Returns the bytes that light publishers may borrow beyond [`Self::slowed_bytes_per_second`], to be repaid at
     /// that rate.
     #[must_use]
-    pub fn overdraft_bytes(&self) -> usize {
+    pub(crate) fn overdraft_bytes(&self) -> usize {
         self.write_queue_bytes_max / 8
     }
 
     /// Returns [`ALLOWANCE_BYTES`], capped at one stage.
     #[must_use]
-    pub fn allowance_bytes(&self) -> usize {
+    pub(crate) fn allowance_bytes(&self) -> usize {
         ALLOWANCE_BYTES.min(self.stage_bytes())
     }
 
     /// Returns [`LISTING_BYTES_MAX`], capped at half a write queue.
     #[must_use]
-    pub fn listing_bytes_max(&self) -> usize {
+    pub(crate) fn listing_bytes_max(&self) -> usize {
         (self.write_queue_bytes_max / 2).min(LISTING_BYTES_MAX)
     }
 
     /// Returns the size of a replay page, which fits in a write queue and in the CPU cache.
     #[must_use]
-    pub fn page_bytes(&self) -> usize {
+    pub(crate) fn page_bytes(&self) -> usize {
         (self.write_queue_bytes_max / 2).min(64 << 10)
     }
 
     /// Returns the minimum `replay_bytes_max`. With less, a core might not fit a maximum-size event even after evicting
     /// all other sessions.
     #[must_use]
-    pub fn replay_bytes_min(cores: usize, body_bytes_max: usize) -> usize {
+    pub(crate) fn replay_bytes_min(cores: usize, body_bytes_max: usize) -> usize {
         cores.saturating_mul(REPLAY_EVENTS_PER_CORE_MIN).saturating_mul(body_bytes_max)
     }
 
     /// Returns the minimum `session_bytes_max`: two maximum-size events per core.
     #[must_use]
-    pub fn session_bytes_min(&self, cores: usize) -> usize {
+    pub(crate) fn session_bytes_min(&self, cores: usize) -> usize {
         if self.sessions { cores.saturating_mul(self.body_bytes_max).saturating_mul(2) } else { 1 }
     }
 
     /// Returns [`CONNECTION_SUBSCRIPTION_BYTES_MAX`], raised to one message so that any accepted message can be a subscription.
     #[must_use]
-    pub fn connection_subscription_bytes_max(&self) -> usize {
+    pub(crate) fn connection_subscription_bytes_max(&self) -> usize {
         self.body_bytes_max.max(CONNECTION_SUBSCRIPTION_BYTES_MAX)
     }
 }

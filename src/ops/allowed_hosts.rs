@@ -11,7 +11,7 @@ const LOCAL_DOMAINS: [&str; 3] = ["localhost", "local", "internal"];
 
 /// The allowed hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Hosts(Vec<AllowedHost>);
+pub(crate) struct Hosts(Vec<AllowedHost>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum AllowedHost {
@@ -25,11 +25,11 @@ enum AllowedHost {
 
 impl Hosts {
     /// Describes a valid list, for error messages.
-    pub const ACCEPTED: &'static str = "names or addresses separated by commas, without scheme or port";
+    pub(crate) const ACCEPTED: &'static str = "names or addresses separated by commas, without scheme or port";
 
     /// Parses a comma-separated list. Returns `None` if any entry is malformed.
     #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         text.split(',').map(|host| AllowedHost::parse(host.trim())).collect::<Option<Vec<_>>>().map(Self)
     }
 
@@ -45,7 +45,7 @@ impl Hosts {
 
     /// Adds a host, unless it is malformed.
     #[must_use]
-    pub fn with_host(mut self, bound: &str) -> Self {
+    pub(crate) fn with_host(mut self, bound: &str) -> Self {
         self.0.extend(AllowedHost::parse(bound));
         self
     }
@@ -66,7 +66,7 @@ impl Hosts {
     /// A configured list also applies to `/healthz` and `/metrics`. On the main listener, a probe of a pod's IP address
     /// therefore needs that address in the list.
     #[must_use]
-    pub fn allows(&self, field: &[u8]) -> bool {
+    pub(crate) fn allows(&self, field: &[u8]) -> bool {
         let Ok(text) = std::str::from_utf8(field).map(without_port) else { return false };
         if self.is_default() && is_local(text) {
             return true;

@@ -68,7 +68,7 @@ impl Token {
 
     /// Returns the `Authorization` header value for this token.
     #[must_use]
-    pub fn authorization(&self) -> String {
+    pub(crate) fn authorization(&self) -> String {
         // Zero bytes are padding.
         let bytes = self.0.words.iter().flat_map(|word| word.to_be_bytes()).filter(|byte| *byte != 0);
         let token: String = bytes.map(char::from).collect();
@@ -122,7 +122,7 @@ impl PaddedToken {
 
 /// Access control by one optional token, and by a second one that reads only the metrics.
 #[derive(Debug, Clone)]
-pub struct Access {
+pub(crate) struct Access {
     token: Option<Token>,
     metrics_token: Option<Token>,
     /// Whether `token` belongs to another listener, and so allows no changes on this one.
@@ -132,7 +132,7 @@ pub struct Access {
 impl Access {
     /// Requires `token`. Without one, any client may read and publish, and commands are refused.
     #[must_use]
-    pub fn new(token: Option<Token>) -> Self {
+    pub(crate) fn new(token: Option<Token>) -> Self {
         Self { token, metrics_token: None, is_read_only: false }
     }
 
@@ -166,7 +166,7 @@ impl Access {
 
     /// Returns whether control commands are routed. They need a configured token, even for local clients.
     #[must_use]
-    pub fn control_enabled(&self) -> bool {
+    pub(crate) fn control_enabled(&self) -> bool {
         self.has_token() && !self.is_read_only
     }
 
@@ -175,7 +175,7 @@ impl Access {
     /// A `Bearer` header takes precedence, even if it is wrong. Other schemes are ignored, because proxies use them for
     /// their own credentials.
     #[must_use]
-    pub fn permits(&self, authorization: Option<&[u8]>, access_token: Option<&str>) -> bool {
+    pub(crate) fn permits(&self, authorization: Option<&[u8]>, access_token: Option<&str>) -> bool {
         let Some(token) = &self.token else { return true };
         presented_token(authorization, access_token).is_some_and(|presented| token.matches(presented))
     }
@@ -183,7 +183,7 @@ impl Access {
 
 /// Returns the token in a `Bearer` header, or else `access_token`.
 #[must_use]
-pub fn presented_token<'a>(authorization: Option<&'a [u8]>, access_token: Option<&'a str>) -> Option<&'a [u8]> {
+pub(crate) fn presented_token<'a>(authorization: Option<&'a [u8]>, access_token: Option<&'a str>) -> Option<&'a [u8]> {
     authorization.and_then(parse_bearer).or(access_token.map(str::as_bytes))
 }
 

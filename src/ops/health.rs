@@ -10,7 +10,7 @@ const STUCK_AFTER_CHECKS: u32 = 5;
 
 /// The relay's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LifePhase {
+pub(crate) enum LifePhase {
     /// Its port is not open yet.
     Starting,
     /// It is serving clients.
@@ -22,7 +22,7 @@ pub enum LifePhase {
 impl LifePhase {
     /// Returns the phase's name.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Starting => "starting",
             Self::Serving => "serving",
@@ -33,7 +33,7 @@ impl LifePhase {
 
 /// The relay's health, shared between threads.
 #[derive(Debug)]
-pub struct RelayHealth {
+pub(crate) struct RelayHealth {
     phase: AtomicU8,
     /// False while an operator has marked the relay as not ready.
     wanted: AtomicBool,
@@ -120,7 +120,7 @@ impl RelayHealth {
 
     /// Returns the current phase.
     #[must_use]
-    pub fn phase(&self) -> LifePhase {
+    pub(crate) fn phase(&self) -> LifePhase {
         match self.phase.load(Ordering::Acquire) {
             0 => LifePhase::Starting,
             1 => LifePhase::Serving,
@@ -129,13 +129,13 @@ impl RelayHealth {
     }
 
     /// Advances to `phase`, but never goes back. Returns whether the phase changed.
-    pub fn enter_phase(&self, phase: LifePhase) -> bool {
+    pub(crate) fn enter_phase(&self, phase: LifePhase) -> bool {
         // A readiness check that sees the phase must also see the flags that startup has set.
         self.phase.fetch_max(phase as u8, Ordering::AcqRel) < phase as u8
     }
 
     /// Records whether an operator wants the relay to report itself as ready.
-    pub fn set_operator_ready(&self, clients: bool) {
+    pub(crate) fn set_operator_ready(&self, clients: bool) {
         self.wanted.store(clients, Ordering::Relaxed);
     }
 
@@ -146,13 +146,13 @@ impl RelayHealth {
 
     /// Returns whether no core is stuck.
     #[must_use]
-    pub fn is_live(&self) -> bool {
+    pub(crate) fn is_live(&self) -> bool {
         self.hanging.load(Ordering::Relaxed) == 0
     }
 
     /// Returns whether a load balancer should send clients to this relay.
     #[must_use]
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.is_live()
             && self.phase() == LifePhase::Serving
             && self.wanted.load(Ordering::Relaxed)
@@ -162,7 +162,7 @@ impl RelayHealth {
     }
 
     /// Returns the stuck cores.
-    pub fn stuck_cores(&self) -> impl Iterator<Item = usize> + use<> {
+    pub(crate) fn stuck_cores(&self) -> impl Iterator<Item = usize> + use<> {
         let hanging = self.hanging.load(Ordering::Relaxed);
         (0..64).filter(move |core| hanging >> core & 1 == 1)
     }
@@ -170,7 +170,7 @@ impl RelayHealth {
 
 /// Detects stuck cores. Call [`Watchdog::check_cores`] once a second.
 #[derive(Debug)]
-pub struct Watchdog {
+pub(crate) struct Watchdog {
     /// For each core, its last iteration count and the number of checks since that changed.
     seen: Vec<(u64, u32)>,
 }
@@ -178,13 +178,17 @@ pub struct Watchdog {
 impl Watchdog {
     /// Creates a watchdog for `cores` cores.
     #[must_use]
-    pub fn new(cores: usize) -> Self {
+    pub(crate) fn new(cores: usize) -> Self {
         Self { seen: vec![(0, 0); cores] }
     }
 
     /// Checks every core, and returns those that have just become stuck. `iterations_of` must wake a core and return its
     /// iteration count, or `None` if it has exited.
-    pub fn check_cores(&mut self, health: &RelayHealth, iterations_of: impl Fn(usize) -> Option<u64>) -> Vec<usize> {
+    pub(crate) fn check_cores(
+        &mut self,
+        health: &RelayHealth,
+        iterations_of: impl Fn(usize) -> Option<u64>,
+    ) -> Vec<usize> {
         let mut hanging = 0;
         for (index, (iterations, checks)) in self.seen.iter_mut().enumerate() {
             let now = iterations_of(index);

@@ -23,11 +23,11 @@ const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
 /// The resources that default settings depend on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Machine {
+pub(crate) struct Machine {
     /// Available CPUs, 1 to [`CORES_MAX`].
     pub cores: usize,
     /// The file descriptor limit.
-    pub descriptors: u64,
+    pub(crate) descriptors: u64,
     /// Available bytes: the smallest of the cgroup limits, the address space limit and RAM.
     pub memory: u64,
 }
@@ -36,7 +36,7 @@ impl Machine {
     /// Raises the soft descriptor limit, often only 1,024, to the hard one, and detects the resources. If the system
     /// does not report them, assumes one core and 1,024 descriptors.
     #[must_use]
-    pub fn raise_limit_and_detect() -> Self {
+    pub(crate) fn raise_limit_and_detect() -> Self {
         let _keeps_the_current_limit = rlimit::increase_nofile_limit(u64::MAX);
         Self::detect()
     }
@@ -49,7 +49,7 @@ impl Machine {
 
     /// Returns how many connections the unreserved descriptors allow, at least 1.
     #[must_use]
-    pub fn connection_capacity(&self, cores: usize) -> usize {
+    pub(crate) fn connection_capacity(&self, cores: usize) -> usize {
         let cores = u64::try_from(cores).unwrap_or(u64::MAX);
         let own = cores.saturating_mul(DESCRIPTORS_PER_CORE).saturating_add(DESCRIPTORS_PROCESS);
         usize::try_from(self.descriptors.saturating_sub(own)).unwrap_or(usize::MAX).max(1)

@@ -3,21 +3,21 @@
 //! This layer does not depend on the engine or the protocols; `server` passes the settings to them.
 
 pub(crate) mod allowed_hosts;
-pub mod auth;
+pub(crate) mod auth;
 pub(crate) mod auth_settings;
 pub(crate) mod clock;
-pub mod config;
+pub(crate) mod config;
 #[cfg(test)]
 mod generated_doc_tests;
-pub mod health;
+pub(crate) mod health;
 pub(crate) mod https_client_tls;
-pub mod log;
+pub(crate) mod log;
 pub(crate) mod machine_resources;
-pub mod metrics;
-pub mod origins;
+pub(crate) mod metrics;
+pub(crate) mod origins;
 pub(crate) mod platform;
 pub(crate) mod principals;
-pub mod relay_url;
+pub(crate) mod relay_url;
 pub(crate) mod renewable_credential_file;
 pub(crate) mod shutdown;
 pub(crate) mod test_timeouts;

@@ -7,7 +7,7 @@ use crate::ops::allowed_hosts::is_loopback;
 
 /// The configured origins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origins {
+pub(crate) enum Origins {
     /// `*`: every origin.
     Any,
     /// The default without authentication: the relay's own origin, pages that this machine serves, and apps and
@@ -21,12 +21,12 @@ pub enum Origins {
 
 impl Origins {
     /// Describes a valid setting, for error messages.
-    pub const ACCEPTED: &'static str = "the wildcard *, or origins separated by commas, each as a browser sends it: \
+    pub(crate) const ACCEPTED: &'static str = "the wildcard *, or origins separated by commas, each as a browser sends it: \
                                         scheme://host or scheme://host:port, lower case, without path or default port";
 
     /// Parses `*` or a comma-separated list. Returns `None` if any entry is malformed.
     #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         if text.trim() == "*" {
             return Some(Self::Any);
         }
@@ -36,7 +36,7 @@ impl Origins {
 
     /// Returns whether `origin` is allowed. The gateway recognizes the relay's own origin, which needs `Host`.
     #[must_use]
-    pub fn allows(&self, origin: &[u8]) -> bool {
+    pub(crate) fn allows(&self, origin: &[u8]) -> bool {
         match self {
             Self::Any => true,
             Self::Local => std::str::from_utf8(origin).is_ok_and(is_local),

@@ -47,7 +47,7 @@ impl RelayUrl {
 
     /// Returns the URL for a listen address.
     #[must_use]
-    pub fn from_listen_address(address: &str) -> Self {
+    pub(crate) fn from_listen_address(address: &str) -> Self {
         Self(if unix_path(address).is_some() { address.to_owned() } else { format!("http://{address}") })
     }
 

@@ -24,7 +24,7 @@ pub(crate) fn cluster_session_hash(session: &str) -> u64 {
 
 /// Maps names to cores by a keyed hash. All cores must use the same value.
 #[derive(Debug, Clone, Copy)]
-pub struct Owners {
+pub(crate) struct Owners {
     cores: usize,
     keys: (u64, u64),
 }
@@ -32,13 +32,13 @@ pub struct Owners {
 impl Owners {
     /// Creates a mapping with random keys, for 1 to [`CORES_MAX`] cores.
     #[must_use]
-    pub fn new(cores: usize) -> Self {
+    pub(crate) fn new(cores: usize) -> Self {
         let random = || RandomState::new().hash_one(cores);
         Self::with_keys(cores, (random(), random()))
     }
 
     #[must_use]
-    pub fn with_keys(cores: usize, keys: (u64, u64)) -> Self {
+    pub(crate) fn with_keys(cores: usize, keys: (u64, u64)) -> Self {
         debug_assert!((1..=CORES_MAX).contains(&cores), "a process must have 1 to {CORES_MAX} cores");
         Self { cores, keys }
     }
@@ -49,17 +49,17 @@ impl Owners {
     }
 
     #[must_use]
-    pub fn cores(&self) -> usize {
+    pub(crate) fn cores(&self) -> usize {
         self.cores
     }
 
     /// Iterates over all cores in ascending order.
-    pub fn all_cores(&self) -> impl Iterator<Item = CoreId> + use<> {
+    pub(crate) fn all_cores(&self) -> impl Iterator<Item = CoreId> + use<> {
         (0u16..).map(CoreId).take(self.cores)
     }
 
     #[must_use]
-    pub fn owner_of(&self, name: impl AsRef<[u8]>) -> CoreId {
+    pub(crate) fn owner_of(&self, name: impl AsRef<[u8]>) -> CoreId {
         if self.cores == 1 {
             return CoreId(0);
         }
@@ -97,40 +97,40 @@ pub(crate) struct SessionHome {
 
 /// A set of cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct CoreMask(u64);
+pub(crate) struct CoreMask(u64);
 
 /// Each core needs one bit.
 const _: () = assert!(CORES_MAX <= u64::BITS as usize);
 
 impl CoreMask {
-    pub const NONE: Self = Self(0);
+    pub(crate) const NONE: Self = Self(0);
 
     /// Returns the set of the first `cores` cores, which must be at least 1.
     #[must_use]
-    pub fn all(cores: usize) -> Self {
+    pub(crate) fn all(cores: usize) -> Self {
         Self(u64::MAX >> (64 - cores.clamp(1, 64)))
     }
 
     #[must_use]
-    pub const fn single(core: CoreId) -> Self {
+    pub(crate) const fn single(core: CoreId) -> Self {
         Self(1 << core.0)
     }
 
-    pub fn insert(&mut self, core: CoreId) {
+    pub(crate) fn insert(&mut self, core: CoreId) {
         self.0 |= 1 << core.0;
     }
 
-    pub fn remove(&mut self, core: CoreId) {
+    pub(crate) fn remove(&mut self, core: CoreId) {
         self.0 &= !(1 << core.0);
     }
 
     #[must_use]
-    pub const fn contains(self, core: CoreId) -> bool {
+    pub(crate) const fn contains(self, core: CoreId) -> bool {
         self.0 & (1 << core.0) != 0
     }
 
     #[must_use]
-    pub const fn is_empty(self) -> bool {
+    pub(crate) const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
@@ -152,7 +152,7 @@ impl CoreMask {
     }
 
     /// Iterates in ascending order.
-    pub fn iter(self) -> impl Iterator<Item = CoreId> {
+    pub(crate) fn iter(self) -> impl Iterator<Item = CoreId> {
         let mut left = self.0;
         std::iter::from_fn(move || {
             let lowest = (left != 0).then(|| left.trailing_zeros())?;
@@ -222,10 +222,10 @@ impl PerCoreNumbers {
 ///
 /// Accesses are sequentially consistent, so a core that learns of a change by any route also sees it here.
 #[derive(Debug, Default)]
-pub struct SharedCoreMask(AtomicU64);
+pub(crate) struct SharedCoreMask(AtomicU64);
 
 impl SharedCoreMask {
-    pub fn set(&self, core: CoreId, is_in: bool) {
+    pub(crate) fn set(&self, core: CoreId, is_in: bool) {
         if is_in {
             self.0.fetch_or(1 << core.0, Ordering::SeqCst);
         } else {
@@ -234,7 +234,7 @@ impl SharedCoreMask {
     }
 
     #[must_use]
-    pub fn get(&self) -> CoreMask {
+    pub(crate) fn get(&self) -> CoreMask {
         CoreMask(self.0.load(Ordering::SeqCst))
     }
 }

@@ -337,13 +337,13 @@ pub(crate) mod conn_map;
 pub(crate) mod core_ownership;
 pub(crate) mod inbound_queue;
 pub(crate) mod leased_protocol;
-pub mod moment;
+pub(crate) mod moment;
 pub(crate) mod paging;
-pub mod principal;
-pub mod refusal;
-pub mod routes;
+pub(crate) mod principal;
+pub(crate) mod refusal;
+pub(crate) mod routes;
 pub(crate) mod scatter_gather;
-pub mod shares;
+pub(crate) mod shares;
 #[cfg(test)]
 pub(crate) mod simulation;
 pub(crate) mod transport_binding;
@@ -374,7 +374,7 @@ use routes::Path;
 /// The gateway combines several protocols into one [`Service`]. It routes each request by its path and checks its
 /// authorization. The connection then belongs to that protocol until its next request or until it closes, and only that
 /// protocol receives its callbacks. A method named after a [`Service`] method follows the same rules.
-pub trait Protocol {
+pub(crate) trait Protocol {
     /// The messages that the protocol sends between cores.
     type Mail: Mail;
     /// Identifies the handler of a route.
@@ -512,7 +512,7 @@ pub trait Protocol {
 
 /// Selects the sessions that [`Protocol::busiest_sessions`] ranks by their events per second.
 #[derive(Debug)]
-pub struct SessionRateQuery<'a> {
+pub(crate) struct SessionRateQuery<'a> {
     pub(crate) slots: Range<u32>,
     /// Text that a session's name must contain.
     pub(crate) text: &'a str,
@@ -528,7 +528,7 @@ pub(crate) fn session_filter_excerpt(session: &str) -> String {
 
 /// A routed HTTP request.
 #[derive(Debug)]
-pub struct Request<'a> {
+pub(crate) struct Request<'a> {
     /// The request line and headers.
     pub head: &'a RequestHead<'a>,
     /// The path and query.
@@ -536,12 +536,12 @@ pub struct Request<'a> {
     /// The path parameter, still percent-encoded.
     pub segment: Option<&'a str>,
     /// Whether the request's `Origin` is forbidden to open a WebSocket or to send commands.
-    pub is_foreign: bool,
+    pub(crate) is_foreign: bool,
 }
 
 /// Why the gateway or the engine refuses a request for a known path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refused {
+pub(crate) enum Refused {
     /// 405. The gateway adds `Allow`.
     Method,
     /// 401. The gateway adds `WWW-Authenticate`.
@@ -554,7 +554,7 @@ pub enum Refused {
 
 /// Why a scoped token or a per-client limit stops a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AccessRefusal {
+pub(crate) enum AccessRefusal {
     /// 401. The gateway adds `WWW-Authenticate` with the reason.
     InvalidToken,
     /// 403: the scoped token lacks the grant that the text names.

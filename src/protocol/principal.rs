@@ -10,7 +10,7 @@ use crate::wire::websocket::close::CloseCode;
 
 /// The identity and grants of a client that presented a scoped token.
 #[derive(Debug)]
-pub struct Principal {
+pub(crate) struct Principal {
     /// `token:NAME`, `jwt:SUB`, or for an issuer in a list, `jwt:ISSUER#SUB`.
     pub(crate) name: Arc<str>,
     pub(crate) inspect: bool,
@@ -58,7 +58,7 @@ pub(crate) struct AccountGrant {
 
 /// Why a token stopped being valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TokenLapse {
+pub(crate) enum TokenLapse {
     /// Its `exp` has passed.
     Expired,
     /// It was removed, replaced or revoked, or its key is no longer trusted, or it is a JWT that fails a changed `issuer`,

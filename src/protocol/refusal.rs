@@ -28,14 +28,14 @@ pub(crate) fn with_insufficient_scope_header(mut response: Response) -> Response
 }
 
 /// An error code that is sent to clients.
-pub trait WireCode: Copy {
+pub(crate) trait WireCode: Copy {
     /// Returns the code's name and HTTP status. The status is 0 if the code is never sent over HTTP.
     fn row(self) -> (&'static str, u16);
 }
 
 /// The HTTP errors that apply to any endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HttpCode {
+pub(crate) enum HttpCode {
     /// The request is invalid.
     BadRequest,
     /// The request's `Origin` is not allowed.
@@ -98,11 +98,11 @@ impl WireCode for HttpCode {
 
 /// An error for a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal<C> {
+pub(crate) struct Refusal<C> {
     /// The machine-readable code.
-    pub code: C,
+    pub(crate) code: C,
     /// The human-readable explanation.
-    pub detail: Cow<'static, str>,
+    pub(crate) detail: Cow<'static, str>,
     /// The 1-based line of a batch that caused the error.
     pub line: Option<u64>,
 }
@@ -110,13 +110,13 @@ pub struct Refusal<C> {
 impl<C: WireCode> Refusal<C> {
     /// Creates an error without a line number.
     #[must_use]
-    pub fn new(code: C, detail: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn new(code: C, detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code, detail: detail.into(), line: None }
     }
 
     /// Builds the HTTP response, with the headers `fields` and the body `{"error":…,"detail":…,"line":…}`.
     #[must_use]
-    pub fn response(&self, fields: Fields) -> Response {
+    pub(crate) fn response(&self, fields: Fields) -> Response {
         self.response_with_numeric_members(fields, &[])
     }
 
@@ -141,7 +141,7 @@ impl<C: WireCode> Refusal<C> {
 
 /// Builds the response for an error that the engine detected.
 #[must_use]
-pub fn http_error_response(error: HttpError) -> Response {
+pub(crate) fn http_error_response(error: HttpError) -> Response {
     let refusal = match error {
         HttpError::Malformed(rule) => Refusal::new(HttpCode::BadRequest, rule),
         HttpError::Version => Refusal::new(HttpCode::VersionNotSupported, "unsupported HTTP version; use 1.1 or 1.0"),
@@ -176,7 +176,7 @@ pub fn http_error_response(error: HttpError) -> Response {
 
 /// Builds the default response for a [`Refused`] request.
 #[must_use]
-pub fn rejection_response(refused: Refused) -> Response {
+pub(crate) fn rejection_response(refused: Refused) -> Response {
     match refused {
         Refused::Method => {
             Refusal::new(HttpCode::MethodNotAllowed, "this path only supports the methods in the Allow header")
@@ -190,7 +190,7 @@ pub fn rejection_response(refused: Refused) -> Response {
 
 /// Returns the `Retry-After` header for a temporary refusal.
 #[must_use]
-pub fn retry_after_header() -> Fields {
+pub(crate) fn retry_after_header() -> Fields {
     vec![("retry-after", Cow::Borrowed(RETRY_AFTER))]
 }
 

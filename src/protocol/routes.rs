@@ -7,18 +7,18 @@ use crate::ops::metrics;
 
 /// A row of a route table, with endpoints of type `E`.
 #[derive(Debug)]
-pub struct Path<E: 'static> {
+pub(crate) struct Path<E: 'static> {
     /// The path, with at most one `{}`.
-    pub pattern: &'static str,
+    pub(crate) pattern: &'static str,
     /// The metric label of the responses.
     pub label: metrics::Endpoint,
     /// The supported methods, except `OPTIONS`.
-    pub methods: &'static [(&'static str, Auth, E)],
+    pub(crate) methods: &'static [(&'static str, Auth, E)],
 }
 
 /// A route's authentication requirement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Auth {
+pub(crate) enum Auth {
     /// No token is required.
     Open,
     /// The token is required if one is configured (401 without it).
@@ -31,7 +31,7 @@ pub enum Auth {
 
 /// The result of looking up a known path.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Match<'a, E> {
+pub(crate) struct Match<'a, E> {
     /// The variable segment, which is never empty.
     pub segment: Option<&'a str>,
     /// The route for the request's method.
@@ -40,7 +40,7 @@ pub struct Match<'a, E> {
 
 /// How a path handles a method.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Route<E> {
+pub(crate) enum Route<E> {
     /// Pass the request to this endpoint.
     To(Auth, E),
     /// An `OPTIONS` request. Holds the `Allow` header's value.
@@ -77,7 +77,7 @@ impl<E: Copy> Path<E> {
 
 /// Looks up a path and a method. Returns `None` for an unknown path.
 #[must_use]
-pub fn find<'a, E: Copy>(paths: &'static [Path<E>], path: &'a str, method: &str) -> Option<Match<'a, E>> {
+pub(crate) fn find<'a, E: Copy>(paths: &'static [Path<E>], path: &'a str, method: &str) -> Option<Match<'a, E>> {
     paths.iter().find_map(|known| {
         Some(Match { segment: match_pattern(known.pattern, path)?, route: known.route_for_method(method) })
     })
@@ -85,13 +85,13 @@ pub fn find<'a, E: Copy>(paths: &'static [Path<E>], path: &'a str, method: &str)
 
 /// Returns a path's metric label, or `None` for an unknown path.
 #[must_use]
-pub fn metric_label<E: Copy>(paths: &'static [Path<E>], path: &str) -> Option<metrics::Endpoint> {
+pub(crate) fn metric_label<E: Copy>(paths: &'static [Path<E>], path: &str) -> Option<metrics::Endpoint> {
     paths.iter().find(|known| match_pattern(known.pattern, path).is_some()).map(|known| known.label)
 }
 
 impl<'a, E> Match<'a, E> {
     /// Converts the endpoint to another type.
-    pub fn map<F>(self, convert: impl FnOnce(E) -> F) -> Match<'a, F> {
+    pub(crate) fn map<F>(self, convert: impl FnOnce(E) -> F) -> Match<'a, F> {
         let route = match self.route {
             Route::To(auth, endpoint) => Route::To(auth, convert(endpoint)),
             Route::Preflight(allow) => Route::Preflight(allow),

@@ -33,7 +33,7 @@ pub(crate) trait ScatterGather {
 #[derive(Debug)]
 pub(crate) enum GatherStep<G: ScatterGather> {
     /// Send this query to every core.
-    Ask(G::Query),
+    Query(G::Query),
     /// Respond to the connection, which may have closed.
     Answer(ConnId, G),
 }
@@ -103,7 +103,7 @@ impl<G: ScatterGather> GatherQueue<G> {
         }
         if let Some(query) = open.gathering.next_query() {
             open.missing = cores;
-            return Some(GatherStep::Ask(query));
+            return Some(GatherStep::Query(query));
         }
         self.open.take().map(|open| GatherStep::Answer(open.conn, open.gathering))
     }
@@ -161,7 +161,7 @@ mod tests {
             gatherings.merge_reply(1, 3).is_none() && gatherings.merge_reply(2, 3).is_none(),
             "a core has not answered"
         );
-        assert!(matches!(gatherings.merge_reply(3, 3), Some(GatherStep::Ask(1))));
+        assert!(matches!(gatherings.merge_reply(3, 3), Some(GatherStep::Query(1))));
         assert!(gatherings.merge_reply(10, 3).is_none() && gatherings.merge_reply(20, 3).is_none());
         match gatherings.merge_reply(30, 3) {
             Some(GatherStep::Answer(to, Sum { total: 66, .. })) => assert_eq!(to, test_conn_id(7)),

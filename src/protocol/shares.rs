@@ -6,7 +6,7 @@ use crate::engine::service::{GROUPS, Group, OUTPUT_BUFFERS, OutputBuffer};
 
 /// One protocol's output buffers and backpressure group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Share {
+pub(crate) struct Share {
     /// The backpressure group.
     pub group: Group,
     first_buffer: u8,
@@ -14,13 +14,13 @@ pub struct Share {
 }
 
 /// The activity relay's share.
-pub const ACTIVITY: Share = Share { group: Group(0), first_buffer: 0, buffers: 24 };
+pub(crate) const ACTIVITY: Share = Share { group: Group(0), first_buffer: 0, buffers: 24 };
 
 /// The session transport's share, with one buffer for each SSE framing.
-pub const SESSIONS: Share = Share { group: Group(1), first_buffer: 24, buffers: 2 };
+pub(crate) const SESSIONS: Share = Share { group: Group(1), first_buffer: 24, buffers: 2 };
 
 /// The device relay's share.
-pub const DEVICES: Share = Share { group: Group(2), first_buffer: 26, buffers: 2 };
+pub(crate) const DEVICES: Share = Share { group: Group(2), first_buffer: 26, buffers: 2 };
 
 const TABLE: &[Share] = &[ACTIVITY, SESSIONS, DEVICES];
 
@@ -42,13 +42,13 @@ const _: () = {
 impl Share {
     /// Returns the number of buffers.
     #[must_use]
-    pub const fn buffers(self) -> usize {
+    pub(crate) const fn buffers(self) -> usize {
         self.buffers as usize
     }
 
     /// Returns the buffer with index `number`, which must be below [`Share::buffers`].
     #[must_use]
-    pub fn buffer(self, number: usize) -> OutputBuffer {
+    pub(crate) fn buffer(self, number: usize) -> OutputBuffer {
         debug_assert!(number < self.buffers(), "the protocol does not have this buffer");
         OutputBuffer(self.first_buffer + u8::try_from(number).unwrap_or(0).min(self.buffers - 1))
     }

@@ -27,7 +27,7 @@ use crate::relay::stream_params::SubscriptionLimits;
 
 /// An HTTP endpoint of the activity relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ActivityEndpoint {
+pub(crate) enum ActivityEndpoint {
     /// `GET /events`, `GET /.well-known/aep`
     Discovery,
     /// `POST /events`

@@ -7,7 +7,7 @@ use crate::protocol::refusal::WireCode;
 
 /// An error code of the activity relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum ErrorCode {
+pub(crate) enum ErrorCode {
     /// The client's token or role does not permit the request, or commands are disabled.
     Unauthorized,
     /// An event that the scoped token may not publish.
@@ -81,7 +81,7 @@ impl WireCode for ErrorCode {
 impl ErrorCode {
     /// Returns the code as it is sent to clients.
     #[must_use]
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         self.row().0
     }
 }

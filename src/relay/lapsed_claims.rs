@@ -66,7 +66,7 @@ impl ClientTag {
 
 /// Sessions to restore to a connection of this process, oldest claim first.
 #[derive(Debug, PartialEq, Eq)]
-pub struct ClaimOffer {
+pub(crate) struct ClaimOffer {
     pub(crate) to: (CoreId, ConnId),
     pub(crate) client: ClientTag,
     pub(crate) sessions: Vec<Arc<str>>,

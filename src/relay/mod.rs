@@ -18,8 +18,8 @@
 //! The module does not access sockets, files or the system clock. The gateway handles authentication and CORS.
 
 pub(crate) mod archive;
-pub mod buffer;
-pub mod capture;
+pub(crate) mod buffer;
+pub(crate) mod capture;
 mod class_placement;
 mod client_commands;
 mod command_access;
@@ -30,9 +30,9 @@ pub(crate) mod directory;
 pub(crate) mod endpoints;
 mod erase;
 pub(crate) mod error;
-pub mod event;
+pub(crate) mod event;
 pub(crate) mod fanout;
-pub mod filter;
+pub(crate) mod filter;
 pub(crate) mod frames;
 mod history;
 pub(crate) mod ingest;
@@ -44,7 +44,7 @@ mod query_warnings;
 pub(crate) mod questions;
 pub(crate) mod replay;
 mod session_affinity;
-pub mod shared;
+pub(crate) mod shared;
 mod sibling_connections;
 #[cfg(test)]
 mod simulation;
@@ -83,7 +83,7 @@ use crate::relay::history::{HistoryRequest, HistoryRequests};
 use crate::relay::ingest::allowance::PublishAllowances;
 use crate::relay::ingest::session_cap::{PendingEvictions, SessionCap};
 use crate::relay::ingest::{Ingest, PARSE_BYTES_PER_ITERATION, PostParseOutcome, backpressure};
-pub use crate::relay::mail::RelayMail;
+pub(crate) use crate::relay::mail::RelayMail;
 use crate::relay::mail::RelayMailQueue;
 use crate::relay::mail_dispatch::cluster::CoreCluster;
 use crate::relay::owner::Owner;
@@ -91,12 +91,11 @@ use crate::relay::owner::store::Store;
 use crate::relay::replay::large_pages::LARGE_PAGE_POLL_INTERVAL;
 use crate::relay::session_affinity::Affinity;
 // Exported for `benches/buffer.rs`.
-#[doc(hidden)]
 pub use crate::relay::directory::Directory;
 use crate::relay::fanout::Fanout;
 use crate::relay::fanout::consumers::REASON_SHUTDOWN;
 use crate::relay::fanout::describe;
-pub use crate::relay::shared::Shared;
+pub(crate) use crate::relay::shared::Shared;
 use crate::relay::stream_params::SubscriptionLimits;
 use crate::relay::websocket::clients::WebSocketClients;
 use crate::relay::websocket::flow_control::FlowControl;
@@ -109,7 +108,7 @@ pub use {cursor::fuzzing::fuzz_cursor, history::fuzzing::fuzz_history_token};
 
 /// The activity relay of one core.
 #[derive(Debug)]
-pub struct Relay {
+pub(crate) struct Relay {
     core: CoreId,
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
@@ -146,7 +145,7 @@ pub struct Relay {
 impl Relay {
     /// Creates the relay for `core`.
     #[must_use]
-    pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
+    pub(crate) fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         let pace =
             IterationLimits { work_per_iteration: shared.budgets.fanout_work, large_bytes: shared.budgets.large_bytes };
         Self {
@@ -179,7 +178,7 @@ impl Relay {
     }
 
     /// Returns this core's session owner, to restore or save a snapshot.
-    pub fn owner_mut(&mut self) -> &mut Owner {
+    pub(crate) fn owner_mut(&mut self) -> &mut Owner {
         &mut self.owner
     }
 

@@ -45,7 +45,7 @@ pub use error::{ServerError, ServerErrorKind};
 pub(crate) use failover::{account_store_location, lease_store_location, session_store_location};
 #[cfg(feature = "client")]
 pub(crate) use reload_socket::request_reload;
-pub use standalone::run;
+pub(crate) use standalone::run;
 
 use crate::base::listen_address::ListenAddress;
 use crate::devices::mail::DeviceMail;

@@ -31,7 +31,7 @@ type SignalTargets = OnceLock<(Arc<ShutdownControl>, Arc<ConfigReloader>)>;
 /// Returns exit status 0 after a clean shutdown, 2 if a setting prevents the start, and 1 if startup otherwise
 /// failed, the drain timed out or the snapshot could not be written.
 #[must_use]
-pub fn run(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
+pub(crate) fn run(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
     preallocate_descriptor_table(config.limits.connections_max);
     if let Err(error) = log::start(&config.log, config.log_format) {
         let _unread =

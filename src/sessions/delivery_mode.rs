@@ -2,7 +2,7 @@
 
 /// A delivery guarantee. The variants ascend from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum DeliveryMode {
+pub(crate) enum DeliveryMode {
     /// Sent without acknowledgement or retries.
     #[default]
     BestEffort,
@@ -14,11 +14,11 @@ pub enum DeliveryMode {
 
 impl DeliveryMode {
     /// All modes.
-    pub const ALL: [Self; 3] = [Self::BestEffort, Self::AtLeastOnce, Self::Replayable];
+    pub(crate) const ALL: [Self; 3] = [Self::BestEffort, Self::AtLeastOnce, Self::Replayable];
 
     /// Returns the wire name.
     #[must_use]
-    pub const fn wire_name(self) -> &'static str {
+    pub(crate) const fn wire_name(self) -> &'static str {
         match self {
             Self::BestEffort => "best_effort",
             Self::AtLeastOnce => "at_least_once",
@@ -28,13 +28,13 @@ impl DeliveryMode {
 
     /// Parses a wire name.
     #[must_use]
-    pub fn from_wire_name(word: &str) -> Option<Self> {
+    pub(crate) fn from_wire_name(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|mode| mode.wire_name() == word)
     }
 
     /// Returns whether deliveries are pending until they are acknowledged.
     #[must_use]
-    pub fn is_tracked(self) -> bool {
+    pub(crate) fn is_tracked(self) -> bool {
         self > Self::BestEffort
     }
 }

@@ -23,15 +23,15 @@ use super::event::EnvelopeVersion;
 use super::mail::{SessionName, StreamOptions};
 
 /// The maximum length of a session, tenant or worker name, in bytes.
-pub const NAME_BYTES_MAX: usize = 256;
+pub(crate) const NAME_BYTES_MAX: usize = 256;
 /// The name of the default session.
-pub const LOCAL: &str = "local";
+pub(crate) const LOCAL: &str = "local";
 /// The shortest and longest heartbeat interval. A request for 0 gets the longest.
 const HEARTBEAT_RANGE_MS: [u64; 2] = [1000, 60_000];
 
 /// A route of the session transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SessionRoute {
+pub(crate) enum SessionRoute {
     /// `GET /aep/events`
     Stream,
     /// `POST /aep/events`

@@ -12,7 +12,7 @@ use crate::wire::json::ObjectWriter;
 
 /// The `code` of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ErrorCode {
+pub(crate) enum ErrorCode {
     /// The envelope breaks a rule of protocol §1.
     InvalidEnvelope,
     /// No such event type.
@@ -59,25 +59,25 @@ impl ErrorCode {
 
 /// An error that is reported to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionProtocolError {
+pub(crate) struct SessionProtocolError {
     /// The code.
-    pub code: ErrorCode,
+    pub(crate) code: ErrorCode,
     /// A description for people.
     pub message: Cow<'static, str>,
     /// The name and JSON value of the only member of `details`.
-    pub detail: Option<(&'static str, String)>,
+    pub(crate) detail: Option<(&'static str, String)>,
 }
 
 impl SessionProtocolError {
     /// Creates an error without details.
     #[must_use]
-    pub fn new(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn new(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
         Self { code, message: message.into(), detail: None }
     }
 
     /// Returns `{"code","message","retryable","details"?}`.
     #[must_use]
-    pub fn to_json(&self) -> Vec<u8> {
+    pub(crate) fn to_json(&self) -> Vec<u8> {
         let (word, retryable) = self.code.name_and_retryable();
         let mut error = ObjectWriter::with_capacity(80 + self.message.len());
         error.string("code", word);
@@ -93,7 +93,7 @@ impl SessionProtocolError {
 
     /// Returns the HTTP response `{"error":{…}}`. Status 503 also gets `Retry-After`.
     #[must_use]
-    pub fn response(&self, status: u16) -> Response {
+    pub(crate) fn response(&self, status: u16) -> Response {
         let mut body = ObjectWriter::with_capacity(96 + self.message.len());
         body.raw("error", &self.to_json());
         json_response(status, if status == 503 { retry_after_header() } else { Vec::new() }, body.finish())
@@ -102,7 +102,7 @@ impl SessionProtocolError {
 
 /// Returns an error response whose code follows from `status`.
 #[must_use]
-pub fn error_response(status: u16, message: impl Into<Cow<'static, str>>) -> Response {
+pub(crate) fn error_response(status: u16, message: impl Into<Cow<'static, str>>) -> Response {
     let code = match status {
         401 | 403 => ErrorCode::Unauthorized,
         404 | 409 => ErrorCode::SessionError,
@@ -116,7 +116,7 @@ pub fn error_response(status: u16, message: impl Into<Cow<'static, str>>) -> Res
 
 /// Returns the response to a request that the gateway or the engine rejected.
 #[must_use]
-pub fn rejection_response(refused: Refused) -> Response {
+pub(crate) fn rejection_response(refused: Refused) -> Response {
     match refused {
         Refused::Method => error_response(405, "this path does not support the method; see the Allow header"),
         Refused::Unauthorized => error_response(401, "the token is missing or wrong; send Authorization: Bearer TOKEN"),

@@ -25,11 +25,11 @@ use super::event::{EnvelopeVersion, SessionEvent};
 
 /// A handle to a session on its owner core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct SessionRef {
+pub(crate) struct SessionRef {
     /// The slab slot.
-    pub slot: u32,
+    pub(crate) slot: u32,
     /// The slot's generation.
-    pub generation: u32,
+    pub(crate) generation: u32,
 }
 
 slab_key!(SessionRef);
@@ -39,23 +39,23 @@ pub(crate) type Outbound = VecDeque<(CoreId, SessionMail)>;
 
 /// The session that a request names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionName {
+pub(crate) struct SessionName {
     /// Its name.
-    pub name: Arc<str>,
+    pub(crate) name: Arc<str>,
     /// The tenant that the query names.
-    pub tenant: Option<Arc<str>>,
+    pub(crate) tenant: Option<Arc<str>>,
 }
 
 /// An inter-core message of the session transport. On the receiving core, each variant has its own queue.
 #[derive(Debug)]
-pub enum SessionMail {
+pub(crate) enum SessionMail {
     Owner(MailForOwner),
     Clients(MailForClients),
 }
 
 /// A message for the owner of a session.
 #[derive(Debug)]
-pub enum MailForOwner {
+pub(crate) enum MailForOwner {
     /// Events of a POST.
     Post(Box<PostPart>),
     /// Events from another owner that may match the receiver's subscriptions.
@@ -79,7 +79,7 @@ pub enum MailForOwner {
 
 /// A message for a core's streams, POSTs and admin requests. `post` is the number of a POST on that core.
 #[derive(Debug)]
-pub enum MailForClients {
+pub(crate) enum MailForClients {
     /// The result of a part of a POST, or why the whole request is rejected.
     Posted { post: u64, outcome: Result<PartOutcome, PostRejection> },
     /// An owner has handled events, and any commit for them has finished. `post` is `None` for the relay's own events.
@@ -116,7 +116,7 @@ pub enum MailForClients {
 
 /// An instruction for one stream.
 #[derive(Debug)]
-pub enum StreamOrder {
+pub(crate) enum StreamOrder {
     /// Send these SSE messages of a shared delivery, after all text that is already queued for the stream.
     Send(Vec<u8>),
     /// End the stream, because its session timed out or its worker opened another stream.
@@ -127,76 +127,76 @@ pub enum StreamOrder {
 
 /// Consecutive events of one POST. A POST has one part in flight at a time.
 #[derive(Debug)]
-pub struct PostPart {
+pub(crate) struct PostPart {
     /// The POST's number on its core.
-    pub post: u64,
+    pub(crate) post: u64,
     /// The target session.
-    pub session: SessionName,
+    pub(crate) session: SessionName,
     /// Whether the first event other than `capabilities.requested` is `session.opened`, which may create the session.
-    pub opens: bool,
+    pub(crate) opens: bool,
     /// Whether earlier events were handled, so that the request can no longer be rejected as a whole.
-    pub is_further: bool,
+    pub(crate) is_further: bool,
     /// The unprocessed events with their indices in the body. An empty part only checks the session.
-    pub events: VecDeque<(u32, Arc<SessionEvent>)>,
+    pub(crate) events: VecDeque<(u32, Arc<SessionEvent>)>,
     /// The results so far. A part may take several event loop iterations.
-    pub outcome: PartOutcome,
+    pub(crate) outcome: PartOutcome,
     /// The accepted events, to be routed to other owners.
-    pub taken: Vec<(u32, Arc<SessionEvent>)>,
+    pub(crate) taken: Vec<(u32, Arc<SessionEvent>)>,
     /// The accepted events that depend on the next commit.
-    pub stored: Vec<(u32, Arc<SessionEvent>)>,
+    pub(crate) stored: Vec<(u32, Arc<SessionEvent>)>,
     /// Whether the POST waits for the store.
-    pub waits: bool,
+    pub(crate) waits: bool,
     /// How many ending subscriptions and sessions the POST waits for.
-    pub endings: usize,
+    pub(crate) endings: usize,
 }
 
 /// The result of a part of a POST.
 #[derive(Debug, Default)]
-pub struct PartOutcome {
+pub(crate) struct PartOutcome {
     /// The number of accepted events.
-    pub accepted: u32,
+    pub(crate) accepted: u32,
     /// The rejected events, by index in the body.
-    pub rejected: Vec<(u32, SessionProtocolError)>,
+    pub(crate) rejected: Vec<(u32, SessionProtocolError)>,
     /// How many [`MailForClients::Stored`] messages the POST receives for this part.
-    pub stores: u32,
+    pub(crate) stores: u32,
     /// The session's tenant, which the request need not name.
-    pub tenant: Option<Arc<str>>,
+    pub(crate) tenant: Option<Arc<str>>,
 }
 
 /// Why a session's owner rejects a whole request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PostRejection {
+pub(crate) struct PostRejection {
     /// HTTP status.
-    pub status: u16,
+    pub(crate) status: u16,
     /// The error message.
-    pub message: Cow<'static, str>,
+    pub(crate) message: Cow<'static, str>,
 }
 
 /// The recipient of a [`MailForClients::Stored`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PostRef {
+pub(crate) struct PostRef {
     /// Its core.
-    pub core: CoreId,
+    pub(crate) core: CoreId,
     /// The POST's number on that core, or `None` for the relay's own events.
-    pub post: Option<u64>,
+    pub(crate) post: Option<u64>,
 }
 
 /// Events for the subscriptions of another owner's sessions.
 #[derive(Debug)]
-pub struct RoutedEvents {
+pub(crate) struct RoutedEvents {
     /// The recipient of the [`MailForClients::Stored`] reply.
-    pub post: PostRef,
+    pub(crate) post: PostRef,
     /// The tenant they belong to.
-    pub tenant: Option<Arc<str>>,
+    pub(crate) tenant: Option<Arc<str>>,
     /// The posting session, if the events only need their dead letters stored or deleted
     /// (`owner/routing/no_subscriber.rs`).
-    pub letters_of: Option<SessionName>,
+    pub(crate) letters_of: Option<SessionName>,
     /// The events, with their indices in the body.
-    pub events: VecDeque<(u32, Arc<SessionEvent>)>,
+    pub(crate) events: VecDeque<(u32, Arc<SessionEvent>)>,
     /// The handled events that depend on the next commit.
-    pub stored: Vec<(u32, Arc<SessionEvent>)>,
+    pub(crate) stored: Vec<(u32, Arc<SessionEvent>)>,
     /// The indices of the events that could not be stored.
-    pub failed: Vec<u32>,
+    pub(crate) failed: Vec<u32>,
 }
 
 impl RoutedEvents {
@@ -212,62 +212,62 @@ impl RoutedEvents {
 
 /// A stream that wants to attach to a session.
 #[derive(Debug)]
-pub struct AttachRequest {
+pub(crate) struct AttachRequest {
     /// The stream.
-    pub conn: ConnId,
+    pub(crate) conn: ConnId,
     /// The requested session.
-    pub session: SessionName,
+    pub(crate) session: SessionName,
     /// The requested heartbeat interval.
-    pub heartbeat: Option<Duration>,
+    pub(crate) heartbeat: Option<Duration>,
     /// The `Last-Event-ID` header.
-    pub last_event_id: Option<Box<[u8]>>,
-    pub options: StreamOptions,
+    pub(crate) last_event_id: Option<Box<[u8]>>,
+    pub(crate) options: StreamOptions,
 }
 
 /// The query parameters that choose a stream's worker and envelope version.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct StreamOptions {
-    pub worker: Option<Arc<str>>,
+pub(crate) struct StreamOptions {
+    pub(crate) worker: Option<Arc<str>>,
     /// The sorted sequences of the tasks that a reconnecting worker still holds.
-    pub resumed: Option<Vec<u64>>,
+    pub(crate) resumed: Option<Vec<u64>>,
     pub(crate) version: Option<EnvelopeVersion>,
     /// Whether the stream has `worker_events=own`.
-    pub own_reports_only: bool,
+    pub(crate) own_reports_only: bool,
 }
 
 /// The reply to a successful [`AttachRequest`].
 #[derive(Debug)]
-pub struct AttachReply {
+pub(crate) struct AttachReply {
     /// The session.
-    pub session: SessionRef,
+    pub(crate) session: SessionRef,
     /// The heartbeat interval.
-    pub heartbeat: Duration,
+    pub(crate) heartbeat: Duration,
 }
 
 /// A stream's read position. It gets the pending deliveries in `pending_from..log_from`, then the log from `log_from`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogPosition {
+pub(crate) struct LogPosition {
     /// The first sequence whose pending deliveries have not been sent again.
-    pub pending_from: u64,
+    pub(crate) pending_from: u64,
     /// The first sequence of the log that has not been sent.
-    pub log_from: u64,
+    pub(crate) log_from: u64,
 }
 
 impl LogPosition {
     /// Returns the position of a new stream that gets all earlier pending deliveries, then the log from `log_from`.
     #[must_use]
-    pub const fn beginning(log_from: u64) -> Self {
+    pub(crate) const fn beginning(log_from: u64) -> Self {
         Self { pending_from: 0, log_from }
     }
 }
 
 /// A batch of complete SSE messages for one stream.
 #[derive(Debug, Default)]
-pub struct LogPage {
+pub(crate) struct LogPage {
     /// The messages.
-    pub text: Vec<u8>,
+    pub(crate) text: Vec<u8>,
     /// Where the next page starts, or `None` if the stream is now live.
-    pub next: Option<LogPosition>,
+    pub(crate) next: Option<LogPosition>,
 }
 
 impl From<MailForOwner> for SessionMail {

@@ -12,24 +12,24 @@
 //! machine that uses no sockets, clocks or files. `docs/contributing/architecture.md#the-session-transport` follows an
 //! event through the components. Section numbers such as "protocol §2" refer to `docs/reference/protocol-sessions.md`.
 
-pub mod admin;
+pub(crate) mod admin;
 mod core_output;
-pub mod delivery_mode;
-pub mod endpoints;
-pub mod error;
-pub mod event;
-pub mod filter;
+pub(crate) mod delivery_mode;
+pub(crate) mod endpoints;
+pub(crate) mod error;
+pub(crate) mod event;
+pub(crate) mod filter;
 pub(crate) mod mail;
 mod output_window;
-pub mod owner;
-pub mod pending;
-pub mod post_intake;
-pub mod recovery;
-pub mod relay_events;
-pub mod shared;
+pub(crate) mod owner;
+pub(crate) mod pending;
+pub(crate) mod post_intake;
+pub(crate) mod recovery;
+pub(crate) mod relay_events;
+pub(crate) mod shared;
 #[cfg(test)]
 mod simulation;
-pub mod streams;
+pub(crate) mod streams;
 mod waiting_events;
 
 use std::sync::{Arc, LazyLock};
@@ -78,7 +78,7 @@ const BODY_BYTES_MAX: usize = 512 << 20;
 
 /// The session transport of one core.
 #[derive(Debug)]
-pub struct Sessions {
+pub(crate) struct Sessions {
     shared: Arc<SessionsShared>,
     reader: EventReader,
     intake: PostIntake,
@@ -97,7 +97,7 @@ pub struct Sessions {
 impl Sessions {
     /// Creates the session transport of `core`.
     #[must_use]
-    pub fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
+    pub(crate) fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
         Self {
             reader: EventReader::new(shared.types),
             intake: PostIntake::new(store.clone()),

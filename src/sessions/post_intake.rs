@@ -154,7 +154,7 @@ pub(super) struct LetterWork {
 
 /// The POST requests in progress on one core.
 #[derive(Debug)]
-pub struct PostIntake {
+pub(crate) struct PostIntake {
     store: StoreHandle,
     /// Requests whose body is awaited.
     awaiting_body: ConnMap<SessionName>,
@@ -186,12 +186,12 @@ impl PostIntake {
     }
 
     /// Registers a valid request whose body has yet to arrive.
-    pub fn register_request(&mut self, conn: ConnId, session: SessionName) {
+    pub(crate) fn register_request(&mut self, conn: ConnId, session: SessionName) {
         self.awaiting_body.insert(conn, session);
     }
 
     /// Forgets a request whose body will not arrive.
-    pub fn cancel_request(&mut self, conn: ConnId) {
+    pub(crate) fn cancel_request(&mut self, conn: ConnId) {
         self.awaiting_body.remove(conn);
     }
 
@@ -213,7 +213,7 @@ impl PostIntake {
     }
 
     /// Parses bodies up to this iteration's limit. Returns the responses for those that are rejected at once.
-    pub fn parse_bodies(&mut self, reader: &mut EventReader, events_max: usize) -> Vec<(ConnId, Response)> {
+    pub(crate) fn parse_bodies(&mut self, reader: &mut EventReader, events_max: usize) -> Vec<(ConnId, Response)> {
         let mut budget = READ_BYTES_PER_ITERATION;
         let mut refused = Vec::new();
         while budget > 0
@@ -301,7 +301,7 @@ impl PostIntake {
     }
 
     /// Handles the owner's result for a part. Returns the response if the POST is complete.
-    pub fn on_posted(
+    pub(crate) fn on_posted(
         &mut self,
         number: u64,
         outcome: Result<PartOutcome, PostRejection>,
@@ -342,7 +342,7 @@ impl PostIntake {
 
     /// Handles a storage confirmation, with the indices of unstored events. Returns the response if the POST is
     /// complete.
-    pub fn on_stored(&mut self, number: u64, failed: Vec<u32>) -> Option<(ConnId, Response)> {
+    pub(crate) fn on_stored(&mut self, number: u64, failed: Vec<u32>) -> Option<(ConnId, Response)> {
         let posting = self.posts.get_mut(&number)?;
         posting.stores -= 1;
         for index in failed {
@@ -424,18 +424,18 @@ impl PostIntake {
     }
 
     /// Returns whether a body waits to be parsed.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.reading.is_empty()
     }
 
     /// Returns whether every received body has been answered.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.reading.is_empty() && self.posts.is_empty()
     }
 }
 
 /// The error message for an event that could not be stored.
-pub const NOT_STORED: &str = "the relay could not write the event to disk; send it again later";
+pub(crate) const NOT_STORED: &str = "the relay could not write the event to disk; send it again later";
 
 const ALL_FULL: &str =
     "every tracked subscription that matches the event has too many pending deliveries; send it again later";

@@ -18,11 +18,11 @@ use super::mail::SessionRef;
 use crate::protocol::moment::{format_rfc3339, unix_millis};
 
 /// The `source` of the relay's own events.
-pub const SOURCE: &str = "harness:aep-relay";
+pub(crate) const SOURCE: &str = "harness:aep-relay";
 /// How far back the log of a `replayable` subscription can be replayed.
-pub const REPLAY_WINDOW: Duration = Duration::from_secs(86_400);
+pub(crate) const REPLAY_WINDOW: Duration = Duration::from_secs(86_400);
 /// The most events that a replayable log retains.
-pub const RETENTION_EVENTS_MAX: u64 = 1_000_000;
+pub(crate) const RETENTION_EVENTS_MAX: u64 = 1_000_000;
 
 /// Precedes the cursor in the id of an event that is sent outside the log.
 const CURSOR_MARK: &str = "_at_";
@@ -34,7 +34,7 @@ pub(crate) fn cursor_from_event_id(id: &str) -> Option<&str> {
 
 /// Generates ids that sort by time.
 #[derive(Debug)]
-pub struct IdMaker {
+pub(crate) struct IdMaker {
     core: CoreId,
     /// A random number that distinguishes this process.
     process: u32,
@@ -46,13 +46,13 @@ pub struct IdMaker {
 impl IdMaker {
     /// Creates the generator of `core`.
     #[must_use]
-    pub fn new(core: CoreId) -> Self {
+    pub(crate) fn new(core: CoreId) -> Self {
         // The hasher is only a source of random bits.
         Self { core, process: RandomState::new().hash_one(core.0) as u32, last_ms: 0, made: 0 }
     }
 
     /// Returns a new id, `{kind}_{time}{count}{core}{process}`.
-    pub fn next(&mut self, kind: &str, time: SystemTime) -> String {
+    pub(crate) fn next(&mut self, kind: &str, time: SystemTime) -> String {
         let ms = unix_millis(time);
         if ms > self.last_ms {
             self.last_ms = ms;
@@ -65,7 +65,7 @@ impl IdMaker {
 
 /// Builds and queues the relay's own events.
 #[derive(Debug)]
-pub struct Announcer {
+pub(crate) struct Announcer {
     ids: IdMaker,
     reader: EventReader,
     /// Events that wait to be routed.
@@ -74,29 +74,29 @@ pub struct Announcer {
 
 /// An event from the relay that waits to be routed.
 #[derive(Debug)]
-pub struct QueuedRelayEvent {
+pub(crate) struct QueuedRelayEvent {
     /// The session that it belongs to.
     pub session: SessionRef,
     /// The event.
     pub event: Arc<SessionEvent>,
     /// Whether it is appended to that session's log.
-    pub is_logged: bool,
+    pub(crate) is_logged: bool,
 }
 
 impl Announcer {
     /// Creates the announcer of `core`.
     #[must_use]
-    pub fn new(core: CoreId) -> Self {
+    pub(crate) fn new(core: CoreId) -> Self {
         Self { ids: IdMaker::new(core), reader: EventReader::new(TypeRule::Standard), queued: VecDeque::new() }
     }
 
     /// Returns a new id with the prefix `kind`.
-    pub fn id(&mut self, kind: &str, time: SystemTime) -> String {
+    pub(crate) fn id(&mut self, kind: &str, time: SystemTime) -> String {
         self.ids.next(kind, time)
     }
 
     /// Builds an event of `session`, as a reply to `cause` if one is given.
-    pub fn event(
+    pub(crate) fn event(
         &mut self,
         kind: &str,
         session: &str,
@@ -151,12 +151,12 @@ impl Announcer {
     }
 
     /// Queues an event for routing.
-    pub fn enqueue(&mut self, session: SessionRef, event: Arc<SessionEvent>, is_logged: bool) {
+    pub(crate) fn enqueue(&mut self, session: SessionRef, event: Arc<SessionEvent>, is_logged: bool) {
         self.queued.push_back(QueuedRelayEvent { session, event, is_logged });
     }
 
     /// Takes the oldest queued event.
-    pub fn dequeue(&mut self) -> Option<QueuedRelayEvent> {
+    pub(crate) fn dequeue(&mut self) -> Option<QueuedRelayEvent> {
         self.queued.pop_front()
     }
 
@@ -168,7 +168,7 @@ impl Announcer {
     }
 
     /// Parses an event that the relay built or has already accepted.
-    pub fn parse_without_json_validation(&mut self, json: &[u8]) -> Option<SessionEvent> {
+    pub(crate) fn parse_without_json_validation(&mut self, json: &[u8]) -> Option<SessionEvent> {
         self.reader.parse_without_json_validation(json)
     }
 }
@@ -225,7 +225,7 @@ pub(crate) fn subscription_rejected_members(filter: &[u8], error: &SessionProtoc
 
 /// Returns the payload of `event.rejected`, for an event that the relay failed to handle.
 #[must_use]
-pub fn event_rejected_payload(event: &str, error: &SessionProtocolError) -> Vec<u8> {
+pub(crate) fn event_rejected_payload(event: &str, error: &SessionProtocolError) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(192);
     payload.string("acknowledged_event_id", event);
     payload.raw("error", &error.to_json());
@@ -234,7 +234,7 @@ pub fn event_rejected_payload(event: &str, error: &SessionProtocolError) -> Vec<
 
 /// Returns the payload of `event.redelivered`.
 #[must_use]
-pub fn redelivered_payload(event: &str, subscription: &str, attempt: u32) -> Vec<u8> {
+pub(crate) fn redelivered_payload(event: &str, subscription: &str, attempt: u32) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(160);
     payload.string("original_event_id", event);
     payload.string("subscription_id", subscription);
@@ -263,7 +263,7 @@ pub(crate) fn subscription_expired_payload(subscription: &str) -> Vec<u8> {
 
 /// Returns the payload of `session.error`, and of the relay's own `session.closed`.
 #[must_use]
-pub fn session_error(session: &str, error: &SessionProtocolError) -> Vec<u8> {
+pub(crate) fn session_error(session: &str, error: &SessionProtocolError) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(256);
     payload.string("session_id", session);
     payload.raw("error", &error.to_json());
@@ -272,7 +272,7 @@ pub fn session_error(session: &str, error: &SessionProtocolError) -> Vec<u8> {
 
 /// The contents of an `event.dead_lettered`.
 #[derive(Debug)]
-pub struct DeadLetterNotice<'a> {
+pub(crate) struct DeadLetterNotice<'a> {
     /// The event's id.
     pub event: &'a str,
     /// The subscription's id.
@@ -282,11 +282,11 @@ pub struct DeadLetterNotice<'a> {
     /// Attempts made.
     pub attempts: u32,
     /// The start of the last attempt, in Unix milliseconds.
-    pub last_attempt_ms: Option<u64>,
+    pub(crate) last_attempt_ms: Option<u64>,
     /// The last error, as JSON.
     pub error: &'a [u8],
     /// The event as posted.
-    pub original: &'a str,
+    pub(crate) original: &'a str,
 }
 
 impl DeadLetterNotice<'_> {

@@ -33,7 +33,7 @@ impl DedupLimits {
 
 /// The state shared by all cores. A reload gives each core a copy with the new limits and the same counters.
 #[derive(Debug, Clone)]
-pub struct SessionsShared {
+pub(crate) struct SessionsShared {
     /// The configured limits.
     pub limits: Limits,
     /// The metrics of all cores.
@@ -46,7 +46,7 @@ pub struct SessionsShared {
     /// Dormant subscriptions of all cores.
     pub(crate) dormant: Arc<AtomicUsize>,
     /// The cores that have subscriptions, and so receive posted events. A core joins before it confirms its first one.
-    pub subscribing: Arc<SharedCoreMask>,
+    pub(crate) subscribing: Arc<SharedCoreMask>,
     /// The dead letters that are being redriven or deleted.
     pub letters: DeadLetterClaims,
     pub(crate) dedup: DedupLimits,
@@ -63,7 +63,7 @@ pub struct SessionsShared {
 impl SessionsShared {
     /// Creates the shared state for `cores` cores.
     #[must_use]
-    pub fn new(limits: Limits, types: TypeRule, cores: usize, metrics: Metrics) -> Self {
+    pub(crate) fn new(limits: Limits, types: TypeRule, cores: usize, metrics: Metrics) -> Self {
         Self {
             output_window: Arc::new(OutputWindow::new(&limits, cores)),
             waiting_events: Arc::new(WaitingEvents::new(cores)),
@@ -88,30 +88,30 @@ impl SessionsShared {
 
     /// Returns a copy with new limits.
     #[must_use]
-    pub fn reloaded(&self, limits: &Limits) -> Self {
+    pub(crate) fn reloaded(&self, limits: &Limits) -> Self {
         Self { limits: limits.clone(), ..self.clone() }
     }
 
     /// Counts a new open session. Returns false if the limit has been reached.
     #[must_use]
-    pub fn open_session(&self) -> bool {
+    pub(crate) fn open_session(&self) -> bool {
         let one_more = |open: usize| (open < self.limits.open_sessions_max).then_some(open + 1);
         self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
     }
 
     /// Counts a restored session, regardless of the limit.
-    pub fn recover_session(&self) {
+    pub(crate) fn recover_session(&self) {
         self.open.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Stops counting a session as open.
-    pub fn end_session(&self) {
+    pub(crate) fn end_session(&self) {
         self.open.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Returns the number of open sessions on all cores.
     #[must_use]
-    pub fn sessions(&self) -> usize {
+    pub(crate) fn sessions(&self) -> usize {
         self.open.load(Ordering::Relaxed)
     }
 }

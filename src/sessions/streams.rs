@@ -19,7 +19,7 @@ use crate::protocol::shares::SESSIONS;
 use crate::protocol::transport_binding::sse_response_start;
 use crate::wire::http1::chunk::StreamFraming;
 
-use super::mail::{AttachReply, LogPage, LogPosition, MailForOwner, Outbound, SessionMail, SessionRef, StreamOrder};
+use super::mail::{AttachReply, LogPage, LogPosition, MailForOwner, Outbound, SessionRef, StreamOrder};
 
 const CLOSED_PER_ITERATION: usize = 1024;
 const SHUTTING_DOWN: &[u8] = b": shutting-down\n\n";
@@ -73,7 +73,7 @@ struct LocalStreams {
 
 /// The event streams of one core.
 #[derive(Debug, Default)]
-pub struct Streams {
+pub(crate) struct Streams {
     streams: ConnMap<SessionStream>,
     by_session: HashMap<SessionAddress, LocalStreams>,
     /// The sessions with live text that is not in the write queues yet.
@@ -86,7 +86,7 @@ pub struct Streams {
 
 impl Streams {
     /// Registers a stream that waits for the owner to attach it to the session `name`.
-    pub fn register_unattached_stream(
+    pub(crate) fn register_unattached_stream(
         &mut self,
         conn: ConnId,
         framing: StreamFraming,
@@ -105,7 +105,14 @@ impl Streams {
     }
 
     /// Starts the response of an attached stream, or detaches the stream if its client has disconnected meanwhile.
-    pub fn attach(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, owner: CoreId, conn: ConnId, to: AttachReply) {
+    pub(crate) fn attach(
+        &mut self,
+        out: &mut dyn Outbox,
+        sent: &mut Outbound,
+        owner: CoreId,
+        conn: ConnId,
+        to: AttachReply,
+    ) {
         let AttachReply { session, heartbeat } = to;
         let name = self.requested_names.remove(&conn);
         let address = SessionAddress { owner, session };
@@ -123,7 +130,7 @@ impl Streams {
     }
 
     /// Forgets a stream that the owner rejected. Returns whether its client still awaits a response.
-    pub fn remove_rejected_stream(&mut self, conn: ConnId) -> bool {
+    pub(crate) fn remove_rejected_stream(&mut self, conn: ConnId) -> bool {
         self.requested_names.remove(&conn);
         let was_attaching = self.streams.remove(conn).is_some();
         self.attaching -= usize::from(was_attaching);
@@ -131,7 +138,7 @@ impl Streams {
     }
 
     /// Writes a page to a stream, which becomes live after the last one.
-    pub fn write_page(&mut self, out: &mut dyn Outbox, conn: ConnId, page: LogPage) {
+    pub(crate) fn write_page(&mut self, out: &mut dyn Outbox, conn: ConnId, page: LogPage) {
         let Some(stream) = self.streams.get_mut(conn) else { return };
         let StreamStage::Reading(address, _) = stream.stage else { return };
         let framing = stream.framing;
@@ -163,7 +170,7 @@ impl Streams {
     }
 
     /// Handles an emptied write queue: requests the next page, or confirms paced live text.
-    pub fn on_drained(&mut self, sent: &mut Outbound, conn: ConnId) {
+    pub(crate) fn on_drained(&mut self, sent: &mut Outbound, conn: ConnId) {
         match self.streams.get_mut(conn).map(|stream| &mut stream.stage) {
             Some(StreamStage::Reading(address, next)) => {
                 if let Some(from) = next.take() {
@@ -182,7 +189,7 @@ impl Streams {
     }
 
     /// Sends the owner `Taken` once all live streams of a session have emptied their write queues.
-    pub fn confirm_when_drained(
+    pub(crate) fn confirm_when_drained(
         &mut self,
         out: &mut dyn Outbox,
         sent: &mut Outbound,
@@ -215,7 +222,7 @@ impl Streams {
     }
 
     /// Frames live text for a session's live streams, except those that skip it if it `is_report`. Returns their number.
-    pub fn frame_sse_text_for_live_streams(
+    pub(crate) fn frame_sse_text_for_live_streams(
         &mut self,
         out: &mut dyn Outbox,
         owner: CoreId,
@@ -253,7 +260,13 @@ impl Streams {
     }
 
     /// Changes the heartbeat interval of a session's streams. Returns how many streams it examined.
-    pub fn set_heartbeat(&self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, interval: Duration) -> usize {
+    pub(crate) fn set_heartbeat(
+        &self,
+        out: &mut dyn Outbox,
+        owner: CoreId,
+        session: SessionRef,
+        interval: Duration,
+    ) -> usize {
         let mut examined = 0;
         for (conn, stream) in self.streams.iter() {
             examined += 1;
@@ -270,7 +283,7 @@ impl Streams {
     }
 
     /// Closes an ended session's live streams after their queued text.
-    pub fn end(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef) {
+    pub(crate) fn end(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef) {
         let address = SessionAddress { owner, session };
         self.flush_session_sse_text(out, address);
         let Some(local) = self.by_session.get_mut(&address) else { return };
@@ -350,7 +363,7 @@ impl Streams {
     }
 
     /// Moves this iteration's live text to the streams' write queues.
-    pub fn flush_sse_text_of_all_sessions(&mut self, out: &mut dyn Outbox) {
+    pub(crate) fn flush_sse_text_of_all_sessions(&mut self, out: &mut dyn Outbox) {
         // Each subscriber has a session of its own, so a broadcast arrives here as text for many sessions at once.
         let audience = self.unflushed.len();
         while let Some(address) = self.unflushed.pop() {
@@ -376,7 +389,7 @@ impl Streams {
     }
 
     /// Removes a stream, and notifies the owner if it was attached.
-    pub fn remove(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId) {
+    pub(crate) fn remove(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId) {
         let Some(stream) = self.streams.remove(conn) else { return };
         let address = match stream.stage {
             StreamStage::Attaching => {
@@ -418,7 +431,7 @@ impl Streams {
 
     /// Returns whether any stream waits to be attached.
     #[must_use]
-    pub fn has_pending_attach(&self) -> bool {
+    pub(crate) fn has_pending_attach(&self) -> bool {
         self.attaching > 0
     }
 
@@ -442,7 +455,7 @@ impl Streams {
     }
 
     /// Closes a batch of streams with a `shutting-down` comment.
-    pub fn close_for_shutdown(&mut self, out: &mut dyn Outbox) -> Work {
+    pub(crate) fn close_for_shutdown(&mut self, out: &mut dyn Outbox) -> Work {
         let some: Vec<ConnId> = self.streams.iter().map(|(conn, _)| conn).take(CLOSED_PER_ITERATION).collect();
         for conn in some {
             out.end_event_stream(conn, SHUTTING_DOWN);
@@ -462,7 +475,7 @@ const fn group_index_for_framing(framing: StreamFraming) -> usize {
 }
 
 /// Disconnects a stream whose write queue is full. Its client can resume with `Last-Event-ID`.
-pub fn disconnect_slow_stream(out: &mut dyn Outbox, conn: ConnId) {
+pub(crate) fn disconnect_slow_stream(out: &mut dyn Outbox, conn: ConnId) {
     // An event stream has no close code.
     out.disconnect(conn, b"", WebSocketClose { code: 0, reason: "" }, Ending::SlowConsumer);
 }
@@ -480,7 +493,11 @@ mod tests {
     fn visited_streams(skipping: u32) -> [usize; 2] {
         let owner = CoreId(0);
         let session = SessionRef { slot: 0, generation: 0 };
-        let mut out = SimOutbox::<SessionMail>::new(owner, Limits::default(), Arc::new([AtomicUsize::new(0)]));
+        let mut out = SimOutbox::<crate::sessions::mail::SessionMail>::new(
+            owner,
+            Limits::default(),
+            Arc::new([AtomicUsize::new(0)]),
+        );
         let mut streams = Streams::default();
         for slot in 0..=skipping {
             let conn = ConnId { slot, generation: 0 };

@@ -12,7 +12,7 @@ use crate::store::rows::no_subscriber::KeyFilter;
 use crate::store::rows::{Edit, shared_payload_bytes};
 
 /// The limit on the memory of queued edits. Above it, [`StoreHandle::can_accept_events`] returns false.
-pub const QUEUE_BYTES_MAX: usize = 64 << 20;
+pub(crate) const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// A message from a core to the store thread.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl StoreHandle {
     }
 
     /// Queues a query, which sees the core's earlier commits. The result is [`Answered`](super::StoreResponse::Answered).
-    pub fn send_query(&self, core: CoreId, token: u64, query: StoreQuery) {
+    pub(crate) fn send_query(&self, core: CoreId, token: u64, query: StoreQuery) {
         self.send_request(StoreRequest::Query { core, token, query });
     }
 
@@ -85,7 +85,7 @@ impl StoreHandle {
 
     /// Returns whether new tracked events may be accepted: writes work, and the queue is within [`QUEUE_BYTES_MAX`].
     #[must_use]
-    pub fn can_accept_events(&self) -> bool {
+    pub(crate) fn can_accept_events(&self) -> bool {
         !self.health.failing.load(Ordering::Relaxed)
             && self.health.queued_bytes.load(Ordering::Relaxed) <= QUEUE_BYTES_MAX
     }
@@ -98,7 +98,7 @@ impl StoreHandle {
 
     /// Returns the number of stored dead letters.
     #[must_use]
-    pub fn dead_letters(&self) -> u64 {
+    pub(crate) fn dead_letters(&self) -> u64 {
         self.health.dead_letters.load(Ordering::Relaxed)
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! The device relay has separate threads: [`accounts`] for its database and [`push`] for push notifications.
 
-pub mod accounts;
+pub(crate) mod accounts;
 mod backend;
 pub(crate) mod backup;
 mod data_directory;
@@ -18,7 +18,7 @@ pub(crate) mod history;
 pub(crate) mod leased;
 mod move_to_postgres;
 mod postgres;
-pub mod push;
+pub(crate) mod push;
 mod query;
 mod recent_events;
 mod recovered_state;
@@ -44,20 +44,20 @@ use crate::engine::spawn;
 use crate::ops::metrics::CoreMetrics;
 
 pub(crate) use data_directory::DiskSpace;
-pub use error::StoreError;
-pub use handle::{QUEUE_BYTES_MAX, StoreHandle};
+pub(crate) use error::StoreError;
+pub(crate) use handle::{QUEUE_BYTES_MAX, StoreHandle};
 pub(crate) use move_to_postgres::DeliveryFile;
-pub use query::{QueryResult, SessionDeadLetterQuery, StoreQuery, StoreResponse};
+pub(crate) use query::{QueryResult, SessionDeadLetterQuery, StoreQuery, StoreResponse};
 pub(crate) use recent_events::RecentEventsRow;
-pub use recovered_state::RecoveredState;
-pub use rows::{
+pub(crate) use recovered_state::RecoveredState;
+pub(crate) use rows::{
     DeadLetterRow, Edit, EndedSessionRow, EventRow, PendingRow, PolicyRow, RejectionRow, SessionRow, SessionStateRow,
     SubscriptionRow,
 };
 pub(crate) use rows::{ENDED_KEPT_MS, LeaseRow, ReleaseRow, shared_payload_bytes};
 
 /// The maximum number of dead letters. Above it, the session that has the most loses its oldest.
-pub const DEAD_LETTERS_MAX: u64 = 1_000_000;
+pub(crate) const DEAD_LETTERS_MAX: u64 = 1_000_000;
 
 /// The name of the lock file in the data directory.
 const LOCK: &str = "lock";
@@ -92,7 +92,7 @@ impl OpenStore {
     ///
     /// # Errors
     /// As for [`Self::open`], but a copied database opens. If there is no store, nothing is created.
-    pub fn existing(directory: &Path) -> Result<Self, StoreError> {
+    pub(crate) fn existing(directory: &Path) -> Result<Self, StoreError> {
         let database = data_directory::require_exists(&directory.join(data_directory::DATABASE));
         if database.is_ok() {
             // A database that was copied by hand has no lock file.
@@ -123,7 +123,7 @@ impl OpenStore {
     ///
     /// # Errors
     /// The database cannot be read.
-    pub fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
+    pub(crate) fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
         self.backend.for_each_pending_delivery(take)
     }
 

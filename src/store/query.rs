@@ -6,7 +6,7 @@ use super::rows::{DeadLetterRow, EventRow};
 
 /// A query to the store. It sees all earlier commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StoreQuery {
+pub(crate) enum StoreQuery {
     /// A page of a session's events, ordered by sequence.
     Events {
         /// The session's incarnation.
@@ -71,7 +71,7 @@ impl StoreQuery {
 
 /// A page of one session's dead letters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionDeadLetterQuery {
+pub(crate) struct SessionDeadLetterQuery {
     /// The session's name.
     pub(crate) session: String,
     /// `None` selects the sessions of that name in every tenant.

@@ -4,14 +4,14 @@
 
 pub(crate) mod deflate;
 mod digits;
-pub mod http1;
-pub mod json;
+pub(crate) mod http1;
+pub(crate) mod json;
 pub(crate) mod ndjson;
 pub(crate) mod rfc3339;
-pub mod sse;
+pub(crate) mod sse;
 pub(crate) mod timestamp;
-pub mod url;
-pub mod websocket;
+pub(crate) mod url;
+pub(crate) mod websocket;
 
 /// The result of decoding an HTTP request head or a WebSocket frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

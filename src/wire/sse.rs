@@ -78,7 +78,7 @@ pub fn encode_event(out: &mut Vec<u8>, framing: StreamFraming, id: Option<EventI
 }
 
 /// Appends one event without HTTP framing. `write` appends the data in place, and must not write CR or LF.
-pub fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write: impl FnOnce(&mut Vec<u8>)) {
     if let Some(id) = id.filter(EventId::is_valid_as_last_event_id) {
         id.append_id_line(out);
     }
@@ -96,7 +96,7 @@ pub fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write
 
 /// Appends a message with only an id, which updates the client's last event id without dispatching an event (WHATWG
 /// HTML §9.2.6). Returns false and appends nothing for an id that [`encode_event`] would omit.
-pub fn encode_id(out: &mut Vec<u8>, framing: StreamFraming, id: EventId<'_>) -> bool {
+pub(crate) fn encode_id(out: &mut Vec<u8>, framing: StreamFraming, id: EventId<'_>) -> bool {
     if !id.is_valid_as_last_event_id() {
         return false;
     }
@@ -109,7 +109,7 @@ pub fn encode_id(out: &mut Vec<u8>, framing: StreamFraming, id: EventId<'_>) -> 
 }
 
 /// Appends one comment.
-pub fn encode_comment(out: &mut Vec<u8>, framing: StreamFraming, text: &[u8]) {
+pub(crate) fn encode_comment(out: &mut Vec<u8>, framing: StreamFraming, text: &[u8]) {
     let content_bytes = ": \n\n".len() + len_without_line_breaks(text);
     framing.encode_prefix(out, content_bytes);
     out.extend_from_slice(b": ");

@@ -10,7 +10,7 @@ use memchr::memchr2;
 
 /// A request target's path and query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Target<'a> {
+pub(crate) struct Target<'a> {
     /// The undecoded path, which begins with `/` or is `*`.
     pub path: &'a str,
     /// The undecoded text after the first `?`.
@@ -20,14 +20,14 @@ pub struct Target<'a> {
 impl<'a> Target<'a> {
     /// Splits a target into its path and query, ignoring any scheme and authority.
     #[must_use]
-    pub fn parse(target: &'a str) -> Self {
+    pub(crate) fn parse(target: &'a str) -> Self {
         let local = path_and_query(target);
         let (path, query) = local.split_once('?').unwrap_or((local, ""));
         Self { path: if path.is_empty() { "/" } else { path }, query }
     }
 
     /// Iterates over the decoded query parameters in order, skipping empty ones.
-    pub fn pairs(&self) -> impl Iterator<Item = Pair<'a>> + use<'a> {
+    pub(crate) fn pairs(&self) -> impl Iterator<Item = Pair<'a>> + use<'a> {
         self.query.split('&').filter(|piece| !piece.is_empty()).map(|piece| {
             let (name, value) = piece.split_once('=').unwrap_or((piece, ""));
             Pair { name: form_decode(name), value: form_decode(value) }
@@ -36,7 +36,7 @@ impl<'a> Target<'a> {
 
     /// Returns the decoded value of the first parameter named `name`.
     #[must_use]
-    pub fn first(&self, name: &str) -> Option<Result<Cow<'a, str>, QueryError>> {
+    pub(crate) fn first(&self, name: &str) -> Option<Result<Cow<'a, str>, QueryError>> {
         self.pairs().find(|pair| pair.name.as_deref() == Ok(name)).map(|pair| pair.value)
     }
 
@@ -49,7 +49,7 @@ impl<'a> Target<'a> {
 
 /// A query parameter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pair<'a> {
+pub(crate) struct Pair<'a> {
     /// The decoded name.
     pub name: Result<Cow<'a, str>, QueryError>,
     /// The decoded value, which is empty if there is no `=`.
@@ -58,7 +58,7 @@ pub struct Pair<'a> {
 
 /// Why a query parameter's name or value cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QueryError {
+pub(crate) enum QueryError {
     /// A `%` is not followed by two hexadecimal digits.
     Escape,
     /// The decoded bytes are invalid UTF-8.
@@ -69,7 +69,7 @@ pub enum QueryError {
 ///
 /// # Errors
 /// An escape or the resulting UTF-8 is invalid.
-pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryError> {
+pub(crate) fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryError> {
     let Some(first) = memchr2(b'+', b'%', text.as_bytes()) else {
         return Ok(Cow::Borrowed(text));
     };
@@ -108,7 +108,7 @@ fn path_and_query(target: &str) -> &str {
 
 /// Returns the host and port of an absolute-form target, or `None` for any other form.
 #[must_use]
-pub fn authority(target: &str) -> Option<&str> {
+pub(crate) fn authority(target: &str) -> Option<&str> {
     split_absolute_form(target).map(|(authority, _)| authority)
 }
 

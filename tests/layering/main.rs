@@ -77,9 +77,11 @@ const ARROWS: &[(&str, &[&str])] = &[
             "server",
         ],
     ),
-    ("main", &["commands", "server", "ops"]),
+    ("main", &[]),
+    ("internals", &["relay", "store", "engine", "ops", "wire", "base", "limits"]),
+    ("fuzzing", &["coding_agents", "server", "auth", "relay", "sessions", "devices", "store", "engine", "wire"]),
     ("build", &[]),
-    ("lib", &["server"]),
+    ("lib", &["commands", "server"]),
 ];
 
 /// The protocol modules. None may import another.
@@ -247,7 +249,6 @@ const HOMES: &[(&[&str], &[&str])] = &[
         &[
             "build.rs",
             "main.rs",
-            "commands/compat.rs",
             "commands/demo/mod.rs",
             "commands/mod.rs",
             "coding_agents/hook/",
@@ -288,9 +289,7 @@ fn every_file_starts_with_a_module_comment() {
 
 #[test]
 fn files_have_no_import_cycles() {
-    // A module re-exports its released names from `compat`, which defines them by the module's current names.
-    let mut sources = relay_sources();
-    sources.retain(|source| !source.is_compat());
+    let sources = relay_sources();
     assert_no_violations(find_import_cycles(&sources).into_iter().chain(find_import_cycles(&load_generator_sources())));
 }
 
@@ -386,24 +385,24 @@ fn test_citations_are_extracted_from_module_docs() {
 }
 
 /// Returns what a top-level module may import, or `None` if it is unknown.
-fn allowed_imports(room: &str) -> Option<&'static [&'static str]> {
-    if PROTOCOLS.contains(&room) {
+fn allowed_imports(module: &str) -> Option<&'static [&'static str]> {
+    if PROTOCOLS.contains(&module) {
         return Some(PROTOCOL_SEES);
     }
-    ARROWS.iter().find(|(of, _)| *of == room).map(|(_, allowed)| *allowed)
+    ARROWS.iter().find(|(of, _)| *of == module).map(|(_, allowed)| *allowed)
 }
 
 fn forbidden_imports(source: &Source) -> Vec<String> {
     let Some(allowed) = allowed_imports(source.top_level_module()) else {
-        return vec![format!("{}: room `{}` has no row among the arrows", source.path, source.top_level_module())];
+        return vec![format!("{}: module `{}` has no row among the arrows", source.path, source.top_level_module())];
     };
     let foreign = |path: &&String| {
-        let room = path.split("::").next().unwrap();
+        let module = path.split("::").next().unwrap();
         let permitted = |prefix: &&str| *path == prefix || path.starts_with(&format!("{prefix}::"));
         let besides =
             BESIDES.iter().any(|(protocol, prefix)| *protocol == source.top_level_module() && permitted(prefix));
-        allowed_imports(room).is_some()
-            && room != source.top_level_module()
+        allowed_imports(module).is_some()
+            && module != source.top_level_module()
             && !besides
             && !allowed.iter().any(permitted)
     };
@@ -492,7 +491,7 @@ fn downward_import_is_allowed() {
         ),
         ("gateway/mod.rs", "use crate::{protocol, relay::Relay};"),
         ("engine/core/", "use super::service::Service; use crate::wire::http1::{self, RequestHead};"),
-        ("main.rs", "use aep_relay::{ops::config::Config, server};"),
+        ("commands/mod.rs", "use crate::{ops::config::Config, server};"),
     ] {
         let source = Source { path: path.to_owned(), text: line.to_owned() };
         assert_eq!(forbidden_imports(&source), Vec::<String>::new(), "{path}: {line}");

@@ -65,11 +65,6 @@ impl Source {
         parts.filter(|part| part != "mod" && part != "lib" && part != "main").collect()
     }
 
-    /// Returns whether the file is a module named `compat`, or is inside one.
-    pub(crate) fn is_compat(&self) -> bool {
-        self.module_path().iter().any(|module| module == "compat")
-    }
-
     /// Returns every path into this crate that the file names, relative to the crate root, with `use` groups expanded.
     pub(crate) fn referenced_crate_paths(&self) -> Vec<String> {
         self.crate_paths_in_code(&without_comments(&self.text))

@@ -5,7 +5,6 @@ use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 
-use aep_relay::ops::log::{self, LogFormat};
 use serde_json::{Value, json};
 
 use crate::support::*;
@@ -108,21 +107,6 @@ fn relay_started_with_full_output_pipes_serves_and_exits_normally() {
     let signalled = Command::new("sh").arg("-c").arg(format!("kill -TERM {}", child.id())).status().unwrap();
     assert!(signalled.success());
     assert_eq!(wait_for_exit(&mut child).code(), Some(0));
-}
-
-#[test]
-fn panic_does_not_block_on_a_pipe_and_is_logged_at_any_level() {
-    if subprocess::is_child_process() {
-        log::start("off", LogFormat::Text).unwrap();
-        panic!("on purpose");
-    }
-    let panics =
-        |stderr: Stdio| subprocess::current_test_command(&[]).stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
-    let (_stderr, stderr) = create_full_pipe();
-    assert_eq!(wait_for_exit(&mut panics(stderr)).code(), Some(101));
-    let output = panics(Stdio::piped()).wait_with_output().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(said.contains("panicked at") && said.contains("on purpose"), "{said}");
 }
 
 // ── log content ──

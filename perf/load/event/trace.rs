@@ -11,10 +11,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
-use crate::base::text_encoding;
 use crate::load::input_file::{self, MemoryShare};
 use crate::load::process_stats::memory_limit_bytes;
 use crate::load::unit_format::format_bytes;
+use aep_relay::internals::text_encoding;
 
 /// Attributes whose values have a fixed vocabulary, and so are never scrambled.
 const FIXED_ATTRIBUTES: [&[u8]; 5] = [b"aep", b"type", b"agent", b"severity", b"capture"];

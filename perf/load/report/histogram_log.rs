@@ -12,8 +12,8 @@ use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
 use serde::{Deserialize, Serialize};
 
 use super::{Report, VERSION, Verdict};
-use crate::base::text_encoding;
 use crate::load::input_file::{self, MemoryShare};
+use aep_relay::internals::text_encoding;
 
 /// The format's tools expect each line's maximum in milliseconds.
 const NANOSECONDS_PER_MILLISECOND: f64 = 1e6;

@@ -2,7 +2,7 @@
 //!
 //! The sizes are upper bounds for those in `Limits::memory_budget`.
 
-use aep_relay::limits::Limits;
+use aep_relay::internals::Limits;
 
 const KIB: f64 = 1024.0;
 const MIB: f64 = 1024.0 * KIB;

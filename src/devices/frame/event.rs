@@ -22,7 +22,7 @@ const SURROGATE_RULE: &str = "must not contain invalid Unicode (a lone surrogate
 
 /// An event type that the relay acts on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EventType {
+pub(crate) enum EventType {
     /// `chat:timeline-updated`: sent to the phones with a lease.
     Update,
     /// `chat:timeline-interest`: takes, renews or ends a lease.
@@ -37,7 +37,7 @@ pub enum EventType {
 
 /// The content of a visible push notification.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AlertText {
+pub(crate) struct AlertText {
     /// The session id.
     pub session: String,
     /// The title.
@@ -48,17 +48,17 @@ pub struct AlertText {
 
 /// The metadata of a session update.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UpdateMetadata {
+pub(crate) struct UpdateMetadata {
     /// The base session.
     pub session: Box<str>,
     /// The thread within the session.
     pub thread: Option<Box<str>>,
     /// The update's `authorizationGeneration`.
-    pub authorization: Box<str>,
+    pub(crate) authorization: Box<str>,
     /// Settlement epoch and revision. Within a thread, greater is newer.
     pub order: (u64, u64),
     /// The snapshot's range in the forwarded text.
-    pub snapshot: Range<usize>,
+    pub(crate) snapshot: Range<usize>,
 }
 
 impl EventType {
@@ -66,7 +66,7 @@ impl EventType {
     ///
     /// # Errors
     /// `sender` may not send this type.
-    pub fn from_name(kind: &str, sender: &Sender) -> Result<Option<Self>, FrameErrorCode> {
+    pub(crate) fn from_name(kind: &str, sender: &Sender) -> Result<Option<Self>, FrameErrorCode> {
         let is_desktop = sender.kind == DeviceKind::Desktop;
         match kind {
             "chat:timeline-updated" if is_desktop => Ok(Some(Self::Update)),

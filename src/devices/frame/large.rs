@@ -10,11 +10,11 @@ use super::object::{FlatObject, MEMBERS_MAX};
 use super::{Content, FrameErrorCode, FrameRejection, InvalidField, Sender, TextEdit, TopLevelFrame};
 
 /// A frame above this size is parsed in slices.
-pub const LARGE_BYTES: usize = 256 << 10;
+pub(crate) const LARGE_BYTES: usize = 256 << 10;
 
 /// A large frame and the state of its parser.
 #[derive(Debug)]
-pub struct LargeFrame {
+pub(crate) struct LargeFrame {
     conn: ConnId,
     text: Vec<u8>,
     scan: SlicedScan,
@@ -25,19 +25,19 @@ pub struct LargeFrame {
 impl LargeFrame {
     /// Wraps an unparsed frame.
     #[must_use]
-    pub fn new(conn: ConnId, text: Vec<u8>) -> Self {
+    pub(crate) fn new(conn: ConnId, text: Vec<u8>) -> Self {
         Self { conn, text, scan: SlicedScan::default(), payload: None }
     }
 
     /// Returns the sender's connection.
     #[must_use]
-    pub const fn conn(&self) -> ConnId {
+    pub(crate) const fn conn(&self) -> ConnId {
         self.conn
     }
 
     /// Returns the unchanged text.
     #[must_use]
-    pub fn into_text(self) -> Vec<u8> {
+    pub(crate) fn into_text(self) -> Vec<u8> {
         self.text
     }
 

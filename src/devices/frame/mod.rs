@@ -2,9 +2,11 @@
 //!
 //! Frames are never reserialized. They are forwarded as received, except for single members that are removed or added.
 
-pub mod event;
-pub mod large;
-pub mod object;
+pub(crate) mod event;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
+pub(crate) mod large;
+pub(crate) mod object;
 
 use std::ops::Range;
 
@@ -23,12 +25,12 @@ const ID_BYTES_MAX: usize = 128;
 
 /// A call id, as JSON text. String escapes are normalized, because phone and desktop may escape differently.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CallId(Box<[u8]>);
+pub(crate) struct CallId(Box<[u8]>);
 
 impl CallId {
     /// Parses an id: a string of 1 to 128 bytes, or a signed 64-bit integer.
     #[must_use]
-    pub fn from_json(value: Value<'_>) -> Option<Self> {
+    pub(crate) fn from_json(value: Value<'_>) -> Option<Self> {
         match value.kind {
             Kind::Number => json::integer(value.text).map(|_| Self(value.text.as_bytes().into())),
             Kind::String => {
@@ -46,14 +48,14 @@ impl CallId {
 
     /// Returns the id as JSON.
     #[must_use]
-    pub fn json(&self) -> &[u8] {
+    pub(crate) fn json(&self) -> &[u8] {
         &self.0
     }
 }
 
 /// The meaning of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Content {
+pub(crate) enum Content {
     /// A frame that is ignored.
     Nothing,
     /// A heartbeat.
@@ -82,11 +84,11 @@ pub enum Content {
 }
 
 /// A frame's meaning and the text to forward, which may be empty.
-pub type ParsedFrame = (Content, Vec<u8>);
+pub(crate) type ParsedFrame = (Content, Vec<u8>);
 
 /// Identifies the calling phone in a call's `route` member. Clients cannot choose the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RouteTag(pub u64);
+pub(crate) struct RouteTag(pub u64);
 
 impl RouteTag {
     /// Parses a tag. An invalid value gives 0, which matches no phone.
@@ -108,7 +110,7 @@ impl RouteTag {
 
 /// The changes to make to a frame before forwarding it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TextEdit {
+pub(crate) struct TextEdit {
     /// The range of a member to remove.
     remove: Option<Range<usize>>,
     /// The offset of the closing brace, and a member to insert there.
@@ -118,7 +120,7 @@ pub struct TextEdit {
 impl TextEdit {
     /// Returns the edited text.
     #[must_use]
-    pub fn apply(self, text: Payload<'_>) -> Vec<u8> {
+    pub(crate) fn apply(self, text: Payload<'_>) -> Vec<u8> {
         let mut text = match text {
             Payload::Joined(text) => text,
             Payload::Lent(lent) => {
@@ -142,9 +144,9 @@ impl TextEdit {
 
 /// Why a frame is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FrameError {
+pub(crate) struct FrameError {
     /// The reason.
-    pub code: FrameErrorCode,
+    pub(crate) code: FrameErrorCode,
     /// The call id to include in the error, if any.
     pub id: Option<CallId>,
 }
@@ -201,7 +203,7 @@ impl From<InvalidField> for FrameRejection {
 
 /// The identity and permissions of a connection.
 #[derive(Debug, Clone, Copy)]
-pub struct Sender {
+pub(crate) struct Sender {
     /// The account.
     pub user: UserId,
     /// The device.
@@ -209,9 +211,9 @@ pub struct Sender {
     /// A desktop or a phone.
     pub kind: DeviceKind,
     /// Whether it may send calls, replies and events.
-    pub may_send: bool,
+    pub(crate) may_send: bool,
     /// Whether it registered with a target desktop.
-    pub has_target: bool,
+    pub(crate) has_target: bool,
     /// The tag added to its calls.
     pub tag: RouteTag,
 }
@@ -315,7 +317,7 @@ pub(super) fn insert_device_id(text: &[u8], device: DeviceId) -> Option<Vec<u8>>
 /// Returns the id of a rate-limited call that should get an error reply: one with a valid `traceparent` and at most
 /// [`LARGE_BYTES`] bytes.
 #[must_use]
-pub fn rate_limited_call_id(text: &[u8], members: &mut Vec<MemberSpan>) -> Option<CallId> {
+pub(crate) fn rate_limited_call_id(text: &[u8], members: &mut Vec<MemberSpan>) -> Option<CallId> {
     let text = Some(text).filter(|text| text.len() <= LARGE_BYTES)?;
     let object = FlatObject::read(text, members)?;
     let is_call = object.string("type").as_deref() == Some("rpc.request");

@@ -7,7 +7,7 @@ use std::ops::Range;
 use crate::wire::json::{Document, Kind, MemberSpan, Value, scan_members, unescape};
 
 /// Maximum members per object. The check for duplicates is quadratic.
-pub const MEMBERS_MAX: usize = 64;
+pub(crate) const MEMBERS_MAX: usize = 64;
 /// Maximum escaped length of a member name. Every known name fits, however it is escaped.
 const NAME_BYTES_MAX: usize = 256;
 /// Maximum escaped length of a string that is decoded. Decoding is not split into slices.
@@ -15,7 +15,7 @@ const TEXT_BYTES_MAX: usize = 256 << 10;
 
 /// Decodes a string. Returns `None` for other values, and for strings above 256 KiB.
 #[must_use]
-pub fn decode_string(value: Value<'_>) -> Option<Cow<'_, str>> {
+pub(crate) fn decode_string(value: Value<'_>) -> Option<Cow<'_, str>> {
     if value.text.len() > TEXT_BYTES_MAX { None } else { value.string() }
 }
 
@@ -26,7 +26,7 @@ pub(in crate::devices) fn decode_string_lossy(value: Value<'_>) -> Option<Cow<'_
 
 /// A JSON object with at most [`MEMBERS_MAX`] members, which have distinct names.
 #[derive(Debug, Clone, Copy)]
-pub struct FlatObject<'a> {
+pub(crate) struct FlatObject<'a> {
     root: Value<'a>,
     members: &'a [MemberSpan],
 }
@@ -34,7 +34,7 @@ pub struct FlatObject<'a> {
 impl<'a> FlatObject<'a> {
     /// Parses an object, overwriting `members` with its members' positions.
     #[must_use]
-    pub fn read(text: &'a [u8], members: &'a mut Vec<MemberSpan>) -> Option<Self> {
+    pub(crate) fn read(text: &'a [u8], members: &'a mut Vec<MemberSpan>) -> Option<Self> {
         members.clear();
         let keep = |member| {
             if members.len() <= MEMBERS_MAX {
@@ -47,7 +47,7 @@ impl<'a> FlatObject<'a> {
 
     /// Validates the result of a scan.
     #[must_use]
-    pub fn from_members(document: Document<'a>, members: &'a [MemberSpan]) -> Option<Self> {
+    pub(crate) fn from_members(document: Document<'a>, members: &'a [MemberSpan]) -> Option<Self> {
         let object = Self { root: document.root, members };
         let is_short = |member: &MemberSpan| (member.name_end - member.name_start) as usize <= NAME_BYTES_MAX;
         let is_flat = object.root.kind == Kind::Object && members.len() <= MEMBERS_MAX && members.iter().all(is_short);
@@ -90,7 +90,7 @@ impl<'a> FlatObject<'a> {
 
     /// Returns a member's value.
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<Value<'a>> {
+    pub(crate) fn get(&self, name: &str) -> Option<Value<'a>> {
         let member = self.members.get(self.member_index(name)?)?;
         let text = self.text_between_offsets(member.value_start, member.value_end);
         Some(Value { kind: member.kind, text, start: member.value_start as usize })
@@ -103,13 +103,13 @@ impl<'a> FlatObject<'a> {
 
     /// Returns a string member, decoded.
     #[must_use]
-    pub fn string(&self, name: &str) -> Option<Cow<'a, str>> {
+    pub(crate) fn string(&self, name: &str) -> Option<Cow<'a, str>> {
         decode_string(self.get(name)?)
     }
 
     /// Returns the range to delete to remove a member and its comma.
     #[must_use]
-    pub fn member_removal_range(&self, name: &str) -> Option<Range<usize>> {
+    pub(crate) fn member_removal_range(&self, name: &str) -> Option<Range<usize>> {
         let index = self.member_index(name)?;
         let member = self.members.get(index)?;
         let start = member.name_start as usize - 1;
@@ -122,7 +122,7 @@ impl<'a> FlatObject<'a> {
 
     /// Returns the offset of the closing brace.
     #[must_use]
-    pub fn end(&self) -> usize {
+    pub(crate) fn end(&self) -> usize {
         self.root.range().end - 1
     }
 }

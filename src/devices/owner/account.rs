@@ -18,7 +18,7 @@ use super::unsaved_changes::UnsavedChanges;
 
 /// An account's devices, connections, calls and leases.
 #[derive(Debug)]
-pub struct Account {
+pub(crate) struct Account {
     /// The account's id.
     pub user: UserId,
     /// The devices that have registered with this process. Each stays until it is deleted, to keep its `generation`.
@@ -26,28 +26,28 @@ pub struct Account {
     /// Calls that wait for a reply.
     pub calls: Calls,
     /// The phones' leases.
-    pub leases: LeaseTable,
+    pub(crate) leases: LeaseTable,
     /// The revision of the last lease state encoded for a desktop.
-    pub revision: u64,
+    pub(crate) revision: u64,
     /// Unsaved state changes.
-    pub unsaved_changes: UnsavedChanges,
+    pub(crate) unsaved_changes: UnsavedChanges,
     /// The cores with connections of this account.
     pub cores: RouteCores,
 }
 
 /// A device that has registered with this process.
 #[derive(Debug)]
-pub struct KnownDevice {
+pub(crate) struct KnownDevice {
     /// Desktop or phone.
     pub kind: DeviceKind,
     /// How many times it has registered.
-    pub generation: u64,
+    pub(crate) generation: u64,
     /// When it last registered.
-    pub registered_at: Now,
+    pub(crate) registered_at: Now,
     /// Its connection status.
-    pub presence: Presence,
+    pub(crate) presence: Presence,
     /// When a reconnecting desktop's grace period ends.
-    pub back_by: Deadline,
+    pub(crate) back_by: Deadline,
     /// Its connection.
     pub route: Option<DeviceRoute>,
     /// Its resume session.
@@ -58,44 +58,44 @@ pub struct KnownDevice {
 
 /// The connection of a registered device.
 #[derive(Debug)]
-pub struct DeviceRoute {
+pub(crate) struct DeviceRoute {
     /// The connection's address.
     pub at: Address,
     /// The credential used to register.
-    pub credential: CredentialId,
+    pub(crate) credential: CredentialId,
     /// A phone's target desktop.
     pub target: Option<DeviceId>,
     /// The session of a phone's last lease, which may have expired.
-    pub shows: Option<Box<str>>,
+    pub(crate) shows: Option<Box<str>>,
     /// The close reason, once a close was requested. A closing desktop gets no more calls.
-    pub closing: Option<DeviceClose>,
+    pub(crate) closing: Option<DeviceClose>,
 }
 
 /// A session that a device can resume after reconnecting.
 #[derive(Debug)]
-pub struct ResumeSession {
+pub(crate) struct ResumeSession {
     /// The `sessionId` sent to the device.
     pub id: Uuid,
     /// Hash of the resume token.
     pub token: SecretHash,
     /// The credential last used. Revoking it ends the session.
-    pub credential: CredentialId,
+    pub(crate) credential: CredentialId,
     /// When the session expires if unused.
-    pub until: Deadline,
+    pub(crate) until: Deadline,
 }
 
 /// Counts an account's connections per core.
 #[derive(Debug, Default)]
-pub struct RouteCores(BTreeMap<CoreId, usize>);
+pub(crate) struct RouteCores(BTreeMap<CoreId, usize>);
 
 impl RouteCores {
     /// Counts a new connection.
-    pub fn add(&mut self, core: CoreId) {
+    pub(crate) fn add(&mut self, core: CoreId) {
         *self.0.entry(core).or_default() += 1;
     }
 
     /// Counts a closed connection.
-    pub fn remove(&mut self, core: CoreId) {
+    pub(crate) fn remove(&mut self, core: CoreId) {
         if let Some(routes) = self.0.get_mut(&core) {
             *routes -= 1;
             if *routes == 0 {
@@ -105,7 +105,7 @@ impl RouteCores {
     }
 
     /// Returns the cores that have connections.
-    pub fn iter(&self) -> impl Iterator<Item = CoreId> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = CoreId> {
         self.0.keys().copied()
     }
 
@@ -119,7 +119,7 @@ impl RouteCores {
 impl Account {
     /// Creates an account without devices.
     #[must_use]
-    pub fn new(user: UserId) -> Self {
+    pub(crate) fn new(user: UserId) -> Self {
         Self {
             user,
             devices: BTreeMap::new(),
@@ -133,19 +133,19 @@ impl Account {
 
     /// Returns a device's connection.
     #[must_use]
-    pub fn route(&self, device: DeviceId) -> Option<&DeviceRoute> {
+    pub(crate) fn route(&self, device: DeviceId) -> Option<&DeviceRoute> {
         self.devices.get(&device)?.route.as_ref()
     }
 
     /// Returns a known device if it is a desktop.
     #[must_use]
-    pub fn desktop(&self, device: DeviceId) -> Option<&KnownDevice> {
+    pub(crate) fn desktop(&self, device: DeviceId) -> Option<&KnownDevice> {
         self.devices.get(&device).filter(|known| known.kind == DeviceKind::Desktop)
     }
 
     /// Asserts that only the records of disconnected devices remain.
     #[cfg(test)]
-    pub fn assert_empty(&self) {
+    pub(crate) fn assert_empty(&self) {
         assert!(self.calls.is_empty() && self.leases.is_empty() && self.cores.is_empty(), "{self:?}");
         assert!(self.unsaved_changes.is_empty(), "some changes are not saved: {self:?}");
         assert!(self.devices.values().all(|known| known.route.is_none() && known.waiting.is_none()), "{self:?}");

@@ -33,7 +33,7 @@ struct OpenCall {
 
 /// An account's open calls.
 #[derive(Debug, Default)]
-pub struct Calls {
+pub(crate) struct Calls {
     by_key: BTreeMap<CallKey, OpenCall>,
     /// Ordered by phone, then oldest first.
     by_phone: BTreeMap<(DeviceId, u64), CallKey>,
@@ -42,7 +42,7 @@ pub struct Calls {
 
 impl Calls {
     /// Records a call to a desktop's connection. Returns false if the desktop has an open call with this id.
-    pub fn begin(
+    pub(crate) fn begin(
         &mut self,
         (phone, id): (DeviceId, CallId),
         (desktop, at): (DeviceId, Address),
@@ -114,7 +114,7 @@ impl Calls {
     }
 
     /// Removes the calls that have timed out.
-    pub fn sweep(&mut self, now: Now) {
+    pub(crate) fn sweep(&mut self, now: Now) {
         let over = self.by_key.iter().filter(|(_, call)| call.until.is_due(now));
         let over: Vec<CallKey> = over.map(|(key, _)| key.clone()).collect();
         for key in over {

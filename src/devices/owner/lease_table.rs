@@ -13,11 +13,11 @@ use super::super::update_queue::QueuedByteCounter;
 
 /// When a lease expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LeaseEnd {
+pub(crate) struct LeaseEnd {
     /// Monotonic time.
     pub at: Deadline,
     /// Milliseconds since 1970, for clients.
-    pub epoch_ms: u64,
+    pub(crate) epoch_ms: u64,
 }
 
 #[derive(Debug)]
@@ -28,16 +28,16 @@ struct SessionLeases {
 
 /// The combined state of a session's leases.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LeaseState {
+pub(crate) struct LeaseState {
     /// The id that updates must include.
-    pub authorization: Box<str>,
+    pub(crate) authorization: Box<str>,
     /// When the last lease expires, if any is active.
-    pub until: Option<LeaseEnd>,
+    pub(crate) until: Option<LeaseEnd>,
 }
 
 /// An account's leases, by desktop and session.
 #[derive(Debug, Default)]
-pub struct LeaseTable(BTreeMap<DeviceId, BTreeMap<Box<str>, SessionLeases>>, QueuedByteCounter);
+pub(crate) struct LeaseTable(BTreeMap<DeviceId, BTreeMap<Box<str>, SessionLeases>>, QueuedByteCounter);
 
 impl SessionLeases {
     fn active_leases(&self, now: Now) -> impl Iterator<Item = (DeviceId, LeaseEnd)> {
@@ -57,7 +57,7 @@ impl LeaseTable {
     }
 
     /// Grants or renews a lease. A session without an active lease gets a new authorization.
-    pub fn grant(
+    pub(crate) fn grant(
         &mut self,
         desktop: DeviceId,
         session: &str,
@@ -74,7 +74,7 @@ impl LeaseTable {
     }
 
     /// Ends a lease. Returns the session's new state, or `None` if the lease was not active.
-    pub fn end(&mut self, desktop: DeviceId, session: &str, phone: DeviceId, now: Now) -> Option<LeaseState> {
+    pub(crate) fn end(&mut self, desktop: DeviceId, session: &str, phone: DeviceId, now: Now) -> Option<LeaseState> {
         let sessions = self.0.get_mut(&desktop)?;
         let leases = sessions.get_mut(session)?;
         let was_alive = leases.by_phone.remove(&phone).is_some_and(|until| !until.at.is_due(now));
@@ -90,13 +90,13 @@ impl LeaseTable {
 
     /// Returns whether a phone has an active lease on a session.
     #[must_use]
-    pub fn has_active_lease(&self, desktop: DeviceId, session: &str, phone: DeviceId, now: Now) -> bool {
+    pub(crate) fn has_active_lease(&self, desktop: DeviceId, session: &str, phone: DeviceId, now: Now) -> bool {
         let leases = self.0.get(&desktop).and_then(|sessions| sessions.get(session));
         leases.is_some_and(|leases| leases.active_leases(now).any(|(holder, _)| holder == phone))
     }
 
     /// Returns a desktop's sessions with active leases.
-    pub fn leased_sessions(&self, desktop: DeviceId, now: Now) -> impl Iterator<Item = (&str, LeaseState)> {
+    pub(crate) fn leased_sessions(&self, desktop: DeviceId, now: Now) -> impl Iterator<Item = (&str, LeaseState)> {
         let sessions = self.0.get(&desktop).into_iter().flatten();
         sessions
             .map(move |(session, leases)| (&**session, leases.state(now)))
@@ -104,7 +104,7 @@ impl LeaseTable {
     }
 
     /// Returns the phones with an active lease on a session, if `authorization` is current.
-    pub fn subscribed_phones(
+    pub(crate) fn subscribed_phones(
         &self,
         desktop: DeviceId,
         session: &str,

@@ -3,14 +3,14 @@
 //! Messages are handled synchronously, in arrival order. Database results for an account arrive in the order in which
 //! the queries ran. Frames from a replaced connection are ignored.
 
-pub mod account;
-pub mod calls;
+pub(crate) mod account;
+pub(crate) mod calls;
 mod frame_routing;
-pub mod lease_table;
+pub(crate) mod lease_table;
 mod leases;
 mod presence;
-pub mod registration;
-pub mod unsaved_changes;
+pub(crate) mod registration;
+pub(crate) mod unsaved_changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -51,7 +51,7 @@ enum Timer {
 
 /// Holds the accounts that one core owns.
 #[derive(Debug, Default)]
-pub struct AccountOwner {
+pub(crate) struct AccountOwner {
     accounts: BTreeMap<UserId, Account>,
     /// Registrations whose device is being looked up.
     registering: BTreeMap<Address, Box<Registration>>,
@@ -74,7 +74,7 @@ impl AccountOwner {
     }
 
     /// Starts a registration's database lookup.
-    pub fn register(&mut self, context: &mut OwnerContext<'_>, registration: Box<Registration>) {
+    pub(crate) fn register(&mut self, context: &mut OwnerContext<'_>, registration: Box<Registration>) {
         let at = registration.at;
         let device = Some(registration.device).filter(|device| !device.0.is_nil());
         let query = AccountQuery::Registration { credential: registration.caller.credential, device };
@@ -84,7 +84,7 @@ impl AccountOwner {
     }
 
     /// Admits or refuses a registration, given the result of its lookup.
-    pub fn validate(&mut self, context: &mut OwnerContext<'_>, at: Address, result: AccountQueryResult) {
+    pub(crate) fn validate(&mut self, context: &mut OwnerContext<'_>, at: Address, result: AccountQueryResult) {
         // The connection may have closed meanwhile.
         let Some(mut registration) = self.registering.remove(&at) else { return };
         if self.is_draining {
@@ -109,7 +109,7 @@ impl AccountOwner {
     }
 
     /// Handles a device's frame. Returns false for a reply that matches no open call.
-    pub fn handle_frame(
+    pub(crate) fn handle_frame(
         &mut self,
         context: &mut OwnerContext<'_>,
         (user, device): (UserId, DeviceId),
@@ -122,7 +122,13 @@ impl AccountOwner {
     }
 
     /// Handles a device's disconnect.
-    pub fn handle_disconnect(&mut self, context: &mut OwnerContext<'_>, user: UserId, device: DeviceId, from: Address) {
+    pub(crate) fn handle_disconnect(
+        &mut self,
+        context: &mut OwnerContext<'_>,
+        user: UserId,
+        device: DeviceId,
+        from: Address,
+    ) {
         self.registering.remove(&from);
         if self.is_draining {
             return;
@@ -136,13 +142,13 @@ impl AccountOwner {
     }
 
     /// Starts an HTTP request's database query.
-    pub fn start_http_request_query(&mut self, context: &mut OwnerContext<'_>, request: AccountRequest) {
+    pub(crate) fn start_http_request_query(&mut self, context: &mut OwnerContext<'_>, request: AccountRequest) {
         let AccountRequest { at, user, query } = request;
         context.submit_query(PendingQuery::Request(user, Some(at), api::request_kind_for_query(&query)), query);
     }
 
     /// Responds to an HTTP request whose query finished or timed out. First disconnects a deleted or disabled device.
-    pub fn respond_to_request(
+    pub(crate) fn respond_to_request(
         &mut self,
         context: &mut OwnerContext<'_>,
         user: UserId,
@@ -172,7 +178,7 @@ impl AccountOwner {
 
     /// Handles the result of saving a state change. The change is broadcast unless the account has no such device or a
     /// newer value was already broadcast. A failed save is retried.
-    pub fn on_save_result(
+    pub(crate) fn on_save_result(
         &mut self,
         context: &mut OwnerContext<'_>,
         user: UserId,
@@ -199,7 +205,7 @@ impl AccountOwner {
     }
 
     /// Closes the connections and resume sessions of a revoked token or key.
-    pub fn revoke(&mut self, context: &mut OwnerContext<'_>, user: UserId, credential: CredentialId) {
+    pub(crate) fn revoke(&mut self, context: &mut OwnerContext<'_>, user: UserId, credential: CredentialId) {
         if !self.is_draining
             && let Some(account) = self.accounts.get_mut(&user)
         {
@@ -217,7 +223,7 @@ impl AccountOwner {
     }
 
     /// Sweeps and fires due timers, up to the limits per iteration. Returns whether more timers may be due.
-    pub fn run_due_timers(&mut self, context: &mut OwnerContext<'_>) -> bool {
+    pub(crate) fn run_due_timers(&mut self, context: &mut OwnerContext<'_>) -> bool {
         self.sweep_expired_calls_and_sessions(context);
         for _ in 0..TIMERS_PER_ITERATION {
             let Some(&(at, timer)) = self.timers.first().filter(|(at, _)| at.is_due(context.now())) else {
@@ -263,13 +269,13 @@ impl AccountOwner {
 
     /// Returns when the next timer or sweep is due.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<Deadline> {
+    pub(crate) fn next_deadline(&self) -> Option<Deadline> {
         let timer = self.timers.first().map(|(at, _)| *at);
         Deadline::earliest([timer, self.sweep.map(|(at, _)| at)])
     }
 
     /// Starts shutdown: refuses registrations, retries failed saves and saves all devices as offline.
-    pub fn drain(&mut self, context: &mut OwnerContext<'_>) {
+    pub(crate) fn drain(&mut self, context: &mut OwnerContext<'_>) {
         self.is_draining = true;
         for account in self.accounts.values_mut() {
             for waiting in account.devices.values_mut().filter_map(|known| known.waiting.take()) {
@@ -284,13 +290,13 @@ impl AccountOwner {
 
     /// Returns the number of devices in memory.
     #[cfg(test)]
-    pub fn device_count(&self) -> usize {
+    pub(crate) fn device_count(&self) -> usize {
         self.accounts.values().map(|account| account.devices.len()).sum()
     }
 
     /// Asserts that only the records of disconnected devices remain.
     #[cfg(test)]
-    pub fn assert_empty(&self) {
+    pub(crate) fn assert_empty(&self) {
         assert!(self.registering.is_empty());
         self.accounts.values().for_each(Account::assert_empty);
     }

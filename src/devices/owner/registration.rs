@@ -21,7 +21,7 @@ use super::{leases, presence};
 ///
 /// # Errors
 /// The first check that fails, in the documented order.
-pub fn validate(registration: &Registration, result: AccountQueryResult) -> Result<bool, RegistrationError> {
+pub(crate) fn validate(registration: &Registration, result: AccountQueryResult) -> Result<bool, RegistrationError> {
     let unreachable = Err(AccountQueryError::Unreachable);
     let (minimum_version, found) = match result {
         AccountQueryResult::Registration(facts) => (facts.minimum_version, facts.found),
@@ -58,7 +58,7 @@ pub fn validate(registration: &Registration, result: AccountQueryResult) -> Resu
 
 /// Checks the resume token and registers a validated device. If the device registered too recently, returns when to
 /// call [`admit_waiting`].
-pub fn admit(
+pub(crate) fn admit(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     registration: Box<Registration>,
@@ -165,7 +165,7 @@ fn resume_or_start_session(
 }
 
 /// Completes a device's throttled registration, if any.
-pub fn admit_waiting(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
+pub(crate) fn admit_waiting(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let waiting = account.devices.get_mut(&device).and_then(|known| known.waiting.take());
     if let Some(registration) = waiting {
         register(context, account, &registration);
@@ -173,7 +173,7 @@ pub fn admit_waiting(context: &mut OwnerContext<'_>, account: &mut Account, devi
 }
 
 /// Cancels the throttled registration of a closing connection.
-pub fn withdraw(account: &mut Account, device: DeviceId, from: Address) {
+pub(crate) fn withdraw(account: &mut Account, device: DeviceId, from: Address) {
     if let Some(known) = account.devices.get_mut(&device)
         && known.waiting.as_ref().is_some_and(|waiting| waiting.at == from)
     {

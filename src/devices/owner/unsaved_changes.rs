@@ -13,7 +13,7 @@ use super::super::mail::Address;
 
 /// Identifies a change that is being saved.
 #[derive(Debug, Clone)]
-pub struct ChangeTicket {
+pub(crate) struct ChangeTicket {
     /// The device that changed.
     pub device: DeviceId,
     /// The field that changed.
@@ -21,9 +21,9 @@ pub struct ChangeTicket {
     /// A serial number within the account.
     number: u64,
     /// The change makes the device invisible.
-    pub hides: bool,
+    pub(crate) hides: bool,
     /// The sender, and the frame to broadcast after saving.
-    pub announcement: Option<(Address, Arc<Vec<u8>>)>,
+    pub(crate) announcement: Option<(Address, Arc<Vec<u8>>)>,
 }
 
 #[derive(Debug)]
@@ -38,7 +38,7 @@ struct UnsavedChange {
 
 /// An account's unsaved changes.
 #[derive(Debug, Default)]
-pub struct UnsavedChanges {
+pub(crate) struct UnsavedChanges {
     /// By device and field.
     kept: BTreeMap<(DeviceId, u8), UnsavedChange>,
     next: u64,
@@ -58,7 +58,7 @@ const fn changed_field_index(change: &DeviceStateChange) -> u8 {
 
 impl UnsavedChanges {
     /// Records a change that is about to be saved. Above `kept_max` changes, a failed save is not retried.
-    pub fn begin_save(
+    pub(crate) fn begin_save(
         &mut self,
         device: DeviceId,
         change: DeviceStateChange,
@@ -80,12 +80,12 @@ impl UnsavedChanges {
 
     /// Returns whether the last save failed.
     #[must_use]
-    pub const fn is_failing(&self) -> bool {
+    pub(crate) const fn is_failing(&self) -> bool {
         self.is_failing
     }
 
     /// Removes a change that was saved, or whose device does not exist.
-    pub fn finish_save(&mut self, ticket: &ChangeTicket) {
+    pub(crate) fn finish_save(&mut self, ticket: &ChangeTicket) {
         self.is_failing = false;
         let key = (ticket.device, ticket.field);
         if self.kept.get(&key).is_some_and(|kept| kept.number == ticket.number) {
@@ -95,13 +95,13 @@ impl UnsavedChanges {
 
     /// Returns whether a newer value was already broadcast, which happens when saves fail.
     #[must_use]
-    pub fn is_outdated(&self, ticket: &ChangeTicket) -> bool {
+    pub(crate) fn is_outdated(&self, ticket: &ChangeTicket) -> bool {
         let kept = self.kept.get(&(ticket.device, ticket.field));
         kept.is_some_and(|kept| kept.is_broadcast && kept.number > ticket.number)
     }
 
     /// Records a failed save. Returns whether the caller must set the retry timer.
-    pub fn record_failed_save(&mut self, ticket: &ChangeTicket) -> bool {
+    pub(crate) fn record_failed_save(&mut self, ticket: &ChangeTicket) -> bool {
         self.is_failing = true;
         let kept = self.kept.get_mut(&(ticket.device, ticket.field));
         let Some(kept) = kept.filter(|kept| kept.number == ticket.number) else { return false };
@@ -111,7 +111,7 @@ impl UnsavedChanges {
     }
 
     /// Returns up to `most` failed changes, and marks them as in flight.
-    pub fn retry(&mut self, most: usize) -> Vec<(ChangeTicket, DeviceStateChange)> {
+    pub(crate) fn retry(&mut self, most: usize) -> Vec<(ChangeTicket, DeviceStateChange)> {
         let again = |(&(device, field), kept): (&(DeviceId, u8), &mut UnsavedChange)| {
             let ticket = ChangeTicket { device, field, number: kept.number, hides: false, announcement: None };
             std::mem::take(&mut kept.needs_retry).then(|| (ticket, kept.change.clone()))
@@ -123,7 +123,7 @@ impl UnsavedChanges {
 
     /// Returns whether failed changes await a retry.
     #[must_use]
-    pub const fn will_retry(&self) -> bool {
+    pub(crate) const fn will_retry(&self) -> bool {
         self.will_retry
     }
 

@@ -15,7 +15,7 @@ use crate::engine::service::{CoreId, Mail};
 
 /// Sends messages to the cores from another thread. Their sender is [`CoreId::OUTSIDE`].
 #[derive(Debug)]
-pub struct Poster<M> {
+pub(crate) struct Poster<M> {
     inboxes: Arc<[Inbox]>,
     fanout: Senders<M>,
     depths: Arc<MailDepths>,
@@ -33,7 +33,7 @@ impl<M: Mail> Poster<M> {
     }
 
     /// Sends a message to a core's fan-out lane.
-    pub fn send_fanout(&self, to: CoreId, mail: M) {
+    pub(crate) fn send_fanout(&self, to: CoreId, mail: M) {
         let index = usize::from(to.0);
         let (Some(inbox), Some(channel)) = (self.inboxes.get(index), self.fanout.get(index)) else { return };
         let bytes = mail.weight();

@@ -15,7 +15,7 @@ pub struct UnprocessedBytes {
 pub struct Group(pub u8);
 
 /// The number of backpressure groups.
-pub const GROUPS: usize = 4;
+pub(crate) const GROUPS: usize = 4;
 
 impl Group {
     /// Returns all backpressure groups.
@@ -46,7 +46,7 @@ impl Admits {
     /// Returns the backpressure for a queue that holds `bytes` and may hold `bytes_max`. High-volume publishers must
     /// wait once the queue is half full, which reserves the other half for low-volume publishers.
     #[must_use]
-    pub const fn for_queue_size(bytes: usize, bytes_max: usize) -> Self {
+    pub(crate) const fn for_queue_size(bytes: usize, bytes_max: usize) -> Self {
         if bytes < bytes_max / 2 {
             Self::Everything
         } else if bytes < bytes_max {

@@ -22,25 +22,28 @@ use std::fmt;
 
 use crate::base::slab::slab_key;
 
-pub use backpressure::{Admits, GROUPS, Group, UnprocessedBytes};
+pub use backpressure::Group;
+pub(crate) use backpressure::{Admits, GROUPS, UnprocessedBytes};
 pub use callbacks::{Flow, HttpError, LateInput, Message, MovedState, ResponseContext, Service, Verdict, Work};
 pub(crate) use mail::SendLane;
 pub use mail::{Mail, Post};
-pub use outbox::{OUTPUT_BUFFERS, Outbox, OutputBuffer, Pushed, Run, Unsent};
-pub use survey::{ClientIdentity, ClientReport, ConnectionFacts, DisconnectRecord, SlowOutcome, Survey};
-pub use transports::{EventStreamOpen, Liveness, WebSocketClose, WebSocketRules, WebSocketUpgrade};
+pub(crate) use outbox::{OUTPUT_BUFFERS, Outbox, OutputBuffer, Pushed, Run, Unsent};
+pub use survey::ClientIdentity;
+pub(crate) use survey::{ClientReport, ConnectionFacts, DisconnectRecord, SlowOutcome, Survey};
+pub(crate) use transports::{EventStreamOpen, Liveness, WebSocketClose, WebSocketRules, WebSocketUpgrade};
 
-pub use crate::ops::metrics::{ConnectionKind, Ending};
+pub(crate) use crate::ops::metrics::ConnectionKind;
+pub use crate::ops::metrics::Ending;
 pub use crate::wire::http1::response_value::Response;
-pub use crate::wire::websocket::Payload;
+pub(crate) use crate::wire::websocket::Payload;
 
 /// Identifies a connection on one core. The generation ensures that an old id never matches a newer connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnId {
     /// Index in the core's connection table.
-    pub slot: u32,
+    pub(crate) slot: u32,
     /// Number of connections that used this slot before.
-    pub generation: u32,
+    pub(crate) generation: u32,
 }
 
 slab_key!(ConnId);
@@ -51,7 +54,7 @@ pub struct CoreId(pub u16);
 
 /// Identifies a connection uniquely within the process, as shown in the log and the admin API.
 #[derive(Debug, Clone, Copy)]
-pub struct ConnName(pub CoreId, pub ConnId);
+pub(crate) struct ConnName(pub CoreId, pub ConnId);
 
 impl fmt::Display for ConnName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -62,5 +65,5 @@ impl fmt::Display for ConnName {
 
 impl CoreId {
     /// The sender of messages that come from a thread other than a core, such as a database thread.
-    pub const OUTSIDE: Self = Self(u16::MAX);
+    pub(crate) const OUTSIDE: Self = Self(u16::MAX);
 }

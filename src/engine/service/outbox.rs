@@ -20,14 +20,14 @@ use crate::ops::metrics::CoreMetrics;
 pub struct OutputBuffer(pub u8);
 
 /// The number of output buffers per core.
-pub const OUTPUT_BUFFERS: usize = 28;
+pub(crate) const OUTPUT_BUFFERS: usize = 28;
 
 /// A range of serialized bytes in one of the core's shared memory blocks. A `Run` is valid only during the event loop
 /// iteration that wrote it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
     /// An opaque id of the shared memory block that holds the range.
-    pub block: u64,
+    pub(crate) block: u64,
     /// Offset of the range's first byte in its memory block.
     pub start: u32,
     /// Length in bytes.
@@ -66,7 +66,7 @@ pub enum Pushed {
 pub struct Unsent {
     /// The number that the service attached to the entry's last data. The queue merges new data into an entry only if
     /// its mark is unchanged or has advanced by the new data's length, so the last mark describes the whole entry.
-    pub mark: u64,
+    pub(crate) mark: u64,
     /// The entry's bytes that have not been written to the socket.
     pub bytes: usize,
 }

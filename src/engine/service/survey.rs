@@ -24,17 +24,17 @@ pub struct ConnectionFacts {
     pub kind: ConnectionKind,
     /// Time since the connection was accepted. `age`, `bytes_in` and `bytes_out` are 0 unless the engine records
     /// connection details.
-    pub age: Duration,
+    pub(crate) age: Duration,
     /// Bytes read from the socket.
-    pub bytes_in: u64,
+    pub(crate) bytes_in: u64,
     /// Bytes written to the socket.
-    pub bytes_out: u64,
+    pub(crate) bytes_out: u64,
     /// Bytes in the write queue.
-    pub queued_bytes: usize,
+    pub(crate) queued_bytes: usize,
     /// Queued bytes that are stored in the connection's private buffer instead of in shared blocks.
-    pub backlog_bytes: usize,
+    pub(crate) backlog_bytes: usize,
     /// How long the write queue has been continuously non-empty.
-    pub lag: Duration,
+    pub(crate) lag: Duration,
     /// Time since the socket last accepted data, or since data was added to the empty queue if that is more recent.
     pub quiet: Duration,
 }
@@ -47,7 +47,7 @@ pub struct DisconnectRecord {
     /// The time of the disconnect.
     pub at: SystemTime,
     /// The peer's address.
-    pub peer: Option<SocketAddr>,
+    pub(crate) peer: Option<SocketAddr>,
     /// The connection's transport: HTTP, SSE or WebSocket.
     pub kind: ConnectionKind,
     /// The client's declared identity.
@@ -55,11 +55,11 @@ pub struct DisconnectRecord {
     /// The sender of the connection's latest request.
     pub client: ClientReport,
     /// The reason for the disconnect.
-    pub ending: Ending,
+    pub(crate) ending: Ending,
     /// Bytes that were in the write queue.
-    pub queued_bytes: usize,
+    pub(crate) queued_bytes: usize,
     /// How long the write queue had been continuously non-empty.
-    pub lag: Duration,
+    pub(crate) lag: Duration,
     /// The value of [`ConnectionFacts::quiet`] at the disconnect.
     pub quiet: Duration,
 }

@@ -10,11 +10,11 @@ use crate::ops::auth::Token;
 
 /// The admin listener's settings.
 #[derive(Debug, Clone)]
-pub struct AdminSettings {
+pub(crate) struct AdminSettings {
     /// The address to listen on.
     pub address: ListenAddress,
     /// Maximum open connections.
-    pub connections_max: usize,
+    pub(crate) connections_max: usize,
     /// Allowed `Host` headers.
     pub hosts: Hosts,
     /// The highest capture level that the admin listener shows.

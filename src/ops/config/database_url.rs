@@ -11,12 +11,12 @@ use crate::ops::renewable_credential_file::RenewableFile;
 
 /// The URL of a PostgreSQL database. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct DatabaseUrl(String, Source, Option<RenewableFile>);
+pub(crate) struct DatabaseUrl(String, Source, Option<RenewableFile>);
 
 impl DatabaseUrl {
     /// Returns the URL, including the password.
     #[must_use]
-    pub fn secret(&self) -> &str {
+    pub(crate) fn secret(&self) -> &str {
         &self.0
     }
 

@@ -31,7 +31,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-pub use admin_listener::AdminSettings;
+pub(crate) use admin_listener::AdminSettings;
 pub(crate) use command::Command;
 pub(crate) use command::account::{AccountCommand, DeviceCommand, JwtCommand, KeyCommand, NewCredential, TokenCommand};
 pub(crate) use command::dead_letter::{DeadLetterAction, DeadLetterCommand, DeadLetterSelection};
@@ -45,17 +45,18 @@ pub(crate) use command::{
     setup::SetupCommand,
     tail::{EventSelection, QuestionsCommand, TailCommand, TailFrom},
 };
-pub use database_url::DatabaseUrl;
+pub(crate) use database_url::DatabaseUrl;
 pub(crate) use embedded::EmbeddedSettings;
-pub use reload::ReloadError;
-pub use setting::{ConfigError, Source};
-pub use settings_listing::ListedSetting;
+pub(crate) use reload::ReloadError;
+pub use setting::value::{parse_bytes, parse_duration};
+pub(crate) use setting::{ConfigError, Source};
+pub(crate) use settings_listing::ListedSetting;
 pub(crate) use table::cluster::ClusterSettings;
-pub use table::command_line::CommandLine;
+pub(crate) use table::command_line::CommandLine;
 #[cfg(feature = "client")]
 pub(crate) use table::command_line::{VERSION, is_agent_hook};
 #[cfg(feature = "client")]
-pub use table::{command_line::documented_command, example_file};
+pub(crate) use table::{command_line::documented_command, example_file};
 
 use crate::base::listen_address::{ListenAddress, UNIX, unix_path};
 use crate::limits::{Limits, MemoryBudget};
@@ -89,7 +90,7 @@ const PUSH_URL_ACCEPTED: &str =
 
 /// The resolved configuration.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub(crate) struct Config {
     /// The subcommand to run instead of the server.
     pub(crate) command: Option<Command>,
     /// The file from which a client command's token was read.
@@ -106,7 +107,7 @@ pub struct Config {
     /// The number of event-loop threads.
     pub cores: usize,
     /// Origins that browsers may use the relay from.
-    pub origins: Origins,
+    pub(crate) origins: Origins,
     /// The `Host` headers that `AEP_HOSTS` allows, including the listen address.
     pub hosts: Option<Hosts>,
     /// `host` as it was written, which can be a name.
@@ -120,27 +121,27 @@ pub struct Config {
     /// The directory for databases.
     pub data_dir: PathBuf,
     /// The PostgreSQL database, if one is used.
-    pub database_url: Option<DatabaseUrl>,
+    pub(crate) database_url: Option<DatabaseUrl>,
     /// The file that lists the allowed device protocol versions.
-    pub device_policy: Option<PathBuf>,
+    pub(crate) device_policy: Option<PathBuf>,
     /// Whether the session transport accepts events of any type.
-    pub any_session_type: bool,
+    pub(crate) any_session_type: bool,
     /// The URL of the push notification server.
-    pub push_url: Option<String>,
+    pub(crate) push_url: Option<String>,
     /// The APNs topic of push notifications: the iOS app's bundle id.
-    pub push_topic: Option<String>,
+    pub(crate) push_topic: Option<String>,
     /// The file that keeps the replay buffers across a restart.
-    pub snapshot: Option<PathBuf>,
+    pub(crate) snapshot: Option<PathBuf>,
     /// The admin listener, if enabled.
-    pub admin: Option<AdminSettings>,
+    pub(crate) admin: Option<AdminSettings>,
     /// The admin token. Without one, the admin listener is read-only.
-    pub admin_token: Option<Token>,
+    pub(crate) admin_token: Option<Token>,
     /// The token that reads only `/metrics`, on either listener.
     pub(crate) metrics_token: Option<Token>,
     /// The log filter.
     pub log: String,
     /// The log format.
-    pub log_format: LogFormat,
+    pub(crate) log_format: LogFormat,
     /// The resource limits.
     pub limits: Limits,
     /// The Unix socket on which the process takes reload requests.
@@ -174,7 +175,7 @@ pub struct Config {
 
 /// A bind address: an IP address or `localhost`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Host {
+pub(crate) enum Host {
     /// An IP address.
     Address(IpAddr),
     /// `localhost`: 127.0.0.1.
@@ -212,7 +213,7 @@ impl Host {
 
     /// Returns the address to bind.
     #[must_use]
-    pub fn ip(self) -> IpAddr {
+    pub(crate) fn ip(self) -> IpAddr {
         match self {
             Self::Address(ip) => ip,
             Self::Localhost => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -233,7 +234,7 @@ impl fmt::Display for Host {
 
 /// The reason to exit during argument parsing.
 #[derive(Debug)]
-pub enum EarlyExit {
+pub(crate) enum EarlyExit {
     /// `--help` or `--version`: text for standard output, exit status 0.
     Output(String),
     /// An invalid setting: one line for standard error, exit status 2.
@@ -242,7 +243,7 @@ pub enum EarlyExit {
 
 impl EarlyExit {
     /// Prints the message and returns the exit status.
-    pub fn report(self) -> ExitCode {
+    pub(crate) fn report(self) -> ExitCode {
         // Write errors are ignored: the pipe may be closed.
         match self {
             Self::Output(text) => {
@@ -262,7 +263,7 @@ impl Config {
     ///
     /// # Errors
     /// `--help` or `--version` was given, or a setting is invalid.
-    pub fn from_process() -> Result<Self, EarlyExit> {
+    pub(crate) fn from_process() -> Result<Self, EarlyExit> {
         let args = CommandLine::parse(std::env::args_os()).map_err(|error| {
             if error.use_stderr() {
                 EarlyExit::Refusal(ConfigError::from_usage_error(&error))
@@ -279,7 +280,7 @@ impl Config {
     ///
     /// # Errors
     /// A setting is invalid, or needs a restart.
-    pub fn reload(&self) -> Result<(Self, Vec<&'static str>), ReloadError> {
+    pub(crate) fn reload(&self) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let (config, changed) = if let Some(given) = &self.embedded {
             self.resolve_reload(&given.command_line().map_err(ReloadError::Wrong)?, &|name| given.secret(name))?
         } else {
@@ -305,7 +306,7 @@ impl Config {
     ///
     /// # Errors
     /// The first invalid setting.
-    pub fn resolve(args: &CommandLine, variable: EnvLookup<'_>, machine: Machine) -> Result<Self, ConfigError> {
+    pub(crate) fn resolve(args: &CommandLine, variable: EnvLookup<'_>, machine: Machine) -> Result<Self, ConfigError> {
         Self::resolve_with_running_values(args, variable, machine, HashMap::new(), &LoadedFiles::default())
     }
 
@@ -423,7 +424,7 @@ impl Config {
 
     /// Returns every setting with its value and source: those with flags in help order, then the secrets.
     #[must_use]
-    pub fn settings(&self) -> &[ListedSetting] {
+    pub(crate) fn settings(&self) -> &[ListedSetting] {
         &self.listed
     }
 
@@ -435,7 +436,7 @@ impl Config {
 
     /// Returns the address to bind.
     #[must_use]
-    pub fn address(&self) -> ListenAddress {
+    pub(crate) fn address(&self) -> ListenAddress {
         let port = || SocketAddr::new(self.host.ip(), self.port).into();
         self.socket.clone().map_or_else(port, ListenAddress::Unix)
     }
@@ -452,7 +453,7 @@ impl Config {
 
     /// Returns the warnings to log at startup.
     #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> = self
             .unknown
             .warnings()
@@ -552,13 +553,13 @@ impl Config {
 
     /// Returns the most memory that the limits allow.
     #[must_use]
-    pub fn budget(&self) -> MemoryBudget {
+    pub(crate) fn budget(&self) -> MemoryBudget {
         self.limits.memory_budget(self.cores)
     }
 
     /// Returns the informational messages to log at startup.
     #[must_use]
-    pub fn notices(&self) -> Vec<String> {
+    pub(crate) fn notices(&self) -> Vec<String> {
         let open = (self.address().is_local() && self.full_access_token().is_none())
             .then(|| "without AEP_TOKEN, every program on this machine can publish and read all events".to_owned());
         let memory = (self.is_scaled && self.budget().total_bytes() <= self.memory).then(|| {

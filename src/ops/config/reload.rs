@@ -23,7 +23,7 @@ use crate::limits::Limits;
 
 /// Why a reload failed. Displayed as one line per reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReloadError {
+pub(crate) enum ReloadError {
     /// A setting is invalid.
     Wrong(ConfigError),
     /// These changed settings need a restart.

@@ -6,7 +6,7 @@ use crate::limits::Limits;
 
 /// A setting's effective value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListedSetting {
+pub(crate) struct ListedSetting {
     /// The flag without its leading dashes.
     pub name: &'static str,
     /// The value in flag syntax, or `unset`. A secret is shown as `set`.
@@ -14,7 +14,7 @@ pub struct ListedSetting {
     /// Where it comes from.
     pub source: Source,
     /// Whether it can change without a restart.
-    pub reloadable: bool,
+    pub(crate) reloadable: bool,
 }
 
 /// Lists all settings. `secrets` have no flag; `found` holds values whose defaults depend on the machine.

@@ -16,7 +16,7 @@ use crate::wire::json::ObjectWriter;
 
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// Plain text.
     #[default]
     Text,
@@ -26,11 +26,11 @@ pub enum LogFormat {
 
 impl LogFormat {
     /// Describes the valid names, for error messages.
-    pub const ACCEPTED: &'static str = "text or json";
+    pub(crate) const ACCEPTED: &'static str = "text or json";
 
     /// Parses a format's name, ignoring case.
     #[must_use]
-    pub fn parse(word: &str) -> Option<Self> {
+    pub(crate) fn parse(word: &str) -> Option<Self> {
         match word.to_ascii_lowercase().as_str() {
             "text" => Some(Self::Text),
             "json" => Some(Self::Json),

@@ -17,8 +17,8 @@ use std::panic;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-pub use format::LogFormat;
-pub use queue::LogQueue;
+pub(crate) use format::LogFormat;
+pub(crate) use queue::LogQueue;
 
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
@@ -26,7 +26,7 @@ use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
 /// Describes a valid filter, for error messages.
-pub const FILTER_ACCEPTED: &str =
+pub(crate) const FILTER_ACCEPTED: &str =
     "error, warn, info, debug, trace, off, or filter directives such as info,aep_relay::engine=debug";
 
 /// How long an operator's temporary filter lasts by default.
@@ -34,7 +34,7 @@ pub(crate) const TEMPORARY_FILTER_TIME: Duration = Duration::from_secs(600);
 
 /// Returns whether `text` is a valid log filter.
 #[must_use]
-pub fn is_filter(text: &str) -> bool {
+pub(crate) fn is_filter(text: &str) -> bool {
     parse_filter(text).is_some()
 }
 
@@ -76,7 +76,7 @@ macro_rules! begin {
 ///
 /// # Errors
 /// The writer thread cannot be started.
-pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
+pub(crate) fn start(filter: &str, format: LogFormat) -> io::Result<()> {
     let Some(filter) = parse_filter(filter) else { return Ok(()) };
     let lines = LogQueue::spawn(io::stderr(), "log")?;
     if LINES.set(lines).is_err() {
@@ -109,21 +109,21 @@ pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
 }
 
 /// Replaces the log filter. Ignores an invalid one.
-pub fn set_filter(filter: &str) {
+pub(crate) fn set_filter(filter: &str) {
     if let (Some(refilter), Some(filter)) = (REFILTER.get(), parse_filter(filter)) {
         refilter(filter);
     }
 }
 
 /// Logs a message, bypassing the filter and the rate limit. Does nothing before [`start`].
-pub fn write_unfiltered(what: impl Display) {
+pub(crate) fn write_unfiltered(what: impl Display) {
     if let Some(lines) = LINES.get() {
         lines.push(format::format_line(Level::ERROR, &what.to_string()).as_bytes());
     }
 }
 
 /// Waits briefly for queued lines to be written; see [`LogQueue::flush`].
-pub fn flush() {
+pub(crate) fn flush() {
     if let Some(lines) = LINES.get() {
         lines.flush();
     }
@@ -131,7 +131,7 @@ pub fn flush() {
 
 /// Returns the number of lines dropped by the queue or the rate limit.
 #[must_use]
-pub fn dropped_lines() -> u64 {
+pub(crate) fn dropped_lines() -> u64 {
     LINES.get().map_or(0, LogQueue::dropped_lines) + rate_limit::dropped_lines()
 }
 
@@ -175,7 +175,11 @@ impl io::Write for LogLineWriter {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+    use std::process::Stdio;
+
     use super::*;
+    use crate::subprocess;
 
     #[test]
     fn log_filter_accepts_levels_and_directives_and_rejects_invalid_text() {
@@ -185,5 +189,23 @@ mod tests {
         for text in ["aep_relay=loud", "=", "a=b=c", "info,[x", "inof", "verbose", "info,verbose"] {
             assert!(!is_filter(text), "{text}");
         }
+    }
+
+    #[test]
+    fn panic_does_not_block_on_a_pipe_and_is_logged_at_any_level() {
+        if subprocess::is_child_process() {
+            start("off", LogFormat::Text).unwrap();
+            panic!("on purpose");
+        }
+        let panics =
+            |stderr: Stdio| subprocess::current_test_command(&["timeout", "60"]).stderr(stderr).output().unwrap();
+
+        let (_unread, mut full_pipe) = io::pipe().unwrap();
+        let stderr = Stdio::from(full_pipe.try_clone().unwrap());
+        std::thread::spawn(move || while full_pipe.write_all(&[b'x'; 4096]).is_ok() {});
+        assert_eq!(panics(stderr).status.code(), Some(101));
+
+        let logged = String::from_utf8(panics(Stdio::piped()).stderr).unwrap();
+        assert!(logged.contains("panicked at") && logged.contains("on purpose"), "{logged}");
     }
 }

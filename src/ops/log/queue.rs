@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A queue of log lines for one stream. Clones share it. Its writer thread runs until the process exits.
 #[derive(Debug, Clone)]
-pub struct LogQueue(Arc<SharedLogQueue>);
+pub(crate) struct LogQueue(Arc<SharedLogQueue>);
 
 #[derive(Debug, Default)]
 struct SharedLogQueue {
@@ -51,7 +51,7 @@ impl LogQueue {
     ///
     /// # Errors
     /// The thread cannot be started.
-    pub fn spawn(stream: impl Write + Send + 'static, thread: &str) -> io::Result<Self> {
+    pub(crate) fn spawn(stream: impl Write + Send + 'static, thread: &str) -> io::Result<Self> {
         let lines = Self(Arc::default());
         let shared = Arc::clone(&lines.0);
         thread::Builder::new().name(thread.to_owned()).spawn(move || shared.run_writer(stream))?;
@@ -59,7 +59,7 @@ impl LogQueue {
     }
 
     /// Queues a line, which must end in a line feed. Drops it if the queue is full.
-    pub fn push(&self, line: &[u8]) {
+    pub(crate) fn push(&self, line: &[u8]) {
         let mut state = self.0.lock();
         // After a write error there is a gap but nothing queued, and the next line must get through.
         if (state.gap > 0 && !state.waiting.is_empty()) || state.waiting.len() + line.len() > LOG_BYTES_MAX {
@@ -73,13 +73,13 @@ impl LogQueue {
 
     /// Returns the number of lines dropped, including those lost to write errors.
     #[must_use]
-    pub fn dropped_lines(&self) -> u64 {
+    pub(crate) fn dropped_lines(&self) -> u64 {
         self.0.lock().left_out
     }
 
     /// Waits up to [`LOG_EXIT_TIME`] for all lines to be written. Time for which the stream has already been stalled
     /// counts toward that timeout.
-    pub fn flush(&self) {
+    pub(crate) fn flush(&self) {
         let asked = Instant::now();
         let mut state = self.0.lock();
         while state.is_writing || !state.waiting.is_empty() {

@@ -39,7 +39,7 @@ const COMMIT: &str = match option_env!("AEP_COMMIT") {
 
 /// An exposition format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     /// Prometheus text format 0.0.4, which every scraper reads.
     Text,
     /// OpenMetrics 1.0.0.
@@ -48,7 +48,7 @@ pub enum Format {
 
 impl Format {
     /// Chooses OpenMetrics if an `Accept` header names it, whatever its weight, and text otherwise.
-    pub fn from_accept_headers<'a>(accept: impl IntoIterator<Item = &'a [u8]>) -> Self {
+    pub(crate) fn from_accept_headers<'a>(accept: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut types = accept.into_iter().flat_map(|value| value.split(|byte| *byte == b','));
         let is_asked = types.any(|media| {
             let name = media.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
@@ -59,7 +59,7 @@ impl Format {
 
     /// Returns the media type.
     #[must_use]
-    pub fn content_type(self) -> &'static str {
+    pub(crate) fn content_type(self) -> &'static str {
         match self {
             Self::Text => "text/plain; version=0.0.4; charset=utf-8",
             Self::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",

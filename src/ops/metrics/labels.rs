@@ -3,7 +3,7 @@
 //! The values match the protocols' error codes and the reasons in the log.
 
 /// A closed set of label values.
-pub trait Label: Copy {
+pub(crate) trait Label: Copy {
     /// The number of members.
     const COUNT: usize;
 
@@ -134,7 +134,7 @@ labels! {
 
 labels! {
     /// The class of a response's status.
-    pub StatusClass as "status" {
+    pub(crate) StatusClass as "status" {
         /// 101.
         Switched => "1xx",
         /// 200 to 399.
@@ -149,7 +149,7 @@ labels! {
 impl StatusClass {
     /// Returns the class of `status`.
     #[must_use]
-    pub fn from_status(status: u16) -> Self {
+    pub(crate) fn from_status(status: u16) -> Self {
         match status {
             0..200 => Self::Switched,
             200..400 => Self::Success,
@@ -178,7 +178,7 @@ impl<A: Label, B: Label> Label for (A, B) {
 
 labels! {
     /// Why an event or a batch was rejected.
-    pub RejectionCode as "code" {
+    pub(crate) RejectionCode as "code" {
         /// Invalid JSON.
         InvalidJson => "invalid-json",
         /// An invalid event.
@@ -198,7 +198,7 @@ labels! {
 
 labels! {
     /// The limit that evicted a session.
-    pub EvictionCause as "cause" {
+    pub(crate) EvictionCause as "cause" {
         /// The number of sessions.
         Sessions => "sessions",
         /// The bytes of all replay buffers.
@@ -208,7 +208,7 @@ labels! {
 
 labels! {
     /// The outcome of a control command.
-    pub CommandOutcome as "outcome" {
+    pub(crate) CommandOutcome as "outcome" {
         /// Handed to its target.
         Routed => "routed",
         /// No token is configured, or the sender's grants do not allow the command.
@@ -224,7 +224,7 @@ labels! {
 
 labels! {
     /// An action of the admin API.
-    pub AdminAction as "action" {
+    pub(crate) AdminAction as "action" {
         /// Close connections.
         Disconnect => "disconnect",
         /// Shut down.
@@ -242,7 +242,7 @@ labels! {
 
 labels! {
     /// The outcome of an admin action.
-    pub AdminOutcome as "outcome" {
+    pub(crate) AdminOutcome as "outcome" {
         /// It was done.
         Done => "done",
         /// It was refused.
@@ -252,7 +252,7 @@ labels! {
 
 labels! {
     /// The outcome of a push notification.
-    pub PushOutcome as "outcome" {
+    pub(crate) PushOutcome as "outcome" {
         /// The push server accepted it.
         Sent => "sent",
         /// It failed permanently.
@@ -266,7 +266,7 @@ labels! {
 
 labels! {
     /// A threshold of bytes queued for a connection whose socket is full.
-    pub LaggingOver as "over" {
+    pub(crate) LaggingOver as "over" {
         /// 64 KiB.
         Kibibytes64 => "64KiB",
         /// 1 MiB.
@@ -279,7 +279,7 @@ labels! {
 impl LaggingOver {
     /// Returns the threshold in bytes.
     #[must_use]
-    pub const fn bytes(self) -> usize {
+    pub(crate) const fn bytes(self) -> usize {
         match self {
             Self::Kibibytes64 => 64 << 10,
             Self::Mebibyte => 1 << 20,
@@ -290,7 +290,7 @@ impl LaggingOver {
 
 labels! {
     /// The outcome of a configuration reload.
-    pub ReloadOutcome as "outcome" {
+    pub(crate) ReloadOutcome as "outcome" {
         /// It took effect.
         Applied => "applied",
         /// A setting was invalid or needs a restart. Nothing changed.
@@ -300,7 +300,7 @@ labels! {
 
 labels! {
     /// Why events were removed from the stored history.
-    pub RemovalReason as "reason" {
+    pub(crate) RemovalReason as "reason" {
         /// They were older than `AEP_HISTORY_AGE`.
         Age => "age",
         /// The history had reached `AEP_HISTORY_BYTES`.
@@ -312,7 +312,7 @@ labels! {
 
 labels! {
     /// A relay's role on a store's lease.
-    pub LeaseRole as "role" {
+    pub(crate) LeaseRole as "role" {
         /// The relay holds the lease and serves the store.
         Active => "active",
         /// The relay waits to take over.
@@ -322,7 +322,7 @@ labels! {
 
 labels! {
     /// Why a scoped token was refused.
-    pub TokenRefusal as "reason" {
+    pub(crate) TokenRefusal as "reason" {
         /// Neither a configured token nor a JWT.
         Unknown => "unknown",
         /// A JWT that cannot be decoded, or has an invalid standard claim.

@@ -23,13 +23,14 @@ mod value;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-pub use exposition::Format;
-pub use labels::{
-    AdminAction, AdminOutcome, CommandOutcome, ConnectionKind, Ending, Endpoint, EvictionCause, Label, LaggingOver,
-    LeaseRole, PushOutcome, RejectionCode, ReloadOutcome, RemovalReason, StatusClass, TokenRefusal,
+pub(crate) use exposition::Format;
+pub(crate) use labels::{
+    AdminAction, AdminOutcome, CommandOutcome, ConnectionKind, EvictionCause, Label, LaggingOver, LeaseRole,
+    PushOutcome, RejectionCode, ReloadOutcome, RemovalReason, StatusClass, TokenRefusal,
 };
-pub use table::CoreMetrics;
-pub use value::{Counter, Counters, Gauge, Gauges, Histogram};
+pub use labels::{Ending, Endpoint};
+pub(crate) use table::CoreMetrics;
+pub(crate) use value::{Counter, Histogram};
 
 use crate::base::write_status::WriteStatuses;
 use crate::limits::Limits;
@@ -38,7 +39,7 @@ use limit_usage::LimitRow;
 
 /// The usage of one limit.
 #[derive(Debug, Clone, Copy)]
-pub struct LimitUsage {
+pub(crate) struct LimitUsage {
     /// The name of the limit's setting.
     pub what: &'static str,
     /// The current usage.
@@ -70,7 +71,7 @@ impl Metrics {
 
     /// Creates zeroed metrics for the cores and the named threads.
     #[must_use]
-    pub fn with_threads(cores: usize, threads: &[&'static str]) -> Self {
+    pub(crate) fn with_threads(cores: usize, threads: &[&'static str]) -> Self {
         let sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
         Self {
             sets,
@@ -85,7 +86,7 @@ impl Metrics {
 
     /// Also reports the usage of `limits`.
     #[must_use]
-    pub fn with_limits(self, limits: &Limits) -> Self {
+    pub(crate) fn with_limits(self, limits: &Limits) -> Self {
         Self { limit_rows: limit_usage::exported_limit_rows(limits, self.cores).into(), ..self }
     }
 
@@ -117,12 +118,12 @@ impl Metrics {
 
     /// Encodes all metrics for a scrape.
     #[must_use]
-    pub fn exposition(&self, format: Format) -> String {
+    pub(crate) fn exposition(&self, format: Format) -> String {
         exposition::encode(self, format)
     }
 
     /// Updates the reported limits after a reload.
-    pub fn set_limits(&self, limits: &Limits) {
+    pub(crate) fn set_limits(&self, limits: &Limits) {
         let new = limit_usage::exported_limit_rows(limits, self.cores);
         for (row, new) in self.limit_rows.iter().zip(new) {
             row.max.store(new.max.into_inner(), Ordering::Relaxed);
@@ -130,7 +131,7 @@ impl Metrics {
     }
 
     /// Returns the usage of each limit given to [`Self::with_limits`].
-    pub fn limit_usage(&self) -> impl Iterator<Item = LimitUsage> {
+    pub(crate) fn limit_usage(&self) -> impl Iterator<Item = LimitUsage> {
         self.limit_rows.iter().map(|row| LimitUsage {
             what: row.what,
             used: self.sum(row.used),

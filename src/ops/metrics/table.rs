@@ -25,7 +25,7 @@ macro_rules! table {
         // Two cores' counters never share a cache line, nor the pair of lines that is prefetched together.
         #[repr(align(128))]
         pub struct CoreMetrics {
-            $(#[doc = $help] pub $field: $kind,)*
+            $(#[doc = $help] pub(crate) $field: $kind,)*
         }
 
         /// All metrics, in the order of the exposition.
@@ -275,7 +275,7 @@ table! {
 impl CoreMetrics {
     /// Returns the open connections of all kinds.
     #[must_use]
-    pub fn open_connections(&self) -> u64 {
+    pub(crate) fn open_connections(&self) -> u64 {
         ConnectionKind::members().map(|kind| self.connections.value(kind)).sum()
     }
 }

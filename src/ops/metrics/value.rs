@@ -12,97 +12,97 @@ use super::labels::Label;
 
 /// A count that only rises; wraps at 2^64.
 #[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
+pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
     /// Adds 1.
-    pub fn increment(&self) {
+    pub(crate) fn increment(&self) {
         self.add(1);
     }
 
     /// Adds `n`.
-    pub fn add(&self, n: u64) {
+    pub(crate) fn add(&self, n: u64) {
         self.0.store(self.value().wrapping_add(n), Ordering::Relaxed);
     }
 
     /// Returns the count.
     #[must_use]
-    pub fn value(&self) -> u64 {
+    pub(crate) fn value(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// A level that rises and falls, never below 0.
 #[derive(Debug, Default)]
-pub struct Gauge(AtomicU64);
+pub(crate) struct Gauge(AtomicU64);
 
 impl Gauge {
     /// Raises the level by `n`.
-    pub fn raise(&self, n: u64) {
+    pub(crate) fn raise(&self, n: u64) {
         self.set(self.value().saturating_add(n));
     }
 
     /// Lowers the level by `n`, which must not exceed it.
-    pub fn lower(&self, n: u64) {
+    pub(crate) fn lower(&self, n: u64) {
         debug_assert!(self.value() >= n, "a gauge must not fall below zero");
         self.set(self.value().saturating_sub(n));
     }
 
     /// Sets the level.
-    pub fn set(&self, level: u64) {
+    pub(crate) fn set(&self, level: u64) {
         self.0.store(level, Ordering::Relaxed);
     }
 
     /// Returns the level.
     #[must_use]
-    pub fn value(&self) -> u64 {
+    pub(crate) fn value(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// A [`Counter`] for each member of a label.
-pub struct Counters<L>(PerLabelValue<Counter, L>);
+pub(crate) struct Counters<L>(PerLabelValue<Counter, L>);
 
 impl<L: Label> Counters<L> {
     /// Adds 1 to the member's count.
-    pub fn increment(&self, member: L) {
+    pub(crate) fn increment(&self, member: L) {
         self.add(member, 1);
     }
 
     /// Adds `n` to the member's count.
-    pub fn add(&self, member: L, n: u64) {
+    pub(crate) fn add(&self, member: L, n: u64) {
         self.0.with_value(member, |counter| counter.add(n));
     }
 
     /// Returns the member's count.
     #[must_use]
-    pub fn value(&self, member: L) -> u64 {
+    pub(crate) fn value(&self, member: L) -> u64 {
         self.0.with_value(member, Counter::value)
     }
 }
 
 /// A [`Gauge`] for each member of a label.
-pub struct Gauges<L>(PerLabelValue<Gauge, L>);
+pub(crate) struct Gauges<L>(PerLabelValue<Gauge, L>);
 
 impl<L: Label> Gauges<L> {
     /// Raises the member's level by 1.
-    pub fn raise(&self, member: L) {
+    pub(crate) fn raise(&self, member: L) {
         self.0.with_value(member, |gauge| gauge.raise(1));
     }
 
     /// Lowers the member's level by 1.
-    pub fn lower(&self, member: L) {
+    pub(crate) fn lower(&self, member: L) {
         self.0.with_value(member, |gauge| gauge.lower(1));
     }
 
     /// Sets the member's level.
-    pub fn set(&self, member: L, level: u64) {
+    pub(crate) fn set(&self, member: L, level: u64) {
         self.0.with_value(member, |gauge| gauge.set(level));
     }
 
     /// Returns the member's level.
     #[must_use]
-    pub fn value(&self, member: L) -> u64 {
+    pub(crate) fn value(&self, member: L) -> u64 {
         self.0.with_value(member, Gauge::value)
     }
 }
@@ -118,19 +118,19 @@ const BUCKETS_US: [u64; BUCKETS.len()] = [
 
 /// A histogram of durations.
 #[derive(Debug, Default)]
-pub struct Histogram {
+pub(crate) struct Histogram {
     counts: [Counter; BUCKETS.len() + 1],
     sum_us: Counter,
 }
 
 impl Histogram {
     /// Records one duration.
-    pub fn observe(&self, time: Duration) {
+    pub(crate) fn observe(&self, time: Duration) {
         self.observe_each(time, 1);
     }
 
     /// Records a duration `times` times.
-    pub fn observe_each(&self, time: Duration, times: u64) {
+    pub(crate) fn observe_each(&self, time: Duration, times: u64) {
         let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKETS_US.iter().position(|end| us <= *end).unwrap_or(BUCKETS_US.len());
         if let Some(count) = self.counts.get(bucket) {
@@ -145,16 +145,16 @@ impl Histogram {
     }
 
     /// The buckets' upper bounds, in microseconds. One more bucket holds longer durations.
-    pub const ENDS_US: [u64; BUCKETS.len()] = BUCKETS_US;
+    pub(crate) const ENDS_US: [u64; BUCKETS.len()] = BUCKETS_US;
 
     /// Returns each bucket's count, not cumulative.
-    pub fn counts(&self) -> impl Iterator<Item = u64> + '_ {
+    pub(crate) fn counts(&self) -> impl Iterator<Item = u64> + '_ {
         self.counts.iter().map(Counter::value)
     }
 
     /// Returns the sum in microseconds.
     #[must_use]
-    pub fn total_us(&self) -> u64 {
+    pub(crate) fn total_us(&self) -> u64 {
         self.sum_us.value()
     }
 }

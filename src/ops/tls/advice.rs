@@ -9,8 +9,7 @@ pub(crate) const CA_AS_SERVER_ADVICE: &str = "the server's certificate is marked
     basicConstraints=CA:FALSE`";
 
 /// Returns a message with advice, if connecting to `server` failed because of its certificate.
-#[cfg_attr(not(feature = "client"), allow(dead_code, reason = "only client commands and aep-load call it"))]
-pub(crate) fn explain_certificate_error(server: &str, reason: &str) -> Option<String> {
+pub fn explain_certificate_error(server: &str, reason: &str) -> Option<String> {
     let explanation = if reason.contains("CaUsedAsEndEntity") {
         CA_AS_SERVER_ADVICE.to_owned()
     } else if reason.contains("invalid peer certificate") {

@@ -34,7 +34,7 @@ const OID_EXPLICIT_CURVE: &[u8] = b"\x06\x07\x2a\x86\x48\xce\x3d\x01\x01";
 const OID_RSA_PSS: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a";
 
 /// Parses every certificate of a file, which must have at least one.
-pub(crate) fn parse_certificates(file: impl AsRef<[u8]>) -> Result<Vec<CertificateDer<'static>>, &'static str> {
+pub fn parse_certificates(file: impl AsRef<[u8]>) -> Result<Vec<CertificateDer<'static>>, &'static str> {
     let file = file.as_ref();
     let Some(text) = pem_text(file)? else {
         return match Certificate::from_der(file) {

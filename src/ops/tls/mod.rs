@@ -1,6 +1,5 @@
 //! Parses and checks certificates and keys. Errors never quote a file, because it may hold a private key.
 
-#[cfg(any(feature = "client", feature = "cluster"))]
 pub(crate) mod advice;
 mod client_provider;
 mod formats;
@@ -15,8 +14,9 @@ use x509_cert::{Certificate, Version};
 
 #[cfg(feature = "cluster")]
 pub(crate) use advice::CA_AS_SERVER_ADVICE;
-pub(crate) use client_provider::client_provider;
-pub(crate) use formats::{parse_certificates, parse_key};
+pub use client_provider::client_provider;
+pub use formats::parse_certificates;
+pub(crate) use formats::parse_key;
 
 #[derive(Debug, Clone)]
 pub(crate) struct TlsSettings {

@@ -24,7 +24,7 @@ const CONTENT_TYPE_RULE: &str = "content-type: must be application/json for one 
 
 /// The format of a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BodyKind {
+pub(crate) enum BodyKind {
     /// One JSON value.
     Single,
     /// One JSON value per line.
@@ -33,7 +33,7 @@ pub enum BodyKind {
 
 /// Why a body is refused before it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BodyRejection {
+pub(crate) enum BodyRejection {
     /// 415: unsupported content type or encoding. Holds the error detail.
     Unsupported(&'static str),
     /// 413: `Content-Length` exceeds the limit.
@@ -45,7 +45,7 @@ impl BodyKind {
     ///
     /// # Errors
     /// Fails for an unsupported type or encoding first, and then for a declared length above `bytes_max`.
-    pub fn from_headers(head: &RequestHead<'_>, bytes_max: usize) -> Result<Self, BodyRejection> {
+    pub(crate) fn from_headers(head: &RequestHead<'_>, bytes_max: usize) -> Result<Self, BodyRejection> {
         let kind = match head.field("content-type").map(media_type) {
             Some(kind) if kind.eq_ignore_ascii_case(b"application/json") => Self::Single,
             Some(kind) if kind.eq_ignore_ascii_case(b"application/x-ndjson") => Self::Lines,
@@ -64,13 +64,13 @@ impl BodyKind {
 
     /// Encodes the format as the tag that the engine passes back to `on_body`.
     #[must_use]
-    pub const fn to_body_callback_tag(self) -> u32 {
+    pub(crate) const fn to_body_callback_tag(self) -> u32 {
         self as u32
     }
 
     /// Decodes a [`BodyKind::to_body_callback_tag`].
     #[must_use]
-    pub const fn from_body_callback_tag(tag: u32) -> Self {
+    pub(crate) const fn from_body_callback_tag(tag: u32) -> Self {
         if tag == Self::Lines.to_body_callback_tag() { Self::Lines } else { Self::Single }
     }
 }

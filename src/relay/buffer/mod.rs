@@ -24,8 +24,8 @@ mod scan;
 mod watermarks;
 
 pub(crate) use scan::ScanOrder;
-pub use scan::StoredEvent;
-pub use watermarks::Marks;
+pub(crate) use scan::StoredEvent;
+pub(crate) use watermarks::Marks;
 pub(crate) use watermarks::{EventSortKey, agent_hash};
 
 use crate::base::segment_pool::{PoolFull, SegmentPool};
@@ -98,19 +98,19 @@ impl SessionBuffer {
 
     /// Returns the placement of the event that sorts last.
     #[must_use]
-    pub fn highest(&self) -> Option<Position> {
+    pub(crate) fn highest(&self) -> Option<Position> {
         self.table.highest_entry().and_then(|entry| entry.placement)
     }
 
     /// Returns the bytes used by segments and indexes.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         self.log.held_bytes() + self.table.charged_bytes()
     }
 
     /// Returns the last recorded arrival number. A reader that has reached it is caught up.
     #[must_use]
-    pub fn last_arrival(&self) -> u64 {
+    pub(crate) fn last_arrival(&self) -> u64 {
         self.last_arrival
     }
 
@@ -148,7 +148,7 @@ impl SessionBuffer {
 
     /// Returns the session's admission and eviction watermarks.
     #[must_use]
-    pub fn marks(&self) -> &Marks {
+    pub(crate) fn marks(&self) -> &Marks {
         &self.marks
     }
 
@@ -204,7 +204,7 @@ impl SessionBuffer {
 
     /// Records an event as evicted on arrival because memory is full, so that resumes report the gap. A duplicate is
     /// still detected, but its arrival is not recorded.
-    pub fn record_as_evicted_unless_duplicate(&mut self, event: &NewEvent<'_>) -> Admission {
+    pub(crate) fn record_as_evicted_unless_duplicate(&mut self, event: &NewEvent<'_>) -> Admission {
         if self.table.find_by_fingerprint(event.fingerprint).is_some() {
             Admission::Duplicate
         } else {
@@ -213,7 +213,7 @@ impl SessionBuffer {
     }
 
     /// Evicts the lowest events until `bytes` bytes are freed or none is left. Returns the number evicted.
-    pub fn trim_lowest(&mut self, pool: &mut SegmentPool, bytes: usize) -> usize {
+    pub(crate) fn trim_lowest(&mut self, pool: &mut SegmentPool, bytes: usize) -> usize {
         let held = self.held_bytes();
         let mut evicted = 0;
         while held.saturating_sub(self.held_bytes()) < bytes && self.evict_lowest_event(pool) {
@@ -235,7 +235,7 @@ impl SessionBuffer {
 
     /// Returns the lowest buffered position or, without one, the position after the highest ever admitted.
     #[must_use]
-    pub fn earliest(&self) -> Option<Position> {
+    pub(crate) fn earliest(&self) -> Option<Position> {
         self.table
             .entries_ascending(|_| false)
             .find_map(Entry::position)

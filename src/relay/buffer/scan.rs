@@ -10,11 +10,11 @@ use crate::relay::event::{Outline, Position};
 
 /// An event read from the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoredEvent<'a> {
+pub(crate) struct StoredEvent<'a> {
     /// The event's position, if it has one.
     pub position: Option<Position>,
     /// The event's position, or the one it follows if it has none. `None` sorts first.
-    pub placement: Option<Position>,
+    pub(crate) placement: Option<Position>,
     /// The event's arrival number or, during a catch-up, that of its duplicate.
     pub arrival: u64,
     /// The attributes needed to frame the event without parsing it.

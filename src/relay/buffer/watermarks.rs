@@ -129,7 +129,7 @@ impl Marks {
     /// Returns whether a resume from `from` may have a gap: a later event was evicted, or `from` is below the lowest
     /// position ever admitted and not adjacent to it.
     #[must_use]
-    pub fn may_have_gap_after(&self, from: Position) -> bool {
+    pub(crate) fn may_have_gap_after(&self, from: Position) -> bool {
         self.has_gap_before_first_event(from) || self.has_evicted_unserved_event(from, None)
     }
 
@@ -156,25 +156,25 @@ impl Marks {
 
     /// Returns the position after the highest ever admitted, which is reported when no position is buffered.
     #[must_use]
-    pub fn next_expected_position(&self) -> Option<Position> {
+    pub(crate) fn next_expected_position(&self) -> Option<Position> {
         self.highest_admitted.map(next_position)
     }
 
     /// Returns the lowest position ever admitted.
     #[must_use]
-    pub fn lowest_admitted(&self) -> Option<Position> {
+    pub(crate) fn lowest_admitted(&self) -> Option<Position> {
         self.lowest_admitted
     }
 
     /// Returns the highest arrival number among the evicted events, or 0.
     #[must_use]
-    pub fn evicted_arrival(&self) -> u64 {
+    pub(crate) fn evicted_arrival(&self) -> u64 {
         self.evicted_arrival
     }
 
     /// Returns the number of evictions so far. Readers compare it to detect new ones.
     #[must_use]
-    pub fn eviction_count(&self) -> u64 {
+    pub(crate) fn eviction_count(&self) -> u64 {
         self.evictions
     }
 
@@ -206,7 +206,7 @@ impl Marks {
 
     /// Serializes the marks for a snapshot.
     #[must_use]
-    pub fn to_json(self) -> Vec<u8> {
+    pub(crate) fn to_json(self) -> Vec<u8> {
         let mut members = ObjectWriter::default();
         let ends = [
             ("lowest", self.lowest_admitted),
@@ -227,7 +227,7 @@ impl Marks {
 
     /// Parses the output of [`Marks::to_json`].
     #[must_use]
-    pub fn from_json(value: Value<'_>) -> Self {
+    pub(crate) fn from_json(value: Value<'_>) -> Self {
         let position = |name| value.member(name).and_then(|value| Position::parse(&value.string()?));
         let key = |placement| EventSortKey { placement, arrival: 0 };
         let number = |name| value.member(name).and_then(|value| value.text.parse().ok());

@@ -18,7 +18,7 @@ const PART_COST: usize = 16;
 
 /// An incremental rewrite of one event to a lower capture level.
 #[derive(Debug)]
-pub struct Lowering {
+pub(crate) struct Lowering {
     level: Capture,
     fields: Option<&'static [AnnotatedField]>,
     stack: Vec<OpenContainer>,
@@ -80,7 +80,7 @@ enum PartAction {
 impl Lowering {
     /// Starts rewriting `event` to `level`.
     #[must_use]
-    pub fn begin(event: &Event<'_>, level: Capture, out: &mut Vec<u8>) -> Self {
+    pub(crate) fn begin(event: &Event<'_>, level: Capture, out: &mut Vec<u8>) -> Self {
         let fields = if level == Capture::None { None } else { sensitive_fields(event.kind()) };
         let container = JsonContainerScan::start_and_write_opening_bracket(event.raw_text(), 0, out);
         let envelope = OpenContainer { container, rule: FieldRule::Envelope, has_written: false };
@@ -88,7 +88,7 @@ impl Lowering {
     }
 
     /// Continues with the same event until `budget` (in bytes) is spent. Returns whether the output is complete.
-    pub fn walk(&mut self, event: &Event<'_>, budget: &mut usize, out: &mut Vec<u8>) -> bool {
+    pub(crate) fn walk(&mut self, event: &Event<'_>, budget: &mut usize, out: &mut Vec<u8>) -> bool {
         while !self.stack.is_empty() {
             if *budget == 0 {
                 return false;

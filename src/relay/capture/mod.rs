@@ -13,10 +13,10 @@ mod level_lowering;
 mod payload_rules;
 mod sensitive_fields;
 
-pub use level_lowering::Lowering;
+pub(crate) use level_lowering::Lowering;
 #[cfg(test)]
 pub(super) use sensitive_fields::TYPES;
-pub use sensitive_fields::{AnnotatedField, FieldRewrite, sensitive_fields};
+pub(crate) use sensitive_fields::sensitive_fields;
 
 use super::event::{Capture, Event};
 use crate::wire::json;
@@ -32,7 +32,7 @@ pub enum Lowered {
 
 /// Returns the level at which an event of level `capture` is delivered under `ceiling`.
 #[must_use]
-pub fn delivered_level(capture: Capture, ceiling: Capture) -> Capture {
+pub(crate) fn delivered_level(capture: Capture, ceiling: Capture) -> Capture {
     if capture <= ceiling { capture } else { ceiling.min(Capture::Metadata) }
 }
 

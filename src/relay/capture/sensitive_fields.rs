@@ -9,18 +9,18 @@ use crate::relay::event::Capture;
 
 /// A field whose level is above `metadata`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AnnotatedField {
+pub(crate) struct AnnotatedField {
     /// The field's path in `data`.
     pub path: &'static str,
     /// The lowest level at which the field is delivered unchanged.
-    pub minimum: Capture,
+    pub(crate) minimum: Capture,
     /// How the field is rewritten below that level.
     pub below: FieldRewrite,
 }
 
 /// How a field is rewritten below its minimum capture level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FieldRewrite {
+pub(crate) enum FieldRewrite {
     /// The field is removed.
     Removed,
     /// The value is replaced by a sentence built from the event's agent, the sibling `kind` and the subject.
@@ -45,7 +45,7 @@ const fn field_rewritten_below_redacted(path: &'static str, below: FieldRewrite)
 
 /// Returns the fields of event type `kind` that are above `metadata`, or `None` if the type is not registered.
 #[must_use]
-pub fn sensitive_fields(kind: &str) -> Option<&'static [AnnotatedField]> {
+pub(crate) fn sensitive_fields(kind: &str) -> Option<&'static [AnnotatedField]> {
     let at = TYPES.binary_search_by(|(registered, _)| (*registered).cmp(kind)).ok()?;
     TYPES.get(at).map(|(_, fields)| *fields)
 }

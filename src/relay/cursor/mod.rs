@@ -74,7 +74,7 @@ impl StreamCursor {
 
 /// Why a consumer may have missed events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GapReason {
+pub(crate) enum GapReason {
     /// The events are no longer buffered.
     Evicted,
     /// The cursor is not from this relay's timeline.

@@ -10,7 +10,7 @@ pub(crate) type UncheckedTag = (u16, u64);
 
 /// A cursor in terms of this relay's arrival numbers.
 #[derive(Debug)]
-pub struct ResumePoint {
+pub(crate) struct ResumePoint {
     /// The owners at the time when the cursor was made.
     pub(super) owners: Owners,
     pub(super) arrivals: Box<[u64]>,

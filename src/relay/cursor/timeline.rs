@@ -82,7 +82,7 @@ pub(crate) fn stored_range_for_snapshot_arrival(arrival: u64) -> (u64, u64) {
 /// A numbering of events: that of one process and the processes whose snapshots or stored history it continues, or that
 /// of a NATS stream.
 #[derive(Debug, Clone)]
-pub struct CursorTimeline {
+pub(crate) struct CursorTimeline {
     /// Includes this relay's tag, if it has one.
     pub(super) id: TaggedId,
     pub(super) owners: Owners,

@@ -64,14 +64,14 @@ pub struct WriteOutcome {
     /// The session, or `None` if there was no memory to create it ([`Directory::record_event_as_evicted`]).
     pub session: Option<SessionId>,
     /// Whether this write created the session.
-    pub created: bool,
+    pub(crate) created: bool,
     /// Whether the event was placed or was a duplicate.
     pub admission: Admission,
 }
 
 /// A session's buffer or tombstone.
 #[derive(Debug)]
-pub enum BufferOrTombstone<'a> {
+pub(crate) enum BufferOrTombstone<'a> {
     /// The session is in memory.
     Held(SessionId, &'a SessionBuffer),
     /// The session was evicted, and only its marks remain.
@@ -89,7 +89,7 @@ impl<'a> BufferOrTombstone<'a> {
 
 /// The amounts freed by evicting a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EvictionTotals {
+pub(crate) struct EvictionTotals {
     /// The number of events.
     pub events: usize,
     /// Bytes of the session's segments and tables.
@@ -155,7 +155,7 @@ impl Directory {
     }
 
     /// Sets the maximum events per session, at least 1. A longer session is trimmed on its next write.
-    pub fn set_events_per_session_max(&mut self, events_max: usize) {
+    pub(crate) fn set_events_per_session_max(&mut self, events_max: usize) {
         self.events_max = events_max;
     }
 
@@ -188,7 +188,7 @@ impl Directory {
     }
 
     /// Records an event that does not fit in memory as evicted on arrival, so that resuming consumers get a gap notice.
-    pub fn record_event_as_evicted(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> WriteOutcome {
+    pub(crate) fn record_event_as_evicted(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> WriteOutcome {
         let (id, created) = match self.session(name) {
             Some(id) => (Some(id), false),
             None => (self.create_session(name, tick).ok(), true),
@@ -408,19 +408,19 @@ impl Directory {
 
     /// Returns the tick and id of the least recently written session.
     #[must_use]
-    pub fn oldest(&self) -> Option<(u64, SessionId)> {
+    pub(crate) fn oldest(&self) -> Option<(u64, SessionId)> {
         self.recency.slots_oldest_first().next().map(|(tick, slot)| (tick, self.session_id_for_slot(slot)))
     }
 
     /// Returns the tick and id of the least recently written session other than `writer`.
     #[must_use]
-    pub fn oldest_except(&self, writer: SessionId) -> Option<(u64, SessionId)> {
+    pub(crate) fn oldest_except(&self, writer: SessionId) -> Option<(u64, SessionId)> {
         let mut ids = self.recency.slots_oldest_first().map(|(tick, slot)| (tick, self.session_id_for_slot(slot)));
         ids.find(|&(_, id)| id != writer)
     }
 
     /// Evicts a whole session, and keeps its marks in a tombstone.
-    pub fn evict(&mut self, id: SessionId) -> Option<EvictionTotals> {
+    pub(crate) fn evict(&mut self, id: SessionId) -> Option<EvictionTotals> {
         let session = self.take_session(id)?;
         let evicted = EvictionTotals { events: session.buffer.len(), bytes: session.buffer.held_bytes() };
         let marks = session.buffer.close(&mut self.pool);
@@ -442,7 +442,7 @@ impl Directory {
     }
 
     /// Evicts a session's lowest events until `bytes` bytes are freed or no event is left. Returns the number evicted.
-    pub fn trim_lowest(&mut self, id: SessionId, bytes: usize) -> usize {
+    pub(crate) fn trim_lowest(&mut self, id: SessionId, bytes: usize) -> usize {
         let evicted =
             session_in_slot(&mut self.slots, id).map_or(0, |session| session.buffer.trim_lowest(&mut self.pool, bytes));
         self.update_principal_usage(id, None, None);
@@ -464,7 +464,7 @@ impl Directory {
     }
 
     /// Returns each session's tick, name and buffer, most recently written first.
-    pub fn sessions_newest_first(&self) -> impl Iterator<Item = (u64, &str, &SessionBuffer)> {
+    pub(crate) fn sessions_newest_first(&self) -> impl Iterator<Item = (u64, &str, &SessionBuffer)> {
         self.recency.slots_newest_first().filter_map(|(tick, slot)| {
             let session = self.slots.get(slot as usize)?.as_ref()?;
             Some((tick, &*session.name, &session.buffer))
@@ -472,23 +472,23 @@ impl Directory {
     }
 
     /// Returns each session's tick and id, least recently written first.
-    pub fn session_ids_oldest_first(&self) -> impl Iterator<Item = (u64, SessionId)> {
+    pub(crate) fn session_ids_oldest_first(&self) -> impl Iterator<Item = (u64, SessionId)> {
         self.recency.slots_oldest_first().map(|(tick, slot)| (tick, self.session_id_for_slot(slot)))
     }
 
     /// Returns a session's name and buffer.
     #[must_use]
-    pub fn name_and_buffer(&self, id: SessionId) -> Option<(&str, &SessionBuffer)> {
+    pub(crate) fn name_and_buffer(&self, id: SessionId) -> Option<(&str, &SessionBuffer)> {
         self.find_session(id).map(|session| (&*session.name, &session.buffer))
     }
 
     /// Returns the names and marks of all tombstones.
-    pub fn all_tombstones(&self) -> impl Iterator<Item = (&str, &Marks)> {
+    pub(crate) fn all_tombstones(&self) -> impl Iterator<Item = (&str, &Marks)> {
         self.tombstones.iter_from(Bound::Unbounded).map(|(name, marks)| (&**name, marks))
     }
 
     /// Adds a tombstone, unless the session exists. The session inherits the marks when it is next written.
-    pub fn add_tombstone(&mut self, name: &str, marks: Marks) {
+    pub(crate) fn add_tombstone(&mut self, name: &str, marks: Marks) {
         if self.session(name).is_none() {
             self.tombstones.insert(&mut self.pool, name.into(), marks);
         }
@@ -502,14 +502,14 @@ impl Directory {
 
     /// Returns the marks of an evicted session.
     #[must_use]
-    pub fn tombstone(&self, name: &str) -> Option<&Marks> {
+    pub(crate) fn tombstone(&self, name: &str) -> Option<&Marks> {
         self.tombstones.find(name)
     }
 
     /// Returns sessions and tombstones in name order, starting at `from`. A walk that resumes after the last name it
     /// saw visits each lasting session exactly once, whatever changes in between. A session evicted before the walk
     /// reaches it is visited as its tombstone, if it has one.
-    pub fn sessions_and_tombstones(
+    pub(crate) fn sessions_and_tombstones(
         &self,
         from: Bound<&str>,
     ) -> impl Iterator<Item = (&Arc<str>, BufferOrTombstone<'_>)> {
@@ -577,7 +577,7 @@ impl Directory {
 
     /// Returns the bytes of the replay budget that this core uses.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         self.pool.held_bytes()
     }
 

@@ -102,7 +102,7 @@ impl FromStr for Capture {
 /// How an event is addressed. Its type decides, except that lenient validation gives an `attention.routed` event with a
 /// `seq` the scope [`Scope::Session`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Scope {
+pub(crate) enum Scope {
     /// `agent.*`: no session, live only.
     Agent,
     /// A control command, routed to the agent that claims the session.
@@ -169,7 +169,7 @@ pub enum Attribute {
 }
 
 /// The number of [`Attribute`] variants.
-pub const ATTRIBUTES: usize = 9;
+pub(crate) const ATTRIBUTES: usize = 9;
 
 const _: () = assert!(Attribute::Cause as usize + 1 == ATTRIBUTES);
 
@@ -188,7 +188,7 @@ impl Attribute {
 
     /// Returns the attribute with this JSON member name.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub(crate) fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|attribute| attribute.as_str() == name)
     }
 
@@ -211,7 +211,7 @@ impl Attribute {
 
 /// The value of an extension attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scalar<'a> {
+pub(crate) enum Scalar<'a> {
     /// A string.
     Text(&'a str),
     /// An integer written without fraction or exponent.

@@ -96,7 +96,7 @@ impl Batch {
 
     /// Returns the total length of the events' JSON text.
     #[must_use]
-    pub fn bytes_len(&self) -> usize {
+    pub(crate) fn bytes_len(&self) -> usize {
         self.raw.len()
     }
 

@@ -72,7 +72,7 @@ fn is_valid_vendor_name(vendor: &str) -> bool {
 
 /// Returns whether `name` matches `^[a-z0-9]{1,20}$`, the syntax of extension attribute names.
 #[must_use]
-pub fn is_extension_name(name: &str) -> bool {
+pub(crate) fn is_extension_name(name: &str) -> bool {
     matches!(name.len(), 1..=20) && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'))
 }
 

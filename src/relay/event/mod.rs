@@ -21,12 +21,14 @@ mod parser;
 
 use crate::wire::{json, timestamp};
 
-pub use attribute::{ATTRIBUTES, Attribute, Capture, Position, Scalar, Scope, Severity, UnknownLevel};
+pub(crate) use attribute::{ATTRIBUTES, Attribute, Scalar, Scope, Severity};
+pub use attribute::{Capture, Position};
 pub use batch::Batch;
 pub use fingerprint::Fingerprinter;
-pub use grammar::is_extension_name;
+pub(crate) use grammar::is_extension_name;
+pub use parser::Parser;
 pub(super) use parser::is_attribute_kept_when_redacting;
-pub use parser::{EventError, IncrementalParse, Parser};
+pub(crate) use parser::{EventError, IncrementalParse};
 
 /// The time of an event whose `time` is not a timestamp. It precedes the year 0, so a range of times can exclude it.
 /// `history.db` stores this value.
@@ -144,7 +146,7 @@ impl<'a> Event<'a> {
 
     /// Returns [`Event::raw`] as text.
     #[must_use]
-    pub fn raw_text(&self) -> &'a str {
+    pub(crate) fn raw_text(&self) -> &'a str {
         self.raw
     }
 
@@ -238,7 +240,7 @@ impl<'a> Event<'a> {
 
     /// Returns how the event is addressed.
     #[must_use]
-    pub fn scope(&self) -> Scope {
+    pub(crate) fn scope(&self) -> Scope {
         self.meta.scope
     }
 
@@ -257,13 +259,13 @@ impl<'a> Event<'a> {
 
     /// Returns the value of the extension attribute `name`.
     #[must_use]
-    pub fn extension(&self, name: &str) -> Option<Scalar<'a>> {
+    pub(crate) fn extension(&self, name: &str) -> Option<Scalar<'a>> {
         let at = self.extensions.binary_search_by(|extension| self.span_text(extension.name).cmp(name)).ok()?;
         Some(self.extension_value_to_scalar(self.extensions[at].value))
     }
 
     /// Returns all extension attributes, sorted by name.
-    pub fn extensions(&self) -> impl ExactSizeIterator<Item = (&'a str, Scalar<'a>)> + use<'a> {
+    pub(crate) fn extensions(&self) -> impl ExactSizeIterator<Item = (&'a str, Scalar<'a>)> + use<'a> {
         let event = *self;
         self.extensions
             .iter()

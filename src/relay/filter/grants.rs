@@ -102,7 +102,7 @@ impl ActivityGrants {
 
 /// A union of filters, each with a capture ceiling.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct GrantList(Arc<[GrantEntry]>);
+pub(crate) struct GrantList(Arc<[GrantEntry]>);
 
 /// One alternative of a grant. An event must match both `sessions` and `filter`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

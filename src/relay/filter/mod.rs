@@ -14,7 +14,7 @@
 
 pub(crate) mod grant_refusal;
 pub(crate) mod grants;
-pub mod index;
+pub(crate) mod index;
 pub(crate) mod partial_attribute_match;
 
 mod display;
@@ -76,7 +76,7 @@ pub struct Filter {
 
 /// An any-of list of names and prefixes: a filter's rule for `type`, or a grant's rule for `session`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct NamePatterns {
+pub(crate) struct NamePatterns {
     exact: StringList,
     /// A prefix of a type includes its trailing dot.
     prefixes: StringList,
@@ -84,7 +84,7 @@ pub struct NamePatterns {
 
 /// An any-of list on an extension attribute.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct Scalars {
+pub(crate) struct Scalars {
     texts: StringList,
     integers: Box<[i64]>,
     booleans: Box<[bool]>,
@@ -107,7 +107,7 @@ impl Filter {
 
     /// Returns whether the filter is equivalent to `{}`.
     #[must_use]
-    pub fn is_everything(&self) -> bool {
+    pub(crate) fn is_everything(&self) -> bool {
         *self == Self::everything()
     }
 
@@ -134,7 +134,7 @@ impl Filter {
     ///
     /// # Errors
     /// As for [`Filter::parse`].
-    pub fn from_value(value: Value<'_>, scalars_max: usize) -> Result<Self, FilterError> {
+    pub(crate) fn from_value(value: Value<'_>, scalars_max: usize) -> Result<Self, FilterError> {
         parse::parse_filter(value, scalars_max)
     }
 
@@ -171,13 +171,13 @@ impl Filter {
 
     /// Returns whether the filter has a rule that no value satisfies.
     #[must_use]
-    pub fn is_unsatisfiable(&self) -> bool {
+    pub(crate) fn is_unsatisfiable(&self) -> bool {
         self.severities == 0
     }
 
     /// Returns whether an event of this session could match.
     #[must_use]
-    pub fn admits_session(&self, session: &str) -> bool {
+    pub(crate) fn admits_session(&self, session: &str) -> bool {
         self.texts(Attribute::Session).is_none_or(|any| contains_text(any, session))
             && self.grants.as_ref().is_none_or(|grants| grants.may_match_session(session))
     }
@@ -232,18 +232,18 @@ impl Filter {
 
     /// Returns the rule for `type`, if any.
     #[must_use]
-    pub fn kinds(&self) -> Option<&NamePatterns> {
+    pub(crate) fn kinds(&self) -> Option<&NamePatterns> {
         self.kinds.as_ref()
     }
 
     /// Returns the rules for extension attributes, sorted by name.
-    pub fn extensions(&self) -> impl Iterator<Item = (&Arc<str>, &Scalars)> {
+    pub(crate) fn extensions(&self) -> impl Iterator<Item = (&Arc<str>, &Scalars)> {
         self.extensions.iter().map(|(name, any)| (name, any))
     }
 
     /// Returns the filter's memory usage in bytes when it is stored in an `Arc`.
     #[must_use]
-    pub fn footprint(&self) -> usize {
+    pub(crate) fn footprint(&self) -> usize {
         let kinds = self.kinds.as_ref().map_or(0, NamePatterns::footprint);
         let texts: usize = self.texts.iter().map(|(_, any)| string_list_footprint(any)).sum();
         let extensions: usize = self
@@ -289,13 +289,13 @@ impl NamePatterns {
 
     /// Returns the exact names, sorted.
     #[must_use]
-    pub fn exact(&self) -> &[Arc<str>] {
+    pub(crate) fn exact(&self) -> &[Arc<str>] {
         &self.exact
     }
 
     /// Returns the prefixes, sorted. None covers another, and a type prefix includes its trailing dot.
     #[must_use]
-    pub fn prefixes(&self) -> &[Arc<str>] {
+    pub(crate) fn prefixes(&self) -> &[Arc<str>] {
         &self.prefixes
     }
 
@@ -331,19 +331,19 @@ impl Scalars {
 
     /// Returns the allowed strings.
     #[must_use]
-    pub fn texts(&self) -> &[Arc<str>] {
+    pub(crate) fn texts(&self) -> &[Arc<str>] {
         &self.texts
     }
 
     /// Returns the allowed integers.
     #[must_use]
-    pub fn integers(&self) -> &[i64] {
+    pub(crate) fn integers(&self) -> &[i64] {
         &self.integers
     }
 
     /// Returns the allowed booleans.
     #[must_use]
-    pub fn booleans(&self) -> &[bool] {
+    pub(crate) fn booleans(&self) -> &[bool] {
         &self.booleans
     }
 }

@@ -61,7 +61,7 @@ pub(crate) enum ArchiveRequest {
 /// The answer of the history thread to a write or an erasure.
 #[derive(Debug)]
 #[allow(clippy::vec_box, reason = "the batches arrive and leave in boxes")]
-pub enum ArchiveResponse {
+pub(crate) enum ArchiveResponse {
     /// To the owner: its oldest unanswered batches, with their arrival numbers.
     Written(Vec<Box<OwnerBatch>>),
     /// To the owner: its oldest unanswered batches, none of which was stored.

@@ -12,7 +12,7 @@ pub(crate) const PROBED_CLAIMANTS_MAX: usize = 4;
 
 /// What a hello says about commands for its client. All of the client's claims share it.
 #[derive(Debug, Clone, Default)]
-pub struct ControlCapabilities {
+pub(crate) struct ControlCapabilities {
     /// The JSON text of `capabilities.control`. Commands are rare, so it is parsed again for each.
     declared: Option<Arc<str>>,
     /// The client's key, if its claims can be restored after a reconnect.
@@ -22,7 +22,7 @@ pub struct ControlCapabilities {
 impl ControlCapabilities {
     /// Wraps the declared JSON text, if any.
     #[must_use]
-    pub fn new(declared: Option<&str>) -> Self {
+    pub(crate) fn new(declared: Option<&str>) -> Self {
         Self { declared: declared.map(Arc::from), client: None }
     }
 
@@ -36,19 +36,19 @@ impl ControlCapabilities {
 
     /// Returns the declared JSON text.
     #[must_use]
-    pub fn as_str(&self) -> Option<&str> {
+    pub(crate) fn as_str(&self) -> Option<&str> {
         self.declared.as_deref()
     }
 
     /// Returns the declared `accepts` member.
     #[must_use]
-    pub fn declared_command_types(&self) -> Option<Value<'_>> {
+    pub(crate) fn declared_command_types(&self) -> Option<Value<'_>> {
         json::value_at(self.as_str()?, 0)?.member("accepts")
     }
 
     /// Returns whether the claimant takes commands of this type. One that declares no `accepts` takes all of them.
     #[must_use]
-    pub fn accepts_command_type(&self, kind: &str) -> bool {
+    pub(crate) fn accepts_command_type(&self, kind: &str) -> bool {
         let Some(declared) = self.declared_command_types().filter(|accepts| js_coercion::is_truthy(*accepts)) else {
             return true;
         };
@@ -61,18 +61,18 @@ impl ControlCapabilities {
 
 /// A claim that an event of a batch makes or ends.
 #[derive(Debug, Clone)]
-pub struct ClaimChange {
+pub(crate) struct ClaimChange {
     /// Index of the event in its batch.
     pub event: u32,
     /// The claiming connection, on the core the batch comes from.
     pub conn: ConnId,
     /// The session and the client's capabilities if the claim begins, or `None` if it ends.
-    pub begins: Option<(Arc<str>, ControlCapabilities)>,
+    pub(crate) begins: Option<(Arc<str>, ControlCapabilities)>,
 }
 
 /// A change to the claims on a session, anywhere in a cluster.
 #[derive(Debug)]
-pub struct ClusterClaimUpdate {
+pub(crate) struct ClusterClaimUpdate {
     pub(crate) session: Box<str>,
     /// The claimant's key, if it has one.
     pub(crate) client: Option<Box<str>>,
@@ -82,7 +82,7 @@ pub struct ClusterClaimUpdate {
 
 /// A connection that claims a session.
 #[derive(Debug, Clone)]
-pub struct Claimant {
+pub(crate) struct Claimant {
     /// The connection and its core.
     pub at: (CoreId, ConnId),
     /// The client's declared command capabilities.

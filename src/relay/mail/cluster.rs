@@ -132,7 +132,7 @@ pub(crate) enum ClusterRequest {
 
 /// Holds a subscription or a `/history` request back until every core has caught up with the stream.
 #[derive(Debug)]
-pub struct ReadFence {
+pub(crate) struct ReadFence {
     /// The client's core.
     pub core: CoreId,
     /// The client's connection.
@@ -141,12 +141,12 @@ pub struct ReadFence {
     pub number: u64,
     /// Whether the request must be refused, because the cluster was unavailable or a draining core may have skipped
     /// events.
-    pub is_broken: AtomicBool,
+    pub(crate) is_broken: AtomicBool,
 }
 
 /// Work that a core does in stream order.
 #[derive(Debug)]
-pub enum FeedItem {
+pub(crate) enum FeedItem {
     /// Events of sessions that this core owns.
     Events(Box<OwnerBatch>),
     /// A batch that the given core published for this owner is stored.
@@ -173,7 +173,7 @@ pub enum FeedItem {
 
 /// A message to a core.
 #[derive(Debug)]
-pub enum ClusterMail {
+pub(crate) enum ClusterMail {
     /// The next items from the stream.
     Feed(Vec<FeedItem>, ByteCharge),
     /// Every core has passed the fence.

@@ -5,7 +5,7 @@ use crate::relay::mail::list_size_limit::SizeHistogram;
 
 /// A kind of connection list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ListKind {
+pub(crate) enum ListKind {
     /// Roster entries.
     Roster,
     /// Connection entries.
@@ -14,7 +14,7 @@ pub enum ListKind {
 
 /// A request for one core's part of a connection list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ListPartRequest {
+pub(crate) enum ListPartRequest {
     /// Another request, limited to the sessions that these read grants reveal.
     Within(Box<(ListPartRequest, GrantList)>),
     /// Measure each connection's entries.
@@ -30,7 +30,7 @@ pub enum ListPartRequest {
 
 /// One core's part of a connection list.
 #[derive(Debug)]
-pub enum ListPart {
+pub(crate) enum ListPart {
     /// The answer to [`ListPartRequest::Sizes`].
     Sizes(Box<SizeHistogram>),
     /// The answer to [`ListPartRequest::Entries`].

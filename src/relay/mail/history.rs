@@ -186,7 +186,7 @@ pub(crate) struct EventListing {
 
 /// A `DELETE /history` request: the session to erase, and the result so far.
 #[derive(Debug)]
-pub struct EraseRequest {
+pub(crate) struct EraseRequest {
     /// The client's connection, on the core that sent the request.
     pub(crate) conn: ConnId,
     pub(crate) session: Box<str>,

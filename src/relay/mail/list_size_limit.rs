@@ -10,7 +10,7 @@
 
 /// A histogram of the sizes of connections' list entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SizeHistogram {
+pub(crate) struct SizeHistogram {
     /// The count and the sum of the sizes, indexed by their bit length.
     buckets: [(u64, u64); 65],
 }
@@ -23,7 +23,7 @@ impl Default for SizeHistogram {
 
 impl SizeHistogram {
     /// Adds one connection's size in bytes.
-    pub fn add(&mut self, bytes: usize) {
+    pub(crate) fn add(&mut self, bytes: usize) {
         let bytes = bytes as u64;
         if let Some((count, sum)) = self.buckets.get_mut((u64::BITS - bytes.leading_zeros()) as usize) {
             *count += 1;
@@ -32,7 +32,7 @@ impl SizeHistogram {
     }
 
     /// Adds another core's histogram.
-    pub fn merge(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         for ((count, sum), (more, bytes)) in self.buckets.iter_mut().zip(&other.buckets) {
             *count += more;
             *sum = sum.saturating_add(*bytes);
@@ -42,7 +42,7 @@ impl SizeHistogram {
     /// Returns the highest per-connection limit that keeps the total within `bytes_max`, or `bytes_max` if everything
     /// fits.
     #[must_use]
-    pub fn per_connection_limit(&self, bytes_max: usize) -> usize {
+    pub(crate) fn per_connection_limit(&self, bytes_max: usize) -> usize {
         let bytes_max = bytes_max as u64;
         let mut fits = 0;
         let mut over = bytes_max + 1;

@@ -53,9 +53,9 @@ use replay_page::{Page, PageRequest, SessionGapState};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SubRef {
     /// The index in the core's slab.
-    pub slot: u32,
+    pub(crate) slot: u32,
     /// Distinguishes subscriptions that have used the same slot.
-    pub generation: u32,
+    pub(crate) generation: u32,
 }
 
 slab_key!(SubRef);
@@ -66,7 +66,7 @@ pub(crate) type RelayMailQueue = VecDeque<(CoreId, RelayMail)>;
 
 /// A message between the relays of two cores, or between the components of one.
 #[derive(Debug)]
-pub enum RelayMail {
+pub(crate) enum RelayMail {
     /// Core → owner: a request.
     Owner(OwnerInput),
     /// Owner → core: events in the order of their arrival.
@@ -136,7 +136,7 @@ impl From<RelayNotice> for RelayMail {
 
 /// A request to an owner.
 #[derive(Debug)]
-pub enum OwnerInput {
+pub(crate) enum OwnerInput {
     /// Events to buffer and fan out.
     Events(Box<OwnerBatch>),
     /// Events that the history thread could not store.
@@ -201,28 +201,28 @@ pub enum OwnerInput {
 /// The data that an owner needs to check a cursor subscription for gaps. Before it confirms the registration,
 /// it sends a [`Page`] with one item if it has found a gap, or if the subscription has missed nothing.
 #[derive(Debug)]
-pub struct CursorRegistration {
+pub(crate) struct CursorRegistration {
     /// The subscription's filter.
     pub filter: Arc<Filter>,
     /// The resume point, if any.
-    pub point: Option<Arc<ResumePoint>>,
+    pub(crate) point: Option<Arc<ResumePoint>>,
 }
 
 /// Events of one receiving core for one owner.
 #[derive(Debug, Default)]
-pub struct OwnerBatch {
+pub(crate) struct OwnerBatch {
     /// The events.
     pub batch: Batch,
     /// The first recency tick of the POST or group of WebSocket events that this batch is part of.
-    pub first_tick: u64,
+    pub(crate) first_tick: u64,
     /// Each event's offset from `first_tick`. If empty, the offsets are 0, 1, 2, …
-    pub ordinals: Vec<u32>,
+    pub(crate) ordinals: Vec<u32>,
     /// The claims that the events begin or end, sorted by event index.
-    pub claims: Vec<ClaimChange>,
+    pub(crate) claims: Vec<ClaimChange>,
     /// The receipt to return in [`RelayMail::Admitted`], if an acknowledgement is wanted.
-    pub acknowledge: Option<BatchReceipt>,
+    pub(crate) acknowledge: Option<BatchReceipt>,
     /// Set if the batch is a command that its target has received.
-    pub routed: Option<CommandRoute>,
+    pub(crate) routed: Option<CommandRoute>,
     /// The arrival number before the first event, if a cluster or the history thread assigns it. Otherwise 0.
     pub arrival: u64,
     /// The indexes of the events that the history thread found to be duplicates, in ascending order.
@@ -267,7 +267,7 @@ impl OwnerBatch {
 
 /// Identifies an acknowledged batch's origin on the core that received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BatchReceipt {
+pub(crate) enum BatchReceipt {
     /// The POST with this job number.
     Post(u64),
     /// WebSocket events.
@@ -276,27 +276,27 @@ pub enum BatchReceipt {
 
 /// The endpoints of a command that was queued for its target.
 #[derive(Debug, Clone, Copy)]
-pub struct CommandRoute {
+pub(crate) struct CommandRoute {
     /// The connection that sent the command.
-    pub sender: (CoreId, ConnId),
+    pub(crate) sender: (CoreId, ConnId),
     /// The connection that received the command, which does not also get it as a subscriber.
     pub target: (CoreId, ConnId),
 }
 
 /// A command on its way to its session's owner.
 #[derive(Debug)]
-pub struct Command {
+pub(crate) struct Command {
     /// A batch of one event: the command.
     pub batch: Batch,
     /// Its recency tick.
-    pub tick: u64,
+    pub(crate) tick: u64,
     /// The sending connection, on the core that this message comes from.
-    pub sender: ConnId,
+    pub(crate) sender: ConnId,
 }
 
 /// Live events for consumers, in the order of their arrival at one owner.
 #[derive(Debug)]
-pub struct FanoutBatch {
+pub(crate) struct FanoutBatch {
     /// The core that owns the events.
     pub owner: CoreId,
     /// The events.
@@ -306,13 +306,13 @@ pub struct FanoutBatch {
     /// The state of each event's session after the event was buffered. Empty while no gap check is pending.
     pub notes: Vec<SessionGapState>,
     /// A connection that already has these events (the target of a command).
-    pub except: Option<(CoreId, ConnId)>,
+    pub(crate) except: Option<(CoreId, ConnId)>,
 }
 
 impl OwnerInput {
     /// Returns the bytes of the events in this input.
     #[must_use]
-    pub fn event_bytes(&self) -> usize {
+    pub(crate) fn event_bytes(&self) -> usize {
         match self {
             Self::Events(events) | Self::Unstored(events) => events.batch.weight(),
             Self::Command(command) => command.batch.weight(),
@@ -325,7 +325,7 @@ impl RelayMail {
     /// Returns whether the message must wait in the fan-out's queue, to keep its order relative to events. Other
     /// messages do not affect delivery order and are handled at once.
     #[must_use]
-    pub fn is_for_fanout(&self) -> bool {
+    pub(crate) fn is_for_fanout(&self) -> bool {
         match self {
             Self::Fanout(_)
             | Self::Admitted { .. }
@@ -342,7 +342,7 @@ impl RelayMail {
 
     /// Returns whether the message is a reply, which must be sent even after shutdown has closed the lane.
     #[must_use]
-    pub const fn is_answer(&self) -> bool {
+    pub(crate) const fn is_answer(&self) -> bool {
         match self {
             Self::Admitted { .. }
             | Self::Registered { .. }
@@ -393,7 +393,7 @@ impl SharedByteCount {
 
 /// Bytes that count toward a queue's size for as long as this value lives.
 #[derive(Debug)]
-pub struct ByteCharge(Arc<AtomicUsize>, usize);
+pub(crate) struct ByteCharge(Arc<AtomicUsize>, usize);
 
 impl Drop for ByteCharge {
     fn drop(&mut self) {

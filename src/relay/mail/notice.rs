@@ -11,7 +11,7 @@ use crate::store::history::StoreRemoval;
 
 /// A message to a core's connections or to its cluster state. It travels in the fan-out lane, even during a shutdown.
 #[derive(Debug)]
-pub enum RelayNotice {
+pub(crate) enum RelayNotice {
     /// A message from the cluster thread, or one that a core sends on its behalf.
     Cluster(ClusterMail),
     /// To a connection's core: the client's earlier connection has ended with these claims.

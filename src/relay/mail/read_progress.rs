@@ -39,7 +39,7 @@ impl ResumePosition {
 
 /// How far a replay or a `/history` query has come.
 #[derive(Debug)]
-pub struct ReadProgress {
+pub(crate) struct ReadProgress {
     pub(crate) phase: ReplayPhase,
     /// The arrival number up to which the phase reads.
     pub(crate) until: u64,

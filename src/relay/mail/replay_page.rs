@@ -11,7 +11,7 @@ use crate::relay::mail::{ByteCharge, SubRef};
 
 /// The recipient of a page, on the core that asked for it.
 #[derive(Debug, Clone, Copy)]
-pub enum PageRequester {
+pub(crate) enum PageRequester {
     /// A subscription's replay.
     Subscription(SubRef),
     /// The `/history` request with this number.
@@ -20,9 +20,9 @@ pub enum PageRequester {
 
 /// A request for the next page.
 #[derive(Debug)]
-pub struct PageRequest {
+pub(crate) struct PageRequest {
     /// The recipient of the page.
-    pub requester: PageRequester,
+    pub(crate) requester: PageRequester,
     /// The subscription's filter.
     pub filter: Arc<Filter>,
     /// The point to continue from.
@@ -47,7 +47,7 @@ pub(crate) struct CachedSession {
 /// A page's buffers. They travel with the request and return with the page, so that a replay allocates only once.
 /// Otherwise the allocator would return each page's memory to the system and fetch it again.
 #[derive(Debug, Default)]
-pub struct PageBuffers {
+pub(crate) struct PageBuffers {
     /// The buffer for [`Page::items`].
     pub items: Vec<PageItem>,
     /// The buffer for [`Page::bytes`].
@@ -56,7 +56,7 @@ pub struct PageBuffers {
 
 /// One item of a page.
 #[derive(Debug, Clone, Copy)]
-pub enum PageItem {
+pub(crate) enum PageItem {
     /// The following items belong to this session.
     Session {
         /// The offset and length of the session's name in the page's bytes.
@@ -97,16 +97,16 @@ pub enum PageItem {
 
 /// A batch of replayed events and notices, sent from an owner to a consumer's core.
 #[derive(Debug)]
-pub struct Page {
+pub(crate) struct Page {
     /// The recipient of the page.
-    pub requester: PageRequester,
+    pub(crate) requester: PageRequester,
     /// Where the next page begins. `None` if this owner is finished, in which case any live delivery from it starts
     /// now.
     pub next: Option<ReadProgress>,
     /// The owner's newest arrival number when the page was read.
     pub arrival: u64,
     /// Bytes examined for this page.
-    pub scanned: usize,
+    pub(crate) scanned: usize,
     /// The contents, in order.
     pub items: Vec<PageItem>,
     /// The bytes that items refer to.
@@ -122,13 +122,13 @@ impl Page {
 
     /// Returns the bytes at an item's offset and length.
     #[must_use]
-    pub fn item_bytes(&self, (start, len): (u32, u32)) -> &[u8] {
+    pub(crate) fn item_bytes(&self, (start, len): (u32, u32)) -> &[u8] {
         self.bytes.get(start as usize..start as usize + len as usize).unwrap_or_default()
     }
 
     /// Empties the buffers for reuse, but frees a byte buffer that has held more than twice `bytes_max`.
     #[must_use]
-    pub fn into_buffers(self, bytes_max: usize) -> PageBuffers {
+    pub(crate) fn into_buffers(self, bytes_max: usize) -> PageBuffers {
         let Self { mut items, mut bytes, .. } = self;
         items.clear();
 
@@ -145,18 +145,18 @@ impl Page {
 
     /// Returns the size of the page's contents in bytes.
     #[must_use]
-    pub fn size_bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         self.bytes.len() + self.items.len() * size_of::<PageItem>()
     }
 }
 
 /// The state of a session that a gap check needs (§3).
 #[derive(Debug, Clone, Copy, Default)]
-pub struct SessionGapState {
+pub(crate) struct SessionGapState {
     /// The lowest position ever buffered.
-    pub lowest: Option<Position>,
+    pub(crate) lowest: Option<Position>,
     /// The earliest position still buffered, which a gap notice names.
-    pub earliest: Option<Position>,
+    pub(crate) earliest: Option<Position>,
     /// The hash of the agent that began the session, or 0.
     pub agent: u64,
 }

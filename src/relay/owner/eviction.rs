@@ -108,7 +108,7 @@ impl Owner {
 
     /// Evicts the session whose tick is `tick`, if it is this core's oldest of all, of its principal or of its stage.
     /// Returns whether it was evicted.
-    pub fn evict_session_if_still_oldest(&mut self, tick: u64, cause: EvictionCause) -> bool {
+    pub(crate) fn evict_session_if_still_oldest(&mut self, tick: u64, cause: EvictionCause) -> bool {
         let Some(session) = self.directory.eviction_candidate_with_tick(tick) else { return false };
         self.evict_session(session, cause);
         if cause == EvictionCause::Sessions {

@@ -123,7 +123,7 @@ struct BatchInProgress {
 
 /// Orders and buffers the events of one core's sessions.
 #[derive(Debug)]
-pub struct Owner {
+pub(crate) struct Owner {
     core: CoreId,
     shared: Arc<Shared>,
     directory: Directory,
@@ -160,7 +160,7 @@ pub struct Owner {
 impl Owner {
     /// Creates the owner for `core`.
     #[must_use]
-    pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
+    pub(crate) fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         let mut owner = Self {
             core,
             directory: Directory::new(
@@ -201,7 +201,7 @@ impl Owner {
     }
 
     /// Applies reloaded settings.
-    pub fn reload(&mut self, shared: &Arc<Shared>) {
+    pub(crate) fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
         self.directory.set_events_per_session_max(shared.limits.buffer_events_max);
         self.track_principals();
@@ -224,7 +224,7 @@ impl Owner {
     }
 
     /// Queues an input for [`Owner::run`].
-    pub fn push(&mut self, from: CoreId, input: OwnerInput) {
+    pub(crate) fn push(&mut self, from: CoreId, input: OwnerInput) {
         if self.store.disk_queue().is_some() {
             return self.push_to_archive(from, input);
         }
@@ -234,13 +234,13 @@ impl Owner {
 
     /// Returns the bytes of unfinished inputs.
     #[must_use]
-    pub fn unprocessed_bytes(&self) -> usize {
+    pub(crate) fn unprocessed_bytes(&self) -> usize {
         self.waiting_bytes + self.current.as_ref().map_or(0, |current| current.batch.batch.weight())
     }
 
     /// Returns whether no input is unfinished and no command is in flight.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.inputs.is_empty()
             && self.current.is_none()
             && self.paused_reads.is_empty()
@@ -249,7 +249,7 @@ impl Owner {
     }
 
     /// Sets the channel that receives the directory when the core stops, for the snapshot.
-    pub fn set_snapshot_sender(&mut self, snapshot_sender: Sender<Directory>) {
+    pub(crate) fn set_snapshot_sender(&mut self, snapshot_sender: Sender<Directory>) {
         self.snapshot_sender = Some(snapshot_sender);
     }
 
@@ -259,7 +259,7 @@ impl Owner {
     }
 
     /// Stops the owner, and sends its directory to the channel given to [`Owner::set_snapshot_sender`], if any.
-    pub fn stop(mut self) {
+    pub(crate) fn stop(mut self) {
         if let Some(snapshot_sender) = self.snapshot_sender {
             self.directory.set_timeline_at_shutdown(self.timeline, self.arrival);
             self.directory.set_questions(self.questions.save());
@@ -269,13 +269,13 @@ impl Owner {
 
     /// Returns whether [`Owner::run`] can make progress.
     #[must_use]
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.is_blocked && (self.current.is_some() || !self.inputs.is_empty() || self.can_resume_reads())
     }
 
     /// Handles inputs until none is left, the iteration's budget is spent, or the queue is blocked. Returns the bytes
     /// of the largest batch or page.
-    pub fn run(&mut self, parser: &mut Parser, sent: &mut RelayMailQueue) -> usize {
+    pub(crate) fn run(&mut self, parser: &mut Parser, sent: &mut RelayMailQueue) -> usize {
         let mut spent = OwnerWork::default();
         let bytes_max = self.shared.limits.stage_bytes();
         while !self.is_blocked && spent.is_within_budget(&self.shared.budgets, bytes_max) {
@@ -604,7 +604,7 @@ impl Owner {
     }
 
     /// Unblocks the queue after another core has replied to an eviction request. The write is retried either way.
-    pub fn on_eviction_response(&mut self) {
+    pub(crate) fn on_eviction_response(&mut self) {
         self.is_blocked = false;
     }
 

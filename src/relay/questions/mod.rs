@@ -90,7 +90,7 @@ impl TablePhase {
 
 /// The open questions of one owner's sessions.
 #[derive(Debug)]
-pub struct QuestionTable {
+pub(crate) struct QuestionTable {
     entries: QuestionEntries,
     endings: RecentEndings,
     unclaimed: UnclaimedSessions,

@@ -17,7 +17,7 @@ use crate::store::history::QuestionLoss;
 
 /// One owner's table.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct TableCopy {
+pub(crate) struct TableCopy {
     open: Vec<SavedQuestion>,
     /// The sessions with questions that a connection claims.
     claimed: BTreeSet<String>,

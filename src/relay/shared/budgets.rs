@@ -5,29 +5,29 @@
 
 /// Limits on work per event loop iteration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Budgets {
+pub(crate) struct Budgets {
     /// Units of fan-out work. Each event, page item, candidate class and individually checked subscription costs one.
-    pub fanout_work: usize,
+    pub(crate) fanout_work: usize,
     /// The size in bytes from which an event gets a separate iteration for parsing, for buffering and for delivery.
-    pub large_bytes: usize,
+    pub(crate) large_bytes: usize,
     /// Bytes of a large event that are stripped of sensitive content.
-    pub lowered_bytes: usize,
+    pub(crate) lowered_bytes: usize,
     /// Maximum events in one batch to an owner.
-    pub batch_events: usize,
+    pub(crate) batch_events: usize,
     /// Events after which an owner begins no further input.
     pub events: usize,
     /// Page requests that an owner serves. Small pages of listed sessions count as events instead.
-    pub pages: usize,
+    pub(crate) pages: usize,
     /// Bytes of events examined for one page, whether or not they match.
-    pub page_scan_bytes: usize,
+    pub(crate) page_scan_bytes: usize,
     /// Bytes of events examined for all page requests together.
-    pub scan_bytes: usize,
+    pub(crate) scan_bytes: usize,
     /// Connections and claims examined for the roster and `GET /connections`.
-    pub list_work: usize,
+    pub(crate) list_work: usize,
     /// Claims of disconnected clients that are withdrawn.
-    pub claims_ended: usize,
+    pub(crate) claims_ended: usize,
     /// Consumers that are closed during shutdown. A WebSocket's `closing` frame may list many positions.
-    pub consumers_closed: usize,
+    pub(crate) consumers_closed: usize,
 }
 
 impl Budgets {

@@ -3,7 +3,7 @@
 //! The counters include the session count and each owner's oldest recency tick. With them, the cores enforce the
 //! session limit exactly, without a lock or a scan (`ingest/session_cap.rs`).
 
-pub mod budgets;
+pub(crate) mod budgets;
 mod operator_slots;
 pub(crate) mod owner_status;
 
@@ -39,19 +39,19 @@ const MANY_REPLAYS_SHARE: usize = 16;
 
 /// State shared by the relays of all cores. On a reload, each core makes its own copy with the new settings.
 #[derive(Debug, Clone)]
-pub struct Shared {
+pub(crate) struct Shared {
     /// The configurable limits.
     pub limits: Limits,
     /// The limits on work per event loop iteration.
-    pub budgets: Budgets,
+    pub(crate) budgets: Budgets,
     /// Whether commands are enabled, which requires a configured token (§7).
     pub control: bool,
     /// The hexadecimal id of this process, sent in the relay's hello.
-    pub instance: String,
+    pub(crate) instance: String,
     /// The keyed hash for event fingerprints.
-    pub fingerprinter: Fingerprinter,
+    pub(crate) fingerprinter: Fingerprinter,
     /// The memory budget of all replay buffers.
-    pub replay_budget: Arc<PoolBudget>,
+    pub(crate) replay_budget: Arc<PoolBudget>,
     /// Assigns sessions, and the agents of events without a session, to cores.
     pub owners: Owners,
     /// The process-wide counters.
@@ -60,15 +60,15 @@ pub struct Shared {
 
 /// Process-wide counters, updated by all cores.
 #[derive(Debug)]
-pub struct Counts {
+pub(crate) struct Counts {
     /// The number of SSE streams and WebSocket subscriptions.
     pub subscribers: AtomicUsize,
     /// The SSE streams among `subscribers`.
     pub(crate) streams: AtomicUsize,
     /// The number of WebSocket clients that have sent a hello.
-    pub clients: AtomicUsize,
+    pub(crate) clients: AtomicUsize,
     /// The number of gap checks that wait for a session's next event (`fanout/replay.rs`).
-    pub gap_checks: AtomicUsize,
+    pub(crate) gap_checks: AtomicUsize,
     /// The memory used for hellos, subscriptions and claims, limited by `AEP_SUBSCRIPTION_BYTES`.
     subscription_bytes: CacheAligned<AtomicUsize>,
     /// The memory of replays that does not keep new subscriptions out (`fanout/consumers/memory_budget.rs`).
@@ -98,13 +98,13 @@ pub struct Counts {
 }
 
 /// The error detail for a request that [`Shared::should_reject_memory_reservation`] rejects.
-pub const SUBSCRIPTION_MEMORY_FULL: &str =
+pub(crate) const SUBSCRIPTION_MEMORY_FULL: &str =
     "AEP_SUBSCRIPTION_BYTES: the relay's memory for subscriptions is full; try again later";
 
 impl Shared {
     /// Creates the shared state for `cores` cores.
     #[must_use]
-    pub fn new(limits: Limits, cores: usize, control: bool) -> Self {
+    pub(crate) fn new(limits: Limits, cores: usize, control: bool) -> Self {
         Self::with_principals(limits, cores, control, Arc::default())
     }
 
@@ -155,13 +155,13 @@ impl Shared {
 
     /// Returns a copy with new settings that shares the same counters.
     #[must_use]
-    pub fn reloaded(&self, limits: &Limits, control: bool) -> Self {
+    pub(crate) fn reloaded(&self, limits: &Limits, control: bool) -> Self {
         Self { limits: limits.clone(), control, ..self.clone() }
     }
 
     /// Records that a hello, subscription or claim now uses `after` bytes instead of `before`. `metrics` belongs to the
     /// connection's core.
-    pub fn update_reserved_bytes(&self, metrics: &CoreMetrics, before: usize, after: usize) {
+    pub(crate) fn update_reserved_bytes(&self, metrics: &CoreMetrics, before: usize, after: usize) {
         update_byte_total(&self.counts.subscription_bytes, metrics, before, after);
     }
 
@@ -182,14 +182,14 @@ impl Shared {
 
     /// Returns whether `more` additional bytes would exceed `AEP_SUBSCRIPTION_BYTES`.
     #[must_use]
-    pub fn would_exceed_subscription_limit(&self, more: usize) -> bool {
+    pub(crate) fn would_exceed_subscription_limit(&self, more: usize) -> bool {
         self.counts.subscription_bytes.load(Ordering::Relaxed).saturating_add(more) > self.limits.subscription_bytes_max
     }
 
     /// Checks [`Shared::would_exceed_subscription_limit`] for a new subscription or hello. If the limit is exceeded, logs a warning
     /// at most once a minute.
     #[must_use]
-    pub fn should_reject_memory_reservation(&self, more: usize, now: Now) -> bool {
+    pub(crate) fn should_reject_memory_reservation(&self, more: usize, now: Now) -> bool {
         self.should_reject_memory_with_headroom(0, more, now)
     }
 
@@ -219,13 +219,13 @@ impl Shared {
     }
 
     /// Reserves `events` consecutive recency ticks and returns the first. Ticks order writes across all cores.
-    pub fn take_ticks(&self, events: usize) -> u64 {
+    pub(crate) fn take_ticks(&self, events: usize) -> u64 {
         self.counts.tick.fetch_add(events as u64, Ordering::Relaxed)
     }
 
     /// Returns the number of sessions on all cores, excluding those whose eviction is reserved.
     #[must_use]
-    pub fn sessions(&self) -> usize {
+    pub(crate) fn sessions(&self) -> usize {
         usize::try_from(self.counts.sessions.load(Ordering::Relaxed)).unwrap_or(0)
     }
 
@@ -246,20 +246,20 @@ impl Shared {
 
     /// Counts a new session. Returns whether it exceeds the session limit, so that an eviction must follow.
     #[must_use]
-    pub fn session_created(&self) -> bool {
+    pub(crate) fn session_created(&self) -> bool {
         let before = self.counts.sessions.fetch_add(1, Ordering::AcqRel);
         usize::try_from(before).is_ok_and(|before| before >= self.limits.sessions_max)
     }
 
     /// Counts a session that was evicted to free memory.
-    pub fn session_evicted(&self) {
+    pub(crate) fn session_evicted(&self) {
         self.counts.sessions.fetch_sub(1, Ordering::AcqRel);
     }
 
     /// Reserves one eviction if the session limit is exceeded. The count drops in the same atomic step, so that two
     /// cores cannot evict for the same excess.
     #[must_use]
-    pub fn claim_eviction(&self) -> bool {
+    pub(crate) fn claim_eviction(&self) -> bool {
         let one_less = |sessions: isize| {
             let over = usize::try_from(sessions).is_ok_and(|sessions| sessions > self.limits.sessions_max);
             over.then(|| sessions - 1)
@@ -268,12 +268,12 @@ impl Shared {
     }
 
     /// Cancels a reserved eviction that did not take place.
-    pub fn release_eviction(&self) {
+    pub(crate) fn release_eviction(&self) {
         self.counts.sessions.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Publishes the tick of a core's least recently written session to the other cores.
-    pub fn publish_oldest(&self, core: CoreId, tick: Option<u64>) {
+    pub(crate) fn publish_oldest(&self, core: CoreId, tick: Option<u64>) {
         if let Some(status) = self.counts.owners.get(usize::from(core.0)) {
             status.set_oldest_session_tick(tick);
         }

@@ -58,7 +58,7 @@ impl ConnectionLists {
     /// Adds one core's part of a list. Returns the response once the list is complete.
     pub(crate) fn on_part(&mut self, sent: &mut RelayMailQueue, part: ListPart, now: Now) -> Option<DeferredReply> {
         match self.gatherings.merge_reply(part, self.shared.owners.cores())? {
-            GatherStep::Ask(ask) => {
+            GatherStep::Query(ask) => {
                 self.query_all_cores(sent, ask);
                 None
             }

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The ids of the claimed dead letters, shared by all cores.
 #[derive(Debug, Clone, Default)]
-pub struct DeadLetterClaims(Arc<Mutex<HashSet<String>>>);
+pub(crate) struct DeadLetterClaims(Arc<Mutex<HashSet<String>>>);
 
 impl DeadLetterClaims {
     /// Claims a dead letter. Returns `None` if it is already claimed.
     #[must_use]
-    pub fn claim(&self, id: String) -> Option<DeadLetterClaim> {
+    pub(crate) fn claim(&self, id: String) -> Option<DeadLetterClaim> {
         let claim = self.lock().insert(id.clone());
         claim.then(|| DeadLetterClaim { claims: self.clone(), id })
     }
@@ -22,7 +22,7 @@ impl DeadLetterClaims {
 
 /// Exclusive access to a dead letter, released on drop.
 #[derive(Debug)]
-pub struct DeadLetterClaim {
+pub(crate) struct DeadLetterClaim {
     claims: DeadLetterClaims,
     id: String,
 }

@@ -15,13 +15,13 @@ use crate::wire::url::Target;
 use super::super::error;
 
 /// The most bytes of records in a page. The first record is included even if it is larger.
-pub const LIST_BYTES_MAX: usize = 1 << 20;
+pub(crate) const LIST_BYTES_MAX: usize = 1 << 20;
 /// The default and the maximum number of records per page.
 const LIMITS: [usize; 2] = [100, 1000];
 
 /// The kind of record in a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AdminList {
+pub(crate) enum AdminList {
     /// Unacknowledged deliveries.
     Pending,
     /// Subscriptions.
@@ -32,20 +32,20 @@ pub enum AdminList {
 
 /// A request for one page of a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListRequest {
+pub(crate) struct ListRequest {
     /// The list.
     pub of: AdminList,
     /// The tenant, or `None` for all.
-    pub tenant: Option<String>,
+    pub(crate) tenant: Option<String>,
     /// The page starts after this key.
-    pub after: Option<String>,
+    pub(crate) after: Option<String>,
     /// The maximum number of records.
     pub limit: usize,
 }
 
 /// One core's contribution to a page.
 #[derive(Debug, Default)]
-pub struct ListPart {
+pub(crate) struct ListPart {
     /// The core's total number of matching records. Subscriptions are not counted.
     total: u64,
     /// The first requested records with their keys, in order.
@@ -56,13 +56,13 @@ pub struct ListPart {
 
 /// A finished page.
 #[derive(Debug)]
-pub struct ListedPage {
+pub(crate) struct ListedPage {
     /// The JSON member that holds the total or, for `subscriptions`, the records.
     pub name: &'static str,
     /// The number of records in the whole list. Always 0 for subscriptions, whose response has no total.
     pub total: u64,
     /// The records, as JSON.
-    pub records: Vec<Vec<u8>>,
+    pub(crate) records: Vec<Vec<u8>>,
     /// The `after` key for the next page, if there is one.
     pub next: Option<String>,
 }
@@ -72,7 +72,7 @@ impl ListRequest {
     ///
     /// # Errors
     /// 400 if `limit` is invalid or a value cannot be decoded.
-    pub fn read(of: AdminList, target: Target<'_>) -> Result<Self, Response> {
+    pub(crate) fn read(of: AdminList, target: Target<'_>) -> Result<Self, Response> {
         let text = |name: &str| {
             target
                 .first(name)
@@ -95,12 +95,12 @@ impl ListRequest {
 impl ListPart {
     /// Creates an empty part of a list that has `total` records.
     #[must_use]
-    pub fn empty_with_total_count(total: u64) -> Self {
+    pub(crate) fn empty_with_total_count(total: u64) -> Self {
         Self { total, ..Self::default() }
     }
 
     /// Appends a record. Keys must ascend. Returns false, without appending, if the part is full.
-    pub fn push(&mut self, ask: &ListRequest, key: String, record: Vec<u8>) -> bool {
+    pub(crate) fn push(&mut self, ask: &ListRequest, key: String, record: Vec<u8>) -> bool {
         let bytes = self.bytes + record.len();
         if self.records.len() >= ask.limit || (bytes > LIST_BYTES_MAX && !self.records.is_empty()) {
             self.more = true;
@@ -114,7 +114,7 @@ impl ListPart {
 
 /// Merges the cores' parts into one page.
 #[must_use]
-pub fn merge(ask: &ListRequest, parts: Vec<ListPart>) -> ListedPage {
+pub(crate) fn merge(ask: &ListRequest, parts: Vec<ListPart>) -> ListedPage {
     let total = parts.iter().map(|part| part.total).sum();
     // The page must end at the last key of a truncated part, because that core's next key is unknown.
     let known_to =
@@ -139,7 +139,7 @@ pub fn merge(ask: &ListRequest, parts: Vec<ListPart>) -> ListedPage {
 impl ListedPage {
     /// Returns `{"pending":n,"records":[…],"next"?}`. The member `subscriptions` holds the records instead of a total.
     #[must_use]
-    pub fn response(&self) -> Response {
+    pub(crate) fn response(&self) -> Response {
         let records = array(&self.records);
         let mut body = ObjectWriter::with_capacity(records.len() + 64);
         if self.name == "subscriptions" {
@@ -155,7 +155,7 @@ impl ListedPage {
 
 /// Builds a page of dead letters from database rows.
 #[must_use]
-pub fn dead_letter_page(total: u64, rows: &[DeadLetterRow], more: bool) -> ListedPage {
+pub(crate) fn dead_letter_page(total: u64, rows: &[DeadLetterRow], more: bool) -> ListedPage {
     let next = if more { rows.last().map(|row| row.id.clone()) } else { None };
     ListedPage { name: "deadLettered", total, records: rows.iter().map(serialize_dead_letter).collect(), next }
 }

@@ -6,9 +6,9 @@
 //! Invariants: a redriven dead letter is deleted only after its new deliveries are stored, and a success response
 //! follows the deletion's commit. One request at a time works on a dead letter (`claims.rs`), until its response.
 
-pub mod claims;
-pub mod lists;
-pub mod queries;
+pub(crate) mod claims;
+pub(crate) mod lists;
+pub(crate) mod queries;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use queries::{AdminPart, AdminQuery, FIRST_TOKEN};
 
 /// A response that is being assembled from all cores' replies.
 #[derive(Debug)]
-pub enum PartialResponse {
+pub(crate) enum PartialResponse {
     /// A page of a list.
     List(Arc<ListRequest>, Vec<ListPart>),
     /// A redrive of a dead letter.
@@ -120,7 +120,7 @@ const RESENT_BUT_KEPT: &str =
 
 /// The admin requests in progress on one core.
 #[derive(Debug)]
-pub struct Admin {
+pub(crate) struct Admin {
     core: CoreId,
     cores: usize,
     store: StoreHandle,
@@ -140,7 +140,7 @@ pub struct Admin {
 impl Admin {
     /// Creates the admin API state of `core`.
     #[must_use]
-    pub fn new(core: CoreId, shared: &SessionsShared, store: StoreHandle) -> Self {
+    pub(crate) fn new(core: CoreId, shared: &SessionsShared, store: StoreHandle) -> Self {
         let cores = shared.owners.cores();
         Self {
             core,
@@ -157,13 +157,13 @@ impl Admin {
     }
 
     /// Starts listing pending deliveries or subscriptions.
-    pub fn list(&mut self, conn: ConnId, ask: ListRequest) {
+    pub(crate) fn list(&mut self, conn: ConnId, ask: ListRequest) {
         self.clients.insert(conn);
         self.gatherings.push(conn, PartialResponse::List(Arc::new(ask), Vec::new()));
     }
 
     /// Starts listing dead letters.
-    pub fn list_dead_letters(&mut self, conn: ConnId, ask: ListRequest) {
+    pub(crate) fn list_dead_letters(&mut self, conn: ConnId, ask: ListRequest) {
         self.query_dead_letter_page(conn, ask, None);
     }
 
@@ -218,7 +218,7 @@ impl Admin {
     ///
     /// # Errors
     /// 409 if another request has claimed the dead letter.
-    pub fn drop_dead_letter(&mut self, conn: ConnId, id: &str) -> Result<(), Response> {
+    pub(crate) fn drop_dead_letter(&mut self, conn: ConnId, id: &str) -> Result<(), Response> {
         self.drop_tenant_dead_letter(conn, id, None)
     }
 
@@ -257,7 +257,7 @@ impl Admin {
     }
 
     /// Handles the result of a store query. Returns the response if the request is complete.
-    pub fn on_query_result(&mut self, token: u64, found: Option<QueryResult>) -> Option<(ConnId, Response)> {
+    pub(crate) fn on_query_result(&mut self, token: u64, found: Option<QueryResult>) -> Option<(ConnId, Response)> {
         self.handle_query_result(token, found).inspect(|(conn, _)| _ = self.clients.remove(conn))
     }
 
@@ -318,7 +318,7 @@ impl Admin {
     }
 
     /// Starts the next query of all cores if none is running.
-    pub fn start_next_query(&mut self, sent: &mut Outbound) {
+    pub(crate) fn start_next_query(&mut self, sent: &mut Outbound) {
         if let Some(ask) = self.gatherings.start_next_gather(self.cores) {
             self.send_to_all_cores(sent, &ask);
         }
@@ -330,13 +330,13 @@ impl Admin {
     }
 
     /// Handles one core's reply. Returns the response once all cores have replied.
-    pub fn on_part(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
+    pub(crate) fn on_part(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
         self.handle_core_reply(sent, part).inspect(|(conn, _)| _ = self.clients.remove(conn))
     }
 
     fn handle_core_reply(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
         match self.gatherings.merge_reply(part, self.cores)? {
-            GatherStep::Ask(ask) => {
+            GatherStep::Query(ask) => {
                 self.send_to_all_cores(sent, &ask);
                 None
             }
@@ -392,18 +392,18 @@ impl Admin {
     }
 
     /// Takes the dead letter deletions. They must be committed in this iteration.
-    pub fn take_dead_letter_deletions(&mut self) -> impl Iterator<Item = Edit> + '_ {
+    pub(crate) fn take_dead_letter_deletions(&mut self) -> impl Iterator<Item = Edit> + '_ {
         self.deletions.drain(..)
     }
 
     /// Returns the number of stored dead letters.
     #[must_use]
-    pub fn dead_letters(&self) -> u64 {
+    pub(crate) fn dead_letters(&self) -> u64 {
         self.store.dead_letters()
     }
 
     /// Abandons the cross-core query of a client that has disconnected.
-    pub fn cancel_query(&mut self, conn: ConnId) {
+    pub(crate) fn cancel_query(&mut self, conn: ConnId) {
         self.gatherings.cancel_queued_gather(conn);
         self.clients.remove(&conn);
     }
@@ -415,13 +415,13 @@ impl Admin {
 
     /// Returns whether no request is in progress.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.queries.is_empty() && self.gatherings.is_empty() && self.deleting.is_empty()
     }
 
     /// Returns whether a cross-core query is ready to start.
     #[must_use]
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.gatherings.has_work()
     }
 }

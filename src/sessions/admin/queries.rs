@@ -10,7 +10,7 @@ pub(crate) const FIRST_TOKEN: u64 = 1 << 63;
 
 /// An admin query that is sent to every core.
 #[derive(Debug, Clone)]
-pub enum AdminQuery {
+pub(crate) enum AdminQuery {
     /// List the core's records.
     List(Arc<ListRequest>),
     /// Deliver a dead letter again.
@@ -26,7 +26,7 @@ pub enum AdminQuery {
 
 /// One core's reply to an [`AdminQuery`].
 #[derive(Debug)]
-pub enum AdminPart {
+pub(crate) enum AdminPart {
     /// The core's records.
     List(ListPart),
     /// How many subscriptions received the event, or `None` if it cannot be stored.

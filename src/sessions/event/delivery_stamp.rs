@@ -8,7 +8,7 @@ use crate::wire::json::{self, Kind, MemberSpan};
 
 /// The members that a delivery adds to an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DeliveryStamp<'a> {
+pub(crate) struct DeliveryStamp<'a> {
     /// `delivery.mode`
     pub mode: DeliveryMode,
     /// `delivery.sequence` and `delivery.cursor`, or `None` for an event that is not in the session's log.
@@ -17,7 +17,7 @@ pub struct DeliveryStamp<'a> {
 
 /// The members that an attempt of a tracked delivery adds to an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AttemptStamp {
+pub(crate) struct AttemptStamp {
     pub(crate) number: u32,
     pub(crate) ack_timeout_ms: u64,
 }

@@ -14,9 +14,9 @@ pub(crate) mod receipt;
 mod types;
 mod version;
 
-pub use delivery_stamp::DeliveryStamp;
-pub use parse::{EventReader, LineError};
-pub use types::TypeRule;
+pub(crate) use delivery_stamp::DeliveryStamp;
+pub(crate) use parse::{EventReader, LineError};
+pub(crate) use types::TypeRule;
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -26,7 +26,7 @@ use crate::sessions::pending::lease::LeaseTerms;
 use crate::sessions::pending::retry::RetryPolicy;
 use crate::wire::json::{Kind, MemberSpan, Value};
 
-pub use delivery_stamp::AttemptStamp;
+pub(crate) use delivery_stamp::AttemptStamp;
 use delivery_stamp::DeliveryStampRanges;
 use receipt::TrackingReceipt;
 pub(crate) use version::EnvelopeVersion;
@@ -53,7 +53,7 @@ impl TextRange {
 /// The envelope's string members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
-pub enum EventMember {
+pub(crate) enum EventMember {
     /// `aep_version`, or else `spec_version`
     Version,
     /// `id`
@@ -102,7 +102,7 @@ enum RequiredReceiver {
 
 /// An event with a valid envelope. Its tenant has not been checked.
 #[derive(Debug, Default)]
-pub struct SessionEvent {
+pub(crate) struct SessionEvent {
     text: Box<str>,
     /// The length of the event itself, at the start of `text`.
     json_bytes: u32,
@@ -129,38 +129,38 @@ pub struct SessionEvent {
 impl SessionEvent {
     /// Returns the event as posted, or compacted if it had line breaks.
     #[must_use]
-    pub fn json(&self) -> &str {
+    pub(crate) fn json(&self) -> &str {
         TextRange { start: 0, end: self.json_bytes }.slice(&self.text)
     }
 
     /// Returns an unescaped member, or `None` if it is absent or null.
     #[must_use]
-    pub fn member(&self, member: EventMember) -> Option<&str> {
+    pub(crate) fn member(&self, member: EventMember) -> Option<&str> {
         let place = self.members[member as usize];
         (place.start > 0).then(|| place.slice(&self.text))
     }
 
     /// Returns `id`: 1 to 256 bytes without control characters.
     #[must_use]
-    pub fn id(&self) -> &str {
+    pub(crate) fn id(&self) -> &str {
         self.member(EventMember::Id).unwrap_or_default()
     }
 
     /// Returns `type`, which has no control characters.
     #[must_use]
-    pub fn kind(&self) -> &str {
+    pub(crate) fn kind(&self) -> &str {
         self.member(EventMember::Type).unwrap_or_default()
     }
 
     /// Returns `source`, which is not empty.
     #[must_use]
-    pub fn source(&self) -> &str {
+    pub(crate) fn source(&self) -> &str {
         self.member(EventMember::Source).unwrap_or_default()
     }
 
     /// Returns `payload`, which may be any JSON value.
     #[must_use]
-    pub fn payload(&self) -> Value<'_> {
+    pub(crate) fn payload(&self) -> Value<'_> {
         let text = self.payload.slice(&self.text);
         let kind = text.bytes().next().and_then(Kind::from_first_byte).unwrap_or(Kind::Null);
         Value { kind, text, start: self.payload.start as usize }
@@ -168,7 +168,7 @@ impl SessionEvent {
 
     /// Returns `expires_at` in Unix milliseconds.
     #[must_use]
-    pub fn expires_at(&self) -> Option<i64> {
+    pub(crate) fn expires_at(&self) -> Option<i64> {
         self.expires_at
     }
 
@@ -191,7 +191,7 @@ impl SessionEvent {
 
     /// Returns `delivery.retry`.
     #[must_use]
-    pub fn retry(&self) -> Option<RetryPolicy> {
+    pub(crate) fn retry(&self) -> Option<RetryPolicy> {
         self.retry.as_deref().copied()
     }
 
@@ -257,20 +257,20 @@ impl SessionEvent {
     /// and `subscription.*`) are never tracked, because every ack would then need another. The exception is
     /// `event.dead_lettered`, whose own dead letter causes no further notice, so that notices cannot loop.
     #[must_use]
-    pub fn is_trackable(&self) -> bool {
+    pub(crate) fn is_trackable(&self) -> bool {
         let family = self.kind().split('.').next();
         !matches!(family, Some("capabilities" | "event" | "session" | "subscription"))
             || self.kind() == "event.dead_lettered"
     }
 
     /// Appends the event as it is delivered, on one line, with the attempt that this transmission belongs to.
-    pub fn write_delivered(&self, out: &mut Vec<u8>, stamp: &DeliveryStamp<'_>, attempt: Option<AttemptStamp>) {
+    pub(crate) fn write_delivered(&self, out: &mut Vec<u8>, stamp: &DeliveryStamp<'_>, attempt: Option<AttemptStamp>) {
         self.splice.write_stamped_event(out, &self.text, self.json_bytes, stamp, attempt);
     }
 
     /// Returns the event's memory use in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         size_of::<Self>() + self.text.len() + self.retry.as_deref().map_or(0, size_of_val)
     }
 }

@@ -26,7 +26,7 @@ const KEPT_MEMBERS_MAX: usize = 1024;
 
 /// Why a line is not a valid event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LineError {
+pub(crate) enum LineError {
     /// The line is not JSON, so the whole body is rejected.
     Json(JsonError),
     /// This event alone is rejected.
@@ -51,7 +51,7 @@ impl From<SessionProtocolError> for LineError {
 
 /// The event parser.
 #[derive(Debug)]
-pub struct EventReader {
+pub(crate) struct EventReader {
     types: TypeRule,
     members: Vec<MemberSpan>,
 }
@@ -59,7 +59,7 @@ pub struct EventReader {
 impl EventReader {
     /// Creates a parser that accepts the event types that `types` allows.
     #[must_use]
-    pub const fn new(types: TypeRule) -> Self {
+    pub(crate) const fn new(types: TypeRule) -> Self {
         Self { types, members: Vec::new() }
     }
 
@@ -67,7 +67,7 @@ impl EventReader {
     ///
     /// # Errors
     /// The line is not JSON, or breaks a rule of §1.
-    pub fn read(&mut self, line: &[u8]) -> Result<SessionEvent, LineError> {
+    pub(crate) fn read(&mut self, line: &[u8]) -> Result<SessionEvent, LineError> {
         self.members.clear();
         self.members.shrink_to(KEPT_MEMBERS_MAX);
         let members = &mut self.members;
@@ -82,7 +82,7 @@ impl EventReader {
     ///
     /// # Errors
     /// As for [`EventReader::read`].
-    pub fn finish(&mut self, line: &[u8], scan: &SlicedScan) -> Result<SessionEvent, LineError> {
+    pub(crate) fn finish(&mut self, line: &[u8], scan: &SlicedScan) -> Result<SessionEvent, LineError> {
         let (document, members) = scan.finish(line)?;
         match compact_to_one_line(document.root) {
             Some(object) => self.read(&object),
@@ -94,7 +94,7 @@ impl EventReader {
 impl EventReader {
     /// Parses an event that the relay built or has already accepted. The JSON is not validated again, so the nesting
     /// limit does not apply: a dead letter contains a whole event.
-    pub fn parse_without_json_validation(&mut self, json: &[u8]) -> Option<SessionEvent> {
+    pub(crate) fn parse_without_json_validation(&mut self, json: &[u8]) -> Option<SessionEvent> {
         let root = json::value_at(std::str::from_utf8(json).ok()?, 0)?;
         self.members.clear();
         self.members.extend(root.members().map(|member| MemberSpan {

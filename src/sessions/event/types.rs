@@ -2,7 +2,7 @@
 
 /// Which values of `type` are accepted (`AEP_SESSION_TYPES`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum TypeRule {
+pub(crate) enum TypeRule {
     /// One of the standard types.
     #[default]
     Standard,
@@ -13,7 +13,7 @@ pub enum TypeRule {
 impl TypeRule {
     /// Returns whether events of this type are accepted.
     #[must_use]
-    pub fn admits(self, kind: &str) -> bool {
+    pub(crate) fn admits(self, kind: &str) -> bool {
         match self {
             Self::Standard => STANDARD.binary_search(&kind).is_ok(),
             Self::Open => is_well_formed_type(kind),

@@ -42,7 +42,7 @@ impl Requirement {
 
 /// An index of subscriptions by filter. `K` identifies a subscription.
 #[derive(Debug)]
-pub struct FilterIndex<K> {
+pub(crate) struct FilterIndex<K> {
     tables: BTreeMap<Shape, Buckets<u64, K>>,
     hasher: RandomState,
 }
@@ -56,7 +56,7 @@ impl<K> Default for FilterIndex<K> {
 impl<K: Copy + Ord> FilterIndex<K> {
     /// Returns whether the index is empty.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.tables.is_empty()
     }
 
@@ -66,17 +66,17 @@ impl<K: Copy + Ord> FilterIndex<K> {
     }
 
     /// Adds a subscription.
-    pub fn insert(&mut self, filter: &SessionFilter, key: K) {
+    pub(crate) fn insert(&mut self, filter: &SessionFilter, key: K) {
         self.insert_or_remove_filter(filter, key, RefCountChange::Insert);
     }
 
     /// Removes a subscription that was added with the same filter.
-    pub fn remove(&mut self, filter: &SessionFilter, key: K) {
+    pub(crate) fn remove(&mut self, filter: &SessionFilter, key: K) {
         self.insert_or_remove_filter(filter, key, RefCountChange::Remove);
     }
 
     /// Adds the keys of all subscriptions that may match, then sorts and deduplicates `found`.
-    pub fn candidates(&self, subject: &Subject<'_>, found: &mut Vec<K>) {
+    pub(crate) fn candidates(&self, subject: &Subject<'_>, found: &mut Vec<K>) {
         // A value may be long, so it is hashed only once for all shapes.
         let hashes = [const { OnceCell::new() }; ATTRIBUTES];
         let hash_of = |attribute: usize| {

@@ -7,7 +7,7 @@
 //!
 //! Invariant: rules ascend strictly, so those of one member are adjacent.
 
-pub mod index;
+pub(crate) mod index;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const VALUES_MAX: usize = 256;
 
 /// The members of an event that filters test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Subject<'a> {
+pub(crate) struct Subject<'a> {
     /// Its `type`.
     pub kind: &'a str,
     /// Its `source`.
@@ -27,13 +27,13 @@ pub struct Subject<'a> {
     /// Its `target`.
     pub target: Option<&'a str>,
     /// Its `topic`.
-    pub topic: Option<&'a str>,
+    pub(crate) topic: Option<&'a str>,
     /// Its `session_id`.
     pub session_id: Option<&'a str>,
     /// Its `conversation_id`.
-    pub conversation_id: Option<&'a str>,
+    pub(crate) conversation_id: Option<&'a str>,
     /// Its `task_id`.
-    pub task_id: Option<&'a str>,
+    pub(crate) task_id: Option<&'a str>,
 }
 
 /// The members of a filter. If the index must leave out lists, it keeps those of earlier members.
@@ -84,7 +84,7 @@ impl FilterMember {
 
 /// A filter. An event matches if, for every member in the filter, it has one of the listed values.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionFilter {
+pub(crate) struct SessionFilter {
     rules: Box<[(FilterMember, Arc<str>)]>,
 }
 
@@ -93,7 +93,7 @@ impl SessionFilter {
     ///
     /// # Errors
     /// A message that names the broken rule.
-    pub fn read(payload: Value<'_>) -> Result<Self, Cow<'static, str>> {
+    pub(crate) fn read(payload: Value<'_>) -> Result<Self, Cow<'static, str>> {
         let mut found = [None; FilterMember::ALL.len()];
         for member in payload.members() {
             let Ok(name) = unescape(member.name) else { continue };
@@ -118,7 +118,7 @@ impl SessionFilter {
 
     /// Returns whether the event matches.
     #[must_use]
-    pub fn matches(&self, subject: &Subject<'_>) -> bool {
+    pub(crate) fn matches(&self, subject: &Subject<'_>) -> bool {
         self.members().all(|(member, any)| {
             member.value_in_event(subject).is_some_and(|value| match member {
                 FilterMember::Types => any.iter().any(|(_, pattern)| matches_type(pattern, value)),

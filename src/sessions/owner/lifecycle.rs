@@ -125,7 +125,7 @@ pub(super) fn save_session(state: &mut OwnerState, of: SessionRef) {
 
 /// Returns the payload that describes a session's capabilities.
 #[must_use]
-pub fn capabilities(state: &OwnerState, session: &OpenSession) -> Vec<u8> {
+pub(crate) fn capabilities(state: &OwnerState, session: &OpenSession) -> Vec<u8> {
     relay_events::capabilities_payload(
         session.version,
         &session.name,
@@ -135,7 +135,13 @@ pub fn capabilities(state: &OwnerState, session: &OpenSession) -> Vec<u8> {
 }
 
 /// Changes a session's heartbeat interval and emits `capabilities.changed`, unless the interval is the same.
-pub fn set_heartbeat(state: &mut OwnerState, at: Moment, sent: &mut Outbound, of: SessionRef, interval: Duration) {
+pub(crate) fn set_heartbeat(
+    state: &mut OwnerState,
+    at: Moment,
+    sent: &mut Outbound,
+    of: SessionRef,
+    interval: Duration,
+) {
     let Some(session) = state.table.get_mut(of).filter(|session| session.heartbeat != interval) else { return };
     session.heartbeat = interval;
     let cores = session.streams.cores();
@@ -149,7 +155,7 @@ pub fn set_heartbeat(state: &mut OwnerState, at: Moment, sent: &mut Outbound, of
 
 /// Returns a session's final event if its grace period or idle timeout has expired.
 #[must_use]
-pub fn final_event_if_timed_out(state: &mut OwnerState, at: Moment, of: SessionRef) -> Option<SessionEvent> {
+pub(crate) fn final_event_if_timed_out(state: &mut OwnerState, at: Moment, of: SessionRef) -> Option<SessionEvent> {
     let session = state.table.get(of).filter(|session| !session.has_ended() && session.dormancy.is_none())?;
     let is_due = |deadline: Option<Deadline>| deadline.is_some_and(|deadline| deadline.is_due(at.now));
     let limits = &state.shared.limits;
@@ -172,7 +178,7 @@ pub fn final_event_if_timed_out(state: &mut OwnerState, at: Moment, of: SessionR
 
 /// The work of ending some subscriptions, and possibly their session.
 #[derive(Debug)]
-pub struct SessionEnding {
+pub(crate) struct SessionEnding {
     session: SessionRef,
     /// The numbers of the remaining subscriptions. The last one is processed first.
     subscriptions: Vec<u32>,
@@ -189,7 +195,7 @@ pub struct SessionEnding {
 impl SessionEnding {
     /// Starts ending a session. `last` is its final event.
     #[must_use]
-    pub fn of_session(
+    pub(crate) fn of_session(
         state: &mut OwnerState,
         at: Moment,
         of: SessionRef,
@@ -216,7 +222,7 @@ impl SessionEnding {
 
     /// Starts ending subscriptions. They stop matching at once.
     #[must_use]
-    pub fn of_subscriptions(
+    pub(crate) fn of_subscriptions(
         state: &mut OwnerState,
         of: SessionRef,
         numbers: Vec<u32>,
@@ -244,12 +250,17 @@ impl SessionEnding {
     }
 
     /// Makes the POST that contained `event` wait for this ending.
-    pub fn set_waiting_post(&mut self, post: PostRef, index: u32, event: Arc<SessionEvent>) {
+    pub(crate) fn set_waiting_post(&mut self, post: PostRef, index: u32, event: Arc<SessionEvent>) {
         self.asked = Some((post, index, event));
     }
 
     /// Turns pending deliveries into dead letters, within the work limit `left`. Returns whether all are done.
-    pub fn dead_letter_pending_deliveries(&mut self, state: &mut OwnerState, at: Moment, left: &mut usize) -> bool {
+    pub(crate) fn dead_letter_pending_deliveries(
+        &mut self,
+        state: &mut OwnerState,
+        at: Moment,
+        left: &mut usize,
+    ) -> bool {
         let of = self.session;
         while let Some(&number) = self.subscriptions.last() {
             let Some(session) = state.table.get(of) else { return true };
@@ -296,7 +307,7 @@ impl SessionEnding {
 
     /// Returns whether progress depends on a database read, a commit or an output grant.
     #[must_use]
-    pub fn is_waiting(&self, state: &OwnerState) -> bool {
+    pub(crate) fn is_waiting(&self, state: &OwnerState) -> bool {
         state.table.get(self.session).is_some_and(OpenSession::is_waiting_to_read)
             || self.must_wait_for_uncommitted_events(state)
             || self.subscriptions.last().is_some_and(|number| state.ledger.has_unstored_ack(self.session, *number))
@@ -304,7 +315,7 @@ impl SessionEnding {
 
     /// Takes the ledger entry of the request that waits for this. Call it once [`Self::dead_letter_pending_deliveries`] has finished.
     #[must_use]
-    pub fn take_waiting_request_entry(&mut self) -> Option<LedgerEntry> {
+    pub(crate) fn take_waiting_request_entry(&mut self) -> Option<LedgerEntry> {
         let Some((post, index, event)) = self.asked.take() else {
             return self.admin.take().map(LedgerEntry::Unsubscribed);
         };
@@ -313,7 +324,7 @@ impl SessionEnding {
 
     /// Takes the session and its final event. Call it once [`Self::dead_letter_pending_deliveries`] has finished.
     #[must_use]
-    pub fn take_final_event(&mut self) -> Option<(SessionRef, Arc<SessionEvent>)> {
+    pub(crate) fn take_final_event(&mut self) -> Option<(SessionRef, Arc<SessionEvent>)> {
         self.last.take().map(|last| (self.session, last))
     }
 }
@@ -331,7 +342,7 @@ pub(super) fn drop_subscription(state: &mut OwnerState, of: SessionRef, number: 
 }
 
 /// Ends a session's streams and deletes it from the database, after its final event has been routed.
-pub fn close(state: &mut OwnerState, sent: &mut Outbound, of: SessionRef) {
+pub(crate) fn close(state: &mut OwnerState, sent: &mut Outbound, of: SessionRef) {
     for (stream, _) in state.table.get(of).map(|session| session.streams.streams_sorted_by_worker()).unwrap_or_default()
     {
         state.table.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(false));
@@ -350,6 +361,6 @@ pub fn close(state: &mut OwnerState, sent: &mut Outbound, of: SessionRef) {
 
 /// Returns whether a session is over and has no streams, so that it can be removed.
 #[must_use]
-pub fn is_removable(session: &OpenSession) -> bool {
+pub(crate) fn is_removable(session: &OpenSession) -> bool {
     session.stage == SessionStage::Over && session.streams.is_empty()
 }

@@ -26,7 +26,7 @@ thread_local! {
 
 /// A handle to a subscription on this core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SubscriptionRef {
+pub(crate) struct SubscriptionRef {
     /// The session.
     pub session: SessionRef,
     /// Its number within the session.
@@ -35,18 +35,18 @@ pub struct SubscriptionRef {
 
 /// Where an event comes from.
 #[derive(Debug, Clone)]
-pub struct Origin {
+pub(crate) struct Origin {
     /// Its session, if this core owns that.
     pub session: Option<SessionRef>,
     /// Its tenant.
-    pub tenant: Option<Arc<str>>,
+    pub(crate) tenant: Option<Arc<str>>,
     /// Whether it is appended to its own session's log.
-    pub is_logged: bool,
+    pub(crate) is_logged: bool,
 }
 
 /// A subscription that matches an event.
 #[derive(Debug, Clone, Copy)]
-pub struct MatchedSubscription {
+pub(crate) struct MatchedSubscription {
     /// The subscription.
     pub by: SubscriptionRef,
     /// The delivery mode for this event.
@@ -55,7 +55,7 @@ pub struct MatchedSubscription {
 
 /// The index of one core's subscriptions.
 #[derive(Debug)]
-pub struct Subscribers {
+pub(crate) struct Subscribers {
     core: CoreId,
     shared: Arc<SessionsShared>,
     /// The subscriptions of each tenant that has any.
@@ -71,7 +71,7 @@ pub struct Subscribers {
 impl Subscribers {
     /// Creates an empty index.
     #[must_use]
-    pub fn new(core: CoreId, shared: Arc<SessionsShared>) -> Self {
+    pub(crate) fn new(core: CoreId, shared: Arc<SessionsShared>) -> Self {
         Self {
             core,
             shared,
@@ -83,7 +83,7 @@ impl Subscribers {
     }
 
     /// Adds a subscription, which from now on matches events posted on any core.
-    pub fn insert(&mut self, table: &SessionTable, of: SubscriptionRef) {
+    pub(crate) fn insert(&mut self, table: &SessionTable, of: SubscriptionRef) {
         let Some(session) = table.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
         self.update_id_index(table, of, true);
@@ -92,7 +92,7 @@ impl Subscribers {
     }
 
     /// Removes a subscription, so that it matches no more events.
-    pub fn remove(&mut self, table: &SessionTable, of: SubscriptionRef) {
+    pub(crate) fn remove(&mut self, table: &SessionTable, of: SubscriptionRef) {
         let Some(session) = table.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
         self.update_id_index(table, of, false);
@@ -131,7 +131,7 @@ impl Subscribers {
     }
 
     /// Returns the subscriptions that match an event, sorted by session.
-    pub fn matching(
+    pub(crate) fn matching(
         &mut self,
         table: &SessionTable,
         event: &SessionEvent,
@@ -170,7 +170,7 @@ impl Subscribers {
 
 /// Returns the members of an event that filters test.
 #[must_use]
-pub fn subject(event: &SessionEvent) -> Subject<'_> {
+pub(crate) fn subject(event: &SessionEvent) -> Subject<'_> {
     Subject {
         kind: event.kind(),
         source: event.source(),

@@ -24,17 +24,17 @@ mod acks;
 mod admin_queries;
 mod attempts;
 mod control_events;
-pub mod ledger;
-pub mod lifecycle;
+pub(crate) mod ledger;
+pub(crate) mod lifecycle;
 mod log_lookup;
 mod log_reader;
-pub mod matching;
+pub(crate) mod matching;
 mod pacing;
 mod posted_events;
 mod replays;
-pub mod routing;
-pub mod session_table;
-pub mod state;
+pub(crate) mod routing;
+pub(crate) mod session_table;
+pub(crate) mod state;
 pub(crate) mod subscriptions;
 mod timeouts;
 
@@ -64,7 +64,7 @@ use session_table::session::{SessionStage, reset_live_delay_if_caught_up};
 use session_table::{SessionEnd, SessionLookup};
 use state::OwnerState;
 
-pub use ledger::rows::SEQUENCES_RESERVED;
+pub(crate) use ledger::rows::SEQUENCES_RESERVED;
 
 /// While a message takes several iterations, live text is held back so that each stream needs only one write. It is
 /// flushed early once it exceeds the core's session memory divided by this number.
@@ -73,7 +73,7 @@ const REPLAYED_PER_ITERATION: usize = 1024;
 
 /// The component that holds one core's sessions and handles all messages for them.
 #[derive(Debug)]
-pub struct SessionOwner {
+pub(crate) struct SessionOwner {
     state: OwnerState,
     /// Ended sessions and subscriptions whose pending deliveries are becoming dead letters.
     endings: VecDeque<SessionEnding>,
@@ -104,7 +104,7 @@ pub struct SessionOwner {
 impl SessionOwner {
     /// Creates the owner of `core`.
     #[must_use]
-    pub fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
+    pub(crate) fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
         Self {
             state: OwnerState::new(core, shared, store),
             endings: VecDeque::new(),
@@ -124,7 +124,7 @@ impl SessionOwner {
     }
 
     /// Returns the owner's state, for recovery, reloads and admin changes.
-    pub fn state_mut(&mut self) -> &mut OwnerState {
+    pub(crate) fn state_mut(&mut self) -> &mut OwnerState {
         &mut self.state
     }
 
@@ -173,7 +173,7 @@ impl SessionOwner {
 
     /// Returns the cost of the last message, measured in deliveries of small events.
     #[must_use]
-    pub const fn last_message_work_cost(&self) -> usize {
+    pub(crate) const fn last_message_work_cost(&self) -> usize {
         self.state.spent
     }
 
@@ -194,12 +194,12 @@ impl SessionOwner {
     }
 
     /// Records that another owner has handled one of the relay's own events.
-    pub fn on_relay_event_handled(&mut self) {
+    pub(crate) fn on_relay_event_handled(&mut self) {
         self.awaited_replies -= 1;
     }
 
     /// Ends an iteration: runs due timers and replays, flushes live text, and commits the ledger.
-    pub fn run(&mut self, at: Moment, sent: &mut Outbound) -> Work {
+    pub(crate) fn run(&mut self, at: Moment, sent: &mut Outbound) -> Work {
         let mut left = self.timers.deliveries_allowed_this_iteration(!sent.is_empty());
         let was_pacing = self.state.table.has_sessions_awaiting_grant();
         let mut work = self.run_output_grants(at, sent);
@@ -484,7 +484,7 @@ impl SessionOwner {
 
     /// Returns whether no commit, reply, ending or paced event is outstanding.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.awaited_replies == 0
             && self.endings.is_empty()
             && self.state.ledger.is_idle()
@@ -500,13 +500,13 @@ impl SessionOwner {
     }
 
     /// Stops timers for shutdown. Sessions stay open, so that clients can resume them after the restart.
-    pub fn drain(&mut self) {
+    pub(crate) fn drain(&mut self) {
         self.is_draining = true;
     }
 
     /// Returns the time of the next timer.
     #[must_use]
-    pub fn next_at(&self) -> Option<Deadline> {
+    pub(crate) fn next_at(&self) -> Option<Deadline> {
         if self.is_draining {
             return self.window_check_at;
         }

@@ -19,7 +19,7 @@ const MATCHING_STEPS_PER_DELIVERY: usize = 32;
 
 /// The owner's state: sessions, subscription index, uncommitted changes and the relay's own queued events.
 #[derive(Debug)]
-pub struct OwnerState {
+pub(crate) struct OwnerState {
     /// This core.
     pub core: CoreId,
     /// The settings and counters of all cores.
@@ -31,17 +31,17 @@ pub struct OwnerState {
     /// The subscription index.
     pub subscribers: Subscribers,
     /// The uncommitted database changes.
-    pub ledger: Ledger,
+    pub(crate) ledger: Ledger,
     /// Builds and queues the relay's own events.
-    pub announcer: Announcer,
+    pub(crate) announcer: Announcer,
     /// The work done for the current message, measured in deliveries of small events.
-    pub spent: usize,
+    pub(crate) spent: usize,
 }
 
 impl OwnerState {
     /// Creates the state of a core without sessions.
     #[must_use]
-    pub fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
+    pub(crate) fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
         Self {
             core,
             metrics: shared.metrics.core(usize::from(core.0)),

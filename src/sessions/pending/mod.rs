@@ -10,7 +10,7 @@ mod dense_map;
 pub(crate) mod lease;
 mod lease_renewals;
 pub(crate) mod queue;
-pub mod retry;
+pub(crate) mod retry;
 pub(crate) mod scheduler;
 pub(crate) mod worker_eligibility;
 mod worker_loads;
@@ -38,7 +38,7 @@ const SAME_ID_MAX: usize = 1024;
 
 /// Identifies a delivery within its session. Keys sort in delivery order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PendingKey {
+pub(crate) struct PendingKey {
     /// The event's sequence in the session's log, from 1.
     pub sequence: u64,
     /// The subscription's number.
@@ -70,16 +70,16 @@ impl HashedKey {
 
 /// A consumer's rejection of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Nack {
+pub(crate) struct Nack {
     /// The JSON error. The caller limits its length.
     pub error: Box<str>,
     /// Whether another attempt is allowed.
-    pub retryable: bool,
+    pub(crate) retryable: bool,
 }
 
 /// The state of one delivery: waiting for a stream, in flight, or in backoff.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Pending {
+pub(crate) struct Pending {
     event_id: Box<str>,
     /// `None` for the default policy without a nack.
     terms: Option<Arc<RetryTerms>>,
@@ -154,11 +154,11 @@ impl RetryTerms {
 
 /// An attempt that must be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Attempt {
+pub(crate) struct Attempt {
     /// The attempt number, from 1.
     pub number: u32,
     /// Whether the event was sent before, so that `event.redelivered` must precede it.
-    pub again: bool,
+    pub(crate) again: bool,
 }
 
 impl Attempt {
@@ -171,7 +171,7 @@ impl Attempt {
 
 /// Why a delivery became a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DeadLetterReason {
+pub(crate) enum DeadLetterReason {
     /// The event has expired.
     Expired,
     /// The last attempt was not answered in time.
@@ -182,7 +182,7 @@ pub enum DeadLetterReason {
 
 /// The action for a delivery whose timer is due.
 #[derive(Debug, PartialEq)]
-pub enum DueDelivery {
+pub(crate) enum DueDelivery {
     /// Begin the next attempt if a stream is live. Otherwise the delivery waits for the next stream.
     Attempt(PendingKey),
     /// The delivery has been removed, and must become a dead letter.
@@ -191,7 +191,7 @@ pub enum DueDelivery {
 
 /// All pending deliveries of one session.
 #[derive(Debug, Default)]
-pub struct Deliveries {
+pub(crate) struct Deliveries {
     /// By subscription and sequence; none of the inner maps is empty.
     subscriptions: BTreeMap<u32, DenseMap<u64, Pending>>,
     times: DenseMap<(Deadline, PendingKey), ()>,
@@ -213,7 +213,7 @@ pub struct Deliveries {
 impl Pending {
     /// Creates an unsent delivery. `previous` is the sequence last delivered to the same subscription, or 0.
     #[must_use]
-    pub fn new(event_id: &str, policy: RetryPolicy, expires_at: Option<Deadline>, previous: u64) -> Self {
+    pub(crate) fn new(event_id: &str, policy: RetryPolicy, expires_at: Option<Deadline>, previous: u64) -> Self {
         Self {
             event_id: event_id.into(),
             terms: RetryTerms::new(policy, None),
@@ -240,7 +240,7 @@ impl Pending {
 
     /// Restores the attempt count after a restart. The last attempt gets its full ack timeout again.
     #[must_use]
-    pub fn with_restored_attempts(mut self, attempts: u32, last_attempt_ms: u64, now: Now) -> Self {
+    pub(crate) fn with_restored_attempts(mut self, attempts: u32, last_attempt_ms: u64, now: Now) -> Self {
         self.attempts = u8::try_from(attempts).unwrap_or(u8::MAX);
         self.last_attempt = PackedTime::new(last_attempt_ms);
         if attempts > 0 {
@@ -251,7 +251,7 @@ impl Pending {
 
     /// Fails the delivery now. If `why` is not retryable, it is due as a dead letter at once.
     #[must_use]
-    pub fn with_failure(mut self, why: Nack, now: Now) -> Self {
+    pub(crate) fn with_failure(mut self, why: Nack, now: Now) -> Self {
         self.fail_current_attempt(why, now);
         self
     }
@@ -276,43 +276,43 @@ impl Pending {
 
     /// Returns the event's id.
     #[must_use]
-    pub fn event_id(&self) -> &str {
+    pub(crate) fn event_id(&self) -> &str {
         &self.event_id
     }
 
     /// Returns the sequence delivered to the same subscription before this one, or 0.
     #[must_use]
-    pub const fn previous(&self) -> u64 {
+    pub(crate) const fn previous(&self) -> u64 {
         self.previous
     }
 
     /// Returns whether the delivery has an expiry time.
     #[must_use]
-    pub fn expires(&self) -> bool {
+    pub(crate) fn expires(&self) -> bool {
         self.expires_at != NEVER
     }
 
     /// Returns the number of attempts made.
     #[must_use]
-    pub const fn attempts(&self) -> u32 {
+    pub(crate) const fn attempts(&self) -> u32 {
         self.attempts as u32
     }
 
     /// Returns the start of the last attempt, in Unix milliseconds.
     #[must_use]
-    pub fn last_attempt_ms(&self) -> Option<u64> {
+    pub(crate) fn last_attempt_ms(&self) -> Option<u64> {
         (self.attempts > 0).then_some(self.last_attempt.as_millis())
     }
 
     /// Returns the nack of the last attempt, if there was one.
     #[must_use]
-    pub fn nack(&self) -> Option<&Nack> {
+    pub(crate) fn nack(&self) -> Option<&Nack> {
         self.terms.as_ref()?.nack.as_ref()
     }
 
     /// Returns when the next attempt or the dead letter is due without an ack, or `None` while it waits for a stream.
     #[must_use]
-    pub fn next_retry_at(&self) -> Option<Deadline> {
+    pub(crate) fn next_retry_at(&self) -> Option<Deadline> {
         Some(self.retry_deadline()).filter(|&at| at != NEVER)
     }
 
@@ -370,7 +370,7 @@ impl Pending {
 
 impl Deliveries {
     /// Adds or replaces a delivery, without beginning an attempt.
-    pub fn track(&mut self, key: PendingKey, mut entry: Pending) {
+    pub(crate) fn track(&mut self, key: PendingKey, mut entry: Pending) {
         self.remove(key);
         if entry.terms == self.last_terms {
             entry.terms.clone_from(&self.last_terms);
@@ -418,7 +418,7 @@ impl Deliveries {
 
     /// Rolls back an ack or nack. A delivery that waited for a stream may have missed one, so it is due after a
     /// backoff.
-    pub fn restore(&mut self, key: PendingKey, mut entry: Pending, now: Now) {
+    pub(crate) fn restore(&mut self, key: PendingKey, mut entry: Pending, now: Now) {
         // A work queue finds its waiting deliveries by itself.
         if entry.fails_at == NEVER && self.queues.options(key.subscription).is_none() {
             entry.fails_at = Deadline(now.0);
@@ -432,7 +432,7 @@ impl Deliveries {
 
     /// Begins the next attempt, or repeats the one in flight with the same number and deadline. `wall_ms` is the Unix
     /// time. Returns `None` if the delivery is settled, expired, in backoff or about to become a dead letter.
-    pub fn begin_attempt(&mut self, key: PendingKey, now: Now, wall_ms: u64) -> Option<Attempt> {
+    pub(crate) fn begin_attempt(&mut self, key: PendingKey, now: Now, wall_ms: u64) -> Option<Attempt> {
         self.extend_timeout_after_earlier_acks(key);
         let entry = self.get(key).filter(|entry| !entry.is_expired_or_exhausted(now))?;
         let again = entry.attempts > 0;
@@ -485,7 +485,7 @@ impl Deliveries {
     }
 
     /// Removes a delivery.
-    pub fn remove(&mut self, key: PendingKey) -> Option<Pending> {
+    pub(crate) fn remove(&mut self, key: PendingKey) -> Option<Pending> {
         let entries = self.subscriptions.get_mut(&key.subscription)?;
         let mut entry = entries.remove(key.sequence)?;
         if entries.is_empty() {
@@ -503,7 +503,7 @@ impl Deliveries {
 
     /// Removes and returns the first `most` deliveries of an ended subscription. The rest can still be settled or fall
     /// due.
-    pub fn end_subscription(&mut self, subscription: u32, most: usize) -> Vec<(PendingKey, Pending)> {
+    pub(crate) fn end_subscription(&mut self, subscription: u32, most: usize) -> Vec<(PendingKey, Pending)> {
         let sequences = self.subscriptions.get(&subscription).into_iter().flat_map(|all| all.iter_from(0)).take(most);
         let keys: Vec<_> = sequences.map(|&(sequence, _)| PendingKey { sequence, subscription }).collect();
         keys.into_iter().filter_map(|key| Some((key, self.remove(key)?))).collect()
@@ -511,12 +511,12 @@ impl Deliveries {
 
     /// Returns the earliest timer.
     #[must_use]
-    pub fn next_at(&self) -> Option<Deadline> {
+    pub(crate) fn next_at(&self) -> Option<Deadline> {
         self.times.first().map(|&((at, _), ())| at)
     }
 
     /// Takes the action of the earliest due timer.
-    pub fn take_due(&mut self, now: Now) -> Option<DueDelivery> {
+    pub(crate) fn take_due(&mut self, now: Now) -> Option<DueDelivery> {
         let key = self.due(now)?;
         let entry = self.get(key)?;
         if !entry.is_expired_or_exhausted(now) {
@@ -533,20 +533,20 @@ impl Deliveries {
 
     /// Returns the delivery that [`Self::take_due`] would handle.
     #[must_use]
-    pub fn due(&self, now: Now) -> Option<PendingKey> {
+    pub(crate) fn due(&self, now: Now) -> Option<PendingKey> {
         self.times.first().and_then(|&((at, key), ())| at.is_due(now).then_some(key))
     }
 
     /// Returns a subscription's first pending delivery.
     #[must_use]
-    pub fn first_pending_key(&self, subscription: u32) -> Option<PendingKey> {
+    pub(crate) fn first_pending_key(&self, subscription: u32) -> Option<PendingKey> {
         let &(sequence, _) = self.subscriptions.get(&subscription)?.first()?;
         Some(PendingKey { sequence, subscription })
     }
 
     /// Returns at most `most` keys after `after`, in order, up to and including the sequence `up_to`.
     #[must_use]
-    pub fn page(&self, after: PendingKey, up_to: u64, most: usize) -> Vec<PendingKey> {
+    pub(crate) fn page(&self, after: PendingKey, up_to: u64, most: usize) -> Vec<PendingKey> {
         let first = |subscription: u32, from: u64| {
             let &(sequence, _) = self.subscriptions.get(&subscription)?.iter_from(from).next()?;
             (sequence <= up_to).then_some(Reverse(PendingKey { sequence, subscription }))
@@ -565,19 +565,19 @@ impl Deliveries {
 
     /// Returns a delivery's state.
     #[must_use]
-    pub fn get(&self, key: PendingKey) -> Option<&Pending> {
+    pub(crate) fn get(&self, key: PendingKey) -> Option<&Pending> {
         self.subscriptions.get(&key.subscription)?.get(key.sequence)
     }
 
     /// Returns the number of pending deliveries.
     #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ids.len()
     }
 
     /// Returns whether the limit of pending deliveries with this event id has been reached.
     #[must_use]
-    pub fn is_event_id_at_limit(&self, event_id: &str) -> bool {
+    pub(crate) fn is_event_id_at_limit(&self, event_id: &str) -> bool {
         let hash = self.hash_event_id(event_id);
         self.ids
             .iter_from(HashedKey::first(hash))
@@ -588,20 +588,20 @@ impl Deliveries {
 
     /// Returns whether no delivery is pending.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ids.is_empty()
     }
 
     /// Returns a subscription's number of pending deliveries.
     #[must_use]
-    pub fn count(&self, subscription: u32) -> usize {
+    pub(crate) fn count(&self, subscription: u32) -> usize {
         self.subscriptions.get(&subscription).map_or(0, DenseMap::len)
     }
 
     /// Returns the last sequence delivered to a subscription before its first pending one, or 0 if there was none.
     /// Returns `None` if nothing is pending.
     #[must_use]
-    pub fn cursor(&self, subscription: u32) -> Option<u64> {
+    pub(crate) fn cursor(&self, subscription: u32) -> Option<u64> {
         self.subscriptions.get(&subscription)?.first().map(|(_, first)| first.previous)
     }
 

@@ -9,17 +9,17 @@ use crate::wire::json::{Kind, Value};
 
 /// How often and when an unacknowledged event is sent again.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct RetryPolicy {
+pub(crate) struct RetryPolicy {
     /// Attempts before the event is dead-lettered, 1 to 100.
-    pub max_attempts: u32,
+    pub(crate) max_attempts: u32,
     /// The delay after the first failed attempt, in milliseconds.
-    pub backoff_ms: u64,
+    pub(crate) backoff_ms: u64,
     /// The factor by which each delay grows.
-    pub backoff_multiplier: f64,
+    pub(crate) backoff_multiplier: f64,
     /// The longest delay, in milliseconds.
-    pub max_backoff_ms: u64,
+    pub(crate) max_backoff_ms: u64,
     /// How long an attempt waits for its ack, in milliseconds.
-    pub ack_timeout_ms: u64,
+    pub(crate) ack_timeout_ms: u64,
 }
 
 impl Default for RetryPolicy {
@@ -36,14 +36,14 @@ impl Default for RetryPolicy {
 
 /// `delivery.retry` is not an object, or one of its members is not a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InvalidRetryPolicy;
+pub(crate) struct InvalidRetryPolicy;
 
 impl RetryPolicy {
     /// Parses `delivery.retry` and clamps its values. An absent or null member gets its default.
     ///
     /// # Errors
     /// `retry` is not an object, or a member is not a number.
-    pub fn read(retry: Value<'_>) -> Result<Self, InvalidRetryPolicy> {
+    pub(crate) fn read(retry: Value<'_>) -> Result<Self, InvalidRetryPolicy> {
         if retry.kind != Kind::Object {
             return Err(InvalidRetryPolicy);
         }
@@ -69,7 +69,7 @@ impl RetryPolicy {
 
     /// Returns the backoff after the failure of `attempt`, counted from 1.
     #[must_use]
-    pub fn delay_after(&self, attempt: u32) -> Duration {
+    pub(crate) fn delay_after(&self, attempt: u32) -> Duration {
         let steps = i32::try_from(attempt.saturating_sub(1)).unwrap_or(i32::MAX);
         let delay = self.backoff_ms as f64 * self.backoff_multiplier.powi(steps);
         // If the product is infinite or NaN, `min` returns the limit.
@@ -78,7 +78,7 @@ impl RetryPolicy {
 
     /// Returns how long an attempt waits for its ack.
     #[must_use]
-    pub const fn ack_timeout(&self) -> Duration {
+    pub(crate) const fn ack_timeout(&self) -> Duration {
         Duration::from_millis(self.ack_timeout_ms)
     }
 }

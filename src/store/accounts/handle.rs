@@ -114,7 +114,7 @@ impl PendingTasks {
 
 /// Sends queries to the accounts thread, which ends when the last handle is dropped.
 #[derive(Debug, Clone)]
-pub struct AccountsHandle {
+pub(crate) struct AccountsHandle {
     queue: Sender<QueuedTask>,
     pending: PendingTasks,
     pending_max: usize,

@@ -8,11 +8,11 @@ macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-        pub struct $name(pub Uuid);
+        pub(crate) struct $name(pub Uuid);
 
         impl $name {
             /// The nil UUID, which identifies nothing.
-            pub const NIL: Self = Self(Uuid::nil());
+            pub(crate) const NIL: Self = Self(Uuid::nil());
         }
 
         impl fmt::Display for $name {
@@ -39,7 +39,7 @@ id! {
 impl DeviceId {
     /// Parses a hyphenated UUID, ignoring case.
     #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         parse_hyphenated(text).map(Self)
     }
 }
@@ -47,7 +47,7 @@ impl DeviceId {
 impl CredentialId {
     /// Parses a hyphenated UUID, ignoring case.
     #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         parse_hyphenated(text).map(Self)
     }
 }

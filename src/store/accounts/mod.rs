@@ -8,18 +8,18 @@
 
 mod database;
 pub(crate) mod fairness;
-pub mod handle;
-pub mod ids;
+pub(crate) mod handle;
+pub(crate) mod ids;
 pub(crate) mod management;
 mod pipeline;
 mod postgres;
-pub mod query;
-pub mod rows;
-pub mod secret;
+pub(crate) mod query;
+pub(crate) mod rows;
+pub(crate) mod secret;
 mod sql;
 mod sqlite;
 mod statements;
-pub mod version_policy;
+pub(crate) mod version_policy;
 mod worker;
 
 use std::fmt;
@@ -45,8 +45,8 @@ use crate::ops::metrics::CoreMetrics;
 use crate::store::data_directory::{DataDirectory, create_private_file_if_missing, is_locked};
 use crate::store::error::StoreError;
 
-pub use crate::store::error::SqlError;
-pub use database::AccountsDatabase;
+pub(crate) use crate::store::error::SqlError;
+pub(crate) use database::AccountsDatabase;
 
 /// The lock file that keeps a second relay from using the SQLite accounts. CLI commands ignore it.
 pub(super) const LOCK: &str = "accounts.lock";
@@ -59,24 +59,24 @@ pub(crate) type JwtCheck = Box<dyn Fn(&str, Option<&str>) -> bool + Send>;
 
 /// Limits and timeouts of the account database.
 #[derive(Debug, Clone, Copy)]
-pub struct AccountsLimits {
+pub(crate) struct AccountsLimits {
     /// Maximum pending queries. Further ones are refused.
-    pub pending_max: usize,
+    pub(crate) pending_max: usize,
     /// The timeout for waiting in the queue, and for a PostgreSQL query.
-    pub validation_time: Duration,
+    pub(crate) query_timeout: Duration,
     /// The interval between polls for revoked credentials.
-    pub poll_interval: Duration,
+    pub(crate) poll_interval: Duration,
     /// Maximum devices per account, not counting deleted ones.
-    pub devices_max: usize,
+    pub(crate) devices_max: usize,
     /// Presence changes kept per device.
-    pub history_max: usize,
+    pub(crate) history_max: usize,
 }
 
 impl From<&DeviceLimits> for AccountsLimits {
     fn from(limits: &DeviceLimits) -> Self {
         Self {
             pending_max: limits.queries_max,
-            validation_time: limits.validation_time,
+            query_timeout: limits.query_timeout,
             poll_interval: limits.poll_interval,
             devices_max: limits.devices_max,
             history_max: limits.history_max,
@@ -92,13 +92,13 @@ impl Default for AccountsLimits {
 
 /// The settings of the account database.
 #[derive(Clone)]
-pub struct AccountsConfig {
+pub(crate) struct AccountsConfig {
     /// The directory of the SQLite file.
     pub data_dir: PathBuf,
     /// A PostgreSQL URL to use instead of SQLite. It may contain a password.
-    pub database_url: Option<String>,
+    pub(crate) database_url: Option<String>,
     /// The file that sets the minimum protocol version.
-    pub policy: Option<PathBuf>,
+    pub(crate) policy: Option<PathBuf>,
     /// Limits and timeouts.
     pub limits: AccountsLimits,
 }
@@ -114,7 +114,7 @@ impl AccountsConfig {
     ///
     /// # Errors
     /// The database cannot be opened or migrated.
-    pub fn open_for_admin(&self) -> Result<AccountsDatabase, StoreError> {
+    pub(crate) fn open_for_admin(&self) -> Result<AccountsDatabase, StoreError> {
         if self.database_url.is_none() {
             DataDirectory::create(&self.data_dir)?;
         }
@@ -140,7 +140,7 @@ impl AccountsConfig {
     /// only a warning, because the relay starts in that case too.
     pub(crate) fn check_database(&self) -> Result<Vec<String>, StoreError> {
         let Some(url) = &self.database_url else { return Ok(Vec::new()) };
-        match PostgresAccounts::new(url, self.limits.validation_time).and_then(|mut sql| sql.check()) {
+        match PostgresAccounts::new(url, self.limits.query_timeout).and_then(|mut sql| sql.check()) {
             Ok(warnings) => Ok(warnings.iter().map(|warning| format!("in the account database, {warning}")).collect()),
             Err(SqlError::Unreachable(why)) => Ok(vec![format!("cannot reach the account database: {why}")]),
             Err(error) => Err(StoreError::Accounts(error)),
@@ -151,7 +151,7 @@ impl AccountsConfig {
     pub(crate) fn check_no_relay_uses_older_schema(&self) -> Result<(), StoreError> {
         let advice = match &self.database_url {
             Some(url) => {
-                let mut sql = PostgresAccounts::new(url, self.limits.validation_time).map_err(StoreError::Accounts)?;
+                let mut sql = PostgresAccounts::new(url, self.limits.query_timeout).map_err(StoreError::Accounts)?;
                 sql.has_older_relay()
                     .map_err(StoreError::Accounts)?
                     .then_some("upgrade that relay first, or run aep-relay migrate")
@@ -181,7 +181,7 @@ impl AccountsConfig {
 
     fn open_sql_engine(&self) -> SqlResult<Box<dyn SqlEngine>> {
         Ok(match &self.database_url {
-            Some(url) => Box::new(PostgresAccounts::new(url, self.limits.validation_time)?),
+            Some(url) => Box::new(PostgresAccounts::new(url, self.limits.query_timeout)?),
             None => Box::new(SqliteEngine::open(&self.sqlite_path())?),
         })
     }
@@ -189,7 +189,7 @@ impl AccountsConfig {
 
 /// An open account database whose thread has not started.
 #[derive(Debug)]
-pub struct OpenAccounts {
+pub(crate) struct OpenAccounts {
     database: AccountsDatabase,
     /// The locked data directory. `None` with PostgreSQL.
     directory: Option<DataDirectory>,
@@ -206,7 +206,7 @@ impl OpenAccounts {
     /// # Errors
     /// Another relay has locked the directory, or the database returns an error. An unreachable database is not an
     /// error; the thread retries.
-    pub fn open(config: &AccountsConfig) -> Result<Self, StoreError> {
+    pub(crate) fn open(config: &AccountsConfig) -> Result<Self, StoreError> {
         let directory = match config.database_url {
             Some(_) => None,
             None => Some(DataDirectory::create_and_lock(&config.data_dir, LOCK)?),
@@ -251,7 +251,7 @@ impl OpenAccounts {
 
     /// Returns a handle for queries, which stay queued until the thread starts.
     #[must_use]
-    pub fn handle(&self) -> AccountsHandle {
+    pub(crate) fn handle(&self) -> AccountsHandle {
         self.handle.clone()
     }
 
@@ -260,7 +260,7 @@ impl OpenAccounts {
     ///
     /// # Errors
     /// The thread cannot start, or the address cannot be written.
-    pub fn start(
+    pub(crate) fn start(
         self,
         address: &str,
         metrics: Arc<CoreMetrics>,

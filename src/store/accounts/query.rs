@@ -11,7 +11,7 @@ use super::version_policy::{PolicyError, ProtocolVersion};
 
 /// A query to the account database. Each accepted query gets one result, unless the process ends first.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AccountQuery {
+pub(crate) enum AccountQuery {
     /// Authenticates a secret: [`AccountQueryResult::Caller`].
     Authenticate(SecretHash),
     /// Loads the data to validate a registration: [`AccountQueryResult::Registration`].
@@ -87,15 +87,15 @@ pub enum AccountQuery {
 
 /// The claims of a JWT that signs in. The account store does not verify JWTs itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VerifiedJwt {
+pub(crate) struct VerifiedJwt {
     /// The account's name.
-    pub account: String,
+    pub(crate) account: String,
     /// Identifies the JWT.
-    pub credential: CredentialId,
+    pub(crate) credential: CredentialId,
     /// When the JWT expires, in milliseconds since 1970.
-    pub expires_ms: u64,
+    pub(crate) expires_ms: u64,
     /// The `iat` claim, in milliseconds since 1970.
-    pub issued_ms: Option<u64>,
+    pub(crate) issued_ms: Option<u64>,
     /// The `jti` claim.
     pub id: Option<String>,
 }
@@ -148,7 +148,7 @@ impl AccountQuery {
 
 /// The result of a database query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AccountQueryResult {
+pub(crate) enum AccountQueryResult {
     /// The caller, or `None` if the credential is invalid.
     Caller(Option<Caller>),
     /// The data to validate a registration.
@@ -171,16 +171,16 @@ pub enum AccountQueryResult {
 
 /// The data to validate a registration. The policy is read even if the database fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RegistrationFacts {
+pub(crate) struct RegistrationFacts {
     /// The minimum protocol version.
-    pub minimum_version: Result<ProtocolVersion, PolicyError>,
+    pub(crate) minimum_version: Result<ProtocolVersion, PolicyError>,
     /// Whether the credential is still valid, and the device if it exists.
     pub found: Result<(bool, Option<DeviceRow>), AccountQueryError>,
 }
 
 /// Why a query failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AccountQueryError {
+pub(crate) enum AccountQueryError {
     /// The database is unreachable, busy or too slow.
     Unreachable,
     /// The database returned an error.
@@ -189,7 +189,7 @@ pub enum AccountQueryError {
 
 /// A message from the accounts thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AccountsMessage {
+pub(crate) enum AccountsMessage {
     /// A query's core, token and result.
     QueryResult(CoreId, u64, AccountQueryResult),
     /// A credential was revoked by any process, or one other than a JWT has expired. May be sent more than once.

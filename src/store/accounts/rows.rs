@@ -6,15 +6,15 @@ use super::ids::{CredentialId, DeviceId, UserId};
 
 /// Returns whether a text can be stored: it has at most `bytes_max` bytes and no NUL, which PostgreSQL rejects.
 #[must_use]
-pub fn is_storable_text(text: &str, bytes_max: usize) -> bool {
+pub(crate) fn is_storable_text(text: &str, bytes_max: usize) -> bool {
     text.len() <= bytes_max && !text.contains('\0')
 }
 
 /// The permissions of an API key. Sending frames requires all three.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Scopes {
+pub(crate) struct Scopes {
     /// The `rpc` scope.
-    pub rpc: bool,
+    pub(crate) rpc: bool,
     /// Allows listing devices and registering.
     pub read: bool,
     /// Allows adding, changing and deleting devices.
@@ -23,7 +23,7 @@ pub struct Scopes {
 
 impl Scopes {
     /// All scopes.
-    pub const ALL: Self = Self { rpc: true, read: true, write: true };
+    pub(crate) const ALL: Self = Self { rpc: true, read: true, write: true };
 
     /// Parses scope names. Returns `None` if there are none or one is unknown.
     pub(crate) fn from_names(words: &[String]) -> Option<Self> {
@@ -41,26 +41,26 @@ impl Scopes {
 
 /// An authenticated caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Caller {
+pub(crate) struct Caller {
     /// The account.
     pub user: UserId,
     /// The token or key.
-    pub credential: CredentialId,
+    pub(crate) credential: CredentialId,
     /// The permissions. A user token has all scopes.
-    pub scopes: Scopes,
+    pub(crate) scopes: Scopes,
     /// Whether the credential is a user token rather than an API key.
-    pub is_signed_in: bool,
+    pub(crate) is_signed_in: bool,
 }
 
 impl Caller {
     /// A placeholder for a caller that could not be looked up.
-    pub const UNKNOWN: Self =
+    pub(crate) const UNKNOWN: Self =
         Self { user: UserId::NIL, credential: CredentialId::NIL, scopes: Scopes::ALL, is_signed_in: false };
 }
 
 /// A device's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum DeviceKind {
+pub(crate) enum DeviceKind {
     /// Runs agents.
     Desktop,
     /// Watches and controls agents.
@@ -70,7 +70,7 @@ pub enum DeviceKind {
 impl DeviceKind {
     /// Returns the name used on the wire and in the database.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Desktop => "desktop",
             Self::Phone => "mobile",
@@ -79,14 +79,14 @@ impl DeviceKind {
 
     /// Parses a type's name.
     #[must_use]
-    pub fn from_name(word: &str) -> Option<Self> {
+    pub(crate) fn from_name(word: &str) -> Option<Self> {
         [Self::Desktop, Self::Phone].into_iter().find(|kind| kind.as_str() == word)
     }
 }
 
 /// A device's connection status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Presence {
+pub(crate) enum Presence {
     /// Registered on an open connection.
     Connected,
     /// A disconnected desktop within its grace period.
@@ -98,7 +98,7 @@ pub enum Presence {
 impl Presence {
     /// Returns the name used on the wire and in the database.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Connected => "connected",
             Self::Reconnecting => "reconnecting",
@@ -108,14 +108,14 @@ impl Presence {
 
     /// Parses a status name.
     #[must_use]
-    pub fn from_name(word: &str) -> Option<Self> {
+    pub(crate) fn from_name(word: &str) -> Option<Self> {
         [Self::Connected, Self::Reconnecting, Self::Offline].into_iter().find(|presence| presence.as_str() == word)
     }
 }
 
 /// A stored device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeviceRow {
+pub(crate) struct DeviceRow {
     /// The id, which is unique across accounts.
     pub id: DeviceId,
     /// The account.
@@ -125,22 +125,22 @@ pub struct DeviceRow {
     /// The display name.
     pub name: String,
     /// Whether it may register with the relay.
-    pub relay_enabled: bool,
+    pub(crate) relay_enabled: bool,
     /// Whether it is deleted.
-    pub forgotten: bool,
+    pub(crate) forgotten: bool,
     /// The visibility that was last reported.
-    pub visible: bool,
+    pub(crate) visible: bool,
     /// The project directory that was last reported.
-    pub project_directory: Option<String>,
+    pub(crate) project_directory: Option<String>,
     /// The connection status.
-    pub presence: Presence,
+    pub(crate) presence: Presence,
     /// The time of the last presence change, in milliseconds since 1970. `None` if it never connected.
-    pub last_seen_at_ms: Option<u64>,
+    pub(crate) last_seen_at_ms: Option<u64>,
 }
 
 /// A change of a device's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DeviceStateChange {
+pub(crate) enum DeviceStateChange {
     /// Sets the visibility.
     Visible(bool),
     /// Sets or clears the project directory.
@@ -151,7 +151,7 @@ pub enum DeviceStateChange {
 
 /// A phone's push notification service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Platform {
+pub(crate) enum Platform {
     /// Apple's APNs.
     Ios,
     /// Google's FCM.
@@ -161,7 +161,7 @@ pub enum Platform {
 impl Platform {
     /// Returns the name used on the wire and in the database.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Ios => "ios",
             Self::Android => "android",
@@ -170,14 +170,14 @@ impl Platform {
 
     /// Parses a platform's name.
     #[must_use]
-    pub fn from_name(word: &str) -> Option<Self> {
+    pub(crate) fn from_name(word: &str) -> Option<Self> {
         [Self::Ios, Self::Android].into_iter().find(|platform| platform.as_str() == word)
     }
 }
 
 /// A phone's address for push notifications.
 #[derive(Clone, PartialEq, Eq)]
-pub struct PushToken {
+pub(crate) struct PushToken {
     /// The push service.
     pub platform: Platform,
     /// The token, which is secret.
@@ -192,7 +192,7 @@ impl fmt::Debug for PushToken {
 
 /// A deleted device and its account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DeletedDevice {
+pub(crate) struct DeletedDevice {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,
 }

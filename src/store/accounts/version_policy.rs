@@ -9,18 +9,18 @@ use crate::wire::json::{Value, scan};
 
 /// A device protocol version, ordered numerically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ProtocolVersion {
+pub(crate) struct ProtocolVersion {
     major: u32,
     minor: u32,
 }
 
 impl ProtocolVersion {
     /// The default minimum version.
-    pub const DEFAULT_MINIMUM: Self = Self { major: 1, minor: 0 };
+    pub(crate) const DEFAULT_MINIMUM: Self = Self { major: 1, minor: 0 };
 
     /// Parses `MAJOR.MINOR`.
     #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let number = |text: &str| {
             let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
             is_number.then(|| text.parse().ok()).flatten()
@@ -32,7 +32,7 @@ impl ProtocolVersion {
 
 /// Why the version policy cannot be loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PolicyError {
+pub(crate) enum PolicyError {
     /// The file cannot be read.
     Unavailable,
     /// The file's content is invalid.

@@ -19,7 +19,7 @@ const SPENT_CALLS_MAX: i64 = 1024;
 
 /// Describes why a store has removed its oldest events. The default stands for the age limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct StoreRemoval {
+pub(crate) struct StoreRemoval {
     pub(crate) is_for_size: bool,
     /// By when the age limit would have removed all of them, in milliseconds since 1970.
     pub(crate) aged_out_ms: u64,

@@ -18,7 +18,7 @@ const TOKENS_MAX: usize = 500;
 
 /// Queues pushes. The push thread ends when the last handle is dropped.
 #[derive(Debug, Clone)]
-pub struct PushHandle {
+pub(crate) struct PushHandle {
     inbox: Arc<Mutex<PushInbox>>,
     wake: Sender<()>,
     phones_max: usize,

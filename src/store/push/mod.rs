@@ -27,14 +27,14 @@ use crate::store::accounts::ids::{DeviceId, UserId};
 use crate::store::accounts::rows::{Platform, PushToken};
 use crate::store::error::StoreError;
 
-pub use handle::PushHandle;
+pub(crate) use handle::PushHandle;
 
 /// Maximum concurrent requests to the push server. Further pushes wait in the queue.
 const REQUESTS_MAX: usize = 32;
 
 /// The content of a push notification.
 #[derive(Clone, PartialEq, Eq)]
-pub enum PushContent {
+pub(crate) enum PushContent {
     /// Silent: a desktop of the account has registered.
     DesktopOnline {
         /// The relay process's id.
@@ -55,7 +55,7 @@ pub enum PushContent {
 
 /// One push to the phones of an account.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Push {
+pub(crate) struct Push {
     /// The recipients. Must not be empty.
     pub to: Vec<PushToken>,
     /// The content.
@@ -99,19 +99,19 @@ impl fmt::Debug for Push {
 
 /// Limits and timeouts for push notifications.
 #[derive(Debug, Clone, Copy)]
-pub struct PushLimits {
+pub(crate) struct PushLimits {
     /// Maximum queued recipients, in the inbox and again in the push thread. Above it, pushes are dropped.
-    pub phones_max: usize,
+    pub(crate) phones_max: usize,
     /// The timeout for each step of a request: connecting, sending and receiving.
-    pub request_timeout: Duration,
+    pub(crate) request_timeout: Duration,
     /// The first retry delay, which doubles after each failure.
-    pub retry_delay_min: Duration,
+    pub(crate) retry_delay_min: Duration,
     /// The maximum retry delay.
-    pub retry_delay_max: Duration,
+    pub(crate) retry_delay_max: Duration,
     /// How long a push is retried.
-    pub retry_period: Duration,
+    pub(crate) retry_period: Duration,
     /// How long remaining pushes are tried at shutdown.
-    pub shutdown_timeout: Duration,
+    pub(crate) shutdown_timeout: Duration,
 }
 
 impl Default for PushLimits {
@@ -129,14 +129,14 @@ impl Default for PushLimits {
 
 /// A handle for waiting until the push thread has ended.
 #[derive(Debug)]
-pub struct PushJoinHandle {
+pub(crate) struct PushJoinHandle {
     ended: Receiver<()>,
     time: Duration,
 }
 
 impl PushJoinHandle {
     /// Waits for the thread to end, for at most `shutdown_timeout`.
-    pub fn wait(self) {
+    pub(crate) fn wait(self) {
         // Nothing is sent: the thread drops the sender when it ends.
         let _gone = self.ended.recv_timeout(self.time);
     }

@@ -16,19 +16,19 @@ use super::recent_events::RecentEventsRow;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionRow {
     /// The primary key: a random number that distinguishes sessions with the same name.
-    pub incarnation: u64,
+    pub(crate) incarnation: u64,
     /// The name that clients use.
     pub name: String,
     /// The tenant that owns the session.
-    pub tenant: Option<String>,
+    pub(crate) tenant: Option<String>,
     /// The negotiated heartbeat interval.
-    pub heartbeat_ms: u64,
+    pub(crate) heartbeat_ms: u64,
     /// Sequences below this one may have been used.
-    pub sequence_reserved: u64,
+    pub(crate) sequence_reserved: u64,
     /// All events from this sequence on are retained for replay. With `None`, only pending events are retained.
-    pub replayable_since: Option<u64>,
+    pub(crate) replayable_since: Option<u64>,
     /// When the session was opened.
-    pub created_at_ms: u64,
+    pub(crate) created_at_ms: u64,
 }
 
 /// A subscription of a session.
@@ -47,9 +47,9 @@ pub struct SubscriptionRow {
     /// The delivery mode.
     pub mode: Cow<'static, str>,
     /// When the subscription was created.
-    pub created_at_ms: u64,
+    pub(crate) created_at_ms: u64,
     /// The highest sequence delivered to the subscription.
-    pub last_sequence: u64,
+    pub(crate) last_sequence: u64,
 }
 
 /// An event in a session log.
@@ -93,22 +93,22 @@ pub struct PendingRow {
     /// When the event expires, after which it is not delivered.
     pub expires_at_ms: Option<u64>,
     /// The retry policy, or `None` for the default.
-    pub policy: Option<PolicyRow>,
+    pub(crate) policy: Option<PolicyRow>,
 }
 
 /// The retry policy of a delivery.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct PolicyRow {
+pub(crate) struct PolicyRow {
     /// The number of attempts before the delivery becomes a dead letter.
-    pub max_attempts: u32,
+    pub(crate) max_attempts: u32,
     /// The delay after the first failed attempt.
-    pub backoff_ms: u64,
+    pub(crate) backoff_ms: u64,
     /// The factor by which each further delay grows.
-    pub backoff_multiplier: f64,
+    pub(crate) backoff_multiplier: f64,
     /// The maximum delay.
-    pub max_backoff_ms: u64,
+    pub(crate) max_backoff_ms: u64,
     /// How long an attempt waits for its ack.
-    pub ack_timeout_ms: u64,
+    pub(crate) ack_timeout_ms: u64,
 }
 
 /// A dead letter: a delivery that the relay has stopped retrying.
@@ -119,15 +119,15 @@ pub struct DeadLetterRow {
     /// The session's name.
     pub session: String,
     /// The session's tenant.
-    pub tenant: Option<String>,
+    pub(crate) tenant: Option<String>,
     /// The session's incarnation.
-    pub incarnation: u64,
+    pub(crate) incarnation: u64,
     /// The subscription's id.
-    pub subscription_id: String,
+    pub(crate) subscription_id: String,
     /// The `id` of the event, or its key if it had no subscriber (`no_subscriber.rs`).
     pub event_id: String,
     /// When the delivery became a dead letter.
-    pub created_at_ms: u64,
+    pub(crate) created_at_ms: u64,
     /// The complete record, including the event, as JSON.
     pub payload: Arc<[u8]>,
 }
@@ -141,9 +141,9 @@ pub struct SessionStateRow {
     /// The session's incarnation.
     pub session: u64,
     /// Whether a stream has ever attached.
-    pub is_ready: bool,
+    pub(crate) is_ready: bool,
     /// When the last client left, if the session has timed out.
-    pub dormant_since_ms: Option<u64>,
+    pub(crate) dormant_since_ms: Option<u64>,
 }
 
 /// The name of a session that has ended.
@@ -152,9 +152,9 @@ pub struct EndedSessionRow {
     /// The session's name.
     pub name: String,
     /// Whether a client closed it. Otherwise it timed out.
-    pub is_closed: bool,
+    pub(crate) is_closed: bool,
     /// When it ended.
-    pub ended_at_ms: u64,
+    pub(crate) ended_at_ms: u64,
 }
 
 /// A consumer's nack of one attempt.
@@ -167,13 +167,13 @@ pub struct RejectionRow {
     /// The subscription's number.
     pub subscription: u32,
     /// The number of the rejected attempt.
-    pub attempt: u32,
+    pub(crate) attempt: u32,
     /// When the nack arrived.
-    pub at_ms: u64,
+    pub(crate) at_ms: u64,
     /// The consumer's error, as JSON.
     pub error: String,
     /// Whether another attempt may follow.
-    pub retryable: bool,
+    pub(crate) retryable: bool,
 }
 
 /// The named worker that received one attempt of a pending delivery.

@@ -19,7 +19,7 @@ const SIZE_DIGITS_MAX: u8 = 16;
 
 /// Why a body is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BodyError {
+pub(crate) enum BodyError {
     /// 400: the chunk framing breaks the named rule. The connection cannot be read further.
     Malformed(&'static str),
     /// 413: the content exceeds the limit, or is declared to. The rest can be [skipped](BodyDecoder::skip).
@@ -28,7 +28,7 @@ pub enum BodyError {
 
 /// The result of one decoding call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BodyProgress {
+pub(crate) struct BodyProgress {
     /// The number of input bytes consumed.
     pub consumed: usize,
     /// Whether the body is complete. Any further input belongs to the next request.
@@ -37,7 +37,7 @@ pub struct BodyProgress {
 
 /// An incremental decoder for one body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BodyDecoder {
+pub(crate) struct BodyDecoder {
     state: BodyState,
     /// Content bytes so far.
     received: u64,
@@ -85,7 +85,7 @@ enum BodyState {
 impl BodyDecoder {
     /// Creates a decoder at the start of a body.
     #[must_use]
-    pub fn new(framing: Framing) -> Self {
+    pub(crate) fn new(framing: Framing) -> Self {
         let state = match framing {
             Framing::None | Framing::Length(0) => BodyState::Done,
             Framing::Length(length) => BodyState::Length(length),
@@ -96,7 +96,7 @@ impl BodyDecoder {
 
     /// Returns whether the body is complete.
     #[must_use]
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.state == BodyState::Done
     }
 
@@ -108,7 +108,12 @@ impl BodyDecoder {
     /// # Errors
     /// The framing is invalid, or a declared length takes the content over `bytes_max`. Nothing is consumed, and the
     /// caller must discard what this call appended to `sink`.
-    pub fn decode(&mut self, input: &[u8], bytes_max: usize, sink: &mut Vec<u8>) -> Result<BodyProgress, BodyError> {
+    pub(crate) fn decode(
+        &mut self,
+        input: &[u8],
+        bytes_max: usize,
+        sink: &mut Vec<u8>,
+    ) -> Result<BodyProgress, BodyError> {
         self.decode_with_sink(input, u64::try_from(bytes_max).unwrap_or(u64::MAX), |content| {
             sink.extend_from_slice(content)
         })
@@ -118,7 +123,7 @@ impl BodyDecoder {
     ///
     /// # Errors
     /// The framing is invalid. This never returns [`BodyError::TooLarge`].
-    pub fn skip(&mut self, input: &[u8]) -> Result<BodyProgress, BodyError> {
+    pub(crate) fn skip(&mut self, input: &[u8]) -> Result<BodyProgress, BodyError> {
         self.decode_with_sink(input, u64::MAX, |_| {})
     }
 

@@ -7,10 +7,10 @@ use crate::wire::digits::{hex_len, push_hex};
 use crate::wire::http1::Version;
 
 /// The chunk that ends a body, without trailers.
-pub const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
+pub(crate) const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
 
 /// The line ending after a chunk's content.
-pub const CHUNK_END: &[u8] = b"\r\n";
+pub(crate) const CHUNK_END: &[u8] = b"\r\n";
 
 /// How the body of an SSE stream is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -24,7 +24,7 @@ pub enum StreamFraming {
 impl StreamFraming {
     /// Returns the framing for a client's HTTP version.
     #[must_use]
-    pub fn for_version(version: Version) -> Self {
+    pub(crate) fn for_version(version: Version) -> Self {
         match version {
             Version::Http10 => Self::UntilClose,
             Version::Http11 => Self::Chunked,
@@ -32,7 +32,7 @@ impl StreamFraming {
     }
 
     /// Frames and appends `content`, which must consist of whole messages.
-    pub fn encode(self, out: &mut Vec<u8>, content: &[u8]) {
+    pub(crate) fn encode(self, out: &mut Vec<u8>, content: &[u8]) {
         self.encode_prefix(out, content.len());
         out.extend_from_slice(content);
         self.encode_suffix(out, content.len());
@@ -40,7 +40,7 @@ impl StreamFraming {
 
     /// Returns the bytes that end the body.
     #[must_use]
-    pub fn terminator(self) -> &'static [u8] {
+    pub(crate) fn terminator(self) -> &'static [u8] {
         match self {
             Self::Chunked => LAST_CHUNK,
             Self::UntilClose => b"",
@@ -64,7 +64,7 @@ impl StreamFraming {
 }
 
 /// Appends a chunk's size line. The content, which must not be empty, and [`CHUNK_END`] must follow.
-pub fn encode_chunk_head(out: &mut Vec<u8>, content_bytes: usize) {
+pub(crate) fn encode_chunk_head(out: &mut Vec<u8>, content_bytes: usize) {
     debug_assert!(content_bytes > 0, "a chunk must not be empty, because that would end the body");
     push_hex(out, content_bytes as u64);
     out.extend_from_slice(b"\r\n");
@@ -72,14 +72,14 @@ pub fn encode_chunk_head(out: &mut Vec<u8>, content_bytes: usize) {
 
 /// Returns the size of a chunk's framing in bytes.
 #[must_use]
-pub fn chunk_overhead(content_bytes: usize) -> usize {
+pub(crate) fn chunk_overhead(content_bytes: usize) -> usize {
     hex_len(content_bytes as u64) + 2 + CHUNK_END.len()
 }
 
 /// Returns the length, including framing, of the chunk that `bytes` begin with. Works only for chunks that this module
 /// wrote, and returns `None` without a complete size line.
 #[must_use]
-pub fn chunk_len(bytes: &[u8]) -> Option<usize> {
+pub(crate) fn chunk_len(bytes: &[u8]) -> Option<usize> {
     // This module's size lines have at most 16 digits and no extensions.
     let digits = bytes.iter().take(17).position(|&b| b == b'\r')?;
     if digits == 0 || bytes.get(digits + 1) != Some(&b'\n') {

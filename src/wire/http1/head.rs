@@ -28,7 +28,7 @@ use crate::wire::Decoded;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeadLimits {
     /// The maximum size, including the final blank line and any leading empty line.
-    pub head_bytes_max: usize,
+    pub(crate) head_bytes_max: usize,
 }
 
 impl From<&Limits> for HeadLimits {
@@ -49,11 +49,11 @@ pub struct RequestHead<'a> {
     /// How the body is delimited.
     pub framing: Framing,
     /// Whether the connection may stay open after the response.
-    pub keep_alive: bool,
+    pub(crate) keep_alive: bool,
     /// Whether an HTTP/1.1 client sent `Expect: 100-continue`.
-    pub expect_continue: bool,
+    pub(crate) expect_continue: bool,
     /// Whether an HTTP/1.1 client sent any other expectation, which gets status 417.
-    pub expect_other: bool,
+    pub(crate) expect_other: bool,
     lines: &'a [u8],
     /// Where each header's name and value are in `lines`. References would make this type invariant in `'a`.
     fields: SmallVec<[[Range<u32>; 2]; INLINE_FIELDS]>,
@@ -66,12 +66,12 @@ impl<'a> RequestHead<'a> {
     /// Returns the trimmed value of the first header named `name`, ignoring case.
     #[must_use]
     #[inline]
-    pub fn field(&self, name: &str) -> Option<&'a [u8]> {
+    pub(crate) fn field(&self, name: &str) -> Option<&'a [u8]> {
         self.fields_named(name).next()
     }
 
     /// Iterates over the values of all headers named `name`, ignoring case.
-    pub fn fields_named<'s>(&'s self, name: &'s str) -> impl Iterator<Item = &'a [u8]> + 's {
+    pub(crate) fn fields_named<'s>(&'s self, name: &'s str) -> impl Iterator<Item = &'a [u8]> + 's {
         self.fields
             .iter()
             .filter(move |[own, _]| self.range_equals_header_name(own, name))
@@ -202,7 +202,7 @@ impl HeadSearch {
     /// Returns whether a request has started. A lone empty line does not count, because it may be left over from the
     /// previous request (RFC 9112 §2.2).
     #[must_use]
-    pub const fn is_begun(&self) -> bool {
+    pub(crate) const fn is_begun(&self) -> bool {
         self.scanned > self.start
     }
 

@@ -1,19 +1,18 @@
 //! Server-side HTTP/1.1 without I/O: decodes requests and encodes responses.
 
-pub mod body;
-pub mod chunk;
+pub(crate) mod body;
+pub(crate) mod chunk;
 mod framing;
 pub(crate) mod gzip;
-pub mod head;
-pub mod response;
-pub mod response_value;
-pub mod status;
+pub(crate) mod head;
+pub(crate) mod response;
+pub(crate) mod response_value;
+pub(crate) mod status;
 
-pub use body::BodyDecoder;
 pub use chunk::StreamFraming;
-pub use framing::Framing;
+pub(crate) use framing::Framing;
 pub use head::RequestHead;
-pub use response::Date;
+pub(crate) use response::Date;
 
 /// A supported HTTP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,12 +21,12 @@ const DATE_SECONDS_MAX: u64 = 253_402_300_799;
 
 /// The value of the `Date` header (RFC 9110 §6.6.1) in IMF-fixdate format (§5.6.7). The caller caches it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Date([u8; DATE_BYTES]);
+pub(crate) struct Date([u8; DATE_BYTES]);
 
 impl Date {
     /// Formats a time to the second, clamped to the years 1970 to 9999.
     #[must_use]
-    pub fn at(moment: SystemTime) -> Self {
+    pub(crate) fn at(moment: SystemTime) -> Self {
         let seconds = moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()).min(DATE_SECONDS_MAX);
         let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds));
         let mut bytes = [b' '; DATE_BYTES];
@@ -43,20 +43,27 @@ impl Date {
 
 /// The properties of a request that affect how its response is encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplyTo {
+pub(crate) struct ReplyTo {
     /// The request's version.
     pub version: Version,
     /// Whether the connection stays open after the response.
-    pub keep_alive: bool,
+    pub(crate) keep_alive: bool,
     /// Whether the method was HEAD, so that only the body's length is sent.
     pub head: bool,
 }
 
 /// A response header's name and value.
-pub type Field = (&'static str, Cow<'static, str>);
+pub(crate) type Field = (&'static str, Cow<'static, str>);
 
 /// Appends a complete response, with the headers of both lists in order.
-pub fn encode_response(out: &mut Vec<u8>, to: ReplyTo, date: Date, status: u16, fields: [&[Field]; 2], content: &[u8]) {
+pub(crate) fn encode_response(
+    out: &mut Vec<u8>,
+    to: ReplyTo,
+    date: Date,
+    status: u16,
+    fields: [&[Field]; 2],
+    content: &[u8],
+) {
     let has_content = !status::is_without_content(status);
     out.reserve(256 + content.len());
     encode_status_line(out, status);
@@ -80,13 +87,13 @@ pub fn encode_response(out: &mut Vec<u8>, to: ReplyTo, date: Date, status: u16, 
 pub(crate) const STATUS_LINE_START: &[u8] = b"HTTP/1.1 ";
 
 /// Appends `100 Continue`, which needs no `Date` (RFC 9110 §6.6.1).
-pub fn encode_interim_continue(out: &mut Vec<u8>) {
+pub(crate) fn encode_interim_continue(out: &mut Vec<u8>) {
     encode_status_line(out, 100);
     out.extend_from_slice(b"\r\n");
 }
 
 /// Appends the status line and headers of an SSE response, framed as [`super::chunk::StreamFraming`] describes.
-pub fn encode_event_stream_head(out: &mut Vec<u8>, to: ReplyTo, date: Date, fields: [&[Field]; 2]) {
+pub(crate) fn encode_event_stream_head(out: &mut Vec<u8>, to: ReplyTo, date: Date, fields: [&[Field]; 2]) {
     encode_status_line(out, 200);
     encode_date(out, date);
     encode_headers(out, fields);
@@ -99,7 +106,7 @@ pub fn encode_event_stream_head(out: &mut Vec<u8>, to: ReplyTo, date: Date, fiel
 }
 
 /// Appends the 101 response to a WebSocket handshake (RFC 6455 §4.2.2).
-pub fn encode_switch_to_websocket(out: &mut Vec<u8>, accept: &[u8; 28], date: Date, fields: &[Field]) {
+pub(crate) fn encode_switch_to_websocket(out: &mut Vec<u8>, accept: &[u8; 28], date: Date, fields: &[Field]) {
     encode_status_line(out, 101);
     encode_date(out, date);
     out.extend_from_slice(b"Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: ");

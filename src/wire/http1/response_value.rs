@@ -22,7 +22,7 @@ pub struct Response {
 
 /// Builds a response with a JSON body, adding `Content-Type` to `fields`.
 #[must_use]
-pub fn json_response(status: u16, mut fields: Fields, body: impl Into<Cow<'static, [u8]>>) -> Response {
+pub(crate) fn json_response(status: u16, mut fields: Fields, body: impl Into<Cow<'static, [u8]>>) -> Response {
     fields.push(("content-type", Cow::Borrowed("application/json")));
     Response { status, fields, body: body.into(), close: false }
 }

@@ -2,7 +2,7 @@
 
 /// Returns a status code's reason phrase, or an empty string for a code that is not listed.
 #[must_use]
-pub fn reason(status: u16) -> &'static str {
+pub(crate) fn reason(status: u16) -> &'static str {
     match status {
         100 => "Continue",
         101 => "Switching Protocols",
@@ -36,6 +36,6 @@ pub fn reason(status: u16) -> &'static str {
 
 /// Returns whether a status allows no body (RFC 9110 §6.4.1). The encoder then also omits `Content-Length`.
 #[must_use]
-pub fn is_without_content(status: u16) -> bool {
+pub(crate) fn is_without_content(status: u16) -> bool {
     matches!(status, 100..=199 | 204 | 304)
 }

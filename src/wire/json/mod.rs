@@ -13,11 +13,12 @@ mod string_and_token_helpers;
 
 use std::ops::Range;
 
-pub use object::{ObjectWriter, array};
-pub use scan::{Document, JsonError, JsonErrorKind, MemberSpan, SlicedScan, scan, scan_members};
-pub use string_and_token_helpers::{
-    LoneSurrogate, ValueWalk, compact, compact_some, has_line_break, integer, quoted, skip_white_space, string_end,
-    unescape, unescape_into, write_number, write_string,
+pub(crate) use object::{ObjectWriter, array};
+pub use scan::scan_members;
+pub(crate) use scan::{Document, JsonError, JsonErrorKind, MemberSpan, SlicedScan, scan};
+pub(crate) use string_and_token_helpers::{
+    ValueWalk, compact, compact_some, has_line_break, integer, quoted, skip_white_space, string_end, unescape,
+    unescape_into, write_number, write_string,
 };
 
 use string_and_token_helpers::find_value_end;
@@ -44,7 +45,7 @@ pub enum Kind {
 impl Kind {
     /// Returns the type of a value that begins with the byte `first`, if any can.
     #[must_use]
-    pub fn from_first_byte(first: u8) -> Option<Self> {
+    pub(crate) fn from_first_byte(first: u8) -> Option<Self> {
         Some(match first {
             b'{' => Self::Object,
             b'[' => Self::Array,
@@ -60,7 +61,7 @@ impl Kind {
 
 /// One value in validated JSON text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Value<'a> {
+pub(crate) struct Value<'a> {
     /// The value's type.
     pub kind: Kind,
     /// The exact source text, including quotes and brackets.
@@ -71,7 +72,7 @@ pub struct Value<'a> {
 
 /// Returns the value at offset `start` of validated text.
 #[must_use]
-pub fn value_at(text: &str, start: usize) -> Option<Value<'_>> {
+pub(crate) fn value_at(text: &str, start: usize) -> Option<Value<'_>> {
     let kind = Kind::from_first_byte(*text.as_bytes().get(start)?)?;
     let end = find_value_end(text.as_bytes(), start)?;
     Some(Value { kind, text: text.get(start..end)?, start })
@@ -80,13 +81,13 @@ pub fn value_at(text: &str, start: usize) -> Option<Value<'_>> {
 impl<'a> Value<'a> {
     /// Returns the value's byte range in the source.
     #[must_use]
-    pub fn range(&self) -> Range<usize> {
+    pub(crate) fn range(&self) -> Range<usize> {
         self.start..self.start + self.text.len()
     }
 
     /// Returns a string's content without unescaping it, or `None` for any other type.
     #[must_use]
-    pub fn raw_string(&self) -> Option<&'a str> {
+    pub(crate) fn raw_string(&self) -> Option<&'a str> {
         match self.kind {
             Kind::String => self.text.get(1..self.text.len().checked_sub(1)?),
             _ => None,
@@ -102,24 +103,24 @@ impl<'a> Value<'a> {
 
     /// Iterates over an object's members in source order, including duplicates. Empty for any other type.
     #[must_use]
-    pub fn members(&self) -> Members<'a> {
+    pub(crate) fn members(&self) -> Members<'a> {
         Members { walk: ContainerCursor::new(self, Kind::Object) }
     }
 
     /// Iterates over an array's elements. Empty for any other type.
     #[must_use]
-    pub fn elements(&self) -> Elements<'a> {
+    pub(crate) fn elements(&self) -> Elements<'a> {
         Elements { walk: ContainerCursor::new(self, Kind::Array) }
     }
 }
 
 /// A member of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Member<'a> {
+pub(crate) struct Member<'a> {
     /// The name without quotes, still escaped. Call [`unescape`] before comparing it.
     pub name: &'a str,
     /// The byte offset of `name` in the source, after the opening quote.
-    pub name_start: usize,
+    pub(crate) name_start: usize,
     /// The member's value.
     pub value: Value<'a>,
 }
@@ -127,14 +128,14 @@ pub struct Member<'a> {
 impl Member<'_> {
     /// Returns the byte range in the source, from the name's opening quote to the end of the value.
     #[must_use]
-    pub fn range(&self) -> Range<usize> {
+    pub(crate) fn range(&self) -> Range<usize> {
         self.name_start.saturating_sub(1)..self.value.range().end
     }
 }
 
 /// Iterator of [`Value::members`].
 #[derive(Debug, Clone)]
-pub struct Members<'a> {
+pub(crate) struct Members<'a> {
     walk: ContainerCursor<'a>,
 }
 
@@ -155,7 +156,7 @@ impl<'a> Iterator for Members<'a> {
 
 /// Iterator of [`Value::elements`].
 #[derive(Debug, Clone)]
-pub struct Elements<'a> {
+pub(crate) struct Elements<'a> {
     walk: ContainerCursor<'a>,
 }
 

@@ -10,19 +10,19 @@ use super::{Kind, Value, unescape, write_string};
 impl<'a> Value<'a> {
     /// Returns the first member named `name`, or `None` if it is missing or this is not an object.
     #[must_use]
-    pub fn member(self, name: &str) -> Option<Self> {
+    pub(crate) fn member(self, name: &str) -> Option<Self> {
         self.members().find(|member| unescape(member.name).is_ok_and(|found| found == name)).map(|m| m.value)
     }
 
     /// Returns the first member named `name`, unless it is null.
     #[must_use]
-    pub fn non_null_member(self, name: &str) -> Option<Self> {
+    pub(crate) fn non_null_member(self, name: &str) -> Option<Self> {
         self.member(name).filter(|value| value.kind != Kind::Null)
     }
 
     /// Returns an unescaped string, or `None` for any other type or a lone surrogate.
     #[must_use]
-    pub fn string(self) -> Option<Cow<'a, str>> {
+    pub(crate) fn string(self) -> Option<Cow<'a, str>> {
         unescape(self.raw_string()?).ok()
     }
 
@@ -36,7 +36,7 @@ impl<'a> Value<'a> {
 
 /// A builder for a serialized JSON object.
 #[derive(Debug)]
-pub struct ObjectWriter(Vec<u8>);
+pub(crate) struct ObjectWriter(Vec<u8>);
 
 impl Default for ObjectWriter {
     fn default() -> Self {
@@ -47,7 +47,7 @@ impl Default for ObjectWriter {
 impl ObjectWriter {
     /// Starts an empty object in a buffer with the given capacity.
     #[must_use]
-    pub fn with_capacity(bytes: usize) -> Self {
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
         let mut out = Vec::with_capacity(bytes);
         out.push(b'{');
         Self(out)
@@ -62,20 +62,20 @@ impl ObjectWriter {
     }
 
     /// Adds a string member.
-    pub fn string(&mut self, name: &str, value: &str) {
+    pub(crate) fn string(&mut self, name: &str, value: &str) {
         self.write_member_name(name);
         write_string(&mut self.0, value);
     }
 
     /// Adds a string member, or nothing for `None`.
-    pub fn optional(&mut self, name: &str, value: Option<&str>) {
+    pub(crate) fn optional(&mut self, name: &str, value: Option<&str>) {
         if let Some(value) = value {
             self.string(name, value);
         }
     }
 
     /// Adds a string member, or `null` for `None`.
-    pub fn nullable(&mut self, name: &str, value: Option<&str>) {
+    pub(crate) fn nullable(&mut self, name: &str, value: Option<&str>) {
         match value {
             Some(value) => self.string(name, value),
             None => self.raw(name, b"null"),
@@ -83,34 +83,34 @@ impl ObjectWriter {
     }
 
     /// Adds an integer member.
-    pub fn number(&mut self, name: &str, value: u64) {
+    pub(crate) fn number(&mut self, name: &str, value: u64) {
         self.write_member_name(name);
         push_decimal(&mut self.0, value);
     }
 
     /// Adds a member whose value is valid serialized JSON, or its beginning (see [`ObjectWriter::unfinished`]).
-    pub fn raw(&mut self, name: &str, value: &[u8]) {
+    pub(crate) fn raw(&mut self, name: &str, value: &[u8]) {
         self.write_member_name(name);
         self.0.extend_from_slice(value);
     }
 
     /// Closes the object, and returns its bytes.
     #[must_use]
-    pub fn finish(mut self) -> Vec<u8> {
+    pub(crate) fn finish(mut self) -> Vec<u8> {
         self.0.push(b'}');
         self.0
     }
 
     /// Returns the bytes without the closing brace, so that a large last value can be sent after them without a copy.
     #[must_use]
-    pub fn unfinished(self) -> Vec<u8> {
+    pub(crate) fn unfinished(self) -> Vec<u8> {
         self.0
     }
 }
 
 /// Joins serialized JSON values into an array.
 #[must_use]
-pub fn array(values: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
+pub(crate) fn array(values: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     let mut out = vec![b'['];
     for value in values {
         if out.len() > 1 {

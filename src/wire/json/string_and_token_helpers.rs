@@ -64,7 +64,7 @@ fn skip_plain_string_blocks(bytes: &[u8], mut at: usize) -> usize {
 /// Returns the first offset from `at` on that is not whitespace.
 #[inline]
 #[must_use]
-pub fn skip_white_space(bytes: &[u8], mut at: usize) -> usize {
+pub(crate) fn skip_white_space(bytes: &[u8], mut at: usize) -> usize {
     while bytes.get(at).is_some_and(|byte| matches!(byte, b' ' | b'\t' | b'\n' | b'\r')) {
         at += 1;
     }
@@ -74,7 +74,7 @@ pub fn skip_white_space(bytes: &[u8], mut at: usize) -> usize {
 /// Returns the offset after the closing quote of the string whose content begins at `at`.
 #[inline]
 #[must_use]
-pub fn string_end(bytes: &[u8], mut at: usize) -> Option<usize> {
+pub(crate) fn string_end(bytes: &[u8], mut at: usize) -> Option<usize> {
     loop {
         at = skip_plain_string_bytes(bytes, at);
         match bytes.get(at)? {
@@ -93,7 +93,7 @@ pub(super) fn find_value_end(bytes: &[u8], at: usize) -> Option<usize> {
 
 /// An incremental search for the end of one value in validated text.
 #[derive(Debug, Clone, Copy)]
-pub struct ValueWalk {
+pub(crate) struct ValueWalk {
     at: usize,
     depth: usize,
 }
@@ -101,20 +101,20 @@ pub struct ValueWalk {
 impl ValueWalk {
     /// Starts at the value that begins at `at`.
     #[must_use]
-    pub const fn from(at: usize) -> Self {
+    pub(crate) const fn from(at: usize) -> Self {
         Self { at, depth: 0 }
     }
 
     /// Returns the current offset, which is the value's end once the walk is complete.
     #[must_use]
-    pub const fn at(&self) -> usize {
+    pub(crate) const fn at(&self) -> usize {
         self.at
     }
 
     /// Advances by about `bytes` bytes, always finishing a token that it starts. Returns whether the value has ended.
     ///
     /// If there is no value, the walk stops at the end of the text and keeps returning false.
-    pub fn advance_toward_value_end(&mut self, text: &[u8], bytes: usize) -> bool {
+    pub(crate) fn advance_toward_value_end(&mut self, text: &[u8], bytes: usize) -> bool {
         let stop = self.at.saturating_add(bytes);
         while self.at < stop {
             let Some(byte) = text.get(self.at) else { return false };
@@ -156,13 +156,13 @@ fn find_number_or_literal_end(bytes: &[u8], mut at: usize) -> usize {
 
 /// An escape for half of a surrogate pair, which is valid JSON but not valid Unicode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LoneSurrogate;
+pub(crate) struct LoneSurrogate;
 
 /// Unescapes a string's content. Borrows it if there are no escapes.
 ///
 /// # Errors
 /// [`LoneSurrogate`], which a Rust string cannot hold.
-pub fn unescape(raw: &str) -> Result<Cow<'_, str>, LoneSurrogate> {
+pub(crate) fn unescape(raw: &str) -> Result<Cow<'_, str>, LoneSurrogate> {
     if memchr(b'\\', raw.as_bytes()).is_none() {
         return Ok(Cow::Borrowed(raw));
     }
@@ -175,7 +175,7 @@ pub fn unescape(raw: &str) -> Result<Cow<'_, str>, LoneSurrogate> {
 ///
 /// # Errors
 /// As for [`unescape`]. `out` may then hold partial output.
-pub fn unescape_into(raw: &str, out: &mut String) -> Result<(), LoneSurrogate> {
+pub(crate) fn unescape_into(raw: &str, out: &mut String) -> Result<(), LoneSurrogate> {
     unescape_until_lone_surrogate(raw, out).map_or(Ok(()), |_| Err(LoneSurrogate))
 }
 
@@ -249,25 +249,25 @@ fn parse_utf16_code_unit(digits: &str) -> Option<(u32, &str)> {
 
 /// Parses a validated number that has no fraction or exponent and fits in `i64`.
 #[must_use]
-pub fn integer(text: &str) -> Option<i64> {
+pub(crate) fn integer(text: &str) -> Option<i64> {
     text.parse().ok()
 }
 
 /// Appends an integer.
-pub fn write_number(out: &mut Vec<u8>, value: u64) {
+pub(crate) fn write_number(out: &mut Vec<u8>, value: u64) {
     push_decimal(out, value);
 }
 
 /// Returns `text` as a quoted and escaped JSON string.
 #[must_use]
-pub fn quoted(text: &str) -> Vec<u8> {
+pub(crate) fn quoted(text: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len() + 2);
     write_string(&mut out, text);
     out
 }
 
 /// Appends `text` as a quoted and escaped JSON string.
-pub fn write_string(out: &mut Vec<u8>, text: &str) {
+pub(crate) fn write_string(out: &mut Vec<u8>, text: &str) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     let mut rest = text.as_bytes();
     out.push(b'"');
@@ -297,19 +297,19 @@ pub fn write_string(out: &mut Vec<u8>, text: &str) {
 
 /// Returns whether validated text contains CR or LF, which can only be between tokens.
 #[must_use]
-pub fn has_line_break(text: &[u8]) -> bool {
+pub(crate) fn has_line_break(text: &[u8]) -> bool {
     memchr2(b'\r', b'\n', text).is_some()
 }
 
 /// Appends validated text without the whitespace between its tokens.
-pub fn compact(text: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn compact(text: &[u8], out: &mut Vec<u8>) {
     compact_some(text, 0, usize::MAX, out);
 }
 
 /// Compacts about `bytes` bytes like [`compact`], always finishing a string that it starts.
 ///
 /// `at` must be 0 or the result of an earlier call. Returns the offset at which to continue.
-pub fn compact_some(text: &[u8], at: usize, bytes: usize, out: &mut Vec<u8>) -> usize {
+pub(crate) fn compact_some(text: &[u8], at: usize, bytes: usize, out: &mut Vec<u8>) -> usize {
     let some = text.get(..at.saturating_add(bytes)).unwrap_or(text);
     let mut kept = skip_white_space(some, at);
     let mut at = kept;

@@ -4,28 +4,28 @@
 
 /// A status code that is allowed in a close frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct CloseCode(pub(in crate::wire) u16);
+pub(crate) struct CloseCode(pub(in crate::wire) u16);
 
 impl CloseCode {
     /// The server is shutting down, or the browser left the page.
-    pub const GOING_AWAY: Self = Self(1001);
+    pub(crate) const GOING_AWAY: Self = Self(1001);
     /// The peer broke the framing rules.
-    pub const PROTOCOL_ERROR: Self = Self(1002);
+    pub(crate) const PROTOCOL_ERROR: Self = Self(1002);
     /// An unsupported message type. The relay accepts no binary messages.
-    pub const UNSUPPORTED_DATA: Self = Self(1003);
+    pub(crate) const UNSUPPORTED_DATA: Self = Self(1003);
     /// An invalid payload, such as text that is not UTF-8.
-    pub const INVALID_PAYLOAD: Self = Self(1007);
+    pub(crate) const INVALID_PAYLOAD: Self = Self(1007);
     /// A violation that has no more specific code.
-    pub const POLICY_VIOLATION: Self = Self(1008);
+    pub(crate) const POLICY_VIOLATION: Self = Self(1008);
     /// A message exceeds the size limit.
-    pub const MESSAGE_TOO_BIG: Self = Self(1009);
+    pub(crate) const MESSAGE_TOO_BIG: Self = Self(1009);
     /// A temporary condition. The client may reconnect later.
-    pub const TRY_AGAIN_LATER: Self = Self(1013);
+    pub(crate) const TRY_AGAIN_LATER: Self = Self(1013);
 
     /// Validates a code. Accepts the registered codes that may be sent, and the ranges for libraries (3000–3999) and
     /// private use (4000–4999).
     #[must_use]
-    pub const fn from_wire(code: u16) -> Option<Self> {
+    pub(crate) const fn from_wire(code: u16) -> Option<Self> {
         match code {
             1000..=1003 | 1007..=1014 | 3000..=4999 => Some(Self(code)),
             _ => None,
@@ -34,16 +34,16 @@ impl CloseCode {
 
     /// Returns the numeric code.
     #[must_use]
-    pub const fn value(self) -> u16 {
+    pub(crate) const fn value(self) -> u16 {
         self.0
     }
 }
 
 /// A peer's protocol error, which closes the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WebSocketError {
+pub(crate) struct WebSocketError {
     /// The close code to send.
-    pub code: CloseCode,
+    pub(crate) code: CloseCode,
     /// The close reason to send.
     pub reason: &'static str,
 }

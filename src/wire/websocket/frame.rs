@@ -7,9 +7,9 @@ use super::close::{CloseCode, WebSocketError};
 use crate::wire::Decoded;
 
 /// The longest frame header: two bytes, a 64-bit length and a mask.
-pub const HEAD_BYTES_MAX: usize = 14;
+pub(crate) const HEAD_BYTES_MAX: usize = 14;
 /// The longest payload of a control frame (§5.5).
-pub const CONTROL_BYTES_MAX: usize = 125;
+pub(crate) const CONTROL_BYTES_MAX: usize = 125;
 
 const FIN: u8 = 0x80;
 const RESERVED: u8 = 0x70;
@@ -24,7 +24,7 @@ const LENGTH_64: u8 = 127;
 
 /// A frame's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Opcode {
+pub(crate) enum Opcode {
     /// A later fragment of a message.
     Continuation = 0x0,
     /// The first or only frame of a text message.
@@ -54,22 +54,22 @@ impl Opcode {
 
     /// Returns whether this is a control frame, which may appear between the fragments of a message.
     #[must_use]
-    pub const fn is_control(self) -> bool {
+    pub(crate) const fn is_control(self) -> bool {
         matches!(self, Self::Close | Self::Ping | Self::Pong)
     }
 }
 
 /// The header of a client frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FrameHead {
+pub(crate) struct FrameHead {
     /// Whether the frame ends its message.
-    pub fin: bool,
+    pub(crate) fin: bool,
     /// The frame's type.
-    pub opcode: Opcode,
+    pub(crate) opcode: Opcode,
     /// The masking key.
     pub mask: [u8; 4],
     /// The payload length: below 2^63, and at most [`CONTROL_BYTES_MAX`] for a control frame.
-    pub payload_bytes: u64,
+    pub(crate) payload_bytes: u64,
 }
 
 /// Returns whether `bytes` begin with the first frame of a compressed message.
@@ -133,7 +133,7 @@ pub(in crate::wire) fn decode_head<E: From<WebSocketError>>(
 /// Returns the length, including its header, of the frame that `bytes` begin with. Works only for frames that this
 /// module encoded, and returns `None` without a complete header.
 #[must_use]
-pub fn frame_len(bytes: &[u8]) -> Option<usize> {
+pub(crate) fn frame_len(bytes: &[u8]) -> Option<usize> {
     let (&second, rest) = bytes.get(1..)?.split_first()?;
     debug_assert!(second & MASKED == 0, "server frames must not be masked");
     match decode_payload_length(second & LENGTH, rest) {
@@ -176,23 +176,23 @@ pub fn encode_text(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 /// Appends the header of a text frame. The caller must append `payload_bytes` bytes.
-pub fn encode_text_head(out: &mut Vec<u8>, payload_bytes: usize) {
+pub(crate) fn encode_text_head(out: &mut Vec<u8>, payload_bytes: usize) {
     encode_head(out, Opcode::Text, payload_bytes);
 }
 
 /// Appends a ping.
-pub fn encode_ping(out: &mut Vec<u8>, payload: &[u8]) {
+pub(crate) fn encode_ping(out: &mut Vec<u8>, payload: &[u8]) {
     encode_control_frame(out, Opcode::Ping, payload);
 }
 
 /// Appends a pong. `payload` must be the ping's.
-pub fn encode_pong(out: &mut Vec<u8>, payload: &[u8]) {
+pub(crate) fn encode_pong(out: &mut Vec<u8>, payload: &[u8]) {
     encode_control_frame(out, Opcode::Pong, payload);
 }
 
 /// Appends a close frame, truncating a long reason at a character boundary. Without a code the body is empty, as in the
 /// reply to an empty close frame (§5.5.1).
-pub fn encode_close(out: &mut Vec<u8>, code: Option<CloseCode>, reason: &str) {
+pub(crate) fn encode_close(out: &mut Vec<u8>, code: Option<CloseCode>, reason: &str) {
     let Some(code) = code else { return encode_control_frame(out, Opcode::Close, &[]) };
     let code = code.value().to_be_bytes();
     let reason = &reason[..reason.floor_char_boundary(CONTROL_BYTES_MAX - code.len())];

@@ -20,7 +20,7 @@ const KEY: GeneralPurpose =
 
 /// The result of validating an upgrade request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Handshake {
+pub(crate) enum Handshake {
     /// The value of `Sec-WebSocket-Accept`.
     Accept([u8; 28]),
     /// 426 with `Upgrade: websocket`: the request is not a WebSocket upgrade.
@@ -34,7 +34,7 @@ pub enum Handshake {
 impl Handshake {
     /// Validates a request. One with a body is not an upgrade, because the body would be read as frames.
     #[must_use]
-    pub fn from_request(head: &RequestHead<'_>) -> Self {
+    pub(crate) fn from_request(head: &RequestHead<'_>) -> Self {
         let asks = head.method == "GET"
             && head.version == Version::Http11
             && head.framing == Framing::None

@@ -6,18 +6,18 @@
 //! Reserved bits are errors, except the compression bit once permessage-deflate is negotiated (`wire/deflate/mod.rs`). The
 //! engine handles errors and timeouts.
 
-pub mod close;
-pub mod frame;
-pub mod handshake;
-pub mod mask;
-pub mod message;
+pub(crate) mod close;
+pub(crate) mod frame;
+pub(crate) mod handshake;
+pub(crate) mod mask;
+pub(crate) mod message;
 
 #[cfg(fuzzing)]
 mod fuzzing;
 mod reassembly;
 
-pub use close::{CloseCode, WebSocketError};
+pub(crate) use close::CloseCode;
 #[cfg(fuzzing)]
 pub use fuzzing::fuzz_websocket_deflate;
-pub use handshake::Handshake;
-pub use message::{Incoming, MessageDecoder, Payload};
+pub(crate) use handshake::Handshake;
+pub(crate) use message::{Incoming, MessageDecoder, Payload};

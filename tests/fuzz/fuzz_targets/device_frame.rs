@@ -1,44 +1,4 @@
-//! Parses arbitrary bytes as a device frame. Parsing it whole and in slices must give the same result, and the
-//! forwarded form must be valid JSON. The first input byte selects the sender and the slice size.
-
+//! The `device_frame` fuzz target. The checks are in `src/devices/frame/fuzzing.rs`.
 #![no_main]
 
-use aep_relay::devices::frame::large::LargeFrame;
-use aep_relay::devices::frame::{RouteTag, Sender, rate_limited_call_id, read_frame};
-use aep_relay::engine::service::{ConnId, Payload};
-use aep_relay::store::accounts::ids::{DeviceId, UserId};
-use aep_relay::store::accounts::rows::DeviceKind;
-use libfuzzer_sys::fuzz_target;
-use serde::de::IgnoredAny;
-
-const NOBODY: ConnId = ConnId { slot: 0, generation: 0 };
-
-fuzz_target!(|input: &[u8]| {
-    let Some((&first, text)) = input.split_first() else { return };
-    let kind = if first & 1 == 0 { DeviceKind::Phone } else { DeviceKind::Desktop };
-    let sender = Sender {
-        user: UserId::NIL,
-        device: DeviceId::NIL,
-        kind,
-        may_send: first & 6 != 6,
-        has_target: first & 8 == 0,
-        tag: RouteTag(7),
-    };
-    let whole = read_frame(text, &mut Vec::new(), &sender);
-
-    let mut large = LargeFrame::new(NOBODY, text.to_vec());
-    let sliced = loop {
-        match large.walk(&sender, 1 + usize::from(first >> 4)) {
-            Ok(None) => {}
-            Ok(Some(read)) => break Ok(read),
-            Err(error) => break Err(error),
-        }
-    };
-    assert_eq!(sliced, whole);
-
-    let _answered = rate_limited_call_id(text, &mut Vec::new());
-    if let Ok((_, edit)) = whole {
-        let text = edit.apply(Payload::Joined(text.to_vec()));
-        assert!(serde_json::from_slice::<IgnoredAny>(&text).is_ok());
-    }
-});
+libfuzzer_sys::fuzz_target!(|input: &[u8]| aep_relay::fuzzing::fuzz_device_frame(input));

@@ -4,8 +4,6 @@ use std::io::Write;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use aep_relay::protocol::moment::{format_rfc3339, unix_millis};
-
 use super::*;
 
 const LARGE: usize = 200 * KIB;
@@ -109,7 +107,7 @@ fn a_session_event_that_expires_while_its_upload_is_paused_reaches_open_streams(
     let request_sent_at = |now: SystemTime| {
         let line = |id, padding, expiry| {
             let payload =
-                format!(r#""{}","expires_at":"{}""#, "a".repeat(padding), format_rfc3339(unix_millis(expiry)));
+                format!(r#""{}","expires_at":"{}""#, "a".repeat(padding), humantime::format_rfc3339_millis(expiry));
             session_event(id, "context.updated", &payload)
         };
         let day = Duration::from_secs(86_400);

@@ -78,7 +78,7 @@ impl Scenario {
 
         Self {
             owner: AccountOwner::default(),
-            queries: PendingQueries::new(CoreId(0), accounts.accounts_handle(), limits.validation_time),
+            queries: PendingQueries::new(CoreId(0), accounts.accounts_handle(), limits.query_timeout),
             shared: DevicesShared::new(limits, 1, Metrics::new(1), None, Secrets::seeded(7)),
             outgoing: OutgoingMail::new(),
             accounts,

@@ -20,7 +20,7 @@ use value::{parse_bytes, parse_duration, parse_integer, parse_switch};
 
 /// An invalid setting. Displayed as one line, usually with its name, its value and the accepted values.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConfigError(String);
+pub(crate) struct ConfigError(String);
 
 impl ConfigError {
     pub(crate) fn new(message: impl Into<String>) -> Self {
@@ -98,7 +98,7 @@ impl std::error::Error for ConfigError {}
 
 /// Where a setting's value comes from, in order of precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub(crate) enum Source {
     /// The command line.
     Flag,
     /// An environment variable.

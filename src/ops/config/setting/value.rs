@@ -20,7 +20,7 @@ pub(crate) fn parse_integer(text: &str) -> Option<usize> {
 }
 
 /// Parses a size. `kB`, `MB` and so on are decimal. `KiB`, `Ki` and a lone `K` are binary, as in GNU tools.
-pub(crate) fn parse_bytes(text: &str) -> Option<usize> {
+pub fn parse_bytes(text: &str) -> Option<usize> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let number = number.trim_end();
     let unit = unit.to_ascii_lowercase();
@@ -40,7 +40,7 @@ pub(crate) fn parse_bytes(text: &str) -> Option<usize> {
 }
 
 /// Parses a number of seconds, or a duration with units such as `250ms`, `10s` or `1h 30m`.
-pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
+pub fn parse_duration(text: &str) -> Option<Duration> {
     let seconds = parse_decimal(text).map(|(seconds, nanoseconds)| Duration::new(seconds, nanoseconds));
     // Convert to lower case, because `humantime` would read `5M` as five months.
     seconds.or_else(|| humantime::parse_duration(&text.to_ascii_lowercase()).ok())

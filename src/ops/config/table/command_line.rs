@@ -56,7 +56,7 @@ status is 1 if the drain times out, the snapshot cannot be written or a second s
 
 /// The parsed arguments. The values of settings are not validated yet.
 #[derive(Debug, Clone, Default)]
-pub struct CommandLine {
+pub(crate) struct CommandLine {
     flags: HashMap<&'static str, String>,
     command: Option<ParsedCommand>,
     /// Warnings about arguments that probably do not mean what the user intended.
@@ -73,7 +73,7 @@ impl CommandLine {
     ///
     /// # Errors
     /// The arguments are invalid, or they ask for help or the version.
-    pub fn parse(arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
+    pub(crate) fn parse(arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
         let arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
         // Clap copies each setting into each subcommand. For all settings, that takes milliseconds, which an agent
         // would pay for each hook. Only help and error messages need the settings that the arguments do not name.
@@ -247,7 +247,7 @@ fn command_with_settings(settings: &[&SettingRow]) -> Command {
 /// Builds the command line for man pages and shell completions. Each subcommand has only the settings that it reads.
 #[cfg(feature = "client")]
 #[must_use]
-pub fn documented_command() -> Command {
+pub(crate) fn documented_command() -> Command {
     let root = root_command().disable_help_subcommand(true);
     root.args(all_setting_rows().map(|row| row.to_argument().global(false))).mut_subcommands(|command| {
         let arguments: Vec<Arg> =

@@ -98,7 +98,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     duration_row(
         "device-validation-time",
         "Timeout for an account database query, including its time in the queue",
-        |limits| &mut limits.devices.validation_time,
+        |limits| &mut limits.devices.query_timeout,
     ),
     count_row(
         "device-max-questions",

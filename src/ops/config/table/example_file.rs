@@ -17,7 +17,7 @@ const COLUMNS: usize = 98;
 
 /// Returns a configuration file with every setting described and commented out.
 #[must_use]
-pub fn example_file() -> String {
+pub(crate) fn example_file() -> String {
     let mut file = HEAD.to_owned();
     let mut heading = "";
     for row in setting_rows_for_example_file() {

@@ -27,7 +27,7 @@ use crate::limits::DEDUP_BYTES_INCLUDED;
 use crate::limits::{self, FRAMING_BYTES, Limits};
 use devices::DEVICE_ROWS;
 #[cfg(feature = "client")]
-pub use example_file::example_file;
+pub(crate) use example_file::example_file;
 use sessions::SESSION_ROWS;
 
 const COUNT_MAX: usize = u32::MAX as usize;

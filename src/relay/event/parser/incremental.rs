@@ -39,7 +39,7 @@ impl IncrementalParse {
     ///
     /// # Errors
     /// The source is not valid JSON or not an object.
-    pub fn walk(&mut self, source: &[u8], budget: &mut usize) -> Result<bool, EventError> {
+    pub(crate) fn walk(&mut self, source: &[u8], budget: &mut usize) -> Result<bool, EventError> {
         let walked = self.advance(source, budget);
         if let Err(error) = &walked {
             self.error = Some(error.clone());

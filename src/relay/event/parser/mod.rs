@@ -12,7 +12,7 @@ mod lenient;
 use std::borrow::Cow;
 use std::fmt;
 
-pub use incremental::IncrementalParse;
+pub(crate) use incremental::IncrementalParse;
 pub(in crate::relay) use lenient::is_attribute_kept_when_redacting;
 
 use super::grammar::{event_type_scope, is_extension_name, is_traceparent};
@@ -104,7 +104,7 @@ impl Parser {
 
     /// Creates a parser that also accepts the events that the reference relay accepts.
     #[must_use]
-    pub fn lenient(fingerprinter: Fingerprinter) -> Self {
+    pub(crate) fn lenient(fingerprinter: Fingerprinter) -> Self {
         Self::with_strictness(fingerprinter, false)
     }
 

@@ -57,7 +57,7 @@ struct ExtensionTable<T> {
 impl<T: Copy + Ord> Index<T> {
     /// Returns the bytes that a filter's index entries use, excluding the strings shared with the filter.
     #[must_use]
-    pub fn footprint(filter: &Filter) -> usize {
+    pub(crate) fn footprint(filter: &Filter) -> usize {
         let entry = Buckets::<Arc<str>, T>::bytes_per_entry();
         let of_grant = |grant: &GrantEntry| match &grant.sessions {
             Some(any) => any.exact().len() * entry + any.prefixes().len() * SessionPrefixes::<T>::entry_footprint(),

@@ -4,7 +4,7 @@ use super::{Buckets, Filter, Index, RefCountChange};
 
 impl<T: Copy + Ord> Index<T> {
     /// Adds `target` under `filter`'s most selective attribute, or increments its count.
-    pub fn insert(&mut self, filter: &Filter, target: T) {
+    pub(crate) fn insert(&mut self, filter: &Filter, target: T) {
         self.insert_or_remove_filter(filter, target, RefCountChange::Insert);
     }
 

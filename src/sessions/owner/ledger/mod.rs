@@ -9,7 +9,7 @@
 
 pub(crate) mod dedup;
 pub(super) mod read_queue;
-pub mod rows;
+pub(crate) mod rows;
 mod write_load;
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -33,7 +33,7 @@ use write_load::UnwrittenLoad;
 
 /// An action that depends on the result of a commit.
 #[derive(Debug)]
-pub enum LedgerEntry {
+pub(crate) enum LedgerEntry {
     /// A new pending delivery, which a rollback removes.
     Tracked(SessionRef, PendingKey),
     /// An acknowledged delivery, with its previous state.
@@ -82,7 +82,7 @@ struct MergedReplies {
 
 /// Collects database changes into commits, and tracks the actions that wait for them.
 #[derive(Debug)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     core: CoreId,
     store: StoreHandle,
     /// The ticket of the last commit.
@@ -111,7 +111,7 @@ pub struct Ledger {
 impl Ledger {
     /// Creates the ledger of `core`.
     #[must_use]
-    pub fn new(core: CoreId, store: StoreHandle) -> Self {
+    pub(crate) fn new(core: CoreId, store: StoreHandle) -> Self {
         Self {
             core,
             store,
@@ -135,7 +135,7 @@ impl Ledger {
 
     /// Returns whether the store accepts new changes.
     #[must_use]
-    pub fn can_accept_edits(&self) -> bool {
+    pub(crate) fn can_accept_edits(&self) -> bool {
         self.store.can_accept_events()
     }
 
@@ -150,13 +150,13 @@ impl Ledger {
     }
 
     /// Adds a change that is dropped if the commit fails. `entry` describes the rollback in memory, if one is needed.
-    pub fn add_edit(&mut self, edit: Edit, entry: Option<LedgerEntry>) {
+    pub(crate) fn add_edit(&mut self, edit: Edit, entry: Option<LedgerEntry>) {
         self.posted.push(edit);
         self.entries.extend(entry.map(|entry| (self.ticket + 1, entry)));
     }
 
     /// Adds a change that the store retries until it is written.
-    pub fn add_edit_retried_until_stored(&mut self, edit: Edit) {
+    pub(crate) fn add_edit_retried_until_stored(&mut self, edit: Edit) {
         self.kept.push(edit);
     }
 
@@ -255,12 +255,12 @@ impl Ledger {
 
     /// Returns the number of posted changes since the last commit.
     #[must_use]
-    pub fn edit_count(&self) -> usize {
+    pub(crate) fn edit_count(&self) -> usize {
         self.posted.len()
     }
 
     /// Adds an entry that waits for the next commit.
-    pub fn add_entry_awaiting_commit(&mut self, entry: LedgerEntry) {
+    pub(crate) fn add_entry_awaiting_commit(&mut self, entry: LedgerEntry) {
         self.entries.push_back((self.ticket + 1, entry));
     }
 
@@ -314,13 +314,13 @@ impl Ledger {
 
     /// Returns the number of waiting entries.
     #[must_use]
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.entries.len()
     }
 
     /// Returns the deliveries of an event whose ack is not stored yet. A repeated call before the next commit returns
     /// none, because that commit already covers them.
-    pub fn deliveries_with_unstored_ack(&mut self, session: SessionRef, event_id: &str) -> Vec<PendingKey> {
+    pub(crate) fn deliveries_with_unstored_ack(&mut self, session: SessionRef, event_id: &str) -> Vec<PendingKey> {
         if !self.settled_again.insert((session, event_id.to_owned())) {
             return Vec::new();
         }
@@ -333,7 +333,7 @@ impl Ledger {
 
     /// Returns whether a subscription has an unstored ack, whose delivery a rollback would restore.
     #[must_use]
-    pub fn has_unstored_ack(&self, session: SessionRef, subscription: u32) -> bool {
+    pub(crate) fn has_unstored_ack(&self, session: SessionRef, subscription: u32) -> bool {
         self.entries.iter().any(|(_, entry)| match entry {
             LedgerEntry::Settled(of, key, _) => (*of, key.subscription) == (session, subscription),
             _ => false,
@@ -352,7 +352,7 @@ impl Ledger {
     }
 
     /// Prevents a rollback from restoring an acknowledged delivery that was never stored.
-    pub fn cancel_ack_rollback(&mut self, session: SessionRef, forgotten: PendingKey) {
+    pub(crate) fn cancel_ack_rollback(&mut self, session: SessionRef, forgotten: PendingKey) {
         self.entries.retain(|(_, entry)| match entry {
             LedgerEntry::Settled(of, key, _) => (*of, *key) != (session, forgotten),
             _ => true,
@@ -360,7 +360,7 @@ impl Ledger {
     }
 
     /// Sends the collected changes to the store under a new ticket, if there are changes, new entries or new waiters.
-    pub fn commit(&mut self) {
+    pub(crate) fn commit(&mut self) {
         let is_awaited = self.entries.back().is_some_and(|(ticket, _)| *ticket > self.ticket)
             || self.waiters.back().is_some_and(|(ticket, _)| *ticket > self.ticket);
         self.trailing.extend(self.new_fingerprints.take().map(Edit::SaveRecentEvents));
@@ -376,7 +376,7 @@ impl Ledger {
     }
 
     /// Takes the entries of all commits up to `ticket`, oldest first.
-    pub fn take_entries_of_finished_commits(&mut self, ticket: u64) -> Vec<LedgerEntry> {
+    pub(crate) fn take_entries_of_finished_commits(&mut self, ticket: u64) -> Vec<LedgerEntry> {
         self.unwritten.on_commits_finished(ticket);
         let answered = self.unstored.iter().take_while(|(other, _)| *other <= ticket).count();
         self.unstored.drain(..answered);
@@ -385,7 +385,7 @@ impl Ledger {
     }
 
     /// Queries the store for a session. Commits first, so that the query sees the latest changes.
-    pub fn query_store(&mut self, query: StoreQuery, about: (SessionRef, Range<u64>)) {
+    pub(crate) fn query_store(&mut self, query: StoreQuery, about: (SessionRef, Range<u64>)) {
         self.commit();
         self.last_token += 1;
         self.queries.insert(self.last_token, about);
@@ -413,13 +413,13 @@ impl Ledger {
     }
 
     /// Takes the session and sequences that a query was about.
-    pub fn take_query_context(&mut self, token: u64) -> Option<(SessionRef, Range<u64>)> {
+    pub(crate) fn take_query_context(&mut self, token: u64) -> Option<(SessionRef, Range<u64>)> {
         self.queries.remove(&token)
     }
 
     /// Returns whether no change or entry is outstanding.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.entries.is_empty()
             && self.waiters.is_empty()
             && self.posted.is_empty()

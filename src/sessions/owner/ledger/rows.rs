@@ -14,13 +14,13 @@ use crate::sessions::pending::{Pending, PendingKey};
 use crate::sessions::relay_events::{REPLAY_WINDOW, RETENTION_EVENTS_MAX};
 
 /// How many sequences a session reserves in advance. After a crash its log continues above them, so none is reused.
-pub const SEQUENCES_RESERVED: u64 = 1 << 32;
+pub(crate) const SEQUENCES_RESERVED: u64 = 1 << 32;
 
 /// The number of events between two checkpoints of [`trim`].
 const STEP_EVENTS: u64 = 16_384;
 
 /// Returns a session's row.
-pub fn session(session: &OpenSession) -> SessionRow {
+pub(crate) fn session(session: &OpenSession) -> SessionRow {
     SessionRow {
         incarnation: session.incarnation,
         name: session.name.to_string(),
@@ -42,7 +42,7 @@ pub(crate) fn save_session_and_state_edits(saved: &OpenSession) -> [Edit; 2] {
 }
 
 /// Reserves more sequences for a stored session once half are used. Returns the row to save.
-pub fn reserve_sequences(stored: &mut OpenSession) -> Option<SessionRow> {
+pub(crate) fn reserve_sequences(stored: &mut OpenSession) -> Option<SessionRow> {
     let is_time = stored.reserved > 0 && stored.log.next() + SEQUENCES_RESERVED / 2 > stored.reserved;
     is_time.then(|| {
         stored.reserved += SEQUENCES_RESERVED;
@@ -52,7 +52,7 @@ pub fn reserve_sequences(stored: &mut OpenSession) -> Option<SessionRow> {
 
 /// Returns the edits that drop the events of a replayable log that exceed its age or size limit. Events are dropped in
 /// steps of `STEP_EVENTS` or `STEP_TIME`.
-pub fn trim(replayable: &mut OpenSession, now: Now) -> Option<[Edit; 2]> {
+pub(crate) fn trim(replayable: &mut OpenSession, now: Now) -> Option<[Edit; 2]> {
     let since = replayable.replayable_since?;
     let next = replayable.log.next();
     let is_step = |(at, sequence): &(Now, u64)| at.after(STEP_TIME).is_due(now) || sequence + STEP_EVENTS <= next;
@@ -82,7 +82,7 @@ pub fn trim(replayable: &mut OpenSession, now: Now) -> Option<[Edit; 2]> {
 }
 
 /// Returns a subscription's row.
-pub fn subscription(session: u64, number: u32, subscription: &SessionSubscription) -> SubscriptionRow {
+pub(crate) fn subscription(session: u64, number: u32, subscription: &SessionSubscription) -> SubscriptionRow {
     SubscriptionRow {
         session,
         number,
@@ -114,7 +114,13 @@ pub(crate) fn envelope_version_row(session: &OpenSession) -> SubscriptionRow {
 }
 
 /// Returns a logged event's row.
-pub fn event(session: &OpenSession, event: &SessionEvent, sequence: u64, mode: DeliveryMode, at: Moment) -> EventRow {
+pub(crate) fn event(
+    session: &OpenSession,
+    event: &SessionEvent,
+    sequence: u64,
+    mode: DeliveryMode,
+    at: Moment,
+) -> EventRow {
     event_with_shared_json(session, event, event.json().as_bytes().into(), sequence, mode, at)
 }
 
@@ -144,7 +150,7 @@ fn expires_at_ms(event: &SessionEvent) -> Option<u64> {
 }
 
 /// Returns a pending delivery's row.
-pub fn pending(session: u64, key: PendingKey, pending: &Pending, event: &SessionEvent) -> PendingRow {
+pub(crate) fn pending(session: u64, key: PendingKey, pending: &Pending, event: &SessionEvent) -> PendingRow {
     PendingRow {
         session,
         sequence: key.sequence,
@@ -165,7 +171,10 @@ pub fn pending(session: u64, key: PendingKey, pending: &Pending, event: &Session
 }
 
 /// Returns the edits that delete a pending delivery, and release its event unless that is kept for replay.
-pub fn edits_to_delete_pending_delivery(session: &OpenSession, key: PendingKey) -> impl Iterator<Item = Edit> + use<> {
+pub(crate) fn edits_to_delete_pending_delivery(
+    session: &OpenSession,
+    key: PendingKey,
+) -> impl Iterator<Item = Edit> + use<> {
     let PendingKey { sequence, subscription } = key;
     let incarnation = session.incarnation;
     let is_kept = session.replayable_since.is_some_and(|since| since <= sequence);

@@ -42,7 +42,7 @@ const BYTES_PER_DELIVERY: usize = 4 << 10;
 
 /// An event must be stored, but the store rejects writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NotStored;
+pub(crate) struct NotStored;
 
 /// An event on its way to this core's sessions, with the copies that they share. Each is made when first needed.
 struct SharedEvent<'a> {
@@ -67,7 +67,12 @@ impl<'a> SharedEvent<'a> {
 ///
 /// # Errors
 /// The event must be stored and cannot be. No session has received it.
-pub fn deliver(state: &mut OwnerState, at: Moment, event: &SessionEvent, origin: &Origin) -> Result<(), NotStored> {
+pub(crate) fn deliver(
+    state: &mut OwnerState,
+    at: Moment,
+    event: &SessionEvent,
+    origin: &Origin,
+) -> Result<(), NotStored> {
     let mut matched = match_subscriptions(state, event, origin);
     no_subscriber::record_streams(state, event, origin, &matched);
     let own = match origin.session {
@@ -92,7 +97,7 @@ pub fn deliver(state: &mut OwnerState, at: Moment, event: &SessionEvent, origin:
 
 /// Delivers a dead letter again, even if its event has expired: to its own session, or with `is_afresh` to every
 /// matching tracked subscription of its tenant. Returns how many have it, or `None` if it cannot be stored.
-pub fn redrive(
+pub(crate) fn redrive(
     state: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
@@ -310,7 +315,7 @@ fn track_delivery(
 }
 
 /// Stores a dead letter and emits `event.dead_lettered`. The caller has removed the pending delivery.
-pub fn dead_letter(
+pub(crate) fn dead_letter(
     state: &mut OwnerState,
     at: Moment,
     of: SessionRef,
@@ -380,7 +385,7 @@ fn count_and_log_dead_letter(state: &OwnerState, at: Moment, name: &str, notice:
 }
 
 /// Queues an event from the relay for a session, as a reply to `cause` if one is given.
-pub fn queue_relay_event(
+pub(crate) fn queue_relay_event(
     state: &mut OwnerState,
     at: Moment,
     to: SessionRef,
@@ -394,7 +399,7 @@ pub fn queue_relay_event(
 }
 
 /// Routes the relay's own queued events. Returns how many `Stored` replies other cores will send.
-pub fn route_relay_events(state: &mut OwnerState, at: Moment, sent: &mut Outbound) -> usize {
+pub(crate) fn route_relay_events(state: &mut OwnerState, at: Moment, sent: &mut Outbound) -> usize {
     let mut asked = 0;
     while let Some(QueuedRelayEvent { session, event, is_logged }) = state.announcer.dequeue() {
         let Some(tenant) = state.table.get(session).map(|session| session.tenant.clone()) else { continue };
@@ -416,7 +421,7 @@ fn route_relay_event(
 }
 
 /// Sends events to every other core that has subscriptions. Returns the number of those cores.
-pub fn route(
+pub(crate) fn route(
     state: &OwnerState,
     sent: &mut Outbound,
     post: PostRef,
@@ -435,12 +440,12 @@ pub fn route(
 
 /// Returns the error in the dead letter of an expired event.
 #[must_use]
-pub fn event_expired_error() -> SessionProtocolError {
+pub(crate) fn event_expired_error() -> SessionProtocolError {
     SessionProtocolError::new(ErrorCode::SessionError, "expired")
 }
 
 /// Converts an event's `expires_at` to the monotonic clock.
-pub fn expires_at(event: &SessionEvent, at: Moment) -> Option<Deadline> {
+pub(crate) fn expires_at(event: &SessionEvent, at: Moment) -> Option<Deadline> {
     postponed_expiry(event, at, Duration::ZERO)
 }
 
@@ -458,12 +463,12 @@ pub(super) fn was_valid_before_delay(event: &SessionEvent, at: Moment, delay: Du
 
 /// Returns the cost of copying `bytes`, measured in deliveries of small events.
 #[must_use]
-pub const fn work_cost_of_copying(bytes: usize) -> usize {
+pub(crate) const fn work_cost_of_copying(bytes: usize) -> usize {
     1 + bytes / BYTES_PER_DELIVERY
 }
 
 /// Returns the cost of delivering an event, measured in deliveries of small events.
 #[must_use]
-pub fn cost(event: &SessionEvent) -> usize {
+pub(crate) fn cost(event: &SessionEvent) -> usize {
     work_cost_of_copying(event.json().len())
 }

@@ -40,7 +40,7 @@ pub(crate) struct AttachedStream {
 
 /// The streams that are attached to one session.
 #[derive(Debug, Default)]
-pub struct AttachedStreams {
+pub(crate) struct AttachedStreams {
     streams: HashMap<StreamAddress, AttachedStream>,
     /// The keys of `streams`, by worker.
     addresses: BTreeMap<WorkerId, StreamAddress>,
@@ -68,13 +68,13 @@ pub struct AttachedStreams {
 
 /// Text that is ready for a session's live streams.
 #[derive(Debug)]
-pub struct LiveText {
+pub(crate) struct LiveText {
     /// Whole messages.
     pub text: Vec<u8>,
     /// The cores that have live streams.
     pub cores: CoreMask,
     /// Whether the cores must confirm when their streams have written the text.
-    pub is_paced: bool,
+    pub(crate) is_paced: bool,
 }
 
 impl AttachedStreams {
@@ -242,7 +242,7 @@ impl AttachedStreams {
 
     /// Returns whether the stream is attached.
     #[must_use]
-    pub fn has(&self, core: CoreId, conn: ConnId) -> bool {
+    pub(crate) fn has(&self, core: CoreId, conn: ConnId) -> bool {
         self.streams.contains_key(&(core, conn))
     }
 
@@ -255,7 +255,7 @@ impl AttachedStreams {
     }
 
     /// Marks a stream as live, after its last page.
-    pub fn go_live(&mut self, core: CoreId, conn: ConnId) {
+    pub(crate) fn go_live(&mut self, core: CoreId, conn: ConnId) {
         let Some(AttachedStream { is_live, delayed_from, .. }) = self.streams.get_mut(&(core, conn)) else { return };
         if !std::mem::replace(is_live, true) {
             // Even without a live stream the earlier start stays, because a client may reconnect while its events are held.
@@ -269,7 +269,7 @@ impl AttachedStreams {
     }
 
     /// Removes a stream. Returns whether it was attached.
-    pub fn detach(&mut self, core: CoreId, conn: ConnId) -> bool {
+    pub(crate) fn detach(&mut self, core: CoreId, conn: ConnId) -> bool {
         let Some(AttachedStream { is_live: was_live, name, worker, .. }) = self.streams.remove(&(core, conn)) else {
             return false;
         };
@@ -293,13 +293,13 @@ impl AttachedStreams {
 
     /// Returns whether no stream is attached.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.streams.is_empty()
     }
 
     /// Returns whether any stream is live.
     #[must_use]
-    pub fn has_live(&self) -> bool {
+    pub(crate) fn has_live(&self) -> bool {
         !self.live.is_empty()
     }
 
@@ -309,7 +309,7 @@ impl AttachedStreams {
     }
 
     /// Calls `write` to queue text, if any stream is live. Returns whether this made the queue non-empty.
-    pub fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         if !self.has_live() {
             return false;
         }
@@ -324,7 +324,7 @@ impl AttachedStreams {
     }
 
     /// Requests a confirmation once the queued text has been written. Returns the cores that will confirm.
-    pub fn request_write_confirmation(&mut self) -> CoreMask {
+    pub(crate) fn request_write_confirmation(&mut self) -> CoreMask {
         self.is_paced = true;
         self.cores_with_live_streams()
     }
@@ -340,7 +340,7 @@ impl AttachedStreams {
     }
 
     /// Takes the queued text, if there is any.
-    pub fn take_queued_sse_text(&mut self) -> Option<LiveText> {
+    pub(crate) fn take_queued_sse_text(&mut self) -> Option<LiveText> {
         let text = std::mem::take(&mut self.queued_text);
         let is_paced = std::mem::take(&mut self.is_paced);
         self.expected_bytes = if std::mem::take(&mut self.has_large_write) { 0 } else { text.len() };
@@ -350,7 +350,7 @@ impl AttachedStreams {
 
     /// Returns the cores that have streams, live or not.
     #[must_use]
-    pub fn cores(&self) -> CoreMask {
+    pub(crate) fn cores(&self) -> CoreMask {
         let mut cores = CoreMask::NONE;
         self.streams.keys().for_each(|(core, _)| cores.insert(*core));
         cores

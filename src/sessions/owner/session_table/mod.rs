@@ -5,15 +5,15 @@
 //! - `sizes` holds each session under its `log_bytes`.
 
 pub(crate) mod admin_indexes;
-pub mod attached_streams;
+pub(crate) mod attached_streams;
 pub(crate) mod batch_append;
 mod dormant;
 pub(crate) mod expiry_notes;
 mod fetched_events;
 pub(crate) mod pacing;
-pub mod session;
-pub mod session_log;
-pub mod sse_message;
+pub(crate) mod session;
+pub(crate) mod session_log;
+pub(crate) mod sse_message;
 mod timers;
 pub(crate) mod wait_clock;
 pub(crate) mod worker_reports;
@@ -50,7 +50,7 @@ const ENDED_KEPT_TIME: Duration = Duration::from_millis(ENDED_KEPT_MS);
 
 /// How a session has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SessionEnd {
+pub(crate) enum SessionEnd {
     /// A client closed it. Requests get 410 for as long as the end is remembered. The default session reopens instead.
     Closed,
     /// It timed out. A client may reopen it.
@@ -59,7 +59,7 @@ pub enum SessionEnd {
 
 /// The result of looking up a session by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SessionLookup {
+pub(crate) enum SessionLookup {
     /// An open session.
     Open(SessionRef),
     /// A session that ended recently or is dormant.
@@ -72,7 +72,7 @@ pub enum SessionLookup {
 
 /// The session table of one core, with the memory pool for its logs.
 #[derive(Debug)]
-pub struct SessionTable {
+pub(crate) struct SessionTable {
     shared: Arc<SessionsShared>,
     sessions: Slab<SessionRef, OpenSession>,
     names: HashMap<Arc<str>, SessionRef>,
@@ -99,7 +99,7 @@ pub struct SessionTable {
 impl SessionTable {
     /// Creates an empty table.
     #[must_use]
-    pub fn new(core: CoreId, shared: Arc<SessionsShared>) -> Self {
+    pub(crate) fn new(core: CoreId, shared: Arc<SessionsShared>) -> Self {
         // Each core has a fixed share of the memory, because it can evict only from its own logs.
         let budget = PoolBudget::new(shared.limits.session_bytes_max / shared.owners.cores());
         Self {
@@ -124,7 +124,7 @@ impl SessionTable {
     }
 
     /// Applies reloaded limits.
-    pub fn reload(&mut self, shared: &Arc<SessionsShared>) {
+    pub(crate) fn reload(&mut self, shared: &Arc<SessionsShared>) {
         self.shared = Arc::clone(shared);
     }
 
@@ -143,7 +143,7 @@ impl SessionTable {
 
     /// Looks up a session by name and tenant.
     #[must_use]
-    pub fn find(&self, wanted: &SessionName, now: Now) -> SessionLookup {
+    pub(crate) fn find(&self, wanted: &SessionName, now: Now) -> SessionLookup {
         if let Some(&found) = self.names.get(&wanted.name) {
             let tenant = self.sessions.get(found).and_then(|session| session.tenant.as_ref());
             let is_foreign = wanted.tenant.is_some() && wanted.tenant.as_ref() != tenant;
@@ -165,7 +165,7 @@ impl SessionTable {
     }
 
     /// Adds a session. Its name must be unused.
-    pub fn insert(&mut self, session: OpenSession) -> SessionRef {
+    pub(crate) fn insert(&mut self, session: OpenSession) -> SessionRef {
         let name = Arc::clone(&session.name);
         self.ended.remove(&name);
         self.shared.waiting_events.on_session_opened(&name, session.tenant.as_ref());
@@ -178,22 +178,22 @@ impl SessionTable {
 
     /// Returns a session.
     #[must_use]
-    pub fn get(&self, session: SessionRef) -> Option<&OpenSession> {
+    pub(crate) fn get(&self, session: SessionRef) -> Option<&OpenSession> {
         self.sessions.get(session)
     }
 
     /// Returns a session for modification. Call [`SessionTable::refresh_session_timer_and_accounting`] afterwards.
-    pub fn get_mut(&mut self, session: SessionRef) -> Option<&mut OpenSession> {
+    pub(crate) fn get_mut(&mut self, session: SessionRef) -> Option<&mut OpenSession> {
         self.sessions.get_mut(session)
     }
 
     /// Iterates over all sessions, including ended ones.
-    pub fn iter(&self) -> impl Iterator<Item = (SessionRef, &OpenSession)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionRef, &OpenSession)> {
         self.sessions.iter()
     }
 
     /// Marks a session as ending, frees its name, and remembers how it ended.
-    pub fn end(&mut self, session: SessionRef, end: SessionEnd, now: Now) {
+    pub(crate) fn end(&mut self, session: SessionRef, end: SessionEnd, now: Now) {
         let Some(ended) = self.sessions.get_mut(session) else { return };
         if ended.has_ended() {
             return;
@@ -241,7 +241,7 @@ impl SessionTable {
     }
 
     /// Removes a session in the stage `Over`.
-    pub fn remove(&mut self, session: SessionRef) {
+    pub(crate) fn remove(&mut self, session: SessionRef) {
         let Some(mut gone) = self.sessions.remove(session) else { return };
         debug_assert!(gone.stage == SessionStage::Over, "only a session in the stage Over may be removed");
         self.sizes.remove(&(gone.log_bytes, session));
@@ -255,7 +255,7 @@ impl SessionTable {
 
     /// Updates a changed session's timer, metrics and memory accounting. The timer of a session with work queues needs
     /// the scheduler, so the owner updates it only once for all of an iteration's messages.
-    pub fn refresh_session_timer_and_accounting(&mut self, at: SessionRef) {
+    pub(crate) fn refresh_session_timer_and_accounting(&mut self, at: SessionRef) {
         if let Some(session) = self.sessions.get_mut(at) {
             session::drop_unneeded_expiry_notes(session);
             session::drop_unneeded_personal_notes(session);
@@ -296,7 +296,7 @@ impl SessionTable {
     }
 
     /// Evicts log events until `bytes` are free. Returns whether that succeeded.
-    pub fn evict_log_events_to_free_bytes(&mut self, bytes: usize) -> bool {
+    pub(crate) fn evict_log_events_to_free_bytes(&mut self, bytes: usize) -> bool {
         while self.pool.budget().free_bytes() < bytes {
             if !self.evict_from_largest_log() {
                 return false;
@@ -307,18 +307,18 @@ impl SessionTable {
 
     /// Returns the earliest timer of any session.
     #[must_use]
-    pub fn next_at(&self) -> Option<Deadline> {
+    pub(crate) fn next_at(&self) -> Option<Deadline> {
         self.timers.first().map(|(at, _)| at)
     }
 
     /// Returns a session whose timer is due. It stays due until [`SessionTable::refresh_session_timer_and_accounting`] finds a later deadline.
     #[must_use]
-    pub fn session_with_due_timer(&self, now: Now) -> Option<SessionRef> {
+    pub(crate) fn session_with_due_timer(&self, now: Now) -> Option<SessionRef> {
         self.timers.first().filter(|(at, _)| at.is_due(now)).map(|(_, session)| session)
     }
 
     /// Appends an event to a session's log, evicting from the largest log if necessary. Returns its sequence.
-    pub fn append(
+    pub(crate) fn append(
         &mut self,
         at: SessionRef,
         event: &SessionEvent,
@@ -358,7 +358,7 @@ impl SessionTable {
     }
 
     /// Moves the text for live streams to `sent`. Must be called before a page is built.
-    pub fn flush(&mut self, sent: &mut Outbound) {
+    pub(crate) fn flush(&mut self, sent: &mut Outbound) {
         self.unflushed_bytes = 0;
         for index in 0..self.unflushed.len() {
             self.move_queued_sse_text_to_mail(self.unflushed[index]);
@@ -369,7 +369,7 @@ impl SessionTable {
 
     /// Returns the size of all unflushed text for live streams.
     #[must_use]
-    pub const fn unflushed_bytes(&self) -> usize {
+    pub(crate) const fn unflushed_bytes(&self) -> usize {
         self.unflushed_bytes
     }
 
@@ -397,12 +397,12 @@ impl SessionTable {
     }
 
     /// Appends a logged event to `out`, if it is in memory.
-    pub fn read(&self, session: SessionRef, sequence: u64, out: &mut Vec<u8>) -> Option<LogEntryMetadata> {
+    pub(crate) fn read(&self, session: SessionRef, sequence: u64, out: &mut Vec<u8>) -> Option<LogEntryMetadata> {
         self.sessions.get(session)?.log.read(&self.pool, sequence, out)
     }
 
     /// Iterates over the sequences in memory whose event id has the same hash as `id`, oldest first.
-    pub fn sequences_for_event_id(&self, session: SessionRef, id: &str) -> impl Iterator<Item = u64> {
+    pub(crate) fn sequences_for_event_id(&self, session: SessionRef, id: &str) -> impl Iterator<Item = u64> {
         let hash = self.hasher.hash_one(id) as u32;
         self.sessions.get(session).into_iter().flat_map(move |session| session.log.with_hash(hash))
     }

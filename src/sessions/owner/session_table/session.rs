@@ -29,14 +29,14 @@ use crate::sessions::pending::{Attempt, Deliveries, PendingKey};
 use crate::sessions::relay_events::REPLAY_WINDOW;
 
 /// The memory charged for a pending delivery, including its event id.
-pub const PENDING_BYTES: usize = 256;
+pub(crate) const PENDING_BYTES: usize = 256;
 
 /// Replayable history is trimmed in steps of at most this duration.
 pub(crate) const STEP_TIME: Duration = Duration::from_secs(900);
 
 /// A session's lifecycle state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SessionStage {
+pub(crate) enum SessionStage {
     /// No stream has attached yet.
     Opened,
     /// A stream has attached.
@@ -49,59 +49,59 @@ pub enum SessionStage {
 
 /// One session.
 #[derive(Debug)]
-pub struct OpenSession {
+pub(crate) struct OpenSession {
     /// Its `session_id`.
     pub name: Arc<str>,
     /// Its tenant, if it has one.
-    pub tenant: Option<Arc<str>>,
+    pub(crate) tenant: Option<Arc<str>>,
     /// A random number that distinguishes it from other sessions of the same name.
-    pub incarnation: u64,
+    pub(crate) incarnation: u64,
     /// The creation time, in Unix milliseconds.
-    pub created_at_ms: u64,
+    pub(crate) created_at_ms: u64,
     /// Its lifecycle state.
-    pub stage: SessionStage,
+    pub(crate) stage: SessionStage,
     /// The heartbeat interval of its streams.
-    pub heartbeat: Duration,
+    pub(crate) heartbeat: Duration,
     /// The first sequence of its log in this process.
-    pub begins: u64,
+    pub(crate) begins: u64,
     /// Its newest events.
     pub log: SessionLog,
     /// The log's size, as last recorded by the session table.
-    pub log_bytes: usize,
+    pub(crate) log_bytes: usize,
     /// Its subscriptions, by number.
     pub subscriptions: BTreeMap<u32, SessionSubscription>,
     /// The memory charged for its subscriptions.
-    pub subscription_bytes: usize,
+    pub(crate) subscription_bytes: usize,
     /// The number of its next subscription.
-    pub next_subscription: u32,
+    pub(crate) next_subscription: u32,
     /// Its pending deliveries.
-    pub deliveries: Deliveries,
+    pub(crate) deliveries: Deliveries,
     /// Retries that became due while no stream was live. The next pages include them.
-    pub missed: Vec<PendingKey>,
+    pub(crate) missed: Vec<PendingKey>,
     /// Its streams.
     pub streams: AttachedStreams,
     /// The stored limit below which sequences may have been used, or 0 if the session is not stored.
     pub reserved: u64,
     /// The sequence from which its whole log is stored.
-    pub replayable_since: Option<u64>,
+    pub(crate) replayable_since: Option<u64>,
     /// Checkpoints for trimming the stored log: a time, and the next sequence at that time.
-    pub steps: VecDeque<(Now, u64)>,
+    pub(crate) steps: VecDeque<(Now, u64)>,
     /// When it was last opened, posted to, or left by a stream.
-    pub last_client: Now,
+    pub(crate) last_client: Now,
     /// When an event was last posted or sent.
-    pub last_traffic: Now,
+    pub(crate) last_traffic: Now,
     /// It does not time out before this, so that clients can reconnect after a restart.
-    pub stays_until: Deadline,
+    pub(crate) stays_until: Deadline,
     /// The cached result of its last database read.
-    pub fetched: FetchedEvents,
+    pub(crate) fetched: FetchedEvents,
     /// Its due deliveries wait until then, because dead letters cannot be written.
-    pub held_until: Deadline,
+    pub(crate) held_until: Deadline,
     /// Its current timer in the session table.
-    pub wakes_at: Option<Deadline>,
+    pub(crate) wakes_at: Option<Deadline>,
     /// The memory charged for it, excluding its log.
-    pub counted_bytes: usize,
+    pub(crate) counted_bytes: usize,
     /// Its number of pending deliveries, as last added to the metrics.
-    pub counted_pending: usize,
+    pub(crate) counted_pending: usize,
     /// Set while the session has timed out and is kept for its tracked subscriptions.
     pub(crate) dormancy: Option<Dormancy>,
     /// The subscriptions and bytes that it last added to the totals for dormant sessions.
@@ -159,7 +159,7 @@ pub(crate) struct HistorySpan {
 
 /// One subscription.
 #[derive(Debug)]
-pub struct SessionSubscription {
+pub(crate) struct SessionSubscription {
     /// Its `subscription_id`.
     pub id: Box<str>,
     /// The subscriber's `source`.
@@ -171,38 +171,38 @@ pub struct SessionSubscription {
     /// Its delivery mode.
     pub mode: DeliveryMode,
     /// The creation time, in Unix milliseconds.
-    pub created_at_ms: u64,
+    pub(crate) created_at_ms: u64,
     /// The highest sequence delivered to it.
-    pub last_sequence: u64,
+    pub(crate) last_sequence: u64,
     /// Whether it has ended. Its pending deliveries are then becoming dead letters.
-    pub is_over: bool,
+    pub(crate) is_over: bool,
 }
 
 /// A session's cache of events read from the database.
 #[derive(Debug, Default)]
-pub struct FetchedEvents {
+pub(crate) struct FetchedEvents {
     /// Whether a read is in flight or waits to be retried. Due deliveries wait for it.
-    pub is_coming: bool,
+    pub(crate) is_coming: bool,
     /// When a failed read is retried.
-    pub again_at: Option<Deadline>,
+    pub(crate) again_at: Option<Deadline>,
     /// The sequences that `rows` covers.
-    pub sequences: Range<u64>,
+    pub(crate) sequences: Range<u64>,
     /// The events found.
-    pub rows: Vec<EventRow>,
+    pub(crate) rows: Vec<EventRow>,
     /// The last event id that was searched for, and its sequence if found.
-    pub sought: Option<(String, Option<u64>)>,
+    pub(crate) sought: Option<(String, Option<u64>)>,
 }
 
 impl SessionSubscription {
     /// Returns the memory charged for the subscription, including its posted and its parsed filter.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         Self::footprint_for_request(&self.posted, &self.source)
     }
 
     /// Returns the memory charged for a subscription with this payload and source.
     #[must_use]
-    pub const fn footprint_for_request(posted: &str, source: &str) -> usize {
+    pub(crate) const fn footprint_for_request(posted: &str, source: &str) -> usize {
         512 + 4 * posted.len() + source.len()
     }
 }
@@ -210,7 +210,7 @@ impl SessionSubscription {
 impl OpenSession {
     /// Creates a session whose log starts at the sequence `begins`.
     #[must_use]
-    pub fn new(wanted: SessionName, heartbeat: Duration, begins: u64, at: Moment) -> Self {
+    pub(crate) fn new(wanted: SessionName, heartbeat: Duration, begins: u64, at: Moment) -> Self {
         Self {
             incarnation: RandomState::new().hash_one(&wanted.name),
             name: wanted.name,
@@ -256,7 +256,7 @@ impl OpenSession {
 
     /// Returns the lowest sequence of the log that is in memory or stored for replay.
     #[must_use]
-    pub fn oldest(&self) -> u64 {
+    pub(crate) fn oldest(&self) -> u64 {
         self.replayable_since.map_or(self.log.first(), |since| since.min(self.log.first()))
     }
 
@@ -267,26 +267,26 @@ impl OpenSession {
 
     /// Returns whether the session is ending or over.
     #[must_use]
-    pub const fn has_ended(&self) -> bool {
+    pub(crate) const fn has_ended(&self) -> bool {
         matches!(self.stage, SessionStage::Ending | SessionStage::Over)
     }
 
     /// Returns whether this is the default session, which never times out.
     #[must_use]
-    pub fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         &*self.name == LOCAL
     }
 
     /// Returns when the session times out if no stream attaches.
     #[must_use]
-    pub fn reconnect_grace_deadline(&self, limits: &Limits) -> Option<Deadline> {
+    pub(crate) fn reconnect_grace_deadline(&self, limits: &Limits) -> Option<Deadline> {
         let is_left = !self.is_local() && self.streams.is_empty();
         is_left.then(|| self.last_client.after(limits.session_grace_time).max(self.stays_until))
     }
 
     /// Returns when the session times out if no event arrives. A session with a stream and a subscription is not idle.
     #[must_use]
-    pub fn idle_deadline(&self, limits: &Limits) -> Option<Deadline> {
+    pub(crate) fn idle_deadline(&self, limits: &Limits) -> Option<Deadline> {
         let is_subscribed = !self.subscriptions.is_empty();
         let is_listening = !self.streams.is_empty() && (is_subscribed || !self.held.is_empty());
         if is_listening || self.is_local() || limits.session_idle_time.is_zero() {
@@ -327,7 +327,7 @@ impl OpenSession {
 
     /// Returns the session's next timer.
     #[must_use]
-    pub fn next_at(&self, limits: &Limits) -> Option<Deadline> {
+    pub(crate) fn next_at(&self, limits: &Limits) -> Option<Deadline> {
         let deliveries = match self.deliveries.next_at() {
             Some(at) if !self.is_waiting_to_read() => Some(at.max(self.held_until)),
             _ => None,
@@ -384,7 +384,7 @@ impl OpenSession {
 
     /// Returns the memory of its pending deliveries and subscriptions, plus its own if it is dormant.
     #[must_use]
-    pub fn retained_bytes(&self) -> usize {
+    pub(crate) fn retained_bytes(&self) -> usize {
         self.deliveries.len() * PENDING_BYTES
             + self.expiry_notes.bytes()
             + self.personal_events.as_ref().map_or(0, |notes| notes.bytes())
@@ -394,7 +394,7 @@ impl OpenSession {
 
     /// Returns the cursor for a sequence: `{incarnation}.{sequence}`.
     #[must_use]
-    pub fn cursor(&self, sequence: u64) -> String {
+    pub(crate) fn cursor(&self, sequence: u64) -> String {
         // Every delivery needs a cursor, and `format!` would dominate its cost.
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let digit = |place| DIGITS[(self.incarnation >> (60 - 4 * place)) as usize & 0xf];
@@ -407,7 +407,7 @@ impl OpenSession {
 
     /// Parses a cursor. Returns `None` if it is malformed, from another session or in the future.
     #[must_use]
-    pub fn parse_cursor(&self, cursor: &str) -> Option<u64> {
+    pub(crate) fn parse_cursor(&self, cursor: &str) -> Option<u64> {
         let (incarnation, sequence) = cursor.split_once('.')?;
         let is_ours = incarnation == format!("{:016x}", self.incarnation);
         let sequence: u64 = sequence.parse().ok()?;

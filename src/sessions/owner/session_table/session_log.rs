@@ -15,18 +15,18 @@ const TRIMMED_MAX: usize = 1000;
 
 /// The metadata of a logged event.
 #[derive(Debug, Clone, Copy)]
-pub struct LogEntryMetadata {
+pub(crate) struct LogEntryMetadata {
     /// The hash of its id.
     pub id: u32,
     /// Its delivery mode.
     pub mode: DeliveryMode,
     /// When it expires.
-    pub expires_at: Option<Deadline>,
+    pub(crate) expires_at: Option<Deadline>,
 }
 
 /// The newest events of one session.
 #[derive(Debug)]
-pub struct SessionLog {
+pub(crate) struct SessionLog {
     records: SegmentLog<LogEntryMetadata>,
     next: u64,
 }
@@ -34,31 +34,31 @@ pub struct SessionLog {
 impl SessionLog {
     /// Creates an empty log that starts at the sequence `next`.
     #[must_use]
-    pub fn new(next: u64) -> Self {
+    pub(crate) fn new(next: u64) -> Self {
         Self { records: SegmentLog::default(), next }
     }
 
     /// Returns the sequence of the next event.
     #[must_use]
-    pub const fn next(&self) -> u64 {
+    pub(crate) const fn next(&self) -> u64 {
         self.next
     }
 
     /// Returns the lowest sequence in memory, or the next sequence if the log is empty.
     #[must_use]
-    pub fn first(&self) -> u64 {
+    pub(crate) fn first(&self) -> u64 {
         self.next - self.records.len() as u64
     }
 
     /// Returns the number of events in memory.
     #[must_use]
-    pub fn event_count(&self) -> usize {
+    pub(crate) fn event_count(&self) -> usize {
         self.records.len()
     }
 
     /// Returns the pool memory in use, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.records.bytes()
     }
 
@@ -66,7 +66,12 @@ impl SessionLog {
     ///
     /// # Errors
     /// The pool is full. The log is unchanged.
-    pub fn push(&mut self, pool: &mut SegmentPool, note: LogEntryMetadata, posted: &str) -> Result<(), PoolFull> {
+    pub(crate) fn push(
+        &mut self,
+        pool: &mut SegmentPool,
+        note: LogEntryMetadata,
+        posted: &str,
+    ) -> Result<(), PoolFull> {
         self.records.push(pool, note, &[posted.as_bytes()])?;
         self.next += 1;
         Ok(())
@@ -92,23 +97,23 @@ impl SessionLog {
     }
 
     /// Skips the sequence of an event that does not fit. Clears the log, which must have no gaps.
-    pub fn skip_sequence(&mut self, pool: &mut SegmentPool) {
+    pub(crate) fn skip_sequence(&mut self, pool: &mut SegmentPool) {
         self.records.clear(pool);
         self.next += 1;
     }
 
     /// Evicts the oldest event.
-    pub fn pop(&mut self, pool: &mut SegmentPool) {
+    pub(crate) fn pop(&mut self, pool: &mut SegmentPool) {
         self.records.pop(pool);
     }
 
     /// Evicts all events.
-    pub fn clear(&mut self, pool: &mut SegmentPool) {
+    pub(crate) fn clear(&mut self, pool: &mut SegmentPool) {
         self.records.clear(pool);
     }
 
     /// Appends an event to `out`, if it is in memory.
-    pub fn read(&self, pool: &SegmentPool, sequence: u64, out: &mut Vec<u8>) -> Option<LogEntryMetadata> {
+    pub(crate) fn read(&self, pool: &SegmentPool, sequence: u64, out: &mut Vec<u8>) -> Option<LogEntryMetadata> {
         let index = usize::try_from(sequence.checked_sub(self.first())?).ok()?;
         self.records.read(pool, index, out)
     }
@@ -130,7 +135,7 @@ impl SessionLog {
     }
 
     /// Iterates over the sequences of events whose id has this hash, oldest first.
-    pub fn with_hash(&self, id: u32) -> impl Iterator<Item = u64> {
+    pub(crate) fn with_hash(&self, id: u32) -> impl Iterator<Item = u64> {
         let notes = (0..self.event_count()).filter_map(|index| self.records.record_metadata(index));
         (self.first()..).zip(notes).filter(move |(_, note)| note.id == id).map(|(sequence, _)| sequence)
     }

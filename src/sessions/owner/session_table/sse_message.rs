@@ -6,10 +6,10 @@ use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::{AttemptStamp, DeliveryStamp, EnvelopeVersion, SessionEvent};
 
 /// The stamp of an event that is not in the log, such as `event.redelivered` or a copy of `session.ready`.
-pub const BESIDE_THE_LOG: DeliveryStamp<'static> = DeliveryStamp { mode: DeliveryMode::BestEffort, place: None };
+pub(crate) const BESIDE_THE_LOG: DeliveryStamp<'static> = DeliveryStamp { mode: DeliveryMode::BestEffort, place: None };
 
 /// Appends one message. An event sent out of log order must have no id, so that the client's position never moves back.
-pub fn write_message(out: &mut Vec<u8>, event: &SessionEvent, has_id: bool, stamp: &DeliveryStamp<'_>) {
+pub(crate) fn write_message(out: &mut Vec<u8>, event: &SessionEvent, has_id: bool, stamp: &DeliveryStamp<'_>) {
     write_event(out, event, has_id.then(|| event.id()), stamp, None, event.version());
 }
 

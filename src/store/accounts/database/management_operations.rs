@@ -14,7 +14,7 @@ impl AccountsDatabase {
     ///
     /// # Errors
     /// The query failed.
-    pub fn account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
+    pub(crate) fn account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
         let found = self.query_row(statements::ACCOUNT, values![name])?;
         Ok(found.map(|mut row| row.next(SqlValue::uuid)).transpose()?.map(UserId))
     }

@@ -41,7 +41,7 @@ macro_rules! owned_values {
 use owned_values;
 
 /// A blocking connection to the account database.
-pub struct AccountsDatabase {
+pub(crate) struct AccountsDatabase {
     sql: Box<dyn SqlEngine>,
     policy: VersionPolicy,
     limits: AccountsLimits,
@@ -209,7 +209,7 @@ impl AccountsDatabase {
     ///
     /// # Errors
     /// The query failed.
-    pub fn devices(&mut self, user: UserId) -> Result<Vec<DeviceRow>, SqlError> {
+    pub(crate) fn devices(&mut self, user: UserId) -> Result<Vec<DeviceRow>, SqlError> {
         let rows = self.sql.run(statements::DEVICES, values![user.0])?;
         rows.into_iter().map(|mut row| read_device_row(&mut row)).collect()
     }

@@ -15,7 +15,7 @@ on_every_database! {
 
 /// Queues all queries before the thread starts. Returns their results in the same order.
 fn run_together(db: &TestDatabase, queries: impl IntoIterator<Item = AccountQuery>) -> Vec<AccountQueryResult> {
-    let limits = AccountsLimits { validation_time: Duration::from_secs(120), ..AccountsLimits::default() };
+    let limits = AccountsLimits { query_timeout: Duration::from_secs(120), ..AccountsLimits::default() };
     let accounts = OpenAccounts::open(&db.config_with_limits(limits)).unwrap();
     for (token, query) in (0..).zip(queries) {
         assert!(accounts.handle().submit_query(CORE, token, query, SlotPool::General));

@@ -20,7 +20,7 @@ fn database_behind_proxy(time: Duration) -> (TestDatabase, AccountsConfig, Proxy
     let (server, behind) = rest.split_once('/').unwrap();
     let proxy = Proxy::forward_to(server.to_owned()).without_half_close();
     let database_url = Some(format!("{before}@{}/{behind}", proxy.address));
-    let limits = AccountsLimits { validation_time: time, ..AccountsLimits::default() };
+    let limits = AccountsLimits { query_timeout: time, ..AccountsLimits::default() };
     let config = AccountsConfig { database_url, limits, ..db.config.clone() };
     (db, config, proxy)
 }

@@ -87,7 +87,7 @@ fn a_failing_change_does_not_fail_its_batch(db: &TestDatabase) {
 }
 
 fn timed_out_queries_fail_but_still_report_the_version_policy(db: &TestDatabase) {
-    let limits = AccountsLimits { validation_time: Duration::ZERO, ..AccountsLimits::default() };
+    let limits = AccountsLimits { query_timeout: Duration::ZERO, ..AccountsLimits::default() };
     let accounts = OpenAccounts::open(&db.config_with_limits(limits)).unwrap();
     let running = RunningAccounts::start(accounts);
     let late = AccountQueryError::Unreachable;

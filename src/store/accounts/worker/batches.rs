@@ -29,7 +29,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             let group = take_group(&mut self.lookups, TASKS_MAX, self.database.is_remote());
             self.run_lookup_group(group);
 
-            if began.elapsed() > self.limits.validation_time / 10 {
+            if began.elapsed() > self.limits.query_timeout / 10 {
                 break;
             }
         }
@@ -74,7 +74,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
                     self.write_status.record_recovery();
                 }
 
-                let is_slow = began.elapsed() > self.limits.validation_time / 2;
+                let is_slow = began.elapsed() > self.limits.query_timeout / 2;
                 self.changes_max = if is_slow { count / 2 } else { self.changes_max * 2 }.clamp(1, TASKS_MAX);
 
                 // A deletion that was reported after the device's return would disconnect the restored device.
@@ -113,7 +113,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         kept.map_err(|error| SqlError::Failed(error.to_string()))?;
 
         let began = Instant::now();
-        let timeout = self.limits.validation_time;
+        let timeout = self.limits.query_timeout;
         let mut late = Vec::new();
 
         let committed = self.database.transaction(|database| {
@@ -142,7 +142,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     fn keep_runnable_tasks(&mut self, group: Group) -> Group {
         let mut runnable = Vec::with_capacity(group.len());
         for queued in group {
-            let is_late = queued.at.elapsed() > self.limits.validation_time;
+            let is_late = queued.at.elapsed() > self.limits.query_timeout;
             let checked = if is_late { Err(queue_timeout_error()) } else { self.ensure_initialized() };
 
             match checked {

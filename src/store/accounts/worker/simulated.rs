@@ -32,7 +32,7 @@ impl SimulatedAccounts {
         let error = Arc::default();
         let sql = FailingEngine { sql: SqliteEngine::open(Path::new(":memory:")).unwrap(), error: Arc::clone(&error) };
         // Real time must not cause timeouts in a simulation.
-        let limits = AccountsLimits { validation_time: Duration::MAX, ..AccountsLimits::default() };
+        let limits = AccountsLimits { query_timeout: Duration::MAX, ..AccountsLimits::default() };
         let database = AccountsDatabase::new(Box::new(sql), VersionPolicy::default(), limits);
         let accounts = OpenAccounts::initialize(database, None, limits).unwrap();
         let handle = accounts.handle();

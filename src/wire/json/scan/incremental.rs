@@ -28,7 +28,7 @@ enum NextPart {
 
 /// An incremental [`scan_members`](super::scan_members). Every call must pass the same text.
 #[derive(Debug)]
-pub struct SlicedScan {
+pub(crate) struct SlicedScan {
     next: NextPart,
     place: ScanPosition,
     pub(super) slice: ScanSlice,
@@ -58,7 +58,7 @@ impl SlicedScan {
     ///
     /// # Errors
     /// As for [`scan()`](super::scan()).
-    pub fn walk(&mut self, text: &[u8], budget: &mut usize) -> Result<bool, JsonError> {
+    pub(crate) fn walk(&mut self, text: &[u8], budget: &mut usize) -> Result<bool, JsonError> {
         if u32::try_from(text.len()).is_err() {
             return Err(JsonError { kind: JsonErrorKind::TooLong, at: u32::MAX as usize });
         }
@@ -133,19 +133,19 @@ impl SlicedScan {
 
     /// Returns the number of top-level members found so far.
     #[must_use]
-    pub fn members(&self) -> usize {
+    pub(crate) fn members(&self) -> usize {
         self.members.len()
     }
 
     /// Returns the top-level value's type, once the scan is complete.
     #[must_use]
-    pub fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> Kind {
         self.kind
     }
 
     /// Returns the top-level value's byte range, once the scan is complete.
     #[must_use]
-    pub fn range(&self) -> Range<usize> {
+    pub(crate) fn range(&self) -> Range<usize> {
         self.start..self.end
     }
 
@@ -153,7 +153,7 @@ impl SlicedScan {
     ///
     /// # Errors
     /// The value is invalid UTF-8, which is possible only if `text` is not the scanned text.
-    pub fn finish<'a>(&self, text: &'a [u8]) -> Result<(Document<'a>, &[MemberSpan]), JsonError> {
+    pub(crate) fn finish<'a>(&self, text: &'a [u8]) -> Result<(Document<'a>, &[MemberSpan]), JsonError> {
         let value = text.get(self.start..self.end).unwrap_or_default();
         let Ok(text) = simdutf8::basic::from_utf8(value) else { return Err(locate_utf8_error(text)) };
         Ok((Document { root: Value { kind: self.kind, text, start: self.start } }, &self.members))

@@ -11,7 +11,7 @@ mod incremental;
 
 use std::fmt;
 
-pub use incremental::SlicedScan;
+pub(crate) use incremental::SlicedScan;
 
 use super::string_and_token_helpers::{skip_plain_string_bytes, skip_white_space};
 use super::{Kind, Value};
@@ -24,7 +24,7 @@ const _: () =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Document<'a> {
     /// The top-level value, without surrounding whitespace.
-    pub root: Value<'a>,
+    pub(crate) root: Value<'a>,
 }
 
 /// A JSON validation error.
@@ -81,26 +81,26 @@ impl std::error::Error for JsonError {}
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberSpan {
     /// The name's first byte, after the opening quote.
-    pub name_start: u32,
+    pub(crate) name_start: u32,
     /// The name's closing quote.
-    pub name_end: u32,
+    pub(crate) name_end: u32,
     /// The value's first byte.
-    pub value_start: u32,
+    pub(crate) value_start: u32,
     /// The offset after the value's last byte.
-    pub value_end: u32,
+    pub(crate) value_end: u32,
     /// The value's type.
     pub kind: Kind,
     /// Whether the name holds escapes.
-    pub name_escaped: bool,
+    pub(crate) name_escaped: bool,
     /// Whether the value is a string that holds escapes.
-    pub value_escaped: bool,
+    pub(crate) value_escaped: bool,
 }
 
 /// Validates a complete JSON text.
 ///
 /// # Errors
 /// Returns the first error, except that invalid UTF-8 takes precedence over syntax errors.
-pub fn scan(text: &[u8]) -> Result<Document<'_>, JsonError> {
+pub(crate) fn scan(text: &[u8]) -> Result<Document<'_>, JsonError> {
     scan_members(text, |_| {})
 }
 

@@ -35,7 +35,7 @@ const MESSAGE_WORK: u32 = 1 << 10;
 
 /// A decoded message, control frame or error.
 #[derive(Debug)]
-pub enum Incoming<'a> {
+pub(crate) enum Incoming<'a> {
     /// A text message, valid UTF-8.
     Text(Payload<'a>),
     /// A ping, to be answered with a pong of the same payload.
@@ -62,7 +62,7 @@ pub enum Payload<'a> {
 impl Payload<'_> {
     /// Returns the bytes as a vector, copying them only if they are borrowed.
     #[must_use]
-    pub fn into_vec(self) -> Vec<u8> {
+    pub(crate) fn into_vec(self) -> Vec<u8> {
         match self {
             Self::Lent(bytes) => bytes.to_vec(),
             Self::Joined(bytes) => bytes,
@@ -92,7 +92,7 @@ impl DerefMut for Payload<'_> {
 
 /// The decoder for one WebSocket's input.
 #[derive(Debug)]
-pub struct MessageDecoder {
+pub(crate) struct MessageDecoder {
     /// The general size limit. `next_bytes_max` applies to the next message, and may be lower for the first.
     message_bytes_max: u32,
     next_bytes_max: u32,
@@ -189,7 +189,7 @@ impl MessageDecoder {
     /// Creates a decoder. A message above `message_bytes_max` bytes or `fragments_max` frames is an error with close
     /// code 1009. A first message above only `first_bytes_max` yields [`Incoming::TooLarge`].
     #[must_use]
-    pub fn new(message_bytes_max: usize, first_bytes_max: usize, fragments_max: usize) -> Self {
+    pub(crate) fn new(message_bytes_max: usize, first_bytes_max: usize, fragments_max: usize) -> Self {
         let bound = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
         Self {
             message_bytes_max: bound(message_bytes_max),
@@ -231,7 +231,7 @@ impl MessageDecoder {
     }
 
     /// Discards the incomplete message and all later ones. Control frames are still decoded.
-    pub fn start_discarding_messages(&mut self) {
+    pub(crate) fn start_discarding_messages(&mut self) {
         self.discards_messages = true;
         if let Some(partial) = &mut self.partial {
             partial.message = None;
@@ -243,7 +243,7 @@ impl MessageDecoder {
     ///
     /// Without a result, all input is consumed unless inflating has paused. Input after a close or an error is
     /// discarded.
-    pub fn decode<'a>(&mut self, input: &'a mut [u8]) -> (usize, Option<Incoming<'a>>) {
+    pub(crate) fn decode<'a>(&mut self, input: &'a mut [u8]) -> (usize, Option<Incoming<'a>>) {
         if self.ended {
             return (input.len(), None);
         }
@@ -282,19 +282,19 @@ impl MessageDecoder {
 
     /// Returns whether a header, frame or message is incomplete.
     #[must_use]
-    pub const fn is_open(&self) -> bool {
+    pub(crate) const fn is_open(&self) -> bool {
         self.partial.is_some()
     }
 
     /// Returns the size so far of the incomplete message, after inflating, and excluding framing and control frames.
     #[must_use]
-    pub fn message_bytes(&self) -> usize {
+    pub(crate) fn message_bytes(&self) -> usize {
         self.partial_message().map_or(0, ReassemblyBuffer::len)
     }
 
     /// Returns the memory held for an incomplete message and control frame, in bytes.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         self.partial.as_ref().map_or(0, |partial| {
             partial.control.capacity() + partial.message.as_ref().map_or(0, ReassemblyBuffer::allocated_bytes)
         })
