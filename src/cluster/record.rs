@@ -1,8 +1,19 @@
-//! The format of records in the stream. `docs/contributing/architecture.md` has an example.
+//! The format of records in the stream.
 //!
 //! The first line is `aep-cluster VERSION INSTANCE NUMBER FLOOR`, with optional [`RecordLink`]s. Each further line
 //! is an event, byte for byte, or `!` and a [`ClusterNote`] as JSON. A note may be followed by a tab and an attachment:
 //! a command, or a claim's roster members.
+//!
+//! ```text
+//! aep-cluster 1 5f0c9d2e71a4b836 42 41 977:5f0c9d2e71a4b836:39
+//! !{"unclaim":{"conn":[0,7,1],"session":"s1"}}
+//! {"aep":"0.1","id":"e9","type":"session.ended","session":"s1","seq":9,…}
+//! ```
+//!
+//! Readers drop repeats by the writer's random instance id and the record's serial number. The *floor*, here 41, says
+//! that the stream holds all of the writer's records below that number. Up to three *links* name the preceding records
+//! on the subject, each by its NATS sequence number, instance id and serial number. A link to a record that a relay has
+//! not read shows that NATS has lost data. A relay remembers links for at least the 25,000 most recently active subjects.
 
 use std::io::Write;
 use std::ops::Not;

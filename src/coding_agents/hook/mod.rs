@@ -14,6 +14,24 @@
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
 //! Locks are taken in this order: the session's sender, the session's state, the backlog's file. Only the first is held
 //! during a request, so a request that hangs neither keeps a hook from storing its event nor delays another session.
+//!
+//! # Design decisions
+//!
+//! - A hook stores its event before sending it. A hook can be ended at any moment, and the relay may hang.
+//! - A client holds a hook's question with an answer command. That shows that its grants and route could carry an
+//!   answer, and the relay needs no state for it.
+//! - A session's waiting hooks share one background process. Commands go to one connection. Passing it from hook to
+//!   hook would leave moments in which an answer fails.
+//! - The process that receives answers also receives `control.cancel`. A second claimant would make every command
+//!   `ambiguous`.
+//! - A hook's task has a key such as `prompt.task`. Lowering the capture level keeps unknown members, but removes a key
+//!   that is named like a child of a sensitive field. Released relays do so too, and other relays do not get the key.
+//! - With `--send-in-background`, the session's monitor sends the events. A process per hook leaves zombies in
+//!   containers. It is a flag because a killed container loses the unsent events.
+//! - Our commands record the hook commands that they replace. An agent keeps the commands that it has loaded, and a
+//!   hook cannot tell which settings file it came from (`effective_settings/mod.rs`).
+//! - The hook has its own masking rules. A mask must not hide what a command runs, and secret scanners do not know the
+//!   shell's syntax.
 
 pub(super) mod agent_differences;
 mod answer_listener;

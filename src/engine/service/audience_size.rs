@@ -1,5 +1,8 @@
 //! Classifies deliveries by how many consumers get the same event, so that a crowd does not delay other connections.
 //! This is rule 2 of `connections/flush/mod.rs`.
+//!
+//! A reply to a connection that already waits for a flush is written with its events. In the session transport, all
+//! sessions that get events in one iteration count as one audience.
 
 use super::Outbox;
 

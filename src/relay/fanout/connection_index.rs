@@ -2,6 +2,10 @@
 //!
 //! Each key ends with the subscription's serial number, so subscriptions that are otherwise equal are in order of
 //! creation.
+//!
+//! A WebSocket's replays run one at a time, and skip the events that its other subscriptions deliver. With the index, a
+//! page is checked only against the subscriptions whose filters match its events. Those checks count against the
+//! iteration's budget.
 
 use std::collections::BTreeMap;
 use std::ops::{Add, Sub};

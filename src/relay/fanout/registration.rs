@@ -8,6 +8,9 @@
 //! Invariant: a subscription always sends a request to its own core. It is therefore confirmed from the fan-out's
 //! queue, between two batches of live events.
 //!
+//! A WebSocket that has another subscription or has just published asks every owner, so that `subscribed` does not
+//! overtake events in flight.
+//!
 //! [`OwnerStatus`]: crate::relay::shared::owner_status::OwnerStatus
 
 use std::sync::Arc;

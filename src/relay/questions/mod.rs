@@ -7,6 +7,10 @@
 //! A principal may fill half of the bytes that the others leave. Beyond that, a new question replaces the principal's own
 //! questions, and never those of another. Those that have been unclaimed for longest go first, and then the oldest
 //! claimed ones.
+//!
+//! `history.db` lists the requests that may be open, so a starting relay reads only those and the events that can close
+//! them. A clustered relay can copy the tables from another relay. If a store removes a request for size, its question
+//! stays until the age limit would have ended it (`store_removals.rs`).
 
 pub(crate) mod closing_rules;
 mod dropped_questions;

@@ -2,6 +2,9 @@
 //!
 //! Every core that routes the event writes to the receipt. The core that serves the POST reads it after all of them
 //! have replied. Those replies order the accesses, so relaxed atomics suffice.
+//!
+//! If the event was both taken and refused, the intake sends it back to the full subscriptions, and responds when they
+//! have stored their dead letters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

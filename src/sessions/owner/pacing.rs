@@ -1,5 +1,8 @@
 //! Runs the grants of the sessions that wait to send large events (`session_table/pacing.rs`), and derives the
 //! backpressure that keeps more events from piling up behind them.
+//!
+//! Only the POSTs that would add to the held events get backpressure (`waiting_events.rs`). The wait does not count
+//! toward the expiry of untracked events (`session_table/wait_clock.rs`).
 
 use super::SessionOwner;
 use super::attempts::timer_budget::DELIVERIES_PER_ITERATION;

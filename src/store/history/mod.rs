@@ -6,6 +6,9 @@
 //!
 //! Invariant: outside a transaction, the parts agree with the file, unless `is_stale` is set. After a rollback, the
 //! state that mirrors the file is constructed again, as it is at startup.
+//!
+//! That state is the index and retention's `Thinning`, so new state that mirrors the file belongs in one of them. The
+//! index's `Bookkeeping`, the rest of `Retention` and all of `Erasure` survive a rollback.
 
 mod arrival_chunks;
 mod backup;

@@ -6,6 +6,9 @@
 //!
 //! Invariant: commit tickets ascend, and the store's reply covers all unanswered tickets up to its own. Entries are
 //! confirmed in the order in which they were added, and rolled back in reverse order.
+//!
+//! If a commit fails, the ledger forgets its fingerprints, and fails the duplicates that wait for a later commit. A dead
+//! letter also cancels its fingerprint.
 
 pub(crate) mod dedup;
 pub(super) mod read_queue;

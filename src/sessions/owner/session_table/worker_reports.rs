@@ -11,6 +11,8 @@
 //! Without the option, the cost of reports grows with the square of the fleet.
 //!
 //! Invariant: an event without a note is treated as on any other stream.
+//!
+//! On each core, these streams form separate groups, which a report never visits. Its author gets a separate copy.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
