@@ -13,6 +13,7 @@ mod resumes;
 mod scheduling;
 mod slow_consumers;
 mod transcript;
+mod unresponsive_peers;
 
 use std::time::Duration;
 
