@@ -155,7 +155,7 @@ impl Service for PingPongService {
         Flow::Continue
     }
 
-    fn serves_above_limit(&self, _head: &RequestHead<'_>) -> bool {
+    fn serves_excess_connection(&self, _head: &RequestHead<'_>) -> bool {
         false
     }
 

@@ -94,7 +94,7 @@ fn measure(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
 
 /// Creates the relay's database schema and opens a connection to it.
 fn open(directory: &Path) -> Result<Connection, Box<dyn Error>> {
-    drop(OpenStore::open(directory, 1)?);
+    drop(OpenStore::open(directory, 1, 0)?);
     let connection = Connection::open(directory.join("delivery.db"))?;
     connection.pragma_update(None, "synchronous", "FULL")?;
     Ok(connection)

@@ -64,7 +64,7 @@ pub(crate) struct RelayHandles {
     /// The process-wide controls.
     pub(crate) steering: Arc<dyn RelayControl>,
     /// Each core's query channel.
-    pub questions: Vec<Sender<AdminQuery>>,
+    pub queries: Vec<Sender<AdminQuery>>,
     /// Sends replies to the admin listener.
     pub(crate) poster: Poster<AllAdminMail>,
 }
@@ -80,8 +80,8 @@ impl RelayHandles {
     pub(super) fn query_core(&self, core: CoreId, subject: QuerySubject, conn: ConnId, number: u64) {
         let send = self.admin_message_sender();
         let reply = Box::new(move |answer| send(AdminMail::Report(conn, number, answer)));
-        if let Some(questions) = self.questions.get(usize::from(core.0)) {
-            let _gone = questions.send(AdminQuery { subject, reply });
+        if let Some(queries) = self.queries.get(usize::from(core.0)) {
+            let _gone = queries.send(AdminQuery { subject, reply });
             self.engine.wake_core(core);
         }
     }

@@ -302,7 +302,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         self.guard.as_ref().is_some_and(|guard| guard.is_over_rate(conn, now))
     }
 
-    fn serves_above_limit(&self, head: &RequestHead<'_>) -> bool {
+    fn serves_excess_connection(&self, head: &RequestHead<'_>) -> bool {
         // Monitoring must keep working at the connection limit.
         matches!(self.metric_label(head), Some(metrics::Endpoint::Health | metrics::Endpoint::Metrics))
             || self.route_may_use_publisher_reserve(head)

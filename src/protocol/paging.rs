@@ -16,7 +16,7 @@ use crate::engine::service::CoreId;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PageStep<C> {
     /// Request the page for this progress from this core.
-    Ask(CoreId, C),
+    Query(CoreId, C),
     /// A page is outstanding, or the write queue has not emptied.
     Wait,
     /// Every core has been read to the end.
@@ -82,13 +82,15 @@ impl<C> Paging<C> {
         self.cores.iter_mut().find(|(other, _)| *other == core)?.1.as_mut()
     }
 
-    /// Returns the next step. After [`PageStep::Ask`], the page counts as outstanding.
+    /// Returns the next step. After [`PageStep::Query`], the page counts as outstanding.
     pub(crate) fn next_step(&mut self) -> PageStep<C> {
         if self.awaits_drain {
             return PageStep::Wait;
         }
         match self.cores.front_mut() {
-            Some((core, progress)) => progress.take().map_or(PageStep::Wait, |progress| PageStep::Ask(*core, progress)),
+            Some((core, progress)) => {
+                progress.take().map_or(PageStep::Wait, |progress| PageStep::Query(*core, progress))
+            }
             None => PageStep::Over,
         }
     }
@@ -124,11 +126,11 @@ mod tests {
     #[test]
     fn all_pages_of_one_core_are_requested_before_those_of_the_next() {
         let mut paging = Paging::new([(ONE, 'a'), (TWO, 'x')]);
-        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'a'));
+        assert_eq!(paging.next_step(), PageStep::Query(ONE, 'a'));
         assert!(paging.on_page(Some('b')) && paging.on_queue_drained());
-        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'b'));
+        assert_eq!(paging.next_step(), PageStep::Query(ONE, 'b'));
         assert!(!paging.on_page(None), "a core should be live after its last page");
-        assert_eq!(paging.next_step(), PageStep::Ask(TWO, 'x'), "the next core should be asked at once");
+        assert_eq!(paging.next_step(), PageStep::Query(TWO, 'x'), "the next core should be asked at once");
         assert!(!paging.on_page(None));
         assert_eq!((paging.next_step(), paging.next_step()), (PageStep::Over, PageStep::Over));
     }
@@ -137,7 +139,7 @@ mod tests {
     fn next_page_waits_for_the_previous_page_and_an_empty_queue() {
         let mut paging = Paging::new([(ONE, 'a')]);
         assert!(!paging.on_queue_drained(), "the replay was not waiting for an empty queue");
-        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'a'));
+        assert_eq!(paging.next_step(), PageStep::Query(ONE, 'a'));
         assert_eq!(paging.next_step(), PageStep::Wait, "a page is still outstanding");
         assert!(!paging.on_queue_drained(), "the page has not been queued yet");
         assert!(paging.on_page(Some('b')));
@@ -147,7 +149,7 @@ mod tests {
             "the page is still in the write queue"
         );
         assert!(paging.on_queue_drained() && !paging.on_queue_drained());
-        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'b'));
+        assert_eq!(paging.next_step(), PageStep::Query(ONE, 'b'));
     }
 
     #[test]
@@ -155,15 +157,15 @@ mod tests {
         let mut paging = Paging::new([(ONE, 'a'), (TWO, 'x')]);
         *paging.progress_mut(TWO).unwrap() = 'y';
         *paging.progress_mut(ONE).unwrap() = 'b';
-        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'b'));
+        assert_eq!(paging.next_step(), PageStep::Query(ONE, 'b'));
         assert_eq!(paging.progress_mut(ONE), None);
         paging.on_page(Some('c'));
         assert_eq!(paging.progress_mut(ONE), Some(&mut 'c'));
         paging.on_queue_drained();
-        assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'c'));
+        assert_eq!(paging.next_step(), PageStep::Query(ONE, 'c'));
         paging.on_page(None);
         assert_eq!(paging.progress_mut(ONE), None);
-        assert_eq!(paging.next_step(), PageStep::Ask(TWO, 'y'));
+        assert_eq!(paging.next_step(), PageStep::Query(TWO, 'y'));
     }
 
     #[test]

@@ -112,7 +112,7 @@ pub(super) fn start_admin_listener(
         address: address.clone(),
         capture: admin.capture,
         engine: steering.shutdown.engine.clone(),
-        questions: steering.shutdown.admin_queries.clone(),
+        queries: steering.shutdown.admin_queries.clone(),
         steering: Arc::new(steering),
         poster: bound.poster(),
     });

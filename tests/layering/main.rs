@@ -263,7 +263,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
     ),
 ];
 
-/// The modules that use no crate except `std`.
+/// The modules that use no crate except `std` and the text decoder.
 const STD_ONLY: &[&str] = &["base", "limits"];
 
 #[test]
@@ -426,7 +426,8 @@ fn external_crate_violations(source: &Source) -> Vec<String> {
         let line = line.trim_start().trim_start_matches("pub ");
         line.strip_prefix("use ")?.split([':', ';', ' ']).next()
     });
-    let foreign = used.filter(|root| !["std", "core", "alloc", "crate", "super", "source"].contains(root));
+    let foreign =
+        used.filter(|root| !["std", "core", "alloc", "encoding_rs", "crate", "super", "source"].contains(root));
     foreign.map(|root| format!("{}: uses `{root}`", source.path)).collect()
 }
 

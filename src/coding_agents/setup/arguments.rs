@@ -14,7 +14,7 @@ pub(super) fn parse_config(arguments: &[String]) -> Result<Config, String> {
 }
 
 pub(super) fn parse_command(arguments: &[String]) -> Result<Command, String> {
-    Ok(parse_config(arguments)?.subcommand().ok_or("the arguments name no command")?)
+    Ok(parse_config(arguments)?.command.ok_or("the arguments name no command")?)
 }
 
 /// Refuses the user's `flags` in `option` if they include one of [`OWN_FLAGS`].

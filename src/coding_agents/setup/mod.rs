@@ -253,7 +253,7 @@ fn confirm_plan_with_user(command: &SetupCommand, plan: &SetupPlan) -> SetupResu
     }
     print_lines(if command.is_dry_run { "setup would:" } else { "setup will:" })?;
     plan.description_lines().iter().try_for_each(|line| print_lines(&format!("  {line}")))?;
-    if command.is_dry_run || command.skips_question || !io::stdin().is_terminal() {
+    if command.is_dry_run || command.skips_confirmation || !io::stdin().is_terminal() {
         return Ok(!command.is_dry_run);
     }
     write!(io::stdout(), "Continue? [Y/n] ")?;

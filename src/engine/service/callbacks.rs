@@ -31,7 +31,7 @@ pub trait Service {
     /// Returns whether to serve this request even at the connection limit, as for health checks. The service must
     /// respond to such a request immediately, or call [`Outbox::admit_above_limit`]. Other requests above the limit
     /// fail with [`HttpError::Busy`].
-    fn serves_above_limit(&self, head: &RequestHead<'_>) -> bool;
+    fn serves_excess_connection(&self, head: &RequestHead<'_>) -> bool;
 
     /// Returns whether a WebSocket's client is above its rate limit. While memory for input is short, the engine leaves
     /// such a client's large messages unread, and continues to read those of other clients.

@@ -381,7 +381,7 @@ impl Service for DemoService {
         }
     }
 
-    fn serves_above_limit(&self, head: &RequestHead<'_>) -> bool {
+    fn serves_excess_connection(&self, head: &RequestHead<'_>) -> bool {
         head.target == "/watched"
     }
 

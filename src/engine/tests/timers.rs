@@ -58,7 +58,7 @@ impl Service for SameDeadline {
         text_response(400, b"".as_slice())
     }
 
-    fn serves_above_limit(&self, _: &RequestHead<'_>) -> bool {
+    fn serves_excess_connection(&self, _: &RequestHead<'_>) -> bool {
         false
     }
 

@@ -416,12 +416,6 @@ impl Config {
         })
     }
 
-    /// Returns a copy of the subcommand.
-    #[cfg(feature = "client")]
-    pub(crate) fn subcommand(&self) -> Option<Command> {
-        self.command.clone()
-    }
-
     /// Returns every setting with its value and source: those with flags in help order, then the secrets.
     #[must_use]
     pub(crate) fn settings(&self) -> &[ListedSetting] {

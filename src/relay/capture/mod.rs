@@ -15,6 +15,8 @@ mod sensitive_fields;
 
 pub(crate) use level_lowering::Lowering;
 #[cfg(test)]
+#[cfg(test)]
+pub(super) use sensitive_fields::FieldRewrite;
 pub(super) use sensitive_fields::TYPES;
 pub(crate) use sensitive_fields::sensitive_fields;
 

@@ -99,7 +99,7 @@ impl ReplayDelivery {
             }
 
             match replay.paging.next_step() {
-                PageStep::Ask(owner, progress) => {
+                PageStep::Query(owner, progress) => {
                     consumers.subscriptions_mut().update(sub, |own| own.set_replay_priority(ReplayPriority::Running));
                     let Some(class) = consumers.delivery_classes().class(class) else { return };
                     return request_page(

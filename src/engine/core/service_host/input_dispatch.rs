@@ -156,7 +156,7 @@ impl<S: Service> ServiceHost<S> {
             self.reject_with_response(id, HttpError::Draining, response);
             return None;
         }
-        if is_excess && !self.service().serves_above_limit(head) {
+        if is_excess && !self.service().serves_excess_connection(head) {
             self.context_mut().resources.metrics.refused.increment();
             let response = self.service().temporary_refusal(HttpError::Busy, head);
             self.reject_with_response(id, HttpError::Busy, response);

@@ -28,7 +28,7 @@ pub(crate) struct SetupCommand {
     pub(crate) stops_notifying: bool,
     pub(crate) removes: bool,
     pub(crate) is_dry_run: bool,
-    pub(crate) skips_question: bool,
+    pub(crate) skips_confirmation: bool,
 }
 
 resolved_from!(SetupCommand, SetupArguments);
@@ -108,7 +108,7 @@ impl SetupArguments {
             stops_notifying: self.no_notify,
             removes: self.remove,
             is_dry_run: self.dry_run,
-            skips_question: self.yes,
+            skips_confirmation: self.yes,
         }
     }
 }
