@@ -357,7 +357,7 @@ impl Sockets {
 
     /// Returns whether there are no connections.
     #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.stages.is_empty() && self.members.is_empty()
     }
 }

@@ -163,7 +163,7 @@ impl Announcer {
     /// Returns whether no event is queued.
     #[cfg(test)]
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queued.is_empty()
     }
 

@@ -437,7 +437,7 @@ impl Streams {
 
     /// Returns whether no stream or related state remains.
     #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.streams.is_empty() && self.by_session.is_empty() && self.unflushed.is_empty() && self.attaching == 0
     }
 

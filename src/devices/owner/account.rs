@@ -111,7 +111,7 @@ impl RouteCores {
 
     /// Returns whether there are no connections.
     #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }

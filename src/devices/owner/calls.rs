@@ -124,7 +124,7 @@ impl Calls {
 
     /// Returns whether there are no calls.
     #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         debug_assert_eq!(self.by_key.len(), self.by_phone.len(), "the two call indexes differ in size");
         self.by_key.is_empty()
     }

@@ -118,7 +118,7 @@ impl LeaseTable {
 
     /// Returns whether there are no leases, not even expired ones.
     #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }

@@ -129,7 +129,7 @@ impl UnsavedChanges {
 
     /// Returns whether all changes are saved.
     #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.kept.is_empty()
     }
 }

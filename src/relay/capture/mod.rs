@@ -14,11 +14,9 @@ mod payload_rules;
 mod sensitive_fields;
 
 pub(crate) use level_lowering::Lowering;
-#[cfg(test)]
-#[cfg(test)]
-pub(super) use sensitive_fields::FieldRewrite;
-pub(super) use sensitive_fields::TYPES;
 pub(crate) use sensitive_fields::sensitive_fields;
+#[cfg(test)]
+pub(super) use sensitive_fields::{FieldRewrite, TYPES};
 
 use super::event::{Capture, Event};
 use crate::wire::json;
