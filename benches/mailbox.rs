@@ -5,7 +5,7 @@
 //! - `asleep`: both cores are idle, so the receiver is blocked in its poll. A hop includes sending a batch, waking the
 //!   receiver's thread and one event-loop iteration.
 //! - `awake`: both cores always report more work and never sleep, so a hop needs no wakeup.
-//! - `awake, 64 letters`: like `awake`, with 64 messages per batch. `thrpt` shows messages per second.
+//! - `awake, 64 messages`: like `awake`, with 64 messages per batch. `thrpt` shows messages per second.
 //! - `own`: a core sends to itself and receives in the same iteration. This baseline costs only the batch and channel.
 //! - `ingest`: like `asleep`, but uses the ingest lane instead of the fan-out lane.
 //!
@@ -104,7 +104,7 @@ impl Service for PingPongService {
         false
     }
 
-    /// Handles `GET /HOPS/LETTERS/MODE`, which runs one measurement. The response is its duration in nanoseconds.
+    /// Handles `GET /HOPS/MESSAGES/MODE`, which runs one measurement. The response is its duration in nanoseconds.
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
         let numbers: Vec<u64> = head.target.split('/').skip(1).map(|number| number.parse().unwrap()).collect();
         let &[hops, messages, mode] = numbers.as_slice() else {
@@ -232,7 +232,7 @@ fn bench_mailbox_hop(criterion: &mut Criterion) {
     for (name, messages, mode) in [
         ("asleep", 1, Mode::Asleep),
         ("awake", 1, Mode::Awake),
-        ("awake, 64 letters", MESSAGES_MANY, Mode::Awake),
+        ("awake, 64 messages", MESSAGES_MANY, Mode::Awake),
         ("own", 1, Mode::Own),
         ("ingest", 1, Mode::Ingest),
     ] {

@@ -93,7 +93,7 @@ impl<R: BufRead> Read for DecodingReader<R> {
 
 fn invalid_text_error() -> io::Error {
     let reason = "the text is not valid UTF-8, or UTF-16 with a byte order mark, or it has a NUL character";
-    io::Error::new(ErrorKind::InvalidData, format!("{reason}; save the file as UTF-8"))
+    io::Error::new(ErrorKind::InvalidData, format!("{reason}; save the file as UTF-8 without NUL"))
 }
 
 #[cfg(test)]

@@ -13,7 +13,8 @@
 //! Readers drop repeats by the writer's random instance id and the record's serial number. The *floor*, here 41, says
 //! that the stream holds all of the writer's records below that number. Up to three *links* name the preceding records
 //! on the subject, each by its NATS sequence number, instance id and serial number. A link to a record that a relay has
-//! not read shows that NATS has lost data. A relay remembers links for at least the 25,000 most recently active subjects.
+//! not read shows that NATS has lost data. A relay remembers links for at least the 25,000 most recently active
+//! subjects.
 
 use std::io::Write;
 use std::ops::Not;

@@ -73,6 +73,7 @@ fn build_payload(args: &SendCommand) -> Result<Option<String>, String> {
             check_optional_member_type(given, "reason", Kind::String)?;
             let Some(scope) = given.member("scope") else {
                 let scope = if args.run.is_some() { "run" } else { "session" };
+                // Inserting the member keeps the bytes of the user's other members, such as large numbers.
                 let separator = if given.members().next().is_some() { "," } else { "" };
                 return Ok(Some(format!(r#"{{"scope":"{scope}"{separator}{}"#, &given.text[1..])));
             };

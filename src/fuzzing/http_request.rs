@@ -55,8 +55,8 @@ fn decode_in_pieces(input: &[u8], lengths: &[usize]) -> Vec<DecodedItem> {
                     assert!(piece.len() < HEAD_LIMITS.head_bytes_max, "a head that never ends");
                     true
                 }
-                Decoded::Invalid(fault) => {
-                    seen.push(DecodedItem::HeadError(fault));
+                Decoded::Invalid(error) => {
+                    seen.push(DecodedItem::HeadError(error));
                     reading = ReadState::Over;
                     false
                 }
@@ -72,8 +72,8 @@ fn decode_in_pieces(input: &[u8], lengths: &[usize]) -> Vec<DecodedItem> {
                     }
                     !progress.done
                 }
-                Err(fault) => {
-                    seen.push(DecodedItem::BodyError(fault));
+                Err(error) => {
+                    seen.push(DecodedItem::BodyError(error));
                     reading = ReadState::Over;
                     false
                 }

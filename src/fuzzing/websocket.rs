@@ -18,15 +18,15 @@ enum DecodedItem {
     Ping(Vec<u8>),
     Pong,
     Close(Option<u16>),
-    Fault(u16),
+    Invalid(u16),
 }
 
 /// Runs the checks of the `websocket` fuzz target.
 pub fn fuzz_websocket(input: &[u8]) {
-    let Some((&cut, sent)) = input.split_first() else { return };
+    let Some((&chunk_bytes, sent)) = input.split_first() else { return };
     let whole = decode(std::iter::once(sent));
     assert_eq!(decode(sent.chunks(1)), whole);
-    assert_eq!(decode(sent.chunks(usize::from(cut).max(1))), whole);
+    assert_eq!(decode(sent.chunks(usize::from(chunk_bytes).max(1))), whole);
 }
 
 fn decode<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Vec<DecodedItem> {
@@ -59,6 +59,6 @@ fn to_decoded_item(incoming: Incoming<'_>) -> DecodedItem {
         }
         Incoming::Pong => DecodedItem::Pong,
         Incoming::Close(code) => DecodedItem::Close(code.map(|code| code.value())),
-        Incoming::Fault(fault) => DecodedItem::Fault(fault.code.value()),
+        Incoming::Invalid(error) => DecodedItem::Invalid(error.code.value()),
     }
 }

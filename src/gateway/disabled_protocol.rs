@@ -1,4 +1,5 @@
-//! Fills the admin listener's unused protocol slots. The placeholder has no paths, and so gets no connections or messages.
+//! Fills the admin listener's unused protocol slots. The placeholder has no paths, and so gets no connections or
+//! messages.
 
 use std::convert::Infallible;
 use std::sync::Arc;

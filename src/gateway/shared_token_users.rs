@@ -40,7 +40,7 @@ impl SharedTokenUsers {
 
     /// Records a request that was admitted without a scoped token, if its route depends on the shared token.
     ///
-    /// The subscription behind the admin listener's `/tail` is left out, because it ends with its viewer's token.
+    /// The subscription behind the admin listener's `/tail` is left out, because it ends with its client's token.
     pub(super) fn record_request(&mut self, conn: ConnId, head: &RequestHead<'_>, auth: Auth) {
         let is_tail = head.method == "GET" && is_own_process(head.field(OWN_PROCESS_HEADER));
         if matches!(auth, Auth::Token | Auth::TokenOrForbidden) && !is_tail {

@@ -436,7 +436,8 @@ impl Limits {
         if self.sessions { cores.saturating_mul(self.body_bytes_max).saturating_mul(2) } else { 1 }
     }
 
-    /// Returns [`CONNECTION_SUBSCRIPTION_BYTES_MAX`], raised to one message so that any accepted message can be a subscription.
+    /// Returns [`CONNECTION_SUBSCRIPTION_BYTES_MAX`], raised to one message so that any accepted message can be a
+    /// subscription.
     #[must_use]
     pub(crate) fn connection_subscription_bytes_max(&self) -> usize {
         self.body_bytes_max.max(CONNECTION_SUBSCRIPTION_BYTES_MAX)

@@ -182,8 +182,8 @@ impl Watchdog {
         Self { seen: vec![(0, 0); cores] }
     }
 
-    /// Checks every core, and returns those that have just become stuck. `iterations_of` must wake a core and return its
-    /// iteration count, or `None` if it has exited.
+    /// Checks every core, and returns those that have just become stuck. `iterations_of` must wake a core and return
+    /// its iteration count, or `None` if it has exited.
     pub(crate) fn check_cores(
         &mut self,
         health: &RelayHealth,

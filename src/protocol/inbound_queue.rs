@@ -5,9 +5,9 @@
 //! The protocol reports the queued bytes with [`Outbox::report_unprocessed`](crate::engine::service::Outbox::report_unprocessed), and
 //! the resulting backpressure bounds the queue.
 //!
-//! The budget is reset at the end of [`Service::on_iteration`](crate::engine::service::Service::on_iteration), so it also covers
-//! the messages that arrive before the next call. An item of [`IterationLimits::large_bytes`] or more takes milliseconds
-//! in each stage: parsing, buffering and delivery. Such an item uses up the budget in any stage
+//! The budget is reset at the end of [`Service::on_iteration`](crate::engine::service::Service::on_iteration), so it
+//! also covers the messages that arrive before the next call. An item of [`IterationLimits::large_bytes`] or more takes
+//! milliseconds in each stage: parsing, buffering and delivery. Such an item uses up the budget in any stage
 //! ([`InboundQueue::record_processed_bytes`]), and a message of that size starts only on a full budget.
 //!
 //! Invariants: messages leave in arrival order. An item is finished in the iteration in which it starts.

@@ -84,8 +84,8 @@
 //! - To send the same bytes to many connections, store them once with [`Outbox::write_run`] and queue the returned
 //!   reference for each connection. A reference to stored bytes is valid only during the current event loop iteration;
 //!   queueing it later returns [`Pushed::Stale`]. `engine/tests/service_mistakes::output_bytes_kept_from_an_earlier_iteration_are_rejected_as_stale`.
-//! - A core has several output buffers ([`OutputBuffer`]), and a write queue merges references to adjacent bytes into one
-//!   entry. Use a separate output buffer for each group of consumers, so that one group's events are stored next to
+//! - A core has several output buffers ([`OutputBuffer`]), and a write queue merges references to adjacent bytes into
+//!   one entry. Use a separate output buffer for each group of consumers, so that one group's events are stored next to
 //!   each other.
 //! - A protocol attaches a number (*mark*) to the data that it queues, so that it can later find out which data is
 //!   still unsent. A write queue merges two entries only if their marks are equal, or differ by the length of the
@@ -145,15 +145,16 @@
 //!
 //! These rules apply:
 //!
-//! - After any callback except [`Service::on_goodbye`], the engine calls `on_iteration` before it sleeps. For callbacks that
-//!   come after the socket writes (steps 6 and 7), `on_iteration` is called only in the next iteration. A callback that
-//!   comes after the socket writes must queue its output itself, because references to stored bytes expire at the end
-//!   of the iteration. `engine/tests/service_mistakes::core_runs_another_iteration_without_sleeping_after_a_backlog_overflow`.
-//! - Never block, and limit the work done in each callback. If work remains, return [`Work::Left`] from `on_iteration`, and
-//!   the engine calls `on_iteration` again without sleeping. The metric `aep_relay_turn_seconds` reveals slow callbacks.
+//! - After any callback except [`Service::on_goodbye`], the engine calls `on_iteration` before it sleeps. For callbacks
+//!   that come after the socket writes (steps 6 and 7), `on_iteration` is called only in the next iteration. A callback
+//!   that comes after the socket writes must queue its output itself, because references to stored bytes expire at the
+//!   end of the iteration. `engine/tests/service_mistakes::core_runs_another_iteration_without_sleeping_after_a_backlog_overflow`.
+//! - Never block, and limit the work done in each callback. If work remains, return [`Work::Left`] from `on_iteration`,
+//!   and the engine calls `on_iteration` again without sleeping. The metric `aep_relay_turn_seconds` reveals slow
+//!   callbacks.
 //! - Do not poll while waiting for backpressure to end: return [`Work::Idle`], and check [`Outbox::admits`] or
-//!   [`Post::ingest_capacity`] again in the next `on_iteration`. After a check has reported backpressure, the engine wakes the
-//!   core when the backpressure may have eased.
+//!   [`Post::ingest_capacity`] again in the next `on_iteration`. After a check has reported backpressure, the engine
+//!   wakes the core when the backpressure may have eased.
 //!   `engine/tests/backpressure::publisher_paused_by_a_stalled_consumer_resumes_without_polling`.
 //! - For a timer that does not belong to a connection, return the timer's deadline from [`Service::next_deadline`]. The
 //!   engine calls `on_iteration` at a protocol's deadline, never early and at most one timer tick late.
@@ -172,15 +173,15 @@
 //! - The *fan-out* queue carries events from the core that owns a session to the cores that serve its consumers.
 //!   Sending events to another core never blocks, so two cores cannot deadlock.
 //! - To keep the queues between cores bounded, accept a published event only if both [`Outbox::admits`] and
-//!   [`Post::ingest_capacity`] allow it. `admits` reports backpressure when consumers are slow, or when other cores have
-//!   many events left to deliver. There are three levels of backpressure: all publishers may continue
+//!   [`Post::ingest_capacity`] allow it. `admits` reports backpressure when consumers are slow, or when other cores
+//!   have many events left to deliver. There are three levels of backpressure: all publishers may continue
 //!   ([`Admits::Everything`]), only low-volume publishers may continue ([`Admits::Little`]), or all must wait
 //!   ([`Admits::Nothing`]). `group_backpressure::light_publishers_are_paused_later_than_heavy_ones`.
 //! - Report the size of accepted events once, with [`Outbox::admitted`], when you send them to the core that owns their
 //!   session. The engine uses the reported sizes to limit the publishing rate while consumers are behind.
 //! - A protocol cannot refuse a message from another core. If a protocol queues messages to process later, it must
-//!   report their size with [`Outbox::report_unprocessed`], even for work that came from its own core. The engine applies
-//!   backpressure when a protocol reports too many unprocessed messages.
+//!   report their size with [`Outbox::report_unprocessed`], even for work that came from its own core. The engine
+//!   applies backpressure when a protocol reports too many unprocessed messages.
 //!   `mailbox::lane_depth_counts_unprocessed_messages`.
 //! - [`Post::mail_ingest_reserved`] and [`Post::mail_fanout_reserved`] send a message even if the queue is full. Bypass
 //!   the queue limit only for a bounded number of messages: replies, or one request per connection. Send the reply to a
@@ -195,8 +196,8 @@
 //!   overtake messages that are still queued. Use either direct calls or one queue for all messages that must stay in
 //!   order. `mailbox::messages_and_end_marker_arrive_in_order`.
 //! - Background threads, such as the database thread, send messages to the cores through a [`Poster`]. A background
-//!   thread's messages have the sender [`CoreId::OUTSIDE`], and the same ordering and size limits as messages between
-//!   cores. Messages sent before the cores have started are queued. Start background threads with [`spawn`], so that a
+//!   thread's messages have the sender [`CoreId::OUTSIDE`], and use the fan-out queue, so sending never
+//!   waits. Messages sent before the cores have started are queued. Start background threads with [`spawn`], so that a
 //!   panic in one of them ends the process.
 //!   `engine/tests/mail_from_other_threads::mail_from_another_thread_arrives_in_order`.
 //! - A graceful shutdown does not wait for background threads, and messages that are still queued when a core exits are
@@ -418,8 +419,8 @@ pub(crate) trait Protocol {
     /// Adds a connection's details to its admin API entry: a short summary, or everything if `in_full` is set.
     fn describe(&self, _conn: ConnId, _members: &mut ObjectWriter, _in_full: bool) {}
 
-    /// Returns [`Protocol::identity`] without the descriptions that the relay composes, which must not select a connection
-    /// for `POST /disconnect`.
+    /// Returns [`Protocol::identity`] without the descriptions that the relay composes, which must not select a
+    /// connection for `POST /disconnect`.
     fn declared_identity(&self, conn: ConnId) -> ClientIdentity {
         self.identity(conn)
     }

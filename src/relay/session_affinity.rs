@@ -6,7 +6,7 @@
 //! A connection that uses one session moves to that session's owner, but the engine limits the moves per session. Any
 //! other consumer joins those with the same filter (`class_placement.rs`), a WebSocket only if its role is `consumer`.
 //!
-//! A connection moves before its input is handled, and only while no other core knows of it:
+//! A connection moves at most once, before its input is handled, and only while no other core knows of it:
 //!
 //! | Client | Moves before |
 //! |---|---|

@@ -375,21 +375,21 @@ impl Protocol for Sessions {
                     Verdict::Later
                 }
             }),
-            SessionRoute::List(of) => ListRequest::read(of, request.target).and_then(|ask| {
-                let ask = ListRequest { tenant: tenant.map(str::to_owned).or(ask.tenant), ..ask };
+            SessionRoute::List(of) => ListRequest::read(of, request.target).and_then(|query| {
+                let query = ListRequest { tenant: tenant.map(str::to_owned).or(query.tenant), ..query };
                 if of == AdminList::DeadLetters
                     && let Some(session) = endpoints::parse_name_parameter(request.target, "session_id")?
                 {
-                    self.admin.list_session_dead_letters(conn, &session, ask);
+                    self.admin.list_session_dead_letters(conn, &session, query);
                     return Ok(Verdict::Later);
                 }
 
                 match (of, tenant) {
                     (AdminList::DeadLetters, Some(tenant)) => {
-                        self.admin.count_tenant_dead_letters(conn, tenant, Some(ask))
+                        self.admin.count_tenant_dead_letters(conn, tenant, Some(query))
                     }
-                    (AdminList::DeadLetters, None) => self.admin.list_dead_letters(conn, ask),
-                    (AdminList::Pending | AdminList::Subscriptions, _) => self.admin.list(conn, ask),
+                    (AdminList::DeadLetters, None) => self.admin.list_dead_letters(conn, query),
+                    (AdminList::Pending | AdminList::Subscriptions, _) => self.admin.list(conn, query),
                 }
                 Ok(Verdict::Later)
             }),

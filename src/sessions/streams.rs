@@ -221,7 +221,8 @@ impl Streams {
         }
     }
 
-    /// Frames live text for a session's live streams, except those that skip it if it `is_report`. Returns their number.
+    /// Frames live text for a session's live streams, except those that skip it if it `is_report`. Returns their
+    /// number.
     pub(crate) fn frame_sse_text_for_live_streams(
         &mut self,
         out: &mut dyn Outbox,

@@ -72,7 +72,8 @@ pub struct OpenStore {
 
 impl OpenStore {
     /// Opens the store in `directory`, and creates both if they are missing. Each session continues at the returned
-    /// `sequence_reserved`; the stored value is raised by `sequence_block`. About `recent_max` recent events are loaded.
+    /// `sequence_reserved`; the stored value is raised by `sequence_block`. About `recent_max` recent events are
+    /// loaded.
     ///
     /// # Errors
     /// The directory is locked or unusable, or the database is damaged, too new, inaccessible or copied to PostgreSQL.

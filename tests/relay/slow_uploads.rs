@@ -49,7 +49,7 @@ fn fill_receive_budget(relay: &Relay) -> Vec<Http> {
     crowd
 }
 
-/// Waits until the `bytes_in` metric is at least `before + bytes`.
+/// Waits until the `network_receive_bytes` metric is at least `before + bytes`.
 fn wait_until_relay_has_read(relay: &Relay, before: u64, bytes: usize) {
     wait_until("the relay has read that", || relay.metric_sum("network_receive_bytes", "") >= before + bytes as u64);
 }

@@ -13,7 +13,7 @@ use crate::support::{Options, wait_until};
 const SESSIONS: usize = 48;
 const EVENT_BYTES: usize = 600_000;
 
-/// Leaves the write queues and the logs capacity for only a part of one event's copies.
+/// Lets the write queues and the logs hold only a part of one event's copies.
 pub fn limit_memory(options: &mut Options) {
     options.env("AEP_MAX_BODY", "2MiB").env("AEP_SESSION_BYTES", "16MiB");
     options.env("AEP_DELIVERY_BYTES", "3MiB").env("AEP_BACKLOG_BYTES", "8MiB");

@@ -3,8 +3,8 @@
 //! The URL is a secret, and a response or a transport error may quote it. Errors therefore have fixed wording.
 //!
 //! `USER:PASSWORD@` in the URL becomes basic authentication. Only the destination is reached through `--proxy`, and the
-//! log has the status of a proxy's refusal. Without `Retry-After`, a retry follows after [`RETRY_MIN`] plus the delay of
-//! [`Backoff`].
+//! log has the status of a proxy's refusal. Without `Retry-After`, a retry follows after [`RETRY_MIN`] plus the delay
+//! of [`Backoff`].
 
 use std::fs::File;
 use std::time::{Duration, Instant, SystemTime};

@@ -34,7 +34,8 @@ use remembered_position::RememberedPosition;
 /// How long a failing request is retried, from its first failure.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
-/// A larger batch is halved if its connection fails, because some servers cut off an upload that is too large.
+/// A larger batch is halved if its connection fails, because some servers close the connection if an upload is too
+/// large.
 const RETRIED_BATCH_BYTES_MAX: usize = 64 << 10;
 
 const LINES: &str = "application/x-ndjson";

@@ -200,7 +200,7 @@ impl Compressors {
 
     /// Removes a connection from its stream, if it has one. Call this after its queue has been truncated.
     pub(super) fn leave_shared_stream(&mut self, state: &mut CompressionState) {
-        // A disconnect keeps only a message that is partly sent.
+        // A truncation keeps only a message that is partly sent.
         if state.message_left == 0 {
             state.long_frame = None;
         }
@@ -318,7 +318,7 @@ impl Compressors {
     }
 
     /// Appends the next part of a long WebSocket message, of which `left` bytes remain at the start of `queued`.
-    /// Returns how many of those it replaces. The queue keeps some until the last part, so that a disconnect finishes
+    /// Returns how many of those it replaces. The queue keeps some until the last part, so that a truncation finishes
     /// the frame.
     fn append_long_message_part(
         &mut self,

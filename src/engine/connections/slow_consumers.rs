@@ -18,7 +18,7 @@ use crate::engine::service::{
 const CLOSED_KEPT: usize = 256;
 
 impl DisconnectRecord {
-    /// Captures a connection's self. The identity that its client has declared is added later in the iteration.
+    /// Captures a connection's state. The identity that its client has declared is added later in the iteration.
     pub(super) fn capture(id: ConnId, conn: &Connection, client: ClientReport, ending: Ending, clock: &Clock) -> Self {
         let since = |then: Now| Duration::from_millis(clock.now().0.saturating_sub(then.0));
         Self {

@@ -3,8 +3,8 @@
 //! A connection is counted before its core is chosen, so the limit is exact.
 //!
 //! An *excess* connection is one beyond the connection limit or the file descriptor limit. It has a short time to send
-//! one request. Requests that [`Service::serves_excess_connection`] allows are served, so that a full relay can still be
-//! monitored. Other requests, and excess connections that send none, are rejected. If there are too many excess
+//! one request. Requests that [`Service::serves_excess_connection`] allows are served, so that a full relay can still
+//! be monitored. Other requests, and excess connections that send none, are rejected. If there are too many excess
 //! connections, the oldest gets its response and is closed. The service can also admit an excess connection from a
 //! reserve, and it then counts as a connection.
 

@@ -1,7 +1,7 @@
 //! Delivery blocks: the shared memory that a core's write queues refer to.
 //!
-//! Each [`OutputBuffer`] appends to its own open block, so that its runs are contiguous. Bytes for a single connection use one
-//! further buffer. Write queues hold reference-counted [`BlockSlice`]s and must release each one. `lending.rs`
+//! Each [`OutputBuffer`] appends to its own open block, so that its runs are contiguous. Bytes for a single connection
+//! use one further buffer. Write queues hold reference-counted [`BlockSlice`]s and must release each one. `lending.rs`
 //! lets sockets refer to a block's bytes too.
 //!
 //! Invariants:
@@ -207,7 +207,8 @@ impl DeliveryBlocks {
         run
     }
 
-    /// Returns the buffer's open block, or a new one if `len` bytes do not fit. An oversized run gets a dedicated block.
+    /// Returns the buffer's open block, or a new one if `len` bytes do not fit. An oversized run gets a dedicated
+    /// block.
     fn block_with_capacity(&mut self, buffer: usize, len: usize) -> u32 {
         if len > BLOCK_BYTES {
             return self.add_block(Vec::with_capacity(len), buffer, false);

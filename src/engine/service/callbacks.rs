@@ -57,8 +57,8 @@ pub trait Service {
     fn on_drained(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
     /// Reports that the total of all backlogs (queued bytes in private buffers) exceeds its limit, and that this
-    /// connection has the largest one. The service should disconnect the client with [`Outbox::disconnect`]. Otherwise the
-    /// engine disconnects the client without a closing message.
+    /// connection has the largest one. The service should disconnect the client with [`Outbox::disconnect`]. Otherwise
+    /// the engine disconnects the client without a closing message.
     fn on_overflow(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
     /// Reports that the connection's timer, set with [`Outbox::arm`], has fired. The timer does not repeat.
@@ -74,8 +74,8 @@ pub trait Service {
     fn on_iteration(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
 
     /// Returns the time of the service's next timer that does not belong to a connection. The engine asks before it
-    /// sleeps, and calls `on_iteration` at that time: never early, and at most one timer tick late. Returning a time in the
-    /// past keeps the core from sleeping.
+    /// sleeps, and calls `on_iteration` at that time: never early, and at most one timer tick late. Returning a time in
+    /// the past keeps the core from sleeping.
     fn next_deadline(&self) -> Option<Deadline>;
 
     /// Applies reloaded settings to new requests. Returns the engine's new limits, if they changed. Only reloadable

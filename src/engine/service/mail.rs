@@ -19,8 +19,9 @@ pub trait Post<M> {
     fn outbox(&mut self) -> &mut dyn Outbox;
     /// Returns the outbox, for queries.
     fn out(&self) -> &dyn Outbox;
-    /// Sends client input to a core's ingest queue. First check [`Post::ingest_capacity`] in the same event loop iteration,
-    /// and stop reading from the client if the queue is full. Must not be called after shutdown has closed the queue.
+    /// Sends client input to a core's ingest queue. First check [`Post::ingest_capacity`] in the same event loop
+    /// iteration, and stop reading from the client if the queue is full. Must not be called after shutdown has closed
+    /// the queue.
     fn mail_ingest(&mut self, to: CoreId, mail: M);
     /// Sends events for consumers to a core's fan-out queue, without blocking. Must not be called after shutdown has
     /// closed the queue.

@@ -14,8 +14,8 @@
 //! 5. On each core, `broadcast_to_consumers` queues the event, and disconnects any consumer whose write queue is full.
 //!    The engine then writes to the sockets.
 //!
-//! `POST /publish/paced` adds backpressure, as a real service must: its event waits until `on_iteration`, which runs once
-//! per event loop iteration, finds capacity for it. Backpressure applies separately to each [`Group`].
+//! `POST /publish/paced` adds backpressure, as a real service must: its event waits until `on_iteration`, which runs
+//! once per event loop iteration, finds capacity for it. Backpressure applies separately to each [`Group`].
 //!
 //! In a graceful shutdown, the engine waits for `is_quiescent`, and then lets `on_goodbye` notify the consumers.
 //!
@@ -210,7 +210,8 @@ impl DemoService {
     }
 
     /// Queues an event for this core's consumers. It is encoded once per framing, into a [`Run`] of bytes that their
-    /// write queues share. Each framing has its own [`OutputBuffer`], so that consecutive events are contiguous in memory.
+    /// write queues share. Each framing has its own [`OutputBuffer`], so that consecutive events are contiguous in
+    /// memory.
     fn broadcast_to_consumers(&mut self, out: Out<'_>, event: &[u8]) {
         let message = [b"data: ", event, b"\n\n"].concat();
         let mut run = |buffer, encode: &dyn Fn(&mut Vec<u8>)| {
@@ -279,7 +280,8 @@ impl DemoService {
 
 /// Sends an event to core 0, which orders all events.
 fn send_to_ordering_core(out: Out<'_>, event: &[u8]) {
-    // The engine requires a capacity check before each send. Only `/publish/paced` waits for capacity, in `on_iteration`.
+    // The engine requires a capacity check before each send. Only `/publish/paced` waits for capacity, in
+    // `on_iteration`.
     let _capacity = out.ingest_capacity(CoreId(0), backpressure_group_for_event(event));
     out.mail_ingest(CoreId(0), DemoMail::Admit(event.into()));
 }

@@ -506,7 +506,9 @@ mod tests {
             assert!(config.limits.session_dedup_bytes_max / cores >= 1000 * 128);
 
             let disabled = [features, &["--session-dedup-window=0"]].concat();
-            assert_eq!(config.limits, resolve_test_config(mib, cores, &disabled, 20_000).unwrap().limits);
+            let disabled = resolve_test_config(mib, cores, &disabled, 20_000).unwrap().limits;
+            let Limits { session_dedup_window, session_dedup_bytes_max, .. } = config.limits;
+            assert_eq!(config.limits, Limits { session_dedup_window, session_dedup_bytes_max, ..disabled });
         }
     }
 

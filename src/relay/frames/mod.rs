@@ -21,12 +21,13 @@ use super::event::{Capture, Event, Position, Scope, Severity};
 pub(crate) const CEILINGS: usize = 4;
 /// The number of SSE bindings, which have extra buffers for cursor subscriptions.
 const STREAM_BINDINGS: usize = 2;
-/// The row of buffers for SSE frames whose cursor has one owner's entry. In the other rows, these frames would split the
-/// runs of the consumers that watch all owners.
+/// The row of buffers for SSE frames whose cursor has one owner's entry. In the other rows, these frames would split
+/// the runs of the consumers that watch all owners.
 const ONE_OWNER_ROW: usize = BINDINGS + STREAM_BINDINGS;
 const _: () = assert!((ONE_OWNER_ROW + 1) * CEILINGS == ACTIVITY.buffers());
 
-/// Returns the buffer for frames of one binding and ceiling. Frames that follow each other in a buffer are queued as one.
+/// Returns the buffer for frames of one binding and ceiling. Frames that follow each other in a buffer are queued as
+/// one.
 pub(crate) fn output_buffer(binding: Binding, ceiling: Capture) -> OutputBuffer {
     ACTIVITY.buffer(binding.index() * CEILINGS + ceiling as usize)
 }

@@ -155,7 +155,7 @@ impl Relay {
                 self.session_cap.on_eviction_result(&self.shared, done);
             }
             RelayMail::Notice(notice) => self.on_notice(out.outbox(), from, *notice),
-            RelayMail::Gather(ask) => self.lists.on_list_part_request(from, ask),
+            RelayMail::Gather(query) => self.lists.on_list_part_request(from, query),
             RelayMail::Gathered(part) => {
                 if let Some(answer) = self.lists.on_part(&mut self.sent, part, out.out().now()) {
                     self.send_reply(out.outbox(), answer);

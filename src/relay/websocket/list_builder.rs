@@ -30,8 +30,8 @@ pub(crate) struct ListPartQueue {
 
 impl ListPartQueue {
     /// Queues a request from the core `from` for a part of at most `bytes_max` bytes.
-    pub(crate) fn push(&mut self, from: CoreId, ask: ListPartRequest, bytes_max: usize) {
-        self.asked.push_back(ListPartBuilder::new(from, ask, bytes_max));
+    pub(crate) fn push(&mut self, from: CoreId, query: ListPartRequest, bytes_max: usize) {
+        self.asked.push_back(ListPartBuilder::new(from, query, bytes_max));
     }
 
     #[must_use]
@@ -98,8 +98,8 @@ struct ListPartBuilder {
 }
 
 impl ListPartBuilder {
-    fn new(from: CoreId, ask: ListPartRequest, bytes_max: usize) -> Self {
-        let (list, share, sizes) = match ask {
+    fn new(from: CoreId, query: ListPartRequest, bytes_max: usize) -> Self {
+        let (list, share, sizes) = match query {
             // Measuring a connection can stop once it alone exceeds the whole limit.
             ListPartRequest::Sizes(list) => (list, bytes_max, Some(Box::default())),
             ListPartRequest::Entries { list, share } => (list, share, None),
@@ -309,11 +309,11 @@ mod tests {
     /// Returns the requested part and the number of steps that it took.
     fn build_list_part(
         clients: &ConnMap<WebSocketClient>,
-        ask: ListPartRequest,
+        query: ListPartRequest,
         bytes_max: usize,
     ) -> (ListPart, usize) {
         let mut listings = ListPartQueue::default();
-        listings.push(FIRST, ask, bytes_max);
+        listings.push(FIRST, query, bytes_max);
         for steps in 1.. {
             assert!(!listings.is_empty());
             if let Some((to, part)) = listings.continue_first_request(clients, &|_| 2, BUDGET) {
@@ -348,11 +348,11 @@ mod tests {
     #[test]
     fn each_step_stays_within_its_budget() {
         for list in [ListKind::Roster, ListKind::Connections] {
-            for ask in [ListPartRequest::Sizes(list), ListPartRequest::Entries { list, share: usize::MAX }] {
-                let (_, steps) = build_list_part(&clients_with_claims(&[1000]), ask.clone(), usize::MAX);
-                assert!(steps >= 1000 / BUDGET, "{ask:?}: {steps} steps");
-                let (_, steps) = build_list_part(&clients_with_claims(&[0; 1000]), ask.clone(), usize::MAX);
-                assert!(steps >= 1000 / BUDGET, "{ask:?}: {steps} steps");
+            for query in [ListPartRequest::Sizes(list), ListPartRequest::Entries { list, share: usize::MAX }] {
+                let (_, steps) = build_list_part(&clients_with_claims(&[1000]), query.clone(), usize::MAX);
+                assert!(steps >= 1000 / BUDGET, "{query:?}: {steps} steps");
+                let (_, steps) = build_list_part(&clients_with_claims(&[0; 1000]), query.clone(), usize::MAX);
+                assert!(steps >= 1000 / BUDGET, "{query:?}: {steps} steps");
             }
         }
         let mut one = ConnMap::default();

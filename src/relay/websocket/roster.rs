@@ -51,15 +51,15 @@ impl ConnectionLists {
         self.gatherings.cancel_queued_gather(conn);
     }
 
-    pub(crate) fn on_list_part_request(&mut self, from: CoreId, ask: ListPartRequest) {
-        self.listings.push(from, ask, self.shared.limits.listing_bytes_max());
+    pub(crate) fn on_list_part_request(&mut self, from: CoreId, query: ListPartRequest) {
+        self.listings.push(from, query, self.shared.limits.listing_bytes_max());
     }
 
     /// Adds one core's part of a list. Returns the response once the list is complete.
     pub(crate) fn on_part(&mut self, sent: &mut RelayMailQueue, part: ListPart, now: Now) -> Option<DeferredReply> {
         match self.gatherings.merge_reply(part, self.shared.owners.cores())? {
-            GatherStep::Query(ask) => {
-                self.query_all_cores(sent, ask);
+            GatherStep::Query(query) => {
+                self.query_all_cores(sent, query);
                 None
             }
             GatherStep::Answer(conn, listed) => Some(listed.into_response(conn, &self.shared, now)),
@@ -73,8 +73,8 @@ impl ConnectionLists {
         clients: &WebSocketClients,
         subscriptions: &dyn Fn(ConnId) -> usize,
     ) {
-        if let Some(ask) = self.gatherings.start_next_gather(self.shared.owners.cores()) {
-            self.query_all_cores(sent, ask);
+        if let Some(query) = self.gatherings.start_next_gather(self.shared.owners.cores()) {
+            self.query_all_cores(sent, query);
         }
         if let Some((core, part)) =
             self.listings.continue_first_request(clients.all(), subscriptions, self.shared.budgets.list_work)
@@ -83,8 +83,8 @@ impl ConnectionLists {
         }
     }
 
-    fn query_all_cores(&self, sent: &mut RelayMailQueue, ask: ListPartRequest) {
-        sent.extend(self.shared.owners.all_cores().map(|core| (core, RelayMail::Gather(ask.clone()))));
+    fn query_all_cores(&self, sent: &mut RelayMailQueue, query: ListPartRequest) {
+        sent.extend(self.shared.owners.all_cores().map(|core| (core, RelayMail::Gather(query.clone()))));
     }
 
     #[must_use]
@@ -134,10 +134,10 @@ impl MergedList {
         Self { request, entries: Vec::new(), truncated: false, bytes_max, sizes: None, grants: None }
     }
 
-    fn restrict_to_grants(&self, ask: ListPartRequest) -> ListPartRequest {
+    fn restrict_to_grants(&self, query: ListPartRequest) -> ListPartRequest {
         match &self.grants {
-            Some(grants) => ListPartRequest::Within(Box::new((ask, grants.clone()))),
-            None => ask,
+            Some(grants) => ListPartRequest::Within(Box::new((query, grants.clone()))),
+            None => query,
         }
     }
 

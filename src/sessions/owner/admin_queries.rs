@@ -27,11 +27,11 @@ pub(super) fn handle_admin_query(
     at: Moment,
     sent: &mut Outbound,
     from: CoreId,
-    ask: &AdminQuery,
+    query: &AdminQuery,
 ) -> Option<SessionEnding> {
-    let part = match ask {
-        AdminQuery::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(state, at, ask)),
-        AdminQuery::List(ask) => AdminPart::List(list_subscriptions(state, ask)),
+    let part = match query {
+        AdminQuery::List(query) if query.of == AdminList::Pending => AdminPart::List(list_deliveries(state, at, query)),
+        AdminQuery::List(query) => AdminPart::List(list_subscriptions(state, query)),
         AdminQuery::Redrive { letter, to_all_subscriptions } => match redrive(state, at, letter, *to_all_subscriptions)
         {
             subscriptions @ Some(1..) => {
@@ -62,30 +62,30 @@ pub(super) fn handle_admin_query(
     None
 }
 
-fn list_deliveries(state: &OwnerState, at: Moment, ask: &ListRequest) -> ListPart {
+fn list_deliveries(state: &OwnerState, at: Moment, query: &ListRequest) -> ListPart {
     let busy = state.table.sessions_with_pending_deliveries();
-    let tenant = ask.tenant.as_deref();
-    let number = |start: usize| u64::from_str_radix(ask.after.as_ref()?.get(start..start + 16)?, 16).ok();
+    let tenant = query.tenant.as_deref();
+    let number = |start: usize| u64::from_str_radix(query.after.as_ref()?.get(start..start + 16)?, 16).ok();
     let mut part = ListPart::empty_with_total_count(busy.pending_delivery_total(tenant) as u64);
     let sessions = busy.sessions_by_age().iter_from(tenant, number(0).zip(number(16)).unwrap_or_default());
     for session in sessions.filter_map(|(_, of)| state.table.get(of)) {
-        if !list_session_pending_deliveries(at, ask, &session_pagination_key(session), session, &mut part) {
+        if !list_session_pending_deliveries(at, query, &session_pagination_key(session), session, &mut part) {
             break;
         }
     }
     part
 }
 
-fn list_subscriptions(state: &OwnerState, ask: &ListRequest) -> ListPart {
-    let after = ask.after.as_deref().unwrap_or_default();
-    let all = state.subscribers.subscription_id_index().iter_from(ask.tenant.as_deref(), after.into());
+fn list_subscriptions(state: &OwnerState, query: &ListRequest) -> ListPart {
+    let after = query.after.as_deref().unwrap_or_default();
+    let all = state.subscribers.subscription_id_index().iter_from(query.tenant.as_deref(), after.into());
     let mut part = ListPart::default();
     for (id, of) in all.filter(|(id, _)| ***id != *after) {
         let Some(session) = state.table.get(of.session) else { continue };
         if session.superseded.iter().any(|request| *request.id == **id) {
             continue;
         }
-        if !part.push(ask, id.to_string(), serialize_subscription(session, of.number)) {
+        if !part.push(query, id.to_string(), serialize_subscription(session, of.number)) {
             break;
         }
     }
@@ -112,13 +112,13 @@ fn session_pagination_key(session: &OpenSession) -> String {
 /// Lists a session's pending deliveries after the requested key. Returns false if the part is full.
 fn list_session_pending_deliveries(
     at: Moment,
-    ask: &ListRequest,
+    query: &ListRequest,
     session_key: &str,
     session: &OpenSession,
     part: &mut ListPart,
 ) -> bool {
     let mut after = PendingKey { sequence: 0, subscription: 0 };
-    if let Some(asked) = &ask.after {
+    if let Some(asked) = &query.after {
         if asked.get(..session_key.len()).is_some_and(|asked| asked > session_key) {
             return true;
         }
@@ -136,7 +136,7 @@ fn list_session_pending_deliveries(
         for key in &keys {
             let Some(record) = serialize_pending_delivery(at, session, *key) else { continue };
             let place = format!("{session_key}{:016x}{:08x}", key.sequence, key.subscription);
-            if !part.push(ask, place, record) {
+            if !part.push(query, place, record) {
                 return false;
             }
         }

@@ -159,8 +159,8 @@ impl SessionOwner {
                 }
             }
             MailForOwner::Detach { conn, session } => self.detach_stream(at, from, conn, session),
-            MailForOwner::Query(ask) => {
-                self.endings.extend(admin_queries::handle_admin_query(&mut self.state, at, sent, from, &ask))
+            MailForOwner::Query(query) => {
+                self.endings.extend(admin_queries::handle_admin_query(&mut self.state, at, sent, from, &query))
             }
             MailForOwner::Store(answer) => self.on_store_response(at, sent, answer),
             MailForOwner::Dismissed { conn, session } => self.record_relay_initiated_disconnect(from, conn, session),

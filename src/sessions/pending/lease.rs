@@ -3,14 +3,14 @@
 //! A lease starts when an attempt is sent and lasts for the ack timeout. An ack or nack ends it, and a progress event
 //! renews it.
 //!
-//! A delivery is in flight while its lease is `Held`. Its timer fires when the lease runs out, which frees the slot, and
-//! again when the backoff ends. An attempt that a restart or a departing worker *interrupted* is sent again with the same
-//! number. A worker's failure is stored as a nack, so that attempt stays used.
+//! A delivery is in flight while its lease is `Held`. Its timer fires when the lease runs out, which frees the slot,
+//! and again when the backoff ends. An attempt that a restart or a departing worker *interrupted* is sent again with
+//! the same number. A worker's failure is stored as a nack, so that attempt stays used.
 //!
-//! The database records a lease's holder only for streams with a `worker_id`, and does not record workers' health. When a
-//! worker reconnects without `resume`, its leases keep their timeouts but take no credit until progress makes them `Held`
-//! again. On an unnamed queue they are `Kept`, and wait for an answer or their timeout. On a named queue they are
-//! `Unconfirmed`, and only that worker may get their next attempt before they run out.
+//! The database records a lease's holder only for streams with a `worker_id`, and does not record workers' health. When
+//! a worker reconnects without `resume`, its leases keep their timeouts but take no credit until progress makes them
+//! `Held` again. On an unnamed queue they are `Kept`, and wait for an answer or their timeout. On a named queue they
+//! are `Unconfirmed`, and only that worker may get their next attempt before they run out.
 
 use std::collections::BTreeMap;
 

@@ -6,9 +6,9 @@
 //! Buckets and workers (`worker_loads.rs`) are examined in the order that breaks ties, so a search usually ends at the
 //! first.
 //!
-//! The least loaded worker is asked first, and those at their largest `prefetch` are skipped. The scheduler runs once for
-//! all of an iteration's messages, and once for each task that it sends. Some decisions still examine many workers, for
-//! example to pass over frozen ones. That counts towards the iteration's work limit.
+//! The least loaded worker is asked first, and those at their largest `prefetch` are skipped. The scheduler runs once
+//! for all of an iteration's messages, and once for each task that it sends. Some decisions still examine many workers,
+//! for example to pass over frozen ones. That counts towards the iteration's work limit.
 
 use std::cell::OnceCell;
 

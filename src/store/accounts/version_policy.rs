@@ -39,7 +39,7 @@ pub(crate) enum PolicyError {
     Invalid,
 }
 
-/// The policy file's path. Without a file, the minimum is [`ProtocolVersion::FLOOR`].
+/// The policy file's path. Without a file, the minimum is [`ProtocolVersion::DEFAULT_MINIMUM`].
 #[derive(Debug, Clone, Default)]
 pub(super) struct VersionPolicy(pub(super) Option<PathBuf>);
 

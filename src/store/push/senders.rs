@@ -15,7 +15,6 @@ use super::PushBatch;
 use super::gorush::{Gorush, PushError};
 use crate::engine::spawn;
 use crate::store::accounts::handle::AccountsHandle;
-use crate::store::accounts::ids::UserId;
 use crate::store::accounts::management::{ManagementOperation, ManagementResult};
 
 /// One request to make. `state` comes back with the result.
@@ -101,7 +100,7 @@ impl PushClient {
 
     /// Removes the phones that have lost access while the push waited.
     fn remove_signed_out_phones(&self, batch: &mut PushBatch, timeout: Duration) -> Result<(), PushError> {
-        if self.accounts.is_none() || batch.user == UserId::NIL {
+        if self.accounts.is_none() {
             return Ok(());
         }
         let Some(ManagementResult::PushTokens(current)) =

@@ -104,8 +104,8 @@ fn run_relay_cli(arguments: &DeviceArgs, words: &[&str]) -> Result<String, Failu
     Ok(printed.lines().last().unwrap_or_default().to_owned())
 }
 
-/// Waits up to `stall_timeout` for each account to list exactly its devices, all connected. Returns the number of accounts
-/// that do not.
+/// Waits up to `stall_timeout` for each account to list exactly its devices, all connected. Returns the number of
+/// accounts that do not.
 pub(super) fn count_wrong_device_lists(accounts: &[Account], stall_timeout: Duration) -> Result<u64, Failure> {
     let until = Instant::now() + stall_timeout;
     let mut wrong = 0;

@@ -1,4 +1,5 @@
-//! Finds email addresses and phone numbers, and distinguishes them from hosts, files and other arguments that look alike.
+//! Finds email addresses and phone numbers, and distinguishes them from hosts, files and other arguments that look
+//! alike.
 
 use std::sync::LazyLock;
 

@@ -165,7 +165,7 @@ impl<S: Service> ServiceHost<S> {
 
         debug!(
             slot = id.slot,
-            fault = ?error,
+            ?error,
             client = conn.client_report().address_for_log(),
             principal = conn.client_report().principal.as_deref(),
             "rejected a request body or message: the sender is too slow or the receive buffers are full"

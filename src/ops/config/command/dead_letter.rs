@@ -9,7 +9,7 @@ use crate::ops::relay_url::RelayUrl;
 #[command(after_help = help("list --data-dir /var/lib/aep-relay"))]
 pub(crate) struct DeadLetterCommand {
     /// Send the request to the relay or load balancer at this URL
-    #[arg(long, global = true, display_order = 900, value_parser = RelayUrl::parse)]
+    #[arg(long, global = true, display_order = 400, value_parser = RelayUrl::parse)]
     pub(crate) url: Option<RelayUrl>,
     #[command(subcommand)]
     pub(crate) action: DeadLetterAction,

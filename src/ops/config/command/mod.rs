@@ -174,7 +174,21 @@ impl Command {
             Self::Check(command) => command.url_flag.as_mut().unwrap_or(&mut command.url),
             Self::Operator(command) => &mut command.options_mut().url,
             Self::Erase(command) => &mut command.relay.url,
-            _ => return None,
+            Self::Demo
+            | Self::Setup(_)
+            | Self::Doctor
+            | Self::Serve
+            | Self::CheckConfig { .. }
+            | Self::Generate(_)
+            | Self::Backup { .. }
+            | Self::Restore { .. }
+            | Self::DeadLetters(_)
+            | Self::Migrate
+            | Self::CopySessions
+            | Self::Token(_)
+            | Self::Account(_)
+            | Self::Key(_)
+            | Self::Device(_) => return None,
         })
     }
 }

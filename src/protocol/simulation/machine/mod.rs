@@ -1,8 +1,8 @@
 //! The simulated engine: cores, connected by FIFO queues that are delivered in random interleavings.
 //!
 //! An iteration follows the order of `engine/core/`: timers, input, closing connections, inter-core messages,
-//! [`Protocol::on_iteration`], the flush and the callbacks after it. The test driver decides when a core runs. Each core has
-//! its own monotonic clock.
+//! [`Protocol::on_iteration`], the flush and the callbacks after it. The test driver decides when a core runs. Each
+//! core has its own monotonic clock.
 
 pub(crate) mod drain;
 mod input;

@@ -1,14 +1,15 @@
 //! A core's uncommitted database changes, with the replies and rollbacks that depend on them (protocol §5).
 //!
 //! Changes apply in memory at once. A *posted* change has not been confirmed to a client, and is rolled back if its
-//! commit fails. A *kept* change, such as one made by a timer, is retried by the store until it is written. A *trailing*
-//! change, such as a lease, is applied after both kinds. If its commit fails, it is neither retried nor rolled back.
+//! commit fails. A *kept* change, such as one made by a timer, is retried by the store until it is written. A
+//! *trailing* change, such as a lease, is applied after both kinds. If its commit fails, it is neither retried nor
+//! rolled back.
 //!
 //! Invariant: commit tickets ascend, and the store's reply covers all unanswered tickets up to its own. Entries are
 //! confirmed in the order in which they were added, and rolled back in reverse order.
 //!
-//! If a commit fails, the ledger forgets its fingerprints, and fails the duplicates that wait for a later commit. A dead
-//! letter also cancels its fingerprint.
+//! If a commit fails, the ledger forgets its fingerprints, and fails the duplicates that wait for a later commit. A
+//! dead letter also cancels its fingerprint.
 
 pub(crate) mod dedup;
 pub(super) mod read_queue;

@@ -95,8 +95,8 @@ pub(crate) fn deliver(
     Ok(())
 }
 
-/// Delivers a dead letter again, even if its event has expired: to its own session, or with `is_afresh` to every
-/// matching tracked subscription of its tenant. Returns how many have it, or `None` if it cannot be stored.
+/// Delivers a dead letter again, even if its event has expired: to its own session, or with `to_all_subscriptions` to
+/// every matching tracked subscription of its tenant. Returns how many have it, or `None` if it cannot be stored.
 pub(crate) fn redrive(
     state: &mut OwnerState,
     at: Moment,

@@ -460,7 +460,7 @@ impl SessionTable {
     }
 
     /// Removes the first waiting session if there is capacity for its grant. Returns it with the grant's size and
-    /// capacity.
+    /// the memory that it uses.
     pub(crate) fn take_session_for_output_grant(&mut self, now: Now) -> Option<(SessionRef, usize, GrantMemory)> {
         let &(of, bytes) = self.grants.waiting.front()?;
         let bytes = bytes.max(GRANT_BYTES);
