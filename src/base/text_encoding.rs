@@ -47,6 +47,7 @@ pub fn trim_bom_and_whitespace(value: &str) -> &str {
 /// Applies [`decode_verbatim`] to a stream as it arrives. The text before an invalid byte is returned before the error.
 ///
 /// `encoding_rs_io` has such a reader, but it replaces invalid UTF-16 without an error.
+#[cfg_attr(not(feature = "client"), allow(dead_code, reason = "only client commands read streams"))]
 pub(crate) struct DecodingReader<R> {
     source: R,
     decoder: Decoder,
@@ -55,6 +56,7 @@ pub(crate) struct DecodingReader<R> {
     is_invalid: bool,
 }
 
+#[cfg_attr(not(feature = "client"), allow(dead_code, reason = "only client commands read streams"))]
 impl<R: BufRead> DecodingReader<R> {
     pub(crate) fn new(source: R) -> Self {
         Self { source, decoder: UTF_8.new_decoder(), text: Cursor::default(), has_ended: false, is_invalid: false }

@@ -166,7 +166,8 @@ fn documented_metrics_are_served() {
     let response = relay.request("GET", "/metrics", &[], b"");
     let exposition = response.text().to_owned();
     let served = words_with_prefix(&exposition, "aep_relay_");
-    for (path, text) in manual_pages() {
+    // The changelog also names removed metrics.
+    for (path, text) in manual_pages().into_iter().filter(|(path, _)| path != "docs/changelog.md") {
         let unknown = &words_with_prefix(&text, "aep_relay_") - &served;
         assert!(unknown.is_empty(), "{path}: {unknown:?}");
     }

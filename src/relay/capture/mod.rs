@@ -14,6 +14,7 @@ mod payload_rules;
 mod sensitive_fields;
 
 pub(crate) use level_lowering::Lowering;
+#[cfg(any(test, feature = "client"))]
 pub(crate) use sensitive_fields::sensitive_fields;
 #[cfg(test)]
 pub(super) use sensitive_fields::{FieldRewrite, TYPES};
