@@ -166,9 +166,11 @@ fn documented_metrics_are_served() {
     let response = relay.request("GET", "/metrics", &[], b"");
     let exposition = response.text().to_owned();
     let served = words_with_prefix(&exposition, "aep_relay_");
-    // The changelog also names removed metrics.
-    for (path, text) in manual_pages().into_iter().filter(|(path, _)| path != "docs/changelog.md") {
-        let unknown = &words_with_prefix(&text, "aep_relay_") - &served;
+    let removed = BTreeSet::from(["aep_relay_bytes_in_total", "aep_relay_bytes_out_total"]);
+    assert!(served.is_disjoint(&removed));
+    for (path, text) in manual_pages() {
+        let mut unknown = &words_with_prefix(&text, "aep_relay_") - &served;
+        unknown.retain(|name| path != "docs/changelog.md" || !removed.contains(name));
         assert!(unknown.is_empty(), "{path}: {unknown:?}");
     }
 }
