@@ -50,6 +50,7 @@ pub(crate) enum Route<E> {
 }
 
 /// Returns `None` if `path` does not match. Otherwise returns the variable segment, if the pattern has one.
+#[inline]
 pub(crate) fn match_pattern<'a>(pattern: &str, path: &'a str) -> Option<Option<&'a str>> {
     // Most rows differ from the path within a few bytes, so compare before searching for `{}`.
     let same = pattern.bytes().zip(path.bytes()).take_while(|&(own, other)| own == other && own != b'{').count();

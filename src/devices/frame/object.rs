@@ -15,6 +15,7 @@ const TEXT_BYTES_MAX: usize = 256 << 10;
 
 /// Decodes a string. Returns `None` for other values, and for strings above 256 KiB.
 #[must_use]
+#[inline]
 pub(crate) fn decode_string(value: Value<'_>) -> Option<Cow<'_, str>> {
     if value.text.len() > TEXT_BYTES_MAX { None } else { value.string() }
 }

@@ -307,6 +307,7 @@ impl Http {
 
     /// Completes the current request. Returns how to encode the response, including whether the connection stays open,
     /// or `None` if no request awaits a response.
+    #[inline]
     pub(in crate::engine) fn complete_request(&mut self, close: bool) -> Option<(ReplyTo, Option<ResponseContext>)> {
         if !matches!(self.state, HttpState::Answer(_)) {
             return None;

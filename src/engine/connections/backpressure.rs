@@ -80,6 +80,7 @@ impl Connections {
 }
 
 /// Returns which publishers may continue, given the group's consumers and fan-out queues.
+#[inline]
 pub(super) fn group_backpressure_level<M: Mail>(
     resources: &CoreResources,
     mailbox: &Mailbox<M>,

@@ -71,6 +71,7 @@ impl AcceptState {
     }
 
     /// Accepts up to [`ACCEPTS_MAX`] connections, and registers those that other cores have passed to this one.
+    #[inline]
     pub(super) fn accept_batch<S: Service>(
         &mut self,
         host: &mut ServiceHost<S>,

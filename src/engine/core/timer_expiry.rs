@@ -46,6 +46,7 @@ impl TimerExpiry {
     }
 
     /// Handles a limited number of expired timers. Puts connections that may have unread input on the input list.
+    #[inline]
     pub(super) fn handle_expired_timers<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let now = host.now();
         host.context_mut().resources.wheel.advance(now, &mut self.due);
@@ -70,6 +71,7 @@ impl TimerExpiry {
     }
 
     /// Handles the postponed timers of connections that have been read and written since.
+    #[inline]
     pub(super) fn fire_postponed_timers<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         self.postponed.retain_mut(|postponed| {
             let waits = host.find_connection(postponed.id).is_some_and(|mut conn| postponed.still_awaits_io(&mut conn));

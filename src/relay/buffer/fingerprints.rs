@@ -51,6 +51,7 @@ impl Fingerprints {
     }
 
     /// Loads the buckets of `fingerprints` into the CPU cache. The loads are independent, so their misses overlap.
+    #[inline]
     pub(super) fn prefetch(&self, fingerprints: impl Iterator<Item = u128>) {
         let buckets = fingerprints
             .filter_map(|fingerprint| self.buckets.get(self.home_bucket(truncate_fingerprint(fingerprint))));

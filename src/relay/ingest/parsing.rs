@@ -99,6 +99,7 @@ impl Ingest {
 
     /// Parses queued bodies until this iteration's budget is spent. `may_merge` returns whether POSTs for an owner may
     /// share a batch now.
+    #[inline]
     pub(in crate::relay) fn parse_posts(
         &mut self,
         shared: &Shared,
@@ -210,6 +211,7 @@ impl ParsingPost {
 
     /// Continues parsing, and reports each line's size to `on_line`. If the body has only one event, offers it to
     /// `merge`, which returns whether it took the event.
+    #[inline]
     fn parse(
         &mut self,
         shared: &Shared,

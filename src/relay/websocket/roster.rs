@@ -67,6 +67,7 @@ impl ConnectionLists {
     }
 
     /// Starts the next list request, and continues building this core's parts.
+    #[inline]
     pub(crate) fn advance_list_requests(
         &mut self,
         sent: &mut RelayMailQueue,

@@ -47,6 +47,7 @@ impl SocketReader {
     }
 
     /// Processes the connections that have input, within the budget of one iteration.
+    #[inline]
     pub(super) fn read_ready_connections<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let context = host.context_mut();
         context.connections.retry_memory_waiters(&context.resources);

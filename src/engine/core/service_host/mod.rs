@@ -219,6 +219,7 @@ impl<S: Service> ServiceHost<S> {
     }
 
     /// Closes the next sockets of removed connections. Called once per iteration.
+    #[inline]
     pub(super) fn close_sockets(&mut self) {
         self.closing.close_sockets_and_renew_budget(&self.context.resources);
     }
@@ -228,6 +229,7 @@ impl<S: Service> ServiceHost<S> {
     }
 
     /// Notifies the service of write queues that have become empty.
+    #[inline]
     pub(super) fn notify_of_emptied_queues(&mut self) {
         for id in self.context.connections.work_lists_mut().take_drained_connections() {
             if self.context.connections.get(id).is_some_and(|conn| conn.accepts_outgoing_messages()) {
@@ -277,6 +279,7 @@ impl<S: Service> ServiceHost<S> {
     }
 
     /// Measures the sockets' kernel memory, and ends the stalled connections that hold too much of it.
+    #[inline]
     pub(super) fn reset_stalled_sockets(&mut self) {
         for id in self.context.connections.scan_sockets(&mut self.context.resources) {
             self.disconnect_for_memory(id);
@@ -297,6 +300,7 @@ impl<S: Service> ServiceHost<S> {
     // ── messages and work ──
 
     /// Sends batched messages, delivers incoming ones, and runs the service's queued work.
+    #[inline]
     pub(super) fn exchange_mail(&mut self) {
         self.context.mailbox.send_batches();
         // Batches that arrive from now on wait for the next iteration, so that a fast sender cannot monopolize this
