@@ -208,6 +208,8 @@ pub(crate) const DISCARD_BYTES_MAX: usize = 64 << 20;
 pub(crate) const DISCARD_TIME: Duration = Duration::from_secs(5);
 /// Maximum nesting of JSON arrays and objects.
 pub(crate) const JSON_DEPTH_MAX: usize = 128;
+/// Ends the name of a *live session*, which holds the deltas of the session that has the rest of the name.
+pub(crate) const LIVE_SUFFIX: &str = "~live";
 /// Evicted sessions that are remembered, to report a gap on resume.
 pub(crate) const TOMBSTONES_MAX: usize = 4096;
 /// Tombstones, names included, use at most `replay_bytes_max` divided by this. The oldest are forgotten first.
