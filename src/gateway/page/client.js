@@ -91,6 +91,20 @@
  * @typedef {Record<string, any>} Message A protocol frame or an event, as the relay sent it.
  */
 
+/**
+ * @typedef {object} Carrier A connection that can carry requests.
+ * @property {WebSocket} socket
+ * @property {boolean} hidesAcks Whether a command needs its own subscription to receive its acknowledgement.
+ * @property {Selection["capture"]} capture
+ *
+ * @typedef {object} PendingRequest
+ * @property {Message} frame
+ * @property {(message: Message) => boolean} isReply
+ * @property {(reply?: Message) => void} finish
+ * @property {WebSocket} [sentOn]
+ * @property {{id: string, socket: WebSocket, isAnswered: boolean}} [acks] The subscription to a command's acknowledgement.
+ */
+
 /** The reconnection delay doubles from the first to the second value, in milliseconds. */
 const RETRY_MIN_MS = 250;
 const RETRY_MAX_MS = 10_000;
@@ -117,6 +131,8 @@ const ACKS_REMEMBERED_MAX = 1000;
 const ACCESS_STATUSES = [401, 403];
 const ACCESS_CODES = ["unauthorized", "forbidden-origin"];
 const SUBSCRIPTION_ID = "events";
+/** The abort reason of a connection on which no reply can be expected. */
+const CONNECTION_FAILED = "connection-failed";
 const URL_REQUIRED = "RelayClient needs the relay's address in its `url` option, because the relay did not serve this module";
 const WEBSOCKET_REQUIRED = "RelayClient needs a WebSocket: use Node.js 22 or later, or pass the `ws` package's class as the `WebSocket` option";
 /** Minimum milliseconds between two reads of a watched list. A read that took longer is followed by a pause as long. */
@@ -154,8 +170,175 @@ export class RelayError extends Error {
   }
 }
 
-/** Pings over one WebSocket, and reports when it is behind or silent. It counts checks, so a suspended page sees neither. */
-class LinkMonitor {
+/**
+ * Holds a relay's address and a client's credentials, and opens WebSockets with them.
+ * @internal Exported for the modules that stream answers.
+ */
+export class Connector {
+  /** The page key, which outlives a timeout: the browser's idle HTTP connections are probably dead too. @type {string | null | undefined} */
+  pageKey;
+  #WebSocket;
+
+  /** @param {ClientOptions & {url: string | URL}} options */
+  constructor({ url, token = "", agent = "browser", WebSocket }) {
+    this.url = new URL(url, globalThis.location?.href);
+    this.url.protocol = this.url.protocol.replace("ws", "http");
+    this.url.pathname = this.url.pathname.replace(/\/?$/, "/");
+    this.token = typeof token === "function" ? token : () => token;
+    this.agent = agent;
+    this.#WebSocket = WebSocket;
+  }
+
+  /** Returns the options for another client of the same relay. */
+  get options() {
+    return { url: this.url, token: this.token, agent: this.agent, WebSocket: this.#WebSocket };
+  }
+
+  /** @param {string} path @param {Record<string, unknown>} parameters */
+  address(path, parameters) {
+    const url = new URL(path, this.url);
+    for (const [name, value] of Object.entries(parameters))
+      if (value !== undefined && value !== null) url.searchParams.set(name, String(value));
+    return url;
+  }
+
+  /** Returns the default attributes of the events that this client sends. */
+  envelope() {
+    return { aep: "0.1", time: new Date().toISOString(), source: `aep://${encodeURIComponent(this.agent)}`, agent: this.agent, data: {} };
+  }
+
+  /** Returns the WebSocket class, or throws if there is none. */
+  requireWebSocket() {
+    const found = this.#WebSocket ?? globalThis.WebSocket;
+    if (!found) throw new TypeError(WEBSOCKET_REQUIRED);
+    return /** @type {typeof WebSocket} */ (found);
+  }
+
+  /**
+   * Gets a token, and calls `onSocket` with a new WebSocket unless `signal` has aborted by then. The caller closes the socket.
+   * @param {AbortSignal} signal @param {LinkMonitor} monitor @param {(socket: WebSocket, token: string) => void} onSocket
+   */
+  async openSocket(signal, monitor, onSocket) {
+    const token = await this.token();
+    monitor.progress(SILENT_CHECKS.connecting);
+    const key = token ? null : (this.pageKey ??= await this.#readPageKey(signal));
+    if (signal.aborted) return;
+    // Browsers cannot set headers on a WebSocket.
+    const url = this.address("socket", { access_token: token || null, page_key: key });
+    url.protocol = url.protocol.replace("http", "ws");
+    const Socket = this.requireWebSocket();
+    onSocket(new Socket(url.href), token);
+  }
+
+  /**
+   * Returns the key that lets a page of the relay's own origin use the token that a sign-on proxy adds.
+   * @param {AbortSignal} signal
+   */
+  async #readPageKey(signal) {
+    if (this.url.origin !== globalThis.location?.origin) return null;
+    const response = await fetch(new URL("healthz", this.url), { signal, cache: "no-store" }).catch(() => null);
+    await response?.arrayBuffer().catch(() => null);
+    return response?.headers.get("aep-page-key");
+  }
+}
+
+/** Sends commands and roster requests once each, in the order of the calls, and matches their replies. */
+class RequestQueue {
+  /** @type {Set<PendingRequest>} */
+  #requests = new Set();
+  /** @type {Carrier | undefined} */
+  #carrier;
+  /** The sockets that stay open only for the replies to their requests. @type {Set<WebSocket>} */
+  #retired = new Set();
+
+  get carrier() {
+    return this.#carrier;
+  }
+
+  set carrier(carrier) {
+    this.#carrier = carrier;
+    this.#flush();
+  }
+
+  /**
+   * Resolves with the reply from this or a later connection, or without one after the timeout.
+   * @param {Message} frame @param {(message: Message) => boolean} isReply @param {number} timeoutMs
+   * @returns {Promise<{isSent: boolean, reply?: Message}>}
+   */
+  add(frame, isReply, timeoutMs) {
+    return new Promise((resolve) => {
+      const finish = (/** @type {Message | undefined} */ reply = undefined) => {
+        clearTimeout(timer);
+        this.#requests.delete(request);
+        resolve({ isSent: !!request.sentOn, reply });
+        const { acks } = request;
+        if (acks && acks.socket === this.#carrier?.socket) acks.socket.send(JSON.stringify({ type: "unsubscribe", id: acks.id }));
+        this.#closeRetired();
+        this.#flush();
+      };
+      /** @type {PendingRequest} */
+      const request = { frame, isReply, finish };
+      const timer = setTimeout(finish, delayUntil(performance.now() + timeoutMs));
+      this.#requests.add(request);
+      this.#flush();
+    });
+  }
+
+  /** @param {Message} message */
+  receive(message) {
+    for (const { sentOn, acks, isReply, finish } of this.#requests) {
+      if (sentOn && isReply(message)) finish(message);
+      else if (acks && acks.id === message.id) {
+        acks.isAnswered = true;
+        this.#flush();
+      }
+    }
+  }
+
+  /** Gives up the requests that have not been sent. Requires that there is no carrier. */
+  abandonUnsent() {
+    for (const { sentOn, finish } of this.#requests) if (!sentOn) finish();
+  }
+
+  /** Closes a socket once the requests that it has carried are finished. @param {WebSocket} socket */
+  retire(socket) {
+    this.#retired.add(socket);
+    this.#closeRetired();
+  }
+
+  #closeRetired() {
+    for (const socket of this.#retired) {
+      if ([...this.#requests].some(({ sentOn }) => sentOn === socket)) continue;
+      this.#retired.delete(socket);
+      socket.close();
+    }
+  }
+
+  #flush() {
+    if (!this.#carrier) return;
+    const { socket, hidesAcks, capture } = this.#carrier;
+    let isBlocked = false;
+    for (const request of this.#requests) {
+      if (request.sentOn) continue;
+      const { frame } = request;
+      // Subscribe to a command's acknowledgement before the agent can send it.
+      if (hidesAcks && frame.type !== "roster" && request.acks?.socket !== socket) {
+        request.acks = { id: randomId(), socket, isAnswered: false };
+        socket.send(JSON.stringify({ type: "subscribe", id: request.acks.id, filter: { type: ACK_TYPES, cause: frame.id }, capture }));
+      }
+      isBlocked ||= request.acks?.socket === socket && !request.acks.isAnswered;
+      if (isBlocked) continue;
+      request.sentOn = socket;
+      socket.send(JSON.stringify(frame));
+    }
+  }
+}
+
+/**
+ * Pings over one WebSocket, and reports when it is behind or silent. It counts checks, so a suspended page sees neither.
+ * @internal Exported for the modules that stream answers.
+ */
+export class LinkMonitor {
   /** Set once the socket is open. @type {WebSocket | undefined} */
   socket;
   #checksLeft = SILENT_CHECKS.token;
@@ -229,6 +412,7 @@ class QuestionWatcher {
   status = { state: "connecting" };
   #client;
   #options;
+  #selection;
   #stop = new AbortController();
   /** The sessions of the listed questions. @type {Set<string>} */
   #listed = new Set();
@@ -258,6 +442,7 @@ class QuestionWatcher {
   constructor(client, options) {
     this.#client = client;
     this.#options = options;
+    this.#selection = selectionOf(options);
     this.#setStatus(this.status);
     this.#schedule();
   }
@@ -337,7 +522,7 @@ class QuestionWatcher {
 
     this.#changed.clear();
     // The relay's limit on a filter's values may refuse this request. The reload reports any other error.
-    const reads = await Promise.all(batches.map((session) => this.#readPages({ ...this.#options.filter, session }))).catch(() => undefined);
+    const reads = await Promise.all(batches.map((session) => this.#readPages({ ...this.#selection.filter, session }))).catch(() => undefined);
     if (!reads) return false;
 
     const keyOf = (/** @type {OpenQuestion} */ { event }) => eventKey(event);
@@ -353,8 +538,7 @@ class QuestionWatcher {
   /** Returns whether the relay's list is certainly the one that was last read, without downloading it. */
   async #confirmUnchanged() {
     if (this.#hasWork || Number.isNaN(this.#digest)) return false;
-    const { filter, capture } = this.#options;
-    const { digest, incomplete = false } = await this.#client.questions({ filter, capture, digest: "all", signal: this.#stop.signal });
+    const { digest, incomplete = false } = await this.#client.questions({ ...this.#selection, digest: "all", signal: this.#stop.signal });
     this.#reloadedAt = performance.now();
     return digest === this.#digest && incomplete === this.incomplete;
   }
@@ -362,7 +546,7 @@ class QuestionWatcher {
   async #reload() {
     this.#needsReload = false;
     this.#changed.clear();
-    const { questions, incomplete, cursor, digest } = await this.#readPages(this.#options.filter);
+    const { questions, incomplete, cursor, digest } = await this.#readPages(this.#selection.filter);
     this.#stop.signal.throwIfAborted();
     this.#reloadedAt = performance.now();
     this.#digest = digest;
@@ -375,7 +559,7 @@ class QuestionWatcher {
 
   /** @param {Selection["filter"]} filter */
   async #readPages(filter) {
-    const query = { filter, capture: this.#options.capture, limit: 1000, signal: this.#stop.signal };
+    const query = { filter, capture: this.#selection.capture, limit: 1000, signal: this.#stop.signal };
     const first = await this.#client.questions(query);
     const pages = [first];
     for (let page = first; page.next; pages.push(page)) {
@@ -390,10 +574,11 @@ class QuestionWatcher {
 
   /** @param {string} cursor */
   #follow(cursor) {
+    const session = this.#selection.filter?.session;
     this.#client.connect({
       cursor,
       // The rest of the caller's filter describes requests, and need not match the events that end them.
-      filter: { type: WATCHED_TYPES, session: this.#options.filter?.session },
+      filter: { type: WATCHED_TYPES, ...(session !== undefined && { session }) },
       capture: "none",
       onEvent: ({ type, session = "" }) => this.#noteChange(session, type.startsWith("attention.")),
       onGap: () => this.#invalidate(),
@@ -458,63 +643,53 @@ export class RelayClient {
   cursor = "now";
   /** @type {Status} */
   status = { state: "closed" };
-  #url;
+  #connector;
   /** The module's address, if it replaces `url` and no relay has been found there yet. @type {string | undefined} */
   #unverifiedModule;
-  #token;
-  #agent;
-  /** @type {ClientOptions["WebSocket"]} */
-  #WebSocket;
   /** The subscriptions from `subscribe` and `watchQuestions`. @type {Set<RelayClient | QuestionWatcher>} */
   #children = new Set();
   #isChild = false;
   /** Carries commands if the client has only such subscriptions. @type {{client: RelayClient, requests: number} | undefined} */
   #sender;
-  /** @type {Subscription} */
-  #subscription = {};
-  /** Set while the connection can carry requests. @type {WebSocket | undefined} */
-  #socket;
+  /** @type {Handlers} */
+  #handlers = {};
+  /** @type {Selection} */
+  #selection = {};
+  #requests = new RequestQueue();
   /** Ends the current connection attempt, or the delay before the next one. */
   #attempt = new AbortController();
   #failures = 0;
   /** Whether a replay has timed out. That suggests an event too large for the link, rather than a dead link. */
   #hasStalled = false;
-  /** Whether missed events are being read over HTTP. The connection has no subscription until that ends. */
-  #isDownloading = false;
-  /** The page key, which outlives a timeout: the browser's idle HTTP connections are probably dead too. @type {string | null | undefined} */
-  #key;
+  /** Whether `onEvent` is running. */
+  #isDelivering = false;
   /** The events received on this connection since the last cursor. @type {Set<string>} */
   #uncovered = new Set();
   /** Events that earlier connections delivered, and that this one has yet to send again. @type {Set<string>} */
   #repeats = new Set();
   /** The latest acknowledgements that were delivered, oldest first. @type {Set<string>} */
   #acks = new Set();
-  /** Requests that wait for a message. @type {Set<(message: Message) => void>} */
-  #listeners = new Set();
 
   /** @param {ClientOptions} [options] */
-  constructor({ url, token = "", agent = "browser", WebSocket } = {}) {
+  constructor({ url, token, agent, WebSocket } = {}) {
     if (url === undefined) {
       // Bundlers take `import.meta.url` inside `new URL` for an import. Some replace it with a `file:` address.
       this.#unverifiedModule = import.meta.url;
       if (!/^https?:/.test(this.#unverifiedModule)) throw new TypeError(URL_REQUIRED);
     }
-    this.#url = url === undefined ? new URL(".", this.#unverifiedModule) : new URL(url, globalThis.location?.href);
-    this.#url.protocol = this.#url.protocol.replace("ws", "http");
-    this.#url.pathname = this.#url.pathname.replace(/\/?$/, "/");
-    this.#token = typeof token === "function" ? token : () => token;
-    this.#agent = agent;
-    this.#WebSocket = WebSocket;
+    this.#connector = new Connector({ url: url === undefined ? new URL(".", this.#unverifiedModule) : url, token, agent, WebSocket });
   }
 
   /** Follows the relay's events until `close` is called. Replaces an earlier `connect`. @param {Subscription} [subscription] */
   connect(subscription = {}) {
-    this.#requireWebSocket();
-    this.#subscription = subscription;
-    this.cursor = subscription.cursor ?? "now";
-    this.#uncovered.clear();
-    this.#repeats.clear();
-    this.#acks.clear();
+    this.#connector.requireWebSocket();
+    this.#selection = selectionOf(subscription);
+    this.#handlers = subscription;
+    const cursor = subscription.cursor ?? "now";
+    // Within `onEvent`, the cursor does not cover the event yet. Delivering it again would repeat this call.
+    const resumes = this.#isDelivering && cursor === this.cursor;
+    if (!resumes) for (const delivered of [this.#uncovered, this.#repeats, this.#acks]) delivered.clear();
+    this.cursor = cursor;
     this.#failures = 0;
     this.#open();
     this.#report({ state: "connecting" });
@@ -546,7 +721,7 @@ export class RelayClient {
    * @returns {QuestionWatch & {refresh: Refresh}}
    */
   watchQuestions(options = {}) {
-    if (options.follow !== false) this.#requireWebSocket();
+    if (options.follow !== false) this.#connector.requireWebSocket();
     const watcher = new QuestionWatcher(this.#newChild(), options);
     this.#children.add(watcher);
     return {
@@ -564,14 +739,13 @@ export class RelayClient {
     };
   }
 
-  /** Ends all subscriptions, closes their connections and stops reconnecting. */
+  /** Ends all subscriptions, and gives up unsent commands. A connection closes once its commands have an outcome. */
   close() {
     for (const child of this.#children) child.close();
     this.#children.clear();
     this.#sender?.client.close();
-    this.#sender = this.#key = undefined;
-    this.#restart();
-    this.#report({ state: "closed" });
+    this.#sender = this.#connector.pageKey = undefined;
+    this.#stop({ state: "closed" });
   }
 
   /** Returns a page of sessions, most recently active first. @param {PageQuery} [query] @returns {Promise<Page & {sessions: SessionEntry[]}>} */
@@ -581,6 +755,7 @@ export class RelayClient {
 
   /** Returns a page of open questions, newest first. @param {QuestionQuery} [query] @returns {Promise<QuestionPage>} */
   async questions(query = {}) {
+    if ("session" in query) requireName("session", query.session);
     return (await this.#get("questions", "questions", query, query.session)).page;
   }
 
@@ -588,18 +763,18 @@ export class RelayClient {
    * Closes a question for all users without answering it. Throws a `RelayError` if the token may not answer it.
    * @param {{session: string, id: string, agent?: string}} request The question's `attention.requested` event.
    */
-  async dismiss({ session, id, agent = this.#agent }) {
+  async dismiss({ session, id, agent = this.#connector.agent }) {
     // With the request's `agent`, the event reaches the consumers that select that agent.
     const attributes = { type: "attention.routed", agent, session, subject: id, relaydismiss: true, data: { via: "dismissal" } };
-    const body = JSON.stringify({ ...this.#envelope(), id: randomId(), ...attributes });
-    const headers = { ...authorization(await this.#token()), "content-type": "application/json" };
+    const body = JSON.stringify({ ...this.#connector.envelope(), id: randomId(), ...attributes });
+    const headers = { ...authorization(await this.#connector.token()), "content-type": "application/json" };
     const signal = AbortSignal.timeout(REPLY_TIMEOUT_MS);
     try {
-      const response = await fetch(this.#address("events", {}), { method: "POST", headers, body, signal });
+      const response = await fetch(this.#connector.address("events", {}), { method: "POST", headers, body, signal });
       // The specification confirms with 202 and an optional body.
       await acceptedBodyOf(response, (reply, text) => "accepted" in reply || (response.status === 202 && !isChallengeOrPage(response, text)));
     } finally {
-      if (signal.aborted) closeDeadConnections(this.#url);
+      if (signal.aborted) closeDeadConnections(this.#connector.url);
     }
   }
 
@@ -610,6 +785,7 @@ export class RelayClient {
    * @returns {Promise<Page & {events: RelayEvent[], json: string[], evicted: boolean}>}
    */
   async history(session, query = {}) {
+    requireName("session", session);
     const { page, body } = await this.#get("history", "events", query, session);
     return { ...page, json: eventTexts(body) };
   }
@@ -618,9 +794,8 @@ export class RelayClient {
   async roster() {
     if (this.#needsSender) return this.#withSender((sender) => sender.roster());
     const id = randomId();
-    const deadline = performance.now() + REPLY_TIMEOUT_MS;
-    if (!(await this.#connected(deadline))) throw new Error("not connected to the relay");
-    const reply = await this.#request({ type: "roster", id }, (message) => message.id === id, deadline);
+    const { isSent, reply } = await this.#request({ type: "roster", id }, (message) => message.id === id, REPLY_TIMEOUT_MS);
+    if (!isSent) throw new Error("not connected to the relay");
     if (reply?.type !== "roster") throw new Error(reply?.detail ?? "the relay did not send the roster");
     return { entries: reply.entries, truncated: reply.truncated === true };
   }
@@ -634,38 +809,20 @@ export class RelayClient {
   async command(command, { timeoutMs = REPLY_TIMEOUT_MS } = {}) {
     if (this.#needsSender) return this.#withSender((sender) => sender.command(command, { timeoutMs }));
     const id = command.id ?? randomId();
-    const deadline = performance.now() + timeoutMs;
-    const { filter, capture } = this.#subscription;
-    const acks = { type: "subscribe", id: randomId(), filter: { type: ACK_TYPES, cause: id }, capture };
-    // A filter or a download could hide the acknowledgement, so subscribe to it before the agent can send it.
-    const subscribes = (await this.#connected(deadline)) && (filter || this.#isDownloading);
-    try {
-      if (subscribes) await this.#request(acks, (reply) => reply.id === acks.id, deadline);
-      if (!(await this.#connected(deadline)))
-        return { id, state: "undelivered", reason: "not-connected", detail: "not connected to the relay" };
-      const event = { ...this.#envelope(), ...command, id };
-      const isReply = (/** @type {Message} */ { type, cause, session }) =>
-        cause === id && (type === "error" || (ACK_TYPES.includes(type) && session === command.session));
-      return outcomeOf(id, await this.#request(event, isReply, deadline));
-    } finally {
-      if (subscribes) this.#socket?.send(JSON.stringify({ type: "unsubscribe", id: acks.id }));
-    }
+    const event = jsonCopy({ ...this.#connector.envelope(), ...command, id });
+    const isReply = (/** @type {Message} */ { type, cause, session }) =>
+      cause === id && (type === "error" || (ACK_TYPES.includes(type) && session === event.session));
+    const { isSent, reply } = await this.#request(event, isReply, timeoutMs);
+    return isSent ? outcomeOf(id, reply) : { id, state: "undelivered", reason: "not-connected", detail: "not connected to the relay" };
   }
 
-  /** Returns the default attributes of the events that this client sends. */
-  #envelope() {
-    return { aep: "0.1", time: new Date().toISOString(), source: `aep://${encodeURIComponent(this.#agent)}`, agent: this.#agent, data: {} };
-  }
-
-  /** Returns the WebSocket class, or throws if there is none. */
-  #requireWebSocket() {
-    const found = this.#WebSocket ?? globalThis.WebSocket;
-    if (!found) throw new TypeError(WEBSOCKET_REQUIRED);
-    return /** @type {typeof WebSocket} */ (found);
+  /** @param {Message} frame @param {(message: Message) => boolean} isReply @param {number} timeoutMs */
+  #request(frame, isReply, timeoutMs) {
+    return this.#isStopped || !(timeoutMs > 0) ? { isSent: false, reply: undefined } : this.#requests.add(frame, isReply, timeoutMs);
   }
 
   #newChild() {
-    const child = new RelayClient({ url: this.#url, token: this.#token, agent: this.#agent, WebSocket: this.#WebSocket });
+    const child = new RelayClient(this.#connector.options);
     child.#unverifiedModule = this.#unverifiedModule;
     child.#isChild = true;
     return child;
@@ -676,7 +833,8 @@ export class RelayClient {
   }
 
   get #needsSender() {
-    return this.#children.size > 0 && this.#isStopped;
+    // A request on another connection could overtake those of the sender.
+    return !!this.#sender?.requests || (this.#children.size > 0 && this.#isStopped);
   }
 
   /**
@@ -709,7 +867,7 @@ export class RelayClient {
 
     /** @type {BlobPart[]} */
     const body = [];
-    const status = (await get(this.#address("socket", {}), body))?.status;
+    const status = (await get(this.#connector.address("socket", {}), body))?.status;
     const { error, detail } = objectOf(await new Blob(body).text());
     const isOriginRefused = error === "forbidden-origin";
     if (status !== 200 && status !== 404 && !isOriginRefused) this.#unverifiedModule = undefined;
@@ -717,96 +875,79 @@ export class RelayClient {
   }
 
   /** @param {string} path @param {string} list The array that the relay's page has. @param {QuestionQuery} query @param {string} [session] */
-  async #get(path, list, { filter, capture, limit, before, since, until, digest, signal }, session) {
-    const url = this.#address(path, { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until, digest });
-    const response = await fetchWhole(url, { signal, headers: authorization(await this.#token()) });
+  async #get(path, list, query, session) {
+    const { filter, capture } = selectionOf(query);
+    const { limit, before, since, until, digest, signal } = query;
+    const url = this.#connector.address(path, { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until, digest });
+    const response = await fetchWhole(url, { signal, headers: authorization(await this.#connector.token()) });
     return acceptedBodyOf(response, (page) => Array.isArray(page[list]));
   }
 
-  /** @param {string} path @param {Record<string, unknown>} parameters */
-  #address(path, parameters) {
-    const url = new URL(path, this.#url);
-    for (const [name, value] of Object.entries(parameters))
-      if (value !== undefined && value !== null) url.searchParams.set(name, String(value));
-    return url;
-  }
-
   /**
-   * Returns the key that lets a page of the relay's own origin use the token that a sign-on proxy adds.
-   * @param {AbortSignal} signal
+   * Ends the current connection or delay. Returns the signal that ends the next one.
+   * @param {typeof CONNECTION_FAILED} [reason]
    */
-  async #pageKey(signal) {
-    if (this.#url.origin !== globalThis.location?.origin) return null;
-    const response = await fetch(new URL("healthz", this.#url), { signal, cache: "no-store" }).catch(() => null);
-    await response?.arrayBuffer().catch(() => null);
-    return response?.headers.get("aep-page-key");
-  }
-
-  /** Ends the current connection or delay. Returns the signal that ends the next one. */
-  #restart() {
-    this.#attempt.abort();
+  #restart(reason) {
+    this.#requests.carrier = undefined;
+    this.#attempt.abort(reason);
     this.#attempt = new AbortController();
-    this.#socket = undefined;
-    this.#isDownloading = false;
     return this.#attempt.signal;
   }
 
-  async #open(afterTimeout = false) {
+  /** @param {Status} status */
+  #stop(status) {
+    this.#restart();
+    this.#requests.abandonUnsent();
+    this.#report(status);
+  }
+
+  #open(afterTimeout = false) {
     const signal = this.#restart();
     // After a sleep or a change of network, a dead connection may never report its end.
     const monitor = new LinkMonitor(signal, {
-      onBehind: () => this.#socket && this.status.reason !== "behind" && this.#report({ state: "replaying", reason: "behind" }),
+      onBehind: () => this.#requests.carrier && this.status.reason !== "behind" && this.#report({ state: "replaying", reason: "behind" }),
       onTimeout: () => {
         this.#hasStalled ||= monitor.isReplaying;
         this.#retry("timeout");
       },
     });
-    /** @type {WebSocket} */
-    let socket;
-    /** @type {string} */
-    let token;
-    try {
-      token = await this.#token();
-      monitor.progress(SILENT_CHECKS.connecting);
-      const key = token ? null : (this.#key ??= await this.#pageKey(signal));
-      if (signal.aborted) return;
-      // Browsers cannot set headers on a WebSocket.
-      const url = this.#address("socket", { access_token: token || null, page_key: key });
-      url.protocol = url.protocol.replace("http", "ws");
-      const Socket = this.#requireWebSocket();
-      socket = new Socket(url.href);
-    } catch (error) {
-      if (!signal.aborted) this.#retry(String(error));
-      return;
-    }
-    signal.addEventListener("abort", () => socket.close());
     const downloads = afterTimeout && this.#hasStalled && this.cursor !== "now";
+    this.#connector
+      .openSocket(signal, monitor, (socket, token) => this.#follow(socket, monitor, signal, { token, downloads }))
+      .catch((error) => signal.aborted || this.#retry(String(error)));
+  }
+
+  /**
+   * Handles a new connection until `signal` aborts.
+   * @param {WebSocket} socket @param {LinkMonitor} monitor @param {AbortSignal} signal @param {{token: string, downloads: boolean}} options
+   */
+  #follow(socket, monitor, signal, { token, downloads }) {
+    signal.addEventListener("abort", () => (signal.reason === CONNECTION_FAILED ? socket.close() : this.#requests.retire(socket)));
     const subscribe = () => {
-      const { filter, capture } = this.#subscription;
       this.#expectRepeats();
-      socket.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.cursor, filter, capture }));
+      socket.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.cursor, ...this.#selection }));
     };
     socket.onopen = () => {
-      const identity = { agent: this.#agent };
+      const identity = { agent: this.#connector.agent };
       socket.send(JSON.stringify({ type: "hello", versions: ["0.1"], role: "consumer", identity, capabilities: {} }));
       monitor.socket = socket;
       this.#unverifiedModule = undefined;
       if (!downloads) subscribe();
     };
     socket.onmessage = ({ data }) => {
-      if (signal.aborted) return;
-      monitor.progress();
       /** @type {Message} */
       const message = JSON.parse(data);
-      // A listener only resolves a promise, so its request continues after the message has been handled below.
-      for (const listener of this.#listeners) listener(message);
+      // This only resolves a promise, so the caller continues after the message has been handled below.
+      this.#requests.receive(message);
+      if (signal.aborted) return;
+      monitor.progress();
       if (message.type.includes(".")) return this.#deliver(/** @type {RelayEvent} */ (message), data);
       this.#handle(message, socket, monitor);
       if (downloads && message.type === "hello" && !signal.aborted)
         this.#download(socket, monitor, token, signal).then(() => signal.aborted || subscribe());
     };
     const onEnd = (reason = "") => {
-      if (!signal.aborted) this.#retry(reason || (this.#socket ? "connection-lost" : "cannot-connect"));
+      if (!signal.aborted) this.#retry(reason || (this.#requests.carrier ? "connection-lost" : "cannot-connect"));
     };
     socket.onclose = ({ reason }) => onEnd(reason);
     // Node.js 22 reports a failed connection only here, and `ws` throws an error that has no handler.
@@ -825,8 +966,8 @@ export class RelayClient {
    * @param {WebSocket} socket @param {LinkMonitor} monitor @param {string} token @param {AbortSignal} signal
    */
   async #download(socket, monitor, token, signal) {
-    const { filter, capture } = this.#subscription;
-    const url = this.#address("stream", { cursor: this.cursor, cursor_events: 1, filter: filter && JSON.stringify(filter), capture });
+    const { filter, capture } = this.#selection;
+    const url = this.#connector.address("stream", { cursor: this.cursor, cursor_events: 1, filter: filter && JSON.stringify(filter), capture });
     const download = new AbortController();
     signal.addEventListener("abort", () => download.abort());
     const parse = sseParser(({ id, event, data }) => {
@@ -835,7 +976,7 @@ export class RelayClient {
         if (data && !event) {
           const message = JSON.parse(data);
           // A command from before the download may be waiting for this event.
-          for (const listener of this.#listeners) listener(message);
+          this.#requests.receive(message);
           this.#deliver(message, data);
         } else if (event === "gap" || event === "dropped") this.#handle({ ...JSON.parse(data), type: event }, socket, monitor);
       } catch (error) {
@@ -849,15 +990,15 @@ export class RelayClient {
       if (event === "cursor" && JSON.parse(data).live) download.abort();
     });
     this.#expectRepeats();
-    this.#socket = socket;
-    this.#isDownloading = monitor.isReplaying = true;
+    // The connection has no subscription until the download ends.
+    this.#requests.carrier = { socket, hidesAcks: true, capture };
+    monitor.isReplaying = true;
     this.#report({ state: "replaying" });
     const onBytes = (/** @type {Uint8Array} */ bytes, /** @type {Response} */ { ok, headers }) => {
       monitor.progress();
       if (ok && /^text\/event-stream/i.test(headers.get("content-type") ?? "")) parse(bytes);
     };
     await fetchChunks(url, { signal: download.signal, headers: authorization(token) }, STALL_MS, onBytes).catch(() => undefined);
-    if (!signal.aborted) this.#isDownloading = false;
   }
 
   /** @param {string} cursor */
@@ -878,7 +1019,13 @@ export class RelayClient {
       this.#acks.delete(oldest);
     }
     if (this.#uncovered.size + this.#repeats.size < REMEMBERED_MAX) this.#uncovered.add(key);
-    if (!isRepeat) this.#subscription.onEvent?.(event, json);
+    if (isRepeat) return;
+    this.#isDelivering = true;
+    try {
+      this.#handlers.onEvent?.(event, json);
+    } finally {
+      this.#isDelivering = false;
+    }
   }
 
   /** Handles a protocol frame. @param {Message} frame @param {WebSocket} socket @param {LinkMonitor} monitor */
@@ -886,7 +1033,7 @@ export class RelayClient {
     const { type, id, reason, code } = frame;
     if (type === "hello" && !frame.capabilities?.experimental?.cursor) this.#fail("the relay does not support cursors");
     else if (type === "subscribed" && id === SUBSCRIPTION_ID) {
-      this.#socket = socket;
+      this.#requests.carrier = { socket, hidesAcks: !!this.#selection.filter, capture: this.#selection.capture };
       monitor.isReplaying = true;
       if (this.status.state !== "replaying") this.#report({ state: "replaying" });
     } else if (type === "cursor") {
@@ -901,8 +1048,8 @@ export class RelayClient {
     } else if (type === "pong") {
       monitor.pong(frame.t);
       if (this.status.reason === "behind") this.#reportIfLive(monitor);
-    } else if (type === "gap") this.#subscription.onGap?.({ reason });
-    else if (type === "dropped") this.#subscription.onGap?.({ reason: type, count: frame.count });
+    } else if (type === "gap") this.#handlers.onGap?.({ reason });
+    else if (type === "dropped") this.#handlers.onGap?.({ reason: type, count: frame.count });
     else if (type === "closing") this.#retry(reason, frame.retry_ms);
     else if (type === "error" && id === SUBSCRIPTION_ID) {
       // The relay would refuse the same filter or cursor again.
@@ -918,9 +1065,9 @@ export class RelayClient {
 
   /** @param {string} reason @param {number} [minimumMs] The delay that the relay asked for. */
   #retry(reason, minimumMs = 0) {
-    const signal = this.#restart();
+    const signal = this.#restart(CONNECTION_FAILED);
     const open = () => this.#open(reason === "timeout");
-    if (reason !== "timeout") this.#key = undefined;
+    if (reason !== "timeout") this.#connector.pageKey = undefined;
     const timer = setTimeout(open, Math.max(minimumMs, retryDelay(this.#failures++)));
     signal.addEventListener("abort", () => clearTimeout(timer));
     globalThis.addEventListener?.("online", open, { signal });
@@ -930,54 +1077,42 @@ export class RelayClient {
 
   /** @param {string} reason */
   #fail(reason) {
-    this.#restart();
-    this.#report({ state: "failed", reason });
+    this.#stop({ state: "failed", reason });
   }
 
   /** @param {Status} status */
   #report(status) {
     this.status = status;
-    const notify = () => this.#subscription.onStatus?.(status);
+    const notify = () => this.#handlers.onStatus?.(status);
     // The handler may use the handle that `subscribe` has yet to return, and its errors must not affect other subscribers.
     if (this.#isChild) queueMicrotask(notify);
     else notify();
   }
-
-  /** Waits for a connection. Returns whether there is one before the deadline. @param {number} deadline */
-  async #connected(deadline) {
-    while (!this.#socket && !this.#isStopped && performance.now() < deadline)
-      await this.#next(({ type }) => type === "subscribed" || type === "hello", deadline);
-    return !!this.#socket && performance.now() < deadline;
-  }
-
-  /** @param {object} message @param {(message: Message) => boolean} isReply @param {number} deadline */
-  #request(message, isReply, deadline) {
-    this.#socket?.send(JSON.stringify(message));
-    return this.#next(isReply, deadline);
-  }
-
-  /**
-   * Resolves with the next matching message on this or a later connection, or with `undefined` at the deadline.
-   * @param {(message: Message) => boolean} matches
-   * @param {number} deadline
-   * @returns {Promise<Message | undefined>}
-   */
-  #next(matches, deadline) {
-    return new Promise((resolve) => {
-      const finish = (/** @type {Message | undefined} */ message) => {
-        clearTimeout(timer);
-        this.#listeners.delete(listener);
-        resolve(message);
-      };
-      const listener = (/** @type {Message} */ message) => matches(message) && finish(message);
-      const timer = setTimeout(finish, delayUntil(deadline));
-      this.#listeners.add(listener);
-    });
-  }
 }
 
-/** Returns the milliseconds before the next attempt. @param {number} failures */
-function retryDelay(failures) {
+/** Copies a value as the relay would receive it, so that the caller's later changes have no effect. @template T @param {T} value @returns {T} */
+function jsonCopy(value) {
+  return value && JSON.parse(JSON.stringify(value));
+}
+
+/** Returns a checked copy of a call's filter and capture ceiling. @param {Selection} selection @returns {Selection} */
+function selectionOf({ filter, capture }) {
+  // The relay refuses `null` in a filter.
+  for (const name of ["session", "agent"]) if (name in Object(filter) && filter?.[name] !== null) requireName(name, filter?.[name]);
+  return { filter: jsonCopy(filter), capture };
+}
+
+/** Throws if a value is missing. A request would omit it, and so select everything. @param {string} name @param {unknown} value */
+function requireName(name, value) {
+  if (value === undefined || value === null) throw new TypeError(`\`${name}\` must be a name, but is ${value}`);
+}
+
+/**
+ * Returns the milliseconds before the next attempt.
+ * @internal Exported for the modules that stream answers.
+ * @param {number} failures
+ */
+export function retryDelay(failures) {
   // The random part keeps the clients of a restarted relay from all returning at once.
   return Math.min(RETRY_MIN_MS * 2 ** failures, RETRY_MAX_MS) * (1 - Math.random() / 2);
 }

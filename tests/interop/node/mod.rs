@@ -38,6 +38,15 @@ fn node_22_path() -> PathBuf {
 /// Returns a command that runs `driver.mjs` with the package's source files. Its first argument selects the WebSocket.
 #[track_caller]
 fn driver_script_command(relay: &Relay, address: SocketAddr, arguments: [&str; 3]) -> Command {
+    let node = if arguments[0] == "builtin" { node_22_path() } else { require::program_path("node") };
+    let mut command = script_command(node, "driver.mjs", relay, address);
+    command.args(arguments);
+    command
+}
+
+/// Returns a command that runs a script of this folder in a project that has the package's source files and `ws`.
+#[track_caller]
+fn script_command(node: PathBuf, script: &str, relay: &Relay, address: SocketAddr) -> Command {
     let project = scratch_directory("node");
     let package = project.join("node_modules/aep-relay-client");
     fs::create_dir_all(&package).unwrap();
@@ -45,10 +54,9 @@ fn driver_script_command(relay: &Relay, address: SocketAddr, arguments: [&str; 3
         fs::copy(Path::new(ROOT).join("src/gateway/page").join(file), package.join(file.file_name().unwrap())).unwrap();
     }
     symlink(ci_installed_path("ws/node_modules/ws"), project.join("node_modules/ws")).unwrap();
-    fs::copy(Path::new(ROOT).join("tests/interop/node/driver.mjs"), project.join("driver.mjs")).unwrap();
-    let node = if arguments[0] == "builtin" { node_22_path() } else { require::program_path("node") };
+    fs::copy(Path::new(ROOT).join("tests/interop/node").join(script), project.join(script)).unwrap();
     let mut command = tool::command_with_relay_env(node, relay);
-    command.env("RELAY_URL", format!("http://{address}")).arg(project.join("driver.mjs")).args(arguments);
+    command.env("RELAY_URL", format!("http://{address}")).arg(project.join(script));
     command
 }
 
@@ -126,4 +134,12 @@ fn without_a_websocket_subscriptions_throw_and_requests_work() {
     let error = "\"TypeError: RelayClient needs a WebSocket: use Node.js 22 or later, or pass the `ws` package's class as \
                  the `WebSocket` option\"";
     assert_eq!(lines, [error, error, error, "2", "1"]);
+}
+
+#[test]
+#[ignore = "needs Node.js 22 and ws"]
+fn calls_act_in_order_with_their_values_and_not_after_close() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let output = script_command(node_22_path(), "calls.mjs", &relay, relay.address()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
 }
