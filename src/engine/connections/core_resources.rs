@@ -85,10 +85,16 @@ impl CoreResources {
     pub(super) fn update_backlog_totals(&self, conn: &Connection, before: usize) {
         let now = conn.queue.backlog_bytes();
         if before != now {
-            self.process.update_backlog_totals(conn.backpressure_group(), before, now);
-            self.metrics.backlog_bytes.raise(now.saturating_sub(before) as u64);
-            self.metrics.backlog_bytes.lower(before.saturating_sub(now) as u64);
+            self.record_backlog_change(conn, before, now);
         }
+    }
+
+    /// Most writes leave no backlog, so this stays out of their path.
+    #[cold]
+    fn record_backlog_change(&self, conn: &Connection, before: usize, now: usize) {
+        self.process.update_backlog_totals(conn.backpressure_group(), before, now);
+        self.metrics.backlog_bytes.raise(now.saturating_sub(before) as u64);
+        self.metrics.backlog_bytes.lower(before.saturating_sub(now) as u64);
     }
 
     /// Counts a response, and returns its CORS headers.

@@ -370,6 +370,9 @@ impl DeliveryClasses {
     /// Collects the classes whose filter may match the event, without duplicates.
     #[inline]
     pub(crate) fn collect_candidate_classes(&self, event: &Event<'_>, into: &mut Vec<ClassId>) {
+        if self.slab.len() == 0 {
+            return;
+        }
         self.index.candidates(event, &mut |id| into.push(id));
         if self.restricted > 0 {
             into.sort_unstable();
