@@ -2,6 +2,9 @@
 
 pub use crate::base::listen_address::{ListenAddress, unix_path};
 pub use crate::base::segment_pool::{PoolBudget, SegmentClass, SegmentPool};
+pub use crate::base::text_encoding::{
+    decode as decode_text, decode_verbatim, read_and_decode, read_limited, trim_bom_and_whitespace,
+};
 pub use crate::base::time::{Deadline, Now};
 pub use crate::engine::service::{
     ClientIdentity, ConnId, CoreId, Ending, Flow, Group, HttpError, LateInput, Mail, Message, MovedState, Post,
@@ -30,9 +33,3 @@ pub use crate::wire::json::scan_members;
 pub use crate::wire::sse::{EventId, encode_event};
 pub use crate::wire::websocket::frame::encode_text;
 pub use crate::wire::websocket::mask::unmask;
-
-pub mod text_encoding {
-    pub use crate::base::text_encoding::{
-        decode, decode_verbatim, read_and_decode, read_limited, trim_bom_and_whitespace,
-    };
-}

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use aep_relay::internals::{Token, text_encoding};
+use aep_relay::internals::{Token, read_and_decode, trim_bom_and_whitespace};
 
 use super::arguments::{CommonArgs, ServerKind};
 use super::config_file::ConfigFile;
@@ -80,8 +80,7 @@ pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Re
     }
 
     let is_relay = matches!(common.kind, ServerKind::Aep | ServerKind::Reference);
-    let token = variable("AEP_TOKEN")
-        .and_then(|token| Some(text_encoding::trim_bom_and_whitespace(token.to_str()?).to_owned()));
+    let token = variable("AEP_TOKEN").and_then(|token| Some(trim_bom_and_whitespace(token.to_str()?).to_owned()));
     let token_file = match variable("AEP_TOKEN_FILE") {
         _ if !is_relay => None,
         Some(path) => Some(("AEP_TOKEN_FILE", PathBuf::from(path))),
@@ -108,7 +107,7 @@ pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Re
 
 /// Describes the relay at `url`, unless it is one of the `targets`, which are canonical URLs.
 fn relay_outside(targets: &[String], url: &str) -> Option<String> {
-    let Ok(url) = canonical_url(text_encoding::trim_bom_and_whitespace(url)) else {
+    let Ok(url) = canonical_url(trim_bom_and_whitespace(url)) else {
         return Some("an invalid URL".into());
     };
     let numeric = |url: &str| url.replacen("://localhost:", "://127.0.0.1:", 1);
@@ -117,9 +116,9 @@ fn relay_outside(targets: &[String], url: &str) -> Option<String> {
 
 /// Reads a token file. Errors omit the path, which may be a token that was set by mistake.
 fn read_token(path: &Path) -> Result<String, String> {
-    let content = File::open(path).and_then(|file| text_encoding::read_and_decode(file, TOKEN_FILE_BYTES_MAX));
+    let content = File::open(path).and_then(|file| read_and_decode(file, TOKEN_FILE_BYTES_MAX));
     let content = content.map_err(|error| error.to_string())?;
-    let token = text_encoding::trim_bom_and_whitespace(&content);
+    let token = trim_bom_and_whitespace(&content);
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(format!("the file must hold {}", Token::ACCEPTED));
     }

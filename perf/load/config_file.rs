@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use toml::de::{DeTable, DeValue};
 
-use aep_relay::internals::text_encoding;
+use aep_relay::internals::read_and_decode;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const PORT_DEFAULT: &str = "8787";
@@ -26,7 +26,7 @@ pub(crate) struct ConfigFile {
 impl ConfigFile {
     /// Reads the file at `path`, and expands a leading `~` in its paths to `home`. Errors omit the file's values.
     pub(crate) fn read(path: &Path, home: Option<&Path>) -> Result<Self, String> {
-        let text = File::open(path).and_then(|file| text_encoding::read_and_decode(file, FILE_BYTES_MAX));
+        let text = File::open(path).and_then(|file| read_and_decode(file, FILE_BYTES_MAX));
         let text = text.map_err(|error| error.to_string())?;
         let table = DeTable::parse(&text).map_err(|error| format!("invalid TOML: {}", error.message()))?.into_inner();
         let path_setting = |name: &str| {

@@ -11,7 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
-use aep_relay::internals::{client_provider, parse_certificates, text_encoding::read_limited};
+use aep_relay::internals::{client_provider, parse_certificates, read_limited};
 
 const CA_FILE_BYTES_MAX: u64 = 16 << 20;
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::load::input_file::{self, MemoryShare};
 use crate::load::process_stats::memory_limit_bytes;
 use crate::load::unit_format::format_bytes;
-use aep_relay::internals::text_encoding;
+use aep_relay::internals::decode_verbatim;
 
 /// Attributes whose values have a fixed vocabulary, and so are never scrambled.
 const FIXED_ATTRIBUTES: [&[u8]; 5] = [b"aep", b"type", b"agent", b"severity", b"capture"];
@@ -91,7 +91,7 @@ impl Trace {
 
     /// Parses one event per line. Ignores blank lines and a byte order mark.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let text = text_encoding::decode_verbatim(bytes).map_err(|error| error.to_string())?;
+        let text = decode_verbatim(bytes).map_err(|error| error.to_string())?;
 
         let mut sessions = Vec::<RecordedSession>::new();
         let mut numbers = HashMap::new();

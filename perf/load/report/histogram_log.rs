@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Report, VERSION, Verdict};
 use crate::load::input_file::{self, MemoryShare};
-use aep_relay::internals::text_encoding;
+use aep_relay::internals::decode_text;
 
 /// The format's tools expect each line's maximum in milliseconds.
 const NANOSECONDS_PER_MILLISECOND: f64 = 1e6;
@@ -106,7 +106,7 @@ fn decode_histogram(encoded: &str) -> Option<Histogram<u64>> {
 
 /// Reads a log that has at least one histogram.
 pub(super) fn read_log(path: &Path, memory: &mut MemoryShare) -> Result<HistogramLog, String> {
-    let text = text_encoding::decode(&input_file::read(path)?).map_err(|error| format!("{INVALID}: {error}"))?;
+    let text = decode_text(&input_file::read(path)?).map_err(|error| format!("{INVALID}: {error}"))?;
     // Editors add blank lines or indentation, or remove the last line ending.
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let text: String = lines.flat_map(|line| [line, "\n"]).collect();

@@ -100,9 +100,9 @@ impl ListPart {
     }
 
     /// Appends a record. Keys must ascend. Returns false, without appending, if the part is full.
-    pub(crate) fn push(&mut self, ask: &ListRequest, key: String, record: Vec<u8>) -> bool {
+    pub(crate) fn push(&mut self, request: &ListRequest, key: String, record: Vec<u8>) -> bool {
         let bytes = self.bytes + record.len();
-        if self.records.len() >= ask.limit || (bytes > LIST_BYTES_MAX && !self.records.is_empty()) {
+        if self.records.len() >= request.limit || (bytes > LIST_BYTES_MAX && !self.records.is_empty()) {
             self.more = true;
             return false;
         }
@@ -114,7 +114,7 @@ impl ListPart {
 
 /// Merges the cores' parts into one page.
 #[must_use]
-pub(crate) fn merge(ask: &ListRequest, parts: Vec<ListPart>) -> ListedPage {
+pub(crate) fn merge(request: &ListRequest, parts: Vec<ListPart>) -> ListedPage {
     let total = parts.iter().map(|part| part.total).sum();
     // The page must end at the last key of a truncated part, because that core's next key is unknown.
     let known_to =
@@ -124,7 +124,7 @@ pub(crate) fn merge(ask: &ListRequest, parts: Vec<ListPart>) -> ListedPage {
     records.sort_unstable();
     let mut page = ListPart::default();
     for (key, record) in records {
-        if known_to.as_ref().is_some_and(|last| key > *last) || !page.push(ask, key, record) {
+        if known_to.as_ref().is_some_and(|last| key > *last) || !page.push(request, key, record) {
             page.more = true;
             break;
         }
@@ -132,7 +132,7 @@ pub(crate) fn merge(ask: &ListRequest, parts: Vec<ListPart>) -> ListedPage {
     let may_have_more = page.more || known_to.is_some();
     let next = if may_have_more { page.records.last().map(|(key, _)| key.clone()) } else { None };
     let records = page.records.into_iter().map(|(_, record)| record).collect();
-    let name = if ask.of == AdminList::Pending { "pending" } else { "subscriptions" };
+    let name = if request.of == AdminList::Pending { "pending" } else { "subscriptions" };
     ListedPage { name, total, records, next }
 }
 

@@ -58,7 +58,7 @@ impl ScatterGather for PartialResponse {
     fn first_query(&mut self) -> AdminQuery {
         match self {
             Self::Unsubscribe(id, tenant, _) => AdminQuery::Unsubscribe(Arc::clone(id), tenant.clone()),
-            Self::List(ask, _) | Self::Stats(ask, ..) => AdminQuery::List(Arc::clone(ask)),
+            Self::List(request, _) | Self::Stats(request, ..) => AdminQuery::List(Arc::clone(request)),
             Self::Redrive { letter, to_all_subscriptions, .. } => {
                 AdminQuery::Redrive { letter: Arc::clone(letter), to_all_subscriptions: *to_all_subscriptions }
             }
@@ -157,14 +157,14 @@ impl Admin {
     }
 
     /// Starts listing pending deliveries or subscriptions.
-    pub(crate) fn list(&mut self, conn: ConnId, ask: ListRequest) {
+    pub(crate) fn list(&mut self, conn: ConnId, request: ListRequest) {
         self.clients.insert(conn);
-        self.gatherings.push(conn, PartialResponse::List(Arc::new(ask), Vec::new()));
+        self.gatherings.push(conn, PartialResponse::List(Arc::new(request), Vec::new()));
     }
 
     /// Starts listing dead letters.
-    pub(crate) fn list_dead_letters(&mut self, conn: ConnId, ask: ListRequest) {
-        self.query_dead_letter_page(conn, ask, None);
+    pub(crate) fn list_dead_letters(&mut self, conn: ConnId, request: ListRequest) {
+        self.query_dead_letter_page(conn, request, None);
     }
 
     /// Counts a tenant's dead letters. Then responds with a page of them, or with the tenant's statistics.
@@ -178,8 +178,8 @@ impl Admin {
     }
 
     /// Counts the dead letters of one session, then responds with a page of them.
-    pub(crate) fn list_session_dead_letters(&mut self, conn: ConnId, session: &str, ask: ListRequest) {
-        let ListRequest { tenant, after, limit, .. } = ask;
+    pub(crate) fn list_session_dead_letters(&mut self, conn: ConnId, session: &str, request: ListRequest) {
+        let ListRequest { tenant, after, limit, .. } = request;
         let session = session.to_owned();
         let after = after.unwrap_or_default();
         let page = SessionDeadLetterQuery { session, tenant, after, limit, bytes_max: LIST_BYTES_MAX };
@@ -187,8 +187,8 @@ impl Admin {
         self.store.send_query(self.core, token, StoreQuery::SessionLetterCount(page));
     }
 
-    fn query_dead_letter_page(&mut self, conn: ConnId, ask: ListRequest, total: Option<u64>) {
-        let ListRequest { tenant, after, limit, .. } = ask;
+    fn query_dead_letter_page(&mut self, conn: ConnId, request: ListRequest, total: Option<u64>) {
+        let ListRequest { tenant, after, limit, .. } = request;
         let query = StoreQuery::DeadLetters { tenant, after, limit, bytes_max: LIST_BYTES_MAX };
         self.query_store(conn, DeadLetterQueryPurpose::List(total), query, None);
     }
@@ -319,14 +319,14 @@ impl Admin {
 
     /// Starts the next query of all cores if none is running.
     pub(crate) fn start_next_query(&mut self, sent: &mut Outbound) {
-        if let Some(ask) = self.gatherings.start_next_gather(self.cores) {
-            self.send_to_all_cores(sent, &ask);
+        if let Some(query) = self.gatherings.start_next_gather(self.cores) {
+            self.send_to_all_cores(sent, &query);
         }
     }
 
-    fn send_to_all_cores(&self, sent: &mut Outbound, ask: &AdminQuery) {
+    fn send_to_all_cores(&self, sent: &mut Outbound, query: &AdminQuery) {
         let cores = (0..).map(CoreId).take(self.cores);
-        sent.extend(cores.map(|core| (core, MailForOwner::Query(ask.clone()).into())));
+        sent.extend(cores.map(|core| (core, MailForOwner::Query(query.clone()).into())));
     }
 
     /// Handles one core's reply. Returns the response once all cores have replied.
@@ -336,8 +336,8 @@ impl Admin {
 
     fn handle_core_reply(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
         match self.gatherings.merge_reply(part, self.cores)? {
-            GatherStep::Query(ask) => {
-                self.send_to_all_cores(sent, &ask);
+            GatherStep::Query(query) => {
+                self.send_to_all_cores(sent, &query);
                 None
             }
             GatherStep::Answer(conn, PartialResponse::Unsubscribe(_, _, found)) => Some(match found {
@@ -345,14 +345,14 @@ impl Admin {
                 Some(false) => (conn, error::error_response(404, "no such subscription")),
                 None => (conn, error::error_response(503, NOT_WRITABLE)),
             }),
-            GatherStep::Answer(conn, PartialResponse::Stats(ask, parts, dead_letters)) => {
+            GatherStep::Answer(conn, PartialResponse::Stats(request, parts, dead_letters)) => {
                 let mut body = ObjectWriter::default();
-                body.number("pending", lists::merge(&ask, parts).total);
+                body.number("pending", lists::merge(&request, parts).total);
                 body.number("deadLettered", dead_letters);
                 Some((conn, json_response(200, Vec::new(), body.finish())))
             }
-            GatherStep::Answer(conn, PartialResponse::List(ask, parts)) => {
-                Some((conn, lists::merge(&ask, parts).response()))
+            GatherStep::Answer(conn, PartialResponse::List(request, parts)) => {
+                Some((conn, lists::merge(&request, parts).response()))
             }
             GatherStep::Answer(conn, PartialResponse::Redrive { is_refused: true, .. }) => {
                 Some((conn, error::error_response(503, NOT_WRITABLE)))

@@ -48,7 +48,8 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
             event_id: event.to_owned(),
             sequence: target.sequence,
         };
-        // The edit must be written after the dead letter. Retried edits pile up while the store fails.
+        // Trailing and retried edits are written after the dead letter. Retried edits pile up while the store fails, so
+        // the last branch gives up that order.
         if target.sequence.is_some() {
             state.ledger.add_trailing_edit(edit);
         } else if state.ledger.can_accept_edits() {

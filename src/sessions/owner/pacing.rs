@@ -58,7 +58,7 @@ impl SessionOwner {
         if self.state.ledger.has_many_unwritten_copies() { self.backpressure_threshold_bytes() } else { 0 }
     }
 
-    /// Reports to all cores whether so many events wait for grants here that POSTs must not add to them.
+    /// Reports the remaining capacity to all cores if the events that wait for output grants here require backpressure.
     pub(super) fn publish_spare_held_bytes(&self) {
         let held = self.state.table.held_bytes_awaiting_grants();
         let needs_backpressure = held >= self.backpressure_threshold_bytes();

@@ -90,7 +90,7 @@ impl SessionTable {
         let Some(session) = self.sessions.get_mut(of) else { return };
         let (after, bytes) =
             session.dormancy.map_or((0, 0), |_| (session.subscriptions.len(), session.retained_bytes()));
-        let (before, bytes_before) = std::mem::replace(&mut session.counted_dormant, (after, bytes));
+        let (before, bytes_before) = std::mem::replace(&mut session.recorded.dormant, (after, bytes));
         self.dormant.bytes = self.dormant.bytes + bytes - bytes_before;
         if after > before {
             self.shared.dormant.fetch_add(after - before, Ordering::Relaxed);

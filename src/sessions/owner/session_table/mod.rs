@@ -244,13 +244,13 @@ impl SessionTable {
     pub(crate) fn remove(&mut self, session: SessionRef) {
         let Some(mut gone) = self.sessions.remove(session) else { return };
         debug_assert!(gone.stage == SessionStage::Over, "only a session in the stage Over may be removed");
-        self.sizes.remove(&(gone.log_bytes, session));
+        self.sizes.remove(&(gone.recorded.log_bytes, session));
         self.timers.remove(session, &gone);
         self.fetched.remove(session);
         gone.log.clear(&mut self.pool);
-        self.busy.update_pending_count(session, &gone, gone.counted_pending, 0);
-        self.pool.release(gone.counted_bytes);
-        self.metrics.session_pending.lower(gone.counted_pending as u64);
+        self.busy.update_pending_count(session, &gone, gone.recorded.pending, 0);
+        self.pool.release(gone.recorded.bytes);
+        self.metrics.session_pending.lower(gone.recorded.pending as u64);
     }
 
     /// Updates a changed session's timer, metrics and memory accounting. The timer of a session with work queues needs
@@ -267,8 +267,8 @@ impl SessionTable {
 
         let after = session.retained_bytes();
         let pending = session.deliveries.len();
-        let before = session.counted_bytes;
-        let pending_before = std::mem::replace(&mut session.counted_pending, pending);
+        let before = session.recorded.bytes;
+        let pending_before = std::mem::replace(&mut session.recorded.pending, pending);
         self.busy.update_pending_count(at, session, pending_before, pending);
         self.metrics.session_pending.raise(pending.saturating_sub(pending_before) as u64);
         self.metrics.session_pending.lower(pending_before.saturating_sub(pending) as u64);
@@ -281,7 +281,7 @@ impl SessionTable {
         let counted = more.min(self.pool.budget().free_bytes());
         let is_counted = self.pool.charge(counted).is_ok();
         if let Some(session) = self.sessions.get_mut(at) {
-            session.counted_bytes = after - more + if is_counted { counted } else { 0 };
+            session.recorded.bytes = after - more + if is_counted { counted } else { 0 };
         }
     }
 
@@ -389,7 +389,7 @@ impl SessionTable {
     fn update_log_size(&mut self, at: SessionRef) {
         let Some(session) = self.sessions.get_mut(at) else { return };
         let after = session.log.bytes();
-        let before = std::mem::replace(&mut session.log_bytes, after);
+        let before = std::mem::replace(&mut session.recorded.log_bytes, after);
         if before != after {
             self.sizes.remove(&(before, at));
             self.sizes.insert((after, at));

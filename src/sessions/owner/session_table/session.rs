@@ -66,8 +66,6 @@ pub(crate) struct OpenSession {
     pub(crate) begins: u64,
     /// Its newest events.
     pub log: SessionLog,
-    /// The log's size, as last recorded by the session table.
-    pub(crate) log_bytes: usize,
     /// Its subscriptions, by number.
     pub subscriptions: BTreeMap<u32, SessionSubscription>,
     /// The memory charged for its subscriptions.
@@ -96,18 +94,8 @@ pub(crate) struct OpenSession {
     pub(crate) fetched: FetchedEvents,
     /// Its due deliveries wait until then, because dead letters cannot be written.
     pub(crate) held_until: Deadline,
-    /// Its current timer in the session table.
-    pub(crate) wakes_at: Option<Deadline>,
-    /// The memory charged for it, excluding its log.
-    pub(crate) counted_bytes: usize,
-    /// Its number of pending deliveries, as last added to the metrics.
-    pub(crate) counted_pending: usize,
     /// Set while the session has timed out and is kept for its tracked subscriptions.
     pub(crate) dormancy: Option<Dormancy>,
-    /// The subscriptions and bytes that it last added to the totals for dormant sessions.
-    pub(crate) counted_dormant: (usize, usize),
-    /// Since when its oldest ready task has waited, as last recorded by the session table.
-    pub(crate) waiting_since_ms: Option<u64>,
     /// The version in which its streams get events.
     pub(crate) version: EnvelopeVersion,
     pub(crate) is_version_unsaved: bool,
@@ -126,6 +114,24 @@ pub(crate) struct OpenSession {
     pub(crate) personal_events: Option<Box<PersonalEvents>>,
     /// Oldest first.
     pub(crate) superseded: Vec<SupersededRequest>,
+    pub(super) recorded: TableRecord,
+}
+
+/// The values under which the session table last indexed and counted a session.
+#[derive(Debug, Default)]
+pub(super) struct TableRecord {
+    /// The log's size.
+    pub(super) log_bytes: usize,
+    /// The memory charged for the session, excluding its log.
+    pub(super) bytes: usize,
+    /// The number of pending deliveries in the metrics.
+    pub(super) pending: usize,
+    /// The subscriptions and bytes in the totals for dormant sessions.
+    pub(super) dormant: (usize, usize),
+    /// The session's timer.
+    pub(super) wakes_at: Option<Deadline>,
+    /// Since when the oldest ready task has waited.
+    pub(super) waiting_since_ms: Option<u64>,
 }
 
 /// An earlier request for a subscription, with other options than the current one (`subscriptions/updates.rs`).
@@ -220,7 +226,7 @@ impl OpenSession {
             heartbeat,
             begins,
             log: SessionLog::new(begins),
-            log_bytes: 0,
+            recorded: TableRecord::default(),
             subscriptions: BTreeMap::new(),
             subscription_bytes: 0,
             next_subscription: 1,
@@ -235,17 +241,12 @@ impl OpenSession {
             stays_until: Deadline(0),
             fetched: FetchedEvents::default(),
             held_until: Deadline(0),
-            wakes_at: None,
-            counted_bytes: 0,
-            counted_pending: 0,
             dormancy: None,
-            counted_dormant: (0, 0),
             restored: VecDeque::new(),
             last_shown: 0,
             version: EnvelopeVersion::V01,
             is_version_unsaved: false,
             is_version_chosen: false,
-            waiting_since_ms: None,
             held: HeldEvents::default(),
             wait_clock: WaitClock::default(),
             expiry_notes: ExpiryNotes::default(),

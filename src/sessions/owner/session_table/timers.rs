@@ -51,8 +51,8 @@ impl SessionTimers {
     #[inline]
     fn refresh(&mut self, at: SessionRef, session: &mut OpenSession, limits: &Limits) {
         let next = session.next_at(limits);
-        if next != session.wakes_at {
-            if let Some(before) = std::mem::replace(&mut session.wakes_at, next) {
+        if next != session.recorded.wakes_at {
+            if let Some(before) = std::mem::replace(&mut session.recorded.wakes_at, next) {
                 self.due.remove(&(before, at));
             }
             self.due.extend(next.map(|next| (next, at)));
@@ -60,15 +60,15 @@ impl SessionTimers {
 
         let since =
             if session.deliveries.queues().is_empty() { None } else { session.deliveries.oldest_queued_since_ms() };
-        if since != session.waiting_since_ms {
-            self.waiting.remove(&(std::mem::replace(&mut session.waiting_since_ms, since).unwrap_or(0), at));
+        if since != session.recorded.waiting_since_ms {
+            self.waiting.remove(&(std::mem::replace(&mut session.recorded.waiting_since_ms, since).unwrap_or(0), at));
             self.waiting.extend(since.map(|since| (since, at)));
         }
     }
 
     pub(super) fn remove(&mut self, at: SessionRef, gone: &OpenSession) {
-        self.waiting.remove(&(gone.waiting_since_ms.unwrap_or(0), at));
-        if let Some(deadline) = gone.wakes_at {
+        self.waiting.remove(&(gone.recorded.waiting_since_ms.unwrap_or(0), at));
+        if let Some(deadline) = gone.recorded.wakes_at {
             self.due.remove(&(deadline, at));
         }
     }
