@@ -7,6 +7,7 @@
 //! A prompt or label is replaced once per object, and repeats are removed. Otherwise a megabyte of tiny labels next to
 //! a one-megabyte `id` would expand without a practical limit.
 
+use super::allowed_fields::{AllowList, AllowedValue, allowed_fields};
 use super::json_container_copy::{JsonContainerScan, PartSpan, SplicePart, copy_range};
 use super::payload_rules::{FieldVerdict, scalar_text, unescape_name, verdict_for_member, write_prompt_replacement};
 use super::sensitive_fields::{AnnotatedField, FieldRewrite, sensitive_fields};
@@ -45,6 +46,8 @@ enum FieldRule {
     Array(&'static str),
     /// Only numbers and booleans are kept.
     Values,
+    /// Only the listed members are kept.
+    Allowed(AllowList),
     /// Rescans the parent object, without output, for the last `kind` or `id`, from which the new value of `part` is
     /// built.
     Seek {
@@ -172,7 +175,10 @@ impl Lowering {
         match &mut level.rule {
             FieldRule::Envelope => match (&*unescape_name(part.name), fields) {
                 (name, _) if !is_attribute_kept_when_redacting(event, name) => skip,
-                ("data", None) => skip,
+                ("data", None) => match allowed_fields(event.kind()) {
+                    Some(allowed) if lowered != Capture::None => PartAction::Inside(FieldRule::Allowed(allowed)),
+                    _ => skip,
+                },
                 ("data", Some(_)) => PartAction::Inside(FieldRule::Object("")),
                 ("capture", _) => {
                     level.has_written = true;
@@ -187,6 +193,14 @@ impl Lowering {
                     keep
                 } else {
                     skip
+                }
+            }
+            FieldRule::Allowed(allowed) => {
+                let name = unescape_name(part.name);
+                match allowed.iter().find(|(listed, value)| *listed == name && value.matches(event.raw_text(), part)) {
+                    Some((_, AllowedValue::Object(inner))) => PartAction::Inside(FieldRule::Allowed(inner)),
+                    Some(_) => keep,
+                    None => skip,
                 }
             }
             FieldRule::Seek { wanted, found, .. } => {
@@ -233,7 +247,7 @@ impl Lowering {
                 }
                 level.container.write_closing_bracket(text, out);
             }
-            FieldRule::Object(_) | FieldRule::Array(_) | FieldRule::Values => {
+            FieldRule::Object(_) | FieldRule::Array(_) | FieldRule::Values | FieldRule::Allowed(_) => {
                 let end = level.container.write_closing_bracket(text, out);
                 if let Some(parent) = self.stack.last_mut() {
                     let separator = parent.container.advance_past_value(text, end);

@@ -8,6 +8,7 @@
 //! Invariant: the output is no longer than the input plus the values that replace prompts and labels, each written once
 //! per object, and the `capture` member.
 
+mod allowed_fields;
 mod json_container_copy;
 mod level_lowering;
 mod payload_rules;

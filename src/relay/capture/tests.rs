@@ -87,7 +87,7 @@ fn lowering_appends_to_existing_output() {
 #[test]
 fn unregistered_type_loses_its_data_and_metadata_only_type_keeps_it() {
     let members = r#""data":{"a":"free text"},"capture":"full""#;
-    for kind in ["x.acme.session.blob", "tool.unheard", "message.user.submitted"] {
+    for kind in ["x.acme.session.blob", "tool.unheard", "message.user.edited", "stream.paused"] {
         let (_, text) = apply_ceiling_to_json(&event_json(kind, members), Capture::Redacted);
         assert_eq!(text, event_json(kind, "\"capture\":\"metadata\""));
     }
@@ -96,6 +96,48 @@ fn unregistered_type_loses_its_data_and_metadata_only_type_keeps_it() {
         r#"{ "a" : "b" , "n":1e400, "s":"\ud800" }"#
     );
     assert_eq!(lower_data_to_metadata("run.started", "{ }"), "{ }");
+}
+
+#[test]
+fn message_and_stream_types_keep_their_metadata_and_lose_all_other_fields() {
+    const MESSAGE: &str = concat!(
+        r#""message_id":"m","role":"developer","text_digest":"sha256:00","chars":6,"truncated":false,"#,
+        r#""gen_ai.request.model":"large","gen_ai.usage.input_tokens":1,"gen_ai.usage.output_tokens":2,"#,
+        r#""usage":{"gen_ai.usage.input_tokens":1,"gen_ai.usage.output_tokens":2}"#
+    );
+    for (kind, metadata) in [
+        ("message.user.submitted", MESSAGE),
+        ("message.agent.replied", MESSAGE),
+        ("stream.started", r#""kind":"tool_args","role":"assistant""#),
+        ("stream.delta", r#""chars":6"#),
+        ("stream.finished", r#""reason":"aborted","chars":6"#),
+    ] {
+        let data = format!(r#"{{"text":"secret",{metadata},"parts":[{{"role":"secret"}}],"parent":"p","pin":1234}}"#);
+        assert_eq!(lower_data_to_metadata(kind, &data), format!("{{{metadata}}}"), "{kind}");
+
+        let text = event_json(kind, &format!(r#""capture":"full","data":{data}"#));
+        assert_eq!(apply_ceiling_to_json(&text, Capture::None).1, event_json(kind, r#""capture":"none""#));
+    }
+}
+
+#[test]
+fn a_listed_field_is_removed_unless_its_value_has_the_listed_form() {
+    for (kind, before, after) in [
+        ("message.agent.replied", r#"{"role":{"text":"s"},"message_id":["s"],"chars":"s","truncated":"s"}"#, "{}"),
+        ("message.agent.replied", r#"{"usage":"s","usage":["s"],"usage.text":"s","role.text":"s"}"#, "{}"),
+        ("message.agent.replied", r#"{"role":"user","role":["s"],"role\ud800s":"s"}"#, r#"{"role":"user"}"#),
+        ("message.agent.replied", r#"{"t\u0065xt":"s","r\u006fle":"user"}"#, r#"{"r\u006fle":"user"}"#),
+        (
+            "message.agent.replied",
+            r#"{"usage":{"raw":{"text":"s"},"s":1,"role":"s","gen_ai.usage.input_tokens":"s"},"chars":1}"#,
+            r#"{"usage":{},"chars":1}"#,
+        ),
+        ("stream.started", r#"{"kind":"message s","kind":"message\"s","kind":"","kind":["message"]}"#, "{}"),
+        ("stream.finished", r#"{"reason":"error: s","reason" : "error"}"#, r#"{"reason" : "error"}"#),
+        ("stream.delta", r#"{"role":"s","text_digest":"s"}"#, "{}"),
+    ] {
+        assert_eq!(lower_data_to_metadata(kind, before), after, "{kind} {before}");
+    }
 }
 
 #[test]
@@ -380,6 +422,10 @@ fn incremental_lowering_equals_single_pass() {
             r#""capture":"full","data":{"documents":[ {"id":1,"content":"x" , "content_redacted":"y"} , 7,{ },{"id":"b"}],"n":{ }}"#,
         ),
         event_json("x.acme.a.b", r#""capture":"full","data":{"a":1},"zz":"last""#),
+        event_json(
+            "message.agent.replied",
+            r#""capture":"full","data":{"text":"t", "usage" : {"a":[1],"gen_ai.usage.input_tokens":1} ,"role":"r"}"#,
+        ),
     ];
 
     for text in &texts {

@@ -3,7 +3,7 @@
 use super::attribute::Scope;
 
 /// The valid first tokens of a type, other than the vendor prefix `x`.
-const CATEGORIES: [&str; 13] = [
+const CATEGORIES: [&str; 14] = [
     "agent",
     "session",
     "run",
@@ -17,6 +17,7 @@ const CATEGORIES: [&str; 13] = [
     "assessment",
     "message",
     "control",
+    "stream",
 ];
 
 /// Returns the scope of an event type, or `None` if the type is invalid.
@@ -105,6 +106,7 @@ mod tests {
             ("state.a", Some(Scope::Session)),
             ("assessment.a", Some(Scope::Session)),
             ("message.a", Some(Scope::Session)),
+            ("stream.delta", Some(Scope::Session)),
             ("attention.requested", Some(Scope::Session)),
             ("attention.routed", Some(Scope::Routed)),
             ("attention.routed.a", Some(Scope::Session)),
