@@ -14,6 +14,7 @@
 
 mod budget;
 mod devices;
+mod live_sessions;
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ pub(crate) use crate::limits::budget::MemoryBudget;
 pub(crate) use crate::limits::devices::{
     DEVICE_BODY_BYTES_MAX, DEVICE_NAME_BYTES_MAX, DEVICE_TEXT_BYTES_MAX, DeviceLimits, REGISTRATION_BYTES_MAX,
 };
+pub(crate) use crate::limits::live_sessions::SessionKind;
 
 /// The configurable limits. Counts and sizes are at least 1.
 #[derive(Debug, Clone, PartialEq, Eq)]

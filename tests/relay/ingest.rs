@@ -177,6 +177,7 @@ fn event_types_must_follow_the_grammar() {
         "assessment._",
         "state.s",
         "message.m",
+        "stream.delta",
         "control.accepted",
         "control.rejected",
         "control.custom",

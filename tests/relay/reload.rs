@@ -311,7 +311,7 @@ fn every_setting_that_check_config_lists_as_reloadable_is_tested() {
     let reloadable: BTreeSet<&str> =
         checked.lines().filter(|line| line.ends_with(" reload")).filter_map(|line| line.split(' ').next()).collect();
     let tested = LIMIT_CASES.iter().chain(TIMES).map(|(setting, ..)| *setting).chain(["log", "token", "token-file"]);
-    // `write_delay.rs` tests the write delay, and `tests/auth/fairness.rs` the limits per principal.
+    // `write_delay.rs` tests the write delay, and `tests/auth/fairness/` the limits per principal.
     let tested = tested.chain(["write-delay", "principal-rate", "principal-byte-rate", "principal-connections"]);
     // `session_affinity.rs` tests the session affinity, and `tests/auth/posted_commands.rs` commands by POST.
     let tested = tested.chain(["session-affinity", "post-commands"]);

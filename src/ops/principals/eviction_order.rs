@@ -5,6 +5,9 @@
 //! lowest positions instead. No request is refused, and a principal that is alone can use the whole capacity. While no
 //! principal exceeds 1/64 of the limit, the least recently written session of all is evicted.
 //!
+//! A principal's live sessions compete as if they were another principal's, with a higher weight
+//! (`limits/live_sessions.rs`). While they are the heaviest, no older session is evicted in their place.
+//!
 //! A session keeps its principal after a restart. In a cluster these limits lose nothing, because NATS has the events.
 
 use std::sync::OnceLock;

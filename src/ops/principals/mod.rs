@@ -1,13 +1,15 @@
 //! The table of principals, which tells who uses most of the relay (`docs/reference/access-control.md`).
 //!
 //! Authentication adds the principals, the owners of sessions and the history thread record what each one holds, and
-//! the admin API and the metrics read the result. A relay without scoped tokens records nothing.
+//! the admin API and the metrics read the result. A relay without scoped tokens records nothing until its memory holds
+//! the only copy of a live session.
 //!
 //! The table keeps a principal only while a token, a session, stored events or an unpaid rate refers to it.
 
 mod eviction_order;
 mod published;
 mod rate_limiter;
+mod session_group;
 mod usage;
 
 use std::collections::{BTreeMap, HashMap};
@@ -17,8 +19,10 @@ use std::sync::{Arc, Mutex};
 use crate::base::log_throttle::LogThrottle;
 use crate::base::mutex::lock;
 use crate::base::time::Now;
+use crate::limits::SessionKind;
 use crate::ops::auth_settings::PrincipalLimits;
 pub(crate) use eviction_order::{OldestSessions, SessionStage};
+pub(crate) use session_group::SessionGroup;
 use usage::MAIN_NAME;
 pub(crate) use usage::{PrincipalPermit, PrincipalUsage, UsageReport};
 
@@ -35,8 +39,8 @@ pub(crate) enum BufferLimit {
     Bytes,
 }
 
-/// The principals that hold anything of one limit, by amount and key.
-type UsageRanking = BTreeMap<(u64, u64), Arc<PrincipalUsage>>;
+/// The groups that hold anything of one limit, by weighted amount and key.
+type UsageRanking = BTreeMap<(u64, u64), SessionGroup>;
 
 /// The usage of all principals, shared by all threads.
 #[derive(Debug)]
@@ -61,7 +65,7 @@ struct PrincipalRegistry {
     sweep_at: usize,
     default_limits: PrincipalLimits,
     limits: BTreeMap<String, PrincipalLimits>,
-    /// The bytes in the stored history of the principals that have most, by key.
+    /// The bytes in the stored history of the groups that have most, by key.
     history_bytes: HashMap<u64, u64>,
 }
 
@@ -92,7 +96,7 @@ impl Default for PrincipalTable {
 }
 
 impl PrincipalTable {
-    /// Makes the owners record their sessions, from their start or their next reload on.
+    /// Makes the owners record their sessions, from their start or their next iteration on.
     pub(crate) fn enable(&self) {
         self.is_enabled.store(true, Ordering::Release);
     }
@@ -120,8 +124,9 @@ impl PrincipalTable {
             let stored = &registry.history_bytes;
             // Unlike `strong_count`, `get_mut` makes the last holder's charges visible.
             registry.by_name.retain(|_, usage| {
-                Arc::get_mut(usage)
-                    .is_none_or(|usage| !usage.has_full_burst(now) || stored.contains_key(&usage.name_hash()))
+                Arc::get_mut(usage).is_none_or(|usage| {
+                    !usage.has_full_burst(now) || usage.group_keys().iter().any(|key| stored.contains_key(key))
+                })
             });
             registry.sweep_at = 2 * registry.by_name.len();
         }
@@ -140,44 +145,48 @@ impl PrincipalTable {
         registry.by_name.values().for_each(|usage| usage.set_limits(registry.limits_for_principal(usage.name())));
     }
 
-    /// Changes the sessions and the bytes that a principal holds in the replay buffers.
-    pub(crate) fn adjust_buffer_usage(&self, usage: &Arc<PrincipalUsage>, sessions: i64, bytes: i64) {
+    /// Changes the sessions and the bytes that a group holds in the replay buffers.
+    pub(crate) fn adjust_buffer_usage(&self, group: &SessionGroup, sessions: i64, bytes: i64) {
         let mut rankings = lock(&self.rankings);
-        for ((ranking, held), change) in rankings.iter_mut().zip(&usage.held).zip([sessions, bytes]) {
+        for (limit, change) in [(BufferLimit::Sessions, sessions), (BufferLimit::Bytes, bytes)] {
             if change != 0 {
+                let held = group.held(limit);
                 let before = held.load(Ordering::Relaxed);
                 let after = before.saturating_add_signed(change);
                 held.store(after, Ordering::Relaxed);
-                let entry = ranking.remove(&(before, usage.name_hash())).unwrap_or_else(|| Arc::clone(usage));
-                ranking.extend((after > 0).then_some(((after, usage.name_hash()), entry)));
+
+                let ranking = &mut rankings[limit as usize];
+                let rank = |amount| (amount * group.kind.weight(), group.key());
+                let entry = ranking.remove(&rank(before)).unwrap_or_else(|| group.clone());
+                ranking.extend((after > 0).then_some((rank(after), entry)));
             }
         }
     }
 
-    /// Returns the principal that must give way at a limit of `capacity`, or `None` if the oldest session must,
-    /// whoever holds it. `writer` is the principal that needs room, with the amount that it needs.
-    pub(crate) fn principal_to_evict_from(
+    /// Returns the group that must give way at a limit of `capacity`, or `None` if the oldest session must,
+    /// whoever holds it. `writer` is the group that needs room, with the amount that it needs.
+    pub(crate) fn group_to_evict_from(
         &self,
         limit: BufferLimit,
         capacity: usize,
-        writer: Option<(&Arc<PrincipalUsage>, usize)>,
-    ) -> Option<Arc<PrincipalUsage>> {
+        writer: Option<(&SessionGroup, usize)>,
+    ) -> Option<SessionGroup> {
         if !self.is_enabled() {
             return None;
         }
         let rankings = lock(&self.rankings);
         let ranking = &rankings[limit as usize];
         let (&(mut amount, _), mut heaviest) = ranking.last_key_value()?;
-        let is_shared =
-            ranking.len() > 1 || writer.is_some_and(|(writer, _)| writer.name_hash() != heaviest.name_hash());
+        let is_shared = ranking.len() > 1 || writer.is_some_and(|(writer, _)| writer.key() != heaviest.key());
         if let Some((writer, needed)) = writer {
-            let wanted = writer.held[limit as usize].load(Ordering::Relaxed) + needed as u64;
+            let wanted = (writer.held(limit).load(Ordering::Relaxed) + needed as u64) * writer.kind.weight();
             if wanted > amount {
                 amount = wanted;
                 heaviest = writer;
             }
         }
-        (is_shared && amount > (capacity as u64 / HEAVY_SHARE).max(1)).then(|| Arc::clone(heaviest))
+        // A group's only session is never singled out at the session limit, whatever its weight.
+        (is_shared && amount > (capacity as u64 / HEAVY_SHARE).max(heaviest.kind.weight())).then(|| heaviest.clone())
     }
 
     pub(crate) fn oldest_sessions_in_stage(&self, stage: SessionStage) -> &OldestSessions {
@@ -187,34 +196,45 @@ impl PrincipalTable {
     /// Returns the core and tick of a session that must be evicted before the oldest one of `heaviest`.
     pub(crate) fn older_session_to_evict_first(
         &self,
-        heaviest: &PrincipalUsage,
+        heaviest: &SessionGroup,
         limit: BufferLimit,
         capacity: usize,
     ) -> Option<(usize, u64)> {
-        let (_, own_tick, own_stage) = heaviest.oldest.oldest_across_cores()?;
-        let held = heaviest.held[limit as usize].load(Ordering::Relaxed);
+        // Otherwise deltas would displace the answers of ended conversations.
+        if heaviest.kind == SessionKind::Live {
+            return None;
+        }
+
+        let (_, own_tick, own_stage) = heaviest.oldest().oldest_across_cores()?;
+        let held = heaviest.held(limit).load(Ordering::Relaxed);
         let stages =
             SessionStage::ALL.into_iter().filter(|stage| stage.is_evicted_before(own_stage, held, capacity as u64));
         let mut oldest = stages.filter_map(|stage| self.oldest_sessions_in_stage(stage).oldest_across_cores());
         oldest.find(|(_, tick, _)| *tick < own_tick).map(|(core, tick, _)| (core, tick))
     }
 
-    /// Replaces the bytes that principals have in the stored history, by key.
+    /// Replaces the bytes that groups have in the stored history, by key.
     pub(crate) fn set_history_bytes(&self, history_bytes: HashMap<u64, u64>) {
         lock(&self.registry).history_bytes = history_bytes;
     }
 
-    /// Finds a principal by its key. This visits all principals.
+    /// Finds a principal by the key of one of its groups. This visits all principals.
     pub(crate) fn find(&self, key: u64) -> Option<Arc<PrincipalUsage>> {
-        lock(&self.registry).by_name.values().chain([&self.main]).find(|usage| usage.name_hash() == key).cloned()
+        lock(&self.registry)
+            .by_name
+            .values()
+            .chain([&self.main])
+            .find(|usage| usage.group_keys().contains(&key))
+            .cloned()
     }
 
     /// Returns the counters of all principals, in no order. Their rates are those at `now`.
     pub(crate) fn usage_reports(&self, now: Now) -> Vec<UsageReport> {
         let registry = lock(&self.registry);
         let all = registry.by_name.values().chain(self.is_enabled().then_some(&self.main));
-        let history_bytes = |usage: &PrincipalUsage| registry.history_bytes.get(&usage.name_hash()).copied();
-        all.map(|usage| usage.to_report(history_bytes(usage).unwrap_or(0), now)).collect()
+        let history_bytes =
+            |usage: &PrincipalUsage| usage.group_keys().iter().filter_map(|key| registry.history_bytes.get(key)).sum();
+        all.map(|usage| usage.to_report(history_bytes(usage), now)).collect()
     }
 }
 
@@ -239,12 +259,13 @@ mod tests {
     fn many_unused_jwt_subjects_neither_grow_the_table_nor_evict_active_principals() {
         let table = PrincipalTable::default();
         table.set_limits(PrincipalLimits { events: Some(1), ..PrincipalLimits::default() }, BTreeMap::new());
-        table.adjust_buffer_usage(&table.usage_for_principal("holds"), 1, 1);
-        table.set_history_bytes([(table.usage_for_principal("stored").name_hash(), 1)].into());
+        table.adjust_buffer_usage(&SessionGroup::for_session(&table.usage_for_principal("holds"), "s"), 1, 1);
+        let stored = |name, kind: SessionKind| (kind.group_key(table.usage_for_principal(name).name_hash()), 1);
+        table.set_history_bytes([stored("stored", SessionKind::Ordinary), stored("live", SessionKind::Live)].into());
         assert_eq!(table.usage_for_principal("owes").try_charge_rate_limits(9, 0, Now(0)), Ok(()));
         (0..20 * SWEEP_MIN).for_each(|subject| drop(table.usage_for_principal(&format!("jwt:{subject}"))));
         let reports = table.usage_reports(Now(0));
         assert!(reports.len() <= SWEEP_MIN, "{}", reports.len());
-        assert_eq!(reports.iter().filter(|report| !report.principal.starts_with("jwt:")).count(), 3);
+        assert_eq!(reports.iter().filter(|report| !report.principal.starts_with("jwt:")).count(), 4);
     }
 }

@@ -13,6 +13,7 @@ use super::published::PublishedCount;
 use super::rate_limiter::RateLimiter;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now};
+use crate::limits::SessionKind;
 use crate::ops::auth_settings::PrincipalLimits;
 
 /// The name under which everything without a scoped token is counted. No scoped principal can have it.
@@ -35,9 +36,11 @@ pub(crate) struct PrincipalUsage {
     reserve_connections: AtomicU64,
     /// 0 if they are unlimited.
     connections_max: AtomicU64,
-    /// Indexed by [`BufferLimit`](super::BufferLimit). Changed only under the lock of the ranking.
-    pub(super) held: [AtomicU64; 2],
-    pub(crate) oldest: OldestSessions,
+    /// Indexed by [`BufferLimit`](super::BufferLimit), and then by [`SessionKind`]. Changed only under the lock of the
+    /// ranking.
+    pub(super) held: [[AtomicU64; 2]; 2],
+    /// Indexed by [`SessionKind`].
+    pub(super) oldest: [OldestSessions; 2],
     /// Shared by all principals, so that many of them cannot flood the log.
     rate_warnings: Arc<LogThrottle>,
 }
@@ -91,6 +94,11 @@ impl PrincipalUsage {
     /// Returns a hash of the name, which is 0 only for clients without a scoped token.
     pub(crate) fn name_hash(&self) -> u64 {
         self.key
+    }
+
+    /// Returns the keys under which the stored history counts the principal's sessions.
+    pub(super) fn group_keys(&self) -> [u64; 2] {
+        SessionKind::ALL.map(|kind| kind.group_key(self.key))
     }
 
     pub(super) fn set_limits(&self, limits: PrincipalLimits) {
@@ -170,7 +178,7 @@ impl PrincipalUsage {
 
     pub(super) fn to_report(&self, history_bytes: u64, now: Now) -> UsageReport {
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let [sessions, buffer_bytes] = self.held.each_ref().map(value);
+        let [sessions, buffer_bytes] = self.held.each_ref().map(|groups| groups.iter().map(value).sum());
         UsageReport {
             principal: self.name.to_string(),
             events: self.events.total(),

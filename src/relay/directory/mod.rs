@@ -27,7 +27,7 @@ use crate::base::recent_rate::RecentRate;
 use crate::base::segment_pool::{PoolFull, SegmentPool};
 use crate::base::time::Now;
 use crate::limits::{TOMBSTONES_MAX, TOMBSTONES_SHARE};
-use crate::ops::principals::{PrincipalTable, PrincipalUsage};
+use crate::ops::principals::{PrincipalTable, PrincipalUsage, SessionGroup};
 use crate::relay::buffer::{Admission, Marks, NewEvent, ScanOrder, SessionBuffer, StoredEvent};
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::directory::forgotten_events::ForgottenEvents;
@@ -119,7 +119,7 @@ pub struct Directory {
     /// The sessions by their last arrival number, duplicates included. After a restore, a number may be too high.
     changes: RecencyList,
     tombstones: Tombstones,
-    /// `None` without scoped tokens.
+    /// `None` without scoped tokens or live sessions.
     holdings: Option<Box<PrincipalSessions>>,
     /// Sessions from this generation on are charged for their entry in `holdings`.
     charged_from: u64,
@@ -287,7 +287,7 @@ impl Directory {
             && let Some(session) = session_in_slot(&mut self.slots, id)
         {
             let bytes = session_overhead_bytes(&session.name) + session.buffer.held_bytes();
-            holdings.update_session_usage(id.slot, bytes, publisher, event, &self.recency);
+            holdings.update_session_usage(id.slot, &session.name, bytes, publisher, event, &self.recency);
         }
     }
 
@@ -335,24 +335,21 @@ impl Directory {
 
     /// Returns the principal of a session that is held, if principals are recorded.
     pub(crate) fn session_principal(&self, id: SessionId) -> Option<&Arc<PrincipalUsage>> {
-        self.holdings.as_ref()?.principal(id.slot)
+        Some(&self.holdings.as_ref()?.group(id.slot)?.principal)
     }
 
-    /// Returns the tick and id of a principal's least recently written session other than `except`.
-    pub(crate) fn oldest_session_of_principal(
+    /// Returns the tick and id of a group's least recently written session other than `except`.
+    pub(crate) fn oldest_session_of_group(
         &self,
-        principal: &PrincipalUsage,
+        group: &SessionGroup,
         except: Option<SessionId>,
     ) -> Option<(u64, SessionId)> {
-        let (tick, slot) = self.holdings.as_ref()?.oldest_session_of_principal(
-            principal.name_hash(),
-            except.map(|id| id.slot),
-            &self.recency,
-        )?;
+        let (tick, slot) =
+            self.holdings.as_ref()?.oldest_session_of_group(group.key(), except.map(|id| id.slot), &self.recency)?;
         Some((tick, self.session_id_for_slot(slot)))
     }
 
-    /// Returns the session with this tick, if it is the least recently written of all, of its principal or of its
+    /// Returns the session with this tick, if it is the least recently written of all, of its group or of its
     /// stage.
     pub(crate) fn eviction_candidate_with_tick(&self, tick: u64) -> Option<SessionId> {
         let oldest = self.oldest().filter(|(oldest, _)| *oldest == tick).map(|(_, id)| id);

@@ -1,35 +1,36 @@
 //! Records which principal holds each of a directory's sessions, and publishes that in the table of principals.
 //!
-//! A session belongs to the first scoped principal that publishes to it, and until then to `AEP_TOKEN`.
+//! A session belongs to the first scoped principal that publishes to it, and until then to `AEP_TOKEN`. Its name
+//! decides in which of that principal's two groups it counts.
 //!
-//! Each session is filed under a tick that it once had. A write files it again only if it is its principal's *head*,
+//! Each session is filed under a tick that it once had. A write files it again only if it is its group's *head*,
 //! the least recently written one, so most writes change no order.
 //!
 //! Invariants: a head is filed under its current tick, and that tick is published for as long as the ranking counts
-//! one of the principal's sessions on this core.
+//! one of the group's sessions on this core.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::recency::RecencyList;
 use super::session_stages::StageLists;
-use crate::ops::principals::{PrincipalTable, PrincipalUsage, SessionStage};
+use crate::ops::principals::{PrincipalTable, PrincipalUsage, SessionGroup, SessionStage};
 use crate::relay::event::Event;
 
 /// The memory that recording a session takes at most, which includes a principal that has no other session.
-pub(super) const HOLDING_BYTES: usize = 896;
+pub(super) const HOLDING_BYTES: usize = 960;
 
 #[derive(Debug)]
 struct HeldSession {
-    principal: Arc<PrincipalUsage>,
+    group: SessionGroup,
     filed: u64,
     bytes: usize,
 }
 
-/// Sorts sessions by principal, and then by tick.
+/// Sorts sessions by group, and then by tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct FiledSession {
-    /// The principal's key.
+    /// The group's key.
     key: u64,
     /// The tick under which the session is filed.
     filed: u64,
@@ -62,8 +63,8 @@ impl PrincipalSessions {
         }
     }
 
-    pub(super) fn principal(&self, slot: u32) -> Option<&Arc<PrincipalUsage>> {
-        Some(&self.sessions.get(slot as usize)?.as_ref()?.principal)
+    pub(super) fn group(&self, slot: u32) -> Option<&SessionGroup> {
+        Some(&self.sessions.get(slot as usize)?.as_ref()?.group)
     }
 
     /// Records a session's size and recency after a change. `publisher` is the scoped principal that wrote to it,
@@ -71,6 +72,7 @@ impl PrincipalSessions {
     pub(super) fn update_session_usage(
         &mut self,
         slot: u32,
+        name: &str,
         bytes: usize,
         publisher: Option<&Arc<PrincipalUsage>>,
         event: Option<&Event<'_>>,
@@ -80,35 +82,36 @@ impl PrincipalSessions {
         self.publish_oldest_tick_per_stage();
 
         if publisher.is_some_and(|publisher| publisher.name_hash() != 0)
-            && self.principal(slot).is_some_and(|holder| holder.name_hash() == 0)
+            && self.group(slot).is_some_and(|group| group.principal.name_hash() == 0)
         {
             self.release_session(slot, recency);
         }
 
         let Some(Some(held)) = self.sessions.get_mut(slot as usize) else {
-            return self.insert(slot, bytes, Arc::clone(publisher.unwrap_or(self.table.main())), recency);
+            let group = SessionGroup::for_session(publisher.unwrap_or(self.table.main()), name);
+            return self.insert(slot, bytes, &group, recency);
         };
         if held.bytes != bytes {
-            self.table.adjust_buffer_usage(&held.principal, 0, bytes as i64 - held.bytes as i64);
+            self.table.adjust_buffer_usage(&held.group, 0, bytes as i64 - held.bytes as i64);
             held.bytes = bytes;
         }
 
-        if self.heads.contains_key(&(held.filed, held.principal.name_hash())) {
-            let principal = Arc::clone(&held.principal);
-            self.publish_oldest_tick(&principal, recency);
+        if self.heads.contains_key(&(held.filed, held.group.key())) {
+            let group = held.group.clone();
+            self.publish_oldest_tick(&group, recency);
         }
     }
 
-    fn insert(&mut self, slot: u32, bytes: usize, principal: Arc<PrincipalUsage>, recency: &RecencyList) {
+    fn insert(&mut self, slot: u32, bytes: usize, group: &SessionGroup, recency: &RecencyList) {
         let index = slot as usize;
         let filed = recency.tick_of_slot(slot);
         if index >= self.sessions.len() {
             self.sessions.resize_with(index + 1, || None);
         }
-        self.sessions[index] = Some(HeldSession { principal: Arc::clone(&principal), filed, bytes });
-        self.order.insert(FiledSession { key: principal.name_hash(), filed, slot });
-        self.publish_oldest_tick(&principal, recency);
-        self.table.adjust_buffer_usage(&principal, 1, bytes as i64);
+        self.sessions[index] = Some(HeldSession { group: group.clone(), filed, bytes });
+        self.order.insert(FiledSession { key: group.key(), filed, slot });
+        self.publish_oldest_tick(group, recency);
+        self.table.adjust_buffer_usage(group, 1, bytes as i64);
     }
 
     pub(super) fn remove(&mut self, slot: u32, recency: &RecencyList) {
@@ -124,10 +127,10 @@ impl PrincipalSessions {
     /// Calls [`StageLists::check_abandoned`], and publishes the change.
     pub(super) fn check_abandoned(&mut self, slot: u32, recency: &RecencyList, is_abandoned: impl FnOnce(u32) -> bool) {
         if self.stages.check_abandoned(slot, is_abandoned)
-            && let Some(principal) = self.principal(slot).cloned()
+            && let Some(group) = self.group(slot).cloned()
         {
             self.publish_oldest_tick_per_stage();
-            self.publish_oldest_tick(&principal, recency);
+            self.publish_oldest_tick(&group, recency);
         }
     }
 
@@ -145,21 +148,21 @@ impl PrincipalSessions {
     /// Takes a session away from its principal.
     fn release_session(&mut self, slot: u32, recency: &RecencyList) {
         let Some(held) = self.sessions.get_mut(slot as usize).and_then(Option::take) else { return };
-        self.table.adjust_buffer_usage(&held.principal, -1, -(held.bytes as i64));
-        self.order.remove(&FiledSession { key: held.principal.name_hash(), filed: held.filed, slot });
-        self.publish_oldest_tick(&held.principal, recency);
+        self.table.adjust_buffer_usage(&held.group, -1, -(held.bytes as i64));
+        self.order.remove(&FiledSession { key: held.group.key(), filed: held.filed, slot });
+        self.publish_oldest_tick(&held.group, recency);
     }
 
-    /// Returns a principal's sessions with the ticks under which they are filed, lowest first.
+    /// Returns a group's sessions with the ticks under which they are filed, lowest first.
     fn sessions_by_tick(&self, key: u64) -> impl Iterator<Item = (u64, u32)> {
         let first = FiledSession { key, filed: 0, slot: 0 };
         let last = FiledSession { key, filed: u64::MAX, slot: u32::MAX };
         self.order.range(first..=last).map(|session| (session.filed, session.slot))
     }
 
-    /// Files a principal's sessions again until the first has its current tick, and publishes that tick.
-    fn publish_oldest_tick(&mut self, principal: &PrincipalUsage, recency: &RecencyList) {
-        let key = principal.name_hash();
+    /// Files a group's sessions again until the first has its current tick, and publishes that tick.
+    fn publish_oldest_tick(&mut self, group: &SessionGroup, recency: &RecencyList) {
+        let key = group.key();
         let head = loop {
             let head = self.sessions_by_tick(key).next();
             let Some((filed, slot)) = head.filter(|(filed, slot)| *filed != recency.tick_of_slot(*slot)) else {
@@ -172,7 +175,7 @@ impl PrincipalSessions {
             }
         };
         let oldest = head.map(|(tick, slot)| (tick, self.stages.stage_of_session(slot)));
-        if let Some(previous) = principal.oldest.replace_for_core(self.core, self.cores, oldest) {
+        if let Some(previous) = group.oldest().replace_for_core(self.core, self.cores, oldest) {
             self.heads.remove(&(previous, key));
         }
         self.heads.extend(head.map(|(tick, slot)| ((tick, key), slot)));
@@ -185,8 +188,8 @@ impl PrincipalSessions {
         head.or_else(|| oldest.find(|(own, _)| *own == tick).map(|(_, slot)| slot))
     }
 
-    /// Returns the tick and slot of a principal's least recently written session other than `except`.
-    pub(super) fn oldest_session_of_principal(
+    /// Returns the tick and slot of a group's least recently written session other than `except`.
+    pub(super) fn oldest_session_of_group(
         &self,
         key: u64,
         except: Option<u32>,

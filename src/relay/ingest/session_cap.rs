@@ -239,7 +239,7 @@ mod tests {
                 cap.push(PendingEvictions { owed, answer: None });
 
                 if round % 50 == 0
-                    && let Some((core, tick)) = shared.oldest_session_of_principal(None, None)
+                    && let Some((core, tick)) = shared.oldest_session_of_group(None, None)
                     && evict(core, tick)
                 {
                     shared.session_evicted();

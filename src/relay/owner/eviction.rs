@@ -1,7 +1,7 @@
 //! Chooses and evicts sessions when the replay buffers reach a limit.
 //!
-//! The least recently written session goes first. If several principals hold sessions, only those of the heaviest one
-//! are considered, and older ones that yield to them (`ops/principals/`).
+//! The least recently written session goes first. If there are several groups of sessions, only those of the heaviest
+//! one are considered, and older ones that yield to them (`ops/principals/`).
 //!
 //! `AEP_MAX_SESSIONS` evicts sessions after the whole batch is stored, and before it is confirmed.
 
@@ -11,16 +11,29 @@ use std::time::Duration;
 use super::{Owner, RemoteEviction};
 use crate::base::time::Deadline;
 use crate::engine::service::{CoreId, Outbox};
+use crate::limits::SessionKind;
 use crate::ops::metrics::EvictionCause;
-use crate::ops::principals::{BufferLimit, PrincipalUsage};
+use crate::ops::principals::{BufferLimit, PrincipalUsage, SessionGroup};
 use crate::relay::directory::SessionId;
 
 impl Owner {
-    /// Begins to record the principal of each session, once the relay has scoped tokens.
+    /// Begins to record the principal of each session, once the relay has scoped tokens or live sessions.
     pub(super) fn track_principals(&mut self) {
         let table = self.shared.principals();
         if table.is_enabled() && self.store.preserves_principals() {
             self.directory.track_principals(table, usize::from(self.core.0), self.shared.owners.cores());
+        }
+    }
+
+    /// Makes all owners record their sessions if `session` is a live one, so that it yields to the others. Buffers
+    /// that only cache an archive lose nothing, and are spared that work.
+    pub(super) fn track_principals_if_live(&mut self, session: &str) {
+        if !self.directory.tracks_principals()
+            && SessionKind::from_name(session) == SessionKind::Live
+            && !self.store.keeps_evicted_events()
+        {
+            self.shared.principals().enable();
+            self.track_principals();
         }
     }
 
@@ -33,19 +46,22 @@ impl Owner {
         self.abandoned_sweep.deadline(&self.directory)
     }
 
-    /// Frees memory for `needed` bytes of `writer` by evicting another session. If none may be evicted, evicts the
-    /// lowest positions of `writer`. Returns whether the write should be tried again.
+    /// Frees memory for `needed` bytes of the session `name` by evicting another session. If none may be evicted,
+    /// evicts its own lowest positions. Returns whether the write should be tried again.
     pub(super) fn free_memory(
         &mut self,
-        writer: &str,
+        name: &str,
         needed: usize,
         publisher: Option<&Arc<PrincipalUsage>>,
     ) -> Result<bool, RemoteEviction> {
-        let writer = self.directory.session(writer);
+        self.track_principals_if_live(name);
+
+        let writer = self.directory.session(name);
         let table = self.shared.principals();
         let payer = writer.and_then(|id| self.directory.session_principal(id)).or(publisher).unwrap_or(table.main());
+        let payer = SessionGroup::for_session(payer, name);
         let capacity = self.shared.replay_budget.capacity_bytes();
-        let heaviest = table.principal_to_evict_from(BufferLimit::Bytes, capacity, Some((payer, needed)));
+        let heaviest = table.group_to_evict_from(BufferLimit::Bytes, capacity, Some((&payer, needed)));
 
         if let Some(heaviest) = &heaviest
             && let Some((core, tick)) = table.older_session_to_evict_first(heaviest, BufferLimit::Bytes, capacity)
@@ -62,11 +78,11 @@ impl Owner {
         }
 
         let here = match (&heaviest, writer) {
-            (Some(heaviest), _) => self.directory.oldest_session_of_principal(heaviest, writer),
+            (Some(heaviest), _) => self.directory.oldest_session_of_group(heaviest, writer),
             (None, Some(writer)) => self.directory.oldest_except(writer),
             (None, None) => self.directory.oldest(),
         };
-        let elsewhere = self.shared.oldest_session_of_principal(heaviest.as_deref(), Some(self.core));
+        let elsewhere = self.shared.oldest_session_of_group(heaviest.as_ref(), Some(self.core));
 
         match (here, elsewhere) {
             (Some((tick, session)), _) if elsewhere.is_none_or(|(_, other)| tick < other) => {
@@ -74,8 +90,8 @@ impl Owner {
                 Ok(true)
             }
             (_, Some((core, tick))) => Err(RemoteEviction(core, tick)),
-            // Another core has just evicted that principal's last session.
-            _ if heaviest.is_some_and(|heaviest| heaviest.name_hash() != payer.name_hash()) => Ok(true),
+            // Another core has just evicted that group's last session.
+            _ if heaviest.is_some_and(|heaviest| heaviest.key() != payer.key()) => Ok(true),
             _ => {
                 let Some(writer) = writer else { return Ok(false) };
                 self.record_eviction(writer, EvictionCause::Bytes);
@@ -106,9 +122,16 @@ impl Owner {
         }
     }
 
-    /// Evicts the session whose tick is `tick`, if it is this core's oldest of all, of its principal or of its stage.
+    /// Evicts the session whose tick is `tick`, if it is this core's oldest of all, of its group or of its stage.
     /// Returns whether it was evicted.
     pub(crate) fn evict_session_if_still_oldest(&mut self, tick: u64, cause: EvictionCause) -> bool {
+        // An idle core learns only now that sessions are recorded, so the choice was made without its sessions.
+        let was_tracking = self.directory.tracks_principals();
+        self.track_principals();
+        if self.directory.tracks_principals() != was_tracking {
+            return false;
+        }
+
         let Some(session) = self.directory.eviction_candidate_with_tick(tick) else { return false };
         self.evict_session(session, cause);
         if cause == EvictionCause::Sessions {

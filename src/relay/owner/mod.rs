@@ -534,6 +534,7 @@ impl Owner {
         self.publish_metrics_and_oldest_tick();
 
         if written.created {
+            self.track_principals_if_live(session);
             *owed += usize::from(self.shared.session_created());
             // A command's `agent` names its sender, not the session's agent.
             if let Some(session) = written.session
@@ -597,6 +598,9 @@ impl Owner {
         self.now = now;
         if self.directory.tracks_principals() {
             self.abandoned_sweep.step_if_due(&mut self.directory, &self.commands, now, time_of_day);
+        } else {
+            // Another core may have received the first live session.
+            self.track_principals();
         }
         self.evictions.sample_newest_tick_if_due(now, || {
             self.directory.sessions_newest_first().next().map_or(0, |(tick, ..)| tick)

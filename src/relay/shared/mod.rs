@@ -19,7 +19,7 @@ use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::limits::Limits;
 use crate::ops::metrics::CoreMetrics;
-use crate::ops::principals::{BufferLimit, PrincipalTable, PrincipalUsage};
+use crate::ops::principals::{BufferLimit, PrincipalTable, SessionGroup};
 use crate::protocol::core_ownership::Owners;
 use crate::wire::json::ObjectWriter;
 
@@ -291,23 +291,23 @@ impl Shared {
     pub(crate) fn next_session_to_evict(&self) -> Option<(CoreId, u64)> {
         let table = self.principals();
         let capacity = self.limits.sessions_max;
-        let heaviest = table.principal_to_evict_from(BufferLimit::Sessions, capacity, None);
+        let heaviest = table.group_to_evict_from(BufferLimit::Sessions, capacity, None);
         if let Some(heaviest) = &heaviest
             && let Some((core, tick)) = table.older_session_to_evict_first(heaviest, BufferLimit::Sessions, capacity)
         {
             return Some((CoreId(core as u16), tick));
         }
-        self.oldest_session_of_principal(heaviest.as_deref(), None)
+        self.oldest_session_of_group(heaviest.as_ref(), None)
     }
 
-    /// Returns the core and tick of the least recently written session of one principal or of all.
-    pub(crate) fn oldest_session_of_principal(
+    /// Returns the core and tick of the least recently written session of one group or of all.
+    pub(crate) fn oldest_session_of_group(
         &self,
-        principal: Option<&PrincipalUsage>,
+        group: Option<&SessionGroup>,
         except: Option<CoreId>,
     ) -> Option<(CoreId, u64)> {
-        let oldest = |core: CoreId, status: &OwnerStatus| match principal {
-            Some(principal) => principal.oldest.oldest_on_core(usize::from(core.0)).map(|(tick, _)| tick),
+        let oldest = |core: CoreId, status: &OwnerStatus| match group {
+            Some(group) => group.oldest().oldest_on_core(usize::from(core.0)).map(|(tick, _)| tick),
             None => status.oldest_session_tick(),
         };
         (0u16..)

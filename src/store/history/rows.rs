@@ -235,7 +235,8 @@ pub(crate) struct StoredSession {
     pub(crate) name: Arc<str>,
     /// The hash of the agent that began the session, or 0.
     pub(crate) agent: u64,
-    /// The key of the scoped principal that began the session, or 0.
+    /// The key of the scoped principal that began the session, or 0. A live session has the key of that principal's
+    /// live group instead (`limits/live_sessions.rs`).
     pub(super) principal: u64,
     pub(super) digest: EventDigest,
     /// The lowest and the highest position ever stored, or [`NO_PLACEMENT`].

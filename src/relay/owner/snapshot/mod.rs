@@ -302,6 +302,8 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
             size.add_session(&owner.directory, &session, events, text_bytes);
         }
 
+        // After the first live session, no owner may refuse an eviction because it has yet to record its sessions.
+        owners.iter_mut().for_each(|owner| owner.track_principals());
         while shared.claim_eviction() {
             match shared.next_session_to_evict() {
                 Some((core, oldest)) => evict_oldest_on_core(owners, core, oldest, EvictionCause::Sessions),

@@ -1,13 +1,19 @@
 //! Measures how much of the history each principal holds, and chooses those that must give way at the size limit.
 //!
 //! A session belongs to the principal that began it. The table `share` has each principal's bytes in each closed
-//! segment. It is filled in the background, and only once a session belongs to a scoped principal.
+//! segment. It is filled in the background, and only once a session is live or belongs to a scoped principal.
+//!
+//! A principal's live sessions are stored under another key (`limits/live_sessions.rs`), so retention treats them as a
+//! principal with a higher weight. Versions up to 0.9.0 give that key no weight, and store their live sessions under
+//! the principal's own key, where they stay.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 
-use rusqlite::Connection;
+use rusqlite::{Connection, OptionalExtension, Row};
 
 use super::Retention;
+use crate::limits::SessionKind;
 use crate::store::history::rows::{HistoryResult, read_u64_column};
 use crate::store::history::segments::ROW_BYTES;
 
@@ -67,7 +73,7 @@ impl Retention {
     }
 }
 
-/// Returns whether any session or tombstone belongs to a scoped principal.
+/// Returns whether any session or tombstone is live or belongs to a scoped principal.
 pub(crate) fn has_principals(connection: &Connection) -> rusqlite::Result<bool> {
     connection.prepare_cached("SELECT 1 FROM session WHERE principal != 0")?.exists([])
 }
@@ -92,16 +98,44 @@ pub(super) fn measured_segment_bytes(connection: &Connection, first: u64) -> rus
 
 /// Returns the keys of the principals that must give way, the heaviest first.
 pub(super) fn heaviest_principals(connection: &Connection) -> rusqlite::Result<Vec<u64>> {
-    let all = connection.query_row("SELECT coalesce(sum(bytes), 0) FROM share", [], |row| read_u64_column(row, 0))?;
-    let mut statement = connection.prepare_cached(&format!("{SELECT_TOTALS} ORDER BY total DESC"))?;
+    let mut totals = Vec::new();
+    let mut statement = connection.prepare_cached(SELECT_TOTALS)?;
     let mut rows = statement.query([])?;
+    while let Some(row) = rows.next()? {
+        let key = read_u64_column(row, 0)?;
+        totals.push((key, read_u64_column(row, 1)?.saturating_mul(session_kind(connection, key)?.weight())));
+    }
+    totals.sort_by_key(|(_, weighted)| Reverse(*weighted));
+
+    let all = totals.iter().fold(0_u64, |sum, (_, weighted)| sum.saturating_add(*weighted));
+    let mut missing = all.div_ceil(HEAVY_SHARE);
     let mut heaviest = Vec::new();
-    let mut bytes = 0_u64;
-    while bytes < all.div_ceil(HEAVY_SHARE)
-        && let Some(row) = rows.next()?
-    {
-        heaviest.push(read_u64_column(row, 0)?);
-        bytes = bytes.saturating_add(read_u64_column(row, 1)?);
+    for (key, weighted) in totals {
+        if missing == 0 {
+            break;
+        }
+        heaviest.push(key);
+        missing = missing.saturating_sub(weighted);
     }
     Ok(heaviest)
+}
+
+/// Returns the kind of the sessions that are stored under `key`, judging by the names of the first and the last.
+///
+/// One name is not enough, because versions up to 0.9.0 store both kinds under one key.
+fn session_kind(connection: &Connection, key: u64) -> rusqlite::Result<SessionKind> {
+    for order in ["DESC", "ASC"] {
+        // `principal != 0` lets SQLite use the partial index.
+        let select = format!(
+            "SELECT name FROM session JOIN name USING (id) WHERE principal = ?1 AND principal != 0 \
+             ORDER BY session.id {order} LIMIT 1"
+        );
+        let read_kind =
+            |row: &Row<'_>| Ok(SessionKind::from_name(&String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?)));
+        let kind = connection.prepare_cached(&select)?.query_row([key.cast_signed()], read_kind).optional()?;
+        if kind != Some(SessionKind::Live) {
+            return Ok(SessionKind::Ordinary);
+        }
+    }
+    Ok(SessionKind::Live)
 }

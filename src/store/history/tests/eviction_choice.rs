@@ -70,6 +70,40 @@ fn as_many_principals_lose_events_as_hold_a_quarter_of_the_history() {
 }
 
 #[test]
+fn live_sessions_weigh_eight_times_as_much_as_others() {
+    for principal in [0, 1] {
+        for (answer_kilobytes, kept) in [(38, [1, 3]), (44, [2, 3])] {
+            let mut database = HistoryDatabase::in_memory(SMALL);
+            publish(&mut database, ("chat", principal), 1000 * answer_kilobytes, 0);
+            publish(&mut database, ("chat~live", principal), 5000, 0);
+            publish(&mut database, ("later", principal), 1, SMALL.segment_duration_ms());
+
+            assert!(evict_once(&mut database));
+
+            assert_eq!(read_by_arrival(&database, 0, &ANY), kept.map(Some), "{principal}, {answer_kilobytes} kB");
+        }
+    }
+}
+
+#[test]
+fn a_live_session_under_its_principals_own_key_does_not_raise_the_weight_of_the_answers() {
+    for names in [["chat", "chat~live"], ["chat~live", "chat"]] {
+        let mut database = HistoryDatabase::in_memory(SMALL);
+        names.into_iter().for_each(|name| _ = publish(&mut database, (name, 1), 5000, 0));
+        while database.run_indexing_step().unwrap() {}
+        // Versions up to 0.9.0 store this key.
+        database.connection.execute_batch("UPDATE session SET principal = 1").unwrap();
+        database.discard_memory_state();
+        publish(&mut database, ("other", 2), 20_000, 0);
+        publish(&mut database, ("other", 2), 1, SMALL.segment_duration_ms());
+
+        assert!(evict_once(&mut database));
+
+        assert_eq!(database.heaviest_principal_at_last_eviction(), Some(2), "{names:?}");
+    }
+}
+
+#[test]
 fn the_open_segment_counts_only_above_twice_the_segment_size_and_is_never_evicted() {
     check_eviction(&[&[(2, 10)], &[(1, 130)]], &[1], Some(2), 1);
     check_eviction(&[&[(2, 10)], &[(1, 132)]], &[], Some(1), 2);

@@ -1,5 +1,7 @@
 //! One principal's load does not evict another's events, and the operator can see and limit the heaviest.
 
+mod live_sessions;
+
 use serde_json::{Value, json};
 
 use crate::cursors::client::{CursorMessage, CursorStream};
