@@ -224,7 +224,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 && self.metric_label(head) == Some(Endpoint::SessionEvents);
         }
         // A page needs the preflight and the client to get as far as the refusal, which names the remedy.
-        let is_public = head.method == "OPTIONS" || target.path == page::CLIENT_PATH;
+        let is_public = head.method == "OPTIONS" || page::is_script_path(target.path);
         !(self.cors.allows_write_or_upgrade(head) || is_public || self.needs_no_default_protection(head))
     }
 

@@ -91,7 +91,7 @@ fn a_foreign_page_can_read_why_it_is_refused() {
         assert_eq!(response.header("access-control-allow-origin"), Some("*"));
     }
 
-    assert_eq!(["/healthz", "/client.js"].map(|target| get(&relay, target, &[FOREIGN])), [200, 200]);
+    assert_eq!(["/healthz", "/client.js", "/answers.js"].map(|target| get(&relay, target, &[FOREIGN])), [200; 3]);
     let preflight = relay.request("OPTIONS", "/events", &[FOREIGN], b"");
     assert!(preflight.comma_separated_header_values("access-control-allow-methods").contains(&"post".to_owned()));
 }

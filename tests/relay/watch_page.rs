@@ -40,6 +40,7 @@ fn disabled_page_is_not_served() {
     let refusal = request_without_token(&relay, "GET", "/", &[("Accept", ACCEPT)]);
     assert_eq!((refusal.status, refusal.text()), (404, request_without_token(&relay, "GET", "/nowhere", &[]).text()));
     assert_eq!(request_without_token(&relay, "GET", "/client.js", &[]).status, 404);
+    assert_eq!(request_without_token(&relay, "GET", "/answers.js", &[]).status, 404);
 }
 
 #[test]
@@ -96,6 +97,20 @@ fn the_client_module_needs_no_token_and_is_the_one_in_the_page() {
     let again =
         request_without_token(&relay, "GET", "/client.js", &[("If-None-Match", client.header("etag").expect("a tag"))]);
     assert_eq!((again.status, again.body.len()), (304, 0));
+}
+
+#[test]
+fn the_answers_module_needs_no_token_and_imports_only_the_client() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let module = request_without_token(&relay, "GET", "/answers.js", &[("Origin", "https://chat.test")]);
+    assert_eq!((module.status, module.header("content-type")), (200, Some("text/javascript; charset=utf-8")));
+    assert_eq!(module.header("access-control-allow-origin"), Some("*"));
+
+    let text = module.text();
+    let imports: Vec<_> = text.lines().filter(|line| line.starts_with("import ")).collect();
+    assert_eq!(imports, [r#"import { retryDelay } from "./client.js";"#]);
+    let tag = module.header("etag").expect("a tag");
+    assert_eq!(request_without_token(&relay, "GET", "/answers.js", &[("If-None-Match", tag)]).status, 304);
 }
 
 /// Returns the text between two markers, each of which must occur exactly once.

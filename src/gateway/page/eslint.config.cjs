@@ -12,11 +12,12 @@ const checked = readdirSync(`${__dirname}/script`, { recursive: true })
 const SHADOWED = ["open"];
 const isGlobal = (name) => (name in globals.browser || name in globals.builtin) && !SHADOWED.includes(name);
 
-/** The file that declares each top-level name of each page. */
-const declarers = { watch: new Map(), admin: new Map() };
+/** The file that declares each top-level name of each page, and of /answers.js. */
+const declarers = { watch: new Map(), admin: new Map(), answers: new Map() };
 
 function declarersFor(file) {
-  if (file.includes("/script/shared/")) return Object.values(declarers);
+  if (file.includes("/page/answers/")) return [declarers.answers];
+  if (file.includes("/script/shared/")) return [declarers.watch, declarers.admin];
   return [file.includes("/admin/page/") ? declarers.admin : declarers.watch];
 }
 
@@ -59,7 +60,7 @@ module.exports = [
     },
   },
   {
-    files: [...checked, "**/client.js"],
+    files: [...checked, "**/client.js", "**/page/answers/*.js"],
     rules: { ...js.configs.recommended.rules, eqeqeq: "error", "no-var": "error", "prefer-const": "error" },
   },
   { files: ["**/*.mjs"], languageOptions: { globals: globals.nodeBuiltin }, rules: js.configs.recommended.rules },

@@ -1,4 +1,5 @@
-//! Serves the watch page at `/` and the browser client at `/client.js`. Neither holds data, so neither needs a token.
+//! Serves the watch page at `/`, the browser client at `/client.js`, and its reader of conversations at `/answers.js`.
+//! They hold no data, so they need no token.
 //!
 //! The page is one response with its markup, style and script. Its Content Security Policy names the hashes of exactly
 //! that style and script, so nothing else runs on the page, whatever an event contains.
@@ -23,9 +24,11 @@ use crate::wire::http1::RequestHead;
 use crate::wire::url::Target;
 
 /// The page's routes. They apply only to a request that [`is_page_or_script_request`] accepts.
-pub(super) const PATHS: &[Path<OwnEndpoint>] = &[public_page_route("/"), public_page_route(CLIENT_PATH)];
+pub(super) const PATHS: &[Path<OwnEndpoint>] =
+    &[public_page_route("/"), public_page_route(CLIENT_PATH), public_page_route(ANSWERS_PATH)];
 
-pub(super) const CLIENT_PATH: &str = "/client.js";
+const CLIENT_PATH: &str = "/client.js";
+const ANSWERS_PATH: &str = "/answers.js";
 const CLIENT_SOURCE: &str = include_str!("client.js");
 /// The page's modules. Each follows those that it imports.
 const MODULES: &[Module] = modules![
@@ -75,6 +78,17 @@ const MODULES: &[Module] = modules![
     "script/follow.js",
     "script/main.js",
 ];
+/// The modules of `/answers.js`. Each follows those that it imports.
+const ANSWERS_MODULES: &[Module] = modules![
+    "answers/format.js",
+    "answers/conversation.js",
+    "answers/ui-messages.js",
+    "answers/page-tools.js",
+    "answers/turn-chunks.js",
+    "answers/chat-transport.js",
+];
+/// Replaces those modules' imports of the client, which a page loads only once.
+const ANSWERS_IMPORTS: &str = "import { retryDelay } from \"./client.js\";\n";
 /// The page's style, starting with the rules that it shares with the admin page.
 const STYLE: &str = concat!(include_str!("look.css"), include_str!("watch.css"));
 
@@ -94,8 +108,9 @@ static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
     ];
     BrowserFile::new("text/html; charset=utf-8", html, headers)
 });
-static CLIENT: LazyLock<BrowserFile> =
-    LazyLock::new(|| BrowserFile::new("text/javascript; charset=utf-8", CLIENT_SOURCE.to_owned(), Vec::new()));
+static CLIENT: LazyLock<BrowserFile> = LazyLock::new(|| BrowserFile::script(CLIENT_SOURCE.to_owned()));
+static ANSWERS: LazyLock<BrowserFile> =
+    LazyLock::new(|| BrowserFile::script(ANSWERS_IMPORTS.to_owned() + &bundle::join(ANSWERS_MODULES)));
 
 const fn public_page_route(pattern: &'static str) -> Path<OwnEndpoint> {
     let methods = &[("GET", Auth::Open, OwnEndpoint::Page), ("HEAD", Auth::Open, OwnEndpoint::Page)];
@@ -121,17 +136,26 @@ impl BrowserFile {
         headers.extend(common.map(|(name, value)| (name, value.to_owned())));
         Self { body, etag, headers }
     }
+
+    fn script(source: String) -> Self {
+        Self::new("text/javascript; charset=utf-8", source, Vec::new())
+    }
 }
 
 pub(crate) fn sha256_base64(text: &str) -> String {
     STANDARD.encode(Sha256::digest(text))
 }
 
-/// Returns whether a request is for `/client.js` or the page. The page is served only to requests that accept
+/// Returns whether `path` names a script, which any page may load.
+pub(super) fn is_script_path(path: &str) -> bool {
+    matches!(path, CLIENT_PATH | ANSWERS_PATH)
+}
+
+/// Returns whether a request is for a script or the page. The page is served only to requests that accept
 /// `text/html`.
 pub(super) fn is_page_or_script_request(head: &RequestHead<'_>, path: &str) -> bool {
     matches!(head.method, "GET" | "HEAD")
-        && (path == CLIENT_PATH || (path == "/" && head.fields_named("accept").any(accepts_html)))
+        && (is_script_path(path) || (path == "/" && head.fields_named("accept").any(accepts_html)))
 }
 
 fn accepts_html(accept: &[u8]) -> bool {
@@ -145,7 +169,11 @@ fn accepts_html(accept: &[u8]) -> bool {
 
 /// Returns the requested file, or 304 if the browser's copy is current.
 pub(super) fn file_response(head: &RequestHead<'_>) -> Response {
-    let file: &'static BrowserFile = if Target::parse(head.target).path == CLIENT_PATH { &CLIENT } else { &PAGE };
+    let file: &'static BrowserFile = match Target::parse(head.target).path {
+        CLIENT_PATH => &CLIENT,
+        ANSWERS_PATH => &ANSWERS,
+        _ => &PAGE,
+    };
     let fields = file.headers.iter().map(|(name, value)| (*name, Cow::Borrowed(value.as_str()))).collect();
     // A compressing proxy turns the ETag into a weak one, which also matches.
     let known = |tag: &[u8]| {
@@ -164,5 +192,6 @@ mod tests {
     #[test]
     fn each_module_follows_its_imports() {
         assert_eq!(bundle::unmet_import(MODULES), None);
+        assert_eq!(bundle::unmet_import(&[&[("client.js", "")], ANSWERS_MODULES].concat()), None);
     }
 }

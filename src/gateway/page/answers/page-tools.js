@@ -1,0 +1,84 @@
+// @ts-check
+// Decides which tab runs a tool of the page. A `Chat` runs every call that it sees, unless the call is the provider's.
+
+/**
+ * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
+ * @typedef {import("./ui-messages.js").Chunk} Chunk
+ * @typedef {import("./ui-messages.js").Part} Part
+ */
+
+/** The states in which a tool call waits for the page, each with the states that the page's response gives it. */
+const RESPONSE_STATES = new Map([
+  ["input-available", ["output-available", "output-error"]],
+  ["approval-requested", ["approval-responded"]],
+]);
+
+/** @internal Lets only the tab that began a turn run its tools, also after a reload. */
+export class PageTools {
+  #storageKey;
+  /** @type {string | undefined} */
+  #ownRun;
+  /** The calls of `ownRun` that the chat has been given to run. @type {Set<string>} */
+  #started = new Set();
+  /** The calls that the chat has been told are the provider's. @type {Set<string>} */
+  #masked = new Set();
+
+  /** @param {string} conversationName */
+  constructor(conversationName) {
+    this.#storageKey = `aep-relay-run:${conversationName}`;
+    this.#ownRun = withTabStorage((storage) => storage.getItem(this.#storageKey)) ?? undefined;
+  }
+
+  /** The turn that this tab began, until the chat has received all of it. */
+  get ownRun() {
+    return this.#ownRun;
+  }
+
+  set ownRun(run) {
+    this.#ownRun = run;
+    this.#started.clear();
+    withTabStorage((storage) => (run ? storage.setItem(this.#storageKey, run) : storage.removeItem(this.#storageKey)));
+  }
+
+  /** Returns whether a part of `ownRun` is a call that has yet to be run. @param {Part} part */
+  isDue({ state, toolCallId, providerExecuted }) {
+    return state === "input-available" && !providerExecuted && !this.#started.has(toolCallId);
+  }
+
+  /** Returns a chunk as the chat must receive it. @param {Chunk} chunk @param {boolean} mayRun @returns {Chunk} */
+  admit(chunk, mayRun) {
+    if (!["tool-input-available", "tool-input-error"].includes(chunk.type) || chunk.providerExecuted) return chunk;
+    if (mayRun && !this.#started.has(chunk.toolCallId)) {
+      this.#started.add(chunk.toolCallId);
+      return chunk;
+    }
+    this.#masked.add(chunk.toolCallId);
+    return { ...chunk, providerExecuted: true };
+  }
+
+  /** Removes the marks of `admit` from one of the chat's messages. @param {ChatMessage} message @returns {ChatMessage} */
+  unmask(message) {
+    const parts = message.parts.map((part) => (this.#masked.has(part.toolCallId) ? { ...part, providerExecuted: undefined } : part));
+    return { ...message, parts };
+  }
+
+  /** Adds the approvals and tool results that the page has not yet sent. @param {ChatMessage} stored @param {ChatMessage} local */
+  withResponses(stored, local) {
+    const { parts } = this.unmask(local);
+    /** @param {Part} part */
+    const responseTo = ({ toolCallId, state }) => {
+      const states = RESPONSE_STATES.get(state);
+      return states && parts.find((part) => part.toolCallId === toolCallId && states.includes(part.state));
+    };
+    return { ...stored, parts: stored.parts.map((part) => responseTo(part) ?? part) };
+  }
+}
+
+/** Uses the storage that outlives a reload of this tab, if the browser allows it. @template T @param {(storage: Storage) => T} use */
+function withTabStorage(use) {
+  try {
+    return globalThis.document ? use(sessionStorage) : undefined;
+  } catch {
+    return undefined;
+  }
+}

@@ -1,0 +1,138 @@
+// @ts-check
+// Gives a `Chat` one turn as a stream of `UIMessageChunk`s.
+import { MESSAGE_TYPES } from "./format.js";
+import { UPDATE_TYPE, chunkDecoder, replayChunks, unpackMessages } from "./ui-messages.js";
+
+/**
+ * @typedef {import("./conversation.js").Conversation} Conversation
+ * @typedef {import("./conversation.js").ConversationTurn} ConversationTurn
+ * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
+ * @typedef {import("./ui-messages.js").Chunk} Chunk
+ *
+ * @typedef {object} TurnSource
+ * @property {Conversation} conversation
+ * @property {import("./page-tools.js").PageTools} tools
+ * @property {string} run
+ * @property {boolean} isResumed Whether the chat builds the message anew, rather than from the one that it has sent.
+ * @property {ChatMessage} [stored] The finished turn's message, which replaces the live view.
+ * @property {() => void} onEnd
+ */
+
+/** @internal Returns the id of the message that a turn has stored or continued. @param {ConversationTurn} turn */
+export function replyIdOf({ events }) {
+  const reply = events.findLast(({ type }) => type === MESSAGE_TYPES.assistant);
+  return reply?.data?.continues ?? reply?.subject;
+}
+
+/** @internal */
+export class TurnChunks {
+  /** The id of the message that the chunks build. @type {string | undefined} */
+  messageId;
+  isOpen = true;
+  /** Whether the stream ended because the worker went silent. */
+  hasStalled = false;
+  #source;
+  #decode = chunkDecoder();
+  #decodedEvents = 0;
+  /** @type {{chunk: Chunk, mayRun: boolean}[]} */
+  #queue = [];
+  /** @type {Error | undefined} */
+  #error;
+  #wakeReader = () => {};
+  #unlisten;
+  #missingTurnTimer;
+
+  /** @param {TurnSource} source */
+  constructor(source) {
+    const { conversation, tools, stored } = (this.#source = source);
+    this.run = source.run;
+    this.isResumed = source.isResumed;
+    /** @type {ReadableStream<Chunk>} */
+    this.stream = new ReadableStream({ pull: (controller) => this.#pull(controller), cancel: () => this.abort() }, { highWaterMark: 0 });
+    this.#unlisten = conversation.onChange(() => this.#update());
+    this.#missingTurnTimer = setInterval(() => this.#checkTurnExists(), conversation.silenceMs);
+
+    if (stored) {
+      const due = new Set(stored.parts.filter((part) => tools.isDue(part)).map(({ toolCallId }) => toolCallId));
+      for (const chunk of replayChunks(stored)) this.#push(chunk, due.has(chunk.toolCallId));
+      this.#end();
+    } else this.#update();
+  }
+
+  /** Ends the stream so that the chat shows no error, and does not continue the message by itself. */
+  abort() {
+    this.#end(new DOMException("the answer was stopped", "AbortError"));
+  }
+
+  #update() {
+    const { conversation } = this.#source;
+    const { state, reason } = conversation.status;
+    if (state === "closed") return this.abort();
+    if (state === "failed") return this.#end(new Error(`cannot follow the conversation: ${reason}`));
+    const turn = conversation.turn(this.run);
+    if (!turn) return;
+
+    this.#pushLive(turn);
+    this.hasStalled = turn.state === "stalled" && turn === conversation.openTurn;
+    if (this.hasStalled) this.#end(new Error("the answer has stalled: its worker is silent"));
+    else if (turn.state === "failed") this.#end(new Error("the answer has failed"));
+    else if (turn.state === "finished" && turn.isLiveComplete && this.#decodedEvents === turn.live.length) this.#end();
+    else if (turn.state !== "open") this.abort();
+  }
+
+  /** @param {ConversationTurn} turn */
+  #pushLive(turn) {
+    const { conversation, tools } = this.#source;
+    for (; this.#decodedEvents < turn.live.length; this.#decodedEvents++) {
+      const event = turn.live[this.#decodedEvents];
+      const { continues, parts_before } = event.data ?? {};
+      if (this.isResumed && continues !== undefined) {
+        const earlier = unpackMessages(conversation).messages.find(({ id }) => id === continues);
+        // The page's responses are in the other session, so they may arrive later.
+        if (!earlier || !turn.events.some(({ type }) => type === UPDATE_TYPE)) return;
+        for (const chunk of replayChunks({ ...earlier, parts: earlier.parts.slice(0, parts_before) })) this.#push(chunk, false);
+      }
+      const chunk = this.#decode(event);
+      if (chunk) this.#push(chunk, this.run === tools.ownRun);
+    }
+  }
+
+  /** @param {Chunk} chunk @param {boolean} mayRun */
+  #push(chunk, mayRun) {
+    if (this.messageId === undefined) {
+      this.messageId = chunk.messageId ?? this.run;
+      // A publisher without the SDK sends only text.
+      if (chunk.type !== "start") this.#queue.push({ chunk: { type: "start", messageId: this.messageId }, mayRun });
+    }
+    this.#queue.push({ chunk, mayRun });
+    this.#wakeReader();
+  }
+
+  /** Passes on one chunk at a time, because an error would discard those that the stream has queued. @param {ReadableStreamDefaultController<Chunk>} controller */
+  async #pull(controller) {
+    const { tools } = this.#source;
+    while (!this.#queue.length && this.isOpen) await new Promise((resolve) => (this.#wakeReader = () => resolve(undefined)));
+    const next = this.#queue.shift();
+    if (next) return controller.enqueue(tools.admit(next.chunk, next.mayRun));
+    if (this.#error) return controller.error(this.#error);
+    if (this.run === tools.ownRun) tools.ownRun = undefined;
+    controller.close();
+  }
+
+  #checkTurnExists() {
+    const { conversation } = this.#source;
+    if (conversation.turn(this.run) || conversation.status.state !== "live") return;
+    this.#end(new Error(`the turn has not appeared in ${conversation.name}: check the name that the handler uses`));
+  }
+
+  /** @param {Error} [error] */
+  #end(error) {
+    if (!this.isOpen) return;
+    this.isOpen = false;
+    this.#error = error;
+    this.#unlisten();
+    clearInterval(this.#missingTurnTimer);
+    this.#wakeReader();
+    this.#source.onEnd();
+  }
+}

@@ -1,0 +1,9 @@
+// The package's `answers` entry point, for pages. The relay serves the same classes at /answers.js.
+export { RelayChatTransport } from "./answers/chat-transport.js";
+export { Conversation, ConversationTurn } from "./answers/conversation.js";
+
+/**
+ * @typedef {import("./answers/chat-transport.js").TransportOptions} TransportOptions
+ * @typedef {import("./answers/conversation.js").ConversationOptions} ConversationOptions
+ * @typedef {import("./answers/conversation.js").StoredMessage} StoredMessage
+ */

@@ -1,0 +1,8 @@
+// The package's `publisher` entry point, for servers.
+export { ChatPublisher } from "./answers/chat-publisher.js";
+export { Publisher, Turn } from "./answers/publisher.js";
+
+/**
+ * @typedef {import("./answers/chat-publisher.js").ChatRequest} ChatRequest
+ * @typedef {import("./answers/publisher.js").PublisherOptions} PublisherOptions
+ */
