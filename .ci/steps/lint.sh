@@ -19,7 +19,7 @@ lint_scripts() {
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs tests/auth/provider.mjs \
         tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/interop/codex/login.mjs \
-        tests/sessions/cut_early.mjs tests/interop/node docs/examples .ci/book
+        tests/sessions/cut_early.mjs tests/interop/{answers,node} docs/examples .ci/book
     # The script is checked beside the packages that it imports.
     cp tests/auth/provider.mjs target/ci/oidc/
     (cd target/ci/oidc && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
@@ -33,6 +33,13 @@ lint_scripts() {
     npm install --prefix "$project" --offline --silent --no-audit --no-fund "./$project/aep-relay-client-0.0.0.tgz"
     (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
         --target es2023 --lib es2023 --types node ./*.mjs)
+    # These also check the package's declarations against those of the AI SDK.
+    project=target/ci/answers/project
+    rm -rf "$project"
+    mkdir "$project"
+    tests/interop/answers/create-project "$project"
+    (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
+        --target es2023 --types node ./*.mjs)
 }
 
 lint_ci() {

@@ -13,6 +13,7 @@ mod support;
 mod admin_page;
 #[cfg(feature = "client")]
 mod agents;
+mod answers;
 mod browser;
 mod chromium;
 #[cfg(feature = "client")]

@@ -1,0 +1,76 @@
+//! The npm package's publisher, reader and `ChatTransport`, with the AI SDK and React.
+//!
+//! The tests are the scripts beside this file, which start their own relays. To run one without Cargo, fill a directory
+//! with `create-project`, and follow the usage in the script's first line.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::chromium::Chromium;
+use crate::support::program::expect_success;
+use crate::support::*;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// Returns a new directory with the scripts, the packed npm package and the packages that they import.
+#[track_caller]
+fn create_project() -> PathBuf {
+    let is_installed = |path: &&str| Path::new(ROOT).join("target/ci").join(path).exists();
+    let needed = ["answers/node_modules/ai", "vite/node_modules/vite", "node22/bin/node"];
+    require::unwrap_or_panic_with_remedy(
+        "Node.js 22, the AI SDK, React and Vite",
+        "bash .ci/run node_packages node_clients",
+        needed.iter().all(is_installed).then_some(()),
+    );
+    let project = scratch_directory("answers");
+    expect_success(Command::new(Path::new(ROOT).join("tests/interop/answers/create-project")).arg(&project));
+    project
+}
+
+/// Returns a command that runs a script of `project`. Its first argument is the relay's executable.
+fn script_command(project: &Path, script: &str) -> Command {
+    let mut command = Command::new(Path::new(ROOT).join("target/ci/node22/bin/node"));
+    command.arg(project.join(script)).arg(Relay::binary_path()).current_dir(project);
+    command
+}
+
+/// Runs a script, and shows its results if it fails.
+#[track_caller]
+fn expect_tests_pass(command: &mut Command) {
+    let output = command.output().unwrap();
+    let [results, errors] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(output.status.success(), "{results}{errors}");
+}
+
+#[track_caller]
+fn scenarios_command(mode: &str) -> Command {
+    let chromium = Chromium::find_executable();
+    let mut command = script_command(&create_project(), "scenarios.mjs");
+    command.arg(mode).env("CHROMIUM", chromium);
+    command
+}
+
+#[test]
+#[ignore = "needs Node.js 22 and the AI SDK"]
+fn the_publisher_and_the_reader_keep_their_rules() {
+    expect_tests_pass(&mut script_command(&create_project(), "rules.mjs"));
+}
+
+#[test]
+#[ignore = "needs Chromium, Node.js 22 and the AI SDK"]
+fn use_chat_passes_the_scenarios_in_memory() {
+    expect_tests_pass(&mut scenarios_command("memory"));
+}
+
+#[test]
+#[ignore = "needs Chromium, Node.js 22 and the AI SDK"]
+fn use_chat_passes_the_scenarios_with_a_history() {
+    expect_tests_pass(&mut scenarios_command("history"));
+}
+
+#[cfg(feature = "cluster")]
+#[test]
+#[ignore = "needs Chromium, Node.js 22, the AI SDK and nats-server"]
+fn use_chat_passes_the_scenarios_in_a_cluster() {
+    expect_tests_pass(scenarios_command("cluster").env("NATS_SERVER", require::program_path("nats-server")));
+}
