@@ -2,6 +2,8 @@
 
 mod client;
 #[cfg(feature = "client")]
+mod conversations;
+#[cfg(feature = "client")]
 mod current_run;
 mod deep_links;
 #[cfg(feature = "client")]

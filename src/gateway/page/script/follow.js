@@ -9,6 +9,7 @@ import { ACK_TYPES, RelayError } from "../client.js";
 import { Roster } from "./base/channel.js";
 import { redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
+import { listsLiveEvents, liveEventOwner } from "./base/live.js";
 import { SESSIONS, base, closeSockets, comparePositions, isNarrowed, newClient, state } from "./base/state.js";
 import { PRESENCE, RESPOND, SUBAGENT_TYPES } from "./base/types.js";
 import { readPreview } from "./events/preview.js";
@@ -58,7 +59,10 @@ export class Follower {
   loader;
   /** The `before` value for the sessions that are not listed yet. @type {string | null | undefined} */
   older;
-  listedCount = 0;
+  /** The names of the listed rows. A conversation has one row for its two sessions. @type {Set<string>} */
+  listed = new Set();
+  /** Whether the list has included a live session. */
+  hasListedLive = false;
   isListing = false;
   /** Whether the relay has said that it cannot list all matching sessions. */
   isIncomplete = false;
@@ -107,8 +111,8 @@ export class Follower {
     this.watching = new AbortController();
     this.isListed = this.isListing = this.isCurrent = false;
     this.reader = this.loader = this.older = undefined;
-    this.listedCount = 0;
-    this.isIncomplete = false;
+    this.listed.clear();
+    this.isIncomplete = this.hasListedLive = false;
     for (const client of [this.client, this.listClient]) client.close();
   }
 
@@ -147,7 +151,8 @@ export class Follower {
       redraw();
       if (!needsBackfill) return;
       const newest = until ? list.entries.toSorted((a, b) => b.latest.sortMs - a.latest.sortMs) : list.entries;
-      const names = newest.map(({ session }) => session).filter((name) => !this.sessions.byName.get(name)?.isDoctor);
+      const previewed = newest.filter(({ latest }) => listsLiveEvents() || !liveEventOwner(latest));
+      const names = previewed.map(({ session }) => session).filter((name) => !this.sessions.byName.get(name)?.isDoctor);
       const preview = await readPreview(this.client, names, signal);
       if (!signal.aborted) this.recent.prepend(preview);
     } catch (error) {
@@ -190,17 +195,22 @@ export class Follower {
     for (const { first, latest } of entries.toReversed()) {
       this.applyMatch(first);
       const session = this.applyMatch(latest);
-      if (session && !isNarrowed()) this.loader?.bounds.skip(session);
+      if (!session) continue;
+
+      this.listed.add(session.name);
+      if (liveEventOwner(latest)) this.hasListedLive = true;
+      else if (!isNarrowed()) this.loader?.bounds.skip(session);
     }
-    this.listedCount += entries.length;
-    this.older = this.listedCount < SESSIONS ? next : null;
+    this.older = this.listed.size < SESSIONS ? next : null;
   }
 
   /** Lists older sessions if "Show more" or a search needs them. */
   async listOlder() {
     const { older: before, sessions, watching: { signal } } = this;
-    const limit = sessions.search.words.length ? 1000 : Math.min(sessions.rows - this.listedCount, 1000);
-    if (!before || this.isListing || limit <= 0) return;
+    const missing = sessions.search.words.length ? 1000 : sessions.rows - this.listed.size;
+    if (!before || this.isListing || missing <= 0) return;
+    // Live sessions add no rows, so asking for exactly the missing number would take many requests.
+    const limit = Math.min(missing + (this.hasListedLive ? SESSION_ROWS : 0), 1000);
     this.isListing = true;
     const list = await this.listSessions({ filter: state.filter, until: state.until, limit, before, signal }).catch(() => undefined);
     const isSignedOut = !list && (await checkSignOn());
@@ -265,7 +275,7 @@ export class Follower {
         if (client.status.state === "live") this.arrivals++;
         if (isOnly) this.applyLive(event);
         this.applyMatch(event);
-        this.recent.append(event);
+        if (!liveEventOwner(event) || listsLiveEvents()) this.recent.append(event);
         if (isOnly) state.view?.add(event);
         redraw();
       },
@@ -286,7 +296,7 @@ export class Follower {
     const { type, epoch, seq } = event;
     const previous = this.sessions.byName.get(event.session ?? "")?.position;
     const session = this.sessions.apply(event);
-    if (!session) return;
+    if (!session || liveEventOwner(event)) return;
     if (!previous && epoch === 0 && seq === 0) this.loader?.skip(session);
 
     if (!this.reader?.applyLive(session, event, previous ? comparePositions(event, previous) : 0)) return;

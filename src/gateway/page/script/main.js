@@ -5,6 +5,7 @@ import { addListEntry, addSessionEntry, followAddress, parametersOf, replaceAddr
 import { pacing, redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
 import { quotedTask } from "./base/hooks.js";
+import { conversationNameOf, listsLiveEvents, liveEventOwner } from "./base/live.js";
 import { base, closeSockets, isNarrowed, state } from "./base/state.js";
 import { EventList, ROWS_MAX } from "./events/list.js";
 import { Search } from "./events/search.js";
@@ -69,7 +70,9 @@ function draw() {
   const hint = listed.length ? "Select a session to load its earlier events." : "";
   const damage = view?.isDamaged ? "Events may be missing, because the relay's history may be damaged. " : "";
   const unlisted = !view && follower.isIncomplete ? "Older sessions may be missing, because the relay's index is full. " : "";
-  setText($("extent"), damage + unlisted + (isCapped ? "Search to find older events." : (view?.extent ?? hint)));
+  const hasLiveText = view ? !!view.live.turns.size : listed.some((one) => one.hasLiveText);
+  const omitted = hasLiveText && !listsLiveEvents() ? "To list deltas, filter by type=stream.*. " : "";
+  setText($("extent"), damage + unlisted + omitted + (isCapped ? "Search to find older events." : (view?.extent ?? hint)));
   setText($("past"), state.until ? `Showing events until ${localTime(Date.parse(state.until)).slice(0, -4)}. Questions and states are current.` : "");
   $("now").hidden = !state.until;
   $("older").hidden = isCapped || !(eventList.hasMore || view?.canLoad);
@@ -85,7 +88,7 @@ function loadShown(listed) {
   if (selected) loader.loadRow(selected);
   const cards = [...inbox.open.keys(), ...inbox.closed.map(({ question }) => question)];
   const events = state.view ? [] : recent.entries.slice(-NAMED_EVENTS).flatMap(({ event }) => event ?? []);
-  for (const { session: name } of [...cards, ...events]) {
+  for (const name of [...cards.map(({ session }) => session), ...events.map((event) => liveEventOwner(event) ?? event.session)]) {
     const session = name !== undefined && sessions.byName.get(name);
     if (session) loader.loadName(session);
   }
@@ -160,6 +163,10 @@ function openQuestion(session, id) {
 /** @param {AepEvent[]} events A page of the selected session's events. */
 function onViewLoad(events) {
   const session = events.map((event) => follower.sessions.apply(event)).at(-1);
+  // A link may name a conversation's live session.
+  const conversation = state.view && !follower.sessions.byName.has(state.view.name) && conversationNameOf(state.view.name);
+  if (conversation) return selectSession(conversation);
+
   // A view of the past lacks the later answers.
   if (session && state.view && !state.until) recallExpired(session, state.view.store.sorted().flatMap(({ event }) => event ?? []));
   eventList.refresh();
@@ -200,7 +207,7 @@ function selectSession(name) {
   $("watch").classList.toggle("selected", isShown);
   $("line").hidden = !isShown;
   $("clear").hidden = isShown;
-  for (const id of ["spans", "commands", "log"]) $(id).replaceChildren();
+  for (const id of ["passages", "spans", "commands", "log"]) $(id).replaceChildren();
   eventList.reset();
   saveAddress();
   // On a small screen, the session opens above the list from which it was selected.
@@ -219,6 +226,7 @@ function saveAddress() {
 }
 
 function applyFilter() {
+  const listedLive = listsLiveEvents();
   setText($("wrong"), "");
   try {
     const json = compile(field("query").value);
@@ -231,7 +239,7 @@ function applyFilter() {
   // The field has whole seconds, and no time zone. Unless it was changed, the time from a link stays exact.
   const ms = Date.parse(field("until").value);
   if (!until || ms !== Date.parse(fieldTime(until))) state.until = Number.isNaN(ms) ? undefined : new Date(ms + 999).toISOString();
-  if (view && state.until !== until) selectSession(view.name);
+  if (view && (state.until !== until || (listedLive && view.live.turns.size))) selectSession(view.name);
   saveAddress();
   follower.clear();
   eventList.reset();
@@ -312,7 +320,7 @@ const ACTIONS = {
   copy: () => copy($("hello").textContent ?? "", $("copy"), "Copy"),
   "copy-install": () => copy($("install").textContent ?? "", $("copy-install"), "Copy"),
   curl() {
-    const filter = state.view ? { ...state.filter, session: state.view.name } : state.filter;
+    const filter = state.view ? { ...state.filter, session: state.view.sessions } : state.filter;
     const parameter = filter ? ` --data-urlencode ${quoted(`filter=${JSON.stringify(filter)}`)}` : "";
     copy(`curl -NG ${quoted(`${base}stream`)}${bearer()}${parameter}`, $("curl"), "Copy as curl");
   },
@@ -322,6 +330,7 @@ const ACTIONS = {
     field("download").disabled = false;
     draw();
   },
+  earlier: () => state.view?.showEarlierMessages(),
   fold: () => setUnfolded($("watch").classList.contains("folded")),
   logout: signOut,
   more: () => follower.sessions.showMore(),

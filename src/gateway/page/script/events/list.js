@@ -1,6 +1,7 @@
 // @ts-check
 // The list of events, newest first.
 import { arrange, redraw } from "../base/frames.js";
+import { liveEventOwner } from "../base/live.js";
 import { state } from "../base/state.js";
 import { $, cell, el, setText, severitySign } from "../shared/elements.js";
 import { clock, count, pretty, says } from "../shared/words.js";
@@ -89,7 +90,7 @@ export class EventList {
       event ? eventRow(event, store.requestOf(event)) : noteRow(/** @type {Note} */ (note));
     this.rows = new Map(entries.slice(-this.limit).reverse().map((entry) => [entry, this.rows.get(entry) ?? render(entry)]));
     for (const [{ event }, row] of store.isSession ? [] : this.rows)
-      if (event?.session !== undefined) setText(row.firstChild?.lastChild, titleOf(event.session));
+      if (event?.session !== undefined) setText(row.firstChild?.lastChild, titleOf(liveEventOwner(event) ?? event.session));
     arrange($("log"), [...this.rows.values()]);
     this.drawn = store.appended;
     this.isOutdated = false;

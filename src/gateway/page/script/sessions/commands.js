@@ -67,14 +67,15 @@ export class SessionControls {
     return awaitsEnd ? "Cancel run: accepted, but the run has not stopped yet…" : attempt.status;
   }
 
-  /** @param {string} [run] The run in progress. @param {Session} [session] */
-  draw(run, session) {
+  /** @param {string} [run] The run in progress. @param {Session} [session] @param {boolean} [isConversation] */
+  draw(run, session, isConversation) {
     this.position = session?.position ?? this.position;
     if (run !== this.current.run) this.current = { run, since: performance.now() };
 
     // Codex's hook accepts a cancellation only during a turn, and its claim begins and ends just after the run.
+    // Each turn of a conversation has its own claim too.
     const isRecent = performance.now() - this.current.since < CLAIM_DELAY;
-    const isClaimStale = session?.agent === "codex" && isRecent && this.channel.offers(CANCEL) !== !!run;
+    const isClaimStale = (session?.agent === "codex" || isConversation) && isRecent && this.channel.offers(CANCEL) !== !!run;
     if (isClaimStale) this.channel.roster.expectChange();
 
     const scope = run ? "run" : "session";

@@ -1,6 +1,7 @@
 // @ts-check
 // The sessions: what the page knows about each, and their list.
 import { arrange } from "../base/frames.js";
+import { liveEventOwner, liveNameOf } from "../base/live.js";
 import { SESSIONS, STALE_MS, comparePositions, isNarrowed, relayNow, state } from "../base/state.js";
 import { Search } from "../events/search.js";
 import { Questions } from "../questions/questions.js";
@@ -19,6 +20,9 @@ export const SESSION_ROWS = 200;
 
 /** Milliseconds without an event after which a session's agent is presumed to have stopped. */
 const SILENT_MS = 12 * 3_600_000;
+
+/** Milliseconds without a live event after which a turn's publisher has missed several heartbeats. */
+export const HEARTBEAT_TIMEOUT = 20_000;
 
 /** The activities that come first in the list. All other sessions follow, the most recently active first. */
 const LIST_ORDER = ["waiting", "working"];
@@ -48,6 +52,8 @@ export class Session {
   work = new Activity();
   /** The highest position among the events that the page has seen. @type {Position | undefined} */
   position;
+  /** Whether it is a conversation with live text. */
+  hasLiveText = false;
   firstMs = Infinity;
   lastMs = -Infinity;
   /** The time of its latest event that matches the filter and the end time, if there is one. @type {number | undefined} */
@@ -74,6 +80,8 @@ export class Session {
     const text = (/** @type {unknown} */ value) => asText(value)?.slice(0, 300).trim() ?? "";
     if (ms >= this.lastMs) [this.lastMs, this.agent, this.machine] = [ms, event.agent, machineOf(text(event.attributes.source))];
     this.firstMs = Math.min(this.firstMs, ms);
+    // Live text has its own positions.
+    if (event.session !== this.name) return void (this.hasLiveText = true);
     this.questions.noteEpoch(epoch);
     if (!this.position || comparePositions(this.position, event) < 0) this.position = { epoch, seq };
     if (type === "session.started") {
@@ -117,6 +125,8 @@ export class Session {
   /** "waiting", "silent", "working", "idle", "failed" or "ended". */
   get activity() {
     if (this.questions.open.length) return this.isSilent ? "silent" : "waiting";
+    // Only the live text is known, which does not report the end of a turn.
+    if (this.hasLiveText && !this.position) return relayNow() - this.lastMs > HEARTBEAT_TIMEOUT ? "idle" : "working";
     const activity = this.work.state;
     return activity === "working" && relayNow() - this.lastMs > STALE_MS ? "idle" : activity;
   }
@@ -135,7 +145,7 @@ export class Session {
 
   /** What a search examines. Users also remember a session by how it began. */
   get searchText() {
-    return [this.description, this.task.first?.excerpt, this.status].join("\n");
+    return [this.description, this.task.first?.excerpt, this.status, this.hasLiveText ? liveNameOf(this.name) : ""].join("\n");
   }
 
   /** Updates and returns the session's row in the list. @param {(name: string) => void} onSelect */
@@ -179,10 +189,11 @@ export class SessionList {
     return [...this.byName.values()].some(({ questions }) => questions.open.length);
   }
 
-  /** Applies an event to its session, and returns the session. @param {AepEvent} event */
+  /** Applies an event to its session, or live text to its conversation, and returns that session. @param {AepEvent} event */
   apply(event) {
     if (event.session === undefined) return undefined;
-    const session = this.byName.get(event.session) ?? new Session(event.session, this.roster);
+    const name = liveEventOwner(event) ?? event.session;
+    const session = this.byName.get(name) ?? new Session(name, this.roster);
     this.byName.delete(session.name);
     if (this.byName.size >= SESSIONS) this.forgetOne();
     this.byName.set(session.name, session);

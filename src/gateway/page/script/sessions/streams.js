@@ -1,6 +1,5 @@
 // @ts-check
 // Joins the deltas of a conversation's latest turns into texts. The deltas are kept apart from the session's events.
-import { RelayError } from "../../client.js";
 import { redraw } from "../base/frames.js";
 import { eventsOf, isFinal, messageOf } from "../base/history.js";
 import { liveEventOwner, liveNameOf } from "../base/live.js";
@@ -136,20 +135,23 @@ export class LiveText {
     if (turns.size > LIVE_LIMITS.turns) turns.delete(Math.min(...turns.keys()));
   }
 
-  /** Reads the latest turn back to its first event. @param {AbortSignal} signal @param {(events: AepEvent[]) => void} onPage */
-  async read(signal, onPage) {
+  /**
+   * Reads the latest turn back to its first event.
+   * @param {number | undefined} epoch The latest known turn. A later one takes its place.
+   * @param {AbortSignal} signal
+   * @param {(events: AepEvent[]) => void} onPage
+   */
+  async read(epoch, signal, onPage) {
     this.progress = "reading";
     let isDone = true;
     try {
-      await this.readPages(signal, onPage);
+      await this.readPages(epoch, signal, onPage);
       this.error = "";
     } catch (error) {
       if (signal.aborted) return;
 
-      // A token may read a conversation's messages without its live text.
-      const isRefused = isFinal(error) || (error instanceof RelayError && error.status === 403);
-      this.error = isRefused ? "" : `Cannot load the live text: ${messageOf(error)}.`;
-      isDone = isRefused;
+      this.error = `Cannot load the live text: ${messageOf(error)}.`;
+      isDone = isFinal(error);
     }
 
     if (!isDone) await new Promise((resolve) => setTimeout(resolve, LIVE_RETRY));
@@ -157,12 +159,10 @@ export class LiveText {
     redraw();
   }
 
-  /** @param {AbortSignal} signal @param {(events: AepEvent[]) => void} onPage */
-  async readPages(signal, onPage) {
+  /** @param {number | undefined} epoch @param {AbortSignal} signal @param {(events: AepEvent[]) => void} onPage */
+  async readPages(epoch, signal, onPage) {
     /** @type {string | null | undefined} */
     let before;
-    /** @type {number | undefined} */
-    let epoch;
     for (let limit = LIVE_PAGES.first; before !== null; limit = LIVE_PAGES.later) {
       const page = await this.client.history(liveNameOf(this.name), { limit, before, until: state.until, signal });
       const events = eventsOf(page).filter(liveEventOwner);
@@ -170,8 +170,10 @@ export class LiveText {
       onPage(events);
 
       const [oldest] = events;
-      epoch ??= events.at(-1)?.epoch;
-      if (!oldest || oldest.epoch !== epoch || oldest.seq === 0 || this.turns.get(epoch)?.exceeds(0.95)) return;
+      if (!oldest) return;
+
+      epoch = Math.max(epoch ?? 0, events[events.length - 1].epoch);
+      if (oldest.epoch < epoch || oldest.seq === 0 || this.turns.get(epoch)?.exceeds(1)) return;
       before = page.next;
     }
   }

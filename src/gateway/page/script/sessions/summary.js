@@ -7,10 +7,10 @@ import { lacksContent } from "./conversation.js";
 /** @import { Conversation, Quotation } from "./conversation.js" */
 
 /** Maximum characters of a task or a message. The rest is in its event. */
-const SUMMARY_CHARS = 40_000;
+export const SUMMARY_CHARS = 40_000;
 
 /** Replaces the control characters of a text, except line breaks and tabs. @param {string} text */
-function plainText(text) {
+export function plainText(text) {
   const shown = text.length > SUMMARY_CHARS ? `${text.slice(0, SUMMARY_CHARS)}…` : text;
   return shown.replaceAll("\r\n", "\n").replace(CONTROLS, (character) => ("\n\t".includes(character) ? character : symbolOf(character)));
 }

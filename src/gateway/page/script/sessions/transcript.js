@@ -1,7 +1,7 @@
 // @ts-check
 // Shows a conversation as plain text: its stored messages, and the live text that no stored message has replaced yet.
 import { arrange } from "../base/frames.js";
-import { relayNow, state } from "../base/state.js";
+import { STALE_MS, relayNow, state } from "../base/state.js";
 import { RUN_END_TYPES } from "../base/types.js";
 import { $, el, setText } from "../shared/elements.js";
 import { asText } from "../shared/event.js";
@@ -132,13 +132,13 @@ function livePassage(epoch, { id, kind, ms, text, isWithheld }) {
 function turnRemark(turn, isLatest) {
   const { start, end, live } = turn;
   if (end) return { "run.cancelled": "cancelled", "run.failed": `failed: ${says(end)}` }[end.type] ?? "";
-  if (!isLatest) return start && !repliesIn(turn).length ? "not finished" : "";
-  if (state.until) return start ? "in progress" : "";
+  if (!start) return "";
+  if (!isLatest) return repliesIn(turn).length ? "" : "not finished";
+  if (state.until) return "in progress";
 
-  // Without live events there are no heartbeats, so silence means nothing.
-  const silence = live ? relayNow() - live.lastMs : 0;
-  if (silence > HEARTBEAT_TIMEOUT) return start ? `silent for ${span(silence, true)}` : "";
-  return start || turn.messages.length ? "in progress" : "";
+  // Without live events there are no heartbeats, so a short silence means nothing.
+  const silence = relayNow() - Math.max(live?.lastMs ?? 0, (turn.messages.at(-1) ?? start).ms);
+  return silence > (live ? HEARTBEAT_TIMEOUT : STALE_MS) ? `silent for ${span(silence, true)}` : "in progress";
 }
 
 export class Transcript {
@@ -190,7 +190,7 @@ export class Transcript {
     if (!last || !passages.length || (hasReply && !last.text)) return passages;
 
     const isAwaited = isLatest && !turn.end && !turn.live;
-    if (isLatest && this.live.progress !== "done") last.notices.push(this.live.error || "Loading…");
+    if (isLatest && (this.live.error || this.live.progress !== "done")) last.notices.push(this.live.error || "Loading…");
     else if (turn.live?.isPartial) last.notices.push(isLatest ? TEXT_MISSING : "Only part of this text is loaded.");
     else if (isAwaited) last.notices.push("There is no live text, or your token may not read it.");
     return passages;

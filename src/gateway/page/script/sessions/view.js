@@ -3,7 +3,9 @@
 import { Channel } from "../base/channel.js";
 import { redraw } from "../base/frames.js";
 import { eventsOf, isFilterable, messageOf } from "../base/history.js";
+import { listsLiveEvents, liveEventOwner, liveNameOf } from "../base/live.js";
 import { comparePositions, newClient, state } from "../base/state.js";
+import { matchesFilter } from "../events/search.js";
 import { EventStore } from "../events/store.js";
 import { $, el } from "../shared/elements.js";
 import { parseEvent } from "../shared/event.js";
@@ -11,11 +13,14 @@ import { checkSignOn } from "../shared/link.js";
 import { oneLine } from "../shared/text.js";
 import { SessionControls } from "./commands.js";
 import { Conversation } from "./conversation.js";
+import { LiveText } from "./streams.js";
 import { drawSummary } from "./summary.js";
 import { Timeline } from "./timeline.js";
+import { Transcript } from "./transcript.js";
 /** @import { RelayClient } from "../../client.js" */
 /** @import { Roster } from "../base/channel.js" */
 /** @import { EventList } from "../events/list.js" */
+/** @import { Search } from "../events/search.js" */
 /** @import { AepEvent } from "../shared/event.js" */
 /** @import { Session } from "./sessions.js" */
 
@@ -24,6 +29,9 @@ const SESSION_EVENTS = 50_000;
 /** Events per request: when a session is opened or scrolled back, and when all of it is read. */
 const PAGE_EVENTS = 500;
 const BULK_EVENTS = 1000;
+
+/** Returns whether the event list shows an event of a live session. @param {AepEvent} event */
+const isListedLive = (event) => listsLiveEvents() && matchesFilter(state.filter ?? {}, event);
 
 export class SessionView {
   store = new EventStore(SESSION_EVENTS, true);
@@ -53,6 +61,13 @@ export class SessionView {
     this.name = name;
     this.onLoad = onLoad;
     this.controls = new SessionControls(new Channel(roster, name), this.conversation);
+    this.live = new LiveText(this.client, name);
+    this.transcript = new Transcript(this.live);
+  }
+
+  /** The value of `session` in a filter for all that the view shows. */
+  get sessions() {
+    return this.transcript.isEmpty ? this.name : [this.name, liveNameOf(this.name)];
   }
 
   close() {
@@ -68,6 +83,7 @@ export class SessionView {
     this.follower = this.before = undefined;
     this.needsFollower = needsFollower;
     this.isLoading = false;
+    this.live.progress = "due";
     this.load();
   }
 
@@ -126,7 +142,7 @@ export class SessionView {
     this.follower = newClient();
     this.follower.connect({
       cursor,
-      filter: isFilterable(this.name) ? { session: this.name } : undefined,
+      filter: isFilterable(this.name) ? { session: [this.name, liveNameOf(this.name)] } : undefined,
       onEvent: (event, json) => this.add(parseEvent(json, event)),
       onGap: () => this.store.note("Some events of this session may be missing here. Select it again to reload it.", true),
     });
@@ -134,24 +150,37 @@ export class SessionView {
 
   /** @param {AepEvent} event A live event of any session. */
   add(event) {
-    if (event.session !== this.name) return;
-    this.store.append(event);
-    this.conversation.apply(event);
+    if (event.session === this.name) {
+      this.store.append(event);
+      this.conversation.apply(event);
+    } else if (liveEventOwner(event) === this.name) {
+      this.live.add(event);
+      if (isListedLive(event)) this.store.append(event);
+    } else {
+      return;
+    }
     redraw();
   }
 
-  /** Saves all events that the relay has of the session as JSON Lines, oldest first and byte for byte. */
-  async download() {
+  /** Returns all events that the relay has of a session as JSON Lines, oldest first and byte for byte. @param {string} name */
+  async readLines(name) {
     const pages = [];
     /** @type {string | null | undefined} */
     let before;
+    while (before !== null) {
+      const page = await this.client.history(name, { limit: BULK_EVENTS, before });
+      pages.unshift(new Blob(page.json.map((line) => `${line}\n`)));
+      if (page.damaged) this.isDamaged = true;
+      before = page.next;
+    }
+    return pages;
+  }
+
+  /** Saves the session as a file. A conversation's live session follows its messages. */
+  async download() {
+    const pages = [];
     try {
-      while (before !== null) {
-        const page = await this.client.history(this.name, { limit: BULK_EVENTS, before });
-        pages.unshift(new Blob(page.json.map((line) => `${line}\n`)));
-        if (page.damaged) this.isDamaged = true;
-        before = page.next;
-      }
+      for (const name of [this.sessions].flat()) pages.push(...(await this.readLines(name)));
     } catch (error) {
       this.error = `The download failed: ${messageOf(error)}.`;
       checkSignOn();
@@ -192,15 +221,47 @@ export class SessionView {
     for (const { event } of current?.questions.open ?? []) if (event) this.conversation.apply(event);
 
     const summary = this.conversation.summarize();
-    drawSummary(summary, this.error);
+    // A transcript itself reports failures and withheld texts.
+    const message = summary.message?.event.type === "run.failed" ? undefined : summary.message;
+    drawSummary(this.transcript.isEmpty ? summary : { ...summary, message, run: undefined }, this.error);
 
     const newest = this.conversation.events.at(-1);
     if (newest && this.before !== undefined) current?.task.settle(summary.task, newest);
   }
 
+  /** Reads the live text that precedes the subscription, if it is of use. @param {Session | undefined} session @param {AepEvent[]} events */
+  loadLiveText(session, events) {
+    const { live, transcript } = this;
+    const mayBeConversation = !transcript.isEmpty || session?.hasLiveText || !events.length;
+    if (live.progress !== "due" || this.before === undefined || !mayBeConversation) return;
+    if (transcript.isSettled && !listsLiveEvents()) return void (live.progress = "done");
+
+    live.read(transcript.turns.at(-1)?.epoch, this.loading.signal, (page) => {
+      this.store.prepend(page.filter(isListedLive));
+      this.onLoad(page);
+    });
+  }
+
+  /** @param {Session | undefined} session @param {AepEvent[]} events @param {Search} search */
+  showTranscript(session, events, search) {
+    // Until the messages are loaded, it is not known which live text they have replaced.
+    if (this.hasLoaded) this.transcript.update(events);
+    this.loadLiveText(session, events);
+
+    const absence = events.length || this.error ? "" : "Only live text is shown. There are no stored messages, or your token may not read them.";
+    const isCut = this.isEvicted || this.store.isFull;
+    this.transcript.draw(search, absence || (isCut ? this.extent : ""), !!this.before && this.canLoad);
+  }
+
+  showEarlierMessages() {
+    if (!this.transcript.hasMore) this.loadOlder();
+    this.transcript.showMore();
+  }
+
   /** @param {Session | undefined} session @param {EventList} list */
   draw(session, { search, limit }) {
-    const events = this.store.sorted().flatMap(({ event }) => event ?? []);
+    const events = this.store.sorted().flatMap(({ event }) => (event?.session === this.name ? event : []));
+    this.showTranscript(session, events, search);
     if (state.until) this.timeline.update(events, events.at(-1)?.epoch ?? 0, false);
     else this.timeline.update(events, session?.epoch ?? 0, !!session?.isSilent);
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.");
@@ -210,7 +271,7 @@ export class SessionView {
 
     // Neither a view of the past nor one that is still loading knows which run is in progress.
     if (state.until || !this.hasLoaded) $("toolbar").hidden = true;
-    else this.controls.draw(this.runToCancel(events, session?.epoch ?? 0), session);
+    else this.controls.draw(this.runToCancel(events, session?.epoch ?? 0), session, !this.transcript.isEmpty);
 
     const title = session?.title ?? this.name;
     const failed = spans.filter((one) => one.state === "failed").length;
