@@ -1,5 +1,6 @@
 //! Tests the AEP Python SDK: publishing, consuming, replay, commands, and resuming after either side is killed.
 
+mod answer_example;
 mod sdk_pending_questions;
 
 use std::path::PathBuf;
