@@ -1,4 +1,4 @@
-//! Runs a test with a real coding agent in a network namespace that has nothing but loopback.
+//! Runs a test, such as one with a real coding agent, in a network namespace that has nothing but loopback.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};

@@ -74,3 +74,14 @@ fn use_chat_passes_the_scenarios_with_a_history() {
 fn use_chat_passes_the_scenarios_in_a_cluster() {
     expect_tests_pass(scenarios_command("cluster").env("NATS_SERVER", require::program_path("nats-server")));
 }
+
+#[cfg(feature = "client")]
+#[test]
+#[ignore = "needs Chromium, Node.js 22, the AI SDK and network namespaces"]
+fn the_guide_works_as_written() {
+    crate::network_namespace::run_isolated(|| {
+        let chromium = Chromium::find_executable();
+        let mut command = script_command(&create_project(), "guide.mjs");
+        expect_tests_pass(command.arg(Path::new(ROOT).join("docs/guide/answers.md")).env("CHROMIUM", chromium));
+    });
+}

@@ -528,7 +528,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "page",
         heading: "Operation",
-        help: "Serve the watch page at / and the browser client at /client.js",
+        help: "Serve the watch page at / and the browser client at /client.js and /answers.js",
         default: Some("default on"),
         kind: SettingKind::Custom("ON|OFF"),
         reloadable: true,
