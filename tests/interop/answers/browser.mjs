@@ -7,7 +7,7 @@ import { scratch, startProgram, until } from "./harness.mjs";
 
 /** Returns a module and its imports as one script. @param {string} entry */
 export async function bundle(entry) {
-  const options = { write: false, minify: false, rolldownOptions: { input: entry } };
+  const options = { write: false, rolldownOptions: { input: entry } };
   const built = await build({ configFile: false, root: import.meta.dirname, logLevel: "error", build: options });
   if (!("output" in built)) throw new Error("Vite built no script");
   return built.output[0].code;

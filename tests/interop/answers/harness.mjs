@@ -17,7 +17,14 @@ const children = new Set();
 export const scratch = fs.mkdtempSync(`${os.tmpdir()}/aep-answers-`);
 process.on("exit", () => {
   for (const child of children) child.kill("SIGKILL");
-  fs.rmSync(scratch, { recursive: true, force: true, maxRetries: 20 });
+  // Chromium's helper processes may still write to its profile while they exit.
+  for (const deadline = performance.now() + WAIT_MS; fs.existsSync(scratch); ) {
+    try {
+      fs.rmSync(scratch, { recursive: true, force: true });
+    } catch (error) {
+      if (performance.now() > deadline) throw error;
+    }
+  }
 });
 for (const signal of ["SIGINT", "SIGTERM"]) process.on(signal, () => process.exit(1));
 

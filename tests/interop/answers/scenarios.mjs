@@ -15,8 +15,8 @@ const site = http.createServer(({ url = "" }, response) => {
   const role = url === "/token/page" ? "page" : url === "/token/backend" ? "backend" : undefined;
   if (role) tokens.issued[role]++;
   if (role) response.end(jwt(role, GRANTS[role], tokens.seconds));
-  else if (url === "/page.js") response.writeHead(200, { "content-type": "text/javascript", "cache-control": "max-age=600" }).end(script);
-  else response.writeHead(200, { "content-type": "text/html; charset=utf-8" }).end('<!doctype html><script type="module" src="/page.js"></script>');
+  else if (url === "/page.js") response.writeHead(200, { "content-type": "text/javascript; charset=utf-8", "cache-control": "max-age=600" }).end(script);
+  else response.writeHead(200, { "content-type": "text/html" }).end(url.startsWith("/?") ? '<script type="module" src="/page.js"></script>' : "empty");
 });
 await once(site.listen(0, "127.0.0.1"), "listening");
 const siteUrl = `http://127.0.0.1:${/** @type {any} */ (site.address()).port}`;
@@ -28,6 +28,9 @@ async function startWorker(skewMs = 0) {
   return { ...worker, api, release: () => fetch(`${api}/release`, { method: "POST" }) };
 }
 const [first, slow] = await Promise.all([startWorker(), startWorker(-3_600_000)]);
+
+// An open tab of the site keeps its renderer process, which would otherwise start again for each scenario.
+await browser.open(`${siteUrl}/empty`);
 
 /** @type {Tab[]} */
 const tabs = [];
@@ -176,7 +179,7 @@ const SCENARIOS = {
   },
 
   async "an answer continues while the tokens of its page and its worker expire"(id) {
-    tokens.seconds = 4;
+    tokens.seconds = 5;
     try {
       const tab = await open(id);
       await ask(tab, "write");

@@ -37,10 +37,9 @@ async function* write(step, signal) {
   }
   yield* [{ type: "reasoning-start", id: "r" }, { type: "reasoning-delta", id: "r", delta: "hm" }, { type: "reasoning-end", id: "r" }];
   yield { type: "text-start", id: "t" };
-  for (let word = 0; step ? word < Number(step) : releases === releasesBefore && !signal?.aborted; word++) {
+  if (step) yield { type: "text-delta", id: "t", delta: Array.from({ length: Number(step) }, (_, word) => `${word}狐 `).join("") };
+  for (let word = 0; !step && releases === releasesBefore && !signal?.aborted; word++, await sleep(40))
     yield { type: "text-delta", id: "t", delta: `${word}狐 ` };
-    if (!step) await sleep(25);
-  }
   yield* [{ type: "text-delta", id: "t", delta: "." }, { type: "text-end", id: "t" }, { type: "finish", finishReason: { unified: "stop" }, usage }];
 }
 

@@ -207,15 +207,16 @@ export class RelayChatTransport {
   }
 
   /**
-   * Returns the newest turn if the chat lacks its live view, or if it has finished with tool calls that this tab must run.
+   * Returns the newest turn if the chat lacks its live view, or if this tab has missed the end of its own turn. The
+   * chat may then have to run that turn's tools, or to send their results.
    * @returns {{run: string, stored?: ChatMessage} | undefined}
    */
   #resumable() {
     const turn = this.#conversation.turns.at(-1);
     const answer = this.#answer;
     if (turn?.state === "open") return answer?.run !== turn.run || answer.hasStalled ? { run: turn.run } : undefined;
-    if (turn?.state !== "finished" || turn.run !== this.#tools.ownRun) return undefined;
+    if (turn?.state !== "finished" || turn.run !== this.#tools.ownRun || (answer?.run === turn.run && answer.isStored)) return undefined;
     const stored = this.#synced.find(({ id }) => id === replyIdOf(turn));
-    return stored?.parts.some((part) => this.#tools.isDue(part)) ? { run: turn.run, stored } : undefined;
+    return stored?.parts.some((part) => part.toolCallId !== undefined) ? { run: turn.run, stored } : undefined;
   }
 }

@@ -47,8 +47,10 @@ export class PageTools {
 
   /** Returns a chunk as the chat must receive it. @param {Chunk} chunk @param {boolean} mayRun @returns {Chunk} */
   admit(chunk, mayRun) {
+    // A call's later chunks must not remove the mark.
+    if (chunk.providerExecuted === false) chunk = { ...chunk, providerExecuted: undefined };
     if (!["tool-input-available", "tool-input-error"].includes(chunk.type) || chunk.providerExecuted) return chunk;
-    if (mayRun && !this.#started.has(chunk.toolCallId)) {
+    if (mayRun) {
       this.#started.add(chunk.toolCallId);
       return chunk;
     }

@@ -1,7 +1,7 @@
 // @ts-check
 // Gives a `Chat` one turn as a stream of `UIMessageChunk`s.
 import { MESSAGE_TYPES } from "./format.js";
-import { UPDATE_TYPE, chunkDecoder, replayChunks, unpackMessages } from "./ui-messages.js";
+import { CHUNK_TYPE, UPDATE_TYPE, chunkDecoder, replayChunks, unpackMessages } from "./ui-messages.js";
 
 /**
  * @typedef {import("./conversation.js").Conversation} Conversation
@@ -47,6 +47,7 @@ export class TurnChunks {
     const { conversation, tools, stored } = (this.#source = source);
     this.run = source.run;
     this.isResumed = source.isResumed;
+    this.isStored = stored !== undefined;
     /** @type {ReadableStream<Chunk>} */
     this.stream = new ReadableStream({ pull: (controller) => this.#pull(controller), cancel: () => this.abort() }, { highWaterMark: 0 });
     this.#unlisten = conversation.onChange(() => this.#update());
@@ -85,7 +86,7 @@ export class TurnChunks {
     const { conversation, tools } = this.#source;
     for (; this.#decodedEvents < turn.live.length; this.#decodedEvents++) {
       const event = turn.live[this.#decodedEvents];
-      const { continues, parts_before } = event.data ?? {};
+      const { continues, parts_before } = (event.type === CHUNK_TYPE && event.data) || {};
       if (this.isResumed && continues !== undefined) {
         const earlier = unpackMessages(conversation).messages.find(({ id }) => id === continues);
         // The page's responses are in the other session, so they may arrive later.

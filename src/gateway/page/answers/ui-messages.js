@@ -3,6 +3,7 @@
 //
 // A message's `text` is the only copy of its text: a stored text part has just its `length`. After a tool's approval or
 // result, the SDK continues a message. The event then names it in `continues`, and has the parts after the first `keep`.
+import { MESSAGE_TYPES } from "./format.js";
 
 /**
  * @typedef {{type: string} & Record<string, any>} Part A part of a `UIMessage`.
@@ -51,9 +52,9 @@ export function unpackMessages({ messages, turns }) {
 
   // A message that is stored again already has its earlier continuations.
   const ahead = new Map(messages.map(({ id, data }) => [id, data]));
-  for (const { subject = "", data } of turns.flatMap(({ events }) => events)) {
+  for (const { type, subject = "", data } of turns.flatMap(({ events }) => events)) {
     if (ahead.get(subject) === data) ahead.delete(subject);
-    const message = byId.get(data?.continues);
+    const message = type === UPDATE_TYPE || type === MESSAGE_TYPES.assistant ? byId.get(data?.continues) : undefined;
     if (!data || !message || ahead.has(message.id)) continue;
     message.parts = [...message.parts.slice(0, data.keep), ...unpackParts(data)];
     message.metadata = data.metadata;
