@@ -83,16 +83,17 @@ class Turn:
         showing.cancel()
 
         self.publish_delta()
-        self.live.emit("stream.finished", subject=self.run)
+        last = self.live.emit("stream.finished", subject=self.run)
+        end = {"live_events": last["seq"] + 1}  # The turn's end can overtake them, so readers wait for that many.
         self.store_message("message.agent.replied", "".join(self.pieces))
         self.has_ended = True
         if self.stopped_by.done():
-            self.stored.emit("run.cancelled", {"by": self.stopped_by.result()})
+            self.stored.emit("run.cancelled", {**end, "by": self.stopped_by.result()})
             return "cancelled"
         if error := generating.exception():
-            self.stored.emit("run.failed", {"reason": "error"})
+            self.stored.emit("run.failed", {**end, "reason": "error"})
             return f"failed: {error!r}"
-        self.stored.emit("run.finished")
+        self.stored.emit("run.finished", end)
         return "finished"
 
     async def generate(self, question: str) -> None:

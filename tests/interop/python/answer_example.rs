@@ -108,7 +108,7 @@ fn a_turn_continues_after_a_crash_of_the_relay_until_the_reader_stops_it() {
 #[test]
 #[ignore = "needs the Python SDK and Node.js 22"]
 fn a_newer_turn_ends_the_older_one_and_finishes() {
-    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_VALIDATE", "strict"));
     let mut reader = start_reader(&relay);
     let older = Program::start(&mut example_command(&relay, &long_question()));
     await_live_text(&mut reader, 0);

@@ -71,7 +71,7 @@ function draw() {
   const damage = view?.isDamaged ? "Events may be missing, because the relay's history may be damaged. " : "";
   const unlisted = !view && follower.isIncomplete ? "Older sessions may be missing, because the relay's index is full. " : "";
   const hasLiveText = view ? !!view.live.turns.size : listed.some((one) => one.hasLiveText);
-  const omitted = hasLiveText && !listsLiveEvents() ? "To list deltas, filter by type=stream.*. " : "";
+  const omitted = hasLiveText && !listsLiveEvents() ? "The filter type=stream.* lists deltas. " : "";
   setText($("extent"), damage + unlisted + omitted + (isCapped ? "Search to find older events." : (view?.extent ?? hint)));
   setText($("past"), state.until ? `Showing events until ${localTime(Date.parse(state.until)).slice(0, -4)}. Questions and states are current.` : "");
   $("now").hidden = !state.until;
