@@ -16,7 +16,7 @@ use crate::protocol::routes::{Auth, Path};
 use crate::protocol::shares::ACTIVITY;
 use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Refused, Request};
-use crate::relay::filter::grants::{ActivityGrants, NO_READ};
+use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::response_value::json_response;
 
@@ -141,8 +141,9 @@ pub(super) fn build_subscription(
     )
     .map_err(|refusal| refusal.response(Vec::new()))?;
 
-    if let Some(principal) = principal {
-        ActivityGrants::for_principal(principal).read.restrict_filter_and_ceiling(&mut spec.filter, &mut spec.ceiling);
+    let prefix = request.target.first_query_value_lossy("prefix");
+    if let Some(readable) = GrantList::for_read_request(principal, prefix.as_deref()) {
+        readable.restrict_filter_and_ceiling(&mut spec.filter, &mut spec.ceiling);
     }
 
     if consumers.exceeds_memory_budget(&spec, consumers.subscription_footprint(conn, &spec), now) {

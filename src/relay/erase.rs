@@ -1,5 +1,5 @@
 //! `DELETE /history` on the client's core: checks the request, sends it to the session's owner and responds
-//! (`docs/reference/protocol-activity.md` §11).
+//! (`docs/reference/protocol-activity.md` §11). Also checks requests for the names that an erasure by prefix needs.
 
 use std::borrow::Cow;
 
@@ -8,17 +8,20 @@ use tracing::info;
 
 use crate::base::excerpt::excerpt;
 use crate::engine::service::{ConnId, ConnName, CoreId, Outbox, Response};
+use crate::limits::LIVE_SUFFIX;
 use crate::ops::auth::AUDIT_TARGET;
 use crate::protocol::AccessRefusal;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal, WireCode};
 use crate::relay::filter::grants::ActivityGrants;
+use crate::relay::history::HistoryRequest;
 use crate::relay::mail::history::{ClusterRefusal, EraseRequest};
 use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::relay::owner::store::Store;
 use crate::relay::shared::Shared;
+use crate::relay::stream_params::SubscriptionLimits;
 use crate::wire::http1::response_value::json_response;
-use crate::wire::json::ObjectWriter;
+use crate::wire::json::{self, ObjectWriter};
 use crate::wire::url::Target;
 
 /// The erasures of one core that may wait for the history thread or for NATS. They outlive their connections.
@@ -28,7 +31,11 @@ const ERASURES_MAX: usize = 8;
 const TOO_MANY: &str = "too many erasures are waiting; retry";
 const NO_TOKEN: &str = "this relay has no token, so it erases nothing; set AEP_TOKEN on the relay and send that token";
 const NO_GRANT: &str = "the token does not have permission to erase this session";
+const NO_PREFIX_GRANT: &str = "the token does not have permission to erase every session with this prefix";
 const NO_SESSION: &str = "session: name exactly one session to erase; it is erased whole, so omit all other parameters";
+const NO_WILDCARD: &str = "session: a * matches only itself, so nothing was erased; use `aep-relay erase --prefix`";
+const HISTORY_UNLISTED: &str = "the history is off, so the sessions in history.db are not listed; restart the relay \
+                                with --history, or after deleting that file with its -wal and -shm files";
 const UNFINISHED: &str = "the session could not be erased from the disk completely; see the relay's log, and retry";
 const HISTORY_OFF: &str = "the session is gone from memory but remains in history.db, because the history is off; \
                            delete that file with its -wal and -shm files, or start the relay with --history and erase \
@@ -64,6 +71,28 @@ impl Erasures {
         self.in_flight == 0
     }
 
+    /// Parses a request for the names with a prefix, or refuses it. The `erase` grant must cover the whole prefix, or
+    /// an empty list would not show that all such sessions are gone.
+    pub(super) fn parse_listing(
+        &self,
+        shared: &Shared,
+        target: Target<'_>,
+        principal: Option<&Principal>,
+    ) -> Result<HistoryRequest, Response> {
+        if !shared.control {
+            return Err(forbidden(NO_TOKEN));
+        }
+        let prefix = target.first_query_value_lossy("prefix").unwrap_or_default();
+        if principal
+            .is_some_and(|principal| !ActivityGrants::for_principal(principal).erase.covers_session_prefix(&prefix))
+        {
+            return Err(forbidden(NO_PREFIX_GRANT));
+        }
+
+        let omission = self.unused_history.is_some().then_some(HISTORY_UNLISTED);
+        HistoryRequest::parse_erasable_query(target, SubscriptionLimits::from_limits(&shared.limits), &prefix, omission)
+    }
+
     /// Begins an erasure and returns the message for the session's owner, or refuses it. Without a principal, the
     /// client has the main token or needs none.
     pub(super) fn begin(
@@ -89,6 +118,7 @@ impl Erasures {
         let erasure = Box::new(EraseRequest {
             conn,
             session,
+            awaits_files: target.first_query_value_lossy("wait").is_none_or(|wait| wait != "0"),
             was_found: false,
             has_failed: false,
             is_in_unused_history: None,
@@ -130,21 +160,37 @@ impl Erasures {
         let mut body = ObjectWriter::default();
         body.string("session", &erasure.session);
         body.raw("erased", if erasure.was_found { b"true" } else { b"false" });
-        out.respond(erasure.conn, json_response(200, Vec::new(), body.finish()));
+        if !erasure.was_found && erasure.session.contains('*') {
+            body.raw("warnings", &json::array([json::quoted(NO_WILDCARD)]));
+        }
+        let status = if erasure.awaits_files { 200 } else { 202 };
+        out.respond(erasure.conn, json_response(status, Vec::new(), body.finish()));
     }
+}
+
+pub(super) fn asks_for_erasable_names(target: Target<'_>) -> bool {
+    target.first_query_value_lossy("erasable").is_some_and(|value| value == "1")
+}
+
+fn forbidden(detail: &'static str) -> Response {
+    refusal::access_denied_response(AccessRefusal::NotGranted(detail))
+}
+
+/// Returns whether a token may erase a session. The grant for a session includes its live session, which repeats its
+/// content.
+fn may_erase(principal: &Principal, session: &str) -> bool {
+    let grant = &ActivityGrants::for_principal(principal).erase;
+    session.strip_suffix(LIVE_SUFFIX).into_iter().chain([session]).any(|name| grant.may_reveal_session(name, None))
 }
 
 /// Returns the session to erase, if the request is valid and the client may erase it.
 fn session_to_erase(shared: &Shared, target: Target<'_>, principal: Option<&Principal>) -> Result<Box<str>, Response> {
-    let forbidden = |detail| refusal::access_denied_response(AccessRefusal::NotGranted(detail));
     if !shared.control {
         return Err(forbidden(NO_TOKEN));
     }
     let session = sole_session_parameter(target)
         .ok_or_else(|| Refusal::new(HttpCode::BadRequest, NO_SESSION).response(Vec::new()))?;
-    if principal
-        .is_some_and(|principal| !ActivityGrants::for_principal(principal).erase.may_reveal_session(&session, None))
-    {
+    if principal.is_some_and(|principal| !may_erase(principal, &session)) {
         return Err(forbidden(NO_GRANT));
     }
     Ok(session.into())
@@ -153,7 +199,7 @@ fn session_to_erase(shared: &Shared, target: Target<'_>, principal: Option<&Prin
 /// Returns the session that a request names, unless it has an unknown or repeated parameter. A client that sends one
 /// expects something different from the erasure of one whole session.
 fn sole_session_parameter(target: Target<'_>) -> Option<Cow<'_, str>> {
-    let known = ["session", "access_token"].into_iter().filter(|name| target.first(name).is_some());
+    let known = ["session", "wait", "access_token"].into_iter().filter(|name| target.first(name).is_some());
     let has_no_others = known.count() == target.pairs().count();
     target.first_query_value_lossy("session").filter(|session| has_no_others && !session.is_empty())
 }

@@ -295,6 +295,9 @@ impl Relay {
             ActivityEndpoint::History | ActivityEndpoint::Questions => {
                 let limits = SubscriptionLimits::from_limits(&self.shared.limits);
                 let parsed = match endpoint {
+                    ActivityEndpoint::History if erase::asks_for_erasable_names(request.target) => {
+                        self.erasures.parse_listing(&self.shared, request.target, principal)
+                    }
                     ActivityEndpoint::History => HistoryRequest::parse(request.target, limits, principal),
                     _ => HistoryRequest::parse_questions_query(request.target, limits, principal, self.shared.control),
                 };

@@ -29,7 +29,7 @@ const SUBSCRIPTIONS: &[ReadRoute] = &[ReadRoute::Stream, ReadRoute::Subscribe];
 const ALL: &[ReadRoute] = &[ReadRoute::Stream, ReadRoute::List, ReadRoute::Subscribe];
 
 /// Each name, the routes that take it as a parameter, and whether it is a key of `filter`.
-const NAMES: [(&str, &[ReadRoute], bool); 21] = [
+const NAMES: [(&str, &[ReadRoute], bool); 22] = [
     ("filter", ALL, false),
     ("capture", ALL, true),
     ("cursor", SUBSCRIPTIONS, false),
@@ -41,6 +41,7 @@ const NAMES: [(&str, &[ReadRoute], bool); 21] = [
     ("since", LIST, false),
     ("until", LIST, false),
     ("session", LIST, true),
+    ("prefix", &[ReadRoute::Stream, ReadRoute::List], false),
     ("id", &[], true),
     ("type", &[], true),
     ("source", &[], true),
@@ -55,9 +56,11 @@ const NAMES: [(&str, &[ReadRoute], bool); 21] = [
 
 const UNKNOWN_CAPTURE: u32 = 1 << NAMES.len();
 const UNKNOWN_LIVE: u32 = UNKNOWN_CAPTURE << 1;
-const VALUE_WARNINGS: [(u32, &str); 2] = [
+const PREFIX_WITH_STAR: u32 = UNKNOWN_LIVE << 1;
+const VALUE_WARNINGS: [(u32, &str); 3] = [
     (UNKNOWN_CAPTURE, "capture: an unknown level means none; write none, metadata, redacted or full, in lower case"),
     (UNKNOWN_LIVE, "live: the value is ignored; write live=0 to end the stream after the replay"),
+    (PREFIX_WITH_STAR, "prefix: a * matches only itself; write the prefix without it"),
 ];
 
 /// The warnings for one request: a bit for each entry of [`NAMES`] and of [`VALUE_WARNINGS`].
@@ -70,9 +73,10 @@ impl QueryWarnings {
         let bits = parameters.map(|(name, value)| match (&*name, &*value) {
             (_, "") => 0,
             // Only the first of repeated parameters counts.
-            ("capture" | "live", _) if target.first_query_value_lossy(&name).as_ref() != Some(&value) => 0,
+            ("capture" | "live" | "prefix", _) if target.first_query_value_lossy(&name).as_ref() != Some(&value) => 0,
             ("capture", level) => Self::for_capture_level(level).0,
             ("live", value) if route == ReadRoute::Stream && !matches!(value, "0" | "1" | "true") => UNKNOWN_LIVE,
+            ("prefix", prefix) if prefix.ends_with('*') => PREFIX_WITH_STAR,
             (name, _) => ignored_name_bit(name, route),
         });
 

@@ -82,6 +82,7 @@ use super::event_label::SelectionQuery;
 use super::row_conversions::{
     from_database_position, session_watermarks, to_buffer_key, to_database_key, to_scan_item,
 };
+use crate::relay::mail::name_listing::NameListing;
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 use crate::relay::replay::event_store::{
     ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep, ScanItem,
@@ -288,6 +289,11 @@ impl EventStore for DiskStore<'_> {
             &SelectionQuery(selection),
         ))?;
         Ok(SessionBatch { sessions, next })
+    }
+
+    fn offer_session_names(&self, listing: &mut NameListing) -> StoreResult<()> {
+        let start = listing.start();
+        self.record_error_as_unavailable(self.database.reader().visit_names_from(&start, |name| listing.offer(name)))
     }
 
     fn summarize_session(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {

@@ -246,6 +246,9 @@ impl ArchiveWorker {
                     self.write_batches(std::mem::take(&mut batches), now_ms, post);
                     self.begin_erasure(owner, erasure, post);
                 }
+                ArchiveRequest::ConfirmErasure(client, erasure) if !erasure.awaits_files => {
+                    post(client, RelayNotice::Erased(erasure).into());
+                }
                 ArchiveRequest::ConfirmErasure(client, erasure) => {
                     let scrub_round = self.database.scrub_round_covering_all_erasures();
                     self.erasures.push(WaitingErasure { scrub_round, client, erasure });

@@ -1,7 +1,8 @@
 //! The `publish`, `read`, `command` and `erase` grants of a scoped token (`docs/reference/access-control.md`).
 //!
 //! Read grants become part of a subscription's [`Filter`]. Live delivery and replay therefore enforce them wherever
-//! they match events, and consumers with equal filters and grants share a delivery class.
+//! they match events, and consumers with equal filters and grants share a delivery class. A request's `prefix` narrows
+//! those grants, so it needs no check of its own.
 
 use std::sync::{Arc, LazyLock};
 
@@ -107,12 +108,15 @@ pub(crate) struct GrantList(Arc<[GrantEntry]>);
 /// One alternative of a grant. An event must match both `sessions` and `filter`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct GrantEntry {
-    /// The allowed session names and prefixes. They are kept out of [`Filter`], so that subscriptions, which cannot
-    /// have prefixes, do not pay for checking them.
+    /// The allowed session names and prefixes. They are kept out of [`Filter`], so that subscriptions without prefixes
+    /// do not pay for checking them.
     pub(super) sessions: Option<NamePatterns>,
     /// The rules for all other attributes.
     pub(super) filter: Filter,
     ceiling: Capture,
+    /// Whether `sessions` is only a request's `prefix`, in an entry that does not allow every event. The client may not
+    /// know which sessions have that prefix, so nothing but its events may depend on it.
+    is_prefix_a_guess: bool,
 }
 
 impl GrantList {
@@ -168,26 +172,53 @@ impl GrantList {
 
     /// Returns whether an event of some session whose name begins with `prefix` could match an entry.
     pub(crate) fn may_match_session_prefix(&self, prefix: &str) -> bool {
-        self.may_match_session(prefix)
+        self.0.iter().any(|entry| entry.is_prefix_a_guess)
+            || self.may_match_session(prefix)
             || (self.0.iter().filter_map(|entry| entry.sessions.as_ref()))
                 .any(|any| any.exact().iter().chain(any.prefixes()).any(|name| name.starts_with(prefix)))
+    }
+
+    /// Returns whether an erase grant covers every session whose name begins with `prefix`.
+    pub(crate) fn covers_session_prefix(&self, prefix: &str) -> bool {
+        self.0.iter().any(|entry| entry.sessions.as_ref().is_none_or(|any| any.has_prefix_of(prefix)))
     }
 
     /// Returns whether the client may learn of a session without having received one of its events. An entry must
     /// match the session by name or prefix, or allow all of its events. `agent` is the session's agent, if known.
     pub(crate) fn may_reveal_session(&self, session: &str, agent: Option<&str>) -> bool {
-        self.0.iter().any(|GrantEntry { sessions, filter, .. }| {
+        self.0.iter().any(|GrantEntry { sessions, filter, is_prefix_a_guess, .. }| {
             let agents = filter.texts(Attribute::Agent);
             let is_agent = agents.is_none_or(|any| agent.is_some_and(|agent| contains_text(any, agent)));
             is_agent
-                && match sessions {
-                    Some(any) => any.contains(session),
-                    None => {
-                        filter.texts.len() == usize::from(agents.is_some())
-                            && is_superset_ignoring_text_rules(filter, &Filter::everything())
-                    }
-                }
+                && sessions.as_ref().is_none_or(|any| any.contains(session))
+                && ((sessions.is_some() && !is_prefix_a_guess)
+                    || (filter.texts.len() == usize::from(agents.is_some())
+                        && is_superset_ignoring_text_rules(filter, &Filter::everything())))
         })
+    }
+
+    /// Returns what a request may read: the token's read grants, intersected with the sessions that begin with
+    /// `prefix`. Without a principal, the client may read everything. Returns `None` if nothing limits the request.
+    pub(crate) fn for_read_request(principal: Option<&Principal>, prefix: Option<&str>) -> Option<Self> {
+        let granted = principal.map(|principal| &ActivityGrants::for_principal(principal).read);
+        let Some(prefix) = prefix.filter(|prefix| !prefix.is_empty()).map(Arc::from) else { return granted.cloned() };
+
+        let everything = [GrantEntry::unrestricted()];
+        let entries = granted.map_or(&everything[..], Self::entries);
+        Some(Self(entries.iter().filter_map(|entry| entry.within_prefix(&prefix)).collect()))
+    }
+
+    /// Returns these grants without the prefixes that a gap notice would confirm as a guess.
+    pub(crate) fn without_guessed_prefixes(&self) -> Self {
+        if !self.0.iter().any(|entry| entry.is_prefix_a_guess) {
+            return self.clone();
+        }
+
+        let original = |entry: &GrantEntry| {
+            let sessions = entry.sessions.clone().filter(|_| !entry.is_prefix_a_guess);
+            GrantEntry { sessions, is_prefix_a_guess: false, ..entry.clone() }
+        };
+        Self(self.0.iter().map(original).collect())
     }
 
     /// Limits a subscription's filter and ceiling to these grants.
@@ -221,7 +252,24 @@ impl GrantList {
 
 impl GrantEntry {
     fn unrestricted() -> Self {
-        Self { sessions: None, filter: Filter::everything(), ceiling: Capture::Full }
+        Self { sessions: None, filter: Filter::everything(), ceiling: Capture::Full, is_prefix_a_guess: false }
+    }
+
+    /// Returns this entry for only the sessions that begin with `prefix`, or `None` if it matches none of them.
+    fn within_prefix(&self, prefix: &Arc<str>) -> Option<Self> {
+        let within = |names: &[Arc<str>]| names.iter().filter(|name| name.starts_with(&**prefix)).cloned().collect();
+        let sessions = match &self.sessions {
+            Some(any) if !any.has_prefix_of(prefix) => NamePatterns::new(within(any.exact()), within(any.prefixes())),
+            _ => NamePatterns::new(Vec::new(), vec![Arc::clone(prefix)]),
+        };
+        let is_prefix_a_guess = self.sessions.is_none() && !self.filter.is_everything();
+
+        (!sessions.is_empty()).then(|| Self {
+            sessions: Some(sessions),
+            filter: self.filter.clone(),
+            ceiling: self.ceiling,
+            is_prefix_a_guess,
+        })
     }
 
     fn parse_read_grant(value: Value<'_>) -> Result<Self, String> {
@@ -262,7 +310,7 @@ impl GrantEntry {
                 "a filter in this grant has an invalid value, such as an unknown severity or capture level".to_owned()
             );
         }
-        Ok(Self { sessions, filter, ceiling: Capture::Full })
+        Ok(Self { sessions, filter, ..Self::unrestricted() })
     }
 
     fn matches(&self, event: &Event<'_>) -> bool {

@@ -216,7 +216,8 @@ impl Filter {
     /// Returns the owners whose events can match.
     pub(crate) fn matching_owners(&self, owners: &Owners) -> CoreMask {
         let of_names = self.named_sessions().map(|names| names.map(|name| owners.owner_of(&**name)).collect());
-        of_names.unwrap_or_else(|| CoreMask::all(owners.cores()))
+        // A `prefix` outside the grants leaves no name, but a subscription needs an owner for its cursor.
+        of_names.filter(|cores: &CoreMask| !cores.is_empty()).unwrap_or_else(|| CoreMask::all(owners.cores()))
     }
 
     /// Returns the most owners whose events can match, however sessions are assigned to `cores` cores.

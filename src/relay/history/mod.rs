@@ -27,6 +27,7 @@ use crate::relay::mail::history::{
     DIGEST_MODULUS, EventListing, HistoryItems, HistoryQuery, HistoryTarget, QuestionListing, SessionListing,
     add_item_to_digest,
 };
+use crate::relay::mail::name_listing::NameListing;
 use crate::relay::mail::read_progress::{GapNoticeMode, MultiOwnerRange, ReadProgress, ReplayPhase};
 use crate::relay::mail::replay_page::{PageBuffers, PageRequest, PageRequester};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
@@ -75,6 +76,8 @@ enum HistorySubject {
     Events(Arc<str>, Option<EventSortKey>),
     /// The open questions. A later page has the timeline id and the arrival number of the previous page's last one.
     Questions(QuestionListing, Option<(u64, u64)>),
+    /// The names that an erasure by prefix must cover.
+    Names(NameListing),
 }
 
 impl HistoryRequest {
@@ -84,12 +87,25 @@ impl HistoryRequest {
         bounds: SubscriptionLimits,
         principal: Option<&Principal>,
     ) -> Result<Self, Response> {
-        Self::parse_common_parameters(target, bounds, principal, |session, before| match session {
+        Self::parse_common_parameters(target, bounds, principal, |session, before, _| match session {
             Some(session) => {
                 let before = before.map(|text| EventSortKey::parse(text).ok_or_else(|| bad_request(BEFORE_RULE)));
                 Ok(HistorySubject::Events(session, before.transpose()?))
             }
             None => Ok(HistorySubject::Sessions(before.map(parse_before_token).transpose()?)),
+        })
+    }
+
+    /// Parses the query string of `/history?erasable=1`. The caller has checked that the client may erase all sessions
+    /// with `prefix`. `omission` says why the list cannot be complete, if that is already known.
+    pub(super) fn parse_erasable_query(
+        target: Target<'_>,
+        bounds: SubscriptionLimits,
+        prefix: &str,
+        omission: Option<&'static str>,
+    ) -> Result<Self, Response> {
+        Self::parse_common_parameters(target, bounds, None, |_, before, limit| {
+            Ok(HistorySubject::Names(NameListing::new(prefix, before.unwrap_or_default(), limit, omission)))
         })
     }
 
@@ -108,18 +124,18 @@ impl HistoryRequest {
         }
         let commands = has_commands.then(|| Arc::new(commands));
         let digest = target.first_query_value_lossy("digest").filter(|value| value == "all").map(|_| 0);
-        Self::parse_common_parameters(target, bounds, principal, |session, before| {
+        Self::parse_common_parameters(target, bounds, principal, |session, before, _| {
             let listing = QuestionListing { session, commands, digest, ..QuestionListing::default() };
             Ok(HistorySubject::Questions(listing, before.map(parse_before_token).transpose()?))
         })
     }
 
-    /// Parses the parameters of both routes. `subject_of` takes `session` and `before`.
+    /// Parses the parameters of both routes. `subject_of` takes `session`, `before` and `limit`.
     fn parse_common_parameters(
         target: Target<'_>,
         bounds: SubscriptionLimits,
         principal: Option<&Principal>,
-        subject_of: impl FnOnce(Option<Arc<str>>, Option<&str>) -> Result<HistorySubject, Response>,
+        subject_of: impl FnOnce(Option<Arc<str>>, Option<&str>, usize) -> Result<HistorySubject, Response>,
     ) -> Result<Self, Response> {
         let parameter = |name| target.first_query_value_lossy(name).filter(|value| !value.is_empty());
         let mut filter = parameter("filter")
@@ -130,7 +146,9 @@ impl HistoryRequest {
 
         let limit = match parameter("limit") {
             None => LIMIT_DEFAULT,
-            Some(text) if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().unwrap_or(LIMIT_MAX),
+            Some(text) if text.bytes().all(|byte| byte.is_ascii_digit()) => {
+                text.parse().unwrap_or(LIMIT_MAX).min(LIMIT_MAX)
+            }
             Some(_) => return Err(bad_request("limit: must be a whole number, 0 or more")),
         };
 
@@ -143,8 +161,11 @@ impl HistoryRequest {
             (since, until) => since.unwrap_or(NO_TIME_MS + 1)..=until.unwrap_or(i64::MAX),
         };
 
-        let subject =
-            subject_of(target.first_query_value_lossy("session").map(Arc::from), parameter("before").as_deref())?;
+        let subject = subject_of(
+            target.first_query_value_lossy("session").map(Arc::from),
+            parameter("before").as_deref(),
+            limit,
+        )?;
 
         let grants = principal.map(ActivityGrants::for_principal);
         if let Some(grants) = grants {
@@ -152,12 +173,14 @@ impl HistoryRequest {
             if grants.read.is_empty() && (grants.publish.is_empty() || !asks_position) {
                 return Err(refusal::access_denied_response(AccessRefusal::NotGranted(NO_READ)));
             }
-            grants.read.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
+        }
+        if let Some(readable) = GrantList::for_read_request(principal, parameter("prefix").as_deref()) {
+            readable.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
         }
 
         let publish = grants.map(|grants| grants.publish.clone());
         let warnings = QueryWarnings::for_query(target, ReadRoute::List);
-        Ok(Self { filter: Arc::new(filter), ceiling, limit: limit.min(LIMIT_MAX), publish, subject, times, warnings })
+        Ok(Self { filter: Arc::new(filter), ceiling, limit, publish, subject, times, warnings })
     }
 
     /// Returns the number of the request's queue. Lists can take long, so publishers do not wait behind them.
@@ -217,6 +240,9 @@ impl HistoryRequest {
                 };
                 self.build_query(HistoryTarget::Events(listing), PAGE_BYTES)
             }
+            (HistorySubject::Names(listing), _) => {
+                self.build_query(HistoryTarget::Names { listing: listing.clone(), includes_archive: false }, 0)
+            }
             _ => self.build_query(HistoryTarget::Nothing, 0),
         };
 
@@ -257,9 +283,15 @@ impl RunningRequest {
             return None;
         }
 
-        let list = self.request.session_list_target(&self.timeline)?;
-        let own =
-            self.parts[usize::from(owner.0)].as_ref().filter(|own| matches!(own.target, HistoryTarget::Nothing))?;
+        let own = self.parts[usize::from(owner.0)].as_ref()?;
+        let list = match &own.target {
+            HistoryTarget::Nothing => self.request.session_list_target(&self.timeline)?,
+            // Memory may have names that the archive has forgotten, so the archive adds to them.
+            HistoryTarget::Names { listing, includes_archive: false } if self.timeline.has_archive() => {
+                HistoryTarget::Names { listing: listing.clone(), includes_archive: true }
+            }
+            _ => return None,
+        };
         let mut query = self.request.build_query(list, PAGE_BYTES);
         query.until = own.until;
         query.cached_after = own.cached_after;
@@ -332,7 +364,7 @@ impl HistoryRequests {
         {
             let before = match &mut request.subject {
                 HistorySubject::Sessions(before) => *before,
-                HistorySubject::Events(..) => None,
+                HistorySubject::Events(..) | HistorySubject::Names(_) => None,
                 HistorySubject::Questions(listing, before) => {
                     listing.now_ms = unix_millis(out.time_of_day());
                     *before
@@ -414,7 +446,7 @@ fn precedes_unvouched_end(part: &HistoryQuery, timeline: &CursorTimeline) -> boo
     let oldest = match &part.target {
         HistoryTarget::Sessions(_) => part.found.items.last().map(|(rank, _)| *rank),
         HistoryTarget::Events(listing) => listing.oldest_item.map(|key| key.arrival()),
-        HistoryTarget::Nothing | HistoryTarget::Questions(_) => None,
+        HistoryTarget::Nothing | HistoryTarget::Questions(_) | HistoryTarget::Names { .. } => None,
     };
     oldest.is_some_and(|arrival| timeline.is_unvouched(arrival))
 }
@@ -440,6 +472,13 @@ fn build_response(running: RunningRequest) -> Response {
         }
         HistorySubject::Events(..) => {
             parts.iter().for_each(|part| write_events(&mut body, part, timeline.arrival_offset()))
+        }
+        HistorySubject::Names(_) => {
+            let listings = parts.iter().filter_map(|part| match &part.target {
+                HistoryTarget::Names { listing, .. } => Some(listing),
+                _ => None,
+            });
+            NameListing::merge_and_write(&Vec::from_iter(listings), &mut body)
         }
     }
 

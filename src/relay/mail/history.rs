@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use siphasher::sip::SipHasher13;
 
+use super::name_listing::NameListing;
 use crate::engine::service::ConnId;
 use crate::relay::buffer::EventSortKey;
 use crate::relay::capture::{self, Lowered};
@@ -85,6 +86,8 @@ pub(crate) enum HistoryTarget {
     Events(EventListing),
     /// The owner's open questions.
     Questions(QuestionListing),
+    /// The names of sessions, including those whose events are gone. An archive adds to those of an owner.
+    Names { listing: NameListing, includes_archive: bool },
 }
 
 /// The progress of a list of open questions.
@@ -190,6 +193,8 @@ pub(crate) struct EraseRequest {
     /// The client's connection, on the core that sent the request.
     pub(crate) conn: ConnId,
     pub(crate) session: Box<str>,
+    /// Whether the response waits until the history's files no longer hold this session, or any erased before it.
+    pub(crate) awaits_files: bool,
     /// Whether memory or the disk had events of the session.
     pub(crate) was_found: bool,
     /// Whether the session may still be on disk.

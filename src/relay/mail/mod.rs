@@ -18,6 +18,7 @@ pub(crate) mod connection_list;
 pub(crate) mod history;
 pub(crate) mod list_size_limit;
 pub(crate) mod memory_excerpt;
+pub(crate) mod name_listing;
 pub(crate) mod notice;
 pub(crate) mod read_progress;
 pub(crate) mod replay_page;

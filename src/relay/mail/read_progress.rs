@@ -75,7 +75,10 @@ impl ReadProgress {
             ReplayPhase::Positions { asked, .. } => asked.front().map(|first| &first.session),
             ReplayPhase::History(query) => match &query.target {
                 HistoryTarget::Events(listing) => Some(&listing.session),
-                HistoryTarget::Nothing | HistoryTarget::Sessions(_) | HistoryTarget::Questions(_) => None,
+                HistoryTarget::Nothing
+                | HistoryTarget::Sessions(_)
+                | HistoryTarget::Questions(_)
+                | HistoryTarget::Names { .. } => None,
             },
             ReplayPhase::Sessions(_) | ReplayPhase::Arrivals(_) => None,
         }

@@ -108,6 +108,11 @@ impl Owner {
                 query.cached_after = query.cached_after.map(|_| self.directory.highest_evicted_arrival());
                 if let HistoryTarget::Events(listing) = &mut query.target {
                     listing.last = self.last_question_position(listing, &request.filter);
+                } else if let HistoryTarget::Names { listing, .. } = &mut query.target {
+                    // A question can outlive every other trace of its session.
+                    for (_, question) in self.questions.questions_before_arrival(u64::MAX) {
+                        listing.offer(question.request_event().session().unwrap_or_default());
+                    }
                 }
             }
             if matches!(query.target, HistoryTarget::Questions(_)) {

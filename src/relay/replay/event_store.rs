@@ -14,6 +14,7 @@ use crate::relay::buffer::{EventSortKey, Marks, StoredEvent};
 use crate::relay::cursor::OwnerId;
 use crate::relay::event::Position;
 use crate::relay::filter::Filter;
+use crate::relay::mail::name_listing::NameListing;
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 
 /// The store cannot answer now. It keeps the reason for the code that created it, and the read can be repeated.
@@ -282,6 +283,9 @@ pub(crate) trait EventStore {
 
     /// Returns the next sessions that rank below `before` and may have a wanted event. `count` of them are enough.
     fn newest_sessions(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch>;
+
+    /// Offers every name that the page can take, including those of sessions whose events are all gone.
+    fn offer_session_names(&self, listing: &mut NameListing) -> StoreResult<()>;
 
     /// Summarizes exactly the events of a session that match the selection. Returns `None` if that needs a scan.
     fn summarize_session(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>>;

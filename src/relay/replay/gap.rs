@@ -293,7 +293,7 @@ impl<'a> LossCheck<'a> {
         // The filter lists no sessions, or its list must not affect the result. Only the grants narrow the search.
         let mut granted = Filter::everything();
         if let Some(grants) = self.selection.filter.grants() {
-            grants.restrict_filter_and_ceiling(&mut granted, &mut Capture::Full);
+            grants.without_guessed_prefixes().restrict_filter_and_ceiling(&mut granted, &mut Capture::Full);
         }
         let granted = EventSelection { filter: &granted, ..self.selection.clone() };
         self.store.visit_losses(self.floor.lowest, &granted, &mut |name, facts| {

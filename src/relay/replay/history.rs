@@ -46,6 +46,7 @@ pub(super) fn continue_query(
         HistoryTarget::Nothing | HistoryTarget::Questions(_) => Completion::Finished,
         HistoryTarget::Sessions(listing) => reading.list_sessions(listing)?,
         HistoryTarget::Events(listing) => reading.list_events(guard, listing)?,
+        HistoryTarget::Names { listing, .. } => store.offer_session_names(listing).map(|()| Completion::Finished)?,
     };
     reading.found.is_finished = completion == Completion::Finished;
     Ok(())

@@ -14,6 +14,7 @@ use crate::relay::cursor::OwnerId;
 use crate::relay::directory::{BufferOrTombstone, Directory};
 use crate::relay::event::Position;
 use crate::relay::filter::partial_attribute_match::{GroupMatch, KnownAttributes};
+use crate::relay::mail::name_listing::NameListing;
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 use crate::relay::mail::suspect_jumps::SuspectJumps;
 
@@ -165,6 +166,12 @@ impl EventStore for MemoryStore<'_> {
         let may_have_more = sessions.len() == count;
         let next = if may_have_more { sessions.last().map(|(rank, _)| *rank) } else { None };
         Ok(SessionBatch { sessions, next })
+    }
+
+    fn offer_session_names(&self, listing: &mut NameListing) -> StoreResult<()> {
+        let start = listing.start();
+        _ = self.directory.sessions_and_tombstones(Bound::Included(&start)).all(|(name, _)| listing.offer(name));
+        Ok(())
     }
 
     fn summarize_session(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {

@@ -5,6 +5,7 @@ use std::ops::{Bound, ControlFlow};
 
 use crate::relay::buffer::{ScanOrder, StoredEvent};
 use crate::relay::cursor::OwnerId;
+use crate::relay::mail::name_listing::NameListing;
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 use crate::relay::replay::event_store::{
     ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep, ScanItem,
@@ -146,6 +147,10 @@ impl EventStore for FakeArchive<'_> {
 
     fn newest_sessions(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
         self.memory.newest_sessions(before, count, selection)
+    }
+
+    fn offer_session_names(&self, listing: &mut NameListing) -> StoreResult<()> {
+        self.memory.offer_session_names(listing)
     }
 
     fn summarize_session(&self, _: &str, _: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {

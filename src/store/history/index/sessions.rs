@@ -13,6 +13,8 @@ use crate::store::history::rows::{HistoryResult, StoredSession, read_u64_column,
 const SELECTED_MAX: usize = if cfg!(test) { 3 } else { 256 };
 const SELECTED_BYTES_MAX: usize = 1 << 20;
 
+const SELECT_NAMES_FROM: &str = "SELECT name FROM name_order WHERE name >= ?1 ORDER BY name";
+
 impl IndexReader<'_> {
     /// Returns the summary of a session, even if all of its events have expired.
     pub(crate) fn session(&self, name: &str) -> HistoryResult<Option<StoredSession>> {
@@ -28,6 +30,14 @@ impl IndexReader<'_> {
             Some(open) => Ok(Some(open.session().clone())),
             None => session_row(self.connection, name),
         }
+    }
+
+    /// Visits the stored names in ascending order from `start`, until `visit` returns false. Tombstones are included.
+    pub(crate) fn visit_names_from(&self, start: &str, mut visit: impl FnMut(&str) -> bool) -> HistoryResult<()> {
+        let mut select = self.connection.prepare_cached(SELECT_NAMES_FROM)?;
+        let mut names = select.query_map([start], |row| row.get::<_, String>(0))?;
+        while names.next().transpose()?.is_some_and(|name| visit(&name)) {}
+        Ok(())
     }
 
     /// Returns the wanted sessions, if the query names only a few. Their summaries may include expired events.
@@ -48,8 +58,7 @@ impl IndexReader<'_> {
 
         let mut names = BTreeSet::new();
         let mut bytes = 0;
-        let mut select =
-            self.connection.prepare_cached("SELECT name FROM name_order WHERE name >= ?1 ORDER BY name")?;
+        let mut select = self.connection.prepare_cached(SELECT_NAMES_FROM)?;
         for pattern in patterns {
             match pattern {
                 NamePattern::Exact(name) => _ = names.insert(name.to_owned()),
