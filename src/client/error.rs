@@ -114,7 +114,9 @@ impl fmt::Display for RelayRejection {
             }
             _ if !self.is_from_relay() => PROXY_ADVICE,
             (401, _) => "set the relay's token with AEP_TOKEN or --token-file",
-            (_, "control-requires-duplex") => "use `aep-relay send` for commands",
+            (_, "control-requires-duplex") => {
+                "use `aep-relay send` for commands, or `pub --skip-commands` for an export"
+            }
             (501, _) => return Ok(()),
             (_, "no-route" | "ambiguous" | "unsupported") => "run `aep-relay roster` to list the connected agents",
             _ => return Ok(()),

@@ -105,6 +105,12 @@ pub(crate) fn session_key(session: &str) -> Cow<'_, str> {
     format!("{SUBSTITUTE}{:032x}", SipHasher::new().hash(session.as_bytes()).as_u128()).into()
 }
 
+/// Returns whether a session's name, as [`attribute_text`] returns it, begins with `prefix`.
+pub(crate) fn has_session_prefix(session: &str, prefix: &str) -> bool {
+    session.starts_with(prefix)
+        || session.strip_prefix(SUBSTITUTE).is_some_and(|raw| raw.starts_with(prefix) && unescape(raw).is_err())
+}
+
 /// Returns the text of a string, or "" for any other value. A string with a lone surrogate keeps its escapes and is
 /// prefixed with [`SUBSTITUTE`], so that different ids and session names stay different.
 pub(crate) fn attribute_text(value: Value<'_>) -> Cow<'_, str> {

@@ -24,11 +24,22 @@ pub(crate) struct TailSubscription<'a> {
     pub(crate) filter: String,
     capture: Option<&'a str>,
     pub(crate) ws: bool,
+    /// The beginning of the wanted sessions' names, or empty. A WebSocket and older relays ignore it, so readers must
+    /// check each name with [`has_session_prefix`].
+    ///
+    /// [`has_session_prefix`]: super::event_attributes::has_session_prefix
+    pub(crate) prefix: &'a str,
 }
 
 impl<'a> TailSubscription<'a> {
     pub(crate) fn new(link: &'a RelayLink, selection: &'a EventSelection) -> Result<Self, Box<dyn Error>> {
-        Ok(Self { link, filter: build_filter(selection)?, capture: selection.capture.as_deref(), ws: false })
+        Ok(Self {
+            link,
+            filter: build_filter(selection)?,
+            capture: selection.capture.as_deref(),
+            ws: false,
+            prefix: "",
+        })
     }
 
     /// Chooses whether live feeds use WebSocket instead of SSE.
@@ -36,10 +47,19 @@ impl<'a> TailSubscription<'a> {
         Self { ws, ..self }
     }
 
-    /// Returns the filter and the ceiling as a query string.
+    pub(crate) fn with_prefix(self, prefix: &'a str) -> Self {
+        Self { prefix, ..self }
+    }
+
+    /// Returns the prefix as a further parameter of a query string, or "" if there is none.
+    pub(crate) fn prefix_parameter(&self) -> String {
+        if self.prefix.is_empty() { String::new() } else { format!("&prefix={}", percent_encode(self.prefix)) }
+    }
+
+    /// Returns the filter, the ceiling and the prefix as a query string.
     pub(crate) fn query_string(&self) -> String {
         let capture = self.capture.map(|level| format!("&capture={level}")).unwrap_or_default();
-        format!("filter={}{capture}", percent_encode(&self.filter))
+        format!("filter={}{capture}{}", percent_encode(&self.filter), self.prefix_parameter())
     }
 
     /// Returns the sessions that the filter names, or `None` if it allows any.

@@ -26,9 +26,12 @@ mod oidc;
 mod operator_reserve;
 mod origins;
 mod posted_commands;
+#[cfg(feature = "client")]
+mod prefix_commands;
 mod provider_recipes;
 mod pyjwt_tokens;
 mod questions;
+mod session_prefix;
 mod settings;
 mod shared_token_changes;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]

@@ -27,7 +27,7 @@ pub(super) struct InputEvent {
 /// Passes the events that each read completes to `publish`. Every event before an error in the input is passed on.
 pub(super) fn read_events(
     source: impl Read + Send + 'static,
-    mut publish: impl FnMut(&[InputEvent]) -> Result<(), String>,
+    mut publish: impl FnMut(Vec<InputEvent>) -> Result<(), String>,
 ) -> Result<(), String> {
     let unreadable = |error: io::Error| format!("cannot read the input: {error}");
     let text = DecodingReader::new(BufReader::with_capacity(READ_BYTES, source));
@@ -43,7 +43,7 @@ pub(super) fn read_events(
             read => read.map_err(unreadable)?,
         };
         let split = buffer[..count].iter().try_for_each(|byte| splitter.push_byte(*byte));
-        publish(&mem::take(&mut splitter.complete))?;
+        publish(mem::take(&mut splitter.complete))?;
         split?;
     }
 }

@@ -26,7 +26,8 @@ use crate::client::event_builder;
 use crate::client::event_output::OutputFormat;
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
-use crate::ops::config::{EventFlags, EventLines, PublishInput};
+use crate::ops::config::{EventFlags, EventLines, PublishInput, is_command_type};
+use crate::wire::json::scan;
 use input::InputEvent;
 use pacer::Pacer;
 use remembered_position::RememberedPosition;
@@ -69,10 +70,10 @@ pub(super) fn run(
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     match input {
-        PublishInput::Lines(EventLines { file: None, rate }) => publish_all(link, io::stdin(), *rate)?,
-        PublishInput::Lines(EventLines { file: Some(file), rate }) => {
+        PublishInput::Lines(lines @ EventLines { file: None, .. }) => publish_all(link, io::stdin(), lines)?,
+        PublishInput::Lines(lines @ EventLines { file: Some(file), .. }) => {
             let source = File::open(file).map_err(|error| format!("cannot open {}: {error}", file.display()))?;
-            publish_all(link, source, *rate)?;
+            publish_all(link, source, lines)?;
         }
         PublishInput::Event(EventFlags { kind, agent, attributes, data, capture }) => {
             let payload = event_builder::parse_object_argument("--data", data.as_deref().unwrap_or("{}"))?;
@@ -109,17 +110,32 @@ pub(super) fn run(
     Ok(0)
 }
 
-/// Publishes every event of `source`, at most `rate` per second.
-fn publish_all(link: &RelayLink, source: impl Read + Send + 'static, rate: Option<u64>) -> Result<(), String> {
-    let mut pacer = rate.map(Pacer::new);
+/// Publishes the events of `source`.
+fn publish_all(link: &RelayLink, source: impl Read + Send + 'static, options: &EventLines) -> Result<(), String> {
+    let mut pacer = options.rate.map(Pacer::new);
     let mut publisher = BatchPublisher { link, published: 0, too_large_bytes: usize::MAX };
+    let mut skipped = 0;
 
-    let result = input::read_events(source, |events| match &mut pacer {
-        Some(pacer) => pacer.publish(events, |batch| publisher.publish(batch)),
-        None if events.is_empty() => Ok(()),
-        None => publisher.publish(events),
+    let result = input::read_events(source, |mut events| {
+        if options.skips_commands {
+            skipped += events.extract_if(.., |event| is_command(event)).count();
+        }
+        match &mut pacer {
+            Some(pacer) => pacer.publish(&events, |batch| publisher.publish(batch)),
+            None if events.is_empty() => Ok(()),
+            None => publisher.publish(&events),
+        }
     });
+
+    if skipped > 0 {
+        print_notice(&format!("commands skipped: {skipped}"));
+    }
     result.map_err(|error| format!("{error} (events published before this error: {})", publisher.published))
+}
+
+/// Returns whether an event is a command. Invalid JSON is none, so that the relay reports it.
+fn is_command(event: &InputEvent) -> bool {
+    scan(&event.json).is_ok_and(|document| is_command_type(&EventAttributes::read(document.root.text).kind))
 }
 
 struct BatchPublisher<'a> {

@@ -10,7 +10,7 @@ use super::positions::FollowedSessions;
 use super::positions_file::PositionsFile;
 use crate::client::dedup::RecentEvents;
 use crate::client::error::LinkError;
-use crate::client::event_attributes::{EventAttributes, EventPosition};
+use crate::client::event_attributes::{EventAttributes, EventPosition, has_session_prefix};
 use crate::client::event_output::OutputFormat;
 use crate::client::feed::Feed;
 use crate::client::feed::message::{ReceivedCursor, ServerMessage, parse_retry_delay};
@@ -49,6 +49,8 @@ pub(super) struct FeedPrinter<'a> {
     is_terminal: bool,
     /// How many more events to print before exiting (`--count`).
     left: u64,
+    /// The sessions that do not begin with this are ignored (`--prefix`).
+    prefix: &'a str,
     sessions: FollowedSessions,
     file: Option<PositionsFile>,
     recent: RecentEvents,
@@ -68,6 +70,7 @@ impl<'a> FeedPrinter<'a> {
         format: OutputFormat,
         is_raw: bool,
         count: Option<u64>,
+        prefix: &'a str,
         sessions: FollowedSessions,
         file: Option<PositionsFile>,
     ) -> Self {
@@ -81,6 +84,7 @@ impl<'a> FeedPrinter<'a> {
             is_raw,
             is_terminal,
             left,
+            prefix,
             cursor: file.as_ref().and_then(PositionsFile::cursor).map(str::to_owned),
             sessions,
             file,
@@ -188,6 +192,9 @@ impl<'a> FeedPrinter<'a> {
                 };
 
                 let attrs = EventAttributes::read(&text);
+                if !has_session_prefix(&attrs.session, self.prefix) {
+                    continue;
+                }
                 observe(&text, &attrs);
                 match attrs.position {
                     _ if self.sessions.position(&attrs.session).is_some() => {}
@@ -264,7 +271,10 @@ impl<'a> FeedPrinter<'a> {
         match parsed {
             ServerMessage::Event(text) => {
                 let attrs = EventAttributes::read(text);
-                if !is_wanted(&attrs) || !self.recent.insert(&attrs.source, &attrs.id) {
+                if !has_session_prefix(&attrs.session, self.prefix)
+                    || !is_wanted(&attrs)
+                    || !self.recent.insert(&attrs.source, &attrs.id)
+                {
                     return Ok(());
                 }
                 self.record_printed(&attrs);
@@ -272,6 +282,7 @@ impl<'a> FeedPrinter<'a> {
                     return self.format.print_event(&mut self.out, text, &attrs);
                 }
             }
+            ServerMessage::Gap { session, .. } if !has_session_prefix(session, self.prefix) => return Ok(()),
             ServerMessage::Gap { session, earliest } => {
                 let range = match self.sessions.position(session) {
                     Some(last) if last < *earliest => format!("after {last} and before {earliest}"),

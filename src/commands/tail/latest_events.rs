@@ -49,7 +49,10 @@ impl LatestEvents {
     pub(super) fn read_history(&mut self, subscription: &TailSubscription<'_>) -> Result<HistoryPageInfo, LinkError> {
         let mut history = HistoryClient::new(subscription);
         let sessions = match subscription.sessions_named_in_filter() {
-            Some(named) => named.into_iter().collect::<BTreeSet<_>>().into_iter().collect(),
+            Some(named) => {
+                let wanted = named.into_iter().filter(|name| name.starts_with(subscription.prefix));
+                wanted.collect::<BTreeSet<_>>().into_iter().collect()
+            }
             None => self.fetch_latest_session_names(&mut history)?,
         };
         self.add_candidates_from_sessions(&mut history, sessions)?;

@@ -63,9 +63,12 @@ pub(super) fn run(
 ) -> Result<u8, Box<dyn Error>> {
     interrupt::exit_when_output_closes()?;
     let selection = args.selection();
-    let subscription = TailSubscription::new(link, &selection)?.with_websocket(args.ws);
+    let prefix = args.prefix.as_deref().unwrap_or_default();
+    let subscription = TailSubscription::new(link, &selection)?.with_websocket(args.ws).with_prefix(prefix);
 
-    let mut file = args.positions.as_ref().map(|path| PositionsFile::new(path, &subscription.filter));
+    // A saved cursor is valid only for the same filter and prefix.
+    let selected = format!("{}{prefix}", subscription.filter);
+    let mut file = args.positions.as_ref().map(|path| PositionsFile::new(path, &selected));
     let saved = file.as_mut().map(PositionsFile::load).transpose()?.flatten();
     let _merge = file.as_ref().map(PositionsFile::start_merging).transpose()?;
 
@@ -85,7 +88,7 @@ pub(super) fn run(
         last: args.last,
         wants_everything: from_all || args.positions.is_some() || args.last.is_some(),
         skips_history: args.positions.is_some() && !from_all && is_first_run,
-        follower: FeedPrinter::new(out, format, args.raw, args.count, sessions, file),
+        follower: FeedPrinter::new(out, format, args.raw, args.count, prefix, sessions, file),
         lost: None,
         connected: None,
         was_connected: false,

@@ -67,19 +67,19 @@ fn find_session_without_beginning(subscription: &TailSubscription<'_>) -> Result
         let filter = json!({"session": names}).encode();
         format!("limit={}&filter={}", names.len(), percent_encode(&filter))
     });
-    let text = subscription.link.get(&format!("/history?capture=none&{query}"))?;
+    let text = subscription.link.get(&format!("/history?capture=none&{query}{}", subscription.prefix_parameter()))?;
     let Some(page) = value_at(text.trim_start(), 0) else { return Ok(None) };
 
     let mut unlisted = named.unwrap_or_default();
     let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
     for first in entries.filter_map(|entry| entry.member("first")) {
         let first = EventAttributes::read(first.text);
-        if first.position.is_some_and(|position| position.seq > 1) {
+        if first.session.starts_with(subscription.prefix) && first.position.is_some_and(|position| position.seq > 1) {
             return Ok(Some(first.session.into_owned()));
         }
         unlisted.retain(|name| *name != first.session);
     }
-    Ok(unlisted.pop())
+    Ok(unlisted.into_iter().rfind(|name| name.starts_with(subscription.prefix)))
 }
 
 /// Returns whether the relay reports a loss, at any time, in a session that the filter allows.

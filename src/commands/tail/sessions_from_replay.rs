@@ -7,7 +7,7 @@ use super::history::LastMatch;
 use crate::client::concurrent_reads::retry_while_throttled;
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::LinkError;
-use crate::client::event_attributes::EventAttributes;
+use crate::client::event_attributes::{EventAttributes, has_session_prefix};
 use crate::client::feed::message::ServerMessage;
 use crate::client::print_notice;
 use crate::client::subscription::TailSubscription;
@@ -42,6 +42,7 @@ pub(super) fn list_sessions_from_replay(subscription: &TailSubscription<'_>) -> 
         }
     }
 
+    sessions.retain(|session, _| has_session_prefix(session, subscription.prefix));
     let mut sessions = Vec::from_iter(sessions);
     sessions.sort_unstable_by_key(|(_, (rank, ..))| Reverse(*rank));
     Ok(sessions.into_iter().map(|(session, (_, position, time_ms))| LastMatch { session, time_ms, position }).collect())

@@ -38,7 +38,9 @@ pub(crate) use command::dead_letter::{DeadLetterAction, DeadLetterCommand, DeadL
 #[cfg(feature = "client")]
 pub(crate) use command::{
     admin::{ConnectionSelection, OperatorCommand},
-    client::{DismissCommand, EraseCommand, EventFlags, EventLines, OutputOptions, PublishInput, SendCommand},
+    client::{
+        DismissCommand, EraseCommand, EventFlags, EventLines, OutputOptions, PublishInput, SendCommand, is_command_type,
+    },
     generate::{GenerateCommand, GeneratedFilesKind},
     hook::{CodingAgent, HookAction, HookCommand},
     notify::{NotifyCommand, NotifyFormat, SecretSource},

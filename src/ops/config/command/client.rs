@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{FalseyValueParser, NonEmptyStringValueParser};
-use clap::{Args, value_parser};
+use clap::{ArgGroup, Args, value_parser};
 
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
@@ -82,17 +82,20 @@ pub(crate) struct PublishCommand {
     /// Publish at most COUNT events per second
     #[arg(long, value_name = "COUNT", value_parser = value_parser!(u64).range(1..), conflicts_with = "type")]
     rate: Option<u64>,
+    /// Leave out commands such as control.cancel, which an export contains and a relay would refuse or carry out again
+    #[arg(long, conflicts_with = "type")]
+    skip_commands: bool,
 }
 
 /// The arguments of `pub` that conflict with `--type`. clap waives `requires` when the required argument conflicts with
 /// a given one, so each flag that requires `--type` repeats these conflicts.
-const LINE_ARGUMENTS: [&str; 2] = ["file", "rate"];
+const LINE_ARGUMENTS: [&str; 3] = ["file", "rate", "skip_commands"];
 
 impl PublishCommand {
     pub(crate) fn input(&self) -> PublishInput {
         let Some(kind) = self.kind.clone() else {
             let file = self.file.clone().filter(|file| file.as_os_str() != "-");
-            return PublishInput::Lines(EventLines { file, rate: self.rate });
+            return PublishInput::Lines(EventLines { file, rate: self.rate, skips_commands: self.skip_commands });
         };
         PublishInput::Event(EventFlags {
             kind,
@@ -118,6 +121,7 @@ pub(crate) struct EventLines {
     pub(crate) file: Option<PathBuf>,
     /// Maximum events per second.
     pub(crate) rate: Option<u64>,
+    pub(crate) skips_commands: bool,
 }
 
 /// The flags from which `pub` builds one event.
@@ -195,11 +199,14 @@ pub(crate) struct DismissCommand {
 }
 
 #[derive(Debug, Clone, Args)]
-#[command(after_help = ERASE_HELP)]
+#[command(after_help = ERASE_HELP, group = ArgGroup::new("sessions").args(["session", "prefix"]).required(true))]
 pub(crate) struct EraseCommand {
-    /// Name of the session
+    /// Name of the session. Its live session, SESSION~live, is erased too
     #[arg(value_parser = NonEmptyStringValueParser::new())]
-    pub(crate) session: String,
+    pub(crate) session: Option<String>,
+    /// Erase every session whose name begins with PREFIX, which must end in a separator such as /
+    #[arg(long, value_parser = parse_erase_prefix)]
+    pub(crate) prefix: Option<String>,
     #[command(flatten)]
     pub(crate) relay: UrlArgument,
 }
@@ -237,9 +244,29 @@ fn given_values<const N: usize>(flags: [(&'static str, &Option<String>); N]) -> 
 /// Expands a short command name. Refuses any type that a relay would not route to an agent.
 fn parse_command_type(text: &str) -> Result<String, &'static str> {
     let standard = COMMAND_TYPES.into_iter().find(|kind| *kind == text || kind.ends_with(&format!(".{text}")));
-    let is_vendor = matches!(text.split('.').collect::<Vec<_>>()[..], ["x", _, "control", _, ..]);
-    let kind = standard.or(is_vendor.then_some(text)).map(str::to_owned);
+    let kind = standard.or(is_command_type(text).then_some(text)).map(str::to_owned);
     kind.ok_or("expected cancel, pause, resume, respond or x.VENDOR.control.NAME; use `pub` for other events")
+}
+
+/// Returns whether a relay routes events of this type to an agent.
+pub(crate) fn is_command_type(kind: &str) -> bool {
+    COMMAND_TYPES.contains(&kind) || matches!(kind.split('.').collect::<Vec<_>>()[..], ["x", _, "control", _, ..])
+}
+
+pub(super) fn parse_session_prefix(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() || text.ends_with('*') {
+        return Err("expected the beginning of session names without a *, such as org/");
+    }
+    Ok(text.to_owned())
+}
+
+/// Refuses a prefix that may end within a name, as `org1` does in `org12/`.
+fn parse_erase_prefix(text: &str) -> Result<String, &'static str> {
+    // Beyond ASCII, `escape_debug` escapes combining marks and invisible characters, which belong to their word.
+    if text.ends_with(|last: char| last.is_alphanumeric() || (!last.is_ascii() && last.escape_debug().len() > 1)) {
+        return Err("end the prefix with a separator such as /, because org1 would also erase org12");
+    }
+    parse_session_prefix(text)
 }
 
 fn parse_wait(text: &str) -> Result<Duration, &'static str> {
@@ -286,7 +313,7 @@ Set the relay's token with AEP_TOKEN or --token-file.
 Exit status: 0 OK, 1 WARNING (slow), 2 CRITICAL (failed or very slow), 3 UNKNOWN (access denied).";
 
 const ERASE_HELP: &str = "\
-Needs the relay's main token, or a token with the erase grant. Backups keep the session. Exit status: 0 if the session \
-was erased, 1 if the relay has no such session or the request failed.
+Needs the relay's main token, or a token with the erase grant. Backups keep the sessions. Exit status: 0 if all \
+were erased, 1 if any may remain or the relay has no session of that name.
 
-Example:\n  aep-relay erase s1 --token-file token";
+Examples:\n  aep-relay erase s1 --token-file token\n  aep-relay erase --prefix org/ --token-file token";

@@ -120,7 +120,7 @@ pub(crate) enum Command {
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
-    /// Erase a session from a relay's memory and disk, or from its whole cluster
+    /// Erase sessions from a relay's memory and disk, or from its whole cluster
     #[cfg(feature = "client")]
     Erase(client::EraseCommand),
     /// List, show, resend or drop dead letters (events whose delivery failed)

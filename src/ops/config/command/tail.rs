@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, value_parser};
 
-use super::client::{CAPTURE_LEVELS, ClientOptions, SEVERITIES, client_help};
+use super::client::{CAPTURE_LEVELS, ClientOptions, SEVERITIES, client_help, parse_session_prefix};
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = client_help(TAIL_EXAMPLES))]
@@ -15,6 +15,9 @@ pub(crate) struct TailCommand {
     /// Show only this session (repeatable)
     #[arg(long)]
     session: Vec<String>,
+    /// Show only the sessions whose names begin with PREFIX
+    #[arg(long, value_parser = parse_session_prefix, conflicts_with = "session")]
+    pub(crate) prefix: Option<String>,
     /// Show only these event types, such as run.failed or 'tool.*' (comma-separated or repeated)
     #[arg(long = "type", value_name = "TYPE", value_delimiter = ',')]
     #[arg(value_parser = |kind: &str| Ok::<_, Infallible>(kind.trim().to_owned()))]
