@@ -199,7 +199,7 @@ pub(crate) struct DismissCommand {
 }
 
 #[derive(Debug, Clone, Args)]
-#[command(after_help = ERASE_HELP, group = ArgGroup::new("sessions").args(["session", "prefix"]).required(true))]
+#[command(after_help = ERASE_HELP, group = ArgGroup::new("selection").args(["session", "prefix"]).required(true))]
 pub(crate) struct EraseCommand {
     /// Name of the session. Its live session, SESSION~live, is erased too
     #[arg(value_parser = NonEmptyStringValueParser::new())]
