@@ -42,10 +42,15 @@ fn publish_deltas(server: &AuthRelay, token: &str, prefix: &str, numbers: Range<
 /// Counts the retained answers and deltas of the sessions `PREFIX-…`.
 fn count_answers_and_deltas(server: &AuthRelay, token: &str, prefix: &str) -> [u64; 2] {
     [ANSWER, DELTA].map(|kind| {
-        let filter = json!({"type": kind, "session": format!("{prefix}-*")}).to_string();
-        let target = path_with_query("GET /history", &[("filter", &filter), ("limit", "1000")]);
+        let filter = json!({"type": kind}).to_string();
+        let target = path_with_query("GET /history", &[("filter", &filter), ("limit", "1000"), ("capture", "none")]);
         let list = server.request_and_read_response(token, &target, "").json();
-        list["sessions"].as_array().unwrap().iter().map(|session| session["events"].as_u64().unwrap()).sum()
+        assert!(list["next"].is_null(), "the list has a second page");
+        let sessions = list["sessions"].as_array().unwrap().iter();
+        sessions
+            .filter(|session| session["session"].as_str().unwrap().starts_with(prefix))
+            .map(|session| session["events"].as_u64().unwrap())
+            .sum()
     })
 }
 
