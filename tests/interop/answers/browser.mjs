@@ -20,7 +20,7 @@ export async function startBrowser(program = process.env.CHROMIUM ?? "chromium")
     ...["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"],
     // Only one tab is in front, but each stands for a window that a user is looking at.
     ...["--disable-background-timer-throttling", "--disable-renderer-backgrounding", "--process-per-site"],
-    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup",
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,BackForwardCache,RenderDocument",
     ...["--remote-debugging-port=0", `--user-data-dir=${fs.mkdtempSync(`${scratch}/profile-`)}`, "about:blank"],
   ];
   const chromium = await startProgram(program, args, /DevTools listening on (ws:\S+)\n/);
@@ -47,9 +47,7 @@ export async function startBrowser(program = process.env.CHROMIUM ?? "chromium")
     async open(url) {
       const { targetId } = await call("Target.createTarget", { url: "about:blank" });
       const { sessionId } = await call("Target.attachToTarget", { targetId, flatten: true });
-      const tab = new Tab((method, params) => call(method, params, sessionId), () => call("Target.closeTarget", { targetId }));
-      await tab.navigate("Page.navigate", { url });
-      return tab;
+      return new Tab((method, params) => call(method, params, sessionId), () => call("Target.closeTarget", { targetId })).goTo(url);
     },
   };
 }
@@ -76,6 +74,12 @@ export class Tab {
   /** Waits for an element, and clicks it. @param {string} selector */
   async click(selector) {
     await this.until(`((element) => (element?.click(), !!element))(document.querySelector(${JSON.stringify(selector)}))`);
+  }
+
+  /** @param {string} url */
+  async goTo(url) {
+    await this.navigate("Page.navigate", { url });
+    return this;
   }
 
   reload() {

@@ -16,7 +16,7 @@ const site = http.createServer(({ url = "" }, response) => {
   if (role) tokens.issued[role]++;
   if (role) response.end(jwt(role, GRANTS[role], tokens.seconds));
   else if (url === "/page.js") response.writeHead(200, { "content-type": "text/javascript; charset=utf-8", "cache-control": "max-age=600" }).end(script);
-  else response.writeHead(200, { "content-type": "text/html" }).end(url.startsWith("/?") ? '<script type="module" src="/page.js"></script>' : "empty");
+  else response.writeHead(200, { "content-type": "text/html" }).end('<script type="module" src="/page.js"></script>');
 });
 await once(site.listen(0, "127.0.0.1"), "listening");
 const siteUrl = `http://127.0.0.1:${/** @type {any} */ (site.address()).port}`;
@@ -29,14 +29,14 @@ async function startWorker(skewMs = 0) {
 }
 const [first, slow] = await Promise.all([startWorker(), startWorker(-3_600_000)]);
 
-// An open tab of the site keeps its renderer process, which would otherwise start again for each scenario.
-await browser.open(`${siteUrl}/empty`);
-
-/** @type {Tab[]} */
+/** The current scenario's tabs. @type {Tab[]} */
 const tabs = [];
+/** Tabs for reuse, because opening one takes much CPU time. @type {Tab[]} */
+const spareTabs = [];
 /** @param {string} id @param {Record<string, string>} [query] */
 async function open(id, query) {
-  const tab = await browser.open(`${siteUrl}/?${new URLSearchParams({ relay: relays.pages.url, api: first.api, id, ...query })}`);
+  const url = `${siteUrl}/?${new URLSearchParams({ relay: relays.pages.url, api: first.api, id, ...query })}`;
+  const tab = (await spareTabs.pop()?.goTo(url)) ?? (await browser.open(url));
   tabs.push(tab);
   await tab.until("!!window.app");
   return tab;
@@ -206,8 +206,9 @@ const SCENARIOS = {
     }
     const tab = await open(id);
     await tab.call("Page.enable", {});
-    await tab.call("Page.addScriptToEvaluateOnNewDocument", { source: `(${countReceivedBytes})(${JSON.stringify(relays.pages.url)})` });
+    const { identifier } = await tab.call("Page.addScriptToEvaluateOnNewDocument", { source: `(${countReceivedBytes})(${JSON.stringify(relays.pages.url)})` });
     await reload(tab);
+    await tab.call("Page.removeScriptToEvaluateOnNewDocument", { identifier });
     await tab.until("app.conversation.status.state === 'live'");
     const textBytes = Buffer.byteLength((await settled(turns, tab)).join(""));
     const received = await tab.evaluate("receivedBytes");
@@ -297,13 +298,14 @@ function countReceivedBytes(relay) {
 }
 
 /** @param {boolean} hasFailed */
-async function closeTabs(hasFailed) {
+async function releaseTabs(hasFailed) {
   const report = "JSON.stringify([app.chat.status, app.chat.error?.message, app.conversation.turns.map(({ state }) => state), app.seen, app.chat.messages])";
   for (const tab of tabs.splice(0)) {
     if (hasFailed) console.log("tab:", (await tab.evaluate(report).catch(String)).slice(0, 2000));
-    await tab.close();
+    await tab.evaluate("window.app?.conversation.close()");
+    spareTabs.push(tab);
   }
   if (hasFailed) console.log("workers:", first.output(), slow.output());
 }
 
-await runTests(SCENARIOS, { only, afterEach: closeTabs });
+await runTests(SCENARIOS, { only, afterEach: releaseTabs });
