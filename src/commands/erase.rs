@@ -23,6 +23,16 @@ const ROUNDS_MAX: usize = 5;
 
 const OLDER_RELAY: &str = "this relay cannot list expired sessions; upgrade it";
 
+/// The statuses that can depend on the session: a missing grant, a long name, or a copy in an unused history.
+const NAME_REFUSALS: [u16; 4] = [403, 414, 431, 501];
+
+enum Outcome {
+    Erased,
+    /// The relay had no events of the session.
+    Absent,
+    Refused(String),
+}
+
 #[derive(Default)]
 struct NameList {
     names: Vec<String>,
@@ -41,16 +51,20 @@ pub(super) fn run(command: &EraseCommand, config: &Config, out: &mut dyn Write) 
 
 fn erase_with_live_session(link: &RelayLink, session: &str, out: &mut dyn Write) -> Result<(), String> {
     let live = (!session.ends_with(LIVE_SUFFIX)).then(|| format!("{session}{LIVE_SUFFIX}"));
-    let mut was_found = false;
+    let (mut was_found, mut refusal) = (false, None);
     for name in [session].into_iter().chain(live.as_deref()) {
-        if erase_session(link, name, "")? {
-            was_found = true;
-            print_erased(out, name);
+        match erase_session(link, name, "")? {
+            Outcome::Erased => {
+                was_found = true;
+                print_erased(out, name);
+            }
+            Outcome::Absent => {}
+            Outcome::Refused(error) => _ = refusal.get_or_insert(error),
         }
     }
 
-    if was_found {
-        return Ok(());
+    if was_found || refusal.is_some() {
+        return refusal.map_or(Ok(()), Err);
     }
     let advice = if session.contains('*') { "a * matches only itself, so use --prefix" } else { "check its name" };
     Err(format!("the relay has no events of the session {}; {advice}", escape_unprintable(session)))
@@ -66,15 +80,7 @@ fn erase_prefix(link: &RelayLink, prefix: &str, out: &mut dyn Write) -> Result<(
     }
 
     for _ in 0..ROUNDS_MAX {
-        // A stored history rewrites all of its names before it confirms an erasure, so the last one confirms them all.
-        // It is sent even for an empty list, because the files may hold sessions that an interrupted run has hidden.
-        let parameter = if listed.omission.as_deref() == Some(OLDER_RELAY) { "" } else { "&wait=0" };
-        // After a failure, a cluster may no longer list a session that NATS still has.
-        let erased = listed.names.iter().try_for_each(|name| erase_session(link, name, parameter).map(drop));
-        erased.map_err(|error| format!("{error}; erase that session by name, and then the prefix again"))?;
-        erase_session(link, prefix, "")?;
-        listed.names.iter().for_each(|name| print_erased(out, name));
-
+        erase_listed(link, prefix, &listed, out)?;
         listed = list()?;
         if listed.names.is_empty() {
             return listed.omission.map_or(Ok(()), |why| Err(may_remain(&why)));
@@ -83,6 +89,26 @@ fn erase_prefix(link: &RelayLink, prefix: &str, out: &mut dyn Write) -> Result<(
 
     let first = &listed.names[0];
     Err(may_remain(&format!("{first} is still listed after {ROUNDS_MAX} rounds; stop its publishers and erase again")))
+}
+
+/// Erases the listed sessions. If the relay refuses one, this erases the others before it fails.
+fn erase_listed(link: &RelayLink, prefix: &str, listed: &NameList, out: &mut dyn Write) -> Result<(), String> {
+    let parameter = if listed.omission.as_deref() == Some(OLDER_RELAY) { "" } else { "&wait=0" };
+    let (mut erased, mut refusal) = (Vec::new(), None);
+    for name in &listed.names {
+        match erase_session(link, name, parameter)? {
+            Outcome::Erased | Outcome::Absent => erased.push(name),
+            Outcome::Refused(error) => _ = refusal.get_or_insert(error),
+        }
+    }
+
+    // This request confirms the others, which therefore share one rewrite of a stored history's names. It is sent even
+    // for an empty list, because it also removes what an interrupted run has hidden but left in the files or in NATS.
+    match erase_session(link, prefix, "")? {
+        Outcome::Erased | Outcome::Absent => erased.iter().for_each(|name| print_erased(out, name)),
+        Outcome::Refused(error) => _ = refusal.get_or_insert(error),
+    }
+    refusal.map_or(Ok(()), Err)
 }
 
 /// Reads all pages before anything is erased, so that a round ends although sessions keep beginning.
@@ -109,14 +135,23 @@ fn list_names(link: &RelayLink, prefix: &str) -> Result<NameList, LinkError> {
     Ok(list)
 }
 
-/// Erases one session. Returns whether the relay had events of it. `parameter` is appended to the query.
-fn erase_session(link: &RelayLink, session: &str, parameter: &str) -> Result<bool, String> {
+/// Erases one session. `parameter` is appended to the query. Fails if further requests would probably fail too.
+fn erase_session(link: &RelayLink, session: &str, parameter: &str) -> Result<Outcome, String> {
     let target = format!("/history?session={}{parameter}", percent_encode(session));
-    let response = retry_while_throttled(DEFAULT_TIMEOUT, || link.delete(&target))
-        .map_err(|error| format!("cannot erase {}: {error}", escape_unprintable(session)))?;
+    let describe = |error| format!("cannot erase {}: {error}", escape_unprintable(session));
 
-    let erased = value_at(&response, 0).and_then(|response| response.member("erased"));
-    Ok(erased.is_some_and(|erased| erased.kind == Kind::True))
+    match retry_while_throttled(DEFAULT_TIMEOUT, || link.delete(&target)) {
+        Ok(response) => {
+            let erased = value_at(&response, 0).and_then(|response| response.member("erased"));
+            Ok(if erased.is_some_and(|erased| erased.kind == Kind::True) { Outcome::Erased } else { Outcome::Absent })
+        }
+        Err(error) => match &error {
+            LinkError::Refused(refusal) if NAME_REFUSALS.contains(&refusal.status) => {
+                Ok(Outcome::Refused(describe(error)))
+            }
+            _ => Err(describe(error)),
+        },
+    }
 }
 
 fn print_erased(out: &mut dyn Write, session: &str) {

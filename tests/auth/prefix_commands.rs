@@ -157,6 +157,16 @@ fn a_name_that_no_url_can_hold_fails_the_erasure_but_does_not_save_the_others() 
 }
 
 #[test]
+fn a_name_that_the_relay_refuses_does_not_save_the_later_ones() {
+    let server = start_relay(&[("AEP_HEAD_BYTES", "8KiB")]);
+    publish_sessions(&server, &["org/a", &format!("org/{}", "b".repeat(9000)), "org/c"]);
+
+    let outcome = run(&server, MAIN_TOKEN, &["erase", "--prefix=org/"]);
+    assert_eq!(outcome.1, ["erased org/a", "erased org/c"]);
+    expect_failure(outcome, "cannot erase org/bbb");
+}
+
+#[test]
 fn erase_refuses_a_prefix_that_may_end_within_a_name() {
     let server = start_relay(&[]);
     for prefix in ["", "org", "org1", "orgé", "orge\u{301}", "客户", "org٣", "org/*"] {
@@ -176,9 +186,13 @@ fn erasing_a_session_also_erases_its_live_session_and_no_other() {
 
     expect_erased(run(&server, &eraser("a"), &["erase", "a"]), &["a", "a~live"]);
     expect_erased(run(&server, MAIN_TOKEN, &["erase", "b"]), &["b~live"]);
-    expect_failure(run(&server, &eraser("c~live"), &["erase", "c"]), "403");
     expect_failure(run(&server, &eraser("a"), &["erase", "c~live"]), "403");
     expect_erased(run(&server, &eraser("c~live"), &["erase", "c~live"]), &["c~live"]);
+
+    publish_sessions(&server, &["c~live"]);
+    let partly_refused = run(&server, &eraser("c~live"), &["erase", "c"]);
+    assert_eq!(partly_refused.1, ["erased c~live"]);
+    expect_failure(partly_refused, "403");
 
     expect_failure(run(&server, MAIN_TOKEN, &["erase", "c*"]), "use --prefix");
     let response = server.request_and_read_response(MAIN_TOKEN, "DELETE /history?session=c*", "").json();

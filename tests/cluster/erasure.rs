@@ -183,6 +183,21 @@ fn an_interrupted_erasure_hides_the_session_until_a_second_one_purges_it() {
     assert_eq!(count_secret_records(&nats), 0);
 }
 
+#[test]
+#[ignore = "needs nats-server"]
+fn erasing_a_prefix_of_its_name_completes_an_interrupted_erasure() {
+    let nats = Nats::start();
+    let relay = nats.start_ready_relay(&[]);
+    publish_interleaved(&relay, 0..3);
+    nats.request_json("aep.aep.log.e", "aep-cluster 1 ff 0 1\n!{\"forget\":{\"session\":\"secret\"}}");
+
+    let other = nats.start_ready_relay(&[]);
+    for (name, is_purged) in [("other/", false), ("sec", true)] {
+        assert_eq!(other.request("DELETE", &format!("/history?session={name}"), &[], b"").status, 200);
+        assert_eq!(count_secret_records(&nats) == 0, is_purged, "{name}");
+    }
+}
+
 #[track_caller]
 pub(crate) fn expect_refusal(relay: &Relay, cause: &str) {
     let refusal = request_erasure(relay).expect_error(501, "unsupported").to_string();

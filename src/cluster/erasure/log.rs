@@ -54,8 +54,10 @@ impl ErasureNote {
 #[derive(Default)]
 pub(in crate::cluster) struct ErasureLog {
     purged: SequenceSet,
-    /// The sequence number of each session's latest [`ErasureNote::Forget`].
-    forgotten: HashMap<RecordTopic, u64>,
+    /// The sequence number of each session's latest [`ErasureNote::Forget`], with the session's name.
+    forgotten: HashMap<RecordTopic, (u64, String)>,
+    /// The notes of that kind whose purge this relay has seen to be complete.
+    finished: SequenceSet,
     /// The sequence numbers of the latest note, and of the latest [`ErasureNote::Purge`].
     last: u64,
     last_purge: u64,
@@ -68,7 +70,7 @@ impl ErasureLog {
 
         match note {
             ErasureNote::Forget { session, .. } => {
-                _ = self.forgotten.insert(RecordTopic::for_session(&session), self.last)
+                _ = self.forgotten.insert(RecordTopic::for_session(&session), (sequence, session))
             }
             ErasureNote::Purge { blocks } => {
                 self.last_purge = sequence;
@@ -99,7 +101,7 @@ impl ErasureLog {
 
     /// Returns the sequence number of a topic's latest erasure, or 0.
     pub(in crate::cluster) fn erased_at(&self, topic: RecordTopic) -> u64 {
-        self.forgotten.get(&topic).copied().unwrap_or(0)
+        self.forgotten.get(&topic).map_or(0, |(sequence, _)| *sequence)
     }
 
     /// Returns whether a topic's record has been erased, even if NATS still has it.
@@ -110,6 +112,17 @@ impl ErasureLog {
     /// Frees what concerns only the records before the sequence number `first`.
     pub(in crate::cluster) fn expire_before(&mut self, first: u64) {
         self.purged.drop_blocks_before(first);
-        self.forgotten.retain(|_, until| *until >= first);
+        self.finished.drop_blocks_before(first);
+        self.forgotten.retain(|_, (until, _)| *until >= first);
+    }
+
+    /// Returns the topic and the note's sequence number of each erasure with the prefix that may have been interrupted.
+    pub(super) fn unfinished_erasures(&self, prefix: &str) -> Vec<(RecordTopic, u64)> {
+        let all = self.forgotten.iter().filter(|(_, (_, session))| session.starts_with(prefix));
+        all.map(|(topic, (end, _))| (*topic, *end)).filter(|(_, end)| !self.finished.contains(*end)).collect()
+    }
+
+    pub(super) fn mark_finished(&mut self, note_sequence: u64) {
+        self.finished.insert(note_sequence);
     }
 }

@@ -4,7 +4,8 @@
 //! 2. Further notes list the session's earlier records, so that no reader takes them for lost.
 //! 3. NATS purges those records.
 //!
-//! If an erasure is interrupted, no relay serves the remaining records, and repeating the erasure purges them.
+//! If an erasure is interrupted, no relay serves the remaining records, and repeating the erasure purges them. No
+//! list has that session any more, so an erasure of any prefix of its name purges them too.
 //!
 //! Consumers stay connected. A relay that is cut off forgets the session's events and questions when it reconnects,
 //! before it answers a read. A refused erasure changes nothing. A purge by hand leaves no notes, so each start reads
@@ -43,7 +44,7 @@ pub(super) struct ErasureJob {
 pub(super) async fn serve_erasure_jobs(context: Arc<ClusterContext>, mut jobs: UnboundedReceiver<ErasureJob>) {
     while let Some(ErasureJob { core, mut request, older_member }) = jobs.recv().await {
         let result = match timeout(context.settings.publish_time, older_member).await {
-            Ok(Ok(None)) => erase_if_permitted(&context, &request.session).await,
+            Ok(Ok(None)) => erase_if_permitted(&context, &request).await,
             Ok(Ok(Some(id))) => Err(ClusterRefusal::Unsupported(format!(
                 "nothing was erased, because the relay {id} has an older version that would keep the session; \
                  upgrade or stop that relay"
@@ -61,20 +62,38 @@ fn unfinished(cause: String) -> ClusterRefusal {
     ClusterRefusal::Unfinished(format!("the session may still be in NATS: {cause}; retry"))
 }
 
-async fn erase_if_permitted(context: &ClusterContext, session: &str) -> Result<bool, ClusterRefusal> {
+async fn erase_if_permitted(context: &ClusterContext, request: &EraseRequest) -> Result<bool, ClusterRefusal> {
     match context.stream.find_purge_obstacle(&context.settings).await.map_err(unfinished)? {
         Some(obstacle) => Err(ClusterRefusal::Unsupported(format!("nothing was erased, because {obstacle}"))),
-        None => erase(context, session).await.map_err(unfinished),
+        None => erase(context, request).await.map_err(unfinished),
     }
 }
 
 /// Erases a session. Returns whether the stream had events of it.
-async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> {
-    let subject = RecordTopic::for_session(session).subject(&context.settings.name);
-    let was_replicated = context.stream.is_replicated();
-    let mut had_events = context.catalog().has_retained_event(session);
+async fn erase(context: &ClusterContext, request: &EraseRequest) -> Result<bool, String> {
+    let session = &*request.session;
+    let was_retained = context.catalog().has_retained_event(session);
     let forget = ErasureNote::Forget { session: session.to_owned(), was_full: context.stream.is_full() };
     let end = append_note(context, &forget).await?;
+    let had_events = purge(context, RecordTopic::for_session(session), end, was_retained).await?;
+    context.erasures().mark_finished(end);
+
+    if request.awaits_files {
+        let unfinished = context.erasures().unfinished_erasures(session);
+        for (topic, end) in unfinished {
+            if context.stream.has_records(&topic.subject(&context.settings.name)).await? {
+                purge(context, topic, end, true).await?;
+            }
+            context.erasures().mark_finished(end);
+        }
+    }
+    Ok(had_events)
+}
+
+/// Purges a topic's records before the sequence number `end`. Returns true if they had events, or if `had_events` is set.
+async fn purge(context: &ClusterContext, topic: RecordTopic, end: u64, mut had_events: bool) -> Result<bool, String> {
+    let subject = topic.subject(&context.settings.name);
+    let was_replicated = context.stream.is_replicated();
 
     let mut reader = context.stream.open_reader(1, subject.clone()).await?;
     let mut scan = SubjectScan::new(&context.stream, &subject, end);

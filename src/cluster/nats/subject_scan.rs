@@ -185,7 +185,7 @@ impl NatsStream {
         }
 
         // These two checks spare most reads the search below.
-        if self.count_records_on_leader(subject).await?.records == 0 {
+        if !self.has_records(subject).await? {
             return Ok(None);
         }
         if let Ok(stored) = timeout(REPLICA_TIMEOUT, reader.next_record()).await {
@@ -199,6 +199,10 @@ impl NatsStream {
 
         *reader = self.open_reader(*expected.start(), subject.to_owned()).await?;
         reader.next_record().await.map(Some)
+    }
+
+    pub(in crate::cluster) async fn has_records(&self, subject: &str) -> Result<bool, String> {
+        Ok(self.count_records_on_leader(subject).await?.records > 0)
     }
 
     async fn count_records_on_leader(&self, subject: &str) -> Result<LeaderCount, String> {
