@@ -39,8 +39,14 @@ pub(crate) enum BufferLimit {
     Bytes,
 }
 
-/// The groups that hold anything of one limit, by weighted amount and key.
-type UsageRanking = BTreeMap<(u64, u64), SessionGroup>;
+/// What the groups of one kind hold of one limit.
+#[derive(Debug, Default)]
+struct UsageRanking {
+    /// The groups that hold anything, by weighted amount and key.
+    groups: BTreeMap<(u64, u64), SessionGroup>,
+    /// The sum of their amounts, without the weight.
+    total: u64,
+}
 
 /// The usage of all principals, shared by all threads.
 #[derive(Debug)]
@@ -49,8 +55,9 @@ pub(crate) struct PrincipalTable {
     /// Stands for all clients without a scoped token.
     main: Arc<PrincipalUsage>,
     registry: Mutex<PrincipalRegistry>,
-    /// Indexed by [`BufferLimit`]. Locked when a session begins, ends or changes its allocation, not for each event.
-    rankings: Mutex<[UsageRanking; 2]>,
+    /// Indexed by [`BufferLimit`] and [`SessionKind`]. Locked when a session begins, ends or changes its allocation, not
+    /// for each event.
+    rankings: Mutex<[[UsageRanking; 2]; 2]>,
     /// The oldest sessions of all principals, indexed by [`SessionStage`].
     oldest: [OldestSessions; 3],
     rate_warnings: Arc<LogThrottle>,
@@ -155,10 +162,11 @@ impl PrincipalTable {
                 let after = before.saturating_add_signed(change);
                 held.store(after, Ordering::Relaxed);
 
-                let ranking = &mut rankings[limit as usize];
+                let ranking = &mut rankings[limit as usize][group.kind as usize];
+                ranking.total = ranking.total - before + after;
                 let rank = |amount| (amount * group.kind.weight(), group.key());
-                let entry = ranking.remove(&rank(before)).unwrap_or_else(|| group.clone());
-                ranking.extend((after > 0).then_some((rank(after), entry)));
+                let entry = ranking.groups.remove(&rank(before)).unwrap_or_else(|| group.clone());
+                ranking.groups.extend((after > 0).then_some((rank(after), entry)));
             }
         }
     }
@@ -175,10 +183,20 @@ impl PrincipalTable {
             return None;
         }
         let rankings = lock(&self.rankings);
-        let ranking = &rankings[limit as usize];
-        let (&(mut amount, _), mut heaviest) = ranking.last_key_value()?;
-        let is_shared = ranking.len() > 1 || writer.is_some_and(|(writer, _)| writer.key() != heaviest.key());
-        if let Some((writer, needed)) = writer {
+        let [ordinary, live] = &rankings[limit as usize];
+        let floor = capacity as u64 / HEAVY_SHARE;
+
+        // Among many small principals, the weight alone would leave running answers almost no capacity.
+        let live_writer = writer.filter(|(writer, _)| writer.kind == SessionKind::Live);
+        let spares_live = live.total + live_writer.map_or(0, |(_, needed)| needed as u64) <= floor;
+        let may_give_way = |group: &SessionGroup| !(spares_live && group.kind == SessionKind::Live);
+
+        let leaders = [ordinary, live].into_iter().filter_map(|ranking| ranking.groups.last_key_value());
+        let (&(mut amount, _), mut heaviest) =
+            leaders.filter(|(_, group)| may_give_way(group)).max_by_key(|(rank, _)| *rank)?;
+        let is_shared = ordinary.groups.len() + live.groups.len() > 1
+            || writer.is_some_and(|(writer, _)| writer.key() != heaviest.key());
+        if let Some((writer, needed)) = writer.filter(|(writer, _)| may_give_way(writer)) {
             let wanted = (writer.held(limit).load(Ordering::Relaxed) + needed as u64) * writer.kind.weight();
             if wanted > amount {
                 amount = wanted;
@@ -186,7 +204,7 @@ impl PrincipalTable {
             }
         }
         // A group's only session is never singled out at the session limit, whatever its weight.
-        (is_shared && amount > (capacity as u64 / HEAVY_SHARE).max(heaviest.kind.weight())).then(|| heaviest.clone())
+        (is_shared && amount > floor.max(heaviest.kind.weight())).then(|| heaviest.clone())
     }
 
     pub(crate) fn oldest_sessions_in_stage(&self, stage: SessionStage) -> &OldestSessions {
@@ -206,7 +224,8 @@ impl PrincipalTable {
         }
 
         let (_, own_tick, own_stage) = heaviest.oldest().oldest_across_cores()?;
-        let held = heaviest.held(limit).load(Ordering::Relaxed);
+        // A principal must not displace more by also using live sessions.
+        let held = heaviest.principal.held[limit as usize].iter().map(|held| held.load(Ordering::Relaxed)).sum();
         let stages =
             SessionStage::ALL.into_iter().filter(|stage| stage.is_evicted_before(own_stage, held, capacity as u64));
         let mut oldest = stages.filter_map(|stage| self.oldest_sessions_in_stage(stage).oldest_across_cores());

@@ -126,6 +126,31 @@ fn the_only_live_session_stays_among_principals_with_few_sessions() {
 }
 
 #[test]
+fn running_answers_get_a_64th_of_a_limit_that_many_small_principals_have_filled() {
+    let server = start_relay("max-sessions = 640", 2);
+    for user in (0..80).map(|user| format!("u{user}")) {
+        publish_with_token(&server, &user_token(&user), &events_for_numbered_sessions(&user, 8, &[ANSWER]));
+    }
+
+    publish_deltas(&server, HEAVY, "chat", 0..30, 1);
+
+    assert_eq!(count_answers_and_deltas(&server, LIGHT, ""), [630, 10]);
+}
+
+#[test]
+fn a_flood_under_both_kinds_of_name_leaves_ended_sessions_their_quarter() {
+    let server = start_relay("max-sessions = 80", 1);
+    publish_with_token(&server, LIGHT, &events_for_numbered_sessions("ended", 30, &[ANSWER, "session.ended"]));
+
+    for number in 0..100 {
+        publish_answers(&server, HEAVY, "flood", number..number + 1, 1);
+        publish_deltas(&server, HEAVY, "flood", number..number + 1, 1);
+    }
+
+    assert_eq!(count_answers_and_deltas(&server, LIGHT, "ended"), [20, 0]);
+}
+
+#[test]
 fn ended_and_abandoned_conversations_do_not_yield_to_live_sessions() {
     let settings = "max-sessions = 60\nsnapshot = 'DIR/snapshot'";
     let mut server = start_relay(settings, 4);

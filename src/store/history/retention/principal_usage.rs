@@ -17,8 +17,8 @@ use crate::limits::SessionKind;
 use crate::store::history::rows::{HistoryResult, read_u64_column};
 use crate::store::history::segments::ROW_BYTES;
 
-/// The heaviest principals are as many as hold the history's bytes divided by this. That limits how much of the other
-/// principals' events is copied for each byte that is freed.
+/// The heaviest principals are as many as hold the history's weighted bytes divided by this. That limits how much of
+/// the other principals' events is copied for each byte that is freed.
 const HEAVY_SHARE: u64 = 4;
 /// The number of principals whose bytes are reported.
 const REPORTED_MAX: i64 = 1000;
