@@ -304,6 +304,8 @@ class RequestQueue {
   retire(socket) {
     this.#retired.add(socket);
     this.#closeRetired();
+    const needsEvents = [...this.#requests].some(({ sentOn, frame, acks }) => sentOn === socket && frame.type !== "roster" && acks?.socket !== socket);
+    if (this.#retired.has(socket) && !needsEvents) socket.send(JSON.stringify({ type: "unsubscribe", id: SUBSCRIPTION_ID }));
   }
 
   #closeRetired() {
@@ -639,8 +641,9 @@ class QuestionWatcher {
 }
 
 export class RelayClient {
-  /** The position from which the stream resumes. */
-  cursor = "now";
+  /** The client whose `cursor` the running code has read. @type {RelayClient | undefined} */
+  static #cursorSource;
+  #cursor = "now";
   /** @type {Status} */
   status = { state: "closed" };
   #connector;
@@ -661,8 +664,6 @@ export class RelayClient {
   #failures = 0;
   /** Whether a replay has timed out. That suggests an event too large for the link, rather than a dead link. */
   #hasStalled = false;
-  /** Whether `onEvent` is running. */
-  #isDelivering = false;
   /** The events received on this connection since the last cursor. @type {Set<string>} */
   #uncovered = new Set();
   /** Events that earlier connections delivered, and that this one has yet to send again. @type {Set<string>} */
@@ -680,16 +681,24 @@ export class RelayClient {
     this.#connector = new Connector({ url: url === undefined ? new URL(".", this.#unverifiedModule) : url, token, agent, WebSocket });
   }
 
+  /** The position from which the stream resumes. */
+  get cursor() {
+    if (!RelayClient.#cursorSource) queueMicrotask(() => (RelayClient.#cursorSource = undefined));
+    RelayClient.#cursorSource = this;
+    return this.#cursor;
+  }
+
   /** Follows the relay's events until `close` is called. Replaces an earlier `connect`. @param {Subscription} [subscription] */
   connect(subscription = {}) {
     this.#connector.requireWebSocket();
     this.#selection = selectionOf(subscription);
     this.#handlers = subscription;
     const cursor = subscription.cursor ?? "now";
-    // Within `onEvent`, the cursor does not cover the event yet. Delivering it again would repeat this call.
-    const resumes = this.#isDelivering && cursor === this.cursor;
-    if (!resumes) for (const delivered of [this.#uncovered, this.#repeats, this.#acks]) delivered.clear();
-    this.cursor = cursor;
+    const resumed = this.#resumedClient(cursor);
+    this.#repeats = new Set(resumed ? [...resumed.#repeats, ...resumed.#uncovered] : []);
+    this.#acks = new Set(resumed ? resumed.#acks : []);
+    this.#uncovered.clear();
+    this.#cursor = cursor;
     this.#failures = 0;
     this.#open();
     this.#report({ state: "connecting" });
@@ -821,6 +830,17 @@ export class RelayClient {
     return this.#isStopped || !(timeoutMs > 0) ? { isSent: false, reply: undefined } : this.#requests.add(frame, isReply, timeoutMs);
   }
 
+  /**
+   * Returns this client or a closed subscription if `cursor` was just read from it. That cursor may not cover the latest
+   * events, and a handler that resumes would get its event again for ever. An equal cursor from elsewhere asks for a replay.
+   * @param {string} cursor
+   */
+  #resumedClient(cursor) {
+    const source = RelayClient.#cursorSource;
+    if (!source || source.#cursor !== cursor) return undefined;
+    return source === this || (source.#isChild && source.#isStopped) ? source : undefined;
+  }
+
   #newChild() {
     const child = new RelayClient(this.#connector.options);
     child.#unverifiedModule = this.#unverifiedModule;
@@ -843,8 +863,10 @@ export class RelayClient {
    */
   async #withSender(request) {
     const sender = (this.#sender ??= { client: this.#newChild(), requests: 0 });
-    // This filter matches no event.
-    if (sender.requests++ === 0) sender.client.connect({ filter: { type: ACK_TYPES, cause: randomId() } });
+    /** @type {Handlers["onEvent"]} */
+    const onEvent = (ack, json) => this.#isStopped || this.#deliver(ack, json);
+    // This filter matches no event, so only the acknowledgements of the sender's commands arrive.
+    if (sender.requests++ === 0) sender.client.connect({ filter: { type: ACK_TYPES, cause: randomId() }, onEvent });
     try {
       return await request(sender.client);
     } finally {
@@ -911,7 +933,7 @@ export class RelayClient {
         this.#retry("timeout");
       },
     });
-    const downloads = afterTimeout && this.#hasStalled && this.cursor !== "now";
+    const downloads = afterTimeout && this.#hasStalled && this.#cursor !== "now";
     this.#connector
       .openSocket(signal, monitor, (socket, token) => this.#follow(socket, monitor, signal, { token, downloads }))
       .catch((error) => signal.aborted || this.#retry(String(error)));
@@ -925,7 +947,7 @@ export class RelayClient {
     signal.addEventListener("abort", () => (signal.reason === CONNECTION_FAILED ? socket.close() : this.#requests.retire(socket)));
     const subscribe = () => {
       this.#expectRepeats();
-      socket.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.cursor, ...this.#selection }));
+      socket.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.#cursor, ...this.#selection }));
     };
     socket.onopen = () => {
       const identity = { agent: this.#connector.agent };
@@ -967,7 +989,7 @@ export class RelayClient {
    */
   async #download(socket, monitor, token, signal) {
     const { filter, capture } = this.#selection;
-    const url = this.#connector.address("stream", { cursor: this.cursor, cursor_events: 1, filter: filter && JSON.stringify(filter), capture });
+    const url = this.#connector.address("stream", { cursor: this.#cursor, cursor_events: 1, filter: filter && JSON.stringify(filter), capture });
     const download = new AbortController();
     signal.addEventListener("abort", () => download.abort());
     const parse = sseParser(({ id, event, data }) => {
@@ -1005,8 +1027,8 @@ export class RelayClient {
   #advance(cursor) {
     this.#uncovered.clear();
     // A connection that advances the cursor works, even if it breaks before the replay ends.
-    if (cursor !== this.cursor) this.#failures = 0;
-    this.cursor = cursor;
+    if (cursor !== this.#cursor) this.#failures = 0;
+    this.#cursor = cursor;
   }
 
   /** @param {RelayEvent} event @param {string} json */
@@ -1019,13 +1041,7 @@ export class RelayClient {
       this.#acks.delete(oldest);
     }
     if (this.#uncovered.size + this.#repeats.size < REMEMBERED_MAX) this.#uncovered.add(key);
-    if (isRepeat) return;
-    this.#isDelivering = true;
-    try {
-      this.#handlers.onEvent?.(event, json);
-    } finally {
-      this.#isDelivering = false;
-    }
+    if (!isRepeat) this.#handlers.onEvent?.(event, json);
   }
 
   /** Handles a protocol frame. @param {Message} frame @param {WebSocket} socket @param {LinkMonitor} monitor */

@@ -96,23 +96,40 @@ test("a later change of a filter has no effect", async () => {
   assert.deepEqual([...sessions, ...watch.questions.map(({ event }) => event.session)], Array(3).fill(first.session));
 });
 
-test("connecting at the client's cursor within onEvent repeats nothing, but elsewhere it replays", async () => {
-  const { session, publish } = await startAgent();
-  const { client } = newClient();
-  /** @type {unknown[]} */
-  const received = [];
-  const onEvent = (/** @type {{seq?: number}} */ { seq }) => {
-    received.push(seq);
-    client.connect({ cursor: client.cursor, filter: { session }, onEvent });
-  };
-  client.connect({ cursor: "start", filter: { session }, onEvent });
-  for (let count = 0; count < 3; count++) publish("progress.status");
-  await until(() => received.length >= 4 && client.status.state === "live");
-  assert.deepEqual(received.splice(0), [0, 1, 2, 3]);
+for (const isAsync of [false, true]) {
+  for (const method of /** @type {const} */ (["connect", "subscribe"])) {
+    test(`resuming with ${method} in ${isAsync ? "an async" : "a plain"} onEvent repeats nothing`, async () => {
+      const { session, publish } = await startAgent();
+      const { client } = newClient();
+      /** @type {unknown[]} */
+      const received = [];
+      /** @param {string} cursor @returns {import("aep-relay-client").SubscriptionHandle} */
+      const follow = (cursor) => client[method]({ cursor, filter: { session }, onEvent }) ?? client;
+      const onEvent = async (/** @type {{seq?: number}} */ { seq }) => {
+        received.push(seq);
+        if (isAsync) await null;
+        if (method === "subscribe") handle.close();
+        handle = follow(handle.cursor);
+      };
+      let handle = follow("start");
+      for (let count = 0; count < 3; count++) publish("progress.status");
+      await until(() => received.length >= 4 && handle.status.state === "live");
+      assert.deepEqual(received, [0, 1, 2, 3]);
+    });
+  }
+}
 
-  client.connect({ cursor: "start", filter: { session }, onEvent: ({ seq }) => received.push(seq) });
-  await until(() => client.status.state === "live");
-  assert.deepEqual(received, [0, 1, 2, 3]);
+test("connecting at a saved cursor within onEvent replays every event", async () => {
+  const { client } = newClient();
+  const { cursor } = await client.sessions({ limit: 0 });
+  const { session, publish } = await startAgent();
+  publish("run.finished");
+  /** @type {unknown[]} */
+  const replayed = [];
+  const replay = () => client.connect({ cursor, filter: { session }, onEvent: ({ seq }) => replayed.push(seq) });
+  client.connect({ cursor, onEvent: (event) => event.session === session && replay() });
+  await until(() => replayed.includes(1));
+  assert.deepEqual(replayed, [0, 1]);
 });
 
 test("a command from before connect is not overtaken on the new connection", async () => {
@@ -123,8 +140,11 @@ test("a command from before connect is not overtaken on the new connection", asy
   delayMs = 200;
   const pause = client.command({ type: "control.pause", session });
   delayMs = 0;
-  client.connect();
-  await Promise.all([pause, client.command({ type: "control.resume", session })]);
+  /** @type {unknown[]} */
+  const acknowledged = [];
+  client.connect({ filter: { type: "tool.*" }, onEvent: ({ cause }) => acknowledged.push(cause) });
+  const outcomes = await Promise.all([pause, client.command({ type: "control.resume", session })]);
+  assert.deepEqual(acknowledged, outcomes.map(({ id }) => id));
   assert.deepEqual(types(), ["control.pause", "control.resume"]);
 });
 

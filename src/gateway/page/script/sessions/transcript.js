@@ -191,7 +191,7 @@ export class Transcript {
 
     const isAwaited = isLatest && !turn.end && !turn.live;
     if (isLatest && (this.live.error || this.live.progress !== "done")) last.notices.push(this.live.error || "Loading…");
-    else if (turn.live?.isPartial) last.notices.push(isLatest ? TEXT_MISSING : "Only part of this text is loaded.");
+    else if (turn.live?.isPartial) last.notices.push(isLatest && (turn.start || !turn.end) ? TEXT_MISSING : "Only part of this text is loaded.");
     else if (isAwaited) last.notices.push("There is no live text, or your token may not read it.");
     return passages;
   }
