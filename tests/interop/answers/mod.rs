@@ -43,9 +43,9 @@ fn expect_tests_pass(command: &mut Command) {
 }
 
 #[track_caller]
-fn scenarios_command(mode: &str) -> Command {
+fn scenarios_command(project: &Path, mode: &str) -> Command {
     let chromium = Chromium::find_executable();
-    let mut command = script_command(&create_project(), "scenarios.mjs");
+    let mut command = script_command(project, "scenarios.mjs");
     command.arg(mode).env("CHROMIUM", chromium);
     command
 }
@@ -53,26 +53,31 @@ fn scenarios_command(mode: &str) -> Command {
 #[test]
 #[ignore = "needs Node.js 22 and the AI SDK"]
 fn the_publisher_and_the_reader_keep_their_rules() {
-    expect_tests_pass(&mut script_command(&create_project(), "rules.mjs"));
+    let project = create_project();
+    expect_tests_pass(&mut script_command(&project, "rules.mjs"));
+    expect_tests_pass(script_command(&project, "chats.mjs").arg("history"));
 }
 
 #[test]
 #[ignore = "needs Chromium, Node.js 22 and the AI SDK"]
 fn use_chat_passes_the_scenarios_in_memory() {
-    expect_tests_pass(&mut scenarios_command("memory"));
+    expect_tests_pass(&mut scenarios_command(&create_project(), "memory"));
 }
 
 #[test]
 #[ignore = "needs Chromium, Node.js 22 and the AI SDK"]
 fn use_chat_passes_the_scenarios_with_a_history() {
-    expect_tests_pass(&mut scenarios_command("history"));
+    expect_tests_pass(&mut scenarios_command(&create_project(), "history"));
 }
 
 #[cfg(feature = "cluster")]
 #[test]
 #[ignore = "needs Chromium, Node.js 22, the AI SDK and nats-server"]
 fn use_chat_passes_the_scenarios_in_a_cluster() {
-    expect_tests_pass(scenarios_command("cluster").env("NATS_SERVER", require::program_path("nats-server")));
+    let nats_server = require::program_path("nats-server");
+    let project = create_project();
+    expect_tests_pass(script_command(&project, "chats.mjs").arg("cluster").env("NATS_SERVER", &nats_server));
+    expect_tests_pass(scenarios_command(&project, "cluster").env("NATS_SERVER", &nats_server));
 }
 
 #[cfg(feature = "client")]

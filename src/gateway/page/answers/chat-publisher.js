@@ -2,7 +2,7 @@
 // The server's half of the AI SDK's `ChatTransport`. It publishes a request and the `UIMessageChunk`s of its answer.
 import { randomId } from "../client.js";
 import { Publisher } from "./publisher.js";
-import { CHUNK_TYPE, UPDATE_TYPE, packMessage, sharedParts } from "./ui-messages.js";
+import { CHUNK_TYPE, UPDATE_TYPE, isInApproval, packMessage, sharedParts } from "./ui-messages.js";
 
 /**
  * @typedef {import("./publisher.js").Turn} Turn
@@ -19,7 +19,8 @@ import { CHUNK_TYPE, UPDATE_TYPE, packMessage, sharedParts } from "./ui-messages
  * @property {any[]} messages
  * @property {string} [trigger]
  * @property {string} [messageId]
- * @property {{keep?: number, parent?: string | null}} [relay]
+ * @property {{keep?: number, parent?: string | null, after?: number, unsent?: string[]}} [relay] `after` is the epoch of the
+ *   newest turn whose outcome the page knows. `unsent` has the ids of earlier questions whose requests have failed.
  */
 
 /** The member that has the text of each kind of delta, and the one that names its stream. @type {Map<string, [string, string]>} */
@@ -29,6 +30,8 @@ const DELTA_MEMBERS = new Map([
   ["tool-input-delta", ["inputTextDelta", "toolCallId"]],
 ]);
 const MESSAGE_ID_CHARS = 20;
+/** Milliseconds after which building a message lets other work run. The SDK copies the message for each chunk. */
+const ASSEMBLY_SLICE_MS = 5;
 
 export class ChatPublisher {
   #publisher;
@@ -45,18 +48,33 @@ export class ChatPublisher {
 
   /**
    * Begins a turn, and publishes its answer in the background. Respond with `{run}`. `done` resolves once the turn has
-   * ended, and never rejects. A serverless function must wait for it.
+   * ended, and never rejects. A serverless function must wait for it. `run` is null if the request continues a message,
+   * and the page is behind or its approval is no longer stored.
    * @param {string} name The conversation. @param {ChatRequest} request @param {Generate} generate
-   * @returns {Promise<{run: string, done: Promise<void>}>}
+   * @returns {Promise<{run: string | null, done: Promise<void>}>}
    */
   async answer(name, request, generate) {
     const input = parseRequest(request);
-    const turn = await this.#publisher.begin(name);
-    return { run: turn.run, done: this.#publish(turn, input, generate) };
+    const position = await this.#publisher.readPosition(name);
+    const turn = await this.#begin(position, input);
+    if (!turn) return { run: null, done: Promise.resolve() };
+    const keep = position.lastEpoch === undefined ? undefined : input.keep;
+    return { run: turn.run, done: this.#publish(turn, { ...input, keep }, generate) };
+  }
+
+  /**
+   * Lets only one request continue each state of a conversation, so that an approval takes effect at most once.
+   * @param {import("./publisher.js").Position} position @param {ReturnType<typeof parseRequest>} input
+   */
+  #begin(position, { continued, after }) {
+    if (!continued) return this.#publisher.beginAt(position);
+    if (position.lastEpoch !== undefined) return position.lastEpoch === after ? this.#publisher.beginSuccessor(position) : undefined;
+    // The conversation is erased or lost, and with it the record of which approvals have been used.
+    return continued.parts.some(isInApproval) ? undefined : this.#publisher.beginAt(position);
   }
 
   /** @param {Turn} turn @param {ReturnType<typeof parseRequest>} input @param {Generate} generate */
-  async #publish(turn, { question, continued, keep, parent }, generate) {
+  async #publish(turn, { unsent, question, continued, keep, parent }, generate) {
     let failed = false;
     /** @param {unknown} error */
     const fail = (error) => {
@@ -65,6 +83,10 @@ export class ChatPublisher {
     };
     const chunks = new ChunkPublisher(turn, continued);
     try {
+      for (const message of unsent) {
+        turn.message({ role: "user", id: message.id, parent, resent: true, ...packMessage(message) });
+        parent = undefined;
+      }
       if (question) turn.message({ role: "user", id: question.id, parent, ...packMessage(question) });
       if (continued) {
         if (keep === undefined) turn.message({ role: "assistant", id: continued.id, ...packMessage(continued) });
@@ -93,10 +115,17 @@ export class ChatPublisher {
    * @returns {Promise<ChatMessage | undefined>}
    */
   async #assemble(chunks, continued, onError) {
+    const remaining = chunks.values();
+    let sliceBegan = performance.now();
     const stream = new ReadableStream({
-      start(controller) {
-        for (const chunk of chunks) controller.enqueue(chunk);
-        controller.close();
+      async pull(controller) {
+        if (performance.now() - sliceBegan > ASSEMBLY_SLICE_MS) {
+          await new Promise((resolve) => setTimeout(resolve));
+          sliceBegan = performance.now();
+        }
+        const { done, value } = remaining.next();
+        if (done) controller.close();
+        else controller.enqueue(value);
       },
     });
     /** @type {ChatMessage | undefined} */
@@ -110,7 +139,7 @@ export class ChatPublisher {
 
 /** Publishes an answer's chunks as live events, and keeps them for its message. */
 class ChunkPublisher {
-  /** The chunks so far, with each run of deltas joined. @type {Chunk[]} */
+  /** The chunks so far, with each stream's deltas joined. @type {Chunk[]} */
   kept = [];
   hasError = false;
   #turn;
@@ -119,6 +148,8 @@ class ChunkPublisher {
   #messageId;
   /** The open streams, by kind and id. @type {Map<string, {write: (text: string) => void, end?: (fields: {chunk: Chunk}) => void}>} */
   #streams = new Map();
+  /** The chunk in `kept` that each stream's next delta joins, by the delta's type and the stream's id. @type {Map<string, Chunk>} */
+  #keptDeltas = new Map();
 
   /** @param {Turn} turn @param {ChatMessage | undefined} continued */
   constructor(turn, continued) {
@@ -173,11 +204,27 @@ class ChunkPublisher {
   /** @param {Chunk} chunk */
   #keep(chunk) {
     const [text, id] = DELTA_MEMBERS.get(chunk.type) ?? [];
-    const last = this.kept.at(-1);
-    if (!text || !id || last?.type !== chunk.type || last[id] !== chunk[id]) return void this.kept.push({ ...chunk });
+    if (!text || !id) {
+      if (chunk.type.endsWith("-step")) this.#keptDeltas.clear();
+      for (const [type, [, member]] of DELTA_MEMBERS) this.#keptDeltas.delete(`${type}:${chunk[member]}`);
+      return void this.kept.push({ ...chunk });
+    }
+    const key = `${chunk.type}:${chunk[id]}`;
+    const last = this.#keptDeltas.get(key);
+    if (!last) {
+      const first = { ...chunk };
+      this.#keptDeltas.set(key, first);
+      return void this.kept.push(first);
+    }
     last[text] += chunk[text];
     last.providerMetadata = chunk.providerMetadata ?? last.providerMetadata;
   }
+}
+
+/** @param {any} message @returns {message is ChatMessage} */
+function isMessage(message) {
+  const isPart = (/** @type {any} */ part) => typeof part?.type === "string" && (part.type !== "text" || typeof part.text === "string");
+  return typeof message?.id === "string" && message.id !== "" && Array.isArray(message.parts) && message.parts.every(isPart);
 }
 
 /** Returns a request's new question, or the message that it continues. Throws if it is malformed. @param {ChatRequest} request */
@@ -185,13 +232,14 @@ function parseRequest(request) {
   const { messages, trigger, messageId, relay } = request ?? {};
   /** @type {ChatMessage | undefined} */
   const message = Array.isArray(messages) ? (messages.find((known) => trigger !== "regenerate-message" && messageId && known?.id === messageId) ?? messages.at(-1)) : undefined;
-  const isPart = (/** @type {any} */ part) => typeof part?.type === "string" && (part.type !== "text" || typeof part.text === "string");
-  if (typeof message?.id !== "string" || !message.id || !Array.isArray(message.parts) || !message.parts.every(isPart))
-    throw new TypeError("a chat request needs `messages`, a list of UI messages");
+  if (!isMessage(message)) throw new TypeError("a chat request needs `messages`, a list of UI messages");
 
   const continued = message.role === "assistant" && trigger !== "regenerate-message" ? message : undefined;
-  const { keep, parent } = relay ?? {};
+  const { keep, parent, after, unsent } = relay ?? {};
+  const unsentIds = new Set(Array.isArray(unsent) ? unsent : []);
   return {
+    after,
+    unsent: messages.filter(isMessage).filter(({ id, role }) => role === "user" && id !== message.id && unsentIds.has(id)),
     question: message.role === "user" ? message : undefined,
     continued,
     keep: continued && Number.isInteger(keep) ? Math.min(Math.max(Number(keep), 0), continued.parts.length) : undefined,

@@ -1,8 +1,8 @@
 // @ts-check
 // The page's half of the AI SDK's `ChatTransport`. It posts requests to the application, and reads answers from the relay.
 import { PageTools } from "./page-tools.js";
-import { TurnChunks, replyIdOf } from "./turn-chunks.js";
-import { isSameJson, sharedParts, unpackMessages } from "./ui-messages.js";
+import { ANSWER_FAILED, TurnChunks, replyIdOf } from "./turn-chunks.js";
+import { closeApproval, isInApproval, isSameJson, sharedParts, unpackMessages } from "./ui-messages.js";
 
 /**
  * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
@@ -42,8 +42,12 @@ export class RelayChatTransport {
   #answer;
   /** The request in flight, which resolves with its turn's run. @type {Promise<string> | undefined} */
   #request;
-  /** The message of a request that failed. It stays in the chat, so that the user can retry. @type {string | undefined} */
-  #unsentId;
+  /** The messages of failed requests. They stay in the chat, and the next request stores them. @type {Set<string | undefined>} */
+  #unsentIds = new Set();
+  /** Whether the chat has approvals or tool results that were refused. */
+  #hasRefusedResponses = false;
+  /** The latest turn whose failure the chat has been told. @type {string | undefined} */
+  #failedRun;
   /** Makes `sync` update its chat soon. @type {(() => void) | undefined} */
   #wake;
 
@@ -72,6 +76,7 @@ export class RelayChatTransport {
       if (this.#request || (isStreaming && !this.#answer?.isResumed) || this.#conversation.status.state === "closed") return;
       if (!isStreaming && (isResuming || chat.status === "submitted" || chat.status === "streaming")) return wake();
 
+      this.#tools.keepResults(chat.messages);
       if (this.#syncedRevision !== this.#conversation.revision) this.#showStored(chat);
       if (isStreaming || !this.#resumable()) return;
       isResuming = true;
@@ -95,6 +100,12 @@ export class RelayChatTransport {
     return this.#conversation.cancel(requested ?? (this.#answer?.isOpen ? this.#answer.run : undefined));
   }
 
+  /** Returns whether a stop or a failure has ended a stored answer. @param {string} messageId */
+  isCutOff(messageId) {
+    const end = this.#conversation.turns.findLast((turn) => replyIdOf(turn) === messageId)?.end;
+    return end !== undefined && end.type !== "run.finished";
+  }
+
   /** Closes the conversation. `chat.dispose()` calls this. */
   close() {
     this.#conversation.close();
@@ -103,14 +114,14 @@ export class RelayChatTransport {
   /** @param {SendOptions} options @returns {Promise<ReadableStream<any>>} */
   async sendMessages(options) {
     this.#answer?.abort();
-    this.#unsentId = undefined;
     const request = (this.#request = this.#post(options));
     try {
       const run = await request;
+      this.#unsentIds.clear();
       this.#tools.ownRun = run;
       return this.#stream({ run, isResumed: false });
     } catch (error) {
-      this.#unsentId = options.messages.at(-1)?.id;
+      this.#unsentIds.add(options.messages.at(-1)?.id);
       throw error;
     } finally {
       if (this.#request === request) this.#request = undefined;
@@ -121,12 +132,17 @@ export class RelayChatTransport {
   /** @returns {Promise<ReadableStream<any> | null>} */
   async reconnectToStream() {
     const turn = this.#resumable() ?? this.#conversation.openTurn;
+    if (turn && this.#conversation.turn(turn.run)?.state === "failed") {
+      this.#failedRun = turn.run;
+      throw new Error(ANSWER_FAILED);
+    }
     return turn ? this.#stream({ ...turn, isResumed: true }) : null;
   }
 
   /** @param {{run: string, isResumed: boolean, stored?: ChatMessage}} turn */
   #stream({ run, isResumed, stored }) {
     const onEnd = () => {
+      if (this.#conversation.turn(run)?.state === "failed") this.#failedRun = run;
       this.#syncedRevision = undefined;
       this.#wake?.();
     };
@@ -138,8 +154,16 @@ export class RelayChatTransport {
   /** @param {SendOptions} options @returns {Promise<string>} */
   async #post({ chatId, messages: shown, trigger, messageId, abortSignal, ...request }) {
     const { api = "/api/chat", credentials, headers: common, body } = this.#options;
-    const messages = shown.map((message) => this.#tools.unmask(message));
-    const relay = { keep: this.#storedParts(messages, messageId), parent: await this.#branchPoint(messages) };
+    const target = shown.find(({ id }) => id === messageId) ?? shown.at(-1);
+    const continuedId = target?.role === "assistant" && trigger !== "regenerate-message" ? target.id : undefined;
+    const messages = shown.map((local) => {
+      const message = this.#tools.unmask(local);
+      // The SDK runs only the approvals of the last message.
+      return local.id === continuedId && local === shown.at(-1) ? message : { ...message, parts: message.parts.map(closeApproval) };
+    });
+    const continued = messages.find(({ id }) => id === continuedId);
+    const unsent = [...this.#unsentIds].filter((id) => !this.#conversation.messages.some((stored) => stored.id === id));
+    const relay = { ...(continued && this.#continuation(continued)), unsent, parent: await this.#branchPoint(messages) };
     const headers = new Headers({ "content-type": "application/json" });
     for (const added of [typeof common === "function" ? await common() : common, request.headers])
       new Headers(added).forEach((value, name) => headers.set(name, value));
@@ -148,19 +172,30 @@ export class RelayChatTransport {
     const response = await fetch(api, { method: "POST", headers, credentials, body: json, signal: abortSignal });
     if (!response.ok) throw new Error((await response.text()) || `the chat request failed with HTTP ${response.status}`);
     const run = (await response.json().catch(() => undefined))?.run;
+    if (run === null) throw this.#refusal();
     if (typeof run !== "string") throw new Error("the chat handler must respond with the JSON object {run}");
     return run;
   }
 
   /**
-   * Counts the parts of a continued message that need not be stored again. Returns `undefined` if it is not stored.
-   * @param {ChatMessage[]} messages @param {string | undefined} messageId
+   * Describes the stored state that a message continues. `keep` counts the parts that need not be stored again. Throws if
+   * an approval has been answered already. The server refuses the request if a turn has begun since `after`.
+   * @param {ChatMessage} continued
    */
-  #storedParts(messages, messageId) {
-    const continued = messages.find(({ id }) => id === messageId) ?? messages.at(-1);
-    if (continued?.role !== "assistant") return undefined;
-    const stored = unpackMessages(this.#conversation).messages.find(({ id }) => id === continued.id);
-    return stored && sharedParts(continued, stored);
+  #continuation(continued) {
+    const stored = unpackMessages(this.#conversation).find(({ id }) => id === continued.id);
+    const isPending = (/** @type {string} */ id) => stored?.parts.some(({ state, approval }) => state === "approval-requested" && approval?.id === id);
+    if (continued.parts.some((part) => isInApproval(part) && !isPending(part.approval?.id))) throw this.#refusal();
+    // An open turn may have an approval that has yet to arrive.
+    const after = this.#conversation.turns.findLast(({ end, state }) => end || state === "stalled")?.epoch;
+    return { keep: stored && sharedParts(continued, stored), after };
+  }
+
+  /** Makes the chat return to the stored messages. Returns the request's error. */
+  #refusal() {
+    this.#hasRefusedResponses = true;
+    this.#syncedRevision = undefined;
+    return new Error("the answer cannot be continued: the conversation has changed, or is no longer stored");
   }
 
   /**
@@ -181,9 +216,9 @@ export class RelayChatTransport {
   /** Replaces the chat's messages, except what only this tab has. @param {SyncedChat} chat */
   #showStored(chat) {
     const conversation = this.#conversation;
-    const { messages: stored, lacksStart } = unpackMessages(conversation);
+    const stored = unpackMessages(conversation);
     // After a failure, the next change tries again.
-    if (lacksStart && conversation.hasOlder) conversation.loadOlder().catch(() => undefined);
+    if (conversation.lacksStart && conversation.hasOlder) conversation.loadOlder().catch(() => undefined);
 
     /** @type {Map<string | undefined, ChatMessage>} */
     const shown = new Map(chat.messages.map((message) => [message.id, message]));
@@ -195,26 +230,28 @@ export class RelayChatTransport {
     this.#synced = stored.map((message) => {
       const local = shown.get(message.id);
       if (local && local === draft) return draft;
-      const merged = local ? this.#tools.withResponses(message, local) : message;
+      const merged = local && !this.#hasRefusedResponses ? this.#tools.withResponses(message, local) : message;
       // An unchanged object spares React a render. A copy keeps the chat from changing the events.
       return local && isSameJson(merged, local) ? local : structuredClone(merged);
     });
+    this.#hasRefusedResponses = false;
 
-    const unstored = [turn && replyIdOf(turn) === undefined ? draft : undefined, shown.get(this.#unsentId)];
+    const unstored = [...new Set([turn && replyIdOf(turn) === undefined ? draft : undefined, ...[...this.#unsentIds].map((id) => shown.get(id))])];
     const messages = [...this.#synced, ...unstored.filter((message) => message && !stored.some(({ id }) => id === message.id))];
     if (messages.length !== chat.messages.length || messages.some((message, index) => message !== chat.messages[index])) chat.messages = messages;
-    if (answer?.hasStalled && turn?.end && this.#unsentId === undefined) chat.clearError();
+    if (answer?.hasStalled && turn?.end && turn.run !== this.#failedRun && !this.#unsentIds.size) chat.clearError();
   }
 
   /**
-   * Returns the newest turn if the chat lacks its live view, or if this tab has missed the end of its own turn. The
-   * chat may then have to run that turn's tools, or to send their results.
+   * Returns the newest turn if the chat lacks its live view or its failure, or if this tab has missed the end of its own
+   * turn. The chat may then have to run that turn's tools, or to send their results.
    * @returns {{run: string, stored?: ChatMessage} | undefined}
    */
   #resumable() {
     const turn = this.#conversation.turns.at(-1);
     const answer = this.#answer;
     if (turn?.state === "open") return answer?.run !== turn.run || answer.hasStalled ? { run: turn.run } : undefined;
+    if (turn?.state === "failed") return turn.run === this.#failedRun ? undefined : { run: turn.run };
     if (turn?.state !== "finished" || turn.run !== this.#tools.ownRun || (answer?.run === turn.run && answer.isStored)) return undefined;
     const stored = this.#synced.find(({ id }) => id === replyIdOf(turn));
     return stored?.parts.some((part) => part.toolCallId !== undefined) ? { run: turn.run, stored } : undefined;

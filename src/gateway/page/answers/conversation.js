@@ -95,8 +95,10 @@ export class Conversation {
   turns = [];
   /** The loaded messages, oldest first. A change replaces the array. @type {readonly StoredMessage[]} */
   messages = [];
-  /** Whether the relay has reported that stored events are evicted or damaged. */
+  /** Whether stored events are known to be evicted, erased or damaged. */
   incomplete = false;
+  /** @internal Whether a message continues one that is not loaded. */
+  lacksStart = false;
   /** Why the latest read after a gap has failed. The read is repeated. @type {unknown} */
   error;
   /** @internal Counts the changes of the turns' `events`. */
@@ -327,6 +329,7 @@ export class Conversation {
   #update() {
     if (this.#stop.signal.aborted) return;
     this.#listMessages();
+    this.incomplete ||= this.lacksStart && !this.hasOlder;
     for (const turn of this.turns) if (turn.state === "open") this.#watch(turn);
     this.#changes.dispatchEvent(new Event("change"));
     for (const turn of this.turns) if (turn.state !== "open" && turn.live.length && turn !== this.turns.at(-1)) turn.freeLive();
@@ -363,7 +366,7 @@ export class Conversation {
   #listMessages() {
     if (this.#messagesRevision === this.revision) return;
     this.#messagesRevision = this.revision;
-    ({ messages: this.messages, lacksParent: this.#lacksParent } = currentBranch(this.turns.flatMap(({ events }) => events)));
+    ({ messages: this.messages, lacksParent: this.#lacksParent, lacksStart: this.lacksStart } = currentBranch(this.turns.flatMap(({ events }) => events)));
   }
 
   /** Waits, but not beyond `close`. @param {number} delayMs @returns {Promise<void>} */
@@ -399,12 +402,16 @@ function currentBranch(events) {
   /** @param {unknown} id */
   const indexOf = (id) => (seen.has(id) ? messages.findLastIndex((message) => message.id === id) : -1);
   let lacksParent = false;
+  let lacksStart = false;
   for (const event of events) {
     const role = event.type === MESSAGE_TYPES.user ? "user" : event.type === MESSAGE_TYPES.assistant ? "assistant" : undefined;
     if (!role) continue;
     const data = event.data ?? {};
     /** @type {StoredMessage} */
     const message = { id: event.subject ?? event.id, role, text: textIn(data), data };
+    // A request that seemed to fail may have stored its question.
+    if (data.resent && seen.has(message.id)) continue;
+    lacksStart ||= data.continues !== undefined && !seen.has(data.continues);
     const [own, parent] = [indexOf(message.id), indexOf(data.parent)];
     if (own >= 0) messages.splice(own, role === "user" ? Infinity : 1, message);
     else if (parent >= 0 || data.parent === null) messages.splice(parent + 1, Infinity, message);
@@ -414,5 +421,5 @@ function currentBranch(events) {
     }
     seen.add(message.id);
   }
-  return { messages, lacksParent };
+  return { messages, lacksParent, lacksStart };
 }

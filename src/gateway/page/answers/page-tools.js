@@ -7,9 +7,10 @@
  * @typedef {import("./ui-messages.js").Part} Part
  */
 
+const RESULT_STATES = ["output-available", "output-error"];
 /** The states in which a tool call waits for the page, each with the states that the page's response gives it. */
 const RESPONSE_STATES = new Map([
-  ["input-available", ["output-available", "output-error"]],
+  ["input-available", RESULT_STATES],
   ["approval-requested", ["approval-responded"]],
 ]);
 
@@ -18,8 +19,10 @@ export class PageTools {
   #storageKey;
   /** @type {string | undefined} */
   #ownRun;
-  /** The calls of `ownRun` that the chat has been given to run. @type {Set<string>} */
-  #started = new Set();
+  /** The calls of `ownRun` that the chat has been given to run, each with the stream that gave it. @type {Map<string, object>} */
+  #started = new Map();
+  /** The results of started calls, which a replay would remove from the chat. @type {Map<string, Chunk>} */
+  #results = new Map();
   /** The calls that the chat has been told are the provider's. @type {Set<string>} */
   #masked = new Set();
 
@@ -37,6 +40,7 @@ export class PageTools {
   set ownRun(run) {
     this.#ownRun = run;
     this.#started.clear();
+    this.#results.clear();
     withTabStorage((storage) => (run ? storage.setItem(this.#storageKey, run) : storage.removeItem(this.#storageKey)));
   }
 
@@ -45,17 +49,32 @@ export class PageTools {
     return state === "input-available" && !providerExecuted && !this.#started.has(toolCallId);
   }
 
-  /** Returns a chunk as the chat must receive it. @param {Chunk} chunk @param {boolean} mayRun @returns {Chunk} */
-  admit(chunk, mayRun) {
+  /** Whether a replay has marked a started call. The chat does not send a result that it adds to such a call. */
+  get hasMaskedOwnCall() {
+    return [...this.#started.keys()].some((toolCallId) => this.#masked.has(toolCallId));
+  }
+
+  /** Notes the results of the started calls, before a replay. @param {ChatMessage[]} messages */
+  keepResults(messages) {
+    for (const { toolCallId, state, output, preliminary, errorText } of messages.at(-1)?.parts ?? []) {
+      if (!this.#started.has(toolCallId) || !RESULT_STATES.includes(state)) continue;
+      this.#results.set(toolCallId, { type: `tool-${state}`, toolCallId, output, preliminary, errorText, providerExecuted: false });
+    }
+  }
+
+  /** Returns what the chat must receive for a chunk of a stream. @param {Chunk} chunk @param {boolean} mayRun @param {object} stream @returns {Chunk[]} */
+  admit(chunk, mayRun, stream) {
     // A call's later chunks must not remove the mark.
     if (chunk.providerExecuted === false) chunk = { ...chunk, providerExecuted: undefined };
-    if (!["tool-input-available", "tool-input-error"].includes(chunk.type) || chunk.providerExecuted) return chunk;
-    if (mayRun) {
-      this.#started.add(chunk.toolCallId);
-      return chunk;
+    if (!["tool-input-available", "tool-input-error"].includes(chunk.type) || chunk.providerExecuted) return [chunk];
+    // Some models use an id again in a later step.
+    if (mayRun && (this.#started.get(chunk.toolCallId) ?? stream) === stream) {
+      this.#started.set(chunk.toolCallId, stream);
+      return [chunk];
     }
     this.#masked.add(chunk.toolCallId);
-    return { ...chunk, providerExecuted: true };
+    const result = this.#results.get(chunk.toolCallId);
+    return [{ ...chunk, providerExecuted: true }, ...(result ? [result] : [])];
   }
 
   /** Removes the marks of `admit` from one of the chat's messages. @param {ChatMessage} message @returns {ChatMessage} */

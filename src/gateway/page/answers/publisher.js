@@ -18,6 +18,7 @@ import { Link } from "./link.js";
  *
  * @typedef {import("../client.js").ClientOptions & TurnLimits & {url: string | URL}} PublisherOptions
  * @typedef {{role: "user" | "assistant", text: string, id?: string, parent?: string | null} & Record<string, unknown>} NewMessage
+ * @typedef {{name: string, cursor: string, lastEpoch?: number, deadline: AbortSignal}} Position Where a conversation ends.
  * @typedef {{write: (text: string) => void, end: (fields?: Record<string, unknown>) => void}} TextStream
  * @typedef {{state: "finished" | "failed" | "cancelled", dropped: number}} TurnResult `dropped` counts the live events that did not fit in the queue.
  */
@@ -50,22 +51,46 @@ export class Publisher {
    * @param {string} name The conversation.
    */
   async begin(name) {
-    liveSessionOf(name);
-    const deadline = AbortSignal.timeout(Math.min(BEGIN_TIMEOUT_MS, this.#limits.timeoutMs));
-    const { last, cursor } = await this.#readPosition(name, deadline);
-    // `last` corrects a slow clock, and the clock a relay that has lost the session. The rest separates turns that begin together.
-    const epoch = Math.max(Date.now() * 1000, (last?.epoch ?? 0) + 1) + Math.floor(Math.random() * 1000);
-    if (!Number.isSafeInteger(epoch)) throw new RangeError(`the session ${name} has an epoch that is too high to continue`);
-    const turn = new Turn(this.#connector, this.#limits, { name, epoch, cursor });
-    await turn.confirmStart(deadline);
+    return this.beginAt(await this.readPosition(name));
+  }
+
+  /** @internal @param {Position} position */
+  async beginAt(position) {
+    // `lastEpoch` corrects a slow clock, and the clock a relay that has lost the session. The epoch just after it is that
+    // of `beginSuccessor`. The rest separates turns that begin together.
+    const epoch = Math.max(Date.now() * 1000, (position.lastEpoch ?? 0) + 2) + Math.floor(Math.random() * 1000);
+    const turn = new Turn(this.#connector, this.#limits, { ...position, epoch });
+    await turn.confirmStart(position.deadline);
     return turn;
   }
 
-  /** @param {string} name @param {AbortSignal} signal @returns {Promise<{cursor: string, last?: {epoch: number} | null}>} */
-  async #readPosition(name, signal) {
+  /**
+   * Begins the turn that directly follows `lastEpoch`. Resolves with `undefined` if another turn has begun first.
+   *
+   * All callers publish the same run at the same epoch, so those that lose stop no turn, and readers see only one.
+   * @internal
+   * @param {Position} position
+   */
+  async beginSuccessor(position) {
+    const epoch = (position.lastEpoch ?? 0) + 1;
+    const digest = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(`${epoch} ${position.name}`));
+    const sharedRun = Array.from(new Uint8Array(digest, 0, RUN_ID_CHARS / 2), (byte) => byte.toString(16).padStart(2, "0")).join("");
+    const turn = new Turn(this.#connector, this.#limits, { ...position, epoch, sharedRun });
+    if (!(await turn.confirmStart(position.deadline))) return undefined;
+    if (!turn.signal.aborted) return turn;
+    await turn.end();
+    return undefined;
+  }
+
+  /** @internal @param {string} name @returns {Promise<Position>} */
+  async readPosition(name) {
+    liveSessionOf(name);
+    const signal = AbortSignal.timeout(Math.min(BEGIN_TIMEOUT_MS, this.#limits.timeoutMs));
     for (let failures = 0; ; failures++) {
       try {
-        return await this.#client.history(name, { limit: 0, signal });
+        /** @type {{cursor: string, last?: {epoch: number} | null}} */
+        const { cursor, last } = await this.#client.history(name, { limit: 0, signal });
+        return { name, cursor, lastEpoch: last?.epoch, deadline: signal };
       } catch (error) {
         if (error instanceof RelayError && error.status < 500 && error.status !== 429) throw error;
         await new Promise((resolve) => setTimeout(resolve, signal.aborted ? 0 : retryDelay(Math.min(failures, 2))));
@@ -77,7 +102,13 @@ export class Publisher {
 
 /** One request and its answer. `Publisher.begin` creates it. */
 export class Turn {
-  run = randomId().slice(0, RUN_ID_CHARS);
+  /** Tells this turn from others that try to begin the same run. */
+  #instance = randomId().slice(0, RUN_ID_CHARS);
+  run = this.#instance;
+  /** Resolves with whether the run's first `run.started`, in the relay's order, is this turn's. */
+  #ownsRun = Promise.resolve(true);
+  /** Set until `#ownsRun` is decided. Meanwhile, any further event could take the place of the owner's. @type {((ownsRun: boolean) => void) | undefined} */
+  #decideOwner;
   #stop = new AbortController();
   /** Aborts when a user stops the turn, a newer turn begins, or the turn cannot be published. */
   signal = this.#stop.signal;
@@ -112,14 +143,19 @@ export class Turn {
   #result;
   #hasSentEnd = false;
 
-  /** @internal @param {Connector} connector @param {Required<TurnLimits>} limits @param {{name: string, epoch: number, cursor: string}} position */
-  constructor(connector, limits, { name, epoch, cursor }) {
+  /** @internal @param {Connector} connector @param {Required<TurnLimits>} limits @param {{name: string, epoch: number, cursor: string, sharedRun?: string}} position */
+  constructor(connector, limits, { name, epoch, cursor, sharedRun }) {
+    if (!Number.isSafeInteger(epoch)) throw new RangeError(`the session ${name} has an epoch that is too high to continue`);
+    if (sharedRun) {
+      this.run = sharedRun;
+      this.#ownsRun = new Promise((resolve) => (this.#decideOwner = resolve));
+    }
     this.#connector = connector;
     this.#limits = limits;
     this.#name = name;
     this.#liveName = liveSessionOf(name);
     this.#epoch = epoch;
-    const identity = { agent: connector.agent, instance: this.run };
+    const identity = { agent: connector.agent, instance: this.#instance };
     this.#link = new Link(connector, {
       hello: { type: "hello", versions: ["0.1"], role: "both", identity, capabilities: { control: { accepts: ["control.cancel"] } } },
       subscription: { type: "subscribe", id: "turns", cursor, capture: "none", filter: { session: name, type: "run.started" } },
@@ -129,11 +165,16 @@ export class Turn {
       onRefusal: (error, session) => this.#noteLoss(error, session),
       onFailure: (error) => this.#noteLoss(error, name),
     });
-    this.#store("run.started", { trigger: "user" });
+    this.#store("run.started", { trigger: "user" }, sharedRun ? { subject: this.#instance } : {});
     this.#heartbeat = setInterval(() => this.#beat(), limits.heartbeatMs);
   }
 
-  /** @internal Waits until the relay has `run.started`. Otherwise it closes the turn and throws. @param {AbortSignal} deadline */
+  /**
+   * Waits until the relay has `run.started`. Otherwise it closes the turn and throws. If the run is another turn's, it
+   * closes this one without a further event, and returns false.
+   * @internal
+   * @param {AbortSignal} deadline
+   */
   async confirmStart(deadline) {
     const giveUp = () => {
       this.#noteLoss(new Error(`cannot reach the relay: ${this.#link.lastProblem}`), this.#name);
@@ -141,9 +182,11 @@ export class Turn {
     };
     deadline.addEventListener("abort", giveUp);
     if (deadline.aborted) giveUp();
-    await this.#link.flush();
+    const [ownsRun] = await Promise.all([this.#ownsRun, this.#link.flush()]);
     deadline.removeEventListener("abort", giveUp);
-    if (this.#error) await this.end();
+    if (!ownsRun) this.#link.close();
+    if (!ownsRun || this.#error) await this.end();
+    return ownsRun;
   }
 
   /**
@@ -277,6 +320,7 @@ export class Turn {
   }
 
   #beat() {
+    if (this.#decideOwner) return;
     if (this.#wasQuiet && !this.#link.queuedBytes(this.#liveName)) this.#queueLive({ type: "progress.status", severity: "debug" });
     this.#wasQuiet = true;
   }
@@ -308,6 +352,7 @@ export class Turn {
     this.#error ??= error;
     if (session === this.#liveName) return void (this.#isLiveBroken = true);
     this.#lacksStoredEvent = true;
+    this.#decideOwner?.(false);
     this.#abort(error);
   }
 
@@ -326,10 +371,15 @@ export class Turn {
   }
 
   /** @param {RelayEvent} event */
-  #receive({ type, id, source, session, run, epoch = 0 }) {
+  #receive({ type, id, source, session, subject, run, epoch = 0 }) {
+    if (type === "run.started" && run === this.run) {
+      this.#decideOwner?.(subject === this.#instance);
+      if (this.#decideOwner && subject !== this.#instance) this.#link.close();
+      this.#decideOwner = undefined;
+    }
     if (type === "run.started" && run !== undefined && compareTurns({ epoch, run }, { epoch: this.#epoch, run: this.run }) > 0)
       this.#cancel("policy", "a newer turn has begun");
-    if (type !== "control.cancel" || session !== this.#name) return;
+    if (type !== "control.cancel" || session !== this.#name || this.#decideOwner) return;
 
     const key = JSON.stringify([source, id]);
     const known = this.#acks.get(key);

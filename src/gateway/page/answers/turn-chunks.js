@@ -18,6 +18,9 @@ import { CHUNK_TYPE, UPDATE_TYPE, chunkDecoder, replayChunks, unpackMessages } f
  * @property {() => void} onEnd
  */
 
+/** @internal */
+export const ANSWER_FAILED = "the answer has failed";
+
 /** @internal Returns the id of the message that a turn has stored or continued. @param {ConversationTurn} turn */
 export function replyIdOf({ events }) {
   const reply = events.findLast(({ type }) => type === MESSAGE_TYPES.assistant);
@@ -76,7 +79,7 @@ export class TurnChunks {
     this.#pushLive(turn);
     this.hasStalled = turn.state === "stalled" && turn === conversation.openTurn;
     if (this.hasStalled) this.#end(new Error("the answer has stalled: its worker is silent"));
-    else if (turn.state === "failed") this.#end(new Error("the answer has failed"));
+    else if (turn.state === "failed") this.#end(new Error(ANSWER_FAILED));
     else if (turn.state === "finished" && turn.isLiveComplete && this.#decodedEvents === turn.live.length) this.#end();
     else if (turn.state !== "open") this.abort();
   }
@@ -88,7 +91,7 @@ export class TurnChunks {
       const event = turn.live[this.#decodedEvents];
       const { continues, parts_before } = (event.type === CHUNK_TYPE && event.data) || {};
       if (this.isResumed && continues !== undefined) {
-        const earlier = unpackMessages(conversation).messages.find(({ id }) => id === continues);
+        const earlier = unpackMessages(conversation).find(({ id }) => id === continues);
         // The page's responses are in the other session, so they may arrive later.
         if (!earlier || !turn.events.some(({ type }) => type === UPDATE_TYPE)) return;
         for (const chunk of replayChunks({ ...earlier, parts: earlier.parts.slice(0, parts_before) })) this.#push(chunk, false);
@@ -114,9 +117,10 @@ export class TurnChunks {
     const { tools } = this.#source;
     while (!this.#queue.length && this.isOpen) await new Promise((resolve) => (this.#wakeReader = () => resolve(undefined)));
     const next = this.#queue.shift();
-    if (next) return controller.enqueue(tools.admit(next.chunk, next.mayRun));
+    if (next) return tools.admit(next.chunk, next.mayRun, this).forEach((chunk) => controller.enqueue(chunk));
     if (this.#error) return controller.error(this.#error);
-    if (this.run === tools.ownRun) tools.ownRun = undefined;
+    // While `ownRun` is set, the transport replays the stored message, which lets the chat send its results.
+    if (this.run === tools.ownRun && (this.isStored || !tools.hasMaskedOwnCall)) tools.ownRun = undefined;
     controller.close();
   }
 

@@ -16,6 +16,26 @@ export const CHUNK_TYPE = "x.aisdk.ui.chunk";
 /** @internal The stored event with the approvals and tool results that a page has added to a message. */
 export const UPDATE_TYPE = "x.aisdk.ui.update";
 
+const INTERRUPTED = "The tool call was interrupted. It may or may not have taken effect.";
+/** Maximum placeholders for the lost parts of a continued message. */
+const LOST_PARTS_MAX = 10_000;
+
+/** @internal Returns whether a part is a tool call that waits for its approval, or for the result of that. @param {Part} part */
+export function isInApproval({ state }) {
+  return state === "approval-requested" || state === "approval-responded";
+}
+
+/**
+ * Ends a tool call whose approval is answered, but which no turn will run. The SDK would otherwise run it again, or
+ * refuse every later request for its missing result.
+ * @internal
+ * @param {Part} part @returns {Part}
+ */
+export function closeApproval(part) {
+  if (part.state !== "approval-responded") return part;
+  return part.approval?.approved ? { ...part, state: "output-error", errorText: INTERRUPTED } : { ...part, state: "output-denied" };
+}
+
 /** @internal Returns the payload fields of a message without its first `keep` parts. @param {ChatMessage} message */
 export function packMessage({ parts, metadata }, keep = 0) {
   const stored = parts.slice(keep);
@@ -40,27 +60,36 @@ function unpackParts({ text, parts }) {
 }
 
 /**
- * Returns a conversation's messages as `UIMessage`s. `lacksStart` is true if a continued message is not among them.
+ * Returns a conversation's messages as `UIMessage`s. A continued message whose start is lost has only its later parts.
  * @internal
- * @param {Pick<import("./conversation.js").Conversation, "messages" | "turns">} conversation
+ * @param {Pick<import("./conversation.js").Conversation, "messages" | "turns" | "hasOlder">} conversation
  */
-export function unpackMessages({ messages, turns }) {
+export function unpackMessages({ messages, turns, hasOlder }) {
   /** @type {Map<string, ChatMessage>} */
   const byId = new Map();
-  for (const { id, role, data } of messages)
+  for (const { id, role, data } of messages) {
     if (data.continues === undefined) byId.set(id, { id, role, metadata: data.metadata, parts: unpackParts(data) });
+    else if (!hasOlder && !byId.has(data.continues)) {
+      // The placeholders keep the later parts at the indexes that `keep` counts.
+      const parts = Array.from({ length: Math.min(data.keep, LOST_PARTS_MAX) }, () => ({ type: "step-start" }));
+      byId.set(data.continues, { id: data.continues, role, parts });
+    }
+  }
 
   // A message that is stored again already has its earlier continuations.
   const ahead = new Map(messages.map(({ id, data }) => [id, data]));
-  for (const { type, subject = "", data } of turns.flatMap(({ events }) => events)) {
-    if (ahead.get(subject) === data) ahead.delete(subject);
-    const message = type === UPDATE_TYPE || type === MESSAGE_TYPES.assistant ? byId.get(data?.continues) : undefined;
-    if (!data || !message || ahead.has(message.id)) continue;
-    message.parts = [...message.parts.slice(0, data.keep), ...unpackParts(data)];
-    message.metadata = data.metadata;
+  for (const turn of turns) {
+    const isRunning = turn.state === "open" && !turn.end && turn === turns.at(-1);
+    for (const { type, subject = "", data } of turn.events) {
+      if (ahead.get(subject) === data) ahead.delete(subject);
+      const message = type === UPDATE_TYPE || type === MESSAGE_TYPES.assistant ? byId.get(data?.continues) : undefined;
+      if (!data || !message || ahead.has(message.id)) continue;
+      message.parts = [...message.parts.slice(0, data.keep), ...unpackParts(data)];
+      if (!isRunning) message.parts = message.parts.map(closeApproval);
+      message.metadata = data.metadata;
+    }
   }
-  const lacksStart = messages.some(({ data }) => data.continues !== undefined && !byId.has(data.continues));
-  return { messages: [...byId.values()], lacksStart };
+  return [...byId.values()];
 }
 
 /** @internal Compares JSON values. A member that is `undefined` counts as missing. @param {any} a @param {any} b @returns {boolean} */

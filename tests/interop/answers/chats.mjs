@@ -1,0 +1,255 @@
+// Checks approvals, tools and failures with the AI SDK's `Chat` in Node.js. Usage: node chats.mjs RELAY_BINARY MODE [TITLE_PATTERN]
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import http from "node:http";
+import { json } from "node:stream/consumers";
+import { Chat } from "@ai-sdk/react";
+import { RelayClient } from "aep-relay-client";
+import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
+import { ChatPublisher, Publisher } from "aep-relay-client/publisher";
+import * as ai from "ai";
+import { MockLanguageModelV4 } from "ai/test";
+import { GRANTS, jwt, runTests, startRelays, until } from "./harness.mjs";
+
+const [binary, mode, only] = process.argv.slice(2);
+const relays = await startRelays(binary, mode);
+const client = new RelayClient({ url: relays.pages.url, token: jwt("page", GRANTS.page) });
+const backend = { url: relays.backend.url, token: jwt("backend", GRANTS.backend), readUIMessageStream: ai.readUIMessageStream, onError() {} };
+const publisher = new ChatPublisher(backend);
+
+/** @param {Iterable<object> | AsyncIterable<object>} chunks @returns {ReadableStream<any>} */
+const streamOf = (chunks) => /** @type {any} */ (ReadableStream).from(chunks);
+/** @param {string} delta */
+const textChunks = (delta) => [{ type: "text-start", id: "t" }, { type: "text-delta", id: "t", delta }, { type: "text-end", id: "t" }];
+const QUESTION = { messages: [{ id: "q", role: "user", parts: [{ type: "text", text: "q" }] }] };
+
+/** The handler's state. `loses` makes it fail before or after it begins a turn, and `generate` replaces the model. */
+const initialState = () => ({ payments: 0, hangs: false, loses: "", generate: /** @type {(() => ReadableStream<any>) | undefined} */ (undefined) });
+let app = initialState();
+
+// The model answers "pay" with a call of that tool, and anything else with "ok".
+const model = new MockLanguageModelV4({
+  async doStream({ prompt }) {
+    const pays = /** @type {any} */ (prompt.at(-1)).content[0].text === "pay";
+    const chunks = pays ? [{ type: "tool-call", toolCallId: ai.generateId(), toolName: "pay", input: "{}" }] : textChunks("ok");
+    return { stream: streamOf([...chunks, { type: "finish", finishReason: { unified: pays ? "tool-calls" : "stop" }, usage: { inputTokens: {}, outputTokens: {} } }]) };
+  },
+});
+const execute = async () => (app.payments++, app.hangs ? new Promise(() => {}) : "paid");
+const tools = { pay: ai.tool({ inputSchema: ai.jsonSchema({ type: "object" }), needsApproval: true, execute }) };
+
+const server = http.createServer(async (request, response) => {
+  const body = /** @type {any} */ (await json(request));
+  if (app.loses === "request") return void response.writeHead(502).end();
+  const { run } = await publisher.answer(body.id, body, async (abortSignal) => {
+    const messages = await ai.convertToModelMessages(body.messages, { ignoreIncompleteToolCalls: true });
+    return app.generate?.() ?? ai.toUIMessageStream({ stream: ai.streamText({ model, tools, messages, abortSignal }).stream });
+  });
+  response.writeHead(app.loses ? 502 : 200).end(JSON.stringify({ run }));
+});
+await once(server.listen(0, "127.0.0.1"), "listening");
+const api = `http://127.0.0.1:${/** @type {any} */ (server.address()).port}`;
+
+/** Opens a chat. `pause` holds its events back, like a lost connection. @param {string} id @param {Pick<ai.ChatInit<ai.UIMessage>, "onToolCall" | "sendAutomaticallyWhen">} [options] */
+async function open(id, options) {
+  /** @type {(() => void)[] | undefined} */
+  let held;
+  /** @type {RelayClient["subscribe"]} */
+  const subscribe = (wanted = {}) => client.subscribe({ ...wanted, onEvent: (...args) => (held ? void held.push(() => wanted.onEvent?.(...args)) : wanted.onEvent?.(...args)) });
+  const conversation = await Conversation.open({ subscribe, history: client.history.bind(client), command: client.command.bind(client) }, id);
+  const transport = new RelayChatTransport({ conversation, api });
+  const chat = new Chat({ id, transport, sendAutomaticallyWhen: ai.lastAssistantMessageIsCompleteWithApprovalResponses, ...options });
+  const parts = () => /** @type {any[]} */ (chat.messages.flatMap((message) => message.parts));
+  const shown = () => parts().flatMap(({ text, state }) => text ?? state ?? []).join();
+  return {
+    conversation,
+    transport,
+    chat,
+    unsync: transport.sync(chat),
+    pause: () => void (held = []),
+    resume: () => void (held = void held?.forEach((deliver) => deliver())),
+    approve: () => chat.addToolApprovalResponse({ id: parts().find(({ approval }) => approval).approval.id, approved: true }),
+    /** @param {string} expected */
+    shows: (expected) => until(expected, () => shown() === expected && ["ready", "error"].includes(chat.status)).catch(() => assert.equal(`${chat.status}: ${shown()}`, expected)),
+    isRefused: () => until("the refusal", () => chat.error?.message.includes("cannot be continued")),
+  };
+}
+
+/** Opens two chats that show a request for an approval. @param {string} id */
+async function askToPay(id) {
+  const both = [await open(id), await open(id)];
+  await both[0].chat.sendMessage({ text: "pay" });
+  for (const tab of both) await until("the turn ends", () => tab.conversation.turns[0]?.end).then(() => tab.shows("pay,approval-requested"));
+  return both;
+}
+
+/** @param {string} session */
+async function erase(session) {
+  const headers = { authorization: `Bearer ${jwt("operator", { erase: true })}` };
+  assert.equal((await fetch(`${relays.backend.url}/history?${new URLSearchParams({ session })}`, { method: "DELETE", headers })).status, 200);
+}
+
+/** @type {Record<string, (id: string) => Promise<void>>} */
+const TESTS = {
+  async "a stopped tool is interrupted, and neither a retry nor a later message runs it again"(id) {
+    const [a] = await askToPay(id);
+    app.hangs = true;
+    await a.approve();
+    await until("the tool runs", () => app.payments);
+    await a.transport.cancel();
+    await a.shows("pay,output-error");
+    await a.chat.sendMessage();
+    const fresh = await open(id);
+    await fresh.chat.sendMessage({ text: "next" });
+    await a.shows("pay,output-error,ok,next,ok");
+    assert.equal(app.payments, 1);
+  },
+
+  async "a message is answered while an approved tool runs, and after a late approval"(id) {
+    const [a, b] = await askToPay(id);
+    app.hangs = true;
+    await a.approve();
+    await until("the tool runs", () => app.payments && b.chat.status === "streaming");
+    await b.chat.stop();
+    await b.chat.sendMessage({ text: "next" });
+    await a.shows("pay,output-error,next,ok");
+
+    const [late] = await askToPay(`${id}-late`);
+    await late.chat.sendMessage({ text: "next" });
+    await late.approve();
+    await late.chat.sendMessage({ text: "last" });
+    await (await open(`${id}-late`)).shows("pay,approval-requested,next,ok,last,ok");
+    assert.equal(app.payments, 1);
+  },
+
+  async "a tab that is behind cannot approve again, and catches up"(id) {
+    const [a, offline] = await askToPay(id);
+    const unsynced = await open(id);
+    offline.pause();
+    unsynced.unsync();
+    await a.approve();
+    await until("the turn ends", () => unsynced.conversation.turns[1]?.end);
+    for (const tab of [offline, unsynced]) await Promise.all([tab.approve(), tab.isRefused()]);
+    offline.resume();
+    unsynced.transport.sync(unsynced.chat);
+    for (const tab of [a, offline, unsynced]) await tab.shows("pay,output-available,ok");
+    assert.equal(app.payments, 1);
+  },
+
+  async "of two tabs that approve together, one runs the tool and both show its result"(id) {
+    const both = await askToPay(id);
+    await Promise.all(both.map((tab) => tab.approve()));
+    for (const tab of both) await tab.shows("pay,output-available,ok");
+    assert.equal(app.payments, 1);
+  },
+
+  async "of the workers that continue one turn on several relays, exactly one finishes"(id) {
+    const workers = [publisher, new ChatPublisher({ ...backend, url: relays.pages.url })];
+    workers.push(new ChatPublisher({ ...backend, agent: "other" }), new ChatPublisher({ ...backend, agent: "other", url: relays.pages.url }));
+    const [a] = await askToPay(id);
+    for (let round = 1; round <= 8; round++) {
+      const request = { messages: [{ id: "a", role: "assistant", parts: [] }], relay: { after: a.conversation.turns[round - 1].epoch } };
+      let runs = 0;
+      const answers = await Promise.all(workers.map((worker) => worker.answer(id, request, () => (runs++, streamOf(textChunks("ok"))))));
+      await Promise.all(answers.map(({ done }) => done));
+      const end = await until("the turn ends", () => a.conversation.turns[round]?.end);
+      assert.deepEqual([runs, end.type, answers.flatMap(({ run }) => run ?? [])], [1, "run.finished", [end.run]]);
+    }
+  },
+
+  async "after an erasure an approval is refused, and another continuation is stored whole"(id) {
+    const [a] = await askToPay(id);
+    await erase(id);
+    await Promise.all([a.approve(), a.isRefused()]);
+    await a.shows("pay,approval-requested");
+    assert.deepEqual([app.payments, (await client.history(id)).events], [0, []]);
+
+    const b = await open(`${id}-text`);
+    await b.chat.sendMessage({ text: "q" });
+    await erase(`${id}-text`);
+    await b.chat.sendMessage();
+    await (await open(`${id}-text`)).shows("ok,ok");
+  },
+
+  async "a continuation whose start is lost is shown, and reported"(id) {
+    const turn = await new Publisher(backend).begin(id);
+    turn.message({ role: "assistant", continues: "lost", keep: 2, text: "rest" });
+    await turn.end();
+    const tab = await open(id);
+    await tab.shows("rest");
+    assert.ok(tab.conversation.incomplete);
+  },
+
+  async "a page's tool runs once through a replay, and its result is sent"(id) {
+    for (const isResultEarly of [true, false]) {
+      const { readable, writable } = new TransformStream();
+      const writer = writable.getWriter();
+      app.generate = () => ((app.generate = () => streamOf(textChunks("ok"))), readable);
+      let runs = 0;
+      const sendAutomaticallyWhen = (/** @type {{messages: ai.UIMessage[]}} */ state) =>
+        state.messages.at(-1)?.parts.at(-1)?.type !== "text" && ai.lastAssistantMessageIsCompleteWithToolCalls(state);
+      const { chat, transport, unsync, shows } = await open(`${id}-${isResultEarly}`, { onToolCall: () => void runs++, sendAutomaticallyWhen });
+      const addResult = () => chat.addToolOutput({ tool: "locate", toolCallId: "c", output: "here" });
+      chat.sendMessage({ text: "q" });
+      await writer.write({ type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} });
+      await until("the tool runs", () => runs);
+      if (isResultEarly) await addResult();
+      unsync();
+      await chat.stop();
+      transport.sync(chat);
+      await writer.write({ type: "data-note", data: "replayed" });
+      await until("the replay", () => chat.lastMessage?.parts.length === 2);
+      if (!isResultEarly) await addResult();
+      await writer.close();
+      await shows("q,output-available,ok");
+      assert.equal(runs, 1);
+    }
+  },
+
+  async "the questions of failed requests are stored once with the next one"(id) {
+    const tab = await open(id);
+    tab.pause();
+    for (const [text, loses] of [["one", "response"], ["two", "request"], ["three", "request"]]) {
+      app.loses = loses;
+      await tab.chat.sendMessage({ text });
+      await until("the first answer", async () => (await client.history(id)).events.at(-1)?.type === "run.finished");
+    }
+    app.loses = "";
+    tab.chat.sendMessage({ text: "four" });
+    await (await open(id)).shows("one,ok,two,three,four,ok");
+    tab.resume();
+    await tab.shows("one,ok,two,three,four,ok");
+  },
+
+  async "a failed answer has its error and is cut off, also after a reload"(id) {
+    const tab = await open(id);
+    await tab.chat.sendMessage({ text: "q" });
+    app.generate = () => streamOf([...textChunks("half"), { type: "error", errorText: "failed" }]);
+    await tab.chat.sendMessage({ text: "q" });
+    await until("the turn ends", () => tab.conversation.turns[1]?.end);
+    const { chat, transport } = await open(id);
+    await until("the error", () => chat.error?.message === "the answer has failed");
+    assert.deepEqual(chat.messages.map((message) => transport.isCutOff(message.id)), [false, false, false, true]);
+  },
+
+  async "a message is built from one delta for each stream, and lets timers run"(id) {
+    const inputs = ["a", "b"].map((toolCallId) => ({ type: "tool-input-start", toolCallId, toolName: "x" }));
+    const deltas = [...'"abc"'].flatMap((inputTextDelta) => inputs.map(({ toolCallId }) => ({ type: "tool-input-delta", toolCallId, inputTextDelta })));
+    /** @type {string[]} */
+    const seen = [];
+    /** @param {{stream: ReadableStream<any>}} options */
+    async function* readUIMessageStream({ stream }) {
+      setTimeout(() => seen.push("timer"));
+      for await (const { inputTextDelta, delta } of /** @type {any} */ (stream)) {
+        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 6);
+        if (inputTextDelta ?? delta) seen.push(inputTextDelta ?? delta);
+      }
+      yield { id: "a", role: "assistant", parts: [] };
+    }
+    const chunks = [...inputs, ...deltas, ...textChunks("d"), ...textChunks("e")];
+    await (await new ChatPublisher({ ...backend, readUIMessageStream }).answer(id, QUESTION, () => streamOf(chunks))).done;
+    assert.deepEqual(seen, ["timer", '"abc"', '"abc"', "d", "e"]);
+  },
+};
+
+await runTests(TESTS, { only, afterEach: () => (client.close(), (app = initialState())) });
