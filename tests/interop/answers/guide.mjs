@@ -67,6 +67,8 @@ await runTests({
     assert.deepEqual({ ...JSON.parse(Buffer.from(token.split(".")[1], "base64url").toString()), exp: shownPayload.exp }, shownPayload);
     const foreign = { method: "POST", headers: { "content-type": "application/json" }, body: '{"id":"acme/anna/first"}' };
     assert.equal((await fetch(`${SITE}/api/chat`, foreign)).status, 403);
+    const failed = await fetch(`${SITE}/api/chat`, { ...foreign, body: '{"id":"acme/ann/first"}' });
+    assert.deepEqual([failed.status, await failed.text()], [500, "The message could not be sent."]);
 
     const browser = await startBrowser();
     const first = await browser.open(SITE);
@@ -83,6 +85,7 @@ await runTests({
     for (const tab of [first, second]) await tab.until("document.querySelector('button[type=button]').disabled");
     await second.reload();
     const stored = await second.until(`${SHOWN}.length === 2 && ${SHOWN}`);
+    assert.match(stored[1], /\d +\(cut off\)$/);
     await first.until(`${SHOWN}[1] === ${JSON.stringify(stored[1])}`);
 
     const sessions = async () => /** @type {any} */ (await (await fetch(`${RELAY}/history?access_token=${token}`)).json()).sessions;
