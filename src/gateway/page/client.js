@@ -641,9 +641,11 @@ class QuestionWatcher {
 }
 
 export class RelayClient {
-  /** The client whose `cursor` the running code has read. @type {RelayClient | undefined} */
-  static #cursorSource;
+  /** The clients whose `cursor` the running code has read. @type {Set<RelayClient>} */
+  static #cursorSources = new Set();
   #cursor = "now";
+  /** The cursor of the latest `connect`, if it was this client's own. @type {string | undefined} */
+  #resumedAt;
   /** @type {Status} */
   status = { state: "closed" };
   #connector;
@@ -683,8 +685,9 @@ export class RelayClient {
 
   /** The position from which the stream resumes. */
   get cursor() {
-    if (!RelayClient.#cursorSource) queueMicrotask(() => (RelayClient.#cursorSource = undefined));
-    RelayClient.#cursorSource = this;
+    const sources = RelayClient.#cursorSources;
+    if (!sources.size) queueMicrotask(() => sources.clear());
+    sources.add(this);
     return this.#cursor;
   }
 
@@ -692,9 +695,9 @@ export class RelayClient {
   connect(subscription = {}) {
     this.#connector.requireWebSocket();
     this.#selection = selectionOf(subscription);
-    this.#handlers = subscription;
     const cursor = subscription.cursor ?? "now";
-    const resumed = this.#resumedClient(cursor);
+    const resumed = this.#resumedClient(cursor, subscription.onEvent);
+    this.#handlers = subscription;
     this.#repeats = new Set(resumed ? [...resumed.#repeats, ...resumed.#uncovered] : []);
     this.#acks = new Set(resumed ? resumed.#acks : []);
     this.#uncovered.clear();
@@ -831,14 +834,20 @@ export class RelayClient {
   }
 
   /**
-   * Returns this client or a closed subscription if `cursor` was just read from it. That cursor may not cover the latest
-   * events, and a handler that resumes would get its event again for ever. An equal cursor from elsewhere asks for a replay.
-   * @param {string} cursor
+   * Returns the client whose delivered events a new subscription must skip: this one, or a closed subscription.
+   *
+   * A client's cursor may not cover its latest events, so a handler that resumes there would get its event again for
+   * ever. An equal cursor from elsewhere asks for a replay, and another handler may lack those events.
+   * @param {string} cursor @param {Handlers["onEvent"]} onEvent
    */
-  #resumedClient(cursor) {
-    const source = RelayClient.#cursorSource;
-    if (!source || source.#cursor !== cursor) return undefined;
-    return source === this || (source.#isChild && source.#isStopped) ? source : undefined;
+  #resumedClient(cursor, onEvent) {
+    const sources = [...RelayClient.#cursorSources].filter((source) => source.#cursor === cursor);
+    const isOwn = sources.includes(this);
+    // A handler that is created for each call gets the events again only once.
+    const isLooping = isOwn && this.#resumedAt === cursor;
+    this.#resumedAt = isOwn ? cursor : undefined;
+    if (isLooping) return this;
+    return sources.find((source) => source.#handlers.onEvent === onEvent && (source === this || (source.#isChild && source.#isStopped)));
   }
 
   #newChild() {

@@ -72,7 +72,7 @@ const WAYS_TO_FOLLOW = {
 test("an undefined session or agent is refused", async () => {
   const { client, sockets } = newClient();
   for (const filter of [{ session: undefined }, { agent: undefined, type: "run.*" }]) {
-    for (const start of [client.connect, client.subscribe, client.watchQuestions]) assert.throws(() => start.call(client, { filter }), TypeError);
+    for (const method of /** @type {const} */ (["connect", "subscribe", "watchQuestions"])) assert.throws(() => client[method]({ filter }), TypeError);
     for (const request of [client.sessions({ filter }), client.questions({ filter }), client.history("s", { filter })])
       await assert.rejects(request, /must be a name, but is undefined/);
   }
@@ -127,9 +127,44 @@ test("connecting at a saved cursor within onEvent replays every event", async ()
   /** @type {unknown[]} */
   const replayed = [];
   const replay = () => client.connect({ cursor, filter: { session }, onEvent: ({ seq }) => replayed.push(seq) });
-  client.connect({ cursor, onEvent: (event) => event.session === session && replay() });
+  client.connect({ cursor, onEvent: (event) => client.cursor && event.session === session && replay() });
   await until(() => replayed.includes(1));
   assert.deepEqual(replayed, [0, 1]);
+});
+
+test("resuming with a new handler in each onEvent ends", async () => {
+  const { session, publish } = await startAgent();
+  const { client } = newClient();
+  /** @type {unknown[]} */
+  const received = [];
+  /** @param {string} cursor */
+  const follow = (cursor) => client.connect({ cursor, filter: { session }, onEvent: ({ seq }) => (received.push(seq), follow(client.cursor)) });
+  follow("start");
+  for (let count = 0; count < 3; count++) publish("progress.status");
+  await until(() => received.includes(3) && client.status.state === "live");
+  assert.deepEqual([...new Set(received)], [0, 1, 2, 3]);
+  assert.ok(received.length <= 12, String(received));
+});
+
+test("a subscription that resumes beside another does not skip the other's events", async () => {
+  const { session, publish } = await startAgent();
+  publish("run.finished");
+  let nextToken = Promise.resolve(token);
+  const { client } = newClient(() => nextToken);
+  /** @type {unknown[]} */
+  const received = [];
+  const onEvent = () => {
+    const cursors = [late.cursor, early.cursor];
+    for (const handle of [late, early]) handle.close();
+    nextToken = Promise.resolve(token);
+    client.subscribe({ cursor: cursors[0], filter: { session }, onEvent: onLateEvent });
+  };
+  const onLateEvent = (/** @type {{seq?: number}} */ { seq }) => void received.push(seq);
+  const early = client.subscribe({ cursor: "start", filter: { session }, onEvent });
+  nextToken = new Promise(() => {});
+  const late = client.subscribe({ cursor: "start", filter: { session }, onEvent: onLateEvent });
+  await until(() => received.includes(1));
+  assert.deepEqual(received, [0, 1]);
 });
 
 test("a command from before connect is not overtaken on the new connection", async () => {
