@@ -9,7 +9,7 @@ import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { ChatPublisher, Publisher } from "aep-relay-client/publisher";
 import * as ai from "ai";
 import { MockLanguageModelV4 } from "ai/test";
-import { GRANTS, jwt, runTests, startRelays, until } from "./harness.mjs";
+import { GRANTS, jwt, runTests, sleep, startRelays, until } from "./harness.mjs";
 
 const [binary, mode, only] = process.argv.slice(2);
 const relays = await startRelays(binary, mode);
@@ -21,6 +21,8 @@ const publisher = new ChatPublisher(backend);
 const streamOf = (chunks) => /** @type {any} */ (ReadableStream).from(chunks);
 /** @param {string} delta */
 const textChunks = (delta) => [{ type: "text-start", id: "t" }, { type: "text-delta", id: "t", delta }, { type: "text-end", id: "t" }];
+/** @param {{messages: ai.UIMessage[]}} state */
+const hasUnansweredResults = (state) => state.messages.at(-1)?.parts.at(-1)?.type !== "text" && ai.lastAssistantMessageIsCompleteWithToolCalls(state);
 const QUESTION = { messages: [{ id: "q", role: "user", parts: [{ type: "text", text: "q" }] }] };
 
 /** The handler's state. `loses` makes it fail before or after it begins a turn, and `generate` replaces the model. */
@@ -50,13 +52,17 @@ const server = http.createServer(async (request, response) => {
 await once(server.listen(0, "127.0.0.1"), "listening");
 const api = `http://127.0.0.1:${/** @type {any} */ (server.address()).port}`;
 
-/** Opens a chat. `pause` holds its events back, like a lost connection. @param {string} id @param {Pick<ai.ChatInit<ai.UIMessage>, "onToolCall" | "sendAutomaticallyWhen">} [options] */
-async function open(id, options) {
+/**
+ * Opens a chat. `pause` holds its events back, like a lost connection.
+ * @param {string} id @param {Pick<ai.ChatInit<ai.UIMessage>, "onToolCall" | "sendAutomaticallyWhen">} [options]
+ * @param {import("aep-relay-client/answers").ConversationOptions} [readerOptions]
+ */
+async function open(id, options, readerOptions) {
   /** @type {(() => void)[] | undefined} */
   let held;
   /** @type {RelayClient["subscribe"]} */
   const subscribe = (wanted = {}) => client.subscribe({ ...wanted, onEvent: (...args) => (held ? void held.push(() => wanted.onEvent?.(...args)) : wanted.onEvent?.(...args)) });
-  const conversation = await Conversation.open({ subscribe, history: client.history.bind(client), command: client.command.bind(client) }, id);
+  const conversation = await Conversation.open({ subscribe, history: client.history.bind(client), command: client.command.bind(client) }, id, readerOptions);
   const transport = new RelayChatTransport({ conversation, api });
   const chat = new Chat({ id, transport, sendAutomaticallyWhen: ai.lastAssistantMessageIsCompleteWithApprovalResponses, ...options });
   const parts = () => /** @type {any[]} */ (chat.messages.flatMap((message) => message.parts));
@@ -186,9 +192,7 @@ const TESTS = {
       const writer = writable.getWriter();
       app.generate = () => ((app.generate = () => streamOf(textChunks("ok"))), readable);
       let runs = 0;
-      const sendAutomaticallyWhen = (/** @type {{messages: ai.UIMessage[]}} */ state) =>
-        state.messages.at(-1)?.parts.at(-1)?.type !== "text" && ai.lastAssistantMessageIsCompleteWithToolCalls(state);
-      const { chat, transport, unsync, shows } = await open(`${id}-${isResultEarly}`, { onToolCall: () => void runs++, sendAutomaticallyWhen });
+      const { chat, transport, unsync, shows } = await open(`${id}-${isResultEarly}`, { onToolCall: () => void runs++, sendAutomaticallyWhen: hasUnansweredResults });
       const addResult = () => chat.addToolOutput({ tool: "locate", toolCallId: "c", output: "here" });
       chat.sendMessage({ text: "q" });
       await writer.write({ type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} });
@@ -219,6 +223,63 @@ const TESTS = {
     await (await open(id)).shows("one,ok,two,three,four,ok");
     tab.resume();
     await tab.shows("one,ok,two,three,four,ok");
+  },
+
+  async "an edit whose request failed is stored with the next request"(id) {
+    const { chat, shows } = await open(id);
+    await chat.sendMessage({ text: "old" });
+    await until("the answer is stored", async () => (await client.history(id)).events.at(-1)?.type === "run.finished");
+    await shows("old,ok");
+    const edit = await open(id);
+    app.loses = "request";
+    await edit.chat.sendMessage({ text: "edited", messageId: chat.messages[0].id });
+    app.loses = "";
+    await edit.chat.sendMessage({ text: "next" });
+    await shows("edited,next,ok");
+  },
+
+  async "an approval is refused after a stalled turn that may have used it"(id) {
+    await askToPay(id);
+    const worker = new Publisher({ ...backend, heartbeatMs: 60_000 });
+    const silent = await worker.begin(id);
+    const tab = await open(id, {}, { silenceMs: 100 });
+    await until("the stall", () => tab.conversation.turns[1]?.state === "stalled");
+    await tab.shows("pay,approval-requested");
+    await Promise.all([tab.approve(), tab.isRefused()]);
+    await silent.end();
+    assert.equal(app.payments, 0);
+  },
+
+  async "a page's tool result is sent if it arrives just after the replay of a finished turn"(id) {
+    const { readable, writable } = new TransformStream();
+    const writer = writable.getWriter();
+    app.generate = () => ((app.generate = () => streamOf(textChunks("ok"))), readable);
+    let runs = 0;
+    const { chat, conversation, transport, unsync, shows } = await open(id, { onToolCall: () => void runs++, sendAutomaticallyWhen: hasUnansweredResults });
+    chat.sendMessage({ text: "q" });
+    await writer.write({ type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} });
+    await until("the tool runs", () => runs);
+    unsync();
+    await chat.stop();
+    await writer.close();
+    await until("the turn ends", () => conversation.turns[0].end && chat.status === "ready");
+    transport.sync(chat);
+    await new Promise((resolve) => setImmediate(resolve));
+    await chat.addToolOutput({ tool: "locate", toolCallId: "c", output: "here" });
+    await shows("q,output-available,ok");
+    assert.equal(runs, 1);
+  },
+
+  async "a stopped answer is stored however long it takes to build"(id) {
+    async function* readUIMessageStream() {
+      await sleep(5500);
+      yield { id: "a", role: "assistant", parts: [{ type: "text", text: "slow" }] };
+    }
+    const { done } = await new ChatPublisher({ ...backend, readUIMessageStream }).answer(id, QUESTION, () => new ReadableStream());
+    const tab = await open(id);
+    await until("the turn begins", () => tab.conversation.openTurn);
+    await Promise.all([tab.transport.cancel(), done]);
+    await tab.shows("q,slow");
   },
 
   async "a failed answer has its error and is cut off, also after a reload"(id) {

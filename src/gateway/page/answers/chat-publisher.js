@@ -82,6 +82,7 @@ export class ChatPublisher {
       if (!turn.signal.aborted) this.#onError(error);
     };
     const chunks = new ChunkPublisher(turn, continued);
+    turn.keepOpenUntilEnd();
     try {
       for (const message of unsent) {
         turn.message({ role: "user", id: message.id, parent, resent: true, ...packMessage(message) });

@@ -76,7 +76,8 @@ export class RelayChatTransport {
       if (this.#request || (isStreaming && !this.#answer?.isResumed) || this.#conversation.status.state === "closed") return;
       if (!isStreaming && (isResuming || chat.status === "submitted" || chat.status === "streaming")) return wake();
 
-      this.#tools.keepResults(chat.messages);
+      // Another replay makes the chat send a result that it has added to a marked call.
+      if (this.#tools.keepResults(chat.messages) && this.#answer?.isStored) this.#answer = undefined;
       if (this.#syncedRevision !== this.#conversation.revision) this.#showStored(chat);
       if (isStreaming || !this.#resumable()) return;
       isResuming = true;
@@ -162,7 +163,8 @@ export class RelayChatTransport {
       return local.id === continuedId && local === shown.at(-1) ? message : { ...message, parts: message.parts.map(closeApproval) };
     });
     const continued = messages.find(({ id }) => id === continuedId);
-    const unsent = [...this.#unsentIds].filter((id) => !this.#conversation.messages.some((stored) => stored.id === id));
+    const isStored = (/** @type {ChatMessage} */ { id, parts }) => unpackMessages(this.#conversation).some((stored) => stored.id === id && isSameJson(stored.parts, parts));
+    const unsent = messages.filter((message) => this.#unsentIds.has(message.id) && !isStored(message)).map(({ id }) => id);
     const relay = { ...(continued && this.#continuation(continued)), unsent, parent: await this.#branchPoint(messages) };
     const headers = new Headers({ "content-type": "application/json" });
     for (const added of [typeof common === "function" ? await common() : common, request.headers])
@@ -186,8 +188,9 @@ export class RelayChatTransport {
     const stored = unpackMessages(this.#conversation).find(({ id }) => id === continued.id);
     const isPending = (/** @type {string} */ id) => stored?.parts.some(({ state, approval }) => state === "approval-requested" && approval?.id === id);
     if (continued.parts.some((part) => isInApproval(part) && !isPending(part.approval?.id))) throw this.#refusal();
-    // An open turn may have an approval that has yet to arrive.
-    const after = this.#conversation.turns.findLast(({ end, state }) => end || state === "stalled")?.epoch;
+    // An open turn may have an approval that has yet to arrive. So may a stalled one that has stored only its start.
+    const approves = continued.parts.some(isInApproval);
+    const after = this.#conversation.turns.findLast(({ end, state, events }) => end || (state === "stalled" && (!approves || events.length > 1)))?.epoch;
     return { keep: stored && sharedParts(continued, stored), after };
   }
 

@@ -397,8 +397,9 @@ function textIn(data) {
 function currentBranch(events) {
   /** @type {StoredMessage[]} */
   const messages = [];
-  /** @type {Set<unknown>} */
-  const seen = new Set();
+  /** The latest payload of each message. @type {Map<unknown, Record<string, any>>} */
+  const seen = new Map();
+  const contentOf = (/** @type {Record<string, any>} */ { text, parts } = {}) => JSON.stringify([text, parts]);
   /** @param {unknown} id */
   const indexOf = (id) => (seen.has(id) ? messages.findLastIndex((message) => message.id === id) : -1);
   let lacksParent = false;
@@ -410,7 +411,7 @@ function currentBranch(events) {
     /** @type {StoredMessage} */
     const message = { id: event.subject ?? event.id, role, text: textIn(data), data };
     // A request that seemed to fail may have stored its question.
-    if (data.resent && seen.has(message.id)) continue;
+    if (data.resent && contentOf(seen.get(message.id)) === contentOf(data)) continue;
     lacksStart ||= data.continues !== undefined && !seen.has(data.continues);
     const [own, parent] = [indexOf(message.id), indexOf(data.parent)];
     if (own >= 0) messages.splice(own, role === "user" ? Infinity : 1, message);
@@ -419,7 +420,7 @@ function currentBranch(events) {
       lacksParent ||= data.parent !== undefined && !seen.has(data.parent) && messages.length > 0;
       messages.push(message);
     }
-    seen.add(message.id);
+    seen.set(message.id, data);
   }
   return { messages, lacksParent, lacksStart };
 }

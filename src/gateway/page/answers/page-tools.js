@@ -54,12 +54,20 @@ export class PageTools {
     return [...this.#started.keys()].some((toolCallId) => this.#masked.has(toolCallId));
   }
 
-  /** Notes the results of the started calls, before a replay. @param {ChatMessage[]} messages */
+  /** Whether such a call has no result yet. */
+  get awaitsMaskedResult() {
+    return [...this.#started.keys()].some((toolCallId) => this.#masked.has(toolCallId) && !this.#results.has(toolCallId));
+  }
+
+  /** Notes the results of the started calls, before a replay. Returns whether a marked call has a new one. @param {ChatMessage[]} messages */
   keepResults(messages) {
-    for (const { toolCallId, state, output, preliminary, errorText } of messages.at(-1)?.parts ?? []) {
+    let hasMaskedResult = false;
+    for (const { toolCallId, state, output, preliminary, errorText, providerExecuted } of messages.at(-1)?.parts ?? []) {
       if (!this.#started.has(toolCallId) || !RESULT_STATES.includes(state)) continue;
+      hasMaskedResult ||= providerExecuted === true && !this.#results.has(toolCallId);
       this.#results.set(toolCallId, { type: `tool-${state}`, toolCallId, output, preliminary, errorText, providerExecuted: false });
     }
+    return hasMaskedResult;
   }
 
   /** Returns what the chat must receive for a chunk of a stream. @param {Chunk} chunk @param {boolean} mayRun @param {object} stream @returns {Chunk[]} */

@@ -127,6 +127,7 @@ export class Turn {
   #joinTimer;
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #graceTimer;
+  #endsByItself = true;
   #heartbeat;
   #wasQuiet = true;
   #dropped = 0;
@@ -241,6 +242,12 @@ export class Turn {
       if (isFirst || !this.#joinTimer) this.#tick();
       isFirst = false;
     };
+  }
+
+  /** @internal Keeps a stopped turn open until `end`, so that the caller can take its time to store the answer. */
+  keepOpenUntilEnd() {
+    this.#endsByItself = false;
+    clearTimeout(this.#graceTimer);
   }
 
   /** @internal Resolves once the events so far are confirmed, or the turn has failed. */
@@ -366,7 +373,7 @@ export class Turn {
   /** @param {Error} reason */
   #abort(reason) {
     // The application's own call of `end` gets the error.
-    if (!this.#result) this.#graceTimer ??= setTimeout(() => this.end().catch(() => undefined), STOP_GRACE_MS);
+    if (!this.#result && this.#endsByItself) this.#graceTimer ??= setTimeout(() => this.end().catch(() => undefined), STOP_GRACE_MS);
     this.#stop.abort(reason);
   }
 

@@ -120,7 +120,7 @@ export class TurnChunks {
     if (next) return tools.admit(next.chunk, next.mayRun, this).forEach((chunk) => controller.enqueue(chunk));
     if (this.#error) return controller.error(this.#error);
     // While `ownRun` is set, the transport replays the stored message, which lets the chat send its results.
-    if (this.run === tools.ownRun && (this.isStored || !tools.hasMaskedOwnCall)) tools.ownRun = undefined;
+    if (this.run === tools.ownRun && !(this.isStored ? tools.awaitsMaskedResult : tools.hasMaskedOwnCall)) tools.ownRun = undefined;
     controller.close();
   }
 
