@@ -238,6 +238,20 @@ const TESTS = {
     await shows("edited,next,ok");
   },
 
+  async "a resent question does not undo another tab's edit of it"(id) {
+    const [behind, other] = [await open(id), await open(id)];
+    behind.pause();
+    app.loses = "response";
+    await behind.chat.sendMessage({ text: "q" });
+    app.loses = "";
+    await until("the turn ends", () => other.conversation.turns[0]?.end).then(() => other.shows("q,ok"));
+    await other.chat.sendMessage({ text: "edited", messageId: other.chat.messages[0].id });
+    behind.chat.sendMessage({ text: "next" });
+    await other.shows("edited,ok,next,ok");
+    behind.resume();
+    await behind.shows("edited,ok,next,ok");
+  },
+
   async "an approval is refused after a stalled turn that may have used it"(id) {
     await askToPay(id);
     const worker = new Publisher({ ...backend, heartbeatMs: 60_000 });

@@ -410,8 +410,11 @@ function currentBranch(events) {
     const data = event.data ?? {};
     /** @type {StoredMessage} */
     const message = { id: event.subject ?? event.id, role, text: textIn(data), data };
-    // A request that seemed to fail may have stored its question.
-    if (data.resent && contentOf(seen.get(message.id)) === contentOf(data)) continue;
+    // A request that seemed to fail may have stored its question. A resent edit has a `parent` unless it removes nothing.
+    if (data.resent && seen.has(message.id)) {
+      const mayEdit = data.parent !== undefined || messages.at(-1)?.id === message.id;
+      if (!mayEdit || contentOf(seen.get(message.id)) === contentOf(data)) continue;
+    }
     lacksStart ||= data.continues !== undefined && !seen.has(data.continues);
     const [own, parent] = [indexOf(message.id), indexOf(data.parent)];
     if (own >= 0) messages.splice(own, role === "user" ? Infinity : 1, message);
