@@ -252,6 +252,19 @@ const TESTS = {
     await behind.shows("edited,ok,next,ok");
   },
 
+  async "a failed edit of a question whose response was lost is stored"(id) {
+    const [behind, other] = [await open(id), await open(id)];
+    behind.pause();
+    app.loses = "response";
+    await behind.chat.sendMessage({ text: "q" });
+    await until("the turn ends", () => other.conversation.turns[0]?.end);
+    app.loses = "request";
+    await behind.chat.sendMessage({ text: "edited", messageId: behind.chat.messages[0].id });
+    app.loses = "";
+    behind.chat.sendMessage({ text: "next" });
+    await other.shows("edited,next,ok");
+  },
+
   async "an approval is refused after a stalled turn that may have used it"(id) {
     await askToPay(id);
     const worker = new Publisher({ ...backend, heartbeatMs: 60_000 });

@@ -19,7 +19,7 @@ import { CHUNK_TYPE, UPDATE_TYPE, isInApproval, packMessage, sharedParts } from 
  * @property {any[]} messages
  * @property {string} [trigger]
  * @property {string} [messageId]
- * @property {{keep?: number, parent?: string | null, after?: number, unsent?: string[]}} [relay] `after` is the epoch of the
+ * @property {{keep?: number, parent?: string | null, after?: number, submission?: string, unsent?: Record<string, string>}} [relay] `after` is the epoch of the
  *   newest turn whose outcome the page knows. `unsent` has the ids of earlier questions whose requests have failed.
  */
 
@@ -85,10 +85,10 @@ export class ChatPublisher {
     turn.keepOpenUntilEnd();
     try {
       for (const message of unsent) {
-        turn.message({ role: "user", id: message.id, parent, resent: true, ...packMessage(message) });
+        turn.message({ role: "user", id: message.id, parent, resent: true, submission: message.submission, ...packMessage(message) });
         parent = undefined;
       }
-      if (question) turn.message({ role: "user", id: question.id, parent, ...packMessage(question) });
+      if (question) turn.message({ role: "user", id: question.id, parent, submission: question.submission, ...packMessage(question) });
       if (continued) {
         if (keep === undefined) turn.message({ role: "assistant", id: continued.id, ...packMessage(continued) });
         // The page's approvals and tool results are stored before they take effect.
@@ -236,12 +236,14 @@ function parseRequest(request) {
   if (!isMessage(message)) throw new TypeError("a chat request needs `messages`, a list of UI messages");
 
   const continued = message.role === "assistant" && trigger !== "regenerate-message" ? message : undefined;
-  const { keep, parent, after, unsent } = relay ?? {};
-  const unsentIds = new Set(Array.isArray(unsent) ? unsent : []);
+  const { keep, parent, after, submission, unsent } = relay ?? {};
+  const unsentSubmissions = new Map(Object.entries(unsent ?? {}));
+  const withSubmission = (/** @type {ChatMessage} */ question, /** @type {unknown} */ id) => ({ ...question, submission: typeof id === "string" ? id : undefined });
+  const earlier = messages.filter(isMessage).filter(({ id, role }) => role === "user" && id !== message.id && unsentSubmissions.has(id));
   return {
     after,
-    unsent: messages.filter(isMessage).filter(({ id, role }) => role === "user" && id !== message.id && unsentIds.has(id)),
-    question: message.role === "user" ? message : undefined,
+    unsent: earlier.map((question) => withSubmission(question, unsentSubmissions.get(question.id))),
+    question: message.role === "user" ? withSubmission(message, submission) : undefined,
     continued,
     keep: continued && Number.isInteger(keep) ? Math.min(Math.max(Number(keep), 0), continued.parts.length) : undefined,
     parent: typeof parent === "string" || parent === null ? parent : undefined,

@@ -1,5 +1,6 @@
 // @ts-check
 // The page's half of the AI SDK's `ChatTransport`. It posts requests to the application, and reads answers from the relay.
+import { randomId } from "../client.js";
 import { PageTools } from "./page-tools.js";
 import { ANSWER_FAILED, TurnChunks, replyIdOf } from "./turn-chunks.js";
 import { closeApproval, isInApproval, isSameJson, sharedParts, unpackMessages } from "./ui-messages.js";
@@ -42,8 +43,8 @@ export class RelayChatTransport {
   #answer;
   /** The request in flight, which resolves with its turn's run. @type {Promise<string> | undefined} */
   #request;
-  /** The messages of failed requests. They stay in the chat, and the next request stores them. @type {Set<string | undefined>} */
-  #unsentIds = new Set();
+  /** The messages of failed requests. They stay in the chat, and the next request stores them. Each has the id of its submission. @type {Map<string | undefined, string>} */
+  #unsent = new Map();
   /** Whether the chat has approvals or tool results that were refused. */
   #hasRefusedResponses = false;
   /** The latest turn whose failure the chat has been told. @type {string | undefined} */
@@ -115,14 +116,15 @@ export class RelayChatTransport {
   /** @param {SendOptions} options @returns {Promise<ReadableStream<any>>} */
   async sendMessages(options) {
     this.#answer?.abort();
-    const request = (this.#request = this.#post(options));
+    const submission = randomId();
+    const request = (this.#request = this.#post(options, submission));
     try {
       const run = await request;
-      this.#unsentIds.clear();
+      this.#unsent.clear();
       this.#tools.ownRun = run;
       return this.#stream({ run, isResumed: false });
     } catch (error) {
-      this.#unsentIds.add(options.messages.at(-1)?.id);
+      this.#unsent.set(options.messages.at(-1)?.id, submission);
       throw error;
     } finally {
       if (this.#request === request) this.#request = undefined;
@@ -152,8 +154,8 @@ export class RelayChatTransport {
     return this.#answer.stream;
   }
 
-  /** @param {SendOptions} options @returns {Promise<string>} */
-  async #post({ chatId, messages: shown, trigger, messageId, abortSignal, ...request }) {
+  /** @param {SendOptions} options @param {string} submission @returns {Promise<string>} */
+  async #post({ chatId, messages: shown, trigger, messageId, abortSignal, ...request }, submission) {
     const { api = "/api/chat", credentials, headers: common, body } = this.#options;
     const target = shown.find(({ id }) => id === messageId) ?? shown.at(-1);
     const continuedId = target?.role === "assistant" && trigger !== "regenerate-message" ? target.id : undefined;
@@ -164,8 +166,8 @@ export class RelayChatTransport {
     });
     const continued = messages.find(({ id }) => id === continuedId);
     const isStored = (/** @type {ChatMessage} */ { id, parts }) => unpackMessages(this.#conversation).some((stored) => stored.id === id && isSameJson(stored.parts, parts));
-    const unsent = messages.filter((message) => this.#unsentIds.has(message.id) && !isStored(message)).map(({ id }) => id);
-    const relay = { ...(continued && this.#continuation(continued)), unsent, parent: await this.#branchPoint(messages) };
+    const unsent = messages.filter((message) => this.#unsent.has(message.id) && !isStored(message)).map(({ id }) => [id, this.#unsent.get(id)]);
+    const relay = { ...(continued && this.#continuation(continued)), submission, unsent: Object.fromEntries(unsent), parent: await this.#branchPoint(messages) };
     const headers = new Headers({ "content-type": "application/json" });
     for (const added of [typeof common === "function" ? await common() : common, request.headers])
       new Headers(added).forEach((value, name) => headers.set(name, value));
@@ -239,10 +241,10 @@ export class RelayChatTransport {
     });
     this.#hasRefusedResponses = false;
 
-    const unstored = [...new Set([turn && replyIdOf(turn) === undefined ? draft : undefined, ...[...this.#unsentIds].map((id) => shown.get(id))])];
+    const unstored = [...new Set([turn && replyIdOf(turn) === undefined ? draft : undefined, ...[...this.#unsent.keys()].map((id) => shown.get(id))])];
     const messages = [...this.#synced, ...unstored.filter((message) => message && !stored.some(({ id }) => id === message.id))];
     if (messages.length !== chat.messages.length || messages.some((message, index) => message !== chat.messages[index])) chat.messages = messages;
-    if (answer?.hasStalled && turn?.end && turn.run !== this.#failedRun && !this.#unsentIds.size) chat.clearError();
+    if (answer?.hasStalled && turn?.end && turn.run !== this.#failedRun && !this.#unsent.size) chat.clearError();
   }
 
   /**

@@ -397,9 +397,10 @@ function textIn(data) {
 function currentBranch(events) {
   /** @type {StoredMessage[]} */
   const messages = [];
-  /** The latest payload of each message. @type {Map<unknown, Record<string, any>>} */
-  const seen = new Map();
-  const contentOf = (/** @type {Record<string, any>} */ { text, parts } = {}) => JSON.stringify([text, parts]);
+  /** @type {Set<unknown>} */
+  const seen = new Set();
+  /** @type {Set<unknown>} */
+  const submissions = new Set();
   /** @param {unknown} id */
   const indexOf = (id) => (seen.has(id) ? messages.findLastIndex((message) => message.id === id) : -1);
   let lacksParent = false;
@@ -410,11 +411,9 @@ function currentBranch(events) {
     const data = event.data ?? {};
     /** @type {StoredMessage} */
     const message = { id: event.subject ?? event.id, role, text: textIn(data), data };
-    // A request that seemed to fail may have stored its question. A resent edit has a `parent` unless it removes nothing.
-    if (data.resent && seen.has(message.id)) {
-      const mayEdit = data.parent !== undefined || messages.at(-1)?.id === message.id;
-      if (!mayEdit || contentOf(seen.get(message.id)) === contentOf(data)) continue;
-    }
+    // A request that seemed to fail may have stored its question, which the next one then sends again.
+    if (data.resent && submissions.has(data.submission)) continue;
+    if (data.submission !== undefined) submissions.add(data.submission);
     lacksStart ||= data.continues !== undefined && !seen.has(data.continues);
     const [own, parent] = [indexOf(message.id), indexOf(data.parent)];
     if (own >= 0) messages.splice(own, role === "user" ? Infinity : 1, message);
@@ -423,7 +422,7 @@ function currentBranch(events) {
       lacksParent ||= data.parent !== undefined && !seen.has(data.parent) && messages.length > 0;
       messages.push(message);
     }
-    seen.set(message.id, data);
+    seen.add(message.id);
   }
   return { messages, lacksParent, lacksStart };
 }
