@@ -238,11 +238,13 @@ const TESTS = {
     await shows("edited,next,ok");
   },
 
-  async "a resent question does not undo another tab's edit of it"(id) {
+  async "a retried and resent question does not undo another tab's edit of it"(id) {
     const [behind, other] = [await open(id), await open(id)];
     behind.pause();
     app.loses = "response";
     await behind.chat.sendMessage({ text: "q" });
+    app.loses = "request";
+    await behind.chat.regenerate();
     app.loses = "";
     await until("the turn ends", () => other.conversation.turns[0]?.end).then(() => other.shows("q,ok"));
     await other.chat.sendMessage({ text: "edited", messageId: other.chat.messages[0].id });

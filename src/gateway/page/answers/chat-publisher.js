@@ -20,7 +20,8 @@ import { CHUNK_TYPE, UPDATE_TYPE, isInApproval, packMessage, sharedParts } from 
  * @property {string} [trigger]
  * @property {string} [messageId]
  * @property {{keep?: number, parent?: string | null, after?: number, submission?: string, unsent?: Record<string, string>}} [relay] `after` is the epoch of the
- *   newest turn whose outcome the page knows. `unsent` has the ids of earlier questions whose requests have failed.
+ *   newest turn whose outcome the page knows. `submission` identifies this version of the question. `unsent` has the
+ *   submissions of earlier questions whose requests have failed, by their ids.
  */
 
 /** The member that has the text of each kind of delta, and the one that names its stream. @type {Map<string, [string, string]>} */

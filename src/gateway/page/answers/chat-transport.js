@@ -43,7 +43,7 @@ export class RelayChatTransport {
   #answer;
   /** The request in flight, which resolves with its turn's run. @type {Promise<string> | undefined} */
   #request;
-  /** The messages of failed requests. They stay in the chat, and the next request stores them. Each has the id of its submission. @type {Map<string | undefined, string>} */
+  /** The messages of failed requests. They stay in the chat, and the next request stores them. @type {Map<string | undefined, {submission: string, parts: unknown}>} */
   #unsent = new Map();
   /** Whether the chat has approvals or tool results that were refused. */
   #hasRefusedResponses = false;
@@ -116,7 +116,10 @@ export class RelayChatTransport {
   /** @param {SendOptions} options @returns {Promise<ReadableStream<any>>} */
   async sendMessages(options) {
     this.#answer?.abort();
-    const submission = randomId();
+    const { id, parts } = options.messages.at(-1) ?? {};
+    // A retry of an unchanged question is the same submission, because the failed request may have stored it.
+    const failed = this.#unsent.get(id);
+    const submission = failed && isSameJson(failed.parts, parts) ? failed.submission : randomId();
     const request = (this.#request = this.#post(options, submission));
     try {
       const run = await request;
@@ -124,7 +127,7 @@ export class RelayChatTransport {
       this.#tools.ownRun = run;
       return this.#stream({ run, isResumed: false });
     } catch (error) {
-      this.#unsent.set(options.messages.at(-1)?.id, submission);
+      this.#unsent.set(id, { submission, parts });
       throw error;
     } finally {
       if (this.#request === request) this.#request = undefined;
@@ -166,7 +169,7 @@ export class RelayChatTransport {
     });
     const continued = messages.find(({ id }) => id === continuedId);
     const isStored = (/** @type {ChatMessage} */ { id, parts }) => unpackMessages(this.#conversation).some((stored) => stored.id === id && isSameJson(stored.parts, parts));
-    const unsent = messages.filter((message) => this.#unsent.has(message.id) && !isStored(message)).map(({ id }) => [id, this.#unsent.get(id)]);
+    const unsent = messages.filter((message) => this.#unsent.has(message.id) && !isStored(message)).map(({ id }) => [id, this.#unsent.get(id)?.submission]);
     const relay = { ...(continued && this.#continuation(continued)), submission, unsent: Object.fromEntries(unsent), parent: await this.#branchPoint(messages) };
     const headers = new Headers({ "content-type": "application/json" });
     for (const added of [typeof common === "function" ? await common() : common, request.headers])
