@@ -43,7 +43,7 @@ export class RelayChatTransport {
   #answer;
   /** The request in flight, which resolves with its turn's run. @type {Promise<string> | undefined} */
   #request;
-  /** The messages of failed requests. They stay in the chat, and the next request stores them. @type {Map<string | undefined, {submission: string, parts: unknown}>} */
+  /** The messages of failed requests. They stay in the chat, and the next request stores them. @type {Map<string | undefined, {submission: string, content: string}>} */
   #unsent = new Map();
   /** Whether the chat has approvals or tool results that were refused. */
   #hasRefusedResponses = false;
@@ -117,9 +117,10 @@ export class RelayChatTransport {
   async sendMessages(options) {
     this.#answer?.abort();
     const { id, parts } = options.messages.at(-1) ?? {};
+    const content = JSON.stringify(parts);
     // A retry of an unchanged question is the same submission, because the failed request may have stored it.
     const failed = this.#unsent.get(id);
-    const submission = failed && isSameJson(failed.parts, parts) ? failed.submission : randomId();
+    const submission = failed && failed.content === content ? failed.submission : randomId();
     const request = (this.#request = this.#post(options, submission));
     try {
       const run = await request;
@@ -127,7 +128,7 @@ export class RelayChatTransport {
       this.#tools.ownRun = run;
       return this.#stream({ run, isResumed: false });
     } catch (error) {
-      this.#unsent.set(id, { submission, parts });
+      this.#unsent.set(id, { submission, content });
       throw error;
     } finally {
       if (this.#request === request) this.#request = undefined;
