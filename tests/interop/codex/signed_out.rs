@@ -23,7 +23,8 @@ fn a_page_that_oauth2_proxy_has_signed_out_continues_after_a_sign_in_in_another_
 fn check_sign_out() {
     assert_isolated();
     let server = TempHome::new();
-    let mut deployment = Deployment::start(&server.0, HOOK_TOKEN);
+    // A response that renews the cookie could arrive after the cookies are cleared, and would sign the page in again.
+    let mut deployment = Deployment::start(&server.0, HOOK_TOKEN, "30m");
     let mut page = deployment.sign_in("payments");
 
     page.call_browser_devtools_method("Storage.clearCookies", json!({}));

@@ -39,8 +39,9 @@ pub struct Deployment {
 }
 
 impl Deployment {
-    /// Starts the servers, with their files in `directory`. `token` is the developer's token for the hooks.
-    pub fn start(directory: &Path, token: &str) -> Self {
+    /// Starts the servers, with their files in `directory`. `token` is the developer's token for the hooks. The proxy
+    /// renews a session cookie that is older than `cookie_refresh`.
+    pub fn start(directory: &Path, token: &str, cookie_refresh: &str) -> Self {
         let write = |name: &str, content: &str| fs::write(directory.join(name), content).unwrap();
         let Certificate { cert, key } = Certificate::shared_for_all_tests();
         fs::copy(cert, directory.join("cert.pem")).unwrap();
@@ -61,7 +62,8 @@ impl Deployment {
         write("relay.toml", &format!("compression = true\nwrite-delay = '200ms'\n{config}"));
         let relay = start_relay(directory);
 
-        write("oauth2-proxy.cfg", &local("ini").replace(r#"cookie_refresh = "1m""#, r#"cookie_refresh = "1s""#));
+        let refresh = format!("cookie_refresh = {cookie_refresh:?}");
+        write("oauth2-proxy.cfg", &local("ini").replace(r#"cookie_refresh = "1m""#, &refresh));
         let mut command = Command::new(require::program_path("oauth2-proxy"));
         command.env_clear().env("SSL_CERT_FILE", Certificate::ca_path()).current_dir(directory);
         let proxy = Program::start(command.args(["--config", "oauth2-proxy.cfg"]));

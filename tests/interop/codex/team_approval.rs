@@ -34,7 +34,7 @@ fn check_team_approval() {
     assert_isolated();
     let server = TempHome::new();
     let developer = TempHome::new();
-    let mut deployment = Deployment::start(&server.0, HOOK_TOKEN);
+    let mut deployment = Deployment::start(&server.0, HOOK_TOKEN, "1s");
     install_hooks(&developer);
     let (model, _tool_outputs) = start_scripted_model();
     configure_codex(&developer, model);
