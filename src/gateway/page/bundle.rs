@@ -3,6 +3,8 @@
 //! The modules are concatenated without their imports, and so share one scope. `eslint.config.cjs` refuses the imports,
 //! exports and names for which that would change the meaning. Each page's test checks its list of modules.
 
+use std::collections::BTreeSet;
+
 /// A module's path and its source.
 pub(crate) type Module = (&'static str, &'static str);
 
@@ -24,6 +26,14 @@ pub(crate) fn join(modules: &[Module]) -> String {
 
     let lines = modules.iter().flat_map(|(_, source)| source.split_inclusive('\n'));
     lines.filter(is_code).filter(|line| !is_import(line)).collect()
+}
+
+/// Merges the modules' imports of the client into one statement, for a script that is served beside `/client.js`.
+pub(super) fn client_import(modules: &[Module]) -> String {
+    let lines = modules.iter().flat_map(|(_, source)| source.lines());
+    let lists = lines.filter_map(|line| line.strip_prefix("import { ")?.strip_suffix(" } from \"../client.js\";"));
+    let names: BTreeSet<_> = lists.flat_map(|list| list.split(", ")).collect();
+    format!("import {{ {} }} from \"./client.js\";\n", Vec::from_iter(names).join(", "))
 }
 
 fn is_import(line: &str) -> bool {
@@ -62,6 +72,14 @@ pub(crate) fn unmet_import(modules: &[Module]) -> Option<(&'static str, &'static
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_name_of_the_client_is_imported_once() {
+        let first = ("a.js", "import { two, one } from \"../client.js\";\nimport { other } from \"./c.js\";\n");
+        let second = ("b.js", "import { one } from \"../client.js\";\n");
+
+        assert_eq!(client_import(&[first, second]), "import { one, two } from \"./client.js\";\n");
+    }
 
     #[test]
     fn an_import_of_a_later_or_unlisted_module_is_unmet() {

@@ -33,6 +33,7 @@ const CLIENT_SOURCE: &str = include_str!("client.js");
 /// The page's modules. Each follows those that it imports.
 const MODULES: &[Module] = modules![
     "client.js",
+    "answers/format.js",
     "script/shared/text.js",
     "script/shared/event.js",
     "script/shared/answers.js",
@@ -87,8 +88,6 @@ const ANSWERS_MODULES: &[Module] = modules![
     "answers/turn-chunks.js",
     "answers/chat-transport.js",
 ];
-/// Replaces those modules' imports of the client, which a page loads only once.
-const ANSWERS_IMPORTS: &str = "import { retryDelay } from \"./client.js\";\n";
 /// The page's style, starting with the rules that it shares with the admin page.
 const STYLE: &str = concat!(include_str!("look.css"), include_str!("watch.css"));
 
@@ -110,7 +109,7 @@ static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
 });
 static CLIENT: LazyLock<BrowserFile> = LazyLock::new(|| BrowserFile::script(CLIENT_SOURCE.to_owned()));
 static ANSWERS: LazyLock<BrowserFile> =
-    LazyLock::new(|| BrowserFile::script(ANSWERS_IMPORTS.to_owned() + &bundle::join(ANSWERS_MODULES)));
+    LazyLock::new(|| BrowserFile::script(bundle::client_import(ANSWERS_MODULES) + &bundle::join(ANSWERS_MODULES)));
 
 const fn public_page_route(pattern: &'static str) -> Path<OwnEndpoint> {
     let methods = &[("GET", Auth::Open, OwnEndpoint::Page), ("HEAD", Auth::Open, OwnEndpoint::Page)];

@@ -263,18 +263,23 @@ const SCENARIOS = {
     assert.doesNotMatch(first.output() + slow.output(), /error:/);
   },
 
-  async "a page without a bundler reads a conversation with /answers.js"(id) {
+  async "a page without a bundler reads and continues a conversation with /answers.js"(id) {
     const tab = await open(id);
     await ask(tab, "3");
     await settled(1, tab);
-    const texts = await tab.evaluate(`(async (relay, id) => {
+    const texts = await tab.evaluate(`(async (relay, id, api) => {
       const [{ RelayClient }, { Conversation, RelayChatTransport }] = await Promise.all([import(relay + "/client.js"), import(relay + "/answers.js")]);
       const conversation = await Conversation.open(new RelayClient({ token: await (await fetch("/token/page")).text() }), id);
       const chat = { messages: [], status: "ready" };
-      new RelayChatTransport({ conversation }).sync(chat);
-      return chat.messages.map(({ parts }) => parts.at(-1).text);
-    })(${JSON.stringify(relays.pages.url)}, ${JSON.stringify(id)})`);
-    assert.deepEqual(texts, ["3", whole(3)]);
+      const transport = new RelayChatTransport({ conversation, api });
+      transport.sync(chat)();
+
+      const messages = [...chat.messages, { id: "next", role: "user", parts: [{ type: "text", text: "4" }] }];
+      const chunks = await Array.fromAsync(await transport.sendMessages({ chatId: id, messages, trigger: "submit-message" }));
+      transport.close();
+      return [...messages.map(({ parts }) => parts.at(-1).text), chunks.map(({ type, delta }) => (type === "text-delta" ? delta : "")).join("")];
+    })(...${JSON.stringify([relays.pages.url, id, first.api])})`);
+    assert.deepEqual(texts, ["3", whole(3), "4", whole(4)]);
   },
 };
 

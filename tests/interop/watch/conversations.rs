@@ -182,6 +182,16 @@ fn a_conversation_is_one_row_in_pages_searches_links_and_downloads() {
     page.wait_for_text("#log .of", "chat-249.");
     assert_eq!(page.evaluate_js("document.querySelector('#log').textContent.includes('~live')"), false);
 
+    // A question that is sent again does not undo its edit.
+    let versions = [("Draft", "first", false), ("Edited", "second", false), ("Draft", "first", true)];
+    for (epoch, (text, submission, resent)) in (1..).zip(versions) {
+        let data = json!({"text": text, "submission": submission, "resent": resent});
+        let question = Turn::new("edits", epoch).stored("message.user.submitted", &data);
+        relay.publish(&[question.string_field("subject", "question").build()]);
+    }
+    page.wait_for_new_document(|page| _ = page.evaluate_js("location.hash = 'session=edits'"));
+    wait_for_texts(&mut page, &["Draft", "Edited"]);
+
     // A session that has runs keeps its own row, whatever its name.
     relay.publish(&Turn::new("plain~live", 1).begin("Not live text"));
     page.wait_for_new_document(|page| _ = page.evaluate_js("location.hash = 'session=plain~live'"));

@@ -169,7 +169,8 @@ export class RelayChatTransport {
       return local.id === continuedId && local === shown.at(-1) ? message : { ...message, parts: message.parts.map(closeApproval) };
     });
     const continued = messages.find(({ id }) => id === continuedId);
-    const isStored = (/** @type {ChatMessage} */ { id, parts }) => unpackMessages(this.#conversation).some((stored) => stored.id === id && isSameJson(stored.parts, parts));
+    const storedMessages = this.#unsent.size ? unpackMessages(this.#conversation) : [];
+    const isStored = (/** @type {ChatMessage} */ { id, parts }) => storedMessages.some((stored) => stored.id === id && isSameJson(stored.parts, parts));
     const unsent = messages.filter((message) => this.#unsent.has(message.id) && !isStored(message)).map(({ id }) => [id, this.#unsent.get(id)?.submission]);
     const relay = { ...(continued && this.#continuation(continued)), submission, unsent: Object.fromEntries(unsent), parent: await this.#branchPoint(messages) };
     const headers = new Headers({ "content-type": "application/json" });

@@ -1,7 +1,7 @@
 // @ts-check
 // Reads a conversation: its stored messages, the live view of its open turn, and then both as they arrive.
 import { retryDelay } from "../client.js";
-import { MESSAGE_TYPES, compareTurns, liveSessionOf } from "./format.js";
+import { MESSAGE_TYPES, compareTurns, liveSessionOf, repeatDetector } from "./format.js";
 
 /**
  * @typedef {import("../client.js").RelayEvent} RelayEvent
@@ -399,8 +399,7 @@ function currentBranch(events) {
   const messages = [];
   /** @type {Set<unknown>} */
   const seen = new Set();
-  /** @type {Set<unknown>} */
-  const submissions = new Set();
+  const isRepeat = repeatDetector();
   /** @param {unknown} id */
   const indexOf = (id) => (seen.has(id) ? messages.findLastIndex((message) => message.id === id) : -1);
   let lacksParent = false;
@@ -411,9 +410,7 @@ function currentBranch(events) {
     const data = event.data ?? {};
     /** @type {StoredMessage} */
     const message = { id: event.subject ?? event.id, role, text: textIn(data), data };
-    // A request that seemed to fail may have stored its question, which the next one then sends again.
-    if (data.resent && submissions.has(data.submission)) continue;
-    if (data.submission !== undefined) submissions.add(data.submission);
+    if (isRepeat(data)) continue;
     lacksStart ||= data.continues !== undefined && !seen.has(data.continues);
     const [own, parent] = [indexOf(message.id), indexOf(data.parent)];
     if (own >= 0) messages.splice(own, role === "user" ? Infinity : 1, message);

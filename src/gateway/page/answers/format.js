@@ -1,7 +1,8 @@
 // @ts-check
-// The names that the publisher and the reader of a conversation share.
+// The names and rules that the publisher, the reader and the watch page share.
 
-const LIVE_SUFFIX = "~live";
+/** @internal Ends the name of the session that has a conversation's deltas. */
+export const LIVE_SUFFIX = "~live";
 
 /** @internal The type of a message's event, by the message's role. */
 export const MESSAGE_TYPES = { user: "message.user.submitted", assistant: "message.agent.replied" };
@@ -24,4 +25,19 @@ export function liveSessionOf(name) {
  */
 export function compareTurns(a, b) {
   return a.epoch - b.epoch || Number(a.run > b.run) - Number(a.run < b.run);
+}
+
+/**
+ * Returns a function that takes the messages' payloads in order, and says whether one repeats an earlier question. A
+ * request that seemed to fail may have stored its question, which the next request then sends again.
+ * @internal
+ */
+export function repeatDetector() {
+  /** @type {Set<unknown>} */
+  const submissions = new Set();
+  return (/** @type {Record<string, unknown>} */ { resent, submission }) => {
+    const isRepeat = Boolean(resent) && submissions.has(submission);
+    if (submission !== undefined) submissions.add(submission);
+    return isRepeat;
+  };
 }

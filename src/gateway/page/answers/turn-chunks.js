@@ -13,7 +13,7 @@ import { CHUNK_TYPE, UPDATE_TYPE, chunkDecoder, replayChunks, unpackMessages } f
  * @property {Conversation} conversation
  * @property {import("./page-tools.js").PageTools} tools
  * @property {string} run
- * @property {boolean} isResumed Whether the chat builds the message anew, rather than from the one that it has sent.
+ * @property {boolean} isResumed Whether the chat builds the message from its start, and does not continue the one that it has sent.
  * @property {ChatMessage} [stored] The finished turn's message, which replaces the live view.
  * @property {() => void} onEnd
  */

@@ -1,18 +1,18 @@
 // @ts-check
 // A conversation keeps its messages in the session NAME, and the text that is being written in the session NAME~live.
 // The page shows both as NAME.
+import { LIVE_SUFFIX } from "../../answers/format.js";
 import { state } from "./state.js";
 /** @import { AepEvent } from "../shared/event.js" */
 
-const LIVE_ENDING = "~live";
 /** Streams, heartbeats and the other chunks of an SDK. */
 const LIVE_EVENT_TYPES = /^(stream\.|x\.|progress\.status$)/;
 
 /** @param {string} name */
-export const liveNameOf = (name) => name + LIVE_ENDING;
+export const liveNameOf = (name) => name + LIVE_SUFFIX;
 
 /** Returns the conversation that has this live session, or `undefined` for any other name. @param {string} name */
-export const conversationNameOf = (name) => (name.endsWith(LIVE_ENDING) && name.slice(0, -LIVE_ENDING.length)) || undefined;
+export const conversationNameOf = (name) => (name.endsWith(LIVE_SUFFIX) && name.slice(0, -LIVE_SUFFIX.length)) || undefined;
 
 /**
  * Returns the conversation whose live text an event belongs to, if any. Other events, such as runs and questions, keep

@@ -1,5 +1,6 @@
 // @ts-check
 // Shows a conversation as plain text: its stored messages, and the live text that no stored message has replaced yet.
+import { MESSAGE_TYPES, repeatDetector } from "../../answers/format.js";
 import { arrange } from "../base/frames.js";
 import { STALE_MS, relayNow, state } from "../base/state.js";
 import { RUN_END_TYPES } from "../base/types.js";
@@ -13,8 +14,6 @@ import { SUMMARY_CHARS, plainText } from "./summary.js";
 /** @import { AepEvent } from "../shared/event.js" */
 /** @import { LiveText, LiveTurn, StreamText } from "./streams.js" */
 
-const USER_MESSAGE = "message.user.submitted";
-const AGENT_MESSAGE = "message.agent.replied";
 /** Messages that are shown at first, and those added by each press of "Show earlier messages". */
 const TRANSCRIPT_ROWS = 100;
 const TEXT_WITHHELD = "The text is not captured, or your token may not read it.";
@@ -42,7 +41,7 @@ const STREAM_SPEAKERS = new Map([["message", "Agent"], ["reasoning", "Reasoning"
 const messageText = ({ data }) => asText(data.text) ?? "";
 
 /** @param {TurnRecord} turn */
-const repliesIn = ({ messages }) => messages.filter(({ type }) => type === AGENT_MESSAGE);
+const repliesIn = ({ messages }) => messages.filter(({ type }) => type === MESSAGE_TYPES.assistant);
 
 /** Returns whether a turn has ended with a stored answer, so that its live text is of no use. @param {TurnRecord} turn */
 const isAnswered = (turn) => !!turn.end && repliesIn(turn).length > 0;
@@ -58,7 +57,7 @@ function groupTurns(events, liveTurns) {
   };
 
   for (const event of events) {
-    if (event.type === USER_MESSAGE || event.type === AGENT_MESSAGE) turnOf(event).messages.push(event);
+    if (event.type === MESSAGE_TYPES.user || event.type === MESSAGE_TYPES.assistant) turnOf(event).messages.push(event);
     else if (event.type === "run.started") Object.assign(turnOf(event), { start: event, end: undefined });
     else if (RUN_END_TYPES.includes(event.type)) turnOf(event).end = event;
   }
@@ -72,11 +71,14 @@ class StoredPassages {
   byId = new Map();
   /** The latest message that follows each message. @type {Map<string, Passage>} */
   byParent = new Map();
+  isRepeat = repeatDetector();
 
   /** Returns a message's passage in a list, which is empty if an earlier passage shows it. @param {AepEvent} message */
   add(message) {
     const { type, subject, data, ms } = message;
-    const isUser = type === USER_MESSAGE;
+    if (this.isRepeat(data)) return [];
+
+    const isUser = type === MESSAGE_TYPES.user;
     const text = messageText(message);
     const isWithheld = data.text === undefined && lacksContent(message);
     const notices = [
