@@ -2,6 +2,8 @@
 
 mod client;
 #[cfg(feature = "client")]
+mod command_outcomes;
+#[cfg(feature = "client")]
 mod conversations;
 #[cfg(feature = "client")]
 mod current_run;
@@ -21,6 +23,10 @@ mod nats;
 mod navigation;
 mod nonconforming_events;
 mod open_questions;
+#[cfg(feature = "client")]
+mod outages;
+#[cfg(feature = "client")]
+mod partial_results;
 #[cfg(feature = "client")]
 mod proxied;
 mod question_cards;

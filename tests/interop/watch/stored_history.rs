@@ -185,8 +185,8 @@ fn the_page_warns_only_if_the_list_of_sessions_is_incomplete() {
     let relay = Relay::start_default();
     relay.publish(&numbered_events("s", 0..2));
     let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
-    page.wait_for_text("#extent", "Select a session");
-    assert_eq!(page.evaluate_js("document.querySelector('#extent').textContent.includes('index is full')"), false);
+    page.wait_for_text("#loaded", "2 loaded");
+    wait_for_element_count(&mut page, "#coverage:empty", 1);
 
     // This stands in for a cluster with a full index.
     let source = "const realFetch = window.fetch;
@@ -197,5 +197,5 @@ fn the_page_warns_only_if_the_list_of_sessions_is_incomplete() {
         }";
     page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
     page.navigate_to(&format!("http://{}/?again", relay.address()));
-    page.wait_for_text("#extent", "index is full");
+    page.wait_for_text("#coverage", "index is full");
 }

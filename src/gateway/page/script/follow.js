@@ -8,11 +8,11 @@
 import { ACK_TYPES, RelayError } from "../client.js";
 import { Roster } from "./base/channel.js";
 import { redraw } from "./base/frames.js";
-import { messageOf } from "./base/history.js";
+import { isFinal, messageOf } from "./base/history.js";
 import { listsLiveEvents, liveEventOwner } from "./base/live.js";
 import { SESSIONS, base, closeSockets, comparePositions, isNarrowed, newClient, state } from "./base/state.js";
-import { PRESENCE, RESPOND, SUBAGENT_TYPES } from "./base/types.js";
-import { readPreview } from "./events/preview.js";
+import { PAUSE, PRESENCE, RESPOND, RESUME, SUBAGENT_TYPES } from "./base/types.js";
+import { Preview } from "./events/preview.js";
 import { EventStore } from "./events/store.js";
 import { ENDINGS } from "./questions/questions.js";
 import { QuestionReader } from "./questions/reader.js";
@@ -29,11 +29,13 @@ import { count, span } from "./shared/words.js";
 /** @import { Question } from "./questions/questions.js" */
 /** @import { AepEvent } from "./shared/event.js" */
 
-const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", PRESENCE, ...SUBAGENT_TYPES, ...ENDINGS.keys()] };
+const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", PAUSE, RESUME, PRESENCE, ...SUBAGENT_TYPES, ...ENDINGS.keys()] };
 /** Maximum events in the list of all sessions. */
 const RECENT_EVENTS = 5000;
 /** Milliseconds before a failed request for the sessions is repeated. */
 const LIST_RETRY = 2000;
+/** Milliseconds in which the relay must accept the connection that replaces a late one. Otherwise it is not merely busy. */
+const SPLIT_TIMEOUT = 4000;
 const DISCONNECTS = new Map([
   ["shutting-down", "the relay shut down"],
   ["slow-consumer", "this page read too slowly"],
@@ -57,6 +59,8 @@ export class Follower {
   reader;
   /** Set once the sessions are listed. @type {SessionLoader | undefined} */
   loader;
+  /** Reads the past events for `recent`, unless the user has cleared them. @type {Preview | undefined} */
+  preview;
   /** The `before` value for the sessions that are not listed yet. @type {string | null | undefined} */
   older;
   /** The names of the listed rows. A conversation has one row for its two sessions. @type {Set<string>} */
@@ -64,6 +68,10 @@ export class Follower {
   /** Whether the list has included a live session. */
   hasListedLive = false;
   isListing = false;
+  /** Whether the latest request for older sessions has failed. */
+  isListFailing = false;
+  /** Whether the relay has more sessions than the page keeps. */
+  isListFull = false;
   /** Whether the relay has said that it cannot list all matching sessions. */
   isIncomplete = false;
   /** Whether the relay keeps its history on disk or in a cluster. */
@@ -84,6 +92,8 @@ export class Follower {
   arrivals = 0;
   /** When the connection was lost, or 0. */
   awaySince = 0;
+  /** Whether the next connection continues from the cursor of an earlier one. */
+  isResuming = false;
 
   /**
    * @param {Notifier} notifier
@@ -106,21 +116,53 @@ export class Follower {
     return !this.isCurrent || !this.isListed || this.isListing || !!this.reader?.isBusy || !!this.loader?.isBusy;
   }
 
+  /** Says which sessions the list or its search may lack, or returns "". */
+  get coverage() {
+    const isSearching = this.sessions.search.words.length > 0;
+    if (this.isListFailing || this.loader?.isFailing) return "Some sessions cannot be read now, so this list is incomplete. Retrying…";
+    if (isSearching && (!this.isListed || this.isListing || this.loader?.isBusy)) return "Still searching…";
+    if (this.isListFull || this.sessions.hasForgotten) return `The page keeps only ${count(SESSIONS, "session")}. Set Until to reach older ones.`;
+    return this.isIncomplete ? "Older sessions may be missing, because the relay's index is full." : "";
+  }
+
+  /** Whether `recent` lacks past events that the relay has. */
+  get isPartial() {
+    return this.recent.isTrimmed || !!this.preview?.unfinished || (!!this.preview && (!!this.older || this.isListFull));
+  }
+
+  get canLoad() {
+    return !!this.preview && !this.recent.isFull && (this.preview.queue.length > 0 || !!this.older);
+  }
+
+  /** Describes what lies before the events in `recent`. */
+  get extent() {
+    const { preview } = this;
+    if (preview && !this.isPartial) return "";
+    if (preview?.wantsMore && this.canLoad) return preview.isFailing || this.isListFailing ? "Cannot load the earlier events. Retrying…" : "Loading…";
+
+    const hint = this.sessions.byName.size ? "Select a session to load its earlier events." : "";
+    if (this.recent.isFull) return `The page holds no more events. ${hint}`;
+    if (!preview?.unfinished) return this.older ? "The events of older sessions are not loaded yet." : hint;
+    return `Earlier events of ${this.older ? "over " : ""}${count(preview.unfinished, "session")} are not loaded yet.`;
+  }
+
   stop() {
     this.watching.abort();
     this.watching = new AbortController();
-    this.isListed = this.isListing = this.isCurrent = false;
-    this.reader = this.loader = this.older = undefined;
+    this.isListed = this.isListing = this.isCurrent = this.isResuming = false;
+    this.reader = this.loader = this.preview = this.older = undefined;
     this.listed.clear();
-    this.isIncomplete = this.hasListedLive = false;
+    this.isIncomplete = this.isListFailing = this.isListFull = this.hasListedLive = false;
     for (const client of [this.client, this.listClient]) client.close();
   }
 
   clear() {
     this.recent = new EventStore(RECENT_EVENTS, false);
+    if (this.preview) this.preview.wantedRows = 0;
+    this.preview = undefined;
   }
 
-  /** Starts again with the current filter and token. */
+  /** Starts again with the current filter and token. This takes a new cursor, so the caller clears the list or notes the gap. */
   start() {
     this.stop();
     if (!this.awaySince) showLink("connecting", "connecting");
@@ -143,18 +185,12 @@ export class Follower {
       const list = await this.listSessions({ filter, until, limit: SESSION_ROWS, signal });
       signal.throwIfAborted();
       this.loader = new SessionLoader(this.client, this.sessions, signal, () => this.announce());
+      if (needsBackfill) this.preview = new Preview(this.client, this.recent, signal);
       this.addListed(list);
       this.isListed = true;
       state.view?.reload(this.isSplit);
       // An earlier attempt may have reported a failure.
       if (this.awaySince) this.onStatus(this.client.status);
-      redraw();
-      if (!needsBackfill) return;
-      const newest = until ? list.entries.toSorted((a, b) => b.latest.sortMs - a.latest.sortMs) : list.entries;
-      const previewed = newest.filter(({ latest }) => listsLiveEvents() || !liveEventOwner(latest));
-      const names = previewed.map(({ session }) => session).filter((name) => !this.sessions.byName.get(name)?.isDoctor);
-      const preview = await readPreview(this.client, names, signal);
-      if (!signal.aborted) this.recent.prepend(preview);
     } catch (error) {
       if (signal.aborted) return;
       const { status, code } = error instanceof RelayError ? error : { status: 0, code: "" };
@@ -201,32 +237,58 @@ export class Follower {
       if (liveEventOwner(latest)) this.hasListedLive = true;
       else if (!isNarrowed()) this.loader?.bounds.skip(session);
     }
-    this.older = this.listed.size < SESSIONS ? next : null;
+    this.isListFull = !!next && this.listed.size >= SESSIONS;
+    this.older = this.isListFull ? null : next;
+
+    const newest = state.until ? entries.toSorted((a, b) => b.latest.sortMs - a.latest.sortMs) : entries;
+    const previewed = newest.filter(({ latest }) => listsLiveEvents() || !liveEventOwner(latest));
+    this.preview?.add(previewed.map(({ session }) => session).filter((name) => !this.sessions.byName.get(name)?.isDoctor));
   }
 
-  /** Lists older sessions if "Show more" or a search needs them. */
+  /** Lists older sessions if "Show more", a search or the event list needs them. */
   async listOlder() {
     const { older: before, sessions, watching: { signal } } = this;
-    const missing = sessions.search.words.length ? 1000 : sessions.rows - this.listed.size;
-    if (!before || this.isListing || missing <= 0) return;
+    const needsAll = sessions.search.words.length || (this.preview?.wantsMore && !this.preview.queue.length);
+    const missing = needsAll ? 1000 : sessions.rows - this.listed.size;
+    if (this.isListing) return;
+    if (!before || missing <= 0) return void (this.isListFailing = false);
     // Live sessions add no rows, so asking for exactly the missing number would take many requests.
     const limit = Math.min(missing + (this.hasListedLive ? SESSION_ROWS : 0), 1000);
     this.isListing = true;
-    const list = await this.listSessions({ filter: state.filter, until: state.until, limit, before, signal }).catch(() => undefined);
-    const isSignedOut = !list && (await checkSignOn());
-    if (!list) await new Promise((resolve) => setTimeout(resolve, LIST_RETRY));
+    const list = await this.listFrom(before, { filter: state.filter, until: state.until, limit, signal }).catch(() => undefined);
     if (signal.aborted) return;
-    // `before` expires when the relay restarts.
-    if (!list && !isSignedOut) return void this.start();
-    if (list) this.addListed(list);
+
+    this.isListFailing = !list;
+    if (list) {
+      this.addListed(list);
+    } else {
+      redraw();
+      await checkSignOn();
+      await new Promise((resolve) => setTimeout(resolve, LIST_RETRY));
+      if (signal.aborted) return;
+    }
     this.isListing = false;
     redraw();
+  }
+
+  /** Continues the list. It begins again if `before` has expired, as it does when the relay restarts. @param {string} before @param {PageQuery} query */
+  async listFrom(before, query) {
+    try {
+      return await this.listSessions({ ...query, before });
+    } catch (error) {
+      if (!isFinal(error)) throw error;
+      this.listed.clear();
+      return this.listSessions(query);
+    }
   }
 
   /** Reads again what a gap may have hidden. @param {Gap} gap */
   reloadAfter({ reason }) {
     // After an unknown cursor, the relay replays all that it has, which can take minutes.
-    if (reason === "unknown-cursor" && this.isStored) return this.start();
+    if (reason === "unknown-cursor" && this.isStored) {
+      this.note("The page skips ahead to the newest events.", true);
+      return this.start();
+    }
     this.reader?.readAll();
     this.loader?.forget();
     this.showDelay();
@@ -250,6 +312,9 @@ export class Follower {
     });
     this.followEvents(this.listClient, cursor);
     state.view?.follow(cursor);
+
+    const { status } = this.client;
+    setTimeout(() => this.client.status === status && showLink("away", "not responding"), SPLIT_TIMEOUT);
   }
 
   /** @param {string} cursor @param {(gap: Gap) => void} onGap */
@@ -294,6 +359,7 @@ export class Follower {
   /** Applies a new event to its session and its questions. @param {AepEvent} event */
   applyLive(event) {
     const { type, epoch, seq } = event;
+    this.roster.applyLateAck(event);
     const previous = this.sessions.byName.get(event.session ?? "")?.position;
     const session = this.sessions.apply(event);
     if (!session || liveEventOwner(event)) return;
@@ -347,10 +413,12 @@ export class Follower {
     if (this.isCurrent && this.reader?.isFailing) this.reader.readAll();
     this.roster.onStatus();
     if (this.roster.isConnected && this.awaySince) {
-      this.note(`Reconnected after ${span(Date.now() - this.awaySince)}. Missed events appear above.`);
+      const missed = this.isResuming && !state.until ? " Missed events appear above." : "";
+      this.note(`Reconnected after ${span(Date.now() - this.awaySince)}.${missed}`);
       this.awaySince = 0;
       this.checkProxyUser();
     }
+    this.isResuming ||= this.roster.isConnected;
     this.showDelay();
     if (link === "failed") showLink("away", `not watching: ${reason}`);
     const isTokenLapsed = reason.startsWith("token-");

@@ -62,21 +62,22 @@ function draw() {
   view?.draw(session, eventList);
   inbox.draw();
   loadShown(listed);
+  sessions.drawCoverage(follower.coverage);
   $("sessions").ariaBusy = String(follower.isBusy);
   if ((view && session?.activity !== "ended") || sessions.hasQuestions) roster.poll();
-  eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name));
+  const source = view ?? follower;
+  eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name), source.isPartial);
   $("first").hidden = !follower.isCurrent || !follower.isListed || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
   const isCapped = eventList.hasMore && eventList.limit >= ROWS_MAX;
-  const hint = listed.length ? "Select a session to load its earlier events." : "";
   const damage = view?.isDamaged ? "Events may be missing, because the relay's history may be damaged. " : "";
-  const unlisted = !view && follower.isIncomplete ? "Older sessions may be missing, because the relay's index is full. " : "";
   const hasLiveText = view ? !!view.live.turns.size : listed.some((one) => one.hasLiveText);
   const omitted = hasLiveText && !listsLiveEvents() ? "The filter type=stream.* lists deltas. " : "";
-  setText($("extent"), damage + unlisted + omitted + (isCapped ? "Search to find older events." : (view?.extent ?? hint)));
+  setText($("extent"), damage + omitted + (isCapped ? "Search to find older events. " : "") + source.extent);
   setText($("past"), state.until ? `Showing events until ${localTime(Date.parse(state.until)).slice(0, -4)}. Questions and states are current.` : "");
   $("now").hidden = !state.until;
-  $("older").hidden = isCapped || !(eventList.hasMore || view?.canLoad);
-  $("all").hidden = !view?.canLoad;
+  $("older").hidden = isCapped || !(eventList.hasMore || source.canLoad);
+  $("all").hidden = !source.canLoad;
+  field("download").disabled = !!view?.isDownloading;
   setText($("pulse"), `${pulse.rate < 10 ? pulse.rate.toFixed(1) : count(Math.round(pulse.rate))} events/s`);
 }
 
@@ -99,6 +100,7 @@ function loadShown(listed) {
   loader.loadVisible(listed);
   loader.loadSilent();
   if (sessions.search.words.length) loader.loadForSearch(follower.isListing);
+  else loader.endSearch();
 }
 
 /** Shows the linked question, and then the others. Each step has a slow link to itself. @param {QuestionReader} reader @param {AbortSignal} signal */
@@ -162,6 +164,7 @@ function openQuestion(session, id) {
 
 /** @param {AepEvent[]} events A page of the selected session's events. */
 function onViewLoad(events) {
+  for (const event of events) roster.applyLateAck(event);
   const session = events.map((event) => follower.sessions.apply(event)).at(-1);
   // A link may name a conversation's live session.
   const conversation = state.view && !follower.sessions.byName.has(state.view.name) && conversationNameOf(state.view.name);
@@ -233,6 +236,7 @@ function applyFilter() {
     state.filter = json ? JSON.parse(json) : undefined;
   } catch (error) {
     setText($("wrong"), error instanceof SyntaxError ? `The filter is not valid JSON: ${error.message}` : messageOf(error));
+    if (follower.client.status.state === "closed") showLink("away", "not watching");
     return;
   }
   const { view, until } = state;
@@ -312,7 +316,7 @@ function copy(text, button, name) {
 
 /** What each button does. The page is drawn again afterwards. @type {Record<string, () => unknown>} */
 const ACTIONS = {
-  all: () => state.view?.loadOlder(true),
+  all: () => (state.view ?? follower.preview)?.loadOlder(true),
   clear() {
     follower.clear();
     eventList.reset();
@@ -325,10 +329,9 @@ const ACTIONS = {
     copy(`curl -NG ${quoted(`${base}stream`)}${bearer()}${parameter}`, $("curl"), "Copy as curl");
   },
   async download() {
-    field("download").disabled = true;
     await state.view?.download();
-    field("download").disabled = false;
     draw();
+    if (state.view?.downloadNotice) $("withheld").scrollIntoView({ block: "nearest" });
   },
   earlier: () => state.view?.showEarlierMessages(),
   fold: () => setUnfolded($("watch").classList.contains("folded")),
@@ -341,7 +344,7 @@ const ACTIONS = {
     applyFilter();
   },
   older() {
-    if (!eventList.hasMore) state.view?.loadOlder();
+    if (!eventList.hasMore) (state.view ?? follower.preview)?.loadOlder();
     eventList.showMore();
   },
   pause: () => eventList.togglePause(),

@@ -1,10 +1,12 @@
 // @ts-check
 // Sends commands to the agent of a session, and knows from the roster whether it can receive them.
+import { ACK_TYPES } from "../../client.js";
 import { asCount, parseEvent } from "../shared/event.js";
 import { says } from "../shared/words.js";
 import { redraw } from "./frames.js";
 import { state } from "./state.js";
 /** @import { Claim, Outcome, RelayClient } from "../../client.js" */
+/** @import { AepEvent } from "../shared/event.js" */
 
 /** Milliseconds between two roster requests. */
 const ROSTER_INTERVAL = 3000;
@@ -12,6 +14,8 @@ const ROSTER_INTERVAL = 3000;
 const ROSTER_SHORT_INTERVAL = 500;
 /** Milliseconds to wait for an acknowledgement, unless the agent declares its own `ack_window_ms`. */
 const ACK_WINDOW = 10_000;
+/** Maximum unconfirmed commands whose acknowledgement is still awaited. The oldest are given up. */
+const UNCONFIRMED_MAX = 1000;
 
 /**
  * @typedef {object} Attempt A command and its result so far.
@@ -37,6 +41,8 @@ export class Roster {
   request;
   /** Stops waiting for the reply to that request. @type {(() => void) | undefined} */
   abandon;
+  /** The handlers of late acknowledgements, by session and command id. @type {Map<string, (ack: AepEvent) => void>} */
+  unconfirmed = new Map();
 
   /** @param {RelayClient} client */
   constructor(client) {
@@ -50,6 +56,22 @@ export class Roster {
   /** Returns whether a session is known to have no agent that could receive an answer. @param {string} session */
   lacks(session) {
     return !state.hasCommands || (this.isExhaustive && !this.bySession.has(session));
+  }
+
+  /** Calls `onAck` if the agent acknowledges a command after its timeout. @param {string} session @param {string} id @param {(ack: AepEvent) => void} onAck */
+  awaitLateAck(session, id, onAck) {
+    this.unconfirmed.set(JSON.stringify([session, id]), onAck);
+    const [oldest] = this.unconfirmed.keys();
+    if (this.unconfirmed.size > UNCONFIRMED_MAX) this.unconfirmed.delete(oldest);
+  }
+
+  /** @param {AepEvent} event Any event. */
+  applyLateAck(event) {
+    if (!ACK_TYPES.includes(event.type)) return;
+
+    const key = JSON.stringify([event.session, event.cause]);
+    this.unconfirmed.get(key)?.(event);
+    this.unconfirmed.delete(key);
   }
 
   /** Makes the next request due at once. */
@@ -132,7 +154,7 @@ export class Channel {
   }
 
   /**
-   * Sends a command. The returned attempt is updated when the result arrives.
+   * Sends a command. The returned attempt is updated when the result arrives, however late.
    * @param {string} name The label of the button that sends it.
    * @param {{type: string}} attributes The command's `type`, `data` and optional attributes.
    * @param {Attempt} [previous] Repeating an unconfirmed command reuses its id, so that the agent runs it only once.
@@ -143,8 +165,7 @@ export class Channel {
     /** @type {Attempt} */
     const attempt = { content, state: "sent", status: `${name}: sent, waiting for the agent…` };
     const timeoutMs = Math.min(asCount(this.claims?.[0]?.control?.ack_window_ms) || ACK_WINDOW, 60_000);
-    this.roster.client.command({ ...attributes, session: this.session, id }, { timeoutMs }).then((outcome) => {
-      const ack = outcome.event && parseEvent("", outcome.event);
+    const settle = (/** @type {Outcome} */ outcome, ack = outcome.event && parseEvent("", outcome.event)) => {
       const status = {
         accepted: `✓ ${name}: accepted by ${ack?.agent}.`,
         rejected: `✕ ${name}: rejected by ${ack?.agent}. ${ack && says(ack)}`,
@@ -153,6 +174,15 @@ export class Channel {
       }[outcome.state];
       Object.assign(attempt, { id: outcome.id, state: outcome.state, status });
       redraw();
+    };
+
+    this.roster.client.command({ ...attributes, session: this.session, id }, { timeoutMs }).then((outcome) => {
+      settle(outcome);
+      if (outcome.state !== "unconfirmed") return;
+
+      this.roster.awaitLateAck(this.session, outcome.id, (ack) => {
+        settle({ id: outcome.id, state: ack.type === "control.accepted" ? "accepted" : "rejected" }, ack);
+      });
     });
     return attempt;
   }

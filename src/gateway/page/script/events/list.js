@@ -10,7 +10,7 @@ import { Search, matchesFilter } from "./search.js";
 /** @import { Entry, EventStore, Note } from "./store.js" */
 
 /** Rows in the event list and the timeline at first, and rows added by each press of "Show older". */
-const ROWS = 500;
+export const ROWS = 500;
 /** Maximum rows. To reach older events, search for them. */
 export const ROWS_MAX = 5000;
 
@@ -42,6 +42,8 @@ export class EventList {
   isOutdated = true;
   /** Whether matching events are loaded but not shown. */
   hasMore = false;
+  /** Says how many events were loaded and matched when the rows were drawn. */
+  counts = "";
   /** The rows in the list. @type {Map<Entry, HTMLElement>} */
   rows = new Map();
 
@@ -69,11 +71,12 @@ export class EventList {
     redraw();
   }
 
-  /** @param {EventStore} store @param {(session: string) => string} titleOf */
-  draw(store, titleOf) {
+  /** @param {EventStore} store @param {(session: string) => string} titleOf @param {boolean} isPartial Whether the store lacks earlier events. */
+  draw(store, titleOf, isPartial) {
     // An opened event stays where it is until it is closed.
     const isHeld = this.isPaused || !!$("log").querySelector("[open]");
     if (!isHeld || this.isOutdated) this.drawRows(store, titleOf);
+    setText($("loaded"), this.counts + (isPartial ? " (partial)" : ""));
     const waiting = store.appended - this.drawn;
     setText($("pause"), isHeld ? `Resume${waiting ? ` · ${count(waiting)} new` : ""}` : "Pause");
   }
@@ -97,6 +100,6 @@ export class EventList {
     this.hasMore = entries.length > this.limit;
     const matching = entries.filter(({ event }) => event).length;
     const loaded = listable.filter(({ event }) => event).length;
-    setText($("loaded"), matching === loaded ? `${count(loaded)} loaded` : `${count(matching)} of ${count(loaded)} loaded match`);
+    this.counts = matching === loaded ? `${count(loaded)} loaded` : `${count(matching)} of ${count(loaded)} loaded match`;
   }
 }

@@ -1,40 +1,121 @@
 // @ts-check
-// Reads the events with which the list of all sessions starts.
-import { eventsOf } from "../base/history.js";
+// Reads the past events for the list of all sessions. The relay pages through one session at a time.
+import { redraw } from "../base/frames.js";
+import { eventsOf, isFinal } from "../base/history.js";
 import { state } from "../base/state.js";
+import { checkSignOn } from "../shared/link.js";
+import { ROWS } from "./list.js";
 /** @import { RelayClient } from "../../client.js" */
 /** @import { AepEvent } from "../shared/event.js" */
+/** @import { EventStore } from "./store.js" */
 
-/** The preview has the latest events of this many sessions. Each contributes up to `events`, or about `chars` of JSON. */
-const PREVIEW = { sessions: 5, events: 200, chars: 40_000 };
-/** Events in a session's first request. Each later one asks for at most this many times the events read so far. */
+/** A round reads this many sessions. Each contributes up to `events`, or about `chars` of JSON. */
+const ROUND = { sessions: 5, events: 200, chars: 40_000 };
+/** Events in a session's first request of a round. Each later one asks for at most this many times the events read so far. */
 const PREVIEW_STEP = 4;
+/** An event counts as one row for each this many characters, so that large events do not cause a long download. */
+const ROW_CHARS = 2000;
+/** Milliseconds before a failed round is repeated. */
+const ROUND_RETRY = 2000;
 
-/** Returns a session's latest events. The requests grow, since the size of the events is not known. @param {RelayClient} client @param {string} name @param {AbortSignal} signal */
-async function readLatest(client, name, signal) {
-  /** @type {AepEvent[]} */
-  const events = [];
-  /** @type {string | null | undefined} */
-  let before;
-  for (let limit = PREVIEW_STEP; limit > 0 && before !== null; ) {
-    const page = await client.history(name, { filter: state.filter, until: state.until, limit, before, signal });
-    events.unshift(...eventsOf(page));
-    before = page.next;
-    const chars = events.reduce((sum, { json }) => sum + json.length, 0);
-    const affordable = Math.floor((PREVIEW.chars / chars - 1) * events.length);
-    limit = Math.min(affordable, PREVIEW_STEP * events.length, PREVIEW.events - events.length);
-  }
-  return events;
-}
+/** @typedef {{name: string, events: AepEvent[], before?: string | null}} Past A session's events so far, oldest first, and its next page. */
 
-/** Returns the preview, oldest first. @param {RelayClient} client @param {string[]} names The most recently active first. @param {AbortSignal} signal */
-export async function readPreview(client, names, signal) {
-  // Selecting a session loads it again, and reports any error.
-  const pages = await Promise.all(names.slice(0, PREVIEW.sessions).map((name) => readLatest(client, name, signal).catch(() => [])));
-  // Interleave the sessions by time, but keep each session's order even if its clock jumps back.
-  const timed = pages.reverse().flatMap((events) => {
+/** Orders the events of several sessions by time, but keeps each session's order even if its clock jumps back. @param {Past[]} pasts */
+function interleave(pasts) {
+  const timed = pasts.toReversed().flatMap(({ events }) => {
     let ms = -Infinity;
     return events.map((event) => ({ event, ms: (ms = Math.max(ms, event.sortMs)) }));
   });
   return timed.sort((a, b) => a.ms - b.ms).map(({ event }) => event);
+}
+
+export class Preview {
+  /** The most recently active session first. @type {Map<string, Past>} */
+  pasts = new Map();
+  /** The sessions that have further events, in the order in which they are read. @type {Past[]} */
+  queue = [];
+  /** The number of sessions whose events the relay refuses to return. */
+  refused = 0;
+  rows = 0;
+  /** Without a filter, one round is enough at first. The matches of a filter can be spread over many sessions. */
+  wantedRows = state.filter ? ROWS : 1;
+  isLoading = false;
+  isFailing = false;
+
+  /** @param {RelayClient} client @param {EventStore} store @param {AbortSignal} signal */
+  constructor(client, store, signal) {
+    this.client = client;
+    this.store = store;
+    this.signal = signal;
+  }
+
+  get wantsMore() {
+    return this.rows < this.wantedRows && !this.store.isFull && !this.signal.aborted;
+  }
+
+  /** The number of listed sessions that have events which are not loaded. */
+  get unfinished() {
+    return this.queue.length + this.refused;
+  }
+
+  /** @param {string[]} names Newly listed sessions, the most recently active first. */
+  add(names) {
+    const added = names.filter((name) => !this.pasts.has(name)).map((name) => ({ name, events: [] }));
+    for (const past of added) this.pasts.set(past.name, past);
+    this.queue.push(...added);
+    this.load();
+  }
+
+  /** Loads another screen of rows, or as many as the store holds. */
+  loadOlder(isAll = false) {
+    this.wantedRows = Math.max(this.wantedRows, isAll ? Infinity : this.rows + ROWS);
+    this.load();
+  }
+
+  async load() {
+    if (this.isLoading) return;
+
+    this.isLoading = true;
+    while (this.wantsMore && this.queue.length) {
+      await this.readRound();
+      redraw();
+      if (!this.isFailing || this.signal.aborted) continue;
+
+      await checkSignOn();
+      await new Promise((resolve) => setTimeout(resolve, ROUND_RETRY));
+    }
+    this.isLoading = false;
+  }
+
+  async readRound() {
+    const round = this.queue.slice(0, ROUND.sessions);
+    const results = await Promise.allSettled(round.map((past) => this.readOlder(past)));
+    if (this.signal.aborted) return;
+
+    const errors = results.map((result) => (result.status === "rejected" ? result.reason : undefined));
+    this.refused += errors.filter(isFinal).length;
+    this.isFailing = errors.some((error) => error && !isFinal(error));
+    this.queue.splice(0, round.length);
+    this.queue.push(...round.filter(({ before }, index) => before !== null && !isFinal(errors[index])));
+    this.store.mergePast(interleave([...this.pasts.values()]));
+  }
+
+  /** Reads a session's share of a round. The requests grow, since the size of the events is not known. @param {Past} past */
+  async readOlder(past) {
+    const query = { filter: state.filter, until: state.until, signal: this.signal };
+    let [events, chars] = [0, 0];
+    for (let limit = PREVIEW_STEP; limit > 0 && past.before !== null; ) {
+      const page = await this.client.history(past.name, { ...query, limit, before: past.before });
+      past.events.unshift(...eventsOf(page));
+      past.before = page.next;
+
+      events += page.json.length;
+      for (const { length } of page.json) {
+        chars += length;
+        this.rows += Math.ceil(length / ROW_CHARS);
+      }
+      const affordable = Math.floor((ROUND.chars / chars - 1) * events);
+      limit = Math.min(affordable, PREVIEW_STEP * events, ROUND.events - events);
+    }
+  }
 }

@@ -83,6 +83,20 @@ export class EventStore {
     this.isSorted = false;
   }
 
+  /** Puts the past events of all sessions before the live ones. @param {AepEvent[]} events In order, including those of earlier calls. */
+  mergePast(events) {
+    this.prepend(events);
+    /** @type {Map<AepEvent | undefined, number>} */
+    const ranks = new Map(events.map((event, index) => [event, index]));
+    const rankOf = (/** @type {Entry} */ { event }) => ranks.get(event) ?? events.length;
+    this.entries.sort((a, b) => rankOf(a) - rankOf(b));
+  }
+
+  /** @param {AepEvent} event */
+  has(event) {
+    return this.keys.has(keyOf(event));
+  }
+
   /** Returns the entries, oldest first. */
   sorted() {
     if (this.isSession && !this.isSorted) this.entries.sort((a, b) => comparePositions(a.position, b.position));

@@ -1,6 +1,7 @@
 // @ts-check
 // Works out from a session's events whether its agent is working.
-import { comparePositions } from "../base/state.js";
+import { comparePositions, laterOf } from "../base/state.js";
+import { PAUSE, RESUME } from "../base/types.js";
 /** @import { Position } from "../base/state.js" */
 /** @import { AepEvent } from "../shared/event.js" */
 
@@ -23,6 +24,34 @@ const MEANINGS = Object.entries({
 /** Of events with these meanings, only the latest is remembered. */
 const FREQUENT = ["work", "report", "compacted", "prompting"];
 
+/** Events with these meanings do not end a pause, since work that has begun can still report. */
+const DURING_PAUSE = ["report", "compacted", "prompting", "joined"];
+/** Maximum commands to pause or resume, and maximum acknowledgements, that are remembered per session. */
+const PAUSE_COMMANDS = 8;
+
+/** Pairs the commands to pause and resume with their acknowledgements, which name only a command's id. */
+class Pauses {
+  /** Whether each command pauses, by its id. @type {Map<string, boolean>} */
+  commands = new Map();
+  /** The position at which each command was accepted, by its id. @type {Map<string, Position>} */
+  acks = new Map();
+  /** The latest of these commands that the agent has accepted. @type {Position & {isPause: boolean} | undefined} */
+  latest;
+
+  /** @param {AepEvent} event A command or its acceptance. */
+  apply({ type, id, cause = "", epoch, seq }) {
+    const isAck = type === "control.accepted";
+    const key = isAck ? cause : id;
+    if (isAck) this.acks.set(key, { epoch, seq });
+    else this.commands.set(key, type === PAUSE);
+
+    const [isPause, position] = [this.commands.get(key), this.acks.get(key)];
+    if (isPause !== undefined && position) this.latest = laterOf(this.latest, { ...position, isPause });
+
+    for (const map of [this.commands, this.acks]) if (map.size > PAUSE_COMMANDS) map.delete([...map.keys()][0]);
+  }
+}
+
 /** @typedef {Position & {meaning: string, run?: string, subject?: string}} Mark */
 
 /** The activity of one session. Events may be applied in any order, and more than once. */
@@ -31,9 +60,18 @@ export class Activity {
   marks = [];
   /** The result for the current marks, once it has been asked for. @type {string | undefined} */
   cached;
+  /** Set by the first command to pause or resume, or the first acceptance of any command. @type {Pauses | undefined} */
+  pauses;
 
   /** @param {AepEvent} event */
-  apply({ type, epoch, seq, run, subject, data }) {
+  apply(event) {
+    const { type, epoch, seq, run, subject, data } = event;
+    if ([PAUSE, RESUME, "control.accepted"].includes(type)) {
+      (this.pauses ??= new Pauses()).apply(event);
+      this.cached = undefined;
+    }
+    if (seq === undefined) return;
+
     const isAtPrompt = type === "progress.status" && (subject === "idle_prompt" || data.phase === "idle_prompt");
     const meaning = isAtPrompt ? "prompting" : MEANINGS.find(([, types]) => types.test(type))?.[0];
     // An agent that compacts its context may announce its session again in the middle of a run.
@@ -49,9 +87,20 @@ export class Activity {
     this.cached = undefined;
   }
 
-  /** "working", "idle", "failed" or "ended". */
+  /** Whether the agent has accepted a pause, and has not resumed, restarted or begun anything since. */
+  get isPaused() {
+    const pause = this.pauses?.latest;
+    if (!pause?.isPause) return false;
+
+    return this.marks.every((mark) => comparePositions(mark, pause) < 0 || (mark.epoch === pause.epoch && DURING_PAUSE.includes(mark.meaning)));
+  }
+
+  /** "working", "paused", "idle", "failed" or "ended". */
   get state() {
-    return (this.cached ??= activityAfter(this.marks));
+    if (this.cached) return this.cached;
+
+    const activity = activityAfter(this.marks);
+    return (this.cached = activity !== "ended" && this.isPaused ? "paused" : activity);
   }
 }
 

@@ -3,7 +3,7 @@
 import { ConfirmingButton } from "../base/confirmation.js";
 import { redraw } from "../base/frames.js";
 import { comparePositions } from "../base/state.js";
-import { RUN_END_TYPES } from "../base/types.js";
+import { PAUSE, RESUME, RUN_END_TYPES } from "../base/types.js";
 import { $, el, setText } from "../shared/elements.js";
 import { asText } from "../shared/event.js";
 import { member } from "../shared/words.js";
@@ -49,22 +49,32 @@ export class SessionControls {
     return `✕ ${cancelled ? "The run was cancelled only in part" : "Cancelling failed"}: ${reason}.`;
   }
 
+  /** Describes the agent's reply to the latest command, or returns "". */
+  get reply() {
+    const isAbandoned = this.attempt?.state === "unconfirmed" && this.channel.isDeserted;
+    return isAbandoned ? "The agent has disconnected without confirming the command." : (this.attempt?.status ?? "");
+  }
+
   /** Describes the latest command's result so far, or returns "". An agent accepts a cancellation before it stops. */
   get outcome() {
     const { attempt, cancellation, conversation } = this;
-    if (!attempt || !cancellation) return attempt?.status ?? "";
+    if (!attempt || !cancellation) return this.reply;
     if (conversation.hasRunAfter(cancellation)) return "";
     if (attempt.state === "rejected" || attempt.state === "undelivered") return attempt.status;
 
     const later = conversation.events.filter((event) => comparePositions(event, cancellation) > 0);
-    const end = later.find(({ type, run }) => RUN_END_TYPES.includes(type) && run === (cancellation.run ?? run));
+    const end = later.find(({ type, run }) => RUN_END_TYPES.includes(type) && (run === undefined || run === (cancellation.run ?? run)));
     if (end?.type === "run.cancelled") return "✓ The run was cancelled.";
     if (later.some(({ type }) => type === "session.ended")) return "✓ The session has ended.";
     if (end) return end.type === "run.failed" ? "The run has failed." : "The run has finished.";
 
     // An agent that reports no runs may report no end either.
     const awaitsEnd = attempt.state === "accepted" && cancellation.run !== undefined;
-    return awaitsEnd ? "Cancel run: accepted, but the run has not stopped yet…" : attempt.status;
+    if (!awaitsEnd) return this.reply;
+
+    if (this.position.epoch > cancellation.epoch) return "Cancel run: accepted. The agent has restarted without reporting the run's end.";
+    if (this.channel.isDeserted) return "Cancel run: accepted. The agent has disconnected without reporting the run's end.";
+    return "Cancel run: accepted, but the run has not stopped yet…";
   }
 
   /** @param {string} [run] The run in progress. @param {Session} [session] @param {boolean} [isConversation] */
@@ -78,12 +88,13 @@ export class SessionControls {
     const isClaimStale = (session?.agent === "codex" || isConversation) && isRecent && this.channel.offers(CANCEL) !== !!run;
     if (isClaimStale) this.channel.roster.expectChange();
 
+    const hasEnded = session?.activity === "ended";
     const scope = run ? "run" : "session";
     const commands = Object.entries({
-      "Pause agent": { type: "control.pause", data: {} },
-      "Resume agent": { type: "control.resume", data: {} },
+      "Pause agent": { type: PAUSE, data: {} },
+      "Resume agent": { type: RESUME, data: {} },
       [`Cancel ${scope}`]: { type: CANCEL, run, data: { scope } },
-    }).filter(([, { type }]) => this.channel.offers(type) && !(type === CANCEL && isClaimStale));
+    }).filter(([, { type }]) => !hasEnded && this.channel.offers(type) && !(type === CANCEL && isClaimStale));
 
     const { failure } = this;
     const status = failure || this.outcome;

@@ -4,7 +4,7 @@ import { redraw } from "../base/frames.js";
 import { eventsOf, isFilterable, isFinal } from "../base/history.js";
 import { HOOK_AGENTS } from "../base/hooks.js";
 import { comparePositions, laterOf } from "../base/state.js";
-import { RUN_END_TYPES, SUBAGENT_TYPES } from "../base/types.js";
+import { PAUSE, RESUME, RUN_END_TYPES, SUBAGENT_TYPES } from "../base/types.js";
 import { parseEvent } from "../shared/event.js";
 import { MARKS } from "./activity.js";
 import { Conversation, lacksContent } from "./conversation.js";
@@ -15,6 +15,8 @@ import { promptIn, quoteIn } from "./task.js";
 
 /** Maximum sessions per request. After eight sessions without a match, a cluster would search its whole stream. */
 const BATCH = { shown: 7, searched: 50 };
+/** Maximum sessions per batch of a part that makes a request for each. A larger batch would delay the rows on the screen. */
+const SINGLE_BATCH = { shown: 7, searched: 7 };
 /** Maximum characters that the names of a request take in its URL. */
 const BATCH_CHARS = 3000;
 /** Maximum requests in flight for each part. */
@@ -25,8 +27,6 @@ const LOAD_RETRY = 2000;
 const TASK_EVENTS = 16;
 /** The latest starts and ends of runs that usually include a hook's quote of the task. */
 const QUOTE_EVENTS = 4;
-/** Maximum sessions, the most recently active, for which a search reads the runs back to the task. Each takes a request. */
-const SEARCHED_TASKS = 100;
 
 /** @param {Session} session */
 const urlLength = ({ name }) => String(new URLSearchParams({ "": JSON.stringify(name) })).length + 2;
@@ -52,7 +52,8 @@ class PartLoader {
   isFailing = false;
 
   /** @param {(sessions: Session[]) => Promise<unknown>} read @param {AbortSignal} signal @param {() => void} onLoad */
-  constructor(read, signal, onLoad) {
+  constructor(read, signal, onLoad, batchSizes = BATCH) {
+    this.batchSizes = batchSizes;
     this.read = read;
     this.signal = signal;
     this.onLoad = onLoad;
@@ -86,7 +87,7 @@ class PartLoader {
     let chars = 0;
     for (const session of this.queues[purpose]) {
       chars += urlLength(session);
-      if (batch.length === BATCH[purpose] || (batch.length && chars > BATCH_CHARS)) break;
+      if (batch.length === this.batchSizes[purpose] || (batch.length && chars > BATCH_CHARS)) break;
       batch.push(session);
       this.queues[purpose].delete(session);
     }
@@ -127,7 +128,8 @@ export class SessionLoader {
     this.client = client;
     this.sessions = sessions;
     this.signal = signal;
-    const part = (/** @type {(batch: Session[]) => Promise<unknown>} */ read) => new PartLoader(read, signal, onLoad);
+    const part = (/** @type {(batch: Session[]) => Promise<unknown>} */ read, batchSizes = BATCH) =>
+      new PartLoader(read, signal, onLoad, batchSizes);
     /** The first and the latest event. */
     this.bounds = part((batch) => this.readEnds(batch, {}, "none"));
     /** The label and the directory. */
@@ -137,14 +139,19 @@ export class SessionLoader {
     /** The latest prompt, unless a hook has quoted the task. */
     this.prompts = part((batch) => this.readPrompts(batch));
     /** The runs back to the task. Few sessions need this part. */
-    this.tasks = part((batch) => this.readTasks(batch));
+    this.tasks = part((batch) => this.readTasks(batch), SINGLE_BATCH);
     /** The recent runs and subagents, which can overlap. */
-    this.activities = part((batch) => this.readActivities(batch));
+    this.activities = part((batch) => this.readActivities(batch), SINGLE_BATCH);
     this.parts = [this.bounds, this.names, this.runs, this.activities];
+    this.allParts = [...this.parts, this.prompts, this.tasks];
   }
 
   get isBusy() {
-    return [...this.parts, this.prompts, this.tasks].some(({ running }) => running);
+    return this.allParts.some(({ running }) => running);
+  }
+
+  get isFailing() {
+    return this.allParts.some(({ running, isFailing }) => running && isFailing);
   }
 
   /** Reads nothing of a session, because the page has followed it from its first event. @param {Session} session */
@@ -207,9 +214,16 @@ export class SessionLoader {
     // The remaining tasks take more requests, which must not delay the names.
     if (isListing || this.names.running || this.runs.running) return;
 
-    for (const [index, session] of sessions.entries()) {
-      if (index < SEARCHED_TASKS || this.unquoted.has(session)) this.loadTask(session, "searched");
+    for (const session of sessions) {
+      this.loadTask(session, "searched");
+      // The agent may be paused.
+      if (session.work.pauses) this.activities.load(session, "searched");
     }
+  }
+
+  /** Drops the reads that only a search needs. */
+  endSearch() {
+    for (const { queues } of this.allParts) queues.searched.clear();
   }
 
   /** Reads and returns the first and the latest matching event of each session. @param {Session[]} batch @param {Record<string, unknown>} filter @param {"none"} [capture] */
@@ -288,13 +302,22 @@ export class SessionLoader {
 
   /** @param {Session[]} batch */
   async readActivities(batch) {
-    const filter = { type: ["session.ended", "run.started", ...RUN_END_TYPES, ...SUBAGENT_TYPES] };
-    await Promise.all(batch.map((session) => this.readRecent(session, { filter, capture: "none" })));
+    const filter = { type: ["session.ended", "run.started", PAUSE, RESUME, ...RUN_END_TYPES, ...SUBAGENT_TYPES] };
+    await Promise.all(batch.map((session) => this.readRecent(session, { filter, capture: "none" }).then(() => this.readPause(session))));
+  }
+
+  /** Reads whether the agent has accepted its commands to pause and resume, and whether it has worked since. @param {Session} session */
+  async readPause(session) {
+    const cause = [...(session.work.pauses?.commands.keys() ?? [])].filter(isFilterable);
+    if (!cause.length) return;
+
+    await this.readRecent(session, { filter: { type: "control.accepted", cause }, capture: "none" });
+    if (session.work.isPaused) await this.readRecent(session, { filter: { type: ["run.step.started", "tool.requested"] }, capture: "none", limit: 1 });
   }
 
   /** Reads a session's latest matching events. @param {Session} session @param {PageQuery} query */
   async readRecent(session, query) {
-    const page = await this.client.history(session.name, { ...query, limit: MARKS, signal: this.signal });
+    const page = await this.client.history(session.name, { limit: MARKS, ...query, signal: this.signal });
     for (const event of eventsOf(page)) session.apply(event);
   }
 }

@@ -5,7 +5,7 @@ import { liveEventOwner, liveNameOf } from "../base/live.js";
 import { SESSIONS, STALE_MS, comparePositions, isNarrowed, relayNow, state } from "../base/state.js";
 import { Search } from "../events/search.js";
 import { Questions } from "../questions/questions.js";
-import { $, cell, el } from "../shared/elements.js";
+import { $, cell, el, setText } from "../shared/elements.js";
 import { asText } from "../shared/event.js";
 import { oneLine } from "../shared/text.js";
 import { count, localTime, shortId, shortTime, span } from "../shared/words.js";
@@ -25,7 +25,7 @@ const SILENT_MS = 12 * 3_600_000;
 export const HEARTBEAT_TIMEOUT = 20_000;
 
 /** The activities that come first in the list. All other sessions follow, the most recently active first. */
-const LIST_ORDER = ["waiting", "working"];
+const LIST_ORDER = ["waiting", "working", "paused"];
 
 /** Returns the machine that a source such as `aep://HOST/agent/codex` names, or "". @param {string} source */
 function machineOf(source) {
@@ -75,8 +75,8 @@ export class Session {
   /** @param {AepEvent} event */
   apply(event) {
     const { type, data, epoch, seq, ms } = event;
-    // A command has no `seq`, and says nothing about the agent.
-    if (seq === undefined) return;
+    // A command has no `seq`, and says nothing about the agent until that has accepted it.
+    if (seq === undefined) return this.work.apply(event);
     const text = (/** @type {unknown} */ value) => asText(value)?.slice(0, 300).trim() ?? "";
     if (ms >= this.lastMs) [this.lastMs, this.agent, this.machine] = [ms, event.agent, machineOf(text(event.attributes.source))];
     this.firstMs = Math.min(this.firstMs, ms);
@@ -122,12 +122,13 @@ export class Session {
     return this.questions.open.length > 0 && !this.isSilent;
   }
 
-  /** "waiting", "silent", "working", "idle", "failed" or "ended". */
+  /** "waiting", "silent", "working", "paused", "idle", "failed" or "ended". */
   get activity() {
     if (this.questions.open.length) return this.isSilent ? "silent" : "waiting";
     // Only the live text is known, which does not report the end of a turn.
     if (this.hasLiveText && !this.position) return relayNow() - this.lastMs > HEARTBEAT_TIMEOUT ? "idle" : "working";
     const activity = this.work.state;
+    if (activity === "paused" && this.isSilent) return "idle";
     return activity === "working" && relayNow() - this.lastMs > STALE_MS ? "idle" : activity;
   }
 
@@ -178,6 +179,8 @@ export class SessionList {
   byName = new Map();
   search = new Search();
   rows = SESSION_ROWS;
+  /** Whether a session has been removed to stay within the limit. */
+  hasForgotten = false;
 
   /** @param {Roster} roster */
   constructor(roster) {
@@ -202,6 +205,7 @@ export class SessionList {
   }
 
   forgetOne() {
+    this.hasForgotten = true;
     for (const { name, isWaiting } of this.byName.values()) if (!isWaiting) return void this.byName.delete(name);
     const [oldest] = this.byName.keys();
     this.byName.delete(oldest);
@@ -233,6 +237,14 @@ export class SessionList {
     this.rows += SESSION_ROWS;
   }
 
+  /** Says what the list lacks, or else why it is empty. @param {string} coverage */
+  drawCoverage(coverage) {
+    const scope = this.search.words.length ? " The search covers names, states and the start of each task." : "";
+    const absence = isNarrowed() || scope ? `No session matches.${scope}` : "Sessions appear here when an agent connects.";
+    $("sessions").dataset.empty = coverage ? "No match so far." : absence;
+    setText($("coverage"), coverage);
+  }
+
   /** Draws the list, and returns the sessions in it. @param {boolean} hasOlder Whether the relay has more. @param {(name: string) => void} onSelect */
   draw(hasOlder, onSelect) {
     const all = [...this.byName.values()].filter(({ isDoctor }) => !isDoctor);
@@ -248,7 +260,6 @@ export class SessionList {
     listed.sort((a, b) => a.rank - b.rank || b.ms - a.ms || a.session.number - b.session.number);
     const shown = listed.slice(0, this.rows).map(({ session }) => session);
     arrange($("sessions"), shown.map((session) => session.render(onSelect)));
-    $("sessions").dataset.empty = isNarrowed() || all.length ? "No session matches." : "Sessions appear here when an agent connects.";
     $("total").textContent = listed.length ? count(listed.length) + (hasOlder ? "+" : "") : "";
     $("more").hidden = listed.length <= this.rows && !hasOlder;
     return shown;

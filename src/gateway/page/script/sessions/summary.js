@@ -29,7 +29,7 @@ function drawQuotation(id, quotation, remarks) {
   $(id).scrollTop = 0;
 }
 
-/** @param {ReturnType<Conversation["summarize"]>} summary @param {string} error Why the events are not loaded, or "". */
+/** @param {ReturnType<Conversation["summarize"]>} summary @param {string} error Why the events are not loaded or downloaded, or "". */
 export function drawSummary({ task, followUp, message, run }, error) {
   const isEarlier = !!message?.isEarlier;
   const isFailure = message?.event.type === "run.failed";
@@ -46,5 +46,6 @@ export function drawSummary({ task, followUp, message, run }, error) {
   const isWithheld = !task && run && lacksContent(run.start);
   const notice = error || (isWithheld ? "Prompts and messages are not captured, or your token may not read them." : "");
   setText($("withheld"), notice);
+  $("withheld").className = error ? "caution" : "dim";
   $("summary").hidden = !task && !message && !notice;
 }

@@ -1,7 +1,7 @@
 // @ts-check
 // The timeline of one session: its runs, steps, tool calls and questions as bars that open to show their events.
 import { arrange } from "../base/frames.js";
-import { STALE_MS, relayNow, state } from "../base/state.js";
+import { STALE_MS, comparePositions, relayNow, state } from "../base/state.js";
 import { expiryOf, isDenial, isDismissal } from "../questions/questions.js";
 import { $, cell, el, sign } from "../shared/elements.js";
 import { asText } from "../shared/event.js";
@@ -75,8 +75,13 @@ function callAskedAbout({ cause, run, subject, data }, open) {
   return quoted.length === 1 ? quoted[0] : undefined;
 }
 
-/** Pairs the events that begin and end something. @param {AepEvent[]} events Oldest first. @param {number} epoch @param {boolean} isSilent */
-function spansOf(events, epoch, isSilent) {
+/**
+ * Pairs the events that begin and end something.
+ * @param {AepEvent[]} events Oldest first.
+ * @param {number} epoch @param {boolean} isSilent
+ * @param {AepEvent[]} outline Has the starts of runs that began before `events`.
+ */
+function spansOf(events, epoch, isSilent, outline) {
   /** @type {Span[]} */
   const spans = [];
   /** @type {Span[]} */
@@ -113,7 +118,10 @@ function spansOf(events, epoch, isSilent) {
     // An agent that is told to continue ends its run a second time.
     const repeated = kind === "run" && key !== undefined ? spans.findLast((one) => one.kind === kind && one.key === key) : undefined;
     const ended = index >= 0 ? open.splice(index, 1)[0] : repeated;
+    const isItsStart = (/** @type {AepEvent} */ one) => one.type === "run.started" && one.run === run && comparePositions(one, events[0]) < 0;
+    const earlierStart = !ended && kind === "run" && run !== undefined && outline.findLast(isItsStart);
     if (ended) Object.assign(ended, ending);
+    else if (earlierStart) spans.unshift({ kind, key, first: earlierStart, start: earlierStart.ms, ...ending });
     else if (kind !== "attention") spans.push({ kind, key, first: event, start: ms - (durationOf(event) ?? 0), ...ending });
     const refused = ended && isDenial(event) && callAskedAbout(ended.first, open);
     if (refused) refused.deniedAt = ms;
@@ -154,18 +162,18 @@ export class Timeline {
   spans = [];
   /** The rows by their first event. @type {Map<AepEvent, {element: HTMLElement, content: string}>} */
   rows = new Map();
-  /** Shown in place of the rows if there are none. @type {HTMLElement} */
+  /** Says why there are no rows, or that earlier ones are missing. @type {HTMLElement} */
   placeholder = el("li", { className: "none dim" });
   /** The scroll position after the last drawing, if that showed the end of the list. */
   endScroll = NaN;
 
-  /** @param {AepEvent[]} events @param {number} epoch @param {boolean} isSilent Whether no further end is expected. */
-  update(events, epoch, isSilent) {
-    this.spans = spansOf(events, epoch, isSilent);
+  /** @param {AepEvent[]} events @param {number} epoch @param {boolean} isSilent Whether no further end is expected. @param {AepEvent[]} outline */
+  update(events, epoch, isSilent, outline) {
+    this.spans = spansOf(events, epoch, isSilent, outline);
   }
 
-  /** @param {Search} search @param {number} limit Maximum rows. @param {string} emptyText */
-  draw(search, limit, emptyText) {
+  /** @param {Search} search @param {number} limit Maximum rows. @param {string} emptyText @param {boolean} isPartial Whether earlier events are missing. */
+  draw(search, limit, emptyText, isPartial) {
     const lastMs = this.spans.reduce((ms, one) => Math.max(ms, one.end ?? one.start), -Infinity);
     // What is open lasts until now, unless the session has long been silent.
     const present = state.until ? Date.parse(state.until) : relayNow();
@@ -177,14 +185,21 @@ export class Timeline {
       const scale = scales.get(first.run) ?? { start, end };
       scales.set(first.run, { start: Math.min(scale.start, start), end: Math.max(scale.end, end) });
     }
-    const shown = this.spans.filter(({ first, last }) => search.finds(first) || (last && search.finds(last))).slice(-limit);
+    const found = this.spans.filter(({ first, last }) => search.finds(first) || (last && search.finds(last)));
+    const newest = found.slice(-limit);
+    // A run keeps its row however many calls follow it.
+    const cutRun = found.slice(0, -limit).findLast(({ kind, first }) => kind === "run" && first.run === newest[0].first.run);
+    const shown = cutRun ? [cutRun, ...newest] : newest;
     const list = $("spans");
     // A new card makes the list shorter, which does not mean that the user has scrolled away from its end.
     const isAtEnd = list.scrollTop === this.endScroll || list.scrollHeight - list.scrollTop - list.clientHeight < 30;
     const isFollowing = isAtEnd && !list.querySelector("[open]");
     this.rows = new Map(shown.map((one) => [one.first, this.render(one, now, scales.get(one.first.run))]));
-    this.placeholder.textContent = this.spans.length ? "Nothing in the timeline matches the search." : emptyText;
-    arrange(list, shown.length ? [...this.rows.values()].map(({ element }) => element) : [this.placeholder]);
+    const absence = this.spans.length ? "Nothing in the timeline matches the search." : emptyText;
+    const isCut = isPartial || shown.length < found.length;
+    this.placeholder.textContent = isCut ? "Earlier events are not shown here." : absence;
+    const rows = [...this.rows.values()].map(({ element }) => element);
+    arrange(list, isCut || !rows.length ? [this.placeholder, ...rows] : rows);
     if (isFollowing) list.scrollTop = list.scrollHeight;
     this.endScroll = isFollowing ? list.scrollTop : NaN;
   }
@@ -194,7 +209,8 @@ export class Timeline {
     const { kind, first, last, start, end = now, state } = one;
     const row = this.rows.get(first) ?? { element: el("li", {}, el("details", {}, el("summary"))), content: "" };
     const share = (/** @type {number} */ ms) => Math.round(((ms - scale.start) / (scale.end - scale.start || 1)) * 1000) / 10;
-    const duration = span(durationOf(last) ?? Math.max(0, end - start));
+    const ms = durationOf(last) ?? (first === last ? undefined : Math.max(0, end - start));
+    const duration = ms === undefined ? "no start" : span(ms);
     const took = { lost: "no end", open: `${duration} …`, done: duration, failed: duration }[state] ?? state;
     const content = [state, took, share(start), share(end)].join();
     if (content === row.content) return row;

@@ -11,6 +11,7 @@ import { $, el } from "../shared/elements.js";
 import { parseEvent } from "../shared/event.js";
 import { checkSignOn } from "../shared/link.js";
 import { oneLine } from "../shared/text.js";
+import { count } from "../shared/words.js";
 import { SessionControls } from "./commands.js";
 import { Conversation } from "./conversation.js";
 import { LiveText } from "./streams.js";
@@ -29,6 +30,8 @@ const SESSION_EVENTS = 50_000;
 /** Events per request: when a session is opened or scrolled back, and when all of it is read. */
 const PAGE_EVENTS = 500;
 const BULK_EVENTS = 1000;
+/** The latest run is loaded back to its start, unless the store has this many events or characters by then. */
+const WHOLE_RUN = { events: 5000, chars: 8 << 20 };
 
 /** Returns whether the event list shows an event of a live session. @param {AepEvent} event */
 const isListedLive = (event) => listsLiveEvents() && matchesFilter(state.filter ?? {}, event);
@@ -43,12 +46,15 @@ export class SessionView {
   isEvicted = false;
   isDamaged = false;
   isLoading = false;
-  /** What the user asked for while the first load was still looking for the task. @type {{isAll: boolean} | undefined} */
+  /** What the user asked for while another page was loading. @type {{isAll: boolean} | undefined} */
   deferred;
   /** Whether the first attempt to load events has ended. */
   hasLoaded = false;
   /** Why the latest request failed, or "". */
   error = "";
+  isDownloading = false;
+  /** Why the latest download failed or is incomplete, or "". */
+  downloadNotice = "";
   /** Ends the requests for pages. */
   loading = new AbortController();
   /** The session's own connection, if the page's connection does not bring all of its events. @type {RelayClient | undefined} */
@@ -91,9 +97,21 @@ export class SessionView {
     return this.before === undefined || (this.before !== null && !this.store.isFull);
   }
 
+  /** Whether the session has had events before the loaded ones. */
+  get isPartial() {
+    return !!this.before || this.isEvicted || this.store.isTrimmed;
+  }
+
+  /** Whether further pages are needed to show the latest run with all its calls and failures. */
+  get lacksRunStart() {
+    const { store } = this;
+    const start = this.conversation.summarize().run?.start;
+    return !!start && !store.has(start) && store.entries.length < WHOLE_RUN.events && store.chars < WHOLE_RUN.chars;
+  }
+
   /** Loads older events for the user. The newest page and its buttons appear before the first load ends. */
   loadOlder(isAll = false) {
-    if (this.isLoading && this.before === undefined) this.deferred = { isAll: isAll || this.deferred?.isAll === true };
+    if (this.isLoading) this.deferred = { isAll: isAll || this.deferred?.isAll === true };
     else this.load(isAll);
   }
 
@@ -133,7 +151,7 @@ export class SessionView {
 
     const { deferred } = this;
     this.deferred = undefined;
-    if (deferred) this.load(deferred.isAll);
+    if (deferred || (!this.error && this.lacksRunStart)) this.load(deferred?.isAll);
   }
 
   /** @param {string} cursor */
@@ -162,31 +180,46 @@ export class SessionView {
     redraw();
   }
 
-  /** Returns all events that the relay has of a session as JSON Lines, oldest first and byte for byte. @param {string} name */
-  async readLines(name) {
+  /** Returns all that the relay has of the view as JSON Lines, oldest first and byte for byte, and says what they lack. */
+  async readLines() {
+    const unseen = new Set(this.store.entries.flatMap(({ event }) => (event?.session === this.name ? event.id : [])));
     const pages = [];
-    /** @type {string | null | undefined} */
-    let before;
-    while (before !== null) {
-      const page = await this.client.history(name, { limit: BULK_EVENTS, before });
-      pages.unshift(new Blob(page.json.map((line) => `${line}\n`)));
-      if (page.damaged) this.isDamaged = true;
-      before = page.next;
+    let lack = "";
+    // A conversation's live session follows its messages.
+    for (const name of [this.sessions].flat().reverse()) {
+      /** @type {string | null | undefined} */
+      let before;
+      while (before !== null) {
+        const page = await this.client.history(name, { limit: BULK_EVENTS, before });
+        pages.unshift(new Blob(page.json.map((line) => `${line}\n`)));
+        for (const { id } of page.events) unseen.delete(id);
+        if (page.evicted && name === this.name) lack = "the older events, which the relay has evicted";
+        if (page.damaged) [this.isDamaged, lack] = [true, "events that may be damaged"];
+        before = page.next;
+      }
     }
-    return pages;
+    if (unseen.size) lack ||= `${count(unseen.size, "event")} that the relay no longer has`;
+    return { file: new Blob(pages, { type: "application/jsonl" }), lack };
   }
 
-  /** Saves the session as a file. A conversation's live session follows its messages. */
+  /** Saves the session as a file, unless that would be empty. */
   async download() {
-    const pages = [];
+    this.isDownloading = true;
+    this.downloadNotice = "";
     try {
-      for (const name of [this.sessions].flat()) pages.push(...(await this.readLines(name)));
+      const { file, lack } = await this.readLines();
+      if (file.size) this.save(file);
+      this.downloadNotice = file.size ? lack && `The downloaded file lacks ${lack}.` : "Nothing was downloaded, because the relay has no events of this session.";
     } catch (error) {
-      this.error = `The download failed: ${messageOf(error)}.`;
+      this.downloadNotice = `The download failed: ${messageOf(error)}.`;
       checkSignOn();
-      return;
     }
-    const href = URL.createObjectURL(new Blob(pages, { type: "application/jsonl" }));
+    this.isDownloading = false;
+  }
+
+  /** @param {Blob} file */
+  save(file) {
+    const href = URL.createObjectURL(file);
     el("a", { href, download: `${this.name.replace(/[^\w-]+/g, "_").slice(0, 100) || "session"}.jsonl` }).click();
     setTimeout(() => URL.revokeObjectURL(href), 60_000);
   }
@@ -223,7 +256,7 @@ export class SessionView {
     const summary = this.conversation.summarize();
     // A transcript itself reports failures and withheld texts.
     const message = summary.message?.event.type === "run.failed" ? undefined : summary.message;
-    drawSummary(this.transcript.isEmpty ? summary : { ...summary, message, run: undefined }, this.error);
+    drawSummary(this.transcript.isEmpty ? summary : { ...summary, message, run: undefined }, this.downloadNotice || this.error);
 
     const newest = this.conversation.events.at(-1);
     if (newest && this.before !== undefined) current?.task.settle(summary.task, newest);
@@ -262,9 +295,10 @@ export class SessionView {
   draw(session, { search, limit }) {
     const events = this.store.sorted().flatMap(({ event }) => (event?.session === this.name ? event : []));
     this.showTranscript(session, events, search);
-    if (state.until) this.timeline.update(events, events.at(-1)?.epoch ?? 0, false);
-    else this.timeline.update(events, session?.epoch ?? 0, !!session?.isSilent);
-    this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.");
+    const outline = this.conversation.events;
+    if (state.until) this.timeline.update(events, events.at(-1)?.epoch ?? 0, false, outline);
+    else this.timeline.update(events, session?.epoch ?? 0, !!session?.isSilent, outline);
+    this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.", this.isPartial);
     const { spans } = this.timeline;
     if (this.hasLoaded) this.showSummary(session);
     else $("summary").hidden = true;
@@ -281,7 +315,7 @@ export class SessionView {
       session?.agent,
       session?.machine,
       session?.directory,
-      failed && `${failed} failed`,
+      failed && `${this.isPartial || this.before === undefined ? "at least " : ""}${failed} failed`,
       calls.length && calls.every(({ data }) => !data.args && !data.args_redacted) && "tool arguments are not captured",
       session?.givenName && session.shortName,
     ];

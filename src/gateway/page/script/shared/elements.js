@@ -35,14 +35,29 @@ export const severitySign = (severity) => sign(SIGNS[severity] ?? "•", severit
 
 export const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
+/** Counts the names of members in a JSON text. @param {string} json */
+const countKeys = (json) => [...json.matchAll(/"(?:\\.|[^"\\])*"\s*(:)?/g)].filter(([, colon]) => colon).length;
+
+/** Minifies a JSON filter. Throws if it repeats a key, whose first value would be lost. @param {string} text */
+function minifyFilter(text) {
+  const json = JSON.stringify(JSON.parse(text));
+  if (countKeys(json) < countKeys(text)) throw new Error("The filter repeats a key. Put alternatives in an array.");
+  return json;
+}
+
 /** What the box says as attr-match JSON: that itself, or conditions like `type=tool.*,run.* severity>=warning`. */
 export function compile(text) {
   text = text.trim();
-  if (!text || text.startsWith("{")) return text && JSON.stringify(JSON.parse(text));
+  if (!text || text.startsWith("{")) return text && minifyFilter(text);
   const made = {};
+  const earlier = [];
   for (const [condition] of text.matchAll(/(?:"[^"]*"|[^\s"])+/g)) {
     const [, name, sign, value] = /^([a-z0-9]+)(>=|<=|=)(.+)$/.exec(condition) ?? [];
     if (!name) throw new Error(`“${condition}” is not a valid condition. Write name=value or severity>=warning.`);
+    // Only the two ends of a range can share a name.
+    const rival = earlier.find((one) => one.name === name && (one.sign === sign || [one.sign, sign].includes("=")));
+    if (rival) throw new Error(`“${rival.condition}” and “${condition}” cannot be combined. Keep one, or write alternatives as ${name}=a,b.`);
+    earlier.push({ name, sign, condition });
     if (sign !== "=") {
       made[name] = { ...made[name], [sign === ">=" ? "gte" : "lte"]: value };
       continue;
