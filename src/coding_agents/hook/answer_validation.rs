@@ -8,7 +8,6 @@ use super::content_filter::ContentFilter;
 use super::event_mapping::{HookInput, finish_json, object_with_member, read_display_text_member, read_text_member};
 use super::question::{FormField, array_elements, is_user_question, option_id, option_label};
 use crate::client::event_attributes::{attribute_text, string_value_lossy};
-use crate::ops::config::CodingAgent;
 use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape, value_at};
 
 pub(super) const DENIED: &str = "The user denied this request.";
@@ -41,27 +40,42 @@ pub(super) fn validate_answer(
     let option = read_text_member(answer, "option");
     let text = read_display_text_member(answer, "text").filter(|text| !text.trim().is_empty());
 
+    // A client that does not know forms can answer one that has a single field.
     let single = match (form.fields.as_slice(), answer.non_null_member("values")) {
         ([], _) if form.kind == "input" => return validate_reply(text, filter),
         ([], _) => return validate_permission_answer(option, text, filter),
-        (fields, Some(values)) if values.kind == Kind::Object => return validate_form_values(fields, values, filter),
         _ if option.as_deref() == Some("deny") => return validate_permission_answer(option, text, filter),
-        ([field], None) => option.or(text).map(|value| (field, value)),
+        (fields, Some(values)) if values.kind == Kind::Object => return validate_form_values(fields, values, filter),
+        ([field], None) => option.as_deref().xor(text.as_deref()).map(|value| (field, value)),
         _ => None,
     };
 
-    // A client that does not know forms can answer one that has a single field.
     let (field, value) = single.ok_or("answer a form with values, an object that has one member per field")?;
-    let chosen = field.choices.iter().find(|choice| choice.matches_answer(value.trim()));
-    let is_id = field.choices.iter().any(|choice| choice.id == value);
-    let value = match chosen {
-        Some(choice) if !is_id => quoted(&choice.id),
-        _ => quoted(&value),
-    };
+    let value = quoted(single_field_value(field, value, option.is_none())?);
 
     let mut values = ObjectWriter::default();
     values.raw(&field.id, &if field.multi { array([value]) } else { value });
     validate_form_values(&form.fields, value_at(&finish_json(values), 0).ok_or("the answer is not valid JSON")?, filter)
+}
+
+/// Returns the value that an option or typed text gives to a form's only field. Either can be a choice's label.
+fn single_field_value<'a>(field: &'a FormField, given: &'a str, is_typed: bool) -> Result<&'a str, &'static str> {
+    let is_id = field.choices.iter().any(|choice| choice.id == given);
+    let is_free_text = is_typed && field.other;
+    let with_label = |text, equals| Vec::from_iter(field.choices.iter().filter(|one| one.matches_answer(text, equals)));
+    let mut named = with_label(given, |label, text| label == text);
+    if named.is_empty() && !is_free_text && !is_id {
+        named = with_label(given.trim(), str::eq_ignore_ascii_case);
+    }
+
+    match named[..] {
+        _ if is_id && !is_typed => Ok(given),
+        [choice] => Ok(&choice.id),
+        [_, _, ..] => Err("several choices have this label; answer with the id of one as the option"),
+        [] if is_id && is_free_text => Err("the text is the id of a choice; send it as the option, or reword it"),
+        [] if field.other && !is_typed => Err("the option is not one of the choices"),
+        [] => Ok(given),
+    }
 }
 
 /// Reads the reply to a message, which can only be text.
@@ -213,7 +227,7 @@ fn arguments_with_answers(arguments: Value<'_>, values: Value<'_>) -> Vec<u8> {
         let Some(value) = values.member(&number.to_string()) else { continue };
         answers.string(
             &read_display_text_member(question, "question").unwrap_or_default(),
-            &chosen_labels(CodingAgent::ClaudeCode, question, value),
+            &chosen_labels(question, value),
         );
     }
     let mut updated = ObjectWriter::default();
@@ -225,11 +239,11 @@ fn arguments_with_answers(arguments: Value<'_>, values: Value<'_>) -> Vec<u8> {
 }
 
 /// Returns the labels of the options that a field's `value` chooses, or the text that the user has typed.
-pub(super) fn chosen_labels(agent: CodingAgent, question: Value<'_>, value: Value<'_>) -> String {
+pub(super) fn chosen_labels(question: Value<'_>, value: Value<'_>) -> String {
     let label = |item: Value<'_>| {
         let text = string_value_lossy(item);
         let mut options = array_elements(question, "options").zip(1_usize..);
-        let chosen = options.find(|(_, number)| option_id(agent, *number) == text);
+        let chosen = options.find(|(_, number)| option_id(*number) == text);
         chosen.and_then(|(option, _)| option_label(option)).unwrap_or_else(|| text.into_owned())
     };
     let labels: Vec<String> =

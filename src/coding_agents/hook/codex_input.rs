@@ -100,7 +100,7 @@ pub(super) fn answer_as_message(input: &HookInput<'_>, answer: Value<'_>) -> sim
 /// Returns what the user has chosen or typed for one question, or else why the user has declined the form.
 fn answer_text(question: Value<'_>, index: usize, answer: Value<'_>) -> String {
     match answer.member("values").and_then(|values| values.member(&(index + 1).to_string())) {
-        Some(value) => chosen_labels(CodingAgent::Codex, question, value),
+        Some(value) => chosen_labels(question, value),
         None => read_display_text_member(answer, "text").unwrap_or_else(|| DENIED.to_owned()),
     }
 }

@@ -15,6 +15,21 @@ pub(super) fn comparable_payload(event: &Value) -> Value {
     data
 }
 
+/// Gives a fixture's choices our ids, which a typed number does not equal. At `metadata`, the id is also the label.
+fn with_prefixed_choice_ids(mut case: Value) -> Value {
+    for expected in ["expected_data", "expected_data_metadata"] {
+        let fields = case[expected]["fields"].as_array_mut().unwrap();
+        for choice in fields.iter_mut().flat_map(|field| field["choices"].as_array_mut().unwrap()) {
+            let id = Value::from(format!("option-{}", choice["id"].as_str().unwrap()));
+            if choice["label"] == choice["id"] {
+                choice["label"] = id.clone();
+            }
+            choice["id"] = id;
+        }
+    }
+    case
+}
+
 #[test]
 #[ignore = "needs Python and test data"]
 fn codex_hooks_produce_the_events_in_the_fixtures() {
@@ -47,7 +62,7 @@ fn codex_hooks_produce_the_events_in_the_fixtures() {
 fn claude_code_hooks_produce_the_events_in_the_fixtures() {
     let fixtures = require::test_data_text("agent-hooks/claude-code.json");
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
-    let questions = &fixtures["ask_user_question"];
+    let questions = &with_prefixed_choice_ids(fixtures["ask_user_question"].clone());
     let elicitation = &fixtures["elicitation"];
     let asks =
         hook_input("PermissionRequest", json!({"tool_name": "AskUserQuestion", "tool_input": questions["input"]}));

@@ -25,6 +25,7 @@ mod simulated_agent;
 mod task_privacy;
 mod tool_output;
 mod turn_endings;
+mod typed_answers;
 mod unattended_questions;
 mod user_reactions;
 

@@ -146,9 +146,11 @@ fn choices_have_descriptions_within_a_limit_and_the_agent_gets_the_original_labe
     let setup = HookFixture::new("claude-code");
     let input = multiple_choice_input(&json!({"label": "Ask\nada@example.org", "description": "The owner"}));
     let label = "Ask [REDACTED:pii]\nThe owner";
-    for answer in [json!({"values": {"1": "1"}}), json!({"text": "ask [REDACTED:pii]"}), json!({ "text": label })] {
+    for answer in
+        [json!({"values": {"1": "option-1"}}), json!({"text": "Ask [REDACTED:pii]"}), json!({ "text": label })]
+    {
         let (waiting, question) = setup.ask_question(&input, &[]);
-        let choices = json!([{"id": "1", "label": label}, {"id": "2", "label": "No"}]);
+        let choices = json!([{"id": "option-1", "label": label}, {"id": "option-2", "label": "No"}]);
         assert_eq!(question["data"]["fields"][0]["choices"], choices);
         setup.answer_expecting_accepted(&question, &answer);
         let answers = json!({"Which?": "Ask\nada@example.org"});

@@ -136,15 +136,25 @@ fn form_answers_are_validated_and_translated_for_claude_code() {
         json!({"tool_name": "AskUserQuestion", "tool_input": {"questions": questions}}),
     );
     let (waiting, question) = setup.ask_question(&input, &["--capture=metadata"]);
-    for invalid in [json!({"values": {"1": "1"}}), json!({"values": {"1": 1, "2": ["1"]}}), json!({"option": "allow"})]
-    {
+    for invalid in [
+        json!({"values": {"1": "option-1"}}),
+        json!({"values": {"1": 1, "2": ["option-1"]}}),
+        json!({"option": "allow"}),
+    ] {
         assert_eq!(setup.send_answer_and_read_reply(&question, &invalid)["type"], "control.rejected");
     }
-    setup.answer_expecting_accepted(&question, &json!({"values": {"1": "Green", "2": ["2", "1", "Teal"]}}));
+    setup.answer_expecting_accepted(
+        &question,
+        &json!({"values": {"1": "Green", "2": ["option-2", "option-1", "Teal"]}}),
+    );
     let updated = json!({"questions": questions, "answers": {"Which?": "Green", "Which others?": "Blue, Red, Teal"}});
     assert_eq!(waiting.wait_for_json_output()["decision"], json!({"behavior": "allow", "updatedInput": updated}));
     let answered = setup.published_events().into_iter().find(|event| event["type"] == "attention.answered").unwrap();
-    assert_eq!(answered["data"]["answer"], json!({"values": {"2": ["2", "1"]}}), "typed text is above metadata");
+    assert_eq!(
+        answered["data"]["answer"],
+        json!({"values": {"2": ["option-2", "option-1"]}}),
+        "typed text is above metadata"
+    );
 
     let properties = json!({"size": {"type": "integer", "maximum": 5}, "zone": {"type": "string", "enum": ["eu"]}});
     let schema = json!({"type": "object", "properties": properties, "required": ["zone"]});

@@ -75,10 +75,10 @@ impl FormChoice {
         Self { id, label }
     }
 
-    /// Returns whether an answer's text is this choice's name or its whole label.
-    pub(super) fn matches_answer(&self, answer: &str) -> bool {
+    /// Returns whether an answer's text equals this choice's name or its whole label.
+    pub(super) fn matches_answer(&self, answer: &str, equals: fn(&str, &str) -> bool) -> bool {
         let name = self.label.split_once('\n').map_or(self.label.as_str(), |(name, _)| name);
-        name.eq_ignore_ascii_case(&answer.replace('\n', " ")) || self.label.eq_ignore_ascii_case(answer)
+        equals(name, answer) || equals(&self.label, answer)
     }
 }
 
@@ -309,10 +309,10 @@ pub(super) fn option_label(option: Value<'_>) -> Option<String> {
     option.string_lossy().map(String::from).or_else(|| read_display_text_member(option, "label"))
 }
 
-/// Returns the id of an option. An answer carries ids and typed text alike, so Codex's ids differ from a typed number.
-/// Claude Code's ids are a released interface.
-pub(super) fn option_id(agent: CodingAgent, number: usize) -> String {
-    if agent == CodingAgent::Codex { format!("option-{number}") } else { number.to_string() }
+/// Returns the id of an option. An answer carries ids and typed text alike, so the id must differ from a typed number,
+/// although the protocol's mapping fixture has plain numbers.
+pub(super) fn option_id(number: usize) -> String {
+    format!("option-{number}")
 }
 
 /// Builds one form for all [`user_questions`] of a call. Fields and choices are numbered from 1.
@@ -325,7 +325,7 @@ fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> 
         let choices = array_elements(question, "options").zip(1_usize..).map(|(option, number)| {
             FormChoice::new(
                 &mut text,
-                option_id(input.agent, number),
+                option_id(number),
                 option_label(option),
                 read_display_text_member(option, "description"),
             )
