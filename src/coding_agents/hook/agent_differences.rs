@@ -8,6 +8,9 @@
 //! `ToolPermission` notification becomes `attention.requested`, because the agent is blocked. Only a manual
 //! `PreCompress` becomes `session.compacted`, because the automatic one precedes every model call.
 //!
+//! Claude Code shows the main agent's prompt while a hook waits, but not that of a subagent in the background. A payload
+//! does not say where its subagent runs.
+//!
 //! Only Codex can be cancelled, because the other agents' hooks cannot stop a running command.
 
 use std::env;
@@ -41,6 +44,7 @@ const CLAUDE_CODE_HOOKS: &[&str] = &[
     "TaskCreated",
     "TaskCompleted",
     "TeammateIdle",
+    "Interrupt",
 ];
 const QWEN_CODE_HOOKS: &[&str] = &["PostToolUseFailure", "StopFailure", "Notification", "TodoCreated", "TodoCompleted"];
 /// The hooks around each model call are left out. `AfterModel` would start a process for every streamed chunk.
@@ -55,7 +59,7 @@ const GEMINI_CLI_HOOKS: &[&str] = &[
     "SessionEnd",
 ];
 
-/// Returns the hooks that `hook install` adds.
+/// Returns the hooks that `hook install` adds, if the agent's version allows them (`claude_version.rs`).
 pub(in crate::coding_agents) fn hooks_to_install(agent: CodingAgent) -> Vec<&'static str> {
     match agent {
         CodingAgent::ClaudeCode => [COMMON_HOOKS, CLAUDE_CODE_HOOKS].concat(),
@@ -102,10 +106,15 @@ pub(super) fn timeout_in_agent_units(agent: CodingAgent, time: Duration) -> u64 
     }
 }
 
+/// Returns whether an agent shows its prompt while the hook of this `subagent` waits. The main agent's id is empty.
+pub(super) fn asks_while_hook_waits(agent: CodingAgent, subagent: &str) -> bool {
+    agent == CodingAgent::ClaudeCode && subagent.is_empty()
+}
+
 /// Returns the last step of an installation.
 pub(in crate::coding_agents) const fn post_install_advice(agent: CodingAgent) -> &'static str {
     match agent {
-        CodingAgent::ClaudeCode => "Start a new claude session. Its /hooks command lists the hooks.",
+        CodingAgent::ClaudeCode => "Start claude, or continue an open session. Its /hooks command lists the hooks.",
         CodingAgent::Codex => "Start codex, and trust the hooks when it asks. Until then, `codex exec` skips them.",
         CodingAgent::QwenCode => "Start a new qwen session.",
         CodingAgent::GeminiCli => "Start a new gemini session. The page shows its questions; answer in the terminal.",

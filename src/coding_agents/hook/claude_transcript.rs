@@ -1,4 +1,4 @@
-//! Reads from Claude Code's transcript whether the user has pressed Esc, for which there is no hook.
+//! Reads from Claude Code's transcript whether the user has pressed Esc. The `Interrupt` hook may not be installed.
 //!
 //! The format is not documented, so a transcript in another format shows nothing.
 

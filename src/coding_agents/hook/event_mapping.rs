@@ -1,7 +1,7 @@
 //! Maps hooks to events (AEP-0002 Annex A). Hooks that ask the user something are in `question/mod.rs` and
 //! `terminal_question.rs`.
 //!
-//! The next prompt, an `idle_prompt` notification or the session's end also cancels an open run. `ElicitationResult`
+//! The next turn's prompt, an `idle_prompt` notification or the session's end also cancels an open run. `ElicitationResult`
 //! closes its question, and `PreCompact` has no event. A dialog's notification is no new question if one is already
 //! open. A question's `cause` is its call's `tool.requested`, if the agent has announced the call. A denial through the
 //! relay ends the call with `tool.denied`.
@@ -106,6 +106,11 @@ impl<'a> HookInput<'a> {
     /// Returns whether the hook says that the agent waits for the next prompt.
     pub(super) fn is_idle_notice(&self) -> bool {
         self.name == "Notification" && self.identifier_member("notification_type").as_deref() == Some("idle_prompt")
+    }
+
+    /// Returns whether the hook says that the user has pressed Esc in Claude Code.
+    pub(super) fn is_claude_interrupt(&self) -> bool {
+        self.agent == CodingAgent::ClaudeCode && self.name == "Interrupt"
     }
 
     /// Returns whether the hook ends a turn of Claude Code after which no subagent is running.

@@ -67,6 +67,7 @@ pub(super) fn install(given: &HookCommand, config: &Config) -> HookResult<()> {
     let mut lines =
         vec![format!("The hooks {} in {}.", if is_changed { "are now" } else { "were already" }, path.display())];
     lines.extend(note_on_open_sessions);
+    lines.extend(file.note_on_version()?);
     lines.extend(file.note_on_user_wrapped_hooks()?);
     lines.extend(is_accepted.then(|| format!("The relay at {url} lets the token publish.")));
     lines.extend([String::new(), "Next steps:".to_owned()]);

@@ -1,6 +1,6 @@
 //! Records the hook commands that `hook install`, `hook uninstall` and `setup` have replaced or removed.
 //!
-//! An agent keeps the commands that it has loaded, so `effective_settings/mod.rs` looks each command up here. Entries
+//! Most agents keep the commands they have loaded, so `effective_settings/mod.rs` looks each command up here. Entries
 //! never expire, because a session can stay open for any time. Of the oldest ones, only a digest stays.
 
 use std::fs::{self, File};
@@ -200,6 +200,9 @@ pub(in crate::coding_agents) fn record_change(
     for path in record_paths(before.agent) {
         match update_record(&path, before, requested) {
             Ok(false) => return None,
+            Ok(true) if before.agent == CodingAgent::ClaudeCode => {
+                return Some(format!("Open {name} sessions follow this change within seconds, even to reveal more."));
+            }
             Ok(true) => {
                 return Some(format!(
                     "Open {name} sessions now reveal only what both their old and the new settings allow. Restart \
@@ -210,7 +213,7 @@ pub(in crate::coding_agents) fn record_change(
         }
     }
 
-    print_notice(&format!("warning: {failure}. Open {name} sessions keep their old hooks until you restart them"));
+    print_notice(&format!("warning: {failure}. Open {name} sessions may keep their old hooks until you restart them"));
     None
 }
 

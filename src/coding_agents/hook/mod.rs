@@ -40,6 +40,7 @@ mod answer_wait;
 mod backlog;
 mod backlog_delivery;
 mod claude_transcript;
+pub(super) mod claude_version;
 mod codex_activity;
 mod codex_cancel;
 mod codex_daemon;

@@ -4,13 +4,14 @@
 
 use std::time::SystemTime;
 
+use super::agent_differences::asks_while_hook_waits;
 use super::event_mapping::HookInput;
 use super::process::AgentProcess;
 use super::question::AgentQuestion;
 use super::session::SessionFiles;
 use super::user_presence::{AgentTerminals, PresenceSnapshot};
 use super::{codex_input, codex_shared_question, codex_subagent};
-use crate::ops::config::{CodingAgent, HookCommand};
+use crate::ops::config::HookCommand;
 
 const AT_DESK: &str = "the user is at the terminal, and this agent can ask in only one place at a time";
 const NO_TERMINAL: &str = "the agent has no terminal that would show whether the user is away";
@@ -105,8 +106,8 @@ fn route_without_daemon(
     let Some((terminals, since)) = desk else {
         return QuestionRoute::Terminal(NO_TERMINAL);
     };
-    // Claude Code is reported to show its prompt while the hook waits. If it does not, the next key brings it up.
-    if input.agent != CodingAgent::ClaudeCode && since.elapsed().unwrap_or_default() < command.away_after {
+    let is_at_desk = since.elapsed().unwrap_or_default() < command.away_after;
+    if is_at_desk && !asks_while_hook_waits(input.agent, &input.subagent_id()) {
         return QuestionRoute::Terminal(AT_DESK);
     }
 

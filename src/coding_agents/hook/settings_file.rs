@@ -4,6 +4,7 @@ use std::path::{self, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use super::claude_version::{NO_INTERRUPT_HOOK, may_have};
 use super::flag_list::InstalledFlag;
 use super::installed_hook::InstalledHook;
 use super::settings::AgentSettings;
@@ -83,7 +84,8 @@ impl HookSettingsFile {
     ) -> HookResult<Option<String>> {
         let mut handlers = Vec::new();
         for (hook, installed) in self.installed_commands()? {
-            let Some((command, bare)) = command_of(hook)? else { continue };
+            let is_allowed = may_have(self.agent, hook, installed.is_some());
+            let Some((command, bare)) = command_of(hook)?.filter(|_| is_allowed) else { continue };
             // Codex stops trusting a command that changes. Of all failures, only status 2 blocks it.
             let is_safe = |line: &String| self.agent == CodingAgent::Codex || has_exit_status_guard(line);
             let kept = installed.filter(|line| command_without_comments_or_guard(line) == bare && is_safe(line));
@@ -91,6 +93,7 @@ impl HookSettingsFile {
             handlers.push((hook, handler_json(hook, &command, &line)?));
         }
         self.edited_text_if_changed(|settings| {
+            settings.remove_our_handlers(|hook| !may_have(self.agent, hook, true));
             handlers.iter().try_for_each(|(hook, handler)| settings.set_handler(hook, handler))
         })
     }
@@ -98,7 +101,7 @@ impl HookSettingsFile {
     /// Returns the text without our hooks, or `None` if the file has none.
     pub(in crate::coding_agents) fn text_without_hooks(&self) -> HookResult<Option<String>> {
         self.edited_text_if_changed(|settings| {
-            settings.remove_our_handlers();
+            settings.remove_our_handlers(|_| true);
             Ok(())
         })
     }
@@ -131,9 +134,16 @@ impl HookSettingsFile {
         Ok(wrapping.into_iter().filter_map(|(hook, line)| InstalledHook::parse(&hook, line, self.agent)).collect())
     }
 
-    /// Returns the hooks that `hook install` adds and the file lacks.
+    /// Returns the hooks that the file lacks and `hook install` would add.
     pub(in crate::coding_agents) fn missing_hooks(&self) -> HookResult<Vec<&'static str>> {
-        Ok(self.installed_commands()?.into_iter().filter(|(_, line)| line.is_none()).map(|(hook, _)| hook).collect())
+        let missing = self.installed_commands()?.into_iter().filter(|(_, line)| line.is_none());
+        Ok(missing.map(|(hook, _)| hook).filter(|hook| may_have(self.agent, hook, false)).collect())
+    }
+
+    /// Returns a sentence that explains why the agent's version keeps a hook out of the file, if it does.
+    pub(in crate::coding_agents) fn note_on_version(&self) -> HookResult<Option<String>> {
+        let mut commands = self.installed_commands()?.into_iter();
+        Ok(commands.any(|(hook, line)| !may_have(self.agent, hook, line.is_some())).then(|| NO_INTERRUPT_HOOK.into()))
     }
 
     /// Returns the hook and the command of each of our handlers, including those that the user has added.

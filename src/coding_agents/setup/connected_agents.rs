@@ -7,6 +7,7 @@ use std::path::{self, Path, PathBuf};
 
 use crate::client::installation::{Installation, SetupChoices, find_programs_in_path};
 use crate::coding_agents::hook::agent_differences::{hooks_to_install, program_name, settings_path};
+use crate::coding_agents::hook::claude_version::{depends_on_version, may_have};
 use crate::coding_agents::hook::settings_file::HookSettingsFile;
 use crate::ops::config::{CodingAgent, SetupCommand};
 
@@ -30,21 +31,26 @@ pub(super) fn update_choices(choices: &mut SetupChoices, may_connect: bool) {
     files.retain(|(agent, path)| may_connect || is_connected(*agent, path));
     choices.has_connected |= !may_connect || !files.is_empty() || !choices.settings_files.is_empty();
 
-    let hooks = |agent| hooks_to_install(agent).into_iter().map(str::to_owned).collect();
+    // A hook that the agent's version rules out stays new, so that a run after the agent's upgrade adds it.
+    let is_known = |agent, hook| !is_new_hook(agent, hook, Some(choices)) || may_have(agent, hook, false);
+    let known = |agent| hooks_to_install(agent).into_iter().filter(move |hook| is_known(agent, *hook));
+    let hooks = |agent| known(agent).map(str::to_owned).collect();
     choices.known_hooks = files.iter().map(|(agent, _)| (agent.name().to_owned(), hooks(*agent))).collect();
     choices.settings_files = files.into_iter().map(|(agent, path)| (agent.name().to_owned(), path)).collect();
 }
 
-/// Returns whether the release that saved the `earlier` choices did not have this hook.
+/// Returns whether the run that saved the `earlier` choices could not have installed this hook.
 pub(super) fn is_new_hook(agent: CodingAgent, hook: &str, earlier: Option<&SetupChoices>) -> bool {
-    let known = earlier.and_then(|earlier| earlier.known_hooks.get(agent.name()));
-    known.is_some_and(|known| !known.iter().any(|name| name == hook))
+    let Some(earlier) = earlier else { return false };
+    let known = earlier.known_hooks.get(agent.name());
+    known.map_or(depends_on_version(agent, hook), |known| !known.iter().any(|name| name == hook))
 }
 
 /// Returns whether a settings file runs any of our hooks. A file that cannot be read counts, so that it is reported.
 pub(super) fn is_connected(agent: CodingAgent, path: &Path) -> bool {
     let Ok(file) = HookSettingsFile::read(agent, Some(path.to_owned())) else { return true };
-    file.missing_hooks().map_or_else(|_| may_have_hooks(&file), |missing| missing != hooks_to_install(agent))
+    let Ok(commands) = file.installed_commands() else { return may_have_hooks(&file) };
+    commands.iter().filter(|(_, line)| line.is_none()).count() < hooks_to_install(agent).len()
 }
 
 /// Returns whether a file seems to have our hooks, even if it cannot be parsed.

@@ -18,6 +18,7 @@ use super::{SetupResult, codex_hook_trust, launcher, notification_check, notifie
 use crate::client::installation::{Installation, SetupChoices, find_programs_in_path, read_token};
 use crate::client::user_files::absolute_path_string;
 use crate::coding_agents::hook::agent_differences::program_name;
+use crate::coding_agents::hook::claude_version::may_have;
 use crate::coding_agents::hook::settings_file::{HookSettingsFile, has_exit_status_guard};
 use crate::ops::auth::Token;
 use crate::ops::config::{CodingAgent, NotifyCommand, VERSION};
@@ -158,8 +159,12 @@ impl SetupChecks {
             return print_skipped(&format!("{name} publishes to another relay, {}", hook.url));
         }
 
-        if let Some(advice) = hooks::advice_on_missing_hooks(&file, &file.missing_hooks()?, &self.choices)? {
-            print_lines(&format!("note     {advice}"))?;
+        if file.installed_hooks()?.iter().any(|hook| !may_have(agent, &hook.name, true)) {
+            return Err(format!("{name} ignores {path}: it is too old for the Interrupt hook. {RUN_SETUP}").into());
+        }
+        let advice = hooks::advice_on_missing_hooks(&file, &file.missing_hooks()?, &self.choices)?;
+        for note in advice.into_iter().chain(file.note_on_version()?) {
+            print_lines(&format!("note     {note}"))?;
         }
         if let Some(setting) = file.setting_that_disables_hooks()? {
             return Err(format!("{name} runs no hooks. Remove the setting {setting} from {path}").into());

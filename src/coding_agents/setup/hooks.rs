@@ -85,6 +85,7 @@ pub(super) fn plan_hook_changes(
             advice.extend(advice_on_kept_flags(agent, &change_flags(command, &hook.flags), &chosen_flags));
         }
         advice.extend(file.note_on_user_wrapped_hooks()?);
+        advice.extend(file.note_on_version()?);
 
         // `--agent` must also name the agents that are to stay as they are.
         let adds_all = !was_connected || !connected_agents::has_connected(installation, earlier);

@@ -7,6 +7,7 @@ mod backlog;
 mod backlog_after_change;
 mod cancel;
 mod changed_installation;
+mod claude_code;
 mod codex_transcript;
 pub mod distant_relay;
 mod event_mapping;

@@ -54,7 +54,7 @@ fn no_hook_of_another_agent_closes_the_question_of_a_subagent() {
         others.extend(["PreToolUse", "PostToolUse", "Stop"].map(|name| input_of_agent(name, "")));
         others.extend([notification("idle_prompt"), hook_input("SessionStart", json!({"source": "compact"}))]);
         others.extend(["PreToolUse", "PostToolUse", "SubagentStop"].map(|name| input_of_agent(name, "sibling")));
-        // The main agent continues without a prompt, and is then interrupted by one.
+        // The main agent continues without a prompt, and then receives one.
         others.extend(["PreToolUse", "UserPromptSubmit", "StopFailure"].map(|name| input_of_agent(name, "")));
         for other in others {
             setup.run_hook(&other, &[]);
@@ -87,7 +87,11 @@ fn the_question_of_the_main_agent_outlasts_a_subagent_and_ends_with_idle_prompt(
 
 #[test]
 fn the_question_of_an_interrupted_subagent_ends_once_claude_code_has_no_work() {
-    for end in [notification("idle_prompt"), hook_input("Stop", json!({"background_tasks": []}))] {
+    for end in [
+        notification("idle_prompt"),
+        hook_input("Interrupt", json!({})),
+        hook_input("Stop", json!({"background_tasks": []})),
+    ] {
         let setup = HookFixture::new("claude-code");
         setup.run_hook(&input_of_agent("UserPromptSubmit", ""), &[]);
         ask_as_agent(&setup, "helper", "--wait=1ms");
@@ -120,6 +124,10 @@ fn esc_closes_a_claude_code_question_once_the_transcript_shows_it() {
     record_interrupt(SystemTime::now());
     wait_until("the run has ended", || setup.event_types().last().unwrap() == "run.cancelled");
     assert!(open_question_ids(&setup).is_empty());
+
+    let before = setup.event_types();
+    agent.run_hook(&hook_input("Interrupt", json!({})));
+    assert_eq!(setup.event_types(), before, "the run ends once");
 }
 
 #[test]

@@ -17,6 +17,8 @@ pub(super) enum AgentInput {
     Clients,
     /// The agent reads its terminal, and has these arguments.
     TerminalWith(&'static str),
+    /// The agent reads its terminal, and has this title in place of its name.
+    TerminalAs(&'static str),
 }
 
 pub(super) struct SimulatedAgent {
@@ -40,12 +42,15 @@ impl SimulatedAgent {
         fs::write(directory.join("script"), SCRIPT).unwrap();
         assert!(Command::new("mkfifo").arg(directory.join("commands")).status().unwrap().success());
         let arguments = match input {
-            AgentInput::Terminal => "",
+            AgentInput::Terminal | AgentInput::TerminalAs(_) => "",
             AgentInput::TerminalWith(arguments) => arguments,
             AgentInput::Elsewhere => "< /dev/null",
             AgentInput::Clients => "app-server --listen unix:// < /dev/null",
         };
-        let line = format!("tty > terminal; exec ./{program} script {arguments}");
+        let line = match input {
+            AgentInput::TerminalAs(title) => format!("tty > terminal; exec bash -c 'exec -a \"{title}\" bash script'"),
+            _ => format!("tty > terminal; exec ./{program} script {arguments}"),
+        };
         let mut script = setup.home.command_in_home("script");
         script.args(["-qfec", &line, "/dev/null"]).current_dir(&directory).env("AEP_TOKEN", TOKEN);
         let terminal = script.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();

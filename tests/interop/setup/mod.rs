@@ -4,6 +4,7 @@
 mod broken_installation;
 pub mod doctor;
 mod hook_flags;
+mod interrupt_hook;
 mod launchd;
 mod removed_hooks;
 mod token_default;

@@ -15,7 +15,7 @@ impl Machine {
         (machine, printed)
     }
 
-    fn edit_json(&self, path: &str, edit: impl FnOnce(&mut Value)) {
+    pub(super) fn edit_json(&self, path: &str, edit: impl FnOnce(&mut Value)) {
         let mut json = serde_json::from_str(&self.read_home_file(path)).unwrap();
         edit(&mut json);
         fs::write(self.home.0.join(path), json.to_string()).unwrap();
@@ -26,7 +26,7 @@ impl Machine {
     }
 
     /// Leaves only what releases up to 0.9.0 have saved.
-    fn make_choices_old(&self) {
+    pub(super) fn make_choices_old(&self) {
         self.edit_json(CHOICES, |choices| {
             for member in ["has_connected", "known_hooks"] {
                 choices.as_object_mut().unwrap().remove(member).unwrap();

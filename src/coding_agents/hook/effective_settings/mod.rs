@@ -2,7 +2,8 @@
 //!
 //! A hook checks when it starts, and a monitor and a listener whenever they lock their session. A hook and a monitor
 //! check again before they store events. A replaced command restricts only the sessions that loaded it before the
-//! change, because another settings file may still have it.
+//! change, because another settings file may still have it. Claude Code runs the new commands within seconds, so there
+//! this table applies only to the processes that the old ones have started.
 //!
 //! | Change of the installed command | Effect on an open session |
 //! |---|---|

@@ -180,6 +180,8 @@ fn is_agent_command_line(arguments: &[String], agent: CodingAgent) -> bool {
     let name = agent_differences::program_name(agent);
     // A wrapper such as `claude-hook.js` must not match, because its exit would end the session.
     program.is_some_and(|path| {
+        // A background session of Claude Code replaces its name with a title, which may hold its arguments too.
+        let path = if path.starts_with("claude bg-spare") { "claude" } else { path };
         let file = file_name(path);
         let stem = file.split('.').next().unwrap_or_default();
         let is_named = stem.strip_prefix(name).is_some_and(|rest| {

@@ -233,11 +233,15 @@ struct OpenRun {
     subagent: String,
     /// The path of the transcript that shows whether it has failed or was interrupted.
     transcript: Option<String>,
+    /// Claude Code's `prompt_id`. It is not the run's id, because it can outlast a `Stop`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prompt: Option<String>,
 }
 
 impl OpenRun {
     fn new(input: &HookInput<'_>, id: String, event: String) -> Self {
-        Self { id, event, subagent: input.subagent_id(), transcript: input.text_member("transcript_path") }
+        let transcript = input.text_member("transcript_path");
+        Self { id, event, subagent: input.subagent_id(), transcript, prompt: None }
     }
 }
 
@@ -408,8 +412,12 @@ impl LockedSession<'_> {
     }
 
     fn start_main_run(&mut self, input: &HookInput<'_>, started: DraftEvent) {
-        let id = input.turn_id().unwrap_or_else(|| Uuid::now_v7().to_string());
+        // Typing during a turn, or the end of a background command, is a prompt with the running turn's id.
+        let prompt = input.identifier_member("prompt_id").filter(|_| input.agent == CodingAgent::ClaudeCode);
+        let continued = self.state.run.as_ref().filter(|run| prompt.is_some() && run.prompt == prompt);
+        let id = input.turn_id().or(continued.map(|run| run.id.clone())).unwrap_or_else(|| Uuid::now_v7().to_string());
         self.open_main_run(id, input.text_member("transcript_path"), started);
+        self.state.run.iter_mut().for_each(|run| run.prompt.clone_from(&prompt));
     }
 
     fn open_main_run(&mut self, id: String, transcript: Option<String>, mut started: DraftEvent) {
@@ -418,12 +426,12 @@ impl LockedSession<'_> {
         if self.state.run.take_if(|run| run.id == id).is_none() {
             self.update_task(&started);
         }
-        // Claude Code has no hook for an interrupt, so an interrupted run ends here.
+        // A run that was interrupted without a hook ends here.
         self.cancel_run("user", &started.capture);
 
         started.run = Some(id.clone());
         let (event, _) = self.emit_event(&started);
-        self.state.run = Some(OpenRun { id, event, subagent: String::new(), transcript });
+        self.state.run = Some(OpenRun { id, event, subagent: String::new(), transcript, prompt: None });
     }
 
     /// Adds a hook's event, linked to its run and to the event that it completes.
@@ -442,6 +450,8 @@ impl LockedSession<'_> {
             }
             // Gemini CLI reports a session's end up to three times, and Codex's daemon can do so after the monitor.
             "session.ended" if had_ended => return,
+            // The transcript may have shown the interrupt first.
+            "run.cancelled" if input.is_claude_interrupt() && draft.run.is_none() => return,
             "run.started" if is_main_agent => return self.start_main_run(input, draft),
             "run.started" if !is_current_run && let Some(id) = input.turn_id() => {
                 // Further input for a running turn repeats its id.

@@ -16,6 +16,7 @@ use simd_json::prelude::Writable;
 
 use super::{LockedSession, OpenQuestion, QuestionStage};
 use crate::client::event_attributes::PRESENCE;
+use crate::coding_agents::hook::agent_differences::asks_while_hook_waits;
 use crate::coding_agents::hook::event_mapping::DraftEvent;
 use crate::coding_agents::hook::process::SessionProcesses;
 use crate::coding_agents::hook::user_presence::PresenceSnapshot;
@@ -91,11 +92,10 @@ impl LockedSession<'_> {
     /// report an approval in their terminal until the command has ended, and Codex may not even then.
     fn infer_approvals_from_child_processes(&mut self, children: &mut Vec<u32>) {
         let agent = self.files.agent;
-        // Claude Code can take an answer in its terminal while the hook still waits.
         let is_certainly_open = |open: &OpenQuestion| {
             open.is_shared
                 || open.is_async()
-                || (agent != CodingAgent::ClaudeCode && open.stage == QuestionStage::Published)
+                || (!asks_while_hook_waits(agent, &open.subagent) && open.stage == QuestionStage::Published)
         };
         let is_uncertain = |open: &OpenQuestion| open.is_shown_as_waiting() && !is_certainly_open(open);
         if !self.questions().iter().any(is_uncertain) {

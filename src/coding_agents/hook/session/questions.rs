@@ -505,11 +505,11 @@ impl LockedSession<'_> {
 
     /// Closes the questions that the user has left with Esc, if a hook shows that their agent has stopped.
     ///
-    /// Unless Claude Code's transcript shows the interrupt first, the main agent's question closes with the
-    /// `idle_prompt` notification or the next prompt. An interrupted subagent's question closes with `idle_prompt`,
+    /// Unless Claude Code's transcript shows the interrupt first, the main agent's question closes with `Interrupt`, the
+    /// `idle_prompt` notification or the next prompt. An interrupted subagent's question closes with the first two,
     /// when a turn ends without background tasks, or in [`Self::close_questions_of_stopped_subagents`].
     fn close_interrupted_questions(&mut self, input: &HookInput<'_>) {
-        let is_idle = input.is_idle_notice();
+        let is_idle = input.is_idle_notice() || input.is_claude_interrupt();
         if is_idle {
             let subagent = input.subagent_id();
             // `agent_needs_input` is about another session.

@@ -99,8 +99,8 @@ impl LockedSession<'_> {
         self.end_run(run, "run.failed", finish_json(data), filter.level.as_str());
     }
 
-    /// Ends the main agent's questions and run if the user has pressed Esc at Claude Code's prompt. `idle_prompt` comes
-    /// only after a minute, and the phone would ring before that.
+    /// Ends the main agent's questions and run if the user has pressed Esc at Claude Code's prompt. Without the
+    /// `Interrupt` hook, the phone would ring before any hook shows that.
     pub(crate) fn end_run_interrupted_at_question(&mut self, filter: ContentFilter<'_>) {
         if self.files.agent != CodingAgent::ClaudeCode {
             return;

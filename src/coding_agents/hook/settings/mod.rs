@@ -152,17 +152,17 @@ impl<'a> AgentSettings<'a> {
         vec![(end..end, item), (last.end..last.end, ",".to_owned())]
     }
 
-    /// Removes all of our handlers, with the containers that held nothing else.
-    pub(super) fn remove_our_handlers(&mut self) {
-        while let Some((range, replacement)) = self.next_handler_removal_edit() {
+    /// Removes our handlers of the hooks that are `unwanted`, with the containers that held nothing else.
+    pub(super) fn remove_our_handlers(&mut self, unwanted: impl Fn(&str) -> bool) {
+        while let Some((range, replacement)) = self.next_handler_removal_edit(&unwanted) {
             self.json.replace_keeping_comments(range, replacement);
         }
     }
 
-    fn next_handler_removal_edit(&self) -> Option<(Range<usize>, &'static str)> {
+    fn next_handler_removal_edit(&self, unwanted: impl Fn(&str) -> bool) -> Option<(Range<usize>, &'static str)> {
         let root = self.root_json_value()?;
         let hooks = root.member("hooks")?;
-        let (groups, group, handler) = hooks.members().find_map(|hook| {
+        let (groups, group, handler) = hooks.members().filter(|hook| unwanted(hook.name)).find_map(|hook| {
             hook.value.elements().find_map(|group| {
                 Some((hook.value, group, array_elements(group, "hooks").find(|handler| self.is_our_handler(*handler))?))
             })
