@@ -3,6 +3,7 @@
 //! An answer that does not fit is rejected, and the question stays open.
 
 use serde::Deserialize;
+use serde_json::Number;
 
 use super::content_filter::ContentFilter;
 use super::event_mapping::{HookInput, finish_json, object_with_member, read_display_text_member, read_text_member};
@@ -142,7 +143,8 @@ fn validate_form_values(
 
         let items: Vec<Value<'_>> =
             if field.multi && value.kind == Kind::Array { value.elements().collect() } else { vec![value] };
-        if !items.iter().all(|item| is_valid_field_value(field, *item)) {
+        let has_valid_count = is_within(field, ["min_items", "max_items"], items.len());
+        if !has_valid_count || !items.iter().all(|item| is_valid_field_value(field, *item)) {
             return Err(format!("the value of field {} is not one that the form allows", field.id));
         }
 
@@ -175,14 +177,29 @@ fn is_offered_choice(field: &FormField, value: Value<'_>) -> bool {
 
 fn is_valid_field_value(field: &FormField, value: Value<'_>) -> bool {
     match (field.kind.as_str(), value.kind) {
-        ("string", Kind::String) | ("boolean", Kind::True | Kind::False) => true,
+        ("string", Kind::String) => {
+            is_within(field, ["min_length", "max_length"], string_value_lossy(value).chars().count())
+        }
+        ("boolean", Kind::True | Kind::False) => true,
         ("select", Kind::String) => field.other || is_offered_choice(field, value),
-        ("number", Kind::Number) => value
-            .text
-            .parse::<f64>()
-            .is_ok_and(|number| (field.min.unwrap_or(f64::MIN)..=field.max.unwrap_or(f64::MAX)).contains(&number)),
+        ("number", Kind::Number) => value.text.parse::<Number>().is_ok_and(|number| {
+            (!field.integer || number.as_f64().is_some_and(|number| number.fract() == 0.0))
+                && !field.min.as_ref().is_some_and(|min| is_less(&number, min))
+                && !field.max.as_ref().is_some_and(|max| is_less(max, &number))
+        }),
         _ => false,
     }
+}
+
+/// Returns whether `size` is within the limits that a field has under these two names.
+fn is_within(field: &FormField, names: [&str; 2], size: usize) -> bool {
+    let [min, max] = names.map(|name| field.constraints.get(name).and_then(serde_json::Value::as_u64));
+    (min.unwrap_or(0)..=max.unwrap_or(u64::MAX)).contains(&(size as u64))
+}
+
+/// Compares two numbers. Integers of up to 64 bits are compared exactly.
+fn is_less(a: &Number, b: &Number) -> bool {
+    a.as_i128().zip(b.as_i128()).map_or_else(|| a.as_f64() < b.as_f64(), |(a, b)| a < b)
 }
 
 /// Returns the JSON that makes the agent act on a [`ValidAnswer::applied`].

@@ -8,6 +8,7 @@ mod text;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Number};
 use simd_json::json;
 use simd_json::prelude::Writable;
 
@@ -30,6 +31,13 @@ const SHORT_PROMPT_BYTES_MAX: usize = PROMPT_BYTES_MAX / 8;
 pub(super) const NO_DECISION: &str = "the agent takes this answer only in its terminal";
 
 const OPTIONS: &str = r#"[{"id":"allow","label":"Allow"},{"id":"deny","label":"Deny"}]"#;
+
+/// The keywords of JSON Schema that limit the size of a value, and the members of a field that carry them.
+const SIZE_LIMITS: [(&str, &str); 4] =
+    [("minLength", "min_length"), ("maxLength", "max_length"), ("minItems", "min_items"), ("maxItems", "max_items")];
+const TEXT_FORMATS: [&str; 4] = ["email", "uri", "date", "date-time"];
+/// The keywords that a field's label quotes. The MCP server applies them.
+const QUOTED_KEYWORDS: [&str; 5] = ["default", "pattern", "multipleOf", "exclusiveMinimum", "exclusiveMaximum"];
 
 pub(super) struct AgentQuestion {
     /// The event, whose payload still lacks `respond_via` and `expires_at`.
@@ -54,9 +62,14 @@ pub(super) struct FormField {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) choices: Vec<FormChoice>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) min: Option<f64>,
+    pub(super) min: Option<Number>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) max: Option<f64>,
+    pub(super) max: Option<Number>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) integer: bool,
+    /// The limits of [`SIZE_LIMITS`], and the `format` of a text.
+    #[serde(flatten)]
+    pub(super) constraints: Map<String, serde_json::Value>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -370,16 +383,24 @@ fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQ
         };
         properties.map(|property| field(property.name, property.value)).collect()
     });
-    let prompt = input.text_member("message").and_then(|message| text.filter_prose(&message)).unwrap_or_else(|| {
-        let count = fields.as_ref().map_or(0, Vec::len);
-        format!("{} requests input ({count} field{})", input.agent.name(), if count == 1 { "" } else { "s" })
-    });
+    let mut prompt =
+        input.text_member("message").and_then(|message| text.filter_prose(&message)).unwrap_or_else(|| {
+            let count = fields.as_ref().map_or(0, Vec::len);
+            format!("{} requests input ({count} field{})", input.agent.name(), if count == 1 { "" } else { "s" })
+        });
+    prompt.extend(schema.and_then(|schema| description_lines(schema, &mut text)));
     AgentQuestion::new_form_question(
         input,
         &text,
         input.identifier_member("mcp_server_name"),
         FormContent { prompt, fields },
     )
+}
+
+/// Returns a schema's description after a line break, if the capture level allows it.
+fn description_lines(schema: Value<'_>, text: &mut QuestionText<'_>) -> Option<String> {
+    let description = read_display_text_member(schema, "description").filter(|description| !description.is_empty())?;
+    Some(format!("\n{}", text.filter_prose(&description)?))
 }
 
 fn form_field_from_schema_property(
@@ -389,7 +410,7 @@ fn form_field_from_schema_property(
     text: &mut QuestionText<'_>,
 ) -> Option<FormField> {
     let kind = read_text_member(property, "type").unwrap_or_else(|| "string".to_owned());
-    let multi = kind == "array";
+    let (multi, integer) = (kind == "array", kind == "integer");
     let item = if multi { property.member("items")? } else { property };
 
     let mut names = array_elements(item, "enumNames").map(|name| string_value_lossy(name).into_owned());
@@ -411,16 +432,19 @@ fn form_field_from_schema_property(
         _ => return None,
     };
 
-    let limit = |name: &str| property.member(name)?.text.parse::<f64>().ok().filter(|limit| limit.is_finite());
-    Some(FormField {
-        label: text.filter_label(read_display_text_member(property, "title"), &id),
-        id,
-        kind: kind.to_owned(),
-        required,
-        other: false,
-        multi,
-        choices,
-        min: limit("minimum"),
-        max: limit("maximum"),
-    })
+    let mut label = text.filter_label(read_display_text_member(property, "title"), &id);
+    label.extend(description_lines(property, text));
+    let shows_content = text.content_filter().level >= Capture::Redacted;
+    label.extend(QUOTED_KEYWORDS.into_iter().filter(|_| shows_content).filter_map(|keyword| {
+        // The default of a secret field is masked by the field's name.
+        let name = if keyword == "default" { &id } else { keyword };
+        Some(format!("\n{keyword}: {}", text.format_argument(property, name, property.non_null_member(keyword)?)))
+    }));
+
+    let limit = |name: &str| property.member(name)?.text.parse::<Number>().ok();
+    let sizes = SIZE_LIMITS.into_iter().filter_map(|(keyword, name)| Some((name.to_owned(), limit(keyword)?.into())));
+    let format = read_text_member(property, "format").filter(|format| TEXT_FORMATS.contains(&format.as_str()));
+    let constraints = sizes.chain(format.map(|format| ("format".to_owned(), format.into()))).collect();
+    let (min, max, kind) = (limit("minimum"), limit("maximum"), kind.to_owned());
+    Some(FormField { id, kind, label, required, other: false, multi, choices, min, max, integer, constraints })
 }
