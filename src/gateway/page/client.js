@@ -1117,7 +1117,10 @@ export class RelayClient {
 
 /** Copies a value as the relay would receive it, so that the caller's later changes have no effect. @template T @param {T} value @returns {T} */
 function jsonCopy(value) {
-  return value && JSON.parse(JSON.stringify(value));
+  const { rawJSON } = /** @type {{rawJSON?: (text: string) => object}} */ (JSON);
+  /** Keeps the digits of a number from `JSON.rawJSON`. @param {string} _ @param {unknown} parsed @param {{source?: string}} [context] */
+  const revive = (_, parsed, { source } = {}) => (typeof parsed === "number" && source && source !== String(parsed) && rawJSON?.(source)) || parsed;
+  return value && JSON.parse(JSON.stringify(value), revive);
 }
 
 /** Returns a checked copy of a call's filter and capture ceiling. @param {Selection} selection @returns {Selection} */

@@ -1,0 +1,52 @@
+// @ts-check
+// Decides whether the agent has this user's answer to a question that has closed.
+/** @import { Attempt } from "../base/channel.js" */
+/** @import { Ending } from "./questions.js" */
+
+/**
+ * @typedef {{name: string, answer: {option?: string, text?: string, values?: object}, attempt: Attempt}} SentAnswer
+ *
+ * @typedef {object} Verdict
+ * @property {"received" | "pending" | "missed"} kind An answer counts as missed unless the agent is known to have it.
+ * @property {string} text
+ */
+
+/** Returns whether the agent's report shows that it has applied this answer. @param {SentAnswer} sent @param {Ending | undefined} ending */
+function wasApplied({ answer, attempt }, ending) {
+  if (!ending?.isAnswer || attempt.state === "rejected" || attempt.state === "undelivered") return false;
+  return (!!attempt.id && attempt.id === ending.command) || JSON.stringify(answer) === JSON.stringify(ending.answer);
+}
+
+/** Returns whether the agent's report shows that it has applied another answer. @param {SentAnswer} sent @param {Ending | undefined} ending */
+function wasOvertaken({ answer, attempt }, ending) {
+  if (!ending?.isAnswer) return false;
+  const option = ending.answer?.option;
+  const isOtherOption = option !== undefined && answer.option !== undefined && option !== answer.option;
+  return ending.isFromTerminal || isOtherOption || (!!attempt.id && !!ending.command);
+}
+
+/**
+ * Returns what became of a user's entries, or `undefined` if there were none.
+ * @param {SentAnswer[]} sent Oldest first.
+ * @param {Ending | undefined} ending
+ * @param {boolean} hasDraft Whether the controls hold entries that have not been sent.
+ * @returns {Verdict | undefined}
+ */
+export function verdictOf(sent, ending, hasDraft) {
+  const last = sent.at(-1);
+  if (!last) return hasDraft ? { kind: "missed", text: "✕ What you entered was not sent." } : undefined;
+
+  const { name, attempt } = last;
+  const edits = hasDraft ? " Your later changes were not sent." : "";
+  /** @type {(kind: Verdict["kind"], text: string) => Verdict} */
+  const verdict = (kind, text) => ({ kind: hasDraft ? "missed" : kind, text: text + edits });
+  // A repetition of an unconfirmed answer has the same id, and the agent may reject it as a duplicate.
+  const applied = sent.findLast((one) => wasApplied(one, ending));
+  if (applied?.attempt.content === attempt.content) return verdict("received", "✓ The agent has your answer.");
+  if (applied) return verdict("missed", `✕ ${name}: not used. The agent has the answer that you sent before.`);
+
+  if (attempt.state === "undelivered") return verdict("missed", attempt.status);
+  if (wasOvertaken(last, ending)) return verdict("missed", `✕ ${name}: not used, because another answer came first.`);
+  if (attempt.state === "unconfirmed") return verdict("missed", `${name}: not confirmed. The agent may not have received it.`);
+  return verdict(attempt.state === "sent" ? "pending" : attempt.state === "accepted" ? "received" : "missed", attempt.status);
+}
