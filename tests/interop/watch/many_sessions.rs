@@ -204,6 +204,7 @@ fn a_new_question_raises_a_browser_notification_once_notifications_are_enabled()
     page.wait_until_true("the title", "document.title === '(1) aep-relay'");
     page.click_element_with_text("#notify", "Notify me");
     page.wait_for_text("#notify[aria-pressed=true]", "Notify me");
+    assert_eq!(page.evaluate_js("raised.pop().isClosed"), true, "the trial notification is closed at once");
     ask("after");
     page.wait_until_true("the title", "document.title === '(2) aep-relay'");
     let raised = page.evaluate_js("raised.map(({ title, body }) => [title, body])");

@@ -337,7 +337,7 @@ const ACTIONS = {
   fold: () => setUnfolded($("watch").classList.contains("folded")),
   logout: signOut,
   more: () => follower.sessions.showMore(),
-  notify: async () => setText($("wrong"), await follower.notifier.toggle()),
+  notify: () => follower.notifier.toggle(),
   now() {
     field("until").value = "";
     field("until").focus();
