@@ -49,7 +49,7 @@ use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::{self as route_table, Match, Path};
 use crate::protocol::{AccessRefusal, Protocol, refusal};
 use crate::wire::http1::RequestHead;
-use crate::wire::http1::response_value::{Fields, json_response};
+use crate::wire::http1::response_value::{Fields, NO_STORE, json_response};
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
@@ -264,7 +264,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     fn metrics_response(&self, head: &RequestHead<'_>) -> Response {
         let format = metrics::Format::from_accept_headers(head.fields_named("accept"));
         let text = self.config.exposition.as_ref().map(|metrics| metrics.exposition(format)).unwrap_or_default();
-        let fields = vec![("content-type", Cow::Borrowed(format.content_type()))];
+        let fields = vec![("content-type", Cow::Borrowed(format.content_type())), NO_STORE];
         Response { status: 200, fields, body: text.into_bytes().into(), close: false }
     }
 }

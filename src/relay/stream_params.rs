@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::engine::service::Response;
 use crate::limits::Limits;
 use crate::relay::query_warnings::{QueryWarnings, ReadRoute};
+use crate::wire::http1::response_value::NO_STORE;
 use crate::wire::json::{self, Kind, Value};
 use crate::wire::sse;
 use crate::wire::url::Target;
@@ -101,7 +102,7 @@ pub(crate) fn retry_later_response(is_draining: bool) -> Response {
         if is_draining { REASON_SHUTDOWN } else { "busy" },
         Some(random_retry_ms(RETRY_SPREAD_MS)),
     );
-    let fields = vec![("content-type", Cow::Borrowed(sse::CONTENT_TYPE)), ("cache-control", Cow::Borrowed("no-store"))];
+    let fields = vec![("content-type", Cow::Borrowed(sse::CONTENT_TYPE)), NO_STORE];
     Response { status: 200, fields, body: body.into(), close: true }
 }
 

@@ -437,3 +437,34 @@ fn admin_listener_reports_health_when_out_of_descriptors() {
     assert_eq!(watched.get_admin_json("/state")["phase"], "serving");
     drop(idle);
 }
+
+#[test]
+fn no_cache_may_store_live_state_from_either_listener() {
+    let directory = scratch_directory("no-store");
+    let admin = AdminRelay::start(|options| {
+        options.token("sesame").env("AEP_SESSIONS", "on").env("AEP_DEVICES", "on");
+        options.env("AEP_DATA_DIR", directory.display());
+    });
+    let expect_no_store = |path: &str, response: Response| {
+        assert_eq!(response.comma_separated_header_values("cache-control"), ["no-store"], "{path}");
+    };
+
+    let shared = "/healthz /metrics /connections /openapi.json /missing";
+    let public = "/.well-known/aep /history /questions /aep/api/stats /aep/api/pending /aep/api/dlq";
+    for path in shared.split(' ').chain(public.split(' ')) {
+        expect_no_store(path, admin.relay.get(path));
+    }
+
+    let own = "/livez /readyz /state /sessions /sessions/missing /principals /slow /accounts";
+    for path in shared.split(' ').chain(own.split(' ')) {
+        // Without the token, most paths are refused.
+        for fields in [&[("Authorization", "Bearer operator")][..], &[]] {
+            expect_no_store(path, admin.admin_request("GET", path, fields, ""));
+        }
+    }
+
+    let accepted = admin.relay.post_event(event("s", 1).build());
+    assert_eq!((accepted.status, accepted.header("cache-control")), (202, None));
+    drop(admin);
+    std::fs::remove_dir_all(directory).unwrap();
+}

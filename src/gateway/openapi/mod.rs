@@ -6,7 +6,6 @@
 mod document;
 mod fragment;
 
-use std::borrow::Cow;
 use std::sync::OnceLock;
 
 use super::routes::OwnEndpoint;
@@ -95,7 +94,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     pub(super) fn openapi_response(&self) -> Response {
         let description = self.description.as_ref().expect("the route exists only with a description");
         let json = description.json.get_or_init(|| self.build_openapi_document(description.listener));
-        json_response(200, vec![("cache-control", Cow::Borrowed("no-cache"))], json.clone())
+        json_response(200, Vec::new(), json.clone())
     }
 
     fn build_openapi_document(&self, listener: DescribedListener) -> Vec<u8> {

@@ -504,8 +504,7 @@ fn build_response(running: RunningRequest) -> Response {
         body.string("recent_cursor", &timeline.cursor_after_arrivals(recent.into_iter()).text());
     }
 
-    let fields = vec![("cache-control", Cow::Borrowed("no-store")), ("vary", Cow::Borrowed("accept-encoding"))];
-    json_response(200, fields, body.finish())
+    json_response(200, vec![("vary", Cow::Borrowed("accept-encoding"))], body.finish())
 }
 
 /// Merges the owners' items by rank, and writes them as the member `name`. Returns those that fit the page.

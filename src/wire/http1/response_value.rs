@@ -20,10 +20,17 @@ pub struct Response {
     pub close: bool,
 }
 
-/// Builds a response with a JSON body, adding `Content-Type` to `fields`.
+/// The header for a response with live state. A cached copy would hide that the relay has changed or stopped.
+pub(crate) const NO_STORE: Field = ("cache-control", Cow::Borrowed("no-store"));
+
+/// Builds a response with a JSON body, adding `Content-Type` and [`NO_STORE`] to `fields`. Publishers' 202 responses
+/// lack the latter, because caches do not store them.
 #[must_use]
 pub(crate) fn json_response(status: u16, mut fields: Fields, body: impl Into<Cow<'static, [u8]>>) -> Response {
     fields.push(("content-type", Cow::Borrowed("application/json")));
+    if status != 202 {
+        fields.push(NO_STORE);
+    }
     Response { status, fields, body: body.into(), close: false }
 }
 
@@ -33,8 +40,8 @@ mod tests {
 
     #[test]
     fn json_response_appends_content_type_to_the_headers() {
-        let answer = json_response(200, vec![("vary", "origin".into())], &b"{}"[..]);
+        let answer = json_response(202, vec![("vary", "origin".into())], &b"{}"[..]);
         assert_eq!(answer.fields, [("vary", "origin".into()), ("content-type", "application/json".into())]);
-        assert_eq!((answer.status, &*answer.body, answer.close), (200, &b"{}"[..], false));
+        assert_eq!((answer.status, &*answer.body, answer.close), (202, &b"{}"[..], false));
     }
 }
