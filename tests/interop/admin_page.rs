@@ -59,7 +59,7 @@ fn an_operator_sees_lagging_consumers_and_disconnects_them() {
     page.wait_for_text("#ready", "Mark as ready");
     page.evaluate_js("document.querySelector('#word').focus()");
     page.type_and_submit("reload");
-    page.wait_for_text("#done", "Settings reloaded. Changed: none.");
+    page.wait_for_text("#result", "Settings reloaded. Changed: none.");
     page.screenshot_and_check_accessibility("admin-acted");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 

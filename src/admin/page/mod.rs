@@ -77,7 +77,7 @@ mod tests {
         let html = MARKUP.as_str();
         let css = STYLE;
         let js = SCRIPT.as_str();
-        assert!(html.len() + css.len() + js.len() <= 56 << 10);
+        assert!(html.len() + css.len() + js.len() <= 64 << 10);
         for text in [html, css, js] {
             // The command line that the page displays contains the relay's own URL.
             assert!(!text.replace("://${", "").contains("://"), "the page refers to an external URL");

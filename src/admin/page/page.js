@@ -11,6 +11,10 @@ import { confirmUser, hasTokenLapsed, pageEnd } from "../../gateway/page/script/
 import { clock, pretty, says } from "../../gateway/page/script/shared/words.js";
 
 const SECONDS = 300, ROWS = 500;
+/** Milliseconds of silence after which a request fails. `/live` has a message every second. */
+const SILENCE_MS = 10_000;
+/** Milliseconds between the heartbeats of an idle `/tail`, and for which a list waits for each core that hangs. */
+const HEARTBEAT_MS = 15_000, CORE_WAIT_MS = 2000;
 let token = savedToken(), seconds = [], next = null, after = "", told = 0;
 /** What the relay says of itself, and when it began by this page's clock. */
 let about = null, began = 0;
@@ -19,15 +23,20 @@ let root = "";
 
 // ── reading ──
 
+/** The relay has been silent for too long. */
+class NoAnswer extends Error {
+  message = "the relay did not answer in time";
+}
+
 /** Makes a request, and returns what `read` makes of its response. While the page is signed out, it sends nothing. */
 async function request(path, init, read) {
   if (signOn.isSignedOut || pageEnd.aborted) throw new Error("you are signed out");
 
   try {
-    return await read(await fetchRelay(root + path, { ...init, headers: { ...init.headers, ...tokenHeader(token) } }));
+    return await read(await fetchRelay(root + path, { ...init, cache: "no-store", headers: { ...init.headers, ...tokenHeader(token) } }));
   } catch (error) {
     if (error instanceof ForeignAnswer) checkSignOn();
-    throw error;
+    throw init.signal.aborted ? new NoAnswer() : error;
   }
 }
 
@@ -43,17 +52,30 @@ async function successOf(answer, member) {
 
 function ask(path, member, body) {
   const init = body ? { method: "POST", body: JSON.stringify(body), headers: { "content-type": "application/json" } } : {};
-  return request(path, init, (answer) => successOf(answer, member));
+  const signal = AbortSignal.timeout(SILENCE_MS + CORE_WAIT_MS * (seconds.at(-1)?.hanging.length ?? 0));
+  return request(path, { ...init, signal }, (answer) => successOf(answer, member));
 }
 
 // Server-sent events, without a token in the address: hands on each message's name and data; comments have no name.
-async function stream(path, take, signal) {
+// Fails after `silenceMs` without a byte, because a frozen relay or a proxy can keep the connection open.
+async function stream(path, silenceMs, take, pause) {
+  const silence = new AbortController();
+  let timer = 0;
+  const restartTimer = () => {
+    clearTimeout(timer);
+    timer = setTimeout(() => silence.abort(new NoAnswer()), silenceMs);
+  };
+  pause?.addEventListener("abort", () => silence.abort());
+  restartTimer();
+
+  const { signal } = silence;
   const isStream = ({ ok, headers }) => ok && /^text\/event-stream/i.test(headers.get("content-type"));
   const answer = await request(path, { signal }, (answer) => (isStream(answer) ? answer : successOf(answer)));
   const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ""; ;) {
     const { done, value } = await reader.read();
     if (done) return;
+    restartTimer();
     const messages = (rest + value).split("\n\n");
     rest = messages.pop();
     for (const message of messages) {
@@ -90,9 +112,14 @@ const bytes = (n) => units(n, 1024, [" B", " KiB", " MiB", " GiB", " TiB"]);
 const time = (s) => (s < 60 ? `${Math.round(s)} s` : s < 3600 ? `${Math.floor(s / 60)} min` : s < 86400 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400)} d`);
 const words = (name) => name.replaceAll("-", " ").replace(/ bytes$|^max /, "");
 
+/** When `:hover` stops meaning that the pointer is there. After a touch, it stays on until the next one. */
+let hoverEnd = Infinity;
+document.onpointerdown = document.onpointermove = ({ pointerType }) => { hoverEnd = pointerType === "touch" ? Date.now() + 2000 : Infinity; };
+
 // Updates a table, reusing its rows. While the pointer is in a column of Disconnect buttons, no table adds, removes or
 // moves a row, because that could put another client's button under the pointer.
-function fill(id, items, key, cells) {
+// A `note` below the table says why it is incomplete.
+function fill(id, items, key, cells, note = "") {
   const body = $(id).tBodies[0], old = new Map([...body.rows].map((row) => [row.dataset.key, row]));
   const rows = items.map((item) => {
     const row = old.get(String(key(item))) ?? el("tr");
@@ -105,7 +132,9 @@ function fill(id, items, key, cells) {
     return row;
   });
   for (const button of body.querySelectorAll("button")) button.disabled = !rows.includes(button.closest("tr"));
-  if (document.querySelector(":is(#slow, #connections) td:last-child:hover")) return;
+  if (Date.now() < hoverEnd && document.querySelector(":is(#slow, #connections) td:last-child:hover")) return;
+  const partial = $(id).closest("section").querySelector(".partial");
+  if (partial) setText(partial, note);
   // Reinserting a row takes the keyboard focus from its button, so rows that are in place are left alone.
   for (const row of [...body.rows]) if (!rows.includes(row)) row.remove();
   rows.forEach((row, at) => { if (body.rows[at] !== row) body.insertBefore(row, body.rows[at] ?? null); });
@@ -169,7 +198,7 @@ function draw() {
     const [tile, series] = [$("tiles").children[index], seconds.map(of)];
     const at = area(tile.lastChild, series), value = (series[at] ?? []).reduce((a, b) => a + b, 0);
     tile.firstChild.textContent = say(value) + per;
-    const ago = series.length - 1 - at;
+    const ago = Math.round((now.t - seconds[at].t) / 1000);
     tile.children[1].textContent = ago ? `${name}, ${ago} s ago` : name;
     tile.lastChild.setAttribute("aria-label", `${name} over five minutes, now ${say(value)}${per}`);
   });
@@ -187,7 +216,8 @@ function draw() {
     return [words(of.what) + free, say(of.used), say(of.max), bar];
   });
   latency();
-  $("about").textContent = `version ${about.version} · ${now.phase} · up ${time((Date.now() - began) / 1000)} · ${about.address}`;
+  const isUnready = now.phase === "serving" && !now.ready;
+  showState(`${isUnready ? "not ready" : now.phase} · up ${time((Date.now() - began) / 1000)}`);
   const full = now.budget.filter((row) => row.used > 0.9 * row.max && !["buffer-bytes", "max-sessions", "history-bytes"].includes(row.what));
   say([
     ...now.failing_stores.map(({ store, error }) => `The ${store} store refuses writes: ${error}.`),
@@ -195,6 +225,8 @@ function draw() {
     ...now.hanging.map((core) => `Core ${core} is not responding.`),
     ...full.map((row) => `Over 90 % of the ${row.what} limit is in use.`),
     ...(now.phase === "draining" ? ["The relay is draining and will then exit."] : []),
+    ...(isUnready ? ["The relay is not ready: /readyz returns 503."] : []),
+    ...(listFailure && !signOn.waiting ? [`The lists below are out of date: ${listFailure}.`] : []),
   ]);
   $("ready").textContent = now.ready ? "Mark as not ready" : "Mark as ready";
 }
@@ -234,54 +266,70 @@ function latency() {
   });
 }
 
-const say = (alarms) => { $("alarm").hidden = !alarms.length; $("alarm").textContent = alarms.join(" "); };
+const say = (alarms) => { $("alarm").hidden = !alarms.length; setText($("alarm"), alarms.join(" ")); };
+const showState = (state) => { $("about").textContent = about ? `version ${about.version} · ${state} · ${about.address}` : ""; };
 
 // ── lists ──
 
-const ending = (id) => el("button", { textContent: "Disconnect", onclick: () => act(`connections/${id}/disconnect`, "disconnected", {}, "The client was disconnected.").then(lists).catch(quiet) });
+function ending({ id, client, address }) {
+  const name = client ?? address ?? "the client";
+  const result = ({ disconnected }) => (disconnected ? `Disconnected ${name}.` : `The core of ${name} is not responding, so the disconnect is not confirmed.`);
+  return el("button", { textContent: "Disconnect", onclick: () => act(`connections/${id}/disconnect`, "disconnected", {}, result).then(lists) });
+}
 const who = (c) => [c.client, c.principal, c.address, c.kind, c.agent];
 const received = (c) => bytes(c.bytes_in) + (c.shared ? " (several clients)" : "");
 const follows = (c) => c.matched_session ?? c.sessions?.join(", ") ?? c.filter;
 const outcome = (c) => (c.connected ? "connected" : c.reason === "dropped-events" ? "left" : "disconnected");
-let listing = false;
+/** Whether the lists are being refreshed, and why the latest refresh failed, if it did. */
+let listing = false, listFailure = "";
 async function lists() {
   // A core that hangs is waited for; what comes meanwhile would only queue up behind that.
   if (document.hidden || $("panel").hidden || listing) return;
   listing = true;
-  try { await refresh(); } finally { listing = false; }
+  listFailure = await refresh().then(() => "", (error) => (error instanceof TypeError ? "their requests fail" : error.message));
+  listing = false;
 }
+/** Returns a list's first `limit` rows, and a note if rows are missing. Asks for one more row, to know whether there is one. */
+async function readList(path, member, limit) {
+  const { [member]: rows, unanswered } = await ask(`${path}limit=${limit + 1}`, member);
+  return { rows: rows.slice(0, limit), note: missingCores(unanswered) + (rows.length > limit ? `Only the first ${limit} are listed.` : "") };
+}
+const missingCores = (cores = []) => cores.map((core) => `Core ${core} did not answer, so its rows are missing. `).join("");
 async function refresh() {
-  if (!after) await page();
-  const slow = await ask("connections?sort=queue&limit=20", "connections");
-  fill("slow", slow.connections, (c) => c.id, (c) => [...who(c), bytes(c.queue_bytes), time(c.lag_ms / 1000), time(c.quiet_ms / 1000), ending(c.id)]);
-  const cuts = await ask("slow?limit=50", "slow");
-  fill("cuts", cuts.slow, (c) => c.id, (c) => [new Date(c.at).toLocaleString(), ...who(c), c.dropped.toLocaleString(), outcome(c), c.filter ?? "", bytes(c.queue_bytes), time(c.lag_ms / 1000)]);
-  const busiest = await ask("sessions?sort=events_per_second&limit=10", "sessions");
-  fill("busiest", busiest.sessions, (s) => s.session, (s) => [short(s.events_per_second), s.agent, s.session]);
+  if (about.cluster || about.lease) await settings();
+  await page(after);
+  const slow = await readList("connections?sort=queue&", "connections", 20);
+  fill("slow", slow.rows, (c) => c.id, (c) => [...who(c), bytes(c.queue_bytes), time(c.lag_ms / 1000), time(c.quiet_ms / 1000), ending(c)], slow.note);
+  const cuts = await readList("slow?", "slow", 50);
+  fill("cuts", cuts.rows, (c) => c.id, (c) => [new Date(c.at).toLocaleString(), ...who(c), c.dropped.toLocaleString(), outcome(c), c.filter ?? "", bytes(c.queue_bytes), time(c.lag_ms / 1000)], cuts.note);
+  const busiest = await readList("sessions?sort=events_per_second&", "sessions", 10);
+  fill("busiest", busiest.rows, (s) => s.session, (s) => [short(s.events_per_second), s.agent, s.session], busiest.note);
   const heaviest = async (key) => (await ask(`principals?sort=${key}&limit=10`, "principals")).principals.filter((p) => p[key]);
   const ranked = [...await heaviest("events_per_second"), ...await heaviest("bytes")];
   const senders = [...new Map(ranked.map((p) => [p.principal, p])).values()];
   $("senders").hidden = !senders.length;
   fill("principals", senders, (p) => p.principal, (p) => [p.principal, short(p.events_per_second), short(p.events), bytes(p.bytes_per_second), bytes(p.bytes), short(p.rate_limited)]);
-  const { sessions } = await ask(`sessions?limit=50&q=${encodeURIComponent($("session").value)}`, "sessions");
-  fill("sessions", sessions, (s) => s.session, (s) => [s.session, short(s.events), bytes(s.bytes), s.highest ?? ""]);
+  const sessions = await readList(`sessions?q=${encodeURIComponent($("session").value)}&`, "sessions", 50);
+  fill("sessions", sessions.rows, (s) => s.session, (s) => [s.session, short(s.events), bytes(s.bytes), s.highest ?? ""], sessions.note);
 }
 let asked = 0;
 async function page(from = "") {
   after = from;
   const own = ++asked;
-  const list = await ask(`connections?limit=100&after=${after}&sort=${$("sort").value}&q=${encodeURIComponent($("find").value)}`, "connections");
+  const sort = $("sort").value, path = `connections?after=${after}&sort=${sort}&q=${encodeURIComponent($("find").value)}&`;
+  // Only an unsorted list has pages.
+  const list = await (sort ? readList(path, "connections", 100) : ask(`${path}limit=100`, "connections"));
   // Another page, or search, has been asked for meanwhile.
   if (own !== asked) return;
   next = list.next;
   $("more").hidden = !next;
   $("first").hidden = !after;
-  fill("connections", list.connections, (c) => c.id, (c) => [...who(c), follows(c), time(c.age_s), received(c), bytes(c.bytes_out), c.kind === "http" ? "" : ending(c.id)]);
+  fill("connections", list.rows ?? list.connections, (c) => c.id, (c) => [...who(c), follows(c), time(c.age_s), received(c), bytes(c.bytes_out), c.kind === "http" ? "" : ending(c)], list.note ?? missingCores(list.unanswered));
 }
 $("find").oninput = $("sort").onchange = () => page().catch(quiet);
 $("more").onclick = () => page(next).catch(quiet);
 $("first").onclick = () => page().catch(quiet);
-$("session").oninput = () => lists().catch(quiet);
+$("session").oninput = lists;
 $("sessions").onclick = (event) => {
   const row = event.target.closest("tbody tr");
   if (row) { $("filter").value = JSON.stringify({ session: row.dataset.key }); follow(); }
@@ -309,7 +357,7 @@ async function follow() {
   try {
     const filter = compile($("filter").value), sample = $("sample").value || 1;
     const query = filter && `filter=${encodeURIComponent(filter)}`;
-    await stream(`tail?sample=${sample}&${query}`, (kind, data) => {
+    await stream(`tail?sample=${sample}&${query}`, HEARTBEAT_MS + SILENCE_MS, (kind, data) => {
       if (data.startsWith(": dropped")) return line(el("p", { textContent: `${data.slice(10)} events were dropped because this page read too slowly.` }));
       if (!kind || !data.startsWith("{")) return;
       const event = parseEvent(data), { severity } = event;
@@ -330,16 +378,34 @@ $("clear").onclick = () => $("tail").replaceChildren();
 
 // ── acting ──
 
-async function act(path, member, body, done) {
-  try { const answer = await ask(path, member, body); $("done").textContent = done.call ? done(answer) : done; } catch (error) { $("done").textContent = `The action failed: ${error.message === "unauthorized" ? "the admin listener is read-only without AEP_ADMIN_TOKEN" : error.message}.`; }
+/** Shows the state of the latest action at the bottom of the window. */
+function showResult(text) {
+  setText($("result"), text);
+  $("dismiss").hidden = !text;
 }
-$("ready").onclick = () => { const ready = !seconds.at(-1)?.ready; act("ready", "ready", { ready }, ready ? "/readyz now reports ready." : "/readyz now returns 503, so load balancers stop sending clients here."); };
+$("dismiss").onclick = () => showResult("");
+
+function describeFailure(error) {
+  // A proxy's error or a broken connection can follow the relay's work.
+  const isUnknown = error instanceof ForeignAnswer ? !error.ok && !error.asksForSignIn : error instanceof NoAnswer || error instanceof TypeError;
+  if (isUnknown) return "The relay did not confirm the action. It may still take effect.";
+  return `The action failed: ${error.message === "unauthorized" ? "the admin listener is read-only without AEP_ADMIN_TOKEN" : error.message}.`;
+}
+async function act(path, member, body, done) {
+  showResult("Waiting for the relay…");
+  showResult(await ask(path, member, body).then((answer) => (done.call ? done(answer) : done), describeFailure));
+}
+$("ready").onclick = () => {
+  const ready = !seconds.at(-1)?.ready;
+  const unready = ready ? "/readyz still returns 503, for another reason than this mark." : "/readyz now returns 503, so load balancers stop sending clients here.";
+  act("ready", "ready", { ready }, (answer) => (answer.ready ? "/readyz now reports ready." : unready));
+};
 $("act").onsubmit = (event) => {
   event.preventDefault();
   const word = $("word").value;
   if (word === "drain") act("drain", "draining", {}, "The relay is draining and will then exit.");
   else if (word === "reload") act("reload", "changed", {}, ({ changed }) => `Settings reloaded. Changed: ${changed.join(", ") || "none"}.`).then(settings).catch(quiet);
-  else $("done").textContent = "Unknown action. Type drain or reload.";
+  else showResult("Unknown action. Type drain or reload.");
   $("word").value = "";
 };
 
@@ -373,20 +439,23 @@ async function open() {
       // Without a token nobody may change anything.
       const bare = about.settings.some((s) => s.name === "admin-token" && s.value === "unset");
       for (const control of $("act").elements) control.disabled = bare;
-      if (bare) $("done").textContent = "This page is read-only. To enable these actions, start the relay with AEP_ADMIN_TOKEN.";
-      lists().catch(quiet);
-      showLink("live", "live");
-      await stream("live", (kind, data) => {
+      $("done").textContent = bare ? "This page is read-only. To enable these actions, start the relay with AEP_ADMIN_TOKEN." : "";
+      listFailure = "";
+      lists();
+      await stream("live", SILENCE_MS, (kind, data) => {
+        if (!kind) return;
         wait = 500;
+        showLink("live", "live");
         if (kind === "history") seconds = JSON.parse(data);
         if (kind === "second") seconds = [...seconds, JSON.parse(data)].slice(-SECONDS);
         draw();
-        if (told++ % 2) lists().catch(quiet);
-        else if (about.cluster || about.lease) settings().catch(quiet);
+        if (told++ % 2) lists();
       });
     } catch (error) { if (error.message === "token") return; }
     showLink("away", "reconnecting");
-    say(["The relay is unreachable. The figures below are out of date."]);
+    showState("state unknown");
+    const latest = seconds.at(-1);
+    say([`The relay is unreachable or not responding.${latest ? ` The figures below are out of date: they are from ${new Date(latest.t).toLocaleString()}.` : ""}`]);
     await new Promise((done) => setTimeout(done, wait));
 
     await checkSignOn();

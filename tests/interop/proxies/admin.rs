@@ -64,7 +64,10 @@ fn the_admin_page_takes_no_success_from_a_proxy() {
         });
         page.evaluate_js("document.querySelector('#word').focus()");
         page.type_and_submit("drain");
-        page.wait_for_text("#done", &format!("failed: another server answered in place of the relay (HTTP {status})"));
+        page.wait_for_text(
+            "#result",
+            &format!("failed: another server answered in place of the relay (HTTP {status})"),
+        );
         expect_live(&mut page);
     }
 

@@ -2,6 +2,7 @@
 //! manual's recipe. The tests change only addresses, paths and times. Each proxy also gets a listener without TLS.
 
 mod admin;
+mod admin_state;
 mod client_addresses;
 mod prefixes;
 mod proxy_protocol;
