@@ -36,8 +36,8 @@ If the server requires a token, set AEP_TOKEN, AEP_TOKEN_FILE or AEP_CONFIG.
 Exit status:
   0  Every event arrived once, intact and in order.
   1  Some events were lost, duplicated, reordered or damaged.
-  2  The run could not start, or was ended early by a signal or by
-     the server. Partial results are printed and marked as incomplete.
+  2  The run could not start, measured nothing, or was ended early by a
+     signal or by the server. Partial results are marked as incomplete.
      A second Ctrl-C exits immediately.
   3  The run was too slow: --p99 was exceeded, or events that were due
      were not sent.";
@@ -81,7 +81,7 @@ pub(crate) struct CommonArgs {
     /// Exit with status 3 if the 99th percentile of latency exceeds this time (default for `capacity`: 50ms)
     #[arg(long, global = true, value_parser = parse_latency, value_name = "TIME")]
     pub(crate) p99: Option<Duration>,
-    /// Measure the CPU and memory use of this server process; may be repeated
+    /// Measure the CPU and memory use of this server process and its children; may be repeated
     #[arg(long, global = true)]
     pub(crate) pid: Vec<u32>,
     /// Print the results as one JSON object
@@ -437,6 +437,11 @@ impl DeviceArgs {
         u64::from(self.accounts) * (u64::from(self.desktops) + u64::from(self.phones))
     }
 
+    /// Returns whether devices send each other messages. Phones that flood make no calls.
+    pub(crate) fn expects_deliveries(&self) -> bool {
+        (self.calls != Frequency::Never && !self.flood) || self.events != Frequency::Never || self.updates > 0.0
+    }
+
     /// Validates these options for a server of this kind.
     pub(crate) fn validate(&self, kind: ServerKind) -> Result<(), Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));
@@ -455,6 +460,9 @@ impl DeviceArgs {
                 "--events and --drops require --kind aep, because the baseline server (--kind bare) does not \
                  support them",
             );
+        }
+        if self.phones == 0 && (self.desktops == 0 || self.flood) {
+            return usage("--phones: must be at least 1 without desktops, or with --flood");
         }
         if self.desktops == 0 && (calls || events || self.updates > 0.0) {
             return usage("--desktops: must be at least 1 to use --calls, --updates or --events");

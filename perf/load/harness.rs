@@ -3,7 +3,7 @@
 //! A failure before anything is measured is returned as an error. A later one yields a partial report that is marked as
 //! incomplete. An interrupt always does, and the remaining phases are skipped.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -45,6 +45,8 @@ pub(crate) struct Harness<'a> {
     idle_network: OnceCell<IdleNetwork>,
     /// The failure that ended the run early.
     early_failure: RefCell<Option<Failure>>,
+    /// Whether consumers reconnect if the server ends their connections.
+    consumers_resume: Cell<bool>,
 }
 
 /// A phase's name and a function that returns its completed fraction.
@@ -101,9 +103,6 @@ impl<'a> Harness<'a> {
 
     fn with_trace(common: &'a CommonArgs, sessions: u32, trace: Option<Arc<Trace>>) -> Result<Self, Failure> {
         let target = Target::parse_list(common)?;
-        if let Some(pid) = process_stats::first_missing_pid(&common.pid) {
-            return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
-        }
         target.servers().try_for_each(Target::check_reachable_and_kind)?;
         let run = new_run_id()?;
         let mut shared = RunState::new(run, sessions);
@@ -112,7 +111,15 @@ impl<'a> Harness<'a> {
         shared.replay = trace.map(|trace| Arc::new(TraceReplay::new(trace, run, &common.session_prefix, sessions)));
         let target = Arc::new(target);
         let shared = Arc::new(shared);
-        Ok(Self { target, shared, sessions, common, idle_network: OnceCell::new(), early_failure: RefCell::default() })
+        Ok(Self {
+            target,
+            shared,
+            sessions,
+            common,
+            idle_network: OnceCell::new(),
+            early_failure: RefCell::default(),
+            consumers_resume: Cell::new(false),
+        })
     }
 
     /// Returns the server's memory use in bytes, if `--pid` names a process that is still running.
@@ -162,6 +169,7 @@ impl<'a> Harness<'a> {
         }
 
         let resumes = self.shared.restart.get().is_some() || plans.iter().any(|plan| plan.reconnect_every.is_some());
+        self.consumers_resume.set(resumes);
         let before = self.snapshot_counters();
         let fleet = ConsumerThreads::start(&self.target, &self.shared, plans, self.common.thread_count(), ramp)?;
         let mut timeline = self.new_timeline_sampler(&before);
@@ -267,8 +275,18 @@ impl<'a> Harness<'a> {
         pace: &Pace,
         doing: &str,
     ) -> Result<PhaseStats, Failure> {
+        let due = self.shared.due.load(Ordering::SeqCst);
         let (span, ended) = self.run_phase(publishers, pace, doing, true);
         self.defer_failure_if_measured(!publishers.stats.response_times.histograms_per_second().is_empty(), ended)?;
+
+        let lacks_deliveries =
+            self.shared.mean_consumers_per_session() > 0.0 && self.shared.due.load(Ordering::SeqCst) == due;
+        if span.sent == 0 || lacks_deliveries {
+            let which = if span.sent == 0 { "" } else { " to a session with consumers" };
+            let what =
+                format!("nothing was measured, because no event was published{which}; raise --events or --duration");
+            self.early_failure.borrow_mut().get_or_insert(Failure::Usage(what));
+        }
         Ok(span)
     }
 
@@ -356,6 +374,7 @@ impl<'a> Harness<'a> {
 
         let publisher_times = &publishers.stats.thread_times;
         let mut span = self.phase_stats_since(&before, publisher_times, timeline);
+        span.events_limit = Some(pace.events).filter(|events| *events != u64::MAX);
         let is_publishing_saturated =
             publisher_times.iter().any(|time| (time.running + time.waiting).as_secs_f64() >= BUSY * span.seconds);
 
@@ -447,11 +466,15 @@ impl<'a> Harness<'a> {
         self.publish_unmeasured(publishers, &pace, "preloading")
     }
 
-    /// Adds the run's non-fatal problems to the report.
+    /// Adds the run's remaining problems to the report. Call it after adding the delivery counts.
     pub(crate) fn report_problems(&self, report: &mut Report) {
         let ended = self.shared.ended.load(Ordering::SeqCst);
         if ended > 0 {
             report.add_figure("connections_ended_by_server", ended as f64);
+            // A consumer that expects no more events loses none, but is missing from the load.
+            if report.sound && !self.consumers_resume.get() {
+                report.incomplete.get_or_insert(format!("the server ended {ended} of the consumers' connections"));
+            }
         }
         report.notes.extend(self.shared.problems());
         // After an early end, the server may not answer.
@@ -611,6 +634,7 @@ impl<'a> Harness<'a> {
             event_bytes: self.shared.event_bytes.load(Ordering::SeqCst) - before.event_bytes,
             foreign_bytes: self.shared.foreign_bytes.load(Ordering::SeqCst) - before.foreign_bytes,
             excused: self.shared.excused.load(Ordering::SeqCst) - before.excused,
+            events_limit: None,
             server_cpu,
             server_memory: self.server_memory_bytes(),
             busiest_thread: share(threads.iter().map(|time| time.running).max()),

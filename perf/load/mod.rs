@@ -30,6 +30,7 @@ mod restart;
 mod run_state;
 mod scenario;
 mod schedule_stats;
+mod server_processes;
 mod source_addresses;
 mod target_server;
 mod transport;

@@ -67,6 +67,8 @@ pub(crate) struct PhaseStats {
     pub(crate) seconds: f64,
     /// Events sent.
     pub(crate) sent: u64,
+    /// The value of `--events`, if it was given.
+    pub(crate) events_limit: Option<u64>,
     /// Deliveries made.
     pub(crate) delivered: u64,
     /// Bytes that consumers read from their sockets.

@@ -93,9 +93,9 @@ pub(crate) fn describe_machine() -> String {
     model.map(|(_, model)| model.to_owned()).into_iter().chain([processors, kernel]).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the first process id that does not exist.
-pub(crate) fn first_missing_pid(pids: &[u32]) -> Option<u32> {
-    pids.iter().copied().find(|pid| !Path::new(&format!("/proc/{pid}/stat")).exists())
+/// Returns the id of the process that has this thread. A process has the id of its first thread.
+pub(crate) fn process_of_thread(thread: u32) -> Option<u32> {
+    read_numeric_field(Path::new(&format!("/proc/{thread}/status")), "Tgid:")?.try_into().ok()
 }
 
 /// Returns whether this process ignores a signal, or `None` if the system does not say.
@@ -146,8 +146,7 @@ mod tests {
             sum = std::hint::black_box(sum.wrapping_add(1));
         }
         assert!(memory_bytes(&own) > 1 << 16);
-        assert_eq!(first_missing_pid(&own), None);
-        assert_eq!(first_missing_pid(&[u32::MAX]), Some(u32::MAX));
+        assert_eq!([own[0], u32::MAX].map(process_of_thread), [Some(own[0]), None]);
         assert_eq!(cpu_time(&[u32::MAX]), Duration::ZERO);
     }
 }

@@ -36,6 +36,27 @@ fn the_devices_scenario_passes_with_calls_updates_and_dropped_connections() {
 }
 
 #[test]
+fn a_run_without_the_messages_that_it_was_to_send_does_not_pass() {
+    let directory = crate::support::scratch_path("silent-devices");
+    let relay = start_device_relay(&directory);
+    for (words, expected) in [
+        ("--duration 0s", 2),
+        ("--duration 50ms --phones 0", 2),
+        ("--duration 50ms --phones 0 --calls none --events 100", 2),
+        ("--duration 50ms --phones 0 --calls none --updates 100", 2),
+        ("--duration 50ms --phones 0 --calls none --desktops 0", 2),
+        ("--duration 50ms --phones 0 --calls none --flood", 2),
+        ("--duration 50ms --calls none", 0),
+        ("--duration 50ms --calls none --desktops 0 --flood", 0),
+    ] {
+        let words = format!("devices --accounts 1 --data-dir {} {words}", directory.display());
+        super::run_expecting_status(&words, &relay, expected);
+    }
+    drop(relay);
+    std::fs::remove_dir_all(directory).unwrap();
+}
+
+#[test]
 fn a_damaged_duplicated_or_lost_reply_is_detected() {
     let directory = crate::support::scratch_path("damaged-devices");
     let relay = start_device_relay(&directory);

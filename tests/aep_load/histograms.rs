@@ -43,13 +43,14 @@ fn the_logs_of_two_runs_merge_into_their_combined_latencies() {
     fs::remove_dir_all(directory).unwrap();
 }
 
-/// Merges logs with these contents, which must succeed, and returns the report.
-fn merge_texts(texts: &[&str]) -> Value {
+/// Merges logs with these contents, checks the exit status and returns the report.
+#[track_caller]
+fn merge_texts(texts: &[&str], expected: i32) -> Value {
     let directory = scratch_directory("merge");
     let files: Vec<_> = (0..texts.len()).map(|number| directory.join(number.to_string())).collect();
     files.iter().zip(texts).for_each(|(file, text)| fs::write(file, text).unwrap());
     let (status, report, stderr) = run_merge_command(&files.iter().map(PathBuf::as_path).collect::<Vec<_>>(), &[]);
-    assert_eq!(status, Some(0), "{stderr}");
+    assert_eq!(status, Some(expected), "{stderr}{report:#}");
     fs::remove_dir_all(directory).unwrap();
     report
 }
@@ -65,15 +66,31 @@ fn record_log() -> String {
 }
 
 #[test]
-fn a_repeated_log_counts_once_and_a_truncated_one_gets_a_note() {
+fn a_repeated_log_counts_once_and_a_truncated_one_is_incomplete() {
     let log = record_log();
-    let report = merge_texts(&[&log, &log, &log.replace('\n', "\r\n")]);
+    let report = merge_texts(&[&log, &log, &log.replace('\n', "\r\n")], 0);
     assert_eq!(["latencies", "dashboard_latencies"].map(|name| &report["figures"][name]), [20, 30]);
     assert_eq!(report["notes"].to_string().matches("holds the same run").count(), 2, "{report:#}");
     assert!((report_figure(&report, "events_per_s") * report_figure(&report, "measured_s") - 10.0).abs() < 0.01);
 
     let (truncated, _) = log.trim_end().rsplit_once('\n').unwrap();
-    assert!(merge_texts(&[truncated])["notes"].to_string().contains("is truncated"));
+    assert!(merge_texts(&[truncated], 2)["notes"].to_string().contains("is truncated"));
+}
+
+#[test]
+fn a_merge_takes_the_verdict_and_the_warning_of_each_run() {
+    let log = record_log();
+    for (problem, status, verdict) in [
+        ("FAILED: 3 lost", 1, "FAILED"),
+        ("INCOMPLETE and FAILED: interrupted", 2, "INCOMPLETE and FAILED"),
+        ("TOO SLOW: 5 events were due but not sent", 3, "TOO SLOW"),
+        ("the rate was not reached: the run carried 1 of 2 events/s", 0, "PASSED"),
+    ] {
+        let report = merge_texts(&[&log.replace(r#""problem":null"#, &format!(r#""problem":"{problem}""#))], status);
+        assert_eq!(report["verdict"], verdict);
+        assert_eq!(report["explanation"].to_string().contains("WARNING"), status == 0, "{report:#}");
+        assert!(report["notes"].to_string().contains(problem), "{report:#}");
+    }
 }
 
 #[test]
@@ -85,19 +102,20 @@ fn rates_add_up_only_while_runs_overlap() {
     let starting_at = |start: u32| format!("{summary}\n{}", without_summary(start));
 
     for (start, rate, note) in [(1, 190, "[]"), (6, 152, "only 13 of 25 s"), (60, 100, "never all overlapped")] {
-        let report = merge_texts(&[&starting_at(0), &starting_at(start)]);
+        let report = merge_texts(&[&starting_at(0), &starting_at(start)], 0);
         assert_eq!(report["figures"]["events_per_s"], rate);
         assert!(report["notes"].to_string().contains(note), "{report:#}");
+        assert_eq!(report["explanation"].to_string().contains("WARNING: the runs"), note != "[]", "{report:#}");
     }
 
     // Version 0.6.0 wrote no summary.
-    let report = merge_texts(&[&without_summary(0), &without_summary(60)]);
+    let report = merge_texts(&[&without_summary(0), &without_summary(60)], 0);
     assert_eq!(report["figures"]["latencies_per_s"], 20);
     assert!(report["figures"]["events_per_s"].is_null() && report["notes"][0].is_string(), "{report:#}");
 }
 
 #[test]
-fn the_log_of_an_incomplete_run_gets_a_note() {
+fn the_log_of_an_incomplete_run_makes_the_merge_incomplete() {
     let path = system_scratch_path("incomplete.hlog");
     let mut relay = Relay::start(|options| _ = options.env("AEP_PORT", support::port::free_port()));
     let child = start_long_run(&[&LONG[..], &["--histograms", path.to_str().unwrap()]].concat(), &relay);
@@ -105,6 +123,6 @@ fn the_log_of_an_incomplete_run_gets_a_note() {
     child.wait_with_output().unwrap();
 
     let (status, report, _) = run_merge_command(&[&path], &[]);
-    assert!(status == Some(0) && report["notes"].to_string().contains("INCOMPLETE"), "{report:#}");
+    assert!(status == Some(2) && report["notes"].to_string().contains("INCOMPLETE"), "{report:#}");
     fs::remove_file(path).unwrap();
 }

@@ -19,6 +19,7 @@ mod restart;
 mod restart_history;
 mod schedule;
 mod server_memory;
+mod server_processes;
 mod sessions;
 mod settings;
 mod shaping_proxy;
@@ -30,6 +31,7 @@ mod stalled_consumers;
 mod support;
 mod target_urls;
 mod trace_replay;
+mod whole_load;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -387,7 +389,9 @@ fn slow_scenario_notes_when_the_load_fills_no_queue() {
         assert_eq!(status, Some(0), "{stderr}{report:#}");
         assert_eq!(report["figures"]["stalled"], 2);
         assert_eq!(report["figures"]["delivered"], report["figures"]["expected"]);
-        report["notes"].to_string().contains("too light to fill a stalled consumer's queue")
+        let is_noted = report["notes"].to_string().contains("too light to fill a stalled consumer's queue");
+        assert_eq!(report["explanation"].to_string().contains("WARNING: slow-consumer handling was not"), is_noted);
+        is_noted
     };
     assert!(noted(&["100"]));
     assert!(!noted(&["400", "--size", "60000", "--window", "1"]));
@@ -448,6 +452,7 @@ fn a_server_that_loses_events_fails_the_run() {
     let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&arguments, server, "bare"));
     assert_eq!(status, Some(1), "{stderr}{report:#}");
     assert_eq!((&report["sound"], &report["figures"]["lost"]), (&false.into(), &10.into()));
+    assert!(report["provision"].is_null(), "{report:#}");
 }
 
 /// Sends ten events to one consumer through a faulty proxy. Returns the exit status, the report and stderr.

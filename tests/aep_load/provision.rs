@@ -66,6 +66,19 @@ fn the_text_and_the_page_say_what_to_provision_and_that_there_is_no_history() {
 }
 
 #[test]
+fn the_pages_tiles_ask_for_a_pid_only_if_there_are_no_metrics() {
+    let path = system_scratch_path("tiles.html");
+    for (metrics, provision_tiles) in [("on", 2), ("off", 0)] {
+        let relay = Relay::start(|options| _ = options.env("AEP_METRICS", metrics));
+        run_expecting_status(&format!("{SHORT_RUN} --report {}", path.display()), &relay, 0);
+        let page = std::fs::read_to_string(&path).unwrap();
+        let counts = ["to provision</dt>", "requires --pid"].map(|text| page.matches(text).count());
+        assert_eq!(counts, [provision_tiles, 2 - provision_tiles], "{page}");
+    }
+    std::fs::remove_file(path).unwrap();
+}
+
+#[test]
 fn without_metrics_cpus_and_memory_are_unknown_unless_the_server_is_local() {
     let directory = write_token_and_config("load-no-inspect", &manual_block("toml").replace("inspect = true", ""));
     let relay = Relay::start(|options| {

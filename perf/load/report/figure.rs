@@ -57,6 +57,11 @@ pub(super) struct Figure {
 }
 
 impl Figure {
+    /// Returns whether the figure with this name comes from the CPU time or memory of `--pid`.
+    pub(super) fn is_of_server(name: &str) -> bool {
+        name.contains("cpu") || name.contains("memory")
+    }
+
     /// Returns the human-readable name, without the unit.
     pub(super) fn label(&self) -> String {
         let name = self.name.as_str();

@@ -52,7 +52,7 @@ pub(super) struct RunSummary {
     pub(super) seconds: Option<f64>,
     pub(super) events_per_s: Option<f64>,
     pub(super) latencies: u64,
-    /// The verdict of a run that did not pass.
+    /// The verdict of a run that did not pass, or the warning of one that did.
     pub(super) problem: Option<String>,
 }
 
@@ -80,7 +80,7 @@ impl Report {
     fn run_summary(&self) -> RunSummary {
         let (word, why) = self.verdict_text();
         let problem =
-            if self.verdict() == Verdict::Sound { self.log_problem.clone() } else { Some(format!("{word}: {why}")) };
+            if self.verdict() == Verdict::Sound { self.warning.clone() } else { Some(format!("{word}: {why}")) };
         RunSummary {
             seconds: self.figure_value("measured_s"),
             events_per_s: self.figure_value("events_per_s"),

@@ -100,7 +100,14 @@ impl Report {
                 };
                 (value, unit, below)
             }
-            None => ("–".into(), "", self.missing_figure_reason(name).into()),
+            // Without `--pid`, the relay's metrics give totals, but no cost per delivery or connection.
+            None => match self.provision.as_ref().filter(|_| Figure::is_of_server(name) && !self.has_pid()) {
+                Some(provision) if provision.has_server_usage() => {
+                    let (title, amount, below) = provision.headline(name.contains("memory"));
+                    return format_tile(title, &amount, "", &escape_html(below));
+                }
+                _ => ("–".into(), "", self.missing_figure_reason(name).into()),
+            },
         };
         let below = match self.figure_value("final_server_memory_bytes") {
             Some(bytes) if name.contains("memory") => {
@@ -108,13 +115,18 @@ impl Report {
             }
             _ => below,
         };
-        format!("<div><dt>{title}</dt><dd>{value}<small> {unit}</small></dd><dd class=\"below\">{below}</dd></div>\n")
+        format_tile(title, &value, unit, &below)
+    }
+
+    fn has_pid(&self) -> bool {
+        self.parameters.iter().any(|word| word == "--pid" || word.starts_with("--pid="))
     }
 
     fn missing_figure_reason(&self, name: &str) -> &'static str {
-        let is_of_server = name.contains("cpu") || name.contains("memory");
-        if is_of_server && !self.figures.iter().any(|figure| figure.name.starts_with("server_")) {
-            "requires --pid"
+        if self.scenario == "merge" {
+            "the logs do not hold this figure"
+        } else if Figure::is_of_server(name) && !self.figures.iter().any(|figure| Figure::is_of_server(&figure.name)) {
+            if self.has_pid() { "not measured in this run" } else { "requires --pid" }
         } else if self.delivered == 0 && !name.contains("memory") {
             "nothing was delivered"
         } else {
@@ -140,6 +152,11 @@ impl Report {
             .map(|(picture, title)| render_chart(&picture, &title))
             .collect()
     }
+}
+
+/// Formats a tile. The arguments are HTML.
+fn format_tile(title: &str, value: &str, unit: &str, below: &str) -> String {
+    format!("<div><dt>{title}</dt><dd>{value}<small> {unit}</small></dd><dd class=\"below\">{below}</dd></div>\n")
 }
 
 fn render_chart(picture: &Chart, title: &str) -> String {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::Report;
@@ -36,13 +36,14 @@ impl Report {
         }
         report.set_dashboard_timings(dashboard_times);
 
-        report.log_problem = report.notes.first().cloned();
-        let caveat = if report.notes.is_empty() { "" } else { ", but see the notes" };
-        report.conclusion = Some(format!("merged {count} latencies{caveat}; the logs hold no delivery checks"));
+        if count == 0 {
+            report.incomplete.get_or_insert_with(|| "the logs hold no latencies".into());
+        }
+        report.conclusion = Some(format!("merged {count} latencies; the logs hold no delivery checks"));
         Ok(report)
     }
 
-    /// Reads the logs without their copies. Adds a note for each copy and for each log that has a problem.
+    /// Reads the logs without their copies. Adds a note for each copy, and applies each run's verdict.
     fn read_distinct_logs(&mut self, files: &[PathBuf]) -> Result<Vec<HistogramLog>, Failure> {
         let mut logs: Vec<(&PathBuf, HistogramLog)> = Vec::new();
         let mut memory = MemoryShare::new();
@@ -56,14 +57,33 @@ impl Report {
             }
 
             if let Some(problem) = &log.summary.problem {
-                self.notes.push(format!("{name} reports: {problem}"));
+                self.add_verdict_of_log(path, problem);
             }
             if log.latency_count() < log.summary.latencies {
                 self.notes.push(format!("{name} is truncated: it lacks some of its run's latencies"));
+                self.incomplete.get_or_insert_with(|| format!("{name} is truncated"));
             }
             logs.push((path, log));
         }
         Ok(logs.into_iter().map(|(_, log)| log).collect())
+    }
+
+    /// Makes the verdict no better than that of a log's run. `problem` starts with that verdict, unless it is a warning.
+    fn add_verdict_of_log(&mut self, path: &Path, problem: &str) {
+        let name = path.display();
+        self.notes.push(format!("{name} reports: {problem}"));
+
+        let verdict = problem.split(':').next().unwrap_or_default();
+        let finding = |what: &str| format!("the run in {name} {what}");
+        match verdict {
+            "INCOMPLETE" | "INCOMPLETE and FAILED" => _ = self.incomplete.get_or_insert(finding("was incomplete")),
+            "FAILED" => {}
+            "TOO SLOW" => self.mark_too_slow(finding("was too slow")),
+            _ => self.add_warning(&finding("had a warning")),
+        }
+        if matches!(verdict, "FAILED" | "INCOMPLETE and FAILED") {
+            self.add_error(finding("failed"));
+        }
     }
 
     /// Adds the mean rates over the time in which any generator ran, and the time in which all of them ran.
@@ -88,6 +108,7 @@ impl Report {
             } else {
                 "never all overlapped".to_owned()
             };
+            self.add_warning(&format!("the runs {what}"));
             self.notes.push(format!(
                 "the runs {what}, so the latencies do not show their combined load; start the generators together, \
                  and check their clocks"

@@ -65,7 +65,7 @@ pub(crate) struct Report {
     misses: Vec<String>,
     /// Replaces the usual explanation if the run passes.
     pub(crate) conclusion: Option<String>,
-    /// A finding that starts the explanation of any verdict, but does not change the exit status.
+    /// The findings that start the explanation of any verdict, but do not change the exit status.
     warning: Option<String>,
     /// Whether the relay kept its history through a restart, if that is known.
     history_kept: Option<bool>,
@@ -93,8 +93,6 @@ pub(crate) struct Report {
     times: Option<Timings>,
     counts_by_second: Vec<[u64; 2]>,
     dashboard_times: Option<Timings>,
-    /// The first problem with the logs that this report merges.
-    log_problem: Option<String>,
     pub(crate) steps: Option<SearchSteps>,
     pub(crate) provision: Option<Provision>,
 }
@@ -128,7 +126,6 @@ impl Report {
             times: None,
             counts_by_second: Vec::new(),
             dashboard_times: None,
-            log_problem: None,
             steps: None,
             provision: None,
         }
@@ -147,6 +144,15 @@ impl Report {
         self.figure_value("measured_s").is_some()
             || self.curves.iter().any(|(_, (_, times))| !times.is_empty())
             || self.steps.as_ref().is_some_and(|search| !search.steps.is_empty())
+    }
+
+    /// Removes all that was derived from the CPU time and memory of `--pid`.
+    pub(crate) fn remove_server_figures(&mut self) {
+        self.figures.retain(|figure| !Figure::is_of_server(&figure.name));
+        self.provision = None;
+        if let Some(schedule) = &mut self.schedule {
+            schedule.server_runnable = None;
+        }
     }
 
     /// Replaces the value of a figure, or adds the figure.
@@ -274,6 +280,9 @@ impl Report {
             }
         }
         self.schedule.clone_from(&span.schedule);
+        if let Some(limit) = span.events_limit.filter(|limit| span.sent < *limit && self.incomplete.is_none()) {
+            self.add_warning(&format!("--duration ended the run after {} of its {limit} --events", span.sent));
+        }
 
         self.add_figure("measured_s", span.seconds);
         self.add_figure_with_range(

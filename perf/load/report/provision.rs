@@ -44,6 +44,24 @@ impl Provision {
         format!("To provision for the {} events/s that this run carried", format_number(self.events_per_s))
     }
 
+    /// Returns whether the server's own use of resources is known.
+    pub(super) fn has_server_usage(&self) -> bool {
+        let [cpus, memory, ..] = &self.amounts;
+        cpus.parts().0.or(memory.parts().0).is_some()
+    }
+
+    /// Returns the title, the amount and the explanation of the memory, or else of the CPUs.
+    pub(super) fn headline(&self, is_memory: bool) -> (&'static str, String, &str) {
+        let [cpus, memory, ..] = &self.amounts;
+        let (title, amount, format): (_, _, fn(f64) -> String) = if is_memory {
+            ("Memory to provision", memory, format_bytes)
+        } else {
+            ("CPUs to provision", cpus, format_number)
+        };
+        let (value, _, explanation) = amount.parts();
+        (title, value.map_or("–".into(), format), explanation)
+    }
+
     /// Returns each resource's label, amount, basis and explanation.
     pub(super) fn table_rows(&self) -> impl Iterator<Item = [String; 4]> {
         RESOURCES.iter().zip(&self.amounts).map(|(&(key, label), amount)| {

@@ -53,7 +53,7 @@ impl Report {
     fn add_history_outcome(&mut self, history: HistoryOutcome) {
         match history {
             HistoryOutcome::Kept => self.history_kept = Some(true),
-            HistoryOutcome::Unknown(why) => self.warning = Some(format!("the relay may have lost its history: {why}")),
+            HistoryOutcome::Unknown(why) => self.add_warning(&format!("the relay may have lost its history: {why}")),
             HistoryOutcome::Lost { missing } => {
                 let mut warning = "the relay lost its history".to_owned();
                 if let Some((missing, published)) = missing.zip(self.figure_value("published")) {
@@ -61,7 +61,7 @@ impl Report {
                     warning.push_str(&format!(": {missing} of the {published} published events are gone"));
                 }
                 self.history_kept = Some(false);
-                self.warning = Some(warning);
+                self.add_warning(&warning);
                 self.notes.push(LOST_HISTORY_NOTE.into());
             }
         }

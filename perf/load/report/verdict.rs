@@ -14,13 +14,13 @@ const CARRIED_SHARE_MIN: f64 = 0.9;
 /// The overall result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Every event arrived once, intact and in order.
+    /// The whole load ran and was measured, and every event arrived once, intact and in order.
     Sound,
     /// Errors were found.
     Failed,
     /// No errors were found, but the latency was too high or events that were due were not sent.
     TooSlow,
-    /// The run ended early, for this reason.
+    /// The run ended early or lacks a measurement, for this reason.
     Incomplete(String),
 }
 
@@ -42,8 +42,12 @@ impl Report {
             self.incomplete = Some("--p99 cannot be checked, because this run measured no latency".into());
         }
 
-        if self.verdict() == Verdict::Sound && self.warning.is_none() {
-            self.warning = self.schedule.as_ref().and_then(describe_missed_rate);
+        if self.verdict() == Verdict::Sound
+            && let Some(warning) = self.schedule.as_ref().and_then(describe_missed_rate)
+        {
+            // This comes first, because it changes the meaning of every figure.
+            let others = self.warning.replace(warning);
+            others.iter().for_each(|others| self.add_warning(others));
         }
 
         self.bottleneck = self.schedule.as_ref().and_then(|schedule| {
@@ -67,6 +71,12 @@ impl Report {
     /// Marks the run as too slow, for this reason.
     pub(crate) fn mark_too_slow(&mut self, what: String) {
         self.misses.push(what);
+    }
+
+    /// Adds a finding to the start of the verdict's explanation.
+    pub(crate) fn add_warning(&mut self, what: &str) {
+        self.warning =
+            Some(self.warning.take().map_or_else(|| what.to_owned(), |earlier| format!("{earlier}; {what}")));
     }
 
     pub(crate) fn verdict(&self) -> Verdict {

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::provision;
-use crate::load::arguments::{BackgroundConsumerArgs, CommonArgs, ConsumerArgs, LoadArgs};
+use crate::load::arguments::{BackgroundConsumerArgs, CommonArgs, ConsumerArgs, LoadArgs, PaceArgs};
 use crate::load::consumers::{
     ConsumerThreads, plan_consumers, plan_dashboards, plan_numbered_consumers, plan_quiet_consumers,
 };
@@ -11,6 +11,7 @@ use crate::load::failure::Failure;
 use crate::load::harness::Harness;
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
+use crate::load::schedule_stats::OVERDUE_GRACE;
 
 pub(super) fn run(
     common: &CommonArgs,
@@ -69,7 +70,12 @@ pub(super) fn run(
     let late = late.map(ConsumerThreads::finish);
     let mut seen = fleet.finish();
     if let Some(late) = late {
-        report.add_figure("joined", late.opening.merged_histogram().len() as f64);
+        let joined = late.opening.merged_histogram().len();
+        report.add_figure("joined", joined as f64);
+        let missing = due_join_count(background, &load.pace, span.seconds).saturating_sub(joined);
+        if missing > 0 {
+            report.mark_too_slow(format!("{missing} consumers were due to join but did not"));
+        }
         seen.add(&late);
     }
 
@@ -81,4 +87,10 @@ pub(super) fn run(
     report.add_dashboard_latency(&seen.dashboard_latency, &publishers.stats);
     rig.report_problems(&mut report);
     Ok(report)
+}
+
+/// Returns how many consumers must have joined in a phase of `seconds`. The latest may still be connecting.
+fn due_join_count(background: &BackgroundConsumerArgs, pace: &PaceArgs, seconds: f64) -> u64 {
+    let seconds = seconds.min(pace.duration.as_secs_f64()) - OVERDUE_GRACE.as_secs_f64();
+    (background.joins.unwrap_or(0.0) * seconds.max(0.0)) as u64
 }

@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use super::arguments::{Command, CommonArgs, PaceArgs};
 use super::failure::Failure;
-use super::report::Report;
+use super::report::{Report, Verdict};
+use super::server_processes::ServerProcesses;
 
 /// Maximum threads for setup requests.
 const SETUP_THREADS_MAX: usize = 32;
@@ -41,6 +42,31 @@ pub(crate) fn planned_duration(command: &Command) -> Duration {
 
 /// Runs and judges a scenario, unless it cannot work. `descriptors` is the limit of file descriptors.
 pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> Result<Report, Failure> {
+    let server = ServerProcesses::find(&common.pid)?;
+    let common = &CommonArgs { pid: server.pids(), ..common.clone() };
+    let mut report = run_against(&server, command, common, descriptors)?;
+
+    report.notes.extend(server.describe_descendants());
+    if let Some(problem) = server.find_measurement_problem() {
+        // An incomplete verdict would hide a failure's exit status, or the reason for an early end.
+        match report.verdict() {
+            Verdict::Sound | Verdict::TooSlow => {
+                report.remove_server_figures();
+                report.incomplete = Some(problem);
+            }
+            Verdict::Failed | Verdict::Incomplete(_) => report.notes.push(problem),
+        }
+    }
+    Ok(report)
+}
+
+/// Runs a scenario, or one step of a search.
+fn run_against(
+    server: &ServerProcesses,
+    command: &Command,
+    common: &CommonArgs,
+    descriptors: u64,
+) -> Result<Report, Failure> {
     feasibility::check(command, common, descriptors)?;
     if !common.session_prefix.is_empty() && matches!(command, Command::Sessions { .. } | Command::Devices { .. }) {
         return Err(Failure::Usage("--session-prefix applies only to the activity relay's scenarios".into()));
@@ -53,7 +79,7 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
         // The search runs and judges each of its steps as a scenario.
         Command::Capacity { consumers, load, dashboards, start_rate, time_limit } => {
             return capacity::run(common, consumers, load, *dashboards, *start_rate, *time_limit, &|step, common| {
-                run(step, common, descriptors)
+                run_against(server, step, common, descriptors)
             });
         }
         Command::Fanout { consumers, load, background, preload } => {
@@ -83,7 +109,14 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
         }
         outcome => outcome?,
     };
+    if server.find_measurement_problem().is_some() {
+        report.remove_server_figures();
+    }
     report.evaluate_schedule_and_latency(common.p99);
+    if report.incomplete.is_some() || !report.sound {
+        // The server has not carried the load that the amounts would be for.
+        report.provision = None;
+    }
     Ok(report)
 }
 

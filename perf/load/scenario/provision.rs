@@ -90,6 +90,9 @@ pub(super) fn estimate(span: &PhaseStats, published_bytes: u64, before: Scrape, 
 fn cpus(span: &PhaseStats, metrics: Option<&Metrics>) -> Option<Amount> {
     let local = span.server_cpu.map(|time| time.as_secs_f64());
     let used = local.or_else(|| metrics?.growth("process_cpu_seconds_total"))? / span.seconds;
+    if used == 0.0 {
+        return Some(Amount::Unknown("the run was too short to measure the CPU use".into()));
+    }
     let how = format!("{CPU_HEADROOM} × the measured use of {}, rounded up", format_number(used));
     Some(Amount::Calculated((used * CPU_HEADROOM).ceil().max(1.0), how))
 }
@@ -172,6 +175,12 @@ mod tests {
         let memory = f64::from((1536 + 256) << 20);
         assert_eq!(amounts(20, before.repeat(2), after.repeat(2)), [5.0, 2.0 * memory, 2.0, 3_600_000.0].map(Ok));
         assert_eq!(amounts(20, before, after), [3.0, memory, 2.0, 1_800_000.0].map(Ok));
+    }
+
+    #[test]
+    fn the_cpus_are_unknown_if_the_relays_cpu_time_did_not_advance() {
+        let [cpus, ..] = amounts(1, relay_metrics(100.0), relay_metrics(100.0));
+        assert!(cpus.unwrap_err().contains("too short"));
     }
 
     #[test]

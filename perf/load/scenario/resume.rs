@@ -108,6 +108,8 @@ pub(super) fn run(
         let is_back = report.incomplete.is_none() && restart.longest_outage().is_some();
         let history = history_check.filter(|_| is_back).map(|check| check.finish(&seen, consumers.cursor));
         report.add_restart_stats(restart, &seen.tally, history);
+    } else if reconnects && seen.disconnects == 0 && report.incomplete.is_none() {
+        report.add_warning("no consumer received --cut-every events, so resuming was not tested");
     }
     rig.report_problems(&mut report);
     Ok(report)

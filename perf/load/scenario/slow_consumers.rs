@@ -10,8 +10,8 @@ use crate::load::harness::Harness;
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
 
-const TOO_LIGHT: &str = "the load was too light to fill a stalled consumer's queue, so slow-consumer handling was not \
-    tested; raise --duration, --rate or --size, or lower the relay's AEP_QUEUE_BYTES and AEP_MAX_BODY";
+const TOO_LIGHT: &str = "the load was too light to fill a stalled consumer's queue; raise --duration, --rate or --size, \
+    or lower the relay's AEP_QUEUE_BYTES and AEP_MAX_BODY";
 const NO_METRICS: &str = "GET /metrics failed, so it is unknown whether the load filled a stalled consumer's queue";
 
 pub(super) fn run(
@@ -62,8 +62,13 @@ fn report_drops(with: &ConsumerStats, report: &mut Report) {
     report.add_figure("stalled_cut_by_server", with.stalled_disconnects as f64);
     report.add_figure("stalled_shed_announced", with.stalled_shed as f64);
     if with.stalled_disconnects + with.stalled_shed == 0 {
-        report.notes.push(TOO_LIGHT.into());
+        report_light_load(report);
     }
+}
+
+fn report_light_load(report: &mut Report) {
+    report.add_warning("slow-consumer handling was not tested");
+    report.notes.push(TOO_LIGHT.into());
 }
 
 /// Adds what stalled consumers with a cursor received once they read again. Any delivery error fails the run.
@@ -118,7 +123,7 @@ fn run_load_once(
     {
         match before.zip(rig.target.fetch_started_replay_count()) {
             Some((before, after)) if after > before => {}
-            Some(_) => report.notes.push(TOO_LIGHT.into()),
+            Some(_) => report_light_load(report),
             None => report.notes.push(NO_METRICS.into()),
         }
     }

@@ -52,6 +52,9 @@ pub(super) fn run(
         let what = "capacity sets the pace itself; remove --events, --window and --recorded-timing";
         return Err(Failure::Usage(what.into()));
     }
+    if load.pace.duration.is_zero() {
+        return Err(Failure::Usage("--duration: must be greater than 0, or the steps measure nothing".into()));
+    }
     let needed =
         load.pace.duration.saturating_mul(1 + CONFIRMATION_FACTOR).saturating_add(load.pace.warmup.saturating_mul(2));
     if needed >= time_limit {

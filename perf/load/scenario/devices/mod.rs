@@ -26,9 +26,6 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report, Failure> {
     arguments.validate(common.kind)?;
-    if let Some(pid) = process_stats::first_missing_pid(&common.pid) {
-        return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
-    }
 
     let accounts = accounts::create_accounts(common, arguments, new_run_id()?)?;
     let mut report = Report::new("devices");
@@ -75,6 +72,11 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     if arguments.drops > 0.0 {
         report.add_figure("connections_dropped", seen.drops as f64);
         report.add_figure("calls_refused", seen.refused as f64);
+    }
+
+    if arguments.expects_deliveries() && (span.sent == 0 || seen.tally.delivered == 0) && report.sound {
+        let why = "nothing was measured, because no message was delivered; raise --phones or --duration";
+        report.incomplete.get_or_insert_with(|| why.into());
     }
 
     report.add_phase_stats(span);
