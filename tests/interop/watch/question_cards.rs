@@ -258,8 +258,8 @@ fn hold_commands_and_their_acknowledgements_are_hidden_from_the_event_list() {
     }
 }
 
-/// A hook passes text to its agent only with a denial, so the field reads *Deny because…*, and any text but the word
-/// `allow` disables **Allow**. The page recognizes a hook's request by the options `allow` and `deny`, and the `agent`
+/// A hook passes text to its agent only with a denial, so the field reads *Deny because…*, and any text
+/// disables **Allow**. The page recognizes a hook's request by the options `allow` and `deny`, and the `agent`
 /// `codex`, `claude-code`, `qwen-code` or `gemini-cli`.
 #[test]
 #[ignore = "needs Chromium"]
@@ -274,10 +274,10 @@ fn typed_text_disables_allow_only_on_the_card_of_a_hook() {
         ("claude-code", reason, "deny"),
         ("qwen-code", "allow, but not in prod", "deny"),
         ("codex", " ", "allow"),
-        ("codex", "Allow", "allow"),
+        ("codex", "Allow", "deny"),
         ("coder", reason, "allow"),
     ];
-    for ((name, text, option), seq) in cases.into_iter().zip((0..).step_by(2)) {
+    for ((name, text, option), seq) in cases.into_iter().zip((0..).step_by(3)) {
         let data = shell_request_data("ls", &json!({}));
         agent.send_text(question_asked_now("s", seq).agent(name).data(&data.to_string()).build());
         wait_for_element_count(&mut page, ".reply:enabled", 1);
@@ -290,17 +290,20 @@ fn typed_text_disables_allow_only_on_the_card_of_a_hook() {
 
         // The user presses Allow and then Deny. Only the first enabled button sends an answer.
         page.evaluate_js("document.querySelectorAll('.choices button').forEach((button) => button.click())");
-        assert_eq!(agent.read_json()["data"]["answer"], json!({"option": option, "text": text}), "{name}");
-        agent.send_text(event("s", seq + 1).kind("run.finished").build());
+        let command = agent.read_json();
+        assert_eq!(command["data"]["answer"], json!({"option": option, "text": text}), "{name}");
+        let cause = command["id"].as_str().unwrap();
+        agent.send_text(event("s", seq + 1).kind("control.accepted").string_field("cause", cause).build());
+        agent.send_text(event("s", seq + 2).kind("run.finished").build());
         wait_for_element_count(&mut page, "#questions .question", 0);
     }
 
-    // Enter denies too, as the field says.
+    // Enter denies too, as the field says, whatever the text is.
     agent.send_text(question_asked_now("t", 0).agent("codex").data(&permission_data("ls").to_string()).build());
     wait_for_element_count(&mut page, ".reply:enabled", 1);
     page.fill_input(".reply:enabled", reason);
-    page.type_and_submit(reason);
-    assert_eq!(agent.read_json()["data"]["answer"], json!({"option": "deny", "text": reason}));
+    page.type_and_submit("Allow");
+    assert_eq!(agent.read_json()["data"]["answer"], json!({"option": "deny", "text": "Allow"}));
 }
 
 #[test]

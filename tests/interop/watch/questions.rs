@@ -4,6 +4,11 @@
 //! `ack_window_ms` (at most 60 seconds). A repeated unacknowledged answer keeps its command id, so the agent can
 //! recognize it.
 
+mod entries;
+#[cfg(feature = "client")]
+mod mcp_forms;
+mod outcomes;
+
 use serde_json::{Value, json};
 
 use super::{STOP_CLOCK, permission_data, question_asked_now, wait_for_element_count};
@@ -183,13 +188,13 @@ fn forms_text_answers_and_commands_match_the_schemas() {
     page.fill_input(".question textarea", "billing");
     // Nothing is sent while a required field is empty or a number is out of range.
     page.click_element_with_text(".question button", "Send answer");
-    page.fill_input(".question [type=number]", "6");
+    page.fill_input(".question .field input", "6");
     for label in ["No", "east", "west", "SQLite"] {
         page.click_element_with_text(".question .choices label", label);
     }
     page.click_element_with_text(".question button", "Send answer");
-    page.fill_input(".question [type=number]", "0");
-    page.fill_input(".question input:not([type])", "MariaDB");
+    page.fill_input(".question .field input", "0");
+    page.fill_input(".question .other", "MariaDB");
     page.screenshot_and_check_accessibility("watch-form");
     page.click_element_with_text(".question button", "Send answer");
     let rejected = agent.receive_command();
@@ -208,7 +213,7 @@ fn forms_text_answers_and_commands_match_the_schemas() {
 
     agent.emit_event("attention.requested", ("id", "input"), json!({"kind": "input", "prompt": "Which branch?"}));
     wait_for_enabled_button_count(&mut page, 1);
-    page.fill_input(".question textarea:enabled", "secret\nbranch");
+    page.fill_input(".field textarea:enabled", "secret\nbranch");
     page.click_element_with_text(".question button:enabled", "Send answer");
     assert_eq!(agent.receive_command()["data"], json!({"answer": {"text": "secret\nbranch"}}));
 

@@ -2,7 +2,7 @@
 // The card that shows one question and sends its answer.
 //
 // The buttons of a card stay in place while its answer is in flight. When the question closes, the card collapses to a
-// line.
+// line, unless the agent may lack what the user entered.
 import { RelayError } from "../../client.js";
 import { ConfirmingButton } from "../base/confirmation.js";
 import { redraw } from "../base/frames.js";
@@ -11,18 +11,23 @@ import { TASK_MEMBERS, isHookPermission, quotedTask } from "../base/hooks.js";
 import { relayNow, state } from "../base/state.js";
 import { RESPOND } from "../base/types.js";
 import { cell, el, setText } from "../shared/elements.js";
-import { asText, isObject } from "../shared/event.js";
+import { asText } from "../shared/event.js";
 import { checkSignOn } from "../shared/link.js";
 import { oneLine, revealed } from "../shared/text.js";
 import { localTime, member, span } from "../shared/words.js";
-import { firstLine, itemsOf, renderField, renderLabel } from "./fields.js";
+import { CONSTRAINT_MEMBERS, FORMATS } from "./constraints.js";
+import { firstLine, isPlainEnter, itemsOf, renderField, renderLabel, renderLineBox } from "./fields.js";
+import { exactText, isRecord, withExactNumbers } from "./numbers.js";
 import { placeOf, renderPrompt } from "./prompt.js";
 import { deadlineOf } from "./questions.js";
 import { renderText } from "./request.js";
-/** @import { Attempt, Channel } from "../base/channel.js" */
+import { verdictOf } from "./verdict.js";
+/** @import { Channel } from "../base/channel.js" */
 /** @import { Session } from "../sessions/sessions.js" */
 /** @import { AepEvent } from "../shared/event.js" */
+/** @import { Field } from "./fields.js" */
 /** @import { Question } from "./questions.js" */
+/** @import { SentAnswer } from "./verdict.js" */
 
 /** Maximum characters of a question's data. A larger question is never shown in part. */
 const QUESTION_CHARS = 1_000_000;
@@ -39,7 +44,7 @@ const DEADLINE_NEAR_MS = 15 * 60_000;
 const URGENT_MS = 15_000;
 
 /** The members of an option, a field or a choice that its control shows. */
-const ITEM_MEMBERS = ["id", "label", "type", "required", "multi", "other", "min", "max", "choices"];
+const ITEM_MEMBERS = ["id", "label", "type", "required", "multi", "other", "choices", ...CONSTRAINT_MEMBERS];
 
 /** The ids of the options that grant and refuse a request. */
 const GRANTS = /^(allow|approve|accept|yes)($|[-_])/i;
@@ -61,7 +66,8 @@ function unshownIn(name, list) {
   if (list === undefined) return [];
   if (!Array.isArray(list) || itemsOf(list).length < list.length) return [[name, list]];
   return itemsOf(list).flatMap((item) => [
-    ...membersExcept(item, ITEM_MEMBERS).map(([key, value]) => /** @type {Detail} */ ([`${firstLine(item.label)}: ${key}`, value])),
+    ...membersExcept(item, FORMATS.has(item.format) ? [...ITEM_MEMBERS, "format"] : ITEM_MEMBERS)
+      .map(([key, value]) => /** @type {Detail} */ ([`${firstLine(item.label)}: ${key}`, value])),
     ...unshownIn(`${firstLine(item.label)}: choices`, item.choices),
   ]);
 }
@@ -80,9 +86,9 @@ function detailsOf(request, isInTerminal) {
 /** Renders named values in full. An object becomes a list of its members, so that their text needs no escapes. @param {Detail[]} details @returns {HTMLElement} */
 function renderDetails(details) {
   const render = (/** @type {unknown} */ value, /** @type {string} */ name) =>
-    isObject(value) && Object.keys(value).length
+    isRecord(value) && Object.keys(value).length
       ? renderDetails(Object.entries(value))
-      : renderText(asText(value) ?? JSON.stringify(value), name);
+      : renderText(exactText(value) ?? JSON.stringify(value), name);
   return el("dl", {}, ...details.flatMap(([name, value]) => [el("dt", {}, revealed(name)), el("dd", {}, render(value, name))]));
 }
 
@@ -91,12 +97,12 @@ function showsArguments(prompt, args) {
   /** Writes a value within an argument as a hook does. @param {unknown} value @returns {string} */
   const nested = (value) => {
     if (Array.isArray(value)) return `[${value.map(nested).join(", ")}]`;
-    return isObject(value) ? `{${Object.entries(value).map(named).join(", ")}}` : JSON.stringify(value);
+    return isRecord(value) ? `{${Object.entries(value).map(named).join(", ")}}` : JSON.stringify(value);
   };
   const named = (/** @type {Detail} */ [name, value]) => `${name}: ${nested(value)}`;
   const isShown = (/** @type {Detail} */ [name, value]) =>
     value === null || prompt.includes(typeof value === "string" ? value : name === "command" ? nested(value) : named([name, value]));
-  return prompt.startsWith("Permission requested: ") && isObject(args) && Object.entries(args).every(isShown);
+  return prompt.startsWith("Permission requested: ") && isRecord(args) && Object.entries(args).every(isShown);
 }
 
 /** Returns whether a form already shows all of the arguments of a tool that asks questions. @param {unknown} fields @param {unknown} args */
@@ -105,7 +111,7 @@ function showsQuestions(fields, args) {
   /** @param {[string, unknown]} member @returns {boolean} */
   const isShown = ([name, value]) =>
     value && typeof value === "object" ? Object.entries(value).every(isShown) : ["id", "multiSelect"].includes(name) || labels.includes(String(value));
-  return !!labels && isObject(args) && Object.keys(args).join() === "questions" && Object.entries(args).every(isShown);
+  return !!labels && isRecord(args) && Object.keys(args).join() === "questions" && Object.entries(args).every(isShown);
 }
 
 /** Renders the fields of a form that only the terminal can answer. @param {Record<string, unknown>} data @returns {HTMLElement[]} */
@@ -114,9 +120,27 @@ function renderForm(data) {
   return fields.length ? [el("fieldset", { disabled: true }, ...fields)] : [];
 }
 
+/** Returns whether any part of an element is in the window. @param {Element} element */
+export function isOnScreen(element) {
+  const { top, bottom } = element.getBoundingClientRect();
+  return bottom > 0 && top < innerHeight;
+}
+
 export class QuestionCard {
-  /** @type {Attempt | undefined} */
-  attempt;
+  /** The answers that the user has sent from this card, oldest first. @type {SentAnswer[]} */
+  sent = [];
+  /** The fields of a form. @type {Field[]} */
+  fields = [];
+  /** The box for the text of a question that is not a form. @type {HTMLTextAreaElement | undefined} */
+  textBox;
+  /** The JSON of the entries when they were last sent. */
+  sentEntries = "{}";
+  /** What the status line last said about the user's entries. */
+  shownResult = "";
+  /** Whether the question has closed, and the controls only show what the user entered. */
+  isFrozen = false;
+  /** Whether the user has acknowledged that the agent may lack the entries. */
+  isAcknowledged = false;
   /** Why this question can never be answered from the page, or "". */
   obstacle = "";
   /** Whether the card has its request and its controls. */
@@ -149,7 +173,9 @@ export class QuestionCard {
   status = el("div", { className: "status", role: "status", tabIndex: -1 });
   dismiss = new ConfirmingButton("Dismiss", "Dismiss for everybody?", () => this.sendDismissal().then(redraw));
   /** @type {HTMLElement} */
-  footer = el("div", { className: "answer" }, this.controls, this.status, this.dismiss.element);
+  acknowledge = el("button", { type: "button", className: "acknowledge", hidden: true }, "Close");
+  /** @type {HTMLElement} */
+  footer = el("div", { className: "answer" }, this.controls, this.status, this.dismiss.element, this.acknowledge);
 
   /** @param {Question} question @param {Channel} channel @param {(session: string) => void} onSelect */
   constructor(question, channel, onSelect) {
@@ -162,15 +188,50 @@ export class QuestionCard {
       document.getElementById("line-title")?.scrollIntoView({ block: "nearest" });
     };
     Object.assign(this.dismiss.element, { className: "dismiss", title: "Close this question for everybody, without an answer" });
+    this.acknowledge.onclick = () => {
+      this.isAcknowledged = true;
+      redraw();
+    };
     const heading = el("h3", {}, this.sessionLink, this.task, this.about, this.time);
     /** @type {HTMLFormElement} */
-    this.element = el("form", { className: "question", tabIndex: -1 }, heading, this.request, this.footer);
+    this.element = el("form", { className: "question", tabIndex: -1, noValidate: true }, heading, this.request, this.footer);
   }
 
-  /** Adds the request and the controls. @param {AepEvent | undefined} cause */
-  fill(cause) {
-    const { event: request, isInTerminal, deadline, closed } = this.question;
-    if (!request || closed) return;
+  /** The latest answer's command. */
+  get attempt() {
+    return this.sent.at(-1)?.attempt;
+  }
+
+  /** What the user has entered, as the members of an answer. */
+  get entries() {
+    const values = this.fields.map((field) => [field.id, field.value()]).filter(([, value]) => value !== undefined);
+    return { text: this.textBox?.value || undefined, values: values.length ? Object.fromEntries(values) : undefined };
+  }
+
+  /** Whether the controls hold entries that have not been sent. */
+  get hasDraft() {
+    return !["{}", this.sentEntries].includes(JSON.stringify(this.entries));
+  }
+
+  /** What became of the user's entries, once the question has closed. */
+  get verdict() {
+    return this.question.closed ? verdictOf(this.sent, this.question.ending, this.hasDraft) : undefined;
+  }
+
+  /** Whether the card stays whole although its question has closed, because the agent may lack the user's entries. */
+  get isUnsettled() {
+    return this.controls.parentNode !== null && !this.isAcknowledged && (this.verdict?.kind ?? "received") !== "received";
+  }
+
+  /**
+   * Adds the request and the controls.
+   * @param {AepEvent | undefined} cause
+   * @param {AepEvent | undefined} published The request with its original text, if the question's own copy lacks that.
+   */
+  fill(cause, published) {
+    const { event, isInTerminal, deadline, closed } = this.question;
+    if (!event || closed) return;
+    const request = withExactNumbers(published ?? event);
     this.isFilled = true;
     const { agent, subject, data, oddData, attributes, ms } = request;
     const facts = [`${agent} asks`, asText(data.kind), subject];
@@ -184,7 +245,8 @@ export class QuestionCard {
       this.obstacle = "The relay no longer has the text of this large question. Answer it in the agent or with aep-relay send.";
       return;
     }
-    const args = cause?.type === "tool.requested" ? (cause.data.args ?? cause.data.args_redacted) : undefined;
+    const call = cause?.type === "tool.requested" ? withExactNumbers(cause).data : undefined;
+    const args = call?.args ?? call?.args_redacted;
     const content = JSON.stringify([subject, data, oddData, args]);
     if (content.length > QUESTION_CHARS) {
       this.obstacle = "This question is too large to show in full. Answer it in the agent or with aep-relay send.";
@@ -205,12 +267,14 @@ export class QuestionCard {
     if (attributes.capture === "metadata" || attributes.capture === "none")
       this.request.append(el("p", { className: "caution" }, "This question carries only metadata, so it may not show all that you approve."));
     this.renderControls(data);
+    if (new Set(this.fields.map(({ id }) => id)).size < this.fields.length)
+      this.obstacle = "Two fields of this form have the same id, so an answer cannot carry both. Answer it in the agent.";
     if (isHookPermission(request)) this.reserveReplyForDenial();
   }
 
   /** Labels the reply as the reason for a denial, and disables Allow while it has text that Allow would drop. */
   reserveReplyForDenial() {
-    const reply = /** @type {HTMLInputElement | null} */ (this.controls.querySelector(".reply"));
+    const reply = /** @type {HTMLTextAreaElement | null} */ (this.controls.querySelector(".reply"));
     const allow = /** @type {HTMLButtonElement} */ (this.controls.querySelector(".grant"));
     if (!reply) return;
 
@@ -218,8 +282,7 @@ export class QuestionCard {
     reply.placeholder = "Deny because…";
     reply.classList.add("reason");
     reply.oninput = () => {
-      // A hook takes the bare word "allow" as that option.
-      this.hasReason = !["", "allow"].includes(reply.value.trim().toLowerCase());
+      this.hasReason = reply.value.trim() !== "";
       allow.disabled = this.hasReason;
       this.updateStatus();
     };
@@ -227,45 +290,70 @@ export class QuestionCard {
 
   /** @param {Record<string, unknown>} data */
   renderControls(data) {
-    const buttons = el("div", { className: "choices" });
-    const fields = itemsOf(data.fields).map(renderField);
-    const isForm = fields.length > 0;
     const options = itemsOf(data.options);
-    /** Text beside the options, such as the reason for a denial. @type {HTMLInputElement} */
-    const reply = el("input", { className: "reply", name: "reply", autocomplete: "off", enterKeyHint: "send" });
-    reply.ariaLabel = reply.title = "Or type a reply and press Enter";
-    reply.placeholder = "Or reply…";
+    const buttons = el("div", { className: "choices" });
     for (const { id, label } of options) {
-      const onclick = () => this.send(firstLine(label), { option: id, text: reply.value || undefined }, !!reply.value);
       const className = GRANTS.test(id) ? "grant" : REFUSES.test(id) ? "refuse" : "";
-      buttons.append(el("button", { type: "button", className, onclick }, ...renderLabel(label)));
+      buttons.append(el("button", { type: "button", className, onclick: () => this.send(firstLine(label), id) }, ...renderLabel(label)));
     }
-    if (!isForm && (data.kind === "input" || !options.length))
-      fields.push(renderField({ id: "text", label: "Your answer", required: !options.length }));
-    if (fields.length) buttons.prepend(el("button", { className: "main" }, "Send answer"));
-    else buttons.append(reply);
+
+    this.fields = itemsOf(data.fields).map(renderField);
+    const hasReply = !this.fields.length && data.kind !== "input" && options.length > 0;
+    if (hasReply) {
+      const hint = "Or type a reply and press Enter";
+      this.textBox = Object.assign(renderLineBox("reply", "send"), { ariaLabel: hint, title: hint, placeholder: "Or reply…" });
+      buttons.append(this.textBox);
+    } else {
+      const shown = this.fields.length ? this.fields : [renderField({ id: "text", label: "Your answer", required: !options.length })];
+      for (const { element } of shown) this.controls.append(element);
+      if (!this.fields.length) this.textBox = Object.assign(this.controls.getElementsByTagName("textarea")[0], { required: !options.length });
+      buttons.prepend(el("button", { className: "main" }, "Send answer"));
+    }
     // Buttons stay in view while a long request scrolls. Fields could fill the screen.
-    this.footer.classList.toggle("pinned", !fields.length);
-    for (const { element } of fields) this.controls.append(element);
+    this.footer.classList.toggle("pinned", hasReply);
     this.controls.append(buttons);
+
+    this.controls.oninput = () => {
+      // The browser keeps showing a message until the control is valid.
+      for (const field of this.fields) field.validate(false);
+    };
+    this.controls.onkeydown = (event) => this.onKeyDown(event);
     this.element.onsubmit = (event) => {
       event.preventDefault();
-      const values = Object.fromEntries(fields.map((field) => [field.id, field.value()]));
-      const hasText = fields.some((field) => field.hasText());
-      if (isForm || hasText) this.send("Your answer", isForm ? { values } : values, hasText);
-      else if (this.hasReason) this.send("Deny", { option: "deny", text: reply.value }, true);
-      else if (reply.value.trim()) this.send("Your reply", { text: reply.value }, true);
-      else this.controls.querySelector("textarea")?.focus();
+      if (this.fields.length) this.send("Your answer");
+      else if (this.hasReason) this.send("Deny", "deny");
+      else if (this.textBox?.value.trim()) this.send(hasReply ? "Your reply" : "Your answer");
+      else if (this.element.reportValidity()) this.textBox?.focus();
     };
   }
 
-  /** @param {string} name @param {object} answer */
-  send(name, answer, hasText = false) {
+  /** Makes Enter send a reply. In a form, it moves on to the next field, because the form may be half filled. @param {KeyboardEvent} event */
+  onKeyDown(event) {
+    const target = /** @type {HTMLElement} */ (event.target);
+    // A held key would go on to press the button that gets the focus.
+    if (event.key === "Enter" && event.repeat && target.matches("button")) return event.preventDefault();
+    if (target.matches("input") ? event.key !== "Enter" : !target.matches(".reply, .other") || !isPlainEnter(event)) return;
+
+    event.preventDefault();
+    if (target === this.textBox) return this.element.requestSubmit();
+    const next = this.fields.find(({ element }) => element.contains(target))?.element.nextElementSibling;
+    /** @type {HTMLElement | null | undefined} */ (next?.querySelector("input, textarea, button"))?.focus();
+  }
+
+  /** Sends everything that the user has entered, unless a field is invalid. @param {string} name @param {string} [option] */
+  send(name, option) {
+    // An option such as Cancel needs no required field.
+    for (const field of this.fields) field.validate(option === undefined);
+    if (!this.element.reportValidity()) return;
+
+    const { entries } = this;
+    const answer = { option, ...entries, values: entries.values ?? (this.fields.length && option === undefined ? {} : undefined) };
     // Typed text is not redacted. Marking it `full` lets capture ceilings hide it from other subscribers.
-    const capture = hasText ? "full" : "metadata";
+    const capture = entries.text || this.fields.some((field) => field.hasText()) ? "full" : "metadata";
     const { id } = this.question;
     const attributes = { type: RESPOND, subject: id, cause: id, capture, data: { answer } };
-    this.attempt = this.channel.send(name, attributes, this.attempt);
+    this.sent.push({ name, answer, attempt: this.channel.send(name, attributes, this.attempt) });
+    this.sentEntries = JSON.stringify(entries);
     this.updateStatus();
   }
 
@@ -327,11 +415,24 @@ export class QuestionCard {
       return;
     }
 
+    if (this.isUnsettled) return this.freeze();
     setText(this.sessionLink, title);
     this.element.className = ending?.isDenial ? "question closed denied" : "question closed";
     setText(this.about, gist);
-    for (const part of [this.task, this.time, this.request, this.controls, this.dismiss.element]) part.remove();
+    for (const part of [this.task, this.time, this.request, this.controls, this.dismiss.element, this.acknowledge]) part.remove();
     this.updateStatus();
+  }
+
+  /** Keeps the card of a closed question whole. Its text can be copied, but nothing can be changed or sent. */
+  freeze() {
+    this.isFrozen = true;
+    if (this.controls.contains(document.activeElement) && !document.activeElement?.matches("textarea")) this.status.focus({ preventScroll: true });
+    for (const control of this.controls.querySelectorAll("input, button")) control.toggleAttribute("disabled", true);
+    for (const box of this.controls.querySelectorAll("textarea")) box.readOnly = true;
+    this.element.onsubmit = (event) => event.preventDefault();
+    this.element.classList.add("unsettled");
+    this.time.remove();
+    this.acknowledge.hidden = false;
   }
 
   /** Refreshes the status line, and enables the controls if an answer can be sent. */
@@ -340,11 +441,13 @@ export class QuestionCard {
     const isSent = this.attempt?.state === "sent" || this.attempt?.state === "accepted";
     const silence = this.session?.isSilent && `No event for ${span(relayNow() - this.session.lastMs, true)}. The agent has probably stopped.`;
     const obstacle = closed || isSent ? "" : silence || this.obstacle || (ending && "This question is closing…") || this.channel.obstacle(RESPOND);
-    const own = closed && !["rejected", "undelivered"].includes(this.attempt?.state ?? "") ? "" : this.attempt?.status;
+    const { verdict } = this;
+    const own = (closed ? verdict?.text : this.attempt?.status) ?? "";
     const isDisabled = isSent || !!closed || !!obstacle;
+    this.status.classList.toggle("missed", closed ? verdict?.kind === "missed" : !!this.attempt && !isSent);
     // A control that is disabled loses the focus.
-    if (isDisabled && this.controls.contains(document.activeElement)) this.status.focus({ preventScroll: true });
-    this.controls.disabled = isDisabled;
+    if (isDisabled && !this.isFrozen && this.controls.contains(document.activeElement)) this.status.focus({ preventScroll: true });
+    this.controls.disabled = isDisabled && !this.isFrozen;
 
     // An agent that was killed never closes its question.
     const canDismiss = !closed && (this.obstacle || (obstacle && this.channel.isDeserted));
@@ -367,5 +470,9 @@ export class QuestionCard {
     ].filter(Boolean).join(" ");
     this.status.classList.toggle("dim", !status);
     setText(this.status, status || this.hint);
+
+    // The buttons can be at the window's edge, with the status line below it.
+    if (own !== this.shownResult && isOnScreen(this.controls)) this.status.scrollIntoView({ block: "nearest" });
+    this.shownResult = own;
   }
 }

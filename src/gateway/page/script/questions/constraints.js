@@ -27,7 +27,7 @@ const rangeWords = (min, max) => [min && `at least ${min}`, max && `at most ${ma
 /** Words the allowed number of characters or choices. @param {unknown} min @param {unknown} max @param {string} unit */
 function sizeWords(min, max, unit) {
   const [least, most] = [min, max].map((limit) => (asCount(limit) === undefined ? undefined : count(limit, unit)));
-  return rangeWords(least, most);
+  return least && least === most ? least : rangeWords(least, most);
 }
 
 /** @param {number} size @param {unknown} min @param {unknown} max */

@@ -4,6 +4,8 @@ import { randomId } from "../../client.js";
 import { el } from "../shared/elements.js";
 import { asText, isObject } from "../shared/event.js";
 import { revealed } from "../shared/text.js";
+import { choicesProblem, constraintWords, numberProblem, textProblem } from "./constraints.js";
+import { exactNumber, numberJson } from "./numbers.js";
 import { highlighted } from "./request.js";
 
 /**
@@ -14,6 +16,7 @@ import { highlighted } from "./request.js";
  * @property {HTMLElement} element
  * @property {() => unknown} value Returns `undefined` if the field was left empty.
  * @property {() => boolean} hasText Returns whether the value includes text that the user typed.
+ * @property {(isWhole: boolean) => void} validate Sets the controls' validity. Only a whole form needs its required fields.
  */
 
 /** Returns the entries of a list that have an id. A bare string is its own id. @param {unknown} list @returns {Item[]} */
@@ -32,28 +35,48 @@ export const firstLine = (label) => label.split("\n", 1)[0];
 /** Renders the label of an option or a choice. Any lines after the first are its description. @param {string} label @returns {Node[]} */
 export function renderLabel(label) {
   const [name, ...description] = label.split("\n");
-  const lines = description.length ? [el("span", { className: "description dim" }, highlighted(description.join("\n")))] : [];
+  // Only a blank line is marked, because many of them could push text out of sight.
+  const parts = description.flatMap((line, index) => [index ? (line.trim() ? "\n" : revealed("\n")) : "", highlighted(line)]);
+  const lines = parts.length ? [el("span", { className: "description dim" }, ...parts)] : [];
   return [highlighted(name), ...lines];
 }
 
+/** Returns whether a key press is a plain Enter, which neither asks for a line break nor confirms composed text. @param {KeyboardEvent} event */
+export const isPlainEnter = ({ key, shiftKey, isComposing, keyCode }) => key === "Enter" && !shiftKey && !isComposing && keyCode !== 229;
+
+/**
+ * Renders a box for a short text. Unlike an `input`, it keeps the line breaks of pasted text.
+ * @param {string} className @param {string} enterKeyHint @returns {HTMLTextAreaElement}
+ */
+export const renderLineBox = (className, enterKeyHint) => el("textarea", { className, rows: 1, name: randomId(), autocomplete: "off", enterKeyHint });
+
 /** Renders a field. One of an unknown type takes text. @param {Item} spec @returns {Field} */
 export function renderField(spec) {
-  const required = spec.required === true;
-  const bound = (/** @type {string} */ word, /** @type {unknown} */ value) => asText(value) && `${word} ${value}`;
-  const hints = [required && "required", bound("at least", spec.min), bound("at most", spec.max)].filter(Boolean).join(", ");
-  const caption = el("span", {}, highlighted(spec.label), el("small", { className: "dim" }, revealed(hints && ` (${hints})`)));
+  const hints = constraintWords(spec);
+  const [name, description] = renderLabel(spec.label);
+  const caption = el("span", { className: "caption" }, name, el("small", { className: "dim" }, revealed(hints && ` (${hints})`)), description ?? "");
   if (spec.type === "boolean" || spec.type === "select") return renderChoices(spec, caption);
+
   const isNumber = spec.type === "number";
+  // An input of the type `number` drops characters, so that "1,5" becomes 15. A phone's keypad has no minus or point.
+  const inputMode = spec.integer === true && typeof spec.min === "number" && spec.min >= 0 ? "numeric" : "text";
   /** @type {HTMLInputElement} */
-  const input = isNumber
-    ? el("input", { type: "number", step: "any", min: asText(spec.min) ?? "", max: asText(spec.max) ?? "", required })
-    : el("textarea", { rows: 2, required });
-  input.name = randomId();
+  const input = isNumber ? el("input", { inputMode, autocomplete: "off", enterKeyHint: "next" }) : el("textarea", { rows: 2 });
+  Object.assign(input, { name: randomId(), ariaRequired: String(spec.required === true) });
+  const problem = (/** @type {boolean} */ isWhole) => {
+    if (input.value === "") return isWhole && spec.required === true ? "Fill in this field." : "";
+    return isNumber ? numberProblem(spec, input.value) : textProblem(spec, input.value);
+  };
+  const number = () => {
+    const json = numberJson(input.value);
+    return (json && exactNumber(json)) ?? input.value;
+  };
   return {
     id: spec.id,
     element: el("label", { className: "field" }, caption, input),
-    value: () => (input.value === "" ? undefined : isNumber ? input.valueAsNumber : input.value),
+    value: () => (input.value === "" ? undefined : isNumber ? number() : input.value),
     hasText: () => !isNumber && input.value !== "",
+    validate: (isWhole) => input.setCustomValidity(problem(isWhole)),
   };
 }
 
@@ -67,26 +90,27 @@ function renderChoices(spec, caption) {
   const name = randomId();
   /** @type {HTMLInputElement[]} */
   const boxes = choices.map(() => el("input", { type: isMulti ? "checkbox" : "radio", name }));
-  /** @type {HTMLInputElement} */
-  const other = el("input", { name: randomId(), autocomplete: "off" });
+  const other = renderLineBox("other", "next");
   /** @type {HTMLElement} */
   const element = el("fieldset", { className: "choices" }, el("legend", {}, caption));
   choices.forEach(({ label }, index) => element.append(el("label", {}, boxes[index], " ", ...renderLabel(label))));
-  if (isSelect && spec.other === true) element.append(el("label", {}, "Other: ", other));
+  if (isSelect && spec.other === true) element.append(el("label", { className: "other-choice" }, "Other:", other));
 
-  const value = () => {
-    const chosen = choices.filter((_, index) => boxes[index].checked).map(({ id }) => id);
-    if (other.value) chosen.push(other.value);
-    return isMulti && chosen.length ? chosen : chosen[0];
+  const chosen = () => [...choices.filter((_, index) => boxes[index].checked).flatMap(({ id }) => id ?? []), ...(other.value ? [other.value] : [])];
+  const value = () => (isMulti && chosen().length ? chosen() : chosen()[0]);
+  const validate = (/** @type {boolean} */ isWhole) => {
+    // An answer carries typed text and the ids of choices alike.
+    const twin = choices.find(({ id, label }) => other.value && id === other.value && firstLine(label) !== id);
+    other.setCustomValidity(twin ? `The agent would take this text for the choice “${firstLine(twin.label)}”. Add a word to it.` : "");
+
+    const { length } = chosen();
+    const problem = length ? choicesProblem(spec, length) : isWhole && spec.required === true ? "Choose an answer." : "";
+    (boxes[0] ?? other).setCustomValidity(problem);
   };
-  const validate = () =>
-    (boxes[0] ?? other).setCustomValidity(spec.required === true && value() === undefined ? "Choose an answer." : "");
   element.oninput = ({ target }) => {
     // A single answer is either a choice or text.
     if (!isMulti && target === other) for (const box of boxes) box.checked = false;
     else if (!isMulti) other.value = "";
-    validate();
   };
-  validate();
-  return { id: spec.id, element, value, hasText: () => other.value !== "" };
+  return { id: spec.id, element, value, hasText: () => other.value !== "", validate };
 }

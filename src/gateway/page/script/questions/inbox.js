@@ -1,12 +1,15 @@
 // @ts-check
 // The inbox: the open questions of all sessions, the most urgent first, and below them the latest closed ones.
+// A closed question keeps its place while the user has yet to see what became of an answer.
 import { Channel } from "../base/channel.js";
 import { arrange, redraw } from "../base/frames.js";
 import { eventsOf, isFilterable } from "../base/history.js";
 import { state } from "../base/state.js";
 import { $, setText } from "../shared/elements.js";
 import { count } from "../shared/words.js";
-import { QuestionCard } from "./card.js";
+import { QuestionCard, isOnScreen } from "./card.js";
+import { mayBeRounded } from "./numbers.js";
+import { readRequest } from "./reader.js";
 /** @import { Entry } from "../events/store.js" */
 /** @import { Follower } from "../follow.js" */
 /** @import { Question } from "./questions.js" */
@@ -19,6 +22,8 @@ const CLOSED_CARDS = 3;
 const CAUSE_TIMEOUT = 5000;
 /** Milliseconds for which a card's buttons ignore the pointer after they have appeared, moved or become enabled. */
 const SETTLE_MS = 800;
+/** Milliseconds for which a received answer is confirmed in its card's place, if the closed questions are off screen. */
+const CONFIRMATION_MS = 4000;
 /** The elements that scroll the cards. */
 const SCROLLERS = "html, main, #questions";
 
@@ -33,6 +38,10 @@ export class Inbox {
   open = new Map();
   /** The cards of closed questions, the latest first. @type {QuestionCard[]} */
   closed = [];
+  /** The cards of closed questions that are still among the open ones, and the earliest time at which each leaves. @type {Map<QuestionCard, number>} */
+  lingering = new Map();
+  /** The open and the lingering cards at the last drawing, in order. @type {QuestionCard[]} */
+  arranged = [];
   /** The closed questions that have had their line. @type {WeakSet<Question>} */
   reported = new WeakSet();
   /** The question that a link or a notification names. @type {{session: string, id: string, isRead?: boolean, isShown?: boolean, outcome?: string} | undefined} */
@@ -69,10 +78,17 @@ export class Inbox {
     return this.follower.client.history(session, query).then((page) => eventsOf(page)[0], () => undefined);
   }
 
+  /** Reads a request again if the relay's list, which is parsed as a whole, may have rounded its numbers. @param {Question} question */
+  async publishedRequestOf({ event, isMoved }) {
+    if (!event || event.json || isMoved || !mayBeRounded(event.data)) return undefined;
+    return readRequest(this.follower.client, event, AbortSignal.timeout(CAUSE_TIMEOUT)).catch(() => undefined);
+  }
+
   /** @param {Question} question */
   newCard(question) {
     const card = new QuestionCard(question, new Channel(this.roster, question.session), this.onSelect);
-    if (!question.closed) card.filling = this.causeOf(question).then((cause) => card.fill(cause)).then(redraw);
+    if (!question.closed)
+      card.filling = Promise.all([this.causeOf(question), this.publishedRequestOf(question)]).then((events) => card.fill(...events)).then(redraw);
     return card;
   }
 
@@ -88,7 +104,28 @@ export class Inbox {
   report(question) {
     if (this.reported.has(question)) return;
     this.reported.add(question);
-    this.closed = [this.open.get(question) ?? this.newCard(question), ...this.closed].slice(0, CLOSED_CARDS);
+    const card = this.open.get(question) ?? this.newCard(question);
+    this.lingering.set(card, card.verdict && !isOnScreen($("answered")) ? performance.now() + CONFIRMATION_MS : 0);
+  }
+
+  /** Moves the lingering cards that have nothing more to say to the closed ones. */
+  settle() {
+    for (const [card, until] of this.lingering) {
+      if (card.isUnsettled || (!card.isAcknowledged && performance.now() < until)) continue;
+      this.lingering.delete(card);
+      this.closed = [card, ...this.closed].slice(0, CLOSED_CARDS);
+    }
+  }
+
+  /** Returns the open cards, with each lingering one after the card that it followed. @param {QuestionCard[]} open */
+  withLingering(open) {
+    const cards = [...open];
+    this.arranged.forEach((card, index) => {
+      if (!this.lingering.has(card)) return;
+      const previous = this.arranged.slice(0, index).findLast((other) => cards.includes(other));
+      cards.splice(previous ? cards.indexOf(previous) + 1 : 0, 0, card);
+    });
+    return cards;
   }
 
   /** Chooses the cards to show. Returns the questions that could have one. */
@@ -96,8 +133,11 @@ export class Inbox {
     const { sessions, isCurrent } = this.follower;
     // During a replay, a question can look open although its answer follows.
     const current = isCurrent ? sessions.shownQuestions() : [];
-    // A pending question keeps its card, with any typed text, until the relay's list decides.
-    const kept = [...this.open.keys()].filter(({ closed, isPending, session }) => !closed && (!isCurrent || (isPending && sessions.byName.has(session))));
+    // A card with the user's entries stays until its question closes. A pending one stays until the relay's list decides.
+    const isInUse = (/** @type {Question} */ question) => !!(this.open.get(question)?.hasDraft || this.open.get(question)?.attempt);
+    const isKept = (/** @type {Question} */ question) =>
+      (question.isPending || isInUse(question)) && sessions.byName.get(question.session)?.questions.byId.get(question.ids[0]) === question;
+    const kept = [...this.open.keys()].filter((question) => !question.closed && (!isCurrent || isKept(question)));
     const wanted = new Set([...current, ...kept]);
     // Cards of equal rank keep their order.
     const all = [...new Set([...this.open.keys(), ...wanted])].filter((question) => wanted.has(question));
@@ -109,6 +149,7 @@ export class Inbox {
       const linked = this.linkedQuestion();
       if (linked?.closed) this.report(linked);
     }
+    this.settle();
     this.closed = this.closed.filter(({ question }) => !question.isContinued);
     const isAbandoned = (/** @type {Question} */ { deadline, session }) => !deadline && !this.roster.bySession.has(session);
     const rank = (/** @type {Question} */ question) => [
@@ -119,7 +160,7 @@ export class Inbox {
       // An agent that has long waited in its terminal may have been killed there.
       question.isInTerminal ? -question.ms : question.ms,
     ];
-    const shown = all.sort(byRank(rank)).slice(0, OPEN_CARDS);
+    const shown = all.sort(byRank(rank)).filter((question, index) => index < OPEN_CARDS || isInUse(question));
     this.open = new Map(shown.map((question) => [question, this.open.get(question) ?? this.newCard(question)]));
     return all;
   }
@@ -143,35 +184,39 @@ export class Inbox {
   }
 
   draw() {
-    const before = [...this.open.values()];
+    const before = this.arranged;
     const focused = before.find(({ element }) => element.contains(document.activeElement));
     const all = this.select();
     const waiting = all.filter(({ session }) => !this.follower.sessions.byName.get(session)?.isSilent).length;
     const open = [...this.open.values()].filter((card) => card.isFilled);
-    for (const card of [...open, ...this.closed]) card.update(this.follower.sessions.byName.get(card.question.session));
-    const linked = [...open, ...this.closed].find(({ question }) => this.isLinked(question));
+    const cards = (this.arranged = this.withLingering(open));
+    // A card that collapses in its place can leave the window.
+    const collapsing = cards.find((card) => card.verdict && !card.isUnsettled && isOnScreen(card.controls));
+    for (const card of [...cards, ...this.closed]) card.update(this.follower.sessions.byName.get(card.question.session));
+    const linked = [...cards, ...this.closed].find(({ question }) => this.isLinked(question));
     const isArrival = !!linked && !this.linked?.isShown;
     if (isArrival && this.linked) Object.assign(this.linked, { isShown: true, outcome: linked.question.closed });
     const notice = [this.linkNotice(), this.extentNotice(all.length)].join(" ").trim();
     setText($("missing"), notice);
     setText($("waiting"), waiting ? `${count(waiting)} waiting` : "none waiting");
-    $("inbox").hidden = !open.length && !this.closed.length && !notice;
+    $("inbox").hidden = !cards.length && !this.closed.length && !notice;
     // On a small screen, only the selected session's own questions precede its summary.
-    $("inbox").classList.toggle("leading", !!this.linkNotice() || open.some(({ question }) => question.session === state.view?.name));
+    $("inbox").classList.toggle("leading", !!this.linkNotice() || cards.some(({ question }) => question.session === state.view?.name));
     $("tidy").hidden = !this.closed.length;
-    arrange($("questions"), open.map(({ element }) => element));
+    arrange($("questions"), cards.map(({ element }) => element));
     arrange($("answered"), this.closed.map(({ element }) => element));
     // The focus goes to the next card and not to its button, so that a repeated key press answers nothing.
-    if (focused?.question.closed) {
+    if (focused && (focused === collapsing || (focused.question.closed && !cards.includes(focused)))) {
       const next = before.slice(before.indexOf(focused)).find((card) => open.includes(card));
-      (next ?? open.at(-1) ?? focused).element.focus();
+      (next ?? open.at(-1) ?? focused).element.focus({ preventScroll: focused === collapsing });
     }
+    collapsing?.element.scrollIntoView({ block: "nearest" });
     if (isArrival) {
       for (const box of document.querySelectorAll(SCROLLERS)) box.scrollTop = 0;
       linked.element.focus({ preventScroll: true });
     }
-    for (const card of open) card.updateStatus();
-    this.guardClicks(open, isArrival || before.some(({ question }) => !this.open.has(question)));
+    for (const card of cards) card.updateStatus();
+    this.guardClicks(open, isArrival || !!collapsing || before.some((card) => !cards.includes(card)));
   }
 
   /**

@@ -1,7 +1,7 @@
 // @ts-check
 // Tells a user who is looking elsewhere that an agent waits: in the tab's title, and by desktop notification.
 import { state } from "../base/state.js";
-import { $ } from "../shared/elements.js";
+import { $, el, setText } from "../shared/elements.js";
 import { signOn } from "../shared/link.js";
 import { storageKey } from "../shared/location.js";
 import { oneLine } from "../shared/text.js";
@@ -16,8 +16,26 @@ const NOTIFICATIONS = 20;
 const PAGE_TITLE = "aep-relay";
 const SIGNED_OUT_TITLE = `Signed out · ${PAGE_TITLE}`;
 
+const INSECURE = "This browser shows no notifications for this page. Open the page over HTTPS or on localhost.";
+const UNSUPPORTED = "This browser lets no page show notifications. To be notified on a phone, use aep-relay notify.";
+const BLOCKED = "Notifications are blocked. Allow them in the browser's site settings.";
+
+/** Asks for the permission to show notifications. Returns why they cannot be shown, or "". */
+async function requestNotifications() {
+  if (!isSecureContext) return INSECURE;
+  try {
+    // Browsers on phones grant the permission, and then throw here.
+    new Notification(PAGE_TITLE, { silent: true }).close();
+  } catch {
+    return UNSUPPORTED;
+  }
+  return (await Notification.requestPermission()) === "granted" ? "" : BLOCKED;
+}
+
 export class Notifier {
   isEnabled = false;
+  /** Says why notifications are off although the user wants them. @type {HTMLElement} */
+  problem = el("p", { id: "notify-problem", className: "caution", role: "alert" });
   /** The open questions that the user knows about, with their notification if they got one. @type {Map<Question, Notification | undefined> | undefined} */
   known;
 
@@ -30,23 +48,28 @@ export class Notifier {
       // The browser blocks storage or has no notifications.
     }
     pageEnd.addEventListener("abort", () => this.withdrawAll());
+    $("notify").closest("header")?.after(this.problem);
     this.draw();
   }
 
-  /** Turns notifications on or off. Returns why they cannot be turned on, or "". */
+  /** Turns notifications on or off. */
   async toggle() {
-    const isWanted = !this.isEnabled;
-    if (!isSecureContext || !("Notification" in window))
-      return "This browser shows no notifications for this page. Open the page over HTTPS or on localhost.";
-    this.isEnabled = isWanted && (await Notification.requestPermission()) === "granted";
+    if (this.isEnabled) return this.setEnabled(false, "");
+    const problem = await requestNotifications();
+    this.setEnabled(!problem, problem);
+  }
+
+  /** @param {boolean} isEnabled @param {string} problem */
+  setEnabled(isEnabled, problem) {
+    this.isEnabled = isEnabled;
     try {
-      if (this.isEnabled) localStorage.setItem(NOTIFY_KEY, "on");
+      if (isEnabled) localStorage.setItem(NOTIFY_KEY, "on");
       else localStorage.removeItem(NOTIFY_KEY);
     } catch {
       // The choice then lasts until the page is reloaded.
     }
+    setText(this.problem, problem);
     this.draw();
-    return isWanted && !this.isEnabled ? "Notifications are blocked. Allow them in the browser's site settings." : "";
   }
 
   draw() {
@@ -91,6 +114,7 @@ export class Notifier {
    */
   update(waiting, loadName) {
     if (signOn.isSignedOut || pageEnd.aborted) return;
+    if (this.isEnabled && Notification.permission === "denied") this.setEnabled(false, BLOCKED);
     const title = waiting.length ? `(${waiting.length}) ${PAGE_TITLE}` : PAGE_TITLE;
     if (document.title !== title) document.title = title;
     const open = new Map(waiting.flatMap((session) => session.questions.open.map((question) => [question, session])));
@@ -123,7 +147,7 @@ export class Notifier {
       };
       return notification;
     } catch {
-      // Browsers on phones show notifications only for installed applications.
+      this.setEnabled(false, UNSUPPORTED);
       return undefined;
     }
   }

@@ -2,7 +2,7 @@
 // The questions (`attention.requested`) of a session as the page shows them, and the words for how they ended.
 // `QuestionReader` keeps them in line with the relay's list.
 import { comparePositions, relayNow } from "../base/state.js";
-import { asText, parseTime } from "../shared/event.js";
+import { asText, isObject, parseTime } from "../shared/event.js";
 import { DISMISSED_KEY } from "../shared/user.js";
 import { member, says } from "../shared/words.js";
 import { firstLine, itemsOf } from "./fields.js";
@@ -61,6 +61,9 @@ export const ENDINGS = new Map([
  * @property {string} text
  * @property {boolean} isAnswer
  * @property {boolean} isDenial
+ * @property {boolean} isFromTerminal Whether the answer was given in the agent's own interface.
+ * @property {Record<string, unknown>} [answer] The applied answer, as far as its capture level shows it.
+ * @property {string} [command] The id of the command that carried the applied answer.
  * @property {AepEvent} [move] The event, if it says that the agent now waits in its terminal.
  */
 
@@ -111,10 +114,13 @@ function endingOf(event, question) {
   const applied = itemsOf(question.event?.data.options).find((option) => option.id === member(data, "answer.option"));
   const isAnswer = type.startsWith("attention.") && (type === "attention.answered" || data.resolution === "answered" || !!applied);
 
-  const place = data.via === "oob" ? " in the terminal" : "";
+  const isFromTerminal = data.via === "oob";
+  const place = isFromTerminal ? " in the terminal" : "";
   const option = applied ? `: ${firstLine(applied.label).slice(0, 100)}` : "";
   const move = type.startsWith("attention.") && !isAnswer && excludesRelay(event) ? event : undefined;
-  return { text: isAnswer ? `Answered${place}${option}.` : String(ENDINGS.get(type)), isAnswer, isDenial: isDenial(event), move };
+  const text = isAnswer ? `Answered${place}${option}.` : String(ENDINGS.get(type));
+  const command = type === "attention.answered" && !question.ids.includes(event.cause ?? "") ? event.cause : undefined;
+  return { text, isAnswer, isDenial: isDenial(event), isFromTerminal, answer: isObject(data.answer) ? data.answer : undefined, command, move };
 }
 
 /** @param {AepEvent} request @returns {Question} */

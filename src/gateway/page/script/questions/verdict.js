@@ -1,5 +1,6 @@
 // @ts-check
 // Decides whether the agent has this user's answer to a question that has closed.
+import { isRecord } from "./numbers.js";
 /** @import { Attempt } from "../base/channel.js" */
 /** @import { Ending } from "./questions.js" */
 
@@ -11,18 +12,24 @@
  * @property {string} text
  */
 
+/** Writes a value as JSON in which the order of members is fixed. @param {unknown} value */
+const sortedJson = (value) =>
+  JSON.stringify(value, (_, part) => (isRecord(part) ? Object.fromEntries(Object.entries(part).sort(([a], [b]) => (a < b ? -1 : 1))) : part));
+
 /** Returns whether the agent's report shows that it has applied this answer. @param {SentAnswer} sent @param {Ending | undefined} ending */
 function wasApplied({ answer, attempt }, ending) {
   if (!ending?.isAnswer || attempt.state === "rejected" || attempt.state === "undelivered") return false;
-  return (!!attempt.id && attempt.id === ending.command) || JSON.stringify(answer) === JSON.stringify(ending.answer);
+  if (ending.command && attempt.id === ending.command) return true;
+  // Different answers can look equal once their text is removed, so a named command counts for more.
+  return (!ending.command || attempt.state === "accepted") && sortedJson(answer) === sortedJson(ending.answer);
 }
 
 /** Returns whether the agent's report shows that it has applied another answer. @param {SentAnswer} sent @param {Ending | undefined} ending */
-function wasOvertaken({ answer, attempt }, ending) {
+function wasOvertaken({ answer }, ending) {
   if (!ending?.isAnswer) return false;
   const option = ending.answer?.option;
   const isOtherOption = option !== undefined && answer.option !== undefined && option !== answer.option;
-  return ending.isFromTerminal || isOtherOption || (!!attempt.id && !!ending.command);
+  return ending.isFromTerminal || isOtherOption || !!ending.command;
 }
 
 /**
@@ -45,7 +52,10 @@ export function verdictOf(sent, ending, hasDraft) {
   if (applied?.attempt.content === attempt.content) return verdict("received", "✓ The agent has your answer.");
   if (applied) return verdict("missed", `✕ ${name}: not used. The agent has the answer that you sent before.`);
 
-  if (attempt.state === "undelivered") return verdict("missed", attempt.status);
+  const doubt = sent.some((one) => one.attempt.state === "unconfirmed") ? " The agent may have an answer that you sent before." : "";
+  if (attempt.state === "undelivered") return verdict("missed", attempt.status + doubt);
+  // Until its result arrives, a command has no id to compare.
+  if (attempt.state === "sent" && ending?.command && !attempt.id) return verdict("pending", attempt.status);
   if (wasOvertaken(last, ending)) return verdict("missed", `✕ ${name}: not used, because another answer came first.`);
   if (attempt.state === "unconfirmed") return verdict("missed", `${name}: not confirmed. The agent may not have received it.`);
   return verdict(attempt.state === "sent" ? "pending" : attempt.state === "accepted" ? "received" : "missed", attempt.status);

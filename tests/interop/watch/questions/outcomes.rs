@@ -1,0 +1,165 @@
+//! The user sees, in the card's place, whether the agent has received an answer.
+
+use serde_json::{Value, json};
+
+use super::{ACCEPTS_ALL, Agent, open_session_page, permission_data, wait_for_enabled_button_count};
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::support::proxy::Proxy;
+use crate::support::*;
+use crate::watch::wait_for_element_count;
+
+/// Reports that the answer in the command `cause` has been applied.
+fn report_answer(agent: &mut Agent, question: &str, cause: &str, answer: &Value) {
+    agent.seq += 1;
+    let answered = event("s1", agent.seq).kind("attention.answered").string_field("subject", question);
+    agent.ws.send_text(answered.string_field("cause", cause).data(&json!({ "answer": answer }).to_string()).build());
+}
+
+/// Waits until the card at this position shows `text` in its status line, and all of that is in the window.
+#[track_caller]
+fn expect_in_place(page: &mut Page, position: usize, text: &str) {
+    let shows = format!(
+        "((status, box = status.getBoundingClientRect()) => status.textContent.includes({}) && box.top >= 0 &&
+            box.bottom <= innerHeight + 1)(document.querySelector('#questions > :nth-child({position}) .status'))",
+        json!(text)
+    );
+    page.wait_until_true(text, &shows);
+}
+
+/// Scrolls until a card's buttons are at the bottom of the window, and presses Deny.
+fn deny(page: &mut Page, position: usize) {
+    page.evaluate_js(&format!(
+        "{{ const button = document.querySelector('#questions > :nth-child({position}) .refuse');
+            button.scrollIntoView({{ block: 'end' }}); button.focus(); button.click() }}"
+    ));
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn each_outcome_appears_in_the_place_of_its_card_on_a_phone() {
+    let (relay, mut page) = open_session_page();
+    page.resize(390, 664);
+    let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
+    for id in ["a", "b", "c", "d", "e", "f", "g", "h", "i"] {
+        agent.emit_event(
+            "attention.requested",
+            ("id", id),
+            permission_data(&format!("Run {id}?\n\nIt takes a minute.")),
+        );
+    }
+    wait_for_enabled_button_count(&mut page, 18);
+
+    // A colleague's Allow is reported before the user's Deny is rejected.
+    deny(&mut page, 3);
+    let late = agent.receive_command();
+    report_answer(&mut agent, "c", "colleague", &json!({"option": "allow"}));
+    expect_in_place(&mut page, 3, "Answered: Allow.");
+    agent.emit_event("control.rejected", ("cause", late["id"].as_str().unwrap()), json!({"reason": "invalid"}));
+    expect_in_place(&mut page, 3, "Answered: Allow. ✕ Deny: not used, because another answer came first.");
+    page.screenshot_and_check_accessibility("watch-late-answer");
+    page.resize(390, 664);
+    page.click_element_with_text(".unsettled button", "Close");
+    page.wait_for_text("#answered", "Deny: not used");
+
+    // An acknowledgement does not outweigh the report of another answer.
+    deny(&mut page, 3);
+    let accepted = agent.receive_command();
+    agent.acknowledge_command(&accepted);
+    expect_in_place(&mut page, 3, "Deny: accepted by coder");
+    agent.emit_event("attention.resolved", ("subject", "d"), json!({"resolution": "answered", "via": "oob"}));
+    expect_in_place(&mut page, 3, "Answered in the terminal. ✕ Deny: not used");
+
+    // Text that was never sent can be copied, also if its question continues in the terminal.
+    page.fill_input("#questions > :nth-child(2) .reply", "a long reason");
+    agent.emit_event("attention.timeout", ("subject", "b"), json!({"respond_via": ["oob"]}));
+    wait_for_element_count(&mut page, ".terminal", 1);
+    expect_in_place(&mut page, 2, "What you entered was not sent.");
+    let kept = page.evaluate_js("document.querySelector('.unsettled .reply:read-only:enabled').value");
+    assert_eq!(kept, "a long reason");
+    wait_for_element_count(&mut page, ".unsettled .choices button:enabled", 0);
+
+    // A success leaves by itself.
+    deny(&mut page, 4);
+    let used = agent.receive_command();
+    agent.acknowledge_command(&used);
+    report_answer(&mut agent, "e", used["id"].as_str().unwrap(), &used["data"]["answer"]);
+    expect_in_place(&mut page, 4, "Answered: Deny. ✓ The agent has your answer.");
+    page.wait_for_text("#answered", "The agent has your answer.");
+    wait_for_element_count(&mut page, ".unsettled", 2);
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_form_that_is_sent_as_the_connection_drops_says_whose_answer_was_used() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let wire = Proxy::forward_to(relay.address());
+    let url = format!("http://{}/#token=sesame&session=s1", wire.address);
+    let mut page = Page::open(&Chromium::find_executable(), &relay, &url);
+    page.resize(390, 844);
+    let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
+    let form =
+        json!({"kind": "form", "prompt": "Where?", "fields": [{"id": "zone", "type": "string", "label": "Zone"}]});
+    let ids = ["lost", "used", "unknown"];
+    for id in ids {
+        agent.emit_event("attention.requested", ("id", id), form.clone());
+    }
+    wait_for_enabled_button_count(&mut page, 3);
+    for position in 1..=3 {
+        page.fill_input(&format!("#questions > :nth-child({position}) textarea"), "eu");
+    }
+    page.evaluate_js("document.querySelectorAll('#questions .main').forEach((button) => button.click())");
+    let commands = ids.map(|_| agent.receive_command());
+
+    // At the capture level `metadata`, a report has no text.
+    wire.simulate_outage(|| {
+        page.wait_for_text(".question .status", "not confirmed");
+        report_answer(&mut agent, "lost", "colleague", &json!({"values": {}}));
+        report_answer(&mut agent, "used", commands[1]["id"].as_str().unwrap(), &json!({"values": {}}));
+        agent.emit_event("attention.resolved", ("subject", "unknown"), json!({"resolution": "answered"}));
+    });
+
+    page.wait_for_text(
+        ".unsettled:first-child",
+        "Answered. ✕ Your answer: not used, because another answer came first.",
+    );
+    page.wait_for_text(".closed", "Answered. ✓ The agent has your answer.");
+    page.wait_for_text(".unsettled:last-child", "Answered. Your answer: not confirmed.");
+    let kept = page.evaluate_js("[...document.querySelectorAll('.unsettled textarea')].map((box) => box.value)");
+    assert_eq!(kept, json!(["eu", "eu"]));
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn notifications_stay_off_and_say_why_in_a_browser_that_throws() {
+    let (relay, mut page) = open_session_page();
+    page.resize(390, 664);
+    page.evaluate_js(
+        "window.throws = true;
+         window.Notification = class {
+           static permission = 'granted';
+           static requestPermission = async () => 'granted';
+           constructor() { if (throws) throw new TypeError('Illegal constructor'); }
+           close() {}
+         }; 0",
+    );
+    let expect_refusal = |page: &mut Page| {
+        page.wait_for_text("#notify-problem", "lets no page show notifications");
+        wait_for_element_count(page, "#notify[aria-pressed=false]", 1);
+        assert_eq!(
+            page.evaluate_js("document.querySelector('#notify-problem').getBoundingClientRect().bottom < 150"),
+            true
+        );
+    };
+    page.click_element_with_text("#notify", "Notify me");
+    expect_refusal(&mut page);
+
+    // The choice may have been stored without a trial.
+    page.evaluate_js("throws = false");
+    page.click_element_with_text("#notify", "Notify me");
+    wait_for_element_count(&mut page, "#notify[aria-pressed=true]", 1);
+    page.evaluate_js("throws = true");
+    relay.publish(&[super::question_asked_now("other", 0).data(&permission_data("May I?").to_string()).build()]);
+    expect_refusal(&mut page);
+}
