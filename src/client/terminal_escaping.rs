@@ -8,13 +8,17 @@ pub(crate) fn escape_unprintable(text: &str) -> Cow<'_, str> {
     escape_matching_characters(text, needs_escape)
 }
 
+/// Returns whether a character is not drawn or looks like a space, except the space itself. The watch page's `text.js`
+/// has the same rule.
 fn needs_escape(character: char) -> bool {
-    character.is_control()
-        // Bidirectional marks, embeddings, overrides and isolates.
-        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-        // Line separators and invisible characters. The joiners U+200C and U+200D stay: scripts and emoji need them.
-        || matches!(character, '\u{2028}' | '\u{2029}' | '\u{ad}' | '\u{200b}' | '\u{2060}'..='\u{2064}' | '\u{feff}')
-        || matches!(character, '\u{e0000}'..='\u{e007f}')
+    match character {
+        ' '..='~' => false,
+        // The default-ignorable letters and marks, and the blank Braille pattern.
+        '\u{34f}' | '\u{115f}' | '\u{1160}' | '\u{17b4}' | '\u{17b5}' | '\u{180b}'..='\u{180f}' | '\u{2800}' => true,
+        '\u{3164}' | '\u{fe00}'..='\u{fe0f}' | '\u{ffa0}' | '\u{e0100}'..='\u{e01ef}' => true,
+        // `escape_debug` escapes the categories Other and Separator, and also a combining mark that starts a string.
+        _ => character.escape_debug().len() > 1 && String::from_iter(['a', character]).escape_debug().count() > 2,
+    }
 }
 
 fn escape_matching_characters(text: &str, is_escaped: fn(char) -> bool) -> Cow<'_, str> {

@@ -6,6 +6,8 @@
 
 mod entries;
 #[cfg(feature = "client")]
+mod invisible_characters;
+#[cfg(feature = "client")]
 mod mcp_forms;
 mod outcomes;
 
