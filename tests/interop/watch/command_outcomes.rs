@@ -66,9 +66,12 @@ fn a_cancellation_reports_a_late_reply_and_an_agent_that_has_gone() {
     drop(agent);
     page.wait_for_text("#told", "accepted. The agent has disconnected without reporting the run's end.");
     assert_on_first_screen(&mut page, "#told");
+    wait_for_activity(&mut page, "disconnected");
+    page.wait_for_text("#spans .run", "no end");
     page.screenshot_and_check_accessibility("watch-cancel-abandoned");
 
     let mut agent = SlowAgent::start_run(&relay, 10, "b");
+    wait_for_activity(&mut page, "working");
     agent.receive_from(&mut page, "Cancel run");
     drop(agent);
     page.wait_for_text("#told", "disconnected without confirming");

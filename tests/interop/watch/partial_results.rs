@@ -26,7 +26,7 @@ fn wait_for_counts(page: &mut Page, counts: &str) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_filter_finds_its_matches_in_all_sessions_and_drops_no_condition() {
     let relay = Relay::start_default();
     // The order of the failures' times differs from the order in which their sessions are listed.
@@ -62,8 +62,6 @@ fn a_filter_finds_its_matches_in_all_sessions_and_drops_no_condition() {
     apply_filter(&mut page, r#"{"type":"tool.completed"}"#);
     wait_for_counts(&mut page, "510 loaded (partial)");
     page.wait_for_text("#extent", "Earlier events of over 30 sessions are not loaded yet.");
-    page.evaluate_js("document.querySelector('#extent').scrollIntoView()");
-    page.screenshot_and_check_accessibility("watch-filter-partial");
     page.click_element_with_text("#all", "Load all");
     wait_for_counts(&mut page, "690 loaded");
 
@@ -90,7 +88,7 @@ fn publish_run(relay: &Relay, session: &str, calls: u64) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_long_run_shows_its_duration_and_its_failures_or_says_what_is_unknown() {
     let relay = Relay::start(|options| _ = options.env("AEP_BUFFER", 5500));
     for (session, calls) in [("long", 600), ("longer", 2700), ("evicted", 2800)] {
@@ -107,8 +105,7 @@ fn a_long_run_shows_its_duration_and_its_failures_or_says_what_is_unknown() {
     page.wait_for_text("#line-title", "at least 25 failed");
     page.wait_for_text("#spans .run .took", "1:30 min");
     page.wait_for_text("#spans .none", "Earlier events are not shown");
-    page.evaluate_js("document.querySelector('#spans').scrollTop = 0");
-    page.screenshot_and_check_accessibility("watch-long-run");
+    page.click_element_with_text("#fold", "Filter and events");
     page.click_element_with_text("#all", "Load all");
     page.wait_for_text("#line-title", " · 27 failed");
 

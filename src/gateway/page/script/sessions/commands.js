@@ -13,6 +13,7 @@ import { member } from "../shared/words.js";
 /** @import { Session } from "./sessions.js" */
 
 const CANCEL = "control.cancel";
+const ABANDONED = "Cancel run: accepted. The agent has disconnected without reporting the run's end.";
 /** Milliseconds after the start or the end of a run for which the page expects a hook's claim to follow. */
 const CLAIM_DELAY = 5000;
 
@@ -73,8 +74,7 @@ export class SessionControls {
     if (!awaitsEnd) return this.reply;
 
     if (this.position.epoch > cancellation.epoch) return "Cancel run: accepted. The agent has restarted without reporting the run's end.";
-    if (this.channel.isDeserted) return "Cancel run: accepted. The agent has disconnected without reporting the run's end.";
-    return "Cancel run: accepted, but the run has not stopped yet…";
+    return this.channel.isDeserted ? ABANDONED : "Cancel run: accepted, but the run has not stopped yet…";
   }
 
   /** @param {string} [run] The run in progress. @param {Session} [session] @param {boolean} [isConversation] */
@@ -98,6 +98,7 @@ export class SessionControls {
 
     const { failure } = this;
     const status = failure || this.outcome;
+    if (session && this.cancellation) session.abandonedAt = status === ABANDONED ? session.position : undefined;
     $("toolbar").hidden = !commands.length && !status;
     $("told").classList.toggle("failure", !!failure);
     setText($("told"), status);

@@ -54,6 +54,8 @@ export class Session {
   position;
   /** Whether it is a conversation with live text. */
   hasLiveText = false;
+  /** Its position when the page saw its agent disconnect after accepting a cancellation. @type {Position | undefined} */
+  abandonedAt;
   firstMs = Infinity;
   lastMs = -Infinity;
   /** The time of its latest event that matches the filter and the end time, if there is one. @type {number | undefined} */
@@ -118,16 +120,22 @@ export class Session {
     return relayNow() - this.lastMs > SILENT_MS && this.roster.lacks(this.name) && !hasDeadline;
   }
 
+  /** Whether its agent has disconnected after accepting a cancellation, and has sent nothing since. */
+  get isAbandoned() {
+    return !!this.abandonedAt && this.abandonedAt === this.position;
+  }
+
   get isWaiting() {
     return this.questions.open.length > 0 && !this.isSilent;
   }
 
-  /** "waiting", "silent", "working", "paused", "idle", "failed" or "ended". */
+  /** "waiting", "silent", "working", "paused", "disconnected", "idle", "failed" or "ended". */
   get activity() {
     if (this.questions.open.length) return this.isSilent ? "silent" : "waiting";
     // Only the live text is known, which does not report the end of a turn.
     if (this.hasLiveText && !this.position) return relayNow() - this.lastMs > HEARTBEAT_TIMEOUT ? "idle" : "working";
     const activity = this.work.state;
+    if (this.isAbandoned && ["working", "paused"].includes(activity)) return "disconnected";
     if (activity === "paused" && this.isSilent) return "idle";
     return activity === "working" && relayNow() - this.lastMs > STALE_MS ? "idle" : activity;
   }

@@ -297,7 +297,7 @@ export class SessionView {
     this.showTranscript(session, events, search);
     const outline = this.conversation.events;
     if (state.until) this.timeline.update(events, events.at(-1)?.epoch ?? 0, false, outline);
-    else this.timeline.update(events, session?.epoch ?? 0, !!session?.isSilent, outline);
+    else this.timeline.update(events, session?.epoch ?? 0, !!(session?.isSilent || session?.isAbandoned), outline);
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.", this.isPartial);
     const { spans } = this.timeline;
     if (this.hasLoaded) this.showSummary(session);
