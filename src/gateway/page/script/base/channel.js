@@ -1,6 +1,6 @@
 // @ts-check
 // Sends commands to the agent of a session, and knows from the roster whether it can receive them.
-import { ACK_TYPES } from "../../client.js";
+import { ACK_TYPES, randomId } from "../../client.js";
 import { asCount, parseEvent } from "../shared/event.js";
 import { says } from "../shared/words.js";
 import { redraw } from "./frames.js";
@@ -19,7 +19,7 @@ const UNCONFIRMED_MAX = 1000;
 
 /**
  * @typedef {object} Attempt A command and its result so far.
- * @property {string} [id] Known once there is a result.
+ * @property {string} id
  * @property {string} content Identifies a repetition of the same command.
  * @property {"sent" | Outcome["state"]} state
  * @property {string} status
@@ -161,9 +161,9 @@ export class Channel {
    */
   send(name, attributes, previous) {
     const content = JSON.stringify(attributes);
-    const id = previous?.state === "unconfirmed" && previous.content === content ? previous.id : undefined;
+    const id = previous?.state === "unconfirmed" && previous.content === content ? previous.id : randomId();
     /** @type {Attempt} */
-    const attempt = { content, state: "sent", status: `${name}: sent, waiting for the agent…` };
+    const attempt = { id, content, state: "sent", status: `${name}: sent, waiting for the agent…` };
     const timeoutMs = Math.min(asCount(this.claims?.[0]?.control?.ack_window_ms) || ACK_WINDOW, 60_000);
     const settle = (/** @type {Outcome} */ outcome, ack = outcome.event && parseEvent("", outcome.event)) => {
       const status = {
@@ -172,7 +172,7 @@ export class Channel {
         undelivered: `✕ ${name}: not delivered: ${outcome.detail ?? outcome.reason}`,
         unconfirmed: `${name}: not confirmed, but the agent may have received it. You can send it again.`,
       }[outcome.state];
-      Object.assign(attempt, { id: outcome.id, state: outcome.state, status });
+      Object.assign(attempt, { state: outcome.state, status });
       redraw();
     };
 
