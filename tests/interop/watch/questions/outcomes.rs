@@ -7,7 +7,7 @@ use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::proxy::Proxy;
 use crate::support::*;
-use crate::watch::wait_for_element_count;
+use crate::watch::{STOP_CLOCK, wait_for_element_count};
 
 /// Reports that the answer in the command `cause` has been applied.
 fn report_answer(agent: &mut Agent, question: &str, cause: &str, answer: &Value) {
@@ -54,9 +54,8 @@ fn each_outcome_appears_in_the_place_of_its_card_on_a_phone() {
     deny(&mut page, 3);
     let late = agent.receive_command();
     report_answer(&mut agent, "c", "colleague", &json!({"option": "allow"}));
-    expect_in_place(&mut page, 3, "Answered: Allow.");
-    agent.emit_event("control.rejected", ("cause", late["id"].as_str().unwrap()), json!({"reason": "invalid"}));
     expect_in_place(&mut page, 3, "Answered: Allow. ✕ Deny: not used, because another answer came first.");
+    agent.emit_event("control.rejected", ("cause", late["id"].as_str().unwrap()), json!({"reason": "invalid"}));
     page.screenshot_and_check_accessibility("watch-late-answer");
     page.resize(390, 664);
     page.click_element_with_text(".unsettled button", "Close");
@@ -98,7 +97,7 @@ fn a_form_that_is_sent_as_the_connection_drops_says_whose_answer_was_used() {
     let url = format!("http://{}/#token=sesame&session=s1", wire.address);
     let mut page = Page::open(&Chromium::find_executable(), &relay, &url);
     page.resize(390, 844);
-    let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
+    let mut agent = Agent::connect(&relay, &ACCEPTS_ALL.replace("60000", "1000"), 0);
     let form =
         json!({"kind": "form", "prompt": "Where?", "fields": [{"id": "zone", "type": "string", "label": "Zone"}]});
     let ids = ["lost", "used", "unknown"];
@@ -109,7 +108,9 @@ fn a_form_that_is_sent_as_the_connection_drops_says_whose_answer_was_used() {
     for position in 1..=3 {
         page.fill_input(&format!("#questions > :nth-child({position}) textarea"), "eu");
     }
-    page.evaluate_js("document.querySelectorAll('#questions .main').forEach((button) => button.click())");
+    page.evaluate_js(&format!(
+        "{STOP_CLOCK}(); document.querySelectorAll('.question .main').forEach((one) => one.click())"
+    ));
     let commands = ids.map(|_| agent.receive_command());
 
     // At the capture level `metadata`, a report has no text.

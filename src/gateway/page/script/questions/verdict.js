@@ -19,7 +19,7 @@ const sortedJson = (value) =>
 /** Returns whether the agent's report shows that it has applied this answer. @param {SentAnswer} sent @param {Ending | undefined} ending */
 function wasApplied({ answer, attempt }, ending) {
   if (!ending?.isAnswer || attempt.state === "rejected" || attempt.state === "undelivered") return false;
-  if (ending.command && attempt.id === ending.command) return true;
+  if (attempt.id === ending.command) return true;
   // Different answers can look equal once their text is removed, so a named command counts for more.
   return (!ending.command || attempt.state === "accepted") && sortedJson(answer) === sortedJson(ending.answer);
 }
@@ -54,8 +54,6 @@ export function verdictOf(sent, ending, hasDraft) {
 
   const doubt = sent.some((one) => one.attempt.state === "unconfirmed") ? " The agent may have an answer that you sent before." : "";
   if (attempt.state === "undelivered") return verdict("missed", attempt.status + doubt);
-  // Until its result arrives, a command has no id to compare.
-  if (attempt.state === "sent" && ending?.command && !attempt.id) return verdict("pending", attempt.status);
   if (wasOvertaken(last, ending)) return verdict("missed", `✕ ${name}: not used, because another answer came first.`);
   if (attempt.state === "unconfirmed") return verdict("missed", `${name}: not confirmed. The agent may not have received it.`);
   return verdict(attempt.state === "sent" ? "pending" : attempt.state === "accepted" ? "received" : "missed", attempt.status);
