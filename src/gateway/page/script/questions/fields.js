@@ -48,7 +48,7 @@ export const isPlainEnter = ({ key, shiftKey, isComposing, keyCode }) => key ===
  * Renders a box for a short text. Unlike an `input`, it keeps the line breaks of pasted text.
  * @param {string} className @param {string} enterKeyHint @returns {HTMLTextAreaElement}
  */
-export const renderLineBox = (className, enterKeyHint) => el("textarea", { className, rows: 1, name: randomId(), autocomplete: "off", enterKeyHint });
+export const renderLineBox = (className, enterKeyHint) => el("textarea", { className, rows: 1, name: className, autocomplete: "off", enterKeyHint });
 
 /** Renders a field. One of an unknown type takes text. @param {Item} spec @returns {Field} */
 export function renderField(spec) {
