@@ -63,7 +63,11 @@ fn claude_code_hooks_produce_the_events_in_the_fixtures() {
     let fixtures = require::test_data_text("agent-hooks/claude-code.json");
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
     let questions = &with_prefixed_choice_ids(fixtures["ask_user_question"].clone());
-    let elicitation = &fixtures["elicitation"];
+    let elicitation = &mut fixtures["elicitation"].clone();
+    // The specification's mapping loses that a number must be whole.
+    for expected in ["expected_data", "expected_data_metadata"] {
+        elicitation[expected]["fields"][1]["integer"] = json!(true);
+    }
     let asks =
         hook_input("PermissionRequest", json!({"tool_name": "AskUserQuestion", "tool_input": questions["input"]}));
     // The order of a schema's properties is the order of the form, and `Value` would sort them.
@@ -72,7 +76,7 @@ fn claude_code_hooks_produce_the_events_in_the_fixtures() {
     let elicits =
         format!(r#"{{"hook_event_name":"Elicitation","session_id":"s",{}"#, members.trim_end().trim_end_matches(','));
     let setup = HookFixture::new("claude-code");
-    for (case, input) in [(questions, asks.to_string()), (elicitation, elicits)] {
+    for (case, input) in [(questions, asks.to_string()), (&*elicitation, elicits)] {
         for (flags, expected) in [(&[][..], "expected_data"), (&["--capture=metadata"], "expected_data_metadata")] {
             let before = setup.published_events().len();
             HookProcess::start(setup.hook_command(flags).arg("--wait=1ms"), &input)
