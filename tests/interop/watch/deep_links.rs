@@ -115,8 +115,9 @@ fn a_question_link_shows_allow_after_at_most_a_megabyte_however_large_the_histor
         wire.stall_after_bytes(usize::MAX);
         wait_for_element_count(page, "#sessions[aria-busy=false]", 1);
         page.wait_for_text("#questions", "May I, new?");
-        page.wait_for_text("#answered", "May I, buried?");
-        wait_for_element_count(page, "#questions .question", 3);
+        // The agent has not acknowledged the answer, so the closed question keeps its card.
+        page.wait_for_text(".unsettled", "May I, buried?");
+        wait_for_element_count(page, "#questions .question:not(.unsettled)", 3);
     }
 }
 
