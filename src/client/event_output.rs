@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
 use super::event_attributes::{EventAttributes, attribute_text};
-use super::terminal_escaping::escape_unprintable;
+use super::terminal_escaping::{escape_question_text, escape_unprintable};
 use crate::wire::json::{Kind, Value, compact, has_line_break, unescape};
 use crate::wire::rfc3339;
 
@@ -103,7 +103,7 @@ pub(crate) fn print_question_details(
     attrs: &EventAttributes<'_>,
     indent: usize,
 ) -> io::Result<()> {
-    let mut line = |text: String| writeln!(out, "{:indent$}{}", "", escape_unprintable(&text));
+    let mut line = |text: String| writeln!(out, "{:indent$}{}", "", escape_question_text(&text));
     let Some(data) = attrs.data else { return Ok(()) };
     if let Some(context) = data.non_null_member("context") {
         line(format!("context: {}", context.text))?;
@@ -172,7 +172,7 @@ pub(crate) fn summarize_payload(attrs: &EventAttributes<'_>) -> String {
         _ if !parts.is_empty() => parts.join(" · ").into(),
         _ => (&*attrs.about).into(),
     };
-    escape_unprintable(&words).into_owned()
+    if attrs.kind == QUESTION { escape_question_text(&words) } else { escape_unprintable(&words) }.into_owned()
 }
 
 fn truncate(text: &str) -> Cow<'_, str> {

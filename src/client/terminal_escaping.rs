@@ -8,9 +8,20 @@ pub(crate) fn escape_unprintable(text: &str) -> Cow<'_, str> {
     escape_matching_characters(text, needs_escape)
 }
 
+/// Escapes a question's text. The reader may approve it, so this also escapes the invisible characters of normal prose.
+pub(crate) fn escape_question_text(text: &str) -> Cow<'_, str> {
+    escape_matching_characters(text, is_invisible)
+}
+
+/// Spares the joiners, presentation selectors and spaces that scripts and emoji need.
+fn needs_escape(character: char) -> bool {
+    let is_space = matches!(character, '\u{a0}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{3000}');
+    is_invisible(character) && !is_space && !matches!(character, '\u{200c}' | '\u{200d}' | '\u{fe0e}' | '\u{fe0f}')
+}
+
 /// Returns whether a character is not drawn or looks like a space, except the space itself. The watch page's `text.js`
 /// has the same rule.
-fn needs_escape(character: char) -> bool {
+fn is_invisible(character: char) -> bool {
     match character {
         ' '..='~' => false,
         // The default-ignorable letters and marks, and the blank Braille pattern.

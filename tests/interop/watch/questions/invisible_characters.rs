@@ -40,7 +40,7 @@ fn the_page_and_the_commands_escape_the_same_characters() {
 
     for character in '\0'..=char::MAX {
         let code = u32::from(character);
-        let is_escaped = terminal_escaping::escape_unprintable(character.encode_utf8(&mut [0; 4])).starts_with("\\u")
+        let is_escaped = terminal_escaping::escape_question_text(character.encode_utf8(&mut [0; 4])).starts_with("\\u")
             || matches!(character, '\n' | '\r' | '\t');
         if is_escaped != revealed.contains(&code) {
             // Rust and the browser may have different versions of Unicode. Each escapes what it does not know.
@@ -55,11 +55,21 @@ fn the_page_and_the_commands_escape_the_same_characters() {
 
     let home = TempHome::new();
     let escaped = concat!(r"rm\u3164a\udb40\udd00\u2800\u00a0\u200d\ufe0f", " e\u{301} हिंदी 🚀");
-    for arguments in ["questions", "questions --json", "tail --session s1 --no-follow"] {
+    // Other text keeps what its script or its emoji need.
+    let prose = "⚠\u{fe0f} می\u{200c}شود\u{3000}";
+    let status = question_asked_now("s1", 1).kind("progress.status");
+    relay.publish(&[status.data(&json!({"message": format!("{prose}\u{3164}")}).to_string()).build()]);
+    let tail = "tail --session s1 --no-follow";
+    for (arguments, expected) in [
+        ("questions", escaped),
+        ("questions --json", r"rm\u3164a\udb40\udd00\u2800"),
+        (tail, escaped),
+        (tail, &format!(r"{prose}\u3164")),
+    ] {
         let line = format!("{} {arguments} --url=http://{}", json!(env!("CARGO_BIN_EXE_aep-relay")), relay.address());
         let mut terminal = home.command_in_home("script");
         let output = terminal.args(["-qec", &line, "/dev/null"]).env("AEP_TOKEN", "sesame").output().unwrap();
         let screen = String::from_utf8(output.stdout).unwrap();
-        assert!(screen.contains(escaped), "{arguments}: {screen}");
+        assert!(screen.contains(expected), "{arguments}: {screen}");
     }
 }
