@@ -72,6 +72,7 @@ const MODULES: &[Module] = modules![
     "script/sessions/task.js",
     "script/sessions/conversation.js",
     "script/sessions/sessions.js",
+    "script/sessions/listing.js",
     "script/sessions/loader.js",
     "script/sessions/timeline.js",
     "script/sessions/summary.js",
