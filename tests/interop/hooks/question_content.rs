@@ -163,3 +163,53 @@ fn choices_have_descriptions_within_a_limit_and_the_agent_gets_the_original_labe
     assert_eq!(data["fields"][0]["choices"].as_array().unwrap().len(), 100);
     assert!((32 << 10..40 << 10).contains(&data.to_string().len()));
 }
+
+fn form_payload(setup: &HookFixture, properties: &Value, flags: &[&str]) -> Value {
+    let schema = json!({"description": "For token=hunter2", "properties": properties});
+    question_payload(
+        setup,
+        &hook_input("Elicitation", json!({"message": "Deploy?", "requested_schema": schema})),
+        flags,
+    )
+}
+
+#[test]
+fn a_form_quotes_only_defaults_that_cannot_be_secrets_and_masks_its_other_text() {
+    let setup = HookFixture::new("claude-code");
+    let zones = json!({"enum": ["a", "b"], "enumNames": ["Prod", "Test"]});
+    let fields = [
+        ("a", json!({"title": "Database password", "default": "hunter2"}), "Database password"),
+        ("b", json!({"type": "string", "default": 4711}), "b"),
+        ("c", json!({"type": "integer", "default": "hunter2"}), "c"),
+        ("d", json!({"type": "integer", "title": "Passcode (digits)", "default": 4711}), "Passcode (digits)"),
+        ("db_password", json!({"type": "integer", "title": "Digits", "default": 4711}), "Digits"),
+        ("e", json!({"type": "integer", "title": "API key", "default": 4711}), "API key"),
+        ("f", json!({"enum": ["a"], "default": "hunter2"}), "f"),
+        ("g", json!({"oneOf": [{"const": "b", "title": "Test"}], "default": "b"}), "g\ndefault: Test"),
+        ("h", json!({"type": "array", "items": zones, "default": ["a", "b"]}), "h\ndefault: Prod, Test"),
+        ("i", json!({"description": "Use token=hunter2", "format": "hunter2"}), "i\nUse token=[REDACTED:secret]"),
+        ("j", json!({"pattern": "token=hunter2", "maxLength": "hunter2"}), "j\npattern: token=[REDACTED:secret]"),
+        ("max_tokens", json!({"type": "integer", "default": 100}), "max_tokens\ndefault: 100"),
+        ("use_token", json!({"type": "boolean", "default": true}), "use_token\ndefault: true"),
+    ];
+    let properties = fields.iter().map(|(id, property, _)| (*id, property.clone())).collect();
+
+    for flags in [&[][..], &["--capture=metadata"]] {
+        let data = form_payload(&setup, &properties, flags);
+        assert!(!data.to_string().contains("hunter2"), "{data}");
+        for (index, (id, _, label)) in fields.iter().enumerate() {
+            assert_eq!(data["fields"][index]["label"], *if flags.is_empty() { label } else { id });
+        }
+    }
+}
+
+#[test]
+fn a_form_above_the_size_limit_goes_to_the_terminal_without_its_fields() {
+    let setup = HookFixture::new("claude-code");
+    for (count, kind) in [(8, "form"), (9, "input")] {
+        let properties = (0..count).map(|id| (id.to_string(), json!({"description": "word ".repeat(6000)})));
+        let data = form_payload(&setup, &properties.collect(), &["--capture=full"]);
+        let is_too_large = data["terminal_reason"] == "The request is too large to show in full.";
+        assert_eq!((&data["kind"], is_too_large), (&json!(kind), data["fields"].is_null()));
+    }
+}

@@ -29,6 +29,7 @@ const PROMPT_BYTES_MAX: usize = 256 << 10;
 const SHORT_PROMPT_BYTES_MAX: usize = PROMPT_BYTES_MAX / 8;
 
 pub(super) const NO_DECISION: &str = "the agent takes this answer only in its terminal";
+const TOO_LARGE: &str = "the request is too large to show in full";
 
 const OPTIONS: &str = r#"[{"id":"allow","label":"Allow"},{"id":"deny","label":"Deny"}]"#;
 
@@ -37,7 +38,7 @@ const SIZE_LIMITS: [(&str, &str); 4] =
     [("minLength", "min_length"), ("maxLength", "max_length"), ("minItems", "min_items"), ("maxItems", "max_items")];
 const TEXT_FORMATS: [&str; 4] = ["email", "uri", "date", "date-time"];
 /// The keywords that a field's label quotes. The MCP server applies them.
-const QUOTED_KEYWORDS: [&str; 5] = ["default", "pattern", "multipleOf", "exclusiveMinimum", "exclusiveMaximum"];
+const QUOTED_KEYWORDS: [&str; 4] = ["pattern", "multipleOf", "exclusiveMinimum", "exclusiveMaximum"];
 
 pub(super) struct AgentQuestion {
     /// The event, whose payload still lacks `respond_via` and `expires_at`.
@@ -88,10 +89,13 @@ impl FormChoice {
         Self { id, label }
     }
 
+    fn name(&self) -> &str {
+        self.label.split_once('\n').map_or(&self.label, |(name, _)| name)
+    }
+
     /// Returns whether an answer's text equals this choice's name or its whole label.
     pub(super) fn matches_answer(&self, answer: &str, equals: fn(&str, &str) -> bool) -> bool {
-        let name = self.label.split_once('\n').map_or(self.label.as_str(), |(name, _)| name);
-        equals(name, answer) || equals(&self.label, answer)
+        equals(self.name(), answer) || equals(&self.label, answer)
     }
 }
 
@@ -196,30 +200,25 @@ impl AgentQuestion {
         Self { event, terminal_only: None, presence: None }
     }
 
+    /// Builds a form. `fields` is missing if one of them cannot be represented.
     fn new_form_question(
         input: &HookInput<'_>,
         text: &QuestionText<'_>,
         subject: Option<String>,
-        form: FormContent,
+        prompt: String,
+        fields: Option<Vec<FormField>>,
     ) -> Self {
-        let prompt = Some(form.prompt.into());
-        let fields = form.fields;
-        match fields.filter(|fields| !fields.is_empty()).and_then(|fields| simd_json::to_string(&fields).ok()) {
-            Some(fields) => Self::new(input, text, "form", subject, prompt, Some(("fields", &fields))),
-            None => Self::new(input, text, "input", subject, prompt, None)
-                .into_terminal_only("the request cannot be shown as a form"),
-        }
+        let reason = match fields.filter(|all| !all.is_empty()).and_then(|all| simd_json::to_string(&all).ok()) {
+            Some(json) if prompt.len() + json.len() > PROMPT_BYTES_MAX => TOO_LARGE,
+            Some(json) => return Self::new(input, text, "form", subject, Some(prompt.into()), Some(("fields", &json))),
+            None => "the request cannot be shown as a form",
+        };
+        Self::new(input, text, "input", subject, Some(prompt.into()), None).into_terminal_only(reason)
     }
 
     pub(super) fn into_terminal_only(self, reason: &'static str) -> Self {
         Self { terminal_only: Some(reason), ..self }
     }
-}
-
-/// A form's title, and its fields unless one of them cannot be represented.
-struct FormContent {
-    prompt: String,
-    fields: Option<Vec<FormField>>,
 }
 
 /// Returns whether a permission request is Claude Code's way of asking the user multiple-choice questions.
@@ -273,7 +272,7 @@ fn permission_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> Age
         let prompt =
             format!("{}… [truncated]", &prompt.text[..prompt.text.floor_char_boundary(SHORT_PROMPT_BYTES_MAX)]);
         return AgentQuestion::new(input, &text, "permission", Some(tool), Some(prompt.into()), None)
-            .into_terminal_only("the request is too large to show in full");
+            .into_terminal_only(TOO_LARGE);
     }
 
     AgentQuestion::new(input, &text, "permission", Some(tool), Some(prompt), Some(("options", OPTIONS)))
@@ -367,7 +366,7 @@ fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> 
     let shows_wordings = input.agent == CodingAgent::Codex && !wordings.is_empty();
     let prompt = shows_wordings.then(|| text.filter_prose(&wordings.join("\n"))).flatten().unwrap_or(prompt);
 
-    AgentQuestion::new_form_question(input, &text, Some(input.tool_name()), FormContent { prompt, fields })
+    AgentQuestion::new_form_question(input, &text, Some(input.tool_name()), prompt, fields)
 }
 
 /// Builds a form from the schema that an MCP server asks the user to fill in.
@@ -389,12 +388,7 @@ fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQ
             format!("{} requests input ({count} field{})", input.agent.name(), if count == 1 { "" } else { "s" })
         });
     prompt.extend(schema.and_then(|schema| description_lines(schema, &mut text)));
-    AgentQuestion::new_form_question(
-        input,
-        &text,
-        input.identifier_member("mcp_server_name"),
-        FormContent { prompt, fields },
-    )
+    AgentQuestion::new_form_question(input, &text, input.identifier_member("mcp_server_name"), prompt, fields)
 }
 
 /// Returns a schema's description after a line break, if the capture level allows it.
@@ -434,12 +428,24 @@ fn form_field_from_schema_property(
 
     let mut label = text.filter_label(read_display_text_member(property, "title"), &id);
     label.extend(description_lines(property, text));
-    let shows_content = text.content_filter().level >= Capture::Redacted;
-    label.extend(QUOTED_KEYWORDS.into_iter().filter(|_| shows_content).filter_map(|keyword| {
-        // The default of a secret field is masked by the field's name.
-        let name = if keyword == "default" { &id } else { keyword };
-        Some(format!("\n{keyword}: {}", text.format_argument(property, name, property.non_null_member(keyword)?)))
-    }));
+    let filter = text.content_filter();
+    if filter.level >= Capture::Redacted {
+        // A number counts as a secret if its field's id or any word of the label would name one.
+        let is_secret = |name| filter.mask_for_member_name(name).is_some();
+        let shows_number = !is_secret(&id) && !label.lines().chain(label.split_whitespace()).any(is_secret);
+        // The default of a free text can be a secret that no rule recognizes.
+        let show = |value: Value<'_>| match value.kind {
+            Kind::True | Kind::False if kind == "boolean" => Some(value.text.to_owned()),
+            Kind::Number if kind == "number" && shows_number => filter.filter_text(value.text),
+            _ => Some(choices.iter().find(|choice| value.string().is_some_and(|id| id == choice.id))?.name().into()),
+        };
+        let defaults = property.member("default").into_iter().chain(array_elements(property, "default"));
+        let defaults = Vec::from_iter(defaults.filter_map(show));
+        label.extend((!defaults.is_empty()).then(|| format!("\ndefault: {}", defaults.join(", "))));
+        label.extend(QUOTED_KEYWORDS.into_iter().filter_map(|name| {
+            Some(format!("\n{name}: {}", text.format_argument(property, name, property.non_null_member(name)?)))
+        }));
+    }
 
     let limit = |name: &str| property.member(name)?.text.parse::<Number>().ok();
     let sizes = SIZE_LIMITS.into_iter().filter_map(|(keyword, name)| Some((name.to_owned(), limit(keyword)?.into())));
