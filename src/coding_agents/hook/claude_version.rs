@@ -1,10 +1,11 @@
 //! Decides whether Claude Code's settings may have the `Interrupt` hook.
 //!
 //! An old Claude Code ignores a whole settings file that names an unknown hook, including the user's permission rules.
-//! If the version is unknown, the hook is neither added nor removed.
+//! Every `claude` in `PATH` must accept the hook. If a version is unknown and none is too old, the hook is
+//! neither added nor removed.
 
 use std::io::{BufRead, BufReader, Read};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::{LazyLock, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -18,10 +19,18 @@ const VERSION_MIN: [u32; 3] = [2, 1, 101];
 const TIMEOUT: Duration = Duration::from_secs(5);
 const OUTPUT_BYTES_MAX: u64 = 256;
 
-pub(super) const NO_INTERRUPT_HOOK: &str = "claude-code gets no Interrupt hook, because `claude --version` does not \
-    show 2.1.101 or later. After Esc, a run can stay open until the next prompt.";
+pub(super) const NO_INTERRUPT_HOOK: &str = "claude-code gets no Interrupt hook, because not every `claude` in PATH \
+    shows version 2.1.101 or later. After Esc, a run can stay open until the next prompt.";
 
-static VERSION: LazyLock<Option<[u32; 3]>> = LazyLock::new(read_version);
+/// The version of each `claude` in `PATH`. They run in parallel, so [`TIMEOUT`] limits the total wait.
+static VERSIONS: LazyLock<Vec<Option<[u32; 3]>>> = LazyLock::new(|| {
+    let readers = Vec::from_iter(find_programs_in_path("claude").into_iter().filter_map(|path| {
+        let mut claude = Command::new(path);
+        let child = claude.arg("--version").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
+        child.ok().map(|child| thread::spawn(|| read_version(child)))
+    }));
+    readers.into_iter().map(|reader| reader.join().ok()?).collect()
+});
 
 /// Returns whether only some versions of an agent accept this hook.
 pub(in crate::coding_agents) fn depends_on_version(agent: CodingAgent, hook: &str) -> bool {
@@ -30,15 +39,12 @@ pub(in crate::coding_agents) fn depends_on_version(agent: CodingAgent, hook: &st
 
 /// Returns whether an agent's settings may have this hook. For an unknown version, that is whether it `is_installed`.
 pub(in crate::coding_agents) fn may_have(agent: CodingAgent, hook: &str, is_installed: bool) -> bool {
-    !depends_on_version(agent, hook) || VERSION.map_or(is_installed, |version| version >= VERSION_MIN)
+    let accepts = |version: &Option<_>| version.map_or(is_installed, |version| version >= VERSION_MIN);
+    !depends_on_version(agent, hook) || VERSIONS.iter().map(accepts).min().unwrap_or(is_installed)
 }
 
-/// Runs `claude --version`, which prints a line such as `2.1.101 (Claude Code)`.
-fn read_version() -> Option<[u32; 3]> {
-    let mut child = find_programs_in_path("claude").into_iter().find_map(|path| {
-        let mut claude = Command::new(path);
-        claude.arg("--version").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()
-    })?;
+/// Reads the output of `claude --version`, which is a line such as `2.1.101 (Claude Code)`.
+fn read_version(mut child: Child) -> Option<[u32; 3]> {
     let output = BufReader::new(child.stdout.take()?.take(OUTPUT_BYTES_MAX));
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || sender.send(output.lines().next()));

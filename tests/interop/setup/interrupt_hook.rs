@@ -59,6 +59,24 @@ fn install_adds_the_hook_only_for_a_version_that_accepts_it() {
 }
 
 #[test]
+fn the_oldest_claude_in_path_decides() {
+    let machine = Machine::new();
+    let directories = ["first", "second"].map(|name| machine.home.0.join(name));
+    for (scripts, has_hook) in [
+        ([NEW, OLD], false),
+        ([NEW, UNKNOWN], false),
+        ([NEW, NEW], true),
+        ([NEW, UNKNOWN], true),
+        ([UNKNOWN, OLD], false),
+    ] {
+        directories.iter().zip(scripts).for_each(|(directory, script)| write_script(&directory.join("claude"), script));
+        let path = std::env::join_paths(&directories).unwrap();
+        expect_success(machine.home.aep_relay_command(&INSTALL).env("PATH", path).output().unwrap());
+        assert_eq!(machine.has_interrupt_hook(), has_hook, "{scripts:?}");
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_claude_that_hangs_is_asked_once_and_ended() {
     let machine = Machine::new();
