@@ -87,16 +87,61 @@ fn the_question_of_the_main_agent_outlasts_a_subagent_and_ends_with_idle_prompt(
 
 #[test]
 fn the_question_of_an_interrupted_subagent_ends_once_claude_code_has_no_work() {
-    for end in [
-        notification("idle_prompt"),
-        hook_input("Interrupt", json!({})),
-        hook_input("Stop", json!({"background_tasks": []})),
-    ] {
+    for end in [notification("idle_prompt"), hook_input("Stop", json!({"background_tasks": []}))] {
         let setup = HookFixture::new("claude-code");
         setup.run_hook(&input_of_agent("UserPromptSubmit", ""), &[]);
         ask_as_agent(&setup, "helper", "--wait=1ms");
         setup.run_hook(&end, &[]);
         assert!(open_question_ids(&setup).is_empty(), "{end}");
+    }
+}
+
+#[test]
+fn esc_ends_the_terminal_question_of_a_subagent_only_if_the_transcript_shows_the_interrupt() {
+    for wait in &WAITS[1..] {
+        let setup = HookFixture::new("claude-code");
+        let transcript = setup.home.0.join("transcript");
+        setup.run_hook(&input_of_agent("UserPromptSubmit", ""), &[]);
+        let mut request = input_of_agent("PermissionRequest", "helper");
+        request["transcript_path"] = json!(transcript);
+        setup.start_hook(&request, &[wait]).expect_no_decision("asks in its terminal");
+        setup.run_hook(&input_of_agent("Interrupt", ""), &[]);
+        assert_eq!(open_question_ids(&setup).len(), 1, "{wait}");
+
+        let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+        let content = json!([{"text": "[Request interrupted by user]"}]);
+        let record = json!({"type": "user", "timestamp": time, "message": {"content": content}});
+        fs::write(transcript, format!("{record}\n")).unwrap();
+        setup.run_hook(&input_of_agent("Interrupt", ""), &[]);
+        assert!(open_question_ids(&setup).is_empty(), "{wait}");
+    }
+}
+
+#[test]
+fn the_question_of_the_main_agent_outlasts_a_prompt_during_its_turn() {
+    for wait in WAITS {
+        let setup = HookFixture::new("claude-code");
+        let prompt = |id: &str| {
+            let input = hook_input("UserPromptSubmit", json!({"prompt": "go", "prompt_id": id}));
+            setup.run_hook(&input, &["--capture=redacted"]);
+        };
+        prompt("shared");
+        let (question, waiting) = ask_as_agent(&setup, "", wait);
+        prompt("shared");
+        prompt("shared");
+        assert_eq!(open_question_ids(&setup), [question], "{wait}");
+
+        let last = setup.published_events().pop().unwrap();
+        let expected = if wait == WAITS[2] {
+            json!(["progress.status", {"phase": "user_message", "message": "go"}])
+        } else {
+            json!(["run.started", {"trigger": "user", "prompt": "go"}])
+        };
+        assert_eq!(json!([last["type"], last["data"]]), expected);
+
+        prompt("next");
+        assert!(open_question_ids(&setup).is_empty(), "{wait}");
+        drop(waiting);
     }
 }
 

@@ -411,11 +411,18 @@ impl LockedSession<'_> {
         }
     }
 
+    /// Returns whether a hook is a prompt within Claude Code's running turn, as when the user types during it or a
+    /// background command ends.
+    fn is_prompt_during_turn(&self, input: &HookInput<'_>) -> bool {
+        let is_prompt = input.name == "UserPromptSubmit" && input.subagent_id().is_empty();
+        let running = self.state.run.as_ref().and_then(|run| run.prompt.clone());
+        is_prompt && running.is_some() && running == input.identifier_member("prompt_id")
+    }
+
     fn start_main_run(&mut self, input: &HookInput<'_>, started: DraftEvent) {
-        // Typing during a turn, or the end of a background command, is a prompt with the running turn's id.
         let prompt = input.identifier_member("prompt_id").filter(|_| input.agent == CodingAgent::ClaudeCode);
-        let continued = self.state.run.as_ref().filter(|run| prompt.is_some() && run.prompt == prompt);
-        let id = input.turn_id().or(continued.map(|run| run.id.clone())).unwrap_or_else(|| Uuid::now_v7().to_string());
+        let continued = self.main_run().filter(|_| self.is_prompt_during_turn(input));
+        let id = input.turn_id().or(continued).unwrap_or_else(|| Uuid::now_v7().to_string());
         self.open_main_run(id, input.text_member("transcript_path"), started);
         self.state.run.iter_mut().for_each(|run| run.prompt.clone_from(&prompt));
     }
@@ -439,6 +446,14 @@ impl LockedSession<'_> {
         let is_main_agent = input.subagent_id().is_empty();
         draft.run = self.current_run(input);
         let had_ended = mem::replace(&mut self.state.has_ended, draft.kind == "session.ended");
+        // Consumers would take another `run.started` for the end of a question that has moved to the terminal.
+        let has_moved = |open: &OpenQuestion| open.has_moved && open.subagent.is_empty();
+        if self.is_prompt_during_turn(input) && self.questions().iter().any(has_moved) {
+            let data = draft.data.replacen(r#""trigger":"user""#, r#""phase":"user_message""#, 1);
+            let data = data.replacen(r#","prompt":"#, r#","message":"#, 1);
+            self.emit_event(&DraftEvent { kind: "progress.status".to_owned(), data, ..draft });
+            return;
+        }
         self.remove_questions_moved_to_terminal(input);
 
         let is_qwen = input.agent == CodingAgent::QwenCode;

@@ -447,7 +447,7 @@ impl LockedSession<'_> {
                 "Stop" | "StopFailure" | "Interrupt" | "SubagentStop" => is_own,
                 _ if open.is_async() => is_own && codex_input::settles_async_question(input, &open.topic),
                 "SessionStart" if !input.is_compaction() => is_in_terminal,
-                "UserPromptSubmit" | "SessionStart" => is_own && is_in_terminal,
+                "UserPromptSubmit" | "SessionStart" => is_own && is_in_terminal && !self.is_prompt_during_turn(input),
                 "ElicitationResult" => is_own && (open.topic == topic || is_in_terminal),
                 // Codex runs calls in parallel, so one can finish while the user is asked about another.
                 "PostToolUse" if input.agent == CodingAgent::Codex => {
@@ -506,27 +506,26 @@ impl LockedSession<'_> {
     /// Closes the questions that the user has left with Esc, if a hook shows that their agent has stopped.
     ///
     /// Unless Claude Code's transcript shows the interrupt first, the main agent's question closes with `Interrupt`, the
-    /// `idle_prompt` notification or the next prompt. An interrupted subagent's question closes with the first two,
+    /// `idle_prompt` notification or the next prompt. An interrupted subagent's question closes with `idle_prompt`,
     /// when a turn ends without background tasks, or in [`Self::close_questions_of_stopped_subagents`].
     fn close_interrupted_questions(&mut self, input: &HookInput<'_>) {
-        let is_idle = input.is_idle_notice() || input.is_claude_interrupt();
-        if is_idle {
+        if input.is_idle_notice() || input.is_claude_interrupt() {
             let subagent = input.subagent_id();
             // `agent_needs_input` is about another session.
             self.dismiss_questions(|open| open.subagent == subagent && open.topic != "agent_needs_input");
         }
 
         // A subagent that is interrupted with its parent may send no `SubagentStop`.
-        let was_interrupted = is_idle && self.state.run.is_some();
+        let was_interrupted = input.is_idle_notice() && self.state.run.is_some();
         if input.subagent_id().is_empty() && (was_interrupted || input.ends_all_work()) {
             self.dismiss_questions(|open| !open.subagent.is_empty() && !open.awaits_answer());
         }
     }
 
-    /// Closes the terminal questions of interrupted subagents at the user's next prompt. The prompt alone proves
-    /// nothing, because a subagent in the background outlasts it.
+    /// Closes the terminal questions of interrupted subagents at `Interrupt` or the user's next prompt. Neither hook
+    /// alone proves anything, because a subagent in the background outlasts both.
     fn close_questions_of_stopped_subagents(&mut self, input: &HookInput<'_>) {
-        if input.name != "UserPromptSubmit" || !input.subagent_id().is_empty() {
+        if !(input.name == "UserPromptSubmit" || input.is_claude_interrupt()) || !input.subagent_id().is_empty() {
             return;
         }
 
