@@ -498,20 +498,15 @@ impl<'a> AnswerListener<'a> {
 
         let id =
             read_text_member(command, "subject").or_else(|| read_text_member(command, "cause")).unwrap_or_default();
-        let is_open = session.question(&id).is_some_and(|open| open.stage == QuestionStage::Published);
-        if !is_open {
-            return Err(NOT_OPEN.into());
-        }
+        let open = session.question(&id).filter(|open| open.stage == QuestionStage::Published).ok_or(NOT_OPEN)?;
         let question = self.questions.get(&id).ok_or(NOT_OPEN)?;
 
         if command.member("hold").is_some_and(|hold| hold.kind == Kind::True) {
             return Ok((id, None));
         }
         let given = command.member("data").and_then(|data| data.member("answer")).ok_or("data.answer is missing")?;
-        Ok((
-            id,
-            Some(answer_validation::validate_answer(&question.payload, given, self.settings.policy.question_filter())?),
-        ))
+        let (takes_reason, filter) = (session.takes_denial_text(open), self.settings.policy.question_filter());
+        Ok((id, Some(answer_validation::validate_answer(&question.payload, given, takes_reason, filter)?)))
     }
 
     /// Publishes events, and waits until the relay has buffered them.

@@ -1,6 +1,7 @@
 //! Validates an answer against its question (AEP-0002, AEP-0008), and turns it into the agent's decision.
 //!
-//! An answer that does not fit is rejected, and the question stays open.
+//! An answer that does not fit, or has an entry that the agent would not receive, is rejected, and the question
+//! stays open.
 
 use serde::Deserialize;
 use serde_json::Number;
@@ -23,10 +24,11 @@ pub(super) struct ValidAnswer {
 }
 
 /// Validates an answer against the payload of its question. The error is the reason to reject it, and quotes nothing
-/// from the answer.
+/// from the answer. `takes_reason` says whether the text of a denial can reach the agent.
 pub(super) fn validate_answer(
     question: &str,
     answer: Value<'_>,
+    takes_reason: bool,
     filter: ContentFilter<'_>,
 ) -> Result<ValidAnswer, String> {
     #[derive(Deserialize)]
@@ -41,22 +43,38 @@ pub(super) fn validate_answer(
     let option = read_text_member(answer, "option");
     let text = read_display_text_member(answer, "text").filter(|text| !text.trim().is_empty());
 
-    // A client that does not know forms can answer one that has a single field.
-    let single = match (form.fields.as_slice(), answer.non_null_member("values")) {
-        ([], _) if form.kind == "input" => return validate_reply(text, filter),
-        ([], _) => return validate_permission_answer(option, text, filter),
-        _ if option.as_deref() == Some("deny") => return validate_permission_answer(option, text, filter),
-        (fields, Some(values)) if values.kind == Kind::Object => return validate_form_values(fields, values, filter),
-        ([field], None) => option.as_deref().xor(text.as_deref()).map(|value| (field, value)),
-        _ => None,
+    let short: &[&str] = match (option.as_deref(), &text) {
+        (Some("deny"), Some(_)) => &["option", "text"],
+        (Some(_), _) => &["option"],
+        (None, _) => &["text"],
+    };
+    let (valid, used): (_, &[&str]) = match (form.fields.as_slice(), answer.non_null_member("values")) {
+        ([], _) if form.kind == "input" && text.is_none() => return Err("answer with text".to_owned()),
+        ([], _) if form.kind == "input" => (option_and_text(None, text.as_deref(), filter), &["text"]),
+        (fields, _) if fields.is_empty() || option.as_deref() == Some("deny") => {
+            (validate_permission_answer(option, text, takes_reason, filter)?, short)
+        }
+        (all, Some(values)) if values.kind == Kind::Object => (validate_form_values(all, values, filter)?, &["values"]),
+        // A client that does not know forms can answer one that has a single field.
+        (fields @ [field], None) if let Some(given) = option.as_deref().xor(text.as_deref()) => {
+            let value = quoted(single_field_value(field, given, option.is_none())?);
+            let values = object_with_member(&field.id, &if field.multi { array([value]) } else { value });
+            (validate_form_values(fields, value_at(&values, 0).ok_or("the answer is not valid JSON")?, filter)?, short)
+        }
+        _ => return Err("answer a form with values, an object that has one member per field".to_owned()),
     };
 
-    let (field, value) = single.ok_or("answer a form with values, an object that has one member per field")?;
-    let value = quoted(single_field_value(field, value, option.is_none())?);
+    if has_other_entry(answer, used) {
+        return Err(format!("the agent would receive only the {}; remove the other entries", used.join(" and ")));
+    }
+    Ok(valid)
+}
 
-    let mut values = ObjectWriter::default();
-    values.raw(&field.id, &if field.multi { array([value]) } else { value });
-    validate_form_values(&form.fields, value_at(&finish_json(values), 0).ok_or("the answer is not valid JSON")?, filter)
+/// Returns whether an object has a member that is not blank, besides the first of each of these `names`.
+fn has_other_entry(object: Value<'_>, names: &[&str]) -> bool {
+    let used = Vec::from_iter(names.iter().filter_map(|name| object.member(name)));
+    let is_blank = |value: Value<'_>| value.kind == Kind::Null || value.string().is_some_and(|s| s.trim().is_empty());
+    object.members().any(|member| !is_blank(member.value) && !used.contains(&member.value))
 }
 
 /// Returns the value that an option or typed text gives to a form's only field. Either can be a choice's label.
@@ -79,17 +97,16 @@ fn single_field_value<'a>(field: &'a FormField, given: &'a str, is_typed: bool) 
     }
 }
 
-/// Reads the reply to a message, which can only be text.
-fn validate_reply(text: Option<String>, filter: ContentFilter<'_>) -> Result<ValidAnswer, String> {
-    let text = text.ok_or("answer with text")?;
-    let write = |text: Option<&str>| {
+/// Builds the answer to a permission request, or the reply to a message, which has no option.
+fn option_and_text(option: Option<&str>, text: Option<&str>, filter: ContentFilter<'_>) -> ValidAnswer {
+    let shown = text.and_then(|text| filter.filter_text(text));
+    let [applied, recorded] = [text, shown.as_deref()].map(|text| {
         let mut answer = ObjectWriter::default();
+        answer.optional("option", option);
         answer.optional("text", text);
         finish_json(answer)
-    };
-
-    let recorded = write(filter.filter_text(&text).as_deref());
-    Ok(ValidAnswer { applied: write(Some(&text)), recorded, is_denial: false })
+    });
+    ValidAnswer { applied, recorded, is_denial: option == Some("deny") }
 }
 
 /// Reads the answer to a permission request. Text other than `allow` or `deny` denies the request and becomes the
@@ -97,29 +114,20 @@ fn validate_reply(text: Option<String>, filter: ContentFilter<'_>) -> Result<Val
 fn validate_permission_answer(
     option: Option<String>,
     text: Option<String>,
+    takes_reason: bool,
     filter: ContentFilter<'_>,
 ) -> Result<ValidAnswer, String> {
     let word = text.as_deref().map(|text| text.trim().to_ascii_lowercase());
     let (option, reason) = match (option.as_deref(), word.as_deref()) {
         (Some("allow"), _) | (None, Some("allow")) => ("allow", None),
         (None, Some("deny")) => ("deny", None),
+        (Some("deny") | None, Some(_)) if !takes_reason => {
+            return Err("no text can reach the agent with this denial; send only the option deny".to_owned());
+        }
         (Some("deny"), _) | (None, Some(_)) => ("deny", text),
         _ => return Err("answer with the option allow or deny, or with text".to_owned()),
     };
-
-    let write = |reason: Option<&str>| {
-        let mut answer = ObjectWriter::default();
-        answer.string("option", option);
-        answer.optional("text", reason);
-        finish_json(answer)
-    };
-
-    let shown = reason.as_deref().and_then(|reason| filter.filter_text(reason));
-    Ok(ValidAnswer {
-        applied: write(reason.as_deref()),
-        recorded: write(shown.as_deref()),
-        is_denial: option == "deny",
-    })
+    Ok(option_and_text(Some(option), reason.as_deref(), filter))
 }
 
 fn validate_form_values(
@@ -127,6 +135,10 @@ fn validate_form_values(
     values: Value<'_>,
     filter: ContentFilter<'_>,
 ) -> Result<ValidAnswer, String> {
+    if has_other_entry(values, &Vec::from_iter(fields.iter().map(|field| field.id.as_str()))) {
+        return Err("values has a member that is repeated or is not a field of the form".to_owned());
+    }
+
     let mut applied = ObjectWriter::default();
     let mut recorded = ObjectWriter::default();
     for field in fields {
@@ -183,7 +195,8 @@ fn is_valid_field_value(field: &FormField, value: Value<'_>) -> bool {
         ("boolean", Kind::True | Kind::False) => true,
         ("select", Kind::String) => field.other || is_offered_choice(field, value),
         ("number", Kind::Number) => value.text.parse::<Number>().is_ok_and(|number| {
-            (!field.integer || number.as_f64().is_some_and(|number| number.fract() == 0.0))
+            // A float would round a long number's fraction away.
+            (!field.integer || value.text.split(['.', 'e', 'E']).skip(1).all(|part| part.trim_matches('0').is_empty()))
                 && !field.min.as_ref().is_some_and(|min| is_less(&number, min))
                 && !field.max.as_ref().is_some_and(|max| is_less(max, &number))
         }),
@@ -193,8 +206,8 @@ fn is_valid_field_value(field: &FormField, value: Value<'_>) -> bool {
 
 /// Returns whether `size` is within the limits that a field has under these two names.
 fn is_within(field: &FormField, names: [&str; 2], size: usize) -> bool {
-    let [min, max] = names.map(|name| field.constraints.get(name).and_then(serde_json::Value::as_u64));
-    (min.unwrap_or(0)..=max.unwrap_or(u64::MAX)).contains(&(size as u64))
+    let [min, max] = names.map(|name| field.constraints.get(name).and_then(serde_json::Value::as_f64));
+    (min.unwrap_or(0.0)..=max.unwrap_or(f64::MAX)).contains(&(size as f64))
 }
 
 /// Compares two numbers. Integers of up to 64 bits are compared exactly.

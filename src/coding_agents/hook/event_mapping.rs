@@ -128,7 +128,9 @@ impl<'a> HookInput<'a> {
     /// permission request has no call id.
     pub(super) fn question_match_key(&self) -> String {
         match (self.identifier_member("mcp_server_name"), self.root.non_null_member("tool_input")) {
-            (Some(server), _) if self.name.starts_with("Elicitation") => format!("elicitation {server}"),
+            (server, _) if self.name.starts_with("Elicitation") => {
+                format!("elicitation {}", server.unwrap_or_default())
+            }
             // The user's response changes the input of an interactive tool.
             (_, Some(input)) if !self.is_interactive_tool() => {
                 format!("{} {}", self.tool_name(), canonical_json_digest(input))

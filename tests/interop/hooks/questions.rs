@@ -163,13 +163,13 @@ fn form_answers_are_validated_and_translated_for_claude_code() {
         json!({"mcp_server_name": "deploy", "message": "Where?", "requested_schema": schema}),
     );
     let (waiting, question) = setup.ask_question(&input, &[]);
-    for invalid in [json!({"zone": "us"}), json!({"zone": "eu", "size": 6})] {
+    for invalid in [json!({"zone": "us"}), json!({"zone": "eu", "size": 6}), json!({"zone": "eu", "unknown": 1})] {
         assert_eq!(
             setup.send_answer_and_read_reply(&question, &json!({ "values": invalid }))["type"],
             "control.rejected"
         );
     }
-    setup.answer_expecting_accepted(&question, &json!({"values": {"zone": "eu", "size": 5, "unknown": 1}}));
+    setup.answer_expecting_accepted(&question, &json!({"values": {"zone": "eu", "size": 5}}));
     let content = json!({"zone": "eu", "size": 5});
     assert_eq!(
         waiting.wait_for_json_output(),

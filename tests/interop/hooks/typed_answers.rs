@@ -63,13 +63,94 @@ fn an_answer_that_could_mean_two_things_is_rejected_and_the_question_stays_open(
         (json!({"option": "2"}), "not one of the choices"),
         (json!({"option": "allow"}), "not one of the choices"),
         (json!({"option": "option-1", "text": "but ask first"}), "with values"),
+        (json!({"option": "deny", "values": {"1": "option-1"}}), "only the option;"),
+        (json!({"option": "cancel", "values": {"1": "option-1"}}), "only the values;"),
+        (json!({"text": "but ask first", "values": {"1": "option-1"}}), "only the values;"),
+        (json!({"values": {"1": "option-1", "2": "but ask first"}}), "not a field"),
     ] {
-        let reply = setup.send_answer_and_read_reply(&question, &answer);
-        assert!(reply["type"] == "control.rejected" && reply.to_string().contains(reason), "{answer} {reply}");
+        expect_rejected(&setup, &question, &answer, reason);
     }
 
-    setup.answer_expecting_accepted(&question, &json!({"option": "deny", "values": {"1": "option-1"}}));
-    assert_eq!(waiting.wait_for_json_output()["decision"]["behavior"], "deny");
+    setup.answer_expecting_accepted(&question, &json!({"option": "deny", "text": "Neither"}));
+    assert_eq!(waiting.wait_for_json_output()["decision"], json!({"behavior": "deny", "message": "Neither"}));
+}
+
+#[track_caller]
+fn expect_rejected(setup: &HookFixture, question: &Value, answer: &Value, reason: &str) {
+    let reply = setup.send_answer_and_read_reply(question, answer);
+    assert!(reply["type"] == "control.rejected" && reply.to_string().contains(reason), "{answer} {reply}");
+}
+
+#[test]
+fn a_permission_rejects_an_entry_that_the_agent_would_not_receive() {
+    for agent in ["claude-code", "codex", "qwen-code"] {
+        let setup = HookFixture::new(agent);
+        let (waiting, question) = setup.ask_question(&permission_request_input("rm x"), &[]);
+        for answer in [
+            json!({"option": "allow", "text": "only in tmp"}),
+            json!({"option": "allow", "txet": "only in tmp"}),
+            json!({"option": "allow", "values": {"path": "/tmp"}}),
+            json!({"option": false, "text": "allow"}),
+            json!({"option": "deny", "text": ["no"]}),
+        ] {
+            expect_rejected(&setup, &question, &answer, "would receive only");
+        }
+
+        setup.answer_expecting_accepted(&question, &json!({"option": "allow", "text": " ", "values": null}));
+        assert_eq!(waiting.wait_for_json_output()["decision"]["behavior"], "allow");
+    }
+}
+
+#[test]
+fn a_denial_for_codexs_daemon_takes_no_text_while_the_main_agent_has_no_turn() {
+    let setup = HookFixture::new("codex");
+    let mut request = permission_request_input("ls");
+    request["agent_id"] = "helper".into();
+    let (_waiting, question) = setup.ask_question(&request, &[]);
+    // The reply shows that the listener has saved the question.
+    expect_rejected(&setup, &question, &json!({}), "answer with");
+
+    let path = super::session_end::session_state_files(&setup, "json").remove(0);
+    let mut state: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    state["questions"][0]["is_shared"] = true.into();
+    let edited = path.with_extension("edited");
+    fs::write(&edited, state.to_string()).unwrap();
+    fs::rename(edited, path).unwrap();
+
+    let answer = json!({"text": "Use the mirror"});
+    expect_rejected(&setup, &question, &answer, "no text can reach");
+    setup.run_hook(&hook_input("UserPromptSubmit", json!({"turn_id": "main"})), &[]);
+    setup.answer_expecting_accepted(&question, &answer);
+}
+
+#[test]
+fn an_mcp_form_rejects_a_misspelt_field_a_value_beyond_a_limit_and_a_reason() {
+    let setup = HookFixture::new("claude-code");
+    let input = elicitation(&json!({"count": {"type": "integer"}, "code": {"type": "string", "maxLength": 2.0}}));
+    let (waiting, question) = setup.ask_question(&input, &[]);
+    for (answer, reason) in [
+        (json!({"values": {"Code": "eu"}}), "not a field"),
+        (json!({"values": {"code": "abc"}}), "field code"),
+        (json!({"option": "deny", "text": "Not today"}), "no text can reach"),
+    ] {
+        expect_rejected(&setup, &question, &answer, reason);
+    }
+
+    // A JSON library would round these numbers and merge these members.
+    let mut ws = Ws::connect_consumer(&setup.relay, r#"{"type":["control.accepted","control.rejected"]}"#);
+    for (id, values, outcome) in [
+        ("fraction", r#"{"count":9007199254740993.5}"#, "control.rejected"),
+        ("exponent", r#"{"count":1e-400}"#, "control.rejected"),
+        ("repeated", r#"{"count":1,"count":2}"#, "control.rejected"),
+        ("whole", r#"{"count":2.0,"code":"eu"}"#, "control.accepted"),
+    ] {
+        let respond = command_event("control.attention.respond", question["session"].as_str().unwrap()).id(id);
+        let data = format!(r#"{{"answer":{{"values":{values}}}}}"#);
+        ws.send_text(respond.string_field("subject", question["id"].as_str().unwrap()).data(&data).build());
+        let reply = std::iter::repeat_with(|| ws.read_json()).find(|reply| reply["cause"] == id).unwrap();
+        assert_eq!(reply["type"], outcome, "{values}");
+    }
+    assert_eq!(waiting.wait_for_json_output()["content"], json!({"count": 2.0, "code": "eu"}));
 }
 
 #[test]

@@ -179,6 +179,13 @@ impl LockedSession<'_> {
         self.state.questions.iter_mut().find(|open| open.id == id)
     }
 
+    /// Returns whether the text of a denial can reach the agent. An MCP server takes none, and Codex's daemon takes it
+    /// only as a message in the main agent's turn.
+    pub(crate) fn takes_denial_text(&self, open: &OpenQuestion) -> bool {
+        let lacks_turn = open.is_shared && !open.subagent.is_empty() && self.state.run.is_none();
+        !lacks_turn && !open.topic.starts_with("elicitation ")
+    }
+
     /// Adds a question for the listener to publish, and returns its id.
     pub(crate) fn queue_question(&mut self, input: &HookInput<'_>, question: &AgentQuestion, wait: Duration) -> String {
         let id = Uuid::now_v7().to_string();
