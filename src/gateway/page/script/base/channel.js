@@ -23,6 +23,7 @@ const UNCONFIRMED_MAX = 1000;
  * @property {string} content Identifies a repetition of the same command.
  * @property {"sent" | Outcome["state"]} state
  * @property {string} status
+ * @property {string} [ackId] The id of the agent's acknowledgement.
  */
 
 /** The connections that can receive commands. All channels share one roster. */
@@ -172,7 +173,7 @@ export class Channel {
         undelivered: `✕ ${name}: not delivered: ${outcome.detail ?? outcome.reason}`,
         unconfirmed: `${name}: not confirmed, but the agent may have received it. You can send it again.`,
       }[outcome.state];
-      Object.assign(attempt, { state: outcome.state, status });
+      Object.assign(attempt, { state: outcome.state, status, ackId: ack?.id });
       redraw();
     };
 
