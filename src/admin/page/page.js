@@ -13,6 +13,8 @@ import { clock, pretty, says } from "../../gateway/page/script/shared/words.js";
 const SECONDS = 300, ROWS = 500;
 /** Milliseconds of silence after which a request fails. `/live` has a message every second. */
 const SILENCE_MS = 10_000;
+/** The last part of each time limit, in milliseconds. */
+const GRACE_MS = 3000;
 /** Milliseconds between the heartbeats of an idle `/tail`, and for which a list waits for each core that hangs. */
 const HEARTBEAT_MS = 15_000, CORE_WAIT_MS = 2000;
 let token = savedToken(), seconds = [], next = null, after = "", told = 0;
@@ -20,12 +22,32 @@ let token = savedToken(), seconds = [], next = null, after = "", told = 0;
 let about = null, began = 0;
 /** The root of the admin routes, with a final slash. */
 let root = "";
+/** @type {AbortController | null} Ends the current `/live` stream. */
+let live = null;
 
 // ── reading ──
 
 /** The relay has been silent for too long. */
 class NoAnswer extends Error {
   message = "the relay did not answer in time";
+}
+
+/**
+ * Starts a time limit. It takes two timers, because the first fires as soon as a frozen tab resumes, before the page
+ * has read what arrived in the meantime.
+ * @param {number} ms
+ */
+function startTimeLimit(ms) {
+  const controller = new AbortController();
+  let timer = 0;
+  const restart = () => {
+    clearTimeout(timer);
+    timer = setTimeout(() => {
+      timer = setTimeout(() => controller.abort(new NoAnswer()), GRACE_MS);
+    }, ms - GRACE_MS);
+  };
+  restart();
+  return { controller, restart };
 }
 
 /** Makes a request, and returns what `read` makes of its response. While the page is signed out, it sends nothing. */
@@ -52,21 +74,15 @@ async function successOf(answer, member) {
 
 function ask(path, member, body) {
   const init = body ? { method: "POST", body: JSON.stringify(body), headers: { "content-type": "application/json" } } : {};
-  const signal = AbortSignal.timeout(SILENCE_MS + CORE_WAIT_MS * (seconds.at(-1)?.hanging.length ?? 0));
+  const { signal } = startTimeLimit(SILENCE_MS + CORE_WAIT_MS * (seconds.at(-1)?.hanging.length ?? 0)).controller;
   return request(path, { ...init, signal }, (answer) => successOf(answer, member));
 }
 
 // Server-sent events, without a token in the address: hands on each message's name and data; comments have no name.
 // Fails after `silenceMs` without a byte, because a frozen relay or a proxy can keep the connection open.
 async function stream(path, silenceMs, take, pause) {
-  const silence = new AbortController();
-  let timer = 0;
-  const restartTimer = () => {
-    clearTimeout(timer);
-    timer = setTimeout(() => silence.abort(new NoAnswer()), silenceMs);
-  };
+  const { controller: silence, restart: restartTimer } = startTimeLimit(silenceMs);
   pause?.addEventListener("abort", () => silence.abort());
-  restartTimer();
 
   const { signal } = silence;
   const isStream = ({ ok, headers }) => ok && /^text\/event-stream/i.test(headers.get("content-type"));
@@ -428,6 +444,8 @@ async function settings() {
 }
 async function open() {
   for (let wait = 500; ; wait = Math.min(2 * wait, 5000)) {
+    live = new AbortController();
+    const resumed = live.signal;
     try {
       const accepted = await signIn(root, token);
       if (accepted === null) return login();
@@ -450,8 +468,9 @@ async function open() {
         if (kind === "second") seconds = [...seconds, JSON.parse(data)].slice(-SECONDS);
         draw();
         if (told++ % 2) lists();
-      });
+      }, resumed);
     } catch (error) { if (error.message === "token") return; }
+    if (resumed.aborted) continue;
     showLink("away", "reconnecting");
     showState("state unknown");
     const latest = seconds.at(-1);
@@ -463,6 +482,13 @@ async function open() {
     await signOn.waiting;
   }
 }
+// The streams of a frozen tab may never continue, so they are opened again.
+document.addEventListener("resume", () => {
+  live?.abort();
+  if (!tail) return;
+  follow();
+  $("told").textContent = "Events from the time when this tab was frozen are missing.";
+});
 document.onvisibilitychange = draw;
 matchMedia("(prefers-color-scheme: dark)").onchange = draw;
 signOn.onChange = () => { document.title = `${signOn.isSignedOut ? "Signed out · " : ""}aep-relay admin`; };

@@ -124,4 +124,46 @@ fn lists_and_actions_show_their_true_state_on_a_phone() {
     page.wait_for_text("section:has(#cuts) .partial", "Core 1 did not answer");
     expect_on_screen(&mut page, "#alarm", "The lists below are out of date: it is busy.");
     page.screenshot_and_check_accessibility("admin-partial");
+
+    check_follow_after_a_frozen_tab_and_silence(&mut page, &relay);
+}
+
+fn check_follow_after_a_frozen_tab_and_silence(page: &mut Page, relay: &Relay) {
+    // Long timers fire only in `expire`, all at once, as they do when a frozen tab resumes.
+    page.evaluate_js(
+        "{ const set = setTimeout, clear = clearTimeout, timers = new Map(); let last = 0;
+           window.setTimeout = (run, ms) => (ms >= 3000 ? (timers.set(--last, run), last) : set(run, ms));
+           window.clearTimeout = (id) => timers.delete(id) || clear(id);
+           window.expire = () => { const due = [...timers.values()]; timers.clear(); due.forEach((run) => run()); };
+           document.querySelector('#follow').click(); }",
+    );
+    let mut seq = 0;
+    let mut expect_event = |page: &mut Page, session: &str| {
+        // The stream has only the events that are published after it has opened.
+        wait_until("Follow shows an event", || {
+            seq += 1;
+            relay.publish(&[event(session, seq).build()]);
+            page.evaluate_js(&format!("document.querySelector('#tail').textContent.includes('{session}')")) == true
+        });
+    };
+    expect_event(page, "before-freeze");
+    page.evaluate_js("expire()");
+    expect_event(page, "after-timers");
+
+    // Chromium does not continue the streams of a tab that it has frozen.
+    page.evaluate_js(
+        "{ const link = document.querySelector('#link'); window.links = [];
+           new MutationObserver(() => links.push(link.textContent)).observe(link, { childList: true, subtree: true }); }",
+    );
+    for state in ["frozen", "active"] {
+        page.call_devtools_method("Page.setWebLifecycleState", json!({"state": state}));
+    }
+    page.call_devtools_method("Emulation.setFocusEmulationEnabled", json!({"enabled": true}));
+    page.wait_for_text("#told", "when this tab was frozen are missing");
+    expect_event(page, "after-freeze");
+    assert_eq!(page.evaluate_js("links.includes('reconnecting')"), false);
+
+    page.evaluate_js("expire(); expire()");
+    page.wait_for_text("#told", "Cannot follow events: the relay did not answer in time");
+    page.wait_for_text("#follow", "Follow");
 }
