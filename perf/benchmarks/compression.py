@@ -65,10 +65,11 @@ def rows(options: argparse.Namespace, tls: dict[str, str]) -> Iterator[Row]:
     for binding in ("sse", "ws"):
         fanout = f"fanout --trace {{trace}} --binding {binding} --warmup 0s"
         many = f"{fanout} --consumers {scaled(1000)}"
-        singly = f"{many} --batch 1 --window 1 --events 1500"
-        batches = f"{many} --batch 50 --window 50 --events 8000"
+        singly = f"{many} --batch 1 --window 1 --events 1500 --duration 1m"
+        batches = f"{many} --batch 50 --window 50 --events 8000 --duration 1m"
         paced = f"{many} --batch 1 --rate 200 --duration 4s"
         distinct = f"{fanout} --consumers {scaled(10_000)} --distinct-filters --batch 1 --window 1 --events 40"
+        distinct += " --duration 1m"
         idle = f"connect --binding {binding} --consumers {scaled(10_000)}"
         yield compressed(f"singly-{binding}", singly, [Check(BYTES, 0.20), Check(CPU, 1.05)])
         yield compressed(f"joins-{binding}", f"{paced} --joins 10", [Check(BYTES, 0.25)])

@@ -43,7 +43,7 @@ def main() -> None:
     for binding in ("sse", "ws"):
         for batch in (1, 20):
             options = [f"--binding={binding}", f"--consumers={args.consumers}", f"--window={batch}", f"--batch={batch}"]
-            options.append(f"--events={args.requests * batch}")
+            options += [f"--events={args.requests * batch}", "--duration=1m"]
             runs = [(args.baseline or args.relay, options), (args.relay, [*options, "--cursor"])]
             rounds = [[measure(args.load, *run) for run in runs] for _ in range(args.rounds)]
             plain, cursors = (statistics.median(costs) for costs in zip(*rounds, strict=True))

@@ -105,6 +105,9 @@ pub(crate) struct CommonArgs {
     /// The number of publishing threads beyond the first for which there are file descriptors.
     #[arg(skip)]
     pub(crate) extra_publisher_threads_max: usize,
+    /// Whether the scenario has a `--duration` that the user did not give.
+    #[arg(skip)]
+    pub(crate) has_default_duration: bool,
     /// Set by a signal to end the run with partial results.
     #[arg(skip)]
     pub(crate) interrupted: Arc<AtomicBool>,
@@ -637,7 +640,8 @@ pub(crate) struct PaceArgs {
     /// How long to publish, such as 500ms or 2s
     #[arg(long, default_value = "10s", value_parser = parse_duration, value_name = "TIME")]
     pub(crate) duration: Duration,
-    /// Stop after this many events, even if --duration has not elapsed
+    /// Stop after this many events, even if --duration has not elapsed. A run that needs longer than the default
+    /// --duration is incomplete
     #[arg(long)]
     pub(crate) events: Option<u64>,
     /// How long to publish before anything is measured, such as 500ms or 2s

@@ -1,7 +1,10 @@
 //! Reads the command line, and keeps the secrets of its URLs out of usage errors and reports.
 
-use clap::Parser as _;
+use std::ffi::OsString;
+
 use clap::error::{ContextKind, ContextValue};
+use clap::parser::ValueSource;
+use clap::{CommandFactory as _, FromArgMatches as _};
 
 use super::arguments::Arguments;
 use super::url::without_secrets;
@@ -10,7 +13,7 @@ const TARGET_FLAGS: [&str; 2] = ["--target", "--url"];
 
 /// Parses the arguments, or exits with a usage error. That error may quote a URL whose `--target` was forgotten.
 pub(super) fn parse_or_exit() -> Arguments {
-    Arguments::try_parse().unwrap_or_else(|mut error| {
+    parse(std::env::args_os()).unwrap_or_else(|mut error| {
         for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
             if let Some(ContextValue::String(quoted)) = error.get(kind)
                 && quoted.contains(':')
@@ -23,6 +26,16 @@ pub(super) fn parse_or_exit() -> Arguments {
     })
 }
 
+fn parse(words: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error> {
+    let matches = Arguments::command().try_get_matches_from(words)?;
+    let mut arguments = Arguments::from_arg_matches(&matches)?;
+    arguments.common.has_default_duration = matches.subcommand().is_some_and(|(_, scenario)| {
+        scenario.ids().any(|id| id == "duration")
+            && scenario.value_source("duration") == Some(ValueSource::DefaultValue)
+    });
+    Ok(arguments)
+}
+
 /// Returns the arguments as a report shows them.
 pub(super) fn shown_arguments() -> Vec<String> {
     let arguments: Vec<_> = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
@@ -32,4 +45,19 @@ pub(super) fn shown_arguments() -> Vec<String> {
         _ => argument.clone(),
     };
     arguments.iter().zip(arguments.iter().skip(1)).map(show).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_given_duration_differs_from_the_default_of_the_same_length() {
+        for (words, expected) in
+            [("fanout", true), ("sessions", true), ("fanout --duration=10s", false), ("connect", false)]
+        {
+            let arguments = parse(format!("aep-load {words}").split(' ').map(OsString::from)).unwrap();
+            assert_eq!(arguments.common.has_default_duration, expected, "{words}");
+        }
+    }
 }

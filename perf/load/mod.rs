@@ -19,6 +19,7 @@ mod history_check;
 mod input_file;
 mod interrupt;
 mod latencies;
+mod listeners;
 mod network_probe;
 mod output_file;
 mod phase_stats;

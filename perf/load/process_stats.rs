@@ -10,11 +10,15 @@ use std::time::Duration;
 
 /// The length of a tick in `stat`. Linux reports 100 per second.
 const TICK: Duration = Duration::from_millis(10);
+/// The positions of the user time in `stat`, after the command name. The system time follows each.
+const OWN_TICKS_FIELD: usize = 11;
+const CHILDREN_TICKS_FIELD: usize = 13;
 
-/// Returns the total CPU time of these processes.
+/// Returns the total CPU time of these processes. It includes their former children, so it does not fall if one exits.
 pub(crate) fn cpu_time(pids: &[u32]) -> Duration {
     let running = |threads: HashMap<u32, ThreadTime>| threads.values().map(|time| time.running).sum();
-    pids.iter().map(|&pid| read_thread_times(pid).map_or_else(|| cpu_time_from_stat(pid), running)).sum()
+    let own = |pid| read_thread_times(pid).map_or_else(|| cpu_time_from_stat(pid, OWN_TICKS_FIELD), running);
+    pids.iter().map(|&pid| own(pid) + cpu_time_from_stat(pid, CHILDREN_TICKS_FIELD)).sum()
 }
 
 /// Returns the number of available CPUs.
@@ -120,11 +124,11 @@ fn read_thread_schedstat(thread: &Path) -> Option<ThreadTime> {
     Some(ThreadTime { running: times.next()??, waiting: times.next()?? })
 }
 
-fn cpu_time_from_stat(pid: u32) -> Duration {
+fn cpu_time_from_stat(pid: u32, field: usize) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The command name may contain anything, so count fields from its closing parenthesis.
     let after = stat.rsplit(')').next().unwrap_or_default();
-    let ticks: u32 = after.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<u32>().ok()).sum();
+    let ticks: u32 = after.split_whitespace().skip(field).take(2).filter_map(|ticks| ticks.parse::<u32>().ok()).sum();
     TICK * ticks
 }
 

@@ -2,12 +2,14 @@
 //!
 //! A wrapper such as `timeout`, or the master process of nginx, leaves the work to its children.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::fs;
-use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
+use aep_relay::internals::ListenAddress;
+
 use super::failure::Failure;
+use super::listeners;
 use super::process_stats;
 
 #[derive(Debug, Clone)]
@@ -23,6 +25,8 @@ struct Process {
 pub(crate) struct ServerProcesses {
     roots: Vec<u32>,
     processes: BTreeMap<u32, Process>,
+    /// The ids of the processes that had a listening socket.
+    listening: Vec<u32>,
     initial_cpu: Duration,
 }
 
@@ -35,10 +39,13 @@ impl ServerProcesses {
             running.ok_or_else(|| Failure::Usage(format!("--pid: there is no process {pid}")))
         };
         let roots: Vec<u32> = pids.iter().map(root).collect::<Result<_, _>>()?;
-        let mut server = Self { processes: read_with_descendants(&roots), roots, initial_cpu: Duration::ZERO };
+        let processes = read_with_descendants(&roots);
+        let mut server = Self { roots, processes, listening: Vec::new(), initial_cpu: Duration::ZERO };
         server.initial_cpu = process_stats::cpu_time(&server.pids());
 
-        if !pids.is_empty() && server.has_listening_socket() == Some(false) {
+        let listeners = listeners::read(&server.pids());
+        server.listening = listeners.iter().flatten().map(|listener| listener.pid).collect();
+        if !pids.is_empty() && listeners.is_some_and(|listeners| listeners.is_empty()) {
             return Err(Failure::Usage(format!(
                 "--pid: no server is listening in {}; give the id of the running server, not of a client such as `docker`",
                 server.names()
@@ -60,16 +67,16 @@ impl ServerProcesses {
     /// Returns why the CPU time and memory that were read since the start do not describe the server, if they do not.
     pub(crate) fn find_measurement_problem(&self) -> Option<String> {
         let current = read_with_descendants(&self.roots);
-        let first_missing = |all: &BTreeMap<u32, Process>, from: &BTreeMap<u32, Process>| {
-            let is_missing =
-                |(pid, process): &(&u32, &Process)| from.get(pid).is_none_or(|other| other.started != process.started);
-            all.iter().find(is_missing).map(describe)
-        };
+        // Other descendants, such as the `sleep` of a wrapper script, may come and go.
+        let exited = missing_from(&current, &self.processes)
+            .find(|(pid, _)| self.roots.contains(pid) || self.listening.contains(pid));
+        let started = missing_from(&self.processes, &current)
+            .find(|(pid, _)| listeners::read(&[**pid]).is_some_and(|listeners| !listeners.is_empty()));
 
-        let problem = if let Some(process) = first_missing(&self.processes, &current) {
-            format!("{process} exited")
-        } else if let Some(process) = first_missing(&current, &self.processes) {
-            format!("{process} started")
+        let problem = if let Some(process) = exited {
+            format!("{} exited", describe(process))
+        } else if let Some(process) = started {
+            format!("{} started", describe(process))
         } else if !self.roots.is_empty() && process_stats::cpu_time(&self.pids()) == self.initial_cpu {
             format!("{} used no CPU time", self.names())
         } else {
@@ -78,27 +85,41 @@ impl ServerProcesses {
         Some(format!("--pid did not measure the server, because {problem} during the run"))
     }
 
+    /// Returns a warning unless the processes evidently serve all `targets`. A server behind a proxy gets one too.
+    pub(crate) fn find_doubt(&self, targets: &[ListenAddress], expects_relay: bool) -> Option<String> {
+        let doubt = match listeners::read(&self.pids()) {
+            None => "its sockets cannot be read".into(),
+            Some(listeners) => {
+                let is_served = |target| listeners.iter().any(|listener| listener.accepts(target));
+                match targets.iter().find(|target| !is_served(*target)) {
+                    Some(target) => format!("it does not listen on {target}"),
+                    None if expects_relay && !self.processes.keys().any(|pid| is_relay(*pid)) => {
+                        "it includes no relay".into()
+                    }
+                    None => return None,
+                }
+            }
+        };
+        Some(format!("--pid may not have measured the server, because {doubt}"))
+    }
+
     fn names(&self) -> String {
         self.processes.iter().map(describe).collect::<Vec<_>>().join(", ")
     }
+}
 
-    /// Returns whether any of the processes listens, or `None` if the system does not say, as for another user's.
-    fn has_listening_socket(&self) -> Option<bool> {
-        for pid in self.processes.keys() {
-            let listeners = read_listening_sockets(*pid)?;
-            let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
-            for descriptor in descriptors.flatten() {
-                match fs::read_link(descriptor.path()) {
-                    Ok(target) if target.to_str().is_some_and(|target| listeners.contains(target)) => {
-                        return Some(true);
-                    }
-                    Err(error) if error.kind() != std::io::ErrorKind::NotFound => return None,
-                    _ => {}
-                }
-            }
-        }
-        Some(false)
-    }
+/// Returns the processes of `all` that `others` lacks.
+fn missing_from<'a>(
+    others: &'a BTreeMap<u32, Process>,
+    all: &'a BTreeMap<u32, Process>,
+) -> impl Iterator<Item = (&'a u32, &'a Process)> {
+    all.iter().filter(|(pid, process)| others.get(pid).is_none_or(|other| other.started != process.started))
+}
+
+/// Recognizes a relay by the thread of its first core, because its program may have any name.
+fn is_relay(pid: u32) -> bool {
+    let mut threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.any(|thread| fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"core-0\n"))
 }
 
 fn describe((pid, process): (&u32, &Process)) -> String {
@@ -138,22 +159,16 @@ fn read_process(pid: u32) -> Option<Process> {
     Some(Process { name: name.replace(char::is_control, " "), parent, started })
 }
 
-/// Returns the listening sockets in a process's network namespace, as the links in `/proc/PID/fd` name them. Returns
-/// `None` if there are none, because some systems leave these tables empty.
-fn read_listening_sockets(pid: u32) -> Option<HashSet<String>> {
-    /// The column that marks a listener, in each table.
-    const STATE_COLUMN: usize = 3;
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    let mut sockets = HashSet::new();
-    for (table, listening, inode_column) in [("tcp", "0A", 9), ("tcp6", "0A", 9), ("unix", "00010000", 6)] {
-        let Ok(file) = fs::File::open(format!("/proc/{pid}/net/{table}")) else { continue };
-        for line in BufReader::new(file).split(b'\n').map_while(Result::ok) {
-            let line = String::from_utf8_lossy(&line);
-            let column = |index| line.split_whitespace().nth(index);
-            if column(STATE_COLUMN) == Some(listening) {
-                sockets.extend(column(inode_column).map(|inode| format!("socket:[{inode}]")));
-            }
-        }
+    #[test]
+    fn a_process_that_holds_the_port_of_a_relay_but_is_none_is_doubted() {
+        let forwarder = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let targets = [forwarder.local_addr().unwrap().into()];
+        let server = ServerProcesses::find(&[std::process::id()]).unwrap();
+        assert!(server.find_doubt(&targets, true).unwrap().ends_with("it includes no relay"));
+        assert_eq!(server.find_doubt(&targets, false), None);
     }
-    (!sockets.is_empty()).then_some(sockets)
 }

@@ -46,12 +46,31 @@ fn a_run_without_the_messages_that_it_was_to_send_does_not_pass() {
         ("--duration 50ms --phones 0 --calls none --updates 100", 2),
         ("--duration 50ms --phones 0 --calls none --desktops 0", 2),
         ("--duration 50ms --phones 0 --calls none --flood", 2),
+        ("--duration 50ms --warmup 50ms --calls 100 --updates 0.01", 2),
+        ("--duration 50ms --warmup 50ms --calls 100 --drops 0.01", 2),
         ("--duration 50ms --calls none", 0),
         ("--duration 50ms --calls none --desktops 0 --flood", 0),
     ] {
         let words = format!("devices --accounts 1 --data-dir {} {words}", directory.display());
         super::run_expecting_status(&words, &relay, expected);
     }
+    drop(relay);
+    std::fs::remove_dir_all(directory).unwrap();
+}
+
+#[test]
+fn the_verdict_warns_of_each_rate_that_disconnected_devices_missed() {
+    let directory = crate::support::scratch_path("absent-devices");
+    // The only drop hits the phone at the start, and the relay delays its return.
+    let relay = Relay::start(|options| {
+        options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
+        options.env("AEP_DEVICE_REGISTER_INTERVAL", 1);
+    });
+    let load = "--accounts 1 --calls 100 --updates 50 --drops 0.01 --duration 2s";
+    let report = super::run_expecting_status(&format!("devices --data-dir {} {load}", directory.display()), &relay, 0);
+    let explanation = report["explanation"].as_str().unwrap();
+    assert!(explanation.starts_with("WARNING: the rate was not reached"), "{explanation}");
+    assert!(explanation.contains("of 100 calls/s") && explanation.contains(" updates/s"), "{explanation}");
     drop(relay);
     std::fs::remove_dir_all(directory).unwrap();
 }

@@ -67,6 +67,8 @@ pub(crate) struct Report {
     pub(crate) conclusion: Option<String>,
     /// The findings that start the explanation of any verdict, but do not change the exit status.
     warning: Option<String>,
+    /// The events that a phase published and its `--events`, if it ended before it had published them all.
+    event_shortfall: Option<[u64; 2]>,
     /// Whether the relay kept its history through a restart, if that is known.
     history_kept: Option<bool>,
     /// What limited the run, and the evidence.
@@ -110,6 +112,7 @@ impl Report {
             misses: Vec::new(),
             conclusion: None,
             warning: None,
+            event_shortfall: None,
             history_kept: None,
             bottleneck: None,
             schedule: None,
@@ -280,9 +283,7 @@ impl Report {
             }
         }
         self.schedule.clone_from(&span.schedule);
-        if let Some(limit) = span.events_limit.filter(|limit| span.sent < *limit && self.incomplete.is_none()) {
-            self.add_warning(&format!("--duration ended the run after {} of its {limit} --events", span.sent));
-        }
+        self.record_event_count(&span);
 
         self.add_figure("measured_s", span.seconds);
         self.add_figure_with_range(
@@ -346,6 +347,7 @@ impl Report {
 
     /// Adds the first of two runs, with which the second is compared.
     pub(crate) fn add_baseline_phase(&mut self, span: PhaseStats) {
+        self.record_event_count(&span);
         if let Some(ScheduleStats { not_sent: count @ 1.., .. }) = span.schedule {
             self.mark_too_slow(format!("{count} events were due but not sent in the first run"));
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Report;
+use crate::load::phase_stats::PhaseStats;
 use crate::load::schedule_stats::{ScheduleStats, p99};
 use crate::load::unit_format::{format_duration, format_number};
 
@@ -25,6 +26,30 @@ pub(crate) enum Verdict {
 }
 
 impl Report {
+    pub(super) fn record_event_count(&mut self, span: &PhaseStats) {
+        if let Some(limit) = span.events_limit.filter(|limit| span.sent < *limit) {
+            self.event_shortfall = Some([span.sent, limit]);
+        }
+    }
+
+    /// Judges a run that `--duration` ended before its `--events`. That is intended only if the user gave both.
+    pub(crate) fn evaluate_event_count(&mut self, has_default_duration: bool) {
+        let Some([sent, limit]) = self.event_shortfall.filter(|_| self.incomplete.is_none()) else { return };
+        let what = format!("--duration ended the run after {sent} of its {limit} --events");
+        if has_default_duration && self.verdict() == Verdict::Sound {
+            self.incomplete = Some(format!("the default {what}; give a longer one"));
+        } else {
+            self.add_warning(&what);
+        }
+    }
+
+    /// Warns if the run carried far fewer `messages` than `rate` asks for in `seconds`. One may be due just after the end.
+    pub(crate) fn evaluate_message_rate(&mut self, messages: &str, count: u64, rate: f64, seconds: f64) {
+        if ((count + 1) as f64) < rate * seconds * CARRIED_SHARE_MIN {
+            self.add_warning(&describe_rates(messages, count as f64 / seconds, rate));
+        }
+    }
+
     /// Compares the run with its schedule and with the latency limit `p99_max`, and finds its bottleneck.
     pub(crate) fn evaluate_schedule_and_latency(&mut self, p99_max: Option<Duration>) {
         let [main, dashboards] = [&self.times, &self.dashboard_times]
@@ -108,7 +133,7 @@ impl Report {
             Verdict::Failed => ("FAILED", [&self.errors[..], &self.misses].concat().join(", ")),
             Verdict::TooSlow => ("TOO SLOW", self.misses.join(", ")),
             Verdict::Incomplete(why) => {
-                let part = "the results cover only part of the run";
+                let part = "the results are partial";
                 if self.sound {
                     ("INCOMPLETE", format!("{why}; {part}"))
                 } else {
@@ -125,10 +150,12 @@ fn describe_missed_rate(schedule: &ScheduleStats) -> Option<String> {
     let is_late = taken_seconds > planned_seconds + (round_trip + ACCEPTABLE_DELAY).as_secs_f64();
     let [carried, planned] = [taken_seconds, planned_seconds].map(|seconds| sent as f64 / seconds);
 
-    (is_late && carried < planned * CARRIED_SHARE_MIN).then(|| {
-        let [carried, planned] = [carried, planned].map(format_number);
-        format!("the rate was not reached: the run carried {carried} of {planned} events/s")
-    })
+    (is_late && carried < planned * CARRIED_SHARE_MIN).then(|| describe_rates("events", carried, planned))
+}
+
+fn describe_rates(messages: &str, carried: f64, planned: f64) -> String {
+    let [carried, planned] = [carried, planned].map(format_number);
+    format!("the rate was not reached: the run carried {carried} of {planned} {messages}/s")
 }
 
 #[cfg(test)]
@@ -148,10 +175,23 @@ mod tests {
         let seen = DeliveryCounts { delivered: 9, ..DeliveryCounts::default() };
         assert_eq!(text(seen, None), "PASSED: nothing lost, duplicated, out of order or damaged");
         assert_eq!(text(DeliveryCounts { lost: 1, damaged: 2, ..seen }, None), "FAILED: 1 lost, 2 damaged");
-        let early = "INCOMPLETE: interrupted; the results cover only part of the run";
+        let early = "INCOMPLETE: interrupted; the results are partial";
         assert_eq!(text(DeliveryCounts { lost: 1, ..seen }, Some("interrupted")), early);
         let both = text(DeliveryCounts { duplicated: 1, ..seen }, Some("interrupted"));
         assert!(both.starts_with("INCOMPLETE and FAILED: interrupted;") && both.ends_with("1 duplicated"), "{both}");
+    }
+
+    #[test]
+    fn a_run_that_the_default_duration_cuts_short_is_incomplete() {
+        let verdict = |sent, has_default_duration| {
+            let mut report = Report::new("fanout");
+            report.record_event_count(&PhaseStats { sent, events_limit: Some(1000), ..PhaseStats::default() });
+            report.evaluate_event_count(has_default_duration);
+            (report.verdict_text().0, report.warning.is_some())
+        };
+        assert_eq!(verdict(10, true), ("INCOMPLETE", false));
+        assert_eq!(verdict(10, false), ("PASSED", true));
+        assert_eq!(verdict(1000, true), ("PASSED", false));
     }
 
     #[test]

@@ -15,10 +15,11 @@ mod slow_consumers;
 
 use std::time::Duration;
 
-use super::arguments::{Command, CommonArgs, PaceArgs};
+use super::arguments::{Command, CommonArgs, PaceArgs, ServerKind};
 use super::failure::Failure;
 use super::report::{Report, Verdict};
 use super::server_processes::ServerProcesses;
+use super::target_server::Target;
 
 /// Maximum threads for setup requests.
 const SETUP_THREADS_MAX: usize = 32;
@@ -55,6 +56,14 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
                 report.incomplete = Some(problem);
             }
             Verdict::Failed | Verdict::Incomplete(_) => report.notes.push(problem),
+        }
+    } else if !common.pid.is_empty()
+        && let Ok(target) = Target::parse_list(common)
+    {
+        let addresses: Vec<_> = target.servers().map(|server| server.address.clone()).collect();
+        if let Some(doubt) = server.find_doubt(&addresses, common.kind == ServerKind::Aep) {
+            report.add_warning(&doubt);
+            report.provision = None;
         }
     }
     Ok(report)
@@ -112,6 +121,7 @@ fn run_against(
     if server.find_measurement_problem().is_some() {
         report.remove_server_figures();
     }
+    report.evaluate_event_count(common.has_default_duration);
     report.evaluate_schedule_and_latency(common.p99);
     if report.incomplete.is_some() || !report.sound {
         // The server has not carried the load that the amounts would be for.

@@ -113,6 +113,9 @@ impl Device {
 pub(super) struct DeviceStats {
     /// Calls, updates, events and flood frames sent.
     pub(super) sent: u64,
+    pub(super) calls_answered: u64,
+    pub(super) updates_sent: u64,
+    pub(super) events_sent: u64,
     /// Replies, updates and events received.
     pub(super) tally: DeliveryCounts,
     /// Calls refused because the desktop was disconnected or the rate limit was exceeded.
@@ -139,6 +142,9 @@ impl DeviceStats {
     pub(super) fn new() -> Self {
         Self {
             sent: 0,
+            calls_answered: 0,
+            updates_sent: 0,
+            events_sent: 0,
             tally: DeliveryCounts::default(),
             refused: 0,
             drops: 0,

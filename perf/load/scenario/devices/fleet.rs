@@ -409,6 +409,8 @@ impl<'a> DeviceFleet<'a> {
 
         let number = device.next_message_id(desktop);
         device.record_update(number, now);
+        // The final update is a check, and no part of the load.
+        self.seen.updates_sent += u64::from(self.is_working);
         self.seen.sent += 1;
         record_duration(&mut self.seen.send_delay, now - due);
         self.send_from_device(desktop, |templates, out| templates.update.push_frame(out, number, &authorization));
@@ -426,6 +428,7 @@ impl<'a> DeviceFleet<'a> {
         }
         let number = self.devices[desktop].next_message_id(desktop);
         self.broadcasts[account] = Some(Broadcast { number, at, awaited: each - 1 });
+        self.seen.events_sent += 1;
         self.seen.sent += 1;
         self.send_from_device(desktop, |templates, out| templates.event.push_frame(out, number, b""));
     }

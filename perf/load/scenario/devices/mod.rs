@@ -15,7 +15,7 @@ use crate::load::network_probe::Congestion;
 use crate::load::phase_stats::{PhaseStats, TimelineSampler};
 use crate::load::process_stats;
 use crate::load::process_stats::cpu_count;
-use crate::load::report::Report;
+use crate::load::report::{Report, Verdict};
 use crate::load::run_state::new_run_id;
 use crate::load::schedule_stats::{ScheduleStats, p99};
 
@@ -80,6 +80,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     }
 
     report.add_phase_stats(span);
+    evaluate_each_kind_of_load(&mut report, arguments, &seen);
     if arguments.updates > 0.0 {
         report.add_figure("slowest_phone_updates_per_s", slowest);
         report.add_percentiles("lateness", &seen.lateness);
@@ -87,6 +88,32 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     }
     report.add_latency(&seen.latency, &seen.send_delay);
     Ok(report)
+}
+
+/// Checks that each requested kind of load ran, and reached its rate. Nothing is sent while a device is disconnected.
+fn evaluate_each_kind_of_load(report: &mut Report, arguments: &DeviceArgs, seen: &device::DeviceStats) {
+    let rate_of = |frequency, senders: f64| match frequency {
+        Frequency::Never => None,
+        Frequency::Always => Some(0.0),
+        Frequency::PerSecond(rate) => Some(rate * senders),
+    };
+    let accounts = f64::from(arguments.accounts);
+    // A desktop without phones sends no updates.
+    let updaters = accounts * f64::from(arguments.desktops.min(arguments.phones));
+
+    for (kind, count, rate) in [
+        ("calls", seen.calls_answered, rate_of(arguments.calls, 1.0).filter(|_| !arguments.flood)),
+        ("updates", seen.updates_sent, (arguments.updates > 0.0).then_some(arguments.updates * updaters)),
+        ("events", seen.events_sent, rate_of(arguments.events, accounts)),
+        ("drops", seen.drops, (arguments.drops > 0.0).then_some(arguments.drops)),
+    ] {
+        let Some(rate) = rate.filter(|_| report.verdict() == Verdict::Sound) else { continue };
+        if count == 0 {
+            report.incomplete = Some(format!("no {kind} were measured; raise --{kind} or --duration"));
+        } else {
+            report.evaluate_message_rate(kind, count, rate, arguments.duration.as_secs_f64());
+        }
+    }
 }
 
 /// Returns how well the run kept to its schedule, if calls or events had a rate. They finished `overrun` after `span`.

@@ -78,6 +78,7 @@ impl DeviceFleet<'_> {
             CallState::Open { number: open, due, sent } if open == number => {
                 phone.calling = CallState::Idle;
                 let now = Instant::now();
+                self.seen.calls_answered += 1;
                 self.seen.record_latency(due, now);
                 self.seen.round_trip = Some(self.seen.round_trip.map_or(now - sent, |time| time.min(now - sent)));
                 self.seen.tally.delivered += 1;
