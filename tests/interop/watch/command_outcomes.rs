@@ -79,6 +79,21 @@ fn a_cancellation_reports_a_late_reply_and_an_agent_that_has_gone() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
+fn a_session_that_was_paused_long_ago_is_idle_in_the_list_once_its_agent_has_gone() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut agent = SlowAgent::start_run(&relay, 0, "a");
+    let mut page = open_on_phone(&relay, "token=sesame&session=s");
+    agent.reply_late(&mut page, "Pause agent", "control.accepted");
+
+    page.navigate_to(&format!("http://{}/?list", relay.address()));
+    page.wait_for_text("#sessions[aria-busy=false] .activity", "paused");
+    drop(agent);
+    page.evaluate_js("const now = Date.now; Date.now = () => now() + 13 * 3_600_000; 0");
+    page.wait_for_text("#sessions .activity", "idle");
+}
+
+#[test]
 #[ignore = "needs Chromium and axe-core"]
 fn a_session_is_paused_from_the_acceptance_until_it_resumes_and_has_no_buttons_once_ended() {
     let relay = Relay::start(|options| _ = options.token("sesame"));

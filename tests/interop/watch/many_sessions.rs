@@ -245,11 +245,13 @@ fn a_page_that_falls_behind_closes_the_question_and_reports_only_evicted_events(
         let relay = Relay::start(|options| {
             options.env("AEP_MAX_BODY", "1MiB").env("AEP_BUFFER", buffer);
         });
+        relay.publish(&Vec::from_iter((0..6).map(|number| event(&format!("old{number}"), 0).build())));
         relay.publish(&[question_asked_now("s", 0).id("q").data(PERMISSION).build()]);
         let wire = Proxy::with_small_buffer(relay.address());
         let mut page = Page::open(&program, &relay, &format!("http://{}/", wire.address));
         page.wait_until_true("the title", "document.title === '(1) aep-relay'");
         page.wait_until_true("the page is live", "document.querySelector('#link').dataset.state === 'live'");
+        page.wait_for_text("#loaded", "5 loaded (partial)");
         wire.hold_traffic_during(|| {
             let padding = json!({"message": "x".repeat(20_000)}).to_string();
             let mut seqs = 0..5000;
@@ -275,6 +277,10 @@ fn a_page_that_falls_behind_closes_the_question_and_reports_only_evicted_events(
         if evicts {
             page.wait_for_text("#log .note", "evicted before this page received them");
             page.wait_for_text("#log .note", "skips ahead");
+            // The past events can still be loaded.
+            page.wait_for_text("#loaded", "(partial)");
+            page.click_element_with_text("#all", "Load all");
+            page.wait_for_text("#log .of", "old0");
         } else {
             assert_eq!(page.evaluate_js("document.querySelectorAll('#log .note').length"), 0);
         }

@@ -43,7 +43,14 @@ fn a_filter_finds_its_matches_in_all_sessions_and_drops_no_condition() {
     page.wait_for_text("#link", "not watching");
 
     apply_filter(&mut page, "severity>=error severity<=critical type=tool.failed");
+    wait_for_counts(&mut page, "100 loaded (partial)");
+    // Sessions that are not listed yet move to the front, with events that the filter hides from the page.
+    relay.publish(&Vec::from_iter((0..10).map(|number| event_at(&format!("s{number}"), 4, "tool.x", 300).build())));
+    // An open row holds back only live events.
+    page.click_element_with_text("#log summary", "");
+    page.click_element_with_text("#all", "Load all");
     wait_for_counts(&mut page, "230 loaded");
+    page.wait_for_text("#total", "230");
     let seconds = "[...document.querySelectorAll('#log .says')].map((one) => +one.textContent)";
     assert_eq!(page.evaluate_js(seconds), json!(Vec::from_iter((0..230).rev())));
     wait_for_element_count(&mut page, "#extent:empty, #all[hidden]", 2);
@@ -60,16 +67,62 @@ fn a_filter_finds_its_matches_in_all_sessions_and_drops_no_condition() {
 
     // There are more matches than the page loads unasked.
     apply_filter(&mut page, r#"{"type":"tool.completed"}"#);
-    wait_for_counts(&mut page, "510 loaded (partial)");
-    page.wait_for_text("#extent", "Earlier events of over 30 sessions are not loaded yet.");
+    wait_for_counts(&mut page, "300 loaded (partial)");
+    page.wait_for_text("#extent", "Earlier events of over 100 sessions are not loaded yet.");
     page.click_element_with_text("#all", "Load all");
     wait_for_counts(&mut page, "690 loaded");
 
     apply_filter(&mut page, "");
-    wait_for_counts(&mut page, "20 loaded (partial)");
+    wait_for_counts(&mut page, "25 loaded (partial)");
     page.click_element_with_text("#older", "Show older");
-    wait_for_counts(&mut page, "520 loaded (partial)");
+    wait_for_counts(&mut page, "530 loaded (partial)");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn the_list_of_sessions_says_what_it_may_lack_until_the_filter_changes() {
+    let relay = Relay::start(|options| _ = options.env("AEP_MAX_SESSIONS", 20_000).env("AEP_BUFFER", 10));
+    let publish = |prefix: &str, sessions: usize, kind: &str| {
+        let events =
+            Vec::from_iter((0..sessions).map(|number| event(&format!("{prefix}{number}"), 0).kind(kind).build()));
+        events.chunks(1000).for_each(|batch| relay.publish(batch));
+    };
+    publish("busy", 1100, "tool.denied");
+    publish("quiet", 10_100, "tool.completed");
+    relay.publish(&Vec::from_iter((0..50).map(|seq| event("evicted", seq).kind("tool.failed").build())));
+    let list_all = |page: &mut Page, total: &str| {
+        page.fill_input("#find", "coder");
+        page.wait_until_true(total, &format!("document.querySelector('#total').textContent === '{total}'"));
+        page.fill_input("#find", "");
+    };
+
+    let mut page = open_on_phone(&relay, "filter=type%3Dtool.completed");
+    page.wait_for_text("#link", "live");
+    list_all(&mut page, "10,000");
+    page.wait_for_text("#coverage", "keeps only 10,000 sessions");
+
+    apply_filter(&mut page, "type=tool.failed");
+    wait_for_counts(&mut page, "10 loaded (partial)");
+    page.wait_for_text("#extent", "evicted");
+    wait_for_element_count(&mut page, "#sessions[aria-busy=false] + #coverage:empty, #all[hidden]", 2);
+
+    // More sessions than fit into a page move whenever the page is about to read the front again.
+    page.evaluate_js(
+        "const load = fetch;
+         let seq = 0;
+         fetch = async (url, init) => {
+           if (/limit=1000/.test(url) && !/before=/.test(url)) {
+             const shared = { aep: '0.1', type: 'tool.x', time: new Date(), source: 'urn:x', agent: 'coder', seq: ++seq };
+             const lines = Array.from({ length: 1100 }, (_, n) => JSON.stringify({ ...shared, id: `${seq}-${n}`, session: `busy${n}` }));
+             await load('/events', { method: 'POST', headers: { 'content-type': 'application/x-ndjson' }, body: lines.join('\\n') });
+           }
+           return load(url, init);
+         }; 0",
+    );
+    apply_filter(&mut page, "type=tool.denied");
+    list_all(&mut page, "1,100");
+    page.wait_for_text("#coverage", "too many were active");
 }
 
 /// Publishes a run that takes 90 seconds. One in a hundred of its calls fails, beginning with the first.
@@ -114,5 +167,25 @@ fn a_long_run_shows_its_duration_and_its_failures_or_says_what_is_unknown() {
     page.click_element_with_text("#all", "Load all");
     wait_for_counts(&mut page, "5,500 loaded (partial)");
     page.wait_for_text("#line-title", "at least 27 failed");
+
+    // Of a run with large events, it loads about 2 MB. This one was in progress at the chosen time.
+    let output = json!({"result": "x".repeat(20_000)}).to_string();
+    let failures = (1..=300).map(|seq| event_at("large", seq, "tool.failed", 90).data(&output));
+    for event in [event_at("large", 0, "run.started", 0)].into_iter().chain(failures) {
+        relay.publish(&[event.string_field("run", "r").build()]);
+    }
+    page.navigate_to(&format!("http://{}/?again#session=large&until=2026-01-01T00:00:00Z", relay.address()));
+    page.wait_for_text("#extent", "Older events are not loaded yet.");
+    page.wait_for_text("#spans .run .took", "1:30 min");
+    page.wait_for_text("#line-title", "at least");
+    let loaded = page.evaluate_js("parseInt(document.querySelector('#loaded').textContent)");
+    assert!((100..160).contains(&loaded.as_u64().unwrap()), "{loaded}");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
+
+    // The notice of a download does not hide a later failure.
+    page.evaluate_js("fetch = () => Promise.reject(new TypeError('offline')); 0");
+    page.click_element_with_text("#download", "Download");
+    page.wait_for_text("#withheld", "The download failed");
+    page.click_element_with_text("#all", "Load all");
+    page.wait_for_text("#withheld", "Cannot load this session's events");
 }

@@ -127,6 +127,9 @@ fn the_page_warns_of_a_damaged_event_that_it_meets_while_loading_or_downloading(
     page.wait_for_text("#loaded", "2 loaded");
     page.wait_for_text("#extent", "damaged");
 
+    page.click_element_with_text("#shut", "✕");
+    page.wait_for_text("#extent", "damaged");
+
     // The newest page of this session is intact.
     page.navigate_to(&format!("http://{}/?again#session=long", relay.address()));
     page.wait_for_text("#loaded", "500 loaded");

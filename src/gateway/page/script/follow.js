@@ -8,7 +8,7 @@
 import { ACK_TYPES, RelayError } from "../client.js";
 import { Roster } from "./base/channel.js";
 import { redraw } from "./base/frames.js";
-import { isFinal, messageOf } from "./base/history.js";
+import { messageOf } from "./base/history.js";
 import { listsLiveEvents, liveEventOwner } from "./base/live.js";
 import { SESSIONS, base, closeSockets, comparePositions, isNarrowed, newClient, state } from "./base/state.js";
 import { PAUSE, PRESENCE, RESPOND, RESUME, SUBAGENT_TYPES } from "./base/types.js";
@@ -16,24 +16,24 @@ import { Preview } from "./events/preview.js";
 import { EventStore } from "./events/store.js";
 import { ENDINGS } from "./questions/questions.js";
 import { QuestionReader } from "./questions/reader.js";
+import { LISTING_RETRY, Listing } from "./sessions/listing.js";
 import { SessionLoader } from "./sessions/loader.js";
-import { SESSION_ROWS, SessionList } from "./sessions/sessions.js";
+import { SessionList } from "./sessions/sessions.js";
 import { $, setText } from "./shared/elements.js";
 import { parseEvent } from "./shared/event.js";
 import { checkSignOn, showLink, signOn } from "./shared/link.js";
 import { admittedToken, signIn } from "./shared/token.js";
 import { endSignIn, isUserNamed } from "./shared/user.js";
 import { count, span } from "./shared/words.js";
-/** @import { Gap, PageQuery, RelayClient, Status } from "../client.js" */
+/** @import { Gap, RelayClient, Status } from "../client.js" */
 /** @import { Notifier } from "./questions/notify.js" */
 /** @import { Question } from "./questions/questions.js" */
+/** @import { ListedSession } from "./sessions/listing.js" */
 /** @import { AepEvent } from "./shared/event.js" */
 
 const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", PAUSE, RESUME, PRESENCE, ...SUBAGENT_TYPES, ...ENDINGS.keys()] };
 /** Maximum events in the list of all sessions. */
 const RECENT_EVENTS = 5000;
-/** Milliseconds before a failed request for the sessions is repeated. */
-const LIST_RETRY = 2000;
 /** Milliseconds in which the relay must accept the connection that replaces a late one. Otherwise it is not merely busy. */
 const SPLIT_TIMEOUT = 4000;
 const DISCONNECTS = new Map([
@@ -43,9 +43,6 @@ const DISCONNECTS = new Map([
   ["timeout", "the relay stopped responding"],
   ["cannot-connect", `cannot open a WebSocket. A proxy must forward upgrades, and AEP_ORIGINS, if set, must list ${location.origin}`],
 ]);
-
-/** @typedef {{session: string, first: AepEvent, latest: AepEvent}} ListedSession */
-/** @typedef {{entries: ListedSession[], next?: string | null}} Listing */
 
 export class Follower {
   /** Brings every event that affects questions, and carries commands. */
@@ -61,25 +58,13 @@ export class Follower {
   loader;
   /** Reads the past events for `recent`, unless the user has cleared them. @type {Preview | undefined} */
   preview;
-  /** The `before` value for the sessions that are not listed yet. @type {string | null | undefined} */
-  older;
-  /** The names of the listed rows. A conversation has one row for its two sessions. @type {Set<string>} */
-  listed = new Set();
-  /** Whether the list has included a live session. */
-  hasListedLive = false;
-  isListing = false;
-  /** Whether the latest request for older sessions has failed. */
-  isListFailing = false;
-  /** Whether the relay has more sessions than the page keeps. */
-  isListFull = false;
-  /** Whether the relay has said that it cannot list all matching sessions. */
-  isIncomplete = false;
   /** Whether the relay keeps its history on disk or in a cluster. */
   isStored = false;
   /** Whether the open questions have been read once. Those that a later read finds are news. */
   hasStarted = false;
   /** Ends everything that belongs to the current filter and token. */
   watching = new AbortController();
+  listing = this.newListing();
   /** Whether the page has fallen behind, or lost events because it could not keep up. */
   isOverloaded = false;
   /** Whether the event list has fallen behind, and has not caught up yet. */
@@ -100,6 +85,7 @@ export class Follower {
    * @param {object} handlers
    * @param {(reader: QuestionReader, signal: AbortSignal) => Promise<void>} handlers.showQuestions Runs before the sessions are listed.
    * @param {() => unknown} handlers.onTokenRefused
+   * @param {() => void} handlers.onPastEvents Called after some have been added to `recent`.
    */
   constructor(notifier, handlers) {
     this.notifier = notifier;
@@ -113,66 +99,94 @@ export class Follower {
 
   /** Whether anything that the list of sessions shows is still being read. */
   get isBusy() {
-    return !this.isCurrent || !this.isListed || this.isListing || !!this.reader?.isBusy || !!this.loader?.isBusy;
+    return !this.isCurrent || !this.isListed || this.listing.isLoading || !!this.reader?.isBusy || !!this.loader?.isBusy;
   }
 
   /** Says which sessions the list or its search may lack, or returns "". */
   get coverage() {
-    const isSearching = this.sessions.search.words.length > 0;
-    if (this.isListFailing || this.loader?.isFailing) return "Some sessions cannot be read now, so this list is incomplete. Retrying…";
-    if (isSearching && (!this.isListed || this.isListing || this.loader?.isBusy)) return "Still searching…";
-    if (this.isListFull || this.sessions.hasForgotten) return `The page keeps only ${count(SESSIONS, "session")}. Set Until to reach older ones.`;
-    return this.isIncomplete ? "Older sessions may be missing, because the relay's index is full." : "";
+    const { listing, loader, sessions } = this;
+    if (listing.isFailing || loader?.isFailing) return "Some sessions cannot be read now, so this list is incomplete. Retrying…";
+    if (sessions.search.words.length && (!this.isListed || listing.isLoading || loader?.isBusy)) return "Still searching…";
+    if (listing.isFull || sessions.hasForgotten) return `The page keeps only ${count(SESSIONS, "session")}. Set Until to reach older ones.`;
+    return listing.doubt;
   }
 
-  /** Whether `recent` lacks past events that the relay has. */
+  /** Whether `recent` may lack past events. */
   get isPartial() {
-    return this.recent.isTrimmed || !!this.preview?.unfinished || (!!this.preview && (!!this.older || this.isListFull));
+    const { listing, preview } = this;
+    return this.recent.isTrimmed || (!!preview && (preview.unfinished > 0 || listing.hasMore || listing.isFull || !!this.losses));
   }
 
   get canLoad() {
-    return !!this.preview && !this.recent.isFull && (this.preview.queue.length > 0 || !!this.older);
+    return !!this.preview && !this.recent.isFull && (this.preview.queue.length > 0 || this.listing.hasMore);
+  }
+
+  /** Says which past events no request can bring, or returns "". */
+  get losses() {
+    const { listing, preview } = this;
+    const eviction = preview?.isEvicted && "The relay has evicted older events.";
+    const damage = preview?.isDamaged && "Events may be missing, because the relay's history may be damaged.";
+    return [eviction, damage, preview && listing.doubt].filter(Boolean).join(" ");
   }
 
   /** Describes what lies before the events in `recent`. */
   get extent() {
-    const { preview } = this;
-    if (preview && !this.isPartial) return "";
-    if (preview?.wantsMore && this.canLoad) return preview.isFailing || this.isListFailing ? "Cannot load the earlier events. Retrying…" : "Loading…";
+    return `${this.losses} ${this.unloaded}`.trim();
+  }
+
+  /** Describes the past events that the relay has and `recent` lacks. */
+  get unloaded() {
+    const { listing, preview } = this;
+    if (preview?.wantsMore && this.canLoad) return preview.isFailing || listing.isFailing ? "Cannot load the earlier events. Retrying…" : "Loading…";
 
     const hint = this.sessions.byName.size ? "Select a session to load its earlier events." : "";
-    if (this.recent.isFull) return `The page holds no more events. ${hint}`;
-    if (!preview?.unfinished) return this.older ? "The events of older sessions are not loaded yet." : hint;
-    return `Earlier events of ${this.older ? "over " : ""}${count(preview.unfinished, "session")} are not loaded yet.`;
+    if (this.recent.isFull && (!preview || this.isPartial)) return `The page holds no more events. ${hint}`;
+    if (preview?.unfinished) return `Earlier events of ${listing.hasMore ? "over " : ""}${count(preview.unfinished, "session")} are not loaded yet.`;
+    if (listing.hasMore) return "The events of older sessions are not loaded yet.";
+    return !preview || listing.isFull ? hint : "";
+  }
+
+  newListing() {
+    return new Listing(this.client, this.watching.signal, (entries) => this.addListed(entries));
   }
 
   stop() {
+    this.closePreview();
+    this.disconnect();
+  }
+
+  /** Ends the connections, and all reads except those of the past events. */
+  disconnect() {
     this.watching.abort();
     this.watching = new AbortController();
-    this.isListed = this.isListing = this.isCurrent = this.isResuming = false;
-    this.reader = this.loader = this.preview = this.older = undefined;
-    this.listed.clear();
-    this.isIncomplete = this.isListFailing = this.isListFull = this.hasListedLive = false;
+    this.listing = this.newListing();
+    this.isListed = this.isCurrent = this.isResuming = false;
+    this.reader = this.loader = undefined;
     for (const client of [this.client, this.listClient]) client.close();
+  }
+
+  closePreview() {
+    this.preview?.close();
+    this.preview = undefined;
   }
 
   clear() {
     this.recent = new EventStore(RECENT_EVENTS, false);
-    if (this.preview) this.preview.wantedRows = 0;
-    this.preview = undefined;
+    this.closePreview();
   }
 
   /** Starts again with the current filter and token. This takes a new cursor, so the caller clears the list or notes the gap. */
   start() {
-    this.stop();
+    this.disconnect();
     if (!this.awaySince) showLink("connecting", "connecting");
-    for (const session of this.sessions.byName.values()) session.matchMs = undefined;
-    this.load(!this.recent.keys.size, this.watching.signal);
+    this.sessions.resetMatches();
+    if (!this.recent.keys.size) this.preview ??= new Preview(this.client, this.recent, this.handlers.onPastEvents);
+    this.load(this.watching.signal);
   }
 
-  /** Connects and loads the past. Tries again after a failure. @param {boolean} needsBackfill @param {AbortSignal} signal */
-  async load(needsBackfill, signal) {
-    const { filter, until } = state;
+  /** Connects and loads the past. Tries again after a failure. @param {AbortSignal} signal */
+  async load(signal) {
+    const { filter } = state;
     try {
       if (!this.reader) {
         // This cursor precedes every read of the questions, and the request also checks the filter.
@@ -182,11 +196,8 @@ export class Follower {
         this.followLive(cursor);
         await this.readQuestions(signal);
       }
-      const list = await this.listSessions({ filter, until, limit: SESSION_ROWS, signal });
       signal.throwIfAborted();
-      this.loader = new SessionLoader(this.client, this.sessions, signal, () => this.announce());
-      if (needsBackfill) this.preview = new Preview(this.client, this.recent, signal);
-      this.addListed(list);
+      await this.listing.begin();
       this.isListed = true;
       state.view?.reload(this.isSplit);
       // An earlier attempt may have reported a failure.
@@ -200,7 +211,7 @@ export class Follower {
       }
       this.disconnected(`cannot list the sessions (${messageOf(error)})`);
       this.checkAccess();
-      setTimeout(() => signal.aborted || this.load(needsBackfill, signal), LIST_RETRY);
+      setTimeout(() => signal.aborted || this.load(signal), LISTING_RETRY);
     }
     redraw();
   }
@@ -216,29 +227,15 @@ export class Follower {
     await this.handlers.showQuestions(reader, signal);
   }
 
-  /** Returns a page of sessions, the most recently active first. @param {PageQuery} query @returns {Promise<Listing>} */
-  async listSessions(query) {
-    // Payloads are left out, since a session's latest event can be megabytes long.
-    const { sessions, next, incomplete } = await this.client.sessions({ ...query, capture: "none" });
-    if (incomplete) this.isIncomplete = true;
-    const entries = sessions.map(({ session, first, latest }) => ({ session, first: parseEvent("", first), latest: parseEvent("", latest) }));
-    return { entries, next };
-  }
-
-  /** Adds a part of the list that matches the filter. @param {Listing} list */
-  addListed({ entries, next }) {
+  /** Adds sessions that match the filter. @param {ListedSession[]} entries */
+  addListed(entries) {
+    this.loader ??= new SessionLoader(this.client, this.sessions, this.watching.signal, () => this.announce());
     // The most recently active come last, so that the page forgets them last.
     for (const { first, latest } of entries.toReversed()) {
       this.applyMatch(first);
       const session = this.applyMatch(latest);
-      if (!session) continue;
-
-      this.listed.add(session.name);
-      if (liveEventOwner(latest)) this.hasListedLive = true;
-      else if (!isNarrowed()) this.loader?.bounds.skip(session);
+      if (session && !liveEventOwner(latest) && !isNarrowed()) this.loader.bounds.skip(session);
     }
-    this.isListFull = !!next && this.listed.size >= SESSIONS;
-    this.older = this.isListFull ? null : next;
 
     const newest = state.until ? entries.toSorted((a, b) => b.latest.sortMs - a.latest.sortMs) : entries;
     const previewed = newest.filter(({ latest }) => listsLiveEvents() || !liveEventOwner(latest));
@@ -246,40 +243,10 @@ export class Follower {
   }
 
   /** Lists older sessions if "Show more", a search or the event list needs them. */
-  async listOlder() {
-    const { older: before, sessions, watching: { signal } } = this;
-    const needsAll = sessions.search.words.length || (this.preview?.wantsMore && !this.preview.queue.length);
-    const missing = needsAll ? 1000 : sessions.rows - this.listed.size;
-    if (this.isListing) return;
-    if (!before || missing <= 0) return void (this.isListFailing = false);
-    // Live sessions add no rows, so asking for exactly the missing number would take many requests.
-    const limit = Math.min(missing + (this.hasListedLive ? SESSION_ROWS : 0), 1000);
-    this.isListing = true;
-    const list = await this.listFrom(before, { filter: state.filter, until: state.until, limit, signal }).catch(() => undefined);
-    if (signal.aborted) return;
-
-    this.isListFailing = !list;
-    if (list) {
-      this.addListed(list);
-    } else {
-      redraw();
-      await checkSignOn();
-      await new Promise((resolve) => setTimeout(resolve, LIST_RETRY));
-      if (signal.aborted) return;
-    }
-    this.isListing = false;
-    redraw();
-  }
-
-  /** Continues the list. It begins again if `before` has expired, as it does when the relay restarts. @param {string} before @param {PageQuery} query */
-  async listFrom(before, query) {
-    try {
-      return await this.listSessions({ ...query, before });
-    } catch (error) {
-      if (!isFinal(error)) throw error;
-      this.listed.clear();
-      return this.listSessions(query);
-    }
+  listOlder() {
+    const { preview, sessions } = this;
+    const needsAll = sessions.search.words.length || (preview?.wantsMore && !preview.queue.length);
+    this.listing.extendTo(needsAll ? Infinity : sessions.rows);
   }
 
   /** Reads again what a gap may have hidden. @param {Gap} gap */

@@ -33,7 +33,11 @@ const PRESS_MS = 2000;
 /** The sessions of this many of the newest events get their names in the event list. */
 const NAMED_EVENTS = 50;
 
-const follower = new Follower(new Notifier(openQuestion), { showQuestions, onTokenRefused: () => enter(state.token) });
+const follower = new Follower(new Notifier(openQuestion), {
+  showQuestions,
+  onTokenRefused: () => enter(state.token),
+  onPastEvents: () => eventList.refresh(),
+});
 const { roster } = follower;
 const inbox = new Inbox(follower, navigateTo);
 const eventList = new EventList();
@@ -56,7 +60,7 @@ function draw() {
   follower.showDelay();
   follower.announce();
   follower.listOlder();
-  const listed = sessions.draw(!!follower.older, navigateTo);
+  const listed = sessions.draw(follower.listing.hasMore, navigateTo);
   const session = view && sessions.byName.get(view.name);
   // The session can move the cards, so it is drawn before the inbox checks their places.
   view?.draw(session, eventList);
@@ -64,7 +68,7 @@ function draw() {
   loadShown(listed);
   sessions.drawCoverage(follower.coverage);
   $("sessions").ariaBusy = String(follower.isBusy);
-  if ((view && session?.activity !== "ended") || sessions.hasQuestions) roster.poll();
+  if ((view && session?.activity !== "ended") || sessions.hasQuestions || sessions.hasLongPause) roster.poll();
   const source = view ?? follower;
   eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name), source.isPartial);
   $("first").hidden = !follower.isCurrent || !follower.isListed || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
@@ -99,7 +103,7 @@ function loadShown(listed) {
   }
   loader.loadVisible(listed);
   loader.loadSilent();
-  if (sessions.search.words.length) loader.loadForSearch(follower.isListing);
+  if (sessions.search.words.length) loader.loadForSearch(follower.listing.isLoading);
   else loader.endSearch();
 }
 

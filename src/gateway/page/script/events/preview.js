@@ -11,6 +11,8 @@ import { ROWS } from "./list.js";
 
 /** A round reads this many sessions. Each contributes up to `events`, or about `chars` of JSON. */
 const ROUND = { sessions: 5, events: 200, chars: 40_000 };
+/** Until the user asks for more, at most this many sessions are read, since each takes a request. */
+const UNASKED_READS = 100;
 /** Events in a session's first request of a round. Each later one asks for at most this many times the events read so far. */
 const PREVIEW_STEP = 4;
 /** An event counts as one row for each this many characters, so that large events do not cause a long download. */
@@ -39,18 +41,30 @@ export class Preview {
   rows = 0;
   /** Without a filter, one round is enough at first. The matches of a filter can be spread over many sessions. */
   wantedRows = state.filter ? ROWS : 1;
+  /** How many more times a session may be read. */
+  readsLeft = UNASKED_READS;
   isLoading = false;
   isFailing = false;
+  /** Whether the relay has evicted older events of a session that was read. */
+  isEvicted = false;
+  isDamaged = false;
+  /** Ends the requests. */
+  reading = new AbortController();
+  signal = this.reading.signal;
 
-  /** @param {RelayClient} client @param {EventStore} store @param {AbortSignal} signal */
-  constructor(client, store, signal) {
+  /** @param {RelayClient} client @param {EventStore} store @param {() => void} onLoad Called after a round has brought events. */
+  constructor(client, store, onLoad) {
     this.client = client;
     this.store = store;
-    this.signal = signal;
+    this.onLoad = onLoad;
+  }
+
+  close() {
+    this.reading.abort();
   }
 
   get wantsMore() {
-    return this.rows < this.wantedRows && !this.store.isFull && !this.signal.aborted;
+    return this.rows < this.wantedRows && this.readsLeft > 0 && !this.store.isFull && !this.signal.aborted;
   }
 
   /** The number of listed sessions that have events which are not loaded. */
@@ -69,6 +83,7 @@ export class Preview {
   /** Loads another screen of rows, or as many as the store holds. */
   loadOlder(isAll = false) {
     this.wantedRows = Math.max(this.wantedRows, isAll ? Infinity : this.rows + ROWS);
+    this.readsLeft = Infinity;
     this.load();
   }
 
@@ -88,6 +103,7 @@ export class Preview {
   }
 
   async readRound() {
+    const { rows } = this;
     const round = this.queue.slice(0, ROUND.sessions);
     const results = await Promise.allSettled(round.map((past) => this.readOlder(past)));
     if (this.signal.aborted) return;
@@ -95,9 +111,11 @@ export class Preview {
     const errors = results.map((result) => (result.status === "rejected" ? result.reason : undefined));
     this.refused += errors.filter(isFinal).length;
     this.isFailing = errors.some((error) => error && !isFinal(error));
+    this.readsLeft -= errors.filter((error) => !error).length;
     this.queue.splice(0, round.length);
     this.queue.push(...round.filter(({ before }, index) => before !== null && !isFinal(errors[index])));
     this.store.mergePast(interleave([...this.pasts.values()]));
+    if (this.rows > rows) this.onLoad();
   }
 
   /** Reads a session's share of a round. The requests grow, since the size of the events is not known. @param {Past} past */
@@ -108,6 +126,8 @@ export class Preview {
       const page = await this.client.history(past.name, { ...query, limit, before: past.before });
       past.events.unshift(...eventsOf(page));
       past.before = page.next;
+      if (page.evicted) this.isEvicted = true;
+      if (page.damaged) this.isDamaged = true;
 
       events += page.json.length;
       for (const { length } of page.json) {

@@ -88,7 +88,21 @@ export class EventStore {
     this.prepend(events);
     /** @type {Map<AepEvent | undefined, number>} */
     const ranks = new Map(events.map((event, index) => [event, index]));
-    const rankOf = (/** @type {Entry} */ { event }) => ranks.get(event) ?? events.length;
+    const live = this.entries.filter(({ event }) => !ranks.has(event));
+    const liveRanks = new Map(live.map((entry, index) => [entry, events.length + index]));
+
+    // An event that the page missed in a gap follows the live events that precede it in its session.
+    /** @type {Map<string | undefined, Entry[]>} */
+    const bySession = new Map(live.map(({ event }) => [event?.session, []]));
+    for (const entry of live) if (entry.event?.seq !== undefined) bySession.get(entry.event.session)?.push(entry);
+    for (const [index, event] of events.entries()) {
+      const peers = event.seq === undefined ? [] : (bySession.get(event.session) ?? []);
+      const precedes = (/** @type {Entry} */ { position }) => comparePositions(position, event) < 0;
+      const previous = peers.length && precedes(peers[0]) && peers.findLast(precedes);
+      if (previous) ranks.set(event, (liveRanks.get(previous) ?? 0) + (index + 1) / (events.length + 1));
+    }
+
+    const rankOf = (/** @type {Entry} */ entry) => liveRanks.get(entry) ?? ranks.get(entry.event) ?? 0;
     this.entries.sort((a, b) => rankOf(a) - rankOf(b));
   }
 

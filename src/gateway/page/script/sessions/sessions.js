@@ -187,7 +187,7 @@ export class SessionList {
   byName = new Map();
   search = new Search();
   rows = SESSION_ROWS;
-  /** Whether a session has been removed to stay within the limit. */
+  /** Whether a session that belongs in the list has been removed to stay within the limit. */
   hasForgotten = false;
 
   /** @param {Roster} roster */
@@ -198,6 +198,18 @@ export class SessionList {
   /** Whether any session has an open question. The roster then shows whether it can be answered. */
   get hasQuestions() {
     return [...this.byName.values()].some(({ questions }) => questions.open.length);
+  }
+
+  /** Whether a session has been paused for so long that only the roster shows whether its agent still runs. */
+  get hasLongPause() {
+    const limit = relayNow() - SILENT_MS;
+    return [...this.byName.values()].some(({ lastMs, work }) => lastMs < limit && work.pauses && work.state === "paused");
+  }
+
+  /** Prepares for a new listing. */
+  resetMatches() {
+    this.hasForgotten = false;
+    for (const session of this.byName.values()) session.matchMs = undefined;
   }
 
   /** Applies an event to its session, or live text to its conversation, and returns that session. @param {AepEvent} event */
@@ -213,10 +225,14 @@ export class SessionList {
   }
 
   forgetOne() {
-    this.hasForgotten = true;
-    for (const { name, isWaiting } of this.byName.values()) if (!isWaiting) return void this.byName.delete(name);
-    const [oldest] = this.byName.keys();
-    this.byName.delete(oldest);
+    let [forgotten] = this.byName.values();
+    for (const session of this.byName.values()) {
+      if (session.isWaiting) continue;
+      forgotten = session;
+      break;
+    }
+    this.byName.delete(forgotten.name);
+    if (!isNarrowed() || forgotten.matchMs !== undefined) this.hasForgotten = true;
   }
 
   /** Returns the sessions that wait for an answer, after closing the questions that have expired. */

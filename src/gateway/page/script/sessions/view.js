@@ -31,7 +31,7 @@ const SESSION_EVENTS = 50_000;
 const PAGE_EVENTS = 500;
 const BULK_EVENTS = 1000;
 /** The latest run is loaded back to its start, unless the store has this many events or characters by then. */
-const WHOLE_RUN = { events: 5000, chars: 8 << 20 };
+const WHOLE_RUN = { events: 5000, chars: 2 << 20 };
 
 /** Returns whether the event list shows an event of a live session. @param {AepEvent} event */
 const isListedLive = (event) => listsLiveEvents() && matchesFilter(state.filter ?? {}, event);
@@ -256,7 +256,7 @@ export class SessionView {
     const summary = this.conversation.summarize();
     // A transcript itself reports failures and withheld texts.
     const message = summary.message?.event.type === "run.failed" ? undefined : summary.message;
-    drawSummary(this.transcript.isEmpty ? summary : { ...summary, message, run: undefined }, this.downloadNotice || this.error);
+    drawSummary(this.transcript.isEmpty ? summary : { ...summary, message, run: undefined }, `${this.error} ${this.downloadNotice}`.trim());
 
     const newest = this.conversation.events.at(-1);
     if (newest && this.before !== undefined) current?.task.settle(summary.task, newest);
@@ -296,8 +296,11 @@ export class SessionView {
     const events = this.store.sorted().flatMap(({ event }) => (event?.session === this.name ? event : []));
     this.showTranscript(session, events, search);
     const outline = this.conversation.events;
-    if (state.until) this.timeline.update(events, events.at(-1)?.epoch ?? 0, false, outline);
-    else this.timeline.update(events, session?.epoch ?? 0, !!(session?.isSilent || session?.isAbandoned), outline);
+    // A run in progress has its row and its duration, even if its start precedes the loaded events.
+    const { run } = this.conversation.summarize();
+    const spanned = run && !run.end && !this.store.has(run.start) ? [run.start, ...events] : events;
+    if (state.until) this.timeline.update(spanned, events.at(-1)?.epoch ?? 0, false, outline);
+    else this.timeline.update(spanned, session?.epoch ?? 0, !!(session?.isSilent || session?.isAbandoned), outline);
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.", this.isPartial);
     const { spans } = this.timeline;
     if (this.hasLoaded) this.showSummary(session);
