@@ -61,16 +61,51 @@ fn every_entry_is_sent_unchanged_with_any_button() {
     ]);
     let form = json!({"kind": "form", "prompt": "Deploy?", "fields": fields, "options": options});
     let answer = answer_to(&mut agent, &mut page, form.clone(), |page| {
+        let has_hint = "document.querySelector('.entries-hint').checkVisibility({ visibilityProperty: true })";
+        assert_eq!(page.evaluate_js(has_hint), false);
         page.fill_input(".field textarea", text);
+        assert_eq!(page.evaluate_js(has_hint), true);
+        page.screenshot_and_check_accessibility("watch-form-options");
         page.fill_input(".field input", "1,5");
         page.click_element_with_text(".choices button", "Stop");
+        assert_eq!(
+            page.evaluate_js("document.activeElement.validationMessage"),
+            "Enter a number, such as 1500 or 2.5. Or clear this field to answer without it."
+        );
         assert_eq!(refusal(page), "Enter a number, such as 1500 or 2.5.");
         page.fill_input(".field input", "+.5");
         page.click_element_with_text(".choices button", "Stop");
     });
     assert_eq!(answer, json!({"option": "stop", "values": {"note": text, "count": 0.5}}));
-    let answer = answer_to(&mut agent, &mut page, form, |page| page.click_element_with_text(".choices button", "Stop"));
+    let answer = answer_to(&mut agent, &mut page, form, |page| {
+        page.fill_input(".field input", " ");
+        page.click_element_with_text(".choices button", "Stop");
+    });
     assert_eq!(answer, json!({"option": "stop"}));
+
+    // An input method types full-width digits, and confirms them with Enter.
+    let fields = json!([
+        {"id": "count", "type": "number", "label": "Count"},
+        {"id": "branch", "type": "select", "other": true, "choices": [{"id": "typed", "label": "Typed"}]},
+    ]);
+    let answer = answer_to(&mut agent, &mut page, json!({"kind": "form", "fields": fields}), |page| {
+        page.fill_input(".field input", "10²");
+        assert_eq!(refusal(page), "Enter a number, such as 1500 or 2.5.");
+        for (selector, entry) in [(".field input", "－１２．５"), (".other", "typed")] {
+            page.fill_input(selector, entry);
+            for mark in ["isComposing: true", "keyCode: 229"] {
+                let is_ignored = page.evaluate_js(&format!(
+                    "document.activeElement.dispatchEvent(
+                       new KeyboardEvent('keydown', {{ key: 'Enter', bubbles: true, cancelable: true, {mark} }})
+                     ) && document.activeElement.matches('{selector}')"
+                ));
+                assert_eq!(is_ignored, true, "{selector}, {mark}");
+            }
+        }
+        // The text differs from the label of the choice with this id only in case.
+        page.click_element_with_text(".main", "Send answer");
+    });
+    assert_eq!(answer, json!({"values": {"count": -12.5, "branch": "typed"}}));
 
     // Enter moves on, and text that the agent would take for a choice is not sent.
     let choices = json!([{"id": "1", "label": "5"}, {"id": "2", "label": "10"}, {"id": "3", "label": "50"}]);

@@ -43,7 +43,7 @@ fn a_form_shows_its_descriptions_enforces_its_constraints_and_keeps_every_digit(
     page.resize(390, 844);
     let limit = format!("required, a whole number, at most {ID}");
     for source in ["live", "the relay's list"] {
-        for part in ["This cannot be undone.", "WARNING: it is erased", &limit, "default: eu\npattern: ^.+$"] {
+        for part in ["This cannot be undone.", "WARNING: it is erased", &limit, "pattern: ^.+$"] {
             page.wait_for_text(".question", part);
         }
         wait_for_enabled_button_count(&mut page, 1);

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{ACCEPTS_ALL, Agent, open_session_page, permission_data, wait_for_enabled_button_count};
+use super::{ACCEPTS_ALL, Agent, BUTTONS, open_session_page, permission_data, wait_for_enabled_button_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::proxy::Proxy;
@@ -86,6 +86,107 @@ fn each_outcome_appears_in_the_place_of_its_card_on_a_phone() {
     expect_in_place(&mut page, 4, "Answered: Deny. ✓ The agent has your answer.");
     page.wait_for_text("#answered", "The agent has your answer.");
     wait_for_element_count(&mut page, ".unsettled", 2);
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_result_redirects_no_tap_and_is_a_success_only_if_the_report_agrees() {
+    let (relay, mut page) = open_session_page();
+    page.resize(390, 664);
+    let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
+    let fields = json!([
+        {"id": "n", "type": "number"}, {"id": "sure", "type": "boolean"},
+        {"id": "note", "type": "string"}, {"id": "more", "type": "string"},
+    ]);
+    let form = json!({"kind": "form", "fields": fields});
+    let send_form = |agent: &mut Agent, page: &mut Page, id: &str| {
+        agent.emit_event("attention.requested", ("id", id), form.clone());
+        wait_for_element_count(page, ".question .main:enabled", 1);
+        page.fill_input(".field input", "5");
+        page.fill_input(".field textarea", "secret");
+        page.click_element_with_text(".choices label", "Yes");
+        page.click_element_with_text(".question .main", "Send answer");
+        agent.receive_command()["id"].as_str().unwrap().to_owned()
+    };
+    for id in ["p1", "p2", "p3", "p4", "p5"] {
+        agent.emit_event("attention.requested", ("id", id), permission_data(id));
+    }
+    let command = send_form(&mut agent, &mut page, "form");
+
+    // The user scrolls back, and aims at a button while the form's first field is still in the window.
+    wait_for_element_count(&mut page, ".moving", 0);
+    page.evaluate_js("document.querySelector('.field').scrollIntoView({ block: 'end' })");
+    let aimed = page.evaluate_js(BUTTONS)[6].take();
+    agent.emit_event("control.accepted", ("cause", &command), json!({}));
+    page.wait_for_text("#questions > :last-child .status", "accepted by coder");
+    assert_eq!(page.evaluate_js(BUTTONS)[6], aimed);
+    wait_for_element_count(&mut page, ".moving", 0);
+    page.click_at(&aimed);
+    assert_eq!(agent.receive_command()["subject"], "p4");
+
+    // A press at the window's edge scrolls, and no button takes a second tap in that frame.
+    page.evaluate_js("document.querySelectorAll('.grant')[2].scrollIntoView({ block: 'end' })");
+    wait_for_element_count(&mut page, ".moving", 0);
+    page.evaluate_js(
+        "{ const start = scrollY;
+           new MutationObserver(() => {
+             if (scrollY !== start) window.unguarded ??= document.querySelectorAll('.question:not(.moving)').length;
+           }).observe(document.body, { subtree: true, childList: true, attributes: true }) }",
+    );
+    let edge = page.evaluate_js(BUTTONS)[4].take();
+    page.click_at(&edge);
+    assert_eq!(agent.receive_command()["subject"], "p3");
+    page.wait_until_true("every card is guarded", "window.unguarded === 0");
+
+    // A notice that appears between two drawings moves the cards too.
+    page.evaluate_js("scrollTo(0, 0)");
+    wait_for_element_count(&mut page, ".moving", 0);
+    let unguarded = page.evaluate_js(
+        "new Promise((resolve) => requestAnimationFrame(() => {
+           document.querySelector('#notify-problem').textContent = 'A notice';
+           const count = () => resolve(document.querySelectorAll('.question:not(.moving)').length);
+           new ResizeObserver(count).observe(document.body);
+         }))",
+    );
+    assert_eq!(unguarded, 0);
+    wait_for_element_count(&mut page, ".moving", 0);
+
+    // Close appears where the user may have aimed at the next card.
+    page.evaluate_js(
+        "new MutationObserver(([{ target }]) => (window.closeEvents ??= getComputedStyle(target).pointerEvents))
+           .observe(document.querySelector('#questions > :last-child .acknowledge'), { attributeFilter: ['hidden'] })",
+    );
+    report_answer(&mut agent, "form", "form", &json!({"values": {"n": 50, "sure": true}}));
+    page.wait_for_text(".unsettled .status", "not used, because another answer came first");
+    assert_eq!(page.evaluate_js("closeEvents"), "none");
+    page.click_element_with_text(".unsettled button", "Close");
+    wait_for_element_count(&mut page, ".field", 0);
+
+    for (id, cause, values, result) in [
+        ("boolean", "question", json!({"n": 5, "sure": false}), "not used"),
+        ("changed", "command", json!({"n": 4}), "the agent reports a different answer"),
+        ("redacted", "question", json!({"n": 5.0, "sure": true, "note": "[REDACTED]"}), "✓ Your answer: accepted"),
+        ("chained", "acknowledgement", json!({"n": 5}), "✓ The agent has your answer."),
+    ] {
+        let command = send_form(&mut agent, &mut page, id);
+        let ack = format!("ack-{id}");
+        agent.seq += 1;
+        let accepted = event("s1", agent.seq).kind("control.accepted").id(&ack);
+        agent.ws.send_text(accepted.string_field("cause", &command).build());
+        page.wait_for_text(".question:has(.field) .status", "accepted by coder");
+        page.evaluate_js("window.card = document.querySelector('.question:has(.field)'); 0");
+        let cause = match cause {
+            "question" => id,
+            "command" => &command,
+            _ => &ack,
+        };
+        report_answer(&mut agent, id, cause, &json!({ "values": values }));
+        let status = "card.querySelector('.status').textContent";
+        page.wait_until_true(id, &format!("{status}.startsWith('Answered.') && {status}.includes('{result}')"));
+        page.evaluate_js("card.querySelector('.acknowledge')?.click()");
+        wait_for_element_count(&mut page, ".field", 0);
+    }
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 

@@ -16,7 +16,7 @@ import { checkSignOn } from "../shared/link.js";
 import { oneLine, revealed } from "../shared/text.js";
 import { localTime, member, span } from "../shared/words.js";
 import { CONSTRAINT_MEMBERS, FORMATS } from "./constraints.js";
-import { firstLine, isPlainEnter, itemsOf, renderField, renderLabel, renderLineBox } from "./fields.js";
+import { firstLine, itemsOf, renderField, renderLabel, renderLineBox } from "./fields.js";
 import { exactText, isRecord, withExactNumbers } from "./numbers.js";
 import { placeOf, renderPrompt } from "./prompt.js";
 import { deadlineOf } from "./questions.js";
@@ -51,6 +51,7 @@ const GRANTS = /^(allow|approve|accept|yes)($|[-_])/i;
 const REFUSES = /^(deny|reject|decline)($|[-_])|^no$/i;
 
 const REASON_HINT = "Your text is sent only with Deny. Clear it to allow.";
+const ENTRIES_HINT = "Every button sends what you have entered.";
 const DISMISSAL_WARNING = "The agent gets no answer, and may still be waiting for one.";
 
 /** @typedef {[name: string, value: unknown]} Detail */
@@ -135,8 +136,8 @@ export class QuestionCard {
   textBox;
   /** The JSON of the entries when they were last sent. */
   sentEntries = "{}";
-  /** What the status line last said about the user's entries. */
-  shownResult = "";
+  /** Whether the user has last pressed "Send answer". An option such as Cancel needs no required field. */
+  needsWholeForm = false;
   /** Whether the question has closed, and the controls only show what the user entered. */
   isFrozen = false;
   /** Whether the user has acknowledged that the agent may lack the entries. */
@@ -177,8 +178,12 @@ export class QuestionCard {
   /** @type {HTMLElement} */
   footer = el("div", { className: "answer" }, this.controls, this.status, this.dismiss.element, this.acknowledge);
 
-  /** @param {Question} question @param {Channel} channel @param {(session: string) => void} onSelect */
-  constructor(question, channel, onSelect) {
+  /**
+   * @param {Question} question @param {Channel} channel @param {(session: string) => void} onSelect
+   * @param {(element: Element) => void} reveal Scrolls an element into the window.
+   */
+  constructor(question, channel, onSelect, reveal) {
+    this.reveal = reveal;
     this.question = question;
     this.channel = channel;
     this.sessionLink.setAttribute("href", `#${new URLSearchParams({ session: question.session })}`);
@@ -298,6 +303,7 @@ export class QuestionCard {
     }
 
     this.fields = itemsOf(data.fields).map(renderField);
+    const entriesHint = el("p", { className: "entries-hint" }, ENTRIES_HINT);
     const hasReply = !this.fields.length && data.kind !== "input" && options.length > 0;
     if (hasReply) {
       const hint = "Or type a reply and press Enter";
@@ -308,6 +314,7 @@ export class QuestionCard {
       for (const { element } of shown) this.controls.append(element);
       if (!this.fields.length) this.textBox = Object.assign(this.controls.getElementsByTagName("textarea")[0], { required: !options.length });
       buttons.prepend(el("button", { className: "main" }, "Send answer"));
+      if (options.length) buttons.prepend(entriesHint);
     }
     // Buttons stay in view while a long request scrolls. Fields could fill the screen.
     this.footer.classList.toggle("pinned", hasReply);
@@ -315,7 +322,10 @@ export class QuestionCard {
 
     this.controls.oninput = () => {
       // The browser keeps showing a message until the control is valid.
-      for (const field of this.fields) field.validate(false);
+      for (const field of this.fields) field.validate(this.needsWholeForm);
+      entriesHint.classList.toggle("shown", JSON.stringify(this.entries) !== "{}");
+      // A box or a hint that grows moves the cards below it.
+      redraw();
     };
     this.controls.onkeydown = (event) => this.onKeyDown(event);
     this.element.onsubmit = (event) => {
@@ -329,10 +339,13 @@ export class QuestionCard {
 
   /** Makes Enter send a reply. In a form, it moves on to the next field, because the form may be half filled. @param {KeyboardEvent} event */
   onKeyDown(event) {
+    // An input method uses Enter to confirm composed text. Safari marks that only with the key code.
+    if (event.key !== "Enter" || event.isComposing || event.keyCode === 229) return;
+
     const target = /** @type {HTMLElement} */ (event.target);
     // A held key would go on to press the button that gets the focus.
-    if (event.key === "Enter" && event.repeat && target.matches("button")) return event.preventDefault();
-    if (target.matches("input") ? event.key !== "Enter" : !target.matches(".reply, .other") || !isPlainEnter(event)) return;
+    if (event.repeat && target.matches("button")) return event.preventDefault();
+    if (!target.matches(event.shiftKey ? "input" : "input, .reply, .other")) return;
 
     event.preventDefault();
     if (target === this.textBox) return this.element.requestSubmit();
@@ -342,8 +355,8 @@ export class QuestionCard {
 
   /** Sends everything that the user has entered, unless a field is invalid. @param {string} name @param {string} [option] */
   send(name, option) {
-    // An option such as Cancel needs no required field.
-    for (const field of this.fields) field.validate(option === undefined);
+    this.needsWholeForm = option === undefined;
+    for (const field of this.fields) field.validate(this.needsWholeForm);
     if (!this.element.reportValidity()) return;
 
     const { entries } = this;
@@ -355,6 +368,8 @@ export class QuestionCard {
     this.sent.push({ name, answer, attempt: this.channel.send(name, attributes, this.attempt) });
     this.sentEntries = JSON.stringify(entries);
     this.updateStatus();
+    // The buttons can be at the window's edge, with the status line below it. A later result must not scroll.
+    this.reveal(this.status);
   }
 
   /** Dismisses the question for everybody, or only in this browser if the user may not do that. */
@@ -470,9 +485,5 @@ export class QuestionCard {
     ].filter(Boolean).join(" ");
     this.status.classList.toggle("dim", !status);
     setText(this.status, status || this.hint);
-
-    // The buttons can be at the window's edge, with the status line below it.
-    if (own !== this.shownResult && isOnScreen(this.controls)) this.status.scrollIntoView({ block: "nearest" });
-    this.shownResult = own;
   }
 }

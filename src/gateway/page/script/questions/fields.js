@@ -41,8 +41,8 @@ export function renderLabel(label) {
   return [highlighted(name), ...lines];
 }
 
-/** Returns whether a key press is a plain Enter, which neither asks for a line break nor confirms composed text. @param {KeyboardEvent} event */
-export const isPlainEnter = ({ key, shiftKey, isComposing, keyCode }) => key === "Enter" && !shiftKey && !isComposing && keyCode !== 229;
+/** Words an entry's problem. With an option, every field may be empty. @param {string} problem @param {boolean} isWhole */
+const withRemedy = (problem, isWhole) => (problem && !isWhole ? `${problem} Or clear this field to answer without it.` : problem);
 
 /**
  * Renders a box for a short text. Unlike an `input`, it keeps the line breaks of pasted text.
@@ -63,9 +63,10 @@ export function renderField(spec) {
   /** @type {HTMLInputElement} */
   const input = isNumber ? el("input", { inputMode, autocomplete: "off", enterKeyHint: "next" }) : el("textarea", { rows: 2 });
   Object.assign(input, { name: randomId(), ariaRequired: String(spec.required === true) });
+  const isEmpty = () => (isNumber ? input.value.trim() : input.value) === "";
   const problem = (/** @type {boolean} */ isWhole) => {
-    if (input.value === "") return isWhole && spec.required === true ? "Fill in this field." : "";
-    return isNumber ? numberProblem(spec, input.value) : textProblem(spec, input.value);
+    if (isEmpty()) return isWhole && spec.required === true ? "Fill in this field." : "";
+    return withRemedy(isNumber ? numberProblem(spec, input.value) : textProblem(spec, input.value), isWhole);
   };
   const number = () => {
     const json = numberJson(input.value);
@@ -74,7 +75,7 @@ export function renderField(spec) {
   return {
     id: spec.id,
     element: el("label", { className: "field" }, caption, input),
-    value: () => (input.value === "" ? undefined : isNumber ? number() : input.value),
+    value: () => (isEmpty() ? undefined : isNumber ? number() : input.value),
     hasText: () => !isNumber && input.value !== "",
     validate: (isWhole) => input.setCustomValidity(problem(isWhole)),
   };
@@ -100,11 +101,12 @@ function renderChoices(spec, caption) {
   const value = () => (isMulti && chosen().length ? chosen() : chosen()[0]);
   const validate = (/** @type {boolean} */ isWhole) => {
     // An answer carries typed text and the ids of choices alike.
-    const twin = choices.find(({ id, label }) => other.value && id === other.value && firstLine(label) !== id);
-    other.setCustomValidity(twin ? `The agent would take this text for the choice “${firstLine(twin.label)}”. Add a word to it.` : "");
+    const twin = choices.find(({ id, label }) => other.value && id === other.value && firstLine(label).toLowerCase() !== id.toLowerCase());
+    const confusion = twin ? `The agent would take this text for the choice “${firstLine(twin.label)}”. Add a word to it.` : "";
+    other.setCustomValidity(withRemedy(confusion, isWhole));
 
     const { length } = chosen();
-    const problem = length ? choicesProblem(spec, length) : isWhole && spec.required === true ? "Choose an answer." : "";
+    const problem = length ? withRemedy(choicesProblem(spec, length), isWhole) : isWhole && spec.required === true ? "Choose an answer." : "";
     (boxes[0] ?? other).setCustomValidity(problem);
   };
   element.oninput = ({ target }) => {

@@ -27,6 +27,9 @@ const CONFIRMATION_MS = 4000;
 /** The elements that scroll the cards. */
 const SCROLLERS = "html, main, #questions";
 
+/** Sums a property of `SCROLLERS`. @param {"scrollTop" | "scrollHeight"} name */
+const scrollSum = (name) => [...document.querySelectorAll(SCROLLERS)].reduce((total, box) => total + box[name], 0);
+
 /** Orders questions by the numbers that `rank` gives them. @param {(question: Question) => number[]} rank */
 const byRank = (rank) => (/** @type {Question} */ a, /** @type {Question} */ b) => {
   const other = rank(b);
@@ -46,7 +49,7 @@ export class Inbox {
   reported = new WeakSet();
   /** The question that a link or a notification names. @type {{session: string, id: string, isRead?: boolean, isShown?: boolean, outcome?: string} | undefined} */
   linked;
-  /** The place and state of each card at the last drawing. @type {WeakMap<QuestionCard, {top: number, isDisabled: boolean, timer: number}>} */
+  /** The place and state of each card at the last drawing. @type {WeakMap<QuestionCard, {top: number, isDisabled: boolean, isFrozen: boolean, timer: number}>} */
   places = new WeakMap();
   /** The summed offsets and heights of `SCROLLERS` at the last drawing. */
   scroll = { top: 0, height: 0 };
@@ -56,6 +59,9 @@ export class Inbox {
     this.follower = follower;
     this.roster = follower.roster;
     this.onSelect = onSelect;
+    // A notice can move the cards between two drawings. The observer runs before the browser paints that.
+    const observer = new ResizeObserver(() => this.guardClicks(false));
+    for (const part of document.querySelectorAll("body, main, main > *")) observer.observe(part);
   }
 
   /** Returns whether a question is the linked one, or continues it in the terminal. @param {Question} question */
@@ -86,7 +92,7 @@ export class Inbox {
 
   /** @param {Question} question */
   newCard(question) {
-    const card = new QuestionCard(question, new Channel(this.roster, question.session), this.onSelect);
+    const card = new QuestionCard(question, new Channel(this.roster, question.session), this.onSelect, (element) => this.reveal(element));
     if (!question.closed)
       card.filling = Promise.all([this.causeOf(question), this.publishedRequestOf(question)]).then((events) => card.fill(...events)).then(redraw);
     return card;
@@ -208,7 +214,7 @@ export class Inbox {
     // The focus goes to the next card and not to its button, so that a repeated key press answers nothing.
     if (focused && (focused === collapsing || (focused.question.closed && !cards.includes(focused)))) {
       const next = before.slice(before.indexOf(focused)).find((card) => open.includes(card));
-      (next ?? open.at(-1) ?? focused).element.focus({ preventScroll: focused === collapsing });
+      (next ?? open.at(-1) ?? focused).element.focus({ preventScroll: true });
     }
     collapsing?.element.scrollIntoView({ block: "nearest" });
     if (isArrival) {
@@ -216,27 +222,35 @@ export class Inbox {
       linked.element.focus({ preventScroll: true });
     }
     for (const card of cards) card.updateStatus();
-    this.guardClicks(open, isArrival || !!collapsing || before.some((card) => !cards.includes(card)));
+    this.guardClicks(isArrival || !!collapsing || before.some((card) => !cards.includes(card)));
+  }
+
+  /** Scrolls an element into the window. `guardClicks` would take any other scrolling for the user's own. @param {Element} element */
+  reveal(element) {
+    const before = scrollSum("scrollTop");
+    element.scrollIntoView({ block: "nearest" });
+    this.guardClicks(scrollSum("scrollTop") !== before);
   }
 
   /**
    * Keeps a click that was meant for something else from landing on a button that has just taken its place.
-   * @param {QuestionCard[]} open
-   * @param {boolean} isUpset Whether a card has left or the focus has moved, which can scroll any card under the pointer.
+   * @param {boolean} isUpset Whether the page has scrolled by itself, removed a card or moved the focus, which can put any card under the pointer.
    */
-  guardClicks(open, isUpset) {
-    const boxes = [...document.querySelectorAll(SCROLLERS)];
-    const sum = (/** @type {"scrollTop" | "scrollHeight"} */ name) => boxes.reduce((total, box) => total + box[name], 0);
-    const [scrolled, height] = [sum("scrollTop"), sum("scrollHeight")];
+  guardClicks(isUpset) {
+    const [scrolled, height] = [scrollSum("scrollTop"), scrollSum("scrollHeight")];
     // The browser scrolls by itself when the content gets shorter. The user's own scrolling needs no guard.
     const isShifted = isUpset || (scrolled !== this.scroll.top && height !== this.scroll.height);
     this.scroll = { top: scrolled, height };
-    for (const card of open) {
-      const { element, request, controls } = card;
+    for (const card of this.arranged) {
+      const { element, request, controls, isFrozen } = card;
+      // A collapsed card has no buttons.
+      if (!request.isConnected) continue;
+
       // The buttons follow the request, whose height depends on the other cards.
-      const place = { top: request.getBoundingClientRect().bottom + scrolled, isDisabled: controls.disabled };
+      const place = { top: request.getBoundingClientRect().bottom + scrolled, isDisabled: controls.disabled, isFrozen };
       const before = this.places.get(card);
-      if (!isShifted && before?.isDisabled === place.isDisabled && Math.abs(before.top - place.top) < 2) continue;
+      const hasSameButtons = before?.isDisabled === place.isDisabled && before.isFrozen === isFrozen;
+      if (!isShifted && hasSameButtons && Math.abs(before.top - place.top) < 2) continue;
       clearTimeout(before?.timer);
       element.classList.add("moving");
       this.places.set(card, { ...place, timer: setTimeout(() => element.classList.remove("moving"), SETTLE_MS) });

@@ -9,6 +9,9 @@ const RAW_JSON = JSON;
 const EXACT_DIGITS = 15;
 const DECIMAL = /^\+?(-?)(?=\.?\d)0*(\d*)(?:\.(\d*))?(e[+-]?\d+)?$/i;
 
+/** Replaces the full-width forms that an input method types. NFKC would also turn "10²" into 102. @param {string} text */
+const halfWidth = (text) => text.replace(/[\uff01-\uff5e]/g, (wide) => String.fromCharCode(wide.charCodeAt(0) - 0xfee0));
+
 /** Returns whether a JSON number has more digits than a `number` may keep. @param {string} json */
 const isLongNumber = (json) => json.replace(/e.*|\D/gi, "").replace(/^0+/, "").length > EXACT_DIGITS;
 
@@ -32,7 +35,7 @@ export function withExactNumbers(event) {
 
 /** Returns a typed number in JSON's notation, or `undefined` if the text is not a number. @param {string} text */
 export function numberJson(text) {
-  const [match, sign, whole, fraction, exponent = ""] = DECIMAL.exec(text.trim()) ?? [];
+  const [match, sign, whole, fraction, exponent = ""] = DECIMAL.exec(halfWidth(text).trim()) ?? [];
   return match && Number.isFinite(Number(match)) ? `${sign}${whole || 0}${fraction ? `.${fraction}` : ""}${exponent}` : undefined;
 }
 

@@ -63,7 +63,7 @@ export const ENDINGS = new Map([
  * @property {boolean} isDenial
  * @property {boolean} isFromTerminal Whether the answer was given in the agent's own interface.
  * @property {Record<string, unknown>} [answer] The applied answer, as far as its capture level shows it.
- * @property {string} [command] The id of the command that carried the applied answer.
+ * @property {string} [command] The id of the command that carried the applied answer, or of its acknowledgement.
  * @property {AepEvent} [move] The event, if it says that the agent now waits in its terminal.
  */
 

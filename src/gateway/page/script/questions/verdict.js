@@ -1,6 +1,6 @@
 // @ts-check
 // Decides whether the agent has this user's answer to a question that has closed.
-import { isRecord } from "./numbers.js";
+import { exactText, isRecord } from "./numbers.js";
 /** @import { Attempt } from "../base/channel.js" */
 /** @import { Ending } from "./questions.js" */
 
@@ -16,21 +16,35 @@ import { isRecord } from "./numbers.js";
 const sortedJson = (value) =>
   JSON.stringify(value, (_, part) => (isRecord(part) ? Object.fromEntries(Object.entries(part).sort(([a], [b]) => (a < b ? -1 : 1))) : part));
 
+/** Returns a number or a boolean as the page would parse it, and `undefined` for text, which may be redacted. @param {unknown} value */
+function comparable(value) {
+  if (typeof value === "boolean") return value;
+  const digits = typeof value === "string" ? undefined : exactText(value);
+  return digits === undefined ? undefined : Number(digits);
+}
+
+/** Returns whether the reported answer has another option, number or boolean than this one. @param {SentAnswer} sent @param {Ending} ending */
+function isContradicted({ answer }, { answer: reported = {} }) {
+  const differ = (/** @type {unknown} */ a, /** @type {unknown} */ b) => a !== undefined && b !== undefined && a !== b;
+  const values = isRecord(reported.values) ? reported.values : {};
+  const hasOtherValue = Object.entries(answer.values ?? {}).some(([id, value]) => differ(comparable(value), comparable(values[id])));
+  return hasOtherValue || differ(answer.option, reported.option);
+}
+
+/** Returns whether the agent's report names this answer's command, or its acknowledgement, as its cause. @param {SentAnswer} sent @param {Ending | undefined} ending */
+const isNamed = ({ attempt }, ending) => !!ending?.command && [attempt.id, attempt.ackId].includes(ending.command);
+
 /** Returns whether the agent's report shows that it has applied this answer. @param {SentAnswer} sent @param {Ending | undefined} ending */
-function wasApplied({ answer, attempt }, ending) {
+function wasApplied(sent, ending) {
+  const { answer, attempt } = sent;
   if (!ending?.isAnswer || attempt.state === "rejected" || attempt.state === "undelivered") return false;
-  if (attempt.id === ending.command) return true;
+  if (isNamed(sent, ending)) return !isContradicted(sent, ending);
   // Different answers can look equal once their text is removed, so a named command counts for more.
   return (!ending.command || attempt.state === "accepted") && sortedJson(answer) === sortedJson(ending.answer);
 }
 
 /** Returns whether the agent's report shows that it has applied another answer. @param {SentAnswer} sent @param {Ending | undefined} ending */
-function wasOvertaken({ answer }, ending) {
-  if (!ending?.isAnswer) return false;
-  const option = ending.answer?.option;
-  const isOtherOption = option !== undefined && answer.option !== undefined && option !== answer.option;
-  return ending.isFromTerminal || isOtherOption || !!ending.command;
-}
+const wasOvertaken = (sent, ending) => !!ending?.isAnswer && (ending.isFromTerminal || isContradicted(sent, ending) || !!ending.command);
 
 /**
  * Returns what became of a user's entries, or `undefined` if there were none.
@@ -54,6 +68,7 @@ export function verdictOf(sent, ending, hasDraft) {
 
   const doubt = sent.some((one) => one.attempt.state === "unconfirmed") ? " The agent may have an answer that you sent before." : "";
   if (attempt.state === "undelivered") return verdict("missed", attempt.status + doubt);
+  if (isNamed(last, ending)) return verdict("missed", attempt.state === "rejected" ? attempt.status : `✕ ${name}: the agent reports a different answer.`);
   if (wasOvertaken(last, ending)) return verdict("missed", `✕ ${name}: not used, because another answer came first.`);
   if (attempt.state === "unconfirmed") return verdict("missed", `${name}: not confirmed. The agent may not have received it.`);
   return verdict(attempt.state === "sent" ? "pending" : attempt.state === "accepted" ? "received" : "missed", attempt.status);
