@@ -45,6 +45,7 @@ pub(super) fn validate_answer(
 
     let short: &[&str] = match (option.as_deref(), &text) {
         (Some("deny"), Some(_)) => &["option", "text"],
+        (Some(option), Some(text)) if text.trim().eq_ignore_ascii_case(option) => &["option", "text"],
         (Some(_), _) => &["option"],
         (None, _) => &["text"],
     };
@@ -73,7 +74,11 @@ pub(super) fn validate_answer(
 /// Returns whether an object has a member that is not blank, besides the first of each of these `names`.
 fn has_other_entry(object: Value<'_>, names: &[&str]) -> bool {
     let used = Vec::from_iter(names.iter().filter_map(|name| object.member(name)));
-    let is_blank = |value: Value<'_>| value.kind == Kind::Null || value.string().is_some_and(|s| s.trim().is_empty());
+    let is_blank = |value: Value<'_>| match value.kind {
+        Kind::Object => value.members().next().is_none(),
+        Kind::Array => value.elements().next().is_none(),
+        kind => kind == Kind::Null || value.string().is_some_and(|text| text.trim().is_empty()),
+    };
     object.members().any(|member| !is_blank(member.value) && !used.contains(&member.value))
 }
 
@@ -195,13 +200,19 @@ fn is_valid_field_value(field: &FormField, value: Value<'_>) -> bool {
         ("boolean", Kind::True | Kind::False) => true,
         ("select", Kind::String) => field.other || is_offered_choice(field, value),
         ("number", Kind::Number) => value.text.parse::<Number>().is_ok_and(|number| {
-            // A float would round a long number's fraction away.
-            (!field.integer || value.text.split(['.', 'e', 'E']).skip(1).all(|part| part.trim_matches('0').is_empty()))
+            (!field.integer || is_whole(value.text))
                 && !field.min.as_ref().is_some_and(|min| is_less(&number, min))
                 && !field.max.as_ref().is_some_and(|max| is_less(max, &number))
         }),
         _ => false,
     }
+}
+
+/// Returns whether a JSON number is whole. It reads the digits, because a float would round a long number's fraction away.
+fn is_whole(number: &str) -> bool {
+    let (digits, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
+    let decimals = digits.split_once('.').map_or(0, |(_, fraction)| fraction.trim_end_matches('0').len());
+    exponent.parse().is_ok_and(|exponent: usize| exponent >= decimals)
 }
 
 /// Returns whether `size` is within the limits that a field has under these two names.

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const OUTPUT_BYTES_MAX: u64 = 256;
 
 pub(super) const NO_INTERRUPT_HOOK: &str = "claude-code gets no Interrupt hook, because not every `claude` in PATH \
-    shows version 2.1.101 or later. After Esc, a run can stay open until the next prompt.";
+    (`which -a claude`) shows version 2.1.101 or later. After Esc, a run can stay open until the next prompt.";
 
 /// The version of each `claude` in `PATH`. They run in parallel, so [`TIMEOUT`] limits the total wait.
 static VERSIONS: LazyLock<Vec<Option<[u32; 3]>>> = LazyLock::new(|| {

@@ -13,10 +13,10 @@ use std::time::Duration;
 use super::HookResult;
 use super::codex_daemon::CodexDaemon;
 use super::content_filter::ContentFilter;
-use super::event_mapping::{DraftEvent, finish_json, read_text_member};
-use super::session::{DaemonTurn, LockedSession, SessionFiles};
+use super::event_mapping::{DraftEvent, read_text_member};
+use super::session::{DaemonTurn, LockedSession, SessionFiles, error_event};
 use crate::ops::config::HookCommand;
-use crate::wire::json::{ObjectWriter, Value};
+use crate::wire::json::Value;
 
 pub(super) const CANCEL: &str = "control.cancel";
 /// The event by which the listener claims the session for a running turn.
@@ -95,14 +95,6 @@ pub(super) fn stop_cancelled_turns(
 }
 
 fn failure_event(turn: &DaemonTurn, message: &str, filter: ContentFilter<'_>) -> DraftEvent {
-    let mut error = ObjectWriter::default();
-    error.string("type", "daemon_error");
-    error.optional("message", filter.filter_text(message).as_deref());
-
-    let mut data = ObjectWriter::default();
-    data.raw("error", &error.finish());
-    data.string("code", "cancel-failed");
-
-    let event = DraftEvent::new("error.raised", filter, finish_json(data));
+    let event = error_event("cancel-failed", "daemon_error", message, filter);
     DraftEvent { run: Some(turn.id.clone()), cause: turn.cancelled_by.clone(), ..event }
 }

@@ -29,6 +29,7 @@ use super::question::AgentQuestion;
 use super::question::daemon_requests::{ApprovalKind, ApprovalRequest};
 use super::session::{
     AnswerChannel, CallAwaitingPermission, LockedSession, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles,
+    error_event,
 };
 use super::user_presence::PresenceSnapshot;
 use super::{HookResult, answer_listener, codex_input, send_backlog_and_own_events, watchdog};
@@ -45,6 +46,7 @@ const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 const UNMATCHED_TIME: Duration = Duration::from_secs(2);
 
 const NO_DAEMON: &str = "the hook has lost its connection to Codex's daemon";
+const REASON_LOST: &str = "The request was denied, but your reason may not have reached Codex.";
 const UNMATCHED: &str = "Codex waits at a prompt that cannot be matched with what its hook reported";
 
 /// The first line of the background process's input. The hook's payload follows it.
@@ -352,6 +354,7 @@ impl CodexSharedQuestion<'_> {
         };
 
         // A denial cannot carry a reason, so that is sent before it.
+        let mut is_reason_lost = false;
         if let Some(reason) = read_display_text_member(answer, "text")
             && daemon.is_request_pending(request)
         {
@@ -360,10 +363,18 @@ impl CodexSharedQuestion<'_> {
             } else {
                 (self.files.lock(false)?.main_run(), format!("I denied a request of your subagent: {reason}"))
             };
-            let _denied_without_reason = self.forward_message(daemon, turn, &message, REASON_TIMEOUT);
+            is_reason_lost = self.forward_message(daemon, turn, &message, REASON_TIMEOUT).is_err();
         }
 
-        daemon.answer_request(request, &result)
+        daemon.answer_request(request, &result)?;
+        if !is_reason_lost {
+            return Ok(());
+        }
+
+        let mut session = self.files.lock(false)?;
+        let filter = self.policy.question_filter();
+        session.emit_event(&error_event("reason-not-delivered", "daemon_error", REASON_LOST, filter));
+        self.save_session_and_publish(session)
     }
 
     /// Gives the main agent a message, which its hook must not take for the user's next prompt.

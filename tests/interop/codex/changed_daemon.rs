@@ -52,6 +52,25 @@ fn an_unknown_request_is_no_question_while_the_real_codex_does_not_wait() {
     run_in_network_namespace(check_requests_without_a_wait);
 }
 
+#[test]
+#[ignore = "needs Codex and network namespaces"]
+fn a_reason_that_the_real_codex_refuses_is_reported_and_the_denial_holds() {
+    run_in_network_namespace(|| {
+        let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
+        let proxy = ChangingProxy::start(&codex);
+        proxy.set(&[(r#""result":{"turnId""#, r#""error":{"message""#)], None);
+
+        model.queue_reply(append_to_file_reply("denied"));
+        let permission = codex.next_event_of_type("attention.requested");
+        codex.send_answer(&permission, &json!({"text": "Stay out of prod"}));
+        assert_eq!(codex.next_event_of_type("error.raised")["data"]["code"], "reason-not-delivered");
+
+        model.queue_reply(final_model_reply());
+        codex.next_event_of_type("run.finished");
+        assert!(!codex.project.join("denied").exists());
+    });
+}
+
 fn check_changed_requests() {
     let (mut codex, model, _daemon) = start_codex_with_daemon("", add_deciding_hook);
     let proxy = ChangingProxy::start(&codex);

@@ -189,7 +189,7 @@ fn a_form_quotes_only_defaults_that_cannot_be_secrets_and_masks_its_other_text()
         ("h", json!({"type": "array", "items": zones, "default": ["a", "b"]}), "h\ndefault: Prod, Test"),
         ("i", json!({"description": "Use token=hunter2", "format": "hunter2"}), "i\nUse token=[REDACTED:secret]"),
         ("j", json!({"pattern": "token=hunter2", "maxLength": "hunter2"}), "j\npattern: token=[REDACTED:secret]"),
-        ("max_tokens", json!({"type": "integer", "default": 100}), "max_tokens\ndefault: 100"),
+        ("pin", json!({"type": "integer", "default": 4711}), "pin"),
         ("use_token", json!({"type": "boolean", "default": true}), "use_token\ndefault: true"),
     ];
     let properties = fields.iter().map(|(id, property, _)| (*id, property.clone())).collect();

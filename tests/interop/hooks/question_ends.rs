@@ -98,7 +98,7 @@ fn the_question_of_an_interrupted_subagent_ends_once_claude_code_has_no_work() {
 
 #[test]
 fn esc_ends_the_terminal_question_of_a_subagent_only_if_the_transcript_shows_the_interrupt() {
-    for wait in &WAITS[1..] {
+    for (wait, next_hook) in WAITS[1..].iter().zip([input_of_agent("Interrupt", ""), notification("idle_prompt")]) {
         let setup = HookFixture::new("claude-code");
         let transcript = setup.home.0.join("transcript");
         setup.run_hook(&input_of_agent("UserPromptSubmit", ""), &[]);
@@ -112,7 +112,7 @@ fn esc_ends_the_terminal_question_of_a_subagent_only_if_the_transcript_shows_the
         let content = json!([{"text": "[Request interrupted by user]"}]);
         let record = json!({"type": "user", "timestamp": time, "message": {"content": content}});
         fs::write(transcript, format!("{record}\n")).unwrap();
-        setup.run_hook(&input_of_agent("Interrupt", ""), &[]);
+        setup.run_hook(&next_hook, &[]);
         assert!(open_question_ids(&setup).is_empty(), "{wait}");
     }
 }

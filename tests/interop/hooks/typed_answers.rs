@@ -99,6 +99,12 @@ fn a_permission_rejects_an_entry_that_the_agent_would_not_receive() {
         setup.answer_expecting_accepted(&question, &json!({"option": "allow", "text": " ", "values": null}));
         assert_eq!(waiting.wait_for_json_output()["decision"]["behavior"], "allow");
     }
+
+    let setup = HookFixture::new("claude-code");
+    for answer in [json!({"option": "allow", "text": "Allow"}), json!({"option": "allow", "values": {}})] {
+        let output = output_for_answer(&setup, &permission_request_input("rm x"), &answer, &[]);
+        assert_eq!(output["decision"]["behavior"], "allow", "{answer}");
+    }
 }
 
 #[test]
@@ -142,7 +148,8 @@ fn an_mcp_form_rejects_a_misspelt_field_a_value_beyond_a_limit_and_a_reason() {
         ("fraction", r#"{"count":9007199254740993.5}"#, "control.rejected"),
         ("exponent", r#"{"count":1e-400}"#, "control.rejected"),
         ("repeated", r#"{"count":1,"count":2}"#, "control.rejected"),
-        ("whole", r#"{"count":2.0,"code":"eu"}"#, "control.accepted"),
+        ("short-exponent", r#"{"count":1.25e1}"#, "control.rejected"),
+        ("whole", r#"{"count":1.20E+1,"code":"eu"}"#, "control.accepted"),
     ] {
         let respond = command_event("control.attention.respond", question["session"].as_str().unwrap()).id(id);
         let data = format!(r#"{{"answer":{{"values":{values}}}}}"#);
@@ -150,7 +157,7 @@ fn an_mcp_form_rejects_a_misspelt_field_a_value_beyond_a_limit_and_a_reason() {
         let reply = std::iter::repeat_with(|| ws.read_json()).find(|reply| reply["cause"] == id).unwrap();
         assert_eq!(reply["type"], outcome, "{values}");
     }
-    assert_eq!(waiting.wait_for_json_output()["content"], json!({"count": 2.0, "code": "eu"}));
+    assert_eq!(waiting.wait_for_json_output()["content"], json!({"count": 12.0, "code": "eu"}));
 }
 
 #[test]

@@ -428,15 +428,10 @@ fn form_field_from_schema_property(
 
     let mut label = text.filter_label(read_display_text_member(property, "title"), &id);
     label.extend(description_lines(property, text));
-    let filter = text.content_filter();
-    if filter.level >= Capture::Redacted {
-        // A number counts as a secret if its field's id or any word of the label would name one.
-        let is_secret = |name| filter.mask_for_member_name(name).is_some();
-        let shows_number = !is_secret(&id) && !label.lines().chain(label.split_whitespace()).any(is_secret);
-        // The default of a free text can be a secret that no rule recognizes.
+    if text.content_filter().level >= Capture::Redacted {
+        // The default of a text or a number can be a secret that no rule recognizes, such as a PIN.
         let show = |value: Value<'_>| match value.kind {
             Kind::True | Kind::False if kind == "boolean" => Some(value.text.to_owned()),
-            Kind::Number if kind == "number" && shows_number => filter.filter_text(value.text),
             _ => Some(choices.iter().find(|choice| value.string().is_some_and(|id| id == choice.id))?.name().into()),
         };
         let defaults = property.member("default").into_iter().chain(array_elements(property, "default"));

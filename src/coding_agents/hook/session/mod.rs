@@ -521,6 +521,11 @@ fn error_payload(code: &str, kind: &str, message: &str, filter: ContentFilter<'_
     data
 }
 
+/// Returns an `error.raised` event.
+pub(super) fn error_event(code: &str, kind: &str, message: &str, filter: ContentFilter<'_>) -> DraftEvent {
+    DraftEvent::new("error.raised", filter, finish_json(error_payload(code, kind, message, filter)))
+}
+
 /// Returns the `error` member of a payload. It has the message only if the `filter` allows text.
 fn error_object(kind: &str, message: &str, filter: ContentFilter<'_>) -> Vec<u8> {
     let mut error = ObjectWriter::default();

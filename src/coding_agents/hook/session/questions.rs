@@ -529,10 +529,12 @@ impl LockedSession<'_> {
         }
     }
 
-    /// Closes the terminal questions of interrupted subagents at `Interrupt` or the user's next prompt. Neither hook
-    /// alone proves anything, because a subagent in the background outlasts both.
+    /// Closes the terminal questions of interrupted subagents at `Interrupt`, `idle_prompt` or the user's next prompt.
+    /// No hook alone proves anything, because a subagent in the background outlasts them all.
     fn close_questions_of_stopped_subagents(&mut self, input: &HookInput<'_>) {
-        if !(input.name == "UserPromptSubmit" || input.is_claude_interrupt()) || !input.subagent_id().is_empty() {
+        let may_follow_interrupt =
+            input.name == "UserPromptSubmit" || input.is_claude_interrupt() || input.is_idle_notice();
+        if !may_follow_interrupt || !input.subagent_id().is_empty() {
             return;
         }
 

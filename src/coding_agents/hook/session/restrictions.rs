@@ -5,11 +5,11 @@
 //! `hook-disconnected`, and later its `session.ended`, with the reason `killed` if Codex has reloaded its hooks
 //! meanwhile.
 
-use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage, error_payload};
+use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage, error_event};
 use crate::coding_agents::hook::backlog::lower_event;
 use crate::coding_agents::hook::content_filter::ContentPolicy;
 use crate::coding_agents::hook::effective_settings::{EffectiveSettings, unset_secret_variables};
-use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json};
+use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput};
 use crate::relay::event::Capture;
 
 const SETTINGS_CHANGED: &str = "the hooks' settings have changed";
@@ -129,6 +129,5 @@ impl LockedSession<'_> {
 
 /// Returns an `error.raised` event. Its message is ours, so it has the level of questions, which shows it by default.
 fn warning(code: &str, kind: &str, message: &str, policy: &ContentPolicy) -> DraftEvent {
-    let filter = policy.question_filter();
-    DraftEvent::new("error.raised", filter, finish_json(error_payload(code, kind, message, filter)))
+    error_event(code, kind, message, policy.question_filter())
 }
