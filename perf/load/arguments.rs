@@ -39,8 +39,8 @@ Exit status:
   2  The run could not start, measured nothing, or was ended early by a
      signal or by the server. Partial results are marked as incomplete.
      A second Ctrl-C exits immediately.
-  3  The run was too slow: --p99 was exceeded, or events that were due
-     were not sent.";
+  3  The run was too slow: --p99 was exceeded, or events or --joins that
+     were due were not sent.";
 
 /// Load-test a relay, and check that every event arrives once and in order.
 #[derive(Debug, Parser)]
