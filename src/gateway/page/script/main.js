@@ -335,7 +335,7 @@ const ACTIONS = {
   async download() {
     await state.view?.download();
     draw();
-    if (state.view?.downloadNotice) $("withheld").scrollIntoView({ block: "nearest" });
+    if (state.view?.downloadNotice) inbox.reveal($("withheld"));
   },
   earlier: () => state.view?.showEarlierMessages(),
   fold: () => setUnfolded($("watch").classList.contains("folded")),
