@@ -66,6 +66,7 @@ const MODULES: &[Module] = modules![
     "script/questions/closed.js",
     "script/questions/notify.js",
     "script/questions/verdict.js",
+    "script/questions/details.js",
     "script/questions/card.js",
     "script/questions/inbox.js",
     "script/sessions/activity.js",
