@@ -19,14 +19,26 @@ impl Listener {
     pub(crate) fn accepts(&self, target: &ListenAddress) -> bool {
         match (&self.address, target) {
             (Some(ListenAddress::Inet(own)), ListenAddress::Inet(target)) if own.port() == target.port() => {
-                let is_local = || UdpSocket::bind((target.ip(), 0)).is_ok();
-                own.ip().to_canonical() == target.ip().to_canonical() || (own.ip().is_unspecified() && is_local())
+                let ip = target.ip().to_canonical();
+                (own.ip().is_unspecified() || own.ip().to_canonical() == ip) && self.is_reached_at(ip)
             }
             (Some(ListenAddress::Unix(own)), ListenAddress::Unix(target)) => {
                 fs::canonicalize(own).is_ok_and(|own| fs::canonicalize(target).is_ok_and(|target| own == target))
             }
             _ => false,
         }
+    }
+
+    /// Returns whether our connections to `ip` reach the process's network namespace, which may be a container's.
+    fn is_reached_at(&self, ip: IpAddr) -> bool {
+        let is_ours = UdpSocket::bind((ip, 0)).is_ok();
+        if fs::read_link(format!("/proc/{}/ns/net", self.pid)).ok() == fs::read_link("/proc/self/ns/net").ok() {
+            return is_ours;
+        }
+
+        // This table lists only IPv4 addresses.
+        let routes = fs::read_to_string(format!("/proc/{}/net/fib_trie", self.pid));
+        !is_ours && routes.is_ok_and(|routes| routes.contains(&format!("|-- {ip}\n")))
     }
 }
 
@@ -98,6 +110,7 @@ fn parse_address(text: &str) -> Option<ListenAddress> {
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
+    use std::process::{Command, Stdio};
 
     use super::*;
 
@@ -116,8 +129,24 @@ mod tests {
 
     #[test]
     fn a_wildcard_listener_accepts_the_addresses_of_this_machine() {
-        let listener = Listener { pid: 1, address: parse_address("00000000:2253") };
+        let listener = Listener { pid: std::process::id(), address: parse_address("00000000:2253") };
         assert!(listener.accepts(&SocketAddr::from(([127, 0, 0, 1], 8787)).into()));
         assert!(!listener.accepts(&SocketAddr::from(([127, 0, 0, 1], 8788)).into()));
+    }
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn a_listener_in_another_namespace_accepts_only_the_addresses_of_that() {
+        let script = "ip link set lo up && ip address add 192.0.2.7/32 dev lo && echo ready && exec cat";
+        let mut command = Command::new("unshare");
+        let mut container =
+            command.args(["-rn", "sh", "-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let line = BufReader::new(container.stdout.take().unwrap()).lines().next();
+        assert_eq!(line.unwrap().unwrap(), "ready");
+
+        let listener = Listener { pid: container.id(), address: parse_address("00000000:2253") };
+        let accepts = |ip: [u8; 4]| listener.accepts(&SocketAddr::from((ip, 8787)).into());
+        assert_eq!([[192, 0, 2, 7], [192, 0, 2, 8], [127, 0, 0, 1]].map(accepts), [true, false, false]);
+        container.wait().unwrap();
     }
 }

@@ -48,6 +48,7 @@ fn a_run_without_the_messages_that_it_was_to_send_does_not_pass() {
         ("--duration 50ms --phones 0 --calls none --flood", 2),
         ("--duration 50ms --warmup 50ms --calls 100 --updates 0.01", 2),
         ("--duration 50ms --warmup 50ms --calls 100 --drops 0.01", 2),
+        ("--duration 300ms --phones 0 --desktops 2 --events 100", 0),
         ("--duration 50ms --calls none", 0),
         ("--duration 50ms --calls none --desktops 0 --flood", 0),
     ] {

@@ -102,7 +102,11 @@ fn evaluate_each_kind_of_load(report: &mut Report, arguments: &DeviceArgs, seen:
     let updaters = accounts * f64::from(arguments.desktops.min(arguments.phones));
 
     for (kind, count, rate) in [
-        ("calls", seen.calls_answered, rate_of(arguments.calls, 1.0).filter(|_| !arguments.flood)),
+        (
+            "calls",
+            seen.calls_answered,
+            rate_of(arguments.calls, 1.0).filter(|_| !arguments.flood && arguments.phones > 0),
+        ),
         ("updates", seen.updates_sent, (arguments.updates > 0.0).then_some(arguments.updates * updaters)),
         ("events", seen.events_sent, rate_of(arguments.events, accounts)),
         ("drops", seen.drops, (arguments.drops > 0.0).then_some(arguments.drops)),
