@@ -9,6 +9,7 @@ pub(crate) fn escape_unprintable(text: &str) -> Cow<'_, str> {
 }
 
 /// Escapes a question's text. The reader may approve it, so this also escapes the invisible characters of normal prose.
+#[cfg(feature = "client")]
 pub(crate) fn escape_question_text(text: &str) -> Cow<'_, str> {
     escape_matching_characters(text, is_invisible)
 }

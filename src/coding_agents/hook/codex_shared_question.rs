@@ -33,6 +33,7 @@ use super::session::{
 };
 use super::user_presence::PresenceSnapshot;
 use super::{HookResult, answer_listener, codex_input, send_backlog_and_own_events, watchdog};
+use crate::client::print_notice;
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
@@ -367,10 +368,14 @@ impl CodexSharedQuestion<'_> {
         }
 
         daemon.answer_request(request, &result)?;
-        if !is_reason_lost {
-            return Ok(());
+        // An error would make the caller treat the denial as undelivered.
+        if is_reason_lost && let Err(error) = self.report_lost_reason() {
+            print_notice(&format!("hook: {REASON_LOST} {error}"));
         }
+        Ok(())
+    }
 
+    fn report_lost_reason(&self) -> HookResult<()> {
         let mut session = self.files.lock(false)?;
         let filter = self.policy.question_filter();
         session.emit_event(&error_event("reason-not-delivered", "daemon_error", REASON_LOST, filter));
