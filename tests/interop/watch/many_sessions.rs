@@ -281,6 +281,7 @@ fn a_page_that_falls_behind_closes_the_question_and_reports_only_evicted_events(
             page.wait_for_text("#loaded", "(partial)");
             page.click_element_with_text("#all", "Load all");
             page.wait_for_text("#log .of", "old0");
+            page.wait_for_text("body", "Events from a gap may be missing");
         } else {
             assert_eq!(page.evaluate_js("document.querySelectorAll('#log .note').length"), 0);
         }

@@ -126,7 +126,8 @@ export class Follower {
     const { listing, preview } = this;
     const eviction = preview?.isEvicted && "The relay has evicted older events.";
     const damage = preview?.isDamaged && "Events may be missing, because the relay's history may be damaged.";
-    return [eviction, damage, preview && listing.doubt].filter(Boolean).join(" ");
+    const gap = preview?.hasGap && "Events from a gap may be missing or out of place. Select a session to load its own.";
+    return [eviction, damage, gap, preview && listing.doubt].filter(Boolean).join(" ");
   }
 
   /** Describes what lies before the events in `recent`. */
@@ -358,6 +359,7 @@ export class Follower {
   /** @param {Gap} gap */
   onGap(gap) {
     const { reason, count: dropped = 0 } = gap;
+    if (this.preview) this.preview.hasGap = true;
     if (reason === "dropped") this.note(`The relay dropped ${count(dropped, "debug or info event")} here because this page read too slowly.`, true);
     else if (reason === "evicted") this.note("Gap: some events were evicted before this page received them.", true);
     else this.note("Gap: the relay has lost its history, so some events may be missing.", true);

@@ -98,6 +98,7 @@ fn a_result_redirects_no_tap_and_is_a_success_only_if_the_report_agrees() {
     let fields = json!([
         {"id": "n", "type": "number"}, {"id": "sure", "type": "boolean"},
         {"id": "note", "type": "string"}, {"id": "more", "type": "string"},
+        {"id": "env", "type": "select", "choices": ["staging", "prod"]},
     ]);
     let form = json!({"kind": "form", "fields": fields});
     let send_form = |agent: &mut Agent, page: &mut Page, id: &str| {
@@ -106,6 +107,7 @@ fn a_result_redirects_no_tap_and_is_a_success_only_if_the_report_agrees() {
         page.fill_input(".field input", "5");
         page.fill_input(".field textarea", "secret");
         page.click_element_with_text(".choices label", "Yes");
+        page.click_element_with_text(".choices label", "staging");
         page.click_element_with_text(".question .main", "Send answer");
         agent.receive_command()["id"].as_str().unwrap().to_owned()
     };
@@ -165,8 +167,14 @@ fn a_result_redirects_no_tap_and_is_a_success_only_if_the_report_agrees() {
 
     for (id, cause, values, result) in [
         ("boolean", "question", json!({"n": 5, "sure": false}), "not used"),
+        ("choice", "question", json!({"n": 5, "env": "prod"}), "not used"),
         ("changed", "command", json!({"n": 4}), "the agent reports a different answer"),
-        ("redacted", "question", json!({"n": 5.0, "sure": true, "note": "[REDACTED]"}), "✓ Your answer: accepted"),
+        (
+            "redacted",
+            "question",
+            json!({"n": 5.0, "sure": true, "env": "staging", "note": "[REDACTED]"}),
+            "✓ Your answer: accepted",
+        ),
         ("chained", "acknowledgement", json!({"n": 5}), "✓ The agent has your answer."),
     ] {
         let command = send_form(&mut agent, &mut page, id);

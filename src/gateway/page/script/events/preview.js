@@ -48,6 +48,8 @@ export class Preview {
   /** Whether the relay has evicted older events of a session that was read. */
   isEvicted = false;
   isDamaged = false;
+  /** Whether the page has missed live events. A round brings them only for a session that is read for the first time. */
+  hasGap = false;
   /** Ends the requests. */
   reading = new AbortController();
   signal = this.reading.signal;
@@ -114,7 +116,7 @@ export class Preview {
     this.readsLeft -= errors.filter((error) => !error).length;
     this.queue.splice(0, round.length);
     this.queue.push(...round.filter(({ before }, index) => before !== null && !isFinal(errors[index])));
-    this.store.mergePast(interleave([...this.pasts.values()]));
+    this.store.mergePast(interleave([...this.pasts.values()]), this.hasGap);
     if (this.rows > rows) this.onLoad();
   }
 

@@ -83,8 +83,12 @@ export class EventStore {
     this.isSorted = false;
   }
 
-  /** Puts the past events of all sessions before the live ones. @param {AepEvent[]} events In order, including those of earlier calls. */
-  mergePast(events) {
+  /**
+   * Puts the past events of all sessions before the live ones.
+   * @param {AepEvent[]} events In order, including those of earlier calls.
+   * @param {boolean} hasGap Whether they may include live events that the page has missed.
+   */
+  mergePast(events, hasGap) {
     this.prepend(events);
     /** @type {Map<AepEvent | undefined, number>} */
     const ranks = new Map(events.map((event, index) => [event, index]));
@@ -96,7 +100,7 @@ export class EventStore {
     const bySession = new Map(live.map(({ event }) => [event?.session, []]));
     for (const entry of live) if (entry.event?.seq !== undefined) bySession.get(entry.event.session)?.push(entry);
     for (const [index, event] of events.entries()) {
-      const peers = event.seq === undefined ? [] : (bySession.get(event.session) ?? []);
+      const peers = !hasGap || event.seq === undefined ? [] : (bySession.get(event.session) ?? []);
       const precedes = (/** @type {Entry} */ { position }) => comparePositions(position, event) < 0;
       const previous = peers.length && precedes(peers[0]) && peers.findLast(precedes);
       if (previous) ranks.set(event, (liveRanks.get(previous) ?? 0) + (index + 1) / (events.length + 1));

@@ -299,7 +299,7 @@ export class QuestionCard {
     const capture = entries.text || this.fields.some((field) => field.hasText()) ? "full" : "metadata";
     const { id } = this.question;
     const attributes = { type: RESPOND, subject: id, cause: id, capture, data: { answer } };
-    this.sent.push({ name, answer, attempt: this.channel.send(name, attributes, this.attempt) });
+    this.sent.push({ name, answer, fields: this.fields, attempt: this.channel.send(name, attributes, this.attempt) });
     this.sentEntries = JSON.stringify(entries);
     this.updateStatus();
     // The buttons can be at the window's edge, with the status line below it. A later result must not scroll.

@@ -14,6 +14,7 @@ import { highlighted } from "./request.js";
  * @typedef {object} Field
  * @property {string} id
  * @property {HTMLElement} element
+ * @property {unknown[]} [choiceIds]
  * @property {() => unknown} value Returns `undefined` if the field was left empty.
  * @property {() => boolean} hasText Returns whether the value includes text that the user typed.
  * @property {(isWhole: boolean) => void} validate Sets the controls' validity. Only a whole form needs its required fields.
@@ -114,5 +115,5 @@ function renderChoices(spec, caption) {
     if (!isMulti && target === other) for (const box of boxes) box.checked = false;
     else if (!isMulti) other.value = "";
   };
-  return { id: spec.id, element, value, hasText: () => other.value !== "", validate };
+  return { id: spec.id, element, choiceIds: choices.map(({ id }) => id), value, hasText: () => other.value !== "", validate };
 }

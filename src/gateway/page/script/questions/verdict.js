@@ -2,10 +2,11 @@
 // Decides whether the agent has this user's answer to a question that has closed.
 import { exactText, isRecord } from "./numbers.js";
 /** @import { Attempt } from "../base/channel.js" */
+/** @import { Field } from "./fields.js" */
 /** @import { Ending } from "./questions.js" */
 
 /**
- * @typedef {{name: string, answer: {option?: string, text?: string, values?: object}, attempt: Attempt}} SentAnswer
+ * @typedef {{name: string, answer: {option?: string, text?: string, values?: Record<string, unknown>}, fields: Field[], attempt: Attempt}} SentAnswer
  *
  * @typedef {object} Verdict
  * @property {"received" | "pending" | "missed"} kind An answer counts as missed unless the agent is known to have it.
@@ -16,18 +17,20 @@ import { exactText, isRecord } from "./numbers.js";
 const sortedJson = (value) =>
   JSON.stringify(value, (_, part) => (isRecord(part) ? Object.fromEntries(Object.entries(part).sort(([a], [b]) => (a < b ? -1 : 1))) : part));
 
-/** Returns a number or a boolean as the page would parse it, and `undefined` for text, which may be redacted. @param {unknown} value */
-function comparable(value) {
-  if (typeof value === "boolean") return value;
-  const digits = typeof value === "string" ? undefined : exactText(value);
+/** Returns a field's value in a form that `===` compares, and `undefined` for text, which may be redacted. @param {unknown} value @param {Field} field */
+function comparable(value, { choiceIds = [] }) {
+  const chosen = [value].flat().filter((item) => item !== undefined && choiceIds.includes(item));
+  if (chosen.length) return JSON.stringify(chosen.sort());
+
+  const digits = typeof value === "string" || typeof value === "boolean" ? undefined : exactText(value);
   return digits === undefined ? undefined : Number(digits);
 }
 
-/** Returns whether the reported answer has another option, number or boolean than this one. @param {SentAnswer} sent @param {Ending} ending */
-function isContradicted({ answer }, { answer: reported = {} }) {
+/** Returns whether the reported answer has another option, choice or number than this one. @param {SentAnswer} sent @param {Ending} ending */
+function isContradicted({ answer, fields }, { answer: reported = {} }) {
   const differ = (/** @type {unknown} */ a, /** @type {unknown} */ b) => a !== undefined && b !== undefined && a !== b;
   const values = isRecord(reported.values) ? reported.values : {};
-  const hasOtherValue = Object.entries(answer.values ?? {}).some(([id, value]) => differ(comparable(value), comparable(values[id])));
+  const hasOtherValue = fields.some((field) => differ(comparable(answer.values?.[field.id], field), comparable(values[field.id], field)));
   return hasOtherValue || differ(answer.option, reported.option);
 }
 
