@@ -156,3 +156,29 @@ fn a_download_reports_its_own_outcome_and_never_saves_an_empty_file() {
     page.wait_for_text("#withheld", "which the relay has evicted");
     expect_file(&events[5..]);
 }
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_filtered_list_is_partial_after_the_relay_has_lost_its_cursor() {
+    let start = |name: &str, port: u16| {
+        let directory = scratch_directory(name);
+        Relay::start(|options| {
+            options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()).env("AEP_PORT", port);
+        })
+    };
+    let mut relay = start("page-first-history", 0);
+    publish_in_sessions(&relay, 3, 0, "tool.completed");
+    let wire = Proxy::forward_to(relay.address());
+    let mut page = open_through(&wire, &relay, "filter=type%3Dtool.completed");
+    page.resize(1280, 800);
+    wait_for_listed_type(&mut page, "tool.completed", 3);
+
+    wire.simulate_outage(|| {
+        relay.terminate();
+        relay = start("page-second-history", relay.address().port());
+        publish_in_sessions(&relay, 3, 1, "tool.completed");
+    });
+    page.wait_for_text("#log .note", "skips ahead");
+    page.wait_for_text("#loaded", "(partial)");
+    page.wait_for_text("body", "Events from a gap may be missing");
+}

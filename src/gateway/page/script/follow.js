@@ -181,7 +181,8 @@ export class Follower {
     this.disconnect();
     if (!this.awaySince) showLink("connecting", "connecting");
     this.sessions.resetMatches();
-    if (!this.recent.keys.size) this.preview ??= new Preview(this.client, this.recent, this.handlers.onPastEvents);
+    if (this.preview) this.preview.hasGap = true;
+    else if (!this.recent.keys.size) this.preview = new Preview(this.client, this.recent, this.handlers.onPastEvents);
     this.load(this.watching.signal);
   }
 
