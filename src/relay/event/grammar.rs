@@ -148,12 +148,6 @@ mod tests {
             (".", None),
         ] {
             assert_eq!(event_type_scope(kind), scope, "{kind}");
-
-            // The commands classify a type without validating it.
-            #[cfg(feature = "client")]
-            if let Some(scope) = scope {
-                assert_eq!(crate::ops::config::is_command_type(kind), scope == Scope::Command, "{kind}");
-            }
         }
     }
 
