@@ -84,7 +84,7 @@ use crate::relay::ingest::allowance::PublishAllowances;
 use crate::relay::ingest::session_cap::{PendingEvictions, SessionCap};
 use crate::relay::ingest::{Ingest, PARSE_BYTES_PER_ITERATION, PostParseOutcome, backpressure};
 pub(crate) use crate::relay::mail::RelayMail;
-use crate::relay::mail::RelayMailQueue;
+use crate::relay::mail::{OwnerInput, RelayMailQueue};
 use crate::relay::mail_dispatch::cluster::CoreCluster;
 use crate::relay::owner::Owner;
 use crate::relay::owner::store::Store;
@@ -592,6 +592,7 @@ impl Protocol for Relay {
 
     fn on_drain(&mut self, out: &mut dyn Post<RelayMail>) {
         self.flow.end_all_throttling();
+        self.owner.push(self.core, OwnerInput::CommitNow);
         self.commands.on_drain();
         self.fanout.on_drain(out.outbox(), &mut self.sent);
         if let Some(cluster) = &mut self.cluster {

@@ -18,6 +18,7 @@ use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
 use crate::ops::platform::boot_id;
 use crate::ops::test_timeouts::test_override_or_default;
+use crate::relay::archive::commit_pace::COMMIT_INTERVAL;
 use crate::relay::archive::expiry_clock::{CONFIRMATION_TIME, ClockReading};
 use crate::relay::archive::{ArchiveWorker, event_label, snapshot_import};
 use crate::relay::{Relay, Shared};
@@ -74,6 +75,7 @@ pub(super) fn start_history_thread(
         .map_err(cannot_read)?;
     metrics.write_statuses().register("history", worker.write_status());
     worker.set_clock_confirmation_time(test_override_or_default("CLOCK_CONFIRMATION", CONFIRMATION_TIME));
+    worker.set_commit_interval(test_override_or_default("COMMIT_INTERVAL", COMMIT_INTERVAL));
 
     let cannot_start = |error| format!("cannot start the history thread: {error}");
     let writeback = spawn("history-sync", worker.create_wal_writeback_task()).map_err(cannot_start)?;

@@ -4,6 +4,7 @@
 //! together and numbers their events, so that arrival numbers are unique across cores and restarts. The caller supplies
 //! the thread and the time, so that the simulation can run the same code step by step.
 
+pub(crate) mod commit_pace;
 mod disk_store;
 pub(crate) mod event_label;
 pub(crate) mod expiry_clock;
@@ -17,9 +18,9 @@ mod wal_writeback;
 use std::collections::VecDeque;
 use std::hash::Hasher;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, unbounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, unbounded};
 use siphasher::sip::SipHasher13;
 use tracing::{error, info, warn};
 
@@ -41,6 +42,7 @@ use crate::relay::replay::large_pages::{LARGE_PAGE_POLL_INTERVAL, LargePages};
 use crate::relay::replay::{ReadOutcome, read_page_from_archive};
 use crate::relay::{Relay, Shared};
 use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent};
+use commit_pace::{COMMIT_INTERVAL, CommitPace};
 use disk_store::DiskStore;
 use expiry_clock::{CONFIRMATION_TIME, ClockReading, ExpiryClock};
 use removal::{RemovalStep, UnloggedRemoval};
@@ -85,8 +87,9 @@ pub(crate) struct ArchiveWorker {
     metrics: Arc<CoreMetrics>,
     parser: Parser,
     requests: Receiver<(CoreId, ArchiveRequest)>,
-    /// The request that ended the last wait.
-    first: Option<(CoreId, ArchiveRequest)>,
+    /// The requests that were taken during the last wait.
+    received: Vec<(CoreId, ArchiveRequest)>,
+    pace: CommitPace,
     reads: VecDeque<QueuedRead>,
     large_pages: LargePages,
     /// The arrival number up to which the owners have been told to drop events.
@@ -129,12 +132,13 @@ impl ArchiveWorker {
         metrics: Arc<CoreMetrics>,
     ) -> HistoryResult<Self> {
         let (sender, requests) = unbounded();
+        let (wake, wakeups) = bounded(1);
         let status = Arc::new(ArchiveStatus::default());
         let bounds = database.arrival_bounds();
         status.set_committed_arrivals(bounds.last, bounds.disordered);
         shared.set_stored_sessions(database.session_count());
 
-        let link = ArchiveLink { requests: sender, status: Arc::clone(&status) };
+        let link = ArchiveLink { requests: sender, wake, status: Arc::clone(&status) };
         let mut relays: Vec<_> = relays.into_iter().collect();
         let first = relays.first().expect("a relay has at least one core");
         let timeline = Arc::new(process_registration::register_process(&mut database, first.owner.timeline())?);
@@ -154,7 +158,8 @@ impl ArchiveWorker {
             status,
             metrics,
             requests,
-            first: None,
+            received: Vec::new(),
+            pace: CommitPace { interval: COMMIT_INTERVAL, committed_at: None, wakeups },
             reads: VecDeque::new(),
             large_pages: LargePages::default(),
             expired: bounds.removed,
@@ -205,7 +210,12 @@ impl ArchiveWorker {
             };
 
             match self.requests.recv_timeout(timeout) {
-                Ok(request) => self.first = Some(request),
+                Ok(request) => {
+                    self.received.push(request);
+                    if !has_work {
+                        self.wait_for_shared_commit();
+                    }
+                }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
@@ -230,13 +240,14 @@ impl ArchiveWorker {
 
         let mut batches = Vec::new();
         let mut changes = Vec::new();
-        let waiting: Vec<_> = self.first.take().into_iter().chain(self.requests.try_iter()).collect();
+        let waiting: Vec<_> = self.received.drain(..).chain(self.requests.try_iter()).collect();
         let busy_ms = if waiting.is_empty() { self.busy_ms.unwrap_or(now_ms) } else { now_ms };
         self.busy_ms = Some(busy_ms);
 
         for (owner, request) in waiting {
             match request {
                 ArchiveRequest::Write(batch) => batches.push((owner, batch)),
+                ArchiveRequest::CommitNow => {}
                 ArchiveRequest::Read(consumer_core, request) => {
                     self.reads.push_back(QueuedRead { owner, consumer_core, request })
                 }
@@ -353,6 +364,7 @@ impl ArchiveWorker {
 
     /// Stores the batches in one transaction.
     fn commit_batches(&mut self, batches: &mut [&mut OwnerBatch], now_ms: u64) -> HistoryResult<()> {
+        self.pace.committed_at = Some(Instant::now());
         let bytes = batches.iter().map(|owned| owned.batch.bytes_len() as u64).sum();
         let space = self.database.ensure_disk_space(bytes);
         self.bytes_without_space = space.is_err().then_some(bytes);

@@ -210,7 +210,7 @@ impl FrameEncoder {
 }
 
 /// Returns whether an event skips the write delay.
-fn skips_write_delay(event: &Event<'_>) -> bool {
+pub(in crate::relay) fn skips_write_delay(event: &Event<'_>) -> bool {
     event.severity() >= Severity::Warning || event.scope() == Scope::Command || event.kind().starts_with("attention.")
 }
 

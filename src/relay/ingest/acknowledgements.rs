@@ -112,6 +112,7 @@ impl Ingest {
     /// Schedules a frame for when all WebSocket events received so far are buffered and their evictions are done.
     pub(crate) fn reply_after_websocket_events(&mut self, conn: ConnId, frame: Vec<u8>) {
         self.replies.push((conn, frame));
+        self.has_new_reply = true;
         if self.websocket_events.event_count() == 0 {
             self.queue_replies_behind_sent_events();
         }

@@ -120,11 +120,11 @@ impl BatchesByOwner {
         sealed
     }
 
-    /// Records who sent the event that was last added for `owner`.
-    pub(super) fn record_sender(&mut self, owner: CoreId, sender: ConnId) {
-        if let Some(batch) = self.by_owner[usize::from(owner.0)].back_mut()
-            && batch.senders.last() != Some(&sender)
-        {
+    /// Records who sent the event that was last added for `owner`, and whether it must be committed at once.
+    pub(super) fn record_sender_and_urgency(&mut self, owner: CoreId, sender: ConnId, is_urgent: bool) {
+        let Some(batch) = self.by_owner[usize::from(owner.0)].back_mut() else { return };
+        batch.is_urgent |= is_urgent;
+        if batch.senders.last() != Some(&sender) {
             batch.senders.push(sender);
         }
     }

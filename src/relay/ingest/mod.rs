@@ -31,8 +31,10 @@ use std::collections::{HashMap, VecDeque};
 
 use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::ack_barrier::AckBarrier;
+use crate::protocol::core_ownership::CoreMask;
 use crate::protocol::principal::Principal;
-use crate::relay::event::Event;
+use crate::relay::event::{Event, Severity};
+use crate::relay::frames::skips_write_delay;
 use crate::relay::ingest::acknowledgements::UnacknowledgedPost;
 use crate::relay::ingest::batches::{BatchTablePool, BatchesByOwner};
 use crate::relay::ingest::command_post::CommandPost;
@@ -88,6 +90,10 @@ pub(crate) struct Ingest {
     websocket_chain: Option<WriteChain>,
     /// Frames that wait for `websocket_events`. They join the barrier when those are sent.
     replies: Vec<(ConnId, Vec<u8>)>,
+    /// The owners that have been sent WebSocket events which may still wait for a shared commit.
+    unhurried_owners: CoreMask,
+    /// Whether a reply has begun to wait for the WebSocket events since they were last sent.
+    has_new_reply: bool,
     /// Tracks the unacknowledged batches of WebSocket events.
     barrier: AckBarrier<PendingEvictions>,
     /// The largest event that the cluster can store. Unlimited outside a cluster.
@@ -112,6 +118,8 @@ impl Ingest {
             websocket_events: BatchesByOwner::new(core),
             websocket_chain: None,
             replies: Vec::new(),
+            unhurried_owners: CoreMask::NONE,
+            has_new_reply: false,
             barrier: AckBarrier::new(cores),
             event_bytes_max: usize::MAX,
         }
@@ -231,16 +239,22 @@ impl Ingest {
         publisher: Option<&Principal>,
     ) {
         let owner = BatchesByOwner::owner_core(shared, &event);
+        let is_urgent = self.websocket_chain.is_some() && !may_wait_for_commit(shared, &event);
         self.websocket_events.push_to_owner(shared, owner, event, claim, publisher);
 
         // All WebSockets share the chain, so it must know whose later batches to refuse after a failure.
         if self.websocket_chain.is_some() {
-            self.websocket_events.record_sender(owner, sender);
+            self.websocket_events.record_sender_and_urgency(owner, sender, is_urgent);
         }
     }
 
-    /// Passes the batches of WebSocket events to `take`.
+    /// Passes the batches of WebSocket events to `take`, and the requests to commit those that a reply waits for.
     pub(crate) fn flush_websocket_events(&mut self, shared: &Shared, take: &mut dyn FnMut(CoreId, OwnerInput)) {
+        let has_new_reply = std::mem::take(&mut self.has_new_reply);
+        if has_new_reply {
+            // The request follows the batches through the owner's mailbox, so it cannot overtake them.
+            std::mem::take(&mut self.unhurried_owners).iter().for_each(|owner| take(owner, OwnerInput::CommitNow));
+        }
         if self.websocket_events.event_count() == 0 {
             return;
         }
@@ -249,12 +263,21 @@ impl Ingest {
             self.websocket_events.add_to_chain(chain, None);
         }
 
-        self.websocket_events.drain(|owner, batch| {
+        self.websocket_events.drain(|owner, mut batch| {
+            batch.is_urgent |= has_new_reply;
+            if batch.chain.is_some() && batch.may_wait() {
+                self.unhurried_owners.insert(owner);
+            }
             self.barrier.record_sent(usize::from(owner.0));
             take(owner, OwnerInput::Events(batch));
         });
         self.queue_replies_behind_sent_events();
     }
+}
+
+/// Returns whether a WebSocket event may wait for a shared commit: a `debug` event, or one that is delayed anyway.
+fn may_wait_for_commit(shared: &Shared, event: &Event<'_>) -> bool {
+    (event.severity() == Severity::Debug || !shared.limits.write_delay.is_zero()) && !skips_write_delay(event)
 }
 
 #[cfg(test)]

@@ -18,6 +18,8 @@ use crate::store::history::QuestionChange;
 pub(crate) struct ArchiveLink {
     /// Takes each request with its owner. It never blocks.
     pub(crate) requests: Sender<(CoreId, ArchiveRequest)>,
+    /// Ends the thread's wait for a shared commit (`relay/archive/commit_pace.rs`). It holds at most one wake-up.
+    pub(crate) wake: Sender<()>,
     pub(crate) status: Arc<ArchiveStatus>,
 }
 
@@ -49,6 +51,8 @@ impl ArchiveStatus {
 #[derive(Debug)]
 pub(crate) enum ArchiveRequest {
     Write(Box<OwnerBatch>),
+    /// Commit the earlier batches without waiting for more. This has no answer.
+    CommitNow,
     Erase(Box<EraseRequest>),
     /// Answer the client on the given core once the files no longer hold the erased session.
     ConfirmErasure(CoreId, Box<EraseRequest>),
@@ -56,6 +60,13 @@ pub(crate) enum ArchiveRequest {
     Read(CoreId, Box<PageRequest>),
     /// Update the list of open questions. This has no answer.
     Questions(Vec<QuestionChange>),
+}
+
+impl ArchiveRequest {
+    /// Returns whether the request may wait for a shared commit.
+    pub(crate) fn may_wait(&self) -> bool {
+        matches!(self, Self::Write(batch) if batch.may_wait())
+    }
 }
 
 /// The answer of the history thread to a write or an erasure.

@@ -140,6 +140,8 @@ impl From<RelayNotice> for RelayMail {
 pub(crate) enum OwnerInput {
     /// Events to buffer and fan out.
     Events(Box<OwnerBatch>),
+    /// The events sent so far must not wait for a shared commit.
+    CommitNow,
     /// Events that the history thread could not store.
     Unstored(Box<OwnerBatch>),
     /// A session to erase; answered by [`RelayNotice::Erased`].
@@ -238,9 +240,16 @@ pub(crate) struct OwnerBatch {
     pub(crate) senders: Vec<ConnId>,
     /// Whether the history thread has refused the batch, or has failed to write it.
     pub(crate) has_failed: bool,
+    /// With the stored history, whether these WebSocket events must be committed at once.
+    pub(crate) is_urgent: bool,
 }
 
 impl OwnerBatch {
+    /// Returns whether the batch may wait for a shared commit (`relay/archive/commit_pace.rs`).
+    pub(crate) fn may_wait(&self) -> bool {
+        self.acknowledge == Some(BatchReceipt::Live) && !self.is_urgent
+    }
+
     /// Returns whether an earlier batch from one of this batch's senders has failed.
     pub(crate) fn follows_failed_batch(&self) -> bool {
         self.chain.as_ref().is_some_and(|chain| chain.has_failed_for_any(&self.senders))

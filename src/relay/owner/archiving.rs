@@ -41,6 +41,8 @@ pub(super) struct OwnerArchive {
     ordered: usize,
     /// The batches that were sent to the thread and have not begun to be buffered.
     unbuffered: usize,
+    /// Whether the last batch that was sent may wait for a shared commit, and nothing has ended that wait since.
+    is_commit_deferred: bool,
 }
 
 impl OwnerArchive {
@@ -63,8 +65,12 @@ impl OwnerArchive {
     }
 
     pub(super) fn send_to_history_thread(&self, owner: CoreId, request: ArchiveRequest) {
+        let may_wait = request.may_wait();
         // The thread outlives the cores, or its panic stops the relay.
         let _stopping = self.link.requests.send((owner, request));
+        if !may_wait {
+            let _already_woken = self.link.wake.try_send(());
+        }
     }
 
     #[cfg(test)]
@@ -86,7 +92,9 @@ impl Owner {
         // Otherwise memory would seem complete, and replays would skip the stored events.
         self.directory.raise_forgotten_arrival(arrival);
         self.shared.owner_status(self.core).publish_progress(OwnerProgress { arrival, newest_event: arrival });
-        self.store.attach_history(OwnerArchive { link, held: VecDeque::new(), ordered: 0, unbuffered: 0 });
+        let archive =
+            OwnerArchive { link, held: VecDeque::new(), ordered: 0, unbuffered: 0, is_commit_deferred: false };
+        self.store.attach_history(archive);
     }
 
     /// Sends an input to the history thread, holds it back, or queues it.
@@ -108,13 +116,25 @@ impl Owner {
         let bytes = input.event_bytes();
         self.waiting_bytes += bytes;
 
+        // Any other input is a read, or may have to follow the events that wait.
+        if !matches!(input, OwnerInput::Events(_))
+            && std::mem::take(&mut archive.is_commit_deferred)
+            && !archive.is_idle()
+        {
+            archive.send_to_history_thread(self.core, ArchiveRequest::CommitNow);
+        }
+
         let (keeps_order, request) = match input {
-            OwnerInput::Events(batch) => {
+            OwnerInput::Events(mut batch) => {
+                // Waiting must not cause backpressure, and this many bytes are worth a commit.
+                batch.is_urgent |= self.waiting_bytes > self.shared.limits.stage_bytes() / 4;
+                archive.is_commit_deferred = batch.may_wait();
                 archive.unbuffered += 1;
                 // A WebSocket's later inputs, such as the end of a claim, must follow its events and commands.
                 (!matches!(batch.acknowledge, Some(BatchReceipt::Post(_))), ArchiveRequest::Write(batch))
             }
             OwnerInput::Erase(erasure) => (false, ArchiveRequest::Erase(erasure)),
+            OwnerInput::CommitNow => return,
             OwnerInput::ReadPage(_) | OwnerInput::ReportArrival | OwnerInput::Expire(..) => {
                 return self.inputs.push_back((from, input));
             }

@@ -289,6 +289,8 @@ impl Owner {
             match input {
                 // With an archive, a batch is stored before it reaches this queue.
                 OwnerInput::Events(batch) => self.begin_batch(from, batch),
+                // Only the stored history makes events wait, and it takes this input before the queue.
+                OwnerInput::CommitNow => {}
                 OwnerInput::Unstored(batch) => self.drop_unstored_batch(sent, from, &batch),
                 OwnerInput::Erase(erasure) => self.erase_session(sent, from, erasure),
                 #[cfg(feature = "cluster")]

@@ -8,6 +8,7 @@ mod erasure;
 mod failed_writes;
 mod kills_under_load;
 mod schema_upgrade;
+mod shared_commits;
 mod turned_off;
 
 use std::fs;
