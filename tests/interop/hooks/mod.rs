@@ -20,6 +20,7 @@ mod questions;
 mod qwen_and_gemini;
 mod reinstallation;
 mod rejected_events;
+mod released_record;
 mod session_end;
 mod shared_relay;
 mod simulated_agent;
