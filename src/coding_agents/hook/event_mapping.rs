@@ -23,6 +23,8 @@ use crate::wire::json::{Kind, ObjectWriter, Value, integer};
 
 /// A longer identifier, such as a tool's name, is truncated.
 const NAME_BYTES_MAX: usize = 256;
+/// The start of an elicitation's [`HookInput::question_match_key`]. The name of its MCP server follows.
+pub(super) const ELICITATION_PREFIX: &str = "elicitation ";
 
 /// The JSON object that an agent passes to a hook.
 pub(super) struct HookInput<'a> {
@@ -129,7 +131,7 @@ impl<'a> HookInput<'a> {
     pub(super) fn question_match_key(&self) -> String {
         match (self.identifier_member("mcp_server_name"), self.root.non_null_member("tool_input")) {
             (server, _) if self.name.starts_with("Elicitation") => {
-                format!("elicitation {}", server.unwrap_or_default())
+                format!("{ELICITATION_PREFIX}{}", server.unwrap_or_default())
             }
             // The user's response changes the input of an interactive tool.
             (_, Some(input)) if !self.is_interactive_tool() => {
@@ -348,9 +350,12 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
     Some(DraftEvent { subject: data.subject, ..DraftEvent::new(kind, data.filter, finish_json(data.data)) })
 }
 
-/// Returns the event that says that Codex has read a forwarded answer. `attention.answered` has the text.
-pub(super) fn forwarded_message_event(policy: &ContentPolicy) -> DraftEvent {
-    DraftEvent::new("progress.status", policy.event_filter(), r#"{"phase":"user_message"}"#.to_owned())
+/// Returns the event for a message of the user that the agent has read during a turn.
+pub(super) fn user_message_event(prompt: Option<String>, filter: ContentFilter<'_>) -> DraftEvent {
+    let mut data = ObjectWriter::default();
+    data.string("phase", "user_message");
+    data.optional("message", prompt.and_then(|prompt| filter.filter_prompt(&prompt)).as_deref());
+    DraftEvent::new("progress.status", filter, finish_json(data))
 }
 
 /// Returns the event for a turn that the user has begun with a `slash_command` and its `argument`.

@@ -185,7 +185,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     if is_connected {
         record_hook(&mut session, &settings, &input, event);
     } else if let Some(end) = event.filter(|event| event.kind == "session.ended") {
-        session.record_hook_event(&input, end);
+        session.add_hook_event(&input, end, policy.event_filter());
     }
     start_background_processes(&settings, config, &input, &files, &mut session, processes);
 
@@ -282,7 +282,8 @@ fn record_hook(
         session.mark_unread_message(event);
     }
     if session.forwarded_messages_mut().take(input) {
-        event = Some(event_mapping::forwarded_message_event(policy));
+        // `attention.answered` has the text.
+        event = Some(event_mapping::user_message_event(None, policy.event_filter()));
     } else {
         session.close_obsolete_questions(input);
     }
@@ -292,7 +293,7 @@ fn record_hook(
         session.end_failed_runs(policy.event_filter());
     }
     if let Some(event) = event {
-        session.record_hook_event(input, event);
+        session.add_hook_event(input, event, policy.event_filter());
     }
 
     if is_session_start {

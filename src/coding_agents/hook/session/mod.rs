@@ -33,7 +33,7 @@ use uuid::Uuid;
 
 use super::backlog::{BacklogLoss, EventBacklog};
 use super::content_filter::{ContentFilter, short_hash};
-use super::event_mapping::{DraftEvent, HookInput, finish_json};
+use super::event_mapping::{DraftEvent, HookInput, finish_json, user_message_event};
 use super::private_files::{self, try_lock};
 use super::{HookResult, host_and_branch};
 use crate::client::event_attributes::PRESENCE;
@@ -342,9 +342,9 @@ impl LockedSession<'_> {
 
     /// Adds the event that reports a loss, and returns its JSON.
     pub(super) fn emit_backlog_loss_event(&mut self, loss: &BacklogLoss, filter: ContentFilter<'_>) -> String {
-        let mut data = error_payload("hook-events-lost", loss.kind, &loss.message, filter);
-        loss.count.iter().for_each(|count| data.number("count", *count as u64));
-        self.emit_event(&DraftEvent::new("error.raised", filter, finish_json(data))).1
+        let mut event = error_event("hook-events-lost", loss.kind, &loss.message, filter);
+        loss.count.iter().for_each(|count| event.data = event.payload_with_member("count", &count.to_string()));
+        self.emit_event(&event).1
     }
 
     /// Adds an event with the next position, and returns its id and its JSON.
@@ -442,16 +442,14 @@ impl LockedSession<'_> {
     }
 
     /// Adds a hook's event, linked to its run and to the event that it completes.
-    pub(super) fn record_hook_event(&mut self, input: &HookInput<'_>, mut draft: DraftEvent) {
+    pub(super) fn add_hook_event(&mut self, input: &HookInput<'_>, mut draft: DraftEvent, filter: ContentFilter<'_>) {
         let is_main_agent = input.subagent_id().is_empty();
         draft.run = self.current_run(input);
         let had_ended = mem::replace(&mut self.state.has_ended, draft.kind == "session.ended");
         // Consumers would take another `run.started` for the end of a question that has moved to the terminal.
         let has_moved = |open: &OpenQuestion| open.has_moved && open.subagent.is_empty();
         if self.is_prompt_during_turn(input) && self.questions().iter().any(has_moved) {
-            let data = draft.data.replacen(r#""trigger":"user""#, r#""phase":"user_message""#, 1);
-            let data = data.replacen(r#","prompt":"#, r#","message":"#, 1);
-            self.emit_event(&DraftEvent { kind: "progress.status".to_owned(), data, ..draft });
+            self.emit_event(&DraftEvent { run: draft.run, ..user_message_event(input.text_member("prompt"), filter) });
             return;
         }
         self.remove_questions_moved_to_terminal(input);
@@ -513,17 +511,12 @@ impl LockedSession<'_> {
     }
 }
 
-/// Starts the payload of `error.raised`.
-fn error_payload(code: &str, kind: &str, message: &str, filter: ContentFilter<'_>) -> ObjectWriter {
+/// Returns an `error.raised` event.
+pub(super) fn error_event(code: &str, kind: &str, message: &str, filter: ContentFilter<'_>) -> DraftEvent {
     let mut data = ObjectWriter::default();
     data.raw("error", &error_object(kind, message, filter));
     data.string("code", code);
-    data
-}
-
-/// Returns an `error.raised` event.
-pub(super) fn error_event(code: &str, kind: &str, message: &str, filter: ContentFilter<'_>) -> DraftEvent {
-    DraftEvent::new("error.raised", filter, finish_json(error_payload(code, kind, message, filter)))
+    DraftEvent::new("error.raised", filter, finish_json(data))
 }
 
 /// Returns the `error` member of a payload. It has the message only if the `filter` allows text.

@@ -13,7 +13,7 @@ use super::{CallAwaitingPermission, LockedSession};
 use crate::base::time::whole_ms;
 use crate::coding_agents::hook::codex_input::{self, ASYNC_INPUT_TOOL, INPUT_TOOL, MESSAGE_TOOL};
 use crate::coding_agents::hook::content_filter::ContentFilter;
-use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json, join_objects};
+use crate::coding_agents::hook::event_mapping::{DraftEvent, ELICITATION_PREFIX, HookInput, finish_json, join_objects};
 use crate::coding_agents::hook::question::AgentQuestion;
 use crate::coding_agents::hook::{claude_transcript, codex_transcript};
 use crate::ops::clock::now_ms;
@@ -183,7 +183,7 @@ impl LockedSession<'_> {
     /// only as a message in the main agent's turn.
     pub(crate) fn takes_denial_text(&self, open: &OpenQuestion) -> bool {
         let lacks_turn = open.is_shared && !open.subagent.is_empty() && self.state.run.is_none();
-        !lacks_turn && !open.topic.starts_with("elicitation ")
+        !lacks_turn && !open.topic.starts_with(ELICITATION_PREFIX)
     }
 
     /// Adds a question for the listener to publish, and returns its id.
