@@ -181,8 +181,7 @@ export class Follower {
     this.disconnect();
     if (!this.awaySince) showLink("connecting", "connecting");
     this.sessions.resetMatches();
-    if (this.preview) this.preview.hasGap = true;
-    else if (!this.recent.keys.size) this.preview = new Preview(this.client, this.recent, this.handlers.onPastEvents);
+    if (!this.preview && !this.recent.keys.size) this.preview = new Preview(this.client, this.recent, this.handlers.onPastEvents);
     this.load(this.watching.signal);
   }
 
@@ -255,7 +254,7 @@ export class Follower {
   reloadAfter({ reason }) {
     // After an unknown cursor, the relay replays all that it has, which can take minutes.
     if (reason === "unknown-cursor" && this.isStored) {
-      this.note("The page skips ahead to the newest events.", true);
+      this.noteGap("The page skips ahead to the newest events.");
       return this.start();
     }
     this.reader?.readAll();
@@ -360,10 +359,9 @@ export class Follower {
   /** @param {Gap} gap */
   onGap(gap) {
     const { reason, count: dropped = 0 } = gap;
-    if (this.preview) this.preview.hasGap = true;
-    if (reason === "dropped") this.note(`The relay dropped ${count(dropped, "debug or info event")} here because this page read too slowly.`, true);
-    else if (reason === "evicted") this.note("Gap: some events were evicted before this page received them.", true);
-    else this.note("Gap: the relay has lost its history, so some events may be missing.", true);
+    if (reason === "dropped") this.noteGap(`The relay dropped ${count(dropped, "debug or info event")} here because this page read too slowly.`);
+    else if (reason === "evicted") this.noteGap("Gap: some events were evicted before this page received them.");
+    else this.noteGap("Gap: the relay has lost its history, so some events may be missing.");
     // A gap on a live connection means that the page has fallen behind.
     if (!this.isSplit && this.client.status.state === "live") this.skipAhead();
     else this.reloadAfter(gap);
@@ -371,7 +369,7 @@ export class Follower {
 
   skipAhead() {
     this.isOverloaded = true;
-    this.note("The page skips ahead to the newest events.", true);
+    this.noteGap("The page skips ahead to the newest events.");
     this.start();
   }
 
@@ -448,6 +446,12 @@ export class Follower {
     if (this.awaySince) return;
     this.awaySince = Date.now();
     this.note(`Disconnected: ${why}. Reconnecting.`, true);
+  }
+
+  /** Shows that the page has missed live events, and marks the past events as partial. @param {string} text */
+  noteGap(text) {
+    if (this.preview) this.preview.hasGap = true;
+    this.note(text, true);
   }
 
   /** @param {string} text */
