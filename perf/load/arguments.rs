@@ -440,11 +440,6 @@ impl DeviceArgs {
         u64::from(self.accounts) * (u64::from(self.desktops) + u64::from(self.phones))
     }
 
-    /// Returns whether devices send each other messages. Phones that flood make no calls.
-    pub(crate) fn expects_deliveries(&self) -> bool {
-        (self.calls != Frequency::Never && !self.flood) || self.events != Frequency::Never || self.updates > 0.0
-    }
-
     /// Validates these options for a server of this kind.
     pub(crate) fn validate(&self, kind: ServerKind) -> Result<(), Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));

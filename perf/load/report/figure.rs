@@ -54,14 +54,11 @@ pub(super) struct Figure {
     pub(super) value: f64,
     /// The minimum and maximum over parts of the run.
     pub(super) spread: Option<ValueRange>,
+    /// Whether it comes from the CPU time or memory of `--pid`.
+    pub(super) is_of_server: bool,
 }
 
 impl Figure {
-    /// Returns whether the figure with this name comes from the CPU time or memory of `--pid`.
-    pub(super) fn is_of_server(name: &str) -> bool {
-        name.contains("cpu") || name.contains("memory")
-    }
-
     /// Returns the human-readable name, without the unit.
     pub(super) fn label(&self) -> String {
         let name = self.name.as_str();
@@ -125,7 +122,7 @@ mod tests {
     use crate::load::unit_format::format_micros;
 
     fn figure_without_range(name: &str, value: f64) -> Figure {
-        Figure { name: name.into(), value, spread: None }
+        Figure { name: name.into(), value, spread: None, is_of_server: false }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read as _};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flate2::read::ZlibDecoder;
@@ -61,11 +61,12 @@ impl Report {
         let mut log = Vec::new();
         let mut serializer = V2DeflateSerializer::new();
         let title = self.times.as_ref().or(self.dashboard_times.as_ref()).map_or("Nothing", |times| times.title);
+        let began = self.began.unwrap_or(UNIX_EPOCH);
         let mut writer = IntervalLogWriterBuilder::new()
             .add_comment(&format!("aep-load {VERSION} {}: {title} in nanoseconds", self.scenario))
             .add_comment(&format!("{SUMMARY_PREFIX}{}", serde_json::to_string(&self.run_summary())?))
-            .with_start_time(self.began)
-            .with_base_time(self.began)
+            .with_start_time(began)
+            .with_base_time(began)
             .with_max_value_divisor(NANOSECONDS_PER_MILLISECOND)
             .begin_log_with(&mut log, &mut serializer)?;
         for (group, tag) in [(&self.times, None), (&self.dashboard_times, Tag::new(DASHBOARD_TAG))] {

@@ -10,12 +10,14 @@ use super::{Report, VERSION};
 use crate::load::unit_format::{format_bytes, format_micros};
 use crate::palette;
 
+const CPU_TILE: &str = "server_cpu_us_per_delivery";
+const MEMORY_TILE: &str = "memory_per_connection_bytes";
 /// The headline figures and their titles.
 const TILES: [(&str, &str); 4] = [
     ("deliveries_per_s", "Deliveries"),
     ("latency_p99_us", "Latency, p99"),
-    ("server_cpu_us_per_delivery", "Server CPU per delivery"),
-    ("memory_per_connection_bytes", "Memory per connection"),
+    (CPU_TILE, "Server CPU per delivery"),
+    (MEMORY_TILE, "Memory per connection"),
 ];
 
 const STYLE: &str = include_str!("page.css");
@@ -101,33 +103,27 @@ impl Report {
                 (value, unit, below)
             }
             // Without `--pid`, the relay's metrics give totals, but no cost per delivery or connection.
-            None => match self.provision.as_ref().filter(|_| Figure::is_of_server(name) && !self.has_pid()) {
+            None => match self.provision.as_ref().filter(|_| matches!(name, CPU_TILE | MEMORY_TILE) && !self.has_pid) {
                 Some(provision) if provision.has_server_usage() => {
-                    let (title, amount, below) = provision.headline(name.contains("memory"));
+                    let (title, amount, below) = provision.headline(name == MEMORY_TILE);
                     return format_tile(title, &amount, "", &escape_html(below));
                 }
                 _ => ("–".into(), "", self.missing_figure_reason(name).into()),
             },
         };
         let below = match self.figure_value("final_server_memory_bytes") {
-            Some(bytes) if name.contains("memory") => {
-                format!("{} in all after the load<br>{below}", format_bytes(bytes))
-            }
+            Some(bytes) if name == MEMORY_TILE => format!("{} in all after the load<br>{below}", format_bytes(bytes)),
             _ => below,
         };
         format_tile(title, &value, unit, &below)
     }
 
-    fn has_pid(&self) -> bool {
-        self.parameters.iter().any(|word| word == "--pid" || word.starts_with("--pid="))
-    }
-
     fn missing_figure_reason(&self, name: &str) -> &'static str {
         if self.scenario == "merge" {
             "the logs do not hold this figure"
-        } else if Figure::is_of_server(name) && !self.figures.iter().any(|figure| Figure::is_of_server(&figure.name)) {
-            if self.has_pid() { "not measured in this run" } else { "requires --pid" }
-        } else if self.delivered == 0 && !name.contains("memory") {
+        } else if matches!(name, CPU_TILE | MEMORY_TILE) && !self.figures.iter().any(|figure| figure.is_of_server) {
+            if self.has_pid { "not measured in this run" } else { "requires --pid" }
+        } else if self.delivered == 0 && name != MEMORY_TILE {
             "nothing was delivered"
         } else {
             "not measured by this scenario"

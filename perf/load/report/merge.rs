@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::Report;
 use super::histogram_log::{HistogramLog, Interval, read_log};
 use super::per_second::Timings;
+use super::{Report, Verdict};
 use crate::load::failure::Failure;
 use crate::load::input_file::MemoryShare;
 use crate::load::latencies::{add_histogram, compact_histogram};
@@ -29,7 +29,7 @@ impl Report {
         let times = merge_intervals(&consumers, first);
         let dashboard_times = merge_intervals(&dashboards, first);
         let count = if consumers.is_empty() { &dashboard_times } else { &times }.whole.len();
-        report.began = UNIX_EPOCH.checked_add(first).unwrap_or(UNIX_EPOCH);
+        report.began = UNIX_EPOCH.checked_add(first);
         if !consumers.is_empty() {
             report.add_figure("latencies", count as f64);
             report.set_main_timings("latency", times);
@@ -73,15 +73,18 @@ impl Report {
         let name = path.display();
         self.notes.push(format!("{name} reports: {problem}"));
 
-        let verdict = problem.split(':').next().unwrap_or_default();
         let finding = |what: &str| format!("the run in {name} {what}");
-        match verdict {
-            "INCOMPLETE" | "INCOMPLETE and FAILED" => _ = self.incomplete.get_or_insert(finding("was incomplete")),
-            "FAILED" => {}
-            "TOO SLOW" => self.mark_too_slow(finding("was too slow")),
-            _ => self.add_warning(&finding("had a warning")),
+        let states = |verdict: &Verdict, has_errors| problem.split(':').next() == Some(verdict.headline(has_errors));
+        let incomplete = Verdict::Incomplete(String::new());
+        let has_failed = states(&Verdict::Failed, true) || states(&incomplete, true);
+        if states(&incomplete, has_failed) {
+            self.incomplete.get_or_insert(finding("was incomplete"));
+        } else if states(&Verdict::TooSlow, false) {
+            self.mark_too_slow(finding("was too slow"));
+        } else if !has_failed {
+            self.add_warning(&finding("had a warning"));
         }
-        if matches!(verdict, "FAILED" | "INCOMPLETE and FAILED") {
+        if has_failed {
             self.add_error(finding("failed"));
         }
     }

@@ -46,13 +46,15 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 const PERCENTILES: [(&str, f64); 5] = [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9), ("p99_99", 99.99)];
 
 /// The results of a run.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Report {
     pub(crate) scenario: &'static str,
     /// The command-line arguments.
     pub(crate) parameters: Vec<String>,
     /// The URLs of the servers, unless the report merges logs.
     pub(crate) target: Option<String>,
+    /// Whether `--pid` names a process.
+    pub(crate) has_pid: bool,
     /// In output order.
     figures: Vec<Figure>,
     /// Warnings and caveats.
@@ -67,6 +69,8 @@ pub(crate) struct Report {
     pub(crate) conclusion: Option<String>,
     /// The findings that start the explanation of any verdict, but do not change the exit status.
     warning: Option<String>,
+    /// Whether `warning` names a kind of message whose rate was not reached.
+    has_missed_message_rate: bool,
     /// The events that a phase published and its `--events`, if it ended before it had published them all.
     event_shortfall: Option<[u64; 2]>,
     /// Whether the relay kept its history through a restart, if that is known.
@@ -91,7 +95,7 @@ pub(crate) struct Report {
     curves: Vec<(&'static str, NamedRun<Histogram<u64>>)>,
     timelines: Vec<NamedRun<Vec<IntervalStats>>>,
     /// When the measured phase began, its latencies, and its events and deliveries in each second.
-    began: SystemTime,
+    began: Option<SystemTime>,
     times: Option<Timings>,
     counts_by_second: Vec<[u64; 2]>,
     dashboard_times: Option<Timings>,
@@ -104,38 +108,28 @@ impl Report {
         Self {
             scenario,
             parameters: command_line::shown_arguments(),
-            target: None,
-            figures: Vec::new(),
-            notes: Vec::new(),
             sound: true,
-            errors: Vec::new(),
-            misses: Vec::new(),
-            conclusion: None,
-            warning: None,
-            event_shortfall: None,
-            history_kept: None,
-            bottleneck: None,
-            schedule: None,
-            delivered: 0,
-            dropped: 0,
-            has_corruption: false,
-            run: "",
-            incomplete: None,
             date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             machine: process_stats::describe_machine(),
-            curves: Vec::new(),
-            timelines: Vec::new(),
-            began: SystemTime::now(),
-            times: None,
-            counts_by_second: Vec::new(),
-            dashboard_times: None,
-            steps: None,
-            provision: None,
+            began: Some(SystemTime::now()),
+            ..Self::default()
         }
     }
 
     pub(crate) fn add_figure(&mut self, name: impl Into<String>, value: f64) {
         self.add_figure_with_range(name, value, None);
+    }
+
+    /// Adds a figure that comes from the CPU time or memory of `--pid`.
+    pub(crate) fn add_server_figure(&mut self, name: &str, value: f64) {
+        self.add_server_figures(|report| report.add_figure(name, value));
+    }
+
+    /// Runs `add`, all of whose figures come from the CPU time or memory of `--pid`.
+    pub(crate) fn add_server_figures(&mut self, add: impl FnOnce(&mut Self)) {
+        let first = self.figures.len();
+        add(self);
+        self.figures.iter_mut().skip(first).for_each(|figure| figure.is_of_server = true);
     }
 
     pub(crate) fn figure_value(&self, name: &str) -> Option<f64> {
@@ -151,7 +145,7 @@ impl Report {
 
     /// Removes all that was derived from the CPU time and memory of `--pid`.
     pub(crate) fn remove_server_figures(&mut self) {
-        self.figures.retain(|figure| !Figure::is_of_server(&figure.name));
+        self.figures.retain(|figure| !figure.is_of_server);
         self.provision = None;
         if let Some(schedule) = &mut self.schedule {
             schedule.server_runnable = None;
@@ -168,7 +162,12 @@ impl Report {
 
     /// Adds a figure before all others.
     pub(crate) fn add_headline_figure(&mut self, name: &str, value: f64) {
-        self.figures.insert(0, Figure { name: name.into(), value, spread: None });
+        self.figures.insert(0, Figure { name: name.into(), value, spread: None, is_of_server: false });
+    }
+
+    /// Adds a figure that `measure` calculates for a whole phase, with its minimum and maximum over the phase's parts.
+    fn add_phase_figure(&mut self, name: &str, span: &PhaseStats, measure: fn(&IntervalStats) -> f64) {
+        self.add_figure_with_range(name, measure(&span.totals()), span.value_range_over_subsamples(measure));
     }
 
     /// Adds a figure with its minimum and maximum over parts of the run.
@@ -183,7 +182,7 @@ impl Report {
             least: least.min(value),
             greatest: greatest.max(value),
         });
-        self.figures.push(Figure { name: name.into(), value, spread });
+        self.figures.push(Figure { name: name.into(), value, spread, is_of_server: false });
     }
 
     /// Adds the ratio of two runs' values, and its range over their `parts`.
@@ -240,24 +239,17 @@ impl Report {
     pub(crate) fn add_idle_subscription_comparison(&mut self, without: &PhaseStats, with: &PhaseStats) {
         if without.server_cpu.is_some() {
             let cpu = IntervalStats::cpu_us_per_event;
-            self.add_figure_with_range(
-                "server_cpu_us_per_event_without",
-                cpu(&without.totals()),
-                without.value_range_over_subsamples(cpu),
-            );
             let parts = with
                 .round_robin_subsamples()
                 .into_iter()
                 .zip(without.round_robin_subsamples())
                 .map(|(with, without)| [cpu(&with), cpu(&without)]);
-            self.add_ratio("cpu_with_to_without", [cpu(&with.totals()), cpu(&without.totals())], parts);
+            self.add_server_figures(|report| {
+                report.add_phase_figure("server_cpu_us_per_event_without", without, cpu);
+                report.add_ratio("cpu_with_to_without", [cpu(&with.totals()), cpu(&without.totals())], parts);
+            });
         }
-        let rate = IntervalStats::events_per_s;
-        self.add_figure_with_range(
-            "events_per_s_without",
-            rate(&without.totals()),
-            without.value_range_over_subsamples(rate),
-        );
+        self.add_phase_figure("events_per_s_without", without, IntervalStats::events_per_s);
     }
 
     /// Adds a span's rates, CPU and timeline.
@@ -267,8 +259,7 @@ impl Report {
             return;
         }
 
-        let whole = span.totals();
-        self.began = span.began.unwrap_or(self.began);
+        self.began = span.began.or(self.began);
         self.counts_by_second = span.counts_by_second();
 
         if let Some(schedule) = &span.schedule {
@@ -286,17 +277,9 @@ impl Report {
         self.record_event_count(&span);
 
         self.add_figure("measured_s", span.seconds);
-        self.add_figure_with_range(
-            "events_per_s",
-            whole.events_per_s(),
-            span.value_range_over_subsamples(IntervalStats::events_per_s),
-        );
+        self.add_phase_figure("events_per_s", &span, IntervalStats::events_per_s);
         if span.delivered > 0 {
-            self.add_figure_with_range(
-                "deliveries_per_s",
-                whole.deliveries_per_s(),
-                span.value_range_over_subsamples(IntervalStats::deliveries_per_s),
-            );
+            self.add_phase_figure("deliveries_per_s", &span, IntervalStats::deliveries_per_s);
         }
 
         if span.event_bytes > 0 {
@@ -317,19 +300,19 @@ impl Report {
         }
 
         if let Some(cpu) = span.server_cpu {
-            self.add_figure("server_cpu_share", cpu.as_secs_f64() / span.seconds);
-            for (name, of, figure) in [
-                ("server_cpu_us_per_event", span.sent, IntervalStats::cpu_us_per_event as fn(&IntervalStats) -> f64),
-                ("server_cpu_us_per_delivery", span.delivered, IntervalStats::cpu_us_per_delivery),
-            ] {
-                if of > 0 {
-                    self.add_figure_with_range(name, figure(&whole), span.value_range_over_subsamples(figure));
+            self.add_server_figures(|report| {
+                report.add_figure("server_cpu_share", cpu.as_secs_f64() / span.seconds);
+                if span.sent > 0 {
+                    report.add_phase_figure("server_cpu_us_per_event", &span, IntervalStats::cpu_us_per_event);
                 }
-            }
+                if span.delivered > 0 {
+                    report.add_phase_figure("server_cpu_us_per_delivery", &span, IntervalStats::cpu_us_per_delivery);
+                }
+            });
         }
 
         if let Some(bytes) = span.server_memory {
-            self.add_figure("final_server_memory_bytes", bytes as f64);
+            self.add_server_figure("final_server_memory_bytes", bytes as f64);
         }
 
         self.add_figure("generator_busiest_thread_share", span.busiest_thread);
@@ -498,8 +481,9 @@ impl Report {
     /// Adds memory per connection, from the server's memory before and after connecting.
     pub(crate) fn add_memory_per_connection(&mut self, before: Option<u64>, after: Option<u64>, connections: u64) {
         if let (Some(before), Some(after)) = (before, after) {
-            self.add_figure("server_memory_bytes", after as f64);
-            self.add_figure("memory_per_connection_bytes", after.saturating_sub(before) as f64 / connections as f64);
+            self.add_server_figure("server_memory_bytes", after as f64);
+            let growth = after.saturating_sub(before) as f64;
+            self.add_server_figure("memory_per_connection_bytes", growth / connections as f64);
         }
     }
 
@@ -634,12 +618,12 @@ mod tests {
     fn the_html_report_always_has_four_headline_tiles() {
         let mut report = Report::new("ingest");
         for (figure, text) in [(None, "requires --pid"), (Some("server_cpu_share"), "nothing was delivered")] {
-            figure.into_iter().for_each(|figure| report.add_figure(figure, 0.5));
+            figure.into_iter().for_each(|figure| report.add_server_figure(figure, 0.5));
             let page = report.to_html();
             assert_eq!(page.matches("<dt>").count(), 4);
             assert!(page.contains(text), "{page}");
         }
-        report.add_figure("memory_per_connection_bytes", 2048.0);
+        report.add_server_figure("memory_per_connection_bytes", 2048.0);
         assert!(report.to_html().contains("<dt>Memory per connection</dt><dd>2<small> KiB</small></dd>"));
     }
 

@@ -25,6 +25,19 @@ pub(crate) enum Verdict {
     Incomplete(String),
 }
 
+impl Verdict {
+    /// Returns the words that start a report's last line. An incomplete run may also have found errors.
+    pub(super) const fn headline(&self, has_errors: bool) -> &'static str {
+        match self {
+            Self::Sound => "PASSED",
+            Self::Failed => "FAILED",
+            Self::TooSlow => "TOO SLOW",
+            Self::Incomplete(_) if has_errors => "INCOMPLETE and FAILED",
+            Self::Incomplete(_) => "INCOMPLETE",
+        }
+    }
+}
+
 impl Report {
     pub(super) fn record_event_count(&mut self, span: &PhaseStats) {
         if let Some(limit) = span.events_limit.filter(|limit| span.sent < *limit) {
@@ -47,6 +60,7 @@ impl Report {
     pub(crate) fn evaluate_message_rate(&mut self, messages: &str, count: u64, rate: f64, seconds: f64) {
         if ((count + 1) as f64) < rate * seconds * CARRIED_SHARE_MIN {
             self.add_warning(&describe_rates(messages, count as f64 / seconds, rate));
+            self.has_missed_message_rate = true;
         }
     }
 
@@ -68,6 +82,7 @@ impl Report {
         }
 
         if self.verdict() == Verdict::Sound
+            && !self.has_missed_message_rate
             && let Some(warning) = self.schedule.as_ref().and_then(describe_missed_rate)
         {
             // This comes first, because it changes the meaning of every figure.
@@ -115,32 +130,19 @@ impl Report {
 
     /// Returns the verdict's headline and explanation.
     pub(super) fn verdict_text(&self) -> (&'static str, String) {
-        let (word, why) = self.verdict_text_without_warning();
-        match &self.warning {
-            Some(warning) => (word, format!("WARNING: {warning}; {why}")),
-            None => (word, why),
-        }
-    }
-
-    fn verdict_text_without_warning(&self) -> (&'static str, String) {
-        let errors = self.errors.join(", ");
-        match self.verdict() {
-            Verdict::Sound if self.conclusion.is_some() => ("PASSED", self.conclusion.clone().unwrap_or_default()),
+        let why = match self.verdict() {
+            Verdict::Sound if let Some(conclusion) = &self.conclusion => conclusion.clone(),
             Verdict::Sound if self.delivered == 0 => {
-                ("PASSED", "all requests succeeded, and there were no deliveries to check".into())
+                "all requests succeeded, and there were no deliveries to check".into()
             }
-            Verdict::Sound => ("PASSED", "nothing lost, duplicated, out of order or damaged".into()),
-            Verdict::Failed => ("FAILED", [&self.errors[..], &self.misses].concat().join(", ")),
-            Verdict::TooSlow => ("TOO SLOW", self.misses.join(", ")),
-            Verdict::Incomplete(why) => {
-                let part = "the results are partial";
-                if self.sound {
-                    ("INCOMPLETE", format!("{why}; {part}"))
-                } else {
-                    ("INCOMPLETE and FAILED", format!("{why}; {part}; errors: {errors}"))
-                }
-            }
-        }
+            Verdict::Sound => "nothing lost, duplicated, out of order or damaged".into(),
+            Verdict::Failed => [&self.errors[..], &self.misses].concat().join(", "),
+            Verdict::TooSlow => self.misses.join(", "),
+            Verdict::Incomplete(why) if self.sound => format!("{why}; the results are partial"),
+            Verdict::Incomplete(why) => format!("{why}; the results are partial; errors: {}", self.errors.join(", ")),
+        };
+        let warning = self.warning.as_ref().map_or(String::new(), |warning| format!("WARNING: {warning}; "));
+        (self.verdict().headline(!self.sound), warning + &why)
     }
 }
 
@@ -207,6 +209,18 @@ mod tests {
         assert_eq!(warning(10_000, 10.0, 11.0), None, "91 % of the rate");
         assert_eq!(warning(100, 0.1, 0.35), None, "a short run over a long distance");
         assert_eq!(warning(0, 0.0, 1.0), None, "no events");
+    }
+
+    #[test]
+    fn a_late_run_gets_one_warning_which_names_the_kind_of_message_if_that_is_known() {
+        for (calls, expected) in [(100, "50 of 100 calls/s"), (200, "25 of 50 events/s")] {
+            let mut report = Report::new("devices");
+            report.schedule =
+                Some(ScheduleStats { sent: 100, planned_seconds: 2.0, taken_seconds: 4.0, ..ScheduleStats::default() });
+            report.evaluate_message_rate("calls", calls, 100.0, 2.0);
+            report.evaluate_schedule_and_latency(None);
+            assert_eq!(report.warning, Some(format!("the rate was not reached: the run carried {expected}")));
+        }
     }
 
     #[test]

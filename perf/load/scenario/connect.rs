@@ -32,13 +32,13 @@ pub(super) fn run(
     report.add_figure("opened", connections as f64);
     report.add_figure("opened_per_s", connections as f64 / opening.seconds);
     if let Some(cpu) = opening.server_cpu {
-        report.add_figure("server_cpu_us_per_opening", cpu.as_secs_f64() * 1e6 / connections as f64);
+        report.add_server_figure("server_cpu_us_per_opening", cpu.as_secs_f64() * 1e6 / connections as f64);
     }
 
     let held = if rig.has_ended_early() { None } else { Some(rig.measure_idle_phase(hold)?) };
     report.add_memory_per_connection(memory, rig.server_memory_bytes(), connections);
     if let Some((cpu, seconds)) = held.and_then(|held| Some((held.server_cpu?, held.seconds))) {
-        report.add_figure("server_cpu_share_held", cpu.as_secs_f64() / seconds);
+        report.add_server_figure("server_cpu_share_held", cpu.as_secs_f64() / seconds);
     }
 
     let seen = fleet.finish();

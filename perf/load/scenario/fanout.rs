@@ -58,7 +58,8 @@ pub(super) fn run(
     // A server may allocate a connection's compressor only when it first sends to it.
     if let (Some(before), Some(after)) = (memory, rig.server_memory_bytes()) {
         let connections = rig.shared.open.load(Ordering::SeqCst) as f64 + f64::from(load.pace.publishers);
-        report.add_figure("final_memory_per_connection_bytes", after.saturating_sub(before) as f64 / connections);
+        let growth = after.saturating_sub(before) as f64;
+        report.add_server_figure("final_memory_per_connection_bytes", growth / connections);
     }
 
     // The relay's memory must be read while the clients are connected. After an early end, it may not answer.

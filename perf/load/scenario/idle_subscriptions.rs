@@ -41,7 +41,7 @@ pub(super) fn run(
     report.add_memory_per_connection(memory, after, subscriptions.div_ceil(per_connection).into());
     if let (Some(before), Some(after)) = (memory, after) {
         let bytes = after.saturating_sub(before) as f64;
-        report.add_figure("memory_per_subscription_bytes", bytes / f64::from(subscriptions));
+        report.add_server_figure("memory_per_subscription_bytes", bytes / f64::from(subscriptions));
     }
 
     let with = rig.measure_publishing(&mut publishers, &pace, "with subscriptions")?;

@@ -17,7 +17,7 @@ pub(super) fn run(common: &CommonArgs, load: &LoadArgs) -> Result<Report, Failur
     report.add_figure("published", span.sent as f64);
     report.add_figure("megabytes_per_s", publishers.stats.bytes as f64 / 1e6 / span.seconds);
     if let Some(cpu) = span.server_cpu.filter(|cpu| !cpu.is_zero()) {
-        report.add_figure("megabytes_per_server_cpu_s", publishers.stats.bytes as f64 / 1e6 / cpu.as_secs_f64());
+        report.add_server_figure("megabytes_per_server_cpu_s", publishers.stats.bytes as f64 / 1e6 / cpu.as_secs_f64());
     }
     report.add_phase_stats(span);
     report.add_main_latencies("answer", "Response time", &publishers.stats.response_times);

@@ -45,10 +45,11 @@ pub(crate) fn planned_duration(command: &Command) -> Duration {
 pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> Result<Report, Failure> {
     let server = ServerProcesses::find(&common.pid)?;
     let common = &CommonArgs { pid: server.pids(), ..common.clone() };
-    let mut report = run_against(&server, command, common, descriptors)?;
+    let (mut report, problem) = run_against(&server, command, common, descriptors)?;
 
+    report.has_pid = !common.pid.is_empty();
     report.notes.extend(server.describe_descendants());
-    if let Some(problem) = server.find_measurement_problem() {
+    if let Some(problem) = problem {
         // An incomplete verdict would hide a failure's exit status, or the reason for an early end.
         match report.verdict() {
             Verdict::Sound | Verdict::TooSlow => {
@@ -57,7 +58,7 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
             }
             Verdict::Failed | Verdict::Incomplete(_) => report.notes.push(problem),
         }
-    } else if !common.pid.is_empty()
+    } else if report.has_pid
         && let Ok(target) = Target::parse_list(common)
     {
         let addresses: Vec<_> = target.servers().map(|server| server.address.clone()).collect();
@@ -69,13 +70,13 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
     Ok(report)
 }
 
-/// Runs a scenario, or one step of a search.
+/// Runs a scenario, or one step of a search. Also returns why `--pid` did not measure the server, if it did not.
 fn run_against(
     server: &ServerProcesses,
     command: &Command,
     common: &CommonArgs,
     descriptors: u64,
-) -> Result<Report, Failure> {
+) -> Result<(Report, Option<String>), Failure> {
     feasibility::check(command, common, descriptors)?;
     if !common.session_prefix.is_empty() && matches!(command, Command::Sessions { .. } | Command::Devices { .. }) {
         return Err(Failure::Usage("--session-prefix applies only to the activity relay's scenarios".into()));
@@ -87,9 +88,9 @@ fn run_against(
     let outcome = match command {
         // The search runs and judges each of its steps as a scenario.
         Command::Capacity { consumers, load, dashboards, start_rate, time_limit } => {
-            return capacity::run(common, consumers, load, *dashboards, *start_rate, *time_limit, &|step, common| {
-                run_against(server, step, common, descriptors)
-            });
+            let run_step = |step: &_, common: &_| Ok(run_against(server, step, common, descriptors)?.0);
+            let report = capacity::run(common, consumers, load, *dashboards, *start_rate, *time_limit, &run_step)?;
+            return Ok((report, server.find_measurement_problem()));
         }
         Command::Fanout { consumers, load, background, preload } => {
             fanout::run(common, consumers, load, background, *preload)
@@ -118,7 +119,8 @@ fn run_against(
         }
         outcome => outcome?,
     };
-    if server.find_measurement_problem().is_some() {
+    let problem = server.find_measurement_problem();
+    if problem.is_some() {
         report.remove_server_figures();
     }
     report.evaluate_event_count(common.has_default_duration);
@@ -127,7 +129,7 @@ fn run_against(
         // The server has not carried the load that the amounts would be for.
         report.provision = None;
     }
-    Ok(report)
+    Ok((report, problem))
 }
 
 fn scenario_name(command: &Command) -> &'static str {

@@ -82,7 +82,7 @@ pub(super) fn run(
         report.add_figure("replayed", replay.delivered as f64);
         report.add_figure("replayed_per_s", replay.delivered as f64 / replay.seconds);
         if let Some(cpu) = replay.server_cpu {
-            report.add_figure("server_cpu_us_per_replayed", cpu.as_secs_f64() * 1e6 / replay.delivered as f64);
+            report.add_server_figure("server_cpu_us_per_replayed", cpu.as_secs_f64() * 1e6 / replay.delivered as f64);
         }
     }
 

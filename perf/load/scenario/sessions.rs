@@ -48,7 +48,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs)
     let span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
     if let (Some(before), Some(after)) = (memory, rig.server_memory_bytes()) {
         let sessions = f64::from(arguments.subscribers.max(1));
-        report.add_figure("memory_per_session_bytes", after.saturating_sub(before) as f64 / sessions);
+        report.add_server_figure("memory_per_session_bytes", after.saturating_sub(before) as f64 / sessions);
     }
 
     let seen = fleet.finish();

@@ -231,7 +231,8 @@ impl CapacitySearch<'_> {
         if let Some(loaded) = report.figure_value("final_server_memory_bytes") {
             let growth = (loaded - self.initial_memory as f64).max(0.0);
             let connections = self.consumer_count(trial) + self.dashboards + publishers;
-            report.set_figure("final_memory_per_connection_bytes", growth / f64::from(connections));
+            let each = growth / f64::from(connections);
+            report.add_server_figures(|report| report.set_figure("final_memory_per_connection_bytes", each));
         }
         report.notes.push(MEMORY_NOTE.into());
     }

@@ -19,6 +19,7 @@ use crate::load::report::{Report, Verdict};
 use crate::load::run_state::new_run_id;
 use crate::load::schedule_stats::{ScheduleStats, p99};
 
+use device::DeviceStats;
 use fleet::DeviceFleet;
 
 /// The relay's pause between two updates to a phone.
@@ -46,7 +47,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     }
 
     // Errors during the warm-up still count.
-    let early = std::mem::replace(&mut fleet.seen, device::DeviceStats::new()).tally;
+    let early = std::mem::replace(&mut fleet.seen, DeviceStats::new()).tally;
     fleet.devices.iter_mut().for_each(|device| device.updates_seen = 0);
 
     let mut span = measure_phase(common, &mut fleet, |fleet| fleet.run_for(arguments.duration))?;
@@ -74,13 +75,9 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
         report.add_figure("calls_refused", seen.refused as f64);
     }
 
-    if arguments.expects_deliveries() && (span.sent == 0 || seen.tally.delivered == 0) && report.sound {
-        let why = "nothing was measured, because no message was delivered; raise --phones or --duration";
-        report.incomplete.get_or_insert_with(|| why.into());
-    }
-
+    let has_delivered = span.sent > 0 && seen.tally.delivered > 0;
     report.add_phase_stats(span);
-    evaluate_each_kind_of_load(&mut report, arguments, &seen);
+    evaluate_each_kind_of_load(&mut report, arguments, &seen, has_delivered);
     if arguments.updates > 0.0 {
         report.add_figure("slowest_phone_updates_per_s", slowest);
         report.add_percentiles("lateness", &seen.lateness);
@@ -91,7 +88,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
 }
 
 /// Checks that each requested kind of load ran, and reached its rate. Nothing is sent while a device is disconnected.
-fn evaluate_each_kind_of_load(report: &mut Report, arguments: &DeviceArgs, seen: &device::DeviceStats) {
+fn evaluate_each_kind_of_load(report: &mut Report, arguments: &DeviceArgs, seen: &DeviceStats, has_delivered: bool) {
     let rate_of = |frequency, senders: f64| match frequency {
         Frequency::Never => None,
         Frequency::Always => Some(0.0),
@@ -100,15 +97,19 @@ fn evaluate_each_kind_of_load(report: &mut Report, arguments: &DeviceArgs, seen:
     let accounts = f64::from(arguments.accounts);
     // A desktop without phones sends no updates.
     let updaters = accounts * f64::from(arguments.desktops.min(arguments.phones));
+    let updates = (arguments.updates > 0.0).then_some(arguments.updates * updaters);
+    // Phones that flood make no calls.
+    let calls = rate_of(arguments.calls, 1.0).filter(|_| !arguments.flood);
+    let events = rate_of(arguments.events, accounts);
 
+    if calls.or(updates).or(events).is_some() && !has_delivered && report.sound {
+        let why = "nothing was measured, because no message was delivered; raise --phones or --duration";
+        report.incomplete.get_or_insert_with(|| why.into());
+    }
     for (kind, count, rate) in [
-        (
-            "calls",
-            seen.calls_answered,
-            rate_of(arguments.calls, 1.0).filter(|_| !arguments.flood && arguments.phones > 0),
-        ),
-        ("updates", seen.updates_sent, (arguments.updates > 0.0).then_some(arguments.updates * updaters)),
-        ("events", seen.events_sent, rate_of(arguments.events, accounts)),
+        ("calls", seen.calls_answered, calls.filter(|_| arguments.phones > 0)),
+        ("updates", seen.updates_sent, updates),
+        ("events", seen.events_sent, events),
         ("drops", seen.drops, (arguments.drops > 0.0).then_some(arguments.drops)),
     ] {
         let Some(rate) = rate.filter(|_| report.verdict() == Verdict::Sound) else { continue };
