@@ -32,6 +32,7 @@ MEASUREMENTS = {
                    "--trace TRACE --trace-events 400",
     "tls": "--only tls-single,tls-batch,tls-idle --peers relay,relay-tls,bun-tls,nginx-tls --duration 1s",
     "history": "history TRACE --binaries BINARIES --seconds 2 --events 1000000",
+    "conversations": "conversations RELAY",
     "streams": "streams RELAY --rounds 1",
     "cluster": "cluster --binaries BINARIES --sizing --rounds 3",
     "cluster-start": "cluster-start --binaries BINARIES --events 3000000 --rounds 1",
