@@ -322,6 +322,26 @@ const TESTS = {
     assert.deepEqual(chat.messages.map((message) => transport.isCutOff(message.id)), [false, false, false, true]);
   },
 
+  async "a late reader gets a stream's consecutive deltas as one chunk"(id) {
+    const { readable, writable } = new TransformStream();
+    const writer = writable.getWriter();
+    const { done } = await new ChatPublisher({ ...backend, joinMs: 0 }).answer(id, QUESTION, () => readable);
+    for (const toolCallId of "ab") await writer.write({ type: "tool-input-start", toolCallId, toolName: "x" });
+    for (const [toolCallId, inputTextDelta] of ["a1", "a2", "b3", "b4", "a5"]) await writer.write({ type: "tool-input-delta", toolCallId, inputTextDelta });
+    await writer.write({ type: "text-start", id: "a" });
+    for (const delta of "678") await writer.write({ type: "text-delta", id: "a", delta, providerMetadata: delta === "7" ? { p: {} } : undefined });
+
+    const conversation = await Conversation.open(client, id);
+    await until("the deltas", () => conversation.openTurn?.text === "678");
+    const stream = await new RelayChatTransport({ conversation, api }).reconnectToStream();
+    await writer.close();
+    const seen = [];
+    for await (const { type, toolCallId = "", inputTextDelta, delta, providerMetadata } of /** @type {any} */ (stream))
+      if (type.endsWith("-delta")) seen.push(`${toolCallId}${providerMetadata ? "metadata" : ""}${inputTextDelta ?? delta}`);
+    assert.deepEqual(seen, ["a12", "b34", "a5", "67", "metadata8"]);
+    await done;
+  },
+
   async "a message is built from one delta for each stream, and lets timers run"(id) {
     const inputs = ["a", "b"].map((toolCallId) => ({ type: "tool-input-start", toolCallId, toolName: "x" }));
     const deltas = [...'"abc"'].flatMap((inputTextDelta) => inputs.map(({ toolCallId }) => ({ type: "tool-input-delta", toolCallId, inputTextDelta })));

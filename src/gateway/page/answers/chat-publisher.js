@@ -2,7 +2,7 @@
 // The server's half of the AI SDK's `ChatTransport`. It publishes a request and the `UIMessageChunk`s of its answer.
 import { randomId } from "../client.js";
 import { Publisher } from "./publisher.js";
-import { CHUNK_TYPE, UPDATE_TYPE, isInApproval, packMessage, sharedParts } from "./ui-messages.js";
+import { CHUNK_TYPE, DELTA_MEMBERS, UPDATE_TYPE, isInApproval, packMessage, sharedParts } from "./ui-messages.js";
 
 /**
  * @typedef {import("./publisher.js").Turn} Turn
@@ -24,12 +24,6 @@ import { CHUNK_TYPE, UPDATE_TYPE, isInApproval, packMessage, sharedParts } from 
  *   submissions of earlier questions whose requests have failed, by their ids.
  */
 
-/** The member that has the text of each kind of delta, and the one that names its stream. @type {Map<string, [string, string]>} */
-const DELTA_MEMBERS = new Map([
-  ["text-delta", ["delta", "id"]],
-  ["reasoning-delta", ["delta", "id"]],
-  ["tool-input-delta", ["inputTextDelta", "toolCallId"]],
-]);
 const MESSAGE_ID_CHARS = 20;
 /** Milliseconds after which building a message lets other work run. The SDK copies the message for each chunk. */
 const ASSEMBLY_SLICE_MS = 5;

@@ -1,7 +1,7 @@
 // @ts-check
 // Gives a `Chat` one turn as a stream of `UIMessageChunk`s.
 import { MESSAGE_TYPES } from "./format.js";
-import { CHUNK_TYPE, UPDATE_TYPE, chunkDecoder, replayChunks, unpackMessages } from "./ui-messages.js";
+import { CHUNK_TYPE, DELTA_MEMBERS, UPDATE_TYPE, chunkDecoder, replayChunks, unpackMessages } from "./ui-messages.js";
 
 /**
  * @typedef {import("./conversation.js").Conversation} Conversation
@@ -25,6 +25,18 @@ export const ANSWER_FAILED = "the answer has failed";
 export function replyIdOf({ events }) {
   const reply = events.findLast(({ type }) => type === MESSAGE_TYPES.assistant);
   return reply?.data?.continues ?? reply?.subject;
+}
+
+/**
+ * Appends a delta to a queued one of the same stream, and returns whether it did. A `Chat` parses a tool's whole input
+ * for each chunk, so a late reader would otherwise take quadratic time.
+ * @param {Chunk | undefined} queued @param {Chunk} chunk
+ */
+function joinDelta(queued, chunk) {
+  const [text, id] = DELTA_MEMBERS.get(chunk.type) ?? [];
+  if (!text || !id || queued?.type !== chunk.type || queued[id] !== chunk[id] || chunk.providerMetadata) return false;
+  queued[text] = `${queued[text]}${chunk[text]}`;
+  return true;
 }
 
 /** @internal */
@@ -108,7 +120,7 @@ export class TurnChunks {
       // A publisher without the SDK sends only text.
       if (chunk.type !== "start") this.#queue.push({ chunk: { type: "start", messageId: this.messageId }, mayRun });
     }
-    this.#queue.push({ chunk, mayRun });
+    if (!joinDelta(this.#queue.at(-1)?.chunk, chunk)) this.#queue.push({ chunk, mayRun });
     this.#wakeReader();
   }
 

@@ -15,6 +15,16 @@ import { MESSAGE_TYPES } from "./format.js";
 export const CHUNK_TYPE = "x.aisdk.ui.chunk";
 /** @internal The stored event with the approvals and tool results that a page has added to a message. */
 export const UPDATE_TYPE = "x.aisdk.ui.update";
+/**
+ * The member that has the text of each kind of delta, and the one that names its stream.
+ * @internal
+ * @type {Map<string, [string, string]>}
+ */
+export const DELTA_MEMBERS = new Map([
+  ["text-delta", ["delta", "id"]],
+  ["reasoning-delta", ["delta", "id"]],
+  ["tool-input-delta", ["inputTextDelta", "toolCallId"]],
+]);
 
 const INTERRUPTED = "The tool call was interrupted. It may or may not have taken effect.";
 /** Maximum placeholders for the lost parts of a continued message. */
