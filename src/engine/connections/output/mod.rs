@@ -19,8 +19,9 @@ use crate::ops::metrics::Counter;
 /// The maximum number of iovecs per call.
 const PARTS_MAX: usize = 64;
 const COPY_BYTES_MAX: usize = 1 << 10;
-/// A call gets no further part once it has this many bytes. No socket buffer accepts more.
-const GATHER_BYTES_MAX: usize = 4 << 20;
+/// A call gets no further part once it has this many bytes. Larger calls save almost nothing, and under BBR more of
+/// their segments wait for a pacing timer. Benchmark: `large-900k`.
+const GATHER_BYTES_MAX: usize = 256 << 10;
 /// The capacity that `scratch` keeps between uses.
 const SCRATCH_BYTES_KEPT: usize = 64 << 10;
 
@@ -254,5 +255,12 @@ mod tests {
         assert_eq!((bytes.len(), offered), (PARTS_MAX * COPY_BYTES_MAX, PARTS_MAX * COPY_BYTES_MAX));
         let (lens, _, offered) = gathered_slice_lengths_and_bytes(&vec![b"small".as_slice(); 1000]);
         assert_eq!((lens.as_slice(), offered), ([5000].as_slice(), 5000));
+    }
+
+    #[test]
+    fn a_write_call_ends_with_the_part_that_reaches_its_byte_limit() {
+        let large = vec![b'L'; GATHER_BYTES_MAX];
+        let (lens, _, offered) = gathered_slice_lengths_and_bytes(&[b"head", &large, &large]);
+        assert_eq!((lens, offered), (vec![4, GATHER_BYTES_MAX], 4 + GATHER_BYTES_MAX));
     }
 }
