@@ -68,8 +68,6 @@ spec:
               valueFrom:
                 secretKeyRef: {name: aep-relay, key: metrics-token, optional: true}
             - {name: AEP_LOG_FORMAT, value: json}
-            # The RuntimeDefault seccomp profile allows the system calls that this needs.
-            - {name: AEP_SENDFILE, value: "on"}
             # Without a CPU limit, the default is one thread for each CPU of the node.
             - {name: AEP_CORES, value: "2"}
             # Kubernetes sends SIGTERM before the service has stopped sending new connections to the pod.

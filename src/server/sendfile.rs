@@ -13,11 +13,14 @@ use crate::ops::platform::{is_linux, is_signal_ignored, may_have_seccomp_filter,
 
 const MEMORY_SETTINGS: &str = "/sys/kernel/mm";
 
-/// Applies `AEP_SENDFILE`.
+/// Applies `AEP_SENDFILE`. The default, `off`, is not logged.
 pub(super) fn apply_sendfile_setting<M: Mail>(engine: &BoundEngine<M>, config: &Config) {
+    if config.sendfile == Some(false) {
+        return;
+    }
+
     match (config.sendfile, find_obstacle()) {
-        (Some(false), _) => info!("broadcasts do not use sendfile: AEP_SENDFILE is off"),
-        (Some(true), Some(obstacle)) => warn!("broadcasts do not use sendfile: AEP_SENDFILE is on, but {obstacle}"),
+        (Some(_), Some(obstacle)) => warn!("broadcasts do not use sendfile: AEP_SENDFILE is on, but {obstacle}"),
         (None, Some(obstacle)) => info!("broadcasts do not use sendfile: {obstacle}"),
         // The host can restore SIGPIPE at any time, and needs an unknown share of the descriptors.
         (None, None) if config.is_embedded() => {

@@ -112,9 +112,10 @@ fn consumers_receive_every_byte_unchanged_while_lent_blocks_are_reused() {
 }
 
 #[test]
-fn nothing_is_lent_if_the_setting_is_off() {
-    let relay = start_relay(|options| _ = options.env("AEP_SENDFILE", "off"));
+fn nothing_is_lent_or_logged_by_default() {
+    let relay = Relay::start(|options| _ = options.env("AEP_CORES", 1));
     assert_eq!(check_delivery(&relay, 3), 0);
+    assert!(!relay.stderr().contains("use sendfile"), "{}", relay.stderr());
 }
 
 #[test]

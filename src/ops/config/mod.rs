@@ -375,8 +375,8 @@ impl Config {
             cluster: table::cluster::resolve_cluster_settings(&settings)?,
             history: table::history::resolve_history_settings(&settings)?,
             failover,
-            io_uring: resolve_auto_switch(&settings, "io-uring")?,
-            sendfile: resolve_auto_switch(&settings, "sendfile")?,
+            io_uring: resolve_auto_switch(&settings, "io-uring", None)?,
+            sendfile: resolve_auto_switch(&settings, "sendfile", Some(false))?,
             tls: table::tls::resolve_tls_settings(&settings)?,
             snapshot: settings.read_path("snapshot")?,
             reload_socket: settings.read_path("reload-socket")?,
@@ -623,11 +623,15 @@ fn resolve_push_url(settings: &Settings<'_>) -> Result<Option<String>, ConfigErr
 }
 
 /// Resolves a setting that is `on`, `off` or `auto`, which is `None`.
-fn resolve_auto_switch(settings: &Settings<'_>, flag: &'static str) -> Result<Option<bool>, ConfigError> {
+fn resolve_auto_switch(
+    settings: &Settings<'_>,
+    flag: &'static str,
+    default: Option<bool>,
+) -> Result<Option<bool>, ConfigError> {
     let parse = |text: &str| {
         if text.eq_ignore_ascii_case("auto") { Some(None) } else { setting::value::parse_switch(text).map(Some) }
     };
-    Ok(settings.parse_setting_with(flag, "auto, on or off", parse)?.flatten())
+    Ok(settings.parse_setting_with(flag, "auto, on or off", parse)?.unwrap_or(default))
 }
 
 fn parse_bundle_id(text: &str) -> Option<String> {

@@ -152,7 +152,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Listening",
         help: "Send large broadcasts with sendfile (Linux), so that they are not copied for each consumer: auto, on or \
                off. auto avoids sendfile under a seccomp filter, which could kill the process",
-        default: Some("default auto"),
+        default: Some("default off"),
         reloadable: false,
         kind: SettingKind::Custom("MODE"),
     },
