@@ -145,7 +145,7 @@ class Turn:
         hello = {"versions": ["0.1"], "role": "both", "identity": identity, "capabilities": capabilities}
         starts = {"session": self.name, "type": "run.started"}
         later = [{"session": self.name, "epoch": self.epoch}]
-        sent = 0
+        sent, pinged_at = 0, 0.0
         with suppress(OSError):  # `receive` notices the disconnect.
             await duplex.send_json({"type": "hello", **hello})
             await duplex.send_json({"type": "subscribe", "filter": starts, "from": later, "capture": "none"})
@@ -154,7 +154,10 @@ class Turn:
                 for event in self.events[sent:]:
                     await duplex.send_json(event)
                     sent += 1
-                await duplex.send_json({"type": "ping", "t": sent})  # The pong confirms that many events.
+                # A ping makes the history commit at once, which deltas do not need.
+                if time.monotonic() > pinged_at + 1 or self.events[sent - 1]["type"] != "stream.delta":
+                    await duplex.send_json({"type": "ping", "t": sent})  # The pong confirms that many events.
+                    pinged_at = time.monotonic()
                 await self.has_unsent.wait()
 
     async def receive(self, duplex: Duplex) -> None:

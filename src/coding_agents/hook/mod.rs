@@ -157,7 +157,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     if input.is_codex_patch() {
         input.directory = files.lock(false)?.calls().call_working_directory(&input).or(input.directory.take());
     }
-    // Digests and redaction can take a while, so they are done before other hooks are locked out.
+    // Digests and redaction can take a while, so nearly all of that is done before other hooks are locked out.
     let needs_person = is_connected && !codex_transcript::is_decided_by_auto_reviewer(&input);
     let question = needs_person.then(|| terminal_question::question_from_hook(&input, policy)).flatten();
     // A tool that asks a question is a tool call too.

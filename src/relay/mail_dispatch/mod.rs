@@ -41,8 +41,8 @@ impl Relay {
             match &mail {
                 _ if to == self.core => self.receive_mail(out, to, mail),
                 RelayMail::Owner(OwnerInput::Events(_)) => out.mail_ingest(to, mail),
-                // These need no capacity check: they are replies, withdrawals, or requests of which a connection has
-                // only one in flight.
+                // These need no capacity check: they are replies, withdrawals, at most one commit request per batch, or
+                // requests of which a connection has only one in flight.
                 RelayMail::Owner(_) => out.mail_ingest_reserved(to, mail),
                 answer if answer.is_answer() => out.mail_fanout_reserved(to, mail),
                 _ => out.mail_fanout(to, mail),

@@ -3,7 +3,8 @@
 //!
 //! With `AEP_HISTORY`, a batch goes to the history thread when it reaches the owner, and joins the owner's queue when
 //! it comes back with its arrival numbers. No consumer therefore sees an event that a crash of the relay could lose.
-//! Other inputs overtake the waiting batches, unless a WebSocket's messages must stay in order.
+//! Other inputs overtake the waiting batches, unless a WebSocket's messages must stay in order, or a query would miss
+//! events that only wait for a shared commit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use crate::relay::directory::Directory;
 use crate::relay::mail::archive::{ArchiveLink, ArchiveRequest};
 use crate::relay::mail::cluster::ClusterLink;
 use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::read_progress::ReplayPhase;
 use crate::relay::mail::{BatchReceipt, OwnerBatch, OwnerInput, RelayMailQueue};
 use crate::relay::shared::Shared;
 use crate::relay::shared::owner_status::OwnerProgress;
@@ -73,6 +75,14 @@ impl OwnerArchive {
         }
     }
 
+    /// Returns whether `input` begins a query that should see the events whose commit it has requested. Only one query
+    /// waits at a time, so that a stalled disk does not stop reads from memory.
+    fn should_hold_query(&self, input: &OwnerInput) -> bool {
+        let OwnerInput::ReadPage(request) = input else { return false };
+        matches!(&request.progress.phase, ReplayPhase::History(query) if query.until.is_none())
+            && !self.held.iter().any(|held| matches!(held, HeldInput::Waiting(_, OwnerInput::ReadPage(_))))
+    }
+
     #[cfg(test)]
     pub(super) fn held_input_bytes(&self) -> usize {
         let bytes = |held: &HeldInput| match held {
@@ -117,10 +127,10 @@ impl Owner {
         self.waiting_bytes += bytes;
 
         // Any other input is a read, or may have to follow the events that wait.
-        if !matches!(input, OwnerInput::Events(_))
+        let ends_wait = !matches!(input, OwnerInput::Events(_))
             && std::mem::take(&mut archive.is_commit_deferred)
-            && !archive.is_idle()
-        {
+            && !archive.is_idle();
+        if ends_wait {
             archive.send_to_history_thread(self.core, ArchiveRequest::CommitNow);
         }
 
@@ -135,7 +145,9 @@ impl Owner {
             }
             OwnerInput::Erase(erasure) => (false, ArchiveRequest::Erase(erasure)),
             OwnerInput::CommitNow => return,
-            OwnerInput::ReadPage(_) | OwnerInput::ReportArrival | OwnerInput::Expire(..) => {
+            OwnerInput::ReadPage(_) | OwnerInput::ReportArrival | OwnerInput::Expire(..)
+                if !(ends_wait && archive.should_hold_query(&input)) =>
+            {
                 return self.inputs.push_back((from, input));
             }
             _ if archive.ordered == 0 => return self.inputs.push_back((from, input)),

@@ -40,7 +40,10 @@ fn debug_events_wait_until_anything_else_needs_a_commit() {
                 0 => agent.sync_with_ping(),
                 1 => other.send_text(event("other", 0).build()),
                 2 => relay.publish(&[delta("posted", 0)]),
-                3 => assert_eq!(relay.get("/history").status, 200),
+                3 => {
+                    let page = relay.get("/history?session=s").json();
+                    assert_eq!(page["events"].as_array().unwrap().len(), 8, "the query overtook the commit: {page}");
+                }
                 _ => other.send_text(event("other", 1).kind("attention.cleared").severity("debug").build()),
             }
             viewer.expect_events(&deltas);
