@@ -17,6 +17,8 @@ use crate::store::history::{HistoryError, HistoryResult, RemovalCause, RemovedAm
 /// Each step is synced unless publishers have lately written this many bytes, so that no sync has much to write. Above
 /// it, their own commits fill the write-ahead log, and more syncs would only slow them down.
 const BUSY_BYTES: u64 = 4 << 20;
+/// Milliseconds after each tick in which erasures do not pause the steps, so that no client can starve those.
+const UNPAUSED_MS: u64 = 100;
 
 /// Each cause with its metric label and its text in the log.
 const CAUSES: [(RemovalCause, RemovalReason, &str); 3] = [
@@ -49,6 +51,12 @@ impl ArchiveWorker {
         }
         self.is_untidy = true;
         self.resume_removal();
+        // While no client waits for the files, the steps pause until the next tick. Otherwise each request of
+        // `erase --prefix` would wait for a sync.
+        let may_pause = self.busy_ms.is_some_and(|now_ms| now_ms.abs_diff(self.ticked_ms) >= UNPAUSED_MS);
+        if may_pause && !erasure.awaits_files && self.erasures.is_empty() {
+            self.removal = RemovalStep::Idle;
+        }
         post(owner, RelayNotice::Archive(ArchiveResponse::Erased(erasure)).into());
     }
 

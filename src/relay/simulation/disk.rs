@@ -195,6 +195,36 @@ fn an_agent_that_lags_while_its_command_is_stored_gets_the_command_once() {
 }
 
 #[test]
+fn erasures_that_do_not_wait_pause_the_overwriting_until_a_tick_or_a_client_that_waits() {
+    let mut random = Random(1);
+    let mut machine = simulated_relays(1, &Limits::default(), &mut random);
+    let disk = SimulatedDisk::attach_to_relays(&mut machine, SimulatedDisk::empty_database(FOREVER), 1000);
+    let envelope = r#""aep":"0.1","type":"run.started","time":"2026-01-01T00:00:00Z","source":"x","agent":"a""#;
+    for name in ["a", "b", "c"] {
+        let event = format!(r#"{{{envelope},"id":"{name}","session":"{name}","seq":0}}"#);
+        machine.connect(0, publish_request(event.into()));
+    }
+    machine.run_until_idle(&mut random);
+    assert_eq!(disk.borrow_mut().worker.database().session_count(), 3);
+
+    // The history thread's ticks are at 1,000 and 2,000 ms.
+    for (elapsed_ms, query, status, is_paused) in [
+        (500, "a&wait=0", 202, true),
+        (0, "unknown", 200, false),
+        (0, "b&wait=0", 202, true),
+        (500, "c&wait=0", 202, false),
+    ] {
+        disk.borrow_mut().advance_time(elapsed_ms);
+        let client = machine.connect(0, SimRequest::new(&format!("DELETE /history?session={query}"), ""));
+        machine.run_until_idle(&mut random);
+        (0..100).for_each(|_| disk.borrow_mut().handle_requests());
+
+        assert_eq!(machine.socket(client).unwrap().answers[0].status, status, "{query}");
+        assert_eq!(disk.borrow_mut().worker.database().is_erasing(), is_paused, "{query}");
+    }
+}
+
+#[test]
 fn a_session_takes_new_events_while_its_old_ones_are_being_erased() {
     let mut random = Random(1);
     let mut machine = simulated_relays(2, &Limits::default(), &mut random);

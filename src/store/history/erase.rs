@@ -24,6 +24,8 @@ use super::segments::next_rows_to_remove;
 
 /// How many unconfirmed erasures are recorded.
 const HALF_ERASED_MAX: usize = 16;
+/// What saving an erasure's progress counts towards [`STEP_BYTES`], so that sessions without events fill a step too.
+const PROGRESS_BYTES: u64 = 1 << 10;
 
 /// Identifies a core of one process, and so an entry of that process's cursors: the first key of the hash that assigned
 /// sessions to cores, and the core's number.
@@ -155,23 +157,39 @@ pub(super) struct PendingErasure {
 }
 
 impl PendingErasure {
-    pub(super) fn load_next(connection: &Connection) -> rusqlite::Result<Option<Self>> {
-        let select = "SELECT session, remaining, searched, last_arrival FROM erasure WHERE remaining IS NOT NULL";
-        let pending = connection.prepare_cached(select)?.query_row([], |row| {
+    /// Returns the first unfinished erasure of a session whose id is at least `lowest`.
+    pub(super) fn load_next(connection: &Connection, lowest: Option<SessionRowId>) -> rusqlite::Result<Option<Self>> {
+        let select = "SELECT session, remaining, searched, last_arrival FROM erasure \
+                      WHERE session >= coalesce(?1, 0) AND remaining IS NOT NULL";
+        let pending = connection.prepare_cached(select)?.query_row([lowest], |row| {
             let number = |column| read_u64_column(row, column);
             Ok(Self { session: row.get(0)?, remaining: number(1)?, searched: number(2)?, last_arrival: number(3)? })
         });
         pending.optional()
     }
 
-    /// Overwrites some of the session's events, and saves the progress.
-    pub(super) fn overwrite_next_events(
+    /// Overwrites some events. Short sessions share a step, because each step waits for the disk.
+    pub(super) fn run_step(mut self, connection: &Connection, index: &mut EventIndex) -> HistoryResult<RemovedAmount> {
+        let (mut amount, mut step_bytes) = (RemovedAmount::default(), 0);
+        loop {
+            amount = amount + self.overwrite_next_events(connection, index, &mut step_bytes)?;
+            step_bytes += PROGRESS_BYTES;
+            match Self::load_next(connection, Some(self.session))? {
+                Some(next) if self.remaining == 0 && step_bytes < STEP_BYTES => self = next,
+                _ => return Ok(amount),
+            }
+        }
+    }
+
+    /// Overwrites some of the session's events, and saves the progress. Adds the bytes written to `step_bytes`.
+    fn overwrite_next_events(
         &mut self,
         connection: &Connection,
         index: &mut EventIndex,
+        step_bytes: &mut u64,
     ) -> HistoryResult<RemovedAmount> {
         let amount = match index.blocks(connection).first_index_block(self.session, ScanOrder::After(None))? {
-            Some(block) => Some(self.overwrite_indexed_events(connection, index, &block)?),
+            Some(block) => Some(self.overwrite_indexed_events(connection, index, &block, step_bytes)?),
             None if self.remaining == 0 || self.searched >= self.last_arrival => None,
             None => Some(self.overwrite_unindexed_events(connection, index)?),
         };
@@ -189,12 +207,11 @@ impl PendingErasure {
         connection: &Connection,
         index: &mut EventIndex,
         block: &IndexBlock,
+        step_bytes: &mut u64,
     ) -> rusqlite::Result<RemovedAmount> {
         let mut places = index.blocks(connection).delete_block_and_return_entries(self.session, block)?;
-        let mut amount = RemovedAmount::default();
-        let mut other_bytes = 0;
-        let mut previous = 0;
-        while amount.bytes + other_bytes < STEP_BYTES
+        let (mut amount, mut previous) = (RemovedAmount::default(), 0);
+        while *step_bytes < STEP_BYTES
             && let Some(place) = places.pop()
         {
             // An expired event goes with its segment, for which the erasure waits.
@@ -205,7 +222,7 @@ impl PendingErasure {
                 found = own.events;
                 // The rows of other sessions on the same page are written too.
                 let between = place.arrival.abs_diff(previous).saturating_sub(1);
-                other_bytes += PAGE_BYTES.min(between.saturating_mul(own.bytes));
+                *step_bytes += own.bytes + PAGE_BYTES.min(between.saturating_mul(own.bytes));
                 previous = place.arrival;
             }
 

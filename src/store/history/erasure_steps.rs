@@ -75,11 +75,10 @@ impl HistoryDatabase {
         may_have_erased_unread_events(&self.connection, &self.index, lowest, read_until)
     }
 
-    /// Overwrites some events of an erased session. Returns whether there was work.
+    /// Overwrites some events of erased sessions. Returns whether there was work.
     pub(super) fn overwrite_next_erased_events(&mut self) -> HistoryResult<bool> {
-        let Some(mut erasure) = PendingErasure::load_next(&self.connection)? else { return Ok(false) };
-        let amount =
-            self.commit_removal(|database| erasure.overwrite_next_events(&database.connection, &mut database.index))?;
+        let Some(erasure) = PendingErasure::load_next(&self.connection, None)? else { return Ok(false) };
+        let amount = self.commit_removal(|database| erasure.run_step(&database.connection, &mut database.index))?;
         self.add_removed_amount(RemovalCause::Erasure, amount);
         Ok(true)
     }

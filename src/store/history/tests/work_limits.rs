@@ -58,6 +58,22 @@ fn one_step_of_an_erasure_overwrites_one_large_event_or_several_small_ones() {
 }
 
 #[test]
+fn short_sessions_share_a_step_of_an_erasure_until_it_is_full() {
+    for (bytes, events) in [(10, 8), (20_000, 1)] {
+        let mut database = HistoryDatabase::in_memory(LIMITS);
+        let names: Vec<_> = (0..20).map(|number| format!("s{number}")).collect();
+        names.iter().for_each(|name| _ = append_event(&mut database, name, 0, &"x".repeat(bytes), 0).unwrap());
+        names.iter().for_each(|name| _ = database.begin_erasure_with_default_owner(name).unwrap());
+
+        assert_eq!(database.run_removal_step(), Ok(true));
+        assert_eq!(database.take_removed_amount(RemovalCause::Erasure).events, events);
+
+        while database.run_removal_step().unwrap() {}
+        assert_eq!(database.take_removed_amount(RemovalCause::Erasure).events, 20 - events);
+    }
+}
+
+#[test]
 fn one_step_of_a_scrub_copies_16_names_or_8_kib_of_them() {
     for (bytes, copied) in [(2, 16), (5000, 2)] {
         let mut database = HistoryDatabase::in_memory(LIMITS);
