@@ -220,6 +220,7 @@ impl ArchiveWorker {
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
+        self.finish_erasing(post);
         self.count_and_log_removals(None);
         // This only shortens the next start.
         while self.database.run_indexing_step() == Ok(true) {}

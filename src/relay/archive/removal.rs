@@ -3,6 +3,8 @@
 //! An erasure is answered twice. The owner gets its answer at once and in order, and drops the session from memory. It
 //! then asks for the client to be answered, which happens when the files no longer hold the session.
 
+use std::time::{Duration, Instant};
+
 use tracing::{error, info, warn};
 
 use super::expiry_clock::{ClockReading, ExpiryClock};
@@ -19,6 +21,7 @@ use crate::store::history::{HistoryError, HistoryResult, RemovalCause, RemovedAm
 const BUSY_BYTES: u64 = 4 << 20;
 /// Milliseconds after each tick in which erasures do not pause the steps, so that no client can starve those.
 const UNPAUSED_MS: u64 = 100;
+const STOP_ERASING_TIME: Duration = Duration::from_secs(1);
 
 /// Each cause with its metric label and its text in the log.
 const CAUSES: [(RemovalCause, RemovalReason, &str); 3] = [
@@ -54,7 +57,7 @@ impl ArchiveWorker {
         // While no client waits for the files, the steps pause until the next tick. Otherwise each request of
         // `erase --prefix` would wait for a sync.
         let may_pause = self.busy_ms.is_some_and(|now_ms| now_ms.abs_diff(self.ticked_ms) >= UNPAUSED_MS);
-        if may_pause && !erasure.awaits_files && self.erasures.is_empty() {
+        if may_pause && erasure.was_found && !erasure.awaits_files && self.erasures.is_empty() {
             self.removal = RemovalStep::Idle;
         }
         post(owner, RelayNotice::Archive(ArchiveResponse::Erased(erasure)).into());
@@ -80,6 +83,15 @@ impl ArchiveWorker {
             );
         }
         Ok(())
+    }
+
+    /// Overwrites erased events before a stop, for at most [`STOP_ERASING_TIME`]. The next start does the rest.
+    pub(super) fn finish_erasing(&mut self, post: &mut ArchivePost<'_>) {
+        let began = Instant::now();
+        self.resume_removal();
+        while self.database.is_erasing() && self.removal != RemovalStep::Idle && began.elapsed() < STOP_ERASING_TIME {
+            self.run_removal_step(self.ticked_ms, post);
+        }
     }
 
     pub(super) fn resume_removal(&mut self) {

@@ -46,6 +46,20 @@ fn the_file_reading_helper_finds_text_that_a_concurrent_wal_checkpoint_moves() {
 }
 
 #[test]
+fn a_stop_overwrites_a_session_whose_erasure_did_not_wait() {
+    let directory = scratch_path("history");
+    let mut relay = start_history_relay(&directory, 1, &[]);
+    relay.publish(&[event_with_secret(0)]);
+    // Overwriting is not postponed in the first 100 ms of the history thread's second.
+    std::thread::sleep(std::time::Duration::from_millis(150));
+
+    let target = path_with_query("/history", &[("session", SESSION), ("wait", "0")]);
+    assert_eq!(relay.request("DELETE", &target, &[], b"").status, 202);
+    assert!(relay.terminate().success());
+    assert!(!any_file_contains(&directory, SECRET));
+}
+
+#[test]
 fn an_erased_session_leaves_memory_and_files_and_can_begin_again() {
     let directory = scratch_path("history");
     let mut relay = start_history_relay(&directory, 3, &[]);
