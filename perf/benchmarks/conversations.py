@@ -94,7 +94,8 @@ def main() -> None:
 
     rounds = [[measure(binary.resolve(), options) for binary in options.binaries] for _ in range(options.rounds)]
 
-    print(f"{options.conversations} conversations, {DELTAS_PER_SECOND} deltas a second each; median and range\n")
+    print(f"{options.conversations} conversations, {DELTAS_PER_SECOND} deltas a second each for {options.seconds} s")
+    print("Median and range\n")
     print(f"| Relay | {' | '.join(COLUMNS)} |\n|---|{'---:|' * len(COLUMNS)}")
     for binary, results in zip(options.binaries, zip(*rounds, strict=True), strict=True):
         cells = [summary([row[index] for row in results], digits) for index, digits in enumerate(COLUMNS.values())]

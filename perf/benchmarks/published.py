@@ -20,7 +20,11 @@ from harness.servers import stop
 MEASUREMENTS = {
     "latency": "latency --no-build --output OUTPUT",
     "1000-consumers": "--only single,batch --consumers 1000 --peers bare,relay,reference,nchan,nats,bun --duration 1s",
-    "large-events": "--only large-16k,large-100k --peers bare,relay,bun,nats --duration 1s",
+    **{
+        f"large-{name}": "--only large-16k,large-100k,large-900k --peers relay,relay-sendfile,bun --base bun "
+                         f"--duration 1s --congestion-control {name}"
+        for name in ("cubic", "bbr")
+    },
     "fleet": "--only fleet-sse,fleet-ws,fleet-busy,fleet-evicting --peers relay,bun,nats --base relay",
     "everyday": "--only everyday-ws --peers relay,relay-16,relay-16-history,bun --base bun --tail-duration 4s",
     "dashboards": "--only dashboards-50,dashboards-200 --peers relay-16,relay-64,bun --tail-duration 4s",
@@ -45,7 +49,7 @@ MEASUREMENTS = {
 COMPARISON_FLAGS = " --repeats {rounds} --require --no-build"
 ROUNDS = 3
 # In these comparisons, the servers differ less than the rounds do.
-MORE_ROUNDS = {"dashboards": 5, "capacity": 5, "large-events": 7}
+MORE_ROUNDS = {"dashboards": 5, "capacity": 5, "large-cubic": 5, "large-bbr": 5}
 
 
 def placeholders(options: argparse.Namespace) -> dict[str, object]:

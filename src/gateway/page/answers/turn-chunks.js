@@ -35,6 +35,7 @@ export function replyIdOf({ events }) {
 function joinDelta(queued, chunk) {
   const [text, id] = DELTA_MEMBERS.get(chunk.type) ?? [];
   if (!text || !id || queued?.type !== chunk.type || queued[id] !== chunk[id] || chunk.providerMetadata) return false;
+  if (typeof queued[text] !== "string" || typeof chunk[text] !== "string") return false;
   queued[text] = `${queued[text]}${chunk[text]}`;
   return true;
 }
