@@ -85,12 +85,16 @@ impl ArchiveWorker {
         Ok(())
     }
 
-    /// Overwrites erased events before a stop, for at most [`STOP_ERASING_TIME`]. The next start does the rest.
+    /// Overwrites erased events before a stop. It begins no step after [`STOP_ERASING_TIME`], and none at all if a
+    /// client still waits, because the drain has then run out of time.
     pub(super) fn finish_erasing(&mut self, post: &mut ArchivePost<'_>) {
-        let began = Instant::now();
+        let until = Instant::now() + if self.erasures.is_empty() { STOP_ERASING_TIME } else { Duration::ZERO };
         self.resume_removal();
-        while self.database.is_erasing() && self.removal != RemovalStep::Idle && began.elapsed() < STOP_ERASING_TIME {
+        while self.database.is_erasing() && self.removal != RemovalStep::Idle && Instant::now() < until {
             self.run_removal_step(self.ticked_ms, post);
+        }
+        if self.database.is_erasing() {
+            warn!("history.db still holds events of an erased session; the next start overwrites them");
         }
     }
 
