@@ -4,9 +4,8 @@
 //! history thread therefore pauses while all its requests may wait (`ArchiveRequest::may_wait`). Further such
 //! requests do not wake it. After sending any other, an owner wakes the thread through a second channel.
 
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
-
-use crossbeam_channel::Receiver;
 
 use super::ArchiveWorker;
 
@@ -19,7 +18,11 @@ pub(super) struct CommitPace {
     pub(super) interval: Duration,
     /// When the last commit began.
     pub(super) committed_at: Option<Instant>,
-    /// May also hold a wake-up for a request that has been handled already.
+    /// Whether the last commit had several batches that could all wait. The thread then pauses without being woken by
+    /// the first request.
+    pub(super) expects_more: bool,
+    /// May also hold a wake-up for a request that has been handled already. A crossbeam channel would spin before each
+    /// pause.
     pub(super) wakeups: Receiver<()>,
 }
 
@@ -33,7 +36,7 @@ impl ArchiveWorker {
     pub(super) fn wait_for_shared_commit(&mut self) {
         let Some(due) = self.pace.committed_at.map(|at| at + self.pace.interval) else { return };
         while self.received.iter().all(|(_, request)| request.may_wait())
-            && self.pace.wakeups.recv_deadline(due).is_ok()
+            && self.pace.wakeups.recv_timeout(due.saturating_duration_since(Instant::now())).is_ok()
         {
             self.received.extend(self.requests.try_iter());
         }

@@ -17,10 +17,10 @@ mod wal_writeback;
 
 use std::collections::VecDeque;
 use std::hash::Hasher;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, unbounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, unbounded};
 use siphasher::sip::SipHasher13;
 use tracing::{error, info, warn};
 
@@ -132,7 +132,7 @@ impl ArchiveWorker {
         metrics: Arc<CoreMetrics>,
     ) -> HistoryResult<Self> {
         let (sender, requests) = unbounded();
-        let (wake, wakeups) = bounded(1);
+        let (wake, wakeups) = mpsc::sync_channel(1);
         let status = Arc::new(ArchiveStatus::default());
         let bounds = database.arrival_bounds();
         status.set_committed_arrivals(bounds.last, bounds.disordered);
@@ -159,7 +159,7 @@ impl ArchiveWorker {
             metrics,
             requests,
             received: Vec::new(),
-            pace: CommitPace { interval: COMMIT_INTERVAL, committed_at: None, wakeups },
+            pace: CommitPace { interval: COMMIT_INTERVAL, committed_at: None, expects_more: false, wakeups },
             reads: VecDeque::new(),
             large_pages: LargePages::default(),
             expired: bounds.removed,
@@ -200,6 +200,13 @@ impl ArchiveWorker {
     pub(crate) fn run(mut self, read_clocks: impl Fn() -> ClockReading, post: &mut ArchivePost<'_>) {
         loop {
             let has_work = self.step(read_clocks(), post);
+            if !has_work && self.pace.expects_more {
+                self.wait_for_shared_commit();
+            }
+            if !self.received.is_empty() {
+                continue;
+            }
+
             let until_tick = TICK_MS.saturating_sub(read_clocks().wall_ms.abs_diff(self.ticked_ms));
             let timeout = if has_work {
                 Duration::ZERO
@@ -269,6 +276,7 @@ impl ArchiveWorker {
             }
         }
 
+        self.pace.expects_more = batches.len() > 1 && batches.iter().all(|(_, batch)| batch.may_wait());
         self.write_batches(batches, now_ms, post);
         if !changes.is_empty() {
             // A failure leaves the rows of closed questions, which the next start removes.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crossbeam_channel::Sender;
@@ -19,7 +20,7 @@ pub(crate) struct ArchiveLink {
     /// Takes each request with its owner. It never blocks.
     pub(crate) requests: Sender<(CoreId, ArchiveRequest)>,
     /// Ends the thread's wait for a shared commit (`relay/archive/commit_pace.rs`). It holds at most one wake-up.
-    pub(crate) wake: Sender<()>,
+    pub(crate) wake: SyncSender<()>,
     pub(crate) status: Arc<ArchiveStatus>,
 }
 
