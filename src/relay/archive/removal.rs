@@ -93,7 +93,8 @@ impl ArchiveWorker {
         while self.database.is_erasing() && self.removal != RemovalStep::Idle && Instant::now() < until {
             self.run_removal_step(self.ticked_ms, post);
         }
-        if self.database.is_erasing() {
+        // The transaction reloads the state, which looks like an erasure after any rollback.
+        if self.database.in_read_transaction(|database| Ok(database.is_erasing())) == Ok(true) {
             warn!("history.db still holds events of an erased session; the next start overwrites them");
         }
     }
