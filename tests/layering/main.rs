@@ -103,6 +103,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
         &[
             "auth/key_refresh.rs",
             "engine/clock.rs",
+            "relay/archive/commit_pace.rs",
             "cluster/",
             "ops/log/",
             "ops/shutdown.rs",

@@ -3,6 +3,8 @@
 //! A commit costs several times as much CPU time as an event, and at moderate rates each event would get its own. The
 //! history thread therefore pauses while all its requests may wait (`ArchiveRequest::may_wait`). Further such
 //! requests do not wake it. After sending any other, an owner wakes the thread through a second channel.
+//!
+//! This module reads the clock itself, because whole milliseconds are too coarse. The simulation never pauses.
 
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
@@ -30,6 +32,10 @@ impl ArchiveWorker {
     /// Sets how long after a commit an event may wait for the next.
     pub(crate) fn set_commit_interval(&mut self, interval: Duration) {
         self.pace.interval = interval;
+    }
+
+    pub(super) fn on_commit_started(&mut self) {
+        self.pace.committed_at = Some(Instant::now());
     }
 
     /// Waits until the next commit is due, or a request cannot wait.

@@ -18,7 +18,7 @@ mod wal_writeback;
 use std::collections::VecDeque;
 use std::hash::Hasher;
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, unbounded};
 use siphasher::sip::SipHasher13;
@@ -227,7 +227,7 @@ impl ArchiveWorker {
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
-        self.finish_erasing(post);
+        self.finish_erasing(|| read_clocks().monotonic_ms, post);
         self.count_and_log_removals(None);
         // This only shortens the next start.
         while self.database.run_indexing_step() == Ok(true) {}
@@ -373,7 +373,7 @@ impl ArchiveWorker {
 
     /// Stores the batches in one transaction.
     fn commit_batches(&mut self, batches: &mut [&mut OwnerBatch], now_ms: u64) -> HistoryResult<()> {
-        self.pace.committed_at = Some(Instant::now());
+        self.on_commit_started();
         let bytes = batches.iter().map(|owned| owned.batch.bytes_len() as u64).sum();
         let space = self.database.ensure_disk_space(bytes);
         self.bytes_without_space = space.is_err().then_some(bytes);

@@ -3,8 +3,6 @@
 //! An erasure is answered twice. The owner gets its answer at once and in order, and drops the session from memory. It
 //! then asks for the client to be answered, which happens when the files no longer hold the session.
 
-use std::time::{Duration, Instant};
-
 use tracing::{error, info, warn};
 
 use super::expiry_clock::{ClockReading, ExpiryClock};
@@ -21,7 +19,7 @@ use crate::store::history::{HistoryError, HistoryResult, RemovalCause, RemovedAm
 const BUSY_BYTES: u64 = 4 << 20;
 /// Milliseconds after each tick in which erasures do not pause the steps, so that no client can starve those.
 const UNPAUSED_MS: u64 = 100;
-const STOP_ERASING_TIME: Duration = Duration::from_secs(1);
+const STOP_ERASING_MS: u64 = 1000;
 
 /// Each cause with its metric label and its text in the log.
 const CAUSES: [(RemovalCause, RemovalReason, &str); 3] = [
@@ -85,12 +83,12 @@ impl ArchiveWorker {
         Ok(())
     }
 
-    /// Overwrites erased events before a stop. It begins no step after [`STOP_ERASING_TIME`], and none at all if a
+    /// Overwrites erased events before a stop. It begins no step after [`STOP_ERASING_MS`], and none at all if a
     /// client still waits, because the drain has then run out of time.
-    pub(super) fn finish_erasing(&mut self, post: &mut ArchivePost<'_>) {
-        let until = Instant::now() + if self.erasures.is_empty() { STOP_ERASING_TIME } else { Duration::ZERO };
+    pub(super) fn finish_erasing(&mut self, monotonic_ms: impl Fn() -> u64, post: &mut ArchivePost<'_>) {
+        let until = monotonic_ms() + if self.erasures.is_empty() { STOP_ERASING_MS } else { 0 };
         self.resume_removal();
-        while self.database.is_erasing() && self.removal != RemovalStep::Idle && Instant::now() < until {
+        while self.database.is_erasing() && self.removal != RemovalStep::Idle && monotonic_ms() < until {
             self.run_removal_step(self.ticked_ms, post);
         }
         // The transaction reloads the state, which looks like an erasure after any rollback.
