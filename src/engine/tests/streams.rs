@@ -135,10 +135,16 @@ fn stalled_reader_is_disconnected_between_messages_and_delays_no_other() {
     let mut rest = bytes.as_slice();
     while let Some(line) = memchr::memmem::find(rest, b"\r\n") {
         let size = usize::from_str_radix(std::str::from_utf8(&rest[..line]).unwrap(), 16).unwrap();
-        let Some(chunk) = rest.get(line + 2..line + 2 + size) else { break };
-        assert!(chunk.starts_with(format!("data: {seen} ").as_bytes()));
+        let Some((chunk, after)) = rest[line + 2..].split_at_checked(size + 2) else { break };
+        if size == 0 {
+            // The socket had room for the rest of the last message, and for the end of the stream.
+            assert!(after.is_empty(), "nothing comes behind the last chunk");
+            break;
+        }
+        let text = String::from_utf8_lossy(chunk);
+        assert!(text == format!("data: {seen} {filler}\n\n\r\n"), "message {seen} begins with {text:.40}");
         seen += 1;
-        rest = &rest[line + 4 + size..];
+        rest = after;
     }
     assert!(seen > 0 && seen < sent);
 }
