@@ -36,6 +36,7 @@ MEASUREMENTS = {
                    "--trace TRACE --trace-events 400",
     "tls": "--only tls-single,tls-batch,tls-idle --peers relay,relay-tls,bun-tls,nginx-tls --duration 1s",
     "history": "history TRACE --binaries BINARIES --seconds 2 --events 1000000",
+    "commits": "commits RELAY",
     "conversations": "conversations RELAY",
     "streams": "streams RELAY --rounds 1",
     "cluster": "cluster --binaries BINARIES --sizing --rounds 3",
