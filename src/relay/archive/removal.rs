@@ -91,7 +91,7 @@ impl ArchiveWorker {
         while self.database.is_erasing() && self.removal != RemovalStep::Idle && monotonic_ms() < until {
             self.run_removal_step(self.ticked_ms, post);
         }
-        // The transaction reloads the state, which looks like an erasure after any rollback.
+        // After a rollback, `is_erasing` is true until a transaction reloads the state.
         if self.database.in_read_transaction(|database| Ok(database.is_erasing())) == Ok(true) {
             warn!("history.db still holds events of an erased session; the next start overwrites them");
         }
