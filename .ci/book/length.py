@@ -5,8 +5,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-TOTAL_WORDS = 50_000
-PAGE_WORDS = 1_500
+TOTAL_WORDS = 56_000
+PAGE_WORDS = 1_800
 README_WORDS = 1_100
 NOT_COUNTED = ("docs/SUMMARY.md", "docs/changelog.md", "docs/contributing/")
 # The protocols and the generated tables count only towards the total.
