@@ -49,11 +49,16 @@ pub(super) fn run(command: &EraseCommand, config: &Config, out: &mut dyn Write) 
     Ok(0)
 }
 
+/// Sends a request for each of the two sessions, because relays up to 0.10.0 erase only the one that a request names.
+/// The live session comes first, so that each response describes one session.
 fn erase_with_live_session(link: &RelayLink, session: &str, out: &mut dyn Write) -> Result<(), String> {
     let live = (!session.ends_with(LIVE_SUFFIX)).then(|| format!("{session}{LIVE_SUFFIX}"));
+    let live_outcome = live.as_deref().map(|name| erase_session(link, name, "")).transpose()?;
+    let outcome = erase_session(link, session, "")?;
+
     let (mut was_found, mut refusal) = (false, None);
-    for name in [session].into_iter().chain(live.as_deref()) {
-        match erase_session(link, name, "")? {
+    for (name, outcome) in [(session, outcome)].into_iter().chain(live.as_deref().zip(live_outcome)) {
+        match outcome {
             Outcome::Erased => {
                 was_found = true;
                 print_erased(out, name);
@@ -95,7 +100,8 @@ fn erase_prefix(link: &RelayLink, prefix: &str, out: &mut dyn Write) -> Result<(
 fn erase_listed(link: &RelayLink, prefix: &str, listed: &NameList, out: &mut dyn Write) -> Result<(), String> {
     let parameter = if listed.omission.as_deref() == Some(OLDER_RELAY) { "" } else { "&wait=0" };
     let (mut erased, mut refusal) = (Vec::new(), None);
-    for name in &listed.names {
+    // In descending order, a live session precedes its session. A request that finds nothing would cost a sync.
+    for name in listed.names.iter().rev() {
         match erase_session(link, name, parameter)? {
             Outcome::Erased | Outcome::Absent => erased.push(name),
             Outcome::Refused(error) => _ = refusal.get_or_insert(error),
@@ -105,7 +111,7 @@ fn erase_listed(link: &RelayLink, prefix: &str, listed: &NameList, out: &mut dyn
     // This request confirms the others, which therefore share one rewrite of a stored history's names. It is sent even
     // for an empty list, because it also removes what an interrupted run has hidden but left in the files or in NATS.
     match erase_session(link, prefix, "")? {
-        Outcome::Erased | Outcome::Absent => erased.iter().for_each(|name| print_erased(out, name)),
+        Outcome::Erased | Outcome::Absent => erased.iter().rev().for_each(|name| print_erased(out, name)),
         Outcome::Refused(error) => _ = refusal.get_or_insert(error),
     }
     refusal.map_or(Ok(()), Err)

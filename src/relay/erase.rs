@@ -1,5 +1,8 @@
 //! `DELETE /history` on the client's core: checks the request, sends it to the session's owner and responds
 //! (`docs/reference/protocol-activity.md` §11). Also checks requests for the names that an erasure by prefix needs.
+//!
+//! A request erases the session's live session first, and then the session. Each goes to its own owner, and only the
+//! second waits for the files. If the request fails in between, the session is still listed, so it can be erased again.
 
 use std::borrow::Cow;
 
@@ -16,7 +19,7 @@ use crate::protocol::refusal::{self, HttpCode, Refusal, WireCode};
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::history::HistoryRequest;
 use crate::relay::mail::history::{ClusterRefusal, EraseRequest};
-use crate::relay::mail::{OwnerInput, RelayMail};
+use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::owner::store::Store;
 use crate::relay::shared::Shared;
 use crate::relay::stream_params::SubscriptionLimits;
@@ -93,7 +96,7 @@ impl Erasures {
         HistoryRequest::parse_erasable_query(target, SubscriptionLimits::from_limits(&shared.limits), &prefix, omission)
     }
 
-    /// Begins an erasure and returns the message for the session's owner, or refuses it. Without a principal, the
+    /// Begins an erasure and returns the message for the first owner, or refuses it. Without a principal, the
     /// client has the main token or needs none.
     pub(super) fn begin(
         &mut self,
@@ -114,22 +117,25 @@ impl Erasures {
         let principal = principal.map_or("AEP_TOKEN", |by| &by.name);
         let client = out.client_report(conn).address_for_log();
         info!(target: AUDIT_TARGET, conn = %name, principal, session = excerpt(&session), client, "erasing a session");
-        let owner = shared.owners.owner_of(&*session);
-        let erasure = Box::new(EraseRequest {
-            conn,
-            session,
-            awaits_files: target.first_query_value_lossy("wait").is_none_or(|wait| wait != "0"),
-            was_found: false,
-            has_failed: false,
-            is_in_unused_history: None,
-            cluster_refusal: None,
-        });
+
+        let awaits_files = target.first_query_value_lossy("wait").is_none_or(|wait| wait != "0");
+        let mut erasure = EraseRequest::new(conn, session, awaits_files, None);
+        if !erasure.session.ends_with(LIVE_SUFFIX) {
+            let live_session = format!("{}{LIVE_SUFFIX}", erasure.session);
+            erasure = EraseRequest::new(conn, live_session.into(), false, Some(erasure));
+        }
         self.in_flight += 1;
-        Ok((owner, RelayMail::Owner(OwnerInput::Erase(erasure))))
+        Ok(mail_for_owner(shared, erasure))
     }
 
-    /// Responds once the owner has erased the session.
-    pub(super) fn on_erased(&mut self, out: &mut dyn Outbox, mut erasure: Box<EraseRequest>) {
+    /// Handles an owner's result: begins the request's next erasure, or responds.
+    pub(super) fn on_erased(
+        &mut self,
+        out: &mut dyn Outbox,
+        sent: &mut RelayMailQueue,
+        shared: &Shared,
+        mut erasure: Box<EraseRequest>,
+    ) {
         if let Some(link) = &self.unused_history
             && erasure.is_in_unused_history.is_none()
         {
@@ -138,34 +144,52 @@ impl Erasures {
             erasure.has_failed = true;
         }
 
-        self.in_flight -= 1;
-        if let Some(refusal) = erasure.cluster_refusal {
-            let response = match refusal {
-                ClusterRefusal::Unsupported(detail) => Refusal::new(UnsupportedRequest, detail).response(Vec::new()),
-                ClusterRefusal::Unfinished(detail) => {
-                    Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header())
-                }
-            };
-            return out.respond(erasure.conn, response);
-        }
-        if erasure.has_failed {
-            let refusal = Refusal::new(HttpCode::Busy, UNFINISHED);
-            return out.respond(erasure.conn, refusal.response(refusal::retry_after_header()));
-        }
-        if erasure.is_in_unused_history == Some(true) {
-            return out.respond(erasure.conn, Refusal::new(UnsupportedRequest, HISTORY_OFF).response(Vec::new()));
+        // After a failure on disk, the session must still leave memory, as the response will say.
+        if erasure.cluster_refusal.is_none()
+            && let Some(mut next) = erasure.next.take()
+        {
+            next.was_live_session_found = erasure.was_found;
+            next.has_failed = erasure.has_failed;
+            next.is_in_unused_history = erasure.is_in_unused_history.filter(|remains| *remains);
+            return sent.push_back(mail_for_owner(shared, next));
         }
 
-        out.metrics().sessions_erased.add(erasure.was_found.into());
-        let mut body = ObjectWriter::default();
-        body.string("session", &erasure.session);
-        body.raw("erased", if erasure.was_found { b"true" } else { b"false" });
-        if !erasure.was_found && erasure.session.contains('*') {
-            body.raw("warnings", &json::array([json::quoted(NO_WILDCARD)]));
-        }
-        let status = if erasure.awaits_files { 200 } else { 202 };
-        out.respond(erasure.conn, json_response(status, Vec::new(), body.finish()));
+        self.in_flight -= 1;
+        let response = failure_response(&mut erasure).unwrap_or_else(|| {
+            out.metrics().sessions_erased.add(u64::from(erasure.was_found) + u64::from(erasure.was_live_session_found));
+            success_response(&erasure)
+        });
+        out.respond(erasure.conn, response);
     }
+}
+
+fn mail_for_owner(shared: &Shared, erasure: Box<EraseRequest>) -> (CoreId, RelayMail) {
+    (shared.owners.owner_of(&*erasure.session), RelayMail::Owner(OwnerInput::Erase(erasure)))
+}
+
+/// Returns the response for an erasure that may have left something behind, or `None` if it is complete.
+fn failure_response(erasure: &mut EraseRequest) -> Option<Response> {
+    Some(match erasure.cluster_refusal.take() {
+        Some(ClusterRefusal::Unsupported(detail)) => Refusal::new(UnsupportedRequest, detail).response(Vec::new()),
+        Some(ClusterRefusal::Unfinished(detail)) => {
+            Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header())
+        }
+        None if erasure.has_failed => Refusal::new(HttpCode::Busy, UNFINISHED).response(refusal::retry_after_header()),
+        None if erasure.is_in_unused_history == Some(true) => {
+            Refusal::new(UnsupportedRequest, HISTORY_OFF).response(Vec::new())
+        }
+        None => return None,
+    })
+}
+
+fn success_response(erasure: &EraseRequest) -> Response {
+    let mut body = ObjectWriter::default();
+    body.string("session", &erasure.session);
+    body.raw("erased", if erasure.has_found_events() { b"true" } else { b"false" });
+    if !erasure.has_found_events() && erasure.session.contains('*') {
+        body.raw("warnings", &json::array([json::quoted(NO_WILDCARD)]));
+    }
+    json_response(if erasure.awaits_files { 200 } else { 202 }, Vec::new(), body.finish())
 }
 
 pub(super) fn asks_for_erasable_names(target: Target<'_>) -> bool {

@@ -59,6 +59,13 @@ fn all_names(server: &AuthRelay) -> Vec<Value> {
     names
 }
 
+fn assert_no_file_contains(server: &AuthRelay, text: &str) {
+    for file in fs::read_dir(server.files.0.join("data")).unwrap() {
+        let content = fs::read(file.unwrap().path()).unwrap_or_default();
+        assert!(!String::from_utf8_lossy(&content).contains(text));
+    }
+}
+
 /// Starts a server that responds with what `respond` returns for each request's method and target.
 fn start_mock(mut respond: impl FnMut(&str) -> String + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -96,10 +103,7 @@ fn erasing_a_prefix_reaches_evicted_sessions_and_leaves_no_name_in_the_files() {
 
     let server = start_relay(&[("AEP_MAX_SESSIONS", "2"), ("AEP_HISTORY", "on")]);
     assert_prefix_is_erased_exactly(&server, &server);
-    for file in fs::read_dir(server.files.0.join("data")).unwrap() {
-        let content = fs::read(file.unwrap().path()).unwrap_or_default();
-        assert!(!String::from_utf8_lossy(&content).contains("org/"));
-    }
+    assert_no_file_contains(&server, "org/");
 }
 
 #[test]
@@ -198,6 +202,66 @@ fn erasing_a_session_also_erases_its_live_session_and_no_other() {
     let response = server.request_and_read_response(MAIN_TOKEN, "DELETE /history?session=c*", "").json();
     assert!(response["warnings"][0].as_str().unwrap().contains("nothing was erased"), "{response}");
     assert_eq!(all_names(&server), ["a~live2", "c"]);
+}
+
+fn assert_one_request_erases_the_live_session(server: &AuthRelay, other: &AuthRelay) {
+    let delete = |token: &str, query: &str| {
+        server.request_and_read_response(token, &format!("DELETE /history?session={query}"), "")
+    };
+
+    // With this many names, some live sessions have another owner than their sessions.
+    for number in 0..8 {
+        let name = format!("chat{number}");
+        publish_sessions(other, &[&name, &format!("{name}~live")]);
+        let response = delete(&eraser(&name), &format!("{name}{}", ["&wait=0", ""][number % 2]));
+        assert_eq!(response.json(), json!({"session": name, "erased": true}));
+    }
+
+    publish_sessions(other, &["b~live", "c", "c~live", "c~live~live", "d~live"]);
+    assert_eq!(delete(MAIN_TOKEN, "b").json()["erased"], true);
+    assert_eq!(delete(MAIN_TOKEN, "b").json()["erased"], false);
+    assert_eq!(delete(MAIN_TOKEN, "c~live").json()["erased"], true);
+    assert_eq!(delete(&eraser("d~live"), "d").status, 403);
+
+    // The live session's name is too long to be listed.
+    let longest = "e".repeat(16 << 10);
+    publish_sessions(other, &[&longest, &format!("{longest}~live")]);
+    assert_eq!(delete(MAIN_TOKEN, &longest).json()["erased"], true);
+
+    assert_eq!(all_names(other), ["c", "c~live~live", "d~live"]);
+    assert_eq!(other.replay(MAIN_TOKEN, "all").len(), 3);
+}
+
+#[test]
+fn one_request_erases_a_session_and_its_live_session_from_memory_and_the_files() {
+    let settings = [("AEP_CORES", "4"), ("AEP_HEAD_BYTES", "32KiB"), ("AEP_HISTORY", "on")];
+    let server = start_relay(&settings[..2]);
+    assert_one_request_erases_the_live_session(&server, &server);
+
+    let server = start_relay(&settings);
+    assert_one_request_erases_the_live_session(&server, &server);
+    assert_no_file_contains(&server, "chat");
+}
+
+#[test]
+#[cfg(feature = "cluster")]
+#[ignore = "needs nats-server"]
+fn one_request_erases_a_session_and_its_live_session_from_a_cluster() {
+    let nats = crate::nats::Nats::start();
+    let server = start_in_cluster(&nats, &[("AEP_HEAD_BYTES", "32KiB")]);
+    assert_one_request_erases_the_live_session(&server, &start_in_cluster(&nats, &[]));
+}
+
+#[test]
+fn a_live_session_in_an_unused_history_fails_the_erasure_of_its_session() {
+    let mut first = start_relay(&[("AEP_HISTORY", "on")]);
+    publish_sessions(&first, &["a~live"]);
+    assert!(first.relay.terminate().success());
+
+    let server = start_relay(&[("AEP_DATA_DIR", first.files.0.join("data").to_str().unwrap())]);
+    publish_sessions(&server, &["a"]);
+    assert_eq!(server.request_and_read_response(MAIN_TOKEN, "DELETE /history?session=a", "").status, 501);
+    assert_eq!(all_names(&server), [""; 0]);
 }
 
 #[test]

@@ -263,7 +263,7 @@ impl ArchiveWorker {
                 ArchiveRequest::Erase(erasure) => {
                     // The erasure must cover the earlier batches, and owners match answers to requests by order.
                     self.write_batches(std::mem::take(&mut batches), now_ms, post);
-                    self.begin_erasure(owner, erasure, post);
+                    self.begin_erasure(owner, erasure, now_ms, post);
                 }
                 ArchiveRequest::ConfirmErasure(client, erasure) if !erasure.awaits_files => {
                     post(client, RelayNotice::Erased(erasure).into());

@@ -44,19 +44,29 @@ pub(super) struct UnloggedRemoval {
 }
 
 impl ArchiveWorker {
-    pub(super) fn begin_erasure(&mut self, owner: CoreId, mut erasure: Box<EraseRequest>, post: &mut ArchivePost<'_>) {
+    pub(super) fn begin_erasure(
+        &mut self,
+        owner: CoreId,
+        mut erasure: Box<EraseRequest>,
+        now_ms: u64,
+        post: &mut ArchivePost<'_>,
+    ) {
         let owner_at = |arrival| self.timeline.session_owner_at_arrival(&erasure.session, arrival);
         match self.database.begin_session_erasure(&erasure.session, owner_at) {
             Ok(was_found) => erasure.was_found = was_found,
             Err(error) => mark_erasure_failed(&mut erasure, &error),
         }
         self.is_untidy = true;
-        self.resume_removal();
+
         // While no client waits for the files, the steps pause until the next tick. Otherwise each request of
-        // `erase --prefix` would wait for a sync.
-        let may_pause = self.busy_ms.is_some_and(|now_ms| now_ms.abs_diff(self.ticked_ms) >= UNPAUSED_MS);
-        if may_pause && erasure.was_found && !erasure.awaits_files && self.erasures.is_empty() {
-            self.removal = RemovalStep::Idle;
+        // `erase --prefix` would wait for a sync. A request's last erasure decides this for the whole request.
+        let may_pause = now_ms.abs_diff(self.ticked_ms) >= UNPAUSED_MS && self.erasures.is_empty();
+        match erasure.next {
+            Some(_) => {}
+            None if may_pause && erasure.has_found_events() && !erasure.awaits_files => {
+                self.removal = RemovalStep::Idle
+            }
+            None => self.resume_removal(),
         }
         post(owner, RelayNotice::Archive(ArchiveResponse::Erased(erasure)).into());
     }
@@ -139,7 +149,7 @@ impl ArchiveWorker {
         for WaitingErasure { client, mut erasure, .. } in self.erasures.drain(..count) {
             if let Err(error) = result {
                 mark_erasure_failed(&mut erasure, error);
-                if erasure.was_found {
+                if erasure.has_found_events() {
                     self.database.remember_erasure_for_retry(&erasure.session);
                 }
             }

@@ -187,7 +187,7 @@ pub(crate) struct EventListing {
     pub(crate) evicted: bool,
 }
 
-/// A `DELETE /history` request: the session to erase, and the result so far.
+/// The erasure of one session for a `DELETE /history` request, and the result so far.
 #[derive(Debug)]
 pub(crate) struct EraseRequest {
     /// The client's connection, on the core that sent the request.
@@ -202,6 +202,31 @@ pub(crate) struct EraseRequest {
     /// Whether a history that is turned off has the session, or `None` if that has not been checked.
     pub(crate) is_in_unused_history: Option<bool>,
     pub(crate) cluster_refusal: Option<ClusterRefusal>,
+    /// If this erases a live session for a request that names its conversation, the conversation's erasure. It follows.
+    pub(crate) next: Option<Box<EraseRequest>>,
+    /// Whether the same request has already erased events of this session's live session.
+    pub(crate) was_live_session_found: bool,
+}
+
+impl EraseRequest {
+    pub(crate) fn new(conn: ConnId, session: Box<str>, awaits_files: bool, next: Option<Box<Self>>) -> Box<Self> {
+        Box::new(Self {
+            conn,
+            session,
+            awaits_files,
+            was_found: false,
+            has_failed: false,
+            is_in_unused_history: None,
+            cluster_refusal: None,
+            next,
+            was_live_session_found: false,
+        })
+    }
+
+    /// Returns whether the request has found events of the session or of its live session.
+    pub(crate) fn has_found_events(&self) -> bool {
+        self.was_found || self.was_live_session_found
+    }
 }
 
 /// Why a cluster has not erased a session, with the text for the client.
