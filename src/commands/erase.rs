@@ -3,6 +3,7 @@
 //! Invariant: the command succeeds only if nothing that it was asked to erase may remain. A closed output therefore
 //! does not end it.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::Write;
 
@@ -35,7 +36,8 @@ enum Outcome {
 
 #[derive(Default)]
 struct NameList {
-    names: Vec<String>,
+    /// A cluster can list a name on several pages.
+    names: BTreeSet<String>,
     /// Why the relay may have further sessions with the prefix.
     omission: Option<String>,
 }
@@ -92,7 +94,7 @@ fn erase_prefix(link: &RelayLink, prefix: &str, out: &mut dyn Write) -> Result<(
         }
     }
 
-    let first = &listed.names[0];
+    let first = listed.names.first().map_or("a session", String::as_str);
     Err(may_remain(&format!("{first} is still listed after {ROUNDS_MAX} rounds; stop its publishers and erase again")))
 }
 

@@ -47,16 +47,21 @@ fn publish_sessions(server: &AuthRelay, sessions: &[&str]) {
     sessions.iter().for_each(|session| server.publish(&[event(session, 0).build()]));
 }
 
-/// Returns every name that a relay has, from pages of two.
-fn all_names(server: &AuthRelay) -> Vec<Value> {
-    let mut names = Vec::new();
+/// Returns the names with a prefix, in pages of two.
+fn name_pages(server: &AuthRelay, prefix: &str) -> Vec<Vec<Value>> {
+    let mut pages = Vec::new();
     let mut before = Some(String::new());
     while let Some(token) = before {
-        let page = get_page(server, MAIN_TOKEN, "/history", &[("erasable", "1"), ("limit", "2"), ("before", &token)]);
-        names.extend(page["names"].as_array().unwrap().iter().cloned());
+        let query = [("erasable", "1"), ("prefix", prefix), ("limit", "2"), ("before", &token)];
+        let page = get_page(server, MAIN_TOKEN, "/history", &query);
+        pages.push(page["names"].as_array().unwrap().clone());
         before = page["next"].as_str().map(str::to_owned);
     }
-    names
+    pages
+}
+
+fn all_names(server: &AuthRelay) -> Vec<Value> {
+    name_pages(server, "").concat()
 }
 
 fn assert_no_file_contains(server: &AuthRelay, text: &str) {
@@ -140,14 +145,44 @@ fn erasing_a_prefix_reaches_a_question_whose_session_is_forgotten() {
 #[test]
 #[cfg(feature = "cluster")]
 #[ignore = "needs nats-server"]
-fn a_cluster_erases_a_prefix_and_fails_once_its_index_is_full() {
+fn a_cluster_erases_a_prefix_also_once_its_index_is_full() {
     let nats = crate::nats::Nats::start();
     let server = start_in_cluster(&nats, &[("AEP_MAX_SESSIONS", "2"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
     assert_prefix_is_erased_exactly(&server, &start_in_cluster(&nats, &[]));
 
-    let others = Vec::from_iter((0..2000).map(|number| event(&format!("s{number}"), 0).build()));
+    let dropped = ["org/a", "org/a~live", "org/b", "org/c", "org/d"];
+    publish_sessions(&server, &dropped);
+    server.publish(&[event("org/a", 1).build()]);
+    // These displace the sessions above from the index, and their tombstones from memory.
+    let others = Vec::from_iter((0..5000).map(|number| event(&format!("s{number}"), 0).build()));
     others.chunks(500).for_each(|batch| server.publish(batch));
-    expect_failure(run(&server, MAIN_TOKEN, &["erase", "--prefix=org/"]), "AEP_CLUSTER_COLD_BYTES");
+    publish_sessions(&server, &["org/new"]);
+
+    let first_page = get_page(&server, MAIN_TOKEN, "/history", &[("erasable", "1"), ("prefix", "org/")]);
+    assert_eq!(first_page["names"], json!(["org/new"]));
+    let searched = json!([["org/new"], ["org/a", "org/a~live"], ["org/b", "org/c"], ["org/a", "org/d"]]);
+    assert_eq!(json!(name_pages(&server, "org/")[..4]), searched);
+
+    let beyond_the_stream = [("erasable", "1"), ("before", "!1-99999999")];
+    assert_eq!(get_page(&server, MAIN_TOKEN, "/history", &beyond_the_stream)["incomplete"], true);
+
+    expect_erased(run(&server, &eraser("org/*"), &["erase", "--prefix=org/"]), &[&dropped[..], &["org/new"]].concat());
+    expect_erased(run(&server, &eraser("org/*"), &["erase", "--prefix=org/"]), &[]);
+    for (session, events) in [("org/a", 0), ("org/d", 0), ("s0", 1)] {
+        let page = get_page(&server, MAIN_TOKEN, "/history", &[("session", session)]);
+        assert_eq!(page["events"].as_array().unwrap().len(), events, "{session}");
+    }
+}
+
+#[test]
+fn names_that_look_like_the_token_of_a_search_page_are_listed() {
+    let server = start_relay(&[]);
+    let names = ["!", "!!", "!!1-2", "!0", "!1-2", "!1-3", "!1-4"];
+    publish_sessions(&server, &names);
+    assert_eq!(all_names(&server), names);
+
+    let search = server.request_and_read_response(MAIN_TOKEN, "GET /history?erasable=1&before=!1-2", "");
+    assert_eq!(search.status, 400);
 }
 
 #[test]

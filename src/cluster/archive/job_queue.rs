@@ -1,4 +1,4 @@
-//! The page requests that wait for a chunk, in order of arrival.
+//! The page requests that wait for a read from NATS, in order of arrival.
 //!
 //! This thread does not learn when a client leaves. A replay's request that has waited for a while is therefore
 //! *returned* to its core as an unfinished page. A client that is still there asks again, and keeps its place. The
@@ -25,7 +25,8 @@ pub(in crate::cluster) type PageJob = (CoreId, StreamPageRequest);
 
 struct WaitingJob {
     job: PageJob,
-    needed: ChunkRequest,
+    /// `None` for a search for names, which loads no chunk.
+    needed: Option<ChunkRequest>,
     place: Place,
 }
 
@@ -50,7 +51,7 @@ impl JobQueue {
         self.waiting.is_empty()
     }
 
-    pub(super) fn push(&mut self, job: PageJob, needed: ChunkRequest) {
+    pub(super) fn push(&mut self, job: PageJob, needed: Option<ChunkRequest>) {
         self.last_number += 1;
         let kept = subscription_of(&job).and_then(|subscription| self.returned.remove(&subscription));
         let place = kept.unwrap_or(Place { number: self.last_number, failed_batches: 0, checked: Instant::now() });
@@ -64,14 +65,15 @@ impl JobQueue {
     /// Returns the chunks that a batch may load for the waiting jobs.
     pub(super) fn chunks_for_batch(&self) -> impl Iterator<Item = &ChunkRequest> {
         let hopeful = self.waiting.values().filter(|waiting| waiting.place.failed_batches < BATCH_ATTEMPTS);
-        hopeful.map(|waiting| &waiting.needed)
+        hopeful.filter_map(|waiting| waiting.needed.as_ref())
     }
 
     /// Removes the jobs whose chunks a batch has `loaded`, and counts a failure for the others that it had `planned`.
     pub(super) fn take_loaded(&mut self, planned: &BTreeSet<&ChunkKey>, loaded: &BTreeSet<ChunkKey>) -> Vec<PageJob> {
         let ready = self.waiting.extract_if(.., |_, waiting| {
-            waiting.place.failed_batches += u32::from(planned.contains(&waiting.needed.key));
-            loaded.contains(&waiting.needed.key)
+            let Some(needed) = &waiting.needed else { return false };
+            waiting.place.failed_batches += u32::from(planned.contains(&needed.key));
+            loaded.contains(&needed.key)
         });
         ready.map(|(_, waiting)| waiting.job).collect()
     }

@@ -364,6 +364,10 @@ impl HistoryRequests {
         {
             let before = match &mut request.subject {
                 HistorySubject::Sessions(before) => *before,
+                HistorySubject::Names(listing) if listing.records_to_search().is_some() && !timeline.is_shared() => {
+                    out.respond(conn, bad_request(BEFORE_RULE));
+                    continue;
+                }
                 HistorySubject::Events(..) | HistorySubject::Names(_) => None,
                 HistorySubject::Questions(listing, before) => {
                     listing.now_ms = unix_millis(out.time_of_day());

@@ -1,8 +1,12 @@
 //! Collects one page of `GET /history?erasable=1` from the stores, which may offer names in any order and repeatedly.
 //!
 //! Invariant: the page has every offered name with the prefix from `start` up to `end`, unless `omission` is set.
+//!
+//! If a cluster's index lacks sessions, *search pages* follow the last of those pages. Each has the names in a range of
+//! the stream's records (`cluster/archive/name_search.rs`), so it can repeat names of other pages.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use crate::wire::json::{self, ObjectWriter};
 
@@ -10,6 +14,9 @@ use crate::wire::json::{self, ObjectWriter};
 const NAME_BYTES_MAX: usize = 16 << 10;
 /// A page ends before the name that would take it above this size.
 const PAGE_BYTES: usize = 1 << 20;
+/// Begins the token of a search page, `!FIRST-LAST`. The token of a name that begins with it has it twice. It sorts
+/// before nearly all names, so a relay that takes the token for a name repeats the list instead of skipping a part.
+const SEARCH_MARK: char = '!';
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NameListing {
@@ -24,20 +31,56 @@ pub(crate) struct NameListing {
     bytes: usize,
     /// Why sessions with the prefix may be missing from the list.
     omission: Option<&'static str>,
+    /// For a search page, the sequence numbers of the records that remain to be read.
+    searched_records: Option<RangeInclusive<u64>>,
+    /// The records that later pages must read, once no name is left for `end`.
+    later_records: Option<RangeInclusive<u64>>,
 }
 
 impl NameListing {
-    pub(crate) fn new(prefix: &str, start: &str, limit: usize, omission: Option<&'static str>) -> Self {
+    /// Begins the page that `token` names, which is the previous page's `next` or empty.
+    pub(crate) fn new(prefix: &str, token: &str, limit: usize, omission: Option<&'static str>) -> Self {
+        let marked = token.strip_prefix(SEARCH_MARK);
+        let searched_records = marked.and_then(parse_records);
+        let start = match marked {
+            _ if searched_records.is_some() => prefix,
+            Some(name) if name.starts_with(SEARCH_MARK) => name,
+            _ => token,
+        };
+
         let start = start.max(prefix).into();
-        Self { prefix: prefix.into(), start, names_max: limit.max(1), omission, ..Self::default() }
+        Self { prefix: prefix.into(), start, names_max: limit.max(1), omission, searched_records, ..Self::default() }
+    }
+
+    /// Returns the sequence numbers of the records to read, if this is a search page.
+    pub(crate) fn records_to_search(&self) -> Option<RangeInclusive<u64>> {
+        self.searched_records.clone()
+    }
+
+    /// Makes the list continue with the names in these records, if there are any.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn continue_in_records(&mut self, records: RangeInclusive<u64>) {
+        self.later_records = Some(records).filter(|records| !records.is_empty());
+    }
+
+    /// Returns whether another name could displace one from the page.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn is_full(&self) -> bool {
+        self.names.len() >= self.names_max || self.bytes + NAME_BYTES_MAX > PAGE_BYTES
     }
 
     pub(crate) fn start(&self) -> Box<str> {
         self.start.clone()
     }
 
-    /// Adds a name if it belongs on the page. A caller that goes in name order from `start` can stop at false.
+    /// Adds a name that a store knows, unless this is a search page. A caller that goes in name order from `start` can
+    /// stop at false.
     pub(crate) fn offer(&mut self, name: &str) -> bool {
+        self.searched_records.is_none() && self.add(name)
+    }
+
+    /// Adds a name if it belongs on the page, and returns whether it does.
+    pub(crate) fn add(&mut self, name: &str) -> bool {
         let is_on_page = *name >= *self.start && self.end.as_deref().is_none_or(|end| name < end);
         if !is_on_page || !name.starts_with(&*self.prefix) {
             return false;
@@ -65,13 +108,24 @@ impl NameListing {
         // The merged page is complete only up to the lowest name that an owner has left out.
         let shortest = parts.iter().copied().min_by_key(|part| (part.end.is_none(), &part.end));
         let mut page = shortest.cloned().unwrap_or_default();
-        parts.iter().flat_map(|part| &part.names).for_each(|name| _ = page.offer(name));
+        parts.iter().flat_map(|part| &part.names).for_each(|name| _ = page.add(name));
 
         body.raw("names", &json::array(page.names.iter().map(|name| json::quoted(name))));
-        body.nullable("next", page.end.as_deref());
+        let later_records = parts.iter().find_map(|part| part.later_records.as_ref());
+        let next = match page.end {
+            Some(name) if name.starts_with(SEARCH_MARK) => Some(format!("{SEARCH_MARK}{name}")),
+            Some(name) => Some(name.into()),
+            None => later_records.map(|records| format!("{SEARCH_MARK}{}-{}", records.start(), records.end())),
+        };
+        body.nullable("next", next.as_deref());
         if let Some(reason) = parts.iter().find_map(|part| part.omission) {
             body.raw("incomplete", b"true");
             body.string("reason", reason);
         }
     }
+}
+
+fn parse_records(text: &str) -> Option<RangeInclusive<u64>> {
+    let (first, last) = text.split_once('-')?;
+    Some(first.parse().ok()?..=last.parse().ok()?).filter(|records| *records.start() > 0 && !records.is_empty())
 }
