@@ -87,10 +87,17 @@ const MODULES: &[Module] = modules![
 /// The modules of `/answers.js`. Each follows those that it imports.
 const ANSWERS_MODULES: &[Module] = modules![
     "answers/format.js",
+    "answers/branch.js",
+    "answers/retries.js",
+    "answers/conversation-turn.js",
+    "answers/turn-timers.js",
     "answers/conversation.js",
     "answers/ui-messages.js",
+    "answers/ui-chunks.js",
     "answers/page-tools.js",
     "answers/turn-chunks.js",
+    "answers/page-action.js",
+    "answers/chat-request.js",
     "answers/chat-transport.js",
 ];
 /// The page's style, starting with the rules that it shares with the admin page.

@@ -7,6 +7,19 @@ export const LIVE_SUFFIX = "~live";
 /** @internal The type of a message's event, by the message's role. */
 export const MESSAGE_TYPES = { user: "message.user.submitted", assistant: "message.agent.replied" };
 
+/** @internal The stored event of a turn that answers again. It `follows` a message, and replaces the later ones once its answer is stored. */
+export const REGENERATION_TYPE = "x.aisdk.ui.regeneration";
+/** @internal The stored event with the approvals and tool results that a page has added to a message. */
+export const UPDATE_TYPE = "x.aisdk.ui.update";
+/** @internal The stored event with the `errorText` that the application has sent to the page. */
+export const ERROR_TYPE = "x.aisdk.ui.error";
+/** @internal The live event for a chunk that `stream.*` cannot express. */
+export const CHUNK_TYPE = "x.aisdk.ui.chunk";
+/** @internal The `reason` of a `run.failed` whose answer has ended early, but without an error that the SDK would show. */
+export const INCOMPLETE_REASON = "incomplete";
+/** @internal The version of the actions that a page posts. */
+export const ACTION_VERSION = 1;
+
 /**
  * Returns the session that has a conversation's deltas. Throws if `name` cannot be a conversation's.
  * @internal

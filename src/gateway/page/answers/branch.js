@@ -1,0 +1,94 @@
+// @ts-check
+// Decides which of a conversation's stored messages its user sees. The reader and the watch page share this rule.
+import { MESSAGE_TYPES } from "./format.js";
+
+/**
+ * @typedef {object} StoredMessage
+ * @property {string} id
+ * @property {"user" | "assistant"} role
+ * @property {string} text
+ * @property {Record<string, any>} data The event's payload, with the publisher's further fields.
+ *
+ * @typedef {object} Discard Why a stored message is not in the current branch.
+ * @property {"duplicate" | "removed" | "replaced"} reason A duplicate is a repeated user message, or the salvaged copy of a stored answer.
+ * @property {StoredMessage} by The message that has removed or replaced it, or the duplicate itself.
+ */
+
+/** @internal @param {Record<string, any> | undefined} data @returns {string} */
+export function textIn(data) {
+  return typeof data?.text === "string" ? data.text : "";
+}
+
+/**
+ * Returns a function that takes the messages' payloads in order, and says whether one repeats an earlier user message.
+ * In version 0.10.0, a request that seemed to fail may have stored its message, which the next request then sent again.
+ */
+function resendDetector() {
+  /** @type {Set<unknown>} */
+  const submissions = new Set();
+  return (/** @type {Record<string, unknown>} */ { resent, submission }) => {
+    const isRepeat = Boolean(resent) && submissions.has(submission);
+    if (submission !== undefined) submissions.add(submission);
+    return isRepeat;
+  };
+}
+
+/**
+ * Returns the messages that no edit has replaced. Only `removes`, `restores`, a known or null `parent` and a user's repeated
+ * id remove messages, so a lost message or two turns that overlap hide nothing.
+ * @internal
+ * @param {{id: string, type: string, run?: string, subject?: string, data?: Record<string, any>}[]} events In the order of their turns.
+ */
+export function currentBranch(events) {
+  /** @type {StoredMessage[]} */
+  let messages = [];
+  /** The other messages, by their payloads. @type {Map<StoredMessage["data"], Discard>} */
+  const discarded = new Map();
+  /** @type {Set<unknown>} */
+  const seen = new Set();
+  /** The turns that have stored their own answer, which is then better than its salvaged copy. @type {Set<unknown>} */
+  const answered = new Set();
+  const isResent = resendDetector();
+  /** @param {unknown} id */
+  const indexOf = (id) => (seen.has(id) ? messages.findLastIndex((message) => message.id === id) : -1);
+  let lacksParent = false;
+  let lacksStart = false;
+
+  for (const event of events) {
+    const role = event.type === MESSAGE_TYPES.user ? "user" : event.type === MESSAGE_TYPES.assistant ? "assistant" : undefined;
+    if (!role) continue;
+    const data = event.data ?? {};
+    /** @type {StoredMessage} */
+    const message = { id: event.subject ?? event.id, role, text: textIn(data), data };
+    /** @param {StoredMessage[]} list @param {Discard["reason"]} reason */
+    const discard = (list, reason) => list.forEach((one) => discarded.set(one.data, { reason, by: message }));
+
+    const isNeedlessSalvage = data.salvages && answered.has(data.salvages);
+    if (isResent(data) || isNeedlessSalvage) {
+      discard([message], "duplicate");
+      continue;
+    }
+    if (role === "assistant" && !data.salvages) answered.add(event.run);
+    if (Array.isArray(data.removes)) {
+      const isRemoved = (/** @type {StoredMessage} */ known) => data.removes.includes(known.data.continues ?? known.id);
+      discard(messages.filter(isRemoved), "removed");
+      messages = messages.filter((known) => !isRemoved(known));
+    }
+
+    // A restoration stores the whole conversation again.
+    if (data.restores) {
+      discard(messages.splice(0), "replaced");
+      lacksParent = lacksStart = false;
+    }
+    lacksStart ||= data.continues !== undefined && !seen.has(data.continues);
+    const [own, parent] = [indexOf(message.id), indexOf(data.parent)];
+    if (own >= 0) discard(messages.splice(own, role === "user" ? Infinity : 1, message), "replaced");
+    else if (parent >= 0 || data.parent === null) discard(messages.splice(parent + 1, Infinity, message), "replaced");
+    else {
+      lacksParent ||= data.parent !== undefined && !seen.has(data.parent) && messages.length > 0;
+      messages.push(message);
+    }
+    seen.add(message.id);
+  }
+  return { messages, discarded, lacksParent, lacksStart };
+}

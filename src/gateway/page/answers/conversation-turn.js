@@ -1,0 +1,92 @@
+// @ts-check
+// Collects the events of one turn for a reader, in order and without repeats.
+import { textIn } from "./branch.js";
+import { MESSAGE_TYPES } from "./format.js";
+
+/**
+ * @typedef {import("../client.js").RelayEvent} RelayEvent
+ * @typedef {"open" | "stalled" | "finished" | "failed" | "cancelled"} TurnState
+ */
+
+/** @type {Map<string, TurnState>} */
+const END_STATES = new Map([["run.finished", "finished"], ["run.failed", "failed"], ["run.cancelled", "cancelled"]]);
+
+/** One request and its answer, as far as the reader knows them. */
+export class ConversationTurn {
+  /** A turn is `stalled` if its worker has gone silent. It opens again if the worker returns. @type {TurnState} */
+  state = "open";
+  /** The turn's events in the conversation's own session, in order. @type {RelayEvent[]} */
+  events = [];
+  /** The live events up to the first missing one. Emptied once the turn is over and a newer one has begun. @type {RelayEvent[]} */
+  live = [];
+  /** The event that ended the turn. @type {RelayEvent | undefined} */
+  end;
+  /** The live events that follow a missing one, by `seq`. @type {Map<number, RelayEvent>} */
+  #early = new Map();
+  /** The streams of the kind `message`. @type {Set<unknown>} */
+  #textStreams = new Set();
+  #liveText = "";
+
+  /** @param {string} run @param {number} epoch */
+  constructor(run, epoch) {
+    this.run = run;
+    this.epoch = epoch;
+  }
+
+  /** The text that the agent has streamed, and has not yet stored as a message. */
+  get text() {
+    const replies = this.events.filter(({ type, data }) => type === MESSAGE_TYPES.assistant && !data?.salvages);
+    return this.#liveText.slice(replies.reduce((length, { data }) => length + textIn(data).length, 0));
+  }
+
+  /** Whether `live` has every event that the turn's end counts. */
+  get isLiveComplete() {
+    return this.live.length >= (this.end?.data?.live_events ?? 0);
+  }
+
+  /** @internal The state in which the turn stays once the reader no longer waits for it. */
+  get settledState() {
+    return END_STATES.get(this.end?.type ?? "") ?? "stalled";
+  }
+
+  /** @internal The milliseconds since the turn's latest event, if the worker's clock agrees with this one. */
+  get silentMs() {
+    const latest = this.live.at(-1) ?? this.events.at(-1);
+    return Math.max(Date.now() - Date.parse(latest?.time ?? ""), 0) || 0;
+  }
+
+  /** @internal Whether the turn has stored the whole conversation again, and all of that is loaded. */
+  get isRestoration() {
+    const messages = this.events.filter(({ type }) => type.startsWith("message."));
+    return messages[0]?.data?.restores === messages.length;
+  }
+
+  /** @internal Returns whether the event is new. @param {RelayEvent} event @param {number} seq */
+  addStored(event, seq) {
+    const before = this.events.findLastIndex((known) => Number(known.seq) <= seq);
+    if (this.events[before]?.seq === seq) return false;
+    this.events.splice(before + 1, 0, event);
+    if (END_STATES.has(event.type)) this.end = event;
+    return true;
+  }
+
+  /** @internal Returns whether the event is new. @param {RelayEvent} event @param {number} seq */
+  addLive(event, seq) {
+    if (seq < this.live.length || this.#early.has(seq)) return false;
+    this.#early.set(seq, event);
+    for (let next; (next = this.#early.get(this.live.length)); this.live.push(next)) {
+      this.#early.delete(this.live.length);
+      if (next.type === "stream.started" && next.data?.kind === "message") this.#textStreams.add(next.subject);
+      if (next.type === "stream.delta" && this.#textStreams.has(next.subject)) this.#liveText += textIn(next.data);
+    }
+    return true;
+  }
+
+  /** @internal */
+  freeLive() {
+    this.live = [];
+    this.#early.clear();
+    this.#textStreams.clear();
+    this.#liveText = "";
+  }
+}
