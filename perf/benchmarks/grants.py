@@ -9,35 +9,25 @@ of a relay that has only that consumer. It exits with status 1 if the ratio exce
 """
 
 import argparse
-import base64
-import hmac
 import http.client
 import json
-import secrets
 import socket
 import statistics
 import sys
 import tempfile
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
+from harness import jwt
 from harness.servers import Server, relay_server
 
 TARGET = 1.2
 TIMEOUT = 30
-SECRET = secrets.token_hex(32)
 PREFIX_RULE = "[[auth.jwt.rule]]\ngrants.read = [{ filter.session = '{sub}/*' }]\n"
 
 
-def encode(data: bytes) -> bytes:
-    return base64.urlsafe_b64encode(data).rstrip(b"=")
-
-
 def bearer(subject: str, grants: object) -> str:
-    claims = {"iss": "bench", "aud": "relay", "sub": subject, "exp": int(time.time()) + 3600, "aep": grants}
-    message = encode(b'{"alg":"HS256"}') + b"." + encode(json.dumps(claims).encode())
-    return "Bearer " + (message + b"." + encode(hmac.digest(SECRET.encode(), message, "sha256"))).decode()
+    return "Bearer " + jwt.sign(subject, aep=grants)
 
 
 def read_until(stream: socket.socket, marker: bytes) -> bytes:
@@ -109,10 +99,7 @@ def main() -> None:
 
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        (directory / "secret").write_text(SECRET)
-        config = directory / "relay.toml"
-        issuer = f"[auth.jwt]\nissuer = 'bench'\naudience = 'relay'\nsecret-file = '{directory}/secret'\n"
-        config.write_text(issuer + args.prefixes * PREFIX_RULE)
+        config = jwt.write_config(directory, args.prefixes * PREFIX_RULE)
         flags = [f"--config={config}", "--cores=1", f"--max-connections={args.consumers + 100}"]
         relays = []
         for count in (1, args.consumers):

@@ -1,15 +1,17 @@
-"""Measure whether an event costs more when the relay has ten times the workers, subscriptions or tokens (Linux only).
+"""Measure whether an event costs more with ten times the workers, subscriptions or tokens, or in a full store (Linux).
 
-Each row runs at a usual size and at ten times that size, each time on a new relay with one core, and fails unless the
-expected events arrive. Several binaries take turns within each round. Values are medians of the rounds.
+Each row runs at a usual size and at ten times that size, or with a store that is filling and one that is full. Each run
+has a new relay with one core, and fails unless the expected events arrive. Several binaries take turns within each
+round. Values are medians of the rounds.
 
-The rows busy and busy-queues keep the relay's data in TMPDIR. The others keep it in /dev/shm, so that they wait for no
-disk. Workers open their streams with worker_events=own, which a relay without that parameter ignores.
+The rows busy, busy-queues and history-* keep the relay's data in TMPDIR. The others keep it in /dev/shm, so that they
+wait for no disk. Workers open their streams with worker_events=own, which a relay without that parameter ignores.
 
 CPU time is that of all the relay's threads, per item. The longest event-loop iteration is that of either size. It is
 the upper bound of a bucket of aep_relay_turn_seconds, and includes any time in which another process had the CPU.
 
-The exit status is 1 if a binary's CPU time per item more than doubles, or if its longest iteration exceeds 20 ms.
+The exit status is 1 if a binary's CPU time per item more than doubles, or triples for a full history, if its longest
+iteration exceeds 20 ms, or if a publisher to a full history or full buffers waits for more than 250 ms.
 
     perf/compare growth target/release/aep-relay
     perf/compare growth target/release/aep-relay OLDER_RELAY --only busy progress
@@ -22,15 +24,17 @@ import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
-from benchmarks.growth_rows import subscriptions, tokens, workers
+from benchmarks.growth_rows import full_stores, subscriptions, tokens, workers
 from benchmarks.growth_rows.trial import Trial, WorkNotDone
 from harness.figures import summary
 
 GROWTH = 10
-RATIO_MAX = 2.0
+OVERWRITES = 3
 ITERATION_MS_MAX = 20
+WAIT_MS_MAX = 250
 TMPFS = "/dev/shm"
 
 
@@ -41,6 +45,15 @@ class Row:
     item: str
     description: str
     is_on_disk: bool = False
+    # The second size, unless it is GROWTH times the usual one.
+    full_size: int | None = None
+    ratio_max: float = 2.0
+
+
+def history_row(principals: int, has_deltas: bool) -> Row:
+    run = partial(full_stores.fill_history, principals=principals, has_deltas=has_deltas)
+    description = f"overwrites of a history, {'with' if has_deltas else 'without'} deltas; principals: {principals:,}"
+    return Row(run, 0, "event", description, is_on_disk=True, full_size=OVERWRITES, ratio_max=3.0)
 
 
 ROWS = {
@@ -57,6 +70,9 @@ ROWS = {
     "check-config": Row(tokens.check_config, 800, "token", "named tokens in check-config"),
     "start": Row(tokens.start, 800, "token", "named tokens at a start"),
     "reload": Row(tokens.reload, 800, "token", "named tokens at a reload"),
+    **{f"history-{count}": history_row(count, has_deltas=False) for count in (1, 25, 20_000)},
+    **{f"history-{count}-deltas": history_row(count, has_deltas=True) for count in (1, 25, 20_000)},
+    "buffers": Row(full_stores.fill_buffers, 0, "event", "overwrites of the replay buffers", full_size=OVERWRITES),
 }
 
 
@@ -74,13 +90,18 @@ def report(binary: Path, row: Row, rounds: list[tuple[Trial, Trial]]) -> bool:
     grown_us = statistics.median(grown.cpu_us_per_item for _, grown in rounds)
     ratios = [grown.cpu_us_per_item / usual.cpu_us_per_item for usual, grown in rounds]
     figures = f"{usual_us:,.1f} -> {grown_us:,.1f} µs of CPU per {row.item}, ratio {summary(ratios, 2)}"
-    meets_targets = statistics.median(ratios) <= RATIO_MAX
+    meets_targets = statistics.median(ratios) <= row.ratio_max
 
     longest_ms = [max(usual.longest_iteration_ms, grown.longest_iteration_ms) for usual, grown in rounds]
     # check-config and a start end before there is an iteration to measure.
     if any(longest_ms):
         figures += f", longest iteration at most {summary(longest_ms, 1)} ms"
         meets_targets &= statistics.median(longest_ms) <= ITERATION_MS_MAX
+
+    waits_ms = [grown.longest_wait_ms for _, grown in rounds]
+    if any(waits_ms):
+        figures += f", longest wait {summary(waits_ms, 0)} ms"
+        meets_targets &= statistics.median(waits_ms) <= WAIT_MS_MAX
 
     print(f"  {binary}: {figures}{'' if meets_targets else ', MISSES A TARGET'}", flush=True)
     return meets_targets
@@ -89,7 +110,7 @@ def report(binary: Path, row: Row, rounds: list[tuple[Trial, Trial]]) -> bool:
 def compare(binaries: list[Path], name: str, round_count: int) -> bool:
     """Measure a row with each binary, and print the results. Return whether all of them meet the targets."""
     row = ROWS[name]
-    grown_size = GROWTH * row.usual_size
+    grown_size = row.full_size or GROWTH * row.usual_size
     print(f"{name}: {row.usual_size:,} -> {grown_size:,} {row.description}", flush=True)
 
     # Alternating between the sizes and the binaries spreads the machine's noise over all of them.

@@ -1,19 +1,16 @@
 """Creates the accounts, credentials and devices that later reconnect."""
 
 import asyncio
-import base64
-import hmac
 import json
 import secrets
-import time
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
+from harness import jwt
 from harness.async_http import bearer, post
 
 ADMIN_TOKEN = secrets.token_hex(32)
-JWT_SECRET = secrets.token_hex(32)
 REQUESTS_IN_FLIGHT = 16
 
 
@@ -26,23 +23,11 @@ class Device:
 
 
 def write_jwt_config(directory: Path) -> Path:
-    secret = directory / "jwt.secret"
-    secret.touch(0o600)
-    secret.write_text(JWT_SECRET)
-
-    config = directory / "relay.toml"
-    config.write_text(f'[auth.jwt]\nissuer = "bench"\naudience = "relay"\nsecret-file = "{secret}"\ndevices = true\n')
-    return config
+    return jwt.write_config(directory, "devices = true\n")
 
 
 def new_jwt(account: str) -> str:
-    def encode(data: bytes) -> bytes:
-        return base64.urlsafe_b64encode(data).rstrip(b"=")
-
-    now = int(time.time())
-    claims = {"iss": "bench", "aud": "relay", "sub": account, "iat": now, "exp": now + 86_400, "jti": uuid.uuid4().hex}
-    signed = encode(b'{"alg":"HS256","typ":"JWT"}') + b"." + encode(json.dumps(claims).encode())
-    return (signed + b"." + encode(hmac.digest(JWT_SECRET.encode(), signed, "sha256"))).decode()
+    return jwt.sign(account, jti=uuid.uuid4().hex)
 
 
 async def create_devices(port: int, admin_port: int, count: int, uses_keys: bool) -> list[Device]:

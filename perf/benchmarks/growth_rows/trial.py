@@ -35,6 +35,8 @@ class Trial:
     cpu_ns: int = 0
     items: int = 0
     longest_iteration_ms: float = 0
+    # The longest time that a publisher waited for a response, in the rows that measure it.
+    longest_wait_ms: float = 0
     relay: Server = field(init=False)
     connection: HTTPConnection = field(init=False)
 
