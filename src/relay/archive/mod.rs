@@ -334,7 +334,7 @@ impl ArchiveWorker {
         if let Ok((bytes, _)) = self.database.file_and_used_bytes() {
             self.metrics.history_bytes.set(bytes);
         }
-        if let Ok(Some(shares)) = self.database.take_principal_usage() {
+        if let Some(shares) = self.database.take_principal_usage() {
             self.shared.principals().set_history_bytes(shares);
         }
         self.metrics.history_span_seconds.set(self.database.complete_history_age_ms(now_ms) / 1000);

@@ -178,7 +178,7 @@ impl HistoryDatabase {
             directory,
             limits,
             index: EventIndex::default(),
-            retention: Retention::new(),
+            retention: Retention::default(),
             erasure: Erasure::new(),
             removals: Default::default(),
             new_processes: Vec::new(),

@@ -14,8 +14,8 @@ impl HistoryDatabase {
         self.retention.partly_evicted_range()
     }
 
-    pub(crate) fn take_principal_usage(&mut self) -> HistoryResult<Option<HashMap<u64, u64>>> {
-        self.retention.take_principal_usage(&self.connection)
+    pub(crate) fn take_principal_usage(&mut self) -> Option<HashMap<u64, u64>> {
+        self.retention.take_principal_usage()
     }
 
     pub(crate) fn heaviest_principal_at_last_eviction(&self) -> Option<u64> {
@@ -148,32 +148,38 @@ impl HistoryDatabase {
         }
 
         self.erasure.on_retention_removal();
+        self.retention.on_rows_visited();
         self.commit_removal(|database| database.index.sweep_sessions(&database.connection, sweep))?;
         Ok(true)
     }
 
-    /// Measures one closed segment that has not been measured. Returns whether there was one.
+    /// Adds one segment to the principals' totals, or measures one that has closed. Returns whether there was one.
     pub(super) fn measure_next_segment_usage(&mut self) -> HistoryResult<bool> {
+        if self.retention.count_next_segment(&self.connection, self.index.segments())? {
+            return Ok(true);
+        }
+
         let Some(first) = next_unmeasured_segment(&self.connection)? else { return Ok(false) };
         self.commit_removal(|database| database.retention.measure_closed_segment(&database.connection, first))?;
         self.retention.on_segment_measured(&self.connection, first)?;
         Ok(true)
     }
 
-    /// Begins to remove the oldest events of the heaviest principals. Returns whether it did. All closed segments must
-    /// have been measured.
+    /// Begins to remove the oldest events of those that must give way. Returns whether it did. All closed segments must
+    /// have been measured and counted.
     fn begin_evicting_heaviest_principals(&mut self, oldest: u64, newest: u64) -> HistoryResult<bool> {
         // One large event in the open segment can outweigh all closed segments.
         if self.index.segments().newest_bytes() > 2 * self.limits.target_segment_bytes() {
             self.commit_removal(|database| {
                 Ok(database.retention.measure_segment_usage_by_principal(&database.connection, newest)?)
             })?;
+            self.retention.count_next_segment(&self.connection, self.index.segments())?;
         }
 
-        match self.retention.choose_eviction(&self.connection, oldest, newest)? {
+        match self.retention.choose_eviction(&self.connection, self.index.segments())? {
             None => return Ok(false),
             Some(Eviction::OldestSegment) => self.expire_segments_through(oldest, RemovalCause::Size)?,
-            Some(Eviction::Principals { segment, keys }) => {
+            Some(Eviction::Groups { segment, keys }) => {
                 self.erasure.on_retention_removal();
                 self.commit_removal(|Self { connection, index, limits, retention, .. }| {
                     retention.begin_thinning(connection, index, *limits, segment, &keys)

@@ -1,9 +1,9 @@
-//! Removes the heaviest principals' events from a segment, and keeps the events of the others.
+//! *Thins* a segment: removes the events of the groups that must give way (`eviction_choice.rs`), and keeps the others.
 //!
 //! The rows of a retained segment must not move (`erase.rs`), so the events that stay are copied to another table and
 //! the old one is deleted whole. They keep their arrival numbers, so cursors stay valid. The steps are:
 //!
-//! 1. The table `thinning` records the segment and the principals, so that the work continues after a crash.
+//! 1. The table `thinning` records the segment and the groups, so that the work continues after a crash.
 //! 2. Their sessions lose the index entries up to the segment's end, and record that loss as they do for expiry.
 //! 3. The other rows are appended to the previous segment if that is small, and otherwise to the table `new_event`.
 //! 4. One commit renames the segment's table to `old_event`, puts the copy in its place, and updates the indexes.
@@ -25,13 +25,13 @@ use std::collections::hash_map::Entry;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use super::Retention;
-use super::principal_usage::{heaviest_principals, measured_segment_bytes};
+use super::principal_usage::measured_segment_bytes;
 use crate::store::history::checksum::ERASED_SUM;
 use crate::store::history::index::{EventIndex, ZONE_ARRIVALS, query_first_session};
 use crate::store::history::limits::RetentionLimits;
 use crate::store::history::rows::{HistoryResult, RemovedAmount, SessionRowId, read_u64_column, select_sessions};
 use crate::store::history::schema::SEGMENT_COLUMNS;
-use crate::store::history::segments::{ROW_BYTES, next_rows_to_remove};
+use crate::store::history::segments::{ROW_BYTES, RowToRemove, next_rows_to_remove};
 
 /// The sessions that one commit sweeps.
 const STEP_SESSIONS: usize = if cfg!(test) { 2 } else { 32 };
@@ -68,14 +68,6 @@ pub(super) struct Thinning {
     range: ThinnedRange,
 }
 
-/// What to remove at the size limit.
-pub(crate) enum Eviction {
-    /// The oldest segment, which has only events of the heaviest principals.
-    OldestSegment,
-    /// A segment's events of the principals in the JSON array `keys`.
-    Principals { segment: u64, keys: String },
-}
-
 impl Retention {
     /// Replaces the state of thinning with the one that the file describes. The version never falls.
     pub(crate) fn reload_thinning(&mut self, connection: &Connection, index: &EventIndex) -> rusqlite::Result<()> {
@@ -100,39 +92,19 @@ impl Retention {
         self.thinning.range
     }
 
-    /// Chooses how to remove the heaviest principals' oldest events. Returns `None` if no closed segment has any.
-    pub(crate) fn choose_eviction(
-        &mut self,
-        connection: &Connection,
-        oldest: u64,
-        newest: u64,
-    ) -> rusqlite::Result<Option<Eviction>> {
-        let principals = heaviest_principals(connection)?;
-        self.last_heaviest = principals.first().copied();
-        let keys = format!("{:?}", principals.iter().map(|key| key.cast_signed()).collect::<Vec<_>>());
-
-        let heavy = "principal IN (SELECT value FROM json_each(?1))";
-        let select = format!("SELECT segment FROM share WHERE {heavy} ORDER BY segment LIMIT 1");
-        let segment = connection.query_row(&select, [&keys], |row| read_u64_column(row, 0)).optional()?;
-
-        let others = format!("SELECT 1 FROM share WHERE segment = ?2 AND NOT {heavy}");
-        if !connection.prepare(&others)?.exists(params![keys, oldest.cast_signed()])? {
-            return Ok(Some(Eviction::OldestSegment));
-        }
-        Ok(segment.filter(|segment| *segment != newest).map(|segment| Eviction::Principals { segment, keys }))
-    }
-
-    /// Begins to remove the events of the principals in the JSON array `keys` from a segment.
+    /// Begins to remove the events of the groups `keys` from a segment.
     pub(crate) fn begin_thinning(
         &mut self,
         connection: &Connection,
         index: &EventIndex,
         limits: RetentionLimits,
         segment: u64,
-        keys: &str,
+        keys: &[u64],
     ) -> HistoryResult<()> {
-        let insert = "REPLACE INTO thinning SELECT value, ?2 FROM json_each(?1)";
-        connection.execute(insert, params![keys, segment.cast_signed()])?;
+        let mut insert = connection.prepare_cached("REPLACE INTO thinning VALUES (?1, ?2)")?;
+        for key in keys {
+            insert.execute([*key, segment].map(u64::cast_signed))?;
+        }
         if segment_to_merge_into(connection, index, limits, segment)?.is_none() {
             connection.execute(&format!("CREATE TABLE new_event {SEGMENT_COLUMNS}"), [])?;
         }
@@ -153,6 +125,7 @@ impl Retention {
              ORDER BY first_arrival LIMIT 1"
         );
         let end = index.segment_last_arrival(segment);
+        self.on_rows_visited();
 
         for _ in 0..STEP_SESSIONS {
             let Some(session) = query_first_session(connection, select, [next, end].map(u64::cast_signed))? else {
@@ -197,7 +170,7 @@ impl Retention {
                 return Ok(RemovedAmount::default());
             }
         };
-        self.work_bytes += step.iter().map(|row| ROW_BYTES + row.amount.bytes).sum::<u64>();
+        self.on_work_done(stored_bytes(&step));
 
         // `replace_segment` applies the same rule to the index by arrival.
         let lost = format!(
@@ -244,9 +217,9 @@ impl Retention {
             Ok(entry.arrival > until)
         })?;
 
+        self.delete_shares(connection, segment)?;
         connection.execute_batch(&format!(
             "ALTER TABLE event_{segment} RENAME TO old_event;
-             DELETE FROM share WHERE segment = {segment};
              DELETE FROM zone WHERE number >= {segment} / {ZONE_ARRIVALS} AND number < ({end} + 1) / {ZONE_ARRIVALS}
              AND NOT EXISTS (SELECT 1 FROM session
                  WHERE last_arrival >= number * {ZONE_ARRIVALS} AND last_arrival < (number + 1) * {ZONE_ARRIVALS});"
@@ -277,12 +250,13 @@ impl Retention {
 
         index.clear_row_cache();
         self.thinning.stage = Some(ThinningStage::Emptying);
-        self.has_new_shares = true;
         Ok(())
     }
 
     pub(crate) fn delete_replaced_segment_rows(&mut self, connection: &Connection) -> rusqlite::Result<()> {
-        match next_rows_to_remove(connection, "old_event", i64::MIN)?.last() {
+        let step = next_rows_to_remove(connection, "old_event", i64::MIN)?;
+        self.on_work_done(stored_bytes(&step));
+        match step.last() {
             Some(last) => connection.execute("DELETE FROM old_event WHERE arrival <= ?1", [last.row_id]).map(drop),
             None => {
                 self.thinning.stage = None;
@@ -290,6 +264,10 @@ impl Retention {
             }
         }
     }
+}
+
+fn stored_bytes(rows: &[RowToRemove]) -> u64 {
+    rows.iter().map(|row| ROW_BYTES + row.amount.bytes).sum()
 }
 
 /// Returns the previous segment if it can take what remains of `segment`. That keeps the number of tables bounded.

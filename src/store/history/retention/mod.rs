@@ -7,6 +7,7 @@
 //! hours by default. Expired events disappear from memory too. The log line `removed events from the history` gives the
 //! reason and the amount.
 
+mod eviction_choice;
 mod fair_eviction;
 mod principal_usage;
 
@@ -15,17 +16,23 @@ use rusqlite::Connection;
 use super::arrival_chunks::delete_chunks;
 use super::erase::delete_expired_erasures;
 use super::index::{EventIndex, ZONE_ARRIVALS};
-use super::limits::RetentionLimits;
+use super::limits::{RetentionLimits, STEP_BYTES};
 use super::questions::StoreRemoval;
 use super::rows::{HistoryResult, RemovalCause, RemovedAmount, clamp_to_i64};
 use super::segments::{ROW_BYTES, UnsavedAge, next_rows_to_remove};
+pub(crate) use eviction_choice::Eviction;
 use fair_eviction::Thinning;
-pub(crate) use fair_eviction::{Eviction, ThinnedRange, ThinningStage};
+pub(crate) use fair_eviction::{ThinnedRange, ThinningStage};
+use principal_usage::GroupTotals;
 pub(crate) use principal_usage::{has_principals, next_unmeasured_segment};
 
-/// Publishers wait while at most this many bytes are copied or measured for each byte that they have written. Neither
-/// frees space, and one removal can need them for most of the history.
+/// Publishers wait for at most this many bytes of work for each byte that they have written. Most steps of thinning
+/// free no space, and one removal can need them for most of the history.
 const WORK_RATIO: u64 = 64;
+/// The work of a step that visits index rows instead of events.
+const ROWS_STEP_BYTES: u64 = STEP_BYTES / 8;
+/// The file's size is checked at least this often, so that publishers wait for many short periods instead of a long one.
+const UNCHECKED_BYTES_MAX: u64 = 64 << 10;
 /// If the clock advances by more than this between two checks of the age limit, it has jumped.
 const CLOCK_STEP_MS_MAX: u64 = 5000;
 
@@ -39,26 +46,21 @@ pub(super) struct Retention {
     unchecked_bytes: u64,
     /// The bytes in use at that check.
     checked_size: u64,
-    /// The bytes of events that have been copied or measured since that check began.
+    /// The work that has been done since that check began.
     work_bytes: u64,
-    /// Whether the table `share` has changed since [`Retention::take_principal_usage`].
-    has_new_shares: bool,
+    totals: GroupTotals,
     last_heaviest: Option<u64>,
     last_removal: StoreRemoval,
 }
 
 impl Retention {
-    pub(super) fn new() -> Self {
-        Self { has_new_shares: true, ..Self::default() }
-    }
-
     pub(super) fn on_event_stored(&mut self, json: &[u8]) {
         self.unchecked_bytes += ROW_BYTES + json.len() as u64;
     }
 
     /// Begins a check of the file's size, if enough has been appended. Returns the bytes that may be in use.
     pub(super) fn begin_size_check(&mut self, limits: RetentionLimits) -> Option<u64> {
-        if self.unchecked_bytes < limits.target_segment_bytes() / 16 {
+        if self.unchecked_bytes < UNCHECKED_BYTES_MAX.min(limits.target_segment_bytes() / 16) {
             return None;
         }
 
@@ -69,6 +71,16 @@ impl Retention {
     /// Returns whether the current check may make publishers wait for another step.
     pub(super) fn has_work_budget(&self) -> bool {
         self.work_bytes < WORK_RATIO.saturating_mul(self.unchecked_bytes)
+    }
+
+    /// Counts bytes of events that have been measured, copied or deleted after a copy.
+    fn on_work_done(&mut self, bytes: u64) {
+        self.work_bytes = self.work_bytes.saturating_add(bytes);
+    }
+
+    /// Counts a step that has visited sessions or shares.
+    pub(super) fn on_rows_visited(&mut self) {
+        self.on_work_done(ROWS_STEP_BYTES);
     }
 
     pub(super) fn end_size_check(&mut self, used_bytes: u64) {
@@ -149,13 +161,12 @@ impl Retention {
         end: u64,
     ) -> rusqlite::Result<()> {
         index.segments_mut().on_segment_dropped(first);
-        self.has_new_shares = true;
+        self.delete_shares(connection, first)?;
         delete_chunks(connection, end)?;
         delete_expired_erasures(connection, index)?;
         connection.execute_batch(&format!(
             "DROP TABLE event_{first};
              DELETE FROM segment WHERE first_arrival = {first};
-             DELETE FROM share WHERE segment = {first};
              DELETE FROM zone WHERE number < {end} / {ZONE_ARRIVALS};"
         ))
     }

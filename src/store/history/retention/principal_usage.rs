@@ -1,29 +1,105 @@
-//! Measures how much of the history each principal holds, and chooses those that must give way at the size limit.
+//! Measures how much of the history each principal holds.
 //!
-//! A session belongs to the principal that began it. The table `share` has each principal's bytes in each closed
-//! segment. It is filled in the background, and only once a session is live or belongs to a scoped principal.
+//! A session belongs to the principal that began it. A principal's sessions form two *groups*, the live ones and the
+//! others, each with a key (`limits/live_sessions.rs`). A *share* is the bytes of one group in one segment. The table
+//! `share` has those of all closed segments. It is filled in the background, and only once a session is live or belongs
+//! to a scoped principal.
 //!
-//! A principal's live sessions are stored under another key (`limits/live_sessions.rs`), so retention treats them as a
-//! principal with a higher weight. Versions up to 0.9.0 give that key no weight, and store their live sessions under
-//! the principal's own key, where they stay.
+//! With many principals, summing that table would delay publishers for most of a second, so [`GroupTotals`] keeps the
+//! sums in memory.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use rusqlite::{Connection, OptionalExtension, Row};
 
 use super::Retention;
 use crate::limits::SessionKind;
 use crate::store::history::rows::{HistoryResult, read_u64_column};
-use crate::store::history::segments::ROW_BYTES;
+use crate::store::history::segments::{ROW_BYTES, Segments};
 
-/// The heaviest principals are as many as hold the history's weighted bytes divided by this. That limits how much of
-/// the other principals' events is copied for each byte that is freed.
-const HEAVY_SHARE: u64 = 4;
-/// The number of principals whose bytes are reported.
-const REPORTED_MAX: i64 = 1000;
+/// The number of groups whose bytes are reported.
+const REPORTED_MAX: usize = 1000;
 
-const SELECT_TOTALS: &str = "SELECT principal, sum(bytes) AS total FROM share GROUP BY principal";
+/// What one group holds in the counted segments.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct GroupTotal {
+    pub(super) bytes: u64,
+    pub(super) kind: SessionKind,
+    /// The group has no share in an earlier segment.
+    pub(super) earliest_segment: u64,
+}
+
+/// The sums of the table `share` by group.
+///
+/// Invariant: the sums cover exactly the committed shares of the segments in `counted`. A transaction subtracts a
+/// segment before it changes its shares, and a later step counts it again. A rollback therefore needs no repair.
+#[derive(Debug, Default)]
+pub(super) struct GroupTotals {
+    by_key: HashMap<u64, GroupTotal>,
+    counted: BTreeSet<u64>,
+    /// Whether the sums have changed since [`Retention::take_principal_usage`].
+    has_changed: bool,
+}
+
+impl GroupTotals {
+    pub(super) fn by_key(&self) -> &HashMap<u64, GroupTotal> {
+        &self.by_key
+    }
+
+    /// Records that the groups `keys` have no share before `segment`.
+    pub(super) fn raise_earliest_segment(&mut self, keys: impl Iterator<Item = u64>, segment: u64) {
+        for key in keys {
+            self.by_key.entry(key).and_modify(|total| total.earliest_segment = total.earliest_segment.max(segment));
+        }
+    }
+
+    /// Adds a segment's shares. Returns whether it has any.
+    fn count_segment(&mut self, connection: &Connection, segment: u64) -> rusqlite::Result<bool> {
+        // Every query comes before the first change, because it can fail.
+        let shares = segment_shares(connection, segment)?;
+        let kinds: Vec<_> = shares.iter().map(|(key, _)| self.kind_of(connection, *key)).collect::<Result<_, _>>()?;
+
+        for (&(key, bytes), kind) in shares.iter().zip(kinds) {
+            let total = self.by_key.entry(key).or_insert(GroupTotal { bytes: 0, kind, earliest_segment: segment });
+            let earliest_segment = total.earliest_segment.min(segment);
+            *total = GroupTotal { bytes: total.bytes + bytes, kind, earliest_segment };
+        }
+        self.counted.insert(segment);
+        self.has_changed |= !shares.is_empty();
+        Ok(!shares.is_empty())
+    }
+
+    /// Subtracts a segment's shares, if they have been counted.
+    fn subtract_segment(&mut self, connection: &Connection, segment: u64) -> rusqlite::Result<()> {
+        if !self.counted.contains(&segment) {
+            return Ok(());
+        }
+
+        for (key, bytes) in segment_shares(connection, segment)? {
+            match self.by_key.get_mut(&key) {
+                Some(total) if total.bytes > bytes => total.bytes -= bytes,
+                _ => _ = self.by_key.remove(&key),
+            }
+            self.has_changed = true;
+        }
+        self.counted.remove(&segment);
+        Ok(())
+    }
+
+    /// Returns the kind of a group. Once one of a principal's groups is known to be ordinary, that decides both.
+    fn kind_of(&self, connection: &Connection, key: u64) -> rusqlite::Result<SessionKind> {
+        let is_ordinary =
+            |key| key == 0 || self.by_key.get(&key).is_some_and(|total| total.kind == SessionKind::Ordinary);
+        Ok(if is_ordinary(key) {
+            SessionKind::Ordinary
+        } else if is_ordinary(SessionKind::other_group_key(key)) {
+            SessionKind::Live
+        } else {
+            stored_session_kind(connection, key)?
+        })
+    }
+}
 
 impl Retention {
     pub(crate) fn measure_closed_segment(&mut self, connection: &Connection, first: u64) -> HistoryResult<()> {
@@ -33,43 +109,54 @@ impl Retention {
 
     /// Counts a committed measurement against the work that publishers wait for.
     pub(crate) fn on_segment_measured(&mut self, connection: &Connection, first: u64) -> rusqlite::Result<()> {
-        self.work_bytes = self.work_bytes.saturating_add(measured_segment_bytes(connection, first)?.unwrap_or(0));
+        self.on_work_done(measured_segment_bytes(connection, first)?.unwrap_or(0));
         Ok(())
     }
 
-    /// Replaces a segment's rows in `share`. The events of erased sessions count for principal 0.
+    /// Replaces a segment's shares. The events of erased sessions count for principal 0.
     pub(crate) fn measure_segment_usage_by_principal(
         &mut self,
         connection: &Connection,
         first: u64,
     ) -> rusqlite::Result<()> {
-        self.has_new_shares = true;
+        self.delete_shares(connection, first)?;
         connection.execute_batch(&format!(
-            "DELETE FROM share WHERE segment = {first};
-             INSERT INTO share SELECT {first}, coalesce(principal, 0), sum(bytes)
+            "INSERT INTO share SELECT {first}, coalesce(principal, 0), sum(bytes)
              FROM (SELECT session AS id, sum(length(json) + {ROW_BYTES}) AS bytes FROM event_{first} GROUP BY session)
-             LEFT JOIN session USING (id) GROUP BY 2;"
+             LEFT JOIN session USING (id) GROUP BY 2"
         ))
     }
 
-    /// Returns the bytes of the principals that have most, by key, if they have changed since the last call.
-    pub(crate) fn take_principal_usage(&mut self, connection: &Connection) -> HistoryResult<Option<HashMap<u64, u64>>> {
-        if !std::mem::take(&mut self.has_new_shares) {
-            return Ok(None);
+    /// Deletes a segment's shares. Any other change to them must follow this in the same transaction.
+    pub(super) fn delete_shares(&mut self, connection: &Connection, first: u64) -> rusqlite::Result<()> {
+        self.totals.subtract_segment(connection, first)?;
+        connection.prepare_cached("DELETE FROM share WHERE segment = ?1")?.execute([first.cast_signed()]).map(drop)
+    }
+
+    /// Adds the next uncounted segment that has shares to the totals. Returns whether there was one. This must run
+    /// outside a transaction.
+    pub(crate) fn count_next_segment(&mut self, connection: &Connection, segments: &Segments) -> HistoryResult<bool> {
+        for &first in segments.tables().keys() {
+            if !self.totals.counted.contains(&first) && self.totals.count_segment(connection, first)? {
+                self.on_rows_visited();
+                return Ok(true);
+            }
         }
-        let mut statement = connection.prepare_cached(&format!("{SELECT_TOTALS} ORDER BY total DESC LIMIT ?1"))?;
-        let shares =
-            statement.query_map([REPORTED_MAX], |row| Ok((read_u64_column(row, 0)?, read_u64_column(row, 1)?)))?;
-        Ok(Some(shares.collect::<rusqlite::Result<_>>()?))
+        Ok(false)
     }
 
-    /// Returns the key of the heaviest principal at the last removal for size, if it was chosen among principals.
-    pub(crate) fn heaviest_principal_at_last_eviction(&self) -> Option<u64> {
-        self.last_heaviest
+    /// Returns the bytes of the groups that have most, by key, if they have changed since the last call.
+    pub(crate) fn take_principal_usage(&mut self) -> Option<HashMap<u64, u64>> {
+        std::mem::take(&mut self.totals.has_changed).then(|| {
+            let mut totals = Vec::from_iter(self.totals.by_key.iter().map(|(key, total)| (*key, total.bytes)));
+            totals.sort_unstable_by_key(|(_, bytes)| Reverse(*bytes));
+            totals.into_iter().take(REPORTED_MAX).collect()
+        })
     }
 
-    pub(crate) fn on_eviction_without_principals(&mut self) {
-        self.last_heaviest = None;
+    #[cfg(test)]
+    pub(crate) fn bytes_by_group(&self) -> HashMap<u64, u64> {
+        self.totals.by_key.iter().map(|(key, total)| (*key, total.bytes)).collect()
     }
 }
 
@@ -96,34 +183,19 @@ pub(super) fn measured_segment_bytes(connection: &Connection, first: u64) -> rus
     Ok(bytes.map(i64::cast_unsigned))
 }
 
-/// Returns the keys of the principals that must give way, the heaviest first.
-pub(super) fn heaviest_principals(connection: &Connection) -> rusqlite::Result<Vec<u64>> {
-    let mut totals = Vec::new();
-    let mut statement = connection.prepare_cached(SELECT_TOTALS)?;
-    let mut rows = statement.query([])?;
-    while let Some(row) = rows.next()? {
-        let key = read_u64_column(row, 0)?;
-        totals.push((key, read_u64_column(row, 1)?.saturating_mul(session_kind(connection, key)?.weight())));
-    }
-    totals.sort_by_key(|(_, weighted)| Reverse(*weighted));
-
-    let all = totals.iter().fold(0_u64, |sum, (_, weighted)| sum.saturating_add(*weighted));
-    let mut missing = all.div_ceil(HEAVY_SHARE);
-    let mut heaviest = Vec::new();
-    for (key, weighted) in totals {
-        if missing == 0 {
-            break;
-        }
-        heaviest.push(key);
-        missing = missing.saturating_sub(weighted);
-    }
-    Ok(heaviest)
+/// Returns the key and the bytes of each group that has events in a measured segment.
+pub(super) fn segment_shares(connection: &Connection, first: u64) -> rusqlite::Result<Vec<(u64, u64)>> {
+    let mut select = connection.prepare_cached("SELECT principal, bytes FROM share WHERE segment = ?1")?;
+    // The table has no checksum, and a damaged number must not overflow a sum.
+    let read = |row: &Row<'_>| Ok((read_u64_column(row, 0)?, read_u64_column(row, 1)?.min(u32::MAX.into())));
+    select.query_map([first.cast_signed()], read)?.collect()
 }
 
 /// Returns the kind of the sessions that are stored under `key`, judging by the names of the first and the last.
 ///
-/// One name is not enough, because versions up to 0.9.0 store both kinds under one key.
-fn session_kind(connection: &Connection, key: u64) -> rusqlite::Result<SessionKind> {
+/// One name is not enough, because versions up to 0.9.0 store both kinds under the principal's own key. If all sessions
+/// have been erased, the group counts as live, so that its overwritten rows go first.
+fn stored_session_kind(connection: &Connection, key: u64) -> rusqlite::Result<SessionKind> {
     for order in ["DESC", "ASC"] {
         // `principal != 0` lets SQLite use the partial index.
         let select = format!(
@@ -133,7 +205,7 @@ fn session_kind(connection: &Connection, key: u64) -> rusqlite::Result<SessionKi
         let read_kind =
             |row: &Row<'_>| Ok(SessionKind::from_name(&String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?)));
         let kind = connection.prepare_cached(&select)?.query_row([key.cast_signed()], read_kind).optional()?;
-        if kind != Some(SessionKind::Live) {
+        if kind == Some(SessionKind::Ordinary) {
             return Ok(SessionKind::Ordinary);
         }
     }

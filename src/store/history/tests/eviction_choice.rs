@@ -2,6 +2,7 @@
 
 use super::fair_eviction::{SMALL, publish};
 use super::*;
+use crate::limits::SessionKind::{self, Live, Ordinary};
 
 /// The events of one segment, each as its principal and its size in kB.
 type Segment<'a> = &'a [(u64, usize)];
@@ -64,29 +65,69 @@ fn the_heaviest_principal_loses_its_events_in_its_oldest_segment() {
     check_eviction(&[&[(2, 10)], &[(1, 30), (2, 1)], &[(2, 1)]], &[2], Some(1), 3);
 }
 
-#[test]
-fn as_many_principals_lose_events_as_hold_a_quarter_of_the_history() {
-    check_eviction(&[&[(1, 12), (2, 11), (3, 10), (4, 10), (5, 10)], &[(5, 1)]], &[1, 2], Some(1), 2);
+/// Fills one segment with a session of each principal, size in bytes and kind. Returns the sessions that one eviction
+/// removes from it, and the principal that it names.
+fn evicted_sessions(sessions: &[(u64, usize, SessionKind)]) -> (Vec<usize>, Option<u64>) {
+    let mut database = HistoryDatabase::in_memory(SMALL);
+    for (index, &(principal, bytes, kind)) in sessions.iter().enumerate() {
+        let suffix = if kind == Live { "~live" } else { "" };
+        publish(&mut database, (&format!("s{index}{suffix}"), principal), bytes, 0);
+    }
+    publish(&mut database, ("later", 0), 1, SMALL.segment_duration_ms());
+
+    assert!(evict_once(&mut database));
+
+    let kept = read_by_arrival(&database, 0, &ANY);
+    let evicted = (0..sessions.len()).filter(|index| !kept.contains(&Some(*index as u64 + 1))).collect();
+    let heaviest = database.heaviest_principal_at_last_eviction();
+    let is_named = |principal: &u64| SessionKind::ALL.iter().any(|kind| Some(kind.group_key(*principal)) == heaviest);
+    (evicted, sessions.iter().map(|(principal, ..)| *principal).find(is_named))
+}
+
+/// Appends 40 principals with 1 kB each.
+fn beside_light_principals(sessions: &[(u64, usize, SessionKind)]) -> Vec<(u64, usize, SessionKind)> {
+    sessions.iter().copied().chain((100..140).map(|principal| (principal, 1000, Ordinary))).collect()
 }
 
 #[test]
-fn live_sessions_weigh_eight_times_as_much_as_others() {
+fn live_sessions_go_first_while_they_hold_over_a_sixteenth() {
     for principal in [0, 1] {
-        for (answer_kilobytes, kept) in [(38, [1, 3]), (44, [2, 3])] {
-            let mut database = HistoryDatabase::in_memory(SMALL);
-            publish(&mut database, ("chat", principal), 1000 * answer_kilobytes, 0);
-            publish(&mut database, ("chat~live", principal), 5000, 0);
-            publish(&mut database, ("later", principal), 1, SMALL.segment_duration_ms());
-
-            assert!(evict_once(&mut database));
-
-            assert_eq!(read_by_arrival(&database, 0, &ANY), kept.map(Some), "{principal}, {answer_kilobytes} kB");
-        }
+        let evict = |live_bytes| evicted_sessions(&[(principal, 45_000, Ordinary), (principal, live_bytes, Live)]);
+        assert_eq!(evict(3200), (vec![1], Some(principal)));
+        assert_eq!(evict(2800), (vec![0, 1], Some(principal)));
     }
 }
 
 #[test]
-fn a_live_session_under_its_principals_own_key_does_not_raise_the_weight_of_the_answers() {
+fn a_principal_with_over_a_quarter_of_the_live_bytes_loses_them_with_those_that_have_over_half_as_much() {
+    let evict = |bytes: [usize; 5]| {
+        let live = (1..).zip(bytes).map(|(principal, bytes)| (principal, bytes, Live));
+        evicted_sessions(&Vec::from_iter(live.chain([(1, 30_000, Ordinary)])))
+    };
+    assert_eq!(evict([3000, 1600, 1400, 1400, 1400]), (vec![0, 1], Some(1)));
+    assert_eq!(evict([2000, 2000, 2000, 2000, 900]), (vec![0, 1, 2, 3, 4], None));
+}
+
+#[test]
+fn a_principal_with_over_a_sixteenth_gives_way_with_those_that_hold_over_half_as_much() {
+    let sessions = beside_light_principals(&[(1, 4000, Ordinary), (2, 2100, Ordinary), (3, 1900, Ordinary)]);
+    assert_eq!(evicted_sessions(&sessions), (vec![0, 1], Some(1)));
+}
+
+#[test]
+fn a_principals_live_sessions_count_towards_its_sixteenth_and_go_with_its_answers() {
+    let sessions = beside_light_principals(&[(1, 2400, Ordinary), (1, 1200, Live), (2, 500, Live)]);
+    assert_eq!(evicted_sessions(&sessions), (vec![0, 1], Some(1)));
+}
+
+#[test]
+fn the_oldest_segment_expires_whole_if_no_principal_holds_over_a_sixteenth() {
+    let sessions = beside_light_principals(&[(1, 2600, Ordinary), (2, 100, Ordinary), (3, 1000, Live)]);
+    assert_eq!(evicted_sessions(&sessions), (Vec::from_iter(0..sessions.len()), None));
+}
+
+#[test]
+fn a_live_session_under_its_principals_own_key_does_not_make_its_answers_count_as_live() {
     for names in [["chat", "chat~live"], ["chat~live", "chat"]] {
         let mut database = HistoryDatabase::in_memory(SMALL);
         names.into_iter().for_each(|name| _ = publish(&mut database, (name, 1), 5000, 0));
@@ -112,7 +153,7 @@ fn the_open_segment_counts_only_above_twice_the_segment_size_and_is_never_evicte
 #[test]
 fn a_thinned_segment_joins_the_previous_one_only_if_that_is_small_and_close_in_time() {
     for (light_kilobytes, are_apart, segments_left) in [(1, false, 2), (1, true, 3), (40, false, 3)] {
-        let segment = [(2, light_kilobytes), (1, 100)];
+        let segment = [(2, light_kilobytes), (1, 200)];
         let mut database = history_of(&[&segment, &segment, &[(2, 1)]], are_apart);
 
         assert!(evict_once(&mut database) && evict_once(&mut database));
@@ -168,7 +209,7 @@ fn the_complete_history_begins_after_a_thinned_segment() {
 
 #[test]
 fn the_usage_of_principals_is_reported_once_after_each_change() {
-    let take = |database: &mut HistoryDatabase| database.take_principal_usage().unwrap().map(|usage| usage.len());
+    let take = |database: &mut HistoryDatabase| database.take_principal_usage().map(|usage| usage.len());
     let mut database = history_of(&[&[(1, 30), (2, 1)], &[(2, 1)]], true);
 
     while database.run_removal_step().unwrap() {}

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::store::history::rows::read_u64_column;
 
 pub(super) const SMALL: RetentionLimits = RetentionLimits { bytes: 2 << 20, age: Duration::from_secs(86_400) };
 /// Each session with its principal. Principal 9 publishes little, and 0 stands for the main token.
@@ -59,6 +60,16 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
     retained.sort_unstable();
     assert_eq!(scanned, retained);
     assert!(!database.take_found_damaged_event_flag());
+    check_totals_equal_shares(database);
+}
+
+/// Checks that the sums in memory are those of the table `share`, once every segment has been counted.
+pub(super) fn check_totals_equal_shares(database: &mut HistoryDatabase) {
+    while database.retention.count_next_segment(&database.connection, database.index.segments()).unwrap() {}
+
+    let mut select = database.connection.prepare("SELECT principal, sum(bytes) FROM share GROUP BY 1").unwrap();
+    let sums = select.query_map([], |row| Ok((read_u64_column(row, 0)?, read_u64_column(row, 1)?))).unwrap();
+    assert_eq!(database.retention.bytes_by_group(), sums.map(Result::unwrap).collect());
 }
 
 proptest! {
@@ -83,6 +94,8 @@ proptest! {
                     published.remove(name);
                 }
                 12 => {
+                    // Counting a segment needs no commit.
+                    check_totals_equal_shares(&mut database);
                     database.set_commits_failing(true);
                     prop_assert_ne!(database.run_removal_step(), Ok(true));
                     database.set_commits_failing(false);
@@ -158,9 +171,10 @@ fn a_burst_after_light_traffic_spreads_segment_rewrites_over_many_writes() {
     let limits = RetentionLimits { bytes: 8 << 20, ..SMALL };
     let mut database = HistoryDatabase::in_memory(limits);
     let mut most = 0;
-    // Each old segment has a few bytes of principal 1 among the events of three others.
+    // Each old segment has a few bytes of principal 1 among the events of twenty others.
     for number in 0..500 {
-        publish(&mut database, [("b", 2), ("c", 3), ("d", 4)][number % 3], 8000, 0);
+        let principal = 2 + number % 20;
+        publish(&mut database, (&format!("p{principal}"), principal), 8000, 0);
         publish(&mut database, SESSIONS[0], 10, 0);
     }
     for _ in 0..600 {

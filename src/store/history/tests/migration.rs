@@ -155,7 +155,7 @@ fn a_segment_of_schema_2_takes_neither_new_events_nor_those_of_a_thinned_segment
     let directory = unpack_released_database_fixture("");
     let mut database = open_database(&directory, fair_eviction::SMALL).unwrap();
 
-    for (session, bytes) in [(("light", 2), 10), (("heavy", 1), 600_000), (("light", 2), 10)] {
+    for (session, bytes) in [(("light", 2), 10), (("heavy", 1), 1_000_000), (("light", 2), 10)] {
         fair_eviction::publish(&mut database, session, bytes, OPENED_MS);
     }
     assert!(eviction_choice::begin_eviction(&mut database));

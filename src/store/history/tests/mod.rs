@@ -5,6 +5,7 @@ mod damaged_indexes;
 mod duplicates;
 mod eviction_choice;
 mod fair_eviction;
+mod full_history;
 mod indexes;
 mod migration;
 mod model;
