@@ -237,9 +237,10 @@ fn a_session_takes_new_events_while_its_old_ones_are_being_erased() {
     machine.run_until_idle(&mut random);
 
     let eraser = machine.connect(1, SimRequest::new("DELETE /history?session=s", ""));
-    while !disk.borrow_mut().worker.database().is_erasing() {
+    while disk.borrow_mut().worker.database().session_count() > 0 {
         (0..2).for_each(|core| machine.run_iteration(core, &mut random));
     }
+    assert!(disk.borrow_mut().worker.database().is_erasing());
 
     let publisher = machine.connect(0, publish_request(event(0).into()));
     while machine.socket(publisher).unwrap().answers.is_empty() {
