@@ -83,14 +83,16 @@ class Turn:
         showing.cancel()
 
         self.publish_delta()
-        last = self.live.emit("stream.finished", subject=self.run)
+        error = None if generating.cancelled() else generating.exception()
+        reason = "aborted" if self.stopped_by.done() else "error" if error else "completed"
+        last = self.live.emit("stream.finished", {"reason": reason}, subject=self.run)
         end = {"live_events": last["seq"] + 1}  # The turn's end can overtake them, so readers wait for that many.
         self.store_message("message.agent.replied", "".join(self.pieces))
         self.has_ended = True
         if self.stopped_by.done():
             self.stored.emit("run.cancelled", {**end, "by": self.stopped_by.result()})
             return "cancelled"
-        if error := generating.exception():
+        if error:
             self.stored.emit("run.failed", {**end, "reason": "error"})
             return f"failed: {error!r}"
         self.stored.emit("run.finished", end)

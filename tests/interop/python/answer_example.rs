@@ -101,6 +101,7 @@ fn a_turn_continues_after_a_crash_of_the_relay_until_the_reader_stops_it() {
         let events = live["events"].as_array().unwrap();
         let deltas = Vec::from_iter(events.iter().filter_map(|event| event["data"]["text"].as_str()));
         assert_eq!(deltas.concat(), answer);
+        assert_eq!(events.last().unwrap()["data"], json!({"reason": "aborted"}));
         assert!(deltas.len() < answer.split_whitespace().count(), "the deltas are joined: {deltas:?}");
     }
 }
@@ -117,6 +118,8 @@ fn a_newer_turn_ends_the_older_one_and_finishes() {
     assert_eq!(older.read_remaining_lines(), ["cancelled"]);
     let end = await_line(&mut reader, |line| line["states"] == json!(["cancelled", "finished"]));
     assert_eq!([&end["messages"][2], &end["messages"][3]], ["user: Why?", "assistant: You asked: Why? "]);
+    let live = relay.get("/history?session=chat~live&limit=1").json();
+    assert_eq!(live["events"][0]["data"], json!({"reason": "completed"}));
 
     let refused = example_command(&relay, "Why?").env("AEP_TOKEN", "wrong").output().unwrap();
     assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("401"), "{refused:?}");

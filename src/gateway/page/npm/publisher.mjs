@@ -1,6 +1,7 @@
 // The package's `publisher` entry point, for servers.
 export { ChatPublisher } from "./answers/chat-publisher.js";
-export { Publisher, Turn } from "./answers/publisher.js";
+export { Publisher } from "./answers/publisher.js";
+export { Turn } from "./answers/turn.js";
 
 /**
  * @typedef {import("./answers/chat-publisher.js").ChatRequest} ChatRequest

@@ -1,0 +1,89 @@
+// @ts-check
+// Runs the application's model for a turn whose action is stored, and stores the answer.
+import { ChunkPublisher } from "./chunk-publisher.js";
+import { ERROR_TYPE, INCOMPLETE_REASON } from "./format.js";
+import { buildMessage } from "./message-builder.js";
+import { packChanges, packMessage } from "./ui-messages.js";
+
+/**
+ * @typedef {import("./ui-chunks.js").Chunk} Chunk
+ * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
+ *
+ * @typedef {object} AnswerTask
+ * @property {() => ReadableStream<Chunk> | Promise<ReadableStream<Chunk>>} generate
+ * @property {ChatMessage} [continued] The stored message that the answer continues.
+ * @property {{parent: string | null, ids: string[]}} [replaces] The messages that a regeneration replaces, and the entry before them.
+ * @property {import("./message-builder.js").ReadMessages} readMessages
+ * @property {(error: unknown) => void} onError
+ */
+
+/** A stream that has been stopped or has failed is read on within these limits, so that the SDK's `onEnd` learns why. */
+const DRAIN_MS = 250;
+const DRAIN_CHUNKS = 100;
+
+/** @internal Publishes an answer, and ends its turn. @param {import("./turn.js").Turn} turn @param {AnswerTask} task */
+export async function publishAnswer(turn, { generate, continued, replaces, readMessages, onError }) {
+  let hasThrown = false;
+  /** @param {unknown} error */
+  const fail = (error) => {
+    hasThrown = true;
+    if (!turn.signal.aborted) onError(error);
+  };
+  const chunks = new ChunkPublisher(turn, continued);
+  const hasFailed = () => hasThrown || chunks.errorText !== undefined;
+  try {
+    await readChunks(generate, turn.signal, chunks).catch(fail);
+    const reply = await buildMessage(readMessages, { chunks: chunks.kept, continued, onError: fail });
+    // A regeneration replaces messages only if it has finished, or the user has stopped it.
+    const isAbandoned = hasFailed() || turn.isStoppedByPolicy || (chunks.isIncomplete && !turn.signal.aborted);
+    if (reply && !(replaces && isAbandoned)) turn.message({ role: "assistant", ...replyFields(reply, continued, replaces) });
+    if (chunks.errorText !== undefined) turn.publish(ERROR_TYPE, { errorText: chunks.errorText });
+  } catch (error) {
+    fail(error);
+  } finally {
+    // Without an error, the user would not know why a regeneration has gone.
+    const reason = hasFailed() || replaces ? "error" : INCOMPLETE_REASON;
+    await turn.end({ failed: hasFailed() || chunks.isIncomplete, reason }).catch(onError);
+  }
+}
+
+/** @param {ChatMessage} reply @param {AnswerTask["continued"]} continued @param {AnswerTask["replaces"]} replaces */
+function replyFields(reply, continued, replaces) {
+  if (continued) return packChanges(continued, reply);
+  // Readers would put an answer with a known id in that message's place, and keep the later ones.
+  const removes = replaces?.ids.includes(reply.id) ? [reply.id] : undefined;
+  return { id: reply.id, parent: replaces?.parent, removes, ...packMessage(reply) };
+}
+
+/**
+ * Reads a stream to its end, to an `error` chunk or until `signal` aborts, even if its source ignores the signal.
+ * @param {AnswerTask["generate"]} generate @param {AbortSignal} signal @param {ChunkPublisher} chunks
+ * @returns {Promise<void>}
+ */
+function readChunks(generate, signal, chunks) {
+  const read = async () => {
+    const reader = (await generate()).getReader();
+    const cancel = () => void reader.cancel(signal.reason).catch(() => undefined);
+    if (signal.aborted) return cancel();
+    const cancelSoon = () => setTimeout(cancel, DRAIN_MS);
+    signal.addEventListener("abort", cancelSoon);
+    try {
+      while (chunks.errorText === undefined) {
+        const { done, value } = await reader.read();
+        if (done) return;
+        if (signal.aborted) break;
+        chunks.add(value);
+      }
+      const timer = cancelSoon();
+      for (let left = DRAIN_CHUNKS; left > 0 && !(await reader.read()).done; ) left--;
+      clearTimeout(timer);
+    } finally {
+      cancel();
+    }
+  };
+  return new Promise((resolve, reject) => {
+    if (signal.aborted) return resolve();
+    signal.addEventListener("abort", () => resolve());
+    read().then(resolve, reject);
+  });
+}
