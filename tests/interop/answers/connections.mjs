@@ -184,7 +184,7 @@ const TESTS = {
     const transport = new RelayChatTransport({ conversation: await Conversation.open(client, id), api });
     const chat = createChat(ai, { id, transport }, reactive);
     transport.sync(chat);
-    const { approval } = /** @type {any} */ (chat.lastMessage?.parts.at(-1));
+    const { approval } = /** @type {any} */ (chat.messages[1].parts.at(-1));
     await chat.addToolApprovalResponse({ id: approval.id, approved: true });
     transport.sync(chat)();
     await chat.sendMessage();

@@ -59,6 +59,20 @@ fn the_publisher_and_the_reader_keep_their_rules() {
 }
 
 #[test]
+#[ignore = "needs Node.js 22 and the AI SDK"]
+fn a_chat_keeps_its_record_and_survives_failed_connections() {
+    let project = create_project();
+    expect_tests_pass(script_command(&project, "record.mjs").arg("history"));
+    expect_tests_pass(script_command(&project, "connections.mjs").arg("history"));
+}
+
+#[test]
+#[ignore = "needs Node.js 22 and the AI SDK"]
+fn every_tab_ends_with_what_the_default_transport_gives() {
+    expect_tests_pass(&mut script_command(&create_project(), "oracle.mjs"));
+}
+
+#[test]
 #[ignore = "needs Chromium, Node.js 22 and the AI SDK"]
 fn use_chat_passes_the_scenarios_in_memory() {
     expect_tests_pass(&mut scenarios_command(&create_project(), "memory"));
@@ -77,6 +91,7 @@ fn use_chat_passes_the_scenarios_in_a_cluster() {
     let nats_server = require::program_path("nats-server");
     let project = create_project();
     expect_tests_pass(script_command(&project, "chats.mjs").arg("cluster").env("NATS_SERVER", &nats_server));
+    expect_tests_pass(script_command(&project, "record.mjs").arg("cluster").env("NATS_SERVER", &nats_server));
     expect_tests_pass(scenarios_command(&project, "cluster").env("NATS_SERVER", &nats_server));
 }
 

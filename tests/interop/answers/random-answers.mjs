@@ -95,7 +95,7 @@ export class RandomAnswers {
     const streamed = this.below(2) ? [{ type: "tool-input-start", ...call, ...details() }, ...deltas] : [];
     if (!this.below(6)) return [...streamed, { type: "tool-input-error", ...call, ...details(), input, errorText: "bad input" }];
 
-    const output = (/** @type {true=} */ preliminary) => ({ type: "tool-output-available", ...details(), output: this.#value(), preliminary });
+    const output = (isPreliminary = false) => ({ type: "tool-output-available", ...details(), output: this.#value(), preliminary: isPreliminary || undefined });
     const request = { type: "tool-approval-request", toolCallId, approvalId, reason: this.#maybe("costly"), signature: this.#maybe("signed") };
     const response = (/** @type {boolean} */ approved) => ({ type: "tool-approval-response", approvalId, approved, reason: this.#maybe("policy") });
     const outcome = this.#pick([
