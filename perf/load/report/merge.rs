@@ -5,9 +5,10 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use super::Report;
 use super::histogram_log::{HistogramLog, Interval, read_log};
 use super::per_second::Timings;
-use super::{Report, Verdict};
+use super::verdict::headline;
 use crate::load::failure::Failure;
 use crate::load::input_file::MemoryShare;
 use crate::load::latencies::{add_histogram, compact_histogram};
@@ -74,17 +75,16 @@ impl Report {
         self.notes.push(format!("{name} reports: {problem}"));
 
         let finding = |what: &str| format!("the run in {name} {what}");
-        let states = |verdict: &Verdict, has_errors| problem.split(':').next() == Some(verdict.headline(has_errors));
-        let incomplete = Verdict::Incomplete(String::new());
-        let has_failed = states(&Verdict::Failed, true) || states(&incomplete, true);
-        if states(&incomplete, has_failed) {
-            self.incomplete.get_or_insert(finding("was incomplete"));
-        } else if states(&Verdict::TooSlow, false) {
-            self.mark_too_slow(finding("was too slow"));
-        } else if !has_failed {
-            self.add_warning(&finding("had a warning"));
+        let stated = problem.split(':').next().unwrap_or_default();
+        match stated {
+            headline::INCOMPLETE | headline::INCOMPLETE_AND_FAILED => {
+                self.incomplete.get_or_insert(finding("was incomplete"));
+            }
+            headline::TOO_SLOW => self.mark_too_slow(finding("was too slow")),
+            headline::FAILED => {}
+            _ => self.add_warning(&finding("had a warning")),
         }
-        if has_failed {
+        if matches!(stated, headline::FAILED | headline::INCOMPLETE_AND_FAILED) {
             self.add_error(finding("failed"));
         }
     }

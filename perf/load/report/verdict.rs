@@ -25,15 +25,24 @@ pub(crate) enum Verdict {
     Incomplete(String),
 }
 
+/// The words that start a report's last line. A histogram log repeats them.
+pub(super) mod headline {
+    pub(crate) const PASSED: &str = "PASSED";
+    pub(crate) const FAILED: &str = "FAILED";
+    pub(crate) const TOO_SLOW: &str = "TOO SLOW";
+    pub(crate) const INCOMPLETE: &str = "INCOMPLETE";
+    pub(crate) const INCOMPLETE_AND_FAILED: &str = "INCOMPLETE and FAILED";
+}
+
 impl Verdict {
     /// Returns the words that start a report's last line. An incomplete run may also have found errors.
     pub(super) const fn headline(&self, has_errors: bool) -> &'static str {
         match self {
-            Self::Sound => "PASSED",
-            Self::Failed => "FAILED",
-            Self::TooSlow => "TOO SLOW",
-            Self::Incomplete(_) if has_errors => "INCOMPLETE and FAILED",
-            Self::Incomplete(_) => "INCOMPLETE",
+            Self::Sound => headline::PASSED,
+            Self::Failed => headline::FAILED,
+            Self::TooSlow => headline::TOO_SLOW,
+            Self::Incomplete(_) if has_errors => headline::INCOMPLETE_AND_FAILED,
+            Self::Incomplete(_) => headline::INCOMPLETE,
         }
     }
 }
