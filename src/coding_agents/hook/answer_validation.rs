@@ -13,6 +13,7 @@ use crate::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape, value_at};
 
 pub(super) const DENIED: &str = "The user denied this request.";
+const VALUES_NEEDED: &str = "answer a form with values, an object that has one member per field";
 
 /// An answer that fits its question. Both forms are JSON objects like the `answer` of a command.
 pub(super) struct ValidAnswer {
@@ -43,32 +44,36 @@ pub(super) fn validate_answer(
     let option = read_text_member(answer, "option");
     let text = read_display_text_member(answer, "text").filter(|text| !text.trim().is_empty());
 
-    let short: &[&str] = match (option.as_deref(), &text) {
-        (Some("deny"), Some(_)) => &["option", "text"],
-        (Some(option), Some(text)) if text.trim().eq_ignore_ascii_case(option) => &["option", "text"],
-        (Some(_), _) => &["option"],
-        (None, _) => &["text"],
-    };
-    let (valid, used): (_, &[&str]) = match (form.fields.as_slice(), answer.non_null_member("values")) {
-        ([], _) if form.kind == "input" && text.is_none() => return Err("answer with text".to_owned()),
-        ([], _) if form.kind == "input" => (option_and_text(None, text.as_deref(), filter), &["text"]),
-        (fields, _) if fields.is_empty() || option.as_deref() == Some("deny") => {
-            (validate_permission_answer(option, text, takes_reason, filter)?, short)
-        }
-        (all, Some(values)) if values.kind == Kind::Object => (validate_form_values(all, values, filter)?, &["values"]),
-        // A client that does not know forms can answer one that has a single field.
-        (fields @ [field], None) if let Some(given) = option.as_deref().xor(text.as_deref()) => {
-            let value = quoted(single_field_value(field, given, option.is_none())?);
-            let values = object_with_member(&field.id, &if field.multi { array([value]) } else { value });
-            (validate_form_values(fields, value_at(&values, 0).ok_or("the answer is not valid JSON")?, filter)?, short)
-        }
-        _ => return Err("answer a form with values, an object that has one member per field".to_owned()),
+    let (option, text) = (option.as_deref(), text.as_deref());
+    let fields = form.fields.as_slice();
+
+    let (valid, used): (_, &[&str]) = if fields.is_empty() && form.kind == "input" {
+        let reply = text.ok_or("answer with text")?;
+        (option_and_text(None, Some(reply), filter), &["text"])
+    } else if fields.is_empty() || option == Some("deny") {
+        (validate_permission_answer(option, text, takes_reason, filter)?, used_entries(option, text))
+    } else if let Some(values) = answer.non_null_member("values") {
+        (validate_form_values(fields, values, filter)?, &["values"])
+    } else {
+        (validate_single_field_answer(fields, option, text, filter)?, used_entries(option, text))
     };
 
     if has_other_entry(answer, used) {
         return Err(format!("the agent would receive only the {}; remove the other entries", used.join(" and ")));
     }
     Ok(valid)
+}
+
+/// Returns the entries that count in an answer without `values`. Beside an option, the text counts only if it is the
+/// reason for a denial, or repeats the option.
+fn used_entries(option: Option<&str>, text: Option<&str>) -> &'static [&'static str] {
+    match (option, text) {
+        (Some(option), Some(text)) if option == "deny" || text.trim().eq_ignore_ascii_case(option) => {
+            &["option", "text"]
+        }
+        (Some(_), _) => &["option"],
+        (None, _) => &["text"],
+    }
 }
 
 /// Returns whether an object has a member that is not blank, besides the first of each of these `names`.
@@ -80,6 +85,19 @@ fn has_other_entry(object: Value<'_>, names: &[&str]) -> bool {
         kind => kind == Kind::Null || value.string().is_some_and(|text| text.trim().is_empty()),
     };
     object.members().any(|member| !is_blank(member.value) && !used.contains(&member.value))
+}
+
+/// Validates an option or a text as the value of a form's only field, for a client that does not know forms.
+fn validate_single_field_answer(
+    fields: &[FormField],
+    option: Option<&str>,
+    text: Option<&str>,
+    filter: ContentFilter<'_>,
+) -> Result<ValidAnswer, String> {
+    let ([field], Some(given)) = (fields, option.xor(text)) else { return Err(VALUES_NEEDED.to_owned()) };
+    let value = quoted(single_field_value(field, given, option.is_none())?);
+    let values = object_with_member(&field.id, &if field.multi { array([value]) } else { value });
+    validate_form_values(fields, value_at(&values, 0).ok_or("the answer is not valid JSON")?, filter)
 }
 
 /// Returns the value that an option or typed text gives to a form's only field. Either can be a choice's label.
@@ -117,13 +135,13 @@ fn option_and_text(option: Option<&str>, text: Option<&str>, filter: ContentFilt
 /// Reads the answer to a permission request. Text other than `allow` or `deny` denies the request and becomes the
 /// reason.
 fn validate_permission_answer(
-    option: Option<String>,
-    text: Option<String>,
+    option: Option<&str>,
+    text: Option<&str>,
     takes_reason: bool,
     filter: ContentFilter<'_>,
 ) -> Result<ValidAnswer, String> {
-    let word = text.as_deref().map(|text| text.trim().to_ascii_lowercase());
-    let (option, reason) = match (option.as_deref(), word.as_deref()) {
+    let word = text.map(|text| text.trim().to_ascii_lowercase());
+    let (option, reason) = match (option, word.as_deref()) {
         (Some("allow"), _) | (None, Some("allow")) => ("allow", None),
         (None, Some("deny")) => ("deny", None),
         (Some("deny") | None, Some(_)) if !takes_reason => {
@@ -132,7 +150,7 @@ fn validate_permission_answer(
         (Some("deny"), _) | (None, Some(_)) => ("deny", text),
         _ => return Err("answer with the option allow or deny, or with text".to_owned()),
     };
-    Ok(option_and_text(Some(option), reason.as_deref(), filter))
+    Ok(option_and_text(Some(option), reason, filter))
 }
 
 fn validate_form_values(
@@ -140,6 +158,9 @@ fn validate_form_values(
     values: Value<'_>,
     filter: ContentFilter<'_>,
 ) -> Result<ValidAnswer, String> {
+    if values.kind != Kind::Object {
+        return Err(VALUES_NEEDED.to_owned());
+    }
     if has_other_entry(values, &Vec::from_iter(fields.iter().map(|field| field.id.as_str()))) {
         return Err("values has a member that is repeated or is not a field of the form".to_owned());
     }
