@@ -19,7 +19,7 @@ use super::{agent_differences, host_and_branch};
 use crate::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::relay::event::Capture;
-use crate::wire::json::{Kind, ObjectWriter, Value, integer};
+use crate::wire::json::{Kind, ObjectWriter, Value, integer, value_at};
 
 /// A longer identifier, such as a tool's name, is truncated.
 const NAME_BYTES_MAX: usize = 256;
@@ -214,6 +214,11 @@ impl DraftEvent {
         Self { kind: kind.to_owned(), capture: filter.level.as_str().to_owned(), data, ..Self::default() }
     }
 
+    /// Returns the prompt of a `run.started` event, which is already masked.
+    pub(super) fn prompt(&self) -> Option<String> {
+        value_at(&self.data, 0).and_then(|data| read_display_text_member(data, "prompt"))
+    }
+
     /// Returns the payload with one more member, whose value is already JSON.
     pub(super) fn payload_with_member(&self, name: &str, json: &str) -> String {
         join_objects(&self.data, &object_with_member(name, json.as_bytes()))
@@ -350,11 +355,11 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
     Some(DraftEvent { subject: data.subject, ..DraftEvent::new(kind, data.filter, finish_json(data.data)) })
 }
 
-/// Returns the event for a message of the user that the agent has read during a turn.
-pub(super) fn user_message_event(prompt: Option<String>, filter: ContentFilter<'_>) -> DraftEvent {
+/// Returns the event for a message of the user that the agent has read during a turn. `message` is already masked.
+pub(super) fn user_message_event(message: Option<&str>, filter: ContentFilter<'_>) -> DraftEvent {
     let mut data = ObjectWriter::default();
     data.string("phase", "user_message");
-    data.optional("message", prompt.and_then(|prompt| filter.filter_prompt(&prompt)).as_deref());
+    data.optional("message", message);
     DraftEvent::new("progress.status", filter, finish_json(data))
 }
 

@@ -449,7 +449,8 @@ impl LockedSession<'_> {
         // Consumers would take another `run.started` for the end of a question that has moved to the terminal.
         let has_moved = |open: &OpenQuestion| open.has_moved && open.subagent.is_empty();
         if self.is_prompt_during_turn(input) && self.questions().iter().any(has_moved) {
-            self.emit_event(&DraftEvent { run: draft.run, ..user_message_event(input.text_member("prompt"), filter) });
+            let message = user_message_event(draft.prompt().as_deref(), filter);
+            self.emit_event(&DraftEvent { run: draft.run, ..message });
             return;
         }
         self.remove_questions_moved_to_terminal(input);

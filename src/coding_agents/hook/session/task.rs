@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::coding_agents::hook::event_mapping::{DraftEvent, read_display_text_member};
+use crate::coding_agents::hook::event_mapping::DraftEvent;
 use crate::coding_agents::hook::task_privacy::task_key;
-use crate::wire::json::{quoted, value_at};
+use crate::wire::json::quoted;
 
 /// A longer task is truncated.
 const TASK_BYTES_MAX: usize = 200;
@@ -37,8 +37,7 @@ impl SessionTask {
 pub(super) fn update(task: &mut Option<SessionTask>, started: &DraftEvent) -> bool {
     task.take_if(|task| task.capture != started.capture);
 
-    let prompt = value_at(&started.data, 0).and_then(|data| read_display_text_member(data, "prompt"));
-    let mut excerpt = prompt.unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut excerpt = started.prompt().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ");
     let is_command = TASK_COMMANDS.iter().any(|command| excerpt.starts_with(command));
     // Agents submit their own messages in tags, such as `<task-notification>`.
     let continues_task = (excerpt.len() < NEW_TASK_BYTES_MIN && !is_command) || excerpt.starts_with('<');
