@@ -16,7 +16,7 @@ const isGlobal = (name) => (name in globals.browser || name in globals.builtin) 
 const declarers = { watch: new Map(), admin: new Map(), answers: new Map() };
 
 function declarersFor(file) {
-  if (file.endsWith("/page/answers/format.js")) return [declarers.answers, declarers.watch];
+  if (/\/page\/answers\/(format|branch)\.js$/.test(file)) return [declarers.answers, declarers.watch];
   if (file.includes("/page/answers/")) return [declarers.answers];
   if (file.includes("/script/shared/")) return [declarers.watch, declarers.admin];
   return [file.includes("/admin/page/") ? declarers.admin : declarers.watch];

@@ -34,6 +34,7 @@ const CLIENT_SOURCE: &str = include_str!("client.js");
 const MODULES: &[Module] = modules![
     "client.js",
     "answers/format.js",
+    "answers/branch.js",
     "script/shared/text.js",
     "script/shared/event.js",
     "script/shared/answers.js",
@@ -78,6 +79,7 @@ const MODULES: &[Module] = modules![
     "script/sessions/timeline.js",
     "script/sessions/summary.js",
     "script/sessions/streams.js",
+    "script/sessions/passages.js",
     "script/sessions/transcript.js",
     "script/sessions/commands.js",
     "script/sessions/view.js",

@@ -39,18 +39,3 @@ export function liveSessionOf(name) {
 export function compareTurns(a, b) {
   return a.epoch - b.epoch || Number(a.run > b.run) - Number(a.run < b.run);
 }
-
-/**
- * Returns a function that takes the messages' payloads in order, and says whether one repeats an earlier question. A
- * request that seemed to fail may have stored its question, which the next request then sends again.
- * @internal
- */
-export function repeatDetector() {
-  /** @type {Set<unknown>} */
-  const submissions = new Set();
-  return (/** @type {Record<string, unknown>} */ { resent, submission }) => {
-    const isRepeat = Boolean(resent) && submissions.has(submission);
-    if (submission !== undefined) submissions.add(submission);
-    return isRepeat;
-  };
-}

@@ -1,50 +1,43 @@
 // @ts-check
 // Shows a conversation as plain text: its stored messages, and the live text that no stored message has replaced yet.
-import { MESSAGE_TYPES, repeatDetector } from "../../answers/format.js";
+import { currentBranch } from "../../answers/branch.js";
+import { ERROR_TYPE, MESSAGE_TYPES, REGENERATION_TYPE } from "../../answers/format.js";
 import { arrange } from "../base/frames.js";
 import { STALE_MS, relayNow, state } from "../base/state.js";
 import { RUN_END_TYPES } from "../base/types.js";
 import { $, el, setText } from "../shared/elements.js";
 import { asText } from "../shared/event.js";
 import { count, says, shortTime, span } from "../shared/words.js";
-import { lacksContent } from "./conversation.js";
+import { StoredPassages, TEXT_WITHHELD, messageText } from "./passages.js";
 import { HEARTBEAT_TIMEOUT } from "./sessions.js";
 import { SUMMARY_CHARS, plainText } from "./summary.js";
 /** @import { Search } from "../events/search.js" */
 /** @import { AepEvent } from "../shared/event.js" */
+/** @import { Passage } from "./passages.js" */
 /** @import { LiveText, LiveTurn, StreamText } from "./streams.js" */
 
 /** Messages that are shown at first, and those added by each press of "Show earlier messages". */
 const TRANSCRIPT_ROWS = 100;
-const TEXT_WITHHELD = "The text is not captured, or your token may not read it.";
 const TEXT_MISSING = "Part of the live text is missing. It was evicted, or never arrived.";
+const IN_PROGRESS = "in progress";
 const STREAM_SPEAKERS = new Map([["message", "Agent"], ["reasoning", "Reasoning"], ["tool_args", "Tool arguments"]]);
 
 /**
- * @typedef {object} Passage A message, a live text, or a notice about a turn.
- * @property {AepEvent | string} key Identifies its row.
- * @property {"user" | "agent" | "live" | "aside"} style
- * @property {string} speaker
- * @property {string} text
- * @property {string[]} remarks Follow the speaker.
- * @property {string[]} notices Say what the text lacks.
- *
  * @typedef {object} TurnRecord What is known of one epoch.
  * @property {number} epoch
  * @property {AepEvent[]} messages
  * @property {AepEvent} [start] The start of its latest run.
  * @property {AepEvent} [end] The end of that run.
+ * @property {AepEvent} [regeneration] Says that the turn answers a message again.
+ * @property {string} [errorText] The error that the application has shown to its user.
  * @property {LiveTurn} [live]
  */
 
-/** @param {AepEvent} message */
-const messageText = ({ data }) => asText(data.text) ?? "";
+/** Returns a turn's own answers. A salvaged one belongs to an earlier turn. @param {TurnRecord} turn */
+const repliesIn = ({ messages }) => messages.filter(({ type, data }) => type === MESSAGE_TYPES.assistant && !data.salvages);
 
-/** @param {TurnRecord} turn */
-const repliesIn = ({ messages }) => messages.filter(({ type }) => type === MESSAGE_TYPES.assistant);
-
-/** Returns whether a turn has ended with a stored answer, so that its live text is of no use. @param {TurnRecord} turn */
-const isAnswered = (turn) => !!turn.end && repliesIn(turn).length > 0;
+/** Returns whether a turn's live text is of no use: its answer is stored, or its regeneration is given up. @param {TurnRecord} turn */
+const isTurnSettled = (turn) => !!turn.end && (repliesIn(turn).length > 0 || !!turn.regeneration);
 
 /** Returns the turns, oldest first. @param {AepEvent[]} events Oldest first. @param {Iterable<LiveTurn>} liveTurns */
 function groupTurns(events, liveTurns) {
@@ -59,56 +52,17 @@ function groupTurns(events, liveTurns) {
   for (const event of events) {
     if (event.type === MESSAGE_TYPES.user || event.type === MESSAGE_TYPES.assistant) turnOf(event).messages.push(event);
     else if (event.type === "run.started") Object.assign(turnOf(event), { start: event, end: undefined });
+    else if (event.type === REGENERATION_TYPE) turnOf(event).regeneration = event;
+    else if (event.type === ERROR_TYPE) turnOf(event).errorText = asText(event.data.errorText);
     else if (RUN_END_TYPES.includes(event.type)) turnOf(event).end = event;
   }
   for (const live of liveTurns) turnOf(live).live = live;
   return [...turns.values()].sort((a, b) => a.epoch - b.epoch);
 }
 
-/** Turns stored messages into passages. A turn may store an earlier message again, continue it, or replace it. */
-class StoredPassages {
-  /** @type {Map<string | undefined, Passage>} */
-  byId = new Map();
-  /** The latest message that follows each message. @type {Map<string, Passage>} */
-  byParent = new Map();
-  isRepeat = repeatDetector();
-
-  /** Returns a message's passage in a list, which is empty if an earlier passage shows it. @param {AepEvent} message */
-  add(message) {
-    const { type, subject, data, ms } = message;
-    if (this.isRepeat(data)) return [];
-
-    const isUser = type === MESSAGE_TYPES.user;
-    const text = messageText(message);
-    const isWithheld = data.text === undefined && lacksContent(message);
-    const notices = [
-      isWithheld ? TEXT_WITHHELD : !text && "This message has no text.",
-      data.truncated === true && "The publisher has shortened this message.",
-      text.length > SUMMARY_CHARS && `These are the first ${count(SUMMARY_CHARS)} characters. The download has all.`,
-    ].filter((notice) => notice !== false);
-
-    const known = subject === undefined ? undefined : this.byId.get(subject);
-    if (known && (isUser ? text === known.text : text.startsWith(known.text))) {
-      Object.assign(known, { text, notices });
-      return [];
-    }
-
-    const speaker = isUser ? "User" : "Agent";
-    /** @type {Passage} */
-    const passage = { key: message, style: isUser ? "user" : "agent", speaker, text, remarks: [shortTime(ms)], notices };
-    const parent = asText(data.parent);
-    const replaced = known ?? (parent === undefined ? undefined : this.byParent.get(parent));
-    if (replaced?.style === passage.style) replaced.remarks.push("replaced");
-
-    this.byId.set(subject, passage);
-    if (parent !== undefined) this.byParent.set(parent, passage);
-    return [passage];
-  }
-}
-
 /** Returns a turn's streams that began after its latest stored answer. One clock has timed both. @param {TurnRecord} turn */
 function unreplacedStreams(turn) {
-  if (!turn.live || isAnswered(turn)) return [];
+  if (!turn.live || isTurnSettled(turn)) return [];
 
   const reply = repliesIn(turn).at(-1);
   const isReplaced = (/** @type {StreamText} */ { ms, text }) =>
@@ -136,16 +90,20 @@ function turnRemark(turn, isLatest) {
   if (end) return { "run.cancelled": "cancelled", "run.failed": `failed: ${says(end)}` }[end.type] ?? "";
   if (!start) return "";
   if (!isLatest) return repliesIn(turn).length ? "" : "not finished";
-  if (state.until) return "in progress";
+  if (state.until) return IN_PROGRESS;
 
   // Without live events there are no heartbeats, so a short silence means nothing.
   const silence = relayNow() - Math.max(live?.lastMs ?? 0, (turn.messages.at(-1) ?? start).ms);
-  return silence > (live ? HEARTBEAT_TIMEOUT : STALE_MS) ? `silent for ${span(silence, true)}` : "in progress";
+  return silence > (live ? HEARTBEAT_TIMEOUT : STALE_MS) ? `silent for ${span(silence, true)}` : IN_PROGRESS;
 }
 
 export class Transcript {
   /** @type {TurnRecord[]} */
   turns = [];
+  branch = currentBranch([]);
+  /** The runs whose live text a later turn has stored. @type {Set<unknown>} */
+  salvagedRuns = new Set();
+  hasStoredEvents = false;
   limit = TRANSCRIPT_ROWS;
   /** Whether loaded messages are not shown. */
   hasMore = false;
@@ -165,46 +123,79 @@ export class Transcript {
 
   /** Whether the latest turn has no use for live text. */
   get isSettled() {
-    return this.turns.slice(-1).some(isAnswered);
+    return this.turns.slice(-1).some(isTurnSettled);
+  }
+
+  /** Whether older events can change the text of a loaded message, or whether the user sees it. */
+  get needsOlderEvents() {
+    const { branch, turns, salvagedRuns } = this;
+    // The answer that wins over a salvaged one is in an earlier turn.
+    const startedRuns = new Set(turns.map(({ start }) => /** @type {unknown} */ (start?.run)));
+    const lacksSalvagedRun = [...salvagedRuns].some((run) => !startedRuns.has(run));
+    const follows = turns.at(-1)?.regeneration?.data.follows;
+    const lacksFollowed = follows !== undefined && !branch.messages.some(({ id }) => id === follows);
+    return branch.lacksParent || branch.lacksStart || lacksSalvagedRun || lacksFollowed;
   }
 
   /** @param {AepEvent[]} events The conversation's stored events, oldest first. */
   update(events) {
     this.turns = groupTurns(events, this.live.turns.values());
+    this.branch = currentBranch(events);
+    this.salvagedRuns = new Set(this.turns.flatMap(({ messages }) => messages.flatMap(({ data }) => data.salvages ?? [])));
+    this.hasStoredEvents = events.length > 0;
   }
 
   showMore() {
     this.limit += TRANSCRIPT_ROWS;
   }
 
-  /** Returns what follows a turn's stored messages. @param {TurnRecord} turn @param {Passage | undefined} lastStored */
-  passagesAfterMessages(turn, lastStored) {
+  /** Returns what follows a turn's stored messages. @param {TurnRecord} turn @param {Passage | undefined} reply Its last message, if that is its answer. */
+  passagesAfterMessages(turn, reply) {
     const isLatest = turn === this.turns.at(-1);
-    const passages = unreplacedStreams(turn).map((stream) => livePassage(turn.epoch, stream));
+    if (!turn.end && this.salvagedRuns.has(turn.start?.run) && !repliesIn(turn).length) return [];
+
+    // The user sees the live text of only the latest turn, and a reload reads no other.
+    const streams = isLatest || !this.hasStoredEvents ? unreplacedStreams(turn) : [];
+    const passages = streams.map((stream) => livePassage(turn.epoch, stream));
     const remark = turnRemark(turn, isLatest);
-    const hasReply = repliesIn(turn).length > 0;
-    if (!passages.length && remark && lastStored?.style !== "agent") {
+    if (!passages.length && remark && !reply) {
       passages.push({ key: `${turn.epoch}`, style: "live", speaker: "Agent", text: "", remarks: [], notices: [] });
     }
 
-    const last = passages.at(-1) ?? lastStored;
-    if (remark) last?.remarks.push(remark);
-    if (!last || !passages.length || (hasReply && !last.text)) return passages;
-
-    const isAwaited = isLatest && !turn.end && !turn.live;
-    if (isLatest && (this.live.error || this.live.progress !== "done")) last.notices.push(this.live.error || "Loading…");
-    else if (turn.live?.isPartial) last.notices.push(isLatest && (turn.start || !turn.end) ? TEXT_MISSING : "Only part of this text is loaded.");
-    else if (isAwaited) last.notices.push("There is no live text, or your token may not read it.");
+    const last = passages.at(-1) ?? reply;
+    if (!last) return passages;
+    if (turn.regeneration) last.remarks.push("regeneration");
+    if (remark) last.remarks.push(remark);
+    if (last !== reply) last.notices.push(...this.noticesAboutTurn(turn, last));
+    if (turn.errorText) last.notices.push(`The user got this error: ${turn.errorText}`);
     return passages;
   }
 
+  /** @param {TurnRecord} turn @param {Passage} last The turn's last passage, which is no stored message. */
+  noticesAboutTurn(turn, last) {
+    const isLatest = turn === this.turns.at(-1);
+    const hasReply = repliesIn(turn).length > 0;
+    if (turn.regeneration && !hasReply && (turn.end || !isLatest)) return ["This regeneration has replaced nothing."];
+    if (!last.text && (hasReply || !isLatest)) return [];
+
+    if (isLatest && (this.live.error || this.live.progress !== "done")) return [this.live.error || "Loading…"];
+    if (turn.live?.isPartial) return [isLatest && (turn.start || !turn.end) ? TEXT_MISSING : "Only part of this text is loaded."];
+    return isLatest && !turn.end && !turn.live ? ["There is no live text, or your token may not read it."] : [];
+  }
+
   passages() {
-    const stored = new StoredPassages();
-    return this.turns.flatMap((turn) => {
-      const messages = turn.messages.flatMap((message) => stored.add(message));
-      const last = turn.messages.at(-1);
-      return [...messages, ...this.passagesAfterMessages(turn, last && stored.byId.get(last.subject))];
-    });
+    const stored = new StoredPassages(this.branch.discarded);
+    for (const turn of this.turns) {
+      const last = turn.messages.map((message) => stored.add(message)).at(-1);
+      const endsWithReply = turn.messages.at(-1) === repliesIn(turn).at(-1);
+      stored.list.push(...this.passagesAfterMessages(turn, endsWithReply ? last : undefined));
+    }
+    stored.markDiscarded();
+
+    const latest = this.turns.at(-1);
+    const isRegenerating = latest?.regeneration && !repliesIn(latest).length && turnRemark(latest, true) === IN_PROGRESS;
+    if (isRegenerating) stored.markFollowersOf(latest.regeneration?.data.follows);
+    return stored.list;
   }
 
   /** @param {Search} search @param {string} notice What precedes the loaded messages, or "". @param {boolean} canLoad Whether older events can be loaded. */
@@ -232,15 +223,17 @@ export class Transcript {
   }
 
   /** @param {Passage} passage */
-  render({ key, style, speaker, text, remarks, notices }) {
+  render({ key, style, speaker, text, remarks, notices, fate = "" }) {
     const row = this.rows.get(key) ?? {
-      element: el("li", {}, el("h3", {}, el("span"), " ", el("small")), el("p", { className: "text", dir: "auto" }, ""), el("p", { className: "caution" })),
+      element: el("li", {}, el("h3", {}, el("span"), " ", el("small"), " ", el("em")), el("p", { className: "text", dir: "auto" }, ""), el("p", { className: "caution" })),
       text: "",
     };
     const [heading, body, caution] = row.element.children;
-    if (row.element.className !== style) row.element.className = style;
-    setText(heading.firstChild, speaker);
-    setText(heading.lastChild, remarks.join(" · "));
+    const className = fate ? `${style} discarded` : style;
+    if (row.element.className !== className) row.element.className = className;
+    setText(heading.children[0], speaker);
+    setText(heading.children[1], remarks.join(" · "));
+    setText(heading.children[2], fate);
     setText(caution, notices.join(" "));
     if (text === row.text) return row;
 

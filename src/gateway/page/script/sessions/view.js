@@ -280,10 +280,13 @@ export class SessionView {
     // Until the messages are loaded, it is not known which live text they have replaced.
     if (this.hasLoaded) this.transcript.update(events);
     this.loadLiveText(session, events);
+    const isUncertain = !!this.before && this.transcript.needsOlderEvents;
+    if (isUncertain && !this.error) this.load();
 
     const absence = events.length || this.error ? "" : "Only live text is shown. There are no stored messages, or your token may not read them.";
     const isCut = this.isEvicted || this.store.isFull;
-    this.transcript.draw(search, absence || (isCut ? this.extent : ""), !!this.before && this.canLoad);
+    const doubt = isUncertain ? "Older events are not loaded, so the user may see other messages than these." : "";
+    this.transcript.draw(search, absence || doubt || (isCut ? this.extent : ""), !!this.before && this.canLoad);
   }
 
   showEarlierMessages() {

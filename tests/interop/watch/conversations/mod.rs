@@ -1,6 +1,8 @@
 //! A conversation is the sessions `NAME` and `NAME~live`. The page shows it as one row, which opens to its messages and
 //! to the live text that no stored message has replaced.
 
+mod branches;
+
 use std::fs;
 use std::ops::Range;
 
