@@ -40,7 +40,7 @@ function viewOf({ status, error, messages }) {
   return JSON.parse(JSON.stringify({ status, error: error?.message, messages: named }));
 }
 
-/** Applies the intended differences, which docs/reference/answers.md lists, to the SDK's own chat. @param {Chat} reference */
+/** Applies the intended differences, which docs/reference/chats.md lists, to the SDK's own chat. @param {Chat} reference */
 function expectedViewOf(reference) {
   const view = viewOf(reference);
   // The SDK leaves a copy of an answer behind when its id changes.
