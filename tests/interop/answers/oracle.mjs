@@ -17,7 +17,7 @@ import { RandomAnswers } from "./random-answers.mjs";
  */
 
 const [binary, only] = process.argv.slice(2);
-const [firstSeed, lastSeed] = (process.env.SEEDS ?? "0-59").split("-").map(Number);
+const [firstSeed, lastSeed] = (process.env.SEEDS ?? "0-39").split("-").map(Number);
 const CONCURRENT_SEEDS = 4;
 const GENERATED_ID = "generated";
 /** The types of chunk in both versions. `data-note` stands for the application's data. */

@@ -153,6 +153,14 @@ const TESTS = {
     assert.doesNotMatch(JSON.stringify(await client.history(id, { capture: "metadata" })), /secret/);
   },
 
+  async "a model that goes on after an error chunk is aborted"(id) {
+    /** @type {AbortSignal | undefined} */
+    let signal;
+    const failing = new ReadableStream({ start: (stream) => stream.enqueue({ type: "error", errorText: "failed" }) });
+    await (await publisher.answer(id, sending(), (abortSignal) => ((signal = abortSignal), failing))).done;
+    assert.equal(signal?.aborted, true);
+  },
+
   async "the application's id wins after a data part, and a regeneration may use it again"(id) {
     const { readable, writable } = new TransformStream();
     const writer = writable.getWriter();

@@ -10,7 +10,7 @@ import { packChanges, packMessage } from "./ui-messages.js";
  * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
  *
  * @typedef {object} AnswerTask
- * @property {() => ReadableStream<Chunk> | Promise<ReadableStream<Chunk>>} generate
+ * @property {(signal: AbortSignal) => ReadableStream<Chunk> | Promise<ReadableStream<Chunk>>} generate
  * @property {ChatMessage} [continued] The stored message that the answer continues.
  * @property {{parent: string | null, ids: string[]}} [replaces] The messages that a regeneration replaces, and the entry before them.
  * @property {import("./message-builder.js").ReadMessages} readMessages
@@ -61,12 +61,17 @@ function replyFields(reply, continued, replaces) {
  * @returns {Promise<void>}
  */
 function readChunks(generate, signal, chunks) {
+  // This also aborts when a failed stream is given up, because no turn is left that could stop its model.
+  const source = new AbortController();
   const read = async () => {
-    const reader = (await generate()).getReader();
-    const cancel = () => void reader.cancel(signal.reason).catch(() => undefined);
-    if (signal.aborted) return cancel();
-    const cancelSoon = () => setTimeout(cancel, DRAIN_MS);
-    signal.addEventListener("abort", cancelSoon);
+    const reader = (await generate(source.signal)).getReader();
+    const giveUp = () => {
+      source.abort();
+      reader.cancel(source.signal.reason).catch(() => undefined);
+    };
+    if (signal.aborted) return giveUp();
+    const giveUpSoon = () => setTimeout(giveUp, DRAIN_MS);
+    signal.addEventListener("abort", giveUpSoon);
     try {
       while (chunks.errorText === undefined) {
         const { done, value } = await reader.read();
@@ -74,16 +79,26 @@ function readChunks(generate, signal, chunks) {
         if (signal.aborted) break;
         chunks.add(value);
       }
-      const timer = cancelSoon();
-      for (let left = DRAIN_CHUNKS; left > 0 && !(await reader.read()).done; ) left--;
-      clearTimeout(timer);
-    } finally {
-      cancel();
+      const timer = giveUpSoon();
+      const hasEnded = await skipChunks(reader, DRAIN_CHUNKS).finally(() => clearTimeout(timer));
+      if (!hasEnded) giveUp();
+    } catch (error) {
+      giveUp();
+      throw error;
     }
   };
   return new Promise((resolve, reject) => {
     if (signal.aborted) return resolve();
-    signal.addEventListener("abort", () => resolve());
+    signal.addEventListener("abort", () => {
+      source.abort(signal.reason);
+      resolve();
+    });
     read().then(resolve, reject);
   });
+}
+
+/** Discards up to `count` chunks, and returns whether the stream has ended. @param {ReadableStreamDefaultReader<Chunk>} reader @param {number} count */
+async function skipChunks(reader, count) {
+  for (let left = count; left > 0; left--) if ((await reader.read()).done) return true;
+  return false;
 }
