@@ -11,7 +11,7 @@ lint_scripts() {
     steps python node_packages node_clients
     "$AEP_PYTHON" -m ruff check --no-cache
     "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/compare perf/*/*.py docs/examples/*.py \
-        .ci/book/*.py
+        docs/examples/chat/*.py .ci/book/*.py
     local modules=$PWD/target/ci/axe/node_modules
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs src/{gateway,admin}/page perf/peers \
         perf/benchmarks
@@ -41,6 +41,10 @@ lint_scripts() {
     tests/interop/answers/create-project "$project"
     (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
         --target es2023 --types node ./*.mjs)
+    # The chat example's server, and its page.
+    (cd "$project/chat" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve \
+        --target es2023 --jsx react-jsx --types node ./*.mjs ./*.jsx)
+    NODE_PATH=$modules "$modules/.bin/eslint" -c tests/interop/answers/eslint.config.cjs docs/examples/chat/*.{js,jsx}
 }
 
 lint_ci() {

@@ -50,6 +50,16 @@ fn scenarios_command(project: &Path, mode: &str) -> Command {
     command
 }
 
+/// Returns a command for a script that uses the page of `docs/examples/chat`.
+#[track_caller]
+fn example_command(script: &str) -> Command {
+    let chromium = Chromium::find_executable();
+    let axe = require::env_variable("AEP_AXE", "axe-core");
+    let mut command = script_command(&create_project(), script);
+    command.env("CHROMIUM", chromium).env("AEP_AXE", axe);
+    command
+}
+
 #[test]
 #[ignore = "needs Node.js 22 and the AI SDK"]
 fn the_publisher_and_the_reader_keep_their_rules() {
@@ -97,11 +107,17 @@ fn use_chat_passes_the_scenarios_in_a_cluster() {
 
 #[cfg(feature = "client")]
 #[test]
-#[ignore = "needs Chromium, Node.js 22, the AI SDK and network namespaces"]
+#[ignore = "needs Chromium, axe-core, Node.js 22, the AI SDK, Pydantic AI and network namespaces"]
 fn the_guide_works_as_written() {
     crate::network_namespace::run_isolated(|| {
-        let chromium = Chromium::find_executable();
-        let mut command = script_command(&create_project(), "guide.mjs");
-        expect_tests_pass(command.arg(Path::new(ROOT).join("docs/guide/answers.md")).env("CHROMIUM", chromium));
+        let python = require::python_with_modules(&["fastapi", "uvicorn"]);
+        let guide = Path::new(ROOT).join("docs/guide/answers.md");
+        expect_tests_pass(example_command("guide.mjs").arg(guide).env("AEP_PYTHON", python));
     });
+}
+
+#[test]
+#[ignore = "needs Chromium, axe-core, Node.js 22, the AI SDK and network namespaces"]
+fn the_example_shows_each_outage_and_keeps_the_conversation() {
+    crate::network_namespace::run_isolated(|| expect_tests_pass(&mut example_command("outages.mjs")));
 }
