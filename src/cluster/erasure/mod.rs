@@ -95,8 +95,13 @@ async fn purge(context: &ClusterContext, topic: RecordTopic, end: u64, mut had_e
     let subject = topic.subject(&context.settings.name);
     let was_replicated = context.stream.is_replicated();
 
-    let mut reader = context.stream.open_reader(1, subject.clone()).await?;
+    // Most sessions have no live session. Asking for that costs NATS less than a reader does.
     let mut scan = SubjectScan::new(&context.stream, &subject, end);
+    if !had_events && scan.confirm_end().await? {
+        return Ok(false);
+    }
+
+    let mut reader = context.stream.open_reader(1, subject.clone()).await?;
     let mut sequences = SequenceSet::default();
     while let Some(stored) = scan.next_record(&mut reader).await?
         && stored.sequence < end

@@ -96,7 +96,7 @@ impl<'a> SubjectScan<'a> {
     }
 
     /// Asks the leader whether the reader has delivered all records, and remembers a reply that says so.
-    async fn confirm_end(&mut self) -> Result<bool, String> {
+    pub(in crate::cluster) async fn confirm_end(&mut self) -> Result<bool, String> {
         let mut previous_records = None;
 
         // NATS reads its first sequence number before it counts, so records that expire in between can hide a lag.
