@@ -407,6 +407,7 @@ impl Relay {
     fn prepare_next_iteration(&mut self, out: &mut dyn Post<RelayMail>) {
         // The budget is renewed here because `on_mail` already spends from it before the next `on_iteration`.
         self.inflow.begin_iteration();
+        self.fanout.renew_ending_budget();
         self.report_backlog(out.outbox());
         self.resume_parked_websockets(out);
         self.paused_reads_check_at =
@@ -423,7 +424,8 @@ impl Relay {
             !self.inflow.is_empty() || self.flow.has_deferred_messages() || self.ingest.has_posts_to_parse();
         let has_work = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start_request();
         let has_commands = self.commands.has_unsent() || self.ingest.has_command_posts();
-        if has_input || has_work || has_commands || self.lists.has_work() || !self.clients.is_idle() {
+        let has_cleanup = self.fanout.has_ending_subscriptions() || !self.clients.is_idle();
+        if has_input || has_work || has_commands || has_cleanup || self.lists.has_work() {
             return true;
         }
         // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
@@ -614,6 +616,9 @@ impl Protocol for Relay {
         // Queued deliveries get the budget before new input does, because a large one can start only on a full budget.
         self.process_fanout_queue(out);
         self.parse_input(out);
+        if self.fanout.has_ending_subscriptions() {
+            self.fanout.continue_ending(out.outbox(), &mut self.sent);
+        }
         // Before the owner runs, so that it handles this core's own requests in this iteration.
         self.send_requests_to_owners(out);
         self.process_owner_inputs(out);

@@ -14,6 +14,9 @@ BATCHES = 40
 BATCH_EVENTS = 100
 # The WebSocket rows use as many connections, one after another, as this number of subscriptions needs.
 WEBSOCKET_SUBSCRIPTIONS = 4000
+# A filter may have this many values, and this many such filters fit in a connection's memory limit.
+LARGE_FILTER_SESSIONS = 1024
+LARGE_FILTERS = 69
 
 
 async def subscribe_agents(trial: Trial, agents: list[tuple[str, Event]]) -> None:
@@ -126,5 +129,30 @@ def unsubscribe(trial: Trial, count: int) -> None:
         with trial.measuring(count):
             exchange(client, [{"type": "unsubscribe", "id": f"s{index}"} for index in range(count)], ["unsubscribed"])
 
-        subscribers = json.loads(trial.request("/healthz"))["subscribers"]
-        require(subscribers == 0, f"{subscribers} subscribers remain")
+        require_no_subscribers(trial)
+
+    end_large_subscriptions(trial)
+
+
+def end_large_subscriptions(trial: Trial) -> None:
+    """End the largest subscriptions of a WebSocket by one request, and by closing it. Only the iterations count."""
+    cpu_ns = trial.cpu_ns
+    client = connect(trial)
+    filters = [[f"s{group}-{index}" for index in range(LARGE_FILTER_SESSIONS)] for group in range(LARGE_FILTERS)]
+    requests: list[Json] = [{"type": "subscribe", "id": "large", "filter": {"session": names}} for names in filters]
+
+    exchange(client, requests, ["subscribed"])
+    with trial.measuring(0):
+        exchange(client, [{"type": "unsubscribe", "id": "large"}], ["unsubscribed"])
+    require_no_subscribers(trial)
+
+    exchange(client, requests, ["subscribed"])
+    with trial.measuring(0):
+        client.socket.close()
+    require_no_subscribers(trial)
+    trial.cpu_ns = cpu_ns
+
+
+def require_no_subscribers(trial: Trial) -> None:
+    subscribers = json.loads(trial.request("/healthz"))["subscribers"]
+    require(subscribers == 0, f"{subscribers} subscribers remain")

@@ -1,8 +1,8 @@
 //! The fan-out: registers this core's subscriptions with the owners and delivers events to them.
 //!
-//! This file starts and ends delivery, once [`registration`] has registered a subscription. [`consumers`] groups
-//! subscriptions into classes and fills their write queues, [`live_delivery`] delivers live events, and [`replay`]
-//! delivers buffered events. Requests to owners are appended to [`RelayMailQueue`].
+//! This file starts delivery, once [`registration`] has registered a subscription. [`consumers`] groups subscriptions
+//! into classes and fills their write queues, [`live_delivery`] delivers live events, [`replay`] delivers buffered
+//! events, and [`ending`] removes subscriptions. Requests to owners are appended to [`RelayMailQueue`].
 
 mod connection_index;
 pub(crate) mod consumer;
@@ -10,6 +10,7 @@ pub(crate) mod consumers;
 mod cursor_replay;
 pub(crate) mod delivery_class;
 pub(crate) mod describe;
+mod ending;
 mod heartbeat;
 pub(crate) mod live_delivery;
 mod page_delivery;
@@ -37,10 +38,11 @@ use crate::wire::{sse, websocket};
 use crate::relay::event::{Event, Parser};
 use crate::relay::frames::FrameEncoder;
 use crate::relay::mail::replay_page::{Page, PageItem};
-use crate::relay::mail::{FanoutBatch, OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::mail::{FanoutBatch, RelayMailQueue, SubRef};
 use crate::relay::shared::Shared;
 use consumer::Consumer;
 use consumers::Consumers;
+use ending::EndingQueue;
 use heartbeat::CursorHeartbeat;
 use live_delivery::{FanoutProgress, LiveDelivery};
 use replay::ReplayDelivery;
@@ -59,6 +61,7 @@ pub(crate) struct Fanout {
     heartbeat: CursorHeartbeat,
     /// Subscriptions that their owners have registered, and that are not yet confirmed to their clients.
     registered: VecDeque<SubRef>,
+    ending: EndingQueue,
 }
 
 impl Fanout {
@@ -72,6 +75,7 @@ impl Fanout {
             heartbeat: CursorHeartbeat::default(),
             core,
             registered: VecDeque::new(),
+            ending: EndingQueue::default(),
             shared,
             metrics,
         }
@@ -116,9 +120,9 @@ impl Fanout {
         self.heartbeat.next_deadline()
     }
 
-    /// Returns whether no heartbeat query is in flight.
+    /// Returns whether no heartbeat query is in flight, and no subscription waits to be removed.
     pub(crate) fn is_idle(&self) -> bool {
-        self.heartbeat.is_idle()
+        self.heartbeat.is_idle() && !self.has_ending_subscriptions()
     }
 
     /// Advances the cursors of quiet consumers. Call this right after [`Fanout::flush_delivery_classes`].
@@ -148,6 +152,10 @@ impl Fanout {
     pub(crate) fn on_subscription_registered(&mut self, owner: CoreId, sub: SubRef, arrival: u64) {
         self.advance_cursor(owner, arrival);
         let subscriptions = self.consumers.subscriptions_mut();
+        if subscriptions.get(sub).is_none_or(|subscription| subscriptions.consumer(subscription.conn()).is_none()) {
+            return;
+        }
+
         let is_complete = subscriptions.update(sub, |subscription| subscription.on_registered(owner, arrival));
         if is_complete == Some(true)
             && let Some(subscription) = subscriptions.get(sub)
@@ -197,40 +205,6 @@ impl Fanout {
 
     fn continue_replay(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
         self.replays.continue_replay(out, &mut self.consumers, sent, conn);
-    }
-
-    /// Ends a subscription, and starts the connection's next replay if one was waiting.
-    pub(crate) fn unsubscribe(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
-        let Some(conn) = self.remove_subscription(out, sent, sub) else { return };
-        self.consumers.update_first_subscription_class_membership(out, conn);
-        self.continue_replay(out, sent, conn);
-    }
-
-    /// Removes a subscription, and withdraws its filter from the owners if no other uses it. Returns its connection.
-    fn remove_subscription(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) -> Option<ConnId> {
-        let (subscription, interest) = self.consumers.remove_subscription(out, sub)?;
-        if let Some(interest) = interest {
-            for owner in subscription.watched_owners().iter() {
-                sent.push_back((owner, RelayMail::Owner(OwnerInput::Withdraw { interest: Arc::clone(&interest) })));
-            }
-        }
-        Some(subscription.conn())
-    }
-
-    pub(crate) fn remove_consumer(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
-        // Remove the consumer first, so that removing its subscriptions does not carry over positions that can no
-        // longer be reported.
-        let Some(consumer) = self.consumers.subscriptions_mut().remove_consumer(conn) else { return };
-        self.consumers.forget_paused_connection(conn);
-        for sub in consumer.subscriptions() {
-            self.remove_subscription(out, sent, *sub);
-        }
-        if let Some(positions) = consumer.position_log() {
-            self.shared.update_reserved_bytes(&self.metrics, positions.charged_bytes(), 0);
-        }
-        if consumer.delivered_commands().is_some() {
-            self.shared.update_reserved_bytes(&self.metrics, consumer.delivered_command_bytes(), 0);
-        }
     }
 
     /// Handles an empty write queue: sends any `dropped` notice or missed cursor, lets the subscription become a class

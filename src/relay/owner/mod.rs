@@ -67,6 +67,9 @@ use crate::relay::replay::large_pages::LargePages;
 use crate::relay::shared::Shared;
 use crate::relay::shared::budgets::Budgets;
 
+/// Withdrawing a filter counts as one event of the iteration's budget for this many of the filter's bytes.
+const WITHDRAWN_FILTER_BYTES_PER_EVENT: usize = 512;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BatchOutcome {
     Done,
@@ -321,7 +324,8 @@ impl Owner {
                     sent.push_back((from, RelayNotice::Arrival(self.arrival).into()));
                 }
                 OwnerInput::Withdraw { interest } => {
-                    self.update_core_filter_index(from, &interest, RefCountChange::Remove)
+                    spent.events += interest.footprint() / WITHDRAWN_FILTER_BYTES_PER_EVENT;
+                    self.update_core_filter_index(from, &interest, RefCountChange::Remove);
                 }
                 OwnerInput::ReadPage(request) => self.read_page_or_pause(parser, sent, from, request, &mut spent),
                 OwnerInput::RestoreClaims(claimant, sessions) => {

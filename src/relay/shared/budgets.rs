@@ -26,6 +26,8 @@ pub(crate) struct Budgets {
     pub(crate) list_work: usize,
     /// Claims of disconnected clients that are withdrawn.
     pub(crate) claims_ended: usize,
+    /// Bytes of subscriptions that are removed. Their memory grows with their filters, as does that work.
+    pub(crate) ended_bytes: usize,
     /// Consumers that are closed during shutdown. A WebSocket's `closing` frame may list many positions.
     pub(crate) consumers_closed: usize,
 }
@@ -51,6 +53,7 @@ impl Default for Budgets {
             scan_bytes: 512 << 10,
             list_work: 8 << 10,
             claims_ended: 4096,
+            ended_bytes: 512 << 10,
             consumers_closed: 256,
         }
     }
@@ -71,6 +74,7 @@ impl Budgets {
             scan_bytes: 4 << 10,
             list_work: 8,
             claims_ended: 2,
+            ended_bytes: 1,
             consumers_closed: 2,
         }
     }

@@ -16,15 +16,15 @@ const HELLO: &str = r#"{"type":"hello","versions":["0.1"],"role":"both","identit
 const FEW: usize = 40;
 
 /// A relay with one core.
-struct OneCoreWorld {
-    random: Random,
-    machine: SimEngine<Relay>,
+pub(super) struct OneCoreWorld {
+    pub(super) random: Random,
+    pub(super) machine: SimEngine<Relay>,
     /// The WebSocket that sends and receives.
-    client: SimConn,
+    pub(super) client: SimConn,
 }
 
 impl OneCoreWorld {
-    fn new(budgets: Budgets) -> Self {
+    pub(super) fn new(budgets: Budgets) -> Self {
         let limits = Limits { sessions_max: 10 * FEW, ..Limits::default() };
         let mut shared = Shared::new(limits.clone(), 1, false);
         shared.budgets = budgets;
@@ -41,18 +41,18 @@ impl OneCoreWorld {
         world
     }
 
-    fn connect_another_client(&mut self) -> SimConn {
+    pub(super) fn connect_another_client(&mut self) -> SimConn {
         self.client = self.machine.connect(0, SimRequest::websocket_upgrade("/socket"));
         self.send(HELLO.into());
         self.client
     }
 
-    fn send(&mut self, message: String) {
+    pub(super) fn send(&mut self, message: String) {
         self.machine.socket(self.client).unwrap().inbox.push_back(message.into_bytes());
         self.machine.run_until_idle(&mut self.random);
     }
 
-    fn publish(&mut self, session: usize, seq: usize) {
+    pub(super) fn publish(&mut self, session: usize, seq: usize) {
         let event = format!(
             r#"{{"aep":"0.1","id":"e{session}-{seq}","type":"progress.step","time":"2026-01-01T00:00:00Z","source":"x","agent":"a","session":"s{session}","seq":{seq}}}"#
         );
@@ -62,7 +62,7 @@ impl OneCoreWorld {
     }
 
     /// Returns how often `text` occurs in what the client has received since the last call.
-    fn take_count(&mut self, text: &str) -> usize {
+    pub(super) fn take_count(&mut self, text: &str) -> usize {
         let received = std::mem::take(&mut self.machine.socket(self.client).unwrap().received);
         String::from_utf8_lossy(&received).matches(text).count()
     }

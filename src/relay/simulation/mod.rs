@@ -6,6 +6,7 @@
 mod client;
 mod cursors;
 mod disk;
+mod ending_subscriptions;
 mod fanout_budget;
 mod isolation;
 mod many_subscriptions;

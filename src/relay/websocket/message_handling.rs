@@ -261,7 +261,7 @@ impl Relay {
     }
 
     /// Handles a frame that is not an event. Returns [`Flow::Park`] if the connection moves to another core first, or
-    /// waits for its pending replies.
+    /// waits for its pending replies or for its subscriptions to end.
     fn handle_request(
         &mut self,
         out: &mut dyn Post<RelayMail>,
@@ -299,10 +299,7 @@ impl Relay {
                 self.subscribe(out.outbox(), conn, spec);
             }
             FrameRequest::Unsubscribe(subs, answer) => {
-                for sub in subs {
-                    self.fanout.unsubscribe(out.outbox(), &mut self.sent, sub);
-                }
-                self.fanout.push_frame(out.outbox(), conn, &answer);
+                return self.fanout.unsubscribe(out.outbox(), &mut self.sent, conn, subs, answer);
             }
             FrameRequest::Roster(id) if self.store().tracks_claims() => {
                 self.flush_websocket_events(out);

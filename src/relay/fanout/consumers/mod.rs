@@ -5,7 +5,7 @@
 //! ([`Consumers::deliver`]).
 //!
 //! Invariants:
-//! - A subscription whose delivery has started is listed in its class. It is a member only if
+//! - An open connection's subscription whose delivery has started is listed in its class. It is a member only if
 //!   [`Subscriptions::can_receive_shared_class_frames`] held at the last check.
 //! - The memory of subscriptions, classes and position logs is charged ([`Shared::update_reserved_bytes`]) until they
 //!   are removed.
@@ -291,7 +291,7 @@ impl Consumers {
     }
 
     /// Pushes the class's pending frames, then removes a subscription from the class's lists.
-    fn flush_and_remove_from_class(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+    pub(super) fn flush_and_remove_from_class(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get(sub) else { return };
         if subscription.class_membership() != ClassMembership::Unlisted {
             self.flush_delivery_class(out, subscription.delivery_class_id());
@@ -653,7 +653,11 @@ impl Consumers {
     #[cfg(test)]
     pub(in crate::relay) fn check_invariants(&self) {
         for (sub, subscription) in self.subscriptions.iter() {
-            let consumer = self.subscriptions.consumer(subscription.conn()).unwrap();
+            let Some(consumer) = self.subscriptions.consumer(subscription.conn()) else {
+                let is_member = matches!(subscription.class_membership(), ClassMembership::Member { .. });
+                assert!(!is_member, "a closed connection is a class member");
+                continue;
+            };
             assert!(consumer.subscriptions().contains(&sub));
             let class = self.classes.class(subscription.delivery_class_id()).unwrap();
             match subscription.class_membership() {
