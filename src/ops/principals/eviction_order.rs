@@ -6,7 +6,8 @@
 //! principal exceeds 1/64 of the limit, the least recently written session of all is evicted.
 //!
 //! A principal's live sessions compete as if they were another principal's, with a higher weight
-//! (`limits/live_sessions.rs`). While they are the heaviest, no older session is evicted in their place.
+//! (`limits/live_sessions.rs`). While they are the heaviest, no older session is evicted in their place. Many principals'
+//! live sessions can fill the bytes although none is the heaviest, so above a quarter of them the oldest goes first.
 //!
 //! A session keeps its principal after a restart. In a cluster these limits lose nothing, because NATS has the events.
 

@@ -29,6 +29,9 @@ pub(crate) use usage::{PrincipalPermit, PrincipalUsage, UsageReport};
 /// A principal that holds at most a limit divided by this is not singled out. Otherwise a client with two sessions
 /// would lose one to the abandoned sessions of clients that have one each.
 const HEAVY_SHARE: u64 = 64;
+/// All live sessions give way together while they hold more than `AEP_BUFFER_BYTES` divided by this. The rest is
+/// left to the answers, and this much to the running ones' deltas.
+const LIVE_BYTES_SHARE: u64 = 4;
 /// The table is not swept before it has this many principals.
 const SWEEP_MIN: usize = 1024;
 
@@ -60,6 +63,8 @@ pub(crate) struct PrincipalTable {
     rankings: Mutex<[[UsageRanking; 2]; 2]>,
     /// The oldest sessions of all principals, indexed by [`SessionStage`].
     oldest: [OldestSessions; 3],
+    /// The oldest live sessions of all principals.
+    oldest_live: OldestSessions,
     rate_warnings: Arc<LogThrottle>,
     /// The cores' clock, as last reported.
     now: AtomicU64,
@@ -96,6 +101,7 @@ impl Default for PrincipalTable {
             registry: Mutex::default(),
             rankings: Mutex::default(),
             oldest: Default::default(),
+            oldest_live: OldestSessions::default(),
             rate_warnings: Arc::default(),
             now: AtomicU64::new(0),
         }
@@ -209,6 +215,23 @@ impl PrincipalTable {
 
     pub(crate) fn oldest_sessions_in_stage(&self, stage: SessionStage) -> &OldestSessions {
         &self.oldest[stage as usize]
+    }
+
+    pub(crate) fn oldest_live_sessions(&self) -> &OldestSessions {
+        &self.oldest_live
+    }
+
+    /// Returns the core and tick of the oldest live session if many principals' live sessions together hold too much
+    /// of `capacity_bytes`. `heaviest` is the group that would give way otherwise.
+    pub(crate) fn live_session_to_evict_first(
+        &self,
+        heaviest: Option<&SessionGroup>,
+        capacity_bytes: usize,
+    ) -> Option<(usize, u64)> {
+        let (core, tick, _) = self.oldest_live.oldest_across_cores()?;
+        let live_bytes = lock(&self.rankings)[BufferLimit::Bytes as usize][SessionKind::Live as usize].total;
+        let has_heavy_live_group = heaviest.is_some_and(|heaviest| heaviest.kind == SessionKind::Live);
+        (!has_heavy_live_group && live_bytes > capacity_bytes as u64 / LIVE_BYTES_SHARE).then_some((core, tick))
     }
 
     /// Returns the core and tick of a session that must be evicted before the oldest one of `heaviest`.

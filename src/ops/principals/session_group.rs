@@ -10,7 +10,7 @@ use crate::limits::SessionKind;
 #[derive(Debug, Clone)]
 pub(crate) struct SessionGroup {
     pub(crate) principal: Arc<PrincipalUsage>,
-    pub(super) kind: SessionKind,
+    pub(crate) kind: SessionKind,
 }
 
 impl SessionGroup {

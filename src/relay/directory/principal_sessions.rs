@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use super::recency::RecencyList;
 use super::session_stages::StageLists;
+use crate::limits::SessionKind;
 use crate::ops::principals::{PrincipalTable, PrincipalUsage, SessionGroup, SessionStage};
 use crate::relay::event::Event;
 
@@ -47,6 +48,8 @@ pub(super) struct PrincipalSessions {
     order: BTreeSet<FiledSession>,
     /// The heads' slots, by tick and key.
     heads: BTreeMap<(u64, u64), u32>,
+    /// The keys of `heads` that belong to live groups.
+    live_heads: BTreeSet<(u64, u64)>,
     stages: StageLists,
 }
 
@@ -59,6 +62,7 @@ impl PrincipalSessions {
             sessions: Vec::new(),
             order: BTreeSet::new(),
             heads: BTreeMap::new(),
+            live_heads: BTreeSet::new(),
             stages: StageLists::default(),
         }
     }
@@ -175,10 +179,22 @@ impl PrincipalSessions {
             }
         };
         let oldest = head.map(|(tick, slot)| (tick, self.stages.stage_of_session(slot)));
-        if let Some(previous) = group.oldest().replace_for_core(self.core, self.cores, oldest) {
+        let previous = group.oldest().replace_for_core(self.core, self.cores, oldest);
+        if let Some(previous) = previous {
             self.heads.remove(&(previous, key));
         }
         self.heads.extend(head.map(|(tick, slot)| ((tick, key), slot)));
+
+        if group.kind == SessionKind::Live {
+            if let Some(previous) = previous {
+                self.live_heads.remove(&(previous, key));
+            }
+            self.live_heads.extend(head.map(|(tick, _)| (tick, key)));
+            let oldest = self.live_heads.first().map(|(tick, _)| (*tick, SessionStage::Open));
+            if self.table.oldest_live_sessions().oldest_on_core(self.core) != oldest {
+                self.table.oldest_live_sessions().replace_for_core(self.core, self.cores, oldest);
+            }
+        }
     }
 
     /// Returns the slot of a head, or of a stage's oldest session, that has this tick.

@@ -63,9 +63,11 @@ impl Owner {
         let capacity = self.shared.replay_budget.capacity_bytes();
         let heaviest = table.group_to_evict_from(BufferLimit::Bytes, capacity, Some((&payer, needed)));
 
-        if let Some(heaviest) = &heaviest
-            && let Some((core, tick)) = table.older_session_to_evict_first(heaviest, BufferLimit::Bytes, capacity)
-        {
+        // A cache loses nothing, and serves running answers best if it keeps their deltas.
+        let is_cache = self.store.keeps_evicted_events();
+        let live = if is_cache { None } else { table.live_session_to_evict_first(heaviest.as_ref(), capacity) };
+        let older = || table.older_session_to_evict_first(heaviest.as_ref()?, BufferLimit::Bytes, capacity);
+        if let Some((core, tick)) = live.or_else(older) {
             if core != usize::from(self.core.0) {
                 return Err(RemoteEviction(CoreId(core as u16), tick));
             }

@@ -101,8 +101,10 @@ fn live_sessions_get_a_ninth_of_a_session_limit_that_answers_have_filled() {
 }
 
 #[test]
-fn deltas_get_about_a_ninth_of_a_memory_or_a_history_that_answers_have_filled() {
-    for (token, settings) in [(NO_TOKEN, SMALL_MEMORY), (NO_TOKEN, SMALL_HISTORY), (HEAVY, SMALL_HISTORY)] {
+fn deltas_get_about_a_ninth_of_a_memory_and_a_sixteenth_of_a_history_that_answers_have_filled() {
+    // The history does not count its open segment, and evicts a segment's deltas at once.
+    let stores = [(NO_TOKEN, SMALL_MEMORY, 4..12), (NO_TOKEN, SMALL_HISTORY, 8..24), (HEAVY, SMALL_HISTORY, 8..24)];
+    for (token, settings, answers_per_delta) in stores {
         let server = start_for_token(AuthFiles::new(), token, settings, 2);
         publish_answers(&server, token, "chat", 0..150, 30_000);
         publish_deltas(&server, token, "chat", 0..150, 30_000);
@@ -110,7 +112,29 @@ fn deltas_get_about_a_ninth_of_a_memory_or_a_history_that_answers_have_filled() 
         // Memory may hold what the history has lost.
         let server = restart_for_token(server, token, settings);
         let [answers, deltas] = count_answers_and_deltas(&server, token, "chat");
-        assert!(answers > 70 && (4 * deltas..12 * deltas).contains(&answers), "{answers} and {deltas}: {settings}");
+        assert!(answers > 70 && answers_per_delta.contains(&(answers / deltas)), "{answers} and {deltas}: {settings}");
+    }
+}
+
+#[test]
+fn a_large_message_stays_while_many_users_finished_deltas_can_go() {
+    let memory = "max-body = '1MiB'\nbuffer-bytes = '16MiB'\nmax-sessions = 10000\nsnapshot = 'DIR/snapshot'";
+    for (settings, users) in [(memory, 1200), (SMALL_HISTORY, 300)] {
+        let server = start_relay(settings, 3);
+        publish_answers(&server, &user_token("ann"), "photo", 0..1, 600_000);
+
+        for user in 0..users {
+            let chat = format!("chat-{user}");
+            let turn =
+                [event_with_text(DELTA, &format!("{chat}~live"), 1, 14_000), event_with_text(ANSWER, &chat, 1, 1400)];
+            publish_with_token(&server, &user_token(&chat), &turn);
+        }
+
+        let server = restart_relay(server, settings);
+        let is_retained = |session: &str| replay_session(&server, session).iter().any(|event| event.contains("xxx"));
+        let newest_deltas = format!("chat-{}~live", users - 1);
+        let sessions = ["photo-0", "chat-0", &newest_deltas, "chat-0~live"];
+        assert_eq!(sessions.map(is_retained), [true, true, true, false], "{settings}");
     }
 }
 
