@@ -24,11 +24,11 @@ impl HistoryDatabase {
         }
 
         if let Some(allowed) = self.retention.begin_size_check(self.limits) {
-            while self.file_and_used_bytes()?.1 > allowed
-                && self.retention.has_work_budget()
-                && self.run_retention_step()?
-            {}
-            self.retention.end_size_check(allowed.min(self.file_and_used_bytes()?.1));
+            let mut used = self.file_and_used_bytes()?.1;
+            while used > allowed && self.retention.has_work_budget(self.limits, used) && self.run_retention_step()? {
+                used = self.file_and_used_bytes()?.1;
+            }
+            self.retention.end_size_check(allowed.min(used));
         }
         Ok(())
     }

@@ -29,6 +29,8 @@ pub(crate) use principal_usage::{has_principals, next_unmeasured_segment};
 /// Publishers wait for at most this many bytes of work for each byte that they have written. Most steps of thinning
 /// free no space, and one removal can need them for most of the history.
 const WORK_RATIO: u64 = 64;
+/// Publishers wait for at most this much work at a time, unless retention has fallen behind.
+const SHORT_WAIT_BYTES: u64 = 8 * STEP_BYTES;
 /// The work of a step that visits index rows instead of events.
 const ROWS_STEP_BYTES: u64 = STEP_BYTES / 8;
 /// The file's size is checked at least this often, so that publishers wait for many short periods instead of a long one.
@@ -69,8 +71,10 @@ impl Retention {
     }
 
     /// Returns whether the current check may make publishers wait for another step.
-    pub(super) fn has_work_budget(&self) -> bool {
+    pub(super) fn has_work_budget(&self, limits: RetentionLimits, used_bytes: u64) -> bool {
+        let has_fallen_behind = used_bytes > limits.thinning_bytes_max();
         self.work_bytes < WORK_RATIO.saturating_mul(self.unchecked_bytes)
+            && (self.work_bytes < SHORT_WAIT_BYTES || has_fallen_behind)
     }
 
     /// Counts bytes of events that have been measured, copied or deleted after a copy.

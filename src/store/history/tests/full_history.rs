@@ -84,3 +84,24 @@ fn a_restart_counts_the_principals_again_before_it_evicts() {
     assert_eq!(["quiet", "chat-1"].map(|name| stored_session(&database, name).removed_arrival > 0), [false, true]);
     check_totals_equal_shares(&mut database);
 }
+
+#[test]
+fn a_write_waits_for_only_a_part_of_a_segments_copy() {
+    let limits = RetentionLimits { bytes: 32 << 20, ..SMALL };
+    let mut database = HistoryDatabase::in_memory(limits);
+    let mut most_removed = 0;
+
+    // Principal 1 has every fourth event, and a segment has 17 events.
+    for number in 0..1200 {
+        let principal = if number % 4 == 0 { 1 } else { 2 + number % 41 };
+        publish(&mut database, (&format!("p{principal}"), principal), 32_000, 0);
+
+        most_removed = most_removed.max(database.take_removed_amount(RemovalCause::Size).events);
+        assert!(database.file_and_used_bytes().unwrap().1 <= limits.thinning_bytes_max());
+        if database.partly_evicted_range().until > 20 {
+            break;
+        }
+    }
+
+    assert!(database.partly_evicted_range().until > 20 && (1..=2).contains(&most_removed), "{most_removed}");
+}
