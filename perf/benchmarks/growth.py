@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from benchmarks.growth_rows import full_stores, subscriptions, tokens, workers
+from benchmarks.growth_rows import dead_letters, full_stores, subscriptions, tokens, workers
 from benchmarks.growth_rows.trial import Trial, WorkNotDone
 from harness.figures import summary
 
@@ -67,6 +67,7 @@ ROWS = {
     "targets": Row(subscriptions.publish_beside_targets, 500, "event", "subscriptions to other targets of one topic"),
     "replay": Row(subscriptions.replay, 400, "subscription", "subscriptions that replay on one WebSocket"),
     "unsubscribe": Row(subscriptions.unsubscribe, 400, "subscription", "subscriptions that end on one WebSocket"),
+    "dead-letters": Row(dead_letters.post_to_full_store, 2000, "task", "tenants that fill the dead letters"),
     "check-config": Row(tokens.check_config, 800, "token", "named tokens in check-config"),
     "start": Row(tokens.start, 800, "token", "named tokens at a start"),
     "reload": Row(tokens.reload, 800, "token", "named tokens at a reload"),

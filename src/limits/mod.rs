@@ -148,6 +148,9 @@ pub struct Limits {
     pub session_dedup_window: Duration,
     /// Memory for recognizing repeated events. When it is full, the oldest are forgotten early.
     pub session_dedup_bytes_max: usize,
+    /// Maximum bytes of stored dead letters whose event had no subscriber. Above it, the tenant that holds the most
+    /// gets `rate_limited`, and loses its oldest such letters to those of other tenants.
+    pub session_unmatched_bytes_max: usize,
     /// How long a named worker keeps its leases after its stream has ended.
     pub session_reconnect_time: Duration,
 
@@ -348,6 +351,7 @@ impl Default for Limits {
             dormant_subscriptions_max: 50_000,
             session_dedup_window: Duration::from_secs(120),
             session_dedup_bytes_max: 64 << 20,
+            session_unmatched_bytes_max: 64 << 20,
             session_reconnect_time: Duration::from_secs(5),
             devices: DeviceLimits::default(),
         }

@@ -40,7 +40,8 @@ impl SessionCores {
             return Ok(None);
         }
         let recent_max = DedupLimits::from_limits(&config.limits).entries_max;
-        let (store, recovered) = OpenStore::open(&config.data_dir, SEQUENCES_RESERVED, recent_max)?;
+        let (mut store, recovered) = OpenStore::open(&config.data_dir, SEQUENCES_RESERVED, recent_max)?;
+        store.limit_unmatched_bytes(config.limits.session_unmatched_bytes_max);
         let mut cores = create_empty_transports(config, metrics, &store.handle());
         let at = Moment { now: Now(0), time: SystemTime::now() };
         recover(|take| store.each_pending(take), recovered, &mut cores, at)?;
@@ -71,6 +72,7 @@ pub(super) fn restore_from_leased_store(
     metrics: &Metrics,
     now: impl FnOnce() -> Now,
 ) -> Result<Vec<Sessions>, Box<dyn Error>> {
+    store.limit_unmatched_bytes(config.limits.session_unmatched_bytes_max);
     let recovered = store.recover(SEQUENCES_RESERVED, DedupLimits::from_limits(&config.limits).entries_max)?;
     let mut cores = create_empty_transports(config, metrics, &store.store_handle());
     let at = Moment { now: now(), time: SystemTime::now() };

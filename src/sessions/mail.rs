@@ -188,7 +188,7 @@ pub(crate) struct RoutedEvents {
     pub(crate) post: PostRef,
     /// The tenant they belong to.
     pub(crate) tenant: Option<Arc<str>>,
-    /// The posting session, if the events only need their dead letters stored or deleted
+    /// The posting session, if the events only need their dead letters stored, announced or deleted
     /// (`owner/routing/no_subscriber.rs`).
     pub(crate) letters_of: Option<SessionName>,
     /// The events, with their indices in the body.

@@ -194,7 +194,7 @@ impl Sessions {
         }
     }
 
-    /// Sends accepted events back to the owners that must store or delete their dead letters.
+    /// Sends accepted events back to the owners that must store, announce or delete their dead letters.
     fn send_letter_work(&mut self) {
         let here = self.owner.state_mut().core;
         for LetterWork { cause, post, events } in self.intake.take_letter_work() {

@@ -18,7 +18,7 @@ use crate::base::time::Now;
 use crate::engine::service::{Admits, ConnId, CoreId, Response};
 use crate::protocol::body::{BatchFormatError, BodyKind, BodyLines};
 use crate::protocol::conn_map::ConnMap;
-use crate::store::{DeadLetterRow, StoreHandle};
+use crate::store::{DeadLetterRow, LetterOutcome, StoreHandle};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{ObjectWriter, SlicedScan, array};
 use crate::wire::ndjson::{LINE_COST, is_blank};
@@ -95,6 +95,8 @@ struct PendingPost {
     stores: i64,
     /// The events whose receipts must be read once every owner has answered.
     to_check: Vec<IndexedEvent>,
+    /// The events whose dead letters without a subscriber are on their way to the store.
+    letters: Vec<IndexedEvent>,
     /// The response's records for accepted events that a full subscription could not take.
     overflowed: Vec<Vec<u8>>,
     /// The indices of the events that a tracked subscription already had.
@@ -144,7 +146,7 @@ pub(super) enum LetterCause {
     NoSubscriber(SessionName),
 }
 
-/// Accepted events for which one core must store or delete dead letters.
+/// Accepted events for which one core must store, announce or delete dead letters.
 #[derive(Debug)]
 pub(super) struct LetterWork {
     pub(super) cause: LetterCause,
@@ -243,6 +245,7 @@ impl PostIntake {
         let posting = PendingPost {
             reports_on_task: events.iter().any(|(_, event)| is_task_report(event)),
             to_check: events.iter().cloned().collect(),
+            letters: Vec::new(),
             overflowed: Vec::new(),
             duplicates: Vec::new(),
             lost_leases: Vec::new(),
@@ -366,7 +369,7 @@ impl PostIntake {
 
         to_check.retain(|(index, _)| posting.rejected.binary_search_by_key(index, |(other, _)| *other).is_err());
 
-        let mut no_subscriber = VecDeque::new();
+        let mut no_subscriber = posting.reject_refused_letters_and_take_new_ones();
         let mut overflows: BTreeMap<CoreId, VecDeque<IndexedEvent>> = BTreeMap::new();
         for (index, event) in to_check {
             if event.tracking_receipt().has_subscription_at_capacity() {
@@ -382,7 +385,10 @@ impl PostIntake {
             let key = || DeadLetterRow::no_subscriber_key(Fingerprint::from_event(event.json()).0);
             let may_replace_letter =
                 event.tracking_receipt().is_accepted() && self.store.may_have_no_subscriber_letter(key);
-            if may_replace_letter || event.lacks_required_receiver() {
+            if event.lacks_required_receiver() {
+                posting.letters.push((index, Arc::clone(&event)));
+                no_subscriber.push_back((index, event));
+            } else if may_replace_letter {
                 no_subscriber.push_back((index, event));
             }
         }
@@ -439,6 +445,9 @@ pub(crate) const NOT_STORED: &str = "the relay could not write the event to disk
 
 const ALL_FULL: &str =
     "every tracked subscription that matches the event has too many pending deliveries; send it again later";
+
+const LETTERS_FULL: &str = "AEP_SESSION_UNMATCHED_BYTES: the event has no subscriber, and its tenant has no space \
+                            left for such dead letters; start a worker, or free space with aep-relay dlq drop";
 
 impl BodyParser {
     fn parse_step(&mut self, reader: &mut EventReader, events_max: usize, budget: &mut usize) -> ParseStep {
@@ -538,6 +547,26 @@ impl PendingPost {
             waits: false,
             endings: 0,
         })
+    }
+
+    /// Rejects the events whose dead letters the store has refused. Returns those whose letters it has added.
+    /// `rejected` must be sorted.
+    fn reject_refused_letters_and_take_new_ones(&mut self) -> VecDeque<IndexedEvent> {
+        let mut letters = std::mem::take(&mut self.letters);
+        letters.retain(|(index, _)| self.rejected.binary_search_by_key(index, |(other, _)| *other).is_err());
+
+        let mut added = VecDeque::new();
+        for (index, event) in letters {
+            match event.tracking_receipt().letter_outcome() {
+                Some(LetterOutcome::Added) => added.push_back((index, event)),
+                Some(LetterOutcome::Refused) => {
+                    self.rejected.push((index, SessionProtocolError::new(ErrorCode::RateLimited, LETTERS_FULL)));
+                    self.accepted -= 1;
+                }
+                Some(LetterOutcome::Known) | None => {}
+            }
+        }
+        added
     }
 
     /// Rejects an event if every tracked subscription that matched it was full. Otherwise adds it to `overflows`.

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 
+use super::letter_limits::LetterLimits;
 use super::query::{QueryResult, StoreQuery};
 use super::rows::Edit;
 use crate::wire::json::value_at;
@@ -34,13 +35,11 @@ pub(super) trait StoreBackend {
     /// Does one small step of cleanup. Returns whether more remains.
     fn run_cleanup_step(&mut self) -> BackendResult<bool>;
 
-    fn dead_letter_count(&self) -> DeadLetterCount;
+    /// Returns the limits on dead letters, which also count them.
+    fn letter_limits(&mut self) -> &mut LetterLimits;
 
     /// Passes the key of every dead letter that had no subscriber to `take`.
     fn for_each_no_subscriber_key(&mut self, take: &mut dyn FnMut(&str)) -> BackendResult<()>;
-
-    /// Returns the name of the session that last lost a dead letter to the limit.
-    fn last_session_to_lose_dead_letter(&self) -> &str;
 
     /// Sets disk space aside, so that acks can still be written when the disk is full.
     fn reserve_disk_space(&mut self) -> BackendResult<()> {
@@ -58,16 +57,6 @@ pub(super) trait StoreBackend {
     fn has_lost_lease(&self) -> bool {
         false
     }
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct DeadLetterCount {
-    /// Currently in the database.
-    pub(super) held: u64,
-    /// Evicted by the limit since the database was opened.
-    pub(super) evictions: u64,
-    /// Deleted by a late ack since the database was opened.
-    pub(super) acknowledged: u64,
 }
 
 /// Returns whether a late ack settles a dead letter with the ack's event id. If the dead letter was never sent or has

@@ -16,6 +16,7 @@ mod error;
 mod handle;
 pub(crate) mod history;
 pub(crate) mod leased;
+mod letter_limits;
 mod move_to_postgres;
 mod postgres;
 pub(crate) mod push;
@@ -35,6 +36,7 @@ use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, unbounded};
 
+use self::backend::StoreBackend;
 use self::data_directory::DataDirectory;
 use self::handle::StoreRequest;
 use self::sqlite_backend::SqliteBackend;
@@ -50,13 +52,14 @@ pub(crate) use move_to_postgres::DeliveryFile;
 pub(crate) use query::{QueryResult, SessionDeadLetterQuery, StoreQuery, StoreResponse};
 pub(crate) use recent_events::RecentEventsRow;
 pub(crate) use recovered_state::RecoveredState;
+pub(crate) use rows::no_subscriber::{LetterOutcome, SharedLetterOutcome};
 pub(crate) use rows::{
     DeadLetterRow, Edit, EndedSessionRow, EventRow, PendingRow, PolicyRow, RejectionRow, SessionRow, SessionStateRow,
     SubscriptionRow,
 };
 pub(crate) use rows::{ENDED_KEPT_MS, LeaseRow, ReleaseRow, shared_payload_bytes};
 
-/// The maximum number of dead letters. Above it, the session that has the most loses its oldest.
+/// The maximum number of dead letters. Above it, the tenant that has the most loses one.
 pub(crate) const DEAD_LETTERS_MAX: u64 = 1_000_000;
 
 /// The name of the lock file in the data directory.
@@ -112,6 +115,11 @@ impl OpenStore {
     fn new(backend: SqliteBackend) -> Self {
         let (sender, queue) = unbounded();
         Self { backend, queue, handle: StoreHandle::new(sender) }
+    }
+
+    /// Limits the bytes of the dead letters of events that had no subscriber.
+    pub(crate) fn limit_unmatched_bytes(&mut self, bytes_max: usize) {
+        self.backend.letter_limits().set_bytes_max(bytes_max as u64);
     }
 
     /// Returns a handle for the cores. Requests are queued until the thread starts.

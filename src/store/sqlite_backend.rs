@@ -1,8 +1,9 @@
 //! The SQLite backend: `delivery.db` in a locked data directory.
 
-use super::backend::{BackendResult, DeadLetterCount, StoreBackend};
+use super::backend::{BackendResult, StoreBackend};
 use super::data_directory::{self, DataDirectory};
 use super::database::Database;
+use super::letter_limits::LetterLimits;
 use super::query::{QueryResult, StoreQuery};
 use super::recovered_state::RecoveredState;
 use super::rows::{Edit, PendingRow};
@@ -90,16 +91,12 @@ impl StoreBackend for SqliteBackend {
         Ok(self.database.run_cleanup_step(|| self.directory.free_bytes())?)
     }
 
-    fn dead_letter_count(&self) -> DeadLetterCount {
-        self.database.dead_letter_count()
+    fn letter_limits(&mut self) -> &mut LetterLimits {
+        self.database.letter_limits()
     }
 
     fn for_each_no_subscriber_key(&mut self, take: &mut dyn FnMut(&str)) -> BackendResult<()> {
         Ok(self.database.for_each_no_subscriber_key(take)?)
-    }
-
-    fn last_session_to_lose_dead_letter(&self) -> &str {
-        self.database.last_evicted_session()
     }
 
     fn reserve_disk_space(&mut self) -> BackendResult<()> {

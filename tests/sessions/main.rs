@@ -46,6 +46,7 @@ mod stored_history;
 mod streams;
 mod subscriptions;
 mod task_leases;
+mod unmatched_limit;
 mod worker_events;
 mod worker_failures;
 mod worker_fleet;

@@ -16,17 +16,17 @@ fn start(cores: u32) -> Server {
     Server::start(|options| _ = options.token("sesame").env("AEP_CORES", cores))
 }
 
-fn dead_letters(server: &Server, query: &str) -> Vec<Value> {
+pub fn dead_letters(server: &Server, query: &str) -> Vec<Value> {
     server.get(&format!("/aep/api/dlq?limit=1000&{query}")).json()["records"].as_array().unwrap().clone()
 }
 
-fn dead_events(server: &Server, query: &str) -> Vec<Value> {
+pub fn dead_events(server: &Server, query: &str) -> Vec<Value> {
     dead_letters(server, query).iter().map(|letter| letter["original_event"].clone()).collect()
 }
 
 /// Posts events after a `session.opened` that names the tenant, and returns the response's body.
 #[track_caller]
-fn post(server: &Server, session: &str, tenant: Option<&str>, events: &[Value]) -> Value {
+pub fn post(server: &Server, session: &str, tenant: Option<&str>, events: &[Value]) -> Value {
     let opened = with_json_member(new_event("session.opened", json!({})), "tenant_id", tenant);
     let outcome = server.post_and_read_result_json(session, to_ndjson(&[&[opened], events].concat()));
     assert_eq!(outcome["errors"], json!([]));
@@ -53,7 +53,9 @@ fn event_becomes_a_dead_letter_unless_it_has_the_receiver_that_it_needs() {
             ("task.submitted", json!({"mode": "at_least_once"}), 4),
             ("task.submitted", json!({"retry": {"max_attempts": 100}}), 4),
             ("tool.call.requested", json!(null), 0),
-            ("tool.call.requested", json!({"mode": "replayable"}), 4),
+            ("tool.call.requested", json!({"mode": "at_least_once"}), 3),
+            ("tool.call.requested", json!({"mode": "replayable"}), 3),
+            ("tool.call.requested", json!({"mode": "at_least_once", "retry": {}}), 4),
             ("tool.call.requested", json!({"mode": "best_effort", "retry": {}}), 4),
             ("session.heartbeat", json!({"mode": "at_least_once", "retry": {}}), 0),
         ];
@@ -99,9 +101,43 @@ fn only_the_unreceived_tasks_of_a_batch_for_many_sessions_become_dead_letters() 
     });
 }
 
+#[test]
+fn batch_of_tracked_events_that_a_subscribers_stream_receives_leaves_no_dead_letter() {
+    run_on_one_and_four_cores(|cores| {
+        let server = start(cores);
+        (0..12).for_each(|number| server.open_session_and_subscribe(&format!("s{number}"), json!({"types": "tool.*"})));
+        let mut stream = Stream::open(&server, "s7");
+        let event = |_| {
+            with_json_member(new_event("tool.call.output", json!({})), "delivery", json!({"mode": "at_least_once"}))
+        };
+        let events: Vec<_> = (0..300).map(event).collect();
+
+        post(&server, "publisher", None, &events);
+
+        for event in events {
+            assert_eq!(stream.skip_to_event_type("tool.call.output")["id"], event["id"]);
+        }
+        assert_eq!(server.fetch_stats_counter("deadLettered"), 0);
+    });
+}
+
+#[test]
+fn the_guides_task_becomes_a_dead_letter_while_only_a_dashboard_watches() {
+    let server = start(4);
+    let mut dashboard = Stream::open_for_new_session(&server, "dashboard");
+    server.subscribe("dashboard", &mut dashboard, json!({"types": "task.*"}));
+    let (_, rest) = include_str!("../../docs/guide/work-queues.md").split_once("<<'END'\n").unwrap();
+    let (body, _) = rest.split_once("END\n").unwrap();
+
+    assert_eq!(server.post_and_read_result_json("boss", body)["unmatched"], json!([{"event_index": 1}]));
+
+    assert_eq!(dashboard.expect_event("task.submitted")["id"], "t2");
+    assert_eq!(dead_letters(&server, "")[0]["original_event_id"], "t2");
+}
+
 /// Follows tasks of two tenants through reposts, restarts and a redrive.
-fn check_reposts_and_redrive(configure: impl Fn(&mut Options), await_ready: impl Fn(&Server)) {
-    let mut server = Server::start(&configure);
+fn check_reposts_and_redrive(configure: &dyn Fn(&mut Options), await_ready: &dyn Fn(&Server)) {
+    let mut server = Server::start(configure);
     await_ready(&server);
     let tasks = [(); 3].map(|()| with_json_member(marked_task(), "id", "shared"));
     let tasks: Vec<_> = tasks.into_iter().zip(0..).map(|(task, n)| with_json_member(task, "payload", n)).collect();
@@ -115,7 +151,7 @@ fn check_reposts_and_redrive(configure: impl Fn(&mut Options), await_ready: impl
     assert_eq!(dead_events(&server, "session_id=boss"), tasks);
     assert_eq!(["subscription_id", "last_error"].map(|name| letters[0][name].clone()), [json!(""), error]);
 
-    server.crash_and_restart_with(&configure);
+    server.crash_and_restart_with(configure);
     await_ready(&server);
     post(&server, "second", Some("red"), &tasks);
     post(&server, "plain", None, &tasks);
@@ -123,7 +159,7 @@ fn check_reposts_and_redrive(configure: impl Fn(&mut Options), await_ready: impl
     assert_eq!(redrive(&server, &letters[0]), 409);
 
     post(&server, "worker", Some("red"), &[new_event("subscription.requested", at_least_once_subscription())]);
-    server.crash_and_restart_with(&configure);
+    server.crash_and_restart_with(configure);
     await_ready(&server);
     assert_eq!(post(&server, "third", Some("red"), &tasks[..1]).get("unmatched"), None);
     assert_eq!(dead_letters(&server, "tenant_id=red"), letters[1..]);
@@ -138,13 +174,18 @@ fn check_reposts_and_redrive(configure: impl Fn(&mut Options), await_ready: impl
 #[test]
 fn identical_text_has_one_dead_letter_per_tenant_until_it_reaches_a_queue() {
     run_on_one_and_four_cores(|cores| {
-        check_reposts_and_redrive(|options| _ = options.token("sesame").env("AEP_CORES", cores), |_| {});
+        check_reposts_and_redrive(&|options| _ = options.token("sesame").env("AEP_CORES", cores), &|_| {});
     });
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn identical_text_has_one_dead_letter_per_tenant_in_postgresql() {
+    run_with_postgres(check_reposts_and_redrive);
+}
+
+/// Passes `check` one function that configures each start of a relay for PostgreSQL, and one that waits for its lease.
+pub fn run_with_postgres(check: impl FnOnce(&dyn Fn(&mut Options), &dyn Fn(&Server))) {
     let postgres = Postgres::start();
     let url = app_role_url(&[postgres.port], "plain?sslmode=disable");
     let configure = |options: &mut Options| {
@@ -158,7 +199,7 @@ fn identical_text_has_one_dead_letter_per_tenant_in_postgresql() {
         configure(options);
     };
 
-    check_reposts_and_redrive(end_lease_and_configure, |server| {
+    check(&end_lease_and_configure, &|server| {
         wait_until("the relay becomes active", || server.get("/healthz/active").status == 200);
     });
 }

@@ -147,8 +147,10 @@ table! {
     store_queue_bytes: Gauge,
     /// Dead letters currently stored.
     dead_letters: Gauge,
-    /// Dead letters deleted to stay within the limit of 1,000,000.
+    /// Dead letters deleted to stay within the limit of 1,000,000 or within AEP_SESSION_UNMATCHED_BYTES.
     dead_letters_pushed_out: Counter,
+    /// Events without a subscriber that were rejected because AEP_SESSION_UNMATCHED_BYTES was full.
+    dead_letters_refused: Counter,
     /// Duration of account database queries, including time in the queue.
     account_query_seconds as account_question_seconds: Histogram,
     /// Account database queries queued or in flight.

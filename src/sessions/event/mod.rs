@@ -92,11 +92,13 @@ const _: () = assert!(EventMember::ExpiresAt as usize + 1 == MEMBERS);
 
 /// The receiver without which a posted event becomes a dead letter (protocol §5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum RequiredReceiver {
+pub(crate) enum RequiredReceiver {
     #[default]
     None,
     /// A tracked subscription, or a stream of the posting session or of a subscribed one.
     Any,
+    /// A tracked subscription, or a stream of a subscribed session.
+    Subscriber,
     TrackedSubscription,
 }
 
@@ -208,9 +210,8 @@ impl SessionEvent {
         self.lacks_subscriber.store(false, Ordering::Relaxed);
     }
 
-    /// Returns whether the event needs a receiver, which may be a stream.
-    pub(crate) fn needs_any_receiver(&self) -> bool {
-        self.required_receiver == RequiredReceiver::Any
+    pub(crate) const fn required_receiver(&self) -> RequiredReceiver {
+        self.required_receiver
     }
 
     /// Returns whether the event must become a dead letter, once every core has routed it.

@@ -202,9 +202,12 @@ fn parse_event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Resu
     text.push_str(&more);
 
     let wants_tracking = mode.is_some_and(DeliveryMode::is_tracked);
-    let required_receiver = if wants_tracking || retry.is_some() {
+    let is_task = texts[EventMember::Type as usize].slice(&text) == "task.submitted";
+    let required_receiver = if retry.is_some() || (wants_tracking && is_task) {
         RequiredReceiver::TrackedSubscription
-    } else if mode.is_none() && texts[EventMember::Type as usize].slice(&text) == "task.submitted" {
+    } else if wants_tracking {
+        RequiredReceiver::Subscriber
+    } else if mode.is_none() && is_task {
         RequiredReceiver::Any
     } else {
         RequiredReceiver::None

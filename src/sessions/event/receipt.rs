@@ -7,9 +7,10 @@
 //! have stored their dead letters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use crate::engine::service::CoreId;
+use crate::store::{LetterOutcome, SharedLetterOutcome};
 
 /// The most full subscriptions that one event records. Any further one gets its dead letter at once.
 const FULL_MAX: usize = 64;
@@ -33,6 +34,7 @@ pub(crate) struct TrackingReceipt {
     has_full: AtomicBool,
     is_overflowing: AtomicBool,
     full: Mutex<Vec<FullSubscription>>,
+    no_subscriber_letter: OnceLock<SharedLetterOutcome>,
 }
 
 impl TrackingReceipt {
@@ -51,6 +53,17 @@ impl TrackingReceipt {
 
     pub(super) fn has_receiver(&self) -> bool {
         self.has_receiver.load(Ordering::Relaxed)
+    }
+
+    /// Records that the event goes to the store as a dead letter without a subscriber. Returns where the store must
+    /// report the outcome.
+    pub(crate) fn await_letter_outcome(&self) -> SharedLetterOutcome {
+        self.no_subscriber_letter.get_or_init(SharedLetterOutcome::default).clone()
+    }
+
+    /// Returns `None` unless the event has gone to the store as a dead letter without a subscriber.
+    pub(crate) fn letter_outcome(&self) -> Option<LetterOutcome> {
+        self.no_subscriber_letter.get().map(SharedLetterOutcome::get)
     }
 
     /// Records that a tracked subscription has an earlier copy of the event.

@@ -273,7 +273,7 @@ impl SessionOwner {
             let Some((index, event)) = routed.events.pop_front() else { break };
             let before = self.state.ledger.edit_count();
             let outcome = if let Some(session) = &routed.letters_of {
-                no_subscriber::store_or_delete_dead_letter(&mut self.state, at, sent, &event, session)
+                no_subscriber::handle_letter_work(&mut self.state, at, sent, &event, session)
                     .map(|replies| self.awaited_replies += replies)
             } else if event.tracking_receipt().needs_overflow_dead_letters() {
                 admission::dead_letter_for_subscriptions_at_capacity(&mut self.state, at, &event)

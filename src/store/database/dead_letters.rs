@@ -1,11 +1,13 @@
-//! Finds, lists, evicts and deletes dead letters.
+//! Lists and deletes dead letters.
 //!
 //! The table `dead_letter_count` has the number of dead letters of each session. Triggers keep it up to date.
 
 use rusqlite::{Result, Row, params};
 
 use super::Database;
+use super::letter_table::SqliteLetters;
 use crate::store::backend::ack_matches_dead_letter;
+use crate::store::letter_limits::LetterTable;
 use crate::store::query::{QueryResult, SessionDeadLetterQuery};
 use crate::store::row_reader::RowReader;
 use crate::store::rows::DeadLetterRow;
@@ -14,26 +16,10 @@ use crate::store::rows::no_subscriber::KEY_RANGE;
 impl Database {
     pub(super) fn drop_dead_letter(&mut self, id: &str) -> Result<()> {
         self.has_dropped_dead_letters = true;
-        self.dead_letters.held -= self.execute_counting_rows("DELETE FROM dead_letter WHERE id = ?1", &[&id])? as u64;
+        for letter in SqliteLetters(&self.connection).delete_letters(&[id])? {
+            self.letters.on_dropped(&letter);
+        }
         Ok(())
-    }
-
-    /// Returns the id of a tenant's dead letter with this key. The index begins with the session, so the tenant's other
-    /// sessions are searched one by one if `session` does not have the letter.
-    pub(super) fn find_no_subscriber_letter(
-        &self,
-        session: &str,
-        tenant: Option<&str>,
-        key: &str,
-    ) -> Result<Option<String>> {
-        let query = "SELECT coalesce(
-                         (SELECT id FROM dead_letter INDEXED BY dead_letter_by_event
-                          WHERE session = ?1 AND event_id = ?3 AND tenant IS ?2 AND subscription_id = ''),
-                         (SELECT id FROM dead_letter_count holder
-                          CROSS JOIN dead_letter letter INDEXED BY dead_letter_by_event USING (session)
-                          WHERE holder.tenant IS ?2 AND event_id = ?3 AND letter.tenant IS ?2 AND subscription_id = '')
-                     )";
-        self.connection.prepare_cached(query)?.query_row(params![session, tenant, key], |row| row.get(0))
     }
 
     /// Passes the key of every dead letter that had no subscriber to `take`. Reads only an index.
@@ -44,20 +30,6 @@ impl Database {
         while let Some(row) = rows.next()? {
             take(&row.text("event_id")?);
         }
-        Ok(())
-    }
-
-    /// Deletes the oldest dead letter of the session that has the most.
-    pub(super) fn evict_dead_letter(&mut self) -> Result<()> {
-        let largest = "SELECT session, tenant FROM dead_letter_count ORDER BY letters DESC LIMIT 1";
-        let (session, tenant): (String, Option<String>) =
-            self.connection.prepare_cached(largest)?.query_row([], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        let oldest = "DELETE FROM dead_letter
-                      WHERE id = (SELECT id FROM dead_letter WHERE session = ?1 AND tenant IS ?2 ORDER BY id LIMIT 1)";
-        let evicted = self.execute_counting_rows(oldest, params![session, tenant])? as u64;
-        self.dead_letters.held -= evicted;
-        self.dead_letters.evictions += evicted;
-        self.last_evicted = session;
         Ok(())
     }
 
@@ -76,10 +48,10 @@ impl Database {
         let mut statement = self.connection.prepare_cached(query)?;
         let ids: Vec<_> = statement.query_map(params![session, event_id, tenant], sent_id)?.collect::<Result<_>>()?;
         drop(statement);
-        for id in ids.into_iter().flatten() {
-            let removed = self.execute_counting_rows("DELETE FROM dead_letter WHERE id = ?1", params![id])? as u64;
-            self.dead_letters.held -= removed;
-            self.dead_letters.acknowledged += removed;
+
+        let ids: Vec<_> = ids.iter().filter_map(Option::as_deref).collect();
+        for letter in SqliteLetters(&self.connection).delete_letters(&ids)? {
+            self.letters.on_acknowledged(&letter);
         }
         Ok(())
     }

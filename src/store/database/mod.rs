@@ -4,6 +4,7 @@
 
 mod dead_letters;
 mod disk_space;
+mod letter_table;
 mod restart_state;
 
 use std::collections::BTreeMap;
@@ -12,19 +13,18 @@ use std::ops::Range;
 use rusqlite::types::{FromSqlError, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Result, Row, ToSql, params};
 
-use crate::store::backend::DeadLetterCount;
+use crate::store::letter_limits::LetterLimits;
 use crate::store::query::{QueryResult, StoreQuery};
 use crate::store::row_reader::{FromRow, RowReader};
+use crate::store::rows::no_subscriber::LetterOutcome;
 use crate::store::rows::{DeadLetterRow, Edit, EventRow, PendingRow, SessionRow, SubscriptionRow};
+use letter_table::SqliteLetters;
 
 /// The SQLite connection, with the counters and cleanup work that are tracked in memory.
 #[derive(Debug)]
 pub(super) struct Database {
     connection: Connection,
-    dead_letters: DeadLetterCount,
-    dead_letters_max: u64,
-    /// The name of the session that last lost a dead letter to the limit.
-    last_evicted: String,
+    letters: LetterLimits,
     /// Whether dead letters have been dropped since the file last had few free pages.
     has_dropped_dead_letters: bool,
     /// Ended sessions that may still have events.
@@ -44,8 +44,7 @@ impl Database {
     /// Counts the dead letters, and finds the ended sessions that still have events.
     pub(super) fn new(connection: Connection, dead_letters_max: u64) -> Result<Self> {
         connection.set_prepared_statement_cache_capacity(64);
-        let held = connection.query_row("SELECT count(*) FROM dead_letter", [], |row| row.get::<_, i64>(0))?;
-        let dead_letters = DeadLetterCount { held: to_unsigned(held), evictions: 0, acknowledged: 0 };
+        let letters = SqliteLetters(&connection).load_limits(dead_letters_max)?;
         // Reads one index entry per session instead of scanning all events.
         let ended = "WITH RECURSIVE holder (session) AS (
                          SELECT min(session) FROM event
@@ -56,21 +55,13 @@ impl Database {
                      SELECT session FROM holder
                      WHERE session IS NOT NULL AND session NOT IN (SELECT incarnation FROM session)";
         let ended = connection.prepare(ended)?.query_map([], |row| row.get(0))?.collect::<Result<_>>()?;
-        Ok(Self {
-            connection,
-            dead_letters,
-            dead_letters_max,
-            last_evicted: String::new(),
-            has_dropped_dead_letters: false,
-            ended,
-            settled: BTreeMap::new(),
-        })
+        Ok(Self { connection, letters, has_dropped_dead_letters: false, ended, settled: BTreeMap::new() })
     }
 
     /// Discards the state in memory, as a restart does.
     #[cfg(test)]
     pub(super) fn reopen(self) -> Self {
-        Self::new(self.connection, self.dead_letters_max).unwrap()
+        Self::new(self.connection, crate::store::DEAD_LETTERS_MAX).unwrap()
     }
 
     /// Returns the connection, for reading whole tables.
@@ -78,12 +69,8 @@ impl Database {
         &self.connection
     }
 
-    pub(super) const fn dead_letter_count(&self) -> DeadLetterCount {
-        self.dead_letters
-    }
-
-    pub(super) fn last_evicted_session(&self) -> &str {
-        &self.last_evicted
+    pub(super) const fn letter_limits(&mut self) -> &mut LetterLimits {
+        &mut self.letters
     }
 
     /// Loads all sessions and subscriptions, deletes orphaned pending deliveries, and reserves each session's next
@@ -116,17 +103,22 @@ impl Database {
 
     /// Applies `edits` in one transaction.
     pub(super) fn apply_edits<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> Result<()> {
-        let before = self.dead_letters;
-        let result = self.try_apply_edits(edits);
-        if result.is_err() {
-            self.dead_letters = before;
+        let result = self.try_apply_edits(&edits.collect::<Vec<_>>());
+        if result.is_ok() {
+            self.letters.on_commit();
+        } else {
+            self.letters.on_rollback();
         }
         result
     }
 
-    fn try_apply_edits<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> Result<()> {
+    fn try_apply_edits(&mut self, edits: &[&Edit]) -> Result<()> {
         self.execute_counting_rows("BEGIN IMMEDIATE", &[])?;
-        let applied = edits.into_iter().try_for_each(|edit| self.apply_edit(edit));
+        let applied = self
+            .letters
+            .admit(&mut SqliteLetters(&self.connection), edits)
+            .and_then(|()| edits.iter().try_for_each(|edit| self.apply_edit(edit)))
+            .and_then(|()| self.letters.evict(&mut SqliteLetters(&self.connection)));
         // A subscription's cursor must outlive its last pending row.
         let settled = std::mem::take(&mut self.settled).into_iter();
         let mut cursors =
@@ -185,13 +177,12 @@ impl Database {
             }
             Edit::SaveDeadLetter(row) => self.save_dead_letter(row),
             Edit::DropDeadLetter(id) => self.drop_dead_letter(id),
-            Edit::SaveNoSubscriberLetter { row, may_exist } => {
-                let is_known = *may_exist
-                    && self.find_no_subscriber_letter(&row.session, row.tenant.as_deref(), &row.event_id)?.is_some();
-                if is_known { Ok(()) } else { self.save_dead_letter(row) }
-            }
+            Edit::SaveNoSubscriberLetter { row, outcome, .. } => match outcome.get() {
+                LetterOutcome::Added => self.save_dead_letter(row),
+                LetterOutcome::Known | LetterOutcome::Refused => Ok(()),
+            },
             Edit::DropNoSubscriberLetter { session, tenant, key } => {
-                let found = self.find_no_subscriber_letter(session, tenant.as_deref(), key)?;
+                let found = SqliteLetters(&self.connection).find_by_key(session, tenant.as_deref(), key)?;
                 found.map_or(Ok(()), |id| self.drop_dead_letter(&id))
             }
         }
@@ -323,9 +314,8 @@ impl Database {
             "INSERT OR IGNORE INTO dead_letter VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
             params![id, session, tenant, incarnation, subscription_id, event_id, created, ValueRef::Text(payload)],
         )?;
-        self.dead_letters.held += added as u64;
-        if self.dead_letters.held > self.dead_letters_max {
-            self.evict_dead_letter()?;
+        if added > 0 {
+            self.letters.on_added(&row.into());
         }
         Ok(())
     }

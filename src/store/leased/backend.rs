@@ -23,14 +23,15 @@ use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 
 use super::connection::{RowStatement, StoreConnection, cells};
-use super::dead_letters::{DeadLetterTally, for_each_no_subscriber_key};
+use super::dead_letters::{for_each_no_subscriber_key, load_limits};
 use super::edit_batch::EditBatch;
 use super::lease::LeaseGrant;
 use super::queries::run_store_queries;
 use super::read;
 use crate::base::lease_term::LeaseTerm;
-use crate::store::backend::{BackendResult, DeadLetterCount, StoreBackend};
+use crate::store::backend::{BackendResult, StoreBackend};
 use crate::store::error::{SqlError, SqlResult};
+use crate::store::letter_limits::LetterLimits;
 use crate::store::query::{QueryResult, StoreQuery};
 use crate::store::recovered_state::RecoveredState;
 use crate::store::rows::{Edit, PendingRow};
@@ -56,7 +57,7 @@ pub(in crate::store) struct PostgresBackend {
     lease_time: Duration,
     /// The number of the last commit that is known to be applied.
     committed: u64,
-    letters: DeadLetterTally,
+    letters: LetterLimits,
     /// Ended sessions that may still have events.
     ended: Vec<u64>,
     /// Whether the server may still have an open transaction from a connection that broke.
@@ -81,8 +82,7 @@ impl PostgresBackend {
             .with_timeout(CLAIM_TIME, |connection| connection.query_value(&claim, cells![grant.holder]))?
             .ok_or_else(lease_lost_error)?;
 
-        let letters =
-            connection.read_with_load_timeout(|connection| DeadLetterTally::load(connection, dead_letters_max))?;
+        let letters = connection.read_with_load_timeout(|connection| load_limits(connection, dead_letters_max))?;
         let ended = connection.read_with_load_timeout(|connection| {
             read::deleted_sessions_with_leftover_rows(connection, "delivery_event")
         })?;
@@ -198,6 +198,28 @@ impl PostgresBackend {
         unconfirmed.take().ok_or_else(lease_lost_error)
     }
 
+    /// Commits `work` together with the evictions that it causes.
+    fn write_within_letter_limits(
+        &mut self,
+        mut work: impl FnMut(&mut StoreConnection, &mut LetterLimits) -> SqlResult<()>,
+    ) -> SqlResult<()> {
+        let mut letters = std::mem::take(&mut self.letters);
+        let result = self.run_transaction_exactly_once(&[], |connection| {
+            // An earlier attempt may have changed the counts.
+            letters.on_rollback();
+            work(connection, &mut letters)?;
+            letters.evict(connection)
+        });
+
+        if result.is_ok() {
+            letters.on_commit();
+        } else {
+            letters.on_rollback();
+        }
+        self.letters = letters;
+        result
+    }
+
     /// Answers `queries` together. Fails if any of them does.
     pub(super) fn run_queries(&mut self, queries: &[&StoreQuery]) -> BackendResult<Vec<QueryResult>> {
         if self.has_lost_lease() {
@@ -266,14 +288,19 @@ impl StoreBackend for PostgresBackend {
     const QUERIES_AT_ONCE: usize = 16;
 
     fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> BackendResult<()> {
-        let batch = EditBatch::from_edits(edits);
-        match batch.pipelined_statements() {
-            Some(statements) => self.run_transaction_exactly_once(&statements, |_| Ok(()))?,
-            None => {
-                let before = self.letters.clone();
-                self.letters = self
-                    .run_transaction_exactly_once(&[], |connection| batch.run_statements(connection, before.clone()))?;
-            }
+        let edits: Vec<_> = edits.collect();
+        let needs_admission = edits.iter().any(|edit| matches!(edit, Edit::SaveNoSubscriberLetter { .. }));
+        let mut batch = EditBatch::from_edits(edits.iter().copied());
+        if !needs_admission && let Some(statements) = batch.pipelined_statements() {
+            self.run_transaction_exactly_once(&statements, |_| Ok(()))?;
+        } else {
+            self.write_within_letter_limits(|connection, letters| {
+                if needs_admission {
+                    letters.admit(connection, &edits)?;
+                    batch = EditBatch::from_edits(edits.iter().copied());
+                }
+                batch.run_statements(connection, letters)
+            })?;
         }
         self.ended.extend(batch.ended_sessions());
         Ok(())
@@ -312,16 +339,12 @@ impl StoreBackend for PostgresBackend {
         Ok(!self.ended.is_empty())
     }
 
-    fn dead_letter_count(&self) -> DeadLetterCount {
-        self.letters.count()
+    fn letter_limits(&mut self) -> &mut LetterLimits {
+        &mut self.letters
     }
 
     fn for_each_no_subscriber_key(&mut self, take: &mut dyn FnMut(&str)) -> BackendResult<()> {
         Ok(self.connection.read_with_load_timeout(|connection| for_each_no_subscriber_key(connection, take))?)
-    }
-
-    fn last_session_to_lose_dead_letter(&self) -> &str {
-        self.letters.last_evicted_session()
     }
 
     fn has_lost_lease(&self) -> bool {

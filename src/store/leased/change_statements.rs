@@ -4,6 +4,7 @@
 //! row's `ctid` in a subquery that the planner cannot flatten (`OFFSET 0`). With an ordinary join and a queue's stale
 //! statistics, the planner may read the whole table once per commit.
 
+use crate::store::letter_limits::SUMMARY_COLUMNS;
 use crate::store::rows::ENDED_KEPT_MS;
 
 /// A kind of change. A batch applies the kinds in this order, which follows the life of a task.
@@ -25,7 +26,6 @@ pub(super) enum ChangeKind {
     EndSession,
     SaveEndedSession,
     SaveDeadLetter,
-    SaveNoSubscriberLetter,
     DropDeadLetter,
     DropNoSubscriberLetter,
     AcknowledgeDeadLetters,
@@ -39,7 +39,7 @@ const REJECTED: &str = "rejected_attempt, rejected_at_ms, rejection, retryable";
 const LEASED: &str = "leased_attempt, worker, task_hash, lease_ms";
 const LETTER: &str = "tenant, event_id, id, session, incarnation, subscription_id, created_at_ms, payload";
 /// Selects the dead letter without a subscriber that has the tenant and key of `e`. Only the index by event can serve it.
-const NO_SUBSCRIBER_LETTER: &str = "SELECT ctid AS found FROM delivery_dead_letter letter
+pub(super) const NO_SUBSCRIBER_LETTER: &str = "SELECT ctid AS found FROM delivery_dead_letter letter
     WHERE letter.event_id = e.event_id AND letter.subscription_id = ''
         AND (letter.store, letter.tenant) IS NOT DISTINCT FROM ($1, e.tenant) OFFSET 0";
 
@@ -48,7 +48,7 @@ impl ChangeKind {
     pub(super) const fn key_columns(self) -> Option<usize> {
         match self {
             Self::SaveSession | Self::SaveSessionState | Self::SaveEndedSession => Some(1),
-            Self::SaveSubscription | Self::Reach | Self::SaveNoSubscriberLetter => Some(2),
+            Self::SaveSubscription | Self::Reach => Some(2),
             Self::Track | Self::Attempt | Self::Reject | Self::SaveLease | Self::ReleaseLease => Some(3),
             _ => None,
         }
@@ -105,17 +105,16 @@ impl ChangeKind {
                 );
                 return vec![expire, upsert_sql("ended_session", "name", "is_closed, ended_at_ms")];
             }
-            Self::SaveDeadLetter => insert_sql("dead_letter", LETTER) + " ON CONFLICT DO NOTHING RETURNING store",
-            Self::SaveNoSubscriberLetter => format!(
-                "{} WHERE NOT EXISTS ({NO_SUBSCRIBER_LETTER}) ON CONFLICT DO NOTHING RETURNING store",
-                insert_sql("dead_letter", LETTER)
-            ),
+            Self::SaveDeadLetter => {
+                format!("{} ON CONFLICT DO NOTHING RETURNING {SUMMARY_COLUMNS}", insert_sql("dead_letter", LETTER))
+            }
             Self::DropNoSubscriberLetter => format!(
                 "DELETE FROM delivery_dead_letter
-                 WHERE ctid = ANY (ARRAY (SELECT found FROM {}, LATERAL ({NO_SUBSCRIBER_LETTER}) matches)) RETURNING id",
+                 WHERE ctid = ANY (ARRAY (SELECT found FROM {}, LATERAL ({NO_SUBSCRIBER_LETTER}) matches))
+                 RETURNING {SUMMARY_COLUMNS}",
                 parameter_table_sql("tenant, event_id")
             ),
-            Self::DropDeadLetter => delete_sql("dead_letter", "id") + " RETURNING id",
+            Self::DropDeadLetter => delete_sql("dead_letter", "id") + " RETURNING " + SUMMARY_COLUMNS,
             Self::AcknowledgeDeadLetters => format!(
                 "SELECT id, payload, sequence FROM {}, LATERAL (
                      SELECT id, payload FROM delivery_dead_letter t

@@ -1,113 +1,123 @@
-//! Counts a store's dead letters, and deletes those that were acknowledged late or exceed the limit.
+//! Reads and deletes a store's dead letters, for their limits (`letter_limits/`) and for late acks.
 
-use std::collections::BinaryHeap;
+use std::collections::HashSet;
 
 use tokio_postgres::Row;
 
-use super::change_statements::ChangeKind;
+use super::change_statements::{ChangeKind, NO_SUBSCRIBER_LETTER};
 use super::connection::{SqlCell, StoreConnection, cells};
-use crate::store::backend::{DeadLetterCount, ack_matches_dead_letter};
-use crate::store::error::SqlResult;
-use crate::store::row_reader::RowReader;
-use crate::store::rows::no_subscriber::KEY_RANGE;
+use crate::store::backend::ack_matches_dead_letter;
+use crate::store::error::{SqlError, SqlResult};
+use crate::store::letter_limits::{
+    LetterLimits, LetterRange, LetterSelection, LetterSummary, LetterTable, SUMMARY_COLUMNS, SessionTotal,
+    letter_bytes_sql,
+};
+use crate::store::row_reader::{FromRow, RowReader};
+use crate::store::rows::DeadLetterRow;
+use crate::store::rows::no_subscriber::{KEY_RANGE, NO_SUBSCRIBER_SQL};
 
 /// The keys that one query loads at a takeover.
 const LOADED_KEYS: u64 = if cfg!(test) { 3 } else { 50_000 };
 
-/// The numbers of dead letters. A transaction changes a copy, which replaces the original after the commit.
-#[derive(Debug, Clone)]
-pub(super) struct DeadLetterTally {
-    count: DeadLetterCount,
-    max: u64,
-    last_evicted: String,
+/// Counts what each tenant holds.
+pub(super) fn load_limits(connection: &mut StoreConnection, letters_max: u64) -> SqlResult<LetterLimits> {
+    let totals = format!(
+        "SELECT tenant, count(*) AS letters, coalesce(sum({}) FILTER (WHERE {NO_SUBSCRIBER_SQL}), 0)::bigint AS bytes
+         FROM delivery_dead_letter WHERE store = $1 GROUP BY tenant",
+        letter_bytes_sql()
+    );
+    Ok(LetterLimits::new(letters_max, connection.query_all(&totals, Vec::new())?))
 }
 
-impl DeadLetterTally {
-    pub(super) fn load(connection: &mut StoreConnection, max: u64) -> SqlResult<Self> {
-        let held = "SELECT sum(letters)::bigint AS value FROM delivery_dead_letter_count WHERE store = $1";
-        let held = connection.query_value(held, Vec::new())?.unwrap_or(0);
-        Ok(Self { count: DeadLetterCount { held, ..DeadLetterCount::default() }, max, last_evicted: String::new() })
-    }
-
-    pub(super) const fn count(&self) -> DeadLetterCount {
-        self.count
-    }
-
-    pub(super) fn last_evicted_session(&self) -> &str {
-        &self.last_evicted
-    }
-
-    /// Handles the rows that a statement of `kind` has returned.
-    pub(super) fn apply_statement_result(
-        &mut self,
-        connection: &mut StoreConnection,
-        kind: ChangeKind,
-        rows: &[Row],
-    ) -> SqlResult<()> {
-        match kind {
-            ChangeKind::SaveDeadLetter | ChangeKind::SaveNoSubscriberLetter => self.count.held += rows.len() as u64,
-            ChangeKind::DropDeadLetter | ChangeKind::DropNoSubscriberLetter => {
-                self.count.held = self.count.held.saturating_sub(rows.len() as u64)
-            }
-            ChangeKind::AcknowledgeDeadLetters => {
-                let mut ids = Vec::new();
-                for row in rows {
-                    if ack_matches_dead_letter(row.bytes("payload")?, row.optional_number("sequence")?) {
-                        ids.push(cells![row.bytes("id")?]);
-                    }
+/// Handles the rows that a statement of `kind` has returned.
+pub(super) fn apply_statement_result(
+    connection: &mut StoreConnection,
+    letters: &mut LetterLimits,
+    kind: ChangeKind,
+    rows: &[Row],
+) -> SqlResult<()> {
+    match kind {
+        ChangeKind::SaveDeadLetter => summaries(rows)?.iter().for_each(|letter| letters.on_added(letter)),
+        ChangeKind::DropDeadLetter | ChangeKind::DropNoSubscriberLetter => {
+            summaries(rows)?.iter().for_each(|letter| letters.on_dropped(letter));
+        }
+        ChangeKind::AcknowledgeDeadLetters => {
+            let mut ids = Vec::new();
+            for row in rows {
+                if ack_matches_dead_letter(row.bytes("payload")?, row.optional_number("sequence")?) {
+                    ids.push(cells![row.bytes("id")?]);
                 }
-                let deleted = delete_dead_letters_by_id(connection, &ids)?.len() as u64;
-                self.count.held = self.count.held.saturating_sub(deleted);
-                self.count.acknowledged += deleted;
             }
-            _ => {}
+            let deleted = delete_dead_letters_by_id(connection, &ids)?;
+            summaries(&deleted)?.iter().for_each(|letter| letters.on_acknowledged(letter));
         }
-        Ok(())
+        _ => {}
     }
-
-    /// Deletes the dead letters above the limit, always the oldest of the session that has the most.
-    pub(super) fn evict_over_limit(&mut self, connection: &mut StoreConnection) -> SqlResult<()> {
-        let excess = self.count.held.saturating_sub(self.max);
-        if excess == 0 {
-            return Ok(());
-        }
-
-        let largest = "SELECT * FROM delivery_dead_letter_count WHERE store = $1 ORDER BY letters DESC LIMIT $2";
-        let owners = connection.run_statement(largest, cells![excess])?;
-        let counts: Vec<u64> = owners.iter().map(|owner| owner.number("letters")).collect::<SqlResult<_>>()?;
-
-        let mut quotas = Vec::new();
-        for (owner, quota) in
-            owners.iter().zip(eviction_counts_per_session(&counts, excess)).filter(|(_, quota)| *quota > 0)
-        {
-            quotas.push(cells![owner.bytes("session")?, owner.bytes("tenant")?, quota]);
-            self.last_evicted = owner.text("session")?;
-        }
-
-        let oldest = "DELETE FROM delivery_dead_letter WHERE ctid = ANY (ARRAY (
-                          SELECT found FROM unnest($2, $3, $4) e (session, tenant, quota), LATERAL (
-                              SELECT ctid AS found FROM delivery_dead_letter t
-                              WHERE t.session = e.session AND t.store = $1 AND coalesce(t.tenant, '') = e.tenant
-                              ORDER BY id LIMIT e.quota
-                          ) oldest
-                      )) RETURNING store";
-        let deleted = connection.run_with_column_arrays(oldest, &quotas)?.len() as u64;
-        self.count.held -= deleted;
-        self.count.evictions += deleted;
-        Ok(())
-    }
+    Ok(())
 }
 
-/// Returns how many dead letters each session loses if `excess` are taken, one at a time, from whichever has the most.
-fn eviction_counts_per_session(counts: &[u64], excess: u64) -> Vec<u64> {
-    let mut quotas = vec![0; counts.len()];
-    let mut remaining: BinaryHeap<(u64, usize)> = counts.iter().copied().zip(0..).collect();
-    for _ in 0..excess {
-        let Some((count @ 1.., index)) = remaining.pop() else { break };
-        quotas[index] += 1;
-        remaining.push((count - 1, index));
+fn summaries(rows: &[Row]) -> SqlResult<Vec<LetterSummary>> {
+    rows.iter().map(LetterSummary::from_row).collect()
+}
+
+impl LetterTable for StoreConnection {
+    type Error = SqlError;
+
+    fn has_same_keys(&mut self, rows: &[&DeadLetterRow]) -> SqlResult<Vec<bool>> {
+        let query = format!(
+            "SELECT place FROM unnest($2, $3, $4) e (tenant, event_id, place), LATERAL ({NO_SUBSCRIBER_LETTER}) matches"
+        );
+        let keys = rows.iter().zip(0_u64..).map(|(row, place)| cells![row.tenant.as_deref(), &*row.event_id, place]);
+
+        let found = self.run_with_column_arrays(&query, &keys.collect::<Vec<_>>())?;
+        let places: HashSet<usize> = found.iter().map(|row| row.number("place")).collect::<SqlResult<_>>()?;
+        Ok((0..rows.len()).map(|place| places.contains(&place)).collect())
     }
-    quotas
+
+    fn oldest_letters(&mut self, ranges: &[LetterRange]) -> SqlResult<Vec<LetterSummary>> {
+        let mut rows = Vec::new();
+        for LetterRange { tenant, selection, count } in ranges {
+            let (session, after, only_no_subscriber) = match selection {
+                LetterSelection::All => (None, "", false),
+                LetterSelection::OfSession(session) => (Some(session.as_str()), "", false),
+                LetterSelection::NoSubscriberAfter(id) => (None, id.as_str(), true),
+            };
+            rows.push(cells![tenant.as_deref(), session, after, only_no_subscriber, *count]);
+        }
+
+        // Each range meets the condition of one branch. Neither `IS NULL` nor `ANY` makes the tenant a constant for the
+        // planner, so only the index by tenant has the order, and the primary key is never searched for a rare tenant.
+        let of_tenant = format!(
+            "e.name IS NULL AND t.store = $1 AND t.id > e.after AND (e.only_no_subscriber = 0 OR {NO_SUBSCRIBER_SQL})
+             ORDER BY t.tenant, t.id LIMIT e.quota"
+        );
+        let query = format!(
+            "SELECT letters.* FROM unnest($2, $3, $4, $5, $6) e (owner, name, after, only_no_subscriber, quota),
+             LATERAL (
+                 (SELECT {SUMMARY_COLUMNS} FROM delivery_dead_letter t
+                  WHERE e.owner IS NOT NULL AND t.tenant = ANY (ARRAY[e.owner]) AND {of_tenant})
+                 UNION ALL
+                 (SELECT {SUMMARY_COLUMNS} FROM delivery_dead_letter t
+                  WHERE e.owner IS NULL AND t.tenant IS NULL AND {of_tenant})
+                 UNION ALL
+                 (SELECT {SUMMARY_COLUMNS} FROM delivery_dead_letter t
+                  WHERE e.name IS NOT NULL AND t.session = ANY (ARRAY[e.name]) AND t.store = $1
+                      AND coalesce(t.tenant, '') = coalesce(e.owner, '')
+                  ORDER BY t.session, t.id LIMIT e.quota)
+             ) letters"
+        );
+        summaries(&self.run_with_column_arrays(&query, &rows)?)
+    }
+
+    fn largest_sessions(&mut self, count: u64) -> SqlResult<Vec<SessionTotal>> {
+        let query = "SELECT session, nullif(tenant, '') AS tenant, letters FROM delivery_dead_letter_count
+                     WHERE store = $1 ORDER BY letters DESC LIMIT $2";
+        self.query_all(query, cells![count])
+    }
+
+    fn delete_letters(&mut self, ids: &[&str]) -> SqlResult<Vec<LetterSummary>> {
+        summaries(&delete_dead_letters_by_id(self, &ids.iter().map(|id| cells![*id]).collect::<Vec<_>>())?)
+    }
 }
 
 /// Passes the key of every dead letter that had no subscriber to `take`.
@@ -131,7 +141,7 @@ pub(super) fn for_each_no_subscriber_key(
     }
 }
 
-/// Deletes dead letters by id, and returns the `id` of each that existed.
+/// Deletes dead letters by id, and returns the summary of each that existed.
 pub(super) fn delete_dead_letters_by_id(
     connection: &mut StoreConnection,
     ids: &[Vec<SqlCell<'_>>],
@@ -141,16 +151,4 @@ pub(super) fn delete_dead_letters_by_id(
         deleted.extend(connection.run_with_column_arrays(&statement, ids)?);
     }
     Ok(deleted)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn eviction_takes_from_the_sessions_with_the_most_dead_letters_first() {
-        assert_eq!(eviction_counts_per_session(&[10, 7, 2], 3), [3, 0, 0]);
-        assert_eq!(eviction_counts_per_session(&[10, 7, 2], 7), [5, 2, 0]);
-        assert_eq!(eviction_counts_per_session(&[2, 1], 9), [2, 1]);
-    }
 }

@@ -9,8 +9,10 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::change_statements::ChangeKind;
 use super::connection::{RowStatement, SqlCell, StoreConnection, cells, rows_per_statement};
-use super::dead_letters::DeadLetterTally;
+use super::dead_letters::apply_statement_result;
 use crate::store::error::SqlResult;
+use crate::store::letter_limits::LetterLimits;
+use crate::store::rows::no_subscriber::LetterOutcome;
 use crate::store::rows::{DeadLetterRow, Edit, PendingRow};
 
 /// A round and a kind. Groups are applied in this order.
@@ -84,20 +86,15 @@ impl<'a> EditBatch<'a> {
         Some(statements.collect())
     }
 
-    /// Runs the statements in the current transaction, and returns the new numbers of dead letters.
-    pub(super) fn run_statements(
-        &self,
-        connection: &mut StoreConnection,
-        mut letters: DeadLetterTally,
-    ) -> SqlResult<DeadLetterTally> {
+    /// Runs the statements in the current transaction, and reports the changed dead letters to `letters`.
+    pub(super) fn run_statements(&self, connection: &mut StoreConnection, letters: &mut LetterLimits) -> SqlResult<()> {
         for ((_, kind), group) in &self.groups {
             for statement in kind.statements() {
                 let returned = connection.run_with_column_arrays(&statement, &group.rows)?;
-                letters.apply_statement_result(connection, *kind, &returned)?;
+                apply_statement_result(connection, letters, *kind, &returned)?;
             }
         }
-        letters.evict_over_limit(connection)?;
-        Ok(letters)
+        Ok(())
     }
 
     fn add_edit(&mut self, edit: &'a Edit) {
@@ -191,8 +188,10 @@ impl<'a> EditBatch<'a> {
                 );
             }
             Edit::SaveDeadLetter(row) => self.add_change_row(Kind::SaveDeadLetter, DeadLetters, dead_letter_cells(row)),
-            Edit::SaveNoSubscriberLetter { row, .. } => {
-                self.add_change_row(Kind::SaveNoSubscriberLetter, DeadLetters, dead_letter_cells(row))
+            Edit::SaveNoSubscriberLetter { row, outcome, .. } => {
+                if outcome.get() == LetterOutcome::Added {
+                    self.add_change_row(Kind::SaveDeadLetter, DeadLetters, dead_letter_cells(row));
+                }
             }
             Edit::DropNoSubscriberLetter { tenant, key, .. } => {
                 self.add_change_row(Kind::DropNoSubscriberLetter, DeadLetters, cells![tenant.as_deref(), &**key])
@@ -294,7 +293,6 @@ const fn session_of_scope(scope: EditScope) -> Option<u64> {
 /// Combines two changes of the same row into one.
 fn merge_changes_to_same_row<'a>(kind: ChangeKind, earlier: &mut Vec<SqlCell<'a>>, mut later: Vec<SqlCell<'a>>) {
     match kind {
-        ChangeKind::SaveNoSubscriberLetter => return,
         ChangeKind::Reach => later[2] = later[2].max(earlier[2]),
         // A missing `replayable_since` leaves the stored value.
         ChangeKind::SaveSession if later[1] == SqlCell::Number(None) => later[1] = earlier[1],

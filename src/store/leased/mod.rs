@@ -30,6 +30,7 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, unbounded};
 
 use super::DEAD_LETTERS_MAX;
+use super::backend::StoreBackend;
 use super::handle::{StoreHandle, StoreRequest};
 use super::query::StoreResponse;
 use super::recovered_state::RecoveredState;
@@ -61,6 +62,11 @@ impl LeasedStore {
             queue,
             handle: StoreHandle::new(sender),
         })
+    }
+
+    /// Limits the bytes of the dead letters of events that had no subscriber.
+    pub(crate) fn limit_unmatched_bytes(&mut self, bytes_max: usize) {
+        self.backend.letter_limits().set_bytes_max(bytes_max as u64);
     }
 
     pub(crate) fn store_handle(&self) -> StoreHandle {

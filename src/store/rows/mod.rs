@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::recent_events::RecentEventsRow;
+use no_subscriber::SharedLetterOutcome;
 
 /// A session that has not ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -262,16 +263,19 @@ pub enum Edit {
         /// The subscription's number.
         subscription: u32,
     },
-    /// Adds a dead letter. Above the limit, the session that has the most loses its oldest.
+    /// Adds a dead letter. Above the limit, the tenant that has the most loses one.
     SaveDeadLetter(DeadLetterRow),
     /// Deletes the dead letter with this id.
     DropDeadLetter(String),
-    /// Adds the dead letter of an event that had no subscriber, unless its tenant has one with the same key.
+    /// Adds the dead letter of an event that had no subscriber, unless its tenant has one with the same key or
+    /// the byte limit refuses it (`letter_limits/byte_limit.rs`).
     SaveNoSubscriberLetter {
         /// The dead letter.
         row: Box<DeadLetterRow>,
         /// The store thread clears this if the key is certainly new, which saves the search.
         may_exist: bool,
+        /// The store thread sets this before it confirms the commit.
+        outcome: SharedLetterOutcome,
     },
     /// Deletes a tenant's dead letter of an event that had no subscriber.
     DropNoSubscriberLetter {

@@ -4,12 +4,11 @@ use proptest::prelude::{Rng, RngExt};
 use proptest::test_runner::{RngAlgorithm, TestRng};
 
 use super::*;
-use crate::store::backend::DeadLetterCount;
 use crate::store::leased::OfflineStore;
 use crate::store::leased::tests::{PostgresBackend, ScratchStore};
 
 /// A backend whose contents can be loaded, through the methods that the server calls at startup.
-trait LoadableBackend: StoreBackend {
+pub(super) trait LoadableBackend: StoreBackend {
     fn load_sessions(&mut self, sequence_block: u64) -> RecoveredState;
     fn load_pending(&mut self) -> Vec<PendingRow>;
     fn load_recovered_state(&mut self, recent_max: usize) -> RecoveredState;
@@ -38,7 +37,7 @@ macro_rules! loadable {
 loadable!(SqliteBackend, PostgresBackend);
 
 /// A temporary store that can be opened repeatedly, as by successive processes.
-trait TestStore {
+pub(super) trait TestStore {
     fn open(&self, dead_letters_max: u64) -> impl LoadableBackend + Send + 'static;
 }
 
@@ -71,6 +70,7 @@ macro_rules! on_both_databases {
         }
     };
 }
+pub(super) use on_both_databases;
 
 on_both_databases! {
     committed_rows_survive_a_restart
@@ -211,7 +211,8 @@ fn the_oldest_dead_letters_are_evicted_above_the_limit(place: &impl TestStore) {
     let mut database = place.open(2);
     let letters = ["2", "1", "3", "3", "4"].map(|id| Edit::SaveDeadLetter(dead_letter_row(id, None, b"{}")));
     database.write(letters.iter()).unwrap();
-    assert_eq!(database.dead_letter_count(), DeadLetterCount { held: 2, evictions: 2, acknowledged: 0 });
+    let count = database.letter_limits().count();
+    assert_eq!((count.held, count.evicted.count), (2, 2));
     assert_eq!(dead_letter_ids(run_query(&mut database, dead_letters_query(None, 9, 99))).0, ["3", "4"]);
 }
 
@@ -224,7 +225,7 @@ fn the_session_with_the_most_dead_letters_loses_its_oldest(place: &impl TestStor
     database.write([letter("1", "careful", None), letter("2", "forgotten", Some("other"))].iter()).unwrap();
     database.write(["3", "4", "5", "6"].map(|id| letter(id, "forgotten", None)).iter()).unwrap();
     assert_eq!(held(&mut database), ["1", "2", "5", "6"]);
-    assert_eq!(database.last_session_to_lose_dead_letter(), "forgotten");
+    assert_eq!(database.letter_limits().count().evicted.last_session, "forgotten");
     database.write([Edit::DropDeadLetter("5".to_owned())].iter()).unwrap();
     database.write(["7", "8"].map(|id| letter(id, "careful", None)).iter()).unwrap();
     assert_eq!(held(&mut database), ["2", "6", "7", "8"]);
@@ -239,7 +240,7 @@ fn letters_without_a_subscriber_are_unique_limited_and_found_after_a_restart(pla
             event_id: key(number),
             ..dead_letter_row(id, None, b"{}")
         };
-        Edit::SaveNoSubscriberLetter { row: Box::new(row), may_exist: true }
+        Edit::SaveNoSubscriberLetter { row: Box::new(row), may_exist: true, outcome: SharedLetterOutcome::default() }
     };
     let mut database = place.open(5);
     database.write([Edit::SaveDeadLetter(dead_letter_row("0", None, b"{}"))].iter()).unwrap();
@@ -420,6 +421,7 @@ fn random_commit(random: &mut impl Rng) -> Vec<Edit> {
                     ..dead_letter_row(&format!("dl_{}", below(u64::MAX)), tenant, payload.as_bytes())
                 }),
                 may_exist: true,
+                outcome: SharedLetterOutcome::default(),
             }),
             32 => Some(Edit::DropNoSubscriberLetter {
                 session: format!("s{attempt}"),
@@ -480,7 +482,7 @@ fn describe_all_rows(store: &mut impl LoadableBackend) -> Vec<String> {
         debug_lines(state.arrivals),
         debug_lines(SESSIONS.iter().flat_map(|id| stored_events(store, *id)).collect()),
         debug_lines(queries.map(|query| run_query(store, query)).into()),
-        vec![store.dead_letter_count().held.to_string()],
+        vec![store.letter_limits().count().held.to_string()],
     ]
     .concat();
     all.sort();
@@ -508,7 +510,7 @@ fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
         sqlite.write(edits.iter()).unwrap();
         postgres.write(edits.iter()).unwrap();
         assert_eq!(describe_all_rows(&mut postgres), describe_all_rows(&mut sqlite), "commit {commit}: {edits:?}");
-        assert_eq!(postgres.dead_letter_count(), sqlite.dead_letter_count());
+        assert_eq!(postgres.letter_limits().count(), sqlite.letter_limits().count());
     }
 }
 

@@ -11,13 +11,13 @@ use crossbeam_channel::Receiver;
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
-use super::backend::StoreBackend;
 use super::database::Database;
 use super::postgres::PostgresEngine;
 use super::*;
 
 mod backends;
 mod full_disk;
+mod letter_limits;
 mod speed;
 
 /// The path of a temporary directory, which is deleted on drop.
@@ -430,7 +430,7 @@ fn edits_are_idempotent() {
         assert_eq!(once.each_ref().map(Vec::len), rows);
         database.apply_edits(edits.iter()).unwrap();
         assert_eq!(everything(&scratch), once);
-        assert_eq!(database.dead_letter_count().held, rows[4] as u64);
+        assert_eq!(database.letter_limits().count().held, rows[4] as u64);
     }
 }
 

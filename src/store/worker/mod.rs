@@ -12,23 +12,26 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
-use tracing::{error, info, warn};
+use tracing::{error, info};
 
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
-use crate::store::backend::{DeadLetterCount, StoreBackend};
+use crate::store::backend::StoreBackend;
 use crate::store::handle::{StoreHealth, StoreRequest};
 use crate::store::query::{StoreQuery, StoreResponse};
 use crate::store::rows::Edit;
+use crate::store::rows::no_subscriber::{KeyFilter, LetterOutcome};
+use letter_report::LetterReport;
 
+mod letter_report;
 #[cfg(test)]
 pub(crate) mod simulated_store;
 
 /// The interval between retries after a failed write.
 const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
 
-/// The least time between two warnings about evicted dead letters.
-const EVICTION_LOG_TIME: Duration = Duration::from_secs(60);
+/// The filter of keys is loaded again after this many new ones, because it cannot forget those of deleted letters.
+const KEYS_PER_FILTER_LOAD: u64 = if cfg!(test) { 8 } else { 500_000 };
 
 /// The most queries with possibly large results that run together. They share one timeout, and are in memory at once.
 const LARGE_RESULTS_MAX: usize = 2;
@@ -49,10 +52,9 @@ pub(super) struct StoreWorker<B, A> {
     /// When to retry, or `None` while writes work.
     retry_at: Option<Instant>,
     needs_cleanup: bool,
-    /// When evicted dead letters were last logged, and how many had been evicted by then.
-    evictions_logged: Option<(Instant, u64)>,
-    /// The counts that the metrics already include. The counters outlive a worker that loses its lease.
-    reported: DeadLetterCount,
+    letter_report: LetterReport,
+    /// The keys that have been added to the filter since it was loaded.
+    new_keys: u64,
 }
 
 /// The edits of one transaction.
@@ -86,12 +88,14 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
             suspect_queries: 0,
             retry_at: None,
             needs_cleanup: true,
-            evictions_logged: None,
-            reported: DeadLetterCount::default(),
+            letter_report: LetterReport::default(),
+            new_keys: 0,
         };
 
         worker.report_dead_letter_counts();
-        worker.load_no_subscriber_keys();
+        if worker.backend.letter_limits().count().held > 0 {
+            worker.load_no_subscriber_keys();
+        }
         if let Err(error) = worker.backend.reserve_disk_space() {
             worker.on_write_error(&error);
         }
@@ -99,12 +103,31 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     }
 
     fn load_no_subscriber_keys(&mut self) {
-        let keys = &self.health.no_subscriber_keys;
-        if self.reported.held > 0
-            && let Err(error) = self.backend.for_each_no_subscriber_key(&mut |key| _ = keys.insert(key))
-        {
+        let stored = KeyFilter::default();
+        let mut has_keys = false;
+        let loaded = self.backend.for_each_no_subscriber_key(&mut |key| {
+            has_keys = true;
+            stored.insert(key);
+        });
+
+        if let Err(error) = loaded {
             error!("cannot read the dead letters in {}, so each task needs a search among them: {error}", B::NAME);
-            keys.fill();
+            self.health.no_subscriber_keys.fill();
+        } else if has_keys || self.new_keys > 0 {
+            self.health.no_subscriber_keys.replace_with(&stored);
+        }
+        self.new_keys = 0;
+    }
+
+    /// Adds the keys of the letters that a commit has stored to the filter.
+    fn add_no_subscriber_keys(&mut self, committed: &[Edit]) {
+        for edit in committed {
+            if let Edit::SaveNoSubscriberLetter { row, outcome, .. } = edit
+                && outcome.get() == LetterOutcome::Added
+            {
+                self.health.no_subscriber_keys.insert(&row.event_id);
+                self.new_keys += 1;
+            }
         }
     }
 
@@ -156,8 +179,8 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
             StoreRequest::Query { core, token, query } => self.queries.push_back((core, token, query)),
             StoreRequest::Commit { core, ticket, mut posted, kept, trailing, bytes } => {
                 for edit in &mut posted {
-                    if let Edit::SaveNoSubscriberLetter { row, may_exist } = edit {
-                        *may_exist = self.health.no_subscriber_keys.insert(&row.event_id);
+                    if let Edit::SaveNoSubscriberLetter { row, may_exist, .. } = edit {
+                        *may_exist = self.health.no_subscriber_keys.may_contain(|| row.event_id.clone());
                     }
                 }
                 self.group.trailing.extend(trailing);
@@ -188,6 +211,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
                 self.metrics.store_changes.add((posted.len() + kept.len() + trailing.len()) as u64);
                 self.needs_cleanup = true;
                 self.kept.drain(..earlier);
+                self.add_no_subscriber_keys(&posted);
             }
             // The commit may have been applied, so the cores must not receive a failure.
             Err(_) if self.backend.has_lost_lease() => return,
@@ -206,25 +230,16 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
                 if result.is_ok() { StoreResponse::Committed { ticket } } else { StoreResponse::Failed { ticket } };
             (self.answer)(core, answer);
         }
+
+        if self.new_keys >= KEYS_PER_FILTER_LOAD {
+            self.load_no_subscriber_keys();
+        }
     }
 
-    /// Publishes the number of dead letters, and logs evictions.
     fn report_dead_letter_counts(&mut self) {
-        let count @ DeadLetterCount { held, evictions, acknowledged } = self.backend.dead_letter_count();
-        let reported = std::mem::replace(&mut self.reported, count);
-        self.health.dead_letters.store(held, Ordering::Relaxed);
-        self.metrics.dead_letters.set(held);
-        self.metrics.dead_letters_pushed_out.add(evictions - reported.evictions);
-        self.metrics.session_acknowledged.add(acknowledged - reported.acknowledged);
-        let evicted = evictions.saturating_sub(self.evictions_logged.map_or(0, |(_, count)| count));
-        if evicted > 0 && self.evictions_logged.is_none_or(|(at, _)| at.elapsed() >= EVICTION_LOG_TIME) {
-            self.evictions_logged = Some((Instant::now(), evictions));
-            warn!(
-                "the dead letter queue is full at {held} entries: deleted the {evicted} oldest of the sessions that \
-                 hold the most, last from session {:?}; resend or drop them with aep-relay dlq",
-                self.backend.last_session_to_lose_dead_letter()
-            );
-        }
+        let count = self.backend.letter_limits().count();
+        self.health.dead_letters.store(count.held, Ordering::Relaxed);
+        self.letter_report.update(count, &self.metrics);
     }
 
     /// Saves kept edits for the next retry, except for attempts.

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::{
-    COUNT_MAX, DURATION_OR_ZERO_RANGE, DURATION_RANGE, SESSION_HEARTBEAT_RANGE, SESSIONS, SettingKind, SettingRow,
+    BYTES_MAX, COUNT_MAX, DURATION_OR_ZERO_RANGE, DURATION_RANGE, SESSION_HEARTBEAT_RANGE, SESSIONS, SettingKind,
+    SettingRow,
 };
 use crate::limits::{self, Limits};
 
@@ -183,5 +184,14 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
             min: |_, cores| cores << 12,
             why: "4096 bytes for each core",
         },
+    },
+    SettingRow {
+        flag: "session-unmatched-bytes",
+        heading: SESSIONS,
+        help: "Disk space for the dead letters of events without a subscriber. When it is full, the tenant that holds \
+               the most gets rate_limited, and loses its oldest letters to other tenants",
+        default: None,
+        reloadable: false,
+        kind: SettingKind::Bytes { field: |limits| &mut limits.session_unmatched_bytes_max, max: BYTES_MAX },
     },
 ];

@@ -34,11 +34,6 @@ impl Fingerprint {
         Self([!self.0[0], self.0[1]])
     }
 
-    /// Returns the fingerprint of a tenant's dead letter of this event, which had no subscriber.
-    pub(crate) fn for_no_subscriber_letter(self, tenant: Option<&str>) -> Self {
-        self.for_subscription(Self::from_event(tenant.unwrap_or_default()).0[0], 0)
-    }
-
     /// Returns the 96 bits that are compared in memory.
     const fn truncated_key(self) -> [u32; 3] {
         [(self.0[0] >> 32) as u32, self.0[0] as u32, self.0[1] as u32]
