@@ -47,11 +47,6 @@ impl RetentionLimits {
         self.file_bytes_max().saturating_sub(self.target_segment_bytes())
     }
 
-    /// Returns the bytes that may be in use while a segment is thinned: its copy, and half a segment of new events.
-    pub(super) fn thinning_bytes_max(self) -> u64 {
-        self.file_bytes_max() + self.target_segment_bytes() / 2
-    }
-
     /// Returns the bytes of tombstones above which the oldest are dropped.
     pub(super) fn tombstone_bytes_max(self) -> u64 {
         (self.bytes / 32).min(TOMBSTONE_BYTES_MAX)

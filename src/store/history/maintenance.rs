@@ -25,10 +25,10 @@ impl HistoryDatabase {
 
         if let Some(allowed) = self.retention.begin_size_check(self.limits) {
             let mut used = self.file_and_used_bytes()?.1;
-            while used > allowed && self.retention.has_work_budget(self.limits, used) && self.run_retention_step()? {
+            while used > allowed && self.retention.has_work_budget(self.limits) && self.run_retention_step()? {
                 used = self.file_and_used_bytes()?.1;
             }
-            self.retention.end_size_check(allowed.min(used));
+            self.retention.end_size_check(used, allowed);
         }
         Ok(())
     }

@@ -160,7 +160,7 @@ impl HistoryDatabase {
         self.reload_if_stale()?;
         self.index.load_session_count(&self.connection);
         while self.migrate_step(label_of)? {}
-        self.retention.end_size_check(self.file_and_used_bytes()?.1);
+        self.retention.end_size_check(self.file_and_used_bytes()?.1, u64::MAX);
         Ok(())
     }
 

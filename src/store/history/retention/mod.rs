@@ -28,7 +28,7 @@ pub(crate) use principal_usage::{has_principals, next_unmeasured_segment};
 
 /// Publishers wait for at most this many bytes of work for each byte that they have written. Most steps of thinning
 /// free no space, and one removal can need them for most of the history.
-const WORK_RATIO: u64 = 64;
+const WORK_RATIO: u64 = 128;
 /// Publishers wait for at most this much work at a time, unless retention has fallen behind.
 const SHORT_WAIT_BYTES: u64 = 8 * STEP_BYTES;
 /// The work of a step that visits index rows instead of events.
@@ -48,6 +48,8 @@ pub(super) struct Retention {
     unchecked_bytes: u64,
     /// The bytes in use at that check.
     checked_size: u64,
+    /// The bytes appended between the checks that have ended above the limit since one last ended within it.
+    overdue_bytes: u64,
     /// The work that has been done since that check began.
     work_bytes: u64,
     totals: GroupTotals,
@@ -71,8 +73,8 @@ impl Retention {
     }
 
     /// Returns whether the current check may make publishers wait for another step.
-    pub(super) fn has_work_budget(&self, limits: RetentionLimits, used_bytes: u64) -> bool {
-        let has_fallen_behind = used_bytes > limits.thinning_bytes_max();
+    pub(super) fn has_work_budget(&self, limits: RetentionLimits) -> bool {
+        let has_fallen_behind = self.overdue_bytes > limits.target_segment_bytes() / 2;
         self.work_bytes < WORK_RATIO.saturating_mul(self.unchecked_bytes)
             && (self.work_bytes < SHORT_WAIT_BYTES || has_fallen_behind)
     }
@@ -87,8 +89,9 @@ impl Retention {
         self.on_work_done(ROWS_STEP_BYTES);
     }
 
-    pub(super) fn end_size_check(&mut self, used_bytes: u64) {
-        self.checked_size = used_bytes;
+    pub(super) fn end_size_check(&mut self, used_bytes: u64, allowed_bytes: u64) {
+        self.overdue_bytes = if used_bytes > allowed_bytes { self.overdue_bytes + self.unchecked_bytes } else { 0 };
+        self.checked_size = used_bytes.min(allowed_bytes);
         self.unchecked_bytes = 0;
     }
 

@@ -2,6 +2,7 @@
 
 use super::fair_eviction::{SMALL, check_totals_equal_shares, publish};
 use super::*;
+use crate::store::history::retention::ThinningStage;
 
 const QUIET: (&str, u64) = ("quiet", 1000);
 
@@ -89,19 +90,19 @@ fn a_restart_counts_the_principals_again_before_it_evicts() {
 fn a_write_waits_for_only_a_part_of_a_segments_copy() {
     let limits = RetentionLimits { bytes: 32 << 20, ..SMALL };
     let mut database = HistoryDatabase::in_memory(limits);
-    let mut most_removed = 0;
+    let mut removed_by_write = Vec::new();
 
     // Principal 1 has every fourth event, and a segment has 17 events.
     for number in 0..1200 {
         let principal = if number % 4 == 0 { 1 } else { 2 + number % 41 };
         publish(&mut database, (&format!("p{principal}"), principal), 32_000, 0);
 
-        most_removed = most_removed.max(database.take_removed_amount(RemovalCause::Size).events);
-        assert!(database.file_and_used_bytes().unwrap().1 <= limits.thinning_bytes_max());
-        if database.partly_evicted_range().until > 20 {
+        removed_by_write.push(database.take_removed_amount(RemovalCause::Size).events);
+        if database.retention.thinning_stage() == Some(ThinningStage::Emptying) {
             break;
         }
     }
 
-    assert!(database.partly_evicted_range().until > 20 && (1..=2).contains(&most_removed), "{most_removed}");
+    removed_by_write.retain(|events| *events > 0);
+    assert!(removed_by_write.iter().sum::<u64>() == 5 && removed_by_write.len() >= 4, "{removed_by_write:?}");
 }
