@@ -31,13 +31,14 @@ function modelOf(parts, hangs = false) {
 async function startApplicationWithDatabase(options) {
   const relay = await startRelay(process.argv[2], options);
   const server = new ChatPublisher({ ...backend, url: relay.url });
-  const state = { database: /** @type {ai.UIMessage[]} */ ([]), prompt: "", saved: Promise.resolve() };
+  const state = { database: /** @type {ai.UIMessage[]} */ ([]), prompt: "", saved: Promise.resolve(), generate: ok };
   /** The handler of the reference. @type {typeof globalThis.fetch} */
   const fetch = async (_, init) => {
     const body = JSON.parse(String(init?.body));
-    await server.restore(body.id, state.database);
-    const { run, refusal, done } = await server.answer(body.id, body, (_, messages) => ((state.prompt = textsOf(messages)), ok()));
-    state.saved = done.then(async () => void (state.database = await server.messages(body.id)));
+    const restore = () => server.restore(body.id, state.database);
+    await restore();
+    const { run, refusal, done } = await server.answer(body.id, body, (_, messages) => ((state.prompt = textsOf(messages)), state.generate()));
+    state.saved = done.then(restore).then(async () => void (state.database = await server.messages(body.id)));
     return Response.json({ run, refusal });
   };
   return { relay, server, state, connection: { fetch, client: new RelayClient({ url: relay.url, token: jwt("page", GRANTS.page) }) } };
@@ -234,6 +235,74 @@ const TESTS = {
     assert.equal(events.filter(({ data }) => data?.restores).length, 1);
     for (const each of [tab, await open(id, {}, {}, connection)]) await each.shows("a,ok,b,ok,c,ok,d,ok,e,ok");
     connection.client.close();
+  },
+
+  async "a relay that restarts empty during an answer reports the loss, and the database keeps all messages"(id) {
+    const { relay, server, state, connection } = await startApplicationWithDatabase({});
+    const tab = await open(id, {}, {}, connection);
+    await tab.chat.sendMessage({ text: "a" }).then(() => state.saved);
+    const { readable, writable } = new TransformStream();
+    state.generate = () => readable;
+    const answered = tab.chat.sendMessage({ text: "b" });
+    await until("the model is called", () => state.prompt === "a,ok,b");
+    await relay.kill().then(() => relay.restart());
+    await until("the turn is sent again", async () => textsOf(await server.messages(id, { allowIncomplete: true })) === "b");
+    await assert.rejects(server.messages(id), /no longer has all messages/);
+    const reloaded = await open(id, {}, {}, connection);
+    assert.equal(reloaded.conversation.incomplete, true);
+
+    await Promise.all([ok().pipeTo(writable), answered]).then(() => state.saved);
+    assert.equal(textsOf(state.database), "a,ok,b,ok");
+    for (const each of [tab, reloaded]) await each.shows("a,ok,b,ok");
+    assert.deepEqual([tab.conversation.incomplete, reloaded.conversation.incomplete], [false, false]);
+    connection.client.close();
+  },
+
+  async "an open page keeps its order when servers restore an empty relay again and again"(id) {
+    const { relay, server, state, connection } = await startApplicationWithDatabase({});
+    state.database = [messageOf("hello", "assistant")];
+    await server.restore(id, state.database);
+    const tab = await open(id, {}, {}, connection);
+    let expected = "hello";
+    for (const text of "abc") {
+      await tab.chat.sendMessage({ text }).then(() => state.saved);
+      expected += `,${text},ok`;
+      await tab.shows(expected);
+      assert.deepEqual([textsOf(state.database), tab.conversation.incomplete], [expected, false]);
+
+      await relay.kill().then(() => relay.restart());
+      await Promise.all([1, 2, 3].map(() => server.restore(id, state.database)));
+      const { events } = await connection.client.history(id);
+      assert.equal(events.filter(({ data }) => data?.restores).length, 1);
+    }
+    connection.client.close();
+  },
+
+  async "a greeting that is seeded again does not hide the loss of the later messages"(id) {
+    const { relay, server, state, connection } = await startApplicationWithDatabase({});
+    const greet = () => server.seed(id, [messageOf("hello", "assistant")]);
+    await greet();
+    const tab = await open(id, {}, {}, connection);
+    await tab.chat.sendMessage({ text: "a" }).then(() => state.saved);
+    await relay.kill().then(() => relay.restart());
+    await greet();
+    const { refusal } = await server.answer(id, { action: { ...sending("lost").action, first: "hello", latest: tab.chat.messages[1].id } }, ok);
+    assert.match(String(refusal), /not stored/);
+
+    await tab.chat.sendMessage({ text: "b" }).then(() => state.saved);
+    assert.deepEqual([state.prompt, textsOf(state.database)], ["hello,a,ok,b", "hello,a,ok,b,ok"]);
+    await tab.shows("hello,a,ok,b,ok");
+    connection.client.close();
+  },
+
+  async "a deleted conversation can be seeded and continued again"(id) {
+    const owner = new ChatPublisher({ ...backend, token: jwt("backend", { ...GRANTS.backend, erase: [{ session: "acme/*" }] }) });
+    for (const greeting of ["hello", "again"]) {
+      await owner.seed(id, [messageOf(greeting, "assistant")]);
+      await (await owner.answer(id, sending(), ok)).done;
+      assert.equal(textsOf(await owner.messages(id)), `${greeting},q,ok`);
+      await owner.delete(id);
+    }
   },
 
   async "delete stops another server's answer, and erases both sessions for good"(id) {

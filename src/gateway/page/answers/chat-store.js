@@ -52,7 +52,7 @@ export class ChatStore {
    * @param {string} name @param {import("./chat-action.js").Action} action @param {{window: number, historyBytes: number}} limits
    * @returns {Promise<Snapshot>}
    */
-  async readFor(name, { type, id, first }, { window, historyBytes }) {
+  async readFor(name, { type, id, first, latest }, { window, historyBytes }) {
     /** @param {Conversation} conversation */
     const fillsWindow = ({ messages, bytes }) => {
       const whole = messages.filter(({ data }) => data.continues === undefined);
@@ -63,10 +63,9 @@ export class ChatStore {
     const read = await this.#publisher.read(name, Math.min(2 * window + 4, PAGE_EVENTS), fillsWindow);
 
     // The model must not lack, in silence, what the user sees.
-    const { turns, incomplete } = read.conversation;
-    const hasFirst = first === undefined || turns.some(({ events }) => events.some(({ subject }) => subject === first));
-    const expectsOmissions = incomplete || window < Infinity;
-    if (!hasFirst && !expectsOmissions) throw new Refusal("the page shows messages that are not stored: reload it, or store them with `seed`");
+    const lacksShown = !hasStored(read.conversation, first) || !hasStored(read.conversation, latest);
+    const expectsOmissions = read.conversation.incomplete || window < Infinity;
+    if (lacksShown && !expectsOmissions) throw new Refusal("the page shows messages that are not stored: reload it, or store them with `seed`");
     return this.#snapshotOf(read);
   }
 
@@ -74,46 +73,31 @@ export class ChatStore {
   async seed(name, messages) {
     const payloads = messages.map(payloadOf);
     const position = await this.#publisher.readPosition(name);
-    if (position.lastEpoch === undefined && payloads.length) await this.#import(position, payloads);
+    if (position.lastEpoch !== undefined || !payloads.length) return;
+    const turn = await this.#publisher.beginSuccessor(position);
+    if (turn) await importMessages(turn, payloads);
   }
 
   /** @param {string} name @param {ChatMessage[]} saved */
   async restore(name, saved) {
     const timeout = AbortSignal.timeout(RESTORE_WAIT_MS);
+    // The relay may have lost the conversation without a trace, and then have been given its greeting again.
+    const firstQuestion = saved.find(({ role }) => role === "user")?.id;
     for (; saved.length; await pause(RESTORE_CHECK_MS, timeout)) {
       const { conversation, position, stored } = await this.readAll(name);
-      if (stored.length && !conversation.incomplete) return;
+      const isComplete = stored.length > 0 && !conversation.incomplete && hasStored(conversation, firstQuestion);
+      if (isComplete) return;
 
       const { openTurn, silenceMs } = conversation;
       const running = openTurn && openTurn.silentMs < silenceMs ? openTurn : undefined;
       const isAnswering = running && running.events.length > 1 && !running.events[1].data?.restores;
       // Another turn would stop the answer.
       if (isAnswering) return;
-      if (!running && (await this.#import(position, restorationOf(saved, stored, conversation)))) return;
+      const payloads = restorationOf(saved, stored, conversation);
+      const turn = running ? undefined : await this.#publisher.beginRestoration(position);
+      if (turn) return importMessages(turn, payloads);
       if (timeout.aborted) throw new Error(`cannot restore ${name}: ${CHANGED}`);
     }
-  }
-
-  /** Stores messages in a turn of their own. Returns false if another turn has begun first. @param {Snapshot["position"]} position @param {NewMessage[]} payloads */
-  async #import(position, payloads) {
-    const turn = await this.#publisher.beginSuccessor(position);
-    if (!turn) return false;
-    turn.keepOpenUntilEnd();
-    try {
-      let unconfirmedChars = 0;
-      for (const payload of payloads) {
-        turn.message(payload);
-        unconfirmedChars += JSON.stringify(payload).length;
-        if (unconfirmedChars < IMPORT_BATCH_CHARS) continue;
-        await turn.flush();
-        unconfirmedChars = 0;
-      }
-    } catch (error) {
-      await turn.end({ failed: true });
-      throw error;
-    }
-    await turn.end();
-    return true;
   }
 
   /** @param {Pick<Snapshot, "conversation" | "position">} read @returns {Promise<Snapshot>} */
@@ -134,6 +118,30 @@ export class ChatStore {
     const others = stored.filter((other) => other !== continued);
     return { ...read, stored: [...others, message], salvage: { role: "assistant", salvages: turn.run, ...fields } };
   }
+}
+
+/** Returns whether the loaded turns have a message, even a replaced one. True without an id. @param {Conversation} conversation @param {string | undefined} id */
+function hasStored({ turns }, id) {
+  return id === undefined || turns.some(({ events }) => events.some(({ subject }) => subject === id));
+}
+
+/** Stores messages in a turn, and ends it. @param {import("./turn.js").Turn} turn @param {NewMessage[]} payloads */
+async function importMessages(turn, payloads) {
+  turn.keepOpenUntilEnd();
+  try {
+    let unconfirmedChars = 0;
+    for (const payload of payloads) {
+      turn.message(payload);
+      unconfirmedChars += JSON.stringify(payload).length;
+      if (unconfirmedChars < IMPORT_BATCH_CHARS) continue;
+      await turn.flush();
+      unconfirmedChars = 0;
+    }
+  } catch (error) {
+    await turn.end({ failed: true });
+    throw error;
+  }
+  await turn.end();
 }
 
 /** @param {ChatMessage} message @returns {NewMessage} */

@@ -55,6 +55,11 @@ export class ConversationTurn {
     return Math.max(Date.now() - Date.parse(latest?.time ?? ""), 0) || 0;
   }
 
+  /** @internal Whether the conversation had messages when the turn began. */
+  get followsMessages() {
+    return this.events[0]?.data?.follows_messages === true;
+  }
+
   /** @internal Whether the turn has stored the whole conversation again, and all of that is loaded. */
   get isRestoration() {
     const messages = this.events.filter(({ type }) => type.startsWith("message."));

@@ -17,6 +17,7 @@ import { Link } from "./link.js";
  * @property {number} [timeoutMs] A turn fails if the relay confirms nothing for this long. Default: 60,000.
  * @property {number} [queueBytes] The unconfirmed bytes of each of a turn's two sessions. Default: 8 MiB.
  *
+ * @typedef {{name: string, epoch: number, cursor: string, sharedRun?: string, followsMessages?: boolean}} TurnStart
  * @typedef {{role: "user" | "assistant", text: string, id?: string, parent?: string | null} & Record<string, unknown>} NewMessage
  * @typedef {{write: (text: string) => void, end: (fields?: Record<string, unknown>) => void}} TextStream
  * @typedef {{state: "finished" | "failed" | "cancelled", dropped: number}} TurnResult `dropped` counts the live events that did not fit in the queue.
@@ -72,8 +73,8 @@ export class Turn {
   #result;
   #hasSentEnd = false;
 
-  /** @internal @param {import("../client.js").Connector} connector @param {Required<TurnLimits>} limits @param {{name: string, epoch: number, cursor: string, sharedRun?: string}} position */
-  constructor(connector, limits, { name, epoch, cursor, sharedRun }) {
+  /** @internal @param {import("../client.js").Connector} connector @param {Required<TurnLimits>} limits @param {TurnStart} start */
+  constructor(connector, limits, { name, epoch, cursor, sharedRun, followsMessages }) {
     if (!Number.isSafeInteger(epoch)) throw new RangeError(`the session ${name} has an epoch that is too high to continue`);
     if (sharedRun) {
       this.run = sharedRun;
@@ -95,7 +96,7 @@ export class Turn {
       onRefusal: (error, session) => this.#noteLoss(error, session),
       onFailure: (error) => this.#noteLoss(error, name),
     });
-    this.#store("run.started", { trigger: "user" }, sharedRun ? { subject: this.#instance } : {});
+    this.#store("run.started", { trigger: "user", follows_messages: followsMessages || undefined }, sharedRun ? { subject: this.#instance } : {});
     this.#heartbeat = setInterval(() => this.#beat(), limits.heartbeatMs);
   }
 
