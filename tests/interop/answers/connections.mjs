@@ -41,6 +41,17 @@ const TESTS = {
     await (await opening).shows("hello");
   },
 
+  async "a page that opens waits for its token's server, but not for a sign-in that has failed"(id) {
+    /** Opens with a token function that first throws these errors. @param {Error[]} errors */
+    function openAfter(...errors) {
+      const token = () => (errors.length ? Promise.reject(errors.shift()) : jwt("page", GRANTS.page));
+      return Conversation.open(new RelayClient({ url: relays.pages.url, token }), id);
+    }
+    const httpError = (/** @type {number} */ status) => Object.assign(new Error(`HTTP ${status}`), { status });
+    (await openAfter(new TypeError("fetch failed"), new DOMException("too slow", "TimeoutError"), httpError(503))).close();
+    for (const error of [new Error("signed out"), httpError(401)]) await assert.rejects(openAfter(error), error);
+  },
+
   async "a stop that is pressed offline is sent later, even if the page has not seen its turn"(id) {
     app.generate = endlessAnswer;
     for (const hasSeenTurn of [true, false]) {

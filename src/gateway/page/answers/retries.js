@@ -21,16 +21,32 @@ export function isPassingStatus(status) {
 }
 
 /**
- * Repeats a request while the relay cannot be reached, until `signal` aborts.
+ * Returns whether an error is that of a request to a server that is down or busy. A `token` function may throw it too.
  * @internal
- * @template T @param {() => Promise<T>} request @param {AbortSignal} signal
+ * @param {any} error
  */
-export async function withRetries(request, signal) {
+export function isOutage(error) {
+  if (typeof error?.status === "number") return isPassingStatus(error.status);
+  // `fetch` throws these without a response.
+  return ["TypeError", "AbortError", "TimeoutError"].includes(error?.name);
+}
+
+/** Returns true for every error but the relay's final refusal. @param {unknown} error */
+function isNoRefusal(error) {
+  return !(error instanceof RelayError) || isPassingStatus(error.status);
+}
+
+/**
+ * Repeats a request while it fails with an error that `mayPass`, until `signal` aborts.
+ * @internal
+ * @template T @param {() => Promise<T>} request @param {AbortSignal} signal @param {(error: unknown) => boolean} [mayPass]
+ */
+export async function withRetries(request, signal, mayPass = isNoRefusal) {
   for (let failures = 0; ; failures++) {
     try {
       return await request();
     } catch (error) {
-      if (error instanceof RelayError && !isPassingStatus(error.status)) throw error;
+      if (!mayPass(error)) throw error;
       await pause(retryDelay(Math.min(failures, 2)), signal);
       if (signal.aborted) throw new Error(`cannot reach the relay: ${error}`, { cause: error });
     }
