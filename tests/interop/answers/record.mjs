@@ -295,6 +295,18 @@ const TESTS = {
     connection.client.close();
   },
 
+  async "with a window, the model learns that the page shows messages that are lost"(id) {
+    const windowed = new ChatPublisher({ ...backend, window: 2 });
+    /** @type {object[]} */
+    const seen = [];
+    for (const [question, first] of [["a", "lost"], ["b", "a"], ["c", "a"], ["d", "a"]]) {
+      const request = { action: { ...sending(question).action, first } };
+      await (await windowed.answer(id, request, (_, __, omissions) => (seen.push(omissions), ok()))).done;
+    }
+    const onlyCut = { hasOlder: true, incomplete: false };
+    assert.deepEqual(seen, [{ hasOlder: false, incomplete: true }, onlyCut, onlyCut, onlyCut]);
+  },
+
   async "a deleted conversation can be seeded and continued again"(id) {
     const owner = new ChatPublisher({ ...backend, token: jwt("backend", { ...GRANTS.backend, erase: [{ session: "acme/*" }] }) });
     for (const greeting of ["hello", "again"]) {

@@ -50,7 +50,7 @@ export class ChatStore {
   /**
    * Reads back to the conversation's start, or as far as an action's window needs.
    * @param {string} name @param {import("./chat-action.js").Action} action @param {{window: number, historyBytes: number}} limits
-   * @returns {Promise<Snapshot>}
+   * @returns {Promise<Snapshot & {incomplete: boolean}>} `incomplete` also counts a loss that only the page shows.
    */
   async readFor(name, { type, id, first, latest }, { window, historyBytes }) {
     /** @param {Conversation} conversation */
@@ -63,10 +63,12 @@ export class ChatStore {
     const read = await this.#publisher.read(name, Math.min(2 * window + 4, PAGE_EVENTS), fillsWindow);
 
     // The model must not lack, in silence, what the user sees.
-    const lacksShown = !hasStored(read.conversation, first) || !hasStored(read.conversation, latest);
-    const expectsOmissions = read.conversation.incomplete || window < Infinity;
+    const { conversation } = read;
+    const lacksShown = !hasStored(conversation, first) || !hasStored(conversation, latest);
+    const expectsOmissions = conversation.incomplete || window < Infinity;
     if (lacksShown && !expectsOmissions) throw new Refusal("the page shows messages that are not stored: reload it, or store them with `seed`");
-    return this.#snapshotOf(read);
+    const incomplete = conversation.incomplete || (lacksShown && !conversation.hasOlder);
+    return { ...(await this.#snapshotOf(read)), incomplete };
   }
 
   /** @param {string} name @param {ChatMessage[]} messages */
