@@ -1,8 +1,8 @@
 //! Defines how live sessions count at the limits that all sessions share (`docs/reference/access-control.md`).
 //!
 //! A *live session* holds the deltas of a streamed answer, which are worth less than the answer. Each principal's
-//! sessions therefore form two *groups*, the live ones and the others, and a limit of memory evicts from the heaviest group.
-//! The history has other rules (`store/history/retention/eviction_choice.rs`).
+//! sessions therefore form two *groups*, the live ones and the others, and a limit of memory evicts from the heaviest
+//! group. The history has other rules (`store/history/retention/eviction_choice.rs`).
 
 use super::LIVE_SUFFIX;
 

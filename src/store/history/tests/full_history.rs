@@ -96,6 +96,8 @@ fn a_write_waits_for_only_a_part_of_a_segments_copy() {
     for number in 0..1200 {
         let principal = if number % 4 == 0 { 1 } else { 2 + number % 41 };
         publish(&mut database, (&format!("p{principal}"), principal), 32_000, 0);
+        // A relay measures segments between writes. Leaving all to the end would make retention fall behind.
+        while database.measure_next_segment_usage().unwrap() {}
 
         removed_by_write.push(database.take_removed_amount(RemovalCause::Size).events);
         if database.retention.thinning_stage() == Some(ThinningStage::Emptying) {
