@@ -19,11 +19,17 @@ use crate::store::rows::no_subscriber::{KEY_RANGE, NO_SUBSCRIBER_SQL};
 /// The keys that one query loads at a takeover.
 const LOADED_KEYS: u64 = if cfg!(test) { 3 } else { 50_000 };
 
-/// Counts what each tenant holds.
+/// Counts what each tenant holds. A takeover waits for this, so it reads only the letters without a subscriber.
 pub(super) fn load_limits(connection: &mut StoreConnection, letters_max: u64) -> SqlResult<LetterLimits> {
+    // The counts of the sessions do not tell no tenant from the tenant with the empty name, so that one is recounted.
     let totals = format!(
-        "SELECT tenant, count(*) AS letters, coalesce(sum({}) FILTER (WHERE {NO_SUBSCRIBER_SQL}), 0)::bigint AS bytes
-         FROM delivery_dead_letter WHERE store = $1 GROUP BY tenant",
+        "WITH unnamed AS (SELECT count(*) AS letters FROM delivery_dead_letter WHERE store = $1 AND tenant = '')
+         SELECT tenant, sum(letters)::bigint AS letters, sum(bytes)::bigint AS bytes FROM (
+             SELECT nullif(tenant, '') AS tenant, letters, 0 AS bytes FROM delivery_dead_letter_count WHERE store = $1
+             UNION ALL SELECT NULL, -letters, 0 FROM unnamed
+             UNION ALL SELECT '', letters, 0 FROM unnamed
+             UNION ALL SELECT tenant, 0, {} FROM delivery_dead_letter WHERE store = $1 AND {NO_SUBSCRIBER_SQL}
+         ) parts GROUP BY tenant",
         letter_bytes_sql()
     );
     Ok(LetterLimits::new(letters_max, connection.query_all(&totals, Vec::new())?))
