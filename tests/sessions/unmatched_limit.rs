@@ -86,6 +86,26 @@ fn heaviest_tenant_is_rate_limited_in_postgresql() {
 }
 
 #[test]
+fn flood_of_184_megabytes_leaves_most_of_a_small_disk_to_another_tenants_tasks() {
+    let server = Server::start_default();
+    post(&server, "worker", Some("blue"), &[new_event("subscription.requested", at_least_once_subscription())]);
+    let disk_bytes = || -> u64 {
+        let files = std::fs::read_dir(server.data_directory()).unwrap();
+        files.filter_map(|file| file.ok()?.metadata().ok()).map(|metadata| metadata.len()).sum()
+    };
+
+    let mut accepted = 0;
+    for _ in 0..1840 / 8 {
+        accepted += post_unmatched(&server, "flood", "red", &large_tasks(8));
+        assert!(disk_bytes() < 100_000_000, "{} bytes after {accepted} tasks", disk_bytes());
+    }
+
+    assert!((660..=671).contains(&accepted), "{accepted} tasks should fill 64 MiB");
+    post(&server, "quiet", Some("blue"), &large_tasks(8));
+    assert_eq!(server.fetch_stats_counter("pending"), 8);
+}
+
+#[test]
 fn concurrent_posts_on_many_cores_fill_the_limit_exactly_and_each_accepted_task_is_stored() {
     let server = Server::start(|options| _ = options.env("AEP_CORES", 4).env("AEP_SESSION_UNMATCHED_BYTES", LIMIT));
 
@@ -119,6 +139,20 @@ fn rejected_task_is_announced_only_once_dlq_drop_has_made_room() {
     assert_eq!(post_unmatched(&server, "second", "red", from_ref(&tasks[11])), 1);
 
     assert_eq!(stream.skip_to_event_type("event.dead_lettered")["payload"]["original_event"], tasks[11]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn start_counts_the_letters_without_copying_them_to_a_temporary_file() {
+    let mut server = Server::start_default();
+    (0..40).for_each(|_| assert_eq!(post_unmatched(&server, "flood", "red", &large_tasks(10)), 10));
+
+    server.crash_and_restart();
+
+    let io = std::fs::read_to_string(format!("/proc/{}/io", server.pid())).unwrap();
+    let written: u64 = io.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap();
+    // The disk reserve and the write-ahead log account for up to 30 MB.
+    assert!(written < 40_000_000, "the start wrote {written} bytes for 40 MB of letters");
 }
 
 #[test]

@@ -1,12 +1,14 @@
 //! Reads and deletes dead letters for their limits (`letter_limits/`).
 
+use std::collections::HashMap;
+
 use rusqlite::{Connection, Params, Result, params};
 use tracing::error;
 
-use super::to_signed;
+use super::{to_signed, to_unsigned};
 use crate::store::letter_limits::{
-    LetterLimits, LetterRange, LetterSelection, LetterSummary, LetterTable, SUMMARY_COLUMNS, SessionTotal,
-    letter_bytes_sql,
+    LetterLimits, LetterRange, LetterSelection, LetterSummary, LetterTable, SUMMARY_COLUMNS, SessionTotal, Tenant,
+    TenantTotals, letter_bytes_sql,
 };
 use crate::store::row_reader::FromRow;
 use crate::store::rows::DeadLetterRow;
@@ -18,21 +20,36 @@ pub(super) struct SqliteLetters<'a>(pub(super) &'a Connection);
 impl SqliteLetters<'_> {
     /// Counts what each tenant holds.
     pub(super) fn load_limits(&self, letters_max: u64) -> Result<LetterLimits> {
-        let letters = "SELECT tenant, sum(letters) AS letters, 0 AS bytes FROM dead_letter_count GROUP BY tenant";
-        let mut totals = self.query(letters, [])?;
+        let letters = self.sum_by_tenant("SELECT tenant, letters FROM dead_letter_count")?;
 
         // The index spares the rows of all other letters.
         let bytes = format!(
-            "SELECT tenant, 0 AS letters, sum({}) AS bytes FROM dead_letter INDEXED BY dead_letter_by_event
-             WHERE {NO_SUBSCRIBER_SQL} GROUP BY tenant",
+            "SELECT tenant, {} FROM dead_letter INDEXED BY dead_letter_by_event WHERE {NO_SUBSCRIBER_SQL}",
             letter_bytes_sql()
         );
-        match self.query(&bytes, []) {
-            Ok(mut bytes) => totals.append(&mut bytes),
-            // A damaged dead letter must not keep the queues from starting.
-            Err(error) => error!("cannot read the dead letters in delivery.db, so only new ones are limited: {error}"),
+        // A damaged dead letter must not keep the queues from starting.
+        let bytes = self.sum_by_tenant(&bytes).unwrap_or_else(|error| {
+            error!("cannot read the dead letters in delivery.db, so only new ones are limited: {error}");
+            HashMap::new()
+        });
+
+        let totals = letters.into_iter().map(|(tenant, letters)| {
+            let bytes = bytes.get(&tenant).copied().unwrap_or(0);
+            TenantTotals { tenant, letters, bytes }
+        });
+        Ok(LetterLimits::new(letters_max, totals.collect()))
+    }
+
+    /// Adds up the rows of a query that selects a tenant and a number. `GROUP BY` would copy every column that the
+    /// number depends on, such as the payload, into a temporary file.
+    fn sum_by_tenant(&self, query: &str) -> Result<HashMap<Tenant, u64>> {
+        let mut sums = HashMap::new();
+        let mut statement = self.0.prepare(query)?;
+        let mut rows = statement.query([])?;
+        while let Some(row) = rows.next()? {
+            *sums.entry(row.get(0)?).or_default() += to_unsigned(row.get(1)?);
         }
-        Ok(LetterLimits::new(letters_max, totals))
+        Ok(sums)
     }
 
     /// Returns the id of a tenant's letter without a subscriber that has this key.

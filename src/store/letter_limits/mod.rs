@@ -74,9 +74,9 @@ impl FromRow for LetterSummary {
 /// What a tenant holds when the database is opened.
 #[derive(Debug)]
 pub(super) struct TenantTotals {
-    tenant: Tenant,
-    letters: u64,
-    bytes: u64,
+    pub(super) tenant: Tenant,
+    pub(super) letters: u64,
+    pub(super) bytes: u64,
 }
 
 impl FromRow for TenantTotals {
@@ -185,7 +185,7 @@ pub(super) struct LetterLimits {
 }
 
 impl LetterLimits {
-    /// Creates the limits of a store that holds the sum of `stored`. There is no byte limit yet.
+    /// Creates the limits of a store, from one entry for each tenant. There is no byte limit yet.
     pub(super) fn new(letters_max: u64, stored: Vec<TenantTotals>) -> Self {
         let mut limits = Self { letters_max, bytes_max: u64::MAX, ..Self::default() };
         limits.totals.count.held = stored.iter().map(|tenant| tenant.letters).sum();
@@ -203,6 +203,13 @@ impl LetterLimits {
 
     pub(super) const fn count(&self) -> &DeadLetterCount {
         &self.committed.count
+    }
+
+    /// Returns each tenant with its number of letters and its counted bytes.
+    #[cfg(test)]
+    pub(super) fn usage_of_tenants(&self) -> Vec<(Tenant, u64, u64)> {
+        let with_bytes = |(letters, tenant): &(u64, Tenant)| (tenant.clone(), *letters, self.usage.bytes_of(tenant));
+        self.usage.by_letters().map(with_bytes).collect()
     }
 
     pub(super) fn on_added(&mut self, letter: &LetterSummary) {

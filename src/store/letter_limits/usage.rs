@@ -29,10 +29,7 @@ impl UsageByTenant {
     pub(super) fn new(stored: Vec<TenantTotals>) -> Self {
         let mut all = Self::default();
         for TenantTotals { tenant, letters, bytes } in stored {
-            all.change(&tenant, |usage| {
-                usage.letters += letters;
-                usage.bytes += bytes;
-            });
+            all.insert(tenant, TenantUsage { letters, bytes, search_after: String::new() });
         }
         all
     }

@@ -489,7 +489,7 @@ fn describe_all_rows(store: &mut impl LoadableBackend) -> Vec<String> {
     all
 }
 
-fn seeded_rng(seed: u8) -> TestRng {
+pub(super) fn seeded_rng(seed: u8) -> TestRng {
     TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32])
 }
 

@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use super::backends::{LoadableBackend, TestStore, on_both_databases};
+use proptest::prelude::{Rng, RngExt};
+
+use super::backends::{LoadableBackend, TestStore, on_both_databases, seeded_rng};
 use super::*;
 use crate::store::leased::tests::ScratchStore;
 use crate::store::rows::no_subscriber::counted_bytes;
@@ -16,15 +18,24 @@ on_both_databases! {
     a_large_letter_pushes_out_several_but_none_that_had_a_subscriber
     a_store_above_the_byte_limit_keeps_its_size_until_letters_are_dropped
     a_letter_with_an_older_id_is_pushed_out_first
+    random_edits_keep_both_limits_and_leave_the_counts_that_a_restart_finds
 }
 
 /// What a letter of size 1 counts toward the byte limit.
 const UNIT: u64 = 1000;
 
-/// Returns a letter without a subscriber that counts `size` units. The id's first character is its tenant, except that
-/// `-` stands for no tenant.
+/// Returns the first character of a letter's id. `-` stands for no tenant, and `_` for the tenant with the empty name.
+fn tenant_of(id: &str) -> Option<&str> {
+    match &id[..1] {
+        "-" => None,
+        "_" => Some(""),
+        name => Some(name),
+    }
+}
+
+/// Returns a letter without a subscriber that counts `size` units.
 fn sized_letter(id: &str, size: u64) -> Edit {
-    let tenant = Some(&id[..1]).filter(|tenant| *tenant != "-");
+    let tenant = tenant_of(id);
     let payload = b" ".repeat((size * UNIT - counted_bytes(0, "s", tenant)) as usize);
     let row = DeadLetterRow {
         subscription_id: String::new(),
@@ -158,6 +169,58 @@ fn a_letter_with_an_older_id_is_pushed_out_first(place: &impl TestStore) {
     commit_letters(&mut store, "a1");
     commit_letters(&mut store, "b2");
     assert_eq!(stored_ids(&mut store), "a6 a7 a8 b2");
+}
+
+/// Returns an edit that adds or deletes one of a few letters of four tenants.
+fn random_letter_edit(random: &mut impl Rng) -> Edit {
+    let owner = ["-", "_", "a", "b"][random.random_range(0..4)];
+    let tenant = tenant_of(owner);
+    let number = random.random_range(0..10);
+    let unmatched = format!("{owner}{number}");
+    let failed = format!("{unmatched}f");
+
+    match random.random_range(0..12) {
+        0..6 => sized_letter(&unmatched, random.random_range(1..4)),
+        6..9 => Edit::SaveDeadLetter(DeadLetterRow {
+            event_id: failed.clone(),
+            ..dead_letter_row(&failed, tenant, br#"{"attempts":1}"#)
+        }),
+        9 => Edit::DropDeadLetter(if random.random() { unmatched } else { failed }),
+        10 => Edit::DropNoSubscriberLetter {
+            session: "s".to_owned(),
+            tenant: tenant.map(str::to_owned),
+            key: DeadLetterRow::no_subscriber_key([0, 0]) + &unmatched,
+        },
+        _ => Edit::AcknowledgeDeadLetters {
+            session: "s".into(),
+            tenant: tenant.map(Arc::from),
+            event_id: failed,
+            sequence: None,
+        },
+    }
+}
+
+fn random_edits_keep_both_limits_and_leave_the_counts_that_a_restart_finds(place: &impl TestStore) {
+    const LETTERS_MAX: u64 = 24;
+    const BYTES_MAX: u64 = 16 * UNIT;
+    let mut random = seeded_rng(2);
+    let mut usage = Vec::new();
+
+    for restart in 0..20 {
+        let mut store = place.open(LETTERS_MAX);
+        store.letter_limits().set_bytes_max(BYTES_MAX);
+        assert_eq!(store.letter_limits().usage_of_tenants(), usage, "restart {restart}");
+
+        for _ in 0..10 {
+            let edits: Vec<_> = (0..random.random_range(1..12)).map(|_| random_letter_edit(&mut random)).collect();
+            commit(&mut store, &edits);
+
+            usage = store.letter_limits().usage_of_tenants();
+            let bytes: u64 = usage.iter().map(|(_, _, bytes)| bytes).sum();
+            let letters = stored_ids(&mut store).split(' ').count() as u64;
+            assert!(bytes <= BYTES_MAX && letters <= LETTERS_MAX, "{letters} letters, {usage:?}");
+        }
+    }
 }
 
 #[test]
