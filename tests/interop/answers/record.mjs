@@ -253,8 +253,11 @@ const TESTS = {
 
     await Promise.all([ok().pipeTo(writable), answered]).then(() => state.saved);
     assert.equal(textsOf(state.database), "a,ok,b,ok");
-    for (const each of [tab, reloaded]) await each.shows("a,ok,b,ok");
-    assert.deepEqual([tab.conversation.incomplete, reloaded.conversation.incomplete], [false, false]);
+    for (const { conversation, shows } of [tab, reloaded]) {
+      await until("the restoration ends", () => conversation.turns.at(-1)?.events[1]?.data?.restores && !conversation.openTurn);
+      await shows("a,ok,b,ok");
+      assert.equal(conversation.incomplete, false);
+    }
     connection.client.close();
   },
 
