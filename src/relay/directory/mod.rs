@@ -262,7 +262,8 @@ impl Directory {
         if self.holdings.is_none() {
             self.holdings = Some(Box::new(PrincipalSessions::new(Arc::clone(table), core, cores)));
             self.charged_from = self.generation + 1;
-            self.update_all_principal_usage();
+            let oldest_first: Vec<_> = self.session_ids_oldest_first().collect();
+            oldest_first.into_iter().for_each(|(_, id)| self.update_principal_usage(id, None, None));
         }
     }
 
@@ -288,13 +289,6 @@ impl Directory {
         {
             let bytes = session_overhead_bytes(&session.name) + session.buffer.held_bytes();
             holdings.update_session_usage(id.slot, &session.name, bytes, publisher, event, &self.recency);
-        }
-    }
-
-    fn update_all_principal_usage(&mut self) {
-        if self.holdings.is_some() {
-            let oldest_first: Vec<_> = self.session_ids_oldest_first().collect();
-            oldest_first.into_iter().for_each(|(_, id)| self.update_principal_usage(id, None, None));
         }
     }
 
@@ -380,16 +374,22 @@ impl Directory {
 
     /// Evicts at least the events that arrived up to `arrival`. Returns how many sessions that has evicted whole.
     pub(crate) fn evict_up_to_arrival(&mut self, arrival: u64) -> usize {
-        let mut emptied = Vec::new();
+        let (mut shrunk, mut emptied) = (Vec::new(), Vec::new());
         for (slot, session) in (0..).zip(&mut self.slots) {
             let Some(Session { buffer, generation, .. }) = session else { continue };
-            if buffer.next_arrival_number(arrival, false).is_some() {
-                buffer.evict_up_to_arrival(&mut self.pool, arrival);
-            } else {
-                emptied.push(SessionId { slot, generation: *generation });
+            let id = SessionId { slot, generation: *generation };
+            if buffer.next_arrival_number(arrival, false).is_none() {
+                emptied.push(id);
+                continue;
+            }
+
+            let held_bytes = buffer.held_bytes();
+            buffer.evict_up_to_arrival(&mut self.pool, arrival);
+            if buffer.held_bytes() != held_bytes {
+                shrunk.push(id);
             }
         }
-        self.update_all_principal_usage();
+        shrunk.into_iter().for_each(|id| self.update_principal_usage(id, None, None));
         emptied.into_iter().filter_map(|id| self.evict(id)).count()
     }
 
