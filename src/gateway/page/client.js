@@ -821,7 +821,9 @@ export class RelayClient {
   async command(command, { timeoutMs = REPLY_TIMEOUT_MS } = {}) {
     if (this.#needsSender) return this.#withSender((sender) => sender.command(command, { timeoutMs }));
     const id = command.id ?? randomId();
-    const event = jsonCopy({ ...this.#connector.envelope(), ...command, id });
+    const event = /** @type {Message} */ (jsonCopy({ ...this.#connector.envelope(), ...command, id }));
+    // Nothing masks what the user typed. The label lets capture ceilings hide it from subscribers.
+    if (mayContainFreeText(event.data)) event.capture ??= "full";
     const isReply = (/** @type {Message} */ { type, cause, session }) =>
       cause === id && (type === "error" || (ACK_TYPES.includes(type) && session === event.session));
     const { isSent, reply } = await this.#request(event, isReply, timeoutMs);
@@ -1121,6 +1123,18 @@ function jsonCopy(value) {
   /** Keeps the digits of a number from `JSON.rawJSON`. @param {string} _ @param {unknown} parsed @param {{source?: string}} [context] */
   const revive = (_, parsed, { source } = {}) => (typeof parsed === "number" && source && source !== String(parsed) && rawJSON?.(source)) || parsed;
   return value && JSON.parse(JSON.stringify(value), revive);
+}
+
+/**
+ * Returns whether a command's payload holds anything besides a cancel scope or the id of a chosen option.
+ * `aep-relay send` has the same rule.
+ * @param {unknown} data
+ */
+function mayContainFreeText(data) {
+  return Object.entries(data ?? {}).some(([name, value]) => {
+    if (name === "scope") return value !== "run" && value !== "session";
+    return name !== "answer" || typeof value !== "object" || Object.keys(value ?? {}).some((part) => part !== "option");
+  });
 }
 
 /** Returns a checked copy of a call's filter and capture ceiling. @param {Selection} selection @returns {Selection} */

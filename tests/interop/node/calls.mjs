@@ -54,7 +54,7 @@ async function startAgent({ acknowledges = true } = {}) {
     commands.push(message);
     if (acknowledges) publish("control.accepted", { cause: message.id });
   });
-  const capabilities = { control: { accepts: ["control.pause", "control.resume"] } };
+  const capabilities = { control: { accepts: ["control.pause", "control.resume", "control.cancel", "control.attention.respond"] } };
   socket.send(JSON.stringify({ type: "hello", versions: ["0.1"], role: "emitter", identity: { agent: "agent" }, capabilities }));
   publish("run.started");
   socket.send(JSON.stringify({ type: "ping", t: 1 }));
@@ -165,6 +165,32 @@ test("a subscription that resumes beside another does not skip the other's event
   const late = client.subscribe({ cursor: "start", filter: { session }, onEvent: onLateEvent });
   await until(() => received.includes(1));
   assert.deepEqual(received, [0, 1]);
+});
+
+test("a command with free text is labelled, so that a capture ceiling hides the text", async () => {
+  const { session, commands } = await startAgent();
+  const { client } = newClient();
+  /** @type {string[]} */
+  const seen = [];
+  client.connect({ filter: { session }, capture: "metadata", onEvent: (_, json) => seen.push(json) });
+  await until(() => client.status.state === "live");
+  const respond = { type: "control.attention.respond", subject: "q" };
+  /** @type {[{type: string} & Record<string, unknown>, string | undefined][]} */
+  const cases = [
+    [{ ...respond, data: { answer: { text: "typed" } } }, "full"],
+    [{ ...respond, data: { answer: { values: { name: "typed" } } } }, "full"],
+    [{ ...respond, capture: undefined, data: { answer: { option: "deny", text: "typed" } } }, "full"],
+    [{ ...respond, capture: "redacted", data: { answer: { text: "typed" } } }, "redacted"],
+    [{ ...respond, data: { answer: { option: "allow", text: undefined } } }, undefined],
+    [{ type: "control.cancel", data: { scope: "session", reason: "typed" } }, "full"],
+    [{ type: "control.cancel", data: { scope: "session" } }, undefined],
+    [{ type: "control.pause" }, undefined],
+  ];
+  for (const [command] of cases) assert.equal((await client.command({ ...command, session })).state, "accepted");
+  assert.deepEqual(commands.map(({ capture }) => capture), cases.map(([, capture]) => capture));
+  assert.ok(JSON.stringify(commands).includes("typed"));
+  await until(() => seen.some((json) => json.includes('"control.pause"')));
+  assert.ok(!seen.join().includes("typed"), seen.join());
 });
 
 test("a command from before connect is not overtaken on the new connection", async () => {
