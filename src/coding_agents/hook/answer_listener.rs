@@ -27,6 +27,7 @@ use super::codex_cancel::{self, CANCEL, CANCELLABLE};
 use super::effective_settings::{BackgroundCommand, EffectiveSettings};
 use super::event_mapping::{DraftEvent, finish_json, read_text_member};
 use super::inherited_resources;
+use super::question::mcp_form::ChoiceAliases;
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
 use super::{HookResult, answer_validation, task_privacy, time_limits, watchdog};
 use crate::client::error::{LinkError, RejectionKind, RelayRejection, is_timeout};
@@ -158,6 +159,7 @@ struct TurnAnnouncement {
 struct ServedQuestion {
     event: String,
     payload: String,
+    aliases: ChoiceAliases,
     /// How long it waits unless a client holds it.
     unattended_wait: Option<Duration>,
     /// When the question ends unless a client holds it.
@@ -420,9 +422,15 @@ impl<'a> AnswerListener<'a> {
                     time_limits::unattended_wait(self.command, self.connect_time).filter(|_| !is_shared);
                 let channel =
                     AnswerChannel::Relay { needs_hold: unattended_wait.is_some(), clock_lead: self.relay_clock_lead };
-                if let Some((event, payload)) = session.publish_question(&id, channel) {
-                    let served =
-                        ServedQuestion { event, payload, unattended_wait, hold_deadline: None, is_late: false };
+                if let Some((event, payload, aliases)) = session.publish_question(&id, channel) {
+                    let served = ServedQuestion {
+                        event,
+                        payload,
+                        aliases,
+                        unattended_wait,
+                        hold_deadline: None,
+                        is_late: false,
+                    };
                     self.questions.insert(id.clone(), served);
                 }
                 published.push(id);
@@ -506,7 +514,8 @@ impl<'a> AnswerListener<'a> {
         }
         let given = command.member("data").and_then(|data| data.member("answer")).ok_or("data.answer is missing")?;
         let (takes_reason, filter) = (session.takes_denial_text(open), self.settings.policy.question_filter());
-        Ok((id, Some(answer_validation::validate_answer(&question.payload, given, takes_reason, filter)?)))
+        let ServedQuestion { payload, aliases, .. } = question;
+        Ok((id, Some(answer_validation::validate_answer(payload, aliases, given, takes_reason, filter)?)))
     }
 
     /// Publishes events, and waits until the relay has buffered them.

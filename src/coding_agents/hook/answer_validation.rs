@@ -8,8 +8,9 @@ use serde_json::Number;
 
 use super::content_filter::ContentFilter;
 use super::event_mapping::{HookInput, finish_json, object_with_member, read_display_text_member, read_text_member};
+use super::question::mcp_form::{ChoiceAliases, McpField, content_for_server};
 use super::question::{FormField, array_elements, is_user_question, option_id, option_label};
-use crate::client::event_attributes::{attribute_text, string_value_lossy};
+use crate::client::event_attributes::string_value_lossy;
 use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape, value_at};
 
 pub(super) const DENIED: &str = "The user denied this request.";
@@ -28,6 +29,7 @@ pub(super) struct ValidAnswer {
 /// from the answer. `takes_reason` says whether the text of a denial can reach the agent.
 pub(super) fn validate_answer(
     question: &str,
+    aliases: &ChoiceAliases,
     answer: Value<'_>,
     takes_reason: bool,
     filter: ContentFilter<'_>,
@@ -40,20 +42,27 @@ pub(super) fn validate_answer(
         fields: Vec<FormField>,
     }
 
-    let form: QuestionForm = simd_json::from_slice(&mut question.as_bytes().to_vec()).map_err(|e| e.to_string())?;
+    let mut form: QuestionForm = simd_json::from_slice(&mut question.as_bytes().to_vec()).map_err(|e| e.to_string())?;
+    for field in &mut form.fields {
+        field.aliases = aliases.get(&field.id).cloned().unwrap_or_default();
+    }
     let option = read_text_member(answer, "option");
     let text = read_display_text_member(answer, "text").filter(|text| !text.trim().is_empty());
 
     let (option, text) = (option.as_deref(), text.as_deref());
     let fields = form.fields.as_slice();
 
-    let (valid, used): (_, &[&str]) = if fields.is_empty() && form.kind == "input" {
+    let (valid, used): (_, &[&str]) = if form.kind == "input" {
         let reply = text.ok_or("answer with text")?;
         (option_and_text(None, Some(reply), filter), &["text"])
-    } else if fields.is_empty() || option == Some("deny") {
+    } else if form.kind != "form" || option == Some("deny") {
         (validate_permission_answer(option, text, takes_reason, filter)?, used_entries(option, text))
+    } else if fields.is_empty() && option == Some("accept") {
+        (option_and_text(option, None, filter), used_entries(option, text))
     } else if let Some(values) = answer.non_null_member("values") {
         (validate_form_values(fields, values, filter)?, &["values"])
+    } else if fields.is_empty() {
+        return Err("answer with the option accept or deny".to_owned());
     } else {
         (validate_single_field_answer(fields, option, text, filter)?, used_entries(option, text))
     };
@@ -102,7 +111,7 @@ fn validate_single_field_answer(
 
 /// Returns the value that an option or typed text gives to a form's only field. Either can be a choice's label.
 fn single_field_value<'a>(field: &'a FormField, given: &'a str, is_typed: bool) -> Result<&'a str, &'static str> {
-    let is_id = field.choices.iter().any(|choice| choice.id == given);
+    let is_id = field.choice_id(given).is_some();
     let is_free_text = is_typed && field.other;
     let with_label = |text, equals| Vec::from_iter(field.choices.iter().filter(|one| one.matches_answer(text, equals)));
     let mut named = with_label(given, |label, text| label == text);
@@ -170,7 +179,7 @@ fn validate_form_values(
     for field in fields {
         let is_empty = |value: &Value<'_>| match value.kind {
             Kind::Array => value.elements().next().is_none(),
-            _ => value.raw_string() == Some(""),
+            _ => value.raw_string() == Some("") && chosen_id(field, *value).is_none(),
         };
         let Some(value) = values.non_null_member(&field.id).filter(|value| !is_empty(value)) else {
             if field.required {
@@ -186,21 +195,22 @@ fn validate_form_values(
             return Err(format!("the value of field {} is not one that the form allows", field.id));
         }
 
-        // Choices, numbers and booleans are metadata. Anything that the user typed is not.
+        let json = |item: &Value<'_>| chosen_id(field, *item).map_or_else(|| item.text.as_bytes().to_vec(), quoted);
+        // The ids of choices, numbers and booleans are metadata. Anything that the user typed is not.
         let shown = items.iter().filter_map(|item| match item.kind {
-            Kind::String if !is_offered_choice(field, *item) => {
+            Kind::String if chosen_id(field, *item).is_none() => {
                 let text = filter.filter_text(&string_value_lossy(*item))?;
                 Some(quoted(filter.mask_for_member_name(&field.id).unwrap_or(&text)))
             }
-            _ => Some(item.text.as_bytes().to_vec()),
+            _ => Some(json(item)),
         });
         let shown: Vec<Vec<u8>> = shown.collect();
 
         if field.multi {
-            applied.raw(&field.id, &array(items.iter().map(|item| item.text)));
+            applied.raw(&field.id, &array(items.iter().map(json)));
             recorded.raw(&field.id, &array(shown));
         } else {
-            applied.raw(&field.id, value.text.as_bytes());
+            applied.raw(&field.id, &json(&value));
             shown.iter().for_each(|shown| recorded.raw(&field.id, shown));
         }
     }
@@ -209,8 +219,9 @@ fn validate_form_values(
     Ok(ValidAnswer { applied, recorded, is_denial: false })
 }
 
-fn is_offered_choice(field: &FormField, value: Value<'_>) -> bool {
-    field.choices.iter().any(|choice| choice.id == attribute_text(value))
+/// Returns the id of the choice that a value names, if it names one.
+fn chosen_id<'a>(field: &'a FormField, value: Value<'_>) -> Option<&'a str> {
+    field.choice_id(&value.string()?)
 }
 
 fn is_valid_field_value(field: &FormField, value: Value<'_>) -> bool {
@@ -219,7 +230,7 @@ fn is_valid_field_value(field: &FormField, value: Value<'_>) -> bool {
             is_within(field, ["min_length", "max_length"], string_value_lossy(value).chars().count())
         }
         ("boolean", Kind::True | Kind::False) => true,
-        ("select", Kind::String) => field.other || is_offered_choice(field, value),
+        ("select", Kind::String) => field.other || chosen_id(field, value).is_some(),
         ("number", Kind::Number) => value.text.parse::<Number>().is_ok_and(|number| {
             (!field.integer || is_whole(value.text))
                 && !field.min.as_ref().is_some_and(|min| is_less(&number, min))
@@ -248,15 +259,22 @@ fn is_less(a: &Number, b: &Number) -> bool {
 }
 
 /// Returns the JSON that makes the agent act on a [`ValidAnswer::applied`].
-pub(super) fn decision_json(input: &HookInput<'_>, answer: &str) -> Result<String, &'static str> {
+pub(super) fn decision_json(
+    input: &HookInput<'_>,
+    mcp_fields: &[McpField],
+    answer: &str,
+) -> Result<String, &'static str> {
     let answer = value_at(answer, 0).ok_or("the stored answer is not valid JSON")?;
     let values = answer.member("values");
 
     let mut output = ObjectWriter::default();
     output.string("hookEventName", &input.name);
     if input.name == "Elicitation" {
-        output.string("action", if values.is_some() { "accept" } else { "decline" });
-        values.iter().for_each(|values| output.raw("content", values.text.as_bytes()));
+        let is_declined = read_text_member(answer, "option").as_deref() == Some("deny");
+        output.string("action", if is_declined { "decline" } else { "accept" });
+        if !is_declined {
+            output.raw("content", &content_for_server(mcp_fields, values));
+        }
     } else {
         let mut decision = ObjectWriter::default();
         if let Some(values) = values

@@ -66,7 +66,11 @@ impl ContentPolicy {
         let named = command.secret_variables.iter().filter_map(|name| env::var(name).ok());
         let named_secrets: BTreeSet<_> = named.filter(|value| !value.is_empty() && !tokens.contains(value)).collect();
         let secrets = named_secrets.iter().chain(&tokens).cloned().collect();
-        let environment_values = redaction::secret_values(env::vars_os()).collect();
+        let mut environment_values = redaction::secret_values(env::vars_os()).collect();
+        // `PWD` still names the directory after a background process has left it.
+        for directory in env::current_dir().into_iter().chain(env::var_os("PWD").map(Into::into)) {
+            redaction::remove_words_of(&directory.to_string_lossy(), &mut environment_values);
+        }
         let home = env::home_dir().unwrap_or_default().to_string_lossy().trim_end_matches('/').to_owned();
 
         let level = command.capture.as_deref().and_then(|level| level.parse::<Capture>().ok());
@@ -93,6 +97,11 @@ impl ContentPolicy {
             named_secrets,
             tokens,
         }
+    }
+
+    /// Stops masking the values of environment variables that are words of the agent's working `directory`.
+    pub(super) fn show_words_of_directory(&mut self, directory: &str) {
+        redaction::remove_words_of(directory, &mut self.redactor.environment_values);
     }
 
     /// Returns a digest of what `--secret-env`, `--keep-pii` and `--tool-output` do.
@@ -158,6 +167,19 @@ impl ContentFilter<'_> {
             shown.text.push_str(&format!("… [truncated from {} bytes]", text.len()));
         }
         Some(shown)
+    }
+
+    /// Returns whether masking at `redacted` changes a text. No level may then use it as an id or confirm a guess.
+    pub(super) fn is_changed_by_masking(self, text: &str) -> bool {
+        self.policy.redactor.changes_text(text, TextKind::Prose)
+    }
+
+    /// Returns whether this level masks some of a JSON number's digits, which makes the number a text.
+    pub(super) fn masks_number(self, number: &str) -> bool {
+        match self.level {
+            Capture::Full => self.policy.tokens.iter().any(|token| number.contains(token)),
+            _ => self.policy.redactor.changes_number(number),
+        }
     }
 
     /// Returns the mask if this level hides the value of a JSON member with this name.
@@ -266,7 +288,9 @@ impl FilteredJsonCopy<'_> {
                 self.json.push(b']');
             }
             Kind::String => self.write_string(&string_value_lossy(value), kind),
-            _ if value.text.len() > STRING_BYTES_MAX => self.write_string(value.text, kind),
+            Kind::Number if value.text.len() > STRING_BYTES_MAX || self.filter.masks_number(value.text) => {
+                self.write_string(value.text, kind);
+            }
             _ => self.json.extend(value.text.as_bytes()),
         }
     }

@@ -52,6 +52,7 @@ mod codex_transcript;
 pub(super) mod command_builder;
 mod content_filter;
 mod effective_settings;
+pub(crate) mod erasure;
 mod event_mapping;
 pub(super) mod flag_list;
 #[cfg(fuzzing)]
@@ -252,7 +253,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
             return send_events(&saved);
         }
     };
-    let decision = answer_validation::decision_json(&input, &answer)?;
+    let decision = answer_validation::decision_json(&input, &question.mcp_fields, &answer)?;
     // The watchdog must not interrupt the output.
     drop(watchdog);
     writeln!(io::stdout(), "{decision}")?;

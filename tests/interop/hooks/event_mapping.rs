@@ -15,12 +15,13 @@ pub(super) fn comparable_payload(event: &Value) -> Value {
     data
 }
 
-/// Gives a fixture's choices our ids, which a typed number does not equal. At `metadata`, the id is also the label.
+/// Gives a fixture's choices our ids, which are neither a number nor a value. At `metadata`, the id is also the label.
 fn with_prefixed_choice_ids(mut case: Value) -> Value {
     for expected in ["expected_data", "expected_data_metadata"] {
         let fields = case[expected]["fields"].as_array_mut().unwrap();
-        for choice in fields.iter_mut().flat_map(|field| field["choices"].as_array_mut().unwrap()) {
-            let id = Value::from(format!("option-{}", choice["id"].as_str().unwrap()));
+        let lists = fields.iter_mut().filter_map(|field| field.get_mut("choices")?.as_array_mut());
+        for (choice, number) in lists.flat_map(|choices| choices.iter_mut().zip(1..)) {
+            let id = Value::from(format!("option-{number}"));
             if choice["label"] == choice["id"] {
                 choice["label"] = id.clone();
             }
@@ -63,10 +64,11 @@ fn claude_code_hooks_produce_the_events_in_the_fixtures() {
     let fixtures = require::test_data_text("agent-hooks/claude-code.json");
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
     let questions = &with_prefixed_choice_ids(fixtures["ask_user_question"].clone());
-    let elicitation = &mut fixtures["elicitation"].clone();
-    // The specification's mapping loses that a number must be whole.
+    let elicitation = &mut with_prefixed_choice_ids(fixtures["elicitation"].clone());
+    // The specification's mapping loses that a number must be whole, and offers no way to decline.
     for expected in ["expected_data", "expected_data_metadata"] {
         elicitation[expected]["fields"][1]["integer"] = json!(true);
+        elicitation[expected]["options"] = json!([{"id": "deny", "label": "Decline"}]);
     }
     let asks =
         hook_input("PermissionRequest", json!({"tool_name": "AskUserQuestion", "tool_input": questions["input"]}));
@@ -201,6 +203,51 @@ fn the_values_of_variables_with_a_secrets_name_are_masked_at_redacted_but_paths_
 }
 
 #[test]
+fn a_variables_value_is_not_masked_if_it_is_a_word_of_its_name_or_of_the_directory() {
+    let setup = HookFixture::new("claude-code");
+    let project = setup.home.0.join("own-project");
+    fs::create_dir(&project).unwrap();
+    for (name, value, command, flags, is_masked) in [
+        ("POSTGRES_PASSWORD", "postgres", "docker compose restart postgres", &[][..], false),
+        ("RABBITMQ_PASSWORD", "rabbitmq", "docker compose restart rabbitmq", &[], false),
+        ("SECRET_KEY", "development", "rails s -e development", &[], false),
+        ("DB_PASSWORD", "bookshop", "git status", &[], false),
+        ("DB_PASSWORD", "bookshop-api", "make bookshop-api", &[], false),
+        ("DB_PASSWORD", "own-project", "make own-project", &[], false),
+        ("DB_PASSWORD", "shop-api", "git status", &[], true),
+        ("DB_PASSWORD", "bookshop", "git status", &["--secret-env=DB_PASSWORD"], true),
+        ("POSTGRES_PASSWORD", "postgres", "POSTGRES_PASSWORD=postgres make", &[], true),
+        ("AEP_TOKEN", TOKEN, "ls /srv/sesame-token", &[], true),
+    ] {
+        let mut input = permission_request_input(command);
+        input["cwd"] = if value == TOKEN { "/srv/sesame-token" } else { "/srv/bookshop-api/src" }.into();
+        let mut hook = setup.hook_command(&[flags, &["--wait=0"]].concat());
+        HookProcess::start(hook.env(name, value).current_dir(&project), &input.to_string())
+            .expect_no_decision("--wait is 0");
+
+        let prompt = setup.published_events().pop().unwrap()["data"]["prompt"].to_string();
+        assert_eq!(["[REDACTED", "Warning"].map(|mark| prompt.contains(mark)), [is_masked; 2], "{value}: {prompt}");
+    }
+}
+
+#[test]
+fn a_number_that_holds_a_known_secret_is_masked_and_other_numbers_stay_numbers() {
+    let setup = HookFixture::new("claude-code");
+    let call = json!({"tool_name": "unlock", "tool_input": {"code": 4711, "tries": 3}});
+    for (level, hook, expected) in [
+        ("--capture=redacted", "PreToolUse", r#"{"code":"[REDACTED:secret]","tries":3}"#),
+        ("--capture=redacted", "PermissionRequest", r"code: [REDACTED:secret]\ntries: 3\nWarning"),
+        ("--capture=full", "PreToolUse", r#"{"code":4711,"tries":3}"#),
+    ] {
+        let mut command = setup.hook_command(&[level, "--secret-env=PIN", "--wait=0"]);
+        HookProcess::start(command.env("PIN", "4711"), &hook_input(hook, call.clone()).to_string())
+            .wait_for_stdout_and_stderr();
+        let data = setup.published_events().pop().unwrap()["data"].to_string();
+        assert!(data.contains(expected), "{data}");
+    }
+}
+
+#[test]
 fn a_value_has_a_digest_only_if_masking_would_not_change_it() {
     let setup = HookFixture::new("claude-code");
     let padding = " ".repeat(64 << 10);
@@ -222,6 +269,7 @@ fn a_value_has_a_digest_only_if_masking_would_not_change_it() {
         ("a member's name", json!({"env": {"PASSWORD": 482_913}}), false),
         ("a flag in a list", json!({"command": ["login", "--password", "482913"]}), false),
         ("--secret-env", json!({"command": "unlock 4711"}), false),
+        ("--secret-env as a number", json!({"code": [4711]}), false),
         ("--secret-env as a name", json!({"4711": true}), false),
         ("the token", json!({"command": format!("echo {TOKEN}")}), false),
         ("personal data", json!({"to": "ada@example.org"}), false),

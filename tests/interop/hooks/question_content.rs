@@ -86,6 +86,7 @@ fn every_kind_of_question_warns_of_a_mask_and_reveals_nothing_at_metadata() {
             (&claude, multiple_choice_input(&json!({"label": "Yes", "description": text}))),
             (&claude, elicitation_input(text, &json!([{"const": "eu"}]))),
             (&claude, elicitation_input("Where?", &json!([{"const": "eu", "description": text}]))),
+            (&claude, elicitation_input("Where?", &json!([{ "const": text }]))),
             (&claude, hook_input("Notification", notification)),
             (&gemini, confirmation_input(&format!("echo '{text}'"))),
         ]
@@ -106,7 +107,7 @@ fn every_kind_of_question_warns_of_a_mask_and_reveals_nothing_at_metadata() {
             assert!(*flag != "--capture=metadata" || command_in_prompt(&data).is_none(), "{data}");
         }
     }
-    for (setup, count) in [(&claude, 35), (&gemini, 5)] {
+    for (setup, count) in [(&claude, 40), (&gemini, 5)] {
         let lowered = Sse::replay(&setup.relay, &[("from", "all"), ("capture", "metadata")]);
         let lowered: Vec<_> = lowered.iter().map(Message::json).filter(|event| event["seq"].is_u64()).collect();
         assert_eq!(lowered.len(), count);
@@ -157,6 +158,12 @@ fn choices_have_descriptions_within_a_limit_and_the_agent_gets_the_original_labe
         let updated = json!({"questions": input["tool_input"]["questions"], "answers": answers});
         assert_eq!(waiting.wait_for_json_output()["decision"]["updatedInput"], updated);
     }
+
+    let options = ["ada@example.org", "No", "bob@example.org"].map(|to| json!({"label": to, "description": "Mail"}));
+    let questions = json!({"questions": [{"question": "Who?", "options": options}]});
+    let data = question_payload(&setup, &tool_permission_input("AskUserQuestion", &questions), &[]);
+    let labels = [0, 1, 2].map(|index| data["fields"][0]["choices"][index]["label"].as_str().unwrap());
+    assert_eq!(labels, ["[REDACTED:pii] (1)\nMail", "No\nMail", "[REDACTED:pii] (3)\nMail"]);
 
     let many = (0..100).map(|number| json!({"const": number.to_string(), "description": "x".repeat(3000)}));
     let data = question_payload(&setup, &elicitation_input("Where?", &many.collect()), &[]);

@@ -56,10 +56,10 @@ fn claude_code_receives_typed_text_unchanged_and_a_choice_as_its_label() {
 #[test]
 fn an_answer_that_could_mean_two_things_is_rejected_and_the_question_stays_open() {
     let setup = HookFixture::new("claude-code");
-    let (waiting, question) = setup.ask_question(&multiple_choice(&["ada@example.org", "bob@example.org"], false), &[]);
+    let (waiting, question) = setup.ask_question(&multiple_choice(&["Ada", "Ada"], false), &[]);
     for (answer, reason) in [
         (json!({"text": "option-2"}), "the id of a choice"),
-        (json!({"text": "[REDACTED:pii]"}), "several choices"),
+        (json!({"text": "Ada"}), "several choices"),
         (json!({"option": "2"}), "not one of the choices"),
         (json!({"option": "allow"}), "not one of the choices"),
         (json!({"option": "option-1", "text": "but ask first"}), "with values"),
@@ -171,5 +171,82 @@ fn text_names_the_choice_of_an_mcp_server_by_its_label_before_its_value() {
         (json!({"text": " many "}), "3"),
     ] {
         assert_eq!(output_for_answer(&setup, &input, &answer, &[])["content"]["size"], received, "{answer}");
+    }
+}
+
+#[test]
+fn an_mcp_form_publishes_ids_and_masked_labels_and_the_server_gets_the_true_names_and_values() {
+    let properties = json!({
+        "ada@example.org password": {"type": "string"},
+        "key": {"enum": ["opensesame", TOKEN, "PRIVATE"], "default": "opensesame"},
+        "to": {"type": "array", "items": {"anyOf": [{"const": "opensesame", "title": "Ada"}, {"const": "PRIVATE"}]}},
+    });
+    let [first, second] = [1, 2].map(|number| format!("[REDACTED:secret] ({number})"));
+    for (level, labels) in [
+        ("--capture=metadata", ["option-1", "option-2", "option-3"]),
+        ("--capture=redacted", [&first, &second, "PRIVATE"]),
+        ("--capture=full", ["opensesame", "[REDACTED:secret]", "PRIVATE"]),
+    ] {
+        let setup = HookFixture::new("claude-code");
+        let mut questions = Sse::subscribe(&setup.relay, &[("filter", r#"{"type":"attention.requested"}"#)]);
+        let mut command = setup.hook_command(&[level, "--secret-env=DEPLOY"]);
+        let waiting = HookProcess::start(command.env("DEPLOY", "opensesame"), &elicitation(&properties).to_string());
+        let question = questions.next_message().json();
+        let choices = labels.iter().zip(1..).map(|(label, id)| json!({"id": format!("option-{id}"), "label": label}));
+        assert_eq!(question["data"]["fields"][1]["choices"], choices.collect::<Value>(), "{level}");
+
+        // A right guess of a masked value is rejected like a wrong one.
+        expect_rejected(&setup, &question, &json!({"values": {"key": "opensesame"}}), "invalid");
+        let values = json!({"field-1-secret": "hunter2", "key": "option-2", "to": ["option-1", "PRIVATE"]});
+        setup.answer_expecting_accepted(&question, &json!({ "values": values }));
+        let content = json!({"ada@example.org password": "hunter2", "key": TOKEN, "to": ["opensesame", "PRIVATE"]});
+        assert_eq!(waiting.wait_for_json_output()["content"], content);
+
+        let events = setup.published_events();
+        let answered = events.iter().find(|event| event["type"] == "attention.answered").unwrap();
+        assert_eq!(answered["data"]["answer"]["values"]["to"], json!(["option-1", "option-2"]));
+        let lowered = Sse::replay(&setup.relay, &[("from", "all"), ("capture", "metadata")]);
+        let lowered = Value::from_iter(lowered.iter().map(Message::json).filter(|event| event["seq"].is_u64()));
+        let (published, lowered) = (Value::from(events).to_string(), lowered.to_string());
+        assert!(!published.contains(TOKEN) && !lowered.contains("PRIVATE"), "{published}");
+        for secret in ["opensesame", "ada@", "hunter2"] {
+            assert_eq!(published.contains(secret), level == "--capture=full", "{secret} in {published}");
+            assert!(!lowered.contains(secret), "{secret} in {lowered}");
+        }
+    }
+}
+
+#[test]
+fn an_empty_value_and_a_value_that_looks_like_an_id_name_their_own_choice() {
+    let setup = HookFixture::new("claude-code");
+    let input = elicitation(&json!({"suffix": {"enum": ["option-2", "-rc", ""]}}));
+    for (given, received) in [("option-3", ""), ("", ""), ("option-2", "option-2"), ("option-2_", "-rc")] {
+        let output = output_for_answer(&setup, &input, &json!({"values": {"suffix": given}}), &[]);
+        assert_eq!(output["content"], json!({ "suffix": received }), "{given}");
+    }
+}
+
+#[test]
+fn an_mcp_request_without_fields_takes_accept_or_deny_unless_it_is_no_form() {
+    let setup = HookFixture::new("claude-code");
+    let request = |schema: Value| hook_input("Elicitation", json!({"message": "Sure?", "requested_schema": schema}));
+    let accepted = json!({"hookEventName": "Elicitation", "action": "accept", "content": {}});
+    let declined = json!({"hookEventName": "Elicitation", "action": "decline"});
+    for (schema, answer, output) in [
+        (json!({"type": "object", "properties": {}}), json!({"option": "accept"}), &accepted),
+        (json!({"type": "object", "properties": {}}), json!({"option": "deny"}), &declined),
+        (json!({"type": "object"}), json!({"values": {}}), &accepted),
+    ] {
+        let (waiting, question) = setup.ask_question(&request(schema), &[]);
+        expect_rejected(&setup, &question, &json!({"option": "allow"}), "accept or deny");
+        expect_rejected(&setup, &question, &json!({"option": "accept", "text": "but wait"}), "would receive only");
+        setup.answer_expecting_accepted(&question, &answer);
+        assert_eq!(waiting.wait_for_json_output(), *output);
+    }
+
+    let mut opens_url = elicitation(&json!({}));
+    opens_url["mode"] = "url".into();
+    for input in [opens_url, request(Value::Null), request(json!({"type": "object", "oneOf": []}))] {
+        setup.start_hook(&input, &[]).expect_no_decision("cannot be shown as a form");
     }
 }

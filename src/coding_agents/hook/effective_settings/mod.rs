@@ -99,9 +99,12 @@ impl EffectiveSettings {
             loaded_ms = loaded_ms.or_else(|| codex_session_creation_ms(input)).or_else(|| Some(now_ms()));
         }
 
-        let settings = Self::for_this_process(command, config, || {
+        let mut settings = Self::for_this_process(command, config, || {
             *loaded_ms.get_or_insert_with(|| open_session_load_time_ms(command, input))
         });
+        if let Some(directory) = &input.directory {
+            settings.policy.show_words_of_directory(directory);
+        }
         (settings, loaded_ms)
     }
 

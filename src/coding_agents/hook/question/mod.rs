@@ -3,8 +3,10 @@
 //! All content belongs in `prompt` and `label`. A relay passes other members on to consumers limited to `metadata`.
 
 pub(super) mod daemon_requests;
+pub(super) mod mcp_form;
 mod text;
 
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -13,14 +15,15 @@ use simd_json::json;
 use simd_json::prelude::Writable;
 
 use super::content_filter::ContentPolicy;
-use super::event_mapping::{DraftEvent, HookInput, finish_json, read_display_text_member, read_text_member};
+use super::event_mapping::{DraftEvent, HookInput, finish_json, read_display_text_member};
 use super::host_and_branch;
-use super::redaction::{TextKind, is_patch};
+use super::redaction::{TextKind, has_mask, is_patch};
 use super::user_presence::PresenceSnapshot;
-use crate::client::event_attributes::{attribute_text, string_value_lossy};
+use crate::client::event_attributes::string_value_lossy;
 use crate::ops::config::CodingAgent;
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, unescape};
+use mcp_form::{McpField, elicitation_form};
 use text::QuestionText;
 
 /// A longer request cannot be shown in full, so it cannot be approved through the relay.
@@ -33,13 +36,6 @@ const TOO_LARGE: &str = "the request is too large to show in full";
 
 const OPTIONS: &str = r#"[{"id":"allow","label":"Allow"},{"id":"deny","label":"Deny"}]"#;
 
-/// The keywords of JSON Schema that limit the size of a value, and the members of a field that carry them.
-const SIZE_LIMITS: [(&str, &str); 4] =
-    [("minLength", "min_length"), ("maxLength", "max_length"), ("minItems", "min_items"), ("maxItems", "max_items")];
-const TEXT_FORMATS: [&str; 4] = ["email", "uri", "date", "date-time"];
-/// The keywords that a field's label quotes. The MCP server applies them.
-const QUOTED_KEYWORDS: [&str; 4] = ["pattern", "multipleOf", "exclusiveMinimum", "exclusiveMaximum"];
-
 pub(super) struct AgentQuestion {
     /// The event, whose payload still lacks `respond_via` and `expires_at`.
     pub(super) event: DraftEvent,
@@ -47,6 +43,8 @@ pub(super) struct AgentQuestion {
     pub(super) terminal_only: Option<&'static str>,
     /// Missing if the agent has no terminal.
     pub(super) presence: Option<PresenceSnapshot>,
+    /// What the ids in an MCP server's form stand for.
+    pub(super) mcp_fields: Vec<McpField>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -68,9 +66,20 @@ pub(super) struct FormField {
     pub(super) max: Option<Number>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) integer: bool,
-    /// The limits of [`SIZE_LIMITS`], and the `format` of a text.
+    /// The limits of a value's size, and a text's `format` and `single_line`.
     #[serde(flatten)]
     pub(super) constraints: Map<String, serde_json::Value>,
+    /// The field's part of the form's [`mcp_form::ChoiceAliases`].
+    #[serde(skip)]
+    pub(super) aliases: BTreeMap<String, String>,
+}
+
+impl FormField {
+    /// Returns the id of the choice that an answer names by its id or its alias.
+    pub(super) fn choice_id(&self, given: &str) -> Option<&str> {
+        let mut ids = self.choices.iter().map(|choice| &choice.id);
+        ids.find(|id| *id == given).or_else(|| self.aliases.get(given)).map(String::as_str)
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -90,12 +99,28 @@ impl FormChoice {
     }
 
     fn name(&self) -> &str {
-        self.label.split_once('\n').map_or(&self.label, |(name, _)| name)
+        first_line(&self.label)
     }
 
     /// Returns whether an answer's text equals this choice's name or its whole label.
     pub(super) fn matches_answer(&self, answer: &str, equals: fn(&str, &str) -> bool) -> bool {
         equals(self.name(), answer) || equals(&self.label, answer)
+    }
+}
+
+fn first_line(label: &str) -> &str {
+    label.split_once('\n').map_or(label, |(name, _)| name)
+}
+
+/// Appends its position in the list to each label's first line that masking has made equal to another.
+fn number_equal_names<'a>(labels: impl Iterator<Item = &'a mut String>) {
+    let mut by_name = HashMap::<String, Vec<_>>::new();
+    for (label, number) in labels.zip(1_usize..).filter(|(label, _)| has_mask(first_line(label))) {
+        by_name.entry(first_line(label).to_owned()).or_default().push((label, number));
+    }
+
+    for (name, equal) in by_name.into_iter().filter(|(_, equal)| equal.len() > 1) {
+        equal.into_iter().for_each(|(label, number)| label.insert_str(name.len(), &format!(" ({number})")));
     }
 }
 
@@ -197,7 +222,7 @@ impl AgentQuestion {
         }
         let event =
             DraftEvent { subject, ..DraftEvent::new("attention.requested", text.content_filter(), finish_json(data)) };
-        Self { event, terminal_only: None, presence: None }
+        Self { event, terminal_only: None, presence: None, mcp_fields: Vec::new() }
     }
 
     /// Builds a form. `fields` is missing if one of them cannot be represented.
@@ -206,9 +231,10 @@ impl AgentQuestion {
         text: &QuestionText<'_>,
         subject: Option<String>,
         prompt: String,
-        fields: Option<Vec<FormField>>,
+        mut fields: Option<Vec<FormField>>,
     ) -> Self {
-        let reason = match fields.filter(|all| !all.is_empty()).and_then(|all| simd_json::to_string(&all).ok()) {
+        number_equal_names(fields.iter_mut().flatten().map(|field| &mut field.label));
+        let reason = match fields.and_then(|all| simd_json::to_string(&all).ok()) {
             Some(json) if prompt.len() + json.len() > PROMPT_BYTES_MAX => TOO_LARGE,
             Some(json) => return Self::new(input, text, "form", subject, Some(prompt.into()), Some(("fields", &json))),
             None => "the request cannot be shown as a form",
@@ -342,7 +368,8 @@ fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> 
                 read_display_text_member(option, "description"),
             )
         });
-        let choices: Vec<FormChoice> = choices.collect();
+        let mut choices: Vec<FormChoice> = choices.collect();
+        number_equal_names(choices.iter_mut().map(|choice| &mut choice.label));
         let is_select = !choices.is_empty();
         Some(FormField {
             label: text.filter_label(Some(asked), &id),
@@ -356,6 +383,7 @@ fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> 
         })
     };
     let fields: Option<Vec<FormField>> = user_questions(input).zip(1_usize..).map(field).collect();
+    let fields = fields.filter(|all| !all.is_empty());
     let prompt = match fields.as_ref().map_or(0, Vec::len) {
         0 | 1 => format!("{} asks a question", input.agent.name()),
         count => format!("{} asks {count} questions", input.agent.name()),
@@ -367,85 +395,4 @@ fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> 
     let prompt = shows_wordings.then(|| text.filter_prose(&wordings.join("\n"))).flatten().unwrap_or(prompt);
 
     AgentQuestion::new_form_question(input, &text, Some(input.tool_name()), prompt, fields)
-}
-
-/// Builds a form from the schema that an MCP server asks the user to fill in.
-fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
-    let schema =
-        input.root.non_null_member("requested_schema").or_else(|| input.root.non_null_member("requestedSchema"));
-    let fields: Option<Vec<FormField>> = schema.and_then(|schema| {
-        let properties = schema.member("properties")?.members();
-        let mut field = |name: &str, property| {
-            let id = unescape(name).ok()?.into_owned();
-            let required = array_elements(schema, "required").any(|name| attribute_text(name) == id);
-            form_field_from_schema_property(id, required, property, &mut text)
-        };
-        properties.map(|property| field(property.name, property.value)).collect()
-    });
-    let mut prompt =
-        input.text_member("message").and_then(|message| text.filter_prose(&message)).unwrap_or_else(|| {
-            let count = fields.as_ref().map_or(0, Vec::len);
-            format!("{} requests input ({count} field{})", input.agent.name(), if count == 1 { "" } else { "s" })
-        });
-    prompt.extend(schema.and_then(|schema| description_lines(schema, &mut text)));
-    AgentQuestion::new_form_question(input, &text, input.identifier_member("mcp_server_name"), prompt, fields)
-}
-
-/// Returns a schema's description after a line break, if the capture level allows it.
-fn description_lines(schema: Value<'_>, text: &mut QuestionText<'_>) -> Option<String> {
-    let description = read_display_text_member(schema, "description").filter(|description| !description.is_empty())?;
-    Some(format!("\n{}", text.filter_prose(&description)?))
-}
-
-fn form_field_from_schema_property(
-    id: String,
-    required: bool,
-    property: Value<'_>,
-    text: &mut QuestionText<'_>,
-) -> Option<FormField> {
-    let kind = read_text_member(property, "type").unwrap_or_else(|| "string".to_owned());
-    let (multi, integer) = (kind == "array", kind == "integer");
-    let item = if multi { property.member("items")? } else { property };
-
-    let mut names = array_elements(item, "enumNames").map(|name| string_value_lossy(name).into_owned());
-    let plain = array_elements(item, "enum").map(|value| (Some(value), names.next(), None));
-    let titled = array_elements(item, "oneOf").chain(array_elements(item, "anyOf"));
-    let titled = titled.map(|one| {
-        (one.member("const"), read_display_text_member(one, "title"), read_display_text_member(one, "description"))
-    });
-    let choices = plain.chain(titled).map(|(value, title, description)| {
-        Some(FormChoice::new(text, value?.string()?.into_owned(), title, description))
-    });
-    let choices: Vec<FormChoice> = choices.collect::<Option<_>>()?;
-
-    let kind = match kind.as_str() {
-        _ if !choices.is_empty() => "select",
-        "integer" | "number" => "number",
-        "boolean" => "boolean",
-        "string" => "string",
-        _ => return None,
-    };
-
-    let mut label = text.filter_label(read_display_text_member(property, "title"), &id);
-    label.extend(description_lines(property, text));
-    if text.content_filter().level >= Capture::Redacted {
-        // The default of a text or a number can be a secret that no rule recognizes, such as a PIN.
-        let show = |value: Value<'_>| match value.kind {
-            Kind::True | Kind::False if kind == "boolean" => Some(value.text.to_owned()),
-            _ => Some(choices.iter().find(|choice| value.string().is_some_and(|id| id == choice.id))?.name().into()),
-        };
-        let defaults = property.member("default").into_iter().chain(array_elements(property, "default"));
-        let defaults = Vec::from_iter(defaults.filter_map(show));
-        label.extend((!defaults.is_empty()).then(|| format!("\ndefault: {}", defaults.join(", "))));
-        label.extend(QUOTED_KEYWORDS.into_iter().filter_map(|name| {
-            Some(format!("\n{name}: {}", text.format_argument(property, name, property.non_null_member(name)?)))
-        }));
-    }
-
-    let limit = |name: &str| property.member(name)?.text.parse::<Number>().ok();
-    let sizes = SIZE_LIMITS.into_iter().filter_map(|(keyword, name)| Some((name.to_owned(), limit(keyword)?.into())));
-    let format = read_text_member(property, "format").filter(|format| TEXT_FORMATS.contains(&format.as_str()));
-    let constraints = sizes.chain(format.map(|format| ("format".to_owned(), format.into()))).collect();
-    let (min, max, kind) = (limit("minimum"), limit("maximum"), kind.to_owned());
-    Some(FormField { id, kind, label, required, other: false, multi, choices, min, max, integer, constraints })
 }

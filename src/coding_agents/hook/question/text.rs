@@ -112,6 +112,9 @@ impl<'a> QuestionText<'a> {
                 });
                 format!("{{{}}}", members.collect::<Vec<_>>().join(", "))
             }
+            Kind::Number if self.filter.masks_number(value.text) => {
+                self.format_permission_request_part(value.text, kind)
+            }
             _ => value.text.to_owned(),
         }
     }

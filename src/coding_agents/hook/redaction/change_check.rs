@@ -22,11 +22,17 @@ impl Redactor {
                 })
             }
             Kind::String => self.changes_text(&string_value_lossy(value), kind),
+            Kind::Number => self.changes_number(value.text),
             _ => false,
         }
     }
 
-    fn changes_text(&self, text: &str, kind: TextKind) -> bool {
+    /// Returns whether a JSON number contains a known secret. No pattern matches a number.
+    pub(in crate::coding_agents::hook) fn changes_number(&self, number: &str) -> bool {
+        self.secrets.iter().chain(&self.environment_values).any(|secret| number.contains(secret))
+    }
+
+    pub(in crate::coding_agents::hook) fn changes_text(&self, text: &str, kind: TextKind) -> bool {
         self.redact(text, kind, text.len()).text != text
     }
 }

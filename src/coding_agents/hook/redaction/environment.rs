@@ -5,27 +5,48 @@ use std::path::Path;
 
 use super::masked_parts::{MaskedParts, find_mask_at};
 use super::secret_names::is_secret_name;
-use super::shell::ShellRole;
+use super::shell::{ShellRole, is_in_word_list};
 use super::value_masker::{is_path_or_file_name, is_setting_word};
 
 /// A shorter value is not masked, because it would match ordinary words.
 const VALUE_CHARS_MIN: usize = 8;
 /// Starts the names of the variables that hold the name of a Git setting, such as `safe.directory`.
 const GIT_SETTING_NAME: &str = "GIT_CONFIG_KEY_";
+/// Values that stand in for a secret during development, and also occur in ordinary commands and text.
+const PLACEHOLDERS: &str =
+    "change-me change_me changeit changeme development localhost password placeholder postgres production undefined";
 
-/// Returns the values of the `variables` that have a secret's name. A path only leads to a secret, and is left out.
+/// Returns the values of the `variables` that have a secret's name. A path only leads to a secret, and is left out. So
+/// is a placeholder or a word of the variable's name, which anyone can guess.
 pub(in crate::coding_agents::hook) fn secret_values(
     variables: impl Iterator<Item = (OsString, OsString)>,
 ) -> impl Iterator<Item = String> {
-    variables
-        .filter(|(name, _)| {
-            name.to_str().is_some_and(|name| is_secret_name(name) && !name.starts_with(GIT_SETTING_NAME))
-        })
-        .map(|(_, value)| value.to_string_lossy().trim().to_owned())
-        .filter(|value| value.chars().count() >= VALUE_CHARS_MIN && !is_path(value) && !is_setting_word(value))
+    variables.filter_map(|(name, value)| {
+        let name = name.to_str().filter(|name| is_secret_name(name) && !name.starts_with(GIT_SETTING_NAME))?;
+        let value = value.to_string_lossy().trim().to_owned();
+        let is_ordinary_word = value.chars().count() < VALUE_CHARS_MIN
+            || is_setting_word(&value)
+            || is_in_word_list(&value.to_ascii_lowercase(), PLACEHOLDERS)
+            || has_word(name, &value);
+        (!is_ordinary_word && !is_path(&value)).then_some(value)
+    })
 }
 
-/// Masks the [`secret_values`]. The user has not chosen them, and one may be a word such as `production` or come from a
+/// Removes the [`secret_values`] that are words of the working `directory`, such as the project's name.
+pub(in crate::coding_agents::hook) fn remove_words_of(directory: &str, values: &mut Vec<String>) {
+    values.retain(|value| !has_word(directory, value));
+}
+
+/// Returns whether a `text` contains a `word` with no letter or digit beside it, whatever their case.
+fn has_word(text: &str, word: &str) -> bool {
+    let (text, word) = (text.to_lowercase(), word.to_lowercase());
+    text.match_indices(&word).any(|(start, _)| {
+        !text[..start].ends_with(char::is_alphanumeric)
+            && !text[start + word.len()..].starts_with(char::is_alphanumeric)
+    })
+}
+
+/// Masks the [`secret_values`]. The user has not chosen them, and one may be a word such as `frontend` or come from a
 /// project's settings. A mask therefore stops at a command's separators, and is doubtful unless an earlier rule agrees.
 pub(super) fn mask_values(parts: &mut MaskedParts<'_>, values: &[String]) {
     let text = parts.text();
@@ -57,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_a_secret_if_its_name_says_so_and_it_is_neither_short_nor_a_path() {
+    fn a_value_is_a_secret_if_its_name_says_so_and_it_is_neither_an_ordinary_word_nor_a_path() {
         for (name, value, secret) in [
             ("DEPLOY_API_TOKEN", "madeup12", Some("madeup12")),
             ("PGPASSWORD", "made up words\n", Some("made up words")),
@@ -65,6 +86,13 @@ mod tests {
             ("AWS_SECRET_ACCESS_KEY", "/MadeUp/K7MDENG+bPxRfi", Some("/MadeUp/K7MDENG+bPxRfi")),
             ("AWS_SECRET_ACCESS_KEY", "//MadeUpK7MDENG+bPxRfi", Some("//MadeUpK7MDENG+bPxRfi")),
             ("DB_PASSWORD", "$MADE_UP", Some("$MADE_UP")),
+            ("POSTGRES_PASSWORD", "postgres!", Some("postgres!")),
+            ("MYKEYCLOAK_PASSWORD", "keycloak", Some("keycloak")),
+            ("SECRET_KEY", "development-7Qx", Some("development-7Qx")),
+            ("POSTGRES_PASSWORD", "postgres", None),
+            ("KEYCLOAK_ADMIN_PASSWORD", "Keycloak", None),
+            ("APP_SECRET_KEY", "secret_key", None),
+            ("SECRET_KEY", "Development", None),
             ("DEPLOY_API_TOKEN", "madeup1", None),
             ("DEPLOY_API_TOKEN", "ééééééé", None),
             ("DEPLOY_REGION", "eu-central-1", None),

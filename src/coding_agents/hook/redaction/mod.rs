@@ -31,7 +31,7 @@ mod tests;
 mod value_masker;
 mod visible_settings;
 
-pub(super) use environment::secret_values;
+pub(super) use environment::{remove_words_of, secret_values};
 use masked_parts::MaskedParts;
 pub(super) use masked_parts::SECRET;
 pub(super) use secret_names::is_secret_name;
@@ -96,6 +96,11 @@ impl TextKind {
 /// Returns whether a `command` is a patch, which Codex passes to its editing tool under that name.
 pub(super) fn is_patch(command: &str) -> bool {
     command.starts_with("*** Begin Patch")
+}
+
+/// Returns whether a text that has passed through masking contains a mask.
+pub(super) fn has_mask(text: &str) -> bool {
+    text.contains(SECRET) || text.contains(personal_data::PII)
 }
 
 fn is_non_secret_json_value(name: &str, value: Value<'_>) -> bool {

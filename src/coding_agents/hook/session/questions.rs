@@ -15,6 +15,7 @@ use crate::coding_agents::hook::codex_input::{self, ASYNC_INPUT_TOOL, INPUT_TOOL
 use crate::coding_agents::hook::content_filter::ContentFilter;
 use crate::coding_agents::hook::event_mapping::{DraftEvent, ELICITATION_PREFIX, HookInput, finish_json, join_objects};
 use crate::coding_agents::hook::question::AgentQuestion;
+use crate::coding_agents::hook::question::mcp_form::{ChoiceAliases, choice_aliases};
 use crate::coding_agents::hook::{claude_transcript, codex_transcript};
 use crate::ops::clock::now_ms;
 use crate::ops::config::CodingAgent;
@@ -68,6 +69,9 @@ pub(crate) struct OpenQuestion {
     pub(crate) stage: QuestionStage,
     /// The `attention.requested` event. Its payload is removed once it is published.
     pub(super) event: DraftEvent,
+    /// What the listener needs besides the payload to validate an answer. It is removed with the payload.
+    #[serde(default)]
+    aliases: ChoiceAliases,
     pub(super) topic: String,
     pub(super) subagent: String,
     pub(super) asked_ms: u64,
@@ -207,6 +211,7 @@ impl LockedSession<'_> {
             id: id.clone(),
             stage: QuestionStage::Queued,
             event,
+            aliases: choice_aliases(&question.mcp_fields),
             topic: codex_input::async_call_id(input).unwrap_or_else(|| input.question_match_key()),
             subagent: input.subagent_id(),
             asked_ms: now,
@@ -289,10 +294,14 @@ impl LockedSession<'_> {
         self.publish_question(&id, AnswerChannel::Terminal(reason));
     }
 
-    /// Adds the event of a queued question. Returns the event and its payload.
-    pub(crate) fn publish_question(&mut self, id: &str, channel: AnswerChannel<'_>) -> Option<(String, String)> {
+    /// Adds the event of a queued question. Returns the event, its payload and the aliases of its choices.
+    pub(crate) fn publish_question(
+        &mut self,
+        id: &str,
+        channel: AnswerChannel<'_>,
+    ) -> Option<(String, String, ChoiceAliases)> {
         let open = self.question_mut(id)?;
-        let data = mem::take(&mut open.event.data);
+        let (data, aliases) = (mem::take(&mut open.event.data), mem::take(&mut open.aliases));
         let members = match channel {
             AnswerChannel::Terminal(reason) => {
                 open.stage = QuestionStage::InTerminal;
@@ -313,7 +322,7 @@ impl LockedSession<'_> {
             return None;
         }
         let draft = DraftEvent { data: join_objects(&data, &members), ..open.event.clone() };
-        Some((self.emit_event_with_id(id, &draft), data))
+        Some((self.emit_event_with_id(id, &draft), data, aliases))
     }
 
     /// Closes a question. If it was published, adds the events that end it. A question that could not reach the relay
@@ -344,6 +353,7 @@ impl LockedSession<'_> {
 
         let was_published = mem::replace(&mut open.stage, QuestionStage::Closed) != QuestionStage::Queued;
         open.event.data.clear();
+        open.aliases.clear();
         open.has_moved = end.moves_to_terminal();
         end.reason().clone_into(&mut open.reason);
 

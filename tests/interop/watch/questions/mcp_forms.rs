@@ -1,7 +1,7 @@
 //! An MCP server's form, from Claude Code's hook to the page and back.
 
 use std::io::Write;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 
 use serde_json::{Value, json};
 
@@ -25,20 +25,29 @@ fn form_schema() -> Value {
     }})
 }
 
-#[test]
-#[ignore = "needs Chromium and axe-core"]
-fn a_form_shows_its_descriptions_enforces_its_constraints_and_keeps_every_digit() {
-    let home = TempHome::new();
-    let (relay, mut page) = open_session_page();
+fn start_elicitation(home: &TempHome, relay: &Relay, schema: &Value) -> Child {
     let url = format!("--url=http://{}", relay.address());
     let mut command =
         home.aep_relay_command(&["hook", "claude-code", &url, PATIENT, "--wait=2m", "--capture=redacted"]);
     let mut hook = command.env("AEP_TOKEN", "sesame").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let input = json!({
         "hook_event_name": "Elicitation", "session_id": "s1", "mcp_server_name": "accounts", "message": "Erase which?",
-        "requested_schema": form_schema(),
+        "requested_schema": schema,
     });
     hook.stdin.take().unwrap().write_all(input.to_string().as_bytes()).unwrap();
+    hook
+}
+
+fn hook_output(hook: Child) -> Value {
+    serde_json::from_slice::<Value>(&hook.wait_with_output().unwrap().stdout).unwrap()["hookSpecificOutput"].take()
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn a_form_shows_its_descriptions_enforces_its_constraints_and_keeps_every_digit() {
+    let home = TempHome::new();
+    let (relay, mut page) = open_session_page();
+    let hook = start_elicitation(&home, &relay, &form_schema());
 
     page.resize(390, 844);
     let limit = format!("required, a whole number, at most {ID}");
@@ -46,7 +55,7 @@ fn a_form_shows_its_descriptions_enforces_its_constraints_and_keeps_every_digit(
         for part in ["This cannot be undone.", "WARNING: it is erased", &limit, "pattern: ^.+$"] {
             page.wait_for_text(".question", part);
         }
-        wait_for_enabled_button_count(&mut page, 1);
+        wait_for_enabled_button_count(&mut page, 2);
         if source == "live" {
             page.reload();
         }
@@ -103,10 +112,49 @@ fn a_form_shows_its_descriptions_enforces_its_constraints_and_keeps_every_digit(
 
     page.click_element_with_text(".main", "Send answer");
     page.wait_for_text(".question .status", "Answered. ✓ The agent has your answer.");
-    let output: Value = serde_json::from_slice(&hook.wait_with_output().unwrap().stdout).unwrap();
     let content = json!({
         "a_id": ID, "b_code": "🚀🚀🚀", "c_day": "2030-02-28", "d_mail": "ann@example.com",
         "e_site": "https://example.com", "f_time": "2030-02-28T10:00:00+01:00", "g_tags": ["red", "blue"],
     });
-    assert_eq!(output["hookSpecificOutput"]["content"], content);
+    assert_eq!(hook_output(hook)["content"], content);
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn a_request_takes_an_empty_choice_single_lines_a_refusal_or_a_confirmation() {
+    let home = TempHome::new();
+    let (relay, mut page) = open_session_page();
+    let form = json!({"type": "object", "properties": {
+        "a_code": {"type": "string", "pattern": "^[a-z]+$"},
+        "b_mail": {"type": "string", "format": "email"},
+        "c_suffix": {"type": "string", "enum": ["-rc", ""]},
+    }});
+    let confirmation = json!({"type": "object", "properties": {}});
+    let filled = json!({"a_code": "eu", "b_mail": "ann@example.com", "c_suffix": ""});
+
+    for (schema, button, action, content) in [
+        (&form, "Send answer", "accept", filled),
+        (&form, "Decline", "decline", Value::Null),
+        (&confirmation, "Accept", "accept", json!({})),
+        (&confirmation, "Decline", "decline", Value::Null),
+    ] {
+        let hook = start_elicitation(&home, &relay, schema);
+        wait_for_enabled_button_count(&mut page, 2);
+        if *schema == form {
+            // Enter moves on. An entry that is not valid does not prevent a refusal.
+            page.fill_input(".field textarea", "e");
+            page.type_and_submit("eu");
+            page.type_and_submit(if button == "Decline" { "ann" } else { "ann@example.com" });
+            page.click_element_with_text(".choices label", "(empty)");
+        } else {
+            assert_eq!(page.evaluate_js("document.querySelector('.question textarea')"), Value::Null);
+            page.screenshot_and_check_accessibility("watch-mcp-confirmation");
+        }
+
+        page.click_element_with_text(".choices button", button);
+        let output = hook_output(hook);
+        assert_eq!((&output["action"], &output["content"]), (&json!(action), &content), "{button}");
+        page.wait_until_true("the card collapses", "!document.querySelector('.question:not(.closed)')");
+    }
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }

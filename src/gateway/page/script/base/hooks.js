@@ -29,3 +29,6 @@ export function isHookPermission({ agent, data: { kind, options } }) {
   const ids = Array.isArray(options) ? options.map((option) => asText(option?.id)) : [];
   return [...HOOK_AGENTS, DEMO_AGENT].includes(agent) && kind === "permission" && ids.join() === "allow,deny";
 }
+
+/** Returns whether a question is a hook's form, whose agent receives no entries with a denial. @param {AepEvent} request */
+export const isHookForm = ({ agent, data }) => HOOK_AGENTS.includes(agent) && data.kind === "form";

@@ -7,7 +7,7 @@ import { RelayError } from "../../client.js";
 import { ConfirmingButton } from "../base/confirmation.js";
 import { redraw } from "../base/frames.js";
 import { messageOf } from "../base/history.js";
-import { isHookPermission, quotedTask } from "../base/hooks.js";
+import { isHookForm, isHookPermission, quotedTask } from "../base/hooks.js";
 import { relayNow, state } from "../base/state.js";
 import { RESPOND } from "../base/types.js";
 import { cell, el, setText } from "../shared/elements.js";
@@ -72,6 +72,8 @@ export class QuestionCard {
   sentEntries = "{}";
   /** Whether the user has last pressed "Send answer". An option such as Cancel needs no required field. */
   needsWholeForm = false;
+  /** Whether an option is sent without the entries, which the agent would reject beside it. */
+  sendsOptionAlone = false;
   /** Whether the question has closed, and the controls only show what the user entered. */
   isFrozen = false;
   /** Whether the user has acknowledged that the agent may lack the entries. */
@@ -205,6 +207,7 @@ export class QuestionCard {
     if (isInTerminal) return void this.request.append(...renderForm(data));
     if (attributes.capture === "metadata" || attributes.capture === "none")
       this.request.append(el("p", { className: "caution" }, "This question carries only metadata, so it may not show all that you approve."));
+    this.sendsOptionAlone = isHookForm(request);
     this.renderControls(data);
     if (new Set(this.fields.map(({ id }) => id)).size < this.fields.length)
       this.obstacle = "Two fields of this form have the same id, so an answer cannot carry both. Answer it in the agent.";
@@ -238,20 +241,21 @@ export class QuestionCard {
 
     this.fields = itemsOf(data.fields).map(renderField);
     const entriesHint = el("p", { className: "entries-hint" }, ENTRIES_HINT);
-    const hasReply = !this.fields.length && data.kind !== "input" && options.length > 0;
+    const isConfirmation = this.sendsOptionAlone && !this.fields.length && options.length > 0;
+    const hasReply = !this.fields.length && data.kind !== "input" && options.length > 0 && !isConfirmation;
     if (hasReply) {
       const hint = "Or type a reply and press Enter";
       this.textBox = Object.assign(renderLineBox("reply", "send"), { ariaLabel: hint, title: hint, placeholder: "Or reply…" });
       buttons.append(this.textBox);
-    } else {
+    } else if (!isConfirmation) {
       const shown = this.fields.length ? this.fields : [renderField({ id: "text", label: "Your answer", required: !options.length })];
       for (const { element } of shown) this.controls.append(element);
       if (!this.fields.length) this.textBox = Object.assign(this.controls.getElementsByTagName("textarea")[0], { required: !options.length });
       buttons.prepend(el("button", { className: "main" }, "Send answer"));
-      if (options.length) buttons.prepend(entriesHint);
+      if (options.length && !this.sendsOptionAlone) buttons.prepend(entriesHint);
     }
     // Buttons stay in view while a long request scrolls. Fields could fill the screen.
-    this.footer.classList.toggle("pinned", hasReply);
+    this.footer.classList.toggle("pinned", hasReply || isConfirmation);
     this.controls.append(buttons);
 
     this.controls.oninput = () => {
@@ -279,7 +283,7 @@ export class QuestionCard {
     const target = /** @type {HTMLElement} */ (event.target);
     // A held key would go on to press the button that gets the focus.
     if (event.repeat && target.matches("button")) return event.preventDefault();
-    if (!target.matches(event.shiftKey ? "input" : "input, .reply, .other")) return;
+    if (!target.matches(event.shiftKey ? "input" : "input, .reply, [enterkeyhint=next]")) return;
 
     event.preventDefault();
     if (target === this.textBox) return this.element.requestSubmit();
@@ -287,20 +291,21 @@ export class QuestionCard {
     /** @type {HTMLElement | null | undefined} */ (next?.querySelector("input, textarea, button"))?.focus();
   }
 
-  /** Sends everything that the user has entered, unless a field is invalid. @param {string} name @param {string} [option] */
+  /** Sends an option and the user's entries, unless one of those is invalid. @param {string} name @param {string} [option] */
   send(name, option) {
     this.needsWholeForm = option === undefined;
+    const hasEntries = this.needsWholeForm || !this.sendsOptionAlone;
     for (const field of this.fields) field.validate(this.needsWholeForm);
-    if (!this.element.reportValidity()) return;
+    if (hasEntries && !this.element.reportValidity()) return;
 
-    const { entries } = this;
+    const entries = hasEntries ? this.entries : { text: undefined, values: undefined };
     const answer = { option, ...entries, values: entries.values ?? (this.fields.length && option === undefined ? {} : undefined) };
     // Typed text is not redacted. Marking it `full` lets capture ceilings hide it from other subscribers.
-    const capture = entries.text || this.fields.some((field) => field.hasText()) ? "full" : "metadata";
+    const capture = entries.text || (hasEntries && this.fields.some((field) => field.hasText())) ? "full" : "metadata";
     const { id } = this.question;
     const attributes = { type: RESPOND, subject: id, cause: id, capture, data: { answer } };
     this.sent.push({ name, answer, fields: this.fields, attempt: this.channel.send(name, attributes, this.attempt) });
-    this.sentEntries = JSON.stringify(entries);
+    this.sentEntries = JSON.stringify(this.entries);
     this.updateStatus();
     // The buttons can be at the window's edge, with the status line below it. A later result must not scroll.
     this.reveal(this.status);

@@ -7,7 +7,7 @@ import { exactNumber, exactText, isLess, numberJson } from "./numbers.js";
 /** @typedef {Record<string, unknown>} FieldSpec */
 
 /** The members of a field that constrain its value. The protocol defines `min` and `max`, and a hook adds the others. */
-export const CONSTRAINT_MEMBERS = ["min", "max", "integer", "min_length", "max_length", "min_items", "max_items"];
+export const CONSTRAINT_MEMBERS = ["min", "max", "integer", "min_length", "max_length", "min_items", "max_items", "single_line"];
 
 /** Returns whether a text is a date that the calendar has. @param {string} text */
 const isDate = (text) => /^\d{4}-\d\d-\d\d$/.test(text) && !!new Date(text).toJSON()?.startsWith(text);
@@ -20,6 +20,9 @@ export const FORMATS = new Map([
   ["date", { name: "a date such as 2030-12-31", accepts: isDate }],
   ["date-time", { name: "a time such as 2030-12-31T17:00:00Z", accepts: (text) => isDate(text.slice(0, 10)) && CLOCK_AND_ZONE.test(text.slice(10)) }],
 ]);
+
+/** Returns whether a line break would probably make a field's text invalid. @param {FieldSpec} spec */
+export const isSingleLine = ({ single_line, pattern, format }) => single_line === true || !!pattern || FORMATS.has(format);
 
 /** Words a range. @param {string | undefined} min @param {string | undefined} max */
 const rangeWords = (min, max) => [min && `at least ${min}`, max && `at most ${max}`].filter(Boolean).join(", ");

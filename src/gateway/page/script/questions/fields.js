@@ -4,7 +4,7 @@ import { randomId } from "../../client.js";
 import { el } from "../shared/elements.js";
 import { asText, isObject } from "../shared/event.js";
 import { revealed } from "../shared/text.js";
-import { choicesProblem, constraintWords, numberProblem, textProblem } from "./constraints.js";
+import { choicesProblem, constraintWords, isSingleLine, numberProblem, textProblem } from "./constraints.js";
 import { exactNumber, numberJson } from "./numbers.js";
 import { highlighted } from "./request.js";
 
@@ -63,6 +63,7 @@ export function renderField(spec) {
   const inputMode = spec.integer === true && typeof spec.min === "number" && spec.min >= 0 ? "numeric" : "text";
   /** @type {HTMLInputElement} */
   const input = isNumber ? el("input", { inputMode, autocomplete: "off", enterKeyHint: "next" }) : el("textarea", { rows: 2 });
+  if (isSingleLine(spec)) input.enterKeyHint = "next";
   Object.assign(input, { name: randomId(), ariaRequired: String(spec.required === true) });
   const isEmpty = () => (isNumber ? input.value.trim() : input.value) === "";
   const problem = (/** @type {boolean} */ isWhole) => {
