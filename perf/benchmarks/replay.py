@@ -186,7 +186,8 @@ def list_until(event_number: int, relay: Server) -> None:
 
 def resume(cursor: str, consumers: int, relay: Server) -> None:
     """Resume all consumers at once, and read until each is live and has received every missed event."""
-    request = f"GET /stream?cursor={cursor}&access_token={TOKEN} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()
+    target = f"/stream?cursor={cursor}&cursor_events=1&access_token={TOKEN}"
+    request = f"GET {target} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()
     address = ("127.0.0.1", relay.port)
     with ExitStack() as stack, selectors.DefaultSelector() as pending:
         for stream in [stack.enter_context(socket.create_connection(address, TIMEOUT)) for _ in range(consumers)]:
@@ -199,9 +200,9 @@ def resume(cursor: str, consumers: int, relay: Server) -> None:
             for key, _ in pending.select(1):
                 stream, received = key.data
                 received += (chunk := stream.recv(1 << 20))
-                if not chunk or b": live\n" in received[-1000:]:
+                if not chunk or b'"live":true}\n' in received[-1000:]:
                     pending.unregister(stream)
-                    if received.count(b"data: ") != MISSED_EVENTS:
+                    if received.count(b"data: ") - received.count(b"event: cursor") != MISSED_EVENTS:
                         sys.exit(f"a consumer did not get exactly its missed events: {received[-200:]!r}")
 
 

@@ -59,15 +59,15 @@ class Relay:
     def resume(self, cursor: str) -> None:
         """Resumes a live stream, and reads it up to the end of the replay."""
         connection = http.client.HTTPConnection("127.0.0.1", self.server.port, timeout=TIMEOUT)
-        connection.request("GET", "/stream?cursor=now", headers={"Last-Event-ID": cursor})
+        connection.request("GET", "/stream?cursor=now&cursor_events=1", headers={"Last-Event-ID": cursor})
         response, received = connection.getresponse(), b""
-        while b": live\n" not in received:
+        while b'"live":true}\n' not in received:
             chunk = response.read1()
             if not chunk:
                 sys.exit(f"a stream ended early: {received[-300:]!r}")
             received += chunk
         connection.close()
-        if received.count(b"data:") != MISSED or b"event: gap" in received:
+        if received.count(b"data:") - received.count(b"event: cursor") != MISSED or b"event: gap" in received:
             sys.exit(f"a resume did not get exactly the missed events: {received[:1000]!r}")
 
     def measure(self, resumes: int) -> float:

@@ -43,7 +43,10 @@ class Stream:
     received: bytes = b""
 
     def is_live(self) -> bool:
-        return b": live\n" in self.received
+        return b'"live":true}\n' in self.received
+
+    def event_count(self) -> int:
+        return self.received.count(b"data:") - self.received.count(b"event: cursor")
 
     def cursor(self) -> str:
         return str(re.findall(r"id: (\S+)", self.received.decode())[-1])
@@ -92,7 +95,8 @@ class Relay:
                 requests: list[tuple[Stream, bytes]] = []
                 for cursor in cursors[first : first + burst]:
                     names = [session(len(self.streams) + offset) for offset in range(listed)]
-                    query = f"cursor={cursor}&filter={quote(json.dumps({'session': names} if names else {}))}"
+                    selection = quote(json.dumps({"session": names} if names else {}))
+                    query = f"cursor={cursor}&cursor_events=1&filter={selection}"
                     stream = Stream(socket.create_connection(("127.0.0.1", self.server.port), TIMEOUT))
                     requests.append((stream, f"GET /stream?{query} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()))
                     pending.register(stream.socket, selectors.EVENT_READ, stream)
@@ -156,7 +160,7 @@ def costs(binary: Path, cores: int, listed: int, step: int, streams: int, burst:
             cursors = relay.restart_cursors(step)
         with running(binary, cores, directory, limit) as relay:
             resumed = relay.measure(listed, cursors, burst)
-            if any(stream.received.count(b"data:") != (1 if listed else 10) for stream in relay.streams):
+            if any(stream.event_count() != (1 if listed else 10) for stream in relay.streams):
                 sys.exit("a stream did not get exactly the events that it missed")
     return new + resumed
 

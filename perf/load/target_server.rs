@@ -300,7 +300,7 @@ impl Target {
     /// Returns the event stream that replays a session from `cursor`, without live events.
     pub(crate) fn fetch_replay(&self, session: &str, cursor: &str) -> Result<String, Failure> {
         let filter = percent_encoded(&serde_json::json!({ "session": session }).to_string());
-        let path = format!("/stream?live=0&filter={filter}&cursor={}", percent_encoded(cursor));
+        let path = format!("/stream?live=0&filter={filter}&cursor_events=1&cursor={}", percent_encoded(cursor));
         self.get_body_containing("GET /stream", &path, "replay-complete")
     }
 
@@ -629,6 +629,7 @@ impl Subscription<'_> {
             ("filter", filter.cloned()),
             ("from", self.positions_json(marker)),
             ("cursor", cursor),
+            ("cursor_events", self.cursor.is_some().then(|| "1".to_owned())),
             ("capture", capture),
         ];
         let query: Vec<String> = parameters

@@ -26,7 +26,16 @@ impl<R: Read> SseReader<R> {
     }
 
     /// Returns the next complete message in the buffer, including its final blank line.
+    ///
+    /// In a stream with cursors, no blank line follows a heartbeat. The heartbeat's line is therefore a message of its
+    /// own, and so is the blank line that follows it in other streams.
     pub(crate) fn next_message(&mut self) -> Option<&[u8]> {
+        let unread = &self.bytes[self.begin..];
+        if let Some(line) = [&b": ping\n"[..], b"\n"].into_iter().find(|line| unread.starts_with(line)) {
+            self.begin += line.len();
+            self.scanned = self.begin;
+            return Some(line);
+        }
         loop {
             let Some(offset) = memchr(b'\n', &self.bytes[self.scanned..]) else {
                 self.scanned = self.bytes.len();
@@ -87,7 +96,7 @@ mod tests {
 
     #[test]
     fn messages_are_whole_however_they_arrive() {
-        let whole = b": open\n\nid: s:0:1\ndata: {}\n\ndata: 1\r\ndata: 2\r\n\r\n: cut";
+        let whole = b": open\n\n: ping\n: ping\nid: s:0:1\ndata: {}\n\n: ping\n\ndata: 1\r\ndata: 2\r\n\r\n: cut";
         for at_once in 1..=whole.len() {
             let mut feed = SseReader::new(ShortReader(whole, at_once));
             let mut found = Vec::new();
@@ -96,7 +105,8 @@ mod tests {
                     found.push(String::from_utf8(message.to_vec()).unwrap());
                 }
             }
-            assert_eq!(found, [": open\n\n", "id: s:0:1\ndata: {}\n\n", "data: 1\r\ndata: 2\r\n\r\n"], "{at_once}");
+            let [ping, event] = [": ping\n", "id: s:0:1\ndata: {}\n\n"];
+            assert_eq!(found, [": open\n\n", ping, ping, event, ping, "\n", "data: 1\r\ndata: 2\r\n\r\n"], "{at_once}");
         }
     }
 }

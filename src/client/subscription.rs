@@ -123,7 +123,8 @@ impl<'a> TailSubscription<'a> {
         let mut feed = if self.ws && is_live {
             self.open_websocket(Some(("cursor", &String::from_utf8_lossy(&quoted(cursor)))))?
         } else {
-            self.open_stream(&format!("&cursor={}{}", percent_encode(cursor), if is_live { "" } else { "&live=0" }))?
+            let live = if is_live { "" } else { "&live=0" };
+            self.open_stream(&format!("&cursor={}&cursor_events=1{live}", percent_encode(cursor)))?
         };
 
         let opening = loop {

@@ -41,7 +41,7 @@ impl SseDecoder {
     pub(super) fn is_mid_message(&self) -> bool {
         match &self.state {
             State::Head(_) | State::Refusal(..) => true,
-            State::Body(body) => body.is_mid_message() || !self.messages.pending.is_empty(),
+            State::Body(body) => body.is_mid_message() || self.messages.is_mid_message(),
         }
     }
 
@@ -130,6 +130,12 @@ struct MessageSplitter {
 }
 
 impl MessageSplitter {
+    /// Returns whether a message has begun. In a stream with cursors, no blank line follows a heartbeat.
+    fn is_mid_message(&self) -> bool {
+        const HEARTBEAT: &[u8] = b": ping\n";
+        self.pending.chunks(HEARTBEAT.len()).any(|line| self.dialect != SseDialect::Cursors || line != HEARTBEAT)
+    }
+
     fn feed(&mut self, piece: &[u8], on: MessageHandler<'_>) -> Result<(), ProtocolError> {
         let mut rest = piece;
         if !self.pending.is_empty() {
@@ -254,11 +260,12 @@ impl MessageSplitter {
 /// Handles a message of a stream with cursors. Returns `None` if the protocol has no such message.
 fn on_cursor_message(fields: &Fields<'_>, is_comment: bool, on: MessageHandler<'_>) -> Option<()> {
     match (fields.name, fields.data) {
-        (None, Some(event)) if !is_comment => on(ServerMessage::Event(event, None)),
-        (None, None) if is_comment || fields.id.is_some() => {}
+        (None, Some(event)) => on(ServerMessage::Event(event, None)),
+        (None, None) if is_comment && fields.id.is_none() => {}
         (Some(name), Some(data)) => {
             let notice: serde_json::Value = serde_json::from_slice(data).ok()?;
             match name {
+                b"cursor" if notice["cursor"].as_str()?.as_bytes() == fields.id? => {}
                 b"gap" => on(ServerMessage::Gap),
                 b"dropped" => on(ServerMessage::Dropped(notice["count"].as_u64()?)),
                 b"closing" => on(ServerMessage::Closing(notice["reason"].as_str()?)),
@@ -280,7 +287,6 @@ fn on_comment(dialect: SseDialect, comment: &[u8], on: MessageHandler<'_>) -> bo
     match comment.split_once(' ').unwrap_or((comment, "")) {
         ("open", "") => on(ServerMessage::Open),
         ("heartbeat", "") if is_session => {}
-        ("live", "") if dialect == SseDialect::Cursors => {}
         ("ping" | "replay-complete" | "dropped", _) if is_session => return false,
         ("dropped", count) if count.bytes().all(|byte| byte.is_ascii_digit()) => match count.parse() {
             Ok(count) => on(ServerMessage::Dropped(count)),
@@ -387,15 +393,22 @@ mod tests {
     fn cursor_streams_decode_each_cursor_after_its_event_and_notices_by_name() {
         let stream = || Decoder::EventStream(SseDecoder::new(SseDialect::Cursors));
         let input = chunked_response(&[
-            ": open\n\nid: A\n\nevent: gap\ndata: {}\n\ndata: 1\n\nid: B\n: live\n\nid: C\ndata: 2\n\n",
+            ": open\n\nid: A\nevent: cursor\ndata: {\"cursor\":\"A\"}\n\nevent: gap\ndata: {}\n\ndata: 1\n\n",
+            "id: B\nevent: cursor\ndata: {\"cursor\":\"B\",\"live\":true}\n\n: ping\n: ping\nid: C\ndata: 2\n\n",
             "event: dropped\ndata: {\"count\":3}\n\nretry: 10\nevent: closing\ndata: {\"reason\":\"busy\"}\n\n",
         ]);
         let expected =
             ["open", "cursor A", "gap", "event 1", "cursor B", "event 2", "cursor C", "shed 3", "goodbye busy"];
         assert_decodes_at_any_split(stream, &input, &expected);
-        assert!(
-            decode_in_pieces(stream(), &chunked_response(&["id: s:0:1\nevent: a.b\ndata: {}\n\n"]), 1000).2.is_err()
-        );
+        for message in
+            ["id: s:0:1\nevent: a.b\ndata: {}\n\n", "id: A\n\n", "id: A\nevent: cursor\ndata: {\"cursor\":\"B\"}\n\n"]
+        {
+            assert!(decode_in_pieces(stream(), &chunked_response(&[message]), 1000).2.is_err(), "{message:?}");
+        }
+
+        let mut idle = SseDecoder::new(SseDialect::Cursors);
+        idle.messages.feed(b": open\n\n: ping\n: ping\n", &mut |_| {}).unwrap();
+        assert!(!idle.messages.is_mid_message());
     }
 
     #[test]

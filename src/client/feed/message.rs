@@ -62,7 +62,7 @@ impl<'a> ServerMessage<'a> {
         }
         match data {
             // In a stream with cursors, notices are named events. The type of a real event contains a dot.
-            Some(data) if ["gap", "dropped", "closing"].contains(&name) => {
+            Some(data) if ["cursor", "gap", "dropped", "closing"].contains(&name) => {
                 value_at(&data, 0).map_or(Self::Other, |notice| Self::from_notice(name, notice))
             }
             data => data.map_or(Self::Other, Self::Event),
@@ -137,9 +137,12 @@ impl<'a> ReceivedCursor<'a> {
     /// Finds the cursor in a message of either binding. The subscription must be one with cursors.
     pub(crate) fn from_message(message: &'a [u8], parsed: &ServerMessage<'_>) -> Option<Self> {
         let is_event = matches!(parsed, ServerMessage::Event(_));
+        let is_live = |notice: Value<'_>| notice.member("live").is_some_and(|live| live.text == "true");
         if let Some(rest) = message.strip_prefix(b"id: ") {
             let (cursor, rest) = rest.split_at(memchr::memchr(b'\n', rest)?);
-            let ends_replay = !is_event && (rest.starts_with(b"\n: live") || rest.starts_with(b"\nevent: closing"));
+            let notice = rest.strip_prefix(b"\nevent: cursor\ndata: ");
+            let notice = notice.and_then(|data| value_at(std::str::from_utf8(data).ok()?, 0));
+            let ends_replay = notice.is_some_and(is_live) || rest.starts_with(b"\nevent: closing");
             return Some(Self { cursor: std::str::from_utf8(cursor).ok()?.into(), ends_replay });
         }
         if is_event {
@@ -147,14 +150,29 @@ impl<'a> ReceivedCursor<'a> {
         }
         let frame = value_at(std::str::from_utf8(message).ok().filter(|text| text.starts_with('{'))?, 0)?;
         frame.member("type")?.string().filter(|kind| kind == "cursor")?;
-        let ends_replay = frame.member("live").is_some_and(|live| live.text == "true");
-        Some(Self { cursor: frame.member("cursor")?.string()?, ends_replay })
+        Some(Self { cursor: frame.member("cursor")?.string()?, ends_replay: is_live(frame) })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cursor_notice_is_no_event_and_may_end_the_replay() {
+        for (fields, is_event, ends_replay) in [
+            ("event: cursor\ndata: {\"cursor\":\"A\"}", false, false),
+            ("event: cursor\ndata: {\"cursor\":\"A\",\"live\":true}", false, true),
+            ("event: closing\ndata: {\"reason\":\"replay-complete\"}", false, true),
+            ("data: {\"type\":\"run.started\",\"live\":true}", true, false),
+        ] {
+            let message = format!("id: A\n{fields}\n\n");
+            let parsed = ServerMessage::from_sse(message.as_bytes());
+            let mark = ReceivedCursor::from_message(message.as_bytes(), &parsed).unwrap();
+            let found = (matches!(parsed, ServerMessage::Event(_)), &*mark.cursor, mark.ends_replay);
+            assert_eq!(found, (is_event, "A", ends_replay), "{fields}");
+        }
+    }
 
     #[test]
     fn sse_and_websocket_messages_parse_alike() {

@@ -42,6 +42,24 @@ fn run_tail_for_lines(address: SocketAddr, arguments: &[&str]) -> Vec<String> {
 }
 
 #[test]
+fn tail_asks_for_cursor_events_and_prints_the_event_that_follows_a_heartbeat() {
+    let relay = Relay::start(|options| _ = options.env("AEP_HEARTBEAT", 1));
+    let address = relay.address();
+    let proxy = start_routing_proxy(move |line| {
+        (line.contains("cursor=") == line.contains("cursor_events=1")).then_some(address)
+    });
+    let sent = [0, 1].map(|seq| event("s", seq).build());
+    relay.publish(&sent[..1]);
+    let mut tail = RunningCommand::start(client_command(proxy, None, &["tail", "--from=all", "-n=2"]));
+    tail.wait_for_lines(1);
+    // A later stream's second heartbeat comes after the first one of `tail`.
+    let mut later = Sse::subscribe(&relay, &[]);
+    assert_eq!([(); 2].map(|()| later.next_message_or_end()), [(); 2].map(|()| Some(Message::Comment("ping".into()))));
+    relay.publish(&sent[1..]);
+    assert_eq!((tail.wait_for_exit_code(), tail.stdout_lines()), (Some(0), sent.to_vec()));
+}
+
+#[test]
 fn last_prints_the_latest_matching_events_of_all_sessions_and_then_follows() {
     for has_cursors in [true, false] {
         let relay = Relay::start_default();
