@@ -88,8 +88,10 @@ fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdic
         .map_err(|error| Failure::Local("installing signal handlers", error))?;
 
     let has_target = !matches!(command, Command::Merge { .. });
-    let target = has_target.then(|| client_settings::apply(&mut common, &|name| std::env::var_os(name))).transpose()?;
-    if let Some(target) = &target {
+    let mut target =
+        has_target.then(|| client_settings::apply(&mut common, &|name| std::env::var_os(name))).transpose()?;
+    if let Some(target) = &mut target {
+        target.warnings.extend(url::warnings_on_unused_addresses(common.target()));
         print_message(&format!("the target is {}", target.urls));
         target.warnings.iter().for_each(|warning| print_message(&format!("warning: {warning}")));
     }

@@ -1,6 +1,7 @@
 //! Parses the URL of a server, and chooses one of its addresses.
 
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use aep_relay::internals::{RelayUrl, unix_path};
@@ -131,6 +132,28 @@ impl ServerUrl {
     }
 }
 
+/// Returns a warning for each host in a list of URLs that has several addresses.
+pub(crate) fn warnings_on_unused_addresses(urls: &str) -> Vec<String> {
+    let warning = |url: &str| {
+        let ServerUrl { host, port, .. } = ServerUrl::parse(url).ok()?;
+        let addresses = (host.as_str(), port).to_socket_addrs().ok()?;
+        unused_addresses_warning(&host, &addresses.map(|address| address.ip()).collect())
+    };
+    split_list(urls).into_iter().filter(|url| unix_path(url).is_none()).filter_map(warning).collect()
+}
+
+fn unused_addresses_warning(host: &str, addresses: &BTreeSet<IpAddr>) -> Option<String> {
+    let is_localhost = |address: &IpAddr| *address == Ipv4Addr::LOCALHOST || *address == Ipv6Addr::LOCALHOST;
+    if addresses.len() < 2 || addresses.iter().all(is_localhost) {
+        return None;
+    }
+    let list = addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
+    Some(format!(
+        "{host} has several addresses ({list}), but all connections go to one of them; to load several servers, name \
+         each in --target"
+    ))
+}
+
 /// Returns the first address that has the IP version of `sources` and accepts connections. If there is none, returns
 /// one for which the first request will report the error.
 fn choose_address(addresses: &[SocketAddr], sources: &[IpAddr]) -> Option<SocketAddr> {
@@ -143,7 +166,7 @@ fn choose_address(addresses: &[SocketAddr], sources: &[IpAddr]) -> Option<Socket
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv6Addr, TcpListener};
+    use std::net::TcpListener;
 
     use super::*;
 
@@ -193,6 +216,16 @@ mod tests {
         ] {
             assert_eq!((canonical_list(urls).is_ok(), without_secrets(urls).as_str()), (true, shown));
         }
+    }
+
+    #[test]
+    fn a_host_with_several_addresses_gets_a_warning_unless_it_is_localhost() {
+        let warning =
+            |list: &str| unused_addresses_warning("h", &list.split(' ').map(|ip| ip.parse().unwrap()).collect());
+        assert!(
+            warning("127.0.0.2 127.0.0.1").unwrap().contains("(127.0.0.1, 127.0.0.2), but all connections go to one")
+        );
+        assert_eq!([warning("127.0.0.2 127.0.0.2"), warning("::1 127.0.0.1")], [None, None]);
     }
 
     #[test]
