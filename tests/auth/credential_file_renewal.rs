@@ -75,3 +75,19 @@ fn an_unusable_credential_file_keeps_its_old_value_while_other_files_are_renewed
     server.reload(&config);
     wait_until("no file is unusable", || metric("unusable_files") == 0);
 }
+
+#[test]
+fn the_error_for_a_deleted_token_file_says_that_the_token_still_works() {
+    let config = format!("token-file = 'DIR/two'\n{}", named_token_config("one", "inspect = true"));
+    let server = AuthRelay::start_with(AuthFiles::new(), &config, |options| {
+        _ = options.override_timeout_ms("RENEWAL_POLL", 100)
+    });
+    for name in ["one", "two"] {
+        fs::remove_file(server.files.0.join(name)).unwrap();
+        let cause = format!("/{name}\": No such file");
+        wait_until("the error is logged", || {
+            server.relay.stderr().lines().any(|line| line.contains(&cause) && line.contains("tokens still work"))
+        });
+        assert_eq!(server.request_status(&format!("secret-{name}"), "GET /metrics"), 200);
+    }
+}

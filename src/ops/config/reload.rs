@@ -35,7 +35,7 @@ pub(crate) enum ReloadError {
 impl fmt::Display for ReloadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Wrong(error) => error.fmt(f),
+            Self::Wrong(error) => write!(f, "{error}; the previous settings stay in use, so their tokens still work"),
             Self::NeedsRestart(settings) => {
                 let lines: Vec<String> =
                     settings.iter().map(|name| format!("{name} was changed, which needs a restart")).collect();
