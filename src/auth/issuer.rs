@@ -21,7 +21,9 @@ impl IssuerPolicy {
         let keys = match &settings.keys {
             KeySource::Remote(remote) => jwks::validate_proxy_url(remote).map(|()| Vec::new())?,
             KeySource::KeySet(text) => keys::from_jwks_file(text).map_err(|problem| format!("jwks-file: {problem}"))?,
-            KeySource::PublicKeys(pem) => keys::from_pem(pem)?,
+            KeySource::PublicKeys(pem) => {
+                keys::from_pem(pem).map_err(|problem| format!("public-key-file: {problem}"))?
+            }
             KeySource::Secret(secret) => keys::from_secret(secret)?,
         };
         claim_rules::validate_claim_settings(&settings.claims)?;

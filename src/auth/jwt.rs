@@ -22,12 +22,19 @@ const CANDIDATES_MAX: usize = 100;
 const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
 const HS256_HEADER: &str = r#"{"typ":"JWT","alg":"HS256"}"#;
 
-const MALFORMED: TokenError =
-    TokenError::Invalid(TokenRefusal::Malformed, "the JWT is malformed or its algorithm is not supported");
+const MALFORMED_HEADER: TokenError =
+    malformed("the JWT's header must be a JSON object in unpadded base64url, with strings in alg, kid and typ");
+const MALFORMED_CLAIMS: TokenError = malformed("the JWT's claims must be a JSON object in unpadded base64url");
+const REPEATED_CLAIM: TokenError = malformed("the JWT repeats one of the claims exp, nbf, sub, jti, cnf and events");
+const MALFORMED_TIME: TokenError = malformed("the JWT's exp and nbf claims must be numbers of seconds since 1970");
+const MALFORMED_NAME: TokenError = malformed("the JWT's sub and jti claims must be strings");
+const UNSUPPORTED_ALGORITHM: TokenError = malformed("the JWT is unsigned, or its algorithm (alg) is not supported");
 const UNKNOWN_KEY: TokenError =
     TokenError::Invalid(TokenRefusal::UnknownKey, "the JWT's key is unknown: no configured key matches its kid header");
-const WRONG_SIGNATURE: TokenError =
-    TokenError::Invalid(TokenRefusal::Signature, "the JWT's signature or algorithm does not match the configured key");
+
+const fn malformed(reason: &'static str) -> TokenError {
+    TokenError::Invalid(TokenRefusal::Malformed, reason)
+}
 
 /// Why a token is not accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,9 +103,20 @@ pub(super) struct VerifiedJwt {
     pub(super) key: TokenHash,
 }
 
-/// Returns whether a token has the three parts and the size of a JWT.
+/// Returns whether a token is meant as a JWT: it has three parts, or several of which the first encodes JSON.
 pub(crate) fn is_jwt(token: &[u8]) -> bool {
-    token.len() <= JWT_BYTES_MAX && memchr::memchr_iter(b'.', token).count() == 2
+    let dots = memchr::memchr_iter(b'.', token).count();
+    dots == 2 || (dots > 0 && token.starts_with(b"eyJ"))
+}
+
+/// Checks that a token has the three parts and the size of a signed JWT.
+pub(crate) fn check_parts_and_size(token: &[u8]) -> Result<(), TokenError> {
+    match memchr::memchr_iter(b'.', token).count() {
+        2 if token.len() <= JWT_BYTES_MAX => Ok(()),
+        2 => Err(malformed("the JWT is larger than 16 KiB; let its issuer include fewer claims, such as groups")),
+        4 => Err(malformed("the JWT is encrypted (JWE); send a signed JWT")),
+        _ => Err(malformed("the JWT must have three dot-separated parts; it may be truncated")),
+    }
 }
 
 /// Decodes the header (0) or the claims (1) without verifying them.
@@ -108,31 +126,31 @@ pub(crate) fn decode_unverified_part(token: &[u8], index: usize) -> Option<Vec<u
 
 impl<'a> UnverifiedJwt<'a> {
     pub(super) fn decode(token: &'a [u8]) -> Result<Self, TokenError> {
-        let (message, signature) =
-            str::from_utf8(token).ok().and_then(|text| text.rsplit_once('.')).ok_or(MALFORMED)?;
-        let (mut header, payload) =
-            decode_unverified_part(token, 0).zip(decode_unverified_part(token, 1)).ok_or(MALFORMED)?;
+        let mut header = decode_unverified_part(token, 0).ok_or(MALFORMED_HEADER)?;
+        let payload = decode_unverified_part(token, 1).ok_or(MALFORMED_CLAIMS)?;
+        let parts = str::from_utf8(token).ok().and_then(|text| text.rsplit_once('.'));
+        let (message, signature) = parts.ok_or(malformed("the JWT is not text"))?;
         // The scanner limits the nesting depth, which deserializing does not.
-        json::scan(&header).ok().filter(|header| header.root.kind == Kind::Object).ok_or(MALFORMED)?;
-        let header: JwtHeader = simd_json::from_slice(&mut header).map_err(|_| MALFORMED)?;
+        json::scan(&header).ok().filter(|header| header.root.kind == Kind::Object).ok_or(MALFORMED_HEADER)?;
+        let header: JwtHeader = simd_json::from_slice(&mut header).map_err(|_| MALFORMED_HEADER)?;
         if header.crit.is_some() {
-            return Err(MALFORMED);
+            return Err(malformed("the JWT's header demands an extension (crit), and the relay supports none"));
         }
 
-        let algorithm = keys::parse_algorithm(&header.alg).ok_or(MALFORMED)?;
+        let algorithm = keys::parse_algorithm(&header.alg).ok_or(UNSUPPORTED_ALGORITHM)?;
         let key_id = header.kid.filter(|id| !id.is_empty());
         let media_type = header.typ.unwrap_or_default();
         Ok(Self { message, signature, algorithm, key_id, media_type, payload })
     }
 
     pub(super) fn claims(&self) -> Result<JwtClaims<'_>, TokenError> {
-        JwtClaims::parse(&self.payload).ok_or(MALFORMED)
+        JwtClaims::parse(&self.payload).ok_or(MALFORMED_CLAIMS)
     }
 
     /// Returns a claim that holds a time, in milliseconds since 1970.
     pub(super) fn time_claim_ms(&self, name: &str) -> Result<Option<u64>, TokenError> {
-        let Some(claim) = self.claims()?.find_non_null(name).map_err(|_| MALFORMED)? else { return Ok(None) };
-        let seconds = claim.text.parse::<f64>().ok().filter(|seconds| *seconds >= 0.0).ok_or(MALFORMED)?;
+        let Some(claim) = self.claims()?.find_non_null(name).map_err(|_| REPEATED_CLAIM)? else { return Ok(None) };
+        let seconds = claim.text.parse::<f64>().ok().filter(|seconds| *seconds >= 0.0).ok_or(MALFORMED_TIME)?;
         Ok(Some((seconds * 1000.0) as u64))
     }
 
@@ -141,8 +159,9 @@ impl<'a> UnverifiedJwt<'a> {
         let invalid = |label, reason| Err(TokenError::Invalid(label, reason));
         let key = self.find_signing_key(keys)?.fingerprint;
         let claims = self.claims()?;
-        let present = |name| claims.find_non_null(name).map_err(|_| MALFORMED);
-        let text = |name| present(name)?.map(|claim| claim.string().map(String::from).ok_or(MALFORMED)).transpose();
+        let present = |name| claims.find_non_null(name).map_err(|_| REPEATED_CLAIM);
+        let text =
+            |name| present(name)?.map(|claim| claim.string().map(String::from).ok_or(MALFORMED_NAME)).transpose();
 
         if self.media_type.to_ascii_lowercase().ends_with("logout+jwt")
             || present("events")?.is_some_and(|events| events.member(LOGOUT_EVENT).is_some())
@@ -177,8 +196,18 @@ impl<'a> UnverifiedJwt<'a> {
         let has_signed = |key: &&JwtKey| {
             tag.as_ref().is_ok_and(|tag| signature::is_valid(&key.key, self.algorithm, self.message.as_bytes(), tag))
         };
-        let signer = named().filter(|key| key.allows_algorithm(self.algorithm)).take(CANDIDATES_MAX).find(has_signed);
-        signer.ok_or_else(|| if named().next().is_some() { WRONG_SIGNATURE } else { UNKNOWN_KEY })
+        let candidates = || named().filter(|key| key.allows_algorithm(self.algorithm));
+        let signer = candidates().take(CANDIDATES_MAX).find(has_signed);
+        signer.ok_or_else(|| {
+            let reason = match candidates().count() {
+                _ if named().next().is_none() => return UNKNOWN_KEY,
+                0 => "the JWT's algorithm (alg) does not match the configured key",
+                _ if tag.is_err() => "the JWT's signature is truncated, or is not in unpadded base64url",
+                1..=CANDIDATES_MAX => "the JWT's signature does not match the configured key",
+                _ => "the JWT's signature matches none of the first 100 keys; its kid header must select a key",
+            };
+            TokenError::Invalid(TokenRefusal::Signature, reason)
+        })
     }
 }
 

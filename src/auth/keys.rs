@@ -12,11 +12,13 @@ use rustls::pki_types::alg_id;
 use rustls::pki_types::pem::{PemObject, SectionKind};
 use serde::Deserialize;
 use simd_json::OwnedValue;
+use tracing::warn;
 use x509_cert::Certificate;
 use x509_cert::der::{AnyRef, Decode, Encode, EncodeValue};
 use x509_cert::spki::SubjectPublicKeyInfoRef;
 
 use crate::ops::auth::{TokenHash, hash_token};
+use crate::ops::tls::pem_text;
 use crate::wire::json::{self, Kind, Value};
 
 /// RFC 7518 §3.2 requires a secret as long as the hash.
@@ -69,31 +71,51 @@ pub(super) fn parse_algorithm(name: &str) -> Option<Algorithm> {
     if name == "Ed25519" { Some(Algorithm::EdDSA) } else { name.parse().ok() }
 }
 
+/// Returns the keys of a secret. One with CRLF between its lines has two, because an issuer that reads the file in text
+/// mode signs with LF.
 pub(super) fn from_secret(secret: &str) -> Result<Vec<JwtKey>, &'static str> {
     if secret.contains("-----BEGIN") {
         return Err("secret-file holds a PEM key; use public-key-file for a public key");
     }
-    let key = match DecodingKey::from_secret(secret.as_bytes()) {
-        Ok(key) if secret.len() >= SECRET_BYTES_MIN => key,
-        _ => return Err("secret-file must hold at least 32 bytes; create it with: openssl rand -hex 32"),
+    let read = |secret: &str| match DecodingKey::from_secret(secret.as_bytes()) {
+        Ok(key) if secret.len() >= SECRET_BYTES_MIN => {
+            Ok(JwtKey { id: None, algorithm: Some(Algorithm::HS256), key, fingerprint: hash_token(secret.as_bytes()) })
+        }
+        _ => Err("secret-file must hold at least 32 bytes; create it with: openssl rand -hex 32"),
     };
-    Ok(vec![JwtKey { id: None, algorithm: Some(Algorithm::HS256), key, fingerprint: hash_token(secret.as_bytes()) }])
+    let mut keys = vec![read(secret)?, read(&secret.replace("\r\n", "\n").replace('\r', "\n"))?];
+    keys.dedup();
+    Ok(keys)
 }
 
-/// Reads the public keys of a PEM file, or if it has none, the keys of its certificates.
+/// Reads the public keys of a PEM file, or if it has none, the keys of its certificates. Logs a warning if it skips a
+/// block that may hold another key.
 pub(super) fn from_pem(text: &str) -> Result<Vec<JwtKey>, &'static str> {
-    const RULE: &str = "public-key-file must hold PEM PUBLIC KEY or CERTIFICATE blocks: RSA with at least 2048 bits, \
-                        P-256, P-384 or Ed25519; create it with: openssl pkey -in KEY -pubout";
+    const RULE: &str = "the file must hold PEM PUBLIC KEY or CERTIFICATE blocks: RSA with at least 2048 bits, P-256, \
+                        P-384 or Ed25519; create it with: openssl pkey -in KEY -pubout";
+    // A key that is commented out must stay withdrawn.
+    let lines: Vec<_> = text.split(['\r', '\n']).filter(|line| !line.trim_start().starts_with('#')).collect();
+    let text = pem_text(lines.join("\n").as_bytes())?.ok_or(RULE)?;
     let blocks: Result<Vec<_>, _> = <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()).collect();
     let blocks = blocks.map_err(|_| RULE)?;
     let of_kind = |wanted: SectionKind| blocks.iter().filter(move |(kind, _)| *kind == wanted).map(|(_, der)| &der[..]);
+    let certified = signing_keys_from_certificates(of_kind(SectionKind::Certificate));
     let keys: Option<Vec<_>> = if of_kind(SectionKind::PublicKey).next().is_some() {
         of_kind(SectionKind::PublicKey).map(from_spki).collect()
     } else {
-        signing_keys_from_certificates(of_kind(SectionKind::Certificate))
+        certified.clone()
     };
+    let keys = keys.filter(|keys| !keys.is_empty()).ok_or(RULE)?;
+
+    let has_unknown_block = text.matches("-----BEGIN ").count() > blocks.len();
+    if has_unknown_block || certified.is_none_or(|certified| certified.iter().any(|key| !keys.contains(key))) {
+        warn!(
+            "a public-key-file has blocks that verify no JWT, such as a CERTIFICATE beside a PUBLIC KEY, or an RSA \
+             PUBLIC KEY; convert each to a PUBLIC KEY, or remove it"
+        );
+    }
     let as_rs256 = |key: JwtKey| JwtKey { algorithm: key.algorithm.or(Some(Algorithm::RS256)), ..key };
-    Ok(keys.filter(|keys| !keys.is_empty()).ok_or(RULE)?.into_iter().map(as_rs256).collect())
+    Ok(keys.into_iter().map(as_rs256).collect())
 }
 
 /// Returns the keys of certificates. In a chain, the CAs that issued another certificate do not sign tokens.

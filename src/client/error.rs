@@ -6,7 +6,7 @@ use std::{fmt, io};
 use ureq::http::Response;
 
 use super::forward_proxy::is_https_proxy_set;
-use super::relay_response::{PROXY_ADVICE, describe_foreign_error, relay_error_code};
+use super::relay_response::{PROXY_ADVICE, describe_foreign_error, relay_error_code, token_refusal_reason};
 use super::sse_reader::MESSAGE_BYTES_MAX;
 use crate::ops::relay_url::RelayUrl;
 use crate::ops::tls::advice::explain_certificate_error;
@@ -90,6 +90,8 @@ impl RelayRejection {
         let mut refusal = Self::parse(response.status().as_u16(), &body);
         if !refusal.is_from_relay() {
             refusal.detail = describe_foreign_error(response, &body);
+        } else if let Some(reason) = token_refusal_reason(response.headers()) {
+            reason.clone_into(&mut refusal.detail);
         }
         refusal
     }

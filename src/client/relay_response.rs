@@ -80,6 +80,11 @@ pub(crate) fn relay_error_code(body: Value<'_>) -> Option<String> {
     (has_relay_syntax && is_distinctive).then(|| code.into_owned())
 }
 
+/// Returns the reason that a relay gives in `WWW-Authenticate` for refusing a scoped token.
+pub(super) fn token_refusal_reason(headers: &HeaderMap) -> Option<&str> {
+    header(headers, "www-authenticate").split_once("error_description=\"")?.1.split('"').next()
+}
+
 /// Explains a challenge, or a 2xx response to `request` that is not a relay's. `body` is `None` if it has not been read.
 ///
 /// The body is not quoted, because some servers echo the request, with its token.

@@ -114,9 +114,11 @@ fn print_jwt_inspection(
     error_if_malformed: &'static str,
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
+    let wrong_form = jwt::check_parts_and_size(token).err().filter(|_| jwt::is_jwt(token));
+    let reason_if_malformed = wrong_form.map_or(error_if_malformed, jwt::TokenError::reason);
     for (index, label) in ["header", "claims"].into_iter().enumerate() {
         let part = jwt::decode_unverified_part(token, index).unwrap_or_default();
-        let object = json::scan(&part).map_err(|_| error_if_malformed)?.root;
+        let object = json::scan(&part).map_err(|_| reason_if_malformed)?.root;
         writeln!(out, "{label}: {}", escape_unprintable(object.text))?;
         if policy.issuers().is_empty()
             && let Some(grants) = object.member("aep")
@@ -155,9 +157,7 @@ fn verify_and_get_lifetime(
     trace: &mut Trace<'_>,
 ) -> Result<Duration, String> {
     let refusal = |reason| format!("the relay would refuse this token: {reason}");
-    if !jwt::is_jwt(token) {
-        return Err(refusal("a JWT must have three dot-separated parts and be at most 16 KiB long"));
-    }
+    jwt::check_parts_and_size(token).map_err(|error| refusal(error.reason()))?;
     let verified = policy.verify_jwt(token, &ClientUsage::default(), whole_ms(now), trace);
     let token = verified.map_err(|error| refusal(error.reason()))?;
     trace(format_args!("principal: {}", token.principal.name));

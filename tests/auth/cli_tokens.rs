@@ -47,6 +47,18 @@ fn tail_and_pub_read_the_token_file_again_after_an_expiry() {
 }
 
 #[test]
+fn commands_name_the_cause_of_a_refused_jwt() {
+    let server = AuthRelay::start(HS256);
+    for (claims, cause) in [(json!({"aud": "other"}), "audience (aud)"), (json!({"x": "x".repeat(13_000)}), "16 KiB")] {
+        fs::write(server.files.0.join("jwt"), signed_token(claims)).unwrap();
+        for arguments in [&["tail"][..], &["roster"]] {
+            let output = client_command(&server, "jwt", arguments).output().unwrap();
+            assert!(String::from_utf8_lossy(&output.stderr).contains(cause), "{arguments:?}: {output:?}");
+        }
+    }
+}
+
+#[test]
 fn pub_assigns_sequence_numbers_with_the_documented_publish_only_token() {
     let grants = r#"publish = [{ agent = "coder", session = ["s1", "s2"] }, { agent = "coder", type = "agent.*" }]"#;
     let server = AuthRelay::start(&named_token_config("one", grants));

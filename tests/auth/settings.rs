@@ -2,6 +2,9 @@
 
 use std::process::Command;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::hmac;
 use serde_json::json;
 
 use crate::fixture::*;
@@ -60,6 +63,67 @@ fn mistakes_in_the_configuration_stop_the_start() {
             let (status, text) = run_cli_with_config(&files, &[argument]);
             assert!(status == 2 && text.contains(message) && !text.contains("secret-one"), "{config}: {status} {text}");
         }
+    }
+}
+
+#[test]
+fn the_refusal_of_a_jwt_names_its_cause() {
+    let server = AuthRelay::start(HS256);
+    let valid = signed_token(json!({}));
+    let (message, _) = valid.rsplit_once('.').unwrap();
+    let (header, claims) = message.split_once('.').unwrap();
+    let with_header = |header: &str| format!("{}.{claims}.AAAA", URL_SAFE_NO_PAD.encode(header));
+    for (token, cause) in [
+        (signed_token(json!({"groups": "g".repeat(13_000)})), "larger than 16 KiB"),
+        (format!("{header}.AAAA.AAAA.AAAA.AAAA"), "encrypted"),
+        (message.to_owned(), "three dot-separated parts"),
+        (with_header(r#"{"alg":7}"#), "header must be"),
+        (with_header(r#"{"alg":"none"}"#), "unsigned"),
+        (with_header(r#"{"alg":"HS256","crit":["b64"]}"#), "(crit)"),
+        (with_header(r#"{"alg":"HS512"}"#), "(alg) does not match"),
+        (format!("{header}.W10.AAAA"), "claims must be a JSON object"),
+        (format!("{valid}="), "not in unpadded base64url"),
+        (format!("{message}.AAAA"), "signature does not match"),
+        (signed_token(json!({"exp": "soon"})), "numbers of seconds"),
+        (signed_token(json!({"sub": 7})), "must be strings"),
+    ] {
+        let response = server.request_and_read_response(&token, "GET /metrics", "");
+        let challenge = response.header("www-authenticate").unwrap();
+        assert!(response.status == 401 && challenge.contains(cause), "{cause}: {challenge}");
+        let (status, text) = run_cli_with_config(&server.files, &["token", "inspect", &token]);
+        assert!(status == 1 && text.contains(cause), "{cause}: {text}");
+    }
+
+    let without_issuer = AuthRelay::start(&named_token_config("one", ""));
+    let response = without_issuer.request_and_read_response(&valid, "GET /metrics", "");
+    assert!(response.header("www-authenticate").unwrap().contains("no JWT issuer"));
+}
+
+#[test]
+fn a_secret_of_two_crlf_lines_verifies_with_either_line_ending() {
+    let files = AuthFiles::new();
+    std::fs::write(files.0.join("secret"), format!("{SECRET}\r\n{SECRET}\r\n")).unwrap();
+    let server = AuthRelay::start_with(files, HS256, |_| {});
+    let token = token_with_grants(json!({"inspect": true}));
+    let (message, _) = token.rsplit_once('.').unwrap();
+    for (separator, expected) in [("\r\n", 200), ("\n", 200), ("", 401)] {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, [SECRET; 2].join(separator).as_bytes());
+        let token = format!("{message}.{}", URL_SAFE_NO_PAD.encode(hmac::sign(&key, message.as_bytes())));
+        assert_eq!(server.request_status(&token, "GET /metrics"), expected, "{separator:?}");
+    }
+}
+
+#[test]
+fn a_skipped_block_of_a_public_key_file_gets_a_warning() {
+    let public = format!("-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEA{}=\n-----END PUBLIC KEY-----\n", "A".repeat(43));
+    let certificate = include_str!("../../src/auth/tests/pem/certificate.pem");
+    for (other, warns) in [(certificate, true), (&public.replace("PUBLIC", "RSA PUBLIC"), true), (&public, false)] {
+        let files = AuthFiles::new();
+        std::fs::write(files.0.join("secret"), [&public, other].concat()).unwrap();
+        let server = AuthRelay::start_with(files, &HS256.replace("secret-file", "public-key-file"), |_| {});
+        server.relay.reload();
+        wait_until("the log is written", || server.relay.stderr().contains("configuration reloaded"));
+        assert_eq!(server.relay.stderr().contains("verify no JWT"), warns, "{other}");
     }
 }
 

@@ -156,6 +156,23 @@ fn a_pem_file_gives_its_public_keys_or_else_its_certificates_without_their_issue
 }
 
 #[test]
+fn joined_pem_files_give_every_key_that_is_not_commented_out() {
+    let [first, second] = [7, 8].map(|byte| public_key_pem(&alg_id::ED25519, &[byte; 32]));
+    let both = [&first, &second].map(|pem| from_pem(pem).unwrap()).concat();
+    for text in [
+        format!("{}{second}", first.trim_end()),
+        format!("\u{feff}{first}\u{feff}{second}"),
+        format!("{first}  {}", second.replace('\n', "\r\n  ")),
+    ] {
+        assert_eq!(from_pem(&text).unwrap(), both, "{text}");
+    }
+    assert_eq!(from_pem(&format!("{first}# {}", second.replace('\n', "\n# "))).unwrap(), both[..1]);
+    for damaged in [format!("{first}#{second}"), format!("{first}{}", &second[..8])] {
+        assert!(from_pem(&damaged).unwrap_err().contains("damaged"), "{damaged}");
+    }
+}
+
+#[test]
 fn a_pem_file_without_a_usable_key_is_an_error() {
     let short_point = public_key_pem(&alg_id::ED25519, &[7; 31]);
     let other_curve = public_key_pem(&alg_id::ECDSA_P521, &[4; 65]);

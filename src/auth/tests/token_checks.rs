@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::fixture::*;
-use crate::auth::jwt::{TokenError, UnverifiedJwt, is_jwt, sign};
+use crate::auth::jwt::{TokenError, UnverifiedJwt, check_parts_and_size, sign};
 use crate::auth::keys::from_jwks;
 use crate::ops::auth::JWT_BYTES_MAX;
 use crate::ops::metrics::TokenRefusal::{self, Kind, Malformed, NotYetValid, Signature, UnknownKey};
@@ -18,10 +18,10 @@ fn refusal(key_set: &Value, token: &str) -> Option<TokenRefusal> {
 #[test]
 fn a_jwt_has_three_parts_and_a_limited_size() {
     let longest = format!("..{}", "a".repeat(JWT_BYTES_MAX - 2));
-    assert!(is_jwt(longest.as_bytes()));
+    assert_eq!(check_parts_and_size(longest.as_bytes()), Ok(()));
 
     for token in ["a.b", "a.b.c.d", &format!("{longest}a")] {
-        assert!(!is_jwt(token.as_bytes()), "{} bytes", token.len());
+        assert!(check_parts_and_size(token.as_bytes()).is_err(), "{} bytes", token.len());
     }
 }
 

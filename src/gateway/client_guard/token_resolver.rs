@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
-use crate::auth::jwt::{TokenError, is_jwt};
+use crate::auth::jwt::{TokenError, check_parts_and_size, is_jwt};
 use crate::auth::policy::{AccessPolicy, ScopedToken};
 use crate::auth::verifier::VerifyQueue;
 use crate::auth::{Authority, Verification, VerifyJob};
@@ -21,6 +21,8 @@ use crate::protocol::moment::unix_millis;
 /// it.
 const CACHE_BYTES_MAX: usize = 1 << 20;
 const UNKNOWN: TokenError = TokenError::Invalid(TokenRefusal::Unknown, "the token is unknown");
+const NO_ISSUER: TokenError =
+    TokenError::Invalid(TokenRefusal::Unknown, "the token is unknown, and the relay is configured for no JWT issuer");
 
 /// The authentication state that the gateways of all cores share.
 pub(crate) struct SharedAuth {
@@ -101,8 +103,12 @@ impl TokenResolver {
             (None, Some(DeferredToken { version, result: Some(result), .. })) if version == self.version => {
                 result.inspect(|token| self.cache_token(hash, text.len() + token.grants_json_size(), token))
             }
-            _ if accepts_jwts && is_jwt(text) => return self.start_background_verification(out, conn, text, hash),
-            _ => Err(UNKNOWN),
+            _ if !is_jwt(text) => Err(UNKNOWN),
+            _ if !accepts_jwts => Err(NO_ISSUER),
+            _ => match check_parts_and_size(text) {
+                Ok(()) => return self.start_background_verification(out, conn, text, hash),
+                Err(error) => Err(error),
+            },
         };
         Some(found.and_then(|token| {
             let checked = self.policy.check_token_still_valid(&token, unix_millis(out.time_of_day()));

@@ -23,7 +23,8 @@ pub(super) fn resolve_token_setting(
     flag: &str,
 ) -> Result<(Option<Token>, Source), ConfigError> {
     if matches!(settings.scope(), SettingScope::Client | SettingScope::DeadLetters) {
-        return read_secret(settings, name, flag, Token::ACCEPTED, Token::parse_for_client_command);
+        let accepted = format!("{}, or a JWT of at most 16 KiB", Token::ACCEPTED);
+        return read_secret(settings, name, flag, &accepted, Token::parse_for_client_command);
     }
     let read = read_secret(settings, name, flag, Token::ACCEPTED, |text| Token::parse(text.as_bytes()));
     // An operator command rarely needs the relay's token, and its user may be unable to read the relay's token file.

@@ -154,10 +154,13 @@ impl AuthReader<'_> {
             .ok_or_else(|| self.error_at(node.unwrap_or(table), &format!("{key} must be set to a non-empty string")))
     }
 
-    /// Returns the trimmed content of the file that `key` names.
+    /// Returns the trimmed content of the file that `key` names. Its line endings stay, because a secret may have some.
     fn read_file(&self, table: &TomlNode<'_>, key: &str) -> Result<String, ConfigError> {
+        const ACCEPTED: &str = "the path of a text file, at most 1 MiB";
         let setting = self.read_setting(table, key)?;
-        let content = self.settings.read_file(&setting, FILE_BYTES_MAX, "the path of a text file, at most 1 MiB")?;
+        let bytes = self.settings.read_file_bytes(&setting, FILE_BYTES_MAX, ACCEPTED)?;
+        let content = text_encoding::decode_verbatim(&bytes)
+            .map_err(|error| ConfigError::unusable_file(&setting, &error, ACCEPTED))?;
         Ok(text_encoding::trim_bom_and_whitespace(&content).to_owned())
     }
 
