@@ -30,6 +30,10 @@ const FOREIGN_ORIGIN_ADMIN: &str = "the admin listener accepts no requests from 
 const MISDIRECTED: &str = "AEP_HOSTS: the request's Host is not in the allowed list";
 const PUBLIC_HOST: &str = "a relay without a token accepts only local names in the Host header; set AEP_TOKEN, or \
                            list every name that clients use in AEP_HOSTS";
+const FORWARDED_HOST: &str = "a relay without a token checks X-Forwarded-Host and Forwarded like Host; set AEP_TOKEN, \
+                              or list every name that clients use in AEP_HOSTS";
+const FORWARDED_HOST_ADMIN: &str = "an admin listener without a token checks X-Forwarded-Host and Forwarded like Host; \
+                                    set AEP_ADMIN_TOKEN, or list every name that clients use in AEP_ADMIN_HOSTS";
 const MISDIRECTED_ADMIN: &str = "AEP_ADMIN_HOSTS: the request's Host is not in the allowed list";
 const AMBIENT_TOKEN: &str = "the request looks like one from a page of another origin, which may not use a token that a \
                              proxy adds for the user; send your own token in the access_token parameter, or send an \
@@ -186,17 +190,21 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     /// Returns why the request's host is refused, if it is. A request without `Host` (HTTP/1.0) passes, because
-    /// browsers always send that header.
+    /// browsers always send that header. Without a token, the hosts that a proxy reports must be allowed too.
     fn host_refusal(&self, head: &RequestHead<'_>) -> Option<&'static str> {
         let hosts = self.config.hosts.as_ref()?;
+        // Only the admin listener is limited to its own origin.
+        let is_admin = || self.config.origins == Origins::Own;
         // An absolute-form target overrides `Host` (RFC 9112 §3.2.2).
-        let host = authority(head.target).map(str::as_bytes).or_else(|| head.field("host"))?;
-        if hosts.allows(host) {
-            None
+        let host = authority(head.target).map(str::as_bytes).or_else(|| head.field("host"));
+        if host.is_none_or(|host| hosts.allows(host)) {
+            let is_refused = !self.config.access.has_token()
+                && forwarded_hosts(head).any(|host| !hosts.allows(host))
+                && !self.needs_no_default_protection(head);
+            is_refused.then(|| if is_admin() { FORWARDED_HOST_ADMIN } else { FORWARDED_HOST })
         } else if hosts.is_default() {
             (!self.needs_no_default_protection(head)).then_some(PUBLIC_HOST)
-        } else if self.config.origins == Origins::Own {
-            // Only the admin listener is limited to its own origin.
+        } else if is_admin() {
             Some(MISDIRECTED_ADMIN)
         } else {
             Some(MISDIRECTED)
@@ -339,4 +347,18 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             denial.into_response(|refused| self.protocols.access_error_response(conn, Some(target.path), refused)),
         )
     }
+}
+
+/// Returns every host that a proxy reports in `X-Forwarded-Host` or `Forwarded` (RFC 7239).
+///
+/// Separators count even within quotes, so that a client's unclosed quote cannot hide what a proxy appends.
+fn forwarded_hosts<'a>(head: &'a RequestHead<'_>) -> impl Iterator<Item = &'a [u8]> {
+    let listed = head.fields_named("x-forwarded-host").flat_map(|list| list.split(|byte| *byte == b','));
+    let parameters = head.fields_named("forwarded").flat_map(|list| list.split(|byte| b",;".contains(byte)));
+    let named = parameters.filter_map(|parameter| {
+        let (name, value) = parameter.trim_ascii().split_at_checked("host=".len())?;
+        let unquoted = value.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\""));
+        name.eq_ignore_ascii_case(b"host=").then_some(unquoted.unwrap_or(value))
+    });
+    listed.chain(named).map(<[u8]>::trim_ascii).filter(|host| !host.is_empty())
 }

@@ -25,7 +25,8 @@ enum AllowedHost {
 
 impl Hosts {
     /// Describes a valid list, for error messages.
-    pub(crate) const ACCEPTED: &'static str = "names or addresses separated by commas, without scheme or port";
+    pub(crate) const ACCEPTED: &'static str =
+        "full names or addresses separated by commas, without scheme, port, wildcard or leading dot";
 
     /// Parses a comma-separated list. Returns `None` if any entry is malformed.
     #[must_use]
@@ -86,7 +87,9 @@ impl AllowedHost {
         if let Ok(address) = address {
             return Some(Self::Address(address.to_canonical()));
         }
-        let is_name = !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
+        let is_label =
+            |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
+        let is_name = text.strip_suffix('.').unwrap_or(text).split('.').all(is_label);
         is_name.then(|| Self::Name(text.to_ascii_lowercase()))
     }
 }
@@ -176,8 +179,25 @@ mod tests {
 
     #[test]
     fn malformed_host_lists_are_refused() {
-        for text in ["", ",", "a,", "http://a", "a:80", "[::1", "[a]", "*", "*.example", "a b", "a/b", "[::1]:80"] {
+        for text in [
+            "",
+            ",",
+            "a,",
+            "http://a",
+            "a:80",
+            "[::1",
+            "[a]",
+            "*",
+            "*.example",
+            "a b",
+            "a/b",
+            "[::1]:80",
+            ".example.com",
+            "a..b",
+            ".",
+        ] {
             assert_eq!(Hosts::parse(text), None, "{text}");
         }
+        assert!(Hosts::parse("relay.example.").unwrap().allows(b"relay.example."));
     }
 }

@@ -77,6 +77,7 @@ fn is_host(host: &str) -> bool {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok() && address == address.to_ascii_lowercase(),
         None => {
             !host.is_empty()
+                && !host.starts_with('.')
                 && host.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-._".contains(&b))
         }
     }
@@ -144,6 +145,7 @@ mod tests {
             "https://A.example",
             "https://user@a.example",
             "https://*.example",
+            "https://.example",
             "https://[::1",
             "https://::1",
             "https://[zz]",

@@ -78,7 +78,7 @@ fn only_local_origins_read_and_publish() {
     assert_eq!(get(&relay, "/stream", &[("Origin", "http://localhost"), FOREIGN]), 403);
     // The relay's own page, behind a proxy that rewrites `Host`.
     assert_eq!(get(&relay, "/stream", &[FOREIGN, ("Sec-Fetch-Site", "same-origin")]), 200);
-    assert_eq!(get(&relay, "/stream", &[FOREIGN, ("X-Forwarded-Host", "news.example")]), 200);
+    assert_eq!(get(&relay, "/stream", &[("Origin", "http://laptop.local"), ("X-Forwarded-Host", "laptop.local")]), 200);
 }
 
 #[test]
@@ -142,6 +142,35 @@ fn only_local_hosts_are_served() {
     }
     let refusal = relay.get("http://news.example/history").expect_error(421, "misdirected");
     assert!(refusal["detail"].as_str().unwrap().contains("AEP_HOSTS"), "{refusal}");
+}
+
+#[test]
+fn without_a_token_the_hosts_that_a_proxy_reports_are_checked_like_host() {
+    let relay = Relay::start(|options| _ = options.env("AEP_ADMIN", 0));
+    let listing = Relay::start(|options| _ = options.env("AEP_HOSTS", "relay.internal,news.example"));
+    let with_token = Relay::start(|options| _ = options.token("sesame").env("AEP_HOSTS", "relay.internal"));
+    for (fields, expected) in [
+        (&[("X-Forwarded-Host", "news.example")][..], [421, 200]),
+        (&[("X-Forwarded-Host", "relay.internal, news.example:8443")], [421, 200]),
+        (&[("X-Forwarded-Host", "relay.internal"), ("X-Forwarded-Host", "other.example")], [421, 421]),
+        (&[("Forwarded", "for=192.0.2.1;host=news.example;proto=https")], [421, 200]),
+        (&[("Forwarded", r#"host=relay.internal, for="[::1]"; Host="news.example:8443""#)], [421, 200]),
+        (&[("Forwarded", r#"for="x, host=other.example"#)], [421, 421]),
+        (&[("X-Forwarded-Host", "localhost:8080"), ("Forwarded", r#"host="[::1]:8080""#)], [200, 421]),
+        (&[("X-Forwarded-Host", ""), ("Forwarded", "for=news.example;proto=https")], [200, 200]),
+    ] {
+        assert_eq!([&relay, &listing].map(|relay| get(relay, "/history", fields)), expected, "{fields:?}");
+        assert_eq!([get(&relay, "/healthz", fields), get(&with_token, "/history", fields)], [200; 2], "{fields:?}");
+    }
+    let refusal =
+        relay.request("GET", "/", &[("Forwarded", "host=news.example")], b"").expect_error(421, "misdirected");
+    assert!(refusal["detail"].as_str().unwrap().contains("Forwarded"), "{refusal}");
+
+    for (host, expected) in [("localhost", 200), ("news.example", 421)] {
+        let mut admin = Http::connect_to(relay.admin_address());
+        admin.send(format!("GET /metrics HTTP/1.1\r\nHost: localhost\r\nX-Forwarded-Host: {host}\r\n\r\n"));
+        assert_eq!(admin.read_response_head().status, expected, "{host}");
+    }
 }
 
 #[test]
