@@ -84,6 +84,8 @@ fn bad_value_gives_one_line_with_the_setting_value_and_accepted_values() {
         ("AEP_HEARTBEAT", "0", "seconds, from 1 to 25"),
         ("AEP_ORIGINS", "good.example", "scheme://host"),
         ("AEP_HOSTS", "http://relay.example", "names or addresses"),
+        ("AEP_HOSTS", ".example.com", "leading dot"),
+        ("AEP_HISTORY_AGE", "1M", "M is ambiguous"),
         ("AEP_LOG", "a=b=c", "filter directives"),
         ("AEP_METRICS", "maybe", "on or off"),
     ] {
@@ -336,13 +338,41 @@ fn a_small_plain_number_for_a_long_duration_gets_a_warning() {
 }
 
 #[test]
+fn the_unit_capital_m_is_refused_in_settings_and_typed_commands() {
+    let home = scratch_directory("capital-m");
+    let file = TempFile::with_content("units.toml", b"history-age = '1M'");
+    let home = home.to_str().unwrap();
+    let environment = [("HOME", home), ("XDG_CONFIG_HOME", home), ("XDG_STATE_HOME", home), ("CODEX_HOME", home)];
+    for (command, value) in [
+        ("check-config", file.path()),
+        ("check-config --cluster-age", "1y 6M"),
+        ("token sign --sub ann --expires-in", "5M"),
+        ("token issue ann --expires-in", "5M"),
+        ("key issue ann --scopes read --expires-in", "5M"),
+        ("send s cancel --wait", "1M"),
+        ("drain --spread", "1M"),
+        ("log debug --for", "1M"),
+        ("check --warn", "1M"),
+        ("notify --format json --max-age", "1M"),
+        ("hook install codex --no-check --wait", "5M"),
+        ("hook install codex --no-check --wait-while-away", "--away-after=1M"),
+        ("setup --dry-run --hook-flags", "--timeout 1M"),
+        ("setup --dry-run --add-hook-flags", "--wait-unattended=1M"),
+    ] {
+        let arguments: Vec<&str> = command.split(' ').chain([value]).collect();
+        let line = expect_startup_error_line(&arguments, &environment);
+        assert!(line.contains("M is ambiguous; write m for minutes, or months"), "{command}: {line}");
+    }
+}
+
+#[test]
 fn values_in_variables_and_the_file_get_unit_warnings() {
     let report = |[age, cluster_age, rate]: [&str; 3]| {
         let text = format!("history-age = {age}\n[[auth.limit]]\nprincipal = 'token:a'\nbyte-rate = {rate}\n");
         let file = TempFile::with_content("units.toml", text.as_bytes());
         run_for_stdout(&["check-config", file.path()], &[("AEP_CLUSTER_AGE", cluster_age)])
     };
-    let suspect = report(["'1M'", "2M", "10"]);
+    let suspect = report(["100", "200", "10"]);
     let healthy = report(["'1month'", "2m", "'10MB'"]);
     for warning in ["history-age is 1", "AEP_CLUSTER_AGE is 2", "the byte-rate of auth.limit"] {
         assert!(suspect.contains(warning), "{suspect}");

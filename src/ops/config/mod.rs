@@ -273,6 +273,10 @@ impl Config {
                 EarlyExit::Output(error.to_string())
             }
         })?;
+        #[cfg(feature = "client")]
+        if let Some(Err(problem)) = args.command().map(Command::check_typed_hook_flags) {
+            return Err(EarlyExit::Refusal(ConfigError::new(problem)));
+        }
         let config = Self::resolve(&args, &|name| std::env::var_os(name), Machine::raise_limit_and_detect())
             .map_err(EarlyExit::Refusal)?;
         Ok(Self { unknown: Self::unknown_variables(), ..config })

@@ -1,4 +1,4 @@
-//! Warns of a duration or size whose unit is probably not the intended one, such as `--history-age 30` or `1M`.
+//! Warns of a duration or size whose unit is probably not the intended one, such as `--history-age 30`.
 //!
 //! A plain number is suspect if it is far from the default, and a unit silences the warning.
 
@@ -21,7 +21,7 @@ pub(super) fn unitless_duration_warnings(settings: &Settings<'_>) -> Vec<String>
         let default_text = row.default_text();
         let default = default_text.strip_prefix("default ").unwrap_or_default();
         let problem = match row.placeholder() {
-            "SECONDS" => duration_problem(value, parse_duration(default).unwrap_or_default()),
+            "SECONDS" => duration_problem(value, parse_duration(default).ok().flatten().unwrap_or_default()),
             "BYTES" if row.flag.ends_with("-rate") => byte_rate_problem(value),
             "BYTES" => size_problem(value, parse_bytes(default).unwrap_or_default()),
             _ => None,
@@ -31,38 +31,16 @@ pub(super) fn unitless_duration_warnings(settings: &Settings<'_>) -> Vec<String>
     warnings.collect()
 }
 
-/// Checks a duration in which `M` means minutes. `default` is zero if there is none.
-pub(super) fn duration_problem(value: &str, default: Duration) -> Option<String> {
-    // In `1H30M`, `M` is never meant as months.
-    let follows_hours = units(value).take_while(|unit| *unit != "M").any(|unit| unit.starts_with(['h', 'H']));
-    if has_capital_m(value) && !follows_hours {
-        return Some("in which M means minutes, not months; write m for minutes, or months".to_owned());
-    }
-    plain_seconds_problem(value, default)
-}
-
-/// Checks an `--expires-in`, in which `M` means months.
-pub(super) fn lifetime_problem(value: &str, default: Duration) -> Option<String> {
-    if has_capital_m(value) {
-        return Some("in which M means months, not minutes; write m for minutes, or months".to_owned());
-    }
-    plain_seconds_problem(value, default)
-}
-
 /// Checks a threshold of `check`, the only durations in which a plain number means milliseconds.
 pub(super) fn threshold_problem(value: &str) -> Option<String> {
-    match value.parse::<f64>() {
-        Ok(number) if number > 0.0 && number <= 10.0 => {
-            Some(format!("which means {value} milliseconds; write {value}s or {value}ms"))
-        }
-        Ok(_) => None,
-        Err(_) => duration_problem(value, Duration::ZERO),
-    }
+    let is_too_small = value.parse::<f64>().is_ok_and(|number| number > 0.0 && number <= 10.0);
+    is_too_small.then(|| format!("which means {value} milliseconds; write {value}s or {value}ms"))
 }
 
-/// Finds a plain number that is so far from the default that it was probably meant in another unit.
-fn plain_seconds_problem(value: &str, default: Duration) -> Option<String> {
-    let duration = parse_duration(value)?;
+/// Finds a plain number that is so far from the default that it was probably meant in another unit. `default` is zero
+/// if there is none.
+pub(super) fn duration_problem(value: &str, default: Duration) -> Option<String> {
+    let duration = parse_duration(value).ok()??;
     if units(value).next().is_some() || duration.is_zero() || default.is_zero() {
         return None;
     }
@@ -89,11 +67,6 @@ pub(super) fn byte_rate_problem(value: &str) -> Option<String> {
         return Some("in which b means bytes, not bits; write B, and divide a number of bits by 8".to_owned());
     }
     size_problem(value, 0)
-}
-
-/// Returns whether a duration has the unit `M`, which means minutes in some programs and months in others.
-pub(super) fn has_capital_m(value: &str) -> bool {
-    units(value).any(|unit| unit == "M")
 }
 
 fn units(value: &str) -> impl Iterator<Item = &str> {

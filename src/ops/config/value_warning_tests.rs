@@ -25,19 +25,6 @@ fn check(command: &str, cause: &str, suspect: &[&str], healthy: &[&str]) {
 }
 
 #[test]
-fn a_capital_m_in_a_duration_gets_a_warning_that_names_its_meaning() {
-    let healthy = ["1m", "1MIN", "1H30M", "5000MS", "1month", "6months"];
-    check("--history-age", "M means minutes", &["1M", "6 M", "1y 6M", "1M 12h"], &healthy);
-    check("--history-age", r"is 1M\r1s,", &["1M\r1s"], &[]);
-    for setting in ["--cluster-age", "--subscription-expiry", "--device-resume-time", "--idle-time"] {
-        check(setting, "M means minutes", &["1M"], &["1m"]);
-    }
-    for command in ["token issue ann", "key issue ann --scopes read", "token sign --sub ann"] {
-        check(&format!("{command} --expires-in"), "M means months", &["1M", "1h 30M"], &["1m", "1month", "12H"]);
-    }
-}
-
-#[test]
 fn a_plain_number_far_from_the_default_gets_a_warning() {
     check("--device-record-time", "add a unit", &["1", "24"], &["60", "1s"]);
     check("--idle-time", "not milliseconds", &["60000"], &["1000", "36000", "86400", "60000s"]);
@@ -66,16 +53,13 @@ fn a_repeated_list_setting_gets_a_warning() {
 #[cfg(feature = "client")]
 #[test]
 fn the_durations_of_client_commands_get_the_same_warnings() {
-    for command in ["send s cancel --wait", "drain --spread", "log debug --for", "check --warn"] {
-        check(command, "M means minutes", &["1M"], &["1m"]);
-    }
     check("notify --format json --max-age", "add a unit", &["24"], &["24h", "600"]);
     check("log debug --for", "add a unit", &["5"], &["5s", "300"]);
     check("send s cancel --wait", "not milliseconds", &["5000"], &["5", "3600"]);
     check("hook install codex --timeout", "not milliseconds", &["800"], &["2", "800ms"]);
     check("hook codex --timeout", "", &[], &["800"]);
     check("setup --hook-flags", "not milliseconds", &["--timeout 800"], &["--timeout 800ms"]);
-    check("setup --notify-flags", "M means minutes", &["--max-age 1M"], &["--max-age 1m"]);
+    check("setup --notify-flags", "add a unit", &["--max-age 24"], &["--max-age 24h"]);
     check("check --critical", "milliseconds; write", &["2", "0.5"], &["0", "50", "2s", "2ms"]);
 }
 

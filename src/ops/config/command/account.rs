@@ -5,7 +5,6 @@ use std::time::Duration;
 use clap::{ArgAction, Args, Subcommand};
 
 use crate::ops::config::setting::value::parse_duration;
-use crate::ops::config::unit_warnings::has_capital_m;
 
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 #[command(defer = true, arg_required_else_help = false, disable_help_subcommand = true)]
@@ -141,12 +140,8 @@ pub(crate) struct NewCredential {
     pub(crate) lifetime: Option<Duration>,
 }
 
-/// Parses an `--expires-in` like any other duration, except that `M` means months.
-fn parse_lifetime(text: &str) -> Result<Duration, humantime::DurationError> {
-    match parse_duration(text) {
-        Some(lifetime) if !has_capital_m(text) => Ok(lifetime),
-        _ => text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text)),
-    }
+fn parse_lifetime(text: &str) -> Result<Duration, &'static str> {
+    parse_duration(text)?.ok_or("expected seconds, or a duration such as 12h or 30d")
 }
 
 fn help(example: &str) -> String {

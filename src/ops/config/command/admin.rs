@@ -167,7 +167,7 @@ pub(crate) struct ConnectionSelection {
 }
 
 fn parse_seconds(text: &str) -> Result<u64, &'static str> {
-    let duration = parse_duration(text).filter(|duration| duration.subsec_nanos() == 0);
+    let duration = parse_duration(text)?.filter(|duration| duration.subsec_nanos() == 0);
     duration.map(|duration| duration.as_secs()).ok_or("expected a duration in whole seconds, such as 30, 30s or 5m")
 }
 

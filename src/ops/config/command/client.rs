@@ -270,14 +270,14 @@ fn parse_erase_prefix(text: &str) -> Result<String, &'static str> {
 }
 
 fn parse_wait(text: &str) -> Result<Duration, &'static str> {
-    let wait = parse_duration(text).filter(|wait| !wait.is_zero() && *wait <= Duration::from_secs(86_400));
+    let wait = parse_duration(text)?.filter(|wait| !wait.is_zero() && *wait <= Duration::from_secs(86_400));
     wait.ok_or("expected a duration above 0 and up to 24h, such as 30, 30s or 5m")
 }
 
 fn parse_milliseconds(text: &str) -> Result<Duration, &'static str> {
     let duration = match text.trim().parse::<f64>() {
         Ok(milliseconds) => Duration::try_from_secs_f64(milliseconds / 1000.0).ok(),
-        Err(_) => parse_duration(text),
+        Err(_) => parse_duration(text)?,
     };
     duration.ok_or("expected milliseconds, or a duration such as 500ms or 2s")
 }

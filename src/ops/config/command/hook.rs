@@ -397,8 +397,25 @@ fn given_hook_flags_as_words(given: &ArgMatches) -> Vec<String> {
     words
 }
 
+/// Refuses an ambiguous duration among the hook `flags` that a user has typed.
+pub(super) fn check_typed_durations(flags: &[String]) -> Result<(), String> {
+    let definition = HookFlags::augment_args(Command::new("install"));
+    let takes_duration = |option: &&Arg| option.get_value_names().is_some_and(|names| names[0] == "DURATION");
+    let names: Vec<_> = definition.get_arguments().filter(takes_duration).filter_map(Arg::get_long).collect();
+
+    let words = flags.iter().flat_map(|word| word.splitn(2, '='));
+    for (flag, value) in words.clone().zip(words.skip(1)) {
+        if flag.strip_prefix("--").is_some_and(|name| names.contains(&name)) {
+            parse_duration(value).map_err(|problem| format!("{flag} is {value:?}: {problem}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Parses a hook's duration. An installed hook may have the unit `M`, which within 24 hours can only mean minutes.
 fn parse_hook_duration(text: &str) -> Result<Duration, &'static str> {
-    parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
+    let time = parse_duration(&text.to_ascii_lowercase())?;
+    time.filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
 }
 
 fn parse_idle_time(text: &str) -> Result<Duration, &'static str> {

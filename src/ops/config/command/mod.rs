@@ -148,6 +148,22 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Refuses hook flags that only an installed hook may have. The parser accepts them, because it also reads those.
+    #[cfg(feature = "client")]
+    pub(super) fn check_typed_hook_flags(&self) -> Result<(), String> {
+        match self {
+            Self::Hook(hook::HookCommand { action: hook::HookAction::Install(flags), .. }) => {
+                hook::check_typed_durations(flags)
+            }
+            Self::Setup(setup) => setup
+                .hook_flags
+                .iter()
+                .chain([&setup.added_hook_flags])
+                .try_for_each(|flags| hook::check_typed_durations(flags)),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the settings that this command reads, if they differ from those of the other commands of its name.
     pub(super) const fn own_setting_scope(&self) -> Option<SettingScope> {
         match self {

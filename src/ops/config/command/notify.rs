@@ -152,7 +152,7 @@ pub(super) fn parse_link(text: &str) -> Result<RelayUrl, &'static str> {
 }
 
 fn parse_age(text: &str) -> Result<Duration, &'static str> {
-    let age = parse_duration(text).filter(|age| *age <= Duration::from_secs(30 * 86_400));
+    let age = parse_duration(text)?.filter(|age| *age <= Duration::from_secs(30 * 86_400));
     age.ok_or("expected a duration of up to 30 days, such as 5s or 1h")
 }
 

@@ -91,3 +91,14 @@ fn a_subcommand_that_accepts_address_settings_has_a_url_for_them_to_replace() {
         assert_eq!(has_url, accepts_address, "{line}: check its arm in `url_mut`");
     }
 }
+
+#[cfg(feature = "client")]
+#[test]
+fn an_installed_hook_reads_the_unit_capital_m_as_minutes() {
+    for verb in ["codex", "install codex"] {
+        let words: Vec<_> = format!("hook {verb} --wait 5M").split(' ').map(str::to_owned).collect();
+        let (command, _) = super::hook::HookCommand::parse_installed(&words).unwrap();
+        assert_eq!(command.wait.as_secs(), 300, "{verb}");
+    }
+    assert_eq!(super::hook::check_typed_durations(&["--machine", "5M", "--wait=5m"].map(str::to_owned)), Ok(()));
+}

@@ -6,7 +6,7 @@ use simd_json::prelude::*;
 
 use crate::ops::config::CommandLine;
 use crate::ops::config::setting::value::parse_duration;
-use crate::ops::config::unit_warnings::{DAY, duration_problem, lifetime_problem, threshold_problem};
+use crate::ops::config::unit_warnings::{DAY, duration_problem, threshold_problem};
 use crate::ops::log::TEMPORARY_FILTER_TIME;
 
 /// Checks the arguments of `command`, or of its subcommand if it has one.
@@ -50,11 +50,11 @@ fn installed_flag_warnings(command: &[&str], given: &ArgMatches, id: &str) -> Ve
 fn value_warning(command: &Command, argument: &Arg, value: &str) -> Option<String> {
     let flag = argument.get_long()?;
     let placeholder = argument.get_value_names()?.first()?.as_str();
-    let default = || parse_duration(argument.get_default_values().first()?.to_str()?);
+    let default = || parse_duration(argument.get_default_values().first()?.to_str()?).ok()?;
     let is_repeatable = matches!(argument.get_action(), ArgAction::Append);
     let selects_dead_letters = matches!(command.get_name(), "list" | "redrive" | "drop");
     let problem = match (flag, placeholder) {
-        ("expires-in", _) => lifetime_problem(value, default().unwrap_or(DAY)),
+        ("expires-in", _) => duration_problem(value, default().unwrap_or(DAY)),
         ("for", _) => duration_problem(value, TEMPORARY_FILTER_TIME),
         (_, "DURATION") => duration_problem(value, default().unwrap_or_default()),
         (_, "MS") => threshold_problem(value),

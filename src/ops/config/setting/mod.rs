@@ -318,10 +318,10 @@ impl<'a> Settings<'a> {
             min.as_secs_f64(),
             max.as_secs_f64()
         );
-        let time = self.parse_setting_with(flag, &accepted, |text| {
-            parse_duration(text).filter(|time| (min..=max).contains(time))
-        })?;
-        Ok(time.unwrap_or(default))
+        let Some(setting) = self.find_by_precedence(flag) else { return Ok(default) };
+        let time = parse_duration(text_encoding::trim_bom_and_whitespace(&setting.value))
+            .map_err(|problem| ConfigError::invalid_value(&setting, &format!("{accepted}; {problem}")))?;
+        time.filter(|time| (min..=max).contains(time)).ok_or_else(|| ConfigError::invalid_value(&setting, &accepted))
     }
 }
 

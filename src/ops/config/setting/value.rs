@@ -1,6 +1,4 @@
-//! Parses switches, numbers, sizes and durations as people type them. Letter case never matters.
-//!
-//! `aep-load` compiles this file too, so it must not import from this crate.
+//! Parses switches, numbers, sizes and durations as people type them. Letter case never changes a value.
 
 use std::time::Duration;
 
@@ -39,11 +37,18 @@ pub fn parse_bytes(text: &str) -> Option<usize> {
     usize::try_from(u128::from(whole) * unit + u128::from(billionths) * unit / 1_000_000_000).ok()
 }
 
-/// Parses a number of seconds, or a duration with units such as `250ms`, `10s` or `1h 30m`.
-pub fn parse_duration(text: &str) -> Option<Duration> {
+/// Parses a number of seconds, or a duration with units such as `250ms`, `10s` or `1h 30m`. Returns `None` for other
+/// text.
+///
+/// # Errors
+/// The unit `M` means minutes in some programs and months in others. It is clear only after hours, as in `1H30M`.
+pub fn parse_duration(text: &str) -> Result<Option<Duration>, &'static str> {
+    let units = text.split(|character: char| !character.is_alphabetic());
+    if units.take_while(|unit| !unit.starts_with(['h', 'H'])).any(|unit| unit == "M") {
+        return Err("the unit M is ambiguous; write m for minutes, or months");
+    }
     let seconds = parse_decimal(text).map(|(seconds, nanoseconds)| Duration::new(seconds, nanoseconds));
-    // Convert to lower case, because `humantime` would read `5M` as five months.
-    seconds.or_else(|| humantime::parse_duration(&text.to_ascii_lowercase()).ok())
+    Ok(seconds.or_else(|| humantime::parse_duration(&text.to_ascii_lowercase()).ok()))
 }
 
 /// Parses a number with at most nine decimals into its whole part and billionths. Unlike a float, it is exact and
@@ -97,15 +102,20 @@ mod tests {
             ("0.25", 250),
             ("250ms", 250),
             ("1.5s", 1500),
-            ("5M", 300_000),
+            ("5MIN", 300_000),
+            ("5000MS", 5000),
+            ("1H30M", 5_400_000),
             ("1h 30m", 5_400_000),
             ("7 days", 604_800_000),
         ] {
-            assert_eq!(parse_duration(text), Some(Duration::from_millis(milliseconds)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Some(Duration::from_millis(milliseconds))), "{text}");
         }
-        assert_eq!(parse_duration("1.000000001"), Some(Duration::new(1, 1)));
+        assert_eq!(parse_duration("1.000000001"), Ok(Some(Duration::new(1, 1))));
+        for text in ["1M", "6 M", "1y 6M", "1M 12h", "1M30S"] {
+            assert!(parse_duration(text).unwrap_err().contains("M is ambiguous"), "{text}");
+        }
         for text in ["", ".", ".5", "5.", "1.-5", "-1", "1e3", "inf", "nan", "1,5", "1.0000000001", "-1s", "1m30"] {
-            assert_eq!(parse_duration(text), None, "{text}");
+            assert_eq!(parse_duration(text), Ok(None), "{text}");
         }
     }
 
