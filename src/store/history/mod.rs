@@ -69,6 +69,7 @@ pub(crate) use runs_without_history::RunWithoutHistory;
 pub(super) use schema::NEWEST_SCHEMA;
 pub(crate) use schema::PAGE_BYTES;
 use transaction::{begin_read_transaction, end_read_transaction, execute_statement};
+pub(crate) use unclean_stop::LostEnd;
 use unclean_stop::UnrecordedStart;
 pub(crate) use unused_file::{has_unused_history, unused_history_has_session};
 

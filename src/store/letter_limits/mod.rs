@@ -153,12 +153,22 @@ pub(super) struct DeadLetterCount {
 /// How many letters a limit has affected, and the owner of the last one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct AffectedLetters {
-    pub(super) count: u64,
-    pub(super) last_session: String,
-    pub(super) last_tenant: Tenant,
+    count: u64,
+    last_session: String,
+    last_tenant: Tenant,
 }
 
 impl AffectedLetters {
+    pub(super) fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Describes the owner of the last letter, for the log.
+    pub(super) fn last_owner(&self) -> String {
+        let tenant = self.last_tenant.as_ref().map(|tenant| format!(" of tenant {tenant:?}"));
+        format!("session {:?}{}", self.last_session, tenant.unwrap_or_default())
+    }
+
     fn add(&mut self, letter: LetterSummary) {
         *self = Self { count: self.count + 1, last_session: letter.session, last_tenant: letter.tenant };
     }

@@ -212,7 +212,7 @@ fn the_oldest_dead_letters_are_evicted_above_the_limit(place: &impl TestStore) {
     let letters = ["2", "1", "3", "3", "4"].map(|id| Edit::SaveDeadLetter(dead_letter_row(id, None, b"{}")));
     database.write(letters.iter()).unwrap();
     let count = database.letter_limits().count();
-    assert_eq!((count.held, count.evicted.count), (2, 2));
+    assert_eq!((count.held, count.evicted.count()), (2, 2));
     assert_eq!(dead_letter_ids(run_query(&mut database, dead_letters_query(None, 9, 99))).0, ["3", "4"]);
 }
 
@@ -225,7 +225,7 @@ fn the_session_with_the_most_dead_letters_loses_its_oldest(place: &impl TestStor
     database.write([letter("1", "careful", None), letter("2", "forgotten", Some("other"))].iter()).unwrap();
     database.write(["3", "4", "5", "6"].map(|id| letter(id, "forgotten", None)).iter()).unwrap();
     assert_eq!(held(&mut database), ["1", "2", "5", "6"]);
-    assert_eq!(database.letter_limits().count().evicted.last_session, "forgotten");
+    assert_eq!(database.letter_limits().count().evicted.last_owner(), r#"session "forgotten""#);
     database.write([Edit::DropDeadLetter("5".to_owned())].iter()).unwrap();
     database.write(["7", "8"].map(|id| letter(id, "careful", None)).iter()).unwrap();
     assert_eq!(held(&mut database), ["2", "6", "7", "8"]);

@@ -115,7 +115,7 @@ fn the_heaviest_tenant_is_refused_and_loses_its_oldest_until_the_shares_are_equa
     assert_eq!(commit_letters(&mut store, "-7 b2 b3 b4 -7"), [Refused, Added, Added, Refused, Refused]);
     assert_eq!(stored_ids(&mut store), "-4 -5 -6 b1 b2 b3");
     let count = store.letter_limits().count();
-    assert_eq!((count.pushed_out.count, count.refused.count), (2, 3));
+    assert_eq!((count.pushed_out.count(), count.refused.count()), (2, 3));
 
     commit(&mut store, &[Edit::DropDeadLetter("b1".to_owned())]);
     assert_eq!(commit_letters(&mut store, "-7 -8"), [Added, Refused]);

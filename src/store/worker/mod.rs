@@ -239,7 +239,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     fn report_dead_letter_counts(&mut self) {
         let count = self.backend.letter_limits().count();
         self.health.dead_letters.store(count.held, Ordering::Relaxed);
-        self.letter_report.update(count, &self.metrics);
+        self.letter_report.update(count, &self.metrics, Instant::now());
     }
 
     /// Saves kept edits for the next retry, except for attempts.

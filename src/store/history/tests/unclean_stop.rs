@@ -6,7 +6,7 @@ use super::*;
 fn directory_after_run(stops_cleanly: bool) -> TemporaryDirectory {
     let directory = TemporaryDirectory::new();
     let mut database = open_database(&directory, LIMITS).unwrap();
-    assert_eq!(database.record_start(Some("a")), Ok(false));
+    assert_eq!(database.record_start(Some("a"), 1000), Ok(false));
     append_event(&mut database, "s", 0, "abc", 0).unwrap();
     if stops_cleanly {
         database.record_clean_stop().unwrap();
@@ -18,7 +18,7 @@ fn directory_after_run(stops_cleanly: bool) -> TemporaryDirectory {
 fn start_records_loss(directory: &TemporaryDirectory, boot_id: Option<&str>) -> bool {
     let mut database = open_database(directory, LIMITS).unwrap();
     let before = database.arrival_bounds().last;
-    let has_loss = database.record_start(boot_id).unwrap();
+    let has_loss = database.record_start(boot_id, 2000).unwrap();
     drop(database);
 
     assert_eq!(open_database(directory, LIMITS).unwrap().arrival_bounds().unattributed > before, has_loss);
@@ -53,7 +53,7 @@ fn the_loss_applies_while_commits_fail_and_is_stored_with_the_first_that_succeed
     let mut database = open_database(&directory, LIMITS).unwrap();
     database.set_commits_failing(true);
 
-    assert_eq!(database.record_start(Some("b")), Ok(true));
+    assert_eq!(database.record_start(Some("b"), 3000), Ok(true));
     assert_eq!(database.in_read_transaction(|database| Ok(database.arrival_bounds().unattributed)), Ok(2));
     assert_eq!(database.recorded_relay_processes().unwrap().last().map(|end| end.began_after), Some(1));
 
@@ -63,4 +63,21 @@ fn the_loss_applies_while_commits_fail_and_is_stored_with_the_first_that_succeed
     assert!(!start_records_loss(&directory, Some("b")));
     let bounds = open_database(&directory, LIMITS).unwrap().arrival_bounds();
     assert_eq!((bounds.unattributed, bounds.last), (2, 3));
+    let end = open_database(&directory, LIMITS).unwrap().last_lost_end().unwrap().unwrap();
+    assert_eq!((end.arrival, end.found_ms), (2, Some(3000)));
+}
+
+#[test]
+fn a_restored_backup_has_a_lost_end_with_the_time_of_its_first_start() {
+    let directory = directory_after_run(false);
+    let copy = Connection::open(directory.0.join(HISTORY_FILE)).unwrap();
+    super::super::backup::force_gap_notices_in_backup(&copy).unwrap();
+    drop(copy);
+
+    for now_ms in [3000, 4000] {
+        let mut database = open_database(&directory, LIMITS).unwrap();
+        assert_eq!(database.record_start(Some("b"), now_ms), Ok(false));
+        let end = database.last_lost_end().unwrap().unwrap();
+        assert_eq!((end.arrival, end.found_ms), (2, Some(3000)));
+    }
 }
