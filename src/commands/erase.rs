@@ -1,5 +1,8 @@
 //! `aep-relay erase`: erases a session with its live session, or all sessions with a prefix.
 //!
+//! Once the relay has erased a session, the copies that this machine's hooks have of it are removed too. A hook can
+//! publish between those two steps, so the relay is then asked again.
+//!
 //! Invariant: the command succeeds only if nothing that it was asked to erase may remain. A closed output therefore
 //! does not end it.
 
@@ -15,8 +18,10 @@ use crate::client::print_notice;
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::client::terminal_escaping::escape_unprintable;
+use crate::coding_agents::hook::erasure::selection::{ErasedSessions, LocalCopy};
 use crate::limits::LIVE_SUFFIX;
 use crate::ops::config::{Config, EraseCommand};
+use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::{Kind, value_at};
 
 /// How often the sessions of a prefix are listed and erased. If more appear after that, the command fails.
@@ -43,20 +48,21 @@ struct NameList {
 }
 
 pub(super) fn run(command: &EraseCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
-    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.relay.url, config));
+    let url = &command.relay.url;
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(url, config));
     match (&command.prefix, &command.session) {
-        (Some(prefix), _) => erase_prefix(&link, prefix, out)?,
-        (None, session) => erase_with_live_session(&link, session.as_deref().unwrap_or_default(), out)?,
+        (Some(prefix), _) => erase_prefix(&link, url, prefix, out)?,
+        (None, session) => erase_with_live_session(&link, url, session.as_deref().unwrap_or_default(), out)?,
     }
     Ok(0)
 }
 
 /// Sends a request for each of the two sessions, because relays up to 0.10.0 erase only the one that a request names.
 /// The live session comes first, so that each response describes one session.
-fn erase_with_live_session(link: &RelayLink, session: &str, out: &mut dyn Write) -> Result<(), String> {
+fn erase_with_live_session(link: &RelayLink, url: &RelayUrl, session: &str, out: &mut dyn Write) -> Result<(), String> {
     let live = (!session.ends_with(LIVE_SUFFIX)).then(|| format!("{session}{LIVE_SUFFIX}"));
     let live_outcome = live.as_deref().map(|name| erase_session(link, name, "")).transpose()?;
-    let outcome = erase_session(link, session, "")?;
+    let outcome = erase_with_local_copies(link, url, session)?;
 
     let (mut was_found, mut refusal) = (false, None);
     for (name, outcome) in [(session, outcome)].into_iter().chain(live.as_deref().zip(live_outcome)) {
@@ -77,7 +83,24 @@ fn erase_with_live_session(link: &RelayLink, session: &str, out: &mut dyn Write)
     Err(format!("the relay has no events of the session {}; {advice}", escape_unprintable(session)))
 }
 
-fn erase_prefix(link: &RelayLink, prefix: &str, out: &mut dyn Write) -> Result<(), String> {
+fn erase_with_local_copies(link: &RelayLink, url: &RelayUrl, session: &str) -> Result<Outcome, String> {
+    let outcome = erase_session(link, session, "")?;
+    if matches!(outcome, Outcome::Refused(_)) {
+        return Ok(outcome);
+    }
+
+    let local = ErasedSessions { url, names: BTreeSet::from([session]), prefix: None }.remove_local_copies()?;
+    if local == LocalCopy::None {
+        return Ok(outcome);
+    }
+    Ok(match erase_session(link, session, "")? {
+        Outcome::Absent if local == LocalCopy::Removed => Outcome::Erased,
+        Outcome::Absent => outcome,
+        repeated => repeated,
+    })
+}
+
+fn erase_prefix(link: &RelayLink, url: &RelayUrl, prefix: &str, out: &mut dyn Write) -> Result<(), String> {
     let may_remain = |why: &str| format!("sessions may remain: {}", escape_unprintable(why));
     let list = || list_names(link, prefix).map_err(|error| may_remain(&error.to_string()));
 
@@ -87,7 +110,7 @@ fn erase_prefix(link: &RelayLink, prefix: &str, out: &mut dyn Write) -> Result<(
     }
 
     for _ in 0..ROUNDS_MAX {
-        erase_listed(link, prefix, &listed, out)?;
+        erase_listed(link, url, prefix, &listed, out)?;
         listed = list()?;
         if listed.names.is_empty() {
             return listed.omission.map_or(Ok(()), |why| Err(may_remain(&why)));
@@ -99,7 +122,13 @@ fn erase_prefix(link: &RelayLink, prefix: &str, out: &mut dyn Write) -> Result<(
 }
 
 /// Erases the listed sessions. If the relay refuses one, this erases the others before it fails.
-fn erase_listed(link: &RelayLink, prefix: &str, listed: &NameList, out: &mut dyn Write) -> Result<(), String> {
+fn erase_listed(
+    link: &RelayLink,
+    url: &RelayUrl,
+    prefix: &str,
+    listed: &NameList,
+    out: &mut dyn Write,
+) -> Result<(), String> {
     let parameter = if listed.omission.as_deref() == Some(OLDER_RELAY) { "" } else { "&wait=0" };
     let (mut erased, mut refusal) = (Vec::new(), None);
     // In descending order, a live session precedes its session. A request that finds nothing would cost a sync.
@@ -116,6 +145,9 @@ fn erase_listed(link: &RelayLink, prefix: &str, listed: &NameList, out: &mut dyn
         Outcome::Erased | Outcome::Absent => erased.iter().rev().for_each(|name| print_erased(out, name)),
         Outcome::Refused(error) => _ = refusal.get_or_insert(error),
     }
+
+    let names = erased.iter().map(|name| name.as_str()).collect();
+    ErasedSessions { url, names, prefix: refusal.is_none().then_some(prefix) }.remove_local_copies()?;
     refusal.map_or(Ok(()), Err)
 }
 

@@ -66,6 +66,27 @@ impl RelayUrl {
         format!("{base}{target}")
     }
 
+    /// Returns this URL, and for a loopback host its other spellings, which name the same relay.
+    #[cfg(feature = "client")]
+    pub(crate) fn spellings(&self) -> Vec<Self> {
+        const HOSTS: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
+
+        let (scheme, address) = self.0.split_once("://").filter(|_| self.socket().is_none()).unwrap_or_default();
+        let port_and_path = HOSTS.into_iter().find_map(|host| {
+            let (start, rest) = address.split_at_checked(host.len())?;
+            (start.eq_ignore_ascii_case(host) && (rest.is_empty() || rest.starts_with([':', '/']))).then_some(rest)
+        });
+        let usual =
+            port_and_path.into_iter().flat_map(|rest| HOSTS.map(|host| Self(format!("{scheme}://{host}{rest}"))));
+        usual.filter(|url| url != self).chain([self.clone()]).collect()
+    }
+
+    /// Returns whether two URLs differ at most in their spelling of the loopback host.
+    #[cfg(feature = "client")]
+    pub(crate) fn is_same_relay(&self, other: &Self) -> bool {
+        self.spellings().iter().any(|url| other.spellings().contains(url))
+    }
+
     /// Returns the path, for a Unix socket.
     #[must_use]
     pub fn socket(&self) -> Option<&Path> {

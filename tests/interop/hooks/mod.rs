@@ -10,6 +10,7 @@ mod changed_installation;
 mod claude_code;
 mod codex_transcript;
 pub mod distant_relay;
+mod erasure;
 mod event_mapping;
 mod faulty_proxy;
 mod install;

@@ -11,6 +11,7 @@
 //! synced.
 
 mod drain;
+mod erasure;
 mod lock;
 mod restrictions;
 
@@ -26,8 +27,10 @@ use super::{HookResult, private_files};
 use crate::base::text_encoding;
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::event_attributes::attribute_text;
-use crate::ops::config::HookCommand;
+use crate::ops::config::{CodingAgent, HookCommand};
+use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
+pub(super) use erasure::erase_events;
 pub(super) use lock::SendingLock;
 pub(super) use restrictions::{CommandChange, lower_event, restrict_backlogs};
 
@@ -227,8 +230,11 @@ impl EventBacklog {
 
 /// Returns the name of a command's backlog file, without its extension.
 fn backlog_name(command: &HookCommand) -> String {
-    let key = short_hash(format!("{} {}", command.url, command.session_prefix).as_bytes());
-    format!("{}-{key}", command.agent.name())
+    backlog_name_for(command.agent, &command.url, &command.session_prefix)
+}
+
+fn backlog_name_for(agent: CodingAgent, url: &RelayUrl, session_prefix: &str) -> String {
+    format!("{}-{}", agent.name(), short_hash(format!("{url} {session_prefix}").as_bytes()))
 }
 
 /// Returns an event's session, or "" if it has none. Every hook calls this for the whole file, so it parses only that

@@ -69,6 +69,15 @@ impl TranscriptCursor {
         self.goal_start = (goal.status == "active").then(|| slash_command_event("/goal", objective, filter));
     }
 
+    /// Forgets the goal's text and the unpublished commentary. Returns whether there was any.
+    pub(super) fn forget_text(&mut self) -> bool {
+        let had_goal = self.known_goal.take().is_some();
+        if had_goal {
+            self.goal_start = None;
+        }
+        self.unconfirmed.take().is_some() || had_goal
+    }
+
     /// Keeps the text of the current goal from being published later.
     fn hide_goal(&mut self, filter: ContentFilter<'_>) {
         self.known_goal = None;

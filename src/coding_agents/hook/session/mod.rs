@@ -7,12 +7,14 @@
 //!
 //! `tool_calls.rs`, `turns.rs` and `task.rs` define parts of the state. `questions.rs` opens and closes the questions,
 //! `presence.rs` reports the user's reaction to them, and `termination.rs` ends runs and sessions. `codex_progress.rs`
-//! reports what Codex does without a hook. `restrictions.rs` applies changed settings to all of this.
+//! reports what Codex does without a hook. `restrictions.rs` applies changed settings to all of this, and
+//! `erasure.rs` removes its text.
 //!
 //! The file also holds unpublished commentary until the session ends. A session whose file was removed continues in a
 //! new epoch.
 
 mod codex_progress;
+mod erasure;
 mod presence;
 mod questions;
 mod restrictions;
@@ -40,8 +42,10 @@ use crate::client::event_attributes::PRESENCE;
 use crate::client::{event_builder, print_notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
+use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::ObjectWriter;
 use codex_progress::{CodexReview, TranscriptCursor};
+pub(super) use erasure::erase_states;
 pub(super) use questions::{AnswerChannel, OpenQuestion, QuestionEnd, QuestionStage};
 use task::SessionTask;
 use termination::MonitoredSession;
@@ -86,7 +90,7 @@ impl SessionFiles {
             source: host_and_branch::event_source(command),
             directory: private_files::state_directory("hooks")?,
             backlog: EventBacklog::new(command)?,
-            key: short_hash(format!("{} {} {session}", command.agent.name(), command.url).as_bytes()),
+            key: state_key(command.agent, &command.url, session),
         })
     }
 
@@ -168,8 +172,15 @@ impl SessionFiles {
     }
 }
 
+/// Returns the start of the names of a session's files.
+fn state_key(agent: CodingAgent, url: &RelayUrl, session: &str) -> String {
+    short_hash(format!("{} {url} {session}", agent.name()).as_bytes())
+}
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct HookState {
+    /// The session's name, by which an erasure of a prefix finds the file. Releases up to 0.10.0 did not store it.
+    session: Option<String>,
     epoch: u64,
     next_seq: u64,
     /// Consumers identify a session by its source and name, so the source stays the same if the host name changes.
@@ -316,6 +327,7 @@ impl LockedSession<'_> {
 
     fn write_state(&mut self) -> io::Result<()> {
         self.state.questions.retain(|open| open.is_unanswered() || self.files.is_hook_waiting_for_answer(&open.id));
+        self.state.session.get_or_insert_with(|| self.files.session.clone());
         let json = simd_json::to_vec(&self.state).map_err(io::Error::other)?;
         if json != self.saved {
             self.file.write_all_at(&json, 0)?;

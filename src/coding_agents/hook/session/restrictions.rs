@@ -98,11 +98,16 @@ impl LockedSession<'_> {
 
     /// Leaves the questions that await an answer and meet a `condition` to the terminal, without publishing their text.
     pub(crate) fn withdraw_questions(&mut self, condition: impl Fn(&OpenQuestion) -> bool) {
+        self.withdraw_questions_because(SETTINGS_CHANGED, condition);
+    }
+
+    /// Works like [`Self::withdraw_questions`], with another `reason` than changed settings.
+    pub(super) fn withdraw_questions_because(&mut self, reason: &str, condition: impl Fn(&OpenQuestion) -> bool) {
         let found = self.questions().iter().filter(|open| open.awaits_answer() && condition(open));
 
         for (id, stage) in found.map(|open| (open.id.clone(), open.stage)).collect::<Vec<_>>() {
             let end = if stage == QuestionStage::Queued { QuestionEnd::Dismissed } else { QuestionEnd::HandedOver };
-            self.close_question(&id, &end(SETTINGS_CHANGED));
+            self.close_question(&id, &end(reason));
             self.is_changed = true;
         }
     }
