@@ -1,9 +1,9 @@
 //! `aep-relay hook install` and `hook uninstall`: edit an agent's settings file and provide the token file.
 //!
 //! Hooks read the token file each time they run. `AEP_TOKEN` is copied to `~/.config/aep-relay/AGENT.token`, so that
-//! the settings hold no secret. Only the refusal of a token that the user gave stops the installation. An unreachable
-//! relay causes a warning, as does a refusal of the default token, of some types of event, or of the WebSocket for
-//! answers. `reinstallation.rs` decides which installed flags stay, and each one that goes is named.
+//! the settings hold no secret. A refused token stops the installation if the user gave it, or if the installed hooks
+//! may work. Otherwise it causes a warning, as does an unreachable relay, or a refusal of some types of event or of the
+//! WebSocket for answers. `reinstallation.rs` decides which installed flags stay, and each one that goes is named.
 
 use std::fs;
 use std::io::{self, Write};
@@ -18,7 +18,8 @@ use crate::client::installation::stable_program_path;
 use crate::client::print_notice;
 use crate::client::terminal_escaping::escape_unprintable;
 use crate::client::user_files::shell_quote_path;
-use crate::ops::config::{Config, HookCommand};
+use crate::ops::auth::Token;
+use crate::ops::config::{Config, HookCommand, Source};
 use crate::ops::relay_url::RelayUrl;
 use crate::ops::tls::parse_certificates;
 
@@ -37,7 +38,7 @@ pub(super) fn install(given: &HookCommand, config: &Config) -> HookResult<()> {
 
     // Every agent has this hook.
     let command = &reinstallation.command_for_hook("SessionStart")?;
-    let is_accepted = !given.skips_check && check_token_may_publish(command, config, &token)?;
+    let is_accepted = !given.skips_check && check_token_may_publish(command, config, &token, &reinstallation)?;
     token.write()?;
     let path = &file.path;
     let is_changed = file.write(installed.as_deref())?;
@@ -66,6 +67,9 @@ pub(super) fn install(given: &HookCommand, config: &Config) -> HookResult<()> {
         .chain([open, agent_differences::post_install_advice(command.agent).to_owned()]);
     let mut lines =
         vec![format!("The hooks {} in {}.", if is_changed { "are now" } else { "were already" }, path.display())];
+    if given.url_source == Some(Source::Flag) && *url != given.url {
+        lines.push(format!("They keep {url}, which is the same relay. To change it, add --remove-hook-flags=--url."));
+    }
     lines.extend(note_on_open_sessions);
     lines.extend(file.note_on_version()?);
     lines.extend(file.note_on_user_wrapped_hooks()?);
@@ -80,11 +84,8 @@ pub(super) fn install(given: &HookCommand, config: &Config) -> HookResult<()> {
     Ok(lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", escape_unprintable(line)))?)
 }
 
-/// Returns whether the relay lets the token publish. Fails if the relay refuses a token that the user has given.
-fn check_token_may_publish(command: &HookCommand, config: &Config, file: &TokenFile) -> HookResult<bool> {
-    let token = config.token.clone().or_else(|| file.token());
-    let url = &command.url;
-
+/// Asks a command's relay whether it lets a token publish.
+fn ask_relay(command: &HookCommand, config: &Config, token: Option<&Token>) -> HookResult<TokenVerdict> {
     let mut config = config.clone();
     if let Some(kept) = command.tls_ca.as_ref().filter(|_| config.tls.ca.is_none()) {
         let cas = fs::read(kept).map_err(|error| error.to_string()).and_then(|pem| Ok(parse_certificates(pem)?));
@@ -93,18 +94,35 @@ fn check_token_may_publish(command: &HookCommand, config: &Config, file: &TokenF
             Some(cas.map_err(|why| format!("cannot use the installed {}: {why}; {remedy}", kept.display()))?);
     }
 
-    match token_probe::check_token(
-        command,
-        &config,
-        token.as_ref(),
-        answer_listener::hello_frame(command.agent, "install", &[]),
-    )? {
+    let hello = answer_listener::hello_frame(command.agent, "install", &[]);
+    Ok(token_probe::check_token(command, &config, token, hello)?)
+}
+
+/// Returns whether the relay lets the token publish. Fails if it refuses a token that the user has given, or one that
+/// would replace working hooks.
+fn check_token_may_publish(
+    command: &HookCommand,
+    config: &Config,
+    file: &TokenFile,
+    reinstallation: &Reinstallation<'_>,
+) -> HookResult<bool> {
+    let token = config.token.clone().or_else(|| file.token());
+    let url = &command.url;
+    let is_refused = |installed: &HookCommand, token: &Token| {
+        matches!(ask_relay(installed, config, Some(token)), Ok(TokenVerdict::Refused(_)))
+    };
+
+    match ask_relay(command, config, token.as_ref())? {
         TokenVerdict::Accepted(limitations) => {
             limitations.iter().for_each(|limitation| print_notice(&format!("warning: {limitation}")));
             return Ok(true);
         }
         TokenVerdict::Refused(reason) if config.token.is_some() => {
             return Err(format!("{url} {reason}. Nothing was installed; --no-check skips this check").into());
+        }
+        TokenVerdict::Refused(reason) if reinstallation.may_installed_hooks_work(is_refused) => {
+            let remedy = "give the relay's token in --token-file or AEP_TOKEN, or skip this check with --no-check";
+            return Err(format!("{url} {reason}. The installed hooks stay as they are; {remedy}").into());
         }
         // Without a given token, the next step is to start a relay with the default token file.
         TokenVerdict::Refused(_) => print_notice(&format!(

@@ -1,6 +1,9 @@
 //! Decides what `hook install` keeps of the installed hooks: their relay, their token file and their restricting flags.
 //!
 //! Only a flag moves the hooks to another relay. A token file never follows them there, unless it is given.
+//!
+//! Another spelling of the loopback host is no move. The hooks keep theirs, because the names of their backlog and
+//! their sessions' files depend on it.
 
 use std::env;
 use std::path::PathBuf;
@@ -31,8 +34,7 @@ pub(super) struct Reinstallation<'a> {
 impl<'a> Reinstallation<'a> {
     pub(super) fn new(given: &'a HookCommand, file: &HookSettingsFile) -> HookResult<Self> {
         let installed = file.installed_or_wrapped_hooks()?;
-        let keeps_url = given.url_source != Some(Source::Flag) && !is_removed(given, "--url");
-        let Some(first) = installed.first().filter(|_| keeps_url) else {
+        let Some(first) = installed.first().filter(|_| !is_removed(given, "--url")) else {
             return Ok(Self { given, installed, url: given.url.clone() });
         };
 
@@ -44,10 +46,14 @@ impl<'a> Reinstallation<'a> {
             hook.url == first.url && !flags.iter().any(|flag| ADDRESS_FLAGS.contains(&flag.name.as_str()))
         };
         let url = RelayUrl::parse(&first.url).ok().filter(|_| installed.iter().all(has_first_url));
+        if given.url_source == Some(Source::Flag) {
+            let url = url.filter(|url| url.is_same_relay(&given.url)).unwrap_or_else(|| given.url.clone());
+            return Ok(Self { given, installed, url });
+        }
         let url = url.ok_or_else(|| refusal("do not have one plain --url"))?;
 
         // The token in this environment is probably meant for the relay that the environment names.
-        if given.url_source.is_some() && given.url != url {
+        if given.url_source.is_some() && !given.url.is_same_relay(&url) {
             let reason = format!("publish to {url}, but AEP_URL or the configuration file names {}", given.url);
             return Err(refusal(&reason).into());
         }
@@ -71,6 +77,18 @@ impl<'a> Reinstallation<'a> {
         Ok(HookCommand { tls_ca: given.tls_ca.clone().or(kept_ca), ..merged })
     }
 
+    /// Returns whether the installed hooks may be able to publish. `is_refused` asks a command's relay about a token.
+    pub(super) fn may_installed_hooks_work(&self, is_refused: impl Fn(&HookCommand, &Token) -> bool) -> bool {
+        let Some(hook) = self.installed.first() else { return false };
+        // An edited command can get its flags or its token from the agent's environment.
+        let Some((command, Some(file))) = HookCommand::parse_installed(&hook.arguments) else { return true };
+
+        let expand = |path: PathBuf| expand_home(&path.to_string_lossy());
+        let command = HookCommand { tls_ca: command.tls_ca.clone().map(expand), ..command };
+        let file = expand(file);
+        read_token(&file).map_or(!file.is_absolute(), |token| !is_refused(&command, &token))
+    }
+
     /// Chooses the given token file, a private copy of a given token, or the installed file. Otherwise it chooses the
     /// shared `aep-relay/token`. A file that holds the token of another relay is neither used nor overwritten.
     pub(super) fn choose_token_file(&self, config: &Config) -> HookResult<TokenFile> {
@@ -88,7 +106,7 @@ impl<'a> Reinstallation<'a> {
         let relay_and_token =
             |hook: &InstalledHook| Some((RelayUrl::parse(&hook.url).ok()?, expand_home(hook.token_file.as_ref()?)));
         let (here, mut elsewhere): (Vec<_>, Vec<_>) =
-            installed.iter().filter_map(relay_and_token).partition(|(relay, _)| relay == url);
+            installed.iter().filter_map(relay_and_token).partition(|(relay, _)| relay.is_same_relay(url));
 
         if let Some(token) = &config.token {
             // Other settings files and open sessions read the agent's file too.
@@ -97,7 +115,7 @@ impl<'a> Reinstallation<'a> {
             elsewhere.extend(recorded.filter_map(|(command, file)| Some((command.url, file?))));
 
             let usual = shared.with_file_name(format!("{agent}.token"));
-            let is_taken = elsewhere.iter().any(|(relay, file)| relay != url && *file == usual);
+            let is_taken = elsewhere.iter().any(|(relay, file)| !relay.is_same_relay(url) && *file == usual);
             let content = token.authorization().split_once(' ').map(|(_, token)| token.to_owned());
             return Ok(TokenFile { path: if is_taken { for_this_relay } else { usual }, content });
         }

@@ -150,6 +150,55 @@ fn a_token_stays_with_its_relay_and_never_follows_the_hooks_to_another() {
 }
 
 #[test]
+fn loopback_spellings_of_one_port_are_one_relay() {
+    for first in ["--token-file a.token", "AEP_TOKEN=first"] {
+        for (second, url, keeps_token) in [
+            ("--url http://localhost:9", "http://127.0.0.1:9", true),
+            ("--url http://LocalHost:9/", "http://127.0.0.1:9", true),
+            ("--url http://[::1]:9", "http://127.0.0.1:9", true),
+            ("AEP_URL=http://localhost:9", "http://127.0.0.1:9", true),
+            ("--url http://localhost:9 --remove-hook-flags=--url", "http://localhost:9", true),
+            ("--url http://localhost:90", "http://localhost:90", false),
+            ("--url http://localhost:9/other", "http://localhost:9/other", false),
+            ("--url https://localhost:9", "https://localhost:9", false),
+            ("--url http://127.0.0.10:9", "http://127.0.0.10:9", false),
+            ("--url http://localhost.example:9", "http://localhost.example:9", false),
+        ] {
+            let user = User::new();
+            user.install(&format!("--url http://127.0.0.1:9 {first}"));
+            let old_token = user.token();
+
+            user.install(second);
+            assert!(user.flags("Stop").starts_with(&format!("--url {url} ")), "{second}: {}", user.flags("Stop"));
+            assert_eq!(user.token() == old_token, keeps_token, "{first} {second}");
+        }
+    }
+}
+
+#[test]
+fn a_refused_token_replaces_only_hooks_that_are_refused_too() {
+    let user = User::new();
+    let [own, other] = ["a.token", "other"].map(|token| Relay::start(|options| _ = options.token(token)));
+    let install = |flag: &str| user.0.aep_relay_command(&["hook", "install", "codex", PATIENT, flag]).output().unwrap();
+    let move_away = format!("--url=http://{}", other.address());
+    user.install(&format!("--url http://{} --token-file a.token", own.address()));
+
+    let alias = expect_success(install(&format!("--url=http://localhost:{}", own.address().port())));
+    assert!(alias.contains("the same relay") && alias.contains("lets the token publish"), "{alias}");
+    let settings = user.read(SETTINGS);
+    for flag in [&move_away, "--remove-hook-flags=--token-file"] {
+        expect_failure(install(flag), "The installed hooks stay as they are");
+        assert_eq!((user.read(SETTINGS), user.token()), (settings.clone(), "a.token".to_owned()));
+    }
+
+    fs::write(user.0.0.join("a.token"), "revoked").unwrap();
+    for flag in ["--capture=none", &move_away] {
+        assert!(install(flag).status.success(), "{flag}");
+    }
+    assert!(user.flags("Stop").contains(&other.address().to_string()));
+}
+
+#[test]
 fn the_token_of_setup_is_installed_only_for_its_relay() {
     let user = User::new();
     let port = format!("--port={}", free_address().port());
