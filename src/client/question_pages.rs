@@ -30,8 +30,14 @@ pub(crate) struct QuestionPage {
     pub(crate) questions: Vec<ListedQuestion>,
     pub(crate) next: Option<String>,
     pub(crate) cursor: String,
-    /// Whether the relay may have dropped an open question.
-    pub(crate) is_incomplete: bool,
+    /// Why an open question may be missing, if one may.
+    pub(crate) incompleteness: Option<String>,
+}
+
+/// Describes the loss of a stored history's newest events, which the relay found at `time`.
+pub(crate) fn describe_lost_end(time: Option<&str>) -> String {
+    let time = time.map(|time| format!(" before {time}")).unwrap_or_default();
+    format!("the relay may have lost events in an unclean stop or a restore{time}")
 }
 
 impl QuestionPage {
@@ -56,7 +62,10 @@ impl QuestionPage {
             questions: items.elements().map(ListedQuestion::parse).collect::<Option<_>>()?,
             next: string_member(page, "next"),
             cursor: string_member(page, "cursor")?,
-            is_incomplete: is_member_true(page, "incomplete"),
+            incompleteness: is_member_true(page, "incomplete").then(|| match string_member(page, "lost_at") {
+                Some(time) => describe_lost_end(Some(&time)),
+                None => "the relay has reached a limit or its store may have lost events".to_owned(),
+            }),
         })
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Each JSON line is one item of `/questions`. An incomplete list gets a notice and status 0.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::{self, Write};
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub(super) fn run(command: &QuestionsCommand, config: &Config, out: &mut dyn Wri
 
     let mut table = TextTable::new(HEAD);
     let mut before = None;
-    let mut is_incomplete = false;
+    let mut causes = BTreeSet::new();
     loop {
         let page = QuestionPage::fetch(&subscription, before.as_deref())?.ok_or(NO_ROUTE)?;
         if format == OutputFormat::Json {
@@ -41,17 +42,15 @@ pub(super) fn run(command: &QuestionsCommand, config: &Config, out: &mut dyn Wri
         }
         out.flush()?;
 
-        is_incomplete |= page.is_incomplete;
+        causes.extend(page.incompleteness);
         before = page.next;
         if before.is_none() {
             break;
         }
     }
 
-    if is_incomplete {
-        print_notice(
-            "the list may be incomplete, because the relay has reached a limit or its store may have lost events",
-        );
+    for cause in causes {
+        print_notice(&format!("the list may be incomplete, because {cause}"));
     }
     Ok(0)
 }

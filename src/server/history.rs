@@ -58,7 +58,7 @@ pub(super) fn start_history_thread(
     let _unwritten = database.write_address_to_lock_file(&address.to_string());
     let cannot_read =
         |error| ServerError::storage(format!("cannot read {}: {error}; restore a backup", file.display()));
-    if database.record_start(boot_id().as_deref()).map_err(cannot_read)? {
+    if database.record_start(boot_id().as_deref(), now_ms()).map_err(cannot_read)? {
         tracing::warn!(
             "the last relay did not stop cleanly, and the machine has restarted or history.db is a copy; the newest \
              events may be lost, so consumers that resume get a gap notice"

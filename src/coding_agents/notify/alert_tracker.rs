@@ -185,7 +185,7 @@ impl AlertTracker {
             let prevents_repeat =
                 alert.is_reported && alert.message_id.is_empty() && alert.kind != AlertKind::HandedOver;
             // The relay lists no question without a session.
-            let may_be_open = is_listed || list.is_incomplete || alert.is_lost || alert.session.is_empty();
+            let may_be_open = is_listed || list.incompleteness.is_some() || alert.is_lost || alert.session.is_empty();
             alert.kind.is_question() && !may_be_open && !prevents_repeat
         });
         removed.map(|alert| alert.key).collect()
@@ -520,7 +520,7 @@ mod tests {
             reason: reason.map(str::to_owned),
             is_truncated: false,
         };
-        QuestionPage { questions: vec![question], next: None, cursor: String::new(), is_incomplete: false }
+        QuestionPage { questions: vec![question], next: None, cursor: String::new(), incompleteness: None }
     }
 
     #[test]

@@ -62,10 +62,8 @@ impl<'a> QuestionLister<'a> {
         match self.read_pages() {
             Ok(Some(mut list)) => {
                 self.failed_at = None;
-                if list.is_incomplete {
-                    print_notice(
-                        "the relay had too many questions or events to list all open questions, so some may not be reported",
-                    );
+                if let Some(cause) = &list.incompleteness {
+                    print_notice(&format!("some open questions may not be reported, because {cause}"));
                 }
 
                 let mut presence = Vec::new();
@@ -102,13 +100,13 @@ impl<'a> QuestionLister<'a> {
         while let Some(before) = list.next.take() {
             let bytes: usize = list.questions.iter().map(|question| question.json.len()).sum();
             if list.questions.len() >= ALERTS_MAX || bytes >= ALERT_BYTES_MAX {
-                list.is_incomplete = true;
+                list.incompleteness = Some("there are too many questions for notify".to_owned());
                 break;
             }
             let page = QuestionPage::fetch(self.subscription, Some(&before))?;
             let page = page.ok_or_else(|| LinkError::Failed("a later page is missing".to_owned()))?;
             list.questions.extend(page.questions);
-            list.is_incomplete |= page.is_incomplete;
+            list.incompleteness = page.incompleteness.or(list.incompleteness);
             list.next = page.next;
         }
         Ok(Some(list))

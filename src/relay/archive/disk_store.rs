@@ -47,7 +47,8 @@
 //! cursors.
 //!
 //! A consumer that resumes by position gets a notice if the event at that position arrived before such a loss
-//! ([`EventStore::last_unvouched_arrival`]).
+//! ([`EventStore::last_unvouched_arrival`]). A list of sessions shows which of them began later
+//! ([`EventStore::began_after_loss`]), so that their export needs no warning.
 //!
 //! # Losses that only a cursor shows
 //!
@@ -82,11 +83,13 @@ use super::event_label::SelectionQuery;
 use super::row_conversions::{
     from_database_position, session_watermarks, to_buffer_key, to_database_key, to_scan_item,
 };
+use crate::relay::event::Position;
+use crate::relay::filter::Filter;
 use crate::relay::mail::name_listing::NameListing;
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 use crate::relay::replay::event_store::{
-    ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep, ScanItem,
-    SessionBatch, SessionMetadata, StoreResult, StoreUnavailable,
+    ANY_TIME, ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep,
+    ScanItem, SessionBatch, SessionMetadata, StoreResult, StoreUnavailable,
 };
 use crate::store::history::{
     ArrivalBounds, HistoryDatabase, HistoryError, HistoryResult, OwnerId, ScanOrder, ScannedEntry, ScannedEvent,
@@ -177,6 +180,24 @@ impl EventStore for DiskStore<'_> {
 
     fn last_unvouched_arrival(&self) -> u64 {
         self.database.arrival_bounds().unattributed
+    }
+
+    fn began_after_loss(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<bool> {
+        let loss = self.last_unvouched_arrival();
+        let Some(began_at) = self.find_session(name)?.map(|session| session.id.began_at()) else { return Ok(false) };
+        if loss == 0 || began_at <= loss {
+            return Ok(false);
+        }
+
+        let all = EventSelection { filter: &Filter::everything(), times: ANY_TIME, ..*selection };
+        let mut is_beginning = false;
+        _ = self.scan_by_position(name, KeyRange::After(None), &all, &mut |item| {
+            if let ScanItem::Event(first) = item {
+                is_beginning = first.arrival == began_at && first.position == Some(Position { epoch: 0, seq: 0 });
+            }
+            ControlFlow::Break(())
+        })?;
+        Ok(is_beginning)
     }
 
     fn may_have_lost_unread_events(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> StoreResult<bool> {

@@ -15,7 +15,7 @@ pub(super) fn register_process(database: &mut HistoryDatabase, own: &CursorTimel
         let owners = Owners::with_keys(row.cores.into(), row.keys);
         ArchivedProcess { id: row.id, owners, end, is_imported: row.is_imported }
     });
-    let timeline = own.with_archived_processes(archived.collect());
+    let timeline = own.with_archived_processes(archived.collect()).with_lost_end(database.last_lost_end()?);
     own.process_ids_and_owners()
         .for_each(|process| database.record_relay_process(to_process_row(process, last, false)));
     // After a failure, the first commit that succeeds records the process.

@@ -87,11 +87,6 @@ impl<'a> QuestionReader<'a> {
     ) -> HistoryResult<()> {
         let loss = database.recorded_question_loss()?;
         tables.iter_mut().for_each(|table| table.add_loss_for_unknown_sessions(loss));
-        // Each lost end is recorded once, so that a restart does not extend the warning.
-        let handled = loss.arrival.max(database.arrival_bounds().removed);
-        if let Some(end) = database.last_lost_end()?.filter(|end| *end > handled) {
-            tables.iter_mut().for_each(|table| table.record_unrecovered_question(end));
-        }
 
         for (session, key) in database.tool_calls_that_closed_questions()? {
             if let Some(table) = tables.get_mut(usize::from(self.filters.shared.owners.owner_of(&*session).0)) {

@@ -19,6 +19,7 @@ use super::resume_point::{ResumePoint, UncheckedTag};
 use super::{CursorStart, OwnerId, StreamCursor};
 use crate::limits::CORES_MAX;
 use crate::protocol::core_ownership::Owners;
+use crate::store::history::LostEnd;
 
 /// How many earlier processes a snapshot remembers. A cursor from an older one gets a gap notice.
 const PREDECESSORS_MAX: usize = 64;
@@ -90,6 +91,7 @@ pub(crate) struct CursorTimeline {
     predecessors: Vec<ArchivedProcess>,
     /// The earlier processes of a stored history, which take the place of `predecessors`.
     archived: Vec<ArchivedProcess>,
+    lost_end: Option<LostEnd>,
     /// Whether other relays, with any number of cores, use the same id and the same keys for their owners.
     is_shared: bool,
     /// Whether the disk or NATS holds the events, with arrival numbers that are unique across owners.
@@ -108,6 +110,7 @@ impl CursorTimeline {
             owners,
             predecessors: Vec::new(),
             archived: Vec::new(),
+            lost_end: None,
             is_shared: false,
             has_archive: false,
             offset: ArrivalOffset::default(),
@@ -143,6 +146,15 @@ impl CursorTimeline {
     /// Returns this timeline as the continuation of a stored history.
     pub(crate) fn with_archived_processes(&self, archived: Vec<ArchivedProcess>) -> Self {
         Self { archived, has_archive: true, ..self.clone() }
+    }
+
+    /// Returns this timeline with the last point at which its stored history may have been cut off.
+    pub(crate) fn with_lost_end(self, lost_end: Option<LostEnd>) -> Self {
+        Self { lost_end, ..self }
+    }
+
+    pub(crate) fn lost_end(&self) -> Option<LostEnd> {
+        self.lost_end
     }
 
     /// Returns whether a timeline id, with its cursor's tag or 0, stands for this timeline.

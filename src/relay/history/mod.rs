@@ -6,6 +6,7 @@
 
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;
+mod lost_end;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -461,11 +462,14 @@ fn build_response(running: RunningRequest) -> Response {
     let parts: Vec<Box<HistoryQuery>> = parts.into_iter().flatten().collect();
 
     let mut body = ObjectWriter::default();
-    match request.subject {
+    let mut lost_at = None;
+    match &request.subject {
         HistorySubject::Sessions(_) => {
-            _ = merge_and_write_list(&mut body, "sessions", &parts, request.limit, &timeline)
+            merge_and_write_list(&mut body, "sessions", &parts, request.limit, &timeline);
+            lost_end::write_member(&mut body, &timeline, parts.len());
         }
-        HistorySubject::Questions(..) => {
+        HistorySubject::Questions(listing, _) => {
+            lost_at = lost_end::time_of_lost_questions(&timeline, listing.now_ms);
             let items = merge_and_write_list(&mut body, "questions", &parts, request.limit, &timeline);
             let discarded = parts.iter().filter_map(|part| match &part.target {
                 HistoryTarget::Questions(listing) => listing.digest,
@@ -491,6 +495,10 @@ fn build_response(running: RunningRequest) -> Response {
     }
     if parts.iter().any(|part| part.found.is_incomplete) {
         body.raw("incomplete", b"true");
+    } else if let Some(time) = &lost_at {
+        // A user who has dismissed this loss must still learn of any other, so only a sole cause is named.
+        body.raw("incomplete", b"true");
+        body.string("lost_at", time);
     }
     request.warnings.write_json_member(&mut body, ReadRoute::List);
 

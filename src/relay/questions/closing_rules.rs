@@ -21,7 +21,7 @@ pub(crate) const CLOSING_FILTER: &str =
 pub(crate) const STEP_FILTER: &str = r#"{"type":["attention.*","run.*","session.*","tool.*","delegation.*"]}"#;
 
 /// The longest time for which a list is reported as incomplete.
-pub(super) const LOSS_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+pub(crate) const LOSS_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// These agents ask in their terminal after a timeout, even if the event does not say so.
 const TERMINAL_AGENTS: [&str; 2] = ["claude-code", "codex"];

@@ -6,7 +6,7 @@
 //!   the dropped sessions' common prefix see the flag.
 //! - The relay has restarted after `AEP_HISTORY_BYTES` removed an open question's request.
 //! - The relay has built its list from a full NATS stream, whose discarded records may have held questions.
-//! - `history.db` was restored, or may have lost its newest events.
+//! - `history.db` was restored, or may have lost its newest events. `relay/history/lost_end.rs` reports that.
 //! - NATS has lost records, or may have lost its newest ones.
 
 use std::collections::BTreeMap;

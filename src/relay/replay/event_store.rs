@@ -231,6 +231,12 @@ pub(crate) trait EventStore {
         0
     }
 
+    /// Returns whether the losses up to [`EventStore::last_unvouched_arrival`] cannot concern a session, because it has
+    /// no event from before them, and its first one after them is the first of epoch 0.
+    fn began_after_loss(&self, _name: &str, _selection: &EventSelection<'_>) -> StoreResult<bool> {
+        Ok(false)
+    }
+
     /// Visits at least the wanted sessions that have lost an event above the arrival number `after`, until `visit`
     /// breaks.
     fn visit_losses(

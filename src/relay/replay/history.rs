@@ -17,7 +17,7 @@ use super::page_router::CacheGuard;
 use super::page_writer::ReplayPageWriter;
 use super::visibility::{excludes_type, filter_reveals_session, grants_reveal_session};
 use crate::relay::buffer::Marks;
-use crate::relay::event::Capture;
+use crate::relay::event::{Attribute, Capture};
 use crate::relay::filter::Filter;
 use crate::relay::mail::history::{
     EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary, add_item_if_fits,
@@ -115,6 +115,11 @@ impl HistoryReader<'_, '_> {
                 entry.number("events", summary.count);
                 entry.raw("first", &self.render_redacted(&summary.first));
                 entry.raw("latest", &self.render_redacted(&summary.latest));
+                // The check costs a query, which a list of all sessions does not need.
+                let is_named = self.selection.filter.texts(Attribute::Session).is_some();
+                if is_named && self.store.began_after_loss(name, self.selection)? {
+                    entry.raw("began_after_loss", b"true");
+                }
                 if !add_item_if_fits(self.found, *rank, entry.finish(), self.bytes_max) {
                     return Ok(Completion::Finished);
                 }

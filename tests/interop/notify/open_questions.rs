@@ -162,16 +162,21 @@ fn after_a_gap_notify_skips_closed_questions_and_reports_missed_ones_and_run_fai
 
 #[test]
 fn a_question_missing_from_an_incomplete_list_is_not_dropped() {
-    let mut scene = NotifyFixture::new();
-    scene.save_unsent_question("unlisted");
-    scene.publish_and_evict(agent_event("other", 0, "run.started", json!({})));
-    scene.override_proxy_response(
-        "/questions",
-        ("200 OK", r#"{"questions":[],"next":null,"cursor":"c","incomplete":true}"#),
-    );
-    let notify = scene.start_webhook_notify();
-    assert_eq!(scene.collect_notified_event_ids(), ["unlisted-0"]);
-    assert!(notify.read_log().contains("too many questions"), "{}", notify.read_log());
+    for (page, cause) in [
+        (r#"{"questions":[],"next":null,"cursor":"c","incomplete":true}"#, "a limit or its store may have lost"),
+        (
+            r#"{"questions":[],"next":null,"cursor":"c","incomplete":true,"lost_at":"2026-02-10T10:00:00.000Z"}"#,
+            "an unclean stop or a restore before 2026-02-10T10:00:00.000Z",
+        ),
+    ] {
+        let mut scene = NotifyFixture::new();
+        scene.save_unsent_question("unlisted");
+        scene.publish_and_evict(agent_event("other", 0, "run.started", json!({})));
+        scene.override_proxy_response("/questions", ("200 OK", page));
+        let notify = scene.start_webhook_notify();
+        assert_eq!(scene.collect_notified_event_ids(), ["unlisted-0"]);
+        assert!(notify.read_log().contains(cause), "{}", notify.read_log());
+    }
 }
 
 #[test]

@@ -160,3 +160,74 @@ fn every_earlier_cursor_and_position_gets_a_notice_from_a_copy_of_a_running_rela
         relay = start_history_relay(&earlier, 2, &[]);
     }
 }
+
+#[test]
+fn a_lost_end_has_a_date_and_spares_only_the_exports_of_sessions_that_began_after_it() {
+    let directory = scratch_path("history");
+    let mut relay = start_history_relay(&directory, 2, &[]);
+    relay.publish(&[event("earlier", 0).build(), event("reused", 3).build()]);
+    relay.kill();
+    let copy = scratch_directory("copy");
+    for name in ["history.db", "history.db-wal"] {
+        fs::copy(directory.join(name), copy.join(name)).unwrap();
+    }
+
+    let mut relay = start_history_relay(&copy, 2, &[]);
+    let lost_at = relay.get("/questions").json()["lost_at"].as_str().unwrap().to_owned();
+    for events in [
+        numbered_events("later", 0..3),
+        numbered_events("earlier", 1..2),
+        numbered_events("reused", 0..1),
+        numbered_events("from-one", 1..3),
+        numbered_events("disordered", [1, 0].into_iter()),
+        vec![event("next-epoch", 0).epoch(1).build()],
+    ] {
+        relay.publish(&events);
+    }
+    let notices = |relay: &Relay, arguments: &str| {
+        let mut command = Command::new(Relay::binary_path());
+        command.env_clear().env("AEP_TOKEN", TOKEN).env("AEP_URL", format!("http://{}", relay.address()));
+        let output = command.args(arguments.split_whitespace()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let cause = format!("the relay may have lost events in an unclean stop or a restore before {lost_at}");
+
+    for _ in 0..2 {
+        for (flags, is_spared) in [
+            ("--session=later", true),
+            ("--session=later --type=run.failed", true),
+            ("--session=later --session=earlier", false),
+            ("--session=earlier", false),
+            ("--session=reused", false),
+            ("--session=from-one", false),
+            ("--session=disordered", false),
+            ("--session=next-epoch", false),
+            ("--session=lost-whole", false),
+            ("--prefix=later", false),
+            ("", false),
+        ] {
+            let gap = format!("aep-relay: gap: {cause}, so the output may be incomplete\n");
+            assert_eq!(
+                notices(&relay, &format!("tail --no-follow {flags}")),
+                if is_spared { "" } else { &gap },
+                "{flags}"
+            );
+        }
+        assert!(notices(&relay, "questions").contains(&cause));
+        for path in ["/questions", "/questions?digest=all"] {
+            let page = relay.get(path).json();
+            assert_eq!((&page["incomplete"], &page["lost_at"]), (&json!(true), &json!(lost_at)));
+        }
+
+        relay.kill();
+        relay = start_history_relay(&copy, 3, &[]);
+    }
+
+    // Other losses are still reported, and not under that date.
+    assert_eq!(relay.request("DELETE", "/history?session=from-one", &[], b"").status, 200);
+    assert!(notices(&relay, "tail --no-follow --session=later").contains("older events may be gone"));
+    relay.publish(&Vec::from_iter((0..201).map(|seq| event("asking", seq).kind("attention.requested").build())));
+    let page = relay.get("/questions").json();
+    assert_eq!((&page["incomplete"], page.get("lost_at")), (&json!(true), None));
+}
