@@ -75,7 +75,7 @@ fn an_operator_sees_lagging_consumers_and_disconnects_them() {
 
 #[test]
 #[ignore = "needs Chromium"]
-fn disconnect_buttons_do_not_move_under_the_pointer() {
+fn disconnect_buttons_take_a_double_click_and_do_not_move_under_the_pointer() {
     let program = Chromium::find_executable();
     let (relay, admin) = start_with_admin_listener(0);
     let _streams = [(); 2].map(|()| Sse::open(&relay, "/stream"));
@@ -89,7 +89,13 @@ fn disconnect_buttons_do_not_move_under_the_pointer() {
          { const box = clicked.getBoundingClientRect(); [box.x + box.width / 2, box.y + box.height / 2] }",
     );
     page.click_at(&point);
+    for kind in ["mousePressed", "mouseReleased"] {
+        let click = serde_json::json!({"type": kind, "x": point[0], "y": point[1], "button": "left", "clickCount": 2});
+        page.call_devtools_method("Input.dispatchMouseEvent", click);
+    }
     page.wait_until_true("the client has left the list", "clicked.disabled || !clicked.isConnected");
+    page.wait_for_text("#result", "Disconnected 127.0.0.1");
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new(), "a double click sends one request");
     let same_row = format!("document.elementFromPoint(...{point}).closest('tr') === clicked.closest('tr')");
     assert_eq!(page.evaluate_js(&same_row), true);
 
@@ -98,6 +104,10 @@ fn disconnect_buttons_do_not_move_under_the_pointer() {
     assert_eq!(page.evaluate_js("document.querySelectorAll('#connections button').length"), 1);
     // A connection leaves the list at once, but counts until it has closed, up to a second later.
     wait_until("one stream remains", || relay.healthz_counter("subscribers") == 1);
+
+    // The list can be older than a client's departure.
+    page.evaluate_js("clicked.onclick({ detail: 1 })");
+    page.wait_for_text("#result", "has already ended");
 }
 
 #[test]

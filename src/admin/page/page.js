@@ -290,7 +290,18 @@ const showState = (state) => { $("about").textContent = about ? `version ${about
 function ending({ id, client, address }) {
   const name = client ?? address ?? "the client";
   const result = ({ disconnected }) => (disconnected ? `Disconnected ${name}.` : `The core of ${name} is not responding, so the disconnect is not confirmed.`);
-  return el("button", { textContent: "Disconnect", onclick: () => act(`connections/${id}/disconnect`, "disconnected", {}, result).then(lists) });
+  const failure = (/** @type {Error} */ error) =>
+    error.message === "no such connection" ? `The connection of ${name} has already ended.` : describeFailure(error);
+  let isWaiting = false;
+  const onclick = async (/** @type {MouseEvent} */ { detail: clicks }) => {
+    if (isWaiting || clicks > 1) return;
+
+    isWaiting = true;
+    await act(`connections/${id}/disconnect`, "disconnected", {}, result, failure);
+    isWaiting = false;
+    lists();
+  };
+  return el("button", { textContent: "Disconnect", onclick });
 }
 const who = (c) => [c.client, c.principal, c.address, c.kind, c.agent];
 const received = (c) => bytes(c.bytes_in) + (c.shared ? " (several clients)" : "");
@@ -407,9 +418,9 @@ function describeFailure(error) {
   if (isUnknown) return "The relay did not confirm the action. It may still take effect.";
   return `The action failed: ${error.message === "unauthorized" ? "the admin listener is read-only without AEP_ADMIN_TOKEN" : error.message}.`;
 }
-async function act(path, member, body, done) {
+async function act(path, member, body, done, failed = describeFailure) {
   showResult("Waiting for the relay…");
-  showResult(await ask(path, member, body).then((answer) => (done.call ? done(answer) : done), describeFailure));
+  showResult(await ask(path, member, body).then((answer) => (done.call ? done(answer) : done), failed));
 }
 $("ready").onclick = () => {
   const ready = !seconds.at(-1)?.ready;
