@@ -3,6 +3,7 @@
 //! The gateway has already checked the path, method and token. This module checks the protocol version, content type,
 //! body size, query parameters and WebSocket handshake.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use crate::base::time::Now;
@@ -16,7 +17,10 @@ use crate::protocol::routes::{Auth, Path};
 use crate::protocol::shares::ACTIVITY;
 use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Refused, Request};
+use crate::relay::event::Capture;
+use crate::relay::filter::Filter;
 use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
+use crate::relay::filter::partial_attribute_match::{GroupMatch, KnownAttributes};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::response_value::json_response;
 
@@ -106,6 +110,27 @@ pub(super) fn refusal_if_grant_missing(endpoint: ActivityEndpoint, principal: &P
             .then_some(AccessRefusal::NotGranted("the token has no permission to publish, read or send commands")),
         ActivityEndpoint::Connections => (!principal.inspect).then_some(AccessRefusal::NO_INSPECT),
     }
+}
+
+/// Returns the discovery document's header from which the watch page learns which buttons a scoped token can use.
+///
+/// It lists the standard commands that the token's grants may allow for the query's `session`, or is `none`.
+pub(super) fn granted_commands_header(
+    request: &Request<'_>,
+    principal: &Principal,
+) -> (&'static str, Cow<'static, str>) {
+    let mut commands = Filter::everything();
+    ActivityGrants::for_principal(principal).command.restrict_filter_and_ceiling(&mut commands, &mut Capture::None);
+
+    let session = request.target.first_query_value_lossy("session");
+    let mut granted = vec!["control.attention.respond", "control.cancel", "control.pause", "control.resume"];
+    granted.retain(|kind| {
+        let known = KnownAttributes { session: session.as_deref(), kind: Some(*kind), ..KnownAttributes::default() };
+        commands.match_known_attributes(known) != GroupMatch::None
+    });
+
+    // Some proxies remove a header without a value.
+    ("aep-granted-commands", if granted.is_empty() { "none".into() } else { granted.join(",").into() })
 }
 
 /// Checks the version, content type and size of `POST /events`, and asks the engine to read the body.

@@ -241,7 +241,8 @@ impl Relay {
         match endpoint {
             ActivityEndpoint::Discovery => {
                 let document = discovery::discovery_document(self.store().advertisement(&self.shared.limits));
-                Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
+                let granted = principal.map(|principal| endpoints::granted_commands_header(request, principal));
+                Verdict::Respond(json_response(200, granted.into_iter().collect(), document.into_bytes()))
             }
             ActivityEndpoint::Publish => {
                 let home = self.ingest.take_publisher_home_core(conn);

@@ -1,10 +1,15 @@
 // @ts-check
 // Sends commands to the agent of a session, and knows from the roster whether it can receive them.
-import { ACK_TYPES, randomId } from "../../client.js";
+import { ACK_TYPES, fetchWhole, randomId } from "../../client.js";
+import { tokenHeader } from "../shared/answers.js";
 import { asCount, parseEvent } from "../shared/event.js";
+import { checkSignOn, signOn } from "../shared/link.js";
+import { isUserNamed } from "../shared/user.js";
 import { says } from "../shared/words.js";
 import { redraw } from "./frames.js";
-import { state } from "./state.js";
+import { isAddressable } from "./history.js";
+import { base, state } from "./state.js";
+import { RESPOND } from "./types.js";
 /** @import { Claim, Outcome, RelayClient } from "../../client.js" */
 /** @import { AepEvent } from "../shared/event.js" */
 
@@ -16,6 +21,8 @@ const ROSTER_SHORT_INTERVAL = 500;
 const ACK_WINDOW = 10_000;
 /** Maximum unconfirmed commands whose acknowledgement is still awaited. The oldest are given up. */
 const UNCONFIRMED_MAX = 1000;
+/** Milliseconds before a failed request for the token's grants is repeated. */
+const GRANTS_RETRY = 2000;
 
 /**
  * @typedef {object} Attempt A command and its result so far.
@@ -118,12 +125,42 @@ export class Roster {
 export class Channel {
   /** An older roster may lack an agent that has connected only to ask its question. */
   openedAt = performance.now();
+  /**
+   * The types of command that a scoped token may send to the session, or `null` if the response did not list them.
+   * @type {string[] | null | undefined}
+   */
+  granted;
+  isReadingGrants = false;
 
   /** @param {Roster} roster @param {string} session */
   constructor(roster, session) {
     this.roster = roster;
     this.session = session;
     roster.invalidate();
+    this.readGrants();
+  }
+
+  get awaitsGrants() {
+    return isUserNamed() && this.granted === undefined;
+  }
+
+  /** Asks the relay which commands the token may send, unless that is known. */
+  async readGrants() {
+    if (!this.awaitsGrants || this.isReadingGrants || signOn.isSignedOut) return;
+
+    this.isReadingGrants = true;
+    const url = new URL("events", base);
+    if (isAddressable(this.session)) url.searchParams.set("session", this.session);
+    const response = await fetchWhole(url, { cache: "no-store", headers: tokenHeader(state.token) }).catch(() => null);
+
+    if (response && response.status < 500) {
+      this.granted = response.headers.get("aep-granted-commands")?.split(",") ?? null;
+    } else {
+      checkSignOn();
+      await new Promise((resolve) => setTimeout(resolve, GRANTS_RETRY));
+    }
+    this.isReadingGrants = false;
+    redraw();
   }
 
   /** The connections that claim the session, or `undefined` until they are known. */
@@ -146,7 +183,11 @@ export class Channel {
     const { claims } = this;
     if (!state.hasCommands) return "Answers are disabled because the relay has no token. Restart it with AEP_TOKEN.";
     if (!this.roster.isConnected) return "The page is not connected to the relay.";
-    if (!claims) return "Looking for the agent…";
+
+    this.readGrants();
+    if (this.granted && !this.granted.includes(type))
+      return `Your token may not ${type === RESPOND ? "answer questions" : `send ${type}`} in this session.`;
+    if (!claims || this.awaitsGrants) return "Looking for the agent…";
     if (claims.length > 1) return "Several agents serve this session. Disconnect all but one to send commands and answers.";
     if (this.isDeserted) return "No agent is connected to receive the answer. Answers reach agents only over WebSocket.";
     // If the roster may omit the agent, the decision is left to the relay.
