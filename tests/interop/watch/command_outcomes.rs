@@ -1,9 +1,12 @@
 //! What the watch page says after a command, when the agent replies late, pauses, exits or ends its session.
 
-use serde_json::Value;
+use std::fs;
+use std::time::{Duration, SystemTime};
+
+use serde_json::{Value, json};
 
 use super::session_summary::{assert_on_first_screen, open_on_phone};
-use super::{STOP_CLOCK, question_asked_now, wait_for_element_count};
+use super::{STOP_CLOCK, permission_data, question_asked_now, wait_for_element_count};
 use crate::devtools::Page;
 use crate::support::*;
 
@@ -70,6 +73,13 @@ fn a_cancellation_reports_a_late_reply_and_an_agent_that_has_gone() {
     page.wait_for_text("#spans .run", "no end");
     page.screenshot_and_check_accessibility("watch-cancel-abandoned");
 
+    for link in ["?list", "?filtered#filter=type%3Drun.*"] {
+        page.navigate_to(&format!("http://{}/{link}", relay.address()));
+        page.wait_for_text("#sessions .activity", "disconnected");
+    }
+    page.navigate_to(&format!("http://{}/#session=s", relay.address()));
+    wait_for_activity(&mut page, "disconnected");
+
     let mut agent = SlowAgent::start_run(&relay, 10, "b");
     wait_for_activity(&mut page, "working");
     agent.receive_from(&mut page, "Cancel run");
@@ -132,5 +142,87 @@ fn a_session_is_paused_from_the_acceptance_until_it_resumes_and_has_no_buttons_o
     agent.emit("session.ended", "subject", "exit");
     wait_for_activity(&mut page, "ended");
     wait_for_element_count(&mut page, "#commands button", 0);
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_filter_does_not_change_the_state_of_a_session() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut agent = SlowAgent::start_run(&relay, 0, "a");
+    let long_ago = humantime::format_rfc3339(SystemTime::now() - Duration::from_secs(3600)).to_string();
+    agent.ws.send_text(question_asked_now("s", 2).kind("tool.failed").severity("error").build());
+    agent.seq = 2;
+    relay.publish(&[event("quiet", 0).kind("run.started").severity("error").string_field("time", &long_ago).build()]);
+
+    let mut page = open_on_phone(&relay, "token=sesame&session=s&filter=severity>%3Dwarning");
+    page.resize(1280, 800);
+    agent.reply_late(&mut page, "Pause agent", "control.accepted");
+    page.wait_for_text("[data-session=s] .activity", "paused");
+    page.wait_for_text("[data-session=quiet] .activity", "idle");
+    page.click_element_with_text("#shut", "✕");
+
+    // The filter hides these events, and the latest of `s` would not end its pause.
+    agent.emit("tool.requested", "run", "a");
+    agent.emit("tool.completed", "run", "a");
+    relay.publish(&[question_asked_now("quiet", 1).kind("tool.completed").build()]);
+    wait_for_element_count(&mut page, "#sessions .working", 2);
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
+
+    // On a slow link, the page shows no guess.
+    let source = "const load = fetch;
+        const released = new Promise((resolve) => (window.release = resolve));
+        fetch = async (url, init) => (/control.pause/.test(url) && await released, load(url, init));";
+    page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page.reload();
+    page.wait_for_text("[data-session=s] .activity", "…");
+    page.evaluate_js("release()");
+    page.wait_for_text("[data-session=s] .activity", "working");
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn a_token_gets_only_the_buttons_that_it_may_use() {
+    let directory = scratch_directory("button-tokens");
+    let tokens = [
+        ("viewer", "false", json!([]), false),
+        ("elsewhere", "[{ session = 'other' }]", json!([]), false),
+        ("canceller", "[{ session = 's', type = 'control.cancel' }]", json!(["Cancel run"]), false),
+        ("approver", "[{ type = 'control.attention.respond' }]", json!([]), true),
+        ("operator", "true", json!(["Pause agent", "Cancel run"]), true),
+    ];
+    let entries = tokens.each_ref().map(|(name, command, ..)| {
+        let file = directory.join(name);
+        fs::write(&file, format!("token-for-{name}")).unwrap();
+        format!("[[auth.token]]\nname = '{name}'\nfile = {file:?}\nread = true\ncommand = {command}\n")
+    });
+    let config = directory.join("relay.toml");
+    fs::write(&config, entries.concat()).unwrap();
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_CONFIG", config.display()));
+
+    let control = r#"{"control":{"accepts":["control.pause","control.cancel","control.attention.respond"]}}"#;
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", control);
+    agent.send_text(question_asked_now("s", 0).kind("run.started").string_field("run", "a").build());
+    agent.send_text(question_asked_now("s", 1).data(&permission_data("May I push?").to_string()).build());
+    agent.sync_with_ping();
+
+    let mut page = open_on_phone(&relay, "");
+    for (name, _, commands, may_answer) in tokens {
+        page.navigate_to(&format!("http://{}/?{name}#token=token-for-{name}&session=s", relay.address()));
+        page.wait_for_text("#spans", "May I push?");
+        wait_for_element_count(&mut page, "#sessions[aria-busy=false]", 1);
+
+        if !may_answer {
+            page.wait_for_text("#questions .status", "Your token may not answer");
+        }
+        wait_for_element_count(&mut page, ".choices button:enabled", if may_answer { 2 } else { 0 });
+
+        let shown = "JSON.stringify([...document.querySelectorAll('#commands button')].map((one) => one.innerText))";
+        page.wait_until_true(name, &format!("{shown} === JSON.stringify({commands})"));
+
+        if name == "viewer" {
+            page.screenshot_and_check_accessibility("watch-read-only");
+        }
+    }
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }

@@ -60,7 +60,7 @@ fn listing_older_sessions_during_an_outage_or_after_a_restart_loses_no_event() {
         page.wait_for_text("#coverage", "this list is incomplete");
         page.wait_until_true("the page has tried again", "failures > 1");
     });
-    page.wait_for_text("#log .note", "Missed events appear above");
+    page.wait_for_text("#log .note", "Missed events appear above, except for agent.* events");
     wait_for_listed_type(&mut page, "tool.completed", 82);
     wait_for_element_count(&mut page, "#sessions li", 400);
     wait_for_element_count(&mut page, "#sessions[aria-busy=false] + #coverage:empty", 1);
@@ -89,6 +89,9 @@ fn listing_older_sessions_during_an_outage_or_after_a_restart_loses_no_event() {
     page.wait_for_text("#log .note", "Reconnected after");
     wait_for_element_count(&mut page, "#log summary", 3);
     assert_eq!(page.evaluate_js("document.querySelector('#log').textContent.includes('Missed events')"), false);
+
+    page.type_and_submit("type=agent.*");
+    page.wait_for_text("#extent", "does not store agent.* events");
 }
 
 #[test]
@@ -181,4 +184,8 @@ fn a_filtered_list_is_partial_after_the_relay_has_lost_its_cursor() {
     page.wait_for_text("#log .note", "skips ahead");
     page.wait_for_text("#loaded", "(partial)");
     page.wait_for_text("body", "Events from a gap may be missing");
+
+    page.fill_input("#search", "no such text");
+    page.wait_for_text("#loaded", "0 of");
+    page.wait_for_text("#log .note", "skips ahead");
 }

@@ -148,7 +148,17 @@ fn a_long_run_shows_its_duration_and_its_failures_or_says_what_is_unknown() {
         publish_run(&relay, session, calls);
     }
 
-    let mut page = open_on_phone(&relay, "session=long");
+    for (session, seconds) in [("hours", 118 * 60), ("days", 71 * 3600)] {
+        let ends = [event_at(session, 0, "run.started", 0), event_at(session, 1, "run.finished", seconds)];
+        relay.publish(&ends.map(|event| event.string_field("run", "r").build()));
+    }
+
+    let mut page = open_on_phone(&relay, "session=hours");
+    page.wait_for_text("#spans .run .took", "1:58 h");
+    page.click_element_with_text("[data-session=days]", "");
+    page.wait_for_text("#spans .run .took", "2 d 23 h");
+
+    page.click_element_with_text("[data-session=long]", "");
     page.wait_for_text("#line-title", " · 6 failed");
     page.wait_for_text("#spans .run .took", "1:30 min");
 

@@ -26,7 +26,7 @@ fn session_with_old_question(session: &str, hours: u32, data: &Value) -> Vec<Str
 
 #[test]
 #[ignore = "needs Chromium"]
-fn the_end_of_a_subagents_run_leaves_the_main_agents_state_unchanged() {
+fn the_end_of_a_run_leaves_the_state_of_an_overlapping_run_unchanged() {
     let program = Chromium::find_executable();
     let relay = Relay::start_default();
     let now = humantime::format_rfc3339(SystemTime::now()).to_string();
@@ -37,7 +37,12 @@ fn the_end_of_a_subagents_run_leaves_the_main_agents_state_unchanged() {
     let join = "delegation.subagent.stopped";
     let begun = [(start, "main"), (spawn, "sub"), (start, "sub")];
     let done = [&begun[..], &[(finish, "sub"), (join, "sub")]].concat();
-    let cases: [(&[_], &[_], _); 8] = [
+    let both = [(start, "a"), (start, "b")];
+    let cases: [(&[_], &[_], _); 12] = [
+        (&both, &[(finish, "a")], "working"),
+        (&both, &[(fail, "b")], "working"),
+        (&both, &[(finish, "b"), (finish, "a")], "idle"),
+        (&both, &[(finish, "")], "idle"),
         (&done, &[], "working"),
         (&done, &[(finish, "main")], "idle"),
         (&done, &[(start, "again"), (fail, "again")], "working"),
@@ -61,9 +66,23 @@ fn the_end_of_a_subagents_run_leaves_the_main_agents_state_unchanged() {
         })));
         expected[session] = json!(state);
     }
-    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+
+    // A hook may report the end of an interrupted run late, or never.
+    for (session, ended, state) in [("late", "a", "working"), ("never", "b", "idle")] {
+        relay.publish(&Vec::from_iter(both.iter().chain(&[(finish, ended)]).zip(0..).map(|((kind, run), seq)| {
+            event(session, seq).agent("codex").kind(kind).string_field("time", &now).string_field("run", run).build()
+        })));
+        expected[session] = json!(state);
+    }
+
+    let mut page = Page::open(&program, &relay, "about:blank");
+    page.resize(1280, 1200);
+    page.navigate_to(&format!("http://{}/", relay.address()));
     wait_for_element_count(&mut page, "#sessions[aria-busy=false]", 1);
     assert_eq!(page.evaluate_js(STATES), expected);
+
+    page.click_element_with_text("[data-session='case 1']", "working");
+    wait_for_element_count(&mut page, "#spans .run.open", 1);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The watch page with a history on disk, and at a time in the past.
 
+use std::fs;
+
 use serde_json::json;
 
 use super::{question_asked_now, wait_for_element_count};
@@ -201,4 +203,57 @@ fn the_page_warns_only_if_the_list_of_sessions_is_incomplete() {
     page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
     page.navigate_to(&format!("http://{}/?again", relay.address()));
     page.wait_for_text("#coverage", "index is full");
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn a_hard_reboot_is_named_with_its_date_until_the_user_dismisses_it() {
+    let start = |directory: &std::path::Path, port: u16| {
+        Relay::start(|options| {
+            options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()).env("AEP_PORT", port);
+        })
+    };
+    let mut directory = scratch_directory("before-reboot");
+    let mut relay = start(&directory, 0);
+    // To the relay, a copy of its files after a kill looks like a hard reboot.
+    let mut reboot = |relay: &mut Relay| {
+        relay.publish(&[event("s", 0).id(&directory.display().to_string()).build()]);
+        relay.kill();
+        let copy = scratch_directory("after-reboot");
+        for name in ["history.db", "history.db-wal"] {
+            fs::copy(directory.join(name), copy.join(name)).unwrap();
+        }
+        *relay = start(&copy, relay.address().port());
+        directory = copy;
+    };
+
+    reboot(&mut relay);
+    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
+    page.wait_for_text("#link", "incomplete");
+    page.wait_for_text("#missing", "hard reboot");
+    let lost_at = relay.get("/questions").json()["lost_at"].take();
+    let date = page.evaluate_js(&format!("new Date({lost_at}).toLocaleString('sv').slice(0, -3)"));
+    page.wait_for_text("#missing", date.as_str().unwrap());
+    page.screenshot_and_check_accessibility("watch-hard-reboot");
+
+    let expect_no_notice = |page: &mut Page| {
+        page.wait_for_text("#link", "live");
+        wait_for_element_count(page, "#inbox[hidden]", 1);
+    };
+    page.click_element_with_text("#dismiss-loss", "Dismiss");
+    expect_no_notice(&mut page);
+    page.reload();
+    expect_no_notice(&mut page);
+
+    reboot(&mut relay);
+    page.wait_for_text("#missing", "hard reboot");
+    page.click_element_with_text("#dismiss-loss", "Dismiss");
+    expect_no_notice(&mut page);
+
+    // A session may have 200 questions.
+    relay.publish(&Vec::from_iter((0..201).map(|seq| question_asked_now("many", seq).build())));
+    page.reload();
+    page.wait_for_text("#missing", "has reached a limit");
+    page.wait_for_text("#link", "incomplete");
+    wait_for_element_count(&mut page, "#dismiss-loss[hidden]", 1);
 }

@@ -11,11 +11,13 @@ import { redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
 import { listsLiveEvents, liveEventOwner } from "./base/live.js";
 import { SESSIONS, base, closeSockets, comparePositions, isNarrowed, newClient, state } from "./base/state.js";
-import { PAUSE, PRESENCE, RESPOND, RESUME, SUBAGENT_TYPES } from "./base/types.js";
+import { PRESENCE, RESPOND, SUBAGENT_TYPES } from "./base/types.js";
 import { Preview } from "./events/preview.js";
 import { EventStore } from "./events/store.js";
+import { QuestionLoss } from "./questions/loss.js";
 import { ENDINGS } from "./questions/questions.js";
 import { QuestionReader } from "./questions/reader.js";
+import { STATE_COMMANDS } from "./sessions/activity.js";
 import { LISTING_RETRY, Listing } from "./sessions/listing.js";
 import { SessionLoader } from "./sessions/loader.js";
 import { SessionList } from "./sessions/sessions.js";
@@ -31,7 +33,13 @@ import { count, span } from "./shared/words.js";
 /** @import { ListedSession } from "./sessions/listing.js" */
 /** @import { AepEvent } from "./shared/event.js" */
 
-const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", PAUSE, RESUME, PRESENCE, ...SUBAGENT_TYPES, ...ENDINGS.keys()] };
+const LIFECYCLE = {
+  type: [
+    "session.started", "run.started", "attention.requested", PRESENCE,
+    ...STATE_COMMANDS, ...SUBAGENT_TYPES, ...ENDINGS.keys(),
+  ],
+};
+const EXCEPT_UNSTORED = "except for agent.* events, which the relay does not store";
 /** Maximum events in the list of all sessions. */
 const RECENT_EVENTS = 5000;
 /** Milliseconds in which the relay must accept the connection that replaces a late one. Otherwise it is not merely busy. */
@@ -51,6 +59,7 @@ export class Follower {
   listClient = newClient();
   roster = new Roster(this.client);
   sessions = new SessionList(this.roster);
+  loss = new QuestionLoss(this.client);
   recent = new EventStore(RECENT_EVENTS, false);
   /** @type {QuestionReader | undefined} */
   reader;
@@ -132,7 +141,9 @@ export class Follower {
 
   /** Describes what lies before the events in `recent`. */
   get extent() {
-    return `${this.losses} ${this.unloaded}`.trim();
+    const asksForUnstored = [state.filter?.type].flat().some((type) => String(type).startsWith("agent."));
+    const unstored = asksForUnstored && "The relay does not store agent.* events, so only new ones appear.";
+    return [unstored, this.losses, this.unloaded].filter(Boolean).join(" ");
   }
 
   /** Describes the past events that the relay has and `recent` lacks. */
@@ -381,9 +392,10 @@ export class Follower {
     if (this.isCurrent && this.reader?.isFailing) this.reader.readAll();
     this.roster.onStatus();
     if (this.roster.isConnected && this.awaySince) {
-      const missed = this.isResuming && !state.until ? " Missed events appear above." : "";
+      const missed = this.isResuming && !state.until ? ` Missed events appear above, ${EXCEPT_UNSTORED}.` : "";
       this.note(`Reconnected after ${span(Date.now() - this.awaySince)}.${missed}`);
       this.awaySince = 0;
+      this.loss.invalidate();
       this.checkProxyUser();
     }
     this.isResuming ||= this.roster.isConnected;
@@ -431,11 +443,16 @@ export class Follower {
   /** While the connection is live, shows whether the questions and the listed events are up to date. */
   showDelay() {
     if (this.client.status.state !== "live" || this.awaySince) return;
-    if (!this.reader || this.reader.isBehind) return showLink("connecting", "loading");
-    if (this.reader.isIncomplete) return showLink("connecting", "incomplete");
+    if (this.reader?.watch) this.loss.update(this.reader.isIncomplete);
+    if (!this.reader || this.reader.isBehind || this.loss.isLoading) return showLink("connecting", "loading");
+    if (this.loss.isShown) return showLink("connecting", "incomplete");
     const { state: link, reason } = (state.view?.follower ?? this.listClient).status;
-    if (link === "reconnecting" || reason === "behind") this.areEventsLate = true;
-    else if (link === "live" || link === "closed") this.areEventsLate = false;
+    if (link === "reconnecting" || reason === "behind") {
+      this.areEventsLate = true;
+    } else if (link === "live" || link === "closed") {
+      if (this.areEventsLate && link === "live") this.note(`Delayed events have arrived, ${EXCEPT_UNSTORED}.`);
+      this.areEventsLate = false;
+    }
     if (this.areEventsLate) showLink("connecting", "events delayed");
     else showLink("live", "live");
   }

@@ -68,7 +68,7 @@ function draw() {
   loadShown(listed);
   sessions.drawCoverage(follower.coverage);
   $("sessions").ariaBusy = String(follower.isBusy);
-  if ((view && session?.activity !== "ended") || sessions.hasQuestions || sessions.hasLongPause) roster.poll();
+  if ((view && session?.activity !== "ended") || sessions.needsRoster) roster.poll();
   const source = view ?? follower;
   eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name), source.isPartial);
   $("first").hidden = !follower.isCurrent || !follower.isListed || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
@@ -102,6 +102,8 @@ function loadShown(listed) {
     if (session && event && !quotedTask(event)) loader.loadTask(session);
   }
   loader.loadVisible(listed);
+  // The page does not receive the tool calls and steps, which show that an agent works.
+  if (follower.isCurrent && follower.isSplit) loader.refreshStates(selected ? [selected, ...listed] : listed);
   loader.loadSilent();
   if (sessions.search.words.length) loader.loadForSearch(follower.listing.isLoading);
   else loader.endSearch();
@@ -331,6 +333,11 @@ const ACTIONS = {
     const filter = state.view ? { ...state.filter, session: state.view.sessions } : state.filter;
     const parameter = filter ? ` --data-urlencode ${quoted(`filter=${JSON.stringify(filter)}`)}` : "";
     copy(`curl -NG ${quoted(`${base}stream`)}${bearer()}${parameter}`, $("curl"), "Copy as curl");
+  },
+  "dismiss-loss"() {
+    follower.loss.dismiss();
+    // The button is about to disappear.
+    $("side-title").focus({ preventScroll: true });
   },
   async download() {
     await state.view?.download();

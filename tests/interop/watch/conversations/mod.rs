@@ -230,6 +230,11 @@ fn a_conversation_says_what_is_evicted_withheld_or_not_readable() {
     wait_for_texts(&mut page, &["Count", &remaining]);
     page.wait_for_text("#passages .live .caution", "Part of the live text is missing");
 
+    page.resize(1280, 800);
+    page.fill_input("#search", "no such text");
+    wait_for_texts(&mut page, &[&remaining]);
+    page.wait_for_text("#passages .live .caution", "Part of the live text is missing");
+
     let mut expect_for_token = |name: &str, texts: &[&str], notice: &str| {
         page.wait_for_new_document(|page| _ = page.evaluate_js(&format!("location.hash = 'token=token-for-{name}'")));
         page.click_element_with_text("#sessions button", "chat");
@@ -240,4 +245,93 @@ fn a_conversation_says_what_is_evicted_withheld_or_not_readable() {
     expect_for_token("stored", &["Count", ""], "There is no live text, or your token may not read it");
     expect_for_token("live", &[&remaining], "Only live text is shown");
     expect_for_token("metadata", &["", ""], "The text is not captured, or your token may not read it");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_download_has_the_live_session_whatever_is_loaded_or_says_what_it_lacks() {
+    let relay = Relay::start(|options| _ = options.env("AEP_BUFFER", 10));
+    let mut turn = Turn::new("chat", 1);
+    let stored = turn.begin("Count");
+    let mut live = turn.begin_answer("Counting:").to_vec();
+    relay.publish(&[&stored[..], &live].concat());
+
+    let mut page = open_on_phone(&relay, "");
+    page.resize(1280, 800);
+    let directory = scratch_directory("live-download");
+    let behaviour = json!({"behavior": "allow", "downloadPath": directory});
+    page.call_browser_devtools_method("Browser.setDownloadBehavior", behaviour);
+    let expect_download = |page: &mut Page, name: &str, events: &[String]| {
+        page.click_element_with_text("#download:enabled", "Download");
+        let file = directory.join(format!("{name}.jsonl"));
+        wait_until("the file is saved", || fs::metadata(&file).is_ok_and(|file| file.len() > 0));
+        assert_eq!(fs::read_to_string(&file).unwrap(), events.join("\n") + "\n");
+        fs::remove_file(file).unwrap();
+    };
+
+    page.navigate_to(&format!("http://{}/?past#session=chat&until=2020-01-01T00:00:00Z", relay.address()));
+    page.wait_for_text("#link", "live");
+    expect_download(&mut page, "chat", &[&stored[..], &live].concat());
+    wait_for_element_count(&mut page, "#withheld:empty", 1);
+
+    // This turn's live session is gone, and only its end tells of it.
+    let end = [Turn::new("forgotten", 1).stored("run.finished", &json!({"live_events": 2})).build()];
+    relay.publish(&end);
+    page.navigate_to(&format!("http://{}/?now#session=forgotten", relay.address()));
+    page.wait_for_text("#link", "live");
+    expect_download(&mut page, "forgotten", &end);
+    page.wait_for_text("#withheld", "lacks live events");
+
+    // The messages never load.
+    live = turn.numbered_deltas(0..10);
+    relay.publish(&live);
+    page.evaluate_js(
+        "const load = fetch;
+         fetch = (url, init) => (/limit=500/.test(url) ? new Promise(() => {}) : load(url, init)); 0",
+    );
+    page.click_element_with_text("[data-session=chat]", "chat");
+    expect_download(&mut page, "chat", &[&stored[..], &live].concat());
+    page.wait_for_text("#withheld", "lacks live events");
+    wait_for_texts(&mut page, &[]);
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn long_names_show_where_they_differ_and_an_answer_without_text_names_its_parts() {
+    let relay = Relay::start_default();
+    let prefix = "acme-corporation/customer-support/europe/annabelle.fitzgerald/conversation-";
+    for number in 1..=2 {
+        let mut turn = Turn::new(&format!("{prefix}{number}"), 1);
+        relay.publish(&turn.begin("Will it rain?"));
+        let parts = ["step-start", "reasoning", "tool-weather"].map(|kind| json!({ "type": kind }));
+        let answer = turn.stored("message.agent.replied", &json!({"text": "", "parts": parts})).build();
+        relay.publish(&[answer, turn.stored("run.finished", &json!({})).build()]);
+    }
+
+    // Each name's last character lies within its element.
+    let shows_ends = |page: &mut Page, selector: &str| {
+        page.wait_for_text(selector, "conversation-1");
+        let is_shown = format!(
+            "[...document.querySelectorAll('{selector}')].every((one) => {{
+               const range = new Range();
+               range.setStart(one.firstChild, one.firstChild.length - 1);
+               range.setEnd(one.firstChild, one.firstChild.length);
+               const [end, box] = [range.getBoundingClientRect(), one.getBoundingClientRect()];
+               return end.left >= box.left && end.right <= box.right + 1 && end.bottom <= box.bottom + 1;
+             }})"
+        );
+        assert_eq!(page.evaluate_js(&is_shown), true, "{selector}");
+    };
+
+    let mut page = open_on_phone(&relay, "");
+    shows_ends(&mut page, "#sessions .name");
+    page.click_element_with_text("#fold", "Filter and events");
+    shows_ends(&mut page, "#log .of");
+    page.screenshot_and_check_accessibility("watch-long-names");
+
+    page.resize(390, 664);
+    page.click_element_with_text("#sessions button", "conversation-1");
+    shows_ends(&mut page, "#line-title");
+    page.wait_for_text("#passages .agent", "consists of reasoning and a call of the tool weather");
+    page.screenshot_and_check_accessibility("watch-textless-answer");
 }

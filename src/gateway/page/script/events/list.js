@@ -4,7 +4,7 @@ import { arrange, redraw } from "../base/frames.js";
 import { liveEventOwner } from "../base/live.js";
 import { state } from "../base/state.js";
 import { $, cell, el, setText, severitySign } from "../shared/elements.js";
-import { clock, count, pretty, says } from "../shared/words.js";
+import { clock, count, pretty, says, shortId } from "../shared/words.js";
 import { Search, matchesFilter } from "./search.js";
 /** @import { AepEvent } from "../shared/event.js" */
 /** @import { Entry, EventStore, Note } from "./store.js" */
@@ -26,6 +26,15 @@ function eventRow(event, request) {
     redraw();
   };
   return row;
+}
+
+/** @param {HTMLElement} row @param {string} session @param {(session: string) => string} titleOf */
+function nameRow(row, session, titleOf) {
+  const label = /** @type {HTMLElement} */ (row.firstChild?.lastChild);
+  const title = titleOf(session);
+  setText(label, title);
+  label.title = label.textContent ?? "";
+  label.classList.toggle("id", title === shortId(session));
 }
 
 /** @param {Note} note @returns {HTMLElement} */
@@ -86,14 +95,14 @@ export class EventList {
     const { filter } = state;
     // The relay filters the events of all sessions. A selected session is loaded whole, for its timeline.
     const isShown = (/** @type {Entry} */ { event }) =>
-      event ? (!filter || !store.isSession || matchesFilter(filter, event)) && this.search.finds(event) : !this.search.words.length;
+      !event || ((!filter || !store.isSession || matchesFilter(filter, event)) && this.search.finds(event));
     const listable = store.sorted().filter(({ event }) => !store.concernsHold(event));
     const entries = listable.filter(isShown);
     const render = (/** @type {Entry} */ { event, note }) =>
       event ? eventRow(event, store.requestOf(event)) : noteRow(/** @type {Note} */ (note));
     this.rows = new Map(entries.slice(-this.limit).reverse().map((entry) => [entry, this.rows.get(entry) ?? render(entry)]));
     for (const [{ event }, row] of store.isSession ? [] : this.rows)
-      if (event?.session !== undefined) setText(row.firstChild?.lastChild, titleOf(liveEventOwner(event) ?? event.session));
+      if (event?.session !== undefined) nameRow(row, liveEventOwner(event) ?? event.session, titleOf);
     arrange($("log"), [...this.rows.values()]);
     this.drawn = store.appended;
     this.isOutdated = false;

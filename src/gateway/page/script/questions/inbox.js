@@ -185,8 +185,8 @@ export class Inbox {
 
   /** Says why the cards may not be all open questions. @param {number} total */
   extentNotice(total) {
-    const overflow = this.follower.reader?.isIncomplete ? "Open questions may be missing, because the relay's table of questions or its store has overflowed. " : "";
-    return overflow + (total > OPEN_CARDS ? `${count(total - OPEN_CARDS)} more will appear as these close.` : "");
+    const unshown = total > OPEN_CARDS ? `${count(total - OPEN_CARDS)} more will appear as these close.` : "";
+    return `${this.follower.loss.notice} ${unshown}`.trim();
   }
 
   draw() {
@@ -204,6 +204,7 @@ export class Inbox {
     if (isArrival && this.linked) Object.assign(this.linked, { isShown: true, outcome: linked.question.closed });
     const notice = [this.linkNotice(), this.extentNotice(all.length)].join(" ").trim();
     setText($("missing"), notice);
+    $("dismiss-loss").hidden = !this.follower.loss.canDismiss;
     setText($("waiting"), waiting ? `${count(waiting)} waiting` : "none waiting");
     $("inbox").hidden = !cards.length && !this.closed.length && !notice;
     // On a small screen, only the selected session's own questions precede its summary.

@@ -3,7 +3,7 @@
 import { ConfirmingButton } from "../base/confirmation.js";
 import { redraw } from "../base/frames.js";
 import { comparePositions } from "../base/state.js";
-import { PAUSE, RESUME, RUN_END_TYPES } from "../base/types.js";
+import { CANCEL, PAUSE, RESUME, RUN_END_TYPES } from "../base/types.js";
 import { $, el, setText } from "../shared/elements.js";
 import { asText } from "../shared/event.js";
 import { member } from "../shared/words.js";
@@ -12,7 +12,6 @@ import { member } from "../shared/words.js";
 /** @import { Conversation } from "./conversation.js" */
 /** @import { Session } from "./sessions.js" */
 
-const CANCEL = "control.cancel";
 const ABANDONED = "Cancel run: accepted. The agent has disconnected without reporting the run's end.";
 /** Milliseconds after the start or the end of a run for which the page expects a hook's claim to follow. */
 const CLAIM_DELAY = 5000;
@@ -98,7 +97,6 @@ export class SessionControls {
 
     const { failure } = this;
     const status = failure || this.outcome;
-    if (session && this.cancellation) session.abandonedAt = status === ABANDONED ? session.position : undefined;
     $("toolbar").hidden = !commands.length && !status;
     $("told").classList.toggle("failure", !!failure);
     setText($("told"), status);

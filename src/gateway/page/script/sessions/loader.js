@@ -3,10 +3,10 @@
 import { redraw } from "../base/frames.js";
 import { eventsOf, isFilterable, isFinal } from "../base/history.js";
 import { HOOK_AGENTS } from "../base/hooks.js";
-import { comparePositions, laterOf } from "../base/state.js";
-import { PAUSE, RESUME, RUN_END_TYPES, SUBAGENT_TYPES } from "../base/types.js";
+import { comparePositions, laterOf, state } from "../base/state.js";
+import { RUN_END_TYPES, SUBAGENT_TYPES } from "../base/types.js";
 import { parseEvent } from "../shared/event.js";
-import { MARKS } from "./activity.js";
+import { MARKS, STATE_COMMANDS } from "./activity.js";
 import { Conversation, lacksContent } from "./conversation.js";
 import { promptIn, quoteIn } from "./task.js";
 /** @import { PageQuery, RelayClient } from "../../client.js" */
@@ -27,12 +27,22 @@ const LOAD_RETRY = 2000;
 const TASK_EVENTS = 16;
 /** The latest starts and ends of runs that usually include a hook's quote of the task. */
 const QUOTE_EVENTS = 4;
+/** Milliseconds between two reads of the shown sessions' states, while the page does not receive all their events. */
+const STATE_INTERVAL = 5000;
+/** The events with which an agent that was paused begins new work. */
+const WORK_TYPES = ["run.step.started", "tool.requested", "resource.retrieval.requested"];
 
 /** @param {Session} session */
 const urlLength = ({ name }) => String(new URLSearchParams({ "": JSON.stringify(name) })).length + 2;
 
 /** Returns whether a filter can list a session among others. @param {Session} session */
 const isBatchable = (session) => isFilterable(session.name) && urlLength(session) <= BATCH_CHARS;
+
+/** Returns whether a session's row is on the screen, or less than a screen below it. @param {Session} session */
+function isNearScreen({ row }) {
+  const box = row?.getBoundingClientRect();
+  return !!box && box.bottom > 0 && box.top < 2 * innerHeight;
+}
 
 /** Throws an error again, unless repeating its request is pointless. @param {unknown} error */
 function ignoreFinal(error) {
@@ -122,6 +132,8 @@ export class SessionLoader {
   unquoted = new WeakSet();
   /** The sessions whose task does not follow from their first and latest prompts. @type {WeakSet<Session>} */
   unclear = new WeakSet();
+  /** When `refreshStates` last had an effect, as a value of `performance.now()`. */
+  refreshedAt = performance.now();
 
   /** @param {RelayClient} client @param {SessionList} sessions @param {AbortSignal} signal @param {() => void} onLoad */
   constructor(client, sessions, signal, onLoad) {
@@ -142,6 +154,8 @@ export class SessionLoader {
     this.tasks = part((batch) => this.readTasks(batch), SINGLE_BATCH);
     /** The recent runs and subagents, which can overlap. */
     this.activities = part((batch) => this.readActivities(batch), SINGLE_BATCH);
+    /** The work that a filter hides from the page. It is read again and again, so it does not make the list busy. */
+    this.updates = part((batch) => this.readUpdates(batch));
     this.parts = [this.bounds, this.names, this.runs, this.activities];
     this.allParts = [...this.parts, this.prompts, this.tasks];
   }
@@ -151,12 +165,27 @@ export class SessionLoader {
   }
 
   get isFailing() {
-    return this.allParts.some(({ running, isFailing }) => running && isFailing);
+    return [...this.allParts, this.updates].some(({ running, isFailing }) => running && isFailing);
   }
 
   /** Reads nothing of a session, because the page has followed it from its first event. @param {Session} session */
   skip(session) {
     for (const part of this.parts) part.skip(session);
+    session.isActivityRead = true;
+  }
+
+  /** Reads now and then what the sessions on the screen have done. @param {Session[]} listed */
+  refreshStates(listed) {
+    if (this.updates.running || performance.now() - this.refreshedAt < STATE_INTERVAL) return;
+
+    this.refreshedAt = performance.now();
+    for (const session of listed) {
+      const isShown = session.name === state.view?.name || isNearScreen(session);
+      if (!isShown || session.activity === "ended") continue;
+
+      this.updates.invalidate(session);
+      this.updates.load(session);
+    }
   }
 
   /** Reads each session again when it is next shown. */
@@ -196,8 +225,7 @@ export class SessionLoader {
   loadVisible(listed) {
     for (const session of listed) {
       const isUnread = this.lacksTask(session) || this.parts.some(({ done }) => !done.has(session));
-      const box = isUnread && session.row?.getBoundingClientRect();
-      if (box && box.bottom > 0 && box.top < 2 * innerHeight) this.loadRow(session);
+      if (isUnread && isNearScreen(session)) this.loadRow(session);
     }
   }
 
@@ -217,7 +245,7 @@ export class SessionLoader {
     for (const session of sessions) {
       this.loadTask(session, "searched");
       // The agent may be paused.
-      if (session.work.pauses) this.activities.load(session, "searched");
+      if (session.work.controls) this.activities.load(session, "searched");
     }
   }
 
@@ -302,17 +330,34 @@ export class SessionLoader {
 
   /** @param {Session[]} batch */
   async readActivities(batch) {
-    const filter = { type: ["session.ended", "run.started", PAUSE, RESUME, ...RUN_END_TYPES, ...SUBAGENT_TYPES] };
-    await Promise.all(batch.map((session) => this.readRecent(session, { filter, capture: "none" }).then(() => this.readPause(session))));
+    const filter = { type: ["session.ended", "run.started", ...STATE_COMMANDS, ...RUN_END_TYPES, ...SUBAGENT_TYPES] };
+    const read = async (/** @type {Session} */ session) => {
+      const recent = this.readRecent(session, { filter, capture: "none" });
+      await recent.then(() => this.readControls(session)).catch(ignoreFinal);
+      session.isActivityRead = true;
+    };
+    await Promise.all(batch.map(read));
   }
 
-  /** Reads whether the agent has accepted its commands to pause and resume, and whether it has worked since. @param {Session} session */
-  async readPause(session) {
-    const cause = [...(session.work.pauses?.commands.keys() ?? [])].filter(isFilterable);
+  /** Reads whether the agent has accepted its commands, and whether it has worked since. @param {Session} session */
+  async readControls(session) {
+    const cause = [...(session.work.controls?.commands.keys() ?? [])].filter(isFilterable);
     if (!cause.length) return;
 
     await this.readRecent(session, { filter: { type: "control.accepted", cause }, capture: "none" });
-    if (session.work.isPaused) await this.readRecent(session, { filter: { type: ["run.step.started", "tool.requested"] }, capture: "none", limit: 1 });
+    await this.readNewWork(session);
+  }
+
+  /** Reads whether an agent that has accepted a pause or a cancellation has begun anything. @param {Session} session */
+  async readNewWork(session) {
+    if (session.work.isPaused || session.work.isCancelling)
+      await this.readRecent(session, { filter: { type: WORK_TYPES }, capture: "none", limit: 1 });
+  }
+
+  /** @param {Session[]} batch */
+  async readUpdates(batch) {
+    await this.readEnds(batch, {}, "none");
+    for (const session of batch) await this.readNewWork(session);
   }
 
   /** Reads a session's latest matching events. @param {Session} session @param {PageQuery} query */

@@ -9,6 +9,7 @@ import { SUMMARY_CHARS } from "./summary.js";
 /** @import { AepEvent } from "../shared/event.js" */
 
 export const TEXT_WITHHELD = "The text is not captured, or your token may not read it.";
+export const START_MISSING = "The start of this message is missing.";
 
 /**
  * @typedef {object} Passage A message, a live text, or a notice about a turn.
@@ -23,6 +24,7 @@ export const TEXT_WITHHELD = "The text is not captured, or your token may not re
  * @typedef {object} MessageRecord A message with its continuations.
  * @property {AepEvent} event The latest event that has stored it from its start, or else its oldest loaded continuation.
  * @property {string[]} partTexts The text of each part.
+ * @property {string[]} partNames What each part is, or "" for text and for the start of a step.
  * @property {Passage} passage
  */
 
@@ -45,6 +47,23 @@ function partTextsOf(message) {
   return end === text.length ? texts : [text];
 }
 
+/** Says what a part is, unless it is text or the start of a step. @param {unknown} part */
+function partNameOf(part) {
+  const { type, toolName } = isObject(part) ? part : {};
+  const name = asText(type) ?? "text";
+  if (name === "text" || name === "step-start") return "";
+  if (name === "reasoning") return name;
+
+  const tool = name === "dynamic-tool" ? asText(toolName) : /^tool-(.+)/s.exec(name)?.[1];
+  return tool ? `a call of the tool ${tool}` : `a part of the type ${name}`;
+}
+
+/** Describes a message that has no text. @param {MessageRecord} record */
+function describeTextless({ partNames }) {
+  const names = new Intl.ListFormat("en").format(new Set(partNames.filter(Boolean)));
+  return names ? `This message consists of ${names}. Its event has the details.` : "This message has no text.";
+}
+
 /** Returns whether a message with a known id needs no passage of its own. @param {AepEvent} message @param {MessageRecord} known */
 function isSameMessage(message, { event, passage }) {
   if (message.type !== event.type) return false;
@@ -61,12 +80,13 @@ function keptParts({ event: { data } }, continuation) {
 }
 
 /** Says what a message's text lacks. @param {MessageRecord} record */
-function noticesAbout({ event, passage: { text } }) {
+function noticesAbout(record) {
+  const { event, passage: { text } } = record;
   const { data } = event;
   const isWithheld = data.text === undefined && lacksContent(event);
   return [
-    isWithheld ? TEXT_WITHHELD : !text && "This message has no text.",
-    data.continues !== undefined && "The start of this message is missing.",
+    isWithheld ? TEXT_WITHHELD : !text && describeTextless(record),
+    data.continues !== undefined && START_MISSING,
     data.truncated === true && "The publisher has shortened this message.",
     text.length > SUMMARY_CHARS && `These are the first ${count(SUMMARY_CHARS)} characters. The download has all.`,
   ].filter((notice) => notice !== false);
@@ -94,8 +114,9 @@ export class StoredPassages {
 
     const continued = this.byId.get(data.continues);
     const record = continued ?? this.recordFor(data.continues ?? subject, message);
-    const kept = continued?.partTexts.slice(0, keptParts(continued, message)) ?? [];
-    record.partTexts = [...kept, ...partTextsOf(message)];
+    const kept = continued ? keptParts(continued, message) : 0;
+    record.partTexts = [...record.partTexts.slice(0, kept), ...partTextsOf(message)];
+    record.partNames = [...record.partNames.slice(0, kept), ...[data.parts ?? []].flat().map(partNameOf)];
 
     const { passage } = record;
     passage.text = record.partTexts.join("");
@@ -126,7 +147,7 @@ export class StoredPassages {
     list.splice(keepsPlace ? list.lastIndexOf(earlier.passage) + 1 : Infinity, 0, passage);
 
     /** @type {MessageRecord} */
-    const record = { event, partTexts: [], passage };
+    const record = { event, partTexts: [], partNames: [], passage };
     this.byId.set(id, record);
     this.records.push(record);
     return record;

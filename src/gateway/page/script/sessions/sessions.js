@@ -54,8 +54,8 @@ export class Session {
   position;
   /** Whether it is a conversation with live text. */
   hasLiveText = false;
-  /** Its position when the page saw its agent disconnect after accepting a cancellation. @type {Position | undefined} */
-  abandonedAt;
+  /** Whether the page has read the events from which its activity follows. Until then, `activity` is a guess. */
+  isActivityRead = false;
   firstMs = Infinity;
   lastMs = -Infinity;
   /** The time of its latest event that matches the filter and the end time, if there is one. @type {number | undefined} */
@@ -120,9 +120,17 @@ export class Session {
     return relayNow() - this.lastMs > SILENT_MS && this.roster.lacks(this.name) && !hasDeadline;
   }
 
-  /** Whether its agent has disconnected after accepting a cancellation, and has sent nothing since. */
+  /** Whether its agent has accepted a cancellation, and has disconnected without reporting an end. */
   get isAbandoned() {
-    return !!this.abandonedAt && this.abandonedAt === this.position;
+    const { work, roster } = this;
+    // An older roster may be from before the agent connected.
+    return work.isCancelling && roster.askedAt > (work.controls?.cancellationSeenAt ?? 0) && roster.lacks(this.name);
+  }
+
+  /** Whether only the roster shows if its agent still runs. */
+  get needsRoster() {
+    const { work, lastMs } = this;
+    return !!work.controls && (work.isCancelling || (relayNow() - lastMs > SILENT_MS && work.state === "paused"));
   }
 
   get isWaiting() {
@@ -135,7 +143,7 @@ export class Session {
     // Only the live text is known, which does not report the end of a turn.
     if (this.hasLiveText && !this.position) return relayNow() - this.lastMs > HEARTBEAT_TIMEOUT ? "idle" : "working";
     const activity = this.work.state;
-    if (this.isAbandoned && ["working", "paused"].includes(activity)) return "disconnected";
+    if (this.isAbandoned) return "disconnected";
     if (activity === "paused" && this.isSilent) return "idle";
     return activity === "working" && relayNow() - this.lastMs > STALE_MS ? "idle" : activity;
   }
@@ -145,6 +153,11 @@ export class Session {
     const { open } = this.questions;
     if (!this.isWaiting) return this.activity;
     return open.every(({ isInTerminal }) => isInTerminal) ? "Waiting in the terminal" : `${count(open.length, "question")} waiting`;
+  }
+
+  /** The status, or a placeholder while that is only a guess. */
+  get knownStatus() {
+    return this.isActivityRead || this.questions.open.length ? this.status : "…";
   }
 
   /** Everything that identifies the session, one item per line. */
@@ -159,7 +172,7 @@ export class Session {
 
   /** Updates and returns the session's row in the list. @param {(name: string) => void} onSelect */
   render(onSelect) {
-    const { name, title, agent, machine, activity, status, description, lastMs } = this;
+    const { name, title, agent, machine, activity, knownStatus: status, description, lastMs } = this;
     const row = (this.row ??= /** @type {HTMLElement} */ (el("li", {}, el("button", { onclick: () => onSelect(name) }))));
     const button = /** @type {HTMLElement} */ (row.firstChild);
     button.ariaPressed = String(state.view?.name === name);
@@ -177,7 +190,9 @@ export class Session {
     const prompt = task && task !== title ? [cell("prompt", task)] : [];
     const parts = this.givenName ? [agent, machine, !prompt.length && this.shortName] : [title === name && agent, machine, since];
     const detail = parts.filter((part) => part && part !== title).join(" · ");
-    button.replaceChildren(cell("name", title), cell("age dim", age), ...prompt, cell("dim", detail), cell("activity", status));
+    const heading = cell(title === task ? "name" : "name whole", title);
+    const origin = cell("dim whole", detail);
+    button.replaceChildren(heading, cell("age dim", age), ...prompt, origin, cell("activity", status));
     return row;
   }
 }
@@ -200,10 +215,9 @@ export class SessionList {
     return [...this.byName.values()].some(({ questions }) => questions.open.length);
   }
 
-  /** Whether a session has been paused for so long that only the roster shows whether its agent still runs. */
-  get hasLongPause() {
-    const limit = relayNow() - SILENT_MS;
-    return [...this.byName.values()].some(({ lastMs, work }) => lastMs < limit && work.pauses && work.state === "paused");
+  /** Whether the state of any session depends on the roster. */
+  get needsRoster() {
+    return this.hasQuestions || [...this.byName.values()].some(({ needsRoster }) => needsRoster);
   }
 
   /** Prepares for a new listing. */

@@ -29,7 +29,10 @@ function drawQuotation(id, quotation, remarks) {
   $(id).scrollTop = 0;
 }
 
-/** @param {ReturnType<Conversation["summarize"]>} summary @param {string} error Why the events are not loaded or downloaded, or "". */
+/**
+ * @param {Partial<ReturnType<Conversation["summarize"]>>} summary
+ * @param {string} error Why the events are not loaded or downloaded, or "".
+ */
 export function drawSummary({ task, followUp, message, run }, error) {
   const isEarlier = !!message?.isEarlier;
   const isFailure = message?.event.type === "run.failed";

@@ -1,6 +1,7 @@
 // @ts-check
 // The timeline of one session: its runs, steps, tool calls and questions as bars that open to show their events.
 import { arrange } from "../base/frames.js";
+import { HOOK_AGENTS } from "../base/hooks.js";
 import { STALE_MS, comparePositions, relayNow, state } from "../base/state.js";
 import { expiryOf, isDenial, isDismissal } from "../questions/questions.js";
 import { $, cell, el, sign } from "../shared/elements.js";
@@ -138,7 +139,11 @@ function spansOf(events, epoch, isSilent, outline) {
   for (const one of spans) if (one.deniedAt !== undefined && !one.last) Object.assign(one, { end: one.deniedAt, state: "denied" });
   open = open.filter((one) => one.state === "open");
   abandon(({ kind, first }) => isSilent || first.epoch < epoch || (kind === "attention" && !!expiryOf(first, epoch)));
-  // Some agents never end a run. A run is over if nothing in it is open and a later run has begun since.
+  // Some agents never end a run, and a hook may not. Such a run is over if nothing in it is open and a later run has
+  // begun since.
+  const endsRuns = spans.some(({ kind, last }) => kind === "run" && last && !HOOK_AGENTS.includes(last.agent));
+  if (endsRuns) return spans;
+
   const latestStart = spans.findLast(({ kind, isDelegated }) => kind === "run" && !isDelegated)?.start ?? 0;
   const busy = new Set(open.filter(({ kind }) => kind !== "run").map(({ first }) => first.run));
   abandon(({ kind, first }) => kind === "run" && !busy.has(first.run) && (activeAt.get(first.run) ?? 0) < latestStart);

@@ -8,7 +8,7 @@ import { RUN_END_TYPES } from "../base/types.js";
 import { $, el, setText } from "../shared/elements.js";
 import { asText } from "../shared/event.js";
 import { count, says, shortTime, span } from "../shared/words.js";
-import { StoredPassages, TEXT_WITHHELD, messageText } from "./passages.js";
+import { START_MISSING, StoredPassages, TEXT_WITHHELD, messageText } from "./passages.js";
 import { HEARTBEAT_TIMEOUT } from "./sessions.js";
 import { SUMMARY_CHARS, plainText } from "./summary.js";
 /** @import { Search } from "../events/search.js" */
@@ -19,6 +19,9 @@ import { SUMMARY_CHARS, plainText } from "./summary.js";
 /** Messages that are shown at first, and those added by each press of "Show earlier messages". */
 const TRANSCRIPT_ROWS = 100;
 const TEXT_MISSING = "Part of the live text is missing. It was evicted, or never arrived.";
+const TEXT_UNLOADED = "Only part of this text is loaded.";
+/** A search does not hide a passage with one of these notices, because the missing text may match. */
+const GAP_NOTICES = [START_MISSING, TEXT_MISSING, TEXT_UNLOADED];
 const IN_PROGRESS = "in progress";
 const STREAM_SPEAKERS = new Map([["message", "Agent"], ["reasoning", "Reasoning"], ["tool_args", "Tool arguments"]]);
 
@@ -179,7 +182,7 @@ export class Transcript {
     if (!last.text && (hasReply || !isLatest)) return [];
 
     if (isLatest && (this.live.error || this.live.progress !== "done")) return [this.live.error || "Loading…"];
-    if (turn.live?.isPartial) return [isLatest && (turn.start || !turn.end) ? TEXT_MISSING : "Only part of this text is loaded."];
+    if (turn.live?.isPartial) return [isLatest && (turn.start || !turn.end) ? TEXT_MISSING : TEXT_UNLOADED];
     return isLatest && !turn.end && !turn.live ? ["There is no live text, or your token may not read it."] : [];
   }
 
@@ -204,7 +207,9 @@ export class Transcript {
     box.hidden = this.isEmpty;
     if (box.hidden) return;
 
-    const found = this.passages().filter(({ text }) => !search.words.length || search.findsText(text));
+    const isFound = (/** @type {Passage} */ { text, notices }) =>
+      !search.words.length || search.findsText(text) || notices.some((one) => GAP_NOTICES.includes(one));
+    const found = this.passages().filter(isFound);
     this.hasMore = found.length > this.limit;
     const isAtEnd = box.scrollTop === this.endScroll || box.scrollHeight - box.scrollTop - box.clientHeight < 30;
     // Earlier messages appear above, and must not move the one that the user reads.
@@ -213,7 +218,8 @@ export class Transcript {
     const { scrollTop } = box;
 
     $("earlier").hidden = !this.hasMore && !canLoad;
-    setText($("transcript-notice"), !found.length && search.words.length ? "No message matches the search." : this.hasMore ? "" : notice);
+    const absence = !found.length && search.words.length ? "No message matches the search." : "";
+    setText($("transcript-notice"), this.hasMore ? "" : `${absence} ${notice}`.trim());
     this.rows = new Map(found.slice(-this.limit).map((passage) => [passage.key, this.render(passage)]));
     arrange($("passages"), [...this.rows.values()].map(({ element }) => element));
 

@@ -11,9 +11,9 @@ import { $, el } from "../shared/elements.js";
 import { parseEvent } from "../shared/event.js";
 import { checkSignOn } from "../shared/link.js";
 import { oneLine } from "../shared/text.js";
-import { count } from "../shared/words.js";
 import { SessionControls } from "./commands.js";
 import { Conversation } from "./conversation.js";
+import { BULK_EVENTS, readDownload } from "./download.js";
 import { LiveText } from "./streams.js";
 import { drawSummary } from "./summary.js";
 import { Timeline } from "./timeline.js";
@@ -27,9 +27,10 @@ import { Transcript } from "./transcript.js";
 
 /** Maximum events of the selected session in memory. */
 const SESSION_EVENTS = 50_000;
-/** Events per request: when a session is opened or scrolled back, and when all of it is read. */
+/** Events per request when a session is opened or scrolled back. */
 const PAGE_EVENTS = 500;
-const BULK_EVENTS = 1000;
+/** A longer id may not fit into one line of a phone's heading. It then wraps, because ids often differ at the end. */
+const TITLE_CHARS = 16;
 /** The latest run is loaded back to its start, unless the store has this many events or characters by then. */
 const WHOLE_RUN = { events: 5000, chars: 2 << 20 };
 
@@ -73,7 +74,8 @@ export class SessionView {
 
   /** The value of `session` in a filter for all that the view shows. */
   get sessions() {
-    return this.transcript.isEmpty ? this.name : [this.name, liveNameOf(this.name)];
+    const isNoConversation = this.hasLoaded && !state.until && this.transcript.isEmpty;
+    return isNoConversation ? this.name : [this.name, liveNameOf(this.name)];
   }
 
   close() {
@@ -180,34 +182,13 @@ export class SessionView {
     redraw();
   }
 
-  /** Returns all that the relay has of the view as JSON Lines, oldest first and byte for byte, and says what they lack. */
-  async readLines() {
-    const unseen = new Set(this.store.entries.flatMap(({ event }) => (event?.session === this.name ? event.id : [])));
-    const pages = [];
-    let lack = "";
-    // A conversation's live session follows its messages.
-    for (const name of [this.sessions].flat().reverse()) {
-      /** @type {string | null | undefined} */
-      let before;
-      while (before !== null) {
-        const page = await this.client.history(name, { limit: BULK_EVENTS, before });
-        pages.unshift(new Blob(page.json.map((line) => `${line}\n`)));
-        for (const { id } of page.events) unseen.delete(id);
-        if (page.evicted && name === this.name) lack = "the older events, which the relay has evicted";
-        if (page.damaged) [this.isDamaged, lack] = [true, "events that may be damaged"];
-        before = page.next;
-      }
-    }
-    if (unseen.size) lack ||= `${count(unseen.size, "event")} that the relay no longer has`;
-    return { file: new Blob(pages, { type: "application/jsonl" }), lack };
-  }
-
   /** Saves the session as a file, unless that would be empty. */
   async download() {
     this.isDownloading = true;
     this.downloadNotice = "";
     try {
-      const { file, lack } = await this.readLines();
+      const { file, lack, isDamaged } = await readDownload(this.client, this.name, this.store, this.live);
+      this.isDamaged ||= isDamaged;
       if (file.size) this.save(file);
       this.downloadNotice = file.size ? lack && `The downloaded file lacks ${lack}.` : "Nothing was downloaded, because the relay has no events of this session.";
     } catch (error) {
@@ -307,7 +288,7 @@ export class SessionView {
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.", this.isPartial);
     const { spans } = this.timeline;
     if (this.hasLoaded) this.showSummary(session);
-    else $("summary").hidden = true;
+    else drawSummary({}, this.downloadNotice);
 
     // Neither a view of the past nor one that is still loading knows which run is in progress.
     if (state.until || !this.hasLoaded) $("toolbar").hidden = true;
@@ -317,7 +298,7 @@ export class SessionView {
     const failed = spans.filter((one) => one.state === "failed").length;
     const calls = events.filter(({ type }) => type === "tool.requested");
     const facts = [
-      session?.status,
+      session?.knownStatus,
       session?.agent,
       session?.machine,
       session?.directory,
@@ -326,6 +307,7 @@ export class SessionView {
       session?.givenName && session.shortName,
     ];
     const text = oneLine(facts.filter(Boolean).join(" · "));
+    $("line-title").classList.toggle("whole", !session?.givenName && title.length > TITLE_CHARS);
     if ($("line-title").textContent !== oneLine(title) + text)
       $("line-title").replaceChildren(oneLine(title), el("small", { title: `${text}\n${oneLine(this.name)}` }, text));
   }

@@ -156,7 +156,9 @@ export function span(ms, coarse) {
   const s = ms / 1000;
   if (s < 60) return `${s < 10 && !coarse ? s.toFixed(1) : Math.floor(s)} s`;
   if (s < 3600) return `${Math.floor(s / 60)}${coarse ? "" : `:${`${Math.floor(s % 60)}`.padStart(2, "0")}`} min`;
-  return s < 172_800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86_400)} d`;
+  const hours = Math.floor(s / 3600);
+  if (hours < 48) return `${hours}${coarse ? "" : `:${`${Math.floor(s / 60) % 60}`.padStart(2, "0")}`} h`;
+  return `${Math.floor(hours / 24)} d${coarse ? "" : ` ${hours % 24} h`}`;
 }
 
 /** An event's own text with line breaks and indents: numbers stay as they were written. */
