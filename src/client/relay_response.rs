@@ -81,6 +81,7 @@ pub(crate) fn relay_error_code(body: Value<'_>) -> Option<String> {
 }
 
 /// Returns the reason that a relay gives in `WWW-Authenticate` for refusing a scoped token.
+#[cfg(feature = "client")]
 pub(super) fn token_refusal_reason(headers: &HeaderMap) -> Option<&str> {
     header(headers, "www-authenticate").split_once("error_description=\"")?.1.split('"').next()
 }

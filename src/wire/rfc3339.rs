@@ -19,7 +19,6 @@ pub(crate) fn parse_unix_ms(text: &str) -> Option<i64> {
 }
 
 /// Formats milliseconds since 1970 in UTC. Returns `None` outside the years 1970 to 9999.
-#[cfg(feature = "client")]
 pub(crate) fn format_unix_ms(ms: i64) -> Option<String> {
     const YEAR_10000_MS: u64 = 253_402_300_800_000;
     let ms = u64::try_from(ms).ok().filter(|ms| *ms < YEAR_10000_MS)?;
