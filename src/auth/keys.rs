@@ -18,7 +18,6 @@ use x509_cert::der::{AnyRef, Decode, Encode, EncodeValue};
 use x509_cert::spki::SubjectPublicKeyInfoRef;
 
 use crate::ops::auth::{TokenHash, hash_token};
-use crate::ops::tls::pem_text;
 use crate::wire::json::{self, Kind, Value};
 
 /// RFC 7518 §3.2 requires a secret as long as the hash.
@@ -93,9 +92,7 @@ pub(super) fn from_secret(secret: &str) -> Result<Vec<JwtKey>, &'static str> {
 pub(super) fn from_pem(text: &str) -> Result<Vec<JwtKey>, &'static str> {
     const RULE: &str = "the file must hold PEM PUBLIC KEY or CERTIFICATE blocks: RSA with at least 2048 bits, P-256, \
                         P-384 or Ed25519; create it with: openssl pkey -in KEY -pubout";
-    // A key that is commented out must stay withdrawn.
-    let lines: Vec<_> = text.split(['\r', '\n']).filter(|line| !line.trim_start().starts_with('#')).collect();
-    let text = pem_text(lines.join("\n").as_bytes())?.ok_or(RULE)?;
+    let text = separate_joined_files(text);
     let blocks: Result<Vec<_>, _> = <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()).collect();
     let blocks = blocks.map_err(|_| RULE)?;
     let of_kind = |wanted: SectionKind| blocks.iter().filter(move |(kind, _)| *kind == wanted).map(|(_, der)| &der[..]);
@@ -107,15 +104,27 @@ pub(super) fn from_pem(text: &str) -> Result<Vec<JwtKey>, &'static str> {
     };
     let keys = keys.filter(|keys| !keys.is_empty()).ok_or(RULE)?;
 
-    let has_unknown_block = text.matches("-----BEGIN ").count() > blocks.len();
-    if has_unknown_block || certified.is_none_or(|certified| certified.iter().any(|key| !keys.contains(key))) {
+    let begins_block = |line: &&str| line.contains("-----BEGIN ") && !line.trim_start().starts_with('#');
+    let has_unread_block = text.lines().filter(begins_block).count() > blocks.len();
+    if has_unread_block || certified.is_none_or(|certified| certified.iter().any(|key| !keys.contains(key))) {
         warn!(
-            "a public-key-file has blocks that verify no JWT, such as a CERTIFICATE beside a PUBLIC KEY, or an RSA \
-             PUBLIC KEY; convert each to a PUBLIC KEY, or remove it"
+            "a public-key-file has blocks that verify no JWT, such as a CERTIFICATE beside a PUBLIC KEY, an RSA \
+             PUBLIC KEY, or a block with text before its BEGIN line; make each a PUBLIC KEY, or remove it"
         );
     }
     let as_rs256 = |key: JwtKey| JwtKey { algorithm: key.algorithm.or(Some(Algorithm::RS256)), ..key };
     Ok(keys.into_iter().map(as_rs256).collect())
+}
+
+/// Removes the byte order marks of files that were joined with `cat`, and adds the missing line breaks between them.
+///
+/// The reader of TLS certificates accepts any text before a block. Here, such text may be meant to withdraw a key.
+fn separate_joined_files(text: &str) -> String {
+    let separate = |line: &str| match line.starts_with("-----END ") {
+        true => line.replace("----------BEGIN ", "-----\n-----BEGIN "),
+        false => line.to_owned(),
+    };
+    text.replace('\u{feff}', "").split(['\r', '\n']).map(separate).collect::<Vec<_>>().join("\n")
 }
 
 /// Returns the keys of certificates. In a chain, the CAs that issued another certificate do not sign tokens.

@@ -117,7 +117,13 @@ fn a_secret_of_two_crlf_lines_verifies_with_either_line_ending() {
 fn a_skipped_block_of_a_public_key_file_gets_a_warning() {
     let public = format!("-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEA{}=\n-----END PUBLIC KEY-----\n", "A".repeat(43));
     let certificate = include_str!("../../src/auth/tests/pem/certificate.pem");
-    for (other, warns) in [(certificate, true), (&public.replace("PUBLIC", "RSA PUBLIC"), true), (&public, false)] {
+    for (other, warns) in [
+        (certificate, true),
+        (&public.replace("PUBLIC", "RSA PUBLIC"), true),
+        (&format!("  {public}"), true),
+        (&format!("# {public}"), false),
+        (&public, false),
+    ] {
         let files = AuthFiles::new();
         std::fs::write(files.0.join("secret"), [&public, other].concat()).unwrap();
         let server = AuthRelay::start_with(files, &HS256.replace("secret-file", "public-key-file"), |_| {});

@@ -162,14 +162,18 @@ fn joined_pem_files_give_every_key_that_is_not_commented_out() {
     for text in [
         format!("{}{second}", first.trim_end()),
         format!("\u{feff}{first}\u{feff}{second}"),
-        format!("{first}  {}", second.replace('\n', "\r\n  ")),
+        format!("\u{feff}{}\u{feff}{}", first.trim_end(), second.replace('\n', "\r\n")),
+        format!("Keys begin with -----BEGIN PUBLIC KEY-----\n{first}{second}---\n"),
     ] {
         assert_eq!(from_pem(&text).unwrap(), both, "{text}");
     }
-    assert_eq!(from_pem(&format!("{first}# {}", second.replace('\n', "\n# "))).unwrap(), both[..1]);
-    for damaged in [format!("{first}#{second}"), format!("{first}{}", &second[..8])] {
-        assert!(from_pem(&damaged).unwrap_err().contains("damaged"), "{damaged}");
+    for mark in ["#", "\u{feff}#", "// ", ";", "REVOKED ", "-", "-----", "  "] {
+        let on_every_line = second.replace('\n', &format!("\n{mark}"));
+        for text in [format!("{first}{mark}{second}"), format!("{first}{mark}{on_every_line}")] {
+            assert_eq!(from_pem(&text).unwrap(), both[..1], "{text}");
+        }
     }
+    assert_eq!(from_pem(&format!("{}#{second}", first.trim_end())).unwrap(), both[..1]);
 }
 
 #[test]

@@ -104,7 +104,7 @@ pub(crate) fn parse_key(file: &[u8]) -> Result<Arc<dyn SigningKey>, &'static str
 /// Returns the file's PEM text with every delimiter on a line of its own, or `None` if the file is not PEM.
 ///
 /// Files that were joined with `cat` may lack the line break between them, and each may start with a byte order mark.
-pub(crate) fn pem_text(file: &[u8]) -> Result<Option<String>, &'static str> {
+fn pem_text(file: &[u8]) -> Result<Option<String>, &'static str> {
     // Comments between the sections, such as a subject's name, may be in any encoding.
     let (text, ..) = encoding_rs::UTF_8.decode(file);
     if !text.contains("-----BEGIN ") {

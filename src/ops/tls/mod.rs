@@ -16,7 +16,7 @@ use x509_cert::{Certificate, Version};
 pub(crate) use advice::CA_AS_SERVER_ADVICE;
 pub use client_provider::client_provider;
 pub use formats::parse_certificates;
-pub(crate) use formats::{parse_key, pem_text};
+pub(crate) use formats::parse_key;
 
 #[derive(Debug, Clone)]
 pub(crate) struct TlsSettings {
