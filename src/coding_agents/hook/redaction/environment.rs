@@ -10,6 +10,9 @@ use super::value_masker::{is_path_or_file_name, is_setting_word};
 
 /// A shorter value is not masked, because it would match ordinary words.
 const VALUE_CHARS_MIN: usize = 8;
+/// A project's name has at most this many digits, and no longer run of letters and digits than `NAME_WORD_BYTES_MAX`.
+const NAME_DIGITS_MAX: usize = 4;
+const NAME_WORD_BYTES_MAX: usize = 16;
 /// Starts the names of the variables that hold the name of a Git setting, such as `safe.directory`.
 const GIT_SETTING_NAME: &str = "GIT_CONFIG_KEY_";
 /// Values that stand in for a secret during development, and also occur in ordinary commands and text.
@@ -32,9 +35,15 @@ pub(in crate::coding_agents::hook) fn secret_values(
     })
 }
 
-/// Removes the [`secret_values`] that are words of the working `directory`, such as the project's name.
+/// Removes the [`secret_values`] that are words of the working `directory`, such as the project's name. A random
+/// token stays a secret, even if a directory is named after it.
 pub(in crate::coding_agents::hook) fn remove_words_of(directory: &str, values: &mut Vec<String>) {
-    values.retain(|value| !has_word(directory, value));
+    values.retain(|value| !(looks_like_name(value) && has_word(directory, value)));
+}
+
+fn looks_like_name(value: &str) -> bool {
+    value.matches(char::is_numeric).count() <= NAME_DIGITS_MAX
+        && value.split(|character: char| !character.is_alphanumeric()).all(|word| word.len() <= NAME_WORD_BYTES_MAX)
 }
 
 /// Returns whether a `text` contains a `word` with no letter or digit beside it, whatever their case.
@@ -76,6 +85,14 @@ mod tests {
     use std::os::unix::ffi::OsStringExt;
 
     use super::*;
+
+    #[test]
+    fn a_word_of_the_directory_stays_a_secret_only_if_it_looks_random() {
+        let random = ["9f8e7d6c-5b4a-3f2e", "MadeUpKxQzRwTvYbNmLp"];
+        let mut values = Vec::from_iter(["bookshop-2027", random[0], random[1]].map(str::to_owned));
+        remove_words_of(&values.join("/"), &mut values);
+        assert_eq!(values, random);
+    }
 
     #[test]
     fn a_value_is_a_secret_if_its_name_says_so_and_it_is_neither_an_ordinary_word_nor_a_path() {
