@@ -26,6 +26,16 @@ impl HookFixture {
         self.published_events().iter().filter(|event| event.to_string().contains("PRIVATE")).count()
     }
 
+    /// Makes the state look like one from an earlier release, which lacks the session's name.
+    fn remove_name_from_state(&self) {
+        for file in fs::read_dir(self.home.0.join(".local/state/aep-relay/hooks")).unwrap() {
+            let path = file.unwrap().path();
+            if path.extension().is_some_and(|extension| extension == "json") {
+                fs::write(&path, fs::read_to_string(&path).unwrap().replace(r#""session":"org/s","#, "")).unwrap();
+            }
+        }
+    }
+
     /// Submits the prompt while the relay is down, so that it waits in the backlog.
     fn submit_prompt_during_outage(&mut self) {
         self.relay.kill();
@@ -39,14 +49,7 @@ fn the_end_of_a_turn_does_not_repeat_an_erased_prompt() {
     for (selection, host) in SELECTIONS.into_iter().flat_map(|one| [(one, "127.0.0.1"), (one, "localhost")]) {
         let setup = HookFixture::new("claude-code");
         setup.run_hook(&prompt_input(), &FLAGS);
-
-        // A state from an earlier release lacks the session's name.
-        for file in fs::read_dir(setup.home.0.join(".local/state/aep-relay/hooks")).unwrap() {
-            let path = file.unwrap().path();
-            if path.extension().is_some_and(|extension| extension == "json") {
-                fs::write(&path, fs::read_to_string(&path).unwrap().replace(r#""session":"org/s","#, "")).unwrap();
-            }
-        }
+        setup.remove_name_from_state();
 
         assert_eq!(expect_success(setup.erase_command(host, selection).output().unwrap()), "erased org/s\n");
         assert_eq!(setup.count_prompts_after_stop(&FLAGS), 0, "{selection} {host}");
@@ -59,6 +62,7 @@ fn the_task_and_the_unsent_events_go_even_if_the_relay_lacks_the_session() {
     for selection in SELECTIONS {
         let mut setup = HookFixture::new("claude-code");
         setup.submit_prompt_during_outage();
+        setup.remove_name_from_state();
 
         expect_success(setup.erase_command("127.0.0.1", selection).output().unwrap());
         assert_eq!(setup.backlog_path(), None);
@@ -82,6 +86,18 @@ fn the_task_and_the_unsent_events_stay_for_another_session_or_relay_and_after_a_
     expect_success(setup.erase_command("127.0.0.1", "--prefix=org/s/").output().unwrap());
 
     assert_eq!(setup.count_prompts_after_stop(&FLAGS), 2);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_files_of_another_users_hooks_are_not_rewritten() {
+    let mut setup = HookFixture::new("claude-code");
+    setup.submit_prompt_during_outage();
+    std::os::unix::fs::chown(setup.home.0.join(".local/state/aep-relay"), Some(65_534), None).unwrap();
+
+    let output = setup.erase_command("127.0.0.1", "--prefix=org/").output().unwrap();
+    assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("another user"), "{output:?}");
+    assert!(setup.backlog_path().is_some());
 }
 
 #[test]

@@ -9,6 +9,15 @@ use crate::coding_agents::hook::erasure::selection::{ErasedSessions, LocalCopy, 
 use crate::ops::config::CodingAgent;
 use crate::ops::relay_url::RelayUrl;
 
+/// Returns the sessions that have events in a backlog under the state directory `root`, for any relay.
+pub(in crate::coding_agents::hook) fn sessions_with_unsent_events(root: &Path) -> io::Result<Vec<String>> {
+    let mut sessions = Vec::new();
+    for path in files_with_extension(&root.join("backlog"), "events")? {
+        sessions.extend(EventBacklog { path }.oldest_event_per_session()?.into_iter().map(|(session, _)| session));
+    }
+    Ok(sessions)
+}
+
 /// Removes the events from the backlogs under the state directory `root`.
 pub(in crate::coding_agents::hook) fn erase_events(root: &Path, erased: &ErasedSessions<'_>) -> io::Result<LocalCopy> {
     let mut found = LocalCopy::None;

@@ -30,7 +30,7 @@ use crate::client::event_attributes::attribute_text;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
-pub(super) use erasure::erase_events;
+pub(super) use erasure::{erase_events, sessions_with_unsent_events};
 pub(super) use lock::SendingLock;
 pub(super) use restrictions::{CommandChange, lower_event, restrict_backlogs};
 

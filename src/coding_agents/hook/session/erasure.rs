@@ -9,8 +9,13 @@ use crate::coding_agents::hook::erasure::selection::{ErasedSessions, LocalCopy, 
 use crate::coding_agents::hook::event_mapping::read_text_member;
 use crate::wire::json::value_at;
 
-/// Clears the states under the state directory `root`.
-pub(in crate::coding_agents::hook) fn erase_states(root: &Path, erased: &ErasedSessions<'_>) -> io::Result<LocalCopy> {
+/// Clears the states under the state directory `root`. `unsent` names the sessions in the backlogs, which the relay
+/// may not know.
+pub(in crate::coding_agents::hook) fn erase_states(
+    root: &Path,
+    erased: &ErasedSessions<'_>,
+    unsent: Vec<String>,
+) -> io::Result<LocalCopy> {
     let directory = root.join("hooks");
     let states = files_with_extension(&directory, "json")?;
     if states.is_empty() {
@@ -18,7 +23,8 @@ pub(in crate::coding_agents::hook) fn erase_states(root: &Path, erased: &ErasedS
     }
 
     let name_in = |path| read_text_member(value_at(&fs::read_to_string(path).ok()?, 0)?, "session");
-    let unlisted: Vec<String> = states.iter().filter_map(name_in).filter(|name| erased.contains(name)).collect();
+    let local_names = states.iter().filter_map(name_in).chain(unsent);
+    let unlisted: Vec<String> = local_names.filter(|name| erased.contains(name)).collect();
     let mut names = erased.names.clone();
     names.extend(unlisted.iter().map(String::as_str));
 
