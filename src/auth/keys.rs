@@ -109,7 +109,7 @@ pub(super) fn from_pem(text: &str) -> Result<Vec<JwtKey>, &'static str> {
     if has_unread_block || certified.is_none_or(|certified| certified.iter().any(|key| !keys.contains(key))) {
         warn!(
             "a public-key-file has blocks that verify no JWT, such as a CERTIFICATE beside a PUBLIC KEY, an RSA \
-             PUBLIC KEY, or a block with text before its BEGIN line; make each a PUBLIC KEY, or remove it"
+             PUBLIC KEY, or one whose line does not start with -----BEGIN; repair or remove those blocks"
         );
     }
     let as_rs256 = |key: JwtKey| JwtKey { algorithm: key.algorithm.or(Some(Algorithm::RS256)), ..key };

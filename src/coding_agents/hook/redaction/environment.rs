@@ -10,8 +10,9 @@ use super::value_masker::{is_path_or_file_name, is_setting_word};
 
 /// A shorter value is not masked, because it would match ordinary words.
 const VALUE_CHARS_MIN: usize = 8;
-/// A project's name has at most this many digits, and no longer run of letters and digits than `NAME_WORD_BYTES_MAX`.
-const NAME_DIGITS_MAX: usize = 4;
+/// A value with more digits, or more capital letters, is not taken for a project's name.
+const NAME_DIGITS_OR_CAPITALS_MAX: usize = 4;
+/// A value with a longer word is not taken for a project's name.
 const NAME_WORD_BYTES_MAX: usize = 16;
 /// Starts the names of the variables that hold the name of a Git setting, such as `safe.directory`.
 const GIT_SETTING_NAME: &str = "GIT_CONFIG_KEY_";
@@ -42,7 +43,8 @@ pub(in crate::coding_agents::hook) fn remove_words_of(directory: &str, values: &
 }
 
 fn looks_like_name(value: &str) -> bool {
-    value.matches(char::is_numeric).count() <= NAME_DIGITS_MAX
+    let [digits, capitals] = [char::is_numeric, char::is_uppercase].map(|kind| value.matches(kind).count());
+    digits.max(capitals) <= NAME_DIGITS_OR_CAPITALS_MAX
         && value.split(|character: char| !character.is_alphanumeric()).all(|word| word.len() <= NAME_WORD_BYTES_MAX)
 }
 
@@ -88,8 +90,8 @@ mod tests {
 
     #[test]
     fn a_word_of_the_directory_stays_a_secret_only_if_it_looks_random() {
-        let random = ["9f8e7d6c-5b4a-3f2e", "MadeUpKxQzRwTvYbNmLp"];
-        let mut values = Vec::from_iter(["bookshop-2027", random[0], random[1]].map(str::to_owned));
+        let random = ["9f8e7d6c-5b4a-3f2e", "madeupkxqzrwtvybnmlp", "xK9mQzRwTvYb2NmL"];
+        let mut values = Vec::from_iter(["MyBookshop-2027"].into_iter().chain(random).map(str::to_owned));
         remove_words_of(&values.join("/"), &mut values);
         assert_eq!(values, random);
     }
