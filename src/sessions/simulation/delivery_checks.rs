@@ -121,7 +121,8 @@ impl World {
 
                 let made = letters.first().map(|letter| letter.created_at_ms - WALL_MS);
                 let may_return = self.may_be_redelivered(subscription);
-                if sent.outcome == PostOutcome::Failed && self.has_one_core() && !may_return && !sent.has_overflowed {
+                let may_be_partly_stored = sent.has_overflowed || self.may_have_reached_revoked_subscription(sent);
+                if sent.outcome == PostOutcome::Failed && self.has_one_core() && !may_return && !may_be_partly_stored {
                     assert!(
                         made.is_none_or(|made| made <= sent.answered),
                         "a dead letter was created after the POST failed: {event} {sent:?} {letters:?}"

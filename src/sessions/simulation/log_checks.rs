@@ -135,6 +135,16 @@ impl World {
         subscription.id.is_some() && request.outcome == PostOutcome::Accepted && request.answered < sent.begun
     }
 
+    /// Returns whether a tracked subscription may have taken the event before its own commit failed. That fails the
+    /// event's POST, although the deliveries of other subscriptions are stored.
+    pub(super) fn may_have_reached_revoked_subscription(&self, sent: &PostedEvent) -> bool {
+        self.subscriptions.iter().any(|one| {
+            let request = &self.sent[one.request];
+            let overlaps = request.begun <= sent.answered && sent.begun <= request.answered;
+            one.is_tracked() && one.id.is_none() && overlaps && self.matches_subscription(one, sent)
+        })
+    }
+
     /// Returns whether a crash lost edits that the store had not been able to write.
     pub(super) fn has_lost_edits(&self) -> bool {
         !self.store.edits_lost_in_crash().is_empty()
