@@ -320,7 +320,13 @@ fn a_dismissal_that_a_proxy_answers_leaves_the_question_open() {
         .wait_for_text("#questions .status", "Not dismissed: another server answered in place of the relay (HTTP 200)");
 
     // A proxy that only forwards reads also answers 403, and the page then hides the question for good.
-    site.set_script(|_, _| respond(403, "", ""));
+    // The refusals begin with the dismissal. An earlier one would sign the page out before the click.
+    site.set_script(|request, relay| {
+        use std::sync::atomic::{AtomicBool, Ordering};
+        static HAS_POSTED: AtomicBool = AtomicBool::new(false);
+        HAS_POSTED.fetch_or(request.method == "POST", Ordering::SeqCst);
+        if HAS_POSTED.load(Ordering::SeqCst) { respond(403, "", "") } else { ADD_TOKEN(request, relay) }
+    });
     site.dismiss();
     site.expect_signed_out("the dismissal");
 
