@@ -36,7 +36,6 @@ mod stream_rollback;
 mod support;
 #[cfg(feature = "client")]
 mod tail_and_pub;
-mod team_groups;
 mod tls_files;
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../interop/tool.rs"]
