@@ -61,9 +61,15 @@ impl RelayRejection {
         self.kind == RejectionKind::ForeignSuccess
     }
 
-    /// Returns whether repeating the same request may succeed.
+    /// Returns whether another cell owns the session or key. Other errors have the status 421 too.
+    pub(crate) fn is_wrong_cell(&self) -> bool {
+        self.code == "wrong-cell"
+    }
+
+    /// Returns whether repeating the same request may succeed. That includes `wrong-cell`, because a proxy and its
+    /// relays do not reload their cell map at the same moment.
     pub(crate) fn is_temporary(&self) -> bool {
-        matches!(self.status, 408 | 429 | 500 | 502..=504)
+        matches!(self.status, 408 | 429 | 500 | 502..=504) || self.is_wrong_cell()
     }
 
     /// Returns whether a client that waits for its relay should try again. Some proxies answer 404 while the relay is
@@ -82,6 +88,18 @@ impl RelayRejection {
         let detail = word("detail").or_else(|| code.is_none().then(|| text.trim().to_owned()));
 
         Self { status, code: code.unwrap_or_default(), detail: detail.unwrap_or_default(), ..Self::default() }
+    }
+
+    /// Parses the JSON of a `closing` notice. Returns `None` unless its reason stands for an HTTP refusal.
+    pub(super) fn from_closing(notice: &str) -> Option<Self> {
+        let word = |name| Some(value_at(notice, 0)?.member(name)?.string()?.into_owned());
+        let code = word("reason")?;
+        let (status, detail) = match code.as_str() {
+            "wrong-cell" => (421, format!("the cell {} owns the session or key", word("cell")?)),
+            "busy" => (503, word("detail").unwrap_or_default()),
+            _ => return None,
+        };
+        Some(Self { status, code, detail, ..Self::default() })
     }
 
     /// Parses an HTTP response whose status is not 2xx.
@@ -118,6 +136,10 @@ impl fmt::Display for RelayRejection {
             (401, _) => "set the relay's token with AEP_TOKEN or --token-file",
             (_, "control-requires-duplex") => {
                 "use `aep-relay send` for commands, or `pub --skip-commands` for an export"
+            }
+            _ if self.is_wrong_cell() => {
+                "end the URL in /k/KEY, where KEY is the session's name before its first /, and check that the proxy \
+                 and the relays have the same cell map"
             }
             (501, _) => return Ok(()),
             (_, "no-route" | "ambiguous" | "unsupported") => "run `aep-relay roster` to list the connected agents",

@@ -167,7 +167,7 @@ impl RelaySocket {
         self.expect_frame("subscribed").map(|_| ())
     }
 
-    /// Waits for a frame of type `kind`, skipping others. Fails on an `error` frame.
+    /// Waits for a frame of type `kind`, skipping others. Fails on an `error` frame or another refusal.
     pub(crate) fn expect_frame(&mut self, kind: &str) -> Result<Utf8Bytes, LinkError> {
         loop {
             let text = self
@@ -186,7 +186,7 @@ impl RelaySocket {
     fn receive(&mut self, read_timeout: Duration) -> Result<Option<Utf8Bytes>, LinkError> {
         loop {
             match self.read_with_timeout(read_timeout) {
-                Ok(SocketInput::Message(text)) => return Ok(Some(text)),
+                Ok(SocketInput::Message(text)) => return fail_if_closing_refusal(text).map(Some),
                 Ok(SocketInput::Incomplete) => {}
                 Ok(SocketInput::TimedOut) => return Err(connection_error(&Error::Io(ErrorKind::TimedOut.into()))),
                 Err(Error::ConnectionClosed | Error::AlreadyClosed) => return Ok(None),
@@ -213,7 +213,7 @@ impl RelaySocket {
             if let SocketInput::Message(text) =
                 self.read_with_liveness_check(left).map_err(|error| connection_error(&error))?
             {
-                return Ok(Some(text));
+                return fail_if_closing_refusal(text).map(Some);
             }
         }
         Ok(None)
@@ -294,6 +294,13 @@ impl RelaySocket {
         self.connection.set_nonblocking(false).ok()?;
         text
     }
+}
+
+/// Returns a message, unless it says that the relay closes the connection because it is busy or the wrong cell.
+fn fail_if_closing_refusal(text: Utf8Bytes) -> Result<Utf8Bytes, LinkError> {
+    let is_closing = value_at(&text, 0).and_then(|frame| frame.member("type")?.string()).as_deref() == Some("closing");
+    let refusal = if is_closing { RelayRejection::from_closing(&text) } else { None };
+    refusal.map_or(Ok(text), |refusal| Err(LinkError::Refused(refusal)))
 }
 
 fn connection_error(error: &Error) -> LinkError {

@@ -69,6 +69,13 @@ impl<'a> TailSubscription<'a> {
         names.into_iter().map(|name| Some(name.string()?.into_owned())).collect()
     }
 
+    /// Returns whether the relay can tell from the subscription which cell owns its sessions.
+    pub(crate) fn names_key(&self) -> bool {
+        let is_keyed = |name: &str| name.contains('/') || !name.ends_with('*');
+        let has_keyed_prefix = !self.ws && self.prefix.contains('/');
+        has_keyed_prefix || self.sessions_named_in_filter().is_some_and(|names| names.iter().all(|name| is_keyed(name)))
+    }
+
     /// Returns whether the relay advertises cursors, which come with `/history`.
     pub(crate) fn relay_offers_cursors(&self) -> Result<bool, LinkError> {
         self.advertises_capability(["cursor", "version"], "1")
@@ -131,14 +138,12 @@ impl<'a> TailSubscription<'a> {
             match feed.try_next_message() {
                 // In a stream with cursors, a temporary refusal has status 200.
                 Some((received, ServerMessage::Ending(reason))) => {
-                    let code = reason.to_owned();
+                    let text = String::from_utf8_lossy(received);
+                    let notice = text.find('{').and_then(|start| RelayRejection::from_closing(&text[start..]));
+                    let outage = RelayRejection { status: 503, code: reason.to_owned(), ..RelayRejection::default() };
+                    let refusal = notice.filter(RelayRejection::is_wrong_cell).unwrap_or(outage);
                     let retry_after = parse_retry_delay(received);
-                    return Err(LinkError::Refused(RelayRejection {
-                        status: 503,
-                        code,
-                        retry_after,
-                        ..RelayRejection::default()
-                    }));
+                    return Err(LinkError::Refused(RelayRejection { retry_after, ..refusal }));
                 }
                 Some((received, parsed)) => {
                     if let Some(mark) = ReceivedCursor::from_message(received, &parsed) {

@@ -41,8 +41,8 @@ pub(super) fn run(
     socket.send(&command)?;
 
     let end = Instant::now() + *wait;
-    let lost = |error| match error {
-        LinkError::Refused(_) => error.to_string(),
+    let lost = |error: LinkError| match &error {
+        LinkError::Refused(refusal) if !refusal.is_temporary() => error.to_string(),
         _ => format!("{error}; the agent may still act on {kind}, so check with `tail`"),
     };
     while let Some(message) = socket.receive_until(end).map_err(lost)? {

@@ -8,6 +8,8 @@ use crate::client::event_attributes::EventPosition;
 use crate::wire::json::{Value, integer, value_at};
 
 const TOKEN_LAPSED: &str = "the token has expired, was revoked or lost some of its permissions";
+const BUSY: &str = "the relay is busy";
+const WRONG_CELL: &str = "another cell now owns the sessions";
 
 /// A message from the relay to a subscriber.
 #[derive(Debug, PartialEq, Eq)]
@@ -82,7 +84,8 @@ impl<'a> ServerMessage<'a> {
             ("closing", "slow-consumer") => {
                 Self::Ending("the relay closed the connection because this client read too slowly")
             }
-            ("closing", "busy") => Self::Ending("the relay is busy"),
+            ("closing", "busy") => Self::Ending(BUSY),
+            ("closing", "wrong-cell") => Self::Ending(WRONG_CELL),
             ("closing", _) => Self::Ending("the relay is shutting down"),
             _ => Self::Other,
         }
@@ -100,6 +103,8 @@ impl<'a> ServerMessage<'a> {
             "dropped" => rest.parse().map_or(Self::Other, Self::Dropped),
             "replay-exhausted" => gap().unwrap_or(Self::Other),
             _ if word.starts_with("token-") => Self::Ending(TOKEN_LAPSED),
+            "busy" => Self::Ending(BUSY),
+            "wrong-cell" => Self::Ending(WRONG_CELL),
             "shutting-down" => Self::Ending("the relay is shutting down"),
             _ => Self::Other,
         }
@@ -192,6 +197,8 @@ mod tests {
                 r#"{"type":"closing","reason":"shutting-down"}"#,
                 ServerMessage::Ending("the relay is shutting down"),
             ),
+            (": busy", r#"{"type":"closing","reason":"busy"}"#, ServerMessage::Ending(BUSY)),
+            (": wrong-cell east", r#"{"type":"closing","reason":"wrong-cell"}"#, ServerMessage::Ending(WRONG_CELL)),
             (&format!("id: s:0:1\nevent: run.started\ndata: {event}"), event, ServerMessage::Event(event.into())),
         ] {
             assert_eq!(ServerMessage::from_sse(format!("{stream}\n\n").as_bytes()), parsed, "{stream}");

@@ -99,7 +99,7 @@ fn ask_relay(command: &HookCommand, config: &Config, token: Option<&Token>) -> H
 }
 
 /// Returns whether the relay lets the token publish. Fails if it refuses a token that the user has given, or one that
-/// would replace working hooks.
+/// would replace working hooks, or if another cell owns the hooks' sessions.
 fn check_token_may_publish(
     command: &HookCommand,
     config: &Config,
@@ -123,6 +123,11 @@ fn check_token_may_publish(
         TokenVerdict::Refused(reason) if reinstallation.may_installed_hooks_work(is_refused) => {
             let remedy = "give the relay's token in --token-file or AEP_TOKEN, or skip this check with --no-check";
             return Err(format!("{url} {reason}. The installed hooks stay as they are; {remedy}").into());
+        }
+        TokenVerdict::WrongCell(refusal) => {
+            let rule = "The hooks' sessions have a key only with --session-prefix KEY/";
+            let outcome = "Nothing was installed; --no-check skips this check";
+            return Err(format!("{url} refuses the hooks' sessions: {refusal}. {rule}. {outcome}").into());
         }
         // Without a given token, the next step is to start a relay with the default token file.
         TokenVerdict::Refused(_) => print_notice(&format!(

@@ -32,6 +32,8 @@ pub(super) enum TokenVerdict {
     Accepted(Vec<String>),
     /// Holds the rest of a sentence that begins with the relay's URL.
     Refused(String),
+    /// Another cell owns the hooks' sessions or the URL's key. Holds the relay's refusal.
+    WrongCell(String),
     /// The relay gave no usable response, for this reason.
     Unknown(String),
 }
@@ -61,6 +63,7 @@ pub(super) fn check_token(
 /// Judges a failed probe. A 401 or 403 stops an installation with a given token, whichever server has sent it.
 fn verdict_from_error(error: LinkError, is_token_given: bool) -> TokenVerdict {
     match &error {
+        LinkError::Refused(refusal) if refusal.is_wrong_cell() => TokenVerdict::WrongCell(refusal.to_string()),
         LinkError::Refused(refusal) if matches!(refusal.status, 401 | 403) && refusal.is_from_relay() => {
             TokenVerdict::Refused(format!("refuses the token: {refusal}"))
         }

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::{Duration, Instant};
 
 use super::alert_tracker::FeedPhase;
-use crate::client::backoff::Backoff;
+use crate::client::backoff::{Backoff, WrongCellTimeout};
 use crate::client::error::LinkError;
 use crate::client::feed::message::{GapReason, ReceivedCursor, ServerMessage, parse_retry_delay};
 use crate::client::print_notice;
@@ -43,20 +43,21 @@ pub(super) fn run(
 ) -> Result<(), Box<dyn Error>> {
     let mut follower = CursorFollower { subscription, sink, cursor, is_checked: false, is_lost: false, retry: None };
     let mut backoff = Backoff::default();
+    let mut wrong_cell = WrongCellTimeout::default();
 
     loop {
         let began = Instant::now();
-        let (why, retry) =
-            match follower.connect_and_read().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
-                Ok(why) => (why.to_owned(), follower.retry.take()),
-                Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, follower.retry.take()),
-                Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(follower.is_checked) => {
-                    let retry = refusal.retry_after;
-                    (LinkError::Refused(refusal).to_string(), retry)
-                }
-                Err(Ok(error)) => return Err(error.into()),
-                Err(Err(error)) => return Err(error),
-            };
+        let attempt = wrong_cell.check(follower.connect_and_read());
+        let (why, retry) = match attempt.map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
+            Ok(why) => (why.to_owned(), follower.retry.take()),
+            Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, follower.retry.take()),
+            Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(follower.is_checked) => {
+                let retry = refusal.retry_after;
+                (LinkError::Refused(refusal).to_string(), retry)
+            }
+            Err(Ok(error)) => return Err(error.into()),
+            Err(Err(error)) => return Err(error),
+        };
 
         if let Some(cursor) = &follower.cursor {
             follower.sink.on_cursor_checkpoint(cursor, FeedPhase::Disconnected)?;

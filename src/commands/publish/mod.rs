@@ -19,21 +19,18 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-use crate::client::backoff::Backoff;
+use crate::client::backoff::{Backoff, retry_time};
 use crate::client::error::LinkError;
-use crate::client::event_attributes::EventAttributes;
+use crate::client::event_attributes::{EventAttributes, EventPosition};
 use crate::client::event_builder;
 use crate::client::event_output::OutputFormat;
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
 use crate::ops::config::{EventFlags, EventLines, PublishInput, is_command_type};
 use crate::wire::json::scan;
-use input::InputEvent;
+pub(super) use input::InputEvent;
 use pacer::Pacer;
 use remembered_position::RememberedPosition;
-
-/// How long a failing request is retried, from its first failure.
-const RETRY_TIME: Duration = Duration::from_secs(60);
 
 /// A larger batch is halved if its connection fails, because some servers close the connection if an upload is too
 /// large.
@@ -86,14 +83,14 @@ pub(super) fn run(
             let lock = session.map(|(_, session)| next_seq::lock_session(session)).transpose()?;
             let remembered = session.map(|(_, session)| RememberedPosition::load(session));
             let fallback = remembered.as_ref().and_then(RememberedPosition::position);
-            let position = session.map(|(_, session)| next_seq::next_position(link, session, fallback)).transpose()?;
+            let position = session.map(|(_, session)| next_position(link, session, fallback)).transpose()?;
             let event = event_builder::finish_event(event, attributes, position, data.as_deref())?;
 
             // The relay may accept the event although this process never learns that.
             if let Some((remembered, position)) = remembered.as_ref().zip(position) {
                 remembered.advance(position);
             }
-            let response = retry_request(RETRY_TIME, || link.publish(event.as_bytes(), "application/json"));
+            let response = retry_request(retry_time(), || link.publish(event.as_bytes(), "application/json"));
             if let (Some(remembered), Err(LinkError::Refused(refusal))) = (&remembered, &response)
                 && !refusal.is_temporary()
             {
@@ -110,10 +107,19 @@ pub(super) fn run(
     Ok(0)
 }
 
+/// Reads a session's next position, and retries if the relay refuses for the moment, as it does during a move.
+fn next_position(link: &RelayLink, session: &str, fallback: Option<EventPosition>) -> Result<EventPosition, LinkError> {
+    let read = || next_seq::next_position(link, session, fallback);
+    match read() {
+        Err(LinkError::Refused(refusal)) if refusal.is_temporary() => retry_request(retry_time(), read),
+        result => result,
+    }
+}
+
 /// Publishes the events of `source`.
 fn publish_all(link: &RelayLink, source: impl Read + Send + 'static, options: &EventLines) -> Result<(), String> {
     let mut pacer = options.rate.map(Pacer::new);
-    let mut publisher = BatchPublisher { link, published: 0, too_large_bytes: usize::MAX };
+    let mut publisher = BatchPublisher::new(link, "/events");
     let mut skipped = 0;
 
     let result = input::read_events(source, |mut events| {
@@ -138,25 +144,31 @@ fn is_command(event: &InputEvent) -> bool {
     scan(&event.json).is_ok_and(|document| is_command_type(&EventAttributes::read(document.root.text).kind))
 }
 
-struct BatchPublisher<'a> {
+pub(super) struct BatchPublisher<'a> {
     link: &'a RelayLink,
+    /// The path and query of the requests.
+    target: &'a str,
     /// The number of events that the relay has accepted.
     published: usize,
     /// The size of the smallest batch that was refused as too large. Such a batch is halved without being sent.
     too_large_bytes: usize,
 }
 
-impl BatchPublisher<'_> {
+impl<'a> BatchPublisher<'a> {
+    pub(super) const fn new(link: &'a RelayLink, target: &'a str) -> Self {
+        Self { link, target, published: 0, too_large_bytes: usize::MAX }
+    }
+
     /// Publishes a non-empty batch. A batch that is too large or contains an invalid event is halved until the parts
     /// are accepted or that event is found.
-    fn publish(&mut self, batch: &[InputEvent]) -> Result<(), String> {
+    pub(super) fn publish(&mut self, batch: &[InputEvent]) -> Result<(), String> {
         let lines: Vec<&[u8]> = batch.iter().map(|event| event.json.as_slice()).collect();
         let body = lines.join(&b'\n');
         if batch.len() > 1 && body.len() >= self.too_large_bytes {
             return self.publish_halves(batch);
         }
 
-        let send = || self.link.publish(&body, LINES);
+        let send = || self.link.post(self.target, &body, LINES);
         let first_result = send();
         if batch.len() > 1 && body.len() > RETRIED_BATCH_BYTES_MAX && matches!(first_result, Err(LinkError::Failed(_)))
         {
@@ -164,7 +176,7 @@ impl BatchPublisher<'_> {
         }
 
         let mut first_result = Some(first_result);
-        match retry_request(RETRY_TIME, || first_result.take().unwrap_or_else(send)) {
+        match retry_request(retry_time(), || first_result.take().unwrap_or_else(send)) {
             Ok(response) => {
                 if let Err((accepted, message)) = check_commands_delivered(response) {
                     self.published += accepted;
@@ -192,10 +204,7 @@ impl BatchPublisher<'_> {
 }
 
 /// Repeats `request` until it succeeds, is refused for good, or fails more than `retry_time` after its first failure.
-fn retry_request(
-    retry_time: Duration,
-    mut request: impl FnMut() -> Result<String, LinkError>,
-) -> Result<String, LinkError> {
+fn retry_request<T>(retry_time: Duration, mut request: impl FnMut() -> Result<T, LinkError>) -> Result<T, LinkError> {
     let mut first_failure = None;
     let mut backoff = Backoff::default();
     loop {
@@ -225,7 +234,7 @@ mod tests {
     fn a_timeout_that_exceeds_the_retry_time_is_retried_once() {
         let retry_time = Duration::from_millis(500);
         let mut requests = 0;
-        let result = retry_request(retry_time, || {
+        let result = retry_request::<()>(retry_time, || {
             requests += 1;
             thread::sleep(retry_time + Duration::from_millis(1));
             Err(LinkError::Failed("timeout".to_owned()))

@@ -29,7 +29,7 @@ use std::error::Error;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use crate::client::backoff::Backoff;
+use crate::client::backoff::{Backoff, WrongCellTimeout};
 use crate::client::error::LinkError;
 use crate::client::event_attributes::EventPosition;
 use crate::client::event_output::{OutputFormat, format_duration};
@@ -38,7 +38,7 @@ use crate::client::feed::message::GapReason;
 use crate::client::http_client::percent_encode;
 use crate::client::relay_link::RelayLink;
 use crate::client::subscription::{FROM_BYTES_MAX, TailSubscription};
-use crate::client::{interrupt, print_notice};
+use crate::client::{health, interrupt, print_notice};
 use crate::ops::config::{TailCommand, TailFrom};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
@@ -93,6 +93,7 @@ pub(super) fn run(
         connected: None,
         was_connected: false,
         is_relay_replaced: false,
+        reported_cell: None,
     };
     let follower = &tail.follower;
     let has_starting_point =
@@ -123,32 +124,34 @@ struct TailRun<'a, 'out> {
     was_connected: bool,
     /// Whether a relay with cursors has replaced one without, or the reverse, and `tail` has not caught up with it.
     is_relay_replaced: bool,
+    reported_cell: Option<String>,
 }
 
 impl TailRun<'_, '_> {
     fn follow_with_reconnects(&mut self) -> Result<(), Box<dyn Error>> {
         let mut backoff = Backoff::default();
+        let mut wrong_cell = WrongCellTimeout::default();
         loop {
             let left = self.follower.remaining_event_count();
-            let (why, retry) =
-                match self.connect_and_print().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
-                    Ok(FeedEnd::Done) => return Ok(()),
-                    Ok(FeedEnd::Ended) if !self.follows => return Ok(()),
-                    Ok(FeedEnd::Ended) => ("the relay ended the stream".to_owned(), self.follower.retry_delay()),
-                    Ok(FeedEnd::Broken(why)) => (why, self.follower.retry_delay()),
-                    Err(Ok(LinkError::Refused(refusal)))
-                        if refusal.code == "limit-exceeded" && self.follower.halve_resume_positions() =>
-                    {
-                        continue;
-                    }
-                    Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(self.was_connected) => {
-                        let retry = refusal.retry_after;
-                        (LinkError::Refused(refusal).to_string(), retry)
-                    }
-                    Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, None),
-                    Err(Ok(error)) => return Err(error.into()),
-                    Err(Err(error)) => return Err(error),
-                };
+            let attempt = wrong_cell.check(self.connect_and_print());
+            let (why, retry) = match attempt.map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
+                Ok(FeedEnd::Done) => return Ok(()),
+                Ok(FeedEnd::Ended) if !self.follows => return Ok(()),
+                Ok(FeedEnd::Ended) => ("the relay ended the stream".to_owned(), self.follower.retry_delay()),
+                Ok(FeedEnd::Broken(why)) => (why, self.follower.retry_delay()),
+                Err(Ok(LinkError::Refused(refusal)))
+                    if refusal.code == "limit-exceeded" && self.follower.halve_resume_positions() =>
+                {
+                    continue;
+                }
+                Err(Ok(LinkError::Refused(refusal))) if refusal.is_outage(self.was_connected) => {
+                    let retry = refusal.retry_after;
+                    (LinkError::Refused(refusal).to_string(), retry)
+                }
+                Err(Ok(LinkError::Failed(why) | LinkError::Timeout(why))) => (why, None),
+                Err(Ok(error)) => return Err(error.into()),
+                Err(Err(error)) => return Err(error),
+            };
 
             if !self.follows {
                 return Err(format!("{why}; the output is incomplete").into());
@@ -181,6 +184,7 @@ impl TailRun<'_, '_> {
         if !has_cursors {
             self.follower.set_cursor(None, false);
         }
+        self.report_cell();
 
         if let Some(count) = self.last {
             self.print_latest_events(count, has_cursors)?;
@@ -373,6 +377,18 @@ impl TailRun<'_, '_> {
             ));
         }
         CatchUp::plan_if_needed(sessions, includes_new_sessions)
+    }
+
+    /// Reports which cell the output covers, at first and after each change. With a key, the relay refuses instead of
+    /// leaving events out.
+    fn report_cell(&mut self) {
+        if !self.subscription.names_key()
+            && let Some(cell) = health::cell_name(self.subscription.link)
+            && self.reported_cell.as_ref() != Some(&cell)
+        {
+            print_notice(&format!("showing only the cell {cell}; for another, end the URL in /cell/NAME"));
+            self.reported_cell = Some(cell);
+        }
     }
 
     /// Reports the end of an outage. `is_whole` is true if sessions that began during it are read from their start.
