@@ -172,6 +172,8 @@ class Turn:
                     self.stop("policy")
                 case "control.cancel" if message["session"] == self.name:
                     self.cancel(message)
+                case "closing":
+                    raise ConnectionError(f"the relay is closing the connection: {message}")
                 case "error":
                     raise RuntimeError(f"the relay refused a message: {message}")
         raise ConnectionError("the connection has ended")

@@ -89,6 +89,8 @@ class Connection:
                 self.publish(event)
         if message["type"] == "pong":
             self.unconfirmed.pop(message["t"], None)
+        elif message["type"] == "closing":
+            print(f"retrying: {message}", file=sys.stderr)
         elif message["type"] == "error":
             sys.exit(f"the relay refused a message: {message}")
         return message

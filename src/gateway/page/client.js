@@ -37,6 +37,7 @@
  * @typedef {object} Status
  * @property {"connecting" | "replaying" | "live" | "reconnecting" | "failed" | "closed"} state
  * @property {string} [reason] Why the client is reconnecting or has failed, or "behind" if events arrive late.
+ * @property {string} [cell] With the reason "wrong-cell", the cell that owns the sessions.
  *
  * @typedef {object} Gap
  * @property {string} reason "evicted", "unknown-cursor" or "dropped".
@@ -157,14 +158,16 @@ export function randomId() {
 
 /** An HTTP request that the relay refused, or that another server answered. */
 export class RelayError extends Error {
-  /** @param {number} status @param {{error?: string, detail?: string}} body */
-  constructor(status, { error, detail }) {
+  /** @param {number} status @param {{error?: string, detail?: string, cell?: string}} body */
+  constructor(status, { error, detail, cell }) {
     const isRelayCode = typeof error === "string" && (ACCESS_STATUSES.includes(status) ? ACCESS_CODES.includes(error) : /^[a-z-]+$/.test(error));
     const said = detail || error;
     super(isRelayCode ? said : `another server answered in place of the relay (HTTP ${status}${said ? `: ${said}` : ""})`);
     this.name = "RelayError";
     this.status = status;
     this.code = error;
+    /** With the code "wrong-cell", the cell that owns the session. */
+    this.cell = cell;
     /** Whether the response came from a proxy, a firewall or a login page. Its status then says nothing about the token. */
     this.isForeign = !isRelayCode;
   }
@@ -1077,7 +1080,7 @@ export class RelayClient {
       if (this.status.reason === "behind") this.#reportIfLive(monitor);
     } else if (type === "gap") this.#handlers.onGap?.({ reason });
     else if (type === "dropped") this.#handlers.onGap?.({ reason: type, count: frame.count });
-    else if (type === "closing") this.#retry(reason, frame.retry_ms);
+    else if (type === "closing") this.#retry(reason, frame.retry_ms, frame.cell);
     else if (type === "error" && id === SUBSCRIPTION_ID) {
       // The relay would refuse the same filter or cursor again.
       if (code === "invalid-filter") this.#fail(frame.detail ?? code);
@@ -1090,8 +1093,8 @@ export class RelayClient {
     if (!isReplaying && !isBehind && this.status.state !== "live") this.#report({ state: "live" });
   }
 
-  /** @param {string} reason @param {number} [minimumMs] The delay that the relay asked for. */
-  #retry(reason, minimumMs = 0) {
+  /** @param {string} reason @param {number} [minimumMs] The delay that the relay asked for. @param {string} [cell] */
+  #retry(reason, minimumMs = 0, cell = undefined) {
     const signal = this.#restart(CONNECTION_FAILED);
     const open = () => this.#open(reason === "timeout");
     if (reason !== "timeout") this.#connector.pageKey = undefined;
@@ -1099,7 +1102,7 @@ export class RelayClient {
     signal.addEventListener("abort", () => clearTimeout(timer));
     globalThis.addEventListener?.("online", open, { signal });
     this.#verifyDefaultUrl();
-    this.#report({ state: "reconnecting", reason });
+    this.#report({ state: "reconnecting", reason, ...(cell && { cell }) });
   }
 
   /** @param {string} reason */

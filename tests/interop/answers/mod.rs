@@ -76,6 +76,13 @@ fn a_chat_keeps_its_record_and_survives_failed_connections() {
     expect_tests_pass(script_command(&project, "connections.mjs").arg("history"));
 }
 
+#[cfg(feature = "client")]
+#[test]
+#[ignore = "needs Node.js 22 and the AI SDK"]
+fn a_chat_continues_through_a_move_and_reports_a_wrong_cell() {
+    expect_tests_pass(&mut script_command(&create_project(), "cells.mjs"));
+}
+
 #[test]
 #[ignore = "needs Node.js 22 and the AI SDK"]
 fn every_tab_ends_with_what_the_default_transport_gives() {

@@ -223,7 +223,7 @@ export class Link {
     if (type.includes(".")) this.#options.onEvent(/** @type {RelayEvent} */ (frame));
     else if (type === "pong" && frame.t < 0) this.#confirm(-frame.t);
     else if (type === "pong") monitor.pong(frame.t);
-    else if (type === "closing") this.#retry(reason, frame.retry_ms);
+    else if (type === "closing") this.#retry(frame.cell ? `${reason}: the cell ${frame.cell} owns the session` : reason, frame.retry_ms);
     else if (type === "error") this.#handleError(frame);
     else if (type === "gap" && reason === "unknown-cursor" && !this.#socket) this.#requeueRetained();
     else if (type === "cursor") {

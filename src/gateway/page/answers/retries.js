@@ -2,6 +2,9 @@
 // Waits for a relay that cannot be reached.
 import { RelayError, retryDelay } from "../client.js";
 
+/** Milliseconds for which "wrong-cell" is retried. A proxy and its relays do not reload their cell map at the same moment. */
+const WRONG_CELL_MS = 60_000;
+
 /** @internal Waits, but not beyond the abort of `signal`. @param {number} delayMs @param {AbortSignal} signal @returns {Promise<void>} */
 export function pause(delayMs, signal) {
   return new Promise((resolve) => {
@@ -37,16 +40,21 @@ function isNoRefusal(error) {
 }
 
 /**
- * Repeats a request while it fails with an error that `mayPass`, until `signal` aborts.
+ * Repeats a request while it fails with an error that `mayPass`, until `signal` aborts. The wrong cell may pass too, but only for a time.
  * @internal
  * @template T @param {() => Promise<T>} request @param {AbortSignal} signal @param {(error: unknown) => boolean} [mayPass]
  */
 export async function withRetries(request, signal, mayPass = isNoRefusal) {
+  /** @type {number | undefined} */
+  let wrongCellSince;
   for (let failures = 0; ; failures++) {
     try {
       return await request();
     } catch (error) {
-      if (!mayPass(error)) throw error;
+      const isWrongCell = error instanceof RelayError && error.code === "wrong-cell";
+      wrongCellSince = isWrongCell ? (wrongCellSince ?? performance.now()) : undefined;
+      const isFinal = wrongCellSince === undefined ? !mayPass(error) : performance.now() - wrongCellSince > WRONG_CELL_MS;
+      if (isFinal) throw error;
       await pause(retryDelay(Math.min(failures, 2)), signal);
       if (signal.aborted) throw new Error(`cannot reach the relay: ${error}`, { cause: error });
     }

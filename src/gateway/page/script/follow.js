@@ -46,6 +46,8 @@ const RECENT_EVENTS = 5000;
 const SPLIT_TIMEOUT = 4000;
 const DISCONNECTS = new Map([
   ["shutting-down", "the relay shut down"],
+  ["busy", "the relay is busy"],
+  ["wrong-cell", "another cell owns these sessions"],
   ["slow-consumer", "this page read too slowly"],
   ["connection-lost", "the connection was lost"],
   ["timeout", "the relay stopped responding"],
@@ -95,6 +97,7 @@ export class Follower {
    * @param {(reader: QuestionReader, signal: AbortSignal) => Promise<void>} handlers.showQuestions Runs before the sessions are listed.
    * @param {() => unknown} handlers.onTokenRefused
    * @param {() => void} handlers.onPastEvents Called after some have been added to `recent`.
+   * @param {() => unknown} handlers.onReconnect
    */
   constructor(notifier, handlers) {
     this.notifier = notifier;
@@ -396,6 +399,7 @@ export class Follower {
       this.note(`Reconnected after ${span(Date.now() - this.awaySince)}.${missed}`);
       this.awaySince = 0;
       this.loss.invalidate();
+      this.handlers.onReconnect();
       this.checkProxyUser();
     }
     this.isResuming ||= this.roster.isConnected;

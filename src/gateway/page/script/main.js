@@ -37,6 +37,8 @@ const follower = new Follower(new Notifier(openQuestion), {
   showQuestions,
   onTokenRefused: () => enter(state.token),
   onPastEvents: () => eventList.refresh(),
+  // The address of a key that has moved leads to another cell.
+  onReconnect: () => $("cell").textContent && inspectRelay().catch(() => undefined),
 });
 const { roster } = follower;
 const inbox = new Inbox(follower, navigateTo);
@@ -256,16 +258,18 @@ function applyFilter() {
   follower.start();
 }
 
-/** Reads the relay's clock, and whether it allows commands. */
+/** Reads the relay's clock and cell, and whether it allows commands. */
 async function inspectRelay() {
   const get = (/** @type {string} */ path) => fetchWhole(new URL(path, base), { cache: "no-store" });
   const health = await get("healthz");
   const offset = Date.parse(health.headers.get("date") ?? "") - Date.now();
   // The header has whole seconds, so a small difference means nothing.
   state.clockOffset = Math.abs(offset) > 5000 ? offset : 0;
+  const facts = await health.json();
+  if (facts.cell) setText($("cell"), `This page shows only the cell ${facts.cell}.`);
   // A page needs no token if the relay has none, or if a sign-on proxy adds one. Only `/connections` tells which. A
   // client that gets no counts may not read it, but then it has a scoped token, and so the relay allows commands.
-  const mayInspect = "sessions" in (await health.json());
+  const mayInspect = "sessions" in facts;
   state.hasCommands = !mayInspect || (await (await get("connections")).json()).relay?.control !== false;
 }
 
@@ -298,13 +302,15 @@ async function enter(candidate) {
   }
   if (wasHidden && state.view) $("line-title").focus({ preventScroll: true });
   const url = base === "http://127.0.0.1:8787/" ? "" : ` --url ${quoted(base.replace(/\/$/, ""))}`;
-  $("install").textContent = `aep-relay hook install codex --capture redacted --wait-while-away${url}`;
+  // The examples' sessions must have the address's key. Only characters that need no quoting are copied.
+  const prefix = ($("cell").textContent && /\/k\/([\w.-]+\/)$/.exec(base)?.[1]) || "";
+  $("install").textContent = `aep-relay hook install codex --capture redacted --wait-while-away${url}${prefix && ` --session-prefix=${prefix}`}`;
   $("tokenless").hidden = state.hasCommands;
   $("tokened").hidden = !state.hasCommands;
   $("hello").textContent = `curl ${quoted(`${base}events`)}${bearer()} \\
   -H 'Content-Type: application/json' \\
   -d '{"aep":"0.1","id":"${randomId().slice(0, 8)}","type":"run.started","time":"${new Date().toISOString()}",
-    "source":"aep://laptop/agent/coder","agent":"coder","session":"s1","run":"r1","seq":1,
+    "source":"aep://laptop/agent/coder","agent":"coder","session":"${prefix}s1","run":"r1","seq":1,
     "data":{"trigger":"user"}}'`;
   applyFilter();
 }
