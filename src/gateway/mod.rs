@@ -4,9 +4,9 @@
 //! gateway checks a request's host and origin, path, method and token, in that order (`request_admission.rs`), and chooses the
 //! response's CORS headers.
 //!
-//! The gateway itself serves `/healthz`, `/metrics`, `/openapi.json`, the watch page and CORS preflights. The gateway
-//! also sends the error response for a request that fails before it is routed. Once a request is routed, errors use the
-//! format of the protocol that serves the path.
+//! The gateway itself serves `/healthz`, `/metrics`, `/cells`, `/openapi.json`, the watch page and CORS preflights. The
+//! gateway also sends the error response for a request that fails before it is routed. Once a request is routed, errors
+//! use the format of the protocol that serves the path.
 //!
 //! For each connection, the gateway remembers which protocol serves it and which token it used
 //! (`client_guard/mod.rs`, `shared_token_users.rs`).
@@ -33,6 +33,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use crossbeam_channel::Receiver;
+use serde::Serialize;
 use tracing::info;
 
 use crate::base::time::{Deadline, Now};
@@ -43,9 +44,11 @@ use crate::engine::service::{
 use crate::limits::Limits;
 use crate::ops::allowed_hosts::Hosts;
 use crate::ops::auth::{Access, hash_token};
+use crate::ops::cells::Cell;
 use crate::ops::metrics::{self, Metrics};
 use crate::ops::origins::Origins;
 use crate::protocol::principal::{Principal, TokenLapse};
+use crate::protocol::refusal::{HttpCode, Refusal};
 use crate::protocol::routes::{self as route_table, Match, Path};
 use crate::protocol::{AccessRefusal, Protocol, refusal};
 use crate::wire::http1::RequestHead;
@@ -81,6 +84,8 @@ pub(crate) struct GatewayConfig {
     pub(crate) exposition: Option<Metrics>,
     /// Whether to serve the watch page.
     pub page: bool,
+    /// This relay's cell, if it has a map.
+    pub(crate) cell: Option<Arc<Cell>>,
 }
 
 /// One core's HTTP router and its protocols.
@@ -107,6 +112,16 @@ enum Handler<E> {
     Protocol(E),
 }
 
+/// The response of `GET /cells`.
+#[derive(Serialize)]
+struct KeyReport<'a> {
+    cell: &'a str,
+    owner: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    moving_to: Option<&'a str>,
+    settled: bool,
+}
+
 /// The gateway's state for a connection that is on its way to another core.
 struct MovedClient {
     access: Option<client_guard::MovedAccess>,
@@ -119,8 +134,9 @@ type HandlerOf<A, B, C> = Handler<EndpointOf<A, B, C>>;
 impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     /// Creates a core's gateway.
     #[must_use]
-    pub(crate) fn new(live: Arc<LiveSettings>, protocols: Protocols<A, B, C>) -> Self {
+    pub(crate) fn new(live: Arc<LiveSettings>, mut protocols: Protocols<A, B, C>) -> Self {
         let (config, _, token_version) = live.current();
+        protocols.set_cell(config.cell.as_ref());
         let shared_token_users = SharedTokenUsers::new(token_version);
         let cors = Cors::new(config.origins.clone());
         Self {
@@ -164,7 +180,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         found.or_else(|| self.find_file_route(path, head).map(|found| found.map(Handler::Own)))
     }
 
-    /// Looks up the watch page, its client script or `/openapi.json`, for a path that no protocol serves.
+    /// Looks up the watch page, its client script, `/cells` or `/openapi.json`, for a path that no protocol serves.
     #[cold]
     fn find_file_route<'a>(&self, path: &'a str, head: &RequestHead<'_>) -> Option<Match<'a, routes::OwnEndpoint>> {
         route_table::find(self.file_routes(head, path), path, head.method)
@@ -176,6 +192,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     fn file_routes(&self, head: &RequestHead<'_>, path: &str) -> &'static [Path<routes::OwnEndpoint>] {
+        if path == "/cells" && self.config.cell.is_some() {
+            return routes::CELLS;
+        }
         if self.config.page && page::is_page_or_script_request(head, path) { page::PATHS } else { self.openapi_route() }
     }
 
@@ -238,7 +257,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             (routes::OwnEndpoint::Health, _) if principal.is_some() || self.is_authorized(head, target) => {
                 self.health_response(out, head, principal)
             }
-            (routes::OwnEndpoint::Health, _) => json_response(200, Vec::new(), &b"{\"ok\":true}"[..]),
+            (routes::OwnEndpoint::Health, _) => json_response(200, Vec::new(), self.public_health_members().finish()),
+            (routes::OwnEndpoint::Cells, _) => self.key_response(target),
             (routes::OwnEndpoint::Metrics, Some(false)) => refusal::access_denied_response(AccessRefusal::NO_INSPECT),
             (routes::OwnEndpoint::Metrics, _) => self.metrics_response(head),
             (routes::OwnEndpoint::Page, _) => page::file_response(head),
@@ -246,10 +266,28 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         }
     }
 
-    /// Builds `/healthz` for an authorized client. The web pages detect a valid token by the presence of `uptime_s`.
-    fn health_response(&self, out: &dyn Outbox, head: &RequestHead<'_>, principal: Option<&Principal>) -> Response {
+    /// Builds `/cells`, which reports where this relay's map places a key.
+    fn key_response(&self, target: Target<'_>) -> Response {
+        let Some((cell, key)) = self.config.cell.as_ref().zip(target.first_query_value_lossy("key")) else {
+            return Refusal::new(HttpCode::BadRequest, "key: name the key to look up").response(Vec::new());
+        };
+        let placement = cell.map.placement(&key);
+        let moving_to = placement.mark.as_ref().map(|mark| &*mark.destination);
+        let report = KeyReport { cell: &cell.name, owner: &placement.owner, moving_to, settled: cell.is_settled() };
+        json_response(200, Vec::new(), simd_json::to_vec(&report).unwrap_or_default())
+    }
+
+    /// Begins `/healthz` with the members that need no token.
+    fn public_health_members(&self) -> ObjectWriter {
         let mut members = ObjectWriter::with_capacity(128);
         members.raw("ok", b"true");
+        members.optional("cell", self.config.cell.as_ref().map(|cell| &*cell.name));
+        members
+    }
+
+    /// Builds `/healthz` for an authorized client. The web pages detect a valid token by the presence of `uptime_s`.
+    fn health_response(&self, out: &dyn Outbox, head: &RequestHead<'_>, principal: Option<&Principal>) -> Response {
+        let mut members = self.public_health_members();
         if principal.is_none_or(|principal| principal.inspect) {
             self.protocols.write_health(&mut members);
         }
@@ -367,6 +405,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         self.shared_token_users.on_reload(token_version);
         self.cors = Cors::new(config.origins.clone());
         self.protocols.on_reload(&limits, config.access.control_enabled());
+        self.protocols.set_cell(config.cell.as_ref());
         self.config = config;
         if let Some(description) = &mut self.description {
             description.invalidate();

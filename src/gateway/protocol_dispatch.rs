@@ -11,6 +11,7 @@ use crate::engine::service::{
     Outbox, Post, Response, Verdict, Work,
 };
 use crate::limits::Limits;
+use crate::ops::cells::Cell;
 use crate::ops::metrics;
 use crate::protocol::conn_map::ConnMap;
 use crate::protocol::principal::{Principal, TokenLapse};
@@ -328,6 +329,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
             OneOf::Second(mail) => call!(self.second.on_mail(out as OneOf::Second, from, mail)),
             OneOf::Third(mail) => call!(self.third.on_mail(out as OneOf::Third, from, mail)),
         }
+    }
+
+    /// Gives the map to the first protocol. The others are not divided into cells.
+    pub(super) fn set_cell(&mut self, cell: Option<&Arc<Cell>>) {
+        cell.into_iter().for_each(|cell| self.first.set_cell(cell));
     }
 
     // Callbacks for all protocols.

@@ -15,6 +15,8 @@ pub(super) enum OwnEndpoint {
     Page,
     /// `GET /openapi.json`
     OpenApi,
+    /// `GET /cells`, which only a relay with a map has.
+    Cells,
 }
 
 const HEALTH: Path<OwnEndpoint> = Path {
@@ -28,6 +30,12 @@ const METRICS: Path<OwnEndpoint> = Path {
     label: metrics::Endpoint::Metrics,
     methods: &[("GET", Auth::Token, OwnEndpoint::Metrics)],
 };
+
+pub(super) const CELLS: &[Path<OwnEndpoint>] = &[Path {
+    pattern: "/cells",
+    label: metrics::Endpoint::Discovery,
+    methods: &[("GET", Auth::Token, OwnEndpoint::Cells)],
+}];
 
 /// Returns the error detail for an unknown path. A disabled protocol has no routes, so the detail names its flag.
 pub(super) fn not_found_detail(path: &str) -> &'static str {

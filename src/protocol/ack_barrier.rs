@@ -71,10 +71,19 @@ impl<W> AckBarrier<W> {
         merged
     }
 
+    /// Returns the number of items sent to each receiver.
+    pub(crate) fn sent_counts(&self) -> &[u64] {
+        &self.sent
+    }
+
+    /// Returns whether each receiver has acknowledged as many items as `counts` gives for it.
+    pub(crate) fn has_acknowledged(&self, counts: &[u64]) -> bool {
+        counts.iter().zip(&self.acknowledged).all(|(until, acknowledged)| acknowledged >= until)
+    }
+
     /// Removes the first waiter if its wait is over.
     pub(crate) fn pop_ready_waiter(&mut self) -> Option<W> {
-        let mut counts = self.waiting.front()?.until.iter().zip(&self.acknowledged);
-        let reached = counts.all(|(until, acknowledged)| acknowledged >= until);
+        let reached = self.has_acknowledged(&self.waiting.front()?.until);
         if reached { self.waiting.pop_front().map(|wait| wait.waiter) } else { None }
     }
 

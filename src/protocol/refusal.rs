@@ -105,13 +105,15 @@ pub(crate) struct Refusal<C> {
     pub(crate) detail: Cow<'static, str>,
     /// The 1-based line of a batch that caused the error.
     pub line: Option<u64>,
+    /// The cell that owns the session, if it is a different one.
+    pub(crate) cell: Option<Box<str>>,
 }
 
 impl<C: WireCode> Refusal<C> {
     /// Creates an error without a line number.
     #[must_use]
     pub(crate) fn new(code: C, detail: impl Into<Cow<'static, str>>) -> Self {
-        Self { code, detail: detail.into(), line: None }
+        Self { code, detail: detail.into(), line: None, cell: None }
     }
 
     /// Builds the HTTP response, with the headers `fields` and the body `{"error":…,"detail":…,"line":…}`.
@@ -129,6 +131,7 @@ impl<C: WireCode> Refusal<C> {
         let mut body = ObjectWriter::with_capacity(64 + self.detail.len());
         body.string("error", word);
         body.string("detail", &self.detail);
+        body.optional("cell", self.cell.as_deref());
         if let Some(line) = self.line {
             body.number("line", line);
         }

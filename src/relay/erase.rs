@@ -17,7 +17,7 @@ use crate::protocol::AccessRefusal;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal, WireCode};
 use crate::relay::filter::grants::ActivityGrants;
-use crate::relay::history::HistoryRequest;
+use crate::relay::history::{HistoryRequest, is_for_copy};
 use crate::relay::mail::history::{ClusterRefusal, EraseRequest};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::owner::store::Store;
@@ -35,6 +35,8 @@ const TOO_MANY: &str = "too many erasures are waiting; retry";
 const NO_TOKEN: &str = "this relay has no token, so it erases nothing; set AEP_TOKEN on the relay and send that token";
 const NO_GRANT: &str = "the token does not have permission to erase this session";
 const NO_PREFIX_GRANT: &str = "the token does not have permission to erase every session with this prefix";
+const NO_FULL_READ: &str =
+    "the token may not read every event with this prefix at the capture level full, so a copy would lack some";
 const NO_SESSION: &str = "session: name exactly one session to erase; it is erased whole, so omit all other parameters";
 const NO_WILDCARD: &str = "session: a * matches only itself, so nothing was erased; use `aep-relay erase --prefix`";
 const HISTORY_UNLISTED: &str = "the history is off, so the sessions in history.db are not listed; restart the relay \
@@ -90,6 +92,10 @@ impl Erasures {
             .is_some_and(|principal| !ActivityGrants::for_principal(principal).erase.covers_session_prefix(&prefix))
         {
             return Err(forbidden(NO_PREFIX_GRANT));
+        }
+        let reads_all = |by: &Principal| ActivityGrants::for_principal(by).read.covers_all_content_with_prefix(&prefix);
+        if is_for_copy(target) && !principal.is_none_or(reads_all) {
+            return Err(forbidden(NO_FULL_READ));
         }
 
         let omission = self.unused_history.is_some().then_some(HISTORY_UNLISTED);
@@ -223,7 +229,7 @@ fn session_to_erase(shared: &Shared, target: Target<'_>, principal: Option<&Prin
 /// Returns the session that a request names, unless it has an unknown or repeated parameter. A client that sends one
 /// expects something different from the erasure of one whole session.
 fn sole_session_parameter(target: Target<'_>) -> Option<Cow<'_, str>> {
-    let known = ["session", "wait", "access_token"].into_iter().filter(|name| target.first(name).is_some());
+    let known = ["session", "wait", "old_copy", "access_token"].into_iter().filter(|name| target.first(name).is_some());
     let has_no_others = known.count() == target.pairs().count();
     target.first_query_value_lossy("session").filter(|session| has_no_others && !session.is_empty())
 }

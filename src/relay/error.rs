@@ -3,7 +3,8 @@
 //! A code is sent in a JSON response body, or in a WebSocket `error` frame (`frames/message.rs`).
 
 use crate::ops::metrics::RejectionCode;
-use crate::protocol::refusal::WireCode;
+use crate::protocol::refusal::{self, WireCode};
+use crate::wire::http1::response_value::Fields;
 
 /// An error code of the activity relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -40,6 +41,10 @@ pub(crate) enum ErrorCode {
     Ambiguous,
     /// The claimant does not accept the command.
     Unsupported,
+    /// The session belongs to another cell.
+    WrongCell,
+    /// The session's key is moving between cells.
+    KeyMoving,
 }
 
 /// Maps a code to its label in the metric of rejected events.
@@ -50,6 +55,7 @@ impl From<ErrorCode> for RejectionCode {
             ErrorCode::ControlRequiresDuplex => Self::ControlRequiresDuplex,
             ErrorCode::TooManyEvents => Self::TooManyEvents,
             ErrorCode::NotGranted => Self::Unauthorized,
+            ErrorCode::WrongCell => Self::WrongCell,
             _ => Self::InvalidEvent,
         }
     }
@@ -74,6 +80,8 @@ impl WireCode for ErrorCode {
             Self::NoRoute => ("no-route", 0),
             Self::Ambiguous => ("ambiguous", 0),
             Self::Unsupported => ("unsupported", 0),
+            Self::WrongCell => ("wrong-cell", 421),
+            Self::KeyMoving => ("busy", 503),
         }
     }
 }
@@ -83,5 +91,10 @@ impl ErrorCode {
     #[must_use]
     pub(crate) fn as_str(self) -> &'static str {
         self.row().0
+    }
+
+    /// Returns the headers of an HTTP response with this code.
+    pub(crate) fn headers(self) -> Fields {
+        if self == Self::KeyMoving { refusal::retry_after_header() } else { Vec::new() }
     }
 }

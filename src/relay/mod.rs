@@ -20,6 +20,8 @@
 pub(crate) mod archive;
 pub(crate) mod buffer;
 pub(crate) mod capture;
+mod cell_access;
+mod cell_connections;
 mod class_placement;
 mod client_commands;
 mod command_access;
@@ -60,6 +62,7 @@ use crate::engine::service::{
     WebSocketClose, WebSocketRules, Work,
 };
 use crate::limits::Limits;
+use crate::ops::cells::Cell;
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::body::BodyKind;
 use crate::protocol::conn_map::ConnMap;
@@ -74,6 +77,7 @@ use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket::close::CloseCode;
 
+use crate::relay::cell_connections::{CellAdmission, CellConnections};
 use crate::relay::client_commands::ClientCommands;
 use crate::relay::endpoints::ActivityEndpoint;
 use crate::relay::erase::{Erasures, UnusedHistoryLink};
@@ -131,6 +135,7 @@ pub(crate) struct Relay {
     reserve: OperatorReserve,
     /// The principal of each connection whose latest request had a scoped token.
     principals: ConnMap<Arc<Principal>>,
+    cells: CellConnections,
     lists: ConnectionLists,
     histories: HistoryRequests,
     erasures: Erasures,
@@ -170,6 +175,7 @@ impl Relay {
             sent: RelayMailQueue::new(),
             commands: ClientCommands::default(),
             principals: ConnMap::default(),
+            cells: CellConnections::default(),
             paused_reads_check_at: None,
             cluster: None,
             metrics,
@@ -250,6 +256,9 @@ impl Relay {
                     return Verdict::Defer;
                 }
                 self.commands.on_request(out.out(), conn, request.is_foreign);
+                if self.shared.cell.is_some() && history::is_for_copy(request.target) && !request.is_foreign {
+                    self.commands.expect_copied_commands(conn);
+                }
                 out.outbox().count_body_as_waiting(conn, ACTIVITY.group);
                 endpoints::check_publish_request(self.shared.limits.body_bytes_max, request.head)
             }
@@ -455,6 +464,14 @@ impl Protocol for Relay {
         request: &Request<'_>,
         principal: Option<&Arc<Principal>>,
     ) -> Verdict {
+        if let Err(response) = cell_access::check_request(&self.shared, endpoint, request, principal.map(Arc::as_ref)) {
+            return Verdict::Respond(response);
+        }
+        if let (Some(cell), ActivityEndpoint::Stream | ActivityEndpoint::Socket) = (&self.shared.cell, endpoint) {
+            let admission = CellAdmission { routed_key: cell_access::routed_key(request), cell: Arc::clone(cell) };
+            self.cells.add(conn, admission, cell);
+        }
+
         let Some(principal) = principal else {
             self.principals.remove(conn);
             return self.serve_http_request(out, conn, endpoint, request, None);
@@ -520,6 +537,7 @@ impl Protocol for Relay {
             self.owner.question_maintenance_deadline(),
             self.owner.abandoned_sweep_deadline(),
             self.paused_reads_check_at,
+            self.cells.next_deadline(),
             self.cluster.as_deref().and_then(CoreCluster::next_deadline),
         ])
     }
@@ -535,6 +553,13 @@ impl Protocol for Relay {
         // A delay that was computed from the previous rates may be far too long now.
         self.flow.end_all_throttling();
         self.replace_shared_state(shared);
+    }
+
+    fn set_cell(&mut self, cell: &Arc<Cell>) {
+        if !self.shared.cell.as_ref().is_some_and(|current| Arc::ptr_eq(current, cell)) {
+            self.replace_shared_state(Arc::new(Shared { cell: Some(Arc::clone(cell)), ..Shared::clone(&self.shared) }));
+            self.cells.on_new_map();
+        }
     }
 
     // ── Called by the engine ──
@@ -580,6 +605,7 @@ impl Protocol for Relay {
             self.report_dropped_throttled_event(out.out(), conn);
         }
         self.principals.remove(conn);
+        self.cells.remove(conn);
         if let Some(cluster) = &mut self.cluster {
             cluster.on_connection_closed(conn);
         }
@@ -625,6 +651,9 @@ impl Protocol for Relay {
         self.process_owner_inputs(out);
         // After the last fan-out of this iteration, so that each class member gets its frames in one push.
         self.flush_consumers(out);
+        if self.cells.next_deadline().is_some_and(|due| due.is_due(out.out().now())) {
+            self.continue_applying_cell_map(out.outbox());
+        }
         // After the flush, which may disconnect slow consumers, and after the owner has acknowledged its batches.
         self.end_claims_and_enforce_session_limit(out);
         // Last, because the backlog and the backpressure depend on all the work above.

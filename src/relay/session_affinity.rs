@@ -27,6 +27,7 @@ use crate::protocol::moment::unix_millis;
 use crate::protocol::principal::Principal;
 use crate::protocol::transport_binding::Binding;
 use crate::relay::Relay;
+use crate::relay::cell_connections::CellAdmission;
 use crate::relay::class_placement::ClassSlot;
 use crate::relay::fanout::consumers::SubscriptionSpec;
 use crate::relay::shared::Shared;
@@ -43,6 +44,7 @@ struct MovedClient {
 struct MovedWebSocketClient {
     client: WebSocketClient,
     principal: Option<Arc<Principal>>,
+    admission: Option<CellAdmission>,
 }
 
 /// Decides which of this core's connections move, and where to.
@@ -144,6 +146,7 @@ impl Relay {
     /// Forgets a connection that leaves this core, and returns its state.
     pub(super) fn detach_connection(&mut self, out: &mut dyn Outbox, conn: ConnId) -> MovedState {
         let principal = self.principals.remove(conn);
+        let admission = self.cells.remove(conn);
         self.commands.remove_connection(conn);
         let class_slot = self.affinity.remove_connection(conn);
         let Some(client) = self.clients.remove_for_migration(conn) else {
@@ -154,7 +157,7 @@ impl Relay {
         if let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) {
             self.shared.counts.lapsed_claims.record_disconnect(tag, (self.core, conn));
         }
-        Box::new(MovedClient { class_slot, websocket: Some(MovedWebSocketClient { client, principal }) })
+        Box::new(MovedClient { class_slot, websocket: Some(MovedWebSocketClient { client, principal, admission }) })
     }
 
     /// Takes over a connection from another core.
@@ -164,7 +167,10 @@ impl Relay {
             self.affinity.class_slots.insert(conn, slot);
         }
 
-        let Some(MovedWebSocketClient { client, principal }) = moved.websocket else { return };
+        let Some(MovedWebSocketClient { client, principal, admission }) = moved.websocket else { return };
+        if let Some((admission, cell)) = admission.zip(self.shared.cell.as_ref()) {
+            self.cells.add(conn, admission, cell);
+        }
         if let Some(principal) = principal {
             self.principals.insert(conn, principal);
         }

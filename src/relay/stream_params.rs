@@ -98,10 +98,12 @@ pub(crate) fn has_cursor(target: Target<'_>) -> bool {
 /// A request that the relay has not read cannot get this response. That applies to one that is incomplete at a
 /// shutdown, or that arrives when the relay is far above `AEP_MAX_CONNECTIONS`.
 pub(crate) fn retry_later_response(is_draining: bool) -> Response {
-    let body = cursor::encode_closing(
-        if is_draining { REASON_SHUTDOWN } else { "busy" },
-        Some(random_retry_ms(RETRY_SPREAD_MS)),
-    );
+    closing_response(if is_draining { REASON_SHUTDOWN } else { "busy" }, None)
+}
+
+/// Returns a stream that has only a `closing` notice with a reconnect delay. `cell` is the owner of a refused key.
+pub(super) fn closing_response(reason: &str, cell: Option<&str>) -> Response {
+    let body = cursor::encode_closing(reason, cell, Some(random_retry_ms(RETRY_SPREAD_MS)));
     let fields = vec![("content-type", Cow::Borrowed(sse::CONTENT_TYPE)), NO_STORE];
     Response { status: 200, fields, body: body.into(), close: true }
 }

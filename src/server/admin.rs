@@ -126,6 +126,7 @@ pub(super) fn start_admin_listener(
         exposition: Some(metrics.clone()),
         // The admin listener serves a different page.
         page: false,
+        cell: None,
     };
     let live = Arc::new(LiveSettings::new(gateway(config), listener_limits(admin)));
 

@@ -323,6 +323,7 @@ fn gateway_config(config: &Config, exposure: Exposure, metrics: &Metrics) -> Gat
         hosts: exposure.allowed_hosts(config),
         exposition: config.metrics.then(|| metrics.clone()),
         page: config.page,
+        cell: config.cell.clone(),
     }
 }
 
@@ -370,6 +371,7 @@ fn log_started(config: &Config, address: &ListenAddress, admin: Option<&ListenAd
         ("history", config.history.is_some()),
         ("snapshot", config.snapshot.is_some()),
         ("cluster", config.cluster.is_some()),
+        ("cell", config.cell.is_some()),
         ("sessions", limits.sessions),
         ("lease", config.uses_failover_lease()),
         ("devices", limits.devices.on),

@@ -123,7 +123,7 @@ impl ConfigReloader {
     }
 
     pub(super) fn report_changed_file_reload(&self, renewed: &Result<Vec<&'static str>, ReloadError>) {
-        tracing::info!("a certificate, key or token file has changed");
+        tracing::info!("a certificate, key, token or map file has changed");
         self.report_reload_result(renewed);
     }
 

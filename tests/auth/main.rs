@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
 mod admin_reads;
+mod cells;
 mod claim_placeholders;
 mod claim_rules;
 #[cfg(feature = "client")]
@@ -17,6 +18,10 @@ mod grants;
 mod issuer_keys;
 mod limits;
 mod mock_issuer;
+#[cfg(feature = "client")]
+mod moved_key;
+#[cfg(feature = "client")]
+mod moving;
 mod named_clients;
 #[cfg(feature = "cluster")]
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]

@@ -43,7 +43,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "ops::tls",
         ],
     ),
-    ("protocol", &["engine::service", "wire", "base", "limits", "ops::metrics", "ops::principals"]),
+    ("protocol", &["engine::service", "wire", "base", "limits", "ops::cells", "ops::metrics", "ops::principals"]),
     ("cluster", &["relay", "engine::service", "engine::spawn", "wire", "base", "limits", "ops"]),
     ("auth", &["relay::filter", "protocol::principal", "engine::spawn", "wire", "base", "ops"]),
     ("gateway", &["auth", "relay", "protocol", "engine::service", "engine::tests", "wire", "base", "limits", "ops"]),
@@ -91,8 +91,13 @@ const PROTOCOLS: &[&str] = &["relay", "sessions", "devices"];
 const PROTOCOL_SEES: &[&str] = &["protocol", "engine::service", "wire", "base", "limits", "ops::auth", "ops::metrics"];
 
 /// Further imports that only one protocol is allowed.
-const BESIDES: &[(&str, &str)] =
-    &[("relay", "ops::principals"), ("relay", "store::history"), ("sessions", "store"), ("devices", "store")];
+const BESIDES: &[(&str, &str)] = &[
+    ("relay", "ops::cells"),
+    ("relay", "ops::principals"),
+    ("relay", "store::history"),
+    ("sessions", "store"),
+    ("devices", "store"),
+];
 
 /// Restricted APIs: the paths that show their use, and the files that may use them outside unit tests.
 const HOMES: &[(&[&str], &[&str])] = &[

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::support::*;
 
 const ADMIN_TOKEN: &str = "operator";
-/// The settings that add or remove routes, apart from failover.
+/// The settings that add or remove routes, apart from failover and cells.
 const FEATURES: [&str; 4] = ["AEP_SESSIONS", "AEP_DEVICES", "AEP_METRICS", "AEP_PAGE"];
 
 /// A path template and a method in lower case.
@@ -114,6 +114,11 @@ fn each_combination_of_features_describes_exactly_its_routes() {
     check(start_with_admin(|options| {
         options.env("AEP_SESSIONS", "on");
         options.env("AEP_SESSION_DATABASE_URL", format!("postgres://relay@{missing_socket}/relay?sslmode=disable"));
+    }));
+    let map = scratch_path("cells.map");
+    fs::write(&map, "/ west\n").unwrap();
+    check(start_with_admin(|options| {
+        options.env("AEP_CELL", "west").env("AEP_CELL_MAP", map.display());
     }));
     let unserved: Vec<_> = written.iter().filter(|operation| !served.contains(operation)).collect();
     assert!(unserved.is_empty(), "no route table has these operations: {unserved:?}");

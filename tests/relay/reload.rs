@@ -317,10 +317,10 @@ fn every_setting_that_check_config_lists_as_reloadable_is_tested() {
     let tested = tested.chain(["session-affinity", "post-commands"]);
     // `metrics_token.rs` tests the metrics token.
     let tested = tested.chain(["metrics-token", "metrics-token-file"]);
-    // `tls/mod.rs` tests the certificate, and `tests/auth` the `[auth]` table.
+    // `tls/mod.rs` tests the certificate, and `tests/auth` the `[auth]` table and the map of cells.
     assert_eq!(
         reloadable,
-        tested.chain(["tls-cert", "tls-key", "tls-ca", "admin-token", "admin-token-file"]).collect()
+        tested.chain(["tls-cert", "tls-key", "tls-ca", "admin-token", "admin-token-file", "cell-map"]).collect()
     );
 }
 

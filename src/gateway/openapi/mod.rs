@@ -105,6 +105,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             .chain(self.served_routes(second))
             .chain(self.served_routes(third))
             .chain(self.served_routes(if self.config.page { page::PATHS } else { &[] }))
+            .chain(self.served_routes(if self.config.cell.is_some() { routes::CELLS } else { &[] }))
             .chain(self.served_routes(self.openapi_route()));
         document::build_document_json(listener.fragments(), listener.disabled_feature_fragment(), served)
     }

@@ -36,6 +36,7 @@ fn start_three_protocol_server_with(cores: usize, token: Option<&str>, limits: L
         hosts: None,
         exposition: Some(metrics.clone()),
         page: true,
+        cell: None,
     };
     let gateway = Arc::new(LiveSettings::new(config, limits.clone()));
     let record = CallLog::default();

@@ -30,6 +30,7 @@ use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 pub(crate) use admin_listener::AdminSettings;
 pub(crate) use command::Command;
@@ -39,7 +40,8 @@ pub(crate) use command::dead_letter::{DeadLetterAction, DeadLetterCommand, DeadL
 pub(crate) use command::{
     admin::{ConnectionSelection, OperatorCommand},
     client::{
-        DismissCommand, EraseCommand, EventFlags, EventLines, OutputOptions, PublishInput, SendCommand, is_command_type,
+        DismissCommand, EraseCommand, EventFlags, EventLines, MoveCommand, OutputOptions, PublishInput, SendCommand,
+        is_command_type,
     },
     generate::{GenerateCommand, GeneratedFilesKind},
     hook::{CodingAgent, HookAction, HookCommand},
@@ -65,6 +67,7 @@ use crate::limits::{Limits, MemoryBudget};
 use crate::ops::allowed_hosts::Hosts;
 use crate::ops::auth::Token;
 use crate::ops::auth_settings::{AuthSettings, ClientLimits};
+use crate::ops::cells::Cell;
 use crate::ops::log::{self, LogFormat};
 use crate::ops::machine_resources::Machine;
 use crate::ops::origins::{Origins, is_origin};
@@ -150,6 +153,9 @@ pub(crate) struct Config {
     pub(crate) reload_socket: Option<PathBuf>,
     pub(crate) cluster: Option<ClusterSettings>,
     pub(crate) history: Option<HistorySettings>,
+    pub(crate) cell: Option<Arc<Cell>>,
+    /// The map before the last reload. It is kept until the next one, so that no core spends its time freeing it.
+    _previous_cell: Option<Arc<Cell>>,
     pub(crate) failover: FailoverSettings,
     pub(crate) tls: TlsSettings,
     /// The `[auth]` table. Even an empty one turns authentication on.
@@ -378,6 +384,8 @@ impl Config {
             metrics_token,
             cluster: table::cluster::resolve_cluster_settings(&settings)?,
             history: table::history::resolve_history_settings(&settings)?,
+            cell: table::cells::resolve_cell(&settings, cores)?,
+            _previous_cell: None,
             failover,
             io_uring: resolve_auto_switch(&settings, "io-uring", None)?,
             sendfile: resolve_auto_switch(&settings, "sendfile", Some(false))?,

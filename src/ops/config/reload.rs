@@ -65,7 +65,7 @@ impl Config {
         }
 
         let resolve = |running| Self::resolve_with_running_values(args, variable, self.machine, running, &self.files);
-        let new = resolve(running).map_err(|error| {
+        let mut new = resolve(running).map_err(|error| {
             // An edit that needs a restart can also make a running default invalid. Report the edit, not the default.
             let edited = resolve(HashMap::new()).map(|restarted| edits_that_need_restart(self, &restarted));
             edited.ok().filter(|names| !names.is_empty()).map_or(ReloadError::Wrong(error), ReloadError::NeedsRestart)
@@ -123,6 +123,12 @@ impl Config {
             }
         }
         changed.extend((new.auth != self.auth).then_some("auth"));
+        if new.cell.as_ref().map(|cell| &cell.map) == self.cell.as_ref().map(|cell| &cell.map) {
+            new.cell.clone_from(&self.cell);
+        } else if !changed.contains(&"cell-map") {
+            changed.push("cell-map");
+        }
+        new._previous_cell.clone_from(&self.cell);
         Ok((new, changed))
     }
 }

@@ -69,10 +69,10 @@ fn every_flag_names_its_variable_and_its_true_default() {
     }
 }
 
-/// Returns whether an error quotes the setting's value. The TLS files are only read as a pair, a cluster URL may hold
-/// a password, and any text is a user name.
+/// Returns whether an error quotes the setting's value. The TLS files are only read as a pair, the map only with a
+/// cell's name, a cluster URL may hold a password, and any text is a user name.
 fn is_quoted_in_errors(flag: &str) -> bool {
-    !["tls-cert", "tls-key", "cluster-url", "cluster-user"].contains(&flag)
+    !["tls-cert", "tls-key", "cell-map", "cluster-url", "cluster-user"].contains(&flag)
 }
 
 #[test]

@@ -193,6 +193,8 @@ labels! {
         Unauthorized => "unauthorized",
         /// An event whose WebSocket disconnected while the principal's rate limit delayed the event.
         RateLimited => "rate-limited",
+        /// An event or a command of another cell's session.
+        WrongCell => "wrong-cell",
     }
 }
 

@@ -334,6 +334,10 @@ impl Fanout {
         self.consumers.close_for_lapsed_token(out, conn, lapse);
     }
 
+    pub(super) fn close_for_cell(&mut self, out: &mut dyn Outbox, conn: ConnId, reason: &str, cell: Option<&str>) {
+        self.consumers.close_for_cell(out, conn, reason, cell);
+    }
+
     #[cfg(test)]
     pub(in crate::relay) fn check_invariants(&self) {
         self.consumers.check_invariants();

@@ -7,6 +7,7 @@
 use std::sync::{Arc, LazyLock};
 
 use super::{Filter, NamePatterns, Scalars, contains_text, parse};
+use crate::ops::cells::{key_of_prefix, key_of_session};
 use crate::protocol::principal::Principal;
 use crate::relay::event::{Attribute, Capture, DISMISSAL_EXTENSION, Event, Severity};
 use crate::wire::json::{Kind, Value};
@@ -178,9 +179,24 @@ impl GrantList {
                 .any(|any| any.exact().iter().chain(any.prefixes()).any(|name| name.starts_with(prefix)))
     }
 
+    /// Returns the key of each session and prefix in these grants, and `None` for a rule that may span cells.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = Option<&str>> {
+        let unrestricted = self.0.iter().filter(|entry| entry.sessions.is_none()).map(|_| None);
+        unrestricted.chain(self.0.iter().flat_map(|entry| &entry.sessions).flat_map(|any| {
+            let exact = any.exact().iter().map(|name| Some(key_of_session(name)));
+            exact.chain(any.prefixes().iter().map(|prefix| key_of_prefix(prefix)))
+        }))
+    }
+
     /// Returns whether an erase grant covers every session whose name begins with `prefix`.
     pub(crate) fn covers_session_prefix(&self, prefix: &str) -> bool {
         self.0.iter().any(|entry| entry.sessions.as_ref().is_none_or(|any| any.has_prefix_of(prefix)))
+    }
+
+    /// Returns whether a read grant allows every event of every session that begins with `prefix`, with all its content.
+    pub(crate) fn covers_all_content_with_prefix(&self, prefix: &str) -> bool {
+        let mut whole = self.0.iter().filter(|entry| entry.filter.is_everything() && entry.ceiling == Capture::Full);
+        whole.any(|entry| entry.sessions.as_ref().is_none_or(|any| any.has_prefix_of(prefix)))
     }
 
     /// Returns whether the client may learn of a session without having received one of its events. An entry must

@@ -99,13 +99,14 @@ pub(crate) fn encode_dropped(framing: StreamFraming, count: u64) -> Vec<u8> {
     )
 }
 
-/// Encodes the last message of an SSE stream, without chunk framing. `reason` must need no escaping.
-pub(crate) fn encode_closing(reason: &str, retry_ms: Option<u64>) -> Vec<u8> {
-    match retry_ms {
-        Some(ms) => format!("retry: {ms}\nevent: closing\ndata: {{\"reason\":\"{reason}\",\"retry_ms\":{ms}}}\n\n"),
-        None => format!("event: closing\ndata: {{\"reason\":\"{reason}\"}}\n\n"),
-    }
-    .into_bytes()
+/// Encodes the last message of an SSE stream, without chunk framing. `cell` is the owner of a refused key.
+pub(crate) fn encode_closing(reason: &str, cell: Option<&str>, retry_ms: Option<u64>) -> Vec<u8> {
+    let mut data = ObjectWriter::default();
+    data.string("reason", reason);
+    data.optional("cell", cell);
+    retry_ms.into_iter().for_each(|ms| data.number("retry_ms", ms));
+    let retry = retry_ms.map(|ms| format!("retry: {ms}\n")).unwrap_or_default();
+    [retry.as_bytes(), b"event: closing\ndata: ", &data.finish(), b"\n\n"].concat()
 }
 
 fn encode_framed_message(binding: Binding, message: &[u8]) -> Vec<u8> {

@@ -171,10 +171,11 @@ pub(crate) fn encode_version_unsupported(detail: &str) -> Vec<u8> {
 }
 
 /// Encodes `closing`. `delivered` lists (subscription, session, last delivered position), `is_truncated` says that it
-/// may omit sessions, and `retry_ms` suggests a reconnect delay.
+/// may omit sessions, `retry_ms` suggests a reconnect delay, and `cell` is the owner of a refused key.
 #[must_use]
 pub(crate) fn encode_closing(
     reason: &str,
+    cell: Option<&str>,
     delivered: &[(&str, &str, Position)],
     is_truncated: bool,
     retry_ms: Option<u64>,
@@ -189,6 +190,7 @@ pub(crate) fn encode_closing(
     }));
     let mut frame = begin_typed_object("closing");
     frame.string("reason", reason);
+    frame.optional("cell", cell);
     frame.raw("delivered", &list);
     if is_truncated {
         frame.raw("truncated", b"true");

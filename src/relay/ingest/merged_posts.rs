@@ -52,6 +52,11 @@ impl MergedPosts {
         self.conns.is_empty() && self.waiting.iter().all(VecDeque::is_empty)
     }
 
+    /// Returns each owner's lowest job number that it has not acknowledged.
+    pub(super) fn oldest_jobs(&self) -> impl Iterator<Item = u64> {
+        self.waiting.iter().filter_map(VecDeque::front).map(|(job, _)| *job)
+    }
+
     /// Returns whether [`MergedPosts::finish_merged_batches`] must be called before the next event is added.
     pub(super) fn is_full(&self) -> bool {
         self.is_full

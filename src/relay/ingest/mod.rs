@@ -66,6 +66,15 @@ struct ValidatedPost {
     batches: BatchesByOwner,
 }
 
+/// A point in one core's input of events.
+#[derive(Debug)]
+pub(in crate::relay) struct IngestFence {
+    /// The number of the first POST after it.
+    next_job: u64,
+    /// For each owner, the number of WebSocket batches before it.
+    batches: Vec<u64>,
+}
+
 /// The events that one core has received and that their owners have not acknowledged yet.
 #[derive(Debug)]
 pub(crate) struct Ingest {
@@ -135,6 +144,18 @@ impl Ingest {
             && self.merged.is_idle()
             && self.websocket_events.is_empty()
             && self.barrier.is_idle()
+    }
+
+    /// Returns the point after the POSTs received so far, and after the WebSocket events sent to their owners.
+    pub(in crate::relay) fn fence(&self) -> IngestFence {
+        IngestFence { next_job: self.next_job, batches: self.barrier.sent_counts().to_vec() }
+    }
+
+    /// Returns whether every event before `fence` has been stored or refused.
+    pub(in crate::relay) fn has_passed(&self, fence: &IngestFence) -> bool {
+        let posts = self.jobs.iter().map(ParsingPost::number).chain(self.waiting.keys().copied());
+        posts.chain(self.merged.oldest_jobs()).all(|job| job >= fence.next_job)
+            && self.barrier.has_acknowledged(&fence.batches)
     }
 
     #[must_use]

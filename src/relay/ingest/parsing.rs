@@ -10,6 +10,7 @@ use crate::protocol::body::{BodyKind, BodyLines};
 use crate::protocol::core_ownership::SessionHome;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
+use crate::relay::cell_access;
 use crate::relay::command_access::{ClientLookup, check_publish_grant, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event, EventError, IncrementalParse, Parser, Scope};
@@ -136,6 +137,9 @@ impl Ingest {
                 continue;
             }
 
+            if matches!(job.command_policy, CommandPolicy::Copied) {
+                job.batches.mark_as_copy();
+            }
             let ParsingPost { number, conn, lines, principal, excess_count, batches, mut commands, dismissals, .. } =
                 job;
             self.spent_bodies.push(lines.into_body());
@@ -166,8 +170,9 @@ impl Ingest {
                 Ok(_) => {}
                 Err(refusal) => {
                     let figures = excess_count.map(|count| [("max", shared.limits.batch_events_max), ("count", count)]);
-                    let response = refusal.response_with_numeric_members(Vec::new(), figures.as_slice().as_flattened());
-                    refused.push((conn, Some(refusal.code), response));
+                    let figures = figures.as_slice().as_flattened();
+                    let response = refusal.response_with_numeric_members(refusal.code.headers(), figures);
+                    refused.push((conn, (refusal.code != ErrorCode::KeyMoving).then_some(refusal.code), response));
                 }
             }
             self.spare_tables.put(batches);
@@ -191,6 +196,10 @@ impl Ingest {
 impl ParsingPost {
     pub(super) fn conn(&self) -> ConnId {
         self.conn
+    }
+
+    pub(super) fn number(&self) -> u64 {
+        self.number
     }
 
     /// Continues counting the body's events. Returns whether the count is complete.
@@ -241,6 +250,9 @@ impl ParsingPost {
             };
             on_line(line.len() + 1);
 
+            cell_access::check_session(shared, || parsed.as_ref().ok()?.session(), self.principal.as_deref())
+                .map_err(|refusal| Refusal { line: Some(number), ..refusal })?;
+
             if let Ok(event) = &parsed
                 && event.scope() == Scope::Command
             {
@@ -248,11 +260,20 @@ impl ParsingPost {
                 checked.map_err(|refusal| Refusal { line: Some(number), ..refusal })?;
             }
 
+            let is_copy = matches!(self.command_policy, CommandPolicy::Copied);
+            if is_copy && let Ok(event) = &parsed {
+                cell_access::check_copied_event(shared, event).map_err(|it| Refusal { line: Some(number), ..it })?;
+            }
+
             match parsed {
+                Ok(event) if event.is_eviction_mark() && !is_copy => {
+                    let refusal = Refusal::new(ErrorCode::NotGranted, cell_access::RESERVED_TYPE);
+                    return Err(Refusal { line: Some(number), ..refusal });
+                }
                 Ok(event) if event.raw().len() > self.event_bytes_max => {
                     return Err(Refusal { line: Some(number), ..event_too_large_refusal(self.event_bytes_max) });
                 }
-                Ok(event) if event.scope() == Scope::Command => {
+                Ok(event) if event.scope() == Scope::Command && !is_copy => {
                     let post = self.commands.get_or_insert_with(|| Box::new(CommandPost::new(self.principal.clone())));
                     post.push(number, event);
                 }
@@ -270,7 +291,8 @@ impl ParsingPost {
 
                     let publisher = self.principal.as_deref();
                     let is_only = self.batches.event_count() == 0 && self.lines.is_last() && self.commands.is_none();
-                    if is_only && line.len() < shared.budgets.large_bytes && merge(self.conn, event, publisher) {
+                    let may_merge = is_only && !is_copy && line.len() < shared.budgets.large_bytes;
+                    if may_merge && merge(self.conn, event, publisher) {
                         return Ok(ParseProgress::Merged);
                     }
                     self.batches.push(shared, event, None, publisher);

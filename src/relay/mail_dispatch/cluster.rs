@@ -92,6 +92,11 @@ impl CoreCluster {
         self.is_draining = true;
     }
 
+    /// Returns whether a connection's request waits for this relay to catch up with the stream.
+    pub(in crate::relay) fn is_catching_up(&self, conn: ConnId) -> bool {
+        self.subscribing.contains_key(&conn)
+    }
+
     pub(in crate::relay) fn on_connection_closed(&mut self, conn: ConnId) {
         self.subscribing.remove(&conn);
     }

@@ -18,6 +18,7 @@ use crate::base::segment_pool::PoolBudget;
 use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::limits::Limits;
+use crate::ops::cells::Cell;
 use crate::ops::metrics::CoreMetrics;
 use crate::ops::principals::{BufferLimit, PrincipalTable, SessionGroup};
 use crate::protocol::core_ownership::Owners;
@@ -46,6 +47,8 @@ pub(crate) struct Shared {
     pub(crate) budgets: Budgets,
     /// Whether commands are enabled, which requires a configured token (§7).
     pub control: bool,
+    /// This relay's cell, if it has a map.
+    pub(crate) cell: Option<Arc<Cell>>,
     /// The hexadecimal id of this process, sent in the relay's hello.
     pub(crate) instance: String,
     /// The keyed hash for event fingerprints.
@@ -118,6 +121,7 @@ impl Shared {
         Self {
             replay_budget: PoolBudget::new(limits.replay_bytes_max),
             control,
+            cell: None,
             instance: format!("{:016x}", RandomState::new().hash_one(cores)),
             fingerprinter: Fingerprinter::new(),
             owners: Owners::new(cores),

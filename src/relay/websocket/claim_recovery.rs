@@ -34,6 +34,7 @@ use crate::engine::service::{ConnId, CoreId, Outbox, Post};
 use crate::limits::PROBE_TIME;
 use crate::protocol::moment::unix_millis;
 use crate::relay::Relay;
+use crate::relay::cell_access;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::lapsed_claims::{ClaimOffer, ClientTag};
 use crate::relay::mail::claim::Claimant;
@@ -85,7 +86,7 @@ impl Relay {
         }
     }
 
-    /// Restores those claims that the connection's token still allows.
+    /// Restores those claims that the connection's token and the map of cells still allow.
     pub(in crate::relay) fn restore_claims(&mut self, conn: ConnId, mut sessions: Vec<Arc<str>>) {
         let Some(hello) = self.clients.get(conn).and_then(|client| client.hello.as_ref()) else { return };
         if let Some(principal) = self.principals.get(conn) {
@@ -93,6 +94,8 @@ impl Relay {
             let agent = hello.agent_name();
             sessions.retain(|session| grants.may_reveal_session(session, agent.as_deref()));
         }
+        let principal = self.principals.get(conn).map(|principal| &**principal);
+        sessions.retain(|session| cell_access::check_session(&self.shared, || Some(session), principal).is_ok());
         self.clients.restore_claims(conn, &mut sessions);
         self.announce_claims_to_owners(conn, sessions, true);
     }

@@ -20,6 +20,7 @@ use crate::wire::json;
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::Relay;
+use crate::relay::cell_access;
 use crate::relay::command_access::{WATCH_ONLY, check_command_grant, check_publish_grant, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
@@ -107,11 +108,23 @@ impl Relay {
             None => self.parser.parse(text),
         };
 
+        if let Err(refusal) = cell_access::check_session(&self.shared, || parsed.as_ref().ok()?.session(), principal) {
+            self.metrics.rejected.add(RejectionCode::WrongCell, u64::from(refusal.code == ErrorCode::WrongCell));
+            self.close_for_cell(out.outbox(), conn, &refusal);
+            return Flow::Continue;
+        }
+
         match parsed {
             Ok(event) if event.raw().len() > self.ingest.event_bytes_max() => {
                 let Refusal { code, detail, .. } = event_too_large_refusal(self.ingest.event_bytes_max());
                 self.metrics.rejected.increment(code.into());
                 let error = message::encode_event_error(Some(event.id()), code, &detail);
+                return self.reject_message(out.outbox(), conn, code, error);
+            }
+            Ok(event) if event.is_eviction_mark() => {
+                let code = ErrorCode::NotGranted;
+                self.metrics.rejected.increment(code.into());
+                let error = message::encode_event_error(Some(event.id()), code, cell_access::RESERVED_TYPE);
                 return self.reject_message(out.outbox(), conn, code, error);
             }
             Ok(event) if event.scope() == Scope::Command => {
@@ -187,6 +200,13 @@ impl Relay {
     }
 
     fn handle_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], principal: Option<&Principal>) -> Flow {
+        if let Some(cell) = &self.shared.cell
+            && let Err(refusal) = self.cells.check_routed_key(cell, conn, principal)
+        {
+            self.close_for_cell(out, conn, &refusal);
+            return Flow::Continue;
+        }
+
         let name = principal.map(|principal| &*principal.name);
         let now_ms = unix_millis(out.time_of_day());
         match Hello::parse(text).map(|hello| hello.with_client_tag(name, now_ms)) {
@@ -287,6 +307,13 @@ impl Relay {
             _ if self.flow.has_pending_replies(conn) => return self.hold_message_until_replies_sent(conn, text),
             request if self.reserve.is_watching(conn, &request) => close_as_busy(out.outbox(), &self.metrics, conn),
             FrameRequest::Subscribe(spec) => {
+                if let Some(cell) = &self.shared.cell
+                    && let Err(refusal) = cell_access::check_read(cell, Vec::new(), &spec.filter, &spec.from, principal)
+                {
+                    self.close_for_cell(out.outbox(), conn, &refusal);
+                    return Flow::Continue;
+                }
+
                 if self.clients.pin_to_core(conn)
                     && self.affinity.move_subscriber(out.outbox(), &self.shared, &self.clients, conn, &spec, Some(text))
                 {

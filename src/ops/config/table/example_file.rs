@@ -100,6 +100,7 @@ mod tests {
             // The example paths do not exist.
             if !flag.ends_with("-file")
                 && !flag.starts_with("tls-")
+                && !flag.starts_with("cell")
                 && (cfg!(feature = "cluster") || flag != "cluster-url")
             {
                 let flag = format!("--{flag}={}", value.trim_matches('"'));

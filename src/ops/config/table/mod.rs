@@ -7,6 +7,7 @@
 //!
 //! A [`SettingKind::Memory`] row must come after any other `Memory` row that its minimum depends on.
 
+pub(super) mod cells;
 pub(super) mod client_limits;
 pub(super) mod cluster;
 pub(super) mod command_line;
@@ -93,6 +94,7 @@ pub(super) fn all_setting_rows() -> impl Iterator<Item = &'static SettingRow> {
         .chain(SESSION_ROWS)
         .chain(DEVICE_ROWS)
         .chain(cluster::CLUSTER_ROWS)
+        .chain(cells::CELL_ROWS)
 }
 
 /// The general settings and those of the activity relay.

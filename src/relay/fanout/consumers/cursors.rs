@@ -177,7 +177,7 @@ impl Consumers {
             if self.subscriptions.consumer_mut(conn).is_some_and(Consumer::end_delivery) {
                 out.complete_event_stream(
                     conn,
-                    &[id.into_bytes(), cursor::encode_closing("replay-complete", None)].concat(),
+                    &[id.into_bytes(), cursor::encode_closing("replay-complete", None, None)].concat(),
                 );
             }
         }

@@ -48,6 +48,8 @@ use crate::relay::shared::Shared;
 pub(crate) const REASON_SLOW: &str = "slow-consumer";
 /// The shortest reconnect delay. An `EventSource` keeps using the last delay that it was sent.
 const RETRY_MS_MIN: u64 = 500;
+/// The range of the random reconnect delay after a key was refused, in milliseconds.
+const CELL_RETRY_SPREAD_MS: u64 = 1000;
 
 pub(crate) const REASON_SHUTDOWN: &str = "shutting-down";
 
@@ -490,7 +492,9 @@ impl Consumers {
         self.disconnected.push(conn);
         let last = match binding {
             // Unsent frames will be discarded, so their positions are not reported.
-            Binding::WebSocket => self.closing_frame(conn, REASON_SLOW, None, SentOffsets::for_connection(out, conn)),
+            Binding::WebSocket => {
+                self.closing_frame(conn, REASON_SLOW, None, None, SentOffsets::for_connection(out, conn))
+            }
             Binding::Stream(_) => Vec::new(),
         };
         let close = WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason: REASON_SLOW };
@@ -507,14 +511,14 @@ impl Consumers {
         let retry_ms = with_retry_delay.then(|| random_retry_ms(whole_ms(self.shared.limits.retry_spread)));
         match consumer.transport_binding() {
             Binding::Stream(_) if consumer.uses_cursors() => {
-                out.end_event_stream(conn, &cursor::encode_closing(REASON_SHUTDOWN, retry_ms));
+                out.end_event_stream(conn, &cursor::encode_closing(REASON_SHUTDOWN, None, retry_ms));
             }
             Binding::Stream(_) => {
                 let retry = retry_ms.map(|ms| format!("retry: {ms}\n")).unwrap_or_default();
                 out.end_event_stream(conn, format!("{retry}: shutting-down\n\n").as_bytes());
             }
             Binding::WebSocket => {
-                let closing = self.closing_frame(conn, REASON_SHUTDOWN, retry_ms, SentOffsets::EVERYTHING);
+                let closing = self.closing_frame(conn, REASON_SHUTDOWN, None, retry_ms, SentOffsets::EVERYTHING);
                 out.push_always(conn, &closing, 0);
                 let close = WebSocketClose { code: CloseCode::GOING_AWAY.value(), reason: REASON_SHUTDOWN };
                 out.close_websocket(conn, close);
@@ -596,16 +600,38 @@ impl Consumers {
             .is_some_and(|consumer| consumer.uses_cursors() && consumer.transport_binding() != Binding::WebSocket)
         {
             consumer.map(Consumer::end_delivery);
-            return out.end_event_stream(conn, &cursor::encode_closing(lapse.as_str(), None));
+            return out.end_event_stream(conn, &cursor::encode_closing(lapse.as_str(), None, None));
         }
         if consumer
             .is_some_and(|consumer| consumer.end_delivery() && consumer.transport_binding() == Binding::WebSocket)
         {
-            out.push_always(conn, &self.closing_frame(conn, lapse.as_str(), None, SentOffsets::EVERYTHING), 0);
+            out.push_always(conn, &self.closing_frame(conn, lapse.as_str(), None, None, SentOffsets::EVERYTHING), 0);
             // Its claims end now, so that they do not compete with those of its next connection.
             self.disconnected.push(conn);
         }
         lapse.close_connection(out, conn);
+    }
+
+    /// Ends a stream or a WebSocket whose key is moving, or belongs to `cell`.
+    pub(super) fn close_for_cell(&mut self, out: &mut dyn Outbox, conn: ConnId, reason: &str, cell: Option<&str>) {
+        self.flush_delivery_classes(out);
+        let retry_ms = Some(random_retry_ms(CELL_RETRY_SPREAD_MS));
+        // A WebSocket is not a consumer before its hello.
+        if let Some(consumer) = self.subscriptions.consumer_mut(conn) {
+            match (consumer.end_delivery(), consumer.transport_binding()) {
+                (false, _) => return,
+                (true, Binding::WebSocket) => self.disconnected.push(conn),
+                _ if consumer.uses_cursors() => {
+                    return out.end_event_stream(conn, &cursor::encode_closing(reason, cell, retry_ms));
+                }
+                _ => {
+                    let owner = cell.map(|cell| format!(" {cell}")).unwrap_or_default();
+                    return out.end_event_stream(conn, format!(": {reason}{owner}\n\n").as_bytes());
+                }
+            }
+        }
+        out.push_always(conn, &self.closing_frame(conn, reason, cell, retry_ms, SentOffsets::EVERYTHING), 0);
+        out.close_websocket(conn, WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason });
     }
 
     /// Holds back a gap notice until the subscription receives an event of the session.
@@ -631,7 +657,14 @@ impl Consumers {
     }
 
     /// Builds a WebSocket's `closing` frame, with the last positions that were sent up to the offsets `to` (§6.6).
-    fn closing_frame(&self, conn: ConnId, reason: &str, retry_ms: Option<u64>, to: SentOffsets) -> Vec<u8> {
+    fn closing_frame(
+        &self,
+        conn: ConnId,
+        reason: &str,
+        cell: Option<&str>,
+        retry_ms: Option<u64>,
+        to: SentOffsets,
+    ) -> Vec<u8> {
         let mut delivered = LastSentPositions::new(to);
         if let Some(positions) = self.subscriptions.consumer(conn).and_then(|consumer| consumer.position_log()) {
             delivered.add_from_consumer_log(positions);
@@ -647,7 +680,7 @@ impl Consumers {
             }
         }
         let id_of = |sub| self.subscriptions.get(sub).and_then(Subscription::id).map(|id| &**id);
-        delivered.build_closing_frame(reason, retry_ms, self.shared.limits.closing_sessions_max, id_of)
+        delivered.build_closing_frame(reason, cell, retry_ms, self.shared.limits.closing_sessions_max, id_of)
     }
 
     #[cfg(test)]

@@ -130,6 +130,7 @@ impl LastSentPositions {
     pub(crate) fn build_closing_frame<'a>(
         &self,
         reason: &str,
+        cell: Option<&str>,
         retry_ms: Option<u64>,
         sessions_max: usize,
         id_of: impl Fn(SubRef) -> Option<&'a str>,
@@ -152,6 +153,6 @@ impl LastSentPositions {
                 is_truncated = true;
             }
         }
-        message::encode_closing(reason, &named, is_truncated, retry_ms)
+        message::encode_closing(reason, cell, &named, is_truncated, retry_ms)
     }
 }

@@ -1,0 +1,193 @@
+//! The map from keys to cells, and this relay's place in it (`docs/reference/cells.md`).
+//!
+//! HAProxy routes by the same file, so the parser refuses whatever HAProxy would read differently.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// The key of the map's line for the default cell, and of every session whose name has no `/`.
+pub(crate) const DEFAULT_KEY: &str = "/";
+pub(crate) const CELL_NAME_RULE: &str = "a cell's name has only letters, digits, _ and -";
+/// The principal of a client that has the main token, or needs none.
+const MAIN_PRINCIPAL: &str = "AEP_TOKEN";
+/// HAProxy reads a line that exceeds its buffer as several lines.
+const LINE_BYTES_MAX: usize = 4096;
+
+/// Returns the key of every session whose name begins with `prefix`, or `None` if their keys differ.
+pub(crate) fn key_of_prefix(prefix: &str) -> Option<&str> {
+    prefix.split_once('/').map(|(key, _)| key)
+}
+
+pub(crate) fn key_of_session(session: &str) -> &str {
+    key_of_prefix(session).unwrap_or(DEFAULT_KEY)
+}
+
+pub(crate) fn is_cell_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
+}
+
+/// The cell that owns a key, and the key's mark if it is moving.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Placement {
+    pub(crate) owner: Box<str>,
+    pub(crate) mark: Option<Box<MovingMark>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct MovingMark {
+    pub(crate) destination: Box<str>,
+    /// The only principal that may use the key.
+    mover: Box<str>,
+}
+
+/// A valid map file. It has an entry for [`DEFAULT_KEY`].
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct CellMap(HashMap<Box<str>, Placement>);
+
+impl CellMap {
+    /// Parses a map file. The error gives the line and the cause.
+    pub(crate) fn parse(file: &[u8]) -> Result<Self, String> {
+        let mut keys = HashMap::new();
+        for (number, line) in (1..).zip(file.split(|byte| *byte == b'\n')) {
+            if let Some((key, placement)) = parse_line(line).map_err(|cause| format!("line {number}: {cause}"))?
+                && keys.insert(Box::from(key), placement).is_some()
+            {
+                return Err(format!("line {number}: the key {key:?} is already listed"));
+            }
+        }
+        if !keys.contains_key(DEFAULT_KEY) {
+            return Err("no line names the default cell; add one such as `/ west`".to_owned());
+        }
+        Ok(Self(keys))
+    }
+
+    /// Returns the key's entry, or else that of the default cell.
+    pub(crate) fn placement(&self, key: &str) -> &Placement {
+        self.0.get(key).unwrap_or_else(|| &self.0[DEFAULT_KEY])
+    }
+}
+
+/// Returns a line's entry, or `None` for a comment or a blank line.
+fn parse_line(line: &[u8]) -> Result<Option<(&str, Placement)>, &'static str> {
+    let line = str::from_utf8(line.strip_suffix(b"\r").unwrap_or(line)).map_err(|_| "the text is not UTF-8")?;
+    if line.len() > LINE_BYTES_MAX {
+        return Err("the line is longer than 4096 bytes");
+    }
+    if line.contains(|c: char| c == '\u{feff}' || (c.is_control() && c != '\t')) {
+        return Err("the line has a byte order mark or a control character");
+    }
+
+    let (key, owner, mark) = match *Vec::from_iter(line.split_ascii_whitespace()) {
+        [] => return Ok(None),
+        _ if line.starts_with('#') => return Ok(None),
+        [key, ..] if key.starts_with('#') => return Err("a comment must begin in the first column"),
+        [key, ..] if key != DEFAULT_KEY && key.contains('/') => return Err("a key cannot contain /"),
+        [key, owner] => (key, owner, None),
+        [key, owner, "moving-to", destination, "by", mover] => {
+            if key == DEFAULT_KEY || destination == owner {
+                return Err("only a key other than / can move, and only to another cell");
+            }
+            if mover != MAIN_PRINCIPAL && !matches!(mover.split_once(':'), Some(("token" | "jwt", _))) {
+                return Err("the mover's principal must be token:NAME, jwt:SUBJECT or AEP_TOKEN");
+            }
+            (key, owner, Some(Box::new(MovingMark { destination: destination.into(), mover: mover.into() })))
+        }
+        _ => return Err("expected `KEY CELL` or `KEY CELL moving-to CELL by PRINCIPAL`, without a comment after it"),
+    };
+    if !is_cell_name(owner) || mark.as_ref().is_some_and(|mark| !is_cell_name(&mark.destination)) {
+        return Err(CELL_NAME_RULE);
+    }
+    Ok(Some((key, Placement { owner: owner.into(), mark })))
+}
+
+/// What a cell does with a client's use of a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeyAccess<'a> {
+    Allowed,
+    /// The key is moving from or to this cell, and the client is not the mover.
+    Moving,
+    /// The key belongs to the named cell.
+    Elsewhere(&'a str),
+}
+
+/// This relay's cell under one version of the map.
+#[derive(Debug)]
+pub(crate) struct Cell {
+    pub(crate) name: String,
+    pub(crate) map: CellMap,
+    /// The cores that may still have connections or unstored events that only an earlier map allows.
+    unsettled_cores: AtomicUsize,
+}
+
+impl Cell {
+    pub(crate) fn new(name: String, map: CellMap, cores: usize) -> Self {
+        Self { name, map, unsettled_cores: AtomicUsize::new(cores) }
+    }
+
+    /// Decides whether a client may use a key. `principal` is the name of its scoped token, if it has one.
+    pub(crate) fn access(&self, key: &str, principal: Option<&str>) -> KeyAccess<'_> {
+        let placement @ Placement { owner, mark } = self.map.placement(key);
+        match mark {
+            _ if **owner != self.name && !self.is_destination(placement) => KeyAccess::Elsewhere(owner),
+            Some(mark) if *mark.mover != *principal.unwrap_or(MAIN_PRINCIPAL) => KeyAccess::Moving,
+            _ => KeyAccess::Allowed,
+        }
+    }
+
+    pub(crate) fn is_destination(&self, placement: &Placement) -> bool {
+        placement.mark.as_ref().is_some_and(|mark| *mark.destination == self.name)
+    }
+
+    /// Counts a core that has settled. Returns whether it was the last one.
+    pub(crate) fn record_settled_core(&self) -> bool {
+        self.unsettled_cores.fetch_sub(1, Ordering::AcqRel) == 1
+    }
+
+    pub(crate) fn is_settled(&self) -> bool {
+        self.unsettled_cores.load(Ordering::Acquire) == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_map_may_have_comments_blank_lines_tabs_and_crlf() {
+        let file = "# a comment\r\n\r\n \t\n  /\twest \r\né|1 east\tmoving-to  b by jwt:https://a#b\nacme east";
+        let map = CellMap::parse(file.as_bytes()).unwrap();
+        for (session, owner) in
+            [("acme/a/b", "east"), ("é|1/", "east"), ("acme", "west"), ("Acme/a", "west"), ("/acme/a", "west")]
+        {
+            assert_eq!(&*map.placement(key_of_session(session)).owner, owner, "{session}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_map_is_refused_with_the_line_and_the_cause() {
+        let long_comment = [b"/ a\n#", &[b'x'; LINE_BYTES_MAX][..]].concat();
+        for (file, expected) in [
+            (&b""[..], "no line names the default cell"),
+            (b"acme east\n", "no line names the default cell"),
+            (b"/ a\nk a\nk a", "line 3: the key \"k\" is already listed"),
+            (b"\xef\xbb\xbf/ a", "line 1: the line has a byte order mark"),
+            (b"\xff\xfe/\0", "line 1: the text is not UTF-8"),
+            (b"/ a\rk b\r", "line 1: the line has a byte order mark or a control"),
+            (b"/ a\nk\0 b", "line 2: the line has a byte order mark or a control"),
+            (&long_comment[..], "line 2: the line is longer"),
+            (b"/ a\n # b", "line 2: a comment must begin"),
+            (b"/ a\nk/ b", "line 2: a key cannot contain /"),
+            (b"/ a\nk", "line 2: expected"),
+            (b"/ a # default", "line 1: expected"),
+            (b"/ a\nk a moving-to b", "line 2: expected"),
+            (b"/ a.b", "line 1: a cell's name"),
+            (b"/ a\nk a moving-to b.c by token:m", "line 2: a cell's name"),
+            (b"/ a moving-to b by token:m", "line 1: only a key other than /"),
+            (b"/ a\nk a moving-to a by token:m", "line 2: only a key other than /"),
+            (b"/ a\nk a moving-to b by m", "line 2: the mover's principal"),
+        ] {
+            let error = CellMap::parse(file).unwrap_err();
+            assert!(error.starts_with(expected), "{:?}: {error}", String::from_utf8_lossy(file));
+        }
+    }
+}
