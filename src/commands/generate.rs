@@ -14,7 +14,7 @@ use crate::ops::config::{GenerateCommand, GeneratedFilesKind, documented_command
 
 /// Prints the files, or writes them to the output directory and prints their paths.
 pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    let files = generate_files(command.kind)?;
+    let files = generate_files(&command.kind)?;
     let Some(directory) = &command.output else {
         for (_, content) in files {
             out.write_all(&content)?;
@@ -43,7 +43,7 @@ pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), 
 }
 
 /// Returns each file's name and content.
-fn generate_files(kind: GeneratedFilesKind) -> io::Result<Vec<(String, Vec<u8>)>> {
+fn generate_files(kind: &GeneratedFilesKind) -> io::Result<Vec<(String, Vec<u8>)>> {
     let kept = |name: &str, content: &str| (name.to_owned(), content.as_bytes().to_vec());
     Ok(match kind {
         GeneratedFilesKind::Systemd => vec![
@@ -54,7 +54,12 @@ fn generate_files(kind: GeneratedFilesKind) -> io::Result<Vec<(String, Vec<u8>)>
         GeneratedFilesKind::Grafana => vec![kept("grafana.json", include_str!("../deploy/grafana.json"))],
         GeneratedFilesKind::Alerts => vec![kept("alerts.yaml", include_str!("../deploy/alerts.yaml"))],
         GeneratedFilesKind::Nginx => vec![kept("nginx.conf", include_str!("../deploy/nginx.conf"))],
-        GeneratedFilesKind::Haproxy => vec![kept("haproxy.cfg", include_str!("../deploy/haproxy.cfg"))],
+        GeneratedFilesKind::Haproxy { map: None, .. } => {
+            vec![kept("haproxy.cfg", include_str!("../deploy/haproxy.cfg"))]
+        }
+        GeneratedFilesKind::Haproxy { map: Some(map), cells, admin_port } => {
+            vec![kept("haproxy.cfg", &haproxy_for_cells(map, cells, *admin_port))]
+        }
         GeneratedFilesKind::Container => vec![kept("Containerfile", include_str!("../deploy/Containerfile"))],
         GeneratedFilesKind::Kubernetes { cluster: false } => {
             vec![kept("kubernetes.yaml", include_str!("../deploy/kubernetes.yaml"))]
@@ -75,10 +80,26 @@ fn generate_files(kind: GeneratedFilesKind) -> io::Result<Vec<(String, Vec<u8>)>
             let mut command = documented_command();
             let name = command.get_name().to_owned();
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut command, &name, &mut script);
-            vec![(clap_complete::Generator::file_name(&shell, &name), script)]
+            clap_complete::generate(*shell, &mut command, &name, &mut script);
+            vec![(clap_complete::Generator::file_name(shell, &name), script)]
         }
     })
+}
+
+/// Returns HAProxy's configuration for cells: a frontend that routes by the map, and a backend for each cell.
+fn haproxy_for_cells(map: &str, cells: &[(String, Vec<String>)], admin_port: u16) -> String {
+    let mut config = include_str!("../deploy/haproxy-cells.cfg").replace("CELL_MAP", map);
+    for (name, relays) in cells {
+        config += &include_str!("../deploy/haproxy-cell-backend.cfg").replace("CELL_NAME", name);
+        if relays.len() > 1 {
+            config += "    # Use the cluster's ready relays in turn, and try another if one cannot be reached.\n";
+            config += "    balance roundrobin\n    option redispatch 1\n    option httpchk GET /readyz\n";
+            config += "    timeout check 5s\n";
+            config += &format!("    default-server check port {admin_port} inter 1s fall 3 rise 1\n");
+        }
+        config.extend((1..).zip(relays).map(|(number, relay)| format!("    server relay{number} {relay}\n")));
+    }
+    config
 }
 
 /// Adds the man pages of `command` and its subcommands.

@@ -161,6 +161,49 @@ fn every_file_is_printed_or_written_and_none_is_overwritten() {
     fs::remove_dir_all(directory).unwrap();
 }
 
+#[test]
+fn haproxy_for_cells_keeps_the_settings_for_one_relay_and_checks_only_clusters() {
+    let generate = |flags: &str| {
+        let output = run_generate_command(&format!("haproxy {flags}").split_whitespace().collect::<Vec<_>>());
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let plain = generate("");
+    assert_eq!(plain, include_str!("../../src/deploy/haproxy.cfg"));
+
+    let cells = generate("--map cells.map --relays west=w:1 --relays east=[::1]:2,e:3 --admin-port 4");
+    let settings = plain.lines().filter(|line| line.starts_with(' ') && !line.trim_start().starts_with('#'));
+    let changed = settings.filter(|line| !cells.contains(line)).filter_map(|line| line.split_whitespace().next());
+    assert_eq!(changed.collect::<Vec<_>>(), ["log-format", "default_backend", "server"]);
+
+    let map = std::env::current_dir().unwrap().join("cells.map");
+    let (west, east) = cells.split_once("backend aep_cell_east\n").unwrap();
+    assert!(west.contains(&format!("map({})", map.display())) && !west.contains("httpchk"), "{west}");
+    assert!(west.ends_with("server relay1 w:1\n\n"), "{west}");
+    assert!(east.contains("httpchk GET /readyz") && east.contains("check port 4 "), "{east}");
+    assert!(east.ends_with("relay1 [::1]:2\n    server relay2 e:3\n"), "{east}");
+}
+
+#[test]
+fn haproxy_for_cells_refuses_arguments_that_would_break_the_configuration() {
+    for (flags, cause) in [
+        (&["--map", "/m"][..], "--relays"),
+        (&["--relays", "a=h:1"], "--map"),
+        (&["--admin-port", "1"], "--map"),
+        (&["--map", "/my map", "--relays", "a=h:1"], "could misread /my map"),
+        (&["--map", "/m,west", "--relays", "a=h:1"], "could misread"),
+        (&["--map", "/m", "--relays", "h:1"], "expected a name"),
+        (&["--map", "/m", "--relays", "a.b=h:1"], "expected a name"),
+        (&["--map", "/m", "--relays", "a=h"], "expected a name"),
+        (&["--map", "/m", "--relays", "a=h:1,"], "expected a name"),
+        (&["--map", "/m", "--relays", "a=http://h:1"], "expected a name"),
+    ] {
+        let output = run_generate_command(&[&["haproxy"], flags].concat());
+        assert_eq!((output.status.code(), output.stdout.len()), (Some(2), 0), "{flags:?}: {output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(cause), "{flags:?}: {output:?}");
+    }
+}
+
 /// Runs the first shell example under a heading of the deployment or backup guide, with its paths moved below `root`.
 /// The caller does what the `systemctl` lines would.
 #[track_caller]

@@ -1,9 +1,11 @@
 //! The arguments of `aep-relay generate`.
 
-use std::path::PathBuf;
+use std::path::{self, PathBuf};
 
 use clap::{Args, Subcommand};
 use clap_complete::Shell;
+
+use crate::ops::cells::is_cell_name;
 
 #[derive(Debug, Clone, Args)]
 #[command(arg_required_else_help = false, disable_help_subcommand = true)]
@@ -16,7 +18,7 @@ pub(crate) struct GenerateCommand {
     pub(crate) kind: GeneratedFilesKind,
 }
 
-#[derive(Debug, Clone, Copy, Subcommand)]
+#[derive(Debug, Clone, Subcommand)]
 pub(crate) enum GeneratedFilesKind {
     /// Generate the systemd service and socket units
     #[command(after_help = help("systemd --output /etc/systemd/system"))]
@@ -32,7 +34,18 @@ pub(crate) enum GeneratedFilesKind {
     Nginx,
     /// Generate an HAProxy reverse proxy configuration
     #[command(after_help = help("haproxy >> /etc/haproxy/haproxy.cfg"))]
-    Haproxy,
+    Haproxy {
+        /// Route each key to its cell by this cell map, which HAProxy reads when it starts or reloads
+        #[arg(long, value_name = "FILE", requires = "cells", value_parser = parse_map_path, display_order = 1)]
+        map: Option<String>,
+        /// A cell's name and its relay, or the comma-separated relays of its cluster. Repeat it for each cell
+        #[arg(long = "relays", value_name = "CELL=HOST:PORT", requires = "map", value_parser = parse_cell)]
+        #[arg(display_order = 2)]
+        cells: Vec<(String, Vec<String>)>,
+        /// The port of the admin listeners, where HAProxy checks /readyz if a cell has several relays
+        #[arg(long, value_name = "PORT", requires = "map", default_value_t = 8788, display_order = 3)]
+        admin_port: u16,
+    },
     /// Generate a Containerfile that builds an image from source
     #[command(after_help = help("container --output ."))]
     Container,
@@ -55,6 +68,27 @@ pub(crate) enum GeneratedFilesKind {
         /// The shell to generate completions for
         shell: Shell,
     },
+}
+
+/// Returns the map's absolute path, because HAProxy runs in another directory.
+fn parse_map_path(text: &str) -> Result<String, String> {
+    let path = path::absolute(text).map_err(|error| error.to_string())?.display().to_string();
+    if !path.chars().all(|c| c.is_alphanumeric() || "/._-+@".contains(c)) {
+        return Err(format!("HAProxy could misread {path}; use a path of letters, digits and / . _ - + @"));
+    }
+    Ok(path)
+}
+
+/// Returns a cell's name and the addresses of its relays.
+fn parse_cell(text: &str) -> Result<(String, Vec<String>), &'static str> {
+    let is_host = |host: &str| !host.is_empty() && host.chars().all(|c| c.is_alphanumeric() || "._-:[]".contains(c));
+    let is_address =
+        |relay: &str| relay.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok());
+    let (name, relays) = text.split_once('=').unwrap_or_default();
+    if !is_cell_name(name) || !relays.split(',').all(is_address) {
+        return Err("expected a name of letters, digits, _ and -, and addresses, as in east=relay1:8787,relay2:8787");
+    }
+    Ok((name.to_owned(), relays.split(',').map(str::to_owned).collect()))
 }
 
 fn help(example: &str) -> String {
