@@ -55,7 +55,7 @@
  * @typedef {{next: string | null, cursor: string, recent_cursor?: string, damaged?: true, incomplete?: true}} Page
  * @typedef {{session: string, events: number, first: RelayEvent, latest: RelayEvent}} SessionEntry
  * @typedef {PageQuery & {session?: string, digest?: "all"}} QuestionQuery
- * @typedef {{questions: OpenQuestion[], next: string | null, cursor: string, digest?: number, incomplete?: true}} QuestionPage
+ * @typedef {{questions: OpenQuestion[], next: string | null, cursor: string, digest?: number, incomplete?: true, lost_at?: string}} QuestionPage
  * @typedef {{session: string, agent: string, control?: {accepts?: unknown, ack_window_ms?: unknown}}} Claim
  * @typedef {{type: string, session: string, id?: string} & Record<string, unknown>} Command
  *
@@ -75,7 +75,7 @@
  * @property {(questions: OpenQuestion[]) => void} [onPage] Receives each page of the first list while further pages are being read.
  *
  * @typedef {Status & {error?: unknown}} QuestionStatus The list is current while `state` is "live". `error` is from a failed request.
- * @typedef {{readonly questions: OpenQuestion[], readonly incomplete: boolean, readonly status: QuestionStatus, close: () => void}} QuestionWatch
+ * @typedef {{readonly questions: OpenQuestion[], readonly incomplete: boolean, readonly lostAt?: string, readonly status: QuestionStatus, close: () => void}} QuestionWatch
  *
  * @callback Refresh Reads the questions of one session again, or all questions.
  * @param {string} [session]
@@ -413,6 +413,8 @@ class QuestionWatcher {
   /** @type {OpenQuestion[]} */
   questions = [];
   incomplete = false;
+  /** The relay's `lost_at`, if that loss is the only reason for `incomplete`. @type {string | undefined} */
+  lostAt;
   /** @type {QuestionStatus} */
   status = { state: "connecting" };
   #client;
@@ -535,6 +537,7 @@ class QuestionWatcher {
     const kept = this.questions.flatMap((old) => (sessions.has(old.event.session) ? (current.get(keyOf(old)) ?? []) : old));
     for (const question of kept) current.delete(keyOf(question));
     const previous = this.questions;
+    if (reads.some((read) => read.incomplete)) this.lostAt = soleLossOf([this, ...reads]);
     this.#setList([...current.values(), ...kept], this.incomplete || reads.some((read) => read.incomplete));
     if (this.questions !== previous) this.#digest = NaN;
     return true;
@@ -543,18 +546,19 @@ class QuestionWatcher {
   /** Returns whether the relay's list is certainly the one that was last read, without downloading it. */
   async #confirmUnchanged() {
     if (this.#hasWork || Number.isNaN(this.#digest)) return false;
-    const { digest, incomplete = false } = await this.#client.questions({ ...this.#selection, digest: "all", signal: this.#stop.signal });
+    const { digest, incomplete = false, lost_at } = await this.#client.questions({ ...this.#selection, digest: "all", signal: this.#stop.signal });
     this.#reloadedAt = performance.now();
-    return digest === this.#digest && incomplete === this.incomplete;
+    return digest === this.#digest && incomplete === this.incomplete && lost_at === this.lostAt;
   }
 
   async #reload() {
     this.#needsReload = false;
     this.#changed.clear();
-    const { questions, incomplete, cursor, digest } = await this.#readPages(this.#selection.filter);
+    const { questions, incomplete, lostAt, cursor, digest } = await this.#readPages(this.#selection.filter);
     this.#stop.signal.throwIfAborted();
     this.#reloadedAt = performance.now();
     this.#digest = digest;
+    this.lostAt = lostAt;
     this.#isStale &&= this.#needsReload;
     this.#setList(questions, incomplete);
     if (this.#options.follow === false) this.#stream = { state: "live" };
@@ -574,7 +578,8 @@ class QuestionWatcher {
     }
 
     const digest = pages.reduce((sum, page) => (sum + (page.digest ?? NaN)) % DIGEST_MODULUS, 0);
-    return { questions: pages.flatMap((page) => page.questions), incomplete: pages.some((page) => page.incomplete), cursor: first.cursor, digest };
+    const lostAt = soleLossOf(pages.map(({ incomplete, lost_at }) => ({ incomplete, lostAt: lost_at })));
+    return { questions: pages.flatMap((page) => page.questions), incomplete: pages.some((page) => page.incomplete), lostAt, cursor: first.cursor, digest };
   }
 
   /** @param {string} cursor */
@@ -745,6 +750,9 @@ export class RelayClient {
       },
       get incomplete() {
         return watcher.incomplete;
+      },
+      get lostAt() {
+        return watcher.lostAt;
       },
       get status() {
         return watcher.status;
@@ -1182,6 +1190,12 @@ function sessionBatches(sessions) {
     else batches.push([session]);
   }
   return batches;
+}
+
+/** Returns the time of the loss that alone makes these lists incomplete. @param {{incomplete?: boolean, lostAt?: string}[]} lists */
+function soleLossOf(lists) {
+  const times = lists.filter((list) => list.incomplete).map((list) => list.lostAt);
+  return times.every(Boolean) ? times.at(-1) : undefined;
 }
 
 /** Returns whether the relay lacks the route or refuses the filter. @param {unknown} error */

@@ -61,7 +61,7 @@ export class Follower {
   listClient = newClient();
   roster = new Roster(this.client);
   sessions = new SessionList(this.roster);
-  loss = new QuestionLoss(this.client);
+  loss = new QuestionLoss();
   recent = new EventStore(RECENT_EVENTS, false);
   /** @type {QuestionReader | undefined} */
   reader;
@@ -398,7 +398,8 @@ export class Follower {
       const missed = this.isResuming && !state.until ? ` Missed events appear above, ${EXCEPT_UNSTORED}.` : "";
       this.note(`Reconnected after ${span(Date.now() - this.awaySince)}.${missed}`);
       this.awaySince = 0;
-      this.loss.invalidate();
+      // The relay may have restarted with another loss.
+      if (this.loss.isIncomplete) this.reader?.refresh();
       this.handlers.onReconnect();
       this.checkProxyUser();
     }
@@ -447,8 +448,8 @@ export class Follower {
   /** While the connection is live, shows whether the questions and the listed events are up to date. */
   showDelay() {
     if (this.client.status.state !== "live" || this.awaySince) return;
-    if (this.reader?.watch) this.loss.update(this.reader.isIncomplete);
-    if (!this.reader || this.reader.isBehind || this.loss.isLoading) return showLink("connecting", "loading");
+    if (this.reader?.watch) this.loss.update(this.reader.watch);
+    if (!this.reader || this.reader.isBehind) return showLink("connecting", "loading");
     if (this.loss.isShown) return showLink("connecting", "incomplete");
     const { state: link, reason } = (state.view?.follower ?? this.listClient).status;
     if (link === "reconnecting" || reason === "behind") {
