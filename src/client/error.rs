@@ -95,7 +95,7 @@ impl RelayRejection {
         let word = |name| Some(value_at(notice, 0)?.member(name)?.string()?.into_owned());
         let code = word("reason")?;
         let (status, detail) = match code.as_str() {
-            "wrong-cell" => (421, format!("the cell {} owns the session or key", word("cell")?)),
+            "wrong-cell" => (421, format!("the key belongs to the cell {}; use a URL with /k/KEY/", word("cell")?)),
             "busy" => (503, word("detail").unwrap_or_default()),
             _ => return None,
         };
@@ -137,10 +137,7 @@ impl fmt::Display for RelayRejection {
             (_, "control-requires-duplex") => {
                 "use `aep-relay send` for commands, or `pub --skip-commands` for an export"
             }
-            _ if self.is_wrong_cell() => {
-                "end the URL in /k/KEY, where KEY is the session's name before its first /, and check that the proxy \
-                 and the relays have the same cell map"
-            }
+            _ if self.is_wrong_cell() => "if that fails too, give the proxy and the relays the same cell map",
             (501, _) => return Ok(()),
             (_, "no-route" | "ambiguous" | "unsupported") => "run `aep-relay roster` to list the connected agents",
             _ => return Ok(()),
