@@ -3,6 +3,8 @@
 
 mod admin;
 mod admin_state;
+#[cfg(feature = "cluster")]
+mod cells;
 mod client_addresses;
 mod prefixes;
 mod proxy_protocol;
