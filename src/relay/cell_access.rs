@@ -63,26 +63,37 @@ pub(super) fn keys_of_filter(filter: &Filter) -> impl Iterator<Item = &str> {
     filter.texts(Attribute::Session).unwrap_or_default().iter().map(|session| key_of_session(session))
 }
 
-/// Checks the keys that a read names in its filter, in its resume positions and in `named`.
+/// Checks the keys that a read names in its filter and in `named`.
 ///
-/// A read that names none is refused if this cell has nothing that the token may read, because it would stay empty.
+/// A consumer of the whole cell may have positions or grants for a key that has left. It is refused only if it has
+/// no others, because it would then get nothing that it asks for.
 pub(super) fn check_read<'a>(
     cell: &Cell,
     mut named: Vec<&'a str>,
     filter: &'a Filter,
-    from: &'a SubscriptionStart,
+    from: &SubscriptionStart,
     principal: Option<&Principal>,
 ) -> Result<(), Refusal<ErrorCode>> {
-    named.extend(keys_of_filter(filter));
     if let SubscriptionStart::Positions(positions) = from {
-        named.extend(positions.iter().map(|position| key_of_session(&position.session)));
+        check_any_key(cell, positions.iter().map(|position| Some(key_of_session(&position.session))), principal)?;
     }
-    if let ([], Some(client)) = (&*named, principal) {
-        let refusal = |key: Option<&str>| check_key(cell, key?, principal).err();
-        let refusals: Option<Vec<_>> = ActivityGrants::for_principal(client).read.keys().map(refusal).collect();
-        return refusals.and_then(|mut refusals| refusals.pop()).map_or(Ok(()), Err);
+    named.extend(keys_of_filter(filter));
+    match principal {
+        Some(client) if named.is_empty() => {
+            check_any_key(cell, ActivityGrants::for_principal(client).read.keys(), principal)
+        }
+        _ => named.into_iter().try_for_each(|key| check_key(cell, key, principal)),
     }
-    named.into_iter().try_for_each(|key| check_key(cell, key, principal))
+}
+
+/// Fails if there are `keys` and the client may use none of them. `None` stands for any key.
+fn check_any_key<'a>(
+    cell: &Cell,
+    keys: impl Iterator<Item = Option<&'a str>>,
+    principal: Option<&Principal>,
+) -> Result<(), Refusal<ErrorCode>> {
+    let refusals: Option<Vec<_>> = keys.map(|key| check_key(cell, key?, principal).err()).collect();
+    refusals.and_then(|mut refusals| refusals.pop()).map_or(Ok(()), Err)
 }
 
 /// Returns the key that the proxy has routed a request by.
@@ -126,7 +137,8 @@ pub(super) fn check_request(
     let read = match endpoint {
         _ if old_copy.is_some() || lists_erasable => None,
         ActivityEndpoint::Stream => {
-            let spec = stream_params::parse_subscription(request.target, request.head.field("last-event-id"), bounds);
+            // An `EventSource` chooses its `Last-Event-ID` itself, and never reconnects after a refusal.
+            let spec = stream_params::parse_subscription(request.target, None, bounds);
             spec.ok().map(|spec| (spec.filter, spec.from))
         }
         ActivityEndpoint::History | ActivityEndpoint::Questions => {

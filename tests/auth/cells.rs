@@ -89,7 +89,6 @@ fn requests_naming(session: &str) -> Vec<Request> {
         query("GET /questions", "session", session),
         query("GET /stream", "from", &json!([{"session": session, "seq": 1}]).to_string()),
         query("GET /stream", "filter", &format!(r#"{{"session":"{escaped}"}}"#)),
-        ("GET /stream".to_owned(), vec![("Last-Event-ID", format!("{session}:0:1"))], String::new()),
         (format!("GET /history?%73ession={}", percent_encode(session)), vec![], String::new()),
         query("DELETE /history", "session", session),
     ];
@@ -170,6 +169,20 @@ fn every_request_that_names_a_refused_key_is_refused_and_stores_nothing() {
     }
     assert_eq!(west.stored_sessions(), [""; 0]);
     assert!(west.auth.relay.metric_sum("rejected", "wrong-cell") > 0);
+}
+
+#[test]
+fn a_consumer_of_the_whole_cell_resumes_although_one_of_its_sessions_has_left() {
+    let west = West::start(MAP);
+    for (session, _) in REFUSED {
+        let from = json!([{"session": session, "seq": 1}, {"session": "own/s", "seq": 1}]).to_string();
+        for request in [
+            (path_with_query("GET /stream", &[("from", &from)]), vec![], String::new()),
+            ("GET /stream".to_owned(), vec![("Last-Event-ID", format!("{session}:0:1"))], String::new()),
+        ] {
+            assert_eq!(send(&west, MAIN, &request).read_response_head().status, 200, "{session}: {}", request.0);
+        }
+    }
 }
 
 #[test]
