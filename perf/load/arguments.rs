@@ -10,6 +10,7 @@ use aep_relay::internals::RelayUrl;
 use clap::builder::ArgPredicate;
 use clap::{Arg, Args, Parser, Subcommand, ValueEnum};
 
+use super::answer_arguments::{ANSWERS_MAX, AnswerArgs, TurnArgs};
 use super::event::trace::Trace;
 use super::event::{Attributes, EVENT_BYTES_MAX, event_bytes_min, session_workload};
 use super::failure::Failure;
@@ -25,6 +26,21 @@ const TRACKED_PAIRS_MAX: u64 = 20_000_000;
 
 /// The publisher options that would keep `capacity` from setting the pace.
 const NOT_FOR_CAPACITY: [&str; 4] = ["events", "window", "recorded_timing", "speed"];
+/// The options of `capacity` that do not apply to answers.
+const NOT_FOR_ANSWERS: [&str; 12] = [
+    "ConsumerArgs",
+    "dashboards",
+    "start_rate",
+    "rate",
+    "publishers",
+    "batch",
+    "size",
+    "publish",
+    "sessions",
+    "event_type",
+    "severity",
+    "trace",
+];
 
 const STATUS: &str = "\
 Example:
@@ -173,7 +189,8 @@ pub(crate) enum Command {
     /// Find the highest load that the server carries within a latency limit
     ///
     /// Raises the rate until --p99 is exceeded or an event is lost, narrows the result down, and confirms it with a
-    /// longer run. With --rate, raises the number of consumers instead, starting from --consumers.
+    /// longer run. With --rate, raises the number of consumers instead, starting from --consumers. With --answers,
+    /// raises the number of running answers.
     #[command(after_help = "Example:\n  aep-load capacity --consumers 1000 --p99 50ms --report capacity.html")]
     #[command(mut_arg("duration", |it| it.default_value("3s").help("How long to measure each step")))]
     #[command(mut_arg("publishers", |it| it.help("Least number of publishers; more are added as the rate needs them")))]
@@ -181,6 +198,7 @@ pub(crate) enum Command {
     #[command(mut_arg("rate", |it| it.help("Keep this many events per second, and raise the number of consumers")))]
     #[command(mut_args(|it| if NOT_FOR_CAPACITY.contains(&it.get_id().as_str()) { it.hide(true) } else { it }))]
     #[command(mut_arg("consumers", allow_only_dashboards))]
+    #[command(mut_group("TurnArgs", |it| it.requires("answers")))]
     Capacity {
         #[command(flatten)]
         consumers: ConsumerArgs,
@@ -196,6 +214,18 @@ pub(crate) enum Command {
         /// End the search within this time, even if its result is then less precise
         #[arg(long, default_value = "5m", value_parser = parse_duration, value_name = "TIME")]
         time_limit: Duration,
+        /// Run the `answers` scenario, and raise the number of running answers, starting from this number
+        #[arg(long, conflicts_with_all = NOT_FOR_ANSWERS)]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(ANSWERS_MAX)))]
+        answers: Option<u32>,
+        #[command(flatten)]
+        turns: Box<TurnArgs>,
+    },
+    /// Stream answers to their viewers in whole turns, as the npm package does
+    #[command(after_help = "Example:\n  aep-load answers --answers 1000 --jwt-secret-file secret --duration 1m")]
+    Answers {
+        #[command(flatten)]
+        answers: AnswerArgs,
     },
     /// Measure delivery rate, latency and CPU use with many consumers
     #[command(after_help = "Example:\n  aep-load fanout --consumers 1000 --rate 100 --duration 10s")]

@@ -405,8 +405,24 @@ impl<'a> Harness<'a> {
         (span, ended)
     }
 
-    /// Measures an idle phase of this duration.
-    pub(crate) fn measure_idle_phase(&self, time: Duration) -> Result<PhaseStats, Failure> {
+    /// Waits until other threads are `done`. They must fail the run if they get stuck.
+    pub(crate) fn wait_until(
+        &self,
+        doing: &str,
+        share: &dyn Fn() -> f64,
+        done: &dyn Fn() -> bool,
+    ) -> Result<(), Failure> {
+        let mut timeline = self.new_timeline_sampler(&self.snapshot_counters());
+        self.common.progress.start_next_phase(Duration::ZERO);
+        while !done() {
+            self.sleep_and_sample_progress(&mut timeline, &PhaseProgress(doing, share), TICK)?;
+            self.common.fail_if_interrupted()?;
+        }
+        Ok(())
+    }
+
+    /// Measures a phase of this duration, in which only other threads use the server.
+    pub(crate) fn measure_for(&self, doing: &str, time: Duration) -> Result<PhaseStats, Failure> {
         let before = self.snapshot_counters();
         let mut timeline = self.new_timeline_sampler(&before);
         self.common.progress.start_next_phase(time);
@@ -419,7 +435,7 @@ impl<'a> Harness<'a> {
 
             if let Err(failure) = self.sleep_and_sample_progress(
                 &mut timeline,
-                &PhaseProgress("holding", &|| before.elapsed_fraction(time)),
+                &PhaseProgress(doing, &|| before.elapsed_fraction(time)),
                 left.min(TICK),
             ) {
                 break Some(failure);

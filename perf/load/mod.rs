@@ -4,6 +4,7 @@
 //! [`phase_stats`]. [`event`] generates and verifies events, [`decode`] parses the server's output, and [`delivery_check`] detects
 //! lost, duplicated and reordered events.
 
+mod answer_arguments;
 mod arguments;
 mod client_settings;
 mod command_line;

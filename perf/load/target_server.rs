@@ -32,7 +32,7 @@ const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of the response to a single request. A page of history holds at least two events.
 const RESPONSE_BYTES_MAX: u64 = 128 << 20;
 /// Any 16 bytes will do, since the key only ties the response to the request.
-const WEBSOCKET_KEY: &str = "YWVwLWxvYWQtd2Vic29jaw==";
+pub(crate) const WEBSOCKET_KEY: &str = "YWVwLWxvYWQtd2Vic29jaw==";
 /// The permessage-deflate offer that browsers send.
 const DEFLATE_OFFER: &str = "Sec-WebSocket-Extensions: permessage-deflate; client_max_window_bits\r\n";
 /// The reference relay rejects a publish request without this header.
@@ -408,7 +408,7 @@ impl Target {
         }
     }
 
-    fn build_request(&self, method: &str, path: &str, headers: &str) -> Vec<u8> {
+    pub(crate) fn build_request(&self, method: &str, path: &str, headers: &str) -> Vec<u8> {
         let token = self.token.as_ref().map_or(String::new(), |token| format!("Authorization: Bearer {token}\r\n"));
         let Self { authority, base_path, .. } = self;
         format!("{method} {base_path}{path} HTTP/1.1\r\nHost: {authority}\r\n{token}{headers}\r\n").into_bytes()
@@ -559,7 +559,7 @@ impl Target {
         out.extend_from_slice(&self.build_request("POST", path, &headers));
     }
 
-    fn upgrade_request(&self, path: &str, more: &str) -> Vec<u8> {
+    pub(crate) fn upgrade_request(&self, path: &str, more: &str) -> Vec<u8> {
         let headers = format!(
             "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n\
              Sec-WebSocket-Key: {WEBSOCKET_KEY}\r\n{more}"
@@ -611,7 +611,7 @@ pub(crate) struct SerializedEvent {
 }
 
 /// The reply to this ping confirms that the relay has read all earlier messages.
-const PING: &str = r#"{"type":"ping","t":0}"#;
+pub(crate) const PING: &str = r#"{"type":"ping","t":0}"#;
 
 fn hello_message(role: &str) -> String {
     format!(
@@ -669,7 +669,7 @@ impl Subscription<'_> {
     }
 }
 
-fn percent_encoded(text: &str) -> String {
+pub(crate) fn percent_encoded(text: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
     utf8_percent_encode(text, ESCAPED).to_string()
 }

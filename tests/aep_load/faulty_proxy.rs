@@ -3,7 +3,7 @@
 //! It splits the stream into messages and frames each one separately, so that a fault can affect exactly one bit or one
 //! message. Everything else passes unchanged.
 
-use std::io::{BufRead, BufWriter, Read, Write};
+use std::io::{BufRead, BufWriter, ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::thread;
 
@@ -11,6 +11,8 @@ use crate::support::proxy::{Client, Pipe, Proxy, read_http_head};
 
 /// The number of the event that the fault affects, counted from 1. It is neither the first nor the last.
 const VICTIM: usize = 3;
+/// The first byte of a WebSocket's close frame.
+const CLOSE_FRAME: u8 = 0x88;
 
 /// A fault to inject at event number [`VICTIM`].
 #[derive(Debug, Clone, Copy)]
@@ -70,7 +72,8 @@ fn forward_with_fault(client: Client, relay: SocketAddr, fault: Fault) -> std::i
         }
         for message in binding.read_messages(&mut answers)? {
             let is_event = contains_bytes(&message, b"{\"aep") && contains_bytes(&message, b"\"mark\":");
-            if !is_event && !contains_bytes(&message, b"\"result\":") {
+            let is_stored_in_turn = contains_bytes(&message, b"aep://assistant") && !contains_bytes(&message, b"~live");
+            if !is_event && !is_stored_in_turn && !contains_bytes(&message, b"\"result\":") {
                 client.write_all(&binding.add_framing(&message))?;
                 continue;
             }
@@ -96,6 +99,9 @@ impl Binding {
             }
             Self::WebSocket => {
                 let header = read_bytes(from, 2)?;
+                if header[0] == CLOSE_FRAME {
+                    return Err(ErrorKind::ConnectionAborted.into());
+                }
                 assert_eq!(header[0], 0x81, "whole texts");
                 let size = match header[1] {
                     126 => usize::from(u16::from_be_bytes(read_bytes(from, 2)?.try_into().unwrap())),

@@ -5,7 +5,7 @@ use crate::source_scanner::{Source, assert_no_violations, load_generator_sources
 /// The modules of each layer, from the bottom up. A module may import only from lower layers.
 const LAYERS: &[&[&str]] = &[
     &["decode", "failure", "listeners", "process_stats", "progress", "transport", "unit_format", "url", "values"],
-    &["input_file", "server_processes"],
+    &["answer_arguments", "input_file", "server_processes"],
     &["config_file", "event", "interrupt", "output_file", "restart", "source_addresses"],
     &["arguments", "delivery_check", "run_state"],
     &["client_settings", "command_line", "target_server"],

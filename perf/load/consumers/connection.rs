@@ -57,6 +57,11 @@ impl BufferedConnection {
         }
     }
 
+    /// Returns the bytes read from the socket since the last call.
+    pub(crate) fn take_received_bytes(&mut self) -> u64 {
+        self.stream.take_received_bytes()
+    }
+
     /// Sends queued bytes, and passes received messages to `on`. If the server has `closed`, reads to the end.
     pub(crate) fn on_ready(
         &mut self,

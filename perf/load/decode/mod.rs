@@ -7,6 +7,7 @@ pub(crate) mod event_stream;
 pub(crate) mod http;
 mod inflate;
 pub(crate) mod nats;
+pub(crate) mod response;
 pub(crate) mod websocket;
 
 /// Maximum size of a message. A larger one is a protocol error.
@@ -62,6 +63,7 @@ pub(crate) enum Decoder {
     EventStream(event_stream::SseDecoder),
     WebSocket(websocket::WebSocketDecoder),
     Nats(nats::NatsDecoder),
+    Response(response::ResponseDecoder),
 }
 
 impl Decoder {
@@ -76,6 +78,7 @@ impl Decoder {
             Self::EventStream(stream) => stream.feed(input, on),
             Self::WebSocket(socket) => socket.feed(input, reply, on),
             Self::Nats(nats) => nats.feed(input, reply, on),
+            Self::Response(response) => response.feed(input, on),
         }
     }
 
@@ -84,7 +87,7 @@ impl Decoder {
         match self {
             Self::EventStream(stream) => stream.is_compressed(),
             Self::WebSocket(socket) => socket.is_compressed(),
-            Self::Nats(_) => false,
+            Self::Nats(_) | Self::Response(_) => false,
         }
     }
 
@@ -94,6 +97,7 @@ impl Decoder {
             Self::EventStream(stream) => stream.is_mid_message(),
             Self::WebSocket(socket) => socket.is_mid_message(),
             Self::Nats(nats) => nats.is_mid_message(),
+            Self::Response(response) => response.is_mid_message(),
         }
     }
 }

@@ -201,6 +201,11 @@ pub(crate) fn push_masked_text_frame(out: &mut Vec<u8>, text: &[u8]) {
     push_frame(out, OpCode::Data(Data::Text), text);
 }
 
+/// Appends a close frame without a status code.
+pub(crate) fn push_close_frame(out: &mut Vec<u8>) {
+    push_frame(out, OpCode::Control(Control::Close), b"");
+}
+
 fn push_frame(out: &mut Vec<u8>, opcode: OpCode, payload: &[u8]) {
     let header = FrameHeader { opcode, mask: Some(MASK), ..FrameHeader::default() };
     // Writing into a vector does not fail.

@@ -6,24 +6,26 @@ use crate::load::phase_stats::ValueRange;
 use crate::load::unit_format::{best_unit, format_number};
 
 /// Name suffixes and their units. The first match applies.
-const UNITS: [(&str, &str); 9] = [
+const UNITS: [(&str, &str); 10] = [
     ("_per_server_cpu_s", "/s of server CPU"),
     ("_per_s", "/s"),
     ("_us", "µs"),
     ("_s", "s"),
     ("_bytes", "bytes"),
     ("capacity_consumers", "consumers"),
+    ("capacity_answers", "answers"),
     ("generator_share", "of all processors"),
     ("_share", "processors"),
     ("_share_held", "processors"),
 ];
 /// Parts of JSON keys, and the words that replace them in labels.
-const WORDING: [(&str, &str); 25] = [
+const WORDING: [(&str, &str); 26] = [
     ("final_server_memory", "server memory after the load"),
     ("final_memory_per_connection", "memory per connection after the load"),
     ("server_memory", "server memory after connecting"),
     ("capacity_events", "capacity"),
     ("capacity_consumers", "capacity"),
+    ("capacity_answers", "capacity"),
     ("not_sent", "due but not sent"),
     ("round_trip", "round trip without load"),
     ("wire_to_event_ratio", "bytes on the wire / bytes of events"),

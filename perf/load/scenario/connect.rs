@@ -35,7 +35,7 @@ pub(super) fn run(
         report.add_server_figure("server_cpu_us_per_opening", cpu.as_secs_f64() * 1e6 / connections as f64);
     }
 
-    let held = if rig.has_ended_early() { None } else { Some(rig.measure_idle_phase(hold)?) };
+    let held = if rig.has_ended_early() { None } else { Some(rig.measure_for("holding", hold)?) };
     report.add_memory_per_connection(memory, rig.server_memory_bytes(), connections);
     if let Some((cpu, seconds)) = held.and_then(|held| Some((held.server_cpu?, held.seconds))) {
         report.add_server_figure("server_cpu_share_held", cpu.as_secs_f64() / seconds);

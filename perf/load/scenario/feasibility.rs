@@ -2,6 +2,7 @@
 //!
 //! Sizes are estimated from below, so that a load that might work is tried. They are floats, which cannot overflow.
 
+use super::answers::CONNECTIONS_PER_ANSWER;
 use crate::load::arguments::{
     Command, CommonArgs, ConsumerArgs, DeviceArgs, Filter, Frequency, LoadArgs, PaceArgs, PublishTransport, ServerKind,
 };
@@ -70,8 +71,8 @@ impl Footprint {
     fn estimate(command: &Command, common: &CommonArgs) -> Result<Self, Failure> {
         let mut footprint = Self::default();
         match command {
-            // Each step of a search is checked as a `fanout`.
-            Command::Capacity { .. } | Command::Merge { .. } | Command::Man => {}
+            // Each step of a search is checked as its own scenario, and an answer keeps only checksums.
+            Command::Capacity { .. } | Command::Answers { .. } | Command::Merge { .. } | Command::Man => {}
             Command::Fanout { consumers, load, background, preload } => {
                 let sessions = load.validated_session_count(Some(consumers), &common.session_prefix)?;
                 let joining = background.joining_consumer_count(&load.pace);
@@ -200,6 +201,7 @@ fn connection_count(command: &Command) -> u64 {
         Command::Resume { consumers, load, .. } | Command::Slow { consumers, load, .. } => {
             u64::from(consumers.consumers) + u64::from(load.pace.publishers)
         }
+        Command::Answers { answers } => (answers.answers * CONNECTIONS_PER_ANSWER).into(),
         Command::Ingest { load } => load.pace.publishers.into(),
         Command::Connect { consumers, .. } => consumers.consumers.into(),
         // Each session needs an extra connection for acknowledgements.

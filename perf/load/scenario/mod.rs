@@ -1,5 +1,6 @@
 //! The scenarios, one per subcommand. Each turns its arguments into a report.
 
+mod answers;
 mod capacity;
 mod connect;
 mod container_limit;
@@ -21,6 +22,8 @@ use super::report::{Report, Verdict};
 use super::server_processes::ServerProcesses;
 use super::target_server::Target;
 
+use capacity::SearchedLoad;
+
 /// Maximum threads for setup requests.
 const SETUP_THREADS_MAX: usize = 32;
 
@@ -37,6 +40,7 @@ pub(crate) fn planned_duration(command: &Command) -> Duration {
         Command::IdleMatch { load, .. } => paced(&load.pace, 2),
         Command::Sessions { sessions, pace } => paced(pace, if sessions.unmatched > 0 { 2 } else { 1 }),
         Command::Connect { hold, .. } => *hold,
+        Command::Answers { answers } => answers.warmup + answers.duration,
         Command::Devices { devices } => devices.warmup + devices.duration,
     }
 }
@@ -87,14 +91,20 @@ fn run_against(
 
     let outcome = match command {
         // The search runs and judges each of its steps as a scenario.
-        Command::Capacity { consumers, load, dashboards, start_rate, time_limit } => {
+        Command::Capacity { consumers, load, dashboards, start_rate, time_limit, answers, turns } => {
+            let searched = match (*answers, load.pace.rate) {
+                (Some(start), _) => SearchedLoad::Answers { start, turns },
+                (None, Some(_)) => SearchedLoad::Consumers,
+                (None, None) => SearchedLoad::Rate { start: *start_rate },
+            };
             let run_step = |step: &_, common: &_| Ok(run_against(server, step, common, descriptors)?.0);
-            let report = capacity::run(common, consumers, load, *dashboards, *start_rate, *time_limit, &run_step)?;
+            let report = capacity::run(common, consumers, load, *dashboards, searched, *time_limit, &run_step)?;
             return Ok((report, server.find_measurement_problem()));
         }
         Command::Fanout { consumers, load, background, preload } => {
             fanout::run(common, consumers, load, background, *preload)
         }
+        Command::Answers { answers } => answers::run(common, answers),
         Command::Ingest { load } => ingest::run(common, load),
         Command::Connect { consumers, ramp, hold } => connect::run(common, consumers, *ramp, *hold),
         Command::Resume { consumers, load, preload, reconnect_every, restart } => {
@@ -135,6 +145,7 @@ fn run_against(
 fn scenario_name(command: &Command) -> &'static str {
     match command {
         Command::Capacity { .. } => "capacity",
+        Command::Answers { .. } => "answers",
         Command::Fanout { .. } => "fanout",
         Command::Ingest { .. } => "ingest",
         Command::Connect { .. } => "connect",

@@ -1,4 +1,5 @@
-//! The `capacity` scenario: repeats `fanout` at different loads, to find the highest that stays within a latency limit.
+//! The `capacity` scenario: repeats `fanout` or `answers` at different loads, to find the highest that stays within a
+//! latency limit.
 
 #[cfg(test)]
 mod noise_tests;
@@ -6,6 +7,8 @@ mod search;
 
 use std::time::{Duration, Instant};
 
+use super::answers::CONNECTIONS_PER_ANSWER;
+use crate::load::answer_arguments::{ANSWERS_MAX, AnswerArgs, TurnArgs};
 use crate::load::arguments::{
     BackgroundConsumerArgs, CONSUMERS_MAX, Command, CommonArgs, ConsumerArgs, Filter, LoadArgs, RATE_MAX,
 };
@@ -34,17 +37,25 @@ const PUBLISHERS_HEADROOM: f64 = 4.0;
 const USEFUL_GAIN: f64 = 1.1;
 
 const MEMORY_NOTE: &str = "memory per connection is from the first step, and the other memory figures include the \
-    events of earlier steps; to measure one load, run fanout against a restarted server";
+    events of earlier steps; to measure one load, run its scenario against a restarted server";
 
 /// Runs and judges another scenario.
 type RunScenario<'a> = &'a dyn Fn(&Command, &CommonArgs) -> Result<Report, Failure>;
+
+/// The quantity that a search raises, and its first value if the user gave one.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum SearchedLoad<'a> {
+    Rate { start: Option<u32> },
+    Consumers,
+    Answers { start: u32, turns: &'a TurnArgs },
+}
 
 pub(super) fn run(
     common: &CommonArgs,
     consumers: &ConsumerArgs,
     load: &LoadArgs,
     dashboards: u32,
-    start_rate: Option<u32>,
+    searched: SearchedLoad<'_>,
     time_limit: Duration,
     run_scenario: RunScenario<'_>,
 ) -> Result<Report, Failure> {
@@ -64,9 +75,12 @@ pub(super) fn run(
 
     let p99 = common.p99.unwrap_or(DEFAULT_P99);
     let common = CommonArgs { p99: Some(p99), deadline: Instant::now().checked_add(time_limit), ..common.clone() };
-    let (unit, search) = match load.pace.rate {
-        Some(_) => ("consumers", Search::new(consumers.consumers, CONSUMERS_MAX)),
-        None => ("events/s", Search::new(start_rate.unwrap_or(FIRST_RATE * load.pace.batch), RATE_MAX)),
+    let (unit, search) = match searched {
+        SearchedLoad::Rate { start } => {
+            ("events/s", Search::new(start.unwrap_or(FIRST_RATE * load.pace.batch), RATE_MAX))
+        }
+        SearchedLoad::Consumers => ("consumers", Search::new(consumers.consumers, CONSUMERS_MAX)),
+        SearchedLoad::Answers { start, .. } => ("answers", Search::new(start, ANSWERS_MAX)),
     };
     let mut capacity = CapacitySearch {
         common: &common,
@@ -74,6 +88,7 @@ pub(super) fn run(
         load,
         dashboards,
         run_scenario,
+        searched,
         search,
         steps: SearchSteps { unit, p99, steps: Vec::new() },
         step_time: load.pace.warmup + load.pace.duration,
@@ -110,6 +125,7 @@ struct CapacitySearch<'a> {
     load: &'a LoadArgs,
     dashboards: u32,
     run_scenario: RunScenario<'a>,
+    searched: SearchedLoad<'a>,
     search: Search,
     steps: SearchSteps,
     /// How long the latest short run took, including its setup.
@@ -230,7 +246,10 @@ impl CapacitySearch<'_> {
 
         if let Some(loaded) = report.figure_value("final_server_memory_bytes") {
             let growth = (loaded - self.initial_memory as f64).max(0.0);
-            let connections = self.consumer_count(trial) + self.dashboards + publishers;
+            let connections = match self.searched {
+                SearchedLoad::Answers { .. } => trial.load * CONNECTIONS_PER_ANSWER,
+                _ => self.consumer_count(trial) + self.dashboards + publishers,
+            };
             let each = growth / f64::from(connections);
             report.add_server_figures(|report| report.set_figure("final_memory_per_connection_bytes", each));
         }
@@ -239,7 +258,8 @@ impl CapacitySearch<'_> {
 
     /// Returns whether a failure ends the search, because no load has run yet and a lower one would fail too.
     fn is_fatal_failure(&self, failure: &Failure) -> bool {
-        self.steps.steps.is_empty() && !(failure.is_overload() && self.load.pace.rate.is_some())
+        let raises_connections = !matches!(self.searched, SearchedLoad::Rate { .. });
+        self.steps.steps.is_empty() && !(failure.is_overload() && raises_connections)
     }
 
     /// Returns whether another run would leave too little time for a confirmation. The search then confirms the best
@@ -266,11 +286,18 @@ impl CapacitySearch<'_> {
     }
 
     fn trial_command(&self, trial: Trial, publishers: u32) -> Command {
-        let consumers = ConsumerArgs { consumers: self.consumer_count(trial), ..self.consumers.clone() };
         let mut load = self.load.clone();
+        load.pace.duration *= if trial.confirms { CONFIRMATION_FACTOR } else { 1 };
+        if let SearchedLoad::Answers { turns, .. } = self.searched {
+            let (duration, warmup) = (load.pace.duration, load.pace.warmup);
+            return Command::Answers {
+                answers: AnswerArgs { answers: trial.load, duration, warmup, turns: turns.clone() },
+            };
+        }
+
+        let consumers = ConsumerArgs { consumers: self.consumer_count(trial), ..self.consumers.clone() };
         load.pace.publishers = publishers;
         load.pace.rate.get_or_insert(trial.load.into());
-        load.pace.duration *= if trial.confirms { CONFIRMATION_FACTOR } else { 1 };
         let background = BackgroundConsumerArgs { dashboards: self.dashboards, ..BackgroundConsumerArgs::default() };
         Command::Fanout { consumers, load, background, preload: 0 }
     }
@@ -298,8 +325,10 @@ impl CapacitySearch<'_> {
     fn await_server_recovery(&mut self) -> bool {
         let began = Instant::now();
         let target = Target::parse_list(self.common);
-        let answers = |server: &Target| {
-            server.check_reachable_and_kind().map_or_else(|failure| is_generator_failure(&failure), |()| true)
+        let answers = |server: &Target| match server.check_reachable_and_kind() {
+            // The steps of `answers` may sign their own tokens.
+            Ok(()) | Err(Failure::Unauthorized { .. }) => true,
+            Err(failure) => is_generator_failure(&failure),
         };
         while !self.is_server_gone {
             std::thread::sleep(RECOVERY);
@@ -377,7 +406,11 @@ impl CapacitySearch<'_> {
             None => String::new(),
         };
 
-        let figure = if self.load.pace.rate.is_some() { "capacity_consumers" } else { "capacity_events_per_s" };
+        let figure = match self.searched {
+            SearchedLoad::Rate { .. } => "capacity_events_per_s",
+            SearchedLoad::Consumers => "capacity_consumers",
+            SearchedLoad::Answers { .. } => "capacity_answers",
+        };
         report.add_headline_figure(figure, load.into());
         let amount = self.format_load(load);
         let p99 = format_duration(self.steps.p99);
@@ -385,7 +418,11 @@ impl CapacitySearch<'_> {
     }
 
     fn format_load(&self, load: u32) -> String {
-        let unit = if load == 1 && self.load.pace.rate.is_some() { "consumer" } else { self.steps.unit };
+        let unit = match (load, self.searched) {
+            (1, SearchedLoad::Consumers) => "consumer",
+            (1, SearchedLoad::Answers { .. }) => "answer",
+            _ => self.steps.unit,
+        };
         format!("{} {unit}", format_number(load.into()))
     }
 }
