@@ -38,6 +38,7 @@ MEASUREMENTS = {
     "history": "history TRACE --binaries BINARIES --seconds 2 --events 1000000",
     "commits": "commits RELAY",
     "conversations": "conversations RELAY",
+    "cells": "cells --binaries BINARIES",
     "streams": "streams RELAY --rounds 1",
     "cluster": "cluster --binaries BINARIES --sizing --rounds 3",
     "cluster-start": "cluster-start --binaries BINARIES --events 3000000 --rounds 1",
