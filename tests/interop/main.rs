@@ -15,6 +15,8 @@ mod admin_page;
 mod agents;
 mod answers;
 mod browser;
+#[cfg(feature = "client")]
+mod cell_clients;
 mod chromium;
 #[cfg(feature = "client")]
 mod client_commands;

@@ -6,6 +6,7 @@ mod background_sending;
 mod backlog;
 mod backlog_after_change;
 mod cancel;
+mod cells;
 mod changed_installation;
 mod claude_code;
 mod codex_transcript;
