@@ -227,6 +227,7 @@ impl Relay {
             DeferredReply::Windowed(conn, frame) => {
                 let is_open = self.fanout.push_frame(out, conn, &frame);
                 self.flow.on_reply_sent(out, &self.shared, conn, &frame, is_open);
+                self.clients.on_reply_finished();
             }
             DeferredReply::Frame(conn, frame) => {
                 self.fanout.push_frame(out, conn, &frame);

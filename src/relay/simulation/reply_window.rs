@@ -1,6 +1,7 @@
 //! A WebSocket's window of pending replies: their order, what a pong confirms, and the limits.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use serde_json::{Value, json};
@@ -119,14 +120,22 @@ fn replies_keep_their_order_and_a_pong_follows_the_buffering_of_all_earlier_even
         let cores = [1, 2, 4][seed as usize % 3];
         let mut setup = ReplyWindowFixture::new(seed, cores, if seed % 2 == 0 { 8 << 20 } else { 64 << 10 });
         let _disk = (seed % 5 == 1).then(|| setup.add_disk());
-        let client = setup.connect();
+        // One client's pong can cover the other's events. The client of a message is its id modulo 2.
+        let clients = [setup.connect(), setup.connect()];
+        let ids_of = |client: usize, end: usize| (client..end).step_by(clients.len());
 
-        let script: Vec<_> = (0..120).map(|id| random_message(&mut setup.random, id)).collect();
-        script.iter().for_each(|(message, _)| setup.send(client, message));
-
-        let mut expected = script.iter().enumerate().filter_map(|(id, (_, reply))| Some((id, (*reply)?))).peekable();
+        let script: Vec<_> = (0..160).map(|id| random_message(&mut setup.random, id)).collect();
+        let mut expected = [0, 1].map(|client| {
+            ids_of(client, script.len()).filter_map(|id| Some((id, script[id].1?))).collect::<VecDeque<_>>()
+        });
+        let mut unsent = script.iter().enumerate();
+        // With few messages per iteration, a ping often arrives after its events have been buffered.
+        let messages_per_iteration = setup.random.pick_one(&[1, 3, script.len()]);
         for _ in 0..100_000 {
-            if expected.peek().is_none() {
+            for (id, (message, _)) in unsent.by_ref().take(messages_per_iteration) {
+                setup.send(clients[id % clients.len()], message);
+            }
+            if expected.iter().all(VecDeque::is_empty) {
                 break;
             }
 
@@ -136,20 +145,22 @@ fn replies_keep_their_order_and_a_pong_follows_the_buffering_of_all_earlier_even
             setup.machine.cores[core].out.admits = admits;
             setup.machine.run_iteration_under_load(core, &mut setup.random);
 
-            for reply in setup.receive(client) {
-                let (id, kind) = expected.next().expect("there are more replies than requests");
-                let named = ["t", "cause", "id"].iter().find_map(|name| reply.get(name)).unwrap().to_string();
-                assert_eq!((reply["type"].as_str(), named.trim_matches('"')), (Some(kind), &*id.to_string()));
-                for earlier in (0..id).filter(|earlier| kind == "pong" && script[*earlier].1.is_none()) {
-                    let mut owners = setup.machine.cores.iter().map(|core| &core.protocol.owner);
-                    let is_buffered = owners.any(|owner| owner.describe_session(&format!("s{earlier}")).is_some());
-                    assert!(is_buffered, "pong {id} overtook event {earlier}");
+            for (client, expected) in expected.iter_mut().enumerate() {
+                for reply in setup.receive(clients[client]) {
+                    let (id, kind) = expected.pop_front().expect("there are more replies than requests");
+                    let named = ["t", "cause", "id"].iter().find_map(|name| reply.get(name)).unwrap().to_string();
+                    assert_eq!((reply["type"].as_str(), named.trim_matches('"')), (Some(kind), &*id.to_string()));
+                    for earlier in ids_of(client, id).filter(|earlier| kind == "pong" && script[*earlier].1.is_none()) {
+                        let mut owners = setup.machine.cores.iter().map(|core| &core.protocol.owner);
+                        let is_buffered = owners.any(|owner| owner.describe_session(&format!("s{earlier}")).is_some());
+                        assert!(is_buffered, "pong {id} overtook event {earlier}");
+                    }
                 }
             }
         }
 
-        assert_eq!(expected.next(), None, "a request got no reply");
-        setup.disconnect_and_assert_empty(&[client]);
+        assert!(expected.iter().all(VecDeque::is_empty), "a request got no reply");
+        setup.disconnect_and_assert_empty(&clients);
     });
 }
 

@@ -28,12 +28,17 @@ pub(crate) struct WebSocketClients {
     by_conn: ConnMap<WebSocketClient>,
     /// Disconnected clients whose claims have yet to be withdrawn.
     disconnected: VecDeque<(ConnId, ClaimedSessions)>,
+    /// The replies that have begun to wait for this core's WebSocket events, and those that have finished. Each waits
+    /// for the events of all clients, so it also shows that the other clients' earlier events are buffered.
+    replies_begun: u64,
+    replies_finished: u64,
 }
 
 impl WebSocketClients {
     #[must_use]
     pub(crate) fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        Self { shared, metrics, by_conn: ConnMap::default(), disconnected: VecDeque::new() }
+        let (by_conn, disconnected) = Default::default();
+        Self { shared, metrics, by_conn, disconnected, replies_begun: 0, replies_finished: 0 }
     }
 
     pub(crate) fn reload(&mut self, shared: &Arc<Shared>) {
@@ -51,6 +56,7 @@ impl WebSocketClients {
             contested_until: Deadline(0),
             awaiting: false,
             published: false,
+            replies_before_last_event: 0,
             is_settled: false,
         };
         self.by_conn.insert(conn, client);
@@ -104,6 +110,7 @@ impl WebSocketClients {
     pub(crate) fn record_published_event(&mut self, conn: ConnId, event: &Event<'_>) -> Option<ClaimChange> {
         let client = self.by_conn.get_mut(conn)?;
         client.published = true;
+        client.replies_before_last_event = self.replies_begun;
         let hello = client.hello.as_ref()?;
         let session = event.session()?;
         let before = client.claims.bytes();
@@ -137,9 +144,19 @@ impl WebSocketClients {
         self.shared.update_reserved_bytes(&self.metrics, before, client.claims.bytes());
     }
 
-    /// Returns whether the client has published since the last call.
-    pub(crate) fn take_has_published_flag(&mut self, conn: ConnId) -> bool {
-        self.by_conn.get_mut(conn).is_some_and(|client| std::mem::take(&mut client.published))
+    /// Returns whether the client has published since the last call, and no reply has shown those events to be
+    /// buffered. Only then must its pong wait, which costs a stored history an extra commit.
+    pub(crate) fn take_unconfirmed_events_flag(&mut self, conn: ConnId) -> bool {
+        let Some(client) = self.by_conn.get_mut(conn) else { return false };
+        std::mem::take(&mut client.published) && self.replies_finished <= client.replies_before_last_event
+    }
+
+    pub(super) fn on_reply_begun(&mut self) {
+        self.replies_begun += 1;
+    }
+
+    pub(in crate::relay) fn on_reply_finished(&mut self) {
+        self.replies_finished += 1;
     }
 
     /// Removes the client's oldest claim if a per-connection or process-wide limit on claims is exceeded.

@@ -130,6 +130,8 @@ pub(crate) struct WebSocketClient {
     pub(crate) awaiting: bool,
     /// Whether the client has published events since its last ping.
     pub(crate) published: bool,
+    /// How many of the core's replies had begun to wait when the client published its last event.
+    pub(crate) replies_before_last_event: u64,
     /// Whether the client has sent an event, a command or a subscription, and so must stay on this core.
     pub(crate) is_settled: bool,
 }
@@ -343,6 +345,7 @@ mod tests {
             contested_until: Deadline(0),
             awaiting: false,
             published: false,
+            replies_before_last_event: 0,
             is_settled: false,
         };
         client.claims.claim("s\"1");

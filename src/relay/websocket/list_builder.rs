@@ -290,6 +290,7 @@ mod tests {
             contested_until: crate::base::time::Deadline(0),
             awaiting: false,
             published: false,
+            replies_before_last_event: 0,
             is_settled: false,
         };
         for claim in 0..claims {

@@ -347,7 +347,7 @@ impl Relay {
 
     /// Answers a ping. A pong after events confirms that they are buffered and that the resulting evictions are done.
     fn send_pong(&mut self, out: &mut dyn Outbox, conn: ConnId, pong: Vec<u8>) -> Flow {
-        if self.clients.take_has_published_flag(conn) {
+        if self.clients.take_unconfirmed_events_flag(conn) {
             self.reply_after_events_are_buffered(out, conn, pong)
         } else {
             self.reply_in_order(out, conn, pong)
@@ -366,6 +366,7 @@ impl Relay {
     /// Sends a reply once the events received so far are buffered, and their evictions are done.
     fn reply_after_events_are_buffered(&mut self, out: &mut dyn Outbox, conn: ConnId, frame: Vec<u8>) -> Flow {
         let flow = self.flow.add_pending_reply(out, &self.shared, conn, &frame);
+        self.clients.on_reply_begun();
         self.ingest.reply_after_websocket_events(conn, frame);
         flow
     }

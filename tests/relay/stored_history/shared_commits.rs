@@ -63,6 +63,22 @@ fn a_ping_commits_the_events_at_every_owner() {
 }
 
 #[test]
+fn a_ping_causes_no_commit_if_another_pong_has_covered_its_events() {
+    let relay = start_after_commit(&scratch_path("history"), 1, &[]);
+    let mut agent = Ws::connect_with_role(&relay, "emitter", "agent");
+    let mut other = Ws::connect_with_role(&relay, "emitter", "other");
+    send_without_confirmation(&mut agent, &delta("s", 0));
+    other.send_text(delta("other", 0));
+    other.sync_with_ping();
+
+    send_without_confirmation(&mut other, &delta("other", 1));
+    agent.sync_with_ping();
+    assert_eq!(relay.metric_sum("history_events", ""), 3, "the last delta still waits");
+    other.sync_with_ping();
+    assert_eq!(relay.metric_sum("history_events", ""), 4);
+}
+
+#[test]
 fn waiting_events_are_neither_stored_nor_delivered_and_a_drain_does_both() {
     let delayed = [("AEP_WRITE_DELAY", "0.001")];
     for (settings, waiting) in [(&[][..], delta("s", 0)), (&delayed[..], event("s", 0).build())] {
