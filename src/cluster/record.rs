@@ -69,6 +69,8 @@ pub(super) struct ConnKey(u16, u32, u32);
 
 impl ConnKey {
     pub(super) const MIN: Self = Self(0, 0, 0);
+    /// Names no connection, because no core has that many slots.
+    pub(super) const NONE: Self = Self(0, u32::MAX, 0);
 
     pub(super) fn new(core: CoreId, conn: ConnId) -> Self {
         Self(core.0, conn.slot, conn.generation)
@@ -161,6 +163,10 @@ pub(super) enum ClusterNote {
 }
 
 impl ClusterNote {
+    /// Precedes a command that was delivered in another cell. No relay waits for this outcome.
+    pub(super) const COPIED_COMMAND: Self =
+        Self::Settled { command: (0, 0), conn: ConnKey::NONE, result: CommandDeliveryResult::Delivered };
+
     /// Returns the note's line, without an attachment or a line ending.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut line = vec![b'!'];

@@ -41,6 +41,11 @@ impl ClientCommands {
         }
     }
 
+    /// Lets the body that follows carry commands that are only stored.
+    pub(super) fn expect_copied_commands(&mut self, conn: ConnId) {
+        self.policies.insert(conn, CommandPolicy::Copied);
+    }
+
     pub(super) fn policy(&self, conn: ConnId) -> CommandPolicy {
         self.policies.get(conn).copied().unwrap_or_default()
     }

@@ -28,7 +28,7 @@ use super::irregular_events::IrregularEvents;
 use super::recent_fingerprints::RecentFingerprints;
 use super::session_parts::{ArrivalSpan, SessionPart};
 use crate::base::memory_footprint;
-use crate::relay::buffer::{Marks, agent_hash};
+use crate::relay::buffer::{EventSortKey, Marks, agent_hash};
 use crate::relay::event::{Event, Position, Scope};
 use crate::relay::filter::Filter;
 use crate::relay::filter::partial_attribute_match::GroupMatch;
@@ -94,6 +94,9 @@ pub(in crate::cluster) struct CatalogSession {
     /// The arrival numbers of the known duplicates, in ascending order.
     duplicates: Vec<u64>,
     irregular: IrregularEvents,
+    /// The highest position that an eviction mark has reported as lost, and that mark's arrival number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    marked_loss: Option<(Option<Position>, u64)>,
     #[serde(skip)]
     ends: SessionEnds,
 }
@@ -139,6 +142,10 @@ impl CatalogSession {
         if is_only_retained_event {
             self.begin_with_event(event, arrival, floor);
         }
+        if event.is_eviction_mark() {
+            self.add_eviction_mark(event.position(), arrival, is_only_retained_event);
+            return EventOrder::NewAndInOrder;
+        }
 
         self.trim_duplicates(part_bytes / size_of::<u64>());
         self.irregular.trim_to_limit();
@@ -174,6 +181,27 @@ impl CatalogSession {
         self.recent.add(fingerprint, self.highest);
         self.attributes.add(event);
         if is_late || is_copy { EventOrder::LateOrRepeated } else { EventOrder::NewAndInOrder }
+    }
+
+    /// Records a loss in the cell that the session was moved from. The mark does not count among the events.
+    fn add_eviction_mark(&mut self, position: Option<Position>, arrival: u64, begins_session: bool) {
+        if begins_session {
+            self.rank = arrival;
+            self.drop_first_and_latest_events();
+        }
+        self.lowest = self.lowest.into_iter().chain(position).min();
+        self.highest = self.highest.max(position);
+        self.marked_loss = self.marked_loss.max(Some((position, arrival)));
+    }
+
+    /// Returns the position and the arrival number of the highest eviction mark. Without one, the number is 0.
+    pub(super) fn marked_loss(&self) -> (Option<Position>, u64) {
+        self.marked_loss.unwrap_or_default()
+    }
+
+    /// Returns false only if the session has lost no event.
+    pub(super) fn may_have_lost_events(&self, floor: u64) -> bool {
+        self.known_since <= floor || self.marked_loss.is_some()
     }
 
     /// Resets what describes the retained events, for a session that is new or has expired whole. The lowest and the
@@ -381,14 +409,17 @@ impl CatalogSession {
             let is_own_position = !self.irregular.has_expired_unsequenced_event_after(highest, floor);
             (highest, is_own_position)
         });
-        let marks =
+        let mut marks =
             Marks::from_archive(self.lowest, self.highest, removed, self.agent).with_evicted_arrival(lost_until);
+        if let Some((position, arrival)) = self.marked_loss {
+            marks = marks.with_evicted_event(EventSortKey::new(position, arrival), true);
+        }
 
         let earliest = match first_part {
             Some(part) => part.earliest_position().or(marks.next_expected_position()),
             None if self.last <= floor => marks.next_expected_position(),
             // Only the first part can show where the retained events begin.
-            None if has_lost => None,
+            None if marks.has_evicted_any_event() => None,
             None => self.lowest,
         };
         SessionMetadata { marks, earliest, known_since: self.known_since, rank: self.rank, has_uncertain_end: false }

@@ -405,6 +405,10 @@ impl<'a> ChunkReader<'a> {
             let Some(name) = event.session().filter(|name| wanted.is_none_or(|wanted| **wanted == **name)) else {
                 continue;
             };
+            if event.is_eviction_mark() {
+                self.chunk.marked_loss = self.chunk.marked_loss.max(event.position());
+                continue;
+            }
             if events.is_empty() && event.scope() != Scope::Command {
                 self.chunk.agent = agent_hash(event.agent());
             }

@@ -36,7 +36,7 @@ use super::stream_follower::{self, FeedEvent};
 use super::stream_writer::StreamWriter;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::error::ErrorCode;
-use crate::relay::event::Parser;
+use crate::relay::event::{Event, Parser, Scope};
 use crate::relay::mail::cluster::{
     ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery, StreamPageRequest,
 };
@@ -327,10 +327,19 @@ impl ClusterNode {
             if let Some((_, principal)) = askers.next_if(|(index, _)| *index == start) {
                 self.announce_question_principal(session.unwrap_or_default(), principal);
             }
+            let topic = session.map_or(RecordTopic::Agents, RecordTopic::for_session);
+            // Only the batch of a key that is being moved has commands.
+            if batch.event(start).scope() == Scope::Command {
+                self.writer.queue_note(topic, &ClusterNote::COPIED_COMMAND, Some(batch.event(start).raw_text().into()));
+                start += 1;
+                continue;
+            }
+
             let limit = claims.peek().map_or(batch.len(), |claim| claim.event as usize);
             let limit = askers.peek().map_or(limit, |(index, _)| limit.min(*index));
-            let end = (start + 1..limit).find(|index| batch.event(*index).session() != session).unwrap_or(limit);
-            self.writer.queue_events(session.map_or(RecordTopic::Agents, RecordTopic::for_session), &batch, start..end);
+            let ends_run = |event: Event<'_>| event.session() != session || event.scope() == Scope::Command;
+            let end = (start + 1..limit).find(|index| ends_run(batch.event(*index))).unwrap_or(limit);
+            self.writer.queue_events(topic, &batch, start..end);
             start = end;
         }
     }

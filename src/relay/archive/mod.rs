@@ -531,7 +531,13 @@ fn append_batch(database: &mut HistoryDatabase, owned: &mut OwnerBatch, now_ms: 
     let mut stored = 0;
     let mut label = String::new();
     for (index, event) in (0..).zip(owned.batch.events()) {
-        match to_incoming_event(&event, owned.publisher(index as usize), &mut label) {
+        let mut incoming = to_incoming_event(&event, owned.publisher(index as usize), &mut label);
+        if let Some(copied) = incoming.as_mut().filter(|_| owned.is_copy) {
+            // If all moved sessions counted for their mover, a full history would remove them before any others.
+            copied.principal = agent_hash(copied.session);
+        }
+        match incoming {
+            Some(mark) if event.is_eviction_mark() => database.record_session_loss(&mark)?,
             Some(event) if database.append(&event, now_ms)? => stored += 1,
             // A duplicate is a success, so that a publisher can safely resend.
             Some(_) => owned.stored_before.push(index),

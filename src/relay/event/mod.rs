@@ -136,6 +136,9 @@ pub struct Event<'a> {
 
 /// The attribute that makes an `attention.routed` event a dismissal. Unlike a payload, it passes every capture ceiling.
 pub(crate) const DISMISSAL_EXTENSION: &str = "relaydismiss";
+/// The type by which `aep-relay move` reports that a session has lost its events up to this position. Every store
+/// records the loss, and none replays the event.
+pub(crate) const EVICTION_MARK: &str = "x.aep-relay.session.evicted";
 
 impl<'a> Event<'a> {
     /// Returns the bytes to deliver: one JSON object on one line, without surrounding whitespace.
@@ -276,6 +279,11 @@ impl<'a> Event<'a> {
     #[inline]
     pub(crate) fn is_dismissal(&self) -> bool {
         self.scope() == Scope::Routed && self.extension(DISMISSAL_EXTENSION) == Some(Scalar::Boolean(true))
+    }
+
+    #[inline]
+    pub(crate) fn is_eviction_mark(&self) -> bool {
+        self.kind() == EVICTION_MARK
     }
 
     fn span_text(&self, span: Span) -> &'a str {

@@ -28,7 +28,7 @@ use crate::relay::mail::history::{
     DIGEST_MODULUS, EventListing, HistoryItems, HistoryQuery, HistoryTarget, QuestionListing, SessionListing,
     add_item_to_digest,
 };
-use crate::relay::mail::name_listing::NameListing;
+use crate::relay::mail::name_listing::{NameListing, write_evicted_and_last};
 use crate::relay::mail::read_progress::{GapNoticeMode, MultiOwnerRange, ReadProgress, ReplayPhase};
 use crate::relay::mail::replay_page::{PageBuffers, PageRequest, PageRequester};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
@@ -106,7 +106,8 @@ impl HistoryRequest {
         omission: Option<&'static str>,
     ) -> Result<Self, Response> {
         Self::parse_common_parameters(target, bounds, None, |_, before, limit| {
-            Ok(HistorySubject::Names(NameListing::new(prefix, before.unwrap_or_default(), limit, omission)))
+            let listing = NameListing::new(prefix, before.unwrap_or_default(), limit, omission);
+            Ok(HistorySubject::Names(listing.with_descriptions(is_for_copy(target))))
         })
     }
 
@@ -250,6 +251,11 @@ impl HistoryRequest {
         query.cached_after = (timeline.is_shared() && matches!(self.subject, HistorySubject::Sessions(_))).then_some(0);
         ReadProgress::new(ReplayPhase::History(query), 0, GapNoticeMode::None, false)
     }
+}
+
+/// Returns whether a request has `copy=1`, with which `aep-relay move` lists a key's sessions and publishes them.
+pub(super) fn is_for_copy(target: Target<'_>) -> bool {
+    target.first_query_value_lossy("copy").is_some_and(|value| value == "1")
 }
 
 fn parse_before_token(text: &str) -> Result<(u64, u64), Response> {
@@ -556,10 +562,8 @@ fn write_events(body: &mut ObjectWriter, part: &HistoryQuery, offset: u64) {
     let HistoryTarget::Events(listing) = &part.target else { return };
     let next = if part.found.has_more { listing.oldest_item } else { None };
     let next = next.map(|key| key.with_arrival(key.arrival().saturating_sub(offset)).to_url_token());
-    let last = listing.last.map(|last| format!("{{\"epoch\":{},\"seq\":{}}}", last.epoch, last.seq));
     body.string("session", &listing.session);
     body.raw("events", &json::array(part.found.items.iter().rev().map(|(_, item)| item)));
     body.nullable("next", next.as_deref());
-    body.raw("evicted", if listing.evicted { b"true" } else { b"false" });
-    body.raw("last", last.as_deref().unwrap_or("null").as_bytes());
+    write_evicted_and_last(body, listing.evicted, listing.last);
 }

@@ -129,6 +129,11 @@ impl BatchesByOwner {
         }
     }
 
+    /// Records that the mover of a key has published the events.
+    pub(super) fn mark_as_copy(&mut self) {
+        self.by_owner.iter_mut().flatten().for_each(|batch| batch.is_copy = true);
+    }
+
     /// Makes all batches part of `chain`, and records their `common_sender` if they have one.
     pub(super) fn add_to_chain(&mut self, chain: &WriteChain, common_sender: Option<ConnId>) {
         for owner in self.owners.iter() {

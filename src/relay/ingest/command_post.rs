@@ -33,6 +33,8 @@ pub(crate) enum CommandPolicy {
     Disabled,
     ForeignOrigin,
     Enabled(ConnName),
+    /// The commands were delivered in another cell. They are stored like other events, and reach no agent.
+    Copied,
 }
 
 impl CommandPolicy {
@@ -46,6 +48,7 @@ impl CommandPolicy {
         principal: Option<&Principal>,
     ) -> Result<(), Refusal<ErrorCode>> {
         match self {
+            Self::Copied => Ok(()),
             Self::Disabled => Err(Refusal::new(ErrorCode::ControlRequiresDuplex, DISABLED)),
             Self::ForeignOrigin => Err(Refusal::new(ErrorCode::NotGranted, FOREIGN)),
             Self::Enabled(conn) => check_command_grant(command, principal).map_err(|detail| {

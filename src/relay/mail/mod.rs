@@ -242,6 +242,8 @@ pub(crate) struct OwnerBatch {
     pub(crate) has_failed: bool,
     /// With the stored history, whether these WebSocket events must be committed at once.
     pub(crate) is_urgent: bool,
+    /// Whether the mover of a key has published the events.
+    pub(crate) is_copy: bool,
 }
 
 impl OwnerBatch {

@@ -8,6 +8,8 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use crate::relay::buffer::Marks;
+use crate::relay::event::Position;
 use crate::wire::json::{self, ObjectWriter};
 
 /// A longer name may not fit in a URL, so it is not listed.
@@ -35,6 +37,8 @@ pub(crate) struct NameListing {
     searched_records: Option<RangeInclusive<u64>>,
     /// The records that later pages must read, once no name is left for `end`.
     later_records: Option<RangeInclusive<u64>>,
+    /// The items of the member `sessions`. `None` unless the request has `copy=1`.
+    descriptions: Option<Vec<Vec<u8>>>,
 }
 
 impl NameListing {
@@ -50,6 +54,28 @@ impl NameListing {
 
         let start = start.max(prefix).into();
         Self { prefix: prefix.into(), start, names_max: limit.max(1), omission, searched_records, ..Self::default() }
+    }
+
+    /// Chooses whether the page also says which sessions have lost events.
+    pub(crate) fn with_descriptions(self, is_wanted: bool) -> Self {
+        Self { descriptions: is_wanted.then(Vec::new), ..self }
+    }
+
+    /// Describes the page's sessions as `/history?session=` does, if that is wanted. Omits those without marks.
+    pub(crate) fn describe_sessions<E>(
+        &mut self,
+        marks_of: impl Fn(&str) -> Result<Option<(Marks, Option<Position>)>, E>,
+    ) -> Result<(), E> {
+        let Some(descriptions) = &mut self.descriptions else { return Ok(()) };
+        for name in &self.names {
+            let Some((marks, lost)) = marks_of(name)? else { continue };
+            let mut description = ObjectWriter::default();
+            description.string("session", name);
+            write_evicted_and_last(&mut description, marks.has_evicted_any_event(), marks.highest_admitted());
+            write_position(&mut description, "lost", lost);
+            descriptions.push(description.finish());
+        }
+        Ok(())
     }
 
     /// Returns the sequence numbers of the records to read, if this is a search page.
@@ -111,6 +137,9 @@ impl NameListing {
         parts.iter().flat_map(|part| &part.names).for_each(|name| _ = page.add(name));
 
         body.raw("names", &json::array(page.names.iter().map(|name| json::quoted(name))));
+        if page.descriptions.is_some() {
+            body.raw("sessions", &json::array(parts.iter().flat_map(|part| &part.descriptions).flatten()));
+        }
         let later_records = parts.iter().find_map(|part| part.later_records.as_ref());
         let next = match page.end {
             Some(name) if name.starts_with(SEARCH_MARK) => Some(format!("{SEARCH_MARK}{name}")),
@@ -123,6 +152,17 @@ impl NameListing {
             body.string("reason", reason);
         }
     }
+}
+
+/// Writes whether a session has lost events, and its highest position.
+pub(crate) fn write_evicted_and_last(object: &mut ObjectWriter, evicted: bool, last: Option<Position>) {
+    object.raw("evicted", if evicted { b"true" } else { b"false" });
+    write_position(object, "last", last);
+}
+
+fn write_position(object: &mut ObjectWriter, name: &str, position: Option<Position>) {
+    let position = position.map(|Position { epoch, seq }| format!("{{\"epoch\":{epoch},\"seq\":{seq}}}"));
+    object.raw(name, position.as_deref().unwrap_or("null").as_bytes());
 }
 
 fn parse_records(text: &str) -> Option<RangeInclusive<u64>> {

@@ -516,6 +516,9 @@ impl Owner {
         };
 
         let written = loop {
+            if event.is_eviction_mark() {
+                break self.directory.record_event_as_evicted(session, &new, tick);
+            }
             match self.directory.write(session, &new, tick) {
                 Ok(written) => break written,
                 Err(_) if self.free_memory(session, event.raw().len(), publisher)? => {}

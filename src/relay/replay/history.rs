@@ -46,7 +46,14 @@ pub(super) fn continue_query(
         HistoryTarget::Nothing | HistoryTarget::Questions(_) => Completion::Finished,
         HistoryTarget::Sessions(listing) => reading.list_sessions(listing)?,
         HistoryTarget::Events(listing) => reading.list_events(guard, listing)?,
-        HistoryTarget::Names { listing, .. } => store.offer_session_names(listing).map(|()| Completion::Finished)?,
+        HistoryTarget::Names { listing, includes_archive } => {
+            store.offer_session_names(listing)?;
+            // What a cache has evicted is no loss.
+            if *includes_archive {
+                listing.describe_sessions(|name| store.marks_without_load(name))?;
+            }
+            Completion::Finished
+        }
     };
     reading.found.is_finished = completion == Completion::Finished;
     Ok(())

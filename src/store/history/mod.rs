@@ -226,6 +226,14 @@ impl HistoryDatabase {
         Ok(true)
     }
 
+    /// Records that a session has lost its events up to the position of `mark`, which takes an arrival number but is
+    /// not stored. This must run inside [`HistoryDatabase::in_write_transaction`].
+    pub(crate) fn record_session_loss(&mut self, mark: &IncomingEvent<'_>) -> HistoryResult<()> {
+        self.index.record_session_loss(&self.connection, mark)?;
+        self.retention.on_partial_loss(self.index.bounds().last);
+        Ok(())
+    }
+
     pub(crate) fn raise_last_arrival_to(&mut self, arrival: u64) {
         self.index.raise_last_arrival_to(arrival)
     }

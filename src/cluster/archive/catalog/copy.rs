@@ -31,6 +31,7 @@ impl StreamCatalog {
 
     /// Adds a session to a copy. The least recently written must come first.
     pub(in crate::cluster) fn add_copied_session(&mut self, session: CatalogSession) {
+        self.last_marked_arrival = self.last_marked_arrival.max(session.marked_loss().1);
         let is_verified = session.are_duplicates_identified();
         let slot = self.insert_session(Arc::new(session));
         if !is_verified {

@@ -3,9 +3,10 @@
 use rusqlite::Connection;
 
 use super::EventIndex;
+use super::sessions::session_row;
 use crate::store::history::arrival_chunks::ChunkEntry;
 use crate::store::history::limits::RetentionLimits;
-use crate::store::history::rows::{IncomingEvent, IndexEntry, SessionRowId};
+use crate::store::history::rows::{IncomingEvent, IndexEntry, NO_PLACEMENT, SessionRowId};
 
 /// Where an event has been stored.
 pub(crate) struct AppendedEvent {
@@ -57,6 +58,28 @@ impl EventIndex {
         }
         self.bounds.last = arrival;
         Ok(Some(AppendedEvent { session, place, is_session_full: open.is_full() }))
+    }
+
+    /// Changes a session's row as if retention had removed `mark`. An unknown session becomes a tombstone.
+    pub(crate) fn record_session_loss(
+        &mut self,
+        connection: &Connection,
+        mark: &IncomingEvent<'_>,
+    ) -> rusqlite::Result<()> {
+        let arrival = self.bounds.last + 1;
+        self.raise_last_arrival_to(arrival);
+        self.index_session(connection, mark.session)?;
+        let known = session_row(connection, mark.session)?;
+        let mut session = known.map_or_else(|| self.begin_session(connection, mark, arrival), Ok)?;
+
+        let position = mark.position.unwrap_or(NO_PLACEMENT);
+        session.lowest = if session.lowest == NO_PLACEMENT { position } else { session.lowest.min(position) };
+        session.highest = session.highest.max(position);
+        session.removed = session.removed.max(Some((position, false)));
+        // Fair eviction deletes the session's rows up to `removed_arrival`, so that must precede all of its events.
+        let before_events = session.digest.first_arrival().saturating_sub(1);
+        session.removed_arrival = session.removed_arrival.max(arrival.min(before_events));
+        self.save_session(connection, &mut session)
     }
 
     /// Gives out the arrival numbers up to `arrival` without storing an event.

@@ -6,8 +6,11 @@ use rusqlite::{Connection, OptionalExtension, Params, params};
 
 use super::EventIndex;
 use super::read::IndexReader;
+use crate::limits::SessionKind;
 use crate::store::history::query::{IndexQuery, NamePattern};
-use crate::store::history::rows::{HistoryResult, StoredSession, read_u64_column, select_sessions};
+use crate::store::history::rows::{
+    HistoryResult, IncomingEvent, SessionRowId, StoredSession, read_u64_column, select_sessions,
+};
 
 /// If a query's patterns cover more sessions than this, or more bytes of names, the sessions are searched for instead.
 const SELECTED_MAX: usize = if cfg!(test) { 3 } else { 256 };
@@ -105,6 +108,20 @@ impl EventIndex {
     fn subtract_session_from_totals(&mut self, session: &StoredSession) {
         self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
         self.session_count = self.session_count.saturating_sub((session.counted_bytes == 0).into());
+    }
+
+    /// Stores the row and the name of the session that `event` begins.
+    pub(super) fn begin_session(
+        &mut self,
+        connection: &Connection,
+        event: &IncomingEvent<'_>,
+        arrival: u64,
+    ) -> rusqlite::Result<StoredSession> {
+        let mut session = StoredSession::new(SessionRowId::beginning_at(arrival), event.session.into(), event.agent);
+        session.principal = SessionKind::from_name(event.session).group_key(event.principal);
+        self.create_session(connection, &mut session)?;
+        self.kept.new_sessions += 1;
+        Ok(session)
     }
 
     pub(super) fn create_session(

@@ -17,7 +17,6 @@ use rusqlite::Connection;
 use super::EventIndex;
 use super::sessions::{session_row, update_session_row_after_append};
 use super::zones::Zone;
-use crate::limits::SessionKind;
 use crate::store::history::arrival_chunks::ChunkEntry;
 use crate::store::history::event_digest::EventDigest;
 use crate::store::history::rows::{
@@ -165,10 +164,7 @@ impl EventIndex {
         if let Some(session) = session_row(connection, event.session)? {
             return self.enqueue_for_indexing(connection, session, arrival);
         }
-        let mut session = StoredSession::new(SessionRowId::beginning_at(arrival), event.session.into(), event.agent);
-        session.principal = SessionKind::from_name(event.session).group_key(event.principal);
-        self.create_session(connection, &mut session)?;
-        self.kept.new_sessions += 1;
+        let session = self.begin_session(connection, event, arrival)?;
         self.enqueue_for_indexing(connection, session, arrival)
     }
 

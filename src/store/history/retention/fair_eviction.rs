@@ -92,6 +92,12 @@ impl Retention {
         self.thinning.range
     }
 
+    /// Records that some sessions have lost events up to the arrival number `until`.
+    pub(crate) fn on_partial_loss(&mut self, until: u64) {
+        let range = self.thinning.range;
+        self.thinning.range = ThinnedRange { until: range.until.max(until), version: range.version + 1 };
+    }
+
     /// Begins to remove the events of the groups `keys` from a segment.
     pub(crate) fn begin_thinning(
         &mut self,
@@ -136,10 +142,7 @@ impl Retention {
             if index.has_waiting_entries(&session) {
                 index.index_session(connection, &session.name)?;
             } else {
-                self.thinning.range = ThinnedRange {
-                    until: self.thinning.range.until.max(end),
-                    version: self.thinning.range.version + 1,
-                };
+                self.on_partial_loss(end);
                 index.delete_expired_session_entries(connection, session, end)?;
             }
         }
