@@ -22,10 +22,13 @@ use crate::coding_agents::hook::erasure::selection::{ErasedSessions, LocalCopy};
 use crate::limits::LIVE_SUFFIX;
 use crate::ops::config::{Config, EraseCommand};
 use crate::ops::relay_url::RelayUrl;
-use crate::wire::json::{Kind, value_at};
+use crate::wire::json::{Kind, Value, value_at};
 
 /// How often the sessions of a prefix are listed and erased. If more appear after that, the command fails.
 const ROUNDS_MAX: usize = 5;
+
+/// Addresses what a cell still has of a key that it no longer owns.
+pub(super) const OLD_COPY: &str = "&old_copy=1";
 
 const OLDER_RELAY: &str = "this relay cannot list expired sessions; upgrade it";
 
@@ -40,21 +43,41 @@ enum Outcome {
 }
 
 #[derive(Default)]
-struct NameList {
+pub(super) struct NameList {
     /// A cluster can list a name on several pages.
-    names: BTreeSet<String>,
+    pub(super) names: BTreeSet<String>,
     /// Why the relay may have further sessions with the prefix.
-    omission: Option<String>,
+    pub(super) omission: Option<String>,
+}
+
+/// What an erasure by prefix removes.
+#[derive(Clone, Copy)]
+enum Copies<'a> {
+    /// The sessions of the relay at this URL, and what this machine's hooks have of them.
+    All(&'a RelayUrl),
+    /// Only a cell's old copy. The sessions continue in another cell, so hooks keep their state.
+    Old,
+}
+
+impl Copies<'_> {
+    fn parameter(self) -> &'static str {
+        if matches!(self, Self::Old) { OLD_COPY } else { "" }
+    }
 }
 
 pub(super) fn run(command: &EraseCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     let url = &command.relay.url;
     let link = RelayLink::new(RelayAccess::find_with_localhost_alias(url, config));
     match (&command.prefix, &command.session) {
-        (Some(prefix), _) => erase_prefix(&link, url, prefix, out)?,
+        (Some(prefix), _) => erase_prefix(&link, Copies::All(url), prefix, out)?,
         (None, session) => erase_with_live_session(&link, url, session.as_deref().unwrap_or_default(), out)?,
     }
     Ok(0)
+}
+
+/// Erases the sessions with `prefix` from a cell that does not own them.
+pub(super) fn erase_old_copy(link: &RelayLink, prefix: &str, out: &mut dyn Write) -> Result<(), String> {
+    erase_prefix(link, Copies::Old, prefix, out)
 }
 
 /// Sends a request for each of the two sessions, because relays up to 0.10.0 erase only the one that a request names.
@@ -100,9 +123,9 @@ fn erase_with_local_copies(link: &RelayLink, url: &RelayUrl, session: &str) -> R
     })
 }
 
-fn erase_prefix(link: &RelayLink, url: &RelayUrl, prefix: &str, out: &mut dyn Write) -> Result<(), String> {
+fn erase_prefix(link: &RelayLink, copies: Copies<'_>, prefix: &str, out: &mut dyn Write) -> Result<(), String> {
     let may_remain = |why: &str| format!("sessions may remain: {}", escape_unprintable(why));
-    let list = || list_names(link, prefix).map_err(|error| may_remain(&error.to_string()));
+    let list = || list_names(link, prefix, copies.parameter(), |_| {}).map_err(|error| may_remain(&error.to_string()));
 
     let mut listed = list()?;
     if listed.names.is_empty() && listed.omission.is_none() {
@@ -110,7 +133,7 @@ fn erase_prefix(link: &RelayLink, url: &RelayUrl, prefix: &str, out: &mut dyn Wr
     }
 
     for _ in 0..ROUNDS_MAX {
-        erase_listed(link, url, prefix, &listed, out)?;
+        erase_listed(link, copies, prefix, &listed, out)?;
         listed = list()?;
         if listed.names.is_empty() {
             return listed.omission.map_or(Ok(()), |why| Err(may_remain(&why)));
@@ -124,16 +147,17 @@ fn erase_prefix(link: &RelayLink, url: &RelayUrl, prefix: &str, out: &mut dyn Wr
 /// Erases the listed sessions. If the relay refuses one, this erases the others before it fails.
 fn erase_listed(
     link: &RelayLink,
-    url: &RelayUrl,
+    copies: Copies<'_>,
     prefix: &str,
     listed: &NameList,
     out: &mut dyn Write,
 ) -> Result<(), String> {
-    let parameter = if listed.omission.as_deref() == Some(OLDER_RELAY) { "" } else { "&wait=0" };
+    let wait = if listed.omission.as_deref() == Some(OLDER_RELAY) { "" } else { "&wait=0" };
+    let parameters = [wait, copies.parameter()].concat();
     let (mut erased, mut refusal) = (Vec::new(), None);
     // In descending order, a live session precedes its session. A request that finds nothing would cost a sync.
     for name in listed.names.iter().rev() {
-        match erase_session(link, name, parameter)? {
+        match erase_session(link, name, &parameters)? {
             Outcome::Erased | Outcome::Absent => erased.push(name),
             Outcome::Refused(error) => _ = refusal.get_or_insert(error),
         }
@@ -141,19 +165,27 @@ fn erase_listed(
 
     // This request confirms the others, which therefore share one rewrite of a stored history's names. It is sent even
     // for an empty list, because it also removes what an interrupted run has hidden but left in the files or in NATS.
-    match erase_session(link, prefix, "")? {
+    match erase_session(link, prefix, copies.parameter())? {
         Outcome::Erased | Outcome::Absent => erased.iter().rev().for_each(|name| print_erased(out, name)),
         Outcome::Refused(error) => _ = refusal.get_or_insert(error),
     }
 
-    let names = erased.iter().map(|name| name.as_str()).collect();
-    ErasedSessions { url, names, prefix: refusal.is_none().then_some(prefix) }.remove_local_copies()?;
+    if let Copies::All(url) = copies {
+        let names = erased.iter().map(|name| name.as_str()).collect();
+        ErasedSessions { url, names, prefix: refusal.is_none().then_some(prefix) }.remove_local_copies()?;
+    }
     refusal.map_or(Ok(()), Err)
 }
 
-/// Reads all pages before anything is erased, so that a round ends although sessions keep beginning.
-fn list_names(link: &RelayLink, prefix: &str) -> Result<NameList, LinkError> {
-    let target = format!("/history?erasable=1&capture=none&limit=1000&prefix={}", percent_encode(prefix));
+/// Reads all pages before anything is erased, so that a round ends although sessions keep beginning. `parameters` is
+/// appended to the query.
+pub(super) fn list_names(
+    link: &RelayLink,
+    prefix: &str,
+    parameters: &str,
+    mut on_page: impl FnMut(Value<'_>),
+) -> Result<NameList, LinkError> {
+    let target = format!("/history?erasable=1&capture=none&limit=1000&prefix={}{parameters}", percent_encode(prefix));
     let mut list = NameList::default();
     let mut before = Some(String::new());
 
@@ -171,6 +203,7 @@ fn list_names(link: &RelayLink, prefix: &str) -> Result<NameList, LinkError> {
         let names = entries.filter_map(|entry| entry.string().or_else(|| entry.member("session")?.string()));
         list.names.extend(names.filter(|name| name.starts_with(prefix)).map(String::from));
         before = word("next");
+        value_at(&text, 0).into_iter().for_each(&mut on_page);
     }
     Ok(list)
 }

@@ -24,6 +24,8 @@ mod generate;
 mod jwt;
 mod migrate;
 #[cfg(feature = "client")]
+mod move_key;
+#[cfg(feature = "client")]
 mod publish;
 #[cfg(feature = "client")]
 mod questions;
@@ -132,6 +134,8 @@ fn run_command(command: &Command, config: &Config, out: &mut dyn Write) -> Optio
         Command::Dismiss(command) => dismiss::run(command, config, out),
         #[cfg(feature = "client")]
         Command::Erase(command) => erase::run(command, config, out),
+        #[cfg(feature = "client")]
+        Command::Move(command) => move_key::run(command, config, out),
         #[cfg(feature = "client")]
         Command::Operator(command) => admin_commands::run(command, config, out),
         #[cfg(feature = "client")]

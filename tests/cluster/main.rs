@@ -20,6 +20,12 @@ mod lagging_replicas;
 mod large_records;
 mod lost_records;
 mod model;
+#[cfg(feature = "client")]
+#[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
+#[path = "../auth/moved_key.rs"]
+mod moved_key;
+#[cfg(feature = "client")]
+mod moving;
 mod nats;
 mod nats_restrictions;
 mod nginx;

@@ -17,11 +17,11 @@ use crate::wire::json::{compact, has_line_break, scan};
 const READ_BYTES: usize = 1 << 20;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct InputEvent {
+pub(crate) struct InputEvent {
     /// The line on which the event starts, counted from 1.
-    pub(super) line: usize,
+    pub(crate) line: usize,
     /// The event as one line of JSON, without a line ending.
-    pub(super) json: Vec<u8>,
+    pub(crate) json: Vec<u8>,
 }
 
 /// Passes the events that each read completes to `publish`. Every event before an error in the input is passed on.

@@ -22,7 +22,7 @@ pub(super) fn resolve_token_setting(
     name: &str,
     flag: &str,
 ) -> Result<(Option<Token>, Source), ConfigError> {
-    if matches!(settings.scope(), SettingScope::Client | SettingScope::DeadLetters) {
+    if matches!(settings.scope(), SettingScope::Client | SettingScope::Move | SettingScope::DeadLetters) {
         let accepted = format!("{}, or a JWT of at most 16 KiB", Token::ACCEPTED);
         return read_secret(settings, name, flag, &accepted, Token::parse_for_client_command);
     }
@@ -124,7 +124,7 @@ pub(super) fn resolve_metrics_token(
 /// Returns the file from which a client command reads its token, if any.
 #[cfg(feature = "client")]
 pub(super) fn client_token_file(settings: &Settings<'_>, scope: SettingScope) -> Result<Option<PathBuf>, ConfigError> {
-    if scope != SettingScope::Client {
+    if !matches!(scope, SettingScope::Client | SettingScope::Move) {
         return Ok(None);
     }
 

@@ -1,4 +1,5 @@
-//! The arguments that client commands share, and those of `aep-relay pub`, `send`, `dismiss`, `erase` and `check`.
+//! The arguments that client commands share, and those of `aep-relay pub`, `send`, `dismiss`, `erase`, `move` and
+//! `check`.
 //!
 //! The server does not read `AEP_URL`, so it is an argument here. The token is a setting (`ops/config/token.rs`).
 
@@ -212,6 +213,26 @@ pub(crate) struct EraseCommand {
 }
 
 #[derive(Debug, Clone, Args)]
+#[command(after_help = MOVE_HELP)]
+pub(crate) struct MoveCommand {
+    /// The key: the part of its sessions' names before the first /
+    #[arg(value_parser = parse_key)]
+    pub(crate) key: String,
+    /// URL of the cell that the key leaves
+    #[arg(long, value_name = "URL", value_parser = RelayUrl::parse)]
+    pub(crate) from: RelayUrl,
+    /// URL of the cell that the key moves to
+    #[arg(long, value_name = "URL", value_parser = RelayUrl::parse)]
+    pub(crate) to: RelayUrl,
+    /// Erase the key from the cell that it has left, once the map assigns it to the other
+    #[arg(long)]
+    pub(crate) remove_old_copy: bool,
+    /// Continue although a cell reports damage or an incomplete list, or the new owner lacks part of the old copy
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
+}
+
+#[derive(Debug, Clone, Args)]
 #[command(after_help = CHECK_HELP)]
 pub(crate) struct CheckCommand {
     #[command(flatten)]
@@ -269,6 +290,11 @@ fn parse_erase_prefix(text: &str) -> Result<String, &'static str> {
     parse_session_prefix(text)
 }
 
+fn parse_key(text: &str) -> Result<String, &'static str> {
+    let is_key = !text.is_empty() && !text.contains('/');
+    is_key.then(|| text.to_owned()).ok_or("expected a name without a /, such as acme")
+}
+
 fn parse_wait(text: &str) -> Result<Duration, &'static str> {
     let wait = parse_duration(text)?.filter(|wait| !wait.is_zero() && *wait <= Duration::from_secs(86_400));
     wait.ok_or("expected a duration above 0 and up to 24h, such as 30, 30s or 5m")
@@ -311,6 +337,12 @@ const CHECK_HELP: &str = "Example:
 Publishes two test events to the session aep-relay-check and verifies their delivery.
 Set the relay's token with AEP_TOKEN or --token-file.
 Exit status: 0 OK, 1 WARNING (slow), 2 CRITICAL (failed or very slow), 3 UNKNOWN (access denied).";
+
+const MOVE_HELP: &str = "\
+The cell map must mark the key as moving, with the token's principal as its mover. The copy erases nothing, so you can \
+interrupt and repeat it. Exit status: 0 if the copy is verified or the old copy is erased, 1 if not.
+
+Example:\n  aep-relay move acme --from https://relay.example/cell/west --to https://relay.example/cell/east";
 
 const ERASE_HELP: &str = "\
 Needs the relay's main token, or a token with the erase grant. Backups keep the sessions. Exit status: 0 if all \

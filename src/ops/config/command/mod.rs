@@ -123,6 +123,9 @@ pub(crate) enum Command {
     /// Erase sessions from a relay's memory and disk, or from its whole cluster
     #[cfg(feature = "client")]
     Erase(client::EraseCommand),
+    /// Copy a key to another cell, or remove its old copy
+    #[cfg(feature = "client")]
+    Move(client::MoveCommand),
     /// List, show, resend or drop dead letters (events whose delivery failed)
     #[command(name = "dlq")]
     DeadLetters(dead_letter::DeadLetterCommand),
@@ -198,6 +201,7 @@ impl Command {
             | Self::Generate(_)
             | Self::Backup { .. }
             | Self::Restore { .. }
+            | Self::Move(_)
             | Self::DeadLetters(_)
             | Self::Migrate
             | Self::CopySessions

@@ -11,6 +11,8 @@ pub(in crate::ops::config) enum SettingScope {
     #[default]
     Server,
     Client,
+    /// Like `Client`, but without an address, because the command names two relays.
+    Move,
     Operator,
     DeadLetters,
     Accounts,
@@ -28,7 +30,7 @@ impl SettingScope {
     pub(in crate::ops::config) fn includes(self, setting: &str) -> bool {
         let settings: &[&str] = match self {
             Self::Server => return true,
-            Self::Client => &["config", "token", "token-file", "tls-ca"],
+            Self::Client | Self::Move => &["config", "token", "token-file", "tls-ca"],
             Self::Operator => &["config", "admin-token", "admin-token-file", "token", "token-file", "tls-ca"],
             Self::DeadLetters => &[
                 "config",

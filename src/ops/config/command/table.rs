@@ -3,7 +3,7 @@
 use clap::Command;
 
 use super::setting_scope::SettingScope::{
-    self, Accounts, Backup, Client, CopySessions, DeadLetters, Demo, Generate, Migrate, Operator, Server, Setup,
+    self, Accounts, Backup, Client, CopySessions, DeadLetters, Demo, Generate, Migrate, Move, Operator, Server, Setup,
 };
 
 /// Each group's heading and subcommands, in the order of the help.
@@ -20,8 +20,8 @@ const GROUPS: &[(&str, &[(&str, SettingScope)])] = &[
     ]),
     ("Deploy", &[("check-config", Server), ("generate", Generate)]),
     ("Manage data", &[
-        ("backup", Backup), ("restore", Backup), ("erase", Client), ("dlq", DeadLetters), ("migrate", Migrate),
-        ("copy-sessions", CopySessions),
+        ("backup", Backup), ("restore", Backup), ("erase", Client), ("move", Move), ("dlq", DeadLetters),
+        ("migrate", Migrate), ("copy-sessions", CopySessions),
     ]),
     ("Manage access", &[("token", Accounts), ("account", Accounts), ("key", Accounts), ("device", Accounts)]),
 ];

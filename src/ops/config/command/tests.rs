@@ -34,6 +34,7 @@ fn example_word(argument: &Arg) -> String {
     let choices = argument.get_possible_values();
     let value = match argument.get_value_names().map(|names| names[0].as_str()) {
         Some("TYPE") => "cancel",
+        Some("URL") => "http://127.0.0.1",
         Some("on|off") => "on",
         _ => choices.first().map_or("x", |choice| choice.get_name()),
     };

@@ -1,0 +1,139 @@
+//! Copies a key from its source to its destination, and compares the two.
+//!
+//! A repeated copy continues each session after the destination's last event, so it does not depend on the relay's
+//! search for duplicates. The source may evict events at any time. The destination may therefore have more of an
+//! evicted session's beginning than the source, but no other difference passes.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use simd_json::json;
+use simd_json::prelude::Writable;
+
+use super::MoveResult;
+use super::batches::CopyBatches;
+use super::cell::{ALL, CellKey, ReplayedEvent, SessionHashes, SessionSummary, position_after_losses};
+use crate::client::event_attributes::EventAttributes;
+
+const REMEDY: &str = "if it lacks space or has an outdated copy, take the mark out of the map, remove its copy with \
+                      --remove-old-copy and the two URLs exchanged, and begin again";
+/// The agent of a session whose events are all gone.
+const UNKNOWN_AGENT: &str = "aep-relay";
+
+/// An event's session and id. The list of questions may have left out its payload.
+type EventKey = (String, String);
+
+/// Returns the number of sessions with events, and of events, that both cells have.
+pub(super) fn copy_and_verify(source: &CellKey<'_>, destination: &CellKey<'_>) -> MoveResult<(usize, u64)> {
+    let (sessions, evicted) = source.list_evicted_sessions()?;
+    // This checks the token before anything is published.
+    destination.list_names(|_| {})?;
+
+    let mut batches = CopyBatches::new(destination, sessions);
+    let restored = restore_evicted_questions(source, &mut batches)?;
+    let is_from_replay = |event: &EventAttributes<'_>| restored.is_empty() || !restored.contains(&event_key(event));
+
+    let mut unmatched = destination.summarize(ALL, &SessionHashes::new(), is_from_replay)?;
+    let mut marked = HashMap::new();
+    source.replay(ALL, |ReplayedEvent { text, attributes, hash }| {
+        let session = &*attributes.session;
+        if let Some(copied) = unmatched.get(session) {
+            if copied.last_hash == hash {
+                unmatched.remove(session);
+            }
+            return Ok(());
+        }
+
+        // The mark precedes the events, so that the loss follows every earlier cursor of the destination.
+        if let Some(loss) = evicted.get(session)
+            && let Some(first_kept) = position_after_losses(&attributes)
+            && !marked.contains_key(session)
+        {
+            let position = loss.lost_until(Some(first_kept));
+            marked.insert(session.to_owned(), position);
+            batches.push_eviction_mark(session, &attributes.agent, position)?;
+        }
+        batches.push(text, &attributes)
+    })?;
+
+    // The list follows the replay, so that it covers every event that the replay lacks.
+    let expected = source.summarize(ALL, &SessionHashes::new(), is_from_replay)?;
+    let (_, evicted) = source.list_evicted_sessions()?;
+    unmatched.retain(|name, copied| {
+        let has_expired_since = evicted.get(name).is_some_and(|loss| loss.last == copied.last_position);
+        expected.contains_key(name) || !has_expired_since
+    });
+    if let Some(name) = unmatched.keys().next() {
+        return Err(destination.describe(format!("it has events of {name} that the source lacks; {REMEDY}")).into());
+    }
+
+    for (name, loss) in &evicted {
+        let position = loss.lost_until(expected.get(name).and_then(|kept| kept.first_position));
+        if marked.get(name) != Some(&position) {
+            batches.push_eviction_mark(name, UNKNOWN_AGENT, position)?;
+        }
+    }
+    batches.flush()?;
+
+    let differing_sessions = |filter: &str, expected: &BTreeMap<String, SessionSummary>| -> MoveResult<Vec<String>> {
+        let trimmed = expected.iter().filter(|(name, _)| evicted.contains_key(*name));
+        let starts = trimmed.map(|(name, kept)| (name.clone(), kept.first_hash)).collect();
+        let found = destination.summarize(filter, &starts, is_from_replay)?;
+        let differs = |name: &&String| found.get(*name).is_none_or(|found| found.digest != expected[*name].digest);
+        Ok(expected.keys().filter(differs).cloned().collect())
+    };
+    let mismatch = |name: &str| destination.describe(format!("its copy of {name} differs; try again, and {REMEDY}"));
+
+    // A cluster with a full index replays late and repeated events as they arrived, unless a filter names the session.
+    for name in differing_sessions(ALL, &expected)? {
+        let filter = json!({"session": &*name}).encode();
+        if !differing_sessions(&filter, &source.summarize(&filter, &SessionHashes::new(), is_from_replay)?)?.is_empty()
+        {
+            return Err(mismatch(&name).into());
+        }
+    }
+    let (_, found_evicted) = destination.list_evicted_sessions()?;
+    if let Some(name) = evicted.keys().find(|name| !found_evicted.contains_key(*name)) {
+        return Err(mismatch(name).into());
+    }
+
+    compare_open_questions(source, destination)?;
+    Ok((expected.len(), expected.values().map(|summary| summary.events).sum()))
+}
+
+/// Publishes those events of the open questions that the source has evicted, and returns their keys.
+fn restore_evicted_questions(source: &CellKey<'_>, batches: &mut CopyBatches<'_>) -> MoveResult<BTreeSet<EventKey>> {
+    let events = source.read_open_questions(true)?;
+    let mut evicted = event_keys(&events);
+    if !evicted.is_empty() {
+        source.replay(r#"{"type":"attention.*"}"#, |stored| {
+            evicted.remove(&event_key(&stored.attributes));
+            Ok(())
+        })?;
+    }
+
+    for text in &events {
+        let attributes = EventAttributes::read(text);
+        if evicted.contains(&event_key(&attributes)) {
+            batches.push(text, &attributes)?;
+        }
+    }
+    Ok(evicted)
+}
+
+fn compare_open_questions(source: &CellKey<'_>, destination: &CellKey<'_>) -> MoveResult<()> {
+    // Another key's questions can make the destination's list incomplete, and a missing one shows here anyway.
+    let found = event_keys(&destination.read_open_questions(false)?);
+    let expected = event_keys(&source.read_open_questions(false)?);
+
+    expected.symmetric_difference(&found).next().map_or(Ok(()), |(session, id)| {
+        destination.report_loss(&format!("the question {id} of {session} is open in only one cell, so try again"))
+    })
+}
+
+fn event_key(event: &EventAttributes<'_>) -> EventKey {
+    (event.session.to_string(), event.id.to_string())
+}
+
+fn event_keys(events: &[String]) -> BTreeSet<EventKey> {
+    events.iter().map(|text| event_key(&EventAttributes::read(text))).collect()
+}
