@@ -82,7 +82,7 @@ def measure(options: argparse.Namespace, stores: tuple[str, str], sessions: int)
 
         load = [options.binaries / "aep-load", "fanout", "--consumers=10", f"--rate={options.rate}",
                 f"--duration={SECONDS_MAX + 2}s"]
-        loads = [stack.enter_context(running(*load, "--target", cell.url, env=environment, stdout=subprocess.DEVNULL))
+        loads = [stack.enter_context(running(*load, "--target", cell.url, env=environment, stderr=subprocess.STDOUT))
                  for cell in [west, east] if options.rate]
         time.sleep(2 if loads else 0)
 
@@ -98,8 +98,10 @@ def measure(options: argparse.Namespace, stores: tuple[str, str], sessions: int)
             time.sleep(0.02)
         seconds = time.monotonic() - began
 
-        if any(process.wait() for process in [mover, *loads]):
-            sys.exit("the move or the load beside it has failed")
+        for process in [mover, *loads]:
+            printed = process.communicate()[0]
+            if process.returncode:
+                sys.exit(f"{printed}the move or the load beside it has failed")
         return seconds, peak_mib
 
 
