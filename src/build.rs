@@ -30,7 +30,9 @@ fn commit_of_repository() -> Option<String> {
         (output.status.success() && !text.is_empty()).then_some(text)
     };
     let head = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
-    for path in [head.as_str(), "src", "Cargo.toml", "Cargo.lock"] {
+    // Cargo would search a whole directory, including the JavaScript library's `node_modules`.
+    let sources = git(&["ls-files", "src", "Cargo.toml", "Cargo.lock"]).unwrap_or_default();
+    for path in sources.lines().chain([head.as_str()]) {
         println!("cargo::rerun-if-changed={path}");
     }
     git(&["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"])

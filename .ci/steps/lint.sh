@@ -13,12 +13,11 @@ lint_scripts() {
     "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/compare perf/*/*.py docs/examples/*.py \
         docs/examples/chat/*.py .ci/book/*.py
     local modules=$PWD/target/ci/axe/node_modules
-    NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs src/{gateway,admin}/page perf/peers \
-        perf/benchmarks
-    "$modules/.bin/tsc" -p src/gateway/page
+    NODE_PATH=$modules "$modules/.bin/eslint" -c src/web/eslint.config.cjs src/web perf/peers perf/benchmarks
+    "$modules/.bin/tsc" -p src/web
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs perf/benchmarks/conversations.mjs
-    NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs tests/auth/provider.mjs \
+    NODE_PATH=$modules "$modules/.bin/eslint" -c src/web/eslint.config.cjs tests/auth/provider.mjs \
         tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/interop/codex/login.mjs \
         tests/sessions/cut_early.mjs tests/interop/{answers,node} docs/examples .ci/book
     # The script is checked beside the packages that it imports.

@@ -40,7 +40,7 @@ with_test_build() {
 # marked REASON: prints a nextest filter for the tests whose #[ignore] reason contains this regular expression.
 marked() {
     local names
-    names=$(grep -rhPzo --include='*.rs' --exclude-dir=target \
+    names=$(grep -rhPzo --include='*.rs' --exclude-dir={target,node_modules} \
         "ignore = \"[^\"]*($1)[^\"]*\"\)?\]\s*(#\[.*\]\s*)*fn \K\w+" src perf tests | tr '\0' '|') ||
         die "no test is ignored for the reason $1"
     echo "test(/(^|::)(${names%|})$/)"

@@ -96,12 +96,12 @@ fn evaluate_in_watch_page(events: &[String], function: &str) -> serde_json::Valu
         globalThis.window = new EventTarget();
         globalThis.WebSocket = class {};
         globalThis.document = { getElementById: () => ({}) };
-        const { parseEvent } = await import('./shared/event.js');
+        const { parseEvent } = await import('../shared/event.js');
         const { deadlineOf } = await import('./questions/questions.js');";
     let events_in_script = "process.argv.slice(1).map((json) => parseEvent(json))";
     let script = format!("{page}console.log(JSON.stringify({events_in_script}.map({function})));");
     let mut node = Command::new(require::program_path("node"));
-    node.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/gateway/page/script")).arg("--input-type=module");
+    node.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/web/watch")).arg("--input-type=module");
     let output = node.env("TZ", "Asia/Kolkata").args(["--eval", &script]).args(events).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()

@@ -1,16 +1,17 @@
 //! Joins a page's ES modules into one, so that the page needs neither a bundler nor a request for each module.
 //!
-//! The modules are concatenated without their imports, and so share one scope. `eslint.config.cjs` refuses the imports,
-//! exports and names for which that would change the meaning. Each page's test checks its list of modules.
+//! The modules are concatenated without their imports, and so share one scope. `src/web/eslint.config.cjs` refuses
+//! the imports, exports and names for which that would change the meaning.
+//! Each page's test checks its list of modules.
 
 use std::collections::BTreeSet;
 
 /// A module's path and its source.
 pub(crate) type Module = (&'static str, &'static str);
 
-/// Embeds modules by their paths, which are relative to the calling file.
+/// Embeds modules by their paths, which are relative to `src/web/`.
 macro_rules! modules {
-    ($($path:literal,)*) => { &[$(($path, include_str!($path))),*] };
+    ($($path:literal,)*) => { &[$(($path, include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/src/web/", $path)))),*] };
 }
 pub(crate) use modules;
 

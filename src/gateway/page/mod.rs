@@ -1,5 +1,5 @@
 //! Serves the watch page at `/`, the browser client at `/client.js`, and its reader of conversations at `/answers.js`.
-//! They hold no data, so they need no token.
+//! They hold no data, so they need no token. Their sources are in `src/web/`.
 //!
 //! The page is one response with its markup, style and script. Its Content Security Policy names the hashes of exactly
 //! that style and script, so nothing else runs on the page, whatever an event contains.
@@ -29,87 +29,88 @@ pub(super) const PATHS: &[Path<OwnEndpoint>] =
 
 const CLIENT_PATH: &str = "/client.js";
 const ANSWERS_PATH: &str = "/answers.js";
-const CLIENT_SOURCE: &str = include_str!("client.js");
+const CLIENT_SOURCE: &str = include_str!("../../web/library/client.js");
 /// The page's modules. Each follows those that it imports.
 const MODULES: &[Module] = modules![
-    "client.js",
-    "answers/format.js",
-    "answers/branch.js",
-    "script/shared/text.js",
-    "script/shared/event.js",
-    "script/shared/answers.js",
-    "script/shared/location.js",
-    "script/shared/user.js",
-    "script/shared/token.js",
-    "script/shared/elements.js",
-    "script/shared/link.js",
-    "script/shared/words.js",
-    "script/base/types.js",
-    "script/base/state.js",
-    "script/base/live.js",
-    "script/base/address.js",
-    "script/base/frames.js",
-    "script/base/confirmation.js",
-    "script/base/history.js",
-    "script/base/hooks.js",
-    "script/base/channel.js",
-    "script/events/search.js",
-    "script/events/store.js",
-    "script/events/list.js",
-    "script/events/preview.js",
-    "script/questions/request.js",
-    "script/questions/numbers.js",
-    "script/questions/constraints.js",
-    "script/questions/fields.js",
-    "script/questions/prompt.js",
-    "script/questions/questions.js",
-    "script/questions/reader.js",
-    "script/questions/loss.js",
-    "script/questions/closed.js",
-    "script/questions/notify.js",
-    "script/questions/verdict.js",
-    "script/questions/details.js",
-    "script/questions/card.js",
-    "script/questions/inbox.js",
-    "script/sessions/activity.js",
-    "script/sessions/task.js",
-    "script/sessions/conversation.js",
-    "script/sessions/sessions.js",
-    "script/sessions/listing.js",
-    "script/sessions/loader.js",
-    "script/sessions/timeline.js",
-    "script/sessions/summary.js",
-    "script/sessions/streams.js",
-    "script/sessions/passages.js",
-    "script/sessions/transcript.js",
-    "script/sessions/commands.js",
-    "script/sessions/download.js",
-    "script/sessions/view.js",
-    "script/follow.js",
-    "script/main.js",
+    "library/client.js",
+    "library/answers/format.js",
+    "library/answers/branch.js",
+    "shared/text.js",
+    "shared/event.js",
+    "shared/answers.js",
+    "shared/location.js",
+    "shared/user.js",
+    "shared/token.js",
+    "shared/elements.js",
+    "shared/link.js",
+    "shared/words.js",
+    "watch/base/types.js",
+    "watch/base/state.js",
+    "watch/base/live.js",
+    "watch/base/address.js",
+    "watch/base/frames.js",
+    "watch/base/confirmation.js",
+    "watch/base/history.js",
+    "watch/base/hooks.js",
+    "watch/base/channel.js",
+    "watch/events/search.js",
+    "watch/events/store.js",
+    "watch/events/list.js",
+    "watch/events/preview.js",
+    "watch/questions/request.js",
+    "watch/questions/numbers.js",
+    "watch/questions/constraints.js",
+    "watch/questions/fields.js",
+    "watch/questions/prompt.js",
+    "watch/questions/questions.js",
+    "watch/questions/reader.js",
+    "watch/questions/loss.js",
+    "watch/questions/closed.js",
+    "watch/questions/notify.js",
+    "watch/questions/verdict.js",
+    "watch/questions/details.js",
+    "watch/questions/card.js",
+    "watch/questions/inbox.js",
+    "watch/sessions/activity.js",
+    "watch/sessions/task.js",
+    "watch/sessions/conversation.js",
+    "watch/sessions/sessions.js",
+    "watch/sessions/listing.js",
+    "watch/sessions/loader.js",
+    "watch/sessions/timeline.js",
+    "watch/sessions/summary.js",
+    "watch/sessions/streams.js",
+    "watch/sessions/passages.js",
+    "watch/sessions/transcript.js",
+    "watch/sessions/commands.js",
+    "watch/sessions/download.js",
+    "watch/sessions/view.js",
+    "watch/follow.js",
+    "watch/main.js",
 ];
 /// The modules of `/answers.js`. Each follows those that it imports.
 const ANSWERS_MODULES: &[Module] = modules![
-    "answers/format.js",
-    "answers/branch.js",
-    "answers/retries.js",
-    "answers/conversation-turn.js",
-    "answers/turn-timers.js",
-    "answers/conversation.js",
-    "answers/ui-messages.js",
-    "answers/ui-chunks.js",
-    "answers/page-tools.js",
-    "answers/turn-chunks.js",
-    "answers/page-action.js",
-    "answers/chat-request.js",
-    "answers/chat-transport.js",
+    "library/answers/format.js",
+    "library/answers/branch.js",
+    "library/answers/retries.js",
+    "library/answers/conversation-turn.js",
+    "library/answers/turn-timers.js",
+    "library/answers/conversation.js",
+    "library/answers/ui-messages.js",
+    "library/answers/ui-chunks.js",
+    "library/answers/page-tools.js",
+    "library/answers/turn-chunks.js",
+    "library/answers/page-action.js",
+    "library/answers/chat-request.js",
+    "library/answers/chat-transport.js",
 ];
 /// The page's style, starting with the rules that it shares with the admin page.
-const STYLE: &str = concat!(include_str!("look.css"), include_str!("watch.css"));
+const STYLE: &str = concat!(include_str!("../../web/shared/look.css"), include_str!("../../web/watch/watch.css"));
 
 static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
     let script = bundle::join(MODULES);
-    let html = include_str!("watch.html").replacen("/*style*/", STYLE, 1).replacen("/*script*/", &script, 1);
+    let markup = include_str!("../../web/watch/watch.html");
+    let html = markup.replacen("/*style*/", STYLE, 1).replacen("/*script*/", &script, 1);
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
          frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
@@ -207,6 +208,6 @@ mod tests {
     #[test]
     fn each_module_follows_its_imports() {
         assert_eq!(bundle::unmet_import(MODULES), None);
-        assert_eq!(bundle::unmet_import(&[&[("client.js", "")], ANSWERS_MODULES].concat()), None);
+        assert_eq!(bundle::unmet_import(&[&[("library/client.js", "")], ANSWERS_MODULES].concat()), None);
     }
 }

@@ -48,11 +48,8 @@ fn driver_script_command(relay: &Relay, address: SocketAddr, arguments: [&str; 3
 #[track_caller]
 fn script_command(node: PathBuf, script: &str, relay: &Relay, address: SocketAddr) -> Command {
     let project = scratch_directory("node");
-    let package = project.join("node_modules/aep-relay-client");
-    fs::create_dir_all(&package).unwrap();
-    for file in ["client.js", "npm/index.mjs", "npm/package.json"].map(Path::new) {
-        fs::copy(Path::new(ROOT).join("src/gateway/page").join(file), package.join(file.file_name().unwrap())).unwrap();
-    }
+    fs::create_dir_all(project.join("node_modules")).unwrap();
+    symlink(Path::new(ROOT).join("src/web/library"), project.join("node_modules/aep-relay-client")).unwrap();
     symlink(ci_installed_path("ws/node_modules/ws"), project.join("node_modules/ws")).unwrap();
     fs::copy(Path::new(ROOT).join("tests/interop/node").join(script), project.join(script)).unwrap();
     let mut command = tool::command_with_relay_env(node, relay);

@@ -1,6 +1,7 @@
 //! The manual's `docs/examples/answer.py` publishes turns that the npm package's reader shows.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
@@ -24,10 +25,8 @@ fn example_command(relay: &Relay, question: &str) -> Command {
 /// Starts `node/reader.mjs` with the package's source files.
 fn start_reader(relay: &Relay) -> Program {
     let project = scratch_directory("answer-reader");
-    let package = project.join("node_modules/aep-relay-client");
-    fs::create_dir_all(&package).unwrap();
-    let sources = Path::new(ROOT).join("src/gateway/page");
-    expect_success(Command::new("cp").current_dir(sources).args(["-R", "client.js", "answers", "npm/."]).arg(package));
+    fs::create_dir_all(project.join("node_modules")).unwrap();
+    symlink(Path::new(ROOT).join("src/web/library"), project.join("node_modules/aep-relay-client")).unwrap();
     fs::copy(Path::new(ROOT).join("tests/interop/node/reader.mjs"), project.join("reader.mjs")).unwrap();
 
     let node = Path::new(ROOT).join("target/ci/node22/bin/node");

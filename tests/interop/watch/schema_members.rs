@@ -45,7 +45,7 @@ fn undeclared_members(schema: &Value, value: &Value) -> Vec<String> {
 #[ignore = "needs test data"]
 fn the_page_summarizes_each_type_by_members_of_its_schema() {
     let schemas = payload_schemas_by_type();
-    let source = include_str!("../../../src/gateway/page/script/shared/words.js");
+    let source = include_str!("../../../src/web/shared/words.js");
     let table = source.split_once("const SUMMARIES = ").unwrap().1.split_once(";\n").unwrap().0;
     let summaries: BTreeMap<String, String> = serde_json::from_str(table).unwrap();
     assert!(!schema_declares_member_path(&schemas["tool.requested"], "input.command"));

@@ -1,4 +1,4 @@
-//! Writes the events and frames of one turn, as the npm package's `ChatPublisher` does (`src/gateway/page/answers/`).
+//! Writes the events and frames of one turn, as the npm package's `ChatPublisher` does (`src/web/library/answers/`).
 
 use std::time::SystemTime;
 

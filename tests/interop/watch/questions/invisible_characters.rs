@@ -12,7 +12,7 @@ use crate::support::*;
 #[path = "../../../../src/client/terminal_escaping.rs"]
 mod terminal_escaping;
 
-const TEXT_MODULE: &str = include_str!("../../../../src/gateway/page/script/shared/text.js");
+const TEXT_MODULE: &str = include_str!("../../../../src/web/shared/text.js");
 
 /// Returns the characters that a regular expression of the page's `text.js` matches.
 fn matched_by(page: &mut crate::devtools::Page, expression: &str) -> HashSet<u32> {
