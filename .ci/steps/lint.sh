@@ -19,7 +19,7 @@ lint_scripts() {
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs perf/benchmarks/conversations.mjs
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/web/eslint.config.cjs tests/auth/provider.mjs \
         tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/interop/codex/login.mjs \
-        tests/sessions/cut_early.mjs tests/interop/{answers,node} docs/examples .ci/book
+        tests/sessions/cut_early.mjs tests/interop/node docs/examples .ci/book
     # The script is checked beside the packages that it imports.
     cp tests/auth/provider.mjs target/ci/oidc/
     (cd target/ci/oidc && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
@@ -39,7 +39,7 @@ lint_scripts() {
     mkdir "$project"
     tests/interop/answers/create-project "$project"
     (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
-        --target es2023 --types node ./*.mjs)
+        --target es2023 --types node {browser,relay}/*.mjs)
     # The chat example's server, and its page.
     (cd "$project/chat" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve \
         --target es2023 --jsx react-jsx --types node ./*.mjs ./*.jsx)

@@ -45,7 +45,7 @@ fn expect_tests_pass(command: &mut Command) {
 #[track_caller]
 fn scenarios_command(project: &Path, mode: &str) -> Command {
     let chromium = Chromium::find_executable();
-    let mut command = script_command(project, "scenarios.mjs");
+    let mut command = script_command(project, "browser/scenarios.test.mjs");
     command.arg(mode).env("CHROMIUM", chromium);
     command
 }
@@ -64,29 +64,29 @@ fn example_command(script: &str) -> Command {
 #[ignore = "needs Node.js 22 and the AI SDK"]
 fn the_publisher_and_the_reader_keep_their_rules() {
     let project = create_project();
-    expect_tests_pass(&mut script_command(&project, "rules.mjs"));
-    expect_tests_pass(script_command(&project, "chats.mjs").arg("history"));
+    expect_tests_pass(&mut script_command(&project, "relay/rules.test.mjs"));
+    expect_tests_pass(script_command(&project, "relay/chats.test.mjs").arg("history"));
 }
 
 #[test]
 #[ignore = "needs Node.js 22 and the AI SDK"]
 fn a_chat_keeps_its_record_and_survives_failed_connections() {
     let project = create_project();
-    expect_tests_pass(script_command(&project, "record.mjs").arg("history"));
-    expect_tests_pass(script_command(&project, "connections.mjs").arg("history"));
+    expect_tests_pass(script_command(&project, "relay/record.test.mjs").arg("history"));
+    expect_tests_pass(script_command(&project, "relay/connections.test.mjs").arg("history"));
 }
 
 #[cfg(feature = "client")]
 #[test]
 #[ignore = "needs Node.js 22 and the AI SDK"]
 fn a_chat_continues_through_a_move_and_reports_a_wrong_cell() {
-    expect_tests_pass(&mut script_command(&create_project(), "cells.mjs"));
+    expect_tests_pass(&mut script_command(&create_project(), "relay/cells.test.mjs"));
 }
 
 #[test]
 #[ignore = "needs Node.js 22 and the AI SDK"]
 fn every_tab_ends_with_what_the_default_transport_gives() {
-    expect_tests_pass(&mut script_command(&create_project(), "oracle.mjs"));
+    expect_tests_pass(&mut script_command(&create_project(), "relay/oracle.test.mjs"));
 }
 
 #[test]
@@ -107,8 +107,8 @@ fn use_chat_passes_the_scenarios_with_a_history() {
 fn use_chat_passes_the_scenarios_in_a_cluster() {
     let nats_server = require::program_path("nats-server");
     let project = create_project();
-    expect_tests_pass(script_command(&project, "chats.mjs").arg("cluster").env("NATS_SERVER", &nats_server));
-    expect_tests_pass(script_command(&project, "record.mjs").arg("cluster").env("NATS_SERVER", &nats_server));
+    expect_tests_pass(script_command(&project, "relay/chats.test.mjs").arg("cluster").env("NATS_SERVER", &nats_server));
+    expect_tests_pass(script_command(&project, "relay/record.test.mjs").arg("cluster").env("NATS_SERVER", &nats_server));
     expect_tests_pass(scenarios_command(&project, "cluster").env("NATS_SERVER", &nats_server));
 }
 
@@ -119,12 +119,12 @@ fn the_guide_works_as_written() {
     crate::network_namespace::run_isolated(|| {
         let python = require::python_with_modules(&["fastapi", "uvicorn"]);
         let guide = Path::new(ROOT).join("docs/guide/answers.md");
-        expect_tests_pass(example_command("guide.mjs").arg(guide).env("AEP_PYTHON", python));
+        expect_tests_pass(example_command("browser/guide.test.mjs").arg(guide).env("AEP_PYTHON", python));
     });
 }
 
 #[test]
 #[ignore = "needs Chromium, axe-core, Node.js 22, the AI SDK and network namespaces"]
 fn the_example_shows_each_outage_and_keeps_the_conversation() {
-    crate::network_namespace::run_isolated(|| expect_tests_pass(&mut example_command("outages.mjs")));
+    crate::network_namespace::run_isolated(|| expect_tests_pass(&mut example_command("browser/outages.test.mjs")));
 }

@@ -4,7 +4,7 @@ import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { ChatPublisher, Publisher } from "aep-relay-client/publisher";
 import * as ai from "ai";
 import { api, app, askToPay, backend, client, erase, messageOf, open, publisher, relays, runChatTests, sending, streamOf, textChunks, textsOf } from "./application.mjs";
-import { sleep, until } from "./harness.mjs";
+import { sleep, until } from "../harness.mjs";
 
 /** @param {{messages: ai.UIMessage[]}} state */
 const hasUnansweredResults = (state) => state.messages.at(-1)?.parts.at(-1)?.type !== "text" && ai.lastAssistantMessageIsCompleteWithToolCalls(state);

@@ -3,7 +3,7 @@
 import { once } from "node:events";
 import fs from "node:fs";
 import { build } from "vite";
-import { scratch, startProgram, until } from "./harness.mjs";
+import { scratch, startProgram, until } from "../harness.mjs";
 
 /** Returns a module and its imports as one script. @param {string} entry */
 export async function bundle(entry) {

@@ -7,7 +7,7 @@ import * as ai from "ai";
 import { MockLanguageModelV4 } from "ai/test";
 import * as oldest from "ai-oldest";
 import { app, backend, client, endlessAnswer, messageOf, open, publisher, runChatTests, sending, streamOf, textChunks, textsOf } from "./application.mjs";
-import { GRANTS, jwt, startRelay, until } from "./harness.mjs";
+import { GRANTS, jwt, startRelay, until } from "../harness.mjs";
 
 const ok = () => streamOf(textChunks("ok"));
 /** @param {string} session */

@@ -10,7 +10,7 @@ import { SignJWT } from "jose";
 import { build } from "vite";
 import { startBrowser } from "./browser.mjs";
 import { FaultyNetwork } from "./faulty-network.mjs";
-import { GRANTS, runTests, scratch, startProgram, until } from "./harness.mjs";
+import { GRANTS, runTests, scratch, startProgram, until } from "../harness.mjs";
 import { IDLE, Phone } from "./phone.mjs";
 import { MODEL_ENV, startModel } from "./scripted-model.mjs";
 

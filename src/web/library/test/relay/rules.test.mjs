@@ -5,7 +5,7 @@ import { RelayClient } from "aep-relay-client";
 import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { ChatPublisher, Publisher } from "aep-relay-client/publisher";
 import { readUIMessageStream } from "ai";
-import { GRANTS, jwt, runTests, startProxy, startRelay, until } from "./harness.mjs";
+import { GRANTS, jwt, runTests, startProxy, startRelay, until } from "../harness.mjs";
 
 const [binary, only] = process.argv.slice(2);
 const relay = await startRelay(binary, { args: ["--max-body", "256KiB", "--validate", "strict"] });

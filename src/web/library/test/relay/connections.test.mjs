@@ -5,7 +5,7 @@ import { ChatRequestError, Conversation, RelayChatTransport } from "aep-relay-cl
 import { Publisher } from "aep-relay-client/publisher";
 import * as ai from "ai";
 import { api, app, askToPay, backend, client, endlessAnswer, messageOf, open, publisher, relays, runChatTests, sending, streamOf, textsOf } from "./application.mjs";
-import { GRANTS, jwt, startProxy, until } from "./harness.mjs";
+import { GRANTS, jwt, startProxy, until } from "../harness.mjs";
 import { createChat } from "./plain-chat.mjs";
 
 /** Returns a page's client whose connections to the relay can be cut. */

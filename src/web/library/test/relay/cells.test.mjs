@@ -9,7 +9,7 @@ import { RelayClient } from "aep-relay-client";
 import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { ChatPublisher } from "aep-relay-client/publisher";
 import * as ai from "ai";
-import { GRANTS, jwt, runTests, scratch, startRelay, until } from "./harness.mjs";
+import { GRANTS, jwt, runTests, scratch, startRelay, until } from "../harness.mjs";
 import { createChat } from "./plain-chat.mjs";
 
 const [binary, only] = process.argv.slice(2);

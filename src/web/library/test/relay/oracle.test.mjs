@@ -7,7 +7,7 @@ import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { ChatPublisher } from "aep-relay-client/publisher";
 import * as newest from "ai";
 import * as oldest from "ai-oldest";
-import { GRANTS, jwt, runTests, startRelay, until } from "./harness.mjs";
+import { GRANTS, jwt, runTests, startRelay, until } from "../harness.mjs";
 import { createChat } from "./plain-chat.mjs";
 import { RandomAnswers } from "./random-answers.mjs";
 

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import fs from "node:fs";
 import { isDeepStrictEqual } from "node:util";
-import { until } from "./harness.mjs";
+import { until } from "../harness.mjs";
 
 /**
  * @typedef {object} View What the page shows.

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import http from "node:http";
 import { bundle, startBrowser } from "./browser.mjs";
-import { GRANTS, jwt, runTests, startProgram, startRelays, until } from "./harness.mjs";
+import { GRANTS, jwt, runTests, startProgram, startRelays, until } from "../harness.mjs";
 
 /** @typedef {import("./browser.mjs").Tab} Tab */
 

@@ -2,7 +2,7 @@
 import { once } from "node:events";
 import http from "node:http";
 import { json } from "node:stream/consumers";
-import { sleep } from "./harness.mjs";
+import { sleep } from "../harness.mjs";
 
 export const MODEL_ENV = { MODEL: "llama3.2", MODEL_URL: "http://127.0.0.1:11434/v1" };
 

@@ -9,7 +9,7 @@ import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { ChatPublisher } from "aep-relay-client/publisher";
 import * as ai from "ai";
 import { MockLanguageModelV4 } from "ai/test";
-import { GRANTS, jwt, runTests, startRelays, until } from "./harness.mjs";
+import { GRANTS, jwt, runTests, startRelays, until } from "../harness.mjs";
 
 const [binary, mode, only] = process.argv.slice(2);
 export const relays = await startRelays(binary, mode);

@@ -5,7 +5,7 @@ import { execFileSync } from "node:child_process";
 import fs from "node:fs";
 import path from "node:path";
 import { startBrowser } from "./browser.mjs";
-import { runTests, scratch, startProgram, until } from "./harness.mjs";
+import { runTests, scratch, startProgram, until } from "../harness.mjs";
 import { IDLE, Phone } from "./phone.mjs";
 import { startModel } from "./scripted-model.mjs";
 
