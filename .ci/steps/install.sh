@@ -18,9 +18,6 @@ qwen_code_version=0.35.1
 gemini_cli_version=0.72.0
 eventsource_version=4.1.1
 vite_version=8.4.6
-answers_packages=(ai@7.1.27 ai-oldest@npm:ai@7.0.138 @ai-sdk/react@4.0.192 react@19.3.1 react-dom@19.3.1 zod@4.7.2
-    @ai-sdk/openai-compatible@3.0.105 express@5.3.0 jose@6.3.3
-    @types/express@5.0.6 @types/json-schema@7.0.15 @types/react@19.3.5 @types/react-dom@19.3.0)
 conda_packages=(caddy=2.11.2 traefik=3.7.1 oauth2-proxy=7.15.1 ntfy=2.21.0
     actionlint=1.7.12 cargo-deny=0.19.0 shellcheck=0.11.0 cargo-nextest=0.9.132)
 firefox_packages=(firefox=157.0 geckodriver=0.37.1)
@@ -157,9 +154,8 @@ node_packages() {
     npm install --prefix target/ci/eventsource --silent --no-audit --no-fund "eventsource@$eventsource_version"
     # The bundler for the tests of the browser client's npm package.
     npm install --prefix target/ci/vite --silent --no-audit --no-fund "vite@$vite_version"
-    # The AI SDK and React, for the tests of the package's ChatTransport.
-    npm install --prefix target/ci/answers --silent --no-audit --no-fund "${answers_packages[@]}" \
-        "@types/node@$node_types_version"
+    # The library's own tools: Prettier, and the AI SDK and React for its tests.
+    npm ci --prefix src/web/library --silent --no-audit --no-fund
 }
 
 # Installs the two WebSockets with which the npm client is tested outside a browser: Node.js 22's own, and ws.

@@ -36,7 +36,7 @@ lint_scripts() {
     # These also check the package's declarations against those of the AI SDK.
     project=target/ci/answers/project
     rm -rf "$project"
-    mkdir "$project"
+    mkdir -p "$project"
     tests/interop/answers/create-project "$project"
     (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
         --target es2023 --types node {browser,relay}/*.mjs)

@@ -18,10 +18,12 @@ pub fn manual_pages() -> BTreeMap<String, String> {
     docs.chain(["README.md".to_owned()]).map(|path| (path.clone(), read_page(&path))).collect()
 }
 
-/// Returns the paths of the files in a folder and its subfolders, without build output.
+/// Returns the paths of the files in a folder and its subfolders, without build output and installed packages.
 pub fn files_under(folder: &str) -> Vec<String> {
     let names = fs::read_dir(repository_root().join(folder)).unwrap().map(|entry| entry.unwrap().file_name());
-    let paths = names.filter(|name| name != "target").map(|name| format!("{folder}/{}", name.display()));
+    let paths = names
+        .filter(|name| name != "target" && name != "node_modules")
+        .map(|name| format!("{folder}/{}", name.display()));
     paths
         .flat_map(|path| if repository_root().join(&path).is_dir() { files_under(&path) } else { vec![path] })
         .collect()

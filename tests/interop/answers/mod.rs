@@ -1,7 +1,7 @@
 //! The npm package's publisher, reader and `ChatTransport`, with the AI SDK and React.
 //!
-//! The tests are the scripts beside this file, which start their own relays. To run one without Cargo, fill a directory
-//! with `create-project`, and follow the usage in the script's first line.
+//! The tests are in `src/web/library/test/`, and start their own relays. Those that `npm test` leaves out run here
+//! against the packed package, in a directory that `create-project` fills.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,25 +12,31 @@ use crate::support::*;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-/// Returns a new directory with the scripts, the packed npm package and the packages that they import.
 #[track_caller]
-fn create_project() -> PathBuf {
-    let is_installed = |path: &&str| Path::new(ROOT).join("target/ci").join(path).exists();
-    let needed = ["answers/node_modules/ai", "vite/node_modules/vite", "node22/bin/node"];
+fn require_node_packages() {
+    let is_installed = |path: &&str| Path::new(ROOT).join(path).exists();
+    let needed = ["src/web/library/node_modules/ai", "target/ci/vite/node_modules/vite", "target/ci/node22/bin/node"];
     require::unwrap_or_panic_with_remedy(
         "Node.js 22, the AI SDK, React and Vite",
         "bash .ci/run node_packages node_clients",
         needed.iter().all(is_installed).then_some(()),
     );
+}
+
+/// Returns a new directory with the scripts, the packed npm package and the packages that they import.
+#[track_caller]
+fn create_project() -> PathBuf {
+    require_node_packages();
     let project = scratch_directory("answers");
     expect_success(Command::new(Path::new(ROOT).join("tests/interop/answers/create-project")).arg(&project));
     project
 }
 
-/// Returns a command that runs a script of `project`. Its first argument is the relay's executable.
+/// Returns a command that runs a test file of `project`.
 fn script_command(project: &Path, script: &str) -> Command {
     let mut command = Command::new(Path::new(ROOT).join("target/ci/node22/bin/node"));
-    command.arg(project.join(script)).arg(Relay::binary_path()).current_dir(project);
+    command.arg("--test-force-exit").arg(project.join(script));
+    command.env("AEP_TEST_RELAY", Relay::binary_path()).current_dir(project);
     command
 }
 
@@ -46,7 +52,7 @@ fn expect_tests_pass(command: &mut Command) {
 fn scenarios_command(project: &Path, mode: &str) -> Command {
     let chromium = Chromium::find_executable();
     let mut command = script_command(project, "browser/scenarios.test.mjs");
-    command.arg(mode).env("CHROMIUM", chromium);
+    command.env("RELAY_MODE", mode).env("CHROMIUM", chromium);
     command
 }
 
@@ -60,33 +66,15 @@ fn example_command(script: &str) -> Command {
     command
 }
 
-#[test]
-#[ignore = "needs Node.js 22 and the AI SDK"]
-fn the_publisher_and_the_reader_keep_their_rules() {
-    let project = create_project();
-    expect_tests_pass(&mut script_command(&project, "relay/rules.test.mjs"));
-    expect_tests_pass(script_command(&project, "relay/chats.test.mjs").arg("history"));
-}
-
-#[test]
-#[ignore = "needs Node.js 22 and the AI SDK"]
-fn a_chat_keeps_its_record_and_survives_failed_connections() {
-    let project = create_project();
-    expect_tests_pass(script_command(&project, "relay/record.test.mjs").arg("history"));
-    expect_tests_pass(script_command(&project, "relay/connections.test.mjs").arg("history"));
-}
-
 #[cfg(feature = "client")]
 #[test]
 #[ignore = "needs Node.js 22 and the AI SDK"]
-fn a_chat_continues_through_a_move_and_reports_a_wrong_cell() {
-    expect_tests_pass(&mut script_command(&create_project(), "relay/cells.test.mjs"));
-}
-
-#[test]
-#[ignore = "needs Node.js 22 and the AI SDK"]
-fn every_tab_ends_with_what_the_default_transport_gives() {
-    expect_tests_pass(&mut script_command(&create_project(), "relay/oracle.test.mjs"));
+fn the_library_passes_npm_test() {
+    require_node_packages();
+    let path = format!("{ROOT}/target/ci/node22/bin:{}", std::env::var("PATH").unwrap());
+    let mut npm = Command::new("npm");
+    npm.arg("test").current_dir(Path::new(ROOT).join("src/web/library"));
+    expect_tests_pass(npm.env("PATH", path).env("AEP_TEST_RELAY", Relay::binary_path()));
 }
 
 #[test]
@@ -107,8 +95,10 @@ fn use_chat_passes_the_scenarios_with_a_history() {
 fn use_chat_passes_the_scenarios_in_a_cluster() {
     let nats_server = require::program_path("nats-server");
     let project = create_project();
-    expect_tests_pass(script_command(&project, "relay/chats.test.mjs").arg("cluster").env("NATS_SERVER", &nats_server));
-    expect_tests_pass(script_command(&project, "relay/record.test.mjs").arg("cluster").env("NATS_SERVER", &nats_server));
+    for script in ["relay/chats.test.mjs", "relay/record.test.mjs"] {
+        let mut command = script_command(&project, script);
+        expect_tests_pass(command.env("RELAY_MODE", "cluster").env("NATS_SERVER", &nats_server));
+    }
     expect_tests_pass(scenarios_command(&project, "cluster").env("NATS_SERVER", &nats_server));
 }
 

@@ -8,6 +8,9 @@ import os from "node:os";
 
 /** @typedef {import("node:child_process").ChildProcess} ChildProcess */
 
+export const RELAY_BINARY = process.env.AEP_TEST_RELAY ?? `${import.meta.dirname}/../../../../target/debug/aep-relay`;
+if (!fs.existsSync(RELAY_BINARY)) throw new Error(`${RELAY_BINARY} is missing: run \`cargo build\`, or set AEP_TEST_RELAY`);
+
 const SECRET = "a secret of at least thirty-two bytes";
 const WAIT_MS = 60_000;
 /** This process's own loopback address, on which no other test can take a port while a relay restarts. */
@@ -74,15 +77,15 @@ export const GRANTS = {
 
 /**
  * Starts a relay that accepts the tokens of `jwt`. It restarts at the same address, by default with the same `args`.
- * @param {string} binary @param {{history?: boolean, args?: string[]}} [options]
+ * @param {{history?: boolean, args?: string[]}} [options]
  */
-export async function startRelay(binary, { history = false, args = [] } = {}) {
+export async function startRelay({ history = false, args = [] } = {}) {
   const home = fs.mkdtempSync(`${scratch}/relay-`);
   fs.writeFileSync(`${home}/secret`, SECRET, { mode: 0o600 });
   fs.writeFileSync(`${home}/relay.toml`, `[[auth.jwt]]\nissuer = "test"\naudience = "aep-relay"\nsecret-file = "${home}/secret"\n`);
   const common = ["--config", `${home}/relay.toml`, "--host", RELAY_HOST, "--cores", "2"];
   if (history) common.push("--history", "--data-dir", `${home}/data`);
-  const launch = (/** @type {string} */ port, /** @type {string[]} */ settings) => startProgram(binary, [...common, ...settings, "--port", port], /http:\/\/127[\d.]+:(\d+)/, { env: { HOME: home } });
+  const launch = (/** @type {string} */ port, /** @type {string[]} */ settings) => startProgram(RELAY_BINARY, [...common, ...settings, "--port", port], /http:\/\/127[\d.]+:(\d+)/, { env: { HOME: home } });
 
   let program = await launch("0", args);
   const [url, port] = program.match;
@@ -90,12 +93,13 @@ export async function startRelay(binary, { history = false, args = [] } = {}) {
 }
 
 /**
- * Starts the relays for a mode. A cluster has one for the backend and one for the pages.
- * @param {string} binary @param {string} mode "memory", "history" or "cluster".
+ * Starts the relays for `RELAY_MODE`, which is "memory", "history" (the default) or "cluster". A cluster has one relay for
+ * the backend and one for the pages.
  */
-export async function startRelays(binary, mode) {
+export async function startRelays() {
+  const mode = process.env.RELAY_MODE ?? "history";
   if (mode !== "cluster") {
-    const relay = await startRelay(binary, { history: mode === "history" });
+    const relay = await startRelay({ history: mode === "history" });
     return { backend: relay, pages: relay };
   }
   // By default, NATS refuses a message with a photo.
@@ -103,7 +107,7 @@ export async function startRelays(binary, mode) {
   const natsArgs = ["--config", `${scratch}/nats.conf`, "--addr", "127.0.0.1", "--port", "-1", "--jetstream", "--store_dir", fs.mkdtempSync(`${scratch}/nats-`)];
   const nats = await startProgram(process.env.NATS_SERVER ?? "nats-server", natsArgs, /client connections on (\S+)[^]*Server is ready/);
   const args = ["--cluster-url", `nats://${nats.match[1]}`, "--cluster-bytes", "64MiB"];
-  return { backend: await startRelay(binary, { args }), pages: await startRelay(binary, { args }) };
+  return { backend: await startRelay({ args }), pages: await startRelay({ args }) };
 }
 
 /** Starts a TCP proxy to a relay. It can discard either direction's bytes, or refuse connections. @param {string} url */
@@ -126,20 +130,10 @@ export async function startProxy(url) {
   return Object.assign(faults, { url: `http://127.0.0.1:${/** @type {net.AddressInfo} */ (server.address()).port}`, cut });
 }
 
-/**
- * Runs the tests whose names match, one after another, and exits. Each gets a conversation's name.
- * @param {Record<string, (name: string) => Promise<void>>} tests
- * @param {{only?: string, afterEach?: (hasFailed: boolean) => unknown}} [options]
- */
-export async function runTests(tests, { only = "", afterEach } = {}) {
-  const selected = Object.entries(tests).filter(([title]) => title.match(only));
-  let failures = selected.length ? 0 : 1;
-  for (const [index, [title, test]] of selected.entries()) {
-    const began = performance.now();
-    const error = await test(`acme/ann/${index}`).catch((error) => error);
-    console.log(`${error ? "FAIL" : "ok  "} ${title} (${Math.round(performance.now() - began)} ms)`, error ?? "");
-    if (error) failures++;
-    await afterEach?.(Boolean(error));
-  }
-  process.exit(failures ? 1 : 0);
-}
+let conversationCount = 0;
+
+/** Returns the name of a new conversation that `GRANTS` cover. */
+export const newName = () => `acme/ann/${conversationCount++}`;
+
+/** Returns the error of the test that has just ended, if any. Node.js 20's types lack it. @param {object} context */
+export const errorOf = (context) => ("error" in context ? context.error : undefined);

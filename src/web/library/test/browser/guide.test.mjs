@@ -1,11 +1,12 @@
 // Runs the guide's commands as written, in a copy of the chat example. They use fixed ports, so run this in a network namespace.
-// Usage: AEP_PYTHON=PYTHON AEP_AXE=SCRIPT node guide.mjs RELAY_BINARY GUIDE
+// Usage: AEP_PYTHON=PYTHON AEP_AXE=SCRIPT node --test-force-exit browser/guide.test.mjs GUIDE
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import fs from "node:fs";
 import path from "node:path";
+import { test } from "node:test";
 import { startBrowser } from "./browser.mjs";
-import { runTests, scratch, startProgram, until } from "../harness.mjs";
+import { RELAY_BINARY, scratch, startProgram, until } from "../harness.mjs";
 import { IDLE, Phone } from "./phone.mjs";
 import { startModel } from "./scripted-model.mjs";
 
@@ -14,8 +15,8 @@ const RELAY = "http://127.0.0.1:8787";
 const AGENT = "http://127.0.0.1:8000";
 const CUT_OFF = /^assistant: [\d ]+\[Cut off\]$/;
 
-const [binary, guide] = process.argv.slice(2);
-const programs = [binary, process.execPath, process.env.AEP_PYTHON ?? "/usr/bin/python3"];
+const guide = process.argv[2];
+const programs = [RELAY_BINARY, process.execPath, process.env.AEP_PYTHON ?? "/usr/bin/python3"];
 const env = { HOME: scratch, PATH: [...programs.map((program) => path.dirname(program)), process.env.PATH].join(":") };
 const blocks = [...fs.readFileSync(guide, "utf8").matchAll(/^```(\w+)\n([^]*?)^```/gm)];
 const blocksIn = (/** @type {string[]} */ ...languages) => blocks.filter((block) => languages.includes(block[1])).map((block) => block[2]);
@@ -90,78 +91,76 @@ let agent;
 const refunds = () => agent.output().match(/^refund: .*/gm) ?? [];
 
 // Each test continues from the one before it, as a reader of the guide does.
-await runTests({
-  async "the guide's code is that of the example"() {
-    const unindent = (/** @type {string} */ code) => code.replace(/^ +/gm, "");
-    for (const code of blocksIn("toml", "js", "python")) assert.ok(sources.some((source) => unindent(source).includes(unindent(code))), code);
-    const shownPayload = JSON.parse(blocksIn("json")[0]);
-    const payload = JSON.parse(Buffer.from((await pageToken()).split(".")[1], "base64url").toString());
-    assert.deepEqual({ ...payload, exp: shownPayload.exp }, shownPayload);
-  },
+test("the guide's code is that of the example", async () => {
+  const unindent = (/** @type {string} */ code) => code.replace(/^ +/gm, "");
+  for (const code of blocksIn("toml", "js", "python")) assert.ok(sources.some((source) => unindent(source).includes(unindent(code))), code);
+  const shownPayload = JSON.parse(blocksIn("json")[0]);
+  const payload = JSON.parse(Buffer.from((await pageToken()).split(".")[1], "base64url").toString());
+  assert.deepEqual({ ...payload, exp: shownPayload.exp }, shownPayload);
+});
 
-  async "the server refuses another user's conversation, and a request without an action"() {
-    const post = (/** @type {object} */ body) => fetch(`${SITE}/api/chat`, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
-    assert.equal((await post({ id: "acme/anna/first" })).status, 403);
-    const failed = await post({ id: "acme/ann/first" });
-    assert.deepEqual([failed.status, await failed.text()], [400, "The request is invalid. Reload the page."]);
-  },
+test("the server refuses another user's conversation, and a request without an action", async () => {
+  const post = (/** @type {object} */ body) => fetch(`${SITE}/api/chat`, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
+  assert.equal((await post({ id: "acme/anna/first" })).status, 403);
+  const failed = await post({ id: "acme/ann/first" });
+  assert.deepEqual([failed.status, await failed.text()], [400, "The request is invalid. Reload the page."]);
+});
 
-  "an answer streams through a reload, and a second tab stops it": () => reloadAndStop(SITE),
+test("an answer streams through a reload, and a second tab stops it", () => reloadAndStop(SITE));
 
-  async "a Python agent's answer streams through a reload, and Stop reaches its model"() {
-    await server.kill();
-    [agent] = await run(servingPython);
-    await waitFor(`${AGENT}/openapi.json`, SITE);
-    await reloadAndStop(`${SITE}/?chat=python`);
-    assert.equal(agent.output().match(/"POST \/chat HTTP\/1.1" 200/g)?.length, 2);
-  },
+test("a Python agent's answer streams through a reload, and Stop reaches its model", async () => {
+  await server.kill();
+  [agent] = await run(servingPython);
+  await waitFor(`${AGENT}/openapi.json`, SITE);
+  await reloadAndStop(`${SITE}/?chat=python`);
+  assert.equal(agent.output().match(/"POST \/chat HTTP\/1.1" 200/g)?.length, 2);
+});
 
-  async "a Python agent's tool runs once after an approval, and never after a denial or another message"() {
-    const phone = await Phone.open(browser, `${SITE}/?chat=refund`);
-    const asking = { ...IDLE, buttons: ["Approve", "Deny", "Send"] };
-    await phone.send("Refund");
-    await phone.shows(asking);
-    await phone.tab.reload();
-    await phone.shows(asking);
-    await phone.inspect("approval");
-    assert.deepEqual(refunds(), []);
-    await phone.press("Approve");
-    const messages = ["user: Refund", "assistant: Got refunded[Done]"];
-    await phone.shows({ ...IDLE, messages });
+test("a Python agent's tool runs once after an approval, and never after a denial or another message", async () => {
+  const phone = await Phone.open(browser, `${SITE}/?chat=refund`);
+  const asking = { ...IDLE, buttons: ["Approve", "Deny", "Send"] };
+  await phone.send("Refund");
+  await phone.shows(asking);
+  await phone.tab.reload();
+  await phone.shows(asking);
+  await phone.inspect("approval");
+  assert.deepEqual(refunds(), []);
+  await phone.press("Approve");
+  const messages = ["user: Refund", "assistant: Got refunded[Done]"];
+  await phone.shows({ ...IDLE, messages });
 
-    await phone.send("Refund");
-    await phone.press("Deny");
-    messages.push("user: Refund", "assistant: Got The tool call was denied.[Denied]");
-    await phone.shows({ ...IDLE, messages });
+  await phone.send("Refund");
+  await phone.press("Deny");
+  messages.push("user: Refund", "assistant: Got The tool call was denied.[Denied]");
+  await phone.shows({ ...IDLE, messages });
 
-    await phone.send("Refund");
-    await phone.shows(asking);
-    await phone.send("Wait");
-    messages.push("user: Refund", "assistant: [Not approved]", "user: Wait", "assistant: Got Wait");
-    await phone.shows({ ...IDLE, messages });
-    await phone.tab.reload();
-    await phone.shows({ ...IDLE, messages });
-    await phone.inspect("approvals-answered");
-    assert.deepEqual(refunds(), ["refund: 20 euros for order A7"]);
-  },
+  await phone.send("Refund");
+  await phone.shows(asking);
+  await phone.send("Wait");
+  messages.push("user: Refund", "assistant: [Not approved]", "user: Wait", "assistant: Got Wait");
+  await phone.shows({ ...IDLE, messages });
+  await phone.tab.reload();
+  await phone.shows({ ...IDLE, messages });
+  await phone.inspect("approvals-answered");
+  assert.deepEqual(refunds(), ["refund: 20 euros for order A7"]);
+});
 
-  async "the page shows a Python agent's error, and its death"() {
-    const phone = await Phone.open(browser, `${SITE}/?chat=failures`);
-    await phone.send("Fail");
-    await phone.shows({ alerts: [/no such model/], buttons: ["Answer again", "Send"] });
-    await phone.send("Count");
-    await phone.showsCounting();
-    await agent.kill();
-    const { messages } = await phone.shows({ alerts: [/failed/], buttons: ["Answer again", "Send"] });
-    assert.match(messages.at(-1) ?? "", CUT_OFF);
-    await phone.inspect("agent-died");
-  },
+test("the page shows a Python agent's error, and its death", async () => {
+  const phone = await Phone.open(browser, `${SITE}/?chat=failures`);
+  await phone.send("Fail");
+  await phone.shows({ alerts: [/no such model/], buttons: ["Answer again", "Send"] });
+  await phone.send("Count");
+  await phone.showsCounting();
+  await agent.kill();
+  const { messages } = await phone.shows({ alerts: [/failed/], buttons: ["Answer again", "Send"] });
+  assert.match(messages.at(-1) ?? "", CUT_OFF);
+  await phone.inspect("agent-died");
+});
 
-  async "erasing the customer removes every conversation"() {
-    const url = `${RELAY}/history?access_token=${await pageToken()}`;
-    const sessions = async () => /** @type {any} */ (await (await fetch(url)).json()).sessions;
-    assert.equal((await sessions()).length, 8);
-    await run(erasing);
-    assert.deepEqual(await sessions(), []);
-  },
+test("erasing the customer removes every conversation", async () => {
+  const url = `${RELAY}/history?access_token=${await pageToken()}`;
+  const sessions = async () => /** @type {any} */ (await (await fetch(url)).json()).sessions;
+  assert.equal((await sessions()).length, 8);
+  await run(erasing);
+  assert.deepEqual(await sessions(), []);
 });

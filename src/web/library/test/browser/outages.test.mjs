@@ -1,16 +1,17 @@
 // Uses the chat example at a phone's size, while the network, the relay and the server fail in turn.
 // The example uses fixed ports, so run this in a network namespace.
-// Usage: AEP_AXE=SCRIPT node outages.mjs RELAY_BINARY
+// Usage: AEP_AXE=SCRIPT node --test-force-exit browser/outages.test.mjs
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
 import fs from "node:fs";
+import { afterEach, test } from "node:test";
 import { ChatPublisher } from "aep-relay-client/publisher";
 import { readUIMessageStream } from "ai";
 import { SignJWT } from "jose";
 import { build } from "vite";
 import { startBrowser } from "./browser.mjs";
 import { FaultyNetwork } from "./faulty-network.mjs";
-import { GRANTS, runTests, scratch, startProgram, until } from "../harness.mjs";
+import { GRANTS, RELAY_BINARY, errorOf, scratch, startProgram, until } from "../harness.mjs";
 import { IDLE, Phone } from "./phone.mjs";
 import { MODEL_ENV, startModel } from "./scripted-model.mjs";
 
@@ -27,7 +28,7 @@ await build({ logLevel: "error" });
 const network = new FaultyNetwork();
 const site = await network.forward(SERVER_PORT);
 const env = { ...MODEL_ENV, HOME: scratch, PUBLIC_RELAY_URL: await network.forward(RELAY_PORT) };
-const startRelay = () => startProgram(process.argv[2], ["--config", "relay.toml"], /http:\/\/127/, { env: { HOME: scratch } });
+const startRelay = () => startProgram(RELAY_BINARY, ["--config", "relay.toml"], /http:\/\/127/, { env: { HOME: scratch } });
 async function startServer() {
   const program = await startProgram("/bin/sh", ["-c", 'echo "pid $$" && exec "$0" server.mjs', process.execPath], /^pid (\d+)\n/, { env });
   await until("the server listens", () => fetch(`http://127.0.0.1:${SERVER_PORT}`).then(({ ok }) => ok, () => false));
@@ -74,174 +75,176 @@ async function expectCutOffCount(alerts) {
   messages.push(...view.messages.slice(-1));
 }
 
-const tests = {
-  async "a long word fits the screen"() {
-    const word = `<b>${"long".repeat(30)}</b>`;
-    await phone.send(word);
-    await expectAnswered(word);
-    await phone.inspect("idle");
-  },
-
-  async "network: a message waits, and is sent by itself"() {
-    network.cut();
-    await phone.shows({ banner: OFFLINE, messages });
-    await phone.send("In a tunnel");
-    await phone.shows({ banner: OFFLINE, alerts: [], messages: [...messages, `user: In a tunnel${WAITING}`], buttons: ["Edit"] });
-    await phone.inspect("unsent");
-    network.restore();
-    await expectAnswered("In a tunnel");
-  },
-
-  async "network: a message whose response is lost is answered once"() {
-    const [prompts, losses] = [model.prompts.length, network.losses];
-    network.losesResponses = /^POST \/api\/chat/;
-    await phone.send("Once");
-    await expectAnswered("Once");
-    assert.deepEqual([model.prompts.length, network.losses > losses], [prompts + 1, true]);
-    network.restore();
-  },
-
-  async "network: a message survives a reload, and a token request that hangs is repeated"() {
-    const { losses } = network;
-    network.swallows = /^POST \/api\//;
-    await phone.send("Before a reload");
-    await phone.shows({ messages: [...messages, "user: Before a reload[Sending…]"] });
-    await until("the message is swallowed", () => network.losses === losses + 1);
-    await phone.tab.reload();
-    await until("the token request is swallowed", () => network.losses === losses + 2);
-    network.restore();
-    await expectAnswered("Before a reload");
-  },
-
-  async "network: a silent connection is shown, and the answer catches up"() {
-    await beginCounting();
-    network.freeze();
-    await phone.shows({ banner: "Waiting for the latest messages…", alerts: [] });
-    await phone.keepsPlace(async () => {
-      network.restore();
-      await expectWholeCount();
-    });
-  },
-
-  async "network: a Stop that is pressed offline reaches the model later"() {
-    await beginCounting();
-    const { stopped } = model;
-    network.cut();
-    await phone.shows({ banner: OFFLINE });
-    await phone.press("Stop");
-    await phone.shows({ banner: OFFLINE, disabled: ["Stopping…"] });
-    await phone.inspect("stopping");
-    assert.equal(model.stopped, stopped);
-    network.restore();
-    await until("the model's client disconnects", () => model.stopped > stopped);
-    await expectCutOffCount([]);
-  },
-
-  async "network: a Stop during a request that then fails returns the message to the input"() {
-    const { losses } = network;
-    network.swallows = /^POST \/api\/chat/;
-    await phone.send("Never mind");
-    await until("the message is swallowed", () => network.losses > losses);
-    await phone.press("Stop");
-    network.cut();
-    await phone.shows({ banner: OFFLINE });
-    network.restore();
-    await phone.shows({ ...IDLE, messages, draft: "Never mind", buttons: ["Answer again", "Send"] });
-  },
-
-  async "relay: an answer continues after a crash"() {
-    await beginCounting();
-    await relay.kill();
-    await phone.shows({ banner: OFFLINE, alerts: [], buttons: ["Stop"] });
-    relay = await startRelay();
-    await expectWholeCount();
-  },
-
-  async "relay: a page that opens during the outage says so, and its message is stored once"() {
-    await relay.kill();
-    await phone.send("Without a relay");
-    await phone.shows({ banner: OFFLINE, messages: [...messages, "user: Without a relay[Sending…]"] });
-    await phone.tab.reload();
-    await phone.shows({ banner: "Connecting…", messages: [] });
-    await phone.inspect("connecting");
-    relay = await startRelay();
-    await expectAnswered("Without a relay");
-  },
-
-  async "server: a crash cuts the answer off, and the next message waits for the restart"() {
-    const other = await Phone.open(browser, `${site}/?chat=other`);
-    await other.send("Count");
-    await other.showsCounting();
-    await beginCounting();
-    await server.kill();
-    await expectCutOffCount([/stalled/]);
-    await phone.tab.call("Emulation.setEmulatedMedia", { features: [{ name: "prefers-color-scheme", value: "dark" }] });
-    await phone.inspect("server-died");
-    await phone.send("Without a server");
-    await phone.shows({ banner: "", alerts: [], messages: [...messages, `user: Without a server${WAITING}`] });
-    server = await startServer();
-    await expectAnswered("Without a server");
-
-    await other.tab.reload();
-    await other.shows({ messages: ["user: Count", CUT_OFF], buttons: ["Answer again", "Send"] });
-    await other.press("Answer again");
-    await other.showsCounting();
-    model.finish();
-    await other.shows({ ...IDLE, messages: ["user: Count", /^assistant: [\d ]+$/] });
-  },
-
-  async "server: a deployment lets the answer finish"() {
-    await beginCounting();
-    process.kill(Number(server.match[1]), "SIGTERM");
-    await expectWholeCount();
-    assert.deepEqual(await server.exited, [0, null]);
-    server = await startServer();
-  },
-
-  async "server: a refused message shows the reason, and returns to the input"() {
-    const text = "word ".repeat(103_000).trim();
-    await phone.send(text);
-    await phone.shows({ alerts: ["The message is too large."], messages: [...messages, `user: ${text}[Not sent]`], buttons: ["Edit"] });
-    await phone.press("Edit");
-    await phone.shows({ ...IDLE, messages, draft: text });
-  },
-
-  async "afterwards, the page, a new tab and the model have the same conversation"() {
-    await phone.send("Last");
-    await expectAnswered("Last");
-    assert.deepEqual(model.prompts.at(-1), messages.slice(0, -1).map((message) => message.replace("[Cut off]", "")));
-    await (await Phone.open(browser, site)).shows({ ...IDLE, messages });
-  },
-
-  async "an approval that could not be sent is asked for again"() {
-    const call = { type: "tool-refund", toolCallId: "call", state: "approval-requested", input: {}, approval: { id: "approval" } };
-    await seed("approval", [{ id: "asking", role: "assistant", parts: [call] }]);
-    await phone.tab.goTo(`${site}/?chat=approval`);
-    await phone.shows({ ...IDLE, buttons: ["Approve", "Deny", "Send"] });
-    network.cut();
-    await phone.press("Approve");
-    await phone.shows({ banner: OFFLINE, alerts: ["The request could not be sent. Try again."], buttons: ["Approve", "Deny", "Send"] });
-    network.restore();
-  },
-
-  async "older messages load on request, and a failure to load them is shown"() {
-    const imported = Array.from({ length: 420 }, (_, index) => ({ id: `m${index}`, role: index % 2 ? "assistant" : "user", parts: [{ type: "text", text: `${index}` }] }));
-    await seed("long", imported);
-    const all = imported.map(({ role, parts }) => `${role}: ${parts[0].text}`);
-
-    await phone.tab.goTo(`${site}/?chat=long`);
-    const newest = (await phone.shows({ ...IDLE, buttons: ["Show older messages", "Send"] })).messages;
-    assert.deepEqual(newest, all.slice(-newest.length));
-    network.cut();
-    await phone.press("Show older messages");
-    await phone.shows({ alerts: ["The older messages could not be loaded."], messages: newest });
-    network.restore();
-    await phone.keepsPlace(async () => {
-      await phone.press("Show older messages");
-      await phone.shows({ ...IDLE, messages: all });
-    });
-  },
-};
-
 // After a failure, the later tests would only wait for their timeouts.
-await runTests(tests, { afterEach: (hasFailed) => hasFailed && process.exit(1) });
+afterEach((context) => {
+  if (!errorOf(context)) return;
+  console.error(context.name, errorOf(context));
+  process.exit(1);
+});
+
+test("a long word fits the screen", async () => {
+  const word = `<b>${"long".repeat(30)}</b>`;
+  await phone.send(word);
+  await expectAnswered(word);
+  await phone.inspect("idle");
+});
+
+test("network: a message waits, and is sent by itself", async () => {
+  network.cut();
+  await phone.shows({ banner: OFFLINE, messages });
+  await phone.send("In a tunnel");
+  await phone.shows({ banner: OFFLINE, alerts: [], messages: [...messages, `user: In a tunnel${WAITING}`], buttons: ["Edit"] });
+  await phone.inspect("unsent");
+  network.restore();
+  await expectAnswered("In a tunnel");
+});
+
+test("network: a message whose response is lost is answered once", async () => {
+  const [prompts, losses] = [model.prompts.length, network.losses];
+  network.losesResponses = /^POST \/api\/chat/;
+  await phone.send("Once");
+  await expectAnswered("Once");
+  assert.deepEqual([model.prompts.length, network.losses > losses], [prompts + 1, true]);
+  network.restore();
+});
+
+test("network: a message survives a reload, and a token request that hangs is repeated", async () => {
+  const { losses } = network;
+  network.swallows = /^POST \/api\//;
+  await phone.send("Before a reload");
+  await phone.shows({ messages: [...messages, "user: Before a reload[Sending…]"] });
+  await until("the message is swallowed", () => network.losses === losses + 1);
+  await phone.tab.reload();
+  await until("the token request is swallowed", () => network.losses === losses + 2);
+  network.restore();
+  await expectAnswered("Before a reload");
+});
+
+test("network: a silent connection is shown, and the answer catches up", async () => {
+  await beginCounting();
+  network.freeze();
+  await phone.shows({ banner: "Waiting for the latest messages…", alerts: [] });
+  await phone.keepsPlace(async () => {
+    network.restore();
+    await expectWholeCount();
+  });
+});
+
+test("network: a Stop that is pressed offline reaches the model later", async () => {
+  await beginCounting();
+  const { stopped } = model;
+  network.cut();
+  await phone.shows({ banner: OFFLINE });
+  await phone.press("Stop");
+  await phone.shows({ banner: OFFLINE, disabled: ["Stopping…"] });
+  await phone.inspect("stopping");
+  assert.equal(model.stopped, stopped);
+  network.restore();
+  await until("the model's client disconnects", () => model.stopped > stopped);
+  await expectCutOffCount([]);
+});
+
+test("network: a Stop during a request that then fails returns the message to the input", async () => {
+  const { losses } = network;
+  network.swallows = /^POST \/api\/chat/;
+  await phone.send("Never mind");
+  await until("the message is swallowed", () => network.losses > losses);
+  await phone.press("Stop");
+  network.cut();
+  await phone.shows({ banner: OFFLINE });
+  network.restore();
+  await phone.shows({ ...IDLE, messages, draft: "Never mind", buttons: ["Answer again", "Send"] });
+});
+
+test("relay: an answer continues after a crash", async () => {
+  await beginCounting();
+  await relay.kill();
+  await phone.shows({ banner: OFFLINE, alerts: [], buttons: ["Stop"] });
+  relay = await startRelay();
+  await expectWholeCount();
+});
+
+test("relay: a page that opens during the outage says so, and its message is stored once", async () => {
+  await relay.kill();
+  await phone.send("Without a relay");
+  await phone.shows({ banner: OFFLINE, messages: [...messages, "user: Without a relay[Sending…]"] });
+  await phone.tab.reload();
+  await phone.shows({ banner: "Connecting…", messages: [] });
+  await phone.inspect("connecting");
+  relay = await startRelay();
+  await expectAnswered("Without a relay");
+});
+
+test("server: a crash cuts the answer off, and the next message waits for the restart", async () => {
+  const other = await Phone.open(browser, `${site}/?chat=other`);
+  await other.send("Count");
+  await other.showsCounting();
+  await beginCounting();
+  await server.kill();
+  await expectCutOffCount([/stalled/]);
+  await phone.tab.call("Emulation.setEmulatedMedia", { features: [{ name: "prefers-color-scheme", value: "dark" }] });
+  await phone.inspect("server-died");
+  await phone.send("Without a server");
+  await phone.shows({ banner: "", alerts: [], messages: [...messages, `user: Without a server${WAITING}`] });
+  server = await startServer();
+  await expectAnswered("Without a server");
+
+  await other.tab.reload();
+  await other.shows({ messages: ["user: Count", CUT_OFF], buttons: ["Answer again", "Send"] });
+  await other.press("Answer again");
+  await other.showsCounting();
+  model.finish();
+  await other.shows({ ...IDLE, messages: ["user: Count", /^assistant: [\d ]+$/] });
+});
+
+test("server: a deployment lets the answer finish", async () => {
+  await beginCounting();
+  process.kill(Number(server.match[1]), "SIGTERM");
+  await expectWholeCount();
+  assert.deepEqual(await server.exited, [0, null]);
+  server = await startServer();
+});
+
+test("server: a refused message shows the reason, and returns to the input", async () => {
+  const text = "word ".repeat(103_000).trim();
+  await phone.send(text);
+  await phone.shows({ alerts: ["The message is too large."], messages: [...messages, `user: ${text}[Not sent]`], buttons: ["Edit"] });
+  await phone.press("Edit");
+  await phone.shows({ ...IDLE, messages, draft: text });
+});
+
+test("afterwards, the page, a new tab and the model have the same conversation", async () => {
+  await phone.send("Last");
+  await expectAnswered("Last");
+  assert.deepEqual(model.prompts.at(-1), messages.slice(0, -1).map((message) => message.replace("[Cut off]", "")));
+  await (await Phone.open(browser, site)).shows({ ...IDLE, messages });
+});
+
+test("an approval that could not be sent is asked for again", async () => {
+  const call = { type: "tool-refund", toolCallId: "call", state: "approval-requested", input: {}, approval: { id: "approval" } };
+  await seed("approval", [{ id: "asking", role: "assistant", parts: [call] }]);
+  await phone.tab.goTo(`${site}/?chat=approval`);
+  await phone.shows({ ...IDLE, buttons: ["Approve", "Deny", "Send"] });
+  network.cut();
+  await phone.press("Approve");
+  await phone.shows({ banner: OFFLINE, alerts: ["The request could not be sent. Try again."], buttons: ["Approve", "Deny", "Send"] });
+  network.restore();
+});
+
+test("older messages load on request, and a failure to load them is shown", async () => {
+  const imported = Array.from({ length: 420 }, (_, index) => ({ id: `m${index}`, role: index % 2 ? "assistant" : "user", parts: [{ type: "text", text: `${index}` }] }));
+  await seed("long", imported);
+  const all = imported.map(({ role, parts }) => `${role}: ${parts[0].text}`);
+
+  await phone.tab.goTo(`${site}/?chat=long`);
+  const newest = (await phone.shows({ ...IDLE, buttons: ["Show older messages", "Send"] })).messages;
+  assert.deepEqual(newest, all.slice(-newest.length));
+  network.cut();
+  await phone.press("Show older messages");
+  await phone.shows({ alerts: ["The older messages could not be loaded."], messages: newest });
+  network.restore();
+  await phone.keepsPlace(async () => {
+    await phone.press("Show older messages");
+    await phone.shows({ ...IDLE, messages: all });
+  });
+});

@@ -1,14 +1,14 @@
-// Drives React's `useChat` in Chromium through the relay. Usage: node scenarios.mjs RELAY_BINARY MODE [TITLE_PATTERN]
+// Drives React's `useChat` in Chromium through the relay.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import http from "node:http";
+import { afterEach, test } from "node:test";
 import { bundle, startBrowser } from "./browser.mjs";
-import { GRANTS, jwt, runTests, startProgram, startRelays, until } from "../harness.mjs";
+import { GRANTS, errorOf, jwt, newName, startProgram, startRelays, until } from "../harness.mjs";
 
 /** @typedef {import("./browser.mjs").Tab} Tab */
 
-const [binary, mode, only] = process.argv.slice(2);
-const [relays, browser, script] = await Promise.all([startRelays(binary, mode), startBrowser(), bundle(`${import.meta.dirname}/page.mjs`)]);
+const [relays, browser, script] = await Promise.all([startRelays(), startBrowser(), bundle(`${import.meta.dirname}/page.mjs`)]);
 
 const tokens = { seconds: 3600, issued: { backend: 0, page: 0 } };
 const site = http.createServer(({ url = "" }, response) => {
@@ -79,210 +79,223 @@ function assertComplete(text) {
   assert.equal(text, whole(text.split(" ").length - 1));
 }
 
-/** @type {Record<string, (id: string) => Promise<void>>} */
-const SCENARIOS = {
-  async "a second tab streams an answer with a tool call"(id) {
-    const [a, b] = [await open(id), await open(id)];
-    await ask(a, "search");
-    await Promise.all([streams(a, 2), streams(b, 2)]);
-    await first.release();
-    const [, answer] = await settled(1, a, b);
-    assertComplete(answer.replace("I search.[output-available]", ""));
-    const types = await b.evaluate("app.chat.lastMessage.parts.map(({ type }) => type)");
-    assert.deepEqual(types, ["step-start", "text", "tool-search", "step-start", "reasoning", "text"]);
-  },
+afterEach((context) => releaseTabs(Boolean(errorOf(context))));
 
-  async "regenerating, editing and removing messages replace the later ones"(id) {
-    const [a, b] = [await open(id), await open(id)];
-    await ask(a, "3");
-    await settled(1, a);
-    await a.evaluate("app.chat.regenerate()");
-    assert.deepEqual(await settled(2, a, b), ["3", whole(3)]);
-    await ask(b, "4");
-    await settled(3, a, b);
-    await a.evaluate("app.chat.messages = app.chat.messages.slice(0, 2); app.chat.sendMessage({ text: '5' })");
-    assert.deepEqual(await settled(4, a, b), ["3", whole(3), "5", whole(5)]);
-    await a.evaluate("app.chat.sendMessage({ text: '7', messageId: app.chat.messages[0].id })");
-    await reload(b);
-    assert.deepEqual(await settled(5, a, b), ["7", whole(7)]);
-  },
+test("a second tab streams an answer with a tool call", async () => {
+  const id = newName();
+  const [a, b] = [await open(id), await open(id)];
+  await ask(a, "search");
+  await Promise.all([streams(a, 2), streams(b, 2)]);
+  await first.release();
+  const [, answer] = await settled(1, a, b);
+  assertComplete(answer.replace("I search.[output-available]", ""));
+  const types = await b.evaluate("app.chat.lastMessage.parts.map(({ type }) => type)");
+  assert.deepEqual(types, ["step-start", "text", "tool-search", "step-start", "reasoning", "text"]);
+});
 
-  async "an answer continues through three reloads"(id) {
-    const tab = await open(id, { api: slow.api });
+test("regenerating, editing and removing messages replace the later ones", async () => {
+  const id = newName();
+  const [a, b] = [await open(id), await open(id)];
+  await ask(a, "3");
+  await settled(1, a);
+  await a.evaluate("app.chat.regenerate()");
+  assert.deepEqual(await settled(2, a, b), ["3", whole(3)]);
+  await ask(b, "4");
+  await settled(3, a, b);
+  await a.evaluate("app.chat.messages = app.chat.messages.slice(0, 2); app.chat.sendMessage({ text: '5' })");
+  assert.deepEqual(await settled(4, a, b), ["3", whole(3), "5", whole(5)]);
+  await a.evaluate("app.chat.sendMessage({ text: '7', messageId: app.chat.messages[0].id })");
+  await reload(b);
+  assert.deepEqual(await settled(5, a, b), ["7", whole(7)]);
+});
+
+test("an answer continues through three reloads", async () => {
+  const id = newName();
+  const tab = await open(id, { api: slow.api });
+  await ask(tab, "write");
+  for (let reloads = 0; reloads < 3; reloads++) await streams(tab, 2).then(() => reload(tab));
+  await streams(tab, 2);
+  await slow.release();
+  assertComplete((await settled(1, tab))[1]);
+});
+
+test("stop works after a reload, on two workers of which one is an hour slow", async () => {
+  const id = newName();
+  const both = [await open(id), await open(id, { api: slow.api })];
+  for (const [turn, tab] of [...both, both[0]].entries()) {
     await ask(tab, "write");
-    for (let reloads = 0; reloads < 3; reloads++) await streams(tab, 2).then(() => reload(tab));
+    await streams(tab, 2 * turn + 2);
+    await reload(tab);
+    await tab.click("#stop");
+    assert.match((await settled(turn + 1, ...both))[2 * turn + 1], /^0狐 1狐 /);
+  }
+  assert.deepEqual(await states(both[1]), ["cancelled", "cancelled", "cancelled"]);
+});
+
+test("of two turns that overlap the newer goes on, hides nothing, and ignores a late stop", async () => {
+  const id = newName();
+  const [a, b] = [await open(id), await open(id)];
+  /** @param {string} api @param {string} messageId */
+  const post = (api, messageId) =>
+    fetch(api, { method: "POST", body: JSON.stringify({ id, action: { type: "send", id: messageId, parts: [{ type: "text", text: "write" }] } }) });
+  await Promise.all([post(first.api, "one"), post(slow.api, "two")]);
+  await a.until("app.conversation.turns.map(({ state }) => state).join() === 'cancelled,open'");
+  // The older turn's claim ends just after the turn does, and it would refuse the stop too.
+  await a.until("app.conversation.cancel(app.conversation.turns[0].run).then(({ state }) => state === 'rejected')");
+  await b.until("app.conversation.openTurn.text && app.shown().at(-1).includes('狐')");
+  assert.deepEqual(await states(b), ["cancelled", "open"]);
+  await b.until("app.transport.cancel().then((outcome) => outcome?.state === 'accepted')");
+  assert.deepEqual((await settled(2, a, b)).filter((text) => text === "write"), ["write", "write"]);
+});
+
+test("a tool is approved after a reload, and runs once", async () => {
+  const id = newName();
+  const [a, b] = [await open(id), await open(id)];
+  await ask(a, "pay");
+  await settled(1, a, b);
+  await reload(a);
+  await a.click("#approve");
+  await streams(a, 2);
+  await reload(a);
+  for (const tab of [a, b]) {
     await streams(tab, 2);
-    await slow.release();
+    assert.match((await tab.evaluate("app.shown()"))[1], /^I pay\.\[output-available\]0狐 /);
+  }
+  await first.release();
+  assertComplete((await settled(2, a, b))[1].replace("I pay.[output-available]", ""));
+  assert.equal(first.output().match(/paid/g)?.length, 1);
+  const stored = await a.evaluate("JSON.stringify(app.conversation.turns.map(({ events }) => events))");
+  assert.equal(stored.match(/I pay/g).length, 1);
+});
+
+test("a page's tool runs only in the tab that asked, also if it reloads at once", async () => {
+  const id = newName();
+  const [a, b] = [await open(id), await open(id)];
+  await ask(a, "locate locate 2");
+  const located = "I locate.[output-available]";
+  assert.deepEqual(await settled(3, a, b), ["locate locate 2", located + located + whole(2)]);
+  assert.deepEqual(await Promise.all([a, b].map((tab) => tab.evaluate("app.seen.toolRuns.length"))), [2, 0]);
+
+  // The transport alone sends this, so the tab has seen none of the answer when it reloads.
+  const question = "{ id: 'again', role: 'user', parts: [{ type: 'text', text: 'locate 3' }] }";
+  await a.evaluate(`app.transport.sendMessages({ chatId: app.chat.id, messages: [...app.chat.messages, ${question}] }).then(() => app.conversation.close())`);
+  await settled(4, b);
+  await reload(a);
+  assert.equal((await settled(5, a, b))[3], located + whole(3));
+  assert.deepEqual(await Promise.all([a, b].map((tab) => tab.evaluate("app.seen.toolRuns.length"))), [1, 0]);
+});
+
+test("an answer continues while the tokens of its page and its worker expire", async () => {
+  const id = newName();
+  tokens.seconds = 5;
+  try {
+    const tab = await open(id);
+    await ask(tab, "write");
+    await streams(tab, 2);
+    const issued = tokens.issued.backend;
+    tokens.seconds = 3600;
+    await tab.until("app.seen.reasons.includes('token-expired')");
+    await until("the worker gets another token", () => tokens.issued.backend > issued);
+    await streams(tab, 2);
+    await first.release();
     assertComplete((await settled(1, tab))[1]);
-  },
+  } finally {
+    tokens.seconds = 3600;
+  }
+});
 
-  async "stop works after a reload, on two workers of which one is an hour slow"(id) {
-    const both = [await open(id), await open(id, { api: slow.api })];
-    for (const [turn, tab] of [...both, both[0]].entries()) {
-      await ask(tab, "write");
-      await streams(tab, 2 * turn + 2);
-      await reload(tab);
-      await tab.click("#stop");
-      assert.match((await settled(turn + 1, ...both))[2 * turn + 1], /^0狐 1狐 /);
-    }
-    assert.deepEqual(await states(both[1]), ["cancelled", "cancelled", "cancelled"]);
-  },
+test("a reload of a finished conversation of 95 kB fetches at most four times its text", async () => {
+  const id = newName();
+  const turns = 50;
+  for (let turn = 0; turn < turns; turn++) {
+    const action = { type: "send", id: `question-${turn}`, parts: [{ type: "text", text: "287" }] };
+    await fetch(first.api, { method: "POST", body: JSON.stringify({ id, action }) });
+    const ends = `${relays.pages.url}/history?${new URLSearchParams({ session: id, limit: "1", access_token: jwt("page", GRANTS.page) })}`;
+    await until("the turn ends", async () => (await (await fetch(ends)).text()).includes("run.finished"));
+  }
+  const tab = await open(id);
+  await tab.call("Page.enable", {});
+  const { identifier } = await tab.call("Page.addScriptToEvaluateOnNewDocument", { source: `(${countReceivedBytes})(${JSON.stringify(relays.pages.url)})` });
+  await reload(tab);
+  await tab.call("Page.removeScriptToEvaluateOnNewDocument", { identifier });
+  await tab.until("app.conversation.status.state === 'live'");
+  const textBytes = Buffer.byteLength((await settled(turns, tab)).join(""));
+  const received = await tab.evaluate("receivedBytes");
+  console.log(`     ${received} bytes for ${textBytes} bytes of text`);
+  assert.ok(textBytes >= 95_000 && received > textBytes && received <= 4 * textBytes);
+});
 
-  async "of two turns that overlap the newer goes on, hides nothing, and ignores a late stop"(id) {
-    const [a, b] = [await open(id), await open(id)];
-    /** @param {string} api @param {string} messageId */
-    const post = (api, messageId) =>
-      fetch(api, { method: "POST", body: JSON.stringify({ id, action: { type: "send", id: messageId, parts: [{ type: "text", text: "write" }] } }) });
-    await Promise.all([post(first.api, "one"), post(slow.api, "two")]);
-    await a.until("app.conversation.turns.map(({ state }) => state).join() === 'cancelled,open'");
-    // The older turn's claim ends just after the turn does, and it would refuse the stop too.
-    await a.until("app.conversation.cancel(app.conversation.turns[0].run).then(({ state }) => state === 'rejected')");
-    await b.until("app.conversation.openTurn.text && app.shown().at(-1).includes('狐')");
-    assert.deepEqual(await states(b), ["cancelled", "open"]);
-    await b.until("app.transport.cancel().then((outcome) => outcome?.state === 'accepted')");
-    assert.deepEqual((await settled(2, a, b)).filter((text) => text === "write"), ["write", "write"]);
-  },
+test("a worker that ends with its turn can be stopped, and exits", async () => {
+  const id = newName();
+  const worker = await startWorker();
+  const tab = await open(id, { api: `${worker.api}/once` });
+  await ask(tab, "write");
+  await streams(tab, 2);
+  await reload(tab);
+  await tab.click("#stop");
+  await settled(1, tab);
+  assert.deepEqual([await states(tab), await worker.exited], [["cancelled"], [0, null]]);
+});
 
-  async "a tool is approved after a reload, and runs once"(id) {
-    const [a, b] = [await open(id), await open(id)];
-    await ask(a, "pay");
-    await settled(1, a, b);
-    await reload(a);
-    await a.click("#approve");
-    await streams(a, 2);
-    await reload(a);
-    for (const tab of [a, b]) {
-      await streams(tab, 2);
-      assert.match((await tab.evaluate("app.shown()"))[1], /^I pay\.\[output-available\]0狐 /);
-    }
-    await first.release();
-    assertComplete((await settled(2, a, b))[1].replace("I pay.[output-available]", ""));
-    assert.equal(first.output().match(/paid/g)?.length, 1);
-    const stored = await a.evaluate("JSON.stringify(app.conversation.turns.map(({ events }) => events))");
-    assert.equal(stored.match(/I pay/g).length, 1);
-  },
+test("a killed worker is reported, and the next turn hides no earlier message", async () => {
+  const id = newName();
+  const [a, b] = [await open(id, { api: slow.api, silenceMs: "2000" }), await open(id)];
+  await ask(a, "write");
+  await streams(b, 2);
+  await slow.kill();
+  await a.until("document.querySelector('aside')?.textContent.includes('stalled') && app.shown()[1].includes('狐')");
+  await reload(b);
+  await b.until("app.shown()[1]?.includes('狐')");
+  await ask(b, "5");
+  const [question, partial, ...rest] = await settled(2, a, b);
+  assert.deepEqual([question, partial.slice(0, 2), ...rest], ["write", "0狐", "5", whole(5)]);
+  assert.deepEqual(await states(a), ["stalled", "finished"]);
+});
 
-  async "a page's tool runs only in the tab that asked, also if it reloads at once"(id) {
-    const [a, b] = [await open(id), await open(id)];
-    await ask(a, "locate locate 2");
-    const located = "I locate.[output-available]";
-    assert.deepEqual(await settled(3, a, b), ["locate locate 2", located + located + whole(2)]);
-    assert.deepEqual(await Promise.all([a, b].map((tab) => tab.evaluate("app.seen.toolRuns.length"))), [2, 0]);
+test("an answer continues in an old and a new tab after the relay is killed", async () => {
+  const id = newName();
+  const a = await open(id);
+  await ask(a, "write");
+  await streams(a, 2);
+  await relays.backend.kill();
+  await relays.backend.restart();
+  const b = await open(id);
+  await Promise.all([streams(a, 2), streams(b, 2)]);
+  await first.release();
+  assertComplete((await settled(1, a, b))[1]);
+});
 
-    // The transport alone sends this, so the tab has seen none of the answer when it reloads.
-    const question = "{ id: 'again', role: 'user', parts: [{ type: 'text', text: 'locate 3' }] }";
-    await a.evaluate(`app.transport.sendMessages({ chatId: app.chat.id, messages: [...app.chat.messages, ${question}] }).then(() => app.conversation.close())`);
-    await settled(4, b);
-    await reload(a);
-    assert.equal((await settled(5, a, b))[3], located + whole(3));
-    assert.deepEqual(await Promise.all([a, b].map((tab) => tab.evaluate("app.seen.toolRuns.length"))), [1, 0]);
-  },
+test("a quiet tool call is stopped after the relay is killed", async () => {
+  const id = newName();
+  const tab = await open(id);
+  await ask(tab, "hang");
+  await tab.until("app.shown()[1]?.includes('input-available')");
+  await relays.backend.kill();
+  await relays.backend.restart();
+  await tab.click("#stop");
+  assert.deepEqual([await settled(1, tab), await states(tab)], [["hang", "I hang.[input-available]"], ["cancelled"]]);
+  assert.doesNotMatch(first.output() + slow.output(), /error:/);
+});
 
-  async "an answer continues while the tokens of its page and its worker expire"(id) {
-    tokens.seconds = 5;
-    try {
-      const tab = await open(id);
-      await ask(tab, "write");
-      await streams(tab, 2);
-      const issued = tokens.issued.backend;
-      tokens.seconds = 3600;
-      await tab.until("app.seen.reasons.includes('token-expired')");
-      await until("the worker gets another token", () => tokens.issued.backend > issued);
-      await streams(tab, 2);
-      await first.release();
-      assertComplete((await settled(1, tab))[1]);
-    } finally {
-      tokens.seconds = 3600;
-    }
-  },
+test("a page without a bundler reads and continues a conversation with /answers.js", async () => {
+  const id = newName();
+  const tab = await open(id);
+  await ask(tab, "3");
+  await settled(1, tab);
+  const texts = await tab.evaluate(`(async (relay, id, api) => {
+    const [{ RelayClient }, { Conversation, RelayChatTransport }] = await Promise.all([import(relay + "/client.js"), import(relay + "/answers.js")]);
+    const conversation = await Conversation.open(new RelayClient({ token: await (await fetch("/token/page")).text() }), id);
+    const chat = { messages: [], status: "ready" };
+    const transport = new RelayChatTransport({ conversation, api });
+    transport.sync(chat)();
 
-  async "a reload of a finished conversation of 95 kB fetches at most four times its text"(id) {
-    const turns = 50;
-    for (let turn = 0; turn < turns; turn++) {
-      const action = { type: "send", id: `question-${turn}`, parts: [{ type: "text", text: "287" }] };
-      await fetch(first.api, { method: "POST", body: JSON.stringify({ id, action }) });
-      const ends = `${relays.pages.url}/history?${new URLSearchParams({ session: id, limit: "1", access_token: jwt("page", GRANTS.page) })}`;
-      await until("the turn ends", async () => (await (await fetch(ends)).text()).includes("run.finished"));
-    }
-    const tab = await open(id);
-    await tab.call("Page.enable", {});
-    const { identifier } = await tab.call("Page.addScriptToEvaluateOnNewDocument", { source: `(${countReceivedBytes})(${JSON.stringify(relays.pages.url)})` });
-    await reload(tab);
-    await tab.call("Page.removeScriptToEvaluateOnNewDocument", { identifier });
-    await tab.until("app.conversation.status.state === 'live'");
-    const textBytes = Buffer.byteLength((await settled(turns, tab)).join(""));
-    const received = await tab.evaluate("receivedBytes");
-    console.log(`     ${received} bytes for ${textBytes} bytes of text`);
-    assert.ok(textBytes >= 95_000 && received > textBytes && received <= 4 * textBytes);
-  },
-
-  async "a worker that ends with its turn can be stopped, and exits"(id) {
-    const worker = await startWorker();
-    const tab = await open(id, { api: `${worker.api}/once` });
-    await ask(tab, "write");
-    await streams(tab, 2);
-    await reload(tab);
-    await tab.click("#stop");
-    await settled(1, tab);
-    assert.deepEqual([await states(tab), await worker.exited], [["cancelled"], [0, null]]);
-  },
-
-  async "a killed worker is reported, and the next turn hides no earlier message"(id) {
-    const [a, b] = [await open(id, { api: slow.api, silenceMs: "2000" }), await open(id)];
-    await ask(a, "write");
-    await streams(b, 2);
-    await slow.kill();
-    await a.until("document.querySelector('aside')?.textContent.includes('stalled') && app.shown()[1].includes('狐')");
-    await reload(b);
-    await b.until("app.shown()[1]?.includes('狐')");
-    await ask(b, "5");
-    const [question, partial, ...rest] = await settled(2, a, b);
-    assert.deepEqual([question, partial.slice(0, 2), ...rest], ["write", "0狐", "5", whole(5)]);
-    assert.deepEqual(await states(a), ["stalled", "finished"]);
-  },
-
-  async "an answer continues in an old and a new tab after the relay is killed"(id) {
-    const a = await open(id);
-    await ask(a, "write");
-    await streams(a, 2);
-    await relays.backend.kill();
-    await relays.backend.restart();
-    const b = await open(id);
-    await Promise.all([streams(a, 2), streams(b, 2)]);
-    await first.release();
-    assertComplete((await settled(1, a, b))[1]);
-  },
-
-  async "a quiet tool call is stopped after the relay is killed"(id) {
-    const tab = await open(id);
-    await ask(tab, "hang");
-    await tab.until("app.shown()[1]?.includes('input-available')");
-    await relays.backend.kill();
-    await relays.backend.restart();
-    await tab.click("#stop");
-    assert.deepEqual([await settled(1, tab), await states(tab)], [["hang", "I hang.[input-available]"], ["cancelled"]]);
-    assert.doesNotMatch(first.output() + slow.output(), /error:/);
-  },
-
-  async "a page without a bundler reads and continues a conversation with /answers.js"(id) {
-    const tab = await open(id);
-    await ask(tab, "3");
-    await settled(1, tab);
-    const texts = await tab.evaluate(`(async (relay, id, api) => {
-      const [{ RelayClient }, { Conversation, RelayChatTransport }] = await Promise.all([import(relay + "/client.js"), import(relay + "/answers.js")]);
-      const conversation = await Conversation.open(new RelayClient({ token: await (await fetch("/token/page")).text() }), id);
-      const chat = { messages: [], status: "ready" };
-      const transport = new RelayChatTransport({ conversation, api });
-      transport.sync(chat)();
-
-      const messages = [...chat.messages, { id: "next", role: "user", parts: [{ type: "text", text: "4" }] }];
-      const chunks = await Array.fromAsync(await transport.sendMessages({ chatId: id, messages, trigger: "submit-message" }));
-      transport.close();
-      return [...messages.map(({ parts }) => parts.at(-1).text), chunks.map(({ type, delta }) => (type === "text-delta" ? delta : "")).join("")];
-    })(...${JSON.stringify([relays.pages.url, id, first.api])})`);
-    assert.deepEqual(texts, ["3", whole(3), "4", whole(4)]);
-  },
-};
+    const messages = [...chat.messages, { id: "next", role: "user", parts: [{ type: "text", text: "4" }] }];
+    const chunks = await Array.fromAsync(await transport.sendMessages({ chatId: id, messages, trigger: "submit-message" }));
+    transport.close();
+    return [...messages.map(({ parts }) => parts.at(-1).text), chunks.map(({ type, delta }) => (type === "text-delta" ? delta : "")).join("")];
+  })(...${JSON.stringify([relays.pages.url, id, first.api])})`);
+  assert.deepEqual(texts, ["3", whole(3), "4", whole(4)]);
+});
 
 /** Runs in a page before its script. Adds up the bodies and messages that it receives from the relay. @param {string} relay */
 function countReceivedBytes(relay) {
@@ -313,5 +326,3 @@ async function releaseTabs(hasFailed) {
   }
   if (hasFailed) console.log("workers:", first.output(), slow.output());
 }
-
-await runTests(SCENARIOS, { only, afterEach: releaseTabs });

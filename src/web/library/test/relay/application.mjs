@@ -1,18 +1,18 @@
-// A chat application in one Node.js process: relays, a handler with a mock model, and tabs. It reads the script's arguments.
+// A chat application in one Node.js process: relays, a handler with a mock model, and tabs. It is reset after each test.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import http from "node:http";
 import { json } from "node:stream/consumers";
+import { afterEach } from "node:test";
 import { Chat } from "@ai-sdk/react";
 import { RelayClient } from "aep-relay-client";
 import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { ChatPublisher } from "aep-relay-client/publisher";
 import * as ai from "ai";
 import { MockLanguageModelV4 } from "ai/test";
-import { GRANTS, jwt, runTests, startRelays, until } from "../harness.mjs";
+import { GRANTS, jwt, startRelays, until } from "../harness.mjs";
 
-const [binary, mode, only] = process.argv.slice(2);
-export const relays = await startRelays(binary, mode);
+export const relays = await startRelays();
 export const client = new RelayClient({ url: relays.pages.url, token: jwt("page", GRANTS.page) });
 export const backend = { url: relays.backend.url, token: jwt("backend", GRANTS.backend), readUIMessageStream: ai.readUIMessageStream, onError() {} };
 export const publisher = new ChatPublisher(backend);
@@ -108,7 +108,7 @@ export async function erase(session) {
   assert.equal((await fetch(`${relays.backend.url}/history?${new URLSearchParams({ session })}`, { method: "DELETE", headers })).status, 200);
 }
 
-/** @param {Record<string, (id: string) => Promise<void>>} tests */
-export function runChatTests(tests) {
-  return runTests(tests, { only, afterEach: () => (client.close(), Object.assign(app, initialState())) });
-}
+afterEach(() => {
+  client.close();
+  Object.assign(app, initialState());
+});

@@ -1,24 +1,24 @@
-// Checks chats with two cells, while a key moves or is misrouted. Usage: node cells.mjs RELAY_BINARY [TITLE_PATTERN]
+// Checks chats with two cells, while a key moves or is misrouted.
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
 import net from "node:net";
+import { test } from "node:test";
 import { promisify } from "node:util";
 import { RelayClient } from "aep-relay-client";
 import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { ChatPublisher } from "aep-relay-client/publisher";
 import * as ai from "ai";
-import { GRANTS, jwt, runTests, scratch, startRelay, until } from "../harness.mjs";
+import { GRANTS, RELAY_BINARY, jwt, newName, scratch, startRelay, until } from "../harness.mjs";
 import { createChat } from "./plain-chat.mjs";
 
-const [binary, only] = process.argv.slice(2);
 const MAP = `${scratch}/cells.map`;
 const PAGE_TOKEN = jwt("page", GRANTS.page);
 const MOVER_TOKEN = jwt("mover", { publish: true, read: true, erase: true, inspect: true });
 
 fs.writeFileSync(MAP, "/ west\n");
-const startCell = (/** @type {string} */ name) => startRelay(binary, { history: true, args: ["--cell", name, "--cell-map", MAP] });
+const startCell = (/** @type {string} */ name) => startRelay({ history: true, args: ["--cell", name, "--cell-map", MAP] });
 const cells = { west: await startCell("west"), east: await startCell("east") };
 
 /** Gives the key acme a value in the relays' map. @param {string} owner @param {string} [destination] */
@@ -55,92 +55,89 @@ const urlOf = (/** @type {string} */ name) => `http://127.0.0.1:${/** @type {net
 /** @param {any[]} messages */
 const textsOf = (messages) => messages.flatMap(({ parts }) => parts.flatMap((/** @type {any} */ { text }) => text ?? [])).join();
 
-/** @type {Record<string, (id: string) => Promise<void>>} */
-const TESTS = {
-  async "an open chat and its running answer continue through a move"(id) {
-    const publisher = new ChatPublisher({ url: urlOf, token: jwt("backend", GRANTS.backend), readUIMessageStream: ai.readUIMessageStream });
-    /** @type {ReadableStreamDefaultController[]} */
-    const answers = [];
-    /** @param {number} answer @param {string} delta */
-    const write = (answer, delta) => answers[answer].enqueue({ type: "text-delta", id: "t", delta });
-    const generate = () => new ReadableStream({ start: (stream) => (answers.push(stream), stream.enqueue({ type: "text-start", id: "t" })) });
-    /** @type {typeof fetch} */
-    const handler = async (_, init) => Response.json({ run: (await publisher.answer(id, JSON.parse(String(init?.body)), generate)).run });
+test("an open chat and its running answer continue through a move", async () => {
+  const id = newName();
+  const publisher = new ChatPublisher({ url: urlOf, token: jwt("backend", GRANTS.backend), readUIMessageStream: ai.readUIMessageStream });
+  /** @type {ReadableStreamDefaultController[]} */
+  const answers = [];
+  /** @param {number} answer @param {string} delta */
+  const write = (answer, delta) => answers[answer].enqueue({ type: "text-delta", id: "t", delta });
+  const generate = () => new ReadableStream({ start: (stream) => (answers.push(stream), stream.enqueue({ type: "text-start", id: "t" })) });
+  /** @type {typeof fetch} */
+  const handler = async (_, init) => Response.json({ run: (await publisher.answer(id, JSON.parse(String(init?.body)), generate)).run });
 
-    await publisher.seed(id, [{ id: "hello", role: "assistant", parts: [{ type: "text", text: "hello" }] }]);
-    const client = new RelayClient({ url: urlOf(id), token: PAGE_TOKEN });
-    const conversation = await Conversation.open(client, id);
-    const transport = new RelayChatTransport({ conversation, fetch: handler });
-    const chat = createChat(ai, { id, transport });
-    transport.sync(chat);
-    const shows = (/** @type {string} */ expected) => until(expected, () => textsOf(chat.messages) === expected);
-    /** @type {string[]} */
-    const gaps = [];
-    client.subscribe({ filter: { session: id }, onGap: ({ reason }) => gaps.push(reason) });
+  await publisher.seed(id, [{ id: "hello", role: "assistant", parts: [{ type: "text", text: "hello" }] }]);
+  const client = new RelayClient({ url: urlOf(id), token: PAGE_TOKEN });
+  const conversation = await Conversation.open(client, id);
+  const transport = new RelayChatTransport({ conversation, fetch: handler });
+  const chat = createChat(ai, { id, transport });
+  transport.sync(chat);
+  const shows = (/** @type {string} */ expected) => until(expected, () => textsOf(chat.messages) === expected);
+  /** @type {string[]} */
+  const gaps = [];
+  client.subscribe({ filter: { session: id }, onGap: ({ reason }) => gaps.push(reason) });
 
-    chat.sendMessage({ text: "q" });
-    await until("the answer begins", () => answers[0]);
-    write(0, "a");
-    await shows("hello,q,a");
+  chat.sendMessage({ text: "q" });
+  await until("the answer begins", () => answers[0]);
+  write(0, "a");
+  await shows("hello,q,a");
 
-    await reloadRelays("west", "east");
-    await until("the page is disconnected", () => conversation.status.state === "reconnecting");
-    write(0, "b");
-    const move = ["move", "acme", "--from", cells.west.url, "--to", cells.east.url];
-    await promisify(execFile)(binary, move, { env: { HOME: scratch, AEP_TOKEN: MOVER_TOKEN } });
+  await reloadRelays("west", "east");
+  await until("the page is disconnected", () => conversation.status.state === "reconnecting");
+  write(0, "b");
+  const move = ["move", "acme", "--from", cells.west.url, "--to", cells.east.url];
+  await promisify(execFile)(RELAY_BINARY, move, { env: { HOME: scratch, AEP_TOKEN: MOVER_TOKEN } });
 
-    // The proxy still leads to the old cell.
-    await reloadRelays("east");
-    write(0, "c");
-    const { reads } = route;
-    const readsMeanwhile = Promise.all([publisher.messages(id), Conversation.open(client, id)]);
-    await until("both reads are repeated", () => route.reads >= reads + 6);
-    route.cell = cells.east;
-    const [stored, secondTab] = await readsMeanwhile;
-    assert.match(textsOf(stored), /^hello,q,a/);
+  // The proxy still leads to the old cell.
+  await reloadRelays("east");
+  write(0, "c");
+  const { reads } = route;
+  const readsMeanwhile = Promise.all([publisher.messages(id), Conversation.open(client, id)]);
+  await until("both reads are repeated", () => route.reads >= reads + 6);
+  route.cell = cells.east;
+  const [stored, secondTab] = await readsMeanwhile;
+  assert.match(textsOf(stored), /^hello,q,a/);
 
-    write(0, "d");
-    await shows("hello,q,abcd");
-    assert.equal((await transport.cancel())?.state, "accepted");
-    await until("both tabs have the answer", () => [conversation, secondTab].every(({ messages }) => messages.length === 3));
+  write(0, "d");
+  await shows("hello,q,abcd");
+  assert.equal((await transport.cancel())?.state, "accepted");
+  await until("both tabs have the answer", () => [conversation, secondTab].every(({ messages }) => messages.length === 3));
 
-    await until("the chat is idle", () => chat.status === "ready");
-    chat.sendMessage({ text: "r" });
-    await until("the next answer begins", () => answers[1]);
-    write(1, "e");
-    for (const chunk of [{ type: "text-end", id: "t" }, { type: "finish" }]) answers[1].enqueue(chunk);
-    answers[1].close();
-    await until("the next answer ends", () => conversation.turns.at(-1)?.state === "finished");
-    await shows("hello,q,abcd,r,e");
-    assert.equal(textsOf(await publisher.messages(id)), "hello,q,abcd,r,e");
-    assert.deepEqual([chat.error, conversation.incomplete, await until("the gap", () => gaps[0])], [undefined, false, "unknown-cursor"]);
+  await until("the chat is idle", () => chat.status === "ready");
+  chat.sendMessage({ text: "r" });
+  await until("the next answer begins", () => answers[1]);
+  write(1, "e");
+  for (const chunk of [{ type: "text-end", id: "t" }, { type: "finish" }]) answers[1].enqueue(chunk);
+  answers[1].close();
+  await until("the next answer ends", () => conversation.turns.at(-1)?.state === "finished");
+  await shows("hello,q,abcd,r,e");
+  assert.equal(textsOf(await publisher.messages(id)), "hello,q,abcd,r,e");
+  assert.deepEqual([chat.error, conversation.incomplete, await until("the gap", () => gaps[0])], [undefined, false, "unknown-cursor"]);
 
-    for (const session of [id, `${id}~live`]) {
-      const ids = (await client.history(session)).events.map((event) => event.id);
-      assert.equal(new Set(ids).size, ids.length);
-    }
-    client.close();
-  },
+  for (const session of [id, `${id}~live`]) {
+    const ids = (await client.history(session)).events.map((event) => event.id);
+    assert.equal(new Set(ids).size, ids.length);
+  }
+  client.close();
+});
 
-  async "a lasting wrong cell is reported with its owner"(id) {
-    await reloadRelays("east");
-    const { url } = cells.west;
-    const subscription = new RelayClient({ url, token: PAGE_TOKEN }).subscribe({ filter: { session: id } });
-    await until("the refusal", () => subscription.status.state === "reconnecting");
-    assert.deepEqual(subscription.status, { state: "reconnecting", reason: "wrong-cell", cell: "east" });
-    subscription.close();
+test("a lasting wrong cell is reported with its owner", async () => {
+  const id = newName();
+  await reloadRelays("east");
+  const { url } = cells.west;
+  const subscription = new RelayClient({ url, token: PAGE_TOKEN }).subscribe({ filter: { session: id } });
+  await until("the refusal", () => subscription.status.state === "reconnecting");
+  assert.deepEqual(subscription.status, { state: "reconnecting", reason: "wrong-cell", cell: "east" });
+  subscription.close();
 
-    // Each request takes over a minute.
-    const now = performance.now.bind(performance);
-    let requests = 0;
-    performance.now = () => now() + requests * 61_000;
-    const token = () => (requests++, PAGE_TOKEN);
-    const refusal = { name: "RelayError", status: 421, code: "wrong-cell", cell: "east" };
-    await assert.rejects(Conversation.open(new RelayClient({ url, token }), id), refusal);
-    await assert.rejects(new ChatPublisher({ url, token, readUIMessageStream: ai.readUIMessageStream }).messages(id), refusal);
-    performance.now = now;
-    assert.equal(requests, 4);
-  },
-};
-
-await runTests(TESTS, { only });
+  // Each request takes over a minute.
+  const now = performance.now.bind(performance);
+  let requests = 0;
+  performance.now = () => now() + requests * 61_000;
+  const token = () => (requests++, PAGE_TOKEN);
+  const refusal = { name: "RelayError", status: 421, code: "wrong-cell", cell: "east" };
+  await assert.rejects(Conversation.open(new RelayClient({ url, token }), id), refusal);
+  await assert.rejects(new ChatPublisher({ url, token, readUIMessageStream: ai.readUIMessageStream }).messages(id), refusal);
+  performance.now = now;
+  assert.equal(requests, 4);
+});

@@ -1,13 +1,14 @@
 // Checks that every tab ends with what `DefaultChatTransport` gives for the same stream, on the oldest and the newest AI SDK.
-// Usage: [SEEDS=FIRST-LAST] node oracle.mjs RELAY_BINARY [TITLE_PATTERN]
+// `SEEDS=FIRST-LAST` selects other seeds.
 import assert from "node:assert/strict";
+import { test } from "node:test";
 import { isDeepStrictEqual } from "node:util";
 import { RelayClient } from "aep-relay-client";
 import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { ChatPublisher } from "aep-relay-client/publisher";
 import * as newest from "ai";
 import * as oldest from "ai-oldest";
-import { GRANTS, jwt, runTests, startRelay, until } from "../harness.mjs";
+import { GRANTS, jwt, newName, startRelay, until } from "../harness.mjs";
 import { createChat } from "./plain-chat.mjs";
 import { RandomAnswers } from "./random-answers.mjs";
 
@@ -16,7 +17,6 @@ import { RandomAnswers } from "./random-answers.mjs";
  * @typedef {ReturnType<typeof createChat>} Chat
  */
 
-const [binary, only] = process.argv.slice(2);
 const [firstSeed, lastSeed] = (process.env.SEEDS ?? "0-39").split("-").map(Number);
 const CONCURRENT_SEEDS = 4;
 const GENERATED_ID = "generated";
@@ -28,7 +28,7 @@ const CHUNK_TYPES = [
   ...["tool-approval-request", "tool-approval-response", "tool-output-available", "tool-output-error", "tool-output-denied"],
 ];
 
-const relay = await startRelay(binary, { args: ["--validate", "strict"] });
+const relay = await startRelay({ args: ["--validate", "strict"] });
 const client = new RelayClient({ url: relay.url, token: jwt("page", GRANTS.page) });
 
 /** @param {Iterable<Chunk> | AsyncIterable<Chunk>} chunks @returns {ReadableStream<any>} */
@@ -166,10 +166,5 @@ async function checkSeeds(sdk, name) {
   assert.ok(chunks.some((chunk) => JSON.stringify(chunk).length > 1 << 20));
 }
 
-await runTests(
-  {
-    "all tabs end as with DefaultChatTransport in the oldest SDK": (name) => checkSeeds(/** @type {any} */ (oldest), name),
-    "all tabs end as with DefaultChatTransport in the newest SDK": (name) => checkSeeds(newest, name),
-  },
-  { only },
-);
+test("all tabs end as with DefaultChatTransport in the oldest SDK", () => checkSeeds(/** @type {any} */ (oldest), newName()));
+test("all tabs end as with DefaultChatTransport in the newest SDK", () => checkSeeds(newest, newName()));
