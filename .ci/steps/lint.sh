@@ -6,7 +6,7 @@ format() {
     cargo fmt --manifest-path tests/fuzz/Cargo.toml --check
 }
 
-# Scripts that predate these checks are exempt: see ruff.toml.
+# Scripts that predate these checks are exempt: see ruff.toml. Prettier checks the library, but not the pages.
 lint_scripts() {
     steps python node_packages node_clients
     "$AEP_PYTHON" -m ruff check --no-cache
@@ -15,6 +15,7 @@ lint_scripts() {
     local modules=$PWD/target/ci/axe/node_modules
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/web/eslint.config.cjs src/web perf/peers perf/benchmarks
     "$modules/.bin/tsc" -p src/web
+    npm run --prefix src/web/library --silent format:check
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs perf/benchmarks/conversations.mjs
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/web/eslint.config.cjs tests/auth/provider.mjs \

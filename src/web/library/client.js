@@ -134,8 +134,10 @@ const ACCESS_CODES = ["unauthorized", "forbidden-origin"];
 const SUBSCRIPTION_ID = "events";
 /** The abort reason of a connection on which no reply can be expected. */
 const CONNECTION_FAILED = "connection-failed";
-const URL_REQUIRED = "RelayClient needs the relay's address in its `url` option, because the relay did not serve this module";
-const WEBSOCKET_REQUIRED = "RelayClient needs a WebSocket: use Node.js 22 or later, or pass the `ws` package's class as the `WebSocket` option";
+const URL_REQUIRED =
+  "RelayClient needs the relay's address in its `url` option, because the relay did not serve this module";
+const WEBSOCKET_REQUIRED =
+  "RelayClient needs a WebSocket: use Node.js 22 or later, or pass the `ws` package's class as the `WebSocket` option";
 /** Minimum milliseconds between two reads of a watched list. A read that took longer is followed by a pause as long. */
 const WATCH_PAUSE_MS = 250;
 /** An empty list is reloaded this many times less often. Behind a load balancer, a read can miss a very new question. */
@@ -160,9 +162,13 @@ export function randomId() {
 export class RelayError extends Error {
   /** @param {number} status @param {{error?: string, detail?: string, cell?: string}} body */
   constructor(status, { error, detail, cell }) {
-    const isRelayCode = typeof error === "string" && (ACCESS_STATUSES.includes(status) ? ACCESS_CODES.includes(error) : /^[a-z-]+$/.test(error));
+    const isRelayCode =
+      typeof error === "string" &&
+      (ACCESS_STATUSES.includes(status) ? ACCESS_CODES.includes(error) : /^[a-z-]+$/.test(error));
     const said = detail || error;
-    super(isRelayCode ? said : `another server answered in place of the relay (HTTP ${status}${said ? `: ${said}` : ""})`);
+    super(
+      isRelayCode ? said : `another server answered in place of the relay (HTTP ${status}${said ? `: ${said}` : ""})`,
+    );
     this.name = "RelayError";
     this.status = status;
     this.code = error;
@@ -207,7 +213,13 @@ export class Connector {
 
   /** Returns the default attributes of the events that this client sends. */
   envelope() {
-    return { aep: "0.1", time: new Date().toISOString(), source: `aep://${encodeURIComponent(this.agent)}`, agent: this.agent, data: {} };
+    return {
+      aep: "0.1",
+      time: new Date().toISOString(),
+      source: `aep://${encodeURIComponent(this.agent)}`,
+      agent: this.agent,
+      data: {},
+    };
   }
 
   /** Returns the WebSocket class, or throws if there is none. */
@@ -275,7 +287,8 @@ class RequestQueue {
         this.#requests.delete(request);
         resolve({ isSent: !!request.sentOn, reply });
         const { acks } = request;
-        if (acks && acks.socket === this.#carrier?.socket) acks.socket.send(JSON.stringify({ type: "unsubscribe", id: acks.id }));
+        if (acks && acks.socket === this.#carrier?.socket)
+          acks.socket.send(JSON.stringify({ type: "unsubscribe", id: acks.id }));
         this.#closeRetired();
         this.#flush();
       };
@@ -307,8 +320,11 @@ class RequestQueue {
   retire(socket) {
     this.#retired.add(socket);
     this.#closeRetired();
-    const needsEvents = [...this.#requests].some(({ sentOn, frame, acks }) => sentOn === socket && frame.type !== "roster" && acks?.socket !== socket);
-    if (this.#retired.has(socket) && !needsEvents) socket.send(JSON.stringify({ type: "unsubscribe", id: SUBSCRIPTION_ID }));
+    const needsEvents = [...this.#requests].some(
+      ({ sentOn, frame, acks }) => sentOn === socket && frame.type !== "roster" && acks?.socket !== socket,
+    );
+    if (this.#retired.has(socket) && !needsEvents)
+      socket.send(JSON.stringify({ type: "unsubscribe", id: SUBSCRIPTION_ID }));
   }
 
   #closeRetired() {
@@ -329,7 +345,14 @@ class RequestQueue {
       // Subscribe to a command's acknowledgement before the agent can send it.
       if (hidesAcks && frame.type !== "roster" && request.acks?.socket !== socket) {
         request.acks = { id: randomId(), socket, isAnswered: false };
-        socket.send(JSON.stringify({ type: "subscribe", id: request.acks.id, filter: { type: ACK_TYPES, cause: frame.id }, capture }));
+        socket.send(
+          JSON.stringify({
+            type: "subscribe",
+            id: request.acks.id,
+            filter: { type: ACK_TYPES, cause: frame.id },
+            capture,
+          }),
+        );
       }
       isBlocked ||= request.acks?.socket === socket && !request.acks.isAnswered;
       if (isBlocked) continue;
@@ -510,7 +533,8 @@ class QuestionWatcher {
       this.#needsReload = true;
     }
     this.#isReading = false;
-    for (const [session, mayOpen] of this.#changed) if (!mayOpen && !this.#listed.has(session)) this.#changed.delete(session);
+    for (const [session, mayOpen] of this.#changed)
+      if (!mayOpen && !this.#listed.has(session)) this.#changed.delete(session);
     const now = performance.now();
     this.#pausedUntil = now + (this.#failure ? retryDelay(this.#failure.count) : Math.max(WATCH_PAUSE_MS, now - began));
     this.#reportStatus();
@@ -525,16 +549,26 @@ class QuestionWatcher {
     const sessions = new Set(this.#changed.keys());
     if (this.#needsReload || sessions.size === 0 || performance.now() >= this.#refreshDue) return false;
     const batches = sessionBatches(sessions);
-    if (!batches.every(fitsFilter) || batches.length > 1 + this.questions.length / WATCH_QUESTIONS_PER_REQUEST) return false;
+    if (!batches.every(fitsFilter) || batches.length > 1 + this.questions.length / WATCH_QUESTIONS_PER_REQUEST)
+      return false;
 
     this.#changed.clear();
     // The relay's limit on a filter's values may refuse this request. The reload reports any other error.
-    const reads = await Promise.all(batches.map((session) => this.#readPages({ ...this.#selection.filter, session }))).catch(() => undefined);
+    const reads = await Promise.all(
+      batches.map((session) => this.#readPages({ ...this.#selection.filter, session })),
+    ).catch(() => undefined);
     if (!reads) return false;
 
     const keyOf = (/** @type {OpenQuestion} */ { event }) => eventKey(event);
-    const current = new Map(reads.reverse().flatMap((read) => read.questions).map((question) => [keyOf(question), question]));
-    const kept = this.questions.flatMap((old) => (sessions.has(old.event.session) ? (current.get(keyOf(old)) ?? []) : old));
+    const current = new Map(
+      reads
+        .reverse()
+        .flatMap((read) => read.questions)
+        .map((question) => [keyOf(question), question]),
+    );
+    const kept = this.questions.flatMap((old) =>
+      sessions.has(old.event.session) ? (current.get(keyOf(old)) ?? []) : old,
+    );
     for (const question of kept) current.delete(keyOf(question));
     const previous = this.questions;
     if (reads.some((read) => read.incomplete)) this.lostAt = soleLossOf([this, ...reads]);
@@ -546,7 +580,11 @@ class QuestionWatcher {
   /** Returns whether the relay's list is certainly the one that was last read, without downloading it. */
   async #confirmUnchanged() {
     if (this.#hasWork || Number.isNaN(this.#digest)) return false;
-    const { digest, incomplete = false, lost_at } = await this.#client.questions({ ...this.#selection, digest: "all", signal: this.#stop.signal });
+    const {
+      digest,
+      incomplete = false,
+      lost_at,
+    } = await this.#client.questions({ ...this.#selection, digest: "all", signal: this.#stop.signal });
     this.#reloadedAt = performance.now();
     return digest === this.#digest && incomplete === this.incomplete && lost_at === this.lostAt;
   }
@@ -579,7 +617,13 @@ class QuestionWatcher {
 
     const digest = pages.reduce((sum, page) => (sum + (page.digest ?? NaN)) % DIGEST_MODULUS, 0);
     const lostAt = soleLossOf(pages.map(({ incomplete, lost_at }) => ({ incomplete, lostAt: lost_at })));
-    return { questions: pages.flatMap((page) => page.questions), incomplete: pages.some((page) => page.incomplete), lostAt, cursor: first.cursor, digest };
+    return {
+      questions: pages.flatMap((page) => page.questions),
+      incomplete: pages.some((page) => page.incomplete),
+      lostAt,
+      cursor: first.cursor,
+      digest,
+    };
   }
 
   /** @param {string} cursor */
@@ -624,7 +668,12 @@ class QuestionWatcher {
 
   /** @param {OpenQuestion[]} questions @param {boolean} incomplete */
   #setList(questions, incomplete) {
-    if (this.#isLoaded && incomplete === this.incomplete && JSON.stringify(questions) === JSON.stringify(this.questions)) return;
+    if (
+      this.#isLoaded &&
+      incomplete === this.incomplete &&
+      JSON.stringify(questions) === JSON.stringify(this.questions)
+    )
+      return;
     this.questions = questions;
     this.incomplete = incomplete;
     this.#listed = new Set(questions.map(({ event }) => event.session));
@@ -636,7 +685,8 @@ class QuestionWatcher {
     if (this.#stop.signal.aborted) return;
     /** @type {QuestionStatus} */
     let status = this.#stream;
-    if (this.#failure) status = { state: "reconnecting", reason: String(this.#failure.error), error: this.#failure.error };
+    if (this.#failure)
+      status = { state: "reconnecting", reason: String(this.#failure.error), error: this.#failure.error };
     else if (this.#isStale && status.state === "live") status = { state: "replaying" };
     if (status.state !== this.status.state || status.reason !== this.status.reason) this.#setStatus(status);
   }
@@ -688,7 +738,12 @@ export class RelayClient {
       this.#unverifiedModule = import.meta.url;
       if (!/^https?:/.test(this.#unverifiedModule)) throw new TypeError(URL_REQUIRED);
     }
-    this.#connector = new Connector({ url: url === undefined ? new URL(".", this.#unverifiedModule) : url, token, agent, WebSocket });
+    this.#connector = new Connector({
+      url: url === undefined ? new URL(".", this.#unverifiedModule) : url,
+      token,
+      agent,
+      WebSocket,
+    });
   }
 
   /** The position from which the stream resumes. */
@@ -788,14 +843,24 @@ export class RelayClient {
    */
   async dismiss({ session, id, agent = this.#connector.agent }) {
     // With the request's `agent`, the event reaches the consumers that select that agent.
-    const attributes = { type: "attention.routed", agent, session, subject: id, relaydismiss: true, data: { via: "dismissal" } };
+    const attributes = {
+      type: "attention.routed",
+      agent,
+      session,
+      subject: id,
+      relaydismiss: true,
+      data: { via: "dismissal" },
+    };
     const body = JSON.stringify({ ...this.#connector.envelope(), id: randomId(), ...attributes });
     const headers = { ...authorization(await this.#connector.token()), "content-type": "application/json" };
     const signal = AbortSignal.timeout(REPLY_TIMEOUT_MS);
     try {
       const response = await fetch(this.#connector.address("events", {}), { method: "POST", headers, body, signal });
       // The specification confirms with 202 and an optional body.
-      await acceptedBodyOf(response, (reply, text) => "accepted" in reply || (response.status === 202 && !isChallengeOrPage(response, text)));
+      await acceptedBodyOf(
+        response,
+        (reply, text) => "accepted" in reply || (response.status === 202 && !isChallengeOrPage(response, text)),
+      );
     } finally {
       if (signal.aborted) closeDeadConnections(this.#connector.url);
     }
@@ -817,7 +882,11 @@ export class RelayClient {
   async roster() {
     if (this.#needsSender) return this.#withSender((sender) => sender.roster());
     const id = randomId();
-    const { isSent, reply } = await this.#request({ type: "roster", id }, (message) => message.id === id, REPLY_TIMEOUT_MS);
+    const { isSent, reply } = await this.#request(
+      { type: "roster", id },
+      (message) => message.id === id,
+      REPLY_TIMEOUT_MS,
+    );
     if (!isSent) throw new Error("not connected to the relay");
     if (reply?.type !== "roster") throw new Error(reply?.detail ?? "the relay did not send the roster");
     return { entries: reply.entries, truncated: reply.truncated === true };
@@ -838,12 +907,16 @@ export class RelayClient {
     const isReply = (/** @type {Message} */ { type, cause, session }) =>
       cause === id && (type === "error" || (ACK_TYPES.includes(type) && session === event.session));
     const { isSent, reply } = await this.#request(event, isReply, timeoutMs);
-    return isSent ? outcomeOf(id, reply) : { id, state: "undelivered", reason: "not-connected", detail: "not connected to the relay" };
+    return isSent
+      ? outcomeOf(id, reply)
+      : { id, state: "undelivered", reason: "not-connected", detail: "not connected to the relay" };
   }
 
   /** @param {Message} frame @param {(message: Message) => boolean} isReply @param {number} timeoutMs */
   #request(frame, isReply, timeoutMs) {
-    return this.#isStopped || !(timeoutMs > 0) ? { isSent: false, reply: undefined } : this.#requests.add(frame, isReply, timeoutMs);
+    return this.#isStopped || !(timeoutMs > 0)
+      ? { isSent: false, reply: undefined }
+      : this.#requests.add(frame, isReply, timeoutMs);
   }
 
   /**
@@ -860,7 +933,9 @@ export class RelayClient {
     const isLooping = isOwn && this.#resumedAt === cursor;
     this.#resumedAt = isOwn ? cursor : undefined;
     if (isLooping) return this;
-    return sources.find((source) => source.#handlers.onEvent === onEvent && (source === this || (source.#isChild && source.#isStopped)));
+    return sources.find(
+      (source) => source.#handlers.onEvent === onEvent && (source === this || (source.#isChild && source.#isStopped)),
+    );
   }
 
   #newChild() {
@@ -902,7 +977,9 @@ export class RelayClient {
    */
   async #verifyDefaultUrl() {
     const get = (/** @type {string | URL} */ url, /** @type {BlobPart[]} */ parts = []) =>
-      fetchChunks(new URL(url), { cache: "no-store", redirect: "manual" }, STALL_MS, (bytes) => parts.push(bytes)).catch(() => undefined);
+      fetchChunks(new URL(url), { cache: "no-store", redirect: "manual" }, STALL_MS, (bytes) =>
+        parts.push(bytes),
+      ).catch(() => undefined);
     if (!this.#unverifiedModule) return;
 
     // A login page, or a proxy that lacks the site, answers every address with 200.
@@ -915,14 +992,24 @@ export class RelayClient {
     const { error, detail } = objectOf(await new Blob(body).text());
     const isOriginRefused = error === "forbidden-origin";
     if (status !== 200 && status !== 404 && !isOriginRefused) this.#unverifiedModule = undefined;
-    else if (this.#unverifiedModule && !this.#isStopped) this.#fail(isOriginRefused ? `${error}: ${detail}` : URL_REQUIRED);
+    else if (this.#unverifiedModule && !this.#isStopped)
+      this.#fail(isOriginRefused ? `${error}: ${detail}` : URL_REQUIRED);
   }
 
   /** @param {string} path @param {string} list The array that the relay's page has. @param {QuestionQuery} query @param {string} [session] */
   async #get(path, list, query, session) {
     const { filter, capture } = selectionOf(query);
     const { limit, before, since, until, digest, signal } = query;
-    const url = this.#connector.address(path, { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until, digest });
+    const url = this.#connector.address(path, {
+      session,
+      filter: filter && JSON.stringify(filter),
+      capture,
+      limit,
+      before,
+      since,
+      until,
+      digest,
+    });
     const response = await fetchWhole(url, { signal, headers: authorization(await this.#connector.token()) });
     return acceptedBodyOf(response, (page) => Array.isArray(page[list]));
   }
@@ -949,7 +1036,10 @@ export class RelayClient {
     const signal = this.#restart();
     // After a sleep or a change of network, a dead connection may never report its end.
     const monitor = new LinkMonitor(signal, {
-      onBehind: () => this.#requests.carrier && this.status.reason !== "behind" && this.#report({ state: "replaying", reason: "behind" }),
+      onBehind: () =>
+        this.#requests.carrier &&
+        this.status.reason !== "behind" &&
+        this.#report({ state: "replaying", reason: "behind" }),
       onTimeout: () => {
         this.#hasStalled ||= monitor.isReplaying;
         this.#retry("timeout");
@@ -966,7 +1056,9 @@ export class RelayClient {
    * @param {WebSocket} socket @param {LinkMonitor} monitor @param {AbortSignal} signal @param {{token: string, downloads: boolean}} options
    */
   #follow(socket, monitor, signal, { token, downloads }) {
-    signal.addEventListener("abort", () => (signal.reason === CONNECTION_FAILED ? socket.close() : this.#requests.retire(socket)));
+    signal.addEventListener("abort", () =>
+      signal.reason === CONNECTION_FAILED ? socket.close() : this.#requests.retire(socket),
+    );
     const subscribe = () => {
       this.#expectRepeats();
       socket.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.#cursor, ...this.#selection }));
@@ -1011,7 +1103,12 @@ export class RelayClient {
    */
   async #download(socket, monitor, token, signal) {
     const { filter, capture } = this.#selection;
-    const url = this.#connector.address("stream", { cursor: this.#cursor, cursor_events: 1, filter: filter && JSON.stringify(filter), capture });
+    const url = this.#connector.address("stream", {
+      cursor: this.#cursor,
+      cursor_events: 1,
+      filter: filter && JSON.stringify(filter),
+      capture,
+    });
     const download = new AbortController();
     signal.addEventListener("abort", () => download.abort());
     const parse = sseParser(({ id, event, data }) => {
@@ -1022,7 +1119,8 @@ export class RelayClient {
           // A command from before the download may be waiting for this event.
           this.#requests.receive(message);
           this.#deliver(message, data);
-        } else if (event === "gap" || event === "dropped") this.#handle({ ...JSON.parse(data), type: event }, socket, monitor);
+        } else if (event === "gap" || event === "dropped")
+          this.#handle({ ...JSON.parse(data), type: event }, socket, monitor);
       } catch (error) {
         // As on the WebSocket, an error in the page's handler does not end the stream.
         setTimeout(() => {
@@ -1042,7 +1140,9 @@ export class RelayClient {
       monitor.progress();
       if (ok && /^text\/event-stream/i.test(headers.get("content-type") ?? "")) parse(bytes);
     };
-    await fetchChunks(url, { signal: download.signal, headers: authorization(token) }, STALL_MS, onBytes).catch(() => undefined);
+    await fetchChunks(url, { signal: download.signal, headers: authorization(token) }, STALL_MS, onBytes).catch(
+      () => undefined,
+    );
   }
 
   /** @param {string} cursor */
@@ -1132,7 +1232,8 @@ export class RelayClient {
 function jsonCopy(value) {
   const { rawJSON } = /** @type {{rawJSON?: (text: string) => object}} */ (JSON);
   /** Keeps the digits of a number from `JSON.rawJSON`. @param {string} _ @param {unknown} parsed @param {{source?: string}} [context] */
-  const revive = (_, parsed, { source } = {}) => (typeof parsed === "number" && source && source !== String(parsed) && rawJSON?.(source)) || parsed;
+  const revive = (_, parsed, { source } = {}) =>
+    (typeof parsed === "number" && source && source !== String(parsed) && rawJSON?.(source)) || parsed;
   return value && JSON.parse(JSON.stringify(value), revive);
 }
 
@@ -1151,7 +1252,8 @@ function mayContainFreeText(data) {
 /** Returns a checked copy of a call's filter and capture ceiling. @param {Selection} selection @returns {Selection} */
 function selectionOf({ filter, capture }) {
   // The relay refuses `null` in a filter.
-  for (const name of ["session", "agent"]) if (name in Object(filter) && filter?.[name] !== null) requireName(name, filter?.[name]);
+  for (const name of ["session", "agent"])
+    if (name in Object(filter) && filter?.[name] !== null) requireName(name, filter?.[name]);
   return { filter: jsonCopy(filter), capture };
 }
 
@@ -1200,7 +1302,10 @@ function soleLossOf(lists) {
 
 /** Returns whether the relay lacks the route or refuses the filter. @param {unknown} error */
 function isPermanent(error) {
-  return error instanceof RelayError && (error.status === 404 || ["invalid-filter", "limit-exceeded"].includes(error.code ?? ""));
+  return (
+    error instanceof RelayError &&
+    (error.status === 404 || ["invalid-filter", "limit-exceeded"].includes(error.code ?? ""))
+  );
 }
 
 /**
@@ -1260,7 +1365,7 @@ async function fetchChunks(url, init, stallMs, onBytes) {
   try {
     const response = await limited(fetch(url, { ...init, signal: request.signal }));
     const reader = response.body?.getReader();
-    for (let chunk; reader && (chunk = (await limited(reader.read())).value); ) onBytes(chunk, response);
+    for (let chunk; reader && (chunk = (await limited(reader.read())).value);) onBytes(chunk, response);
     return response;
   } catch (error) {
     init.signal?.throwIfAborted();
@@ -1281,9 +1386,13 @@ const connectionProbes = new Map();
  */
 async function closeDeadConnections(relay) {
   if (!connectionProbes.has(relay.href)) {
-    const probe = () => fetchChunks(new URL("healthz", relay), { cache: "no-store", redirect: "manual" }, PROBE_MS, () => {});
+    const probe = () =>
+      fetchChunks(new URL("healthz", relay), { cache: "no-store", redirect: "manual" }, PROBE_MS, () => {});
     const probes = Promise.allSettled(Array.from({ length: POOLED_CONNECTIONS }, probe));
-    connectionProbes.set(relay.href, probes.then(() => connectionProbes.delete(relay.href)));
+    connectionProbes.set(
+      relay.href,
+      probes.then(() => connectionProbes.delete(relay.href)),
+    );
   }
   await connectionProbes.get(relay.href);
 }

@@ -55,7 +55,8 @@ export function currentBranch(events) {
   let lacksStart = false;
 
   for (const event of events) {
-    const role = event.type === MESSAGE_TYPES.user ? "user" : event.type === MESSAGE_TYPES.assistant ? "assistant" : undefined;
+    const role =
+      event.type === MESSAGE_TYPES.user ? "user" : event.type === MESSAGE_TYPES.assistant ? "assistant" : undefined;
     if (!role) continue;
     const data = event.data ?? {};
     /** @type {StoredMessage} */

@@ -36,10 +36,17 @@ export const NOT_CONTINUABLE = `the answer cannot be continued: ${CHANGED}`;
 /** @internal Throws if a request is malformed, or comes from a page of another version. @param {any} request @returns {Action} */
 export function parseAction(request) {
   const { action, messages } = request ?? {};
-  if (messages && !action) throw badRequest("the page is older than this server, or does not use RelayChatTransport: upgrade and reload the page");
+  if (messages && !action)
+    throw badRequest(
+      "the page is older than this server, or does not use RelayChatTransport: upgrade and reload the page",
+    );
   const { type, version = ACTION_VERSION } = action ?? {};
-  if (version !== ACTION_VERSION) throw new Refusal("the page and the server have different versions of aep-relay-client: reload the page, or upgrade the server");
-  if (type !== "probe" && !isWellFormed(action ?? {})) throw badRequest("a chat request needs the `action` that RelayChatTransport posts");
+  if (version !== ACTION_VERSION)
+    throw new Refusal(
+      "the page and the server have different versions of aep-relay-client: reload the page, or upgrade the server",
+    );
+  if (type !== "probe" && !isWellFormed(action ?? {}))
+    throw badRequest("a chat request needs the `action` that RelayChatTransport posts");
   return action;
 }
 
@@ -50,8 +57,10 @@ function badRequest(message) {
 
 /** @param {Record<string, any>} action */
 function isWellFormed({ type, id, parts, responses = [], removes = [] }) {
-  const isList = (/** @type {any} */ list, /** @type {(item: any) => boolean} */ isItem) => Array.isArray(list) && list.every(isItem);
-  const isPart = (/** @type {any} */ part) => typeof part?.type === "string" && (part.type !== "text" || typeof part.text === "string");
+  const isList = (/** @type {any} */ list, /** @type {(item: any) => boolean} */ isItem) =>
+    Array.isArray(list) && list.every(isItem);
+  const isPart = (/** @type {any} */ part) =>
+    typeof part?.type === "string" && (part.type !== "text" || typeof part.text === "string");
   const isId = (/** @type {unknown} */ id) => typeof id === "string" && id !== "";
   const needsParts = type === "send" || type === "edit";
   if (!needsParts && type !== "regenerate" && type !== "continue") return false;
@@ -62,7 +71,9 @@ function isWellFormed({ type, id, parts, responses = [], removes = [] }) {
 /** @internal Throws a `Refusal` if the action does not fit. @param {Action} action @param {ChatMessage[]} stored @param {Conversation} conversation @returns {Plan} */
 export function planAction(action, stored, conversation) {
   if (action.type === "send") return planSend(action, stored, conversation);
-  return action.type === "continue" ? planContinuation(action, stored, conversation) : planBranch(action, stored, conversation);
+  return action.type === "continue"
+    ? planContinuation(action, stored, conversation)
+    : planBranch(action, stored, conversation);
 }
 
 /** @param {Action} action @returns {ChatMessage} */
@@ -84,7 +95,12 @@ function planSend(action, stored, { turns }) {
   }
 
   const before = stored.at(-1);
-  const after = before && respond(before, responses.filter(({ state }) => state !== "approval-responded"));
+  const after =
+    before &&
+    respond(
+      before,
+      responses.filter(({ state }) => state !== "approval-responded"),
+    );
   const update = before && after && after !== before ? { before, after } : undefined;
   const updated = update ? stored.with(-1, update.after) : stored;
   return { messages: [...updated.filter((kept) => !removes.includes(kept.id)), message], update };
@@ -139,6 +155,13 @@ function waitsFor(call, { toolCallId, state, approval }) {
 
 /** Takes only the decision or the result from a response. The page decides nothing else, such as a call's input. @param {Part} call @param {Part} response */
 function withResponse(call, { state, approval, output, errorText }) {
-  if (state === "approval-responded") return { ...call, state, approval: { ...call.approval, approved: approval.approved === true, reason: approval.reason } };
-  return state === "output-error" ? { ...call, state, errorText: String(errorText) } : { ...call, state: "output-available", output };
+  if (state === "approval-responded")
+    return {
+      ...call,
+      state,
+      approval: { ...call.approval, approved: approval.approved === true, reason: approval.reason },
+    };
+  return state === "output-error"
+    ? { ...call, state, errorText: String(errorText) }
+    : { ...call, state: "output-available", output };
 }

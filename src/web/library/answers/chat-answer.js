@@ -36,7 +36,8 @@ export async function publishAnswer(turn, { generate, continued, replaces, readM
     const reply = await buildMessage(readMessages, { chunks: chunks.kept, continued, onError: fail });
     // A regeneration replaces messages only if it has finished, or the user has stopped it.
     const isAbandoned = hasFailed() || turn.isStoppedByPolicy || (chunks.isIncomplete && !turn.signal.aborted);
-    if (reply && !(replaces && isAbandoned)) turn.message({ role: "assistant", ...replyFields(reply, continued, replaces) });
+    if (reply && !(replaces && isAbandoned))
+      turn.message({ role: "assistant", ...replyFields(reply, continued, replaces) });
     if (chunks.errorText !== undefined) turn.publish(ERROR_TYPE, { errorText: chunks.errorText });
   } catch (error) {
     fail(error);

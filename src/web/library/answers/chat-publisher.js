@@ -39,9 +39,17 @@ export class ChatPublisher {
   #phase = "serving";
 
   /** @param {import("./publisher.js").PublisherOptions & ChatOptions} options */
-  constructor({ readUIMessageStream, onError = (error) => console.error(error), window = Infinity, historyBytes = 32 << 20, ...options }) {
-    if (typeof readUIMessageStream !== "function") throw new TypeError("ChatPublisher needs `readUIMessageStream` from the package `ai`");
-    if (!(window >= 1) || Math.floor(window) !== window) throw new RangeError("`window` must be a whole number of at least 1");
+  constructor({
+    readUIMessageStream,
+    onError = (error) => console.error(error),
+    window = Infinity,
+    historyBytes = 32 << 20,
+    ...options
+  }) {
+    if (typeof readUIMessageStream !== "function")
+      throw new TypeError("ChatPublisher needs `readUIMessageStream` from the package `ai`");
+    if (!(window >= 1) || Math.floor(window) !== window)
+      throw new RangeError("`window` must be a whole number of at least 1");
     this.#publisher = new Publisher(options);
     this.#store = new ChatStore(this.#publisher, readUIMessageStream, onError);
     this.#readMessages = readUIMessageStream;
@@ -76,7 +84,8 @@ export class ChatPublisher {
    */
   async messages(name, { allowIncomplete = false } = {}) {
     const { conversation, stored } = await this.#store.readAll(name);
-    if (conversation.incomplete && !allowIncomplete) throw new Error(`the relay no longer has all messages of ${name}: restore them, or set \`allowIncomplete\``);
+    if (conversation.incomplete && !allowIncomplete)
+      throw new Error(`the relay no longer has all messages of ${name}: restore them, or set \`allowIncomplete\``);
     return stored;
   }
 
@@ -135,13 +144,19 @@ export class ChatPublisher {
     }
 
     const given = windowOf(plan.messages, this.#limits.window, conversation.hasOlder);
-    const omissions = { hasOlder: conversation.hasOlder || given.length < plan.messages.length, incomplete: snapshot.incomplete };
+    const omissions = {
+      hasOlder: conversation.hasOlder || given.length < plan.messages.length,
+      incomplete: snapshot.incomplete,
+    };
     // The handler of an AI SDK application reads the messages there.
     Reflect.set(request, "messages", given);
     const done = this.#run(turn, {
       generate: (signal) => generate(signal, given, omissions),
       continued: action.type === "continue" ? plan.update?.after : undefined,
-      replaces: action.type === "regenerate" ? { parent: plan.parent ?? null, ids: stored.slice(plan.messages.length).map(({ id }) => id) } : undefined,
+      replaces:
+        action.type === "regenerate"
+          ? { parent: plan.parent ?? null, ids: stored.slice(plan.messages.length).map(({ id }) => id) }
+          : undefined,
     });
     return { run: turn.run, done };
   }
@@ -162,7 +177,9 @@ export class ChatPublisher {
   async #run(turn, task) {
     if (this.#phase === "stopping") turn.stop(SHUTTING_DOWN);
     this.#turns.add(turn);
-    await publishAnswer(turn, { ...task, readMessages: this.#readMessages, onError: this.#onError }).finally(() => this.#turns.delete(turn));
+    await publishAnswer(turn, { ...task, readMessages: this.#readMessages, onError: this.#onError }).finally(() =>
+      this.#turns.delete(turn),
+    );
   }
 }
 
@@ -170,7 +187,12 @@ export class ChatPublisher {
 function storeAction(turn, { type, id, parts = [], metadata, removes }, { update, parent }, { salvage, conversation }) {
   if (salvage) turn.message(salvage);
   if (update) turn.publish(UPDATE_TYPE, packChanges(update.before, update.after));
-  const content = { role: /** @type {const} */ ("user"), id, incomplete: conversation.incomplete || undefined, ...packMessage({ parts, metadata }) };
+  const content = {
+    role: /** @type {const} */ ("user"),
+    id,
+    incomplete: conversation.incomplete || undefined,
+    ...packMessage({ parts, metadata }),
+  };
   if (type === "send") turn.message({ ...content, removes });
   else if (type === "edit") turn.message({ ...content, parent });
   else if (type === "regenerate") turn.publish(REGENERATION_TYPE, { follows: id });
@@ -182,7 +204,9 @@ function storeAction(turn, { type, id, parts = [], metadata, removes }, { update
  */
 function windowOf(messages, window, hasOlder) {
   const isCut = hasOlder || messages.length > window;
-  const start = isCut ? messages.findIndex(({ role }, index) => role === "user" && index >= messages.length - window) : 0;
+  const start = isCut
+    ? messages.findIndex(({ role }, index) => role === "user" && index >= messages.length - window)
+    : 0;
   // The copy keeps `generate` from changing the continued message.
   return [...messages.slice(start, -1), structuredClone(messages.at(-1))];
 }

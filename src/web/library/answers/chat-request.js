@@ -57,12 +57,20 @@ export class ActionSender {
   async send(action, call) {
     const { ok, status, text, json } = await this.#post({ action: { ...action, version: ACTION_VERSION } }, call);
     if (status === 500 && (await this.#isServerOutdated(call)))
-      throw new ChatRequestError("the server has aep-relay-client 0.10.0, which is older than this page: upgrade the server", REFUSAL_STATUS);
+      throw new ChatRequestError(
+        "the server has aep-relay-client 0.10.0, which is older than this page: upgrade the server",
+        REFUSAL_STATUS,
+      );
     if (!ok) throw new ChatRequestError(text || `the chat request failed with HTTP ${status}`, status);
 
     this.#isVersionChecked = true;
-    if (json?.run === null) throw new ChatRequestError(json.refusal ?? "the request does not fit the stored conversation: reload the page", REFUSAL_STATUS);
-    if (typeof json?.run !== "string") throw new ChatRequestError("the chat handler must respond with the JSON object {run, refusal}", status);
+    if (json?.run === null)
+      throw new ChatRequestError(
+        json.refusal ?? "the request does not fit the stored conversation: reload the page",
+        REFUSAL_STATUS,
+      );
+    if (typeof json?.run !== "string")
+      throw new ChatRequestError("the chat handler must respond with the JSON object {run, refusal}", status);
     return json.run;
   }
 
@@ -78,7 +86,8 @@ export class ActionSender {
   async #post(members, { chatId, abortSignal, ...call }) {
     const { api = "/api/chat", credentials, timeoutMs = 30_000, fetch = globalThis.fetch, ...common } = this.#options;
     const headers = new Headers({ "content-type": "application/json" });
-    for (const added of [await resolveOption(common.headers), call.headers]) new Headers(added).forEach((value, name) => headers.set(name, value));
+    for (const added of [await resolveOption(common.headers), call.headers])
+      new Headers(added).forEach((value, name) => headers.set(name, value));
     const body = JSON.stringify({ ...(await resolveOption(common.body)), ...call.body, id: chatId, ...members });
 
     const request = new AbortController();
@@ -92,7 +101,11 @@ export class ActionSender {
       return { ok: response.ok, status: response.status, text, json: parseOrUndefined(text) };
     } catch (error) {
       abortSignal?.throwIfAborted();
-      throw new ChatRequestError(request.signal.aborted ? "the chat request has timed out" : "cannot reach the server", undefined, error);
+      throw new ChatRequestError(
+        request.signal.aborted ? "the chat request has timed out" : "cannot reach the server",
+        undefined,
+        error,
+      );
     } finally {
       clearTimeout(timer);
       abortSignal?.removeEventListener("abort", abort);

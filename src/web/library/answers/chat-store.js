@@ -57,7 +57,8 @@ export class ChatStore {
     const fillsWindow = ({ messages, bytes }) => {
       const whole = messages.filter(({ data }) => data.continues === undefined);
       const countBefore = type === "send" ? whole.length : whole.findIndex((message) => message.id === id);
-      if (countBefore < window && bytes > historyBytes) throw new Refusal("the conversation is too large: begin a new one");
+      if (countBefore < window && bytes > historyBytes)
+        throw new Refusal("the conversation is too large: begin a new one");
       return countBefore >= window;
     };
     const read = await this.#publisher.read(name, Math.min(2 * window + 4, PAGE_EVENTS), fillsWindow);
@@ -66,7 +67,8 @@ export class ChatStore {
     const { conversation } = read;
     const lacksShown = !hasStored(conversation, first) || !hasStored(conversation, latest);
     const expectsOmissions = conversation.incomplete || window < Infinity;
-    if (lacksShown && !expectsOmissions) throw new Refusal("the page shows messages that are not stored: reload it, or store them with `seed`");
+    if (lacksShown && !expectsOmissions)
+      throw new Refusal("the page shows messages that are not stored: reload it, or store them with `seed`");
     const incomplete = conversation.incomplete || (lacksShown && !conversation.hasOlder);
     return { ...(await this.#snapshotOf(read)), incomplete };
   }
@@ -110,7 +112,10 @@ export class ChatStore {
     // A regeneration that does not finish replaces nothing.
     if (!lacksAnswer || turn.events.some(({ type }) => type === REGENERATION_TYPE)) return { ...read, stored };
 
-    const chunks = turn.live.map(chunkDecoder()).filter((chunk) => chunk !== undefined).filter(({ type }) => type !== "error");
+    const chunks = turn.live
+      .map(chunkDecoder())
+      .filter((chunk) => chunk !== undefined)
+      .filter(({ type }) => type !== "error");
     const continued = stored.find(({ id }) => id === chunks[0]?.messageId);
     const reply = await buildMessage(this.#readMessages, { chunks, continued, onError: this.#onError });
     if (!reply) return { ...read, stored };
@@ -149,7 +154,10 @@ async function importMessages(turn, payloads) {
 /** @param {ChatMessage} message @returns {NewMessage} */
 function payloadOf(message) {
   const { id, role } = message;
-  if (role !== "user" && role !== "assistant") throw new TypeError("only the user's and the assistant's messages are stored: give the model a system message as its `instructions`");
+  if (role !== "user" && role !== "assistant")
+    throw new TypeError(
+      "only the user's and the assistant's messages are stored: give the model a system message as its `instructions`",
+    );
   if (typeof id !== "string" || !id) throw new TypeError("each message needs an id");
   return { role, id, ...packMessage(closeMessage(message)) };
 }

@@ -167,7 +167,12 @@ export class RelayChatTransport {
 
   /** @param {SendOptions} options */
   async #post(options) {
-    const page = { stored: unpackMessages(this.#conversation), synced: this.#synced, unsent: this.#unsent, tools: this.#tools };
+    const page = {
+      stored: unpackMessages(this.#conversation),
+      synced: this.#synced,
+      unsent: this.#unsent,
+      tools: this.#tools,
+    };
     return this.#sender.send(actionOf(options, page), options);
   }
 
@@ -218,12 +223,19 @@ export class RelayChatTransport {
   #tidyOwnTurn(chat, { messageId, formerIds }) {
     // A `Chat` adds a message again when its id changes.
     const hasFormerCopy = chat.messages.some(({ id }) => formerIds.has(id));
-    if (hasFormerCopy && chat.messages.some(({ id }) => id === messageId)) chat.messages = chat.messages.filter(({ id }) => !formerIds.has(id));
+    if (hasFormerCopy && chat.messages.some(({ id }) => id === messageId))
+      chat.messages = chat.messages.filter(({ id }) => !formerIds.has(id));
 
     const oldestId = this.#conversation.messages.find(({ data }) => data.continues === undefined)?.id;
     if (oldestId === this.#oldestId) return;
     const stored = unpackMessages(this.#conversation);
-    const older = stored.slice(0, Math.max(stored.findIndex(({ id }) => id === this.#oldestId), 0));
+    const older = stored.slice(
+      0,
+      Math.max(
+        stored.findIndex(({ id }) => id === this.#oldestId),
+        0,
+      ),
+    );
     this.#oldestId = oldestId;
     if (older.length) chat.messages = [...copyForChat(older), ...chat.messages];
   }
@@ -257,9 +269,12 @@ export class RelayChatTransport {
 
     const unstoredDraft = turn && replyIdOf(turn) === undefined ? draft : undefined;
     const unsent = failure && this.isUnsent(failure.id) ? shown.get(failure.id) : undefined;
-    const localOnly = [unstoredDraft, unsent].filter((message) => message && !stored.some(({ id }) => id === message.id));
+    const localOnly = [unstoredDraft, unsent].filter(
+      (message) => message && !stored.some(({ id }) => id === message.id),
+    );
     const messages = [...this.#synced, ...localOnly];
-    const hasChanged = messages.length !== chat.messages.length || messages.some((message, index) => message !== chat.messages[index]);
+    const hasChanged =
+      messages.length !== chat.messages.length || messages.some((message, index) => message !== chat.messages[index]);
     if (hasChanged) chat.messages = messages;
     this.#clearOutdatedError(chat, turn);
   }

@@ -40,7 +40,9 @@ export class ChunkPublisher {
   /** Whether the chunks show that the answer has ended early. Before `ai` 7.1, only a text without an end shows that. */
   get isIncomplete() {
     const reason = this.#finishReason ?? "other";
-    return this.#isAborted || reason === "error" || reason === "interrupted" || (reason === "other" && this.#texts.size > 0);
+    return (
+      this.#isAborted || reason === "error" || reason === "interrupted" || (reason === "other" && this.#texts.size > 0)
+    );
   }
 
   /** @param {Chunk} original */
@@ -81,7 +83,10 @@ export class ChunkPublisher {
     if (isPreliminary(chunk)) return this.#resultWriter(toolCallId)(chunk);
 
     if (type === "tool-input-start")
-      this.#inputWriters.set(toolCallId, this.#turn.textJoiner((inputTextDelta) => this.#show({ type: "tool-input-delta", toolCallId, inputTextDelta })));
+      this.#inputWriters.set(
+        toolCallId,
+        this.#turn.textJoiner((inputTextDelta) => this.#show({ type: "tool-input-delta", toolCallId, inputTextDelta })),
+      );
     if (type === "reset-step") this.#abortTexts();
     this.#show(chunk);
   }
@@ -109,7 +114,9 @@ export class ChunkPublisher {
 
   /** @param {string} toolCallId */
   #resultWriter(toolCallId) {
-    const write = this.#resultWriters.get(toolCallId) ?? this.#turn.joiner((/** @type {Chunk} */ chunk) => this.#show(chunk), joinChunks);
+    const write =
+      this.#resultWriters.get(toolCallId) ??
+      this.#turn.joiner((/** @type {Chunk} */ chunk) => this.#show(chunk), joinChunks);
     this.#resultWriters.set(toolCallId, write);
     return write;
   }

@@ -9,7 +9,11 @@ import { MESSAGE_TYPES } from "./format.js";
  */
 
 /** @type {Map<string, TurnState>} */
-const END_STATES = new Map([["run.finished", "finished"], ["run.failed", "failed"], ["run.cancelled", "cancelled"]]);
+const END_STATES = new Map([
+  ["run.finished", "finished"],
+  ["run.failed", "failed"],
+  ["run.cancelled", "cancelled"],
+]);
 
 /** One request and its answer, as far as the reader knows them. */
 export class ConversationTurn {

@@ -95,7 +95,8 @@ export class Conversation {
     try {
       // This wait has no timeout, so it must not hide an error such as a failed sign-in.
       const { cursor } = await withRetries(() => conversation.#readNewest(Infinity), signal, isOutage);
-      while (conversation.hasOlder && conversation.#wantsOlderPage) await withRetries(() => conversation.loadOlder(), signal, isOutage);
+      while (conversation.hasOlder && conversation.#wantsOlderPage)
+        await withRetries(() => conversation.loadOlder(), signal, isOutage);
       signal.throwIfAborted();
       conversation.#follow(cursor);
     } catch (error) {
@@ -222,7 +223,7 @@ export class Conversation {
     this.#gapEpoch = Math.min(this.#gapEpoch ?? Infinity, oldestAffected?.epoch ?? Infinity);
     if (this.#isRecovering) return;
     this.#isRecovering = true;
-    for (let failures = 0; this.#gapEpoch !== undefined && !this.#stop.signal.aborted; ) {
+    for (let failures = 0; this.#gapEpoch !== undefined && !this.#stop.signal.aborted;) {
       const epoch = /** @type {number} */ (this.#gapEpoch);
       this.#gapEpoch = undefined;
       try {

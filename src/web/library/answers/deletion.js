@@ -22,17 +22,19 @@ export async function deleteConversation(connector, name, timeoutMs) {
     close();
     client.close();
   }
-  for (const session of [name, liveSessionOf(name)]) await withRetries(() => eraseSession(connector, session, deadline), deadline);
+  for (const session of [name, liveSessionOf(name)])
+    await withRetries(() => eraseSession(connector, session, deadline), deadline);
 }
 
 /** Stops each open turn, and waits until it has ended or stalled. @param {Conversation} conversation */
 async function stopTurns(conversation) {
-  for (let turn; (turn = conversation.turns.findLast(({ state }) => state === "open")); ) {
+  for (let turn; (turn = conversation.turns.findLast(({ state }) => state === "open"));) {
     const { run } = turn;
     const isOver = () => conversation.turn(run)?.state !== "open";
     const waiting = conversation.until(isOver);
     const outcome = await Promise.race([conversation.cancel(run), waiting]);
-    if (outcome?.reason === "unauthorized") throw new Error(`the token needs a \`command\` grant for control.cancel in ${conversation.name}`);
+    if (outcome?.reason === "unauthorized")
+      throw new Error(`the token needs a \`command\` grant for control.cancel in ${conversation.name}`);
     await waiting;
     if (!isOver()) throw new Error(`the running turn of ${conversation.name} has not ended, so nothing is erased`);
   }

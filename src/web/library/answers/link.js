@@ -71,7 +71,14 @@ export class Link {
   send(event) {
     if (this.#isClosed) return;
     const json = JSON.stringify(event);
-    const entry = { id: event.id, type: event.type, session: event.session, json, bytes: encoder.encode(json).length, serial: Infinity };
+    const entry = {
+      id: event.id,
+      type: event.type,
+      session: event.session,
+      json,
+      bytes: encoder.encode(json).length,
+      serial: Infinity,
+    };
     this.#claim ??= entry;
     this.#unconfirmed.push(entry);
     this.#count(entry, 1);
@@ -123,7 +130,11 @@ export class Link {
     for (const entry of this.#unconfirmed.splice(0, firstLater < 0 ? Infinity : firstLater)) {
       this.#count(entry, -1);
       // The claim's session has the messages, which matter more than a complete live view.
-      if (entry.isRefused || (entry.session !== this.#claim?.session && this.#retainedBytes > this.#options.retainBytes)) continue;
+      if (
+        entry.isRefused ||
+        (entry.session !== this.#claim?.session && this.#retainedBytes > this.#options.retainBytes)
+      )
+        continue;
       if (this.#retainedBytes > 2 * this.#options.retainBytes) continue;
       this.#retained.push(entry);
       this.#retainedBytes += entry.bytes;
@@ -137,7 +148,10 @@ export class Link {
 
   #startFailureTimer() {
     const { timeoutMs } = this.#options;
-    return setTimeout(() => this.#fail(`the relay has confirmed no event for ${timeoutMs} ms (${this.lastProblem})`), timeoutMs);
+    return setTimeout(
+      () => this.#fail(`the relay has confirmed no event for ${timeoutMs} ms (${this.lastProblem})`),
+      timeoutMs,
+    );
   }
 
   /** @param {string} reason */
@@ -214,7 +228,11 @@ export class Link {
   /** The relay does not say which event was too large, but the largest one is. */
   #refuseLargest() {
     const sent = this.#unconfirmed.filter(({ serial, isRefused }) => serial !== Infinity && !isRefused);
-    if (sent.length) this.#refuse(sent.reduce((a, b) => (b.bytes > a.bytes ? b : a)), "it exceeds AEP_MAX_BODY");
+    if (sent.length)
+      this.#refuse(
+        sent.reduce((a, b) => (b.bytes > a.bytes ? b : a)),
+        "it exceeds AEP_MAX_BODY",
+      );
   }
 
   /** @param {Frame} frame @param {WebSocket} socket @param {LinkMonitor} monitor */
@@ -223,7 +241,8 @@ export class Link {
     if (type.includes(".")) this.#options.onEvent(/** @type {RelayEvent} */ (frame));
     else if (type === "pong" && frame.t < 0) this.#confirm(-frame.t);
     else if (type === "pong") monitor.pong(frame.t);
-    else if (type === "closing") this.#retry(frame.cell ? `${reason}: the cell ${frame.cell} owns the session` : reason, frame.retry_ms);
+    else if (type === "closing")
+      this.#retry(frame.cell ? `${reason}: the cell ${frame.cell} owns the session` : reason, frame.retry_ms);
     else if (type === "error") this.#handleError(frame);
     else if (type === "gap" && reason === "unknown-cursor" && !this.#socket) this.#requeueRetained();
     else if (type === "cursor") {
@@ -236,9 +255,14 @@ export class Link {
   /** @param {Frame} frame */
   #handleError({ id, cause, code, detail }) {
     const reason = detail ? `${code}: ${detail}` : code;
-    if (cause !== undefined && cause !== null) this.#refuse([...this.#unconfirmed, this.#claim].find((entry) => entry?.id === cause), reason);
+    if (cause !== undefined && cause !== null)
+      this.#refuse(
+        [...this.#unconfirmed, this.#claim].find((entry) => entry?.id === cause),
+        reason,
+      );
     else if (code === "limit-exceeded") this.#retry(reason);
-    else if (id === this.#options.subscription.id) this.#fail(`the token must be allowed to read run.started: ${reason}`);
+    else if (id === this.#options.subscription.id)
+      this.#fail(`the token must be allowed to read run.started: ${reason}`);
     else this.#refuse(undefined, reason);
   }
 

@@ -24,7 +24,8 @@ export async function buildMessage(readMessages, { chunks, continued, onError })
   const stream = slicedStream(chunks.map((chunk) => (chunk.type === "start" ? { ...chunk, messageId: id } : chunk)));
   /** @type {ChatMessage | undefined} */
   let message;
-  for await (const snapshot of readMessages({ stream, message: structuredClone(continued), onError })) message = snapshot;
+  for await (const snapshot of readMessages({ stream, message: structuredClone(continued), onError }))
+    message = snapshot;
   return message?.parts.length ? closeTexts(message) : undefined;
 }
 

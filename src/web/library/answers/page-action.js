@@ -36,7 +36,14 @@ export function actionOf({ messages, trigger, messageId }, { stored, synced, uns
   };
 
   if (role === "user" && !known)
-    return { type: "send", ...common, parts, metadata, responses: resultsFor(stored.at(-1)), removes: removedIds(synced, messages) };
+    return {
+      type: "send",
+      ...common,
+      parts,
+      metadata,
+      responses: resultsFor(stored.at(-1)),
+      removes: removedIds(synced, messages),
+    };
   const isUnchanged = role === "user" && isSameJson(target, known);
   if (isRegeneration || isUnchanged) return { type: "regenerate", ...common };
   if (role === "user") return { type: "edit", ...common, parts, metadata };

@@ -56,16 +56,26 @@ export class PageTools {
 
   /** Whether such a call has no result yet. */
   get awaitsMaskedResult() {
-    return [...this.#started.keys()].some((toolCallId) => this.#masked.has(toolCallId) && !this.#results.has(toolCallId));
+    return [...this.#started.keys()].some(
+      (toolCallId) => this.#masked.has(toolCallId) && !this.#results.has(toolCallId),
+    );
   }
 
   /** Notes the results of the started calls, before a replay. Returns whether a marked call has a new one. @param {ChatMessage[]} messages */
   keepResults(messages) {
     let hasMaskedResult = false;
-    for (const { toolCallId, state, output, preliminary, errorText, providerExecuted } of messages.at(-1)?.parts ?? []) {
+    for (const { toolCallId, state, output, preliminary, errorText, providerExecuted } of messages.at(-1)?.parts ??
+      []) {
       if (!this.#started.has(toolCallId) || !RESULT_STATES.includes(state)) continue;
       hasMaskedResult ||= providerExecuted === true && !this.#results.has(toolCallId);
-      this.#results.set(toolCallId, { type: `tool-${state}`, toolCallId, output, preliminary, errorText, providerExecuted: false });
+      this.#results.set(toolCallId, {
+        type: `tool-${state}`,
+        toolCallId,
+        output,
+        preliminary,
+        errorText,
+        providerExecuted: false,
+      });
     }
     return hasMaskedResult;
   }
@@ -87,7 +97,9 @@ export class PageTools {
 
   /** Removes the marks of `admit` from one of the chat's messages. @param {ChatMessage} message @returns {ChatMessage} */
   unmask(message) {
-    const parts = message.parts.map((part) => (this.#masked.has(part.toolCallId) ? { ...part, providerExecuted: undefined } : part));
+    const parts = message.parts.map((part) =>
+      this.#masked.has(part.toolCallId) ? { ...part, providerExecuted: undefined } : part,
+    );
     return { ...message, parts };
   }
 

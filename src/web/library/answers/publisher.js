@@ -35,7 +35,16 @@ export class Publisher {
   #limits;
 
   /** @param {PublisherOptions} options `agent` defaults to "assistant". */
-  constructor({ joinMs = 100, heartbeatMs = 5000, timeoutMs = 60_000, queueBytes = 8 << 20, agent = "assistant", url, token, ...options }) {
+  constructor({
+    joinMs = 100,
+    heartbeatMs = 5000,
+    timeoutMs = 60_000,
+    queueBytes = 8 << 20,
+    agent = "assistant",
+    url,
+    token,
+    ...options
+  }) {
     if (!url) throw new TypeError("Publisher needs the relay's address in its `url` option");
     this.#options = { ...options, agent };
     this.#url = url;
@@ -73,7 +82,9 @@ export class Publisher {
   async beginSuccessor(position) {
     const epoch = (position.lastEpoch ?? 0) + 1;
     const digest = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(`${epoch} ${position.name}`));
-    const sharedRun = Array.from(new Uint8Array(digest, 0, ID_CHARS / 2), (byte) => byte.toString(16).padStart(2, "0")).join("");
+    const sharedRun = Array.from(new Uint8Array(digest, 0, ID_CHARS / 2), (byte) =>
+      byte.toString(16).padStart(2, "0"),
+    ).join("");
     const turn = new Turn(this.#connectorFor(position.name), this.#limits, { ...position, epoch, sharedRun });
     if (!(await turn.confirmStart(position.deadline))) return undefined;
     if (!turn.signal.aborted) return turn;
@@ -119,7 +130,10 @@ export class Publisher {
     await assertReadsAll(history, conversation, last);
     while (conversation.hasOlder && !isEnough(conversation)) await conversation.loadOlder();
     const followsMessages = conversation.messages.length > 0;
-    return { conversation, position: { name, cursor, lastEpoch: last?.epoch, followsMessages, deadline: this.#newDeadline() } };
+    return {
+      conversation,
+      position: { name, cursor, lastEpoch: last?.epoch, followsMessages, deadline: this.#newDeadline() },
+    };
   }
 
   /** @internal Throws if the token cannot read what a new turn publishes. @param {string} name @param {Turn} turn */

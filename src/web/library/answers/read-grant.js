@@ -33,7 +33,9 @@ export async function probeReadGrant(history, name, turn) {
   await turn.flush();
   const check = async (/** @type {string} */ session) => {
     const page = await history(session, { limit: 1 });
-    const isLowered = page.events.some(({ run, seq, capture }) => run === turn.run && seq !== undefined && capture !== "full");
+    const isLowered = page.events.some(
+      ({ run, seq, capture }) => run === turn.run && seq !== undefined && capture !== "full",
+    );
     if (isLowered || (await isHidden(history, session, page))) throw grantError(name);
   };
   await Promise.all([name, liveSessionOf(name)].map(check));
@@ -58,5 +60,7 @@ async function isHidden(history, session, { events, last }) {
 /** @param {string} name */
 function grantError(name) {
   const grant = JSON.stringify({ read: [{ filter: { session: [name, liveSessionOf(name)] } }] });
-  return new Error(`the server's token must be allowed to read all events of ${name}, with their content: it needs ${grant} or a wider grant`);
+  return new Error(
+    `the server's token must be allowed to read all events of ${name}, with their content: it needs ${grant} or a wider grant`,
+  );
 }

@@ -53,7 +53,8 @@ export async function withRetries(request, signal, mayPass = isNoRefusal) {
     } catch (error) {
       const isWrongCell = error instanceof RelayError && error.code === "wrong-cell";
       wrongCellSince = isWrongCell ? (wrongCellSince ?? performance.now()) : undefined;
-      const isFinal = wrongCellSince === undefined ? !mayPass(error) : performance.now() - wrongCellSince > WRONG_CELL_MS;
+      const isFinal =
+        wrongCellSince === undefined ? !mayPass(error) : performance.now() - wrongCellSince > WRONG_CELL_MS;
       if (isFinal) throw error;
       await pause(retryDelay(Math.min(failures, 2)), signal);
       if (signal.aborted) throw new Error(`cannot reach the relay: ${error}`, { cause: error });

@@ -70,7 +70,10 @@ export class TurnChunks {
     this.isResumed = source.isResumed;
     this.isStored = stored !== undefined;
     /** @type {ReadableStream<Chunk>} */
-    this.stream = new ReadableStream({ pull: (controller) => this.#pull(controller), cancel: () => this.abort() }, { highWaterMark: 0 });
+    this.stream = new ReadableStream(
+      { pull: (controller) => this.#pull(controller), cancel: () => this.abort() },
+      { highWaterMark: 0 },
+    );
     this.#unlisten = conversation.onChange(() => this.#update());
     this.#missingTurnTimer = setInterval(() => this.#checkTurnExists(), conversation.silenceMs);
 
@@ -114,7 +117,8 @@ export class TurnChunks {
         const earlier = unpackMessages(conversation).find(({ id }) => id === continues);
         // The page's responses are in the other session, so they may arrive later.
         if (!earlier || !turn.events.some(({ type }) => type === UPDATE_TYPE)) return;
-        for (const chunk of replayChunks({ ...earlier, parts: earlier.parts.slice(0, parts_before) })) this.#push(chunk, false);
+        for (const chunk of replayChunks({ ...earlier, parts: earlier.parts.slice(0, parts_before) }))
+          this.#push(chunk, false);
       }
       const chunk = this.#decode(event);
       if (chunk) this.#push(chunk, this.run === tools.ownRun);
@@ -148,7 +152,8 @@ export class TurnChunks {
   /** Passes on one chunk at a time, because an error would discard those that the stream has queued. @param {ReadableStreamDefaultController<Chunk>} controller */
   async #pull(controller) {
     const { tools } = this.#source;
-    while (!this.#queue.length && this.isOpen) await new Promise((resolve) => (this.#wakeReader = () => resolve(undefined)));
+    while (!this.#queue.length && this.isOpen)
+      await new Promise((resolve) => (this.#wakeReader = () => resolve(undefined)));
     const next = this.#queue.shift();
     this.hasErrorChunk ||= next?.chunk.type === "error";
     if (next) return tools.admit(next.chunk, next.mayRun, this).forEach((chunk) => controller.enqueue(chunk));

@@ -61,6 +61,9 @@ export class TurnTimers {
       countdown = { isSettling, remainingMs: durationMs };
       this.#countdowns.set(turn, countdown);
     }
-    countdown.running ??= { timer: setTimeout(() => this.#onExpiry(turn), Math.max(countdown.remainingMs, 0)), since: performance.now() };
+    countdown.running ??= {
+      timer: setTimeout(() => this.#onExpiry(turn), Math.max(countdown.remainingMs, 0)),
+      since: performance.now(),
+    };
   }
 }

@@ -75,7 +75,8 @@ export class Turn {
 
   /** @internal @param {import("../client.js").Connector} connector @param {Required<TurnLimits>} limits @param {TurnStart} start */
   constructor(connector, limits, { name, epoch, cursor, sharedRun, followsMessages }) {
-    if (!Number.isSafeInteger(epoch)) throw new RangeError(`the session ${name} has an epoch that is too high to continue`);
+    if (!Number.isSafeInteger(epoch))
+      throw new RangeError(`the session ${name} has an epoch that is too high to continue`);
     if (sharedRun) {
       this.run = sharedRun;
       this.#ownsRun = new Promise((resolve) => (this.#decideOwner = resolve));
@@ -88,15 +89,31 @@ export class Turn {
     this.#joiner = new Joiner(limits.joinMs);
     const identity = { agent: connector.agent, instance: this.#instance };
     this.#link = new Link(connector, {
-      hello: { type: "hello", versions: ["0.1"], role: "both", identity, capabilities: { control: { accepts: ["control.cancel"] } } },
-      subscription: { type: "subscribe", id: "turns", cursor, capture: "none", filter: { session: name, type: "run.started" } },
+      hello: {
+        type: "hello",
+        versions: ["0.1"],
+        role: "both",
+        identity,
+        capabilities: { control: { accepts: ["control.cancel"] } },
+      },
+      subscription: {
+        type: "subscribe",
+        id: "turns",
+        cursor,
+        capture: "none",
+        filter: { session: name, type: "run.started" },
+      },
       retainBytes: limits.queueBytes,
       timeoutMs: limits.timeoutMs,
       onEvent: (event) => this.#receive(event),
       onRefusal: (error, session) => this.#noteLoss(error, session),
       onFailure: (error) => this.#noteLoss(error, name),
     });
-    this.#store("run.started", { trigger: "user", follows_messages: followsMessages || undefined }, sharedRun ? { subject: this.#instance } : {});
+    this.#store(
+      "run.started",
+      { trigger: "user", follows_messages: followsMessages || undefined },
+      sharedRun ? { subject: this.#instance } : {},
+    );
     this.#heartbeat = setInterval(() => this.#beat(), limits.heartbeatMs);
   }
 
@@ -126,7 +143,8 @@ export class Turn {
    */
   message({ role, text, id = randomId().slice(0, ID_CHARS), ...fields }) {
     if (!Object.hasOwn(MESSAGE_TYPES, role)) throw new TypeError('a message\'s role must be "user" or "assistant"');
-    if (typeof text !== "string" || typeof id !== "string" || !id) throw new TypeError("a message's text and id must be strings");
+    if (typeof text !== "string" || typeof id !== "string" || !id)
+      throw new TypeError("a message's text and id must be strings");
     this.#requireOpen();
     this.#store(MESSAGE_TYPES[role], { ...fields, message_id: id, text }, { subject: id });
     return id;
@@ -153,7 +171,8 @@ export class Turn {
    * @param {{live?: boolean}} [options] `live` sends it with the deltas, instead of storing it with the messages.
    */
   publish(type, data, { live = false } = {}) {
-    if (!type.startsWith("x.")) throw new TypeError("an application's event needs a vendor type, such as x.acme.chat.note");
+    if (!type.startsWith("x."))
+      throw new TypeError("an application's event needs a vendor type, such as x.acme.chat.note");
     if (live) return this.#show(type, data);
     this.#requireOpen();
     this.#store(type, data);
@@ -228,7 +247,9 @@ export class Turn {
     const by = this.#cancelledBy;
     const hasFailed = this.#lacksStoredEvent || (failed && !by);
     const state = hasFailed ? "failed" : by ? "cancelled" : "finished";
-    const data = { failed: { reason: this.#lacksStoredEvent ? "error" : reason }, cancelled: { by }, finished: {} }[state];
+    const data = { failed: { reason: this.#lacksStoredEvent ? "error" : reason }, cancelled: { by }, finished: {} }[
+      state
+    ];
     this.#hasSentEnd = true;
     this.#store(`run.${state}`, { ...data, live_events: this.#seq.live + this.#dropped });
     await this.#link.flush();
@@ -249,7 +270,11 @@ export class Turn {
 
   /** @param {string} type @param {Record<string, unknown>} data @param {Partial<RelayEvent>} [attributes] */
   #store(type, data, attributes) {
-    const event = this.#event(this.#name, `${this.run}-${this.#seq.stored}`, this.#seq.stored, { type, data, ...attributes });
+    const event = this.#event(this.#name, `${this.run}-${this.#seq.stored}`, this.#seq.stored, {
+      type,
+      data,
+      ...attributes,
+    });
     if (this.#isQueueFull(this.#name)) {
       this.#noteLoss(new Error(`${type} does not fit in the publisher's queue`), this.#name);
     } else {
@@ -283,7 +308,8 @@ export class Turn {
 
   #beat() {
     if (this.#decideOwner) return;
-    if (this.#wasQuiet && !this.#link.queuedBytes(this.#liveName)) this.#queueLive({ type: "progress.status", severity: "debug" });
+    if (this.#wasQuiet && !this.#link.queuedBytes(this.#liveName))
+      this.#queueLive({ type: "progress.status", severity: "debug" });
     this.#wasQuiet = true;
   }
 
@@ -292,7 +318,17 @@ export class Turn {
     // A reader finds the turn's live events by their time, so it must not go back.
     this.#latestTime = Math.max(this.#latestTime, Date.now());
     const time = new Date(this.#latestTime).toISOString();
-    return { ...this.#connector.envelope(), id, time, session, epoch: this.#epoch, seq, run: this.run, capture: "full", ...attributes };
+    return {
+      ...this.#connector.envelope(),
+      id,
+      time,
+      session,
+      epoch: this.#epoch,
+      seq,
+      run: this.run,
+      capture: "full",
+      ...attributes,
+    };
   }
 
   /** @param {Error} error @param {string | undefined} session */
@@ -314,14 +350,16 @@ export class Turn {
   /** @param {Error} reason */
   #abort(reason) {
     // The application's own call of `end` gets the error.
-    if (!this.#result && this.#endsByItself) this.#graceTimer ??= setTimeout(() => this.end().catch(() => undefined), STOP_GRACE_MS);
+    if (!this.#result && this.#endsByItself)
+      this.#graceTimer ??= setTimeout(() => this.end().catch(() => undefined), STOP_GRACE_MS);
     this.#stop.abort(reason);
   }
 
   /** @param {RelayEvent} event */
   #receive(event) {
     if (event.type === "run.started") this.#handleStart(event);
-    else if (event.type === "control.cancel" && event.session === this.#name && !this.#decideOwner) this.#handleCancel(event);
+    else if (event.type === "control.cancel" && event.session === this.#name && !this.#decideOwner)
+      this.#handleCancel(event);
   }
 
   /** @param {RelayEvent} event */
@@ -346,7 +384,11 @@ export class Turn {
     }
     // A late stop of the previous answer must not end this one.
     const isAccepted = (run === undefined || run === this.run) && !this.#hasSentEnd;
-    const ack = this.#store(isAccepted ? "control.accepted" : "control.rejected", isAccepted ? {} : { reason: "invalid" }, { cause: id });
+    const ack = this.#store(
+      isAccepted ? "control.accepted" : "control.rejected",
+      isAccepted ? {} : { reason: "invalid" },
+      { cause: id },
+    );
     if (this.#acks.size < ACKS_MAX) this.#acks.set(key, ack);
     if (isAccepted) this.#cancel("control", "the turn was stopped");
   }

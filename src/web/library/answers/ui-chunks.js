@@ -41,18 +41,34 @@ function toolChunks(part) {
   const { toolCallId, state, approval, providerExecuted, title, toolMetadata } = part;
   const dynamic = part.type === "dynamic-tool";
   const toolName = dynamic ? part.toolName : part.type.slice("tool-".length);
-  const call = { toolCallId, toolName, dynamic, providerExecuted, title, toolMetadata, providerMetadata: part.callProviderMetadata };
+  const call = {
+    toolCallId,
+    toolName,
+    dynamic,
+    providerExecuted,
+    title,
+    toolMetadata,
+    providerMetadata: part.callProviderMetadata,
+  };
   if (state === "input-streaming") return [{ type: "tool-input-start", ...call }];
 
   /** @type {Chunk[]} */
   const chunks = [{ type: "tool-input-available", ...call, input: part.input }];
   if (approval) {
     const { id: approvalId, descriptor, requestReason, approved, reason, ...others } = approval;
-    chunks.push({ ...others, type: "tool-approval-request", toolCallId, approvalId, approvalDescriptor: descriptor, reason: requestReason });
+    chunks.push({
+      ...others,
+      type: "tool-approval-request",
+      toolCallId,
+      approvalId,
+      approvalDescriptor: descriptor,
+      reason: requestReason,
+    });
     if (approved !== undefined) chunks.push({ type: "tool-approval-response", approvalId, approved, reason });
   }
   const { output, preliminary, errorText, resultProviderMetadata: providerMetadata } = part;
-  if (state.startsWith("output-")) chunks.push({ type: `tool-${state}`, toolCallId, output, preliminary, errorText, providerMetadata });
+  if (state.startsWith("output-"))
+    chunks.push({ type: `tool-${state}`, toolCallId, output, preliminary, errorText, providerMetadata });
   return chunks;
 }
 

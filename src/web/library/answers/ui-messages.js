@@ -28,12 +28,17 @@ export function replyIdOf({ events }) {
  */
 export function closeApproval(part) {
   if (part.state !== "approval-responded") return part;
-  return part.approval?.approved ? { ...part, state: "output-error", errorText: INTERRUPTED } : { ...part, state: "output-denied" };
+  return part.approval?.approved
+    ? { ...part, state: "output-error", errorText: INTERRUPTED }
+    : { ...part, state: "output-denied" };
 }
 
 /** @internal Ends the texts of a message that no chunk will continue. @param {ChatMessage} message @returns {ChatMessage} */
 export function closeTexts(message) {
-  return { ...message, parts: message.parts.map((part) => (part.state === "streaming" ? { ...part, state: "done" } : part)) };
+  return {
+    ...message,
+    parts: message.parts.map((part) => (part.state === "streaming" ? { ...part, state: "done" } : part)),
+  };
 }
 
 /** @internal Ends all parts of a message that no turn will continue. @param {ChatMessage} message @returns {ChatMessage} */
@@ -61,7 +66,8 @@ export function packChanges(before, after) {
 /** Returns the parts in a payload. Another publisher's message has only text. @param {Record<string, any>} data @returns {Part[]} */
 function unpackParts({ text, parts }) {
   let rest = typeof text === "string" ? text : "";
-  if (!Array.isArray(parts) || !parts.every((part) => typeof part?.type === "string")) return [{ type: "text", text: rest }];
+  if (!Array.isArray(parts) || !parts.every((part) => typeof part?.type === "string"))
+    return [{ type: "text", text: rest }];
   return parts.map((part) => {
     if (part.type !== "text" || "text" in part) return part;
     const { length, ...others } = part;

@@ -9,7 +9,8 @@ import os from "node:os";
 /** @typedef {import("node:child_process").ChildProcess} ChildProcess */
 
 export const RELAY_BINARY = process.env.AEP_TEST_RELAY ?? `${import.meta.dirname}/../../../../target/debug/aep-relay`;
-if (!fs.existsSync(RELAY_BINARY)) throw new Error(`${RELAY_BINARY} is missing: run \`cargo build\`, or set AEP_TEST_RELAY`);
+if (!fs.existsSync(RELAY_BINARY))
+  throw new Error(`${RELAY_BINARY} is missing: run \`cargo build\`, or set AEP_TEST_RELAY`);
 
 const SECRET = "a secret of at least thirty-two bytes";
 const WAIT_MS = 60_000;
@@ -22,7 +23,7 @@ export const scratch = fs.mkdtempSync(`${os.tmpdir()}/aep-answers-`);
 process.on("exit", () => {
   for (const child of children) child.kill("SIGKILL");
   // Chromium's helper processes may still write to its profile while they exit.
-  for (const deadline = performance.now() + WAIT_MS; fs.existsSync(scratch); ) {
+  for (const deadline = performance.now() + WAIT_MS; fs.existsSync(scratch);) {
     try {
       fs.rmSync(scratch, { recursive: true, force: true });
     } catch (error) {
@@ -58,20 +59,31 @@ export async function startProgram(program, args, ready, options = {}) {
     if (child.exitCode !== null) throw new Error(`${program} has exited: ${output}`);
     return ready.exec(output);
   });
-  return { match, exited, output: () => output, reload: () => child.kill("SIGHUP"), kill: () => (child.kill("SIGKILL"), exited) };
+  return {
+    match,
+    exited,
+    output: () => output,
+    reload: () => child.kill("SIGHUP"),
+    kill: () => (child.kill("SIGKILL"), exited),
+  };
 }
 
 /** Returns a JWT with these grants. @param {string} sub @param {object} aep */
 export function jwt(sub, aep, seconds = 3600) {
   const claims = { iss: "test", aud: "aep-relay", sub, exp: Math.ceil(Date.now() / 1000) + seconds, aep };
-  const signed = [{ alg: "HS256", typ: "JWT" }, claims].map((part) => Buffer.from(JSON.stringify(part)).toString("base64url")).join(".");
+  const signed = [{ alg: "HS256", typ: "JWT" }, claims]
+    .map((part) => Buffer.from(JSON.stringify(part)).toString("base64url"))
+    .join(".");
   return `${signed}.${createHmac("sha256", SECRET).update(signed).digest("base64url")}`;
 }
 
 /** The least grants that docs/reference/answers.md asks for. */
 export const GRANTS = {
   backend: { publish: [{ session: "acme/*" }], read: [{ filter: { session: "acme/*" } }] },
-  publisher: { publish: [{ session: "acme/*" }], read: [{ filter: { session: "acme/*", type: "run.started" }, capture: "none" }] },
+  publisher: {
+    publish: [{ session: "acme/*" }],
+    read: [{ filter: { session: "acme/*", type: "run.started" }, capture: "none" }],
+  },
   page: { read: [{ filter: { session: "acme/*" } }], command: [{ session: "acme/*", type: "control.cancel" }] },
 };
 
@@ -82,14 +94,25 @@ export const GRANTS = {
 export async function startRelay({ history = false, args = [] } = {}) {
   const home = fs.mkdtempSync(`${scratch}/relay-`);
   fs.writeFileSync(`${home}/secret`, SECRET, { mode: 0o600 });
-  fs.writeFileSync(`${home}/relay.toml`, `[[auth.jwt]]\nissuer = "test"\naudience = "aep-relay"\nsecret-file = "${home}/secret"\n`);
+  fs.writeFileSync(
+    `${home}/relay.toml`,
+    `[[auth.jwt]]\nissuer = "test"\naudience = "aep-relay"\nsecret-file = "${home}/secret"\n`,
+  );
   const common = ["--config", `${home}/relay.toml`, "--host", RELAY_HOST, "--cores", "2"];
   if (history) common.push("--history", "--data-dir", `${home}/data`);
-  const launch = (/** @type {string} */ port, /** @type {string[]} */ settings) => startProgram(RELAY_BINARY, [...common, ...settings, "--port", port], /http:\/\/127[\d.]+:(\d+)/, { env: { HOME: home } });
+  const launch = (/** @type {string} */ port, /** @type {string[]} */ settings) =>
+    startProgram(RELAY_BINARY, [...common, ...settings, "--port", port], /http:\/\/127[\d.]+:(\d+)/, {
+      env: { HOME: home },
+    });
 
   let program = await launch("0", args);
   const [url, port] = program.match;
-  return { url, reload: () => program.reload(), kill: () => program.kill(), restart: async (settings = args) => void (program = await launch(port, settings)) };
+  return {
+    url,
+    reload: () => program.reload(),
+    kill: () => program.kill(),
+    restart: async (settings = args) => void (program = await launch(port, settings)),
+  };
 }
 
 /**
@@ -104,8 +127,22 @@ export async function startRelays() {
   }
   // By default, NATS refuses a message with a photo.
   fs.writeFileSync(`${scratch}/nats.conf`, "max_payload: 8MB\n");
-  const natsArgs = ["--config", `${scratch}/nats.conf`, "--addr", "127.0.0.1", "--port", "-1", "--jetstream", "--store_dir", fs.mkdtempSync(`${scratch}/nats-`)];
-  const nats = await startProgram(process.env.NATS_SERVER ?? "nats-server", natsArgs, /client connections on (\S+)[^]*Server is ready/);
+  const natsArgs = [
+    "--config",
+    `${scratch}/nats.conf`,
+    "--addr",
+    "127.0.0.1",
+    "--port",
+    "-1",
+    "--jetstream",
+    "--store_dir",
+    fs.mkdtempSync(`${scratch}/nats-`),
+  ];
+  const nats = await startProgram(
+    process.env.NATS_SERVER ?? "nats-server",
+    natsArgs,
+    /client connections on (\S+)[^]*Server is ready/,
+  );
   const args = ["--cluster-url", `nats://${nats.match[1]}`, "--cluster-bytes", "64MiB"];
   return { backend: await startRelay({ args }), pages: await startRelay({ args }) };
 }
@@ -119,15 +156,25 @@ export async function startProxy(url) {
   const server = net.createServer((near) => {
     if (faults.isDown) return void near.destroy();
     const far = net.connect(Number(port), hostname);
-    for (const [from, to] of [[near, far], [far, near]]) {
+    for (const [from, to] of [
+      [near, far],
+      [far, near],
+    ]) {
       sockets.add(from);
-      from.on("data", (bytes) => ((from === near ? faults.losesRequests : faults.losesReplies) ? (faults.lostBytes += bytes.length) : to.write(bytes)));
+      from.on("data", (bytes) =>
+        (from === near ? faults.losesRequests : faults.losesReplies)
+          ? (faults.lostBytes += bytes.length)
+          : to.write(bytes),
+      );
       from.on("error", () => {}).on("close", () => to.destroy());
     }
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   const cut = () => sockets.forEach((socket) => socket.destroy());
-  return Object.assign(faults, { url: `http://127.0.0.1:${/** @type {net.AddressInfo} */ (server.address()).port}`, cut });
+  return Object.assign(faults, {
+    url: `http://127.0.0.1:${/** @type {net.AddressInfo} */ (server.address()).port}`,
+    cut,
+  });
 }
 
 let conversationCount = 0;

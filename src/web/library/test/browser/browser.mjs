@@ -16,7 +16,14 @@ export async function bundle(entry) {
 /** @param {string} [program] */
 export async function startBrowser(program = process.env.CHROMIUM ?? "chromium") {
   const args = [
-    ...["--headless", "--no-sandbox", "--disable-gpu", "--no-first-run", "--disable-dev-shm-usage", "--no-proxy-server"],
+    ...[
+      "--headless",
+      "--no-sandbox",
+      "--disable-gpu",
+      "--no-first-run",
+      "--disable-dev-shm-usage",
+      "--no-proxy-server",
+    ],
     ...["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"],
     // Only one tab is in front, but each stands for a window that a user is looking at.
     ...["--disable-background-timer-throttling", "--disable-renderer-backgrounding", "--process-per-site"],
@@ -38,7 +45,9 @@ export async function startBrowser(program = process.env.CHROMIUM ?? "chromium")
   /** @param {string} method @param {object} params @param {string} [sessionId] @returns {Promise<any>} */
   const call = (method, params, sessionId) =>
     new Promise((resolve, reject) => {
-      replies.set(++lastId, ({ result, error }) => (error ? reject(new Error(`${method}: ${error.message}`)) : resolve(result)));
+      replies.set(++lastId, ({ result, error }) =>
+        error ? reject(new Error(`${method}: ${error.message}`)) : resolve(result),
+      );
       socket.send(JSON.stringify({ id: lastId, method, params, sessionId }));
     });
 
@@ -47,7 +56,10 @@ export async function startBrowser(program = process.env.CHROMIUM ?? "chromium")
     async open(url) {
       const { targetId } = await call("Target.createTarget", { url: "about:blank" });
       const { sessionId } = await call("Target.attachToTarget", { targetId, flatten: true });
-      return new Tab((method, params) => call(method, params, sessionId), () => call("Target.closeTarget", { targetId })).goTo(url);
+      return new Tab(
+        (method, params) => call(method, params, sessionId),
+        () => call("Target.closeTarget", { targetId }),
+      ).goTo(url);
     },
   };
 }
@@ -61,7 +73,11 @@ export class Tab {
 
   /** Returns the value of a JavaScript expression, after awaiting it. @param {string} expression @returns {Promise<any>} */
   async evaluate(expression) {
-    const { result, exceptionDetails } = await this.call("Runtime.evaluate", { expression, awaitPromise: true, returnByValue: true });
+    const { result, exceptionDetails } = await this.call("Runtime.evaluate", {
+      expression,
+      awaitPromise: true,
+      returnByValue: true,
+    });
     if (exceptionDetails) throw new Error(`${expression}: ${exceptionDetails.exception?.description}`);
     return result.value;
   }
@@ -73,7 +89,9 @@ export class Tab {
 
   /** Waits for an element, and clicks it. @param {string} selector */
   async click(selector) {
-    await this.until(`((element) => (element?.click(), !!element))(document.querySelector(${JSON.stringify(selector)}))`);
+    await this.until(
+      `((element) => (element?.click(), !!element))(document.querySelector(${JSON.stringify(selector)}))`,
+    );
   }
 
   /** @param {string} url */
@@ -91,6 +109,8 @@ export class Tab {
     await this.evaluate("window.isLeaving = true");
     await this.call(method, params);
     // An evaluation fails while the document is being replaced.
-    await until("the page loads", () => this.evaluate("!window.isLeaving && document.readyState === 'complete'").catch(() => false));
+    await until("the page loads", () =>
+      this.evaluate("!window.isLeaving && document.readyState === 'complete'").catch(() => false),
+    );
   }
 }

@@ -16,7 +16,9 @@ export class FaultyNetwork {
 
   /** Returns the address at which a local port is reached through this network. @param {number} port */
   async forward(port) {
-    const server = net.createServer((client) => (this.#state === "cut" ? client.resetAndDestroy() : this.#join(client, net.connect(port, "127.0.0.1"))));
+    const server = net.createServer((client) =>
+      this.#state === "cut" ? client.resetAndDestroy() : this.#join(client, net.connect(port, "127.0.0.1")),
+    );
     await once(server.listen(0, "127.0.0.1"), "listening");
     return `http://127.0.0.1:${/** @type {net.AddressInfo} */ (server.address()).port}`;
   }
@@ -52,7 +54,10 @@ export class FaultyNetwork {
       this.losses++;
       client.resetAndDestroy();
     });
-    for (const [socket, other] of [[client, server], [server, client]]) {
+    for (const [socket, other] of [
+      [client, server],
+      [server, client],
+    ]) {
       this.#sockets.add(socket);
       if (this.#state === "frozen") socket.pause();
       socket.on("error", () => other.destroy());

@@ -19,7 +19,8 @@ const guide = process.argv[2];
 const programs = [RELAY_BINARY, process.execPath, process.env.AEP_PYTHON ?? "/usr/bin/python3"];
 const env = { HOME: scratch, PATH: [...programs.map((program) => path.dirname(program)), process.env.PATH].join(":") };
 const blocks = [...fs.readFileSync(guide, "utf8").matchAll(/^```(\w+)\n([^]*?)^```/gm)];
-const blocksIn = (/** @type {string[]} */ ...languages) => blocks.filter((block) => languages.includes(block[1])).map((block) => block[2]);
+const blocksIn = (/** @type {string[]} */ ...languages) =>
+  blocks.filter((block) => languages.includes(block[1])).map((block) => block[2]);
 const [preparing, serving, servingPython, erasing] = blocksIn("sh");
 
 /** Returns the programs that the commands leave running. @param {string} commands */
@@ -29,7 +30,8 @@ async function run(commands) {
     if (line.startsWith("npm install")) expectInstalled(line.split(" ").slice(2));
     // pip fails unless the environment has these packages, which CI pins.
     else if (line.startsWith("pip install")) execFileSync("sh", ["-c", `${line} --no-index --dry-run`], { env });
-    else if (line.endsWith("&")) started.push(await startProgram("sh", ["-c", `exec env ${line.slice(0, -1)}`], /^/, { env }));
+    else if (line.endsWith("&"))
+      started.push(await startProgram("sh", ["-c", `exec env ${line.slice(0, -1)}`], /^/, { env }));
     else execFileSync("sh", ["-c", line], { env });
   }
   return started;
@@ -39,17 +41,27 @@ async function run(commands) {
 function expectInstalled(packages) {
   for (const wanted of packages) {
     const [, name, major = ""] = /^(?:\.\/)?(.+?)(?:-\*\.tgz|@(\d+))?$/.exec(wanted) ?? [];
-    assert.ok(JSON.parse(fs.readFileSync(`../node_modules/${name}/package.json`, "utf8")).version.startsWith(major), wanted);
+    assert.ok(
+      JSON.parse(fs.readFileSync(`../node_modules/${name}/package.json`, "utf8")).version.startsWith(major),
+      wanted,
+    );
   }
 }
 
 /** @param {string[]} urls */
 async function waitFor(...urls) {
-  for (const url of urls) await until(url, () => fetch(url).then(({ ok }) => ok, () => false));
+  for (const url of urls)
+    await until(url, () =>
+      fetch(url).then(
+        ({ ok }) => ok,
+        () => false,
+      ),
+    );
 }
 
 /** @returns {Promise<string>} */
-const pageToken = async () => /** @type {any} */ (await (await fetch(`${SITE}/api/token`, { method: "POST" })).json()).token;
+const pageToken = async () =>
+  /** @type {any} */ (await (await fetch(`${SITE}/api/token`, { method: "POST" })).json()).token;
 
 /** Follows the guide's "Reload, open a second tab, and press Stop", and then asks again. @param {string} url */
 async function reloadAndStop(url) {
@@ -72,7 +84,8 @@ async function reloadAndStop(url) {
   await first.shows({ ...stoppedView, messages });
 
   await second.send("Thanks");
-  for (const phone of [first, second]) await phone.shows({ ...IDLE, messages: [...messages, "user: Thanks", "assistant: Got Thanks"] });
+  for (const phone of [first, second])
+    await phone.shows({ ...IDLE, messages: [...messages, "user: Thanks", "assistant: Got Thanks"] });
   assert.deepEqual(model.prompts.at(-1), ["user: Count", messages[1].replace("[Cut off]", ""), "user: Thanks"]);
   for (const { tab } of [first, second]) await tab.close();
 }
@@ -93,14 +106,23 @@ const refunds = () => agent.output().match(/^refund: .*/gm) ?? [];
 // Each test continues from the one before it, as a reader of the guide does.
 test("the guide's code is that of the example", async () => {
   const unindent = (/** @type {string} */ code) => code.replace(/^ +/gm, "");
-  for (const code of blocksIn("toml", "js", "python")) assert.ok(sources.some((source) => unindent(source).includes(unindent(code))), code);
+  for (const code of blocksIn("toml", "js", "python"))
+    assert.ok(
+      sources.some((source) => unindent(source).includes(unindent(code))),
+      code,
+    );
   const shownPayload = JSON.parse(blocksIn("json")[0]);
   const payload = JSON.parse(Buffer.from((await pageToken()).split(".")[1], "base64url").toString());
   assert.deepEqual({ ...payload, exp: shownPayload.exp }, shownPayload);
 });
 
 test("the server refuses another user's conversation, and a request without an action", async () => {
-  const post = (/** @type {object} */ body) => fetch(`${SITE}/api/chat`, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
+  const post = (/** @type {object} */ body) =>
+    fetch(`${SITE}/api/chat`, {
+      method: "POST",
+      headers: { "content-type": "application/json" },
+      body: JSON.stringify(body),
+    });
   assert.equal((await post({ id: "acme/anna/first" })).status, 403);
   const failed = await post({ id: "acme/ann/first" });
   assert.deepEqual([failed.status, await failed.text()], [400, "The request is invalid. Reload the page."]);

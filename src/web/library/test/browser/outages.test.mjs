@@ -28,18 +28,34 @@ await build({ logLevel: "error" });
 const network = new FaultyNetwork();
 const site = await network.forward(SERVER_PORT);
 const env = { ...MODEL_ENV, HOME: scratch, PUBLIC_RELAY_URL: await network.forward(RELAY_PORT) };
-const startRelay = () => startProgram(RELAY_BINARY, ["--config", "relay.toml"], /http:\/\/127/, { env: { HOME: scratch } });
+const startRelay = () =>
+  startProgram(RELAY_BINARY, ["--config", "relay.toml"], /http:\/\/127/, { env: { HOME: scratch } });
 async function startServer() {
-  const program = await startProgram("/bin/sh", ["-c", 'echo "pid $$" && exec "$0" server.mjs', process.execPath], /^pid (\d+)\n/, { env });
-  await until("the server listens", () => fetch(`http://127.0.0.1:${SERVER_PORT}`).then(({ ok }) => ok, () => false));
+  const program = await startProgram(
+    "/bin/sh",
+    ["-c", 'echo "pid $$" && exec "$0" server.mjs', process.execPath],
+    /^pid (\d+)\n/,
+    { env },
+  );
+  await until("the server listens", () =>
+    fetch(`http://127.0.0.1:${SERVER_PORT}`).then(
+      ({ ok }) => ok,
+      () => false,
+    ),
+  );
   return program;
 }
 
 /** @param {string} chat @param {Parameters<ChatPublisher["seed"]>[1]} imported */
 async function seed(chat, imported) {
-  const jwt = new SignJWT({ iss: "chat", aud: "aep-relay", sub: "import", aep: GRANTS.backend }).setProtectedHeader({ alg: "HS256" });
+  const jwt = new SignJWT({ iss: "chat", aud: "aep-relay", sub: "import", aep: GRANTS.backend }).setProtectedHeader({
+    alg: "HS256",
+  });
   const token = await jwt.setExpirationTime("15m").sign(Buffer.from(secret));
-  await new ChatPublisher({ url: `http://127.0.0.1:${RELAY_PORT}`, token, readUIMessageStream }).seed(`acme/ann/${chat}`, imported);
+  await new ChatPublisher({ url: `http://127.0.0.1:${RELAY_PORT}`, token, readUIMessageStream }).seed(
+    `acme/ann/${chat}`,
+    imported,
+  );
 }
 
 const model = await startModel();
@@ -71,7 +87,12 @@ async function expectWholeCount() {
 
 /** @param {unknown[]} alerts */
 async function expectCutOffCount(alerts) {
-  const view = await phone.shows({ banner: "", alerts, messages: [...messages, CUT_OFF], buttons: ["Answer again", "Send"] });
+  const view = await phone.shows({
+    banner: "",
+    alerts,
+    messages: [...messages, CUT_OFF],
+    buttons: ["Answer again", "Send"],
+  });
   messages.push(...view.messages.slice(-1));
 }
 
@@ -93,7 +114,12 @@ test("network: a message waits, and is sent by itself", async () => {
   network.cut();
   await phone.shows({ banner: OFFLINE, messages });
   await phone.send("In a tunnel");
-  await phone.shows({ banner: OFFLINE, alerts: [], messages: [...messages, `user: In a tunnel${WAITING}`], buttons: ["Edit"] });
+  await phone.shows({
+    banner: OFFLINE,
+    alerts: [],
+    messages: [...messages, `user: In a tunnel${WAITING}`],
+    buttons: ["Edit"],
+  });
   await phone.inspect("unsent");
   network.restore();
   await expectAnswered("In a tunnel");
@@ -208,7 +234,11 @@ test("server: a deployment lets the answer finish", async () => {
 test("server: a refused message shows the reason, and returns to the input", async () => {
   const text = "word ".repeat(103_000).trim();
   await phone.send(text);
-  await phone.shows({ alerts: ["The message is too large."], messages: [...messages, `user: ${text}[Not sent]`], buttons: ["Edit"] });
+  await phone.shows({
+    alerts: ["The message is too large."],
+    messages: [...messages, `user: ${text}[Not sent]`],
+    buttons: ["Edit"],
+  });
   await phone.press("Edit");
   await phone.shows({ ...IDLE, messages, draft: text });
 });
@@ -216,23 +246,40 @@ test("server: a refused message shows the reason, and returns to the input", asy
 test("afterwards, the page, a new tab and the model have the same conversation", async () => {
   await phone.send("Last");
   await expectAnswered("Last");
-  assert.deepEqual(model.prompts.at(-1), messages.slice(0, -1).map((message) => message.replace("[Cut off]", "")));
+  assert.deepEqual(
+    model.prompts.at(-1),
+    messages.slice(0, -1).map((message) => message.replace("[Cut off]", "")),
+  );
   await (await Phone.open(browser, site)).shows({ ...IDLE, messages });
 });
 
 test("an approval that could not be sent is asked for again", async () => {
-  const call = { type: "tool-refund", toolCallId: "call", state: "approval-requested", input: {}, approval: { id: "approval" } };
+  const call = {
+    type: "tool-refund",
+    toolCallId: "call",
+    state: "approval-requested",
+    input: {},
+    approval: { id: "approval" },
+  };
   await seed("approval", [{ id: "asking", role: "assistant", parts: [call] }]);
   await phone.tab.goTo(`${site}/?chat=approval`);
   await phone.shows({ ...IDLE, buttons: ["Approve", "Deny", "Send"] });
   network.cut();
   await phone.press("Approve");
-  await phone.shows({ banner: OFFLINE, alerts: ["The request could not be sent. Try again."], buttons: ["Approve", "Deny", "Send"] });
+  await phone.shows({
+    banner: OFFLINE,
+    alerts: ["The request could not be sent. Try again."],
+    buttons: ["Approve", "Deny", "Send"],
+  });
   network.restore();
 });
 
 test("older messages load on request, and a failure to load them is shown", async () => {
-  const imported = Array.from({ length: 420 }, (_, index) => ({ id: `m${index}`, role: index % 2 ? "assistant" : "user", parts: [{ type: "text", text: `${index}` }] }));
+  const imported = Array.from({ length: 420 }, (_, index) => ({
+    id: `m${index}`,
+    role: index % 2 ? "assistant" : "user",
+    parts: [{ type: "text", text: `${index}` }],
+  }));
   await seed("long", imported);
   const all = imported.map(({ role, parts }) => `${role}: ${parts[0].text}`);
 

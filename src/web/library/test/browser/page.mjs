@@ -3,7 +3,11 @@
 import { Chat, useChat } from "@ai-sdk/react";
 import { RelayClient } from "aep-relay-client";
 import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
-import { isToolUIPart, lastAssistantMessageIsCompleteWithApprovalResponses, lastAssistantMessageIsCompleteWithToolCalls } from "ai";
+import {
+  isToolUIPart,
+  lastAssistantMessageIsCompleteWithApprovalResponses,
+  lastAssistantMessageIsCompleteWithToolCalls,
+} from "ai";
 import { createElement as h, useEffect } from "react";
 import { createRoot } from "react-dom/client";
 
@@ -14,14 +18,18 @@ window.addEventListener("error", ({ message }) => seen.faults.push(message));
 window.addEventListener("unhandledrejection", ({ reason }) => seen.faults.push(String(reason)));
 
 const client = new RelayClient({ url: relay, token: async () => (await fetch("/token/page")).text() });
-const conversation = await Conversation.open(client, id, { silenceMs: Number(silenceMs) || undefined, limit: Number(limit) || undefined });
+const conversation = await Conversation.open(client, id, {
+  silenceMs: Number(silenceMs) || undefined,
+  limit: Number(limit) || undefined,
+});
 conversation.onChange(() => conversation.status.reason && seen.reasons.push(conversation.status.reason));
 const transport = new RelayChatTransport({ conversation, api });
 /** @type {Chat<import("ai").UIMessage>} */
 const chat = new Chat({
   id,
   transport,
-  sendAutomaticallyWhen: (state) => lastAssistantMessageIsCompleteWithApprovalResponses(state) || lastAssistantMessageIsCompleteWithToolCalls(state),
+  sendAutomaticallyWhen: (state) =>
+    lastAssistantMessageIsCompleteWithApprovalResponses(state) || lastAssistantMessageIsCompleteWithToolCalls(state),
   onToolCall({ toolCall: { toolName, toolCallId } }) {
     if (toolName !== "locate") return;
     seen.toolRuns.push(toolCallId);
@@ -32,7 +40,12 @@ transport.sync(chat);
 
 /** Returns whether a text is the beginning of one that the mock model writes. @param {string} text */
 function isIntact(text) {
-  return /^I \w+\.$/.test(text) || text.split(" ").every((word, index, all) => word === `${index}狐` || (index === all.length - 1 && /^\.?$/.test(word)));
+  return (
+    /^I \w+\.$/.test(text) ||
+    text
+      .split(" ")
+      .every((word, index, all) => word === `${index}狐` || (index === all.length - 1 && /^\.?$/.test(word)))
+  );
 }
 
 function App() {
@@ -40,7 +53,8 @@ function App() {
   useEffect(() => {
     for (const part of messages.flatMap(({ role, parts }) => (role === "assistant" ? parts : [])))
       if (part.type === "text" && !isIntact(part.text)) seen.faults.push(`corrupt text: ${part.text}`);
-    if (new Set(messages.map((message) => message.id)).size < messages.length) seen.faults.push("a message is shown twice");
+    if (new Set(messages.map((message) => message.id)).size < messages.length)
+      seen.faults.push("a message is shown twice");
   }, [messages]);
 
   /** @param {import("ai").UIMessage["parts"][number]} part @param {number} key */
@@ -48,7 +62,11 @@ function App() {
     if (part.type === "text") return h("p", { key }, part.text);
     if (!isToolUIPart(part)) return null;
     if (part.state !== "approval-requested") return h("i", { key, className: part.type }, `[${part.state}]`);
-    return h("button", { key, id: "approve", onClick: () => addToolApprovalResponse({ id: part.approval.id, approved: true }) }, "[approve]");
+    return h(
+      "button",
+      { key, id: "approve", onClick: () => addToolApprovalResponse({ id: part.approval.id, approved: true }) },
+      "[approve]",
+    );
   };
   return h(
     "main",

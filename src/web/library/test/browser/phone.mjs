@@ -78,7 +78,9 @@ export class Phone {
 
   /** @param {string} text */
   async send(text) {
-    await this.tab.until("(document.querySelector('input')?.select(), document.querySelector('input')?.focus(), !!document.querySelector('input'))");
+    await this.tab.until(
+      "(document.querySelector('input')?.select(), document.querySelector('input')?.focus(), !!document.querySelector('input'))",
+    );
     await this.tab.call("Input.insertText", { text });
     await this.press("Send");
   }
@@ -93,7 +95,8 @@ export class Phone {
   async keepsPlace(change) {
     await this.tab.call("Page.bringToFront", {});
     await this.tab.evaluate("(window.watched = document.querySelector('article')).scrollIntoView({ block: 'center' })");
-    const offset = "new Promise(requestAnimationFrame).then(() => watched.getBoundingClientRect().top - watched.closest('.scroller').offsetTop)";
+    const offset =
+      "new Promise(requestAnimationFrame).then(() => watched.getBoundingClientRect().top - watched.closest('.scroller').offsetTop)";
     const before = await this.tab.evaluate(offset);
     await change();
     const after = await this.tab.evaluate(offset);
@@ -105,11 +108,17 @@ export class Phone {
   async inspect(name) {
     const { AEP_AXE, SCREENSHOTS } = process.env;
     await this.tab.call("Page.bringToFront", {});
-    if (SCREENSHOTS) fs.writeFileSync(`${SCREENSHOTS}/${name}.png`, (await this.tab.call("Page.captureScreenshot", {})).data, "base64");
+    if (SCREENSHOTS)
+      fs.writeFileSync(
+        `${SCREENSHOTS}/${name}.png`,
+        (await this.tab.call("Page.captureScreenshot", {})).data,
+        "base64",
+      );
     assert.deepEqual(await this.tab.evaluate(FIND_MISFITS), []);
     assert.ok(AEP_AXE, "AEP_AXE must name axe-core's script");
     if (!(await this.tab.evaluate("'axe' in window"))) await this.tab.evaluate(`${fs.readFileSync(AEP_AXE, "utf8")};0`);
-    const violations = "axe.run({ runOnly: ['wcag2a', 'wcag2aa'] }).then(({ violations }) => violations.map(({ id, nodes }) => [id, nodes[0].html]))";
+    const violations =
+      "axe.run({ runOnly: ['wcag2a', 'wcag2aa'] }).then(({ violations }) => violations.map(({ id, nodes }) => [id, nodes[0].html]))";
     assert.deepEqual(await this.tab.evaluate(violations), []);
   }
 }

@@ -8,14 +8,21 @@ import { GRANTS, errorOf, jwt, newName, startProgram, startRelays, until } from 
 
 /** @typedef {import("./browser.mjs").Tab} Tab */
 
-const [relays, browser, script] = await Promise.all([startRelays(), startBrowser(), bundle(`${import.meta.dirname}/page.mjs`)]);
+const [relays, browser, script] = await Promise.all([
+  startRelays(),
+  startBrowser(),
+  bundle(`${import.meta.dirname}/page.mjs`),
+]);
 
 const tokens = { seconds: 3600, issued: { backend: 0, page: 0 } };
 const site = http.createServer(({ url = "" }, response) => {
   const role = url === "/token/page" ? "page" : url === "/token/backend" ? "backend" : undefined;
   if (role) tokens.issued[role]++;
   if (role) response.end(jwt(role, GRANTS[role], tokens.seconds));
-  else if (url === "/page.js") response.writeHead(200, { "content-type": "text/javascript; charset=utf-8", "cache-control": "max-age=600" }).end(script);
+  else if (url === "/page.js")
+    response
+      .writeHead(200, { "content-type": "text/javascript; charset=utf-8", "cache-control": "max-age=600" })
+      .end(script);
   else response.writeHead(200, { "content-type": "text/html" }).end('<script type="module" src="/page.js"></script>');
 });
 await once(site.listen(0, "127.0.0.1"), "listening");
@@ -58,14 +65,17 @@ const states = (tab) => tab.evaluate("app.conversation.turns.map(({ state }) => 
 
 /** Waits until a tab streams the last of `count` messages, and has added words to it. @param {Tab} tab @param {number} count */
 async function streams(tab, count) {
-  const length = await tab.until(`!!document.querySelector(".streaming") && app.shown().length === ${count} && app.shown().at(-1).includes("狐") && app.shown().at(-1).length`);
+  const length = await tab.until(
+    `!!document.querySelector(".streaming") && app.shown().length === ${count} && app.shown().at(-1).includes("狐") && app.shown().at(-1).length`,
+  );
   await tab.until(`app.shown().at(-1).length > ${length}`);
 }
 
 /** Waits until the tabs are idle after `turns` turns and show the same stored messages. Returns their texts. @param {number} turns @param {Tab[]} all */
 async function settled(turns, ...all) {
   const isIdle = `document.querySelector(".ready") && app.conversation.turns.length === ${turns} && !app.conversation.turns.some(({ state }) => state === "open")`;
-  const isRendered = "app.shown().length === app.chat.messages.length && !JSON.stringify(app.chat.messages).match(/providerExecuted|streaming/)";
+  const isRendered =
+    "app.shown().length === app.chat.messages.length && !JSON.stringify(app.chat.messages).match(/providerExecuted|streaming/)";
   const hasLastText = "app.shown().at(-1).includes(app.conversation.messages.at(-1).text.replace(/^(I \\w+\\.)+/, ''))";
   const view = `${isIdle} && ${isRendered} && ${hasLastText} && { shown: app.shown(), messages: app.chat.messages, faults: app.seen.faults }`;
   const views = await Promise.all(all.map((tab) => tab.until(`(() => ${view})()`)));
@@ -137,7 +147,10 @@ test("of two turns that overlap the newer goes on, hides nothing, and ignores a 
   const [a, b] = [await open(id), await open(id)];
   /** @param {string} api @param {string} messageId */
   const post = (api, messageId) =>
-    fetch(api, { method: "POST", body: JSON.stringify({ id, action: { type: "send", id: messageId, parts: [{ type: "text", text: "write" }] } }) });
+    fetch(api, {
+      method: "POST",
+      body: JSON.stringify({ id, action: { type: "send", id: messageId, parts: [{ type: "text", text: "write" }] } }),
+    });
   await Promise.all([post(first.api, "one"), post(slow.api, "two")]);
   await a.until("app.conversation.turns.map(({ state }) => state).join() === 'cancelled,open'");
   // The older turn's claim ends just after the turn does, and it would refuse the stop too.
@@ -145,7 +158,10 @@ test("of two turns that overlap the newer goes on, hides nothing, and ignores a 
   await b.until("app.conversation.openTurn.text && app.shown().at(-1).includes('狐')");
   assert.deepEqual(await states(b), ["cancelled", "open"]);
   await b.until("app.transport.cancel().then((outcome) => outcome?.state === 'accepted')");
-  assert.deepEqual((await settled(2, a, b)).filter((text) => text === "write"), ["write", "write"]);
+  assert.deepEqual(
+    (await settled(2, a, b)).filter((text) => text === "write"),
+    ["write", "write"],
+  );
 });
 
 test("a tool is approved after a reload, and runs once", async () => {
@@ -178,7 +194,9 @@ test("a page's tool runs only in the tab that asked, also if it reloads at once"
 
   // The transport alone sends this, so the tab has seen none of the answer when it reloads.
   const question = "{ id: 'again', role: 'user', parts: [{ type: 'text', text: 'locate 3' }] }";
-  await a.evaluate(`app.transport.sendMessages({ chatId: app.chat.id, messages: [...app.chat.messages, ${question}] }).then(() => app.conversation.close())`);
+  await a.evaluate(
+    `app.transport.sendMessages({ chatId: app.chat.id, messages: [...app.chat.messages, ${question}] }).then(() => app.conversation.close())`,
+  );
   await settled(4, b);
   await reload(a);
   assert.equal((await settled(5, a, b))[3], located + whole(3));
@@ -215,7 +233,9 @@ test("a reload of a finished conversation of 95 kB fetches at most four times it
   }
   const tab = await open(id);
   await tab.call("Page.enable", {});
-  const { identifier } = await tab.call("Page.addScriptToEvaluateOnNewDocument", { source: `(${countReceivedBytes})(${JSON.stringify(relays.pages.url)})` });
+  const { identifier } = await tab.call("Page.addScriptToEvaluateOnNewDocument", {
+    source: `(${countReceivedBytes})(${JSON.stringify(relays.pages.url)})`,
+  });
   await reload(tab);
   await tab.call("Page.removeScriptToEvaluateOnNewDocument", { identifier });
   await tab.until("app.conversation.status.state === 'live'");
@@ -318,7 +338,8 @@ function countReceivedBytes(relay) {
 
 /** @param {boolean} hasFailed */
 async function releaseTabs(hasFailed) {
-  const report = "JSON.stringify([app.chat.status, app.chat.error?.message, app.conversation.turns.map(({ state }) => state), app.seen, app.chat.messages])";
+  const report =
+    "JSON.stringify([app.chat.status, app.chat.error?.message, app.conversation.turns.map(({ state }) => state), app.seen, app.chat.messages])";
   for (const tab of tabs.splice(0)) {
     if (hasFailed) console.log("tab:", (await tab.evaluate(report).catch(String)).slice(0, 2000));
     await tab.evaluate("window.app?.conversation.close()");

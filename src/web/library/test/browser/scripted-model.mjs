@@ -37,13 +37,27 @@ export async function startModel() {
     const { messages } = /** @type {{messages: {role: string, content?: string}[]}} */ (await json(request));
     model.prompts.push(messages.map(({ role, content }) => `${role}: ${content ?? ""}`));
     const text = messages.at(-1)?.content;
-    if (text === "Fail") return response.writeHead(400, { "content-type": "application/json" }).end('{"error":{"message":"no such model"}}');
+    if (text === "Fail")
+      return response
+        .writeHead(400, { "content-type": "application/json" })
+        .end('{"error":{"message":"no such model"}}');
 
     response.writeHead(200, { "content-type": "text/event-stream" });
-    const head = { id: `completion-${model.prompts.length}`, object: "chat.completion.chunk", created: 1, model: MODEL_ENV.MODEL };
+    const head = {
+      id: `completion-${model.prompts.length}`,
+      object: "chat.completion.chunk",
+      created: 1,
+      model: MODEL_ENV.MODEL,
+    };
     /** @param {object} delta @param {string} [finish_reason] */
-    const send = (delta, finish_reason) => response.write(`data: ${JSON.stringify({ ...head, choices: [{ index: 0, delta, finish_reason }] })}\n\n`);
-    const call = { index: 0, id: `call-${model.prompts.length}`, type: "function", function: { name: "refund", arguments: '{"order":"A7","euros":20}' } };
+    const send = (delta, finish_reason) =>
+      response.write(`data: ${JSON.stringify({ ...head, choices: [{ index: 0, delta, finish_reason }] })}\n\n`);
+    const call = {
+      index: 0,
+      id: `call-${model.prompts.length}`,
+      type: "function",
+      function: { name: "refund", arguments: '{"order":"A7","euros":20}' },
+    };
     if (text === "Count") await count(response, send);
     else send(text === "Refund" ? { tool_calls: [call] } : { content: `Got ${text}` });
     send({}, text === "Refund" ? "tool_calls" : "stop");

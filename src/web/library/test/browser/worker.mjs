@@ -6,7 +6,15 @@ import http from "node:http";
 import { json } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { ChatPublisher } from "aep-relay-client/publisher";
-import { convertToModelMessages, generateId, readUIMessageStream, stepCountIs, streamText, toUIMessageStream, tool } from "ai";
+import {
+  convertToModelMessages,
+  generateId,
+  readUIMessageStream,
+  stepCountIs,
+  streamText,
+  toUIMessageStream,
+  tool,
+} from "ai";
 import { MockLanguageModelV4 } from "ai/test";
 import { z } from "zod";
 
@@ -29,31 +37,59 @@ async function* write(step, signal) {
   const releasesBefore = releases;
   if (step && step in tools) {
     const [id, input] = [generateId(), JSON.stringify({ note: "a note in many pieces" })];
-    yield* [{ type: "text-start", id: "t" }, { type: "text-delta", id: "t", delta: `I ${step}.` }, { type: "text-end", id: "t" }];
+    yield* [
+      { type: "text-start", id: "t" },
+      { type: "text-delta", id: "t", delta: `I ${step}.` },
+      { type: "text-end", id: "t" },
+    ];
     yield { type: "tool-input-start", id, toolName: step };
     for (const delta of input) yield { type: "tool-input-delta", id, delta };
-    yield* [{ type: "tool-input-end", id }, { type: "tool-call", toolCallId: id, toolName: step, input }];
+    yield* [
+      { type: "tool-input-end", id },
+      { type: "tool-call", toolCallId: id, toolName: step, input },
+    ];
     return yield { type: "finish", finishReason: { unified: "tool-calls" }, usage };
   }
-  yield* [{ type: "reasoning-start", id: "r" }, { type: "reasoning-delta", id: "r", delta: "hm" }, { type: "reasoning-end", id: "r" }];
+  yield* [
+    { type: "reasoning-start", id: "r" },
+    { type: "reasoning-delta", id: "r", delta: "hm" },
+    { type: "reasoning-end", id: "r" },
+  ];
   yield { type: "text-start", id: "t" };
-  if (step) yield { type: "text-delta", id: "t", delta: Array.from({ length: Number(step) }, (_, word) => `${word}狐 `).join("") };
+  if (step)
+    yield {
+      type: "text-delta",
+      id: "t",
+      delta: Array.from({ length: Number(step) }, (_, word) => `${word}狐 `).join(""),
+    };
   for (let word = 0; !step && releases === releasesBefore && !signal?.aborted; word++, await sleep(40))
     yield { type: "text-delta", id: "t", delta: `${word}狐 ` };
-  yield* [{ type: "text-delta", id: "t", delta: "." }, { type: "text-end", id: "t" }, { type: "finish", finishReason: { unified: "stop" }, usage }];
+  yield* [
+    { type: "text-delta", id: "t", delta: "." },
+    { type: "text-end", id: "t" },
+    { type: "finish", finishReason: { unified: "stop" }, usage },
+  ];
 }
 
 const model = new MockLanguageModelV4({
   doStream: async ({ prompt, abortSignal }) => {
     const asked = prompt.findLastIndex(({ role }) => role === "user");
-    const script = /** @type {any} */ (prompt[asked].content[0]).text.split(" ").filter((/** @type {string} */ step) => step !== "write");
+    const script = /** @type {any} */ (prompt[asked].content[0]).text
+      .split(" ")
+      .filter((/** @type {string} */ step) => step !== "write");
     const steps = prompt.slice(asked).filter(({ role }) => role === "assistant").length;
     return { stream: /** @type {any} */ (ReadableStream).from(write(script[steps], abortSignal)) };
   },
 });
 
 const token = async () => (await fetch(tokenUrl)).text();
-const publisher = new ChatPublisher({ url, token, readUIMessageStream, heartbeatMs: 500, onError: (error) => console.log("error:", error) });
+const publisher = new ChatPublisher({
+  url,
+  token,
+  readUIMessageStream,
+  heartbeatMs: 500,
+  onError: (error) => console.log("error:", error),
+});
 
 /** The application's handler. @param {any} body */
 function answer(body) {

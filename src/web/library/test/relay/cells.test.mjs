@@ -18,12 +18,16 @@ const PAGE_TOKEN = jwt("page", GRANTS.page);
 const MOVER_TOKEN = jwt("mover", { publish: true, read: true, erase: true, inspect: true });
 
 fs.writeFileSync(MAP, "/ west\n");
-const startCell = (/** @type {string} */ name) => startRelay({ history: true, args: ["--cell", name, "--cell-map", MAP] });
+const startCell = (/** @type {string} */ name) =>
+  startRelay({ history: true, args: ["--cell", name, "--cell-map", MAP] });
 const cells = { west: await startCell("west"), east: await startCell("east") };
 
 /** Gives the key acme a value in the relays' map. @param {string} owner @param {string} [destination] */
 async function reloadRelays(owner, destination) {
-  fs.writeFileSync(`${MAP}.new`, `/ west\nacme ${owner}${destination ? ` moving-to ${destination} by jwt:test#mover` : ""}\n`);
+  fs.writeFileSync(
+    `${MAP}.new`,
+    `/ west\nacme ${owner}${destination ? ` moving-to ${destination} by jwt:test#mover` : ""}\n`,
+  );
   fs.renameSync(`${MAP}.new`, MAP);
   for (const { url, reload } of Object.values(cells)) {
     reload();
@@ -38,33 +42,43 @@ async function reloadRelays(owner, destination) {
 /** The cell to which the proxy sends `/k/acme/`, and the reads of the history that it has sent. */
 const route = { cell: cells.west, reads: 0 };
 const proxy = net.createServer((near) => {
-  near.on("error", () => {}).once("data", (start) => {
-    const request = start.toString("latin1").replace(" /k/acme/", " /");
-    if (request.startsWith("GET /history")) route.reads++;
-    // Only a connection's first request is routed.
-    const close = request.startsWith("GET /socket") ? "" : "connection: close\r\n";
-    const { hostname, port } = new URL(route.cell.url);
-    const far = net.connect(Number(port), hostname).on("error", () => near.destroy());
-    far.write(request.replace("\r\n", `\r\naep-key: acme\r\n${close}`), "latin1");
-    near.pipe(far).pipe(near);
-  });
+  near
+    .on("error", () => {})
+    .once("data", (start) => {
+      const request = start.toString("latin1").replace(" /k/acme/", " /");
+      if (request.startsWith("GET /history")) route.reads++;
+      // Only a connection's first request is routed.
+      const close = request.startsWith("GET /socket") ? "" : "connection: close\r\n";
+      const { hostname, port } = new URL(route.cell.url);
+      const far = net.connect(Number(port), hostname).on("error", () => near.destroy());
+      far.write(request.replace("\r\n", `\r\naep-key: acme\r\n${close}`), "latin1");
+      near.pipe(far).pipe(near);
+    });
 });
 await once(proxy.listen(0, "127.0.0.1"), "listening");
-const urlOf = (/** @type {string} */ name) => `http://127.0.0.1:${/** @type {net.AddressInfo} */ (proxy.address()).port}/k/${name.split("/")[0]}/`;
+const urlOf = (/** @type {string} */ name) =>
+  `http://127.0.0.1:${/** @type {net.AddressInfo} */ (proxy.address()).port}/k/${name.split("/")[0]}/`;
 
 /** @param {any[]} messages */
-const textsOf = (messages) => messages.flatMap(({ parts }) => parts.flatMap((/** @type {any} */ { text }) => text ?? [])).join();
+const textsOf = (messages) =>
+  messages.flatMap(({ parts }) => parts.flatMap((/** @type {any} */ { text }) => text ?? [])).join();
 
 test("an open chat and its running answer continue through a move", async () => {
   const id = newName();
-  const publisher = new ChatPublisher({ url: urlOf, token: jwt("backend", GRANTS.backend), readUIMessageStream: ai.readUIMessageStream });
+  const publisher = new ChatPublisher({
+    url: urlOf,
+    token: jwt("backend", GRANTS.backend),
+    readUIMessageStream: ai.readUIMessageStream,
+  });
   /** @type {ReadableStreamDefaultController[]} */
   const answers = [];
   /** @param {number} answer @param {string} delta */
   const write = (answer, delta) => answers[answer].enqueue({ type: "text-delta", id: "t", delta });
-  const generate = () => new ReadableStream({ start: (stream) => (answers.push(stream), stream.enqueue({ type: "text-start", id: "t" })) });
+  const generate = () =>
+    new ReadableStream({ start: (stream) => (answers.push(stream), stream.enqueue({ type: "text-start", id: "t" })) });
   /** @type {typeof fetch} */
-  const handler = async (_, init) => Response.json({ run: (await publisher.answer(id, JSON.parse(String(init?.body)), generate)).run });
+  const handler = async (_, init) =>
+    Response.json({ run: (await publisher.answer(id, JSON.parse(String(init?.body)), generate)).run });
 
   await publisher.seed(id, [{ id: "hello", role: "assistant", parts: [{ type: "text", text: "hello" }] }]);
   const client = new RelayClient({ url: urlOf(id), token: PAGE_TOKEN });
@@ -101,7 +115,9 @@ test("an open chat and its running answer continue through a move", async () => 
   write(0, "d");
   await shows("hello,q,abcd");
   assert.equal((await transport.cancel())?.state, "accepted");
-  await until("both tabs have the answer", () => [conversation, secondTab].every(({ messages }) => messages.length === 3));
+  await until("both tabs have the answer", () =>
+    [conversation, secondTab].every(({ messages }) => messages.length === 3),
+  );
 
   await until("the chat is idle", () => chat.status === "ready");
   chat.sendMessage({ text: "r" });
@@ -112,7 +128,10 @@ test("an open chat and its running answer continue through a move", async () => 
   await until("the next answer ends", () => conversation.turns.at(-1)?.state === "finished");
   await shows("hello,q,abcd,r,e");
   assert.equal(textsOf(await publisher.messages(id)), "hello,q,abcd,r,e");
-  assert.deepEqual([chat.error, conversation.incomplete, await until("the gap", () => gaps[0])], [undefined, false, "unknown-cursor"]);
+  assert.deepEqual(
+    [chat.error, conversation.incomplete, await until("the gap", () => gaps[0])],
+    [undefined, false, "unknown-cursor"],
+  );
 
   for (const session of [id, `${id}~live`]) {
     const ids = (await client.history(session)).events.map((event) => event.id);
@@ -137,7 +156,10 @@ test("a lasting wrong cell is reported with its owner", async () => {
   const token = () => (requests++, PAGE_TOKEN);
   const refusal = { name: "RelayError", status: 421, code: "wrong-cell", cell: "east" };
   await assert.rejects(Conversation.open(new RelayClient({ url, token }), id), refusal);
-  await assert.rejects(new ChatPublisher({ url, token, readUIMessageStream: ai.readUIMessageStream }).messages(id), refusal);
+  await assert.rejects(
+    new ChatPublisher({ url, token, readUIMessageStream: ai.readUIMessageStream }).messages(id),
+    refusal,
+  );
   performance.now = now;
   assert.equal(requests, 4);
 });

@@ -4,11 +4,27 @@ import { test } from "node:test";
 import { Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { ChatPublisher, Publisher } from "aep-relay-client/publisher";
 import * as ai from "ai";
-import { api, app, askToPay, backend, client, erase, messageOf, open, publisher, relays, sending, streamOf, textChunks, textsOf } from "./application.mjs";
+import {
+  api,
+  app,
+  askToPay,
+  backend,
+  client,
+  erase,
+  messageOf,
+  open,
+  publisher,
+  relays,
+  sending,
+  streamOf,
+  textChunks,
+  textsOf,
+} from "./application.mjs";
 import { newName, sleep, until } from "../harness.mjs";
 
 /** @param {{messages: ai.UIMessage[]}} state */
-const hasUnansweredResults = (state) => state.messages.at(-1)?.parts.at(-1)?.type !== "text" && ai.lastAssistantMessageIsCompleteWithToolCalls(state);
+const hasUnansweredResults = (state) =>
+  state.messages.at(-1)?.parts.at(-1)?.type !== "text" && ai.lastAssistantMessageIsCompleteWithToolCalls(state);
 
 test("a stopped tool is interrupted, and neither a retry nor a later message runs it again", async () => {
   const id = newName();
@@ -69,15 +85,28 @@ test("of two tabs that approve together, one runs the tool and both show its res
 test("of the workers that continue one turn on several relays, exactly one finishes", async () => {
   const id = newName();
   const workers = [publisher, new ChatPublisher({ ...backend, url: relays.pages.url })];
-  workers.push(new ChatPublisher({ ...backend, agent: "other" }), new ChatPublisher({ ...backend, agent: "other", url: relays.pages.url }));
+  workers.push(
+    new ChatPublisher({ ...backend, agent: "other" }),
+    new ChatPublisher({ ...backend, agent: "other", url: relays.pages.url }),
+  );
   const a = await open(id, { sendAutomaticallyWhen: undefined });
   for (let round = 0; round < 8; round++) {
     await a.chat.sendMessage({ text: "pay" });
     await until("the turn ends", () => a.conversation.turns[2 * round]?.end);
     const { id: last, parts } = /** @type {any} */ (a.chat.lastMessage);
-    const responses = [{ ...parts.at(-1), state: "approval-responded", approval: { ...parts.at(-1).approval, approved: true } }];
+    const responses = [
+      { ...parts.at(-1), state: "approval-responded", approval: { ...parts.at(-1).approval, approved: true } },
+    ];
     let runs = 0;
-    const answers = await Promise.all(workers.map((worker) => worker.answer(id, { action: { type: "continue", id: last, responses } }, () => (runs++, streamOf(textChunks("ok"))))));
+    const answers = await Promise.all(
+      workers.map((worker) =>
+        worker.answer(
+          id,
+          { action: { type: "continue", id: last, responses } },
+          () => (runs++, streamOf(textChunks("ok"))),
+        ),
+      ),
+    );
     await Promise.all(answers.map(({ done }) => done));
     const end = await until("the turn ends", () => a.conversation.turns[2 * round + 1]?.end);
     assert.deepEqual([runs, end.type, answers.flatMap(({ run }) => run ?? [])], [1, "run.finished", [end.run]]);
@@ -117,7 +146,10 @@ test("a page's tool runs once through a replay, and its result is sent", async (
     const writer = writable.getWriter();
     app.generate = () => ((app.generate = () => streamOf(textChunks("ok"))), readable);
     let runs = 0;
-    const { chat, transport, unsync, shows } = await open(`${id}-${isResultEarly}`, { onToolCall: () => void runs++, sendAutomaticallyWhen: hasUnansweredResults });
+    const { chat, transport, unsync, shows } = await open(`${id}-${isResultEarly}`, {
+      onToolCall: () => void runs++,
+      sendAutomaticallyWhen: hasUnansweredResults,
+    });
     const addResult = () => chat.addToolOutput({ tool: "locate", toolCallId: "c", output: "here" });
     chat.sendMessage({ text: "q" });
     await writer.write({ type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} });
@@ -141,9 +173,14 @@ test("a failed user message is marked until it is sent again or replaced, and is
   await tab.chat.sendMessage({ text: "one" });
   app.loses = "request";
   await tab.chat.sendMessage({ text: "two" });
-  await (await publisher.answer(id, sending("other"), () => streamOf(textChunks("ok")))).done;
+  await (
+    await publisher.answer(id, sending("other"), () => streamOf(textChunks("ok")))
+  ).done;
   await tab.shows("one,ok,other,ok,two");
-  assert.deepEqual(tab.chat.messages.map((message) => tab.transport.isUnsent(message.id)), [false, false, false, false, true]);
+  assert.deepEqual(
+    tab.chat.messages.map((message) => tab.transport.isUnsent(message.id)),
+    [false, false, false, false, true],
+  );
   app.loses = "";
   await tab.chat.sendMessage({ text: "two" });
   await tab.shows("one,ok,other,ok,two,ok");
@@ -195,7 +232,10 @@ test("a regeneration hides the old answer while it runs, and replaces nothing if
   const id = newName();
   const [a, b] = [await open(id), await open(id)];
   for (const text of ["one", "two"]) await a.chat.sendMessage({ text });
-  app.generate = () => ((app.generate = undefined), new ReadableStream({ start: (stream) => textChunks("new").forEach((chunk) => stream.enqueue(chunk)) }));
+  app.generate = () => (
+    (app.generate = undefined),
+    new ReadableStream({ start: (stream) => textChunks("new").forEach((chunk) => stream.enqueue(chunk)) })
+  );
   a.chat.regenerate({ messageId: a.chat.messages[1].id });
   await until("the other tab follows", () => textsOf(b.chat.messages) === "one,new");
   await b.chat.stop();
@@ -237,9 +277,21 @@ test("a page decides only whether a call is approved", async () => {
   const call = parts.at(-1);
   /** @type {any} */
   let seen;
-  const post = (/** @type {any} */ response) => publisher.answer(id, { action: { type: "continue", id: last, responses: [response] } }, (_, messages) => ((seen = messages), streamOf([])));
+  const post = (/** @type {any} */ response) =>
+    publisher.answer(
+      id,
+      { action: { type: "continue", id: last, responses: [response] } },
+      (_, messages) => ((seen = messages), streamOf([])),
+    );
   assert.equal((await post({ ...call, state: "output-available", output: "paid" })).run, null);
-  await (await post({ ...call, input: { to: "other" }, state: "approval-responded", approval: { ...call.approval, approved: true } })).done;
+  await (
+    await post({
+      ...call,
+      input: { to: "other" },
+      state: "approval-responded",
+      approval: { ...call.approval, approved: true },
+    })
+  ).done;
   assert.deepEqual(seen.at(-1).parts.at(-1).input, {});
 });
 
@@ -278,7 +330,10 @@ test("a regeneration replaces a silent worker's partial answer, and an emptied c
 
 test("the model gets more than the page has loaded, or a window, or the request is refused", async () => {
   const id = newName();
-  await publisher.seed(id, [..."abcdefghijkl"].map((text, index) => messageOf(text, index % 2 ? "assistant" : "user")));
+  await publisher.seed(
+    id,
+    [..."abcdefghijkl"].map((text, index) => messageOf(text, index % 2 ? "assistant" : "user")),
+  );
   const tab = await open(id, {}, { limit: 4 });
   await tab.chat.sendMessage({ text: "m" });
   assert.equal(app.prompt, [..."abcdefghijklm"].join());
@@ -287,10 +342,18 @@ test("the model gets more than the page has loaded, or a window, or the request 
   /** @type {Parameters<ChatPublisher["answer"]>[2]} */
   const generate = (_, messages, { hasOlder }) => (seen.push(textsOf(messages), hasOlder), streamOf(textChunks("ok")));
   const windowed = new ChatPublisher({ ...backend, window: 3 });
-  await (await windowed.answer(id, sending("n"), generate)).done;
-  await (await windowed.answer(id, { action: { type: "regenerate", id: "e", latest: "n" } }, generate)).done;
+  await (
+    await windowed.answer(id, sending("n"), generate)
+  ).done;
+  await (
+    await windowed.answer(id, { action: { type: "regenerate", id: "e", latest: "n" } }, generate)
+  ).done;
   assert.deepEqual(seen, ["m,ok,n", true, "c,d,e", true]);
-  const tooLarge = await new ChatPublisher({ ...backend, window: 9, historyBytes: 100 }).answer(id, { action: { type: "regenerate", id: "a" } }, generate);
+  const tooLarge = await new ChatPublisher({ ...backend, window: 9, historyBytes: 100 }).answer(
+    id,
+    { action: { type: "regenerate", id: "a" } },
+    generate,
+  );
   assert.match(String(tooLarge.refusal), /too large/);
 });
 
@@ -324,7 +387,10 @@ test("a page's tool result is sent if it arrives just after the replay of a fini
   const writer = writable.getWriter();
   app.generate = () => ((app.generate = () => streamOf(textChunks("ok"))), readable);
   let runs = 0;
-  const { chat, conversation, transport, unsync, shows } = await open(id, { onToolCall: () => void runs++, sendAutomaticallyWhen: hasUnansweredResults });
+  const { chat, conversation, transport, unsync, shows } = await open(id, {
+    onToolCall: () => void runs++,
+    sendAutomaticallyWhen: hasUnansweredResults,
+  });
   chat.sendMessage({ text: "q" });
   await writer.write({ type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} });
   await until("the tool runs", () => runs);
@@ -345,7 +411,11 @@ test("a stopped answer is stored however long it takes to build", async () => {
     await sleep(5500);
     yield { id: "a", role: "assistant", parts: [{ type: "text", text: "slow" }] };
   }
-  const { done } = await new ChatPublisher({ ...backend, readUIMessageStream }).answer(id, sending(), () => new ReadableStream());
+  const { done } = await new ChatPublisher({ ...backend, readUIMessageStream }).answer(
+    id,
+    sending(),
+    () => new ReadableStream(),
+  );
   const tab = await open(id);
   await until("the turn begins", () => tab.conversation.openTurn);
   await Promise.all([tab.transport.cancel(), done]);
@@ -361,7 +431,10 @@ test("a failed answer has its error and is cut off, also after a reload", async 
   await until("the turn ends", () => tab.conversation.turns[1]?.end);
   const { chat, transport } = await open(id);
   await until("the error", () => chat.error?.message === "failed");
-  assert.deepEqual(chat.messages.map((message) => transport.isCutOff(message.id)), [false, false, false, true]);
+  assert.deepEqual(
+    chat.messages.map((message) => transport.isCutOff(message.id)),
+    [false, false, false, true],
+  );
 });
 
 test("a late reader gets a stream's consecutive deltas as one chunk", async () => {
@@ -370,9 +443,11 @@ test("a late reader gets a stream's consecutive deltas as one chunk", async () =
   const writer = writable.getWriter();
   const { done } = await new ChatPublisher({ ...backend, joinMs: 0 }).answer(id, sending(), () => readable);
   for (const toolCallId of "ab") await writer.write({ type: "tool-input-start", toolCallId, toolName: "x" });
-  for (const [toolCallId, inputTextDelta] of ["a1", "a2", "b3", "b4", "a5"]) await writer.write({ type: "tool-input-delta", toolCallId, inputTextDelta });
+  for (const [toolCallId, inputTextDelta] of ["a1", "a2", "b3", "b4", "a5"])
+    await writer.write({ type: "tool-input-delta", toolCallId, inputTextDelta });
   await writer.write({ type: "text-start", id: "a" });
-  for (const delta of "678") await writer.write({ type: "text-delta", id: "a", delta, providerMetadata: delta === "7" ? { p: {} } : undefined });
+  for (const delta of "678")
+    await writer.write({ type: "text-delta", id: "a", delta, providerMetadata: delta === "7" ? { p: {} } : undefined });
 
   const conversation = await Conversation.open(client, id);
   await until("the deltas", () => conversation.openTurn?.text === "678");
@@ -380,7 +455,8 @@ test("a late reader gets a stream's consecutive deltas as one chunk", async () =
   await writer.close();
   const seen = [];
   for await (const { type, toolCallId = "", inputTextDelta, delta, providerMetadata } of /** @type {any} */ (stream))
-    if (type.endsWith("-delta")) seen.push(`${toolCallId}${providerMetadata ? "metadata" : ""}${inputTextDelta ?? delta}`);
+    if (type.endsWith("-delta"))
+      seen.push(`${toolCallId}${providerMetadata ? "metadata" : ""}${inputTextDelta ?? delta}`);
   assert.deepEqual(seen, ["a12", "b34", "a5", "67", "metadata8"]);
   await done;
 });
@@ -388,7 +464,9 @@ test("a late reader gets a stream's consecutive deltas as one chunk", async () =
 test("a message is built from one delta for each stream, and lets timers run", async () => {
   const id = newName();
   const inputs = ["a", "b"].map((toolCallId) => ({ type: "tool-input-start", toolCallId, toolName: "x" }));
-  const deltas = [...'"abc"'].flatMap((inputTextDelta) => inputs.map(({ toolCallId }) => ({ type: "tool-input-delta", toolCallId, inputTextDelta })));
+  const deltas = [...'"abc"'].flatMap((inputTextDelta) =>
+    inputs.map(({ toolCallId }) => ({ type: "tool-input-delta", toolCallId, inputTextDelta })),
+  );
   /** @type {string[]} */
   const seen = [];
   /** @param {{stream: ReadableStream<any>}} options */
@@ -401,6 +479,8 @@ test("a message is built from one delta for each stream, and lets timers run", a
     yield { id: "a", role: "assistant", parts: [] };
   }
   const chunks = [...inputs, ...deltas, ...textChunks("d"), ...textChunks("e")];
-  await (await new ChatPublisher({ ...backend, readUIMessageStream }).answer(id, sending(), () => streamOf(chunks))).done;
+  await (
+    await new ChatPublisher({ ...backend, readUIMessageStream }).answer(id, sending(), () => streamOf(chunks))
+  ).done;
   assert.deepEqual(seen, ["timer", '"abc"', '"abc"', "d", "e"]);
 });

@@ -5,7 +5,21 @@ import { RelayClient } from "aep-relay-client";
 import { ChatRequestError, Conversation, RelayChatTransport } from "aep-relay-client/answers";
 import { Publisher } from "aep-relay-client/publisher";
 import * as ai from "ai";
-import { api, app, askToPay, backend, client, endlessAnswer, messageOf, open, publisher, relays, sending, streamOf, textsOf } from "./application.mjs";
+import {
+  api,
+  app,
+  askToPay,
+  backend,
+  client,
+  endlessAnswer,
+  messageOf,
+  open,
+  publisher,
+  relays,
+  sending,
+  streamOf,
+  textsOf,
+} from "./application.mjs";
 import { GRANTS, jwt, newName, startProxy, until } from "../harness.mjs";
 import { createChat } from "./plain-chat.mjs";
 
@@ -16,7 +30,11 @@ async function startUnreliableClient() {
     proxy.isDown = true;
     proxy.cut();
   };
-  return { goOffline, goOnline: () => void (proxy.isDown = false), client: new RelayClient({ url: proxy.url, token: jwt("page", GRANTS.page) }) };
+  return {
+    goOffline,
+    goOnline: () => void (proxy.isDown = false),
+    client: new RelayClient({ url: proxy.url, token: jwt("page", GRANTS.page) }),
+  };
 }
 
 /** Begins a turn whose worker then says nothing. @param {string} id */
@@ -28,7 +46,10 @@ async function beginSilentTurn(id) {
 }
 
 /** Wraps objects deeply in proxies, as Vue and Svelte do. @type {<T>(value: T) => T} */
-const reactive = (value) => (value && typeof value === "object" ? new Proxy(value, { get: (target, key) => reactive(Reflect.get(target, key)) }) : value);
+const reactive = (value) =>
+  value && typeof value === "object"
+    ? new Proxy(value, { get: (target, key) => reactive(Reflect.get(target, key)) })
+    : value;
 
 test("a page that opens while the relay is down waits for it, unless it gives up", async () => {
   const id = newName();
@@ -36,7 +57,10 @@ test("a page that opens while the relay is down waits for it, unless it gives up
   const network = await startUnreliableClient();
   network.goOffline();
   const opening = open(id, {}, {}, { client: network.client });
-  await assert.rejects(Conversation.open(network.client, id, { signal: AbortSignal.timeout(300) }), /cannot reach the relay/);
+  await assert.rejects(
+    Conversation.open(network.client, id, { signal: AbortSignal.timeout(300) }),
+    /cannot reach the relay/,
+  );
   network.goOnline();
   await (await opening).shows("hello");
 });
@@ -49,7 +73,9 @@ test("a page that opens waits for its token's server, but not for a sign-in that
     return Conversation.open(new RelayClient({ url: relays.pages.url, token }), id);
   }
   const httpError = (/** @type {number} */ status) => Object.assign(new Error(`HTTP ${status}`), { status });
-  (await openAfter(new TypeError("fetch failed"), new DOMException("too slow", "TimeoutError"), httpError(503))).close();
+  (
+    await openAfter(new TypeError("fetch failed"), new DOMException("too slow", "TimeoutError"), httpError(503))
+  ).close();
   for (const error of [new Error("signed out"), httpError(401)]) await assert.rejects(openAfter(error), error);
 });
 
@@ -58,7 +84,12 @@ test("a stop that is pressed offline is sent later, even if the page has not see
   app.generate = endlessAnswer;
   for (const hasSeenTurn of [true, false]) {
     const network = await startUnreliableClient();
-    const { chat, conversation, transport, shows } = await open(`${id}-${hasSeenTurn}`, {}, {}, { client: network.client });
+    const { chat, conversation, transport, shows } = await open(
+      `${id}-${hasSeenTurn}`,
+      {},
+      {},
+      { client: network.client },
+    );
     await until("the page is live", () => conversation.status.state === "live");
     if (!hasSeenTurn) network.goOffline();
     app.loses = hasSeenTurn ? "" : "response";
@@ -82,7 +113,10 @@ test("the time offline does not count towards a stop's timeout", async () => {
   let attempts = 0;
   /** @type {RelayClient["command"]} */
   const command = (...args) => (++attempts > 2 ? client.command(args[0]) : network.client.command(...args));
-  const conversation = await Conversation.open({ command, history: client.history.bind(client), subscribe: network.client.subscribe.bind(network.client) }, id);
+  const conversation = await Conversation.open(
+    { command, history: client.history.bind(client), subscribe: network.client.subscribe.bind(network.client) },
+    id,
+  );
   const { run } = await until("the turn", () => conversation.openTurn);
   network.goOffline();
   await until("the page is offline", () => conversation.status.state === "reconnecting");
@@ -119,7 +153,10 @@ test("a failed request says whether a retry may help", async () => {
   /** @type {[typeof fetch, unknown[]][]} */
   const cases = [
     [() => Promise.reject(new TypeError("fetch failed")), ["cannot reach the server", undefined, true]],
-    [(_, init) => new Promise((_, reject) => init?.signal?.addEventListener("abort", reject)), ["the chat request has timed out", undefined, true]],
+    [
+      (_, init) => new Promise((_, reject) => init?.signal?.addEventListener("abort", reject)),
+      ["the chat request has timed out", undefined, true],
+    ],
     [async () => new Response("busy", { status: 503 }), ["busy", 503, true]],
     [async () => new Response("broken", { status: 500 }), ["broken", 500, true]],
     [async () => new Response("too large", { status: 413 }), ["too large", 413, false]],
@@ -136,18 +173,27 @@ test("a failed request says whether a retry may help", async () => {
 test("a page and a server of different versions say so", async () => {
   const id = newName();
   /** Behaves as a server of 0.10.0, which needs `messages`, and refuses an outdated approval. @type {typeof fetch} */
-  const oldServer = async (_, init) => (JSON.parse(String(init?.body)).messages ? Response.json({ run: null }) : new Response("not sent", { status: 500 }));
+  const oldServer = async (_, init) =>
+    JSON.parse(String(init?.body)).messages ? Response.json({ run: null }) : new Response("not sent", { status: 500 });
   const { chat } = await open(id, {}, {}, { fetch: oldServer });
   await chat.sendMessage({ text: "q" });
   assert.match(String(chat.error), /server has aep-relay-client 0.10.0, which is older than this page/);
 
   let requests = 0;
-  const current = await open(id, {}, {}, { fetch: async (url, init) => (requests++ ? fetch(url, init) : new Response("broken", { status: 500 })) });
+  const current = await open(
+    id,
+    {},
+    {},
+    { fetch: async (url, init) => (requests++ ? fetch(url, init) : new Response("broken", { status: 500 })) },
+  );
   await current.chat.sendMessage({ text: "q" });
   assert.deepEqual([current.chat.error?.message, requests, (await client.history(id)).events], ["broken", 2, []]);
 
   const oldPage = /** @type {any} */ ({ id, messages: [messageOf("q", "user")], trigger: "submit-message" });
-  await assert.rejects(publisher.answer(id, oldPage, () => streamOf([])), { status: 400, message: /page is older than this server/ });
+  await assert.rejects(
+    publisher.answer(id, oldPage, () => streamOf([])),
+    { status: 400, message: /page is older than this server/ },
+  );
   const { refusal } = await publisher.answer(id, { action: { ...sending().action, version: 2 } }, () => streamOf([]));
   assert.match(String(refusal), /different versions/);
 });
@@ -161,9 +207,19 @@ test("reconnects do not hide a dead worker", async () => {
   const subscribe = (wanted = {}) => {
     const { close, cursor } = client.subscribe(wanted);
     report = () => wanted.onStatus?.(status);
-    return { close, cursor, get status() { return status; } };
+    return {
+      close,
+      cursor,
+      get status() {
+        return status;
+      },
+    };
   };
-  const conversation = await Conversation.open({ subscribe, history: client.history.bind(client), command: client.command.bind(client) }, id, { silenceMs: 1000 });
+  const conversation = await Conversation.open(
+    { subscribe, history: client.history.bind(client), command: client.command.bind(client) },
+    id,
+    { silenceMs: 1000 },
+  );
   const turn = await beginSilentTurn(id);
   await until("the stall", () => {
     for (const state of /** @type {const} */ (["reconnecting", "live"])) {
@@ -189,7 +245,10 @@ test("a turn that was dead long before the page loaded does not block it for sil
 
 test("older messages appear while the page's own answer runs", async () => {
   const id = newName();
-  await publisher.seed(id, [..."abcdef"].map((text, index) => messageOf(text, index % 2 ? "assistant" : "user")));
+  await publisher.seed(
+    id,
+    [..."abcdef"].map((text, index) => messageOf(text, index % 2 ? "assistant" : "user")),
+  );
   app.generate = endlessAnswer;
   const { chat, conversation, transport } = await open(id, {}, { limit: 3 });
   chat.sendMessage({ text: "q" });
@@ -219,8 +278,16 @@ test("body and headers may be functions", async () => {
   /** @type {unknown[]} */
   const seen = [];
   /** @type {typeof fetch} */
-  const spy = (url, init) => (seen.push(JSON.parse(String(init?.body)).model, new Headers(init?.headers).get("x-user")), fetch(url, init));
-  const { chat } = await open(id, {}, {}, { fetch: spy, body: async () => ({ model: "small" }), headers: () => ({ "x-user": "ann" }) });
+  const spy = (url, init) => (
+    seen.push(JSON.parse(String(init?.body)).model, new Headers(init?.headers).get("x-user")),
+    fetch(url, init)
+  );
+  const { chat } = await open(
+    id,
+    {},
+    {},
+    { fetch: spy, body: async () => ({ model: "small" }), headers: () => ({ "x-user": "ann" }) },
+  );
   await chat.sendMessage({ text: "q" });
   assert.deepEqual(seen, ["small", "ann"]);
 });

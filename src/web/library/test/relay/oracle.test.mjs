@@ -22,10 +22,43 @@ const CONCURRENT_SEEDS = 4;
 const GENERATED_ID = "generated";
 /** The types of chunk in both versions. `data-note` stands for the application's data. */
 const CHUNK_TYPES = [
-  ...["start", "finish", "abort", "error", "start-step", "finish-step", "reset-step", "message-metadata", "custom", "data-note"],
-  ...["text-start", "text-delta", "text-end", "reasoning-start", "reasoning-delta", "reasoning-end", "reasoning-file", "file"],
-  ...["source-url", "source-document", "tool-input-start", "tool-input-delta", "tool-input-available", "tool-input-error"],
-  ...["tool-approval-request", "tool-approval-response", "tool-output-available", "tool-output-error", "tool-output-denied"],
+  ...[
+    "start",
+    "finish",
+    "abort",
+    "error",
+    "start-step",
+    "finish-step",
+    "reset-step",
+    "message-metadata",
+    "custom",
+    "data-note",
+  ],
+  ...[
+    "text-start",
+    "text-delta",
+    "text-end",
+    "reasoning-start",
+    "reasoning-delta",
+    "reasoning-end",
+    "reasoning-file",
+    "file",
+  ],
+  ...[
+    "source-url",
+    "source-document",
+    "tool-input-start",
+    "tool-input-delta",
+    "tool-input-available",
+    "tool-input-error",
+  ],
+  ...[
+    "tool-approval-request",
+    "tool-approval-response",
+    "tool-output-available",
+    "tool-output-error",
+    "tool-output-denied",
+  ],
 ];
 
 const relay = await startRelay({ args: ["--validate", "strict"] });
@@ -36,7 +69,9 @@ const streamOf = (chunks) => /** @type {any} */ (ReadableStream).from(chunks);
 
 /** Returns what a chat shows, without the random ids of its answers. @param {Chat} chat */
 function viewOf({ status, error, messages }) {
-  const named = messages.map((message) => (/^(id-\d+|user)$/.test(message.id) ? message : { ...message, id: GENERATED_ID }));
+  const named = messages.map((message) =>
+    /^(id-\d+|user)$/.test(message.id) ? message : { ...message, id: GENERATED_ID },
+  );
   return JSON.parse(JSON.stringify({ status, error: error?.message, messages: named }));
 }
 
@@ -70,7 +105,13 @@ class Comparison {
     this.#sdk = sdk;
     this.#name = name;
     const { readUIMessageStream } = sdk;
-    this.#publisher = new ChatPublisher({ url: relay.url, token: jwt("backend", GRANTS.backend), readUIMessageStream, joinMs, onError: (error) => this.#serverErrors.push(error) });
+    this.#publisher = new ChatPublisher({
+      url: relay.url,
+      token: jwt("backend", GRANTS.backend),
+      readUIMessageStream,
+      joinMs,
+      onError: (error) => this.#serverErrors.push(error),
+    });
     const fetch = async () => sdk.createUIMessageStreamResponse({ stream: streamOf(this.#chunks) });
     this.reference = createChat(sdk, { transport: new sdk.DefaultChatTransport({ fetch }) });
   }
@@ -79,7 +120,9 @@ class Comparison {
   async open(label) {
     /** @type {typeof globalThis.fetch} */
     const fetch = async (_, init) => {
-      const { run, refusal, done } = await this.#publisher.answer(this.#name, JSON.parse(String(init?.body)), () => streamOf(this.#generate()));
+      const { run, refusal, done } = await this.#publisher.answer(this.#name, JSON.parse(String(init?.body)), () =>
+        streamOf(this.#generate()),
+      );
       this.#done = done;
       return Response.json({ run, refusal });
     };
@@ -131,14 +174,25 @@ async function checkSeed(sdk, name, seed) {
   try {
     const [asking] = await Promise.all([comparison.open("asking tab"), comparison.open("second tab")]);
     const first = random.answer();
-    await comparison.compare(asking, (chat) => chat.sendMessage({ id: "user", parts: [{ type: "text", text: "q" }] }), first.chunks, reloadIn(first.chunks));
+    await comparison.compare(
+      asking,
+      (chat) => chat.sendMessage({ id: "user", parts: [{ type: "text", text: "q" }] }),
+      first.chunks,
+      reloadIn(first.chunks),
+    );
 
     /** @type {any} */
-    const call = comparison.reference.lastMessage?.parts.find((part) => "state" in part && part.state === "approval-requested");
+    const call = comparison.reference.lastMessage?.parts.find(
+      (part) => "state" in part && part.state === "approval-requested",
+    );
     if (!call || !first.isWhole) return first.chunks;
     const { toolCallId, approval } = call;
     const approved = random.below(3) > 0;
-    const { chunks } = random.answer([approved ? { type: "tool-output-available", toolCallId, output: "done" } : { type: "tool-output-denied", toolCallId }]);
+    const { chunks } = random.answer([
+      approved
+        ? { type: "tool-output-available", toolCallId, output: "done" }
+        : { type: "tool-output-denied", toolCallId },
+    ]);
     const respond = async (/** @type {Chat} */ chat) => {
       await chat.addToolApprovalResponse({ id: approval.id, approved });
       await chat.sendMessage();
@@ -162,9 +216,13 @@ async function checkSeeds(sdk, name) {
   };
   await Promise.all(Array.from({ length: CONCURRENT_SEEDS }, work));
   if (process.env.SEEDS) return;
-  assert.deepEqual(CHUNK_TYPES.filter((type) => !chunks.some((chunk) => chunk.type === type)), []);
+  assert.deepEqual(
+    CHUNK_TYPES.filter((type) => !chunks.some((chunk) => chunk.type === type)),
+    [],
+  );
   assert.ok(chunks.some((chunk) => JSON.stringify(chunk).length > 1 << 20));
 }
 
-test("all tabs end as with DefaultChatTransport in the oldest SDK", () => checkSeeds(/** @type {any} */ (oldest), newName()));
+test("all tabs end as with DefaultChatTransport in the oldest SDK", () =>
+  checkSeeds(/** @type {any} */ (oldest), newName()));
 test("all tabs end as with DefaultChatTransport in the newest SDK", () => checkSeeds(newest, newName()));

@@ -30,11 +30,31 @@ export class RandomAnswers {
    * @param {Chunk[]} [results] The chunks with which it continues a message. Otherwise it may name its own message.
    */
   answer(results) {
-    const start = () => ({ type: "start", messageId: results ? undefined : this.#maybe(this.#id()), messageMetadata: this.#maybe({ model: { name: this.#word() } }) });
-    const opening = this.#pick([() => [start()], () => [start()], () => [], () => [{ type: "data-status", data: 1 }, { type: "data-status", data: 2 }, start()]])();
+    const start = () => ({
+      type: "start",
+      messageId: results ? undefined : this.#maybe(this.#id()),
+      messageMetadata: this.#maybe({ model: { name: this.#word() } }),
+    });
+    const opening = this.#pick([
+      () => [start()],
+      () => [start()],
+      () => [],
+      () => [{ type: "data-status", data: 1 }, { type: "data-status", data: 2 }, start()],
+    ])();
     const steps = Array.from({ length: 1 + this.below(3) }, () => this.#step());
-    const finishReason = this.#pick([undefined, "stop", "length", "tool-calls", "error", "other", this.#isNewest ? "interrupted" : "stop"]);
-    const rest = [...steps.flat(), { type: "finish", finishReason, messageMetadata: this.#maybe({ model: { tokens: 7 } }) }];
+    const finishReason = this.#pick([
+      undefined,
+      "stop",
+      "length",
+      "tool-calls",
+      "error",
+      "other",
+      this.#isNewest ? "interrupted" : "stop",
+    ]);
+    const rest = [
+      ...steps.flat(),
+      { type: "finish", finishReason, messageMetadata: this.#maybe({ model: { tokens: 7 } }) },
+    ];
     const head = [...opening, ...(results ?? [])];
 
     const at = this.below(rest.length);
@@ -55,7 +75,7 @@ export class RandomAnswers {
   #interleave(lists) {
     /** @type {Chunk[]} */
     const chunks = [];
-    for (let left; (left = lists.filter((list) => list.length)).length; ) chunks.push(...this.#pick(left).splice(0, 1));
+    for (let left; (left = lists.filter((list) => list.length)).length;) chunks.push(...this.#pick(left).splice(0, 1));
     return chunks;
   }
 
@@ -65,22 +85,52 @@ export class RandomAnswers {
     const url = () => `data:image/png;base64,${this.#word()}`;
     /** @type {(() => Chunk)[]} */
     const single = [
-      () => ({ type: "source-url", sourceId: this.#id(), url: "https://example.com", title: this.#maybe("title"), providerMetadata }),
-      () => ({ type: "source-document", sourceId: this.#id(), mediaType: "text/plain", title: this.#word(), filename: this.#maybe("a.txt"), providerMetadata }),
+      () => ({
+        type: "source-url",
+        sourceId: this.#id(),
+        url: "https://example.com",
+        title: this.#maybe("title"),
+        providerMetadata,
+      }),
+      () => ({
+        type: "source-document",
+        sourceId: this.#id(),
+        mediaType: "text/plain",
+        title: this.#word(),
+        filename: this.#maybe("a.txt"),
+        providerMetadata,
+      }),
       () => ({ type: this.#pick(["file", "reasoning-file"]), mediaType: "image/png", url: url(), providerMetadata }),
       () => ({ type: "custom", kind: "acme.note", providerMetadata }),
       () => ({ type: "data-note", id: this.#maybe("note"), data: this.#value(), transient: this.#maybe(true) }),
       () => ({ type: "message-metadata", messageMetadata: { [this.#pick(["a", "b"])]: this.#value() } }),
     ];
-    if (this.#isNewest) single.push(() => ({ type: "steering-message", id: this.#id(), parts: [{ type: "text", text: this.#word() }] }));
-    return this.#pick([() => this.#text("text"), () => this.#text("reasoning"), () => this.#tool(), () => this.#tool(), () => [this.#pick(single)()], () => [this.#pick(single)()]])();
+    if (this.#isNewest)
+      single.push(() => ({ type: "steering-message", id: this.#id(), parts: [{ type: "text", text: this.#word() }] }));
+    return this.#pick([
+      () => this.#text("text"),
+      () => this.#text("reasoning"),
+      () => this.#tool(),
+      () => this.#tool(),
+      () => [this.#pick(single)()],
+      () => [this.#pick(single)()],
+    ])();
   }
 
   /** @param {string} kind @returns {Chunk[]} */
   #text(kind) {
     const id = this.#id();
-    const chunk = (/** @type {string} */ step, fields = {}) => ({ type: `${kind}-${step}`, id, providerMetadata: this.#providerMetadata(), ...fields });
-    return [chunk("start"), ...Array.from({ length: this.below(5) }, () => chunk("delta", { delta: this.#word() })), chunk("end")];
+    const chunk = (/** @type {string} */ step, fields = {}) => ({
+      type: `${kind}-${step}`,
+      id,
+      providerMetadata: this.#providerMetadata(),
+      ...fields,
+    });
+    return [
+      chunk("start"),
+      ...Array.from({ length: this.below(5) }, () => chunk("delta", { delta: this.#word() })),
+      chunk("end"),
+    ];
   }
 
   /** @returns {Chunk[]} */
@@ -88,16 +138,46 @@ export class RandomAnswers {
     const toolCallId = this.#id();
     const approvalId = `approval-${toolCallId}`;
     const input = { query: this.#value() };
-    const details = () => ({ toolCallId, providerMetadata: this.#providerMetadata(), toolMetadata: this.#maybe({ version: this.below(9) }) });
-    const call = { toolName: "search", dynamic: this.#maybe(true), providerExecuted: this.#pick([undefined, true, false]), title: this.#maybe("Search") };
+    const details = () => ({
+      toolCallId,
+      providerMetadata: this.#providerMetadata(),
+      toolMetadata: this.#maybe({ version: this.below(9) }),
+    });
+    const call = {
+      toolName: "search",
+      dynamic: this.#maybe(true),
+      providerExecuted: this.#pick([undefined, true, false]),
+      title: this.#maybe("Search"),
+    };
     const json = JSON.stringify(input);
-    const deltas = [json.slice(0, 4), json.slice(4, 12), json.slice(12)].map((inputTextDelta) => ({ type: "tool-input-delta", toolCallId, inputTextDelta }));
+    const deltas = [json.slice(0, 4), json.slice(4, 12), json.slice(12)].map((inputTextDelta) => ({
+      type: "tool-input-delta",
+      toolCallId,
+      inputTextDelta,
+    }));
     const streamed = this.below(2) ? [{ type: "tool-input-start", ...call, ...details() }, ...deltas] : [];
-    if (!this.below(6)) return [...streamed, { type: "tool-input-error", ...call, ...details(), input, errorText: "bad input" }];
+    if (!this.below(6))
+      return [...streamed, { type: "tool-input-error", ...call, ...details(), input, errorText: "bad input" }];
 
-    const output = (isPreliminary = false) => ({ type: "tool-output-available", ...details(), output: this.#value(), preliminary: isPreliminary || undefined });
-    const request = { type: "tool-approval-request", toolCallId, approvalId, reason: this.#maybe("costly"), signature: this.#maybe("signed") };
-    const response = (/** @type {boolean} */ approved) => ({ type: "tool-approval-response", approvalId, approved, reason: this.#maybe("policy") });
+    const output = (isPreliminary = false) => ({
+      type: "tool-output-available",
+      ...details(),
+      output: this.#value(),
+      preliminary: isPreliminary || undefined,
+    });
+    const request = {
+      type: "tool-approval-request",
+      toolCallId,
+      approvalId,
+      reason: this.#maybe("costly"),
+      signature: this.#maybe("signed"),
+    };
+    const response = (/** @type {boolean} */ approved) => ({
+      type: "tool-approval-response",
+      approvalId,
+      approved,
+      reason: this.#maybe("policy"),
+    });
     const outcome = this.#pick([
       () => [],
       () => [output()],
@@ -114,7 +194,9 @@ export class RandomAnswers {
   #value() {
     const hidden = { name: "ann", passwordHash: "secret", toJSON: () => ({ name: "ann" }) };
     const word = this.#word();
-    return word === LARGE ? word : this.#pick([word, null, 0.1, false, [word, { text: word, length: 1 }], new Date(0), hidden]);
+    return word === LARGE
+      ? word
+      : this.#pick([word, null, 0.1, false, [word, { text: word, length: 1 }], new Date(0), hidden]);
   }
 
   #word() {

@@ -7,14 +7,30 @@ import { ChatPublisher, Publisher } from "aep-relay-client/publisher";
 import * as ai from "ai";
 import { MockLanguageModelV4 } from "ai/test";
 import * as oldest from "ai-oldest";
-import { app, backend, client, endlessAnswer, messageOf, open, publisher, sending, streamOf, textChunks, textsOf } from "./application.mjs";
+import {
+  app,
+  backend,
+  client,
+  endlessAnswer,
+  messageOf,
+  open,
+  publisher,
+  sending,
+  streamOf,
+  textChunks,
+  textsOf,
+} from "./application.mjs";
 import { GRANTS, jwt, newName, startRelay, until } from "../harness.mjs";
 
 const ok = () => streamOf(textChunks("ok"));
 /** @param {string} session */
 const eventsOf = async (session) => (await client.history(session, { limit: 1000 })).events;
 /** @param {number} bytes */
-const image = (bytes) => ({ type: /** @type {const} */ ("file"), mediaType: "image/png", url: `data:image/png;base64,${Buffer.alloc(bytes).toString("base64")}` });
+const image = (bytes) => ({
+  type: /** @type {const} */ ("file"),
+  mediaType: "image/png",
+  url: `data:image/png;base64,${Buffer.alloc(bytes).toString("base64")}`,
+});
 /** Returns a model whose stream has these parts, and then ends unless it `hangs`. @param {object[]} parts */
 function modelOf(parts, hangs = false) {
   /** @param {AbortSignal | undefined} signal */
@@ -25,7 +41,9 @@ function modelOf(parts, hangs = false) {
         signal?.addEventListener("abort", () => stream.error(signal.reason));
       },
     });
-  return new MockLanguageModelV4({ doStream: async ({ abortSignal }) => ({ stream: hangs ? hanging(abortSignal) : streamOf(parts) }) });
+  return new MockLanguageModelV4({
+    doStream: async ({ abortSignal }) => ({ stream: hangs ? hanging(abortSignal) : streamOf(parts) }),
+  });
 }
 
 /** Starts a relay, and an application whose record is a database. @param {Parameters<typeof startRelay>[0]} options */
@@ -38,11 +56,20 @@ async function startApplicationWithDatabase(options) {
     const body = JSON.parse(String(init?.body));
     const restore = () => server.restore(body.id, state.database);
     await restore();
-    const { run, refusal, done } = await server.answer(body.id, body, (_, messages) => ((state.prompt = textsOf(messages)), state.generate()));
+    const { run, refusal, done } = await server.answer(
+      body.id,
+      body,
+      (_, messages) => ((state.prompt = textsOf(messages)), state.generate()),
+    );
     state.saved = done.then(restore).then(async () => void (state.database = await server.messages(body.id)));
     return Response.json({ run, refusal });
   };
-  return { relay, server, state, connection: { fetch, client: new RelayClient({ url: relay.url, token: jwt("page", GRANTS.page) }) } };
+  return {
+    relay,
+    server,
+    state,
+    connection: { fetch, client: new RelayClient({ url: relay.url, token: jwt("page", GRANTS.page) }) },
+  };
 }
 
 test("conversations that 0.10.0 has stored are read alike, and can be continued", async () => {
@@ -50,9 +77,25 @@ test("conversations that 0.10.0 has stored are read alike, and can be continued"
   const samples = JSON.parse(fs.readFileSync(`${import.meta.dirname}/conversations-0.10.0.json`, "utf8"));
   for (const [index, { title, events, messages }] of samples.entries()) {
     const session = `${id}-${index}`;
-    const envelope = { aep: "0.1", source: "aep://assistant", agent: "assistant", time: new Date().toISOString(), capture: "full", session };
+    const envelope = {
+      aep: "0.1",
+      source: "aep://assistant",
+      agent: "assistant",
+      time: new Date().toISOString(),
+      capture: "full",
+      session,
+    };
     const headers = { authorization: `Bearer ${backend.token}`, "content-type": "application/json" };
-    for (const event of events) assert.ok((await fetch(`${backend.url}/events`, { method: "POST", headers, body: JSON.stringify({ ...envelope, ...event }) })).ok);
+    for (const event of events)
+      assert.ok(
+        (
+          await fetch(`${backend.url}/events`, {
+            method: "POST",
+            headers,
+            body: JSON.stringify({ ...envelope, ...event }),
+          })
+        ).ok,
+      );
     await until("the events arrive", async () => (await eventsOf(session)).length === events.length);
 
     const { chat } = await open(session);
@@ -77,7 +120,12 @@ test("generated images do not make later requests larger", async () => {
   const id = newName();
   /** @type {number[]} */
   const sizes = [];
-  const { chat } = await open(id, {}, {}, { fetch: (url, init) => (sizes.push(String(init?.body).length), fetch(url, init)) });
+  const { chat } = await open(
+    id,
+    {},
+    {},
+    { fetch: (url, init) => (sizes.push(String(init?.body).length), fetch(url, init)) },
+  );
   app.generate = () => streamOf([image(1_000_000)]);
   for (let count = 0; count < 3; count++) await chat.sendMessage({ text: "draw" });
   app.generate = undefined;
@@ -92,22 +140,40 @@ test("a tool's result is stored as its JSON", async () => {
     toJSON = () => "0.10";
   }
   const output = { user: { passwordHash: "secret", toJSON: () => ({ name: "ann" }) }, price: new Decimal() };
-  const chunks = [{ type: "tool-input-available", toolCallId: "c", toolName: "find", input: {} }, { type: "tool-output-available", toolCallId: "c", output }];
-  await (await publisher.answer(id, sending(), () => streamOf(chunks))).done;
+  const chunks = [
+    { type: "tool-input-available", toolCallId: "c", toolName: "find", input: {} },
+    { type: "tool-output-available", toolCallId: "c", output },
+  ];
+  await (
+    await publisher.answer(id, sending(), () => streamOf(chunks))
+  ).done;
   assert.deepEqual((await publisher.messages(id))[1].parts[0].output, { user: { name: "ann" }, price: "0.10" });
   assert.doesNotMatch(JSON.stringify([await eventsOf(id), await eventsOf(`${id}~live`)]), /secret/);
 });
 
 test("a tool's preliminary results are joined", async () => {
   const id = newName();
-  const results = Array.from({ length: 2000 }, (_, index) => ({ type: "tool-output-available", toolCallId: "c", output: "word ".repeat(index + 1), preliminary: true }));
+  const results = Array.from({ length: 2000 }, (_, index) => ({
+    type: "tool-output-available",
+    toolCallId: "c",
+    output: "word ".repeat(index + 1),
+    preliminary: true,
+  }));
   const chunks = [{ type: "tool-input-available", toolCallId: "c", toolName: "write", input: {} }, ...results];
   let builtChunks = 0;
   const counter = new TransformStream({ transform: (chunk, stream) => (builtChunks++, stream.enqueue(chunk)) });
-  const readUIMessageStream = (/** @type {{stream: ReadableStream<any>}} */ { stream }) => ai.readUIMessageStream({ stream: stream.pipeThrough(counter) });
-  await (await new ChatPublisher({ ...backend, joinMs: 60_000, readUIMessageStream }).answer(id, sending(), () => streamOf(chunks))).done;
+  const readUIMessageStream = (/** @type {{stream: ReadableStream<any>}} */ { stream }) =>
+    ai.readUIMessageStream({ stream: stream.pipeThrough(counter) });
+  await (
+    await new ChatPublisher({ ...backend, joinMs: 60_000, readUIMessageStream }).answer(id, sending(), () =>
+      streamOf(chunks),
+    )
+  ).done;
   const lengths = (await eventsOf(`${id}~live`)).flatMap(({ data }) => data?.chunk?.output?.length ?? []);
-  assert.deepEqual([lengths, builtChunks, (await publisher.messages(id))[1].parts[0].output.length], [[5, 10_000], 3, 10_000]);
+  assert.deepEqual(
+    [lengths, builtChunks, (await publisher.messages(id))[1].parts[0].output.length],
+    [[5, 10_000], 3, 10_000],
+  );
 });
 
 test("an answer that times out or ends early is cut off, without an error", async () => {
@@ -115,16 +181,25 @@ test("an answer that times out or ends early is cut off, without an error", asyn
   const half = textChunks("half").slice(0, 2);
   /** @type {(() => ReadableStream<any>)[]} */
   const answers = [
-    () => ai.toUIMessageStream({ stream: ai.streamText({ model: modelOf(half, true), prompt: "q", timeout: { chunkMs: 200 } }).stream }),
+    () =>
+      ai.toUIMessageStream({
+        stream: ai.streamText({ model: modelOf(half, true), prompt: "q", timeout: { chunkMs: 200 } }).stream,
+      }),
     () => ai.toUIMessageStream({ stream: ai.streamText({ model: modelOf(half), prompt: "q" }).stream }),
-    () => oldest.toUIMessageStream({ stream: oldest.streamText({ model: /** @type {any} */ (modelOf(half)), prompt: "q" }).stream }),
+    () =>
+      oldest.toUIMessageStream({
+        stream: oldest.streamText({ model: /** @type {any} */ (modelOf(half)), prompt: "q" }).stream,
+      }),
   ];
   const { chat, conversation, transport } = await open(id);
   for (const [index, answer] of answers.entries()) {
     app.generate = answer;
     await chat.sendMessage({ text: "q" });
     const { type, data } = await until("the turn ends", () => conversation.turns[index].end);
-    assert.deepEqual([type, data?.reason, chat.error, transport.isCutOff(chat.messages[2 * index + 1].id)], ["run.failed", "incomplete", undefined, true]);
+    assert.deepEqual(
+      [type, data?.reason, chat.error, transport.isCutOff(chat.messages[2 * index + 1].id)],
+      ["run.failed", "incomplete", undefined, true],
+    );
   }
 
   app.generate = answers[1];
@@ -137,7 +212,11 @@ test("a stop gives the SDK's onEnd isAborted, and the stream its reason", async 
   /** @type {boolean | undefined} */
   let wasAborted;
   const model = modelOf([...textChunks("whole"), ...textChunks("half").slice(0, 2)], true);
-  app.generate = (abortSignal) => ai.toUIMessageStream({ stream: ai.streamText({ model, prompt: "q", abortSignal }).stream, onEnd: ({ isAborted }) => void (wasAborted = isAborted) });
+  app.generate = (abortSignal) =>
+    ai.toUIMessageStream({
+      stream: ai.streamText({ model, prompt: "q", abortSignal }).stream,
+      onEnd: ({ isAborted }) => void (wasAborted = isAborted),
+    });
   const { chat, transport } = await open(id);
   chat.sendMessage({ text: "q" });
   await until("the text", () => textsOf(chat.messages) === "q,whole,half");
@@ -148,14 +227,17 @@ test("a stop gives the SDK's onEnd isAborted, and the stream its reason", async 
   const failing = await new Publisher(backend).begin(id);
   failing.stream();
   await failing.end({ failed: true });
-  const reasons = async () => (await eventsOf(`${id}~live`)).flatMap(({ type, data }) => (type === "stream.finished" ? data?.reason : []));
+  const reasons = async () =>
+    (await eventsOf(`${id}~live`)).flatMap(({ type, data }) => (type === "stream.finished" ? data?.reason : []));
   await until("the streams end", async () => (await reasons()).length === 3);
   assert.deepEqual(await reasons(), ["completed", "aborted", "error"]);
 });
 
 test("the application's error text is content, which a capture ceiling hides", async () => {
   const id = newName();
-  await (await publisher.answer(id, sending(), () => streamOf([{ type: "error", errorText: "secret" }]))).done;
+  await (
+    await publisher.answer(id, sending(), () => streamOf([{ type: "error", errorText: "secret" }]))
+  ).done;
   const { chat } = await open(id);
   await until("the error", () => chat.error?.message === "secret");
   assert.doesNotMatch(JSON.stringify(await client.history(id, { capture: "metadata" })), /secret/);
@@ -166,7 +248,9 @@ test("a model that goes on after an error chunk is aborted", async () => {
   /** @type {AbortSignal | undefined} */
   let signal;
   const failing = new ReadableStream({ start: (stream) => stream.enqueue({ type: "error", errorText: "failed" }) });
-  await (await publisher.answer(id, sending(), (abortSignal) => ((signal = abortSignal), failing))).done;
+  await (
+    await publisher.answer(id, sending(), (abortSignal) => ((signal = abortSignal), failing))
+  ).done;
   assert.equal(signal?.aborted, true);
 });
 
@@ -178,8 +262,12 @@ test("the application's id wins after a data part, and a regeneration may use it
   const { chat, shows } = await open(id);
   const answered = chat.sendMessage({ text: "q" });
   const start = { type: "start", messageId: "own" };
-  for (const chunk of [{ type: "data-status", data: 1 }, { type: "data-status", data: 2 }, start, ...textChunks("old")]) await writer.write(chunk);
-  await until("one answer with the application's id", () => chat.messages.length === 2 && chat.lastMessage?.id === "own");
+  for (const chunk of [{ type: "data-status", data: 1 }, { type: "data-status", data: 2 }, start, ...textChunks("old")])
+    await writer.write(chunk);
+  await until(
+    "one answer with the application's id",
+    () => chat.messages.length === 2 && chat.lastMessage?.id === "own",
+  );
   await Promise.all([writer.close(), answered]);
 
   app.generate = undefined;
@@ -193,15 +281,26 @@ test("the application's id wins after a data part, and a regeneration may use it
 test("a token that cannot read the content fails at the first turn, names its grant and stores no message", async () => {
   const id = newName();
   const session = "acme/*";
-  const reads = [GRANTS.publisher.read, [{ filter: { session, type: "run.started" } }], [{ filter: { session }, capture: "metadata" }], [{ filter: { session }, capture: "redacted" }]];
+  const reads = [
+    GRANTS.publisher.read,
+    [{ filter: { session, type: "run.started" } }],
+    [{ filter: { session }, capture: "metadata" }],
+    [{ filter: { session }, capture: "redacted" }],
+  ];
   const error = /must be allowed to read all events .* needs \{"read":\[\{"filter":\{"session":\["acme/;
   for (const [index, read] of reads.entries()) {
     const name = `${id}-${index}`;
     const blind = new ChatPublisher({ ...backend, token: jwt("backend", { ...GRANTS.backend, read }) });
-    const isRefused = () => assert.rejects(blind.answer(name, sending("lost"), () => assert.fail("the model was called")), error);
+    const isRefused = () =>
+      assert.rejects(
+        blind.answer(name, sending("lost"), () => assert.fail("the model was called")),
+        error,
+      );
     await isRefused();
     await isRefused();
-    await (await publisher.answer(name, sending(), ok)).done;
+    await (
+      await publisher.answer(name, sending(), ok)
+    ).done;
     await isRefused();
     assert.equal(textsOf(await publisher.messages(name)), "q,ok");
   }
@@ -211,7 +310,9 @@ test("a handler from the guide of 0.10.0 gets the stored messages in the request
   const id = newName();
   await publisher.seed(id, [messageOf("hello", "assistant")]);
   const body = sending();
-  await (await publisher.answer(id, body, () => streamOf(textChunks(textsOf(body.messages ?? []))))).done;
+  await (
+    await publisher.answer(id, body, () => streamOf(textChunks(textsOf(body.messages ?? []))))
+  ).done;
   assert.equal((await publisher.messages(id))[2].parts[0].text, "hello,q");
 });
 
@@ -239,11 +340,14 @@ test("servers restore a conversation's lost start once, and keep what their data
   const { server, state, connection } = await startApplicationWithDatabase({ args: ["--buffer", "16"] });
   const tab = await open(id, {}, {}, connection);
   for (const text of "abcd") await tab.chat.sendMessage({ text }).then(() => state.saved);
-  await (await server.answer(id, sending("e"), ok)).done;
+  await (
+    await server.answer(id, sending("e"), ok)
+  ).done;
   assert.equal(textsOf(await server.messages(id, { allowIncomplete: true })), "b,ok,c,ok,d,ok,e,ok");
 
   const restore = () => server.restore(id, state.database).then(() => server.messages(id));
-  for (const messages of await Promise.all([restore(), restore(), restore()])) assert.equal(textsOf(messages), "a,ok,b,ok,c,ok,d,ok,e,ok");
+  for (const messages of await Promise.all([restore(), restore(), restore()]))
+    assert.equal(textsOf(messages), "a,ok,b,ok,c,ok,d,ok,e,ok");
   const { events } = await connection.client.history(id);
   assert.equal(events.filter(({ data }) => data?.restores).length, 1);
   for (const each of [tab, await open(id, {}, {}, connection)]) await each.shows("a,ok,b,ok,c,ok,d,ok,e,ok");
@@ -260,7 +364,10 @@ test("a relay that restarts empty during an answer reports the loss, and the dat
   const answered = tab.chat.sendMessage({ text: "b" });
   await until("the model is called", () => state.prompt === "a,ok,b");
   await relay.kill().then(() => relay.restart());
-  await until("the turn is sent again", async () => textsOf(await server.messages(id, { allowIncomplete: true })) === "b");
+  await until(
+    "the turn is sent again",
+    async () => textsOf(await server.messages(id, { allowIncomplete: true })) === "b",
+  );
   await assert.rejects(server.messages(id), /no longer has all messages/);
   const reloaded = await open(id, {}, {}, connection);
   assert.equal(reloaded.conversation.incomplete, true);
@@ -268,7 +375,10 @@ test("a relay that restarts empty during an answer reports the loss, and the dat
   await Promise.all([ok().pipeTo(writable), answered]).then(() => state.saved);
   assert.equal(textsOf(state.database), "a,ok,b,ok");
   for (const { conversation, shows } of [tab, reloaded]) {
-    await until("the restoration ends", () => conversation.turns.at(-1)?.events[1]?.data?.restores && !conversation.openTurn);
+    await until(
+      "the restoration ends",
+      () => conversation.turns.at(-1)?.events[1]?.data?.restores && !conversation.openTurn,
+    );
     await shows("a,ok,b,ok");
     assert.equal(conversation.incomplete, false);
   }
@@ -305,7 +415,11 @@ test("a greeting that is seeded again does not hide the loss of the later messag
   await tab.chat.sendMessage({ text: "a" }).then(() => state.saved);
   await relay.kill().then(() => relay.restart());
   await greet();
-  const { refusal } = await server.answer(id, { action: { ...sending("lost").action, first: "hello", latest: tab.chat.messages[1].id } }, ok);
+  const { refusal } = await server.answer(
+    id,
+    { action: { ...sending("lost").action, first: "hello", latest: tab.chat.messages[1].id } },
+    ok,
+  );
   assert.match(String(refusal), /not stored/);
 
   await tab.chat.sendMessage({ text: "b" }).then(() => state.saved);
@@ -319,9 +433,16 @@ test("with a window, the model learns that the page shows messages that are lost
   const windowed = new ChatPublisher({ ...backend, window: 2 });
   /** @type {object[]} */
   const seen = [];
-  for (const [question, first] of [["a", "lost"], ["b", "a"], ["c", "a"], ["d", "a"]]) {
+  for (const [question, first] of [
+    ["a", "lost"],
+    ["b", "a"],
+    ["c", "a"],
+    ["d", "a"],
+  ]) {
     const request = { action: { ...sending(question).action, first } };
-    await (await windowed.answer(id, request, (_, __, omissions) => (seen.push(omissions), ok()))).done;
+    await (
+      await windowed.answer(id, request, (_, __, omissions) => (seen.push(omissions), ok()))
+    ).done;
   }
   const onlyCut = { hasOlder: true, incomplete: false };
   assert.deepEqual(seen, [{ hasOlder: false, incomplete: true }, onlyCut, onlyCut, onlyCut]);
@@ -329,10 +450,15 @@ test("with a window, the model learns that the page shows messages that are lost
 
 test("a deleted conversation can be seeded and continued again", async () => {
   const id = newName();
-  const owner = new ChatPublisher({ ...backend, token: jwt("backend", { ...GRANTS.backend, erase: [{ session: "acme/*" }] }) });
+  const owner = new ChatPublisher({
+    ...backend,
+    token: jwt("backend", { ...GRANTS.backend, erase: [{ session: "acme/*" }] }),
+  });
   for (const greeting of ["hello", "again"]) {
     await owner.seed(id, [messageOf(greeting, "assistant")]);
-    await (await owner.answer(id, sending(), ok)).done;
+    await (
+      await owner.answer(id, sending(), ok)
+    ).done;
     assert.equal(textsOf(await owner.messages(id)), `${greeting},q,ok`);
     await owner.delete(id);
   }
@@ -342,7 +468,8 @@ test("delete stops another server's answer, and erases both sessions for good", 
   const id = newName();
   const erase = [{ session: "acme/*" }];
   const { done } = await publisher.answer(id, sending(), endlessAnswer);
-  const withGrants = (/** @type {object} */ grants) => new ChatPublisher({ ...backend, token: (name) => jwt(name, { ...GRANTS.backend, ...grants }) });
+  const withGrants = (/** @type {object} */ grants) =>
+    new ChatPublisher({ ...backend, token: (name) => jwt(name, { ...GRANTS.backend, ...grants }) });
   await assert.rejects(withGrants({ erase }).delete(id), /`command` grant/);
   await withGrants({ erase, command: GRANTS.page.command }).delete(id);
   await done;

@@ -19,7 +19,8 @@ const stored = async (session, capture) => (await client.history(session, { limi
 /** @param {Conversation} conversation */
 const texts = ({ messages }) => messages.map(({ text }) => text);
 /** @param {Conversation} conversation @param {string} run @param {string} state */
-const reaches = (conversation, run, state) => until(`the turn is ${state}`, () => conversation.turn(run)?.state === state);
+const reaches = (conversation, run, state) =>
+  until(`the turn is ${state}`, () => conversation.turn(run)?.state === state);
 
 /** Publishes a whole turn. @param {string} name @param {string} id @param {{parent?: string | null}} [fields] */
 async function exchange(name, id, fields, from = publisher) {
@@ -35,15 +36,28 @@ async function exchange(name, id, fields, from = publisher) {
 async function answerChat(name, generate) {
   /** @type {unknown[]} */
   const errors = [];
-  const chats = new ChatPublisher({ ...backend, joinMs: 60_000, readUIMessageStream, onError: (error) => errors.push(error) });
-  const action = { type: /** @type {const} */ ("send"), id: crypto.randomUUID(), metadata: { note: "secret" }, parts: [{ type: "text", text: "secret" }] };
-  await (await chats.answer(name, { action }, generate)).done;
+  const chats = new ChatPublisher({
+    ...backend,
+    joinMs: 60_000,
+    readUIMessageStream,
+    onError: (error) => errors.push(error),
+  });
+  const action = {
+    type: /** @type {const} */ ("send"),
+    id: crypto.randomUUID(),
+    metadata: { note: "secret" },
+    parts: [{ type: "text", text: "secret" }],
+  };
+  await (
+    await chats.answer(name, { action }, generate)
+  ).done;
   return errors;
 }
 
 /** Streams chunks, and then ends or fails. @param {object[]} chunks @param {Error} [error] */
 function streamOf(chunks, error) {
-  const pull = (/** @type {ReadableStreamDefaultController} */ stream) => (chunks.length ? stream.enqueue(chunks.shift()) : error ? stream.error(error) : stream.close());
+  const pull = (/** @type {ReadableStreamDefaultController} */ stream) =>
+    chunks.length ? stream.enqueue(chunks.shift()) : error ? stream.error(error) : stream.close();
   return new ReadableStream({ pull }, { highWaterMark: 0 });
 }
 
@@ -53,14 +67,20 @@ test("each stream's first delta is sent at once, and the later ones are joined",
   const name = newName();
   const conversation = await Conversation.open(client, name);
   const turn = await new Publisher({ ...backend, joinMs: 3_600_000 }).begin(name);
-  for (const [letters, shown] of [["abc", "a"], ["def", "abcd"]]) {
+  for (const [letters, shown] of [
+    ["abc", "a"],
+    ["def", "abcd"],
+  ]) {
     const stream = turn.stream();
     for (const letter of letters) stream.write(letter);
     await until("the first delta", () => conversation.openTurn?.text === shown);
   }
   await turn.end();
   const deltas = (await stored(`${name}~live`)).filter(({ type }) => type === "stream.delta");
-  assert.deepEqual(deltas.map(({ data, severity }) => [data?.text, severity]), ["a", "bc", "d", "ef"].map((text) => [text, "debug"]));
+  assert.deepEqual(
+    deltas.map(({ data, severity }) => [data?.text, severity]),
+    ["a", "bc", "d", "ef"].map((text) => [text, "debug"]),
+  );
 });
 
 test("joined deltas are sent without a further event", async () => {
@@ -71,22 +91,43 @@ test("joined deltas are sent without a further event", async () => {
   for (const letter of "abc") stream.write(letter);
   await until("the text", () => conversation.openTurn?.text === "abc");
   turn.message({ role: "assistant", text: "abc" });
-  await until("the message replaces the text", () => conversation.messages.length && conversation.openTurn?.text === "");
+  await until(
+    "the message replaces the text",
+    () => conversation.messages.length && conversation.openTurn?.text === "",
+  );
   await turn.end();
 });
 
 test("tool input is joined, text is stored once, and a ceiling hides all content", async () => {
   const name = newName();
   const call = { toolCallId: "c", toolName: "secret" };
-  const pieces = [...'"secret"'].map((inputTextDelta) => ({ type: "tool-input-delta", toolCallId: "c", inputTextDelta }));
+  const pieces = [...'"secret"'].map((inputTextDelta) => ({
+    type: "tool-input-delta",
+    toolCallId: "c",
+    inputTextDelta,
+  }));
   const providerMetadata = { acme: { signature: "secret" } };
-  const text = [{ type: "text-start", id: "secret", providerMetadata }, { type: "text-delta", id: "secret", delta: "a secret answer" }, { type: "text-end", id: "secret" }];
-  const chunks = [{ type: "tool-input-start", ...call }, ...pieces, { type: "tool-input-available", ...call, input: "secret" }, ...text, { type: "data-note", data: "secret" }];
+  const text = [
+    { type: "text-start", id: "secret", providerMetadata },
+    { type: "text-delta", id: "secret", delta: "a secret answer" },
+    { type: "text-end", id: "secret" },
+  ];
+  const chunks = [
+    { type: "tool-input-start", ...call },
+    ...pieces,
+    { type: "tool-input-available", ...call, input: "secret" },
+    ...text,
+    { type: "data-note", data: "secret" },
+  ];
   assert.deepEqual(await answerChat(name, () => streamOf(chunks)), []);
 
-  assert.deepEqual((await stored(`${name}~live`)).flatMap(({ data }) => data?.chunk?.inputTextDelta ?? []), ['"', 'secret"']);
+  assert.deepEqual(
+    (await stored(`${name}~live`)).flatMap(({ data }) => data?.chunk?.inputTextDelta ?? []),
+    ['"', 'secret"'],
+  );
   assert.equal(JSON.stringify(await stored(name)).match(/a secret answer|text_digest/g)?.length, 1);
-  for (const session of [name, `${name}~live`]) assert.doesNotMatch(JSON.stringify(await stored(session, "metadata")), /secret/);
+  for (const session of [name, `${name}~live`])
+    assert.doesNotMatch(JSON.stringify(await stored(session, "metadata")), /secret/);
 });
 
 test("a full queue drops deltas and says so, and the message arrives whole", async () => {
@@ -121,7 +162,10 @@ test("events whose bytes or confirmations were lost are sent again, and shown on
   proxy.losesReplies = true;
   stream.write("a");
   turn.message({ role: "user", text: "question" });
-  await until("the unconfirmed events arrive", () => conversation.openTurn?.text === "a" && conversation.messages.length);
+  await until(
+    "the unconfirmed events arrive",
+    () => conversation.openTurn?.text === "a" && conversation.messages.length,
+  );
   Object.assign(proxy, { losesRequests: true, lostBytes: 0 });
   stream.write("b".repeat(1000));
   await until("the delta is lost", () => proxy.lostBytes > 1000);
@@ -131,7 +175,10 @@ test("events whose bytes or confirmations were lost are sent again, and shown on
   await turn.end();
   await reaches(conversation, turn.run, "finished");
   assert.deepEqual([conversation.turns[0].text, texts(conversation)], [`a${"b".repeat(1000)}c`, ["question"]]);
-  assert.deepEqual((await stored(name)).map(({ seq }) => seq), [0, 1, 2]);
+  assert.deepEqual(
+    (await stored(name)).map(({ seq }) => seq),
+    [0, 1, 2],
+  );
 });
 
 test("a turn fails if the relay stays away", async () => {
@@ -142,7 +189,10 @@ test("a turn fails if the relay stays away", async () => {
   proxy.isDown = true;
   proxy.cut();
   turn.message({ role: "assistant", text: "lost" });
-  await Promise.all([assert.rejects(cutOff.begin(name), /cannot reach the relay/), assert.rejects(turn.end(), /confirmed no event/)]);
+  await Promise.all([
+    assert.rejects(cutOff.begin(name), /cannot reach the relay/),
+    assert.rejects(turn.end(), /confirmed no event/),
+  ]);
   assert.ok(turn.signal.aborted);
 });
 
@@ -169,10 +219,16 @@ test("a bad name, token or request is refused before a turn begins", async () =>
   await assert.rejects(Conversation.open(client, /** @type {any} */ (undefined)), /non-empty string/);
   await assert.rejects(publisher.begin("other/ann/1"), /refused run.started: unauthorized/);
   await assert.rejects(new Publisher({ ...backend, token: "wrong" }).begin(name), { status: 401 });
-  await assert.rejects(new Publisher({ ...backend, token: jwt("backend", { publish: true }) }).begin(`${name}-unread`), /read run.started/);
+  await assert.rejects(
+    new Publisher({ ...backend, token: jwt("backend", { publish: true }) }).begin(`${name}-unread`),
+    /read run.started/,
+  );
   const chats = new ChatPublisher({ ...backend, readUIMessageStream });
   for (const body of [null, {}, { messages: [] }, { action: { type: "send", id: "q", parts: [{ type: "text" }] } }])
-    await assert.rejects(chats.answer(name, /** @type {any} */ (body), () => streamOf([])), TypeError);
+    await assert.rejects(
+      chats.answer(name, /** @type {any} */ (body), () => streamOf([])),
+      TypeError,
+    );
   assert.deepEqual(await stored(name), []);
 });
 
@@ -180,9 +236,23 @@ test("a model's error fails the turn, keeps the partial answer, and reaches only
   const name = newName();
   const error = new Error("secret");
   assert.deepEqual(await answerChat(name, () => assert.fail(error)), [error]);
-  assert.deepEqual(await answerChat(name, () => streamOf([{ type: "text-start", id: "t" }, { type: "text-delta", id: "t", delta: "half" }], error)), [error]);
+  assert.deepEqual(
+    await answerChat(name, () =>
+      streamOf(
+        [
+          { type: "text-start", id: "t" },
+          { type: "text-delta", id: "t", delta: "half" },
+        ],
+        error,
+      ),
+    ),
+    [error],
+  );
   const conversation = await Conversation.open(client, name);
-  assert.deepEqual(conversation.turns.map(({ end }) => [end?.type, end?.data?.reason]), Array(2).fill(["run.failed", "error"]));
+  assert.deepEqual(
+    conversation.turns.map(({ end }) => [end?.type, end?.data?.reason]),
+    Array(2).fill(["run.failed", "error"]),
+  );
   assert.deepEqual(texts(conversation), ["secret", "secret", "half"]);
 });
 
@@ -218,7 +288,12 @@ test("the reader pages back, also to the parent of an edit, and frees finished t
   await until("the earlier turns are freed", () => follower.turns.map(({ live }) => live.length).join("") === "000002");
 
   await exchange(name, "g", { parent: "a message that was never stored" });
-  assert.equal(texts(await Conversation.open(client, name, { limit: 4 })).slice(-2).join(""), "gG");
+  assert.equal(
+    texts(await Conversation.open(client, name, { limit: 4 }))
+      .slice(-2)
+      .join(""),
+    "gG",
+  );
   assert.equal(texts(await Conversation.open(client, name)).join(""), "aAfFgG");
 });
 
@@ -248,7 +323,8 @@ test("a stalled turn of a publisher without the SDK opens again in a Chat", asyn
   /** @type {Chat<import("ai").UIMessage>} */
   const chat = new Chat({ transport });
   transport.sync(chat);
-  const shown = () => chat.messages.map(({ parts }) => parts.map((part) => (part.type === "text" ? part.text : "")).join("")).join();
+  const shown = () =>
+    chat.messages.map(({ parts }) => parts.map((part) => (part.type === "text" ? part.text : "")).join("")).join();
   const turn = await new Publisher({ ...backend, heartbeatMs: 3_600_000 }).begin(name);
   turn.message({ role: "user", text: "question" });
   const stream = turn.stream();
@@ -258,7 +334,10 @@ test("a stalled turn of a publisher without the SDK opens again in a Chat", asyn
   await until("the answer goes on", () => shown() === "question,ab");
   turn.message({ role: "assistant", id: "answer", text: "ab" });
   await turn.end();
-  await until("the stored answer", () => chat.status === "ready" && shown() === "question,ab" && chat.lastMessage?.id === "answer");
+  await until(
+    "the stored answer",
+    () => chat.status === "ready" && shown() === "question,ab" && chat.lastMessage?.id === "answer",
+  );
 });
 
 test("a message that could not be sent stays in the Chat", async () => {

@@ -14,15 +14,45 @@ function stored(id, data = {}, run = id.toLowerCase()) {
 const ROWS = [
   ["a message without a parent is appended", [stored("c")], "aAbBc", []],
   ["an event of another type is ignored", [{ ...stored("c"), type: "run.started" }], "aAbB", []],
-  ["an edit replaces all after its parent", [stored("c", { parent: "A" })], "aAc", ["b replaced by c", "B replaced by c"]],
-  ["a null parent replaces everything", [stored("c", { parent: null })], "c", [..."aAbB"].map((id) => `${id} replaced by c`)],
+  [
+    "an edit replaces all after its parent",
+    [stored("c", { parent: "A" })],
+    "aAc",
+    ["b replaced by c", "B replaced by c"],
+  ],
+  [
+    "a null parent replaces everything",
+    [stored("c", { parent: null })],
+    "c",
+    [..."aAbB"].map((id) => `${id} replaced by c`),
+  ],
   ["an unknown parent hides nothing", [stored("c", { parent: "lost" })], "aAbBc", []],
-  ["a user's repeated id replaces the later messages too", [stored("b")], "aAb", ["b replaced by b", "B replaced by b"]],
+  [
+    "a user's repeated id replaces the later messages too",
+    [stored("b")],
+    "aAb",
+    ["b replaced by b", "B replaced by b"],
+  ],
   ["an answer's repeated id replaces only that answer", [stored("A")], "aAbB", ["A replaced by A"]],
   ["a removal takes only the named messages", [stored("c", { removes: ["A"] })], "abBc", ["A removed by c"]],
-  ["a removal takes a message's continuations", [stored("C", { continues: "B" }), stored("d", { removes: ["B"] })], "aAbd", ["B removed by d", "C removed by d"]],
-  ["a restoration begins again", [stored("c", { restores: true })], "c", [..."aAbB"].map((id) => `${id} replaced by c`)],
-  ["a resent submission appears once", [stored("c", { submission: 1 }), stored("d", { submission: 1, resent: true })], "aAbBc", ["d duplicate by d"]],
+  [
+    "a removal takes a message's continuations",
+    [stored("C", { continues: "B" }), stored("d", { removes: ["B"] })],
+    "aAbd",
+    ["B removed by d", "C removed by d"],
+  ],
+  [
+    "a restoration begins again",
+    [stored("c", { restores: true })],
+    "c",
+    [..."aAbB"].map((id) => `${id} replaced by c`),
+  ],
+  [
+    "a resent submission appears once",
+    [stored("c", { submission: 1 }), stored("d", { submission: 1, resent: true })],
+    "aAbBc",
+    ["d duplicate by d"],
+  ],
   ["a salvaged copy yields to its turn's own answer", [stored("C", { salvages: "b" })], "aAbB", ["C duplicate by C"]],
   ["a salvaged copy stays if its turn has no answer", [stored("c"), stored("D", { salvages: "c" })], "aAbBcD", []],
 ];
@@ -31,7 +61,10 @@ for (const [title, events, branch, discards] of ROWS) {
   test(title, () => {
     const { messages, discarded } = currentBranch([...[..."aAbB"].map((id) => stored(id)), ...events]);
     assert.equal(messages.map(({ id }) => id).join(""), branch);
-    assert.deepEqual([...discarded].map(([{ text }, { reason, by }]) => `${text} ${reason} by ${by.id}`), discards);
+    assert.deepEqual(
+      [...discarded].map(([{ text }, { reason, by }]) => `${text} ${reason} by ${by.id}`),
+      discards,
+    );
   });
 }
 

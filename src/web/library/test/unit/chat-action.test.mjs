@@ -6,11 +6,18 @@ import { Refusal, parseAction } from "../../answers/chat-action.js";
 const SEND = { type: "send", id: "a", parts: [{ type: "text", text: "hello" }] };
 
 test("a well-formed action is accepted", () => {
-  for (const action of [SEND, { type: "regenerate", id: "a" }, { type: "probe" }]) assert.equal(parseAction({ action }), action);
+  for (const action of [SEND, { type: "regenerate", id: "a" }, { type: "probe" }])
+    assert.equal(parseAction({ action }), action);
 });
 
 test("a malformed action is a bad request", () => {
-  const changes = [{ type: "other" }, { id: "" }, { parts: undefined }, { parts: [{ type: "text" }] }, { removes: [1] }];
+  const changes = [
+    { type: "other" },
+    { id: "" },
+    { parts: undefined },
+    { parts: [{ type: "text" }] },
+    { removes: [1] },
+  ];
   for (const change of changes) assert.throws(() => parseAction({ action: { ...SEND, ...change } }), { status: 400 });
 });
 
