@@ -9,7 +9,7 @@ import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Conversation } from "../../src/web/library/answers/conversation.js";
 import { Publisher } from "../../src/web/library/answers/publisher.js";
-import { RelayClient } from "../../src/web/library/client.js";
+import { RelayClient } from "../../src/web/library/client/relay-client.js";
 
 /** About one token of English. */
 const DELTA = "the ";

@@ -17,7 +17,7 @@ const isGlobal = (name) => (name in globals.browser || name in globals.builtin) 
 const declarers = { watch: new Map(), admin: new Map(), answers: new Map() };
 
 function declarersFor(file) {
-  if (/\/library\/answers\/(format|branch)\.js$/.test(file)) return [declarers.answers, declarers.watch];
+  if (/\/library\/(answers\/(format|branch)|client\/(relay-error|timing))\.js$/.test(file)) return [declarers.answers, declarers.watch];
   if (file.includes("/library/answers/")) return [declarers.answers];
   if (file.includes("/web/shared/")) return [declarers.watch, declarers.admin];
   return [file.includes("/web/admin/") ? declarers.admin : declarers.watch];
@@ -27,10 +27,11 @@ function declarersFor(file) {
 const joinable = {
   create: ({ filename, sourceCode, report }) => ({
     ImportDeclaration(node) {
-      const isPlain = /^import \{ [\w$]+(, [\w$]+)* \} from "\.[^"]+\.js";$/.test(sourceCode.lines[node.loc.start.line - 1]);
-      if (!isPlain) report({ node, message: 'Write `import { a, b } from "./file.js";` on one line, without `as`.' });
+      const lines = sourceCode.lines.slice(node.loc.start.line - 1, node.loc.end.line);
+      const isPlain = /^import \{\s+[\w$]+(,\s+[\w$]+)*( |,\n)\} from "\.[^"]+\.js";$/.test(lines.join("\n"));
+      if (!isPlain) report({ node, message: 'Write `import { a, b } from "./file.js";` by itself, without `as`.' });
     },
-    "ImportExpression, ExportAllDeclaration, ExportDefaultDeclaration, ExportNamedDeclaration[declaration=null]"(node) {
+    "ImportExpression, ExportAllDeclaration, ExportDefaultDeclaration, ExportNamedDeclaration[specifiers.length>0]"(node) {
       report({ node, message: "Use only static imports, and `export` before a named declaration." });
     },
     Program(program) {
@@ -62,7 +63,7 @@ module.exports = [
     },
   },
   {
-    files: [...checked, "**/client.js", "**/library/answers/*.js"],
+    files: [...checked, "src/web/library/{answers,client}/*.js"],
     rules: { ...js.configs.recommended.rules, eqeqeq: "error", "no-var": "error", "prefer-const": "error" },
   },
   { files: ["**/*.mjs"], languageOptions: { globals: globals.nodeBuiltin }, rules: js.configs.recommended.rules },

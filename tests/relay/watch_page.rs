@@ -108,7 +108,7 @@ fn the_answers_module_needs_no_token_and_imports_only_the_client() {
 
     let text = module.text();
     let imports: Vec<_> = text.lines().filter(|line| line.starts_with("import ")).collect();
-    assert_eq!(imports, [r#"import { RelayError, retryDelay } from "./client.js";"#]);
+    assert_eq!(imports, [r#"import { RelayError } from "./client.js";"#]);
     let tag = module.header("etag").expect("a tag");
     assert_eq!(request_without_token(&relay, "GET", "/answers.js", &[("If-None-Match", tag)]).status, 304);
 }

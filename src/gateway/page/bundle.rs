@@ -4,8 +4,6 @@
 //! the imports, exports and names for which that would change the meaning.
 //! Each page's test checks its list of modules.
 
-use std::collections::BTreeSet;
-
 /// A module's path and its source.
 pub(crate) type Module = (&'static str, &'static str);
 
@@ -25,20 +23,24 @@ pub(crate) fn join(modules: &[Module]) -> String {
         !was_in_block && !is_in_block && !is_comment(line)
     };
 
+    lines_without_imports(modules).filter(is_code).collect()
+}
+
+/// Concatenates modules without their imports. Keeps the comments, which give a saved copy its types.
+pub(super) fn join_with_comments(modules: &[Module]) -> String {
+    lines_without_imports(modules).collect()
+}
+
+fn lines_without_imports(modules: &[Module]) -> impl Iterator<Item = &'static str> {
+    let mut is_in_import = false;
+    let is_own = move |line: &&str| {
+        let is_import = is_in_import || line.starts_with("import ");
+        is_in_import = is_import && !line.trim_end().ends_with(';');
+        !is_import && !line.starts_with("/** @import ")
+    };
+
     let lines = modules.iter().flat_map(|(_, source)| source.split_inclusive('\n'));
-    lines.filter(is_code).filter(|line| !is_import(line)).collect()
-}
-
-/// Merges the modules' imports of the client into one statement, for a script that is served beside `/client.js`.
-pub(super) fn client_import(modules: &[Module]) -> String {
-    let lines = modules.iter().flat_map(|(_, source)| source.lines());
-    let lists = lines.filter_map(|line| line.strip_prefix("import { ")?.strip_suffix(" } from \"../client.js\";"));
-    let names: BTreeSet<_> = lists.flat_map(|list| list.split(", ")).collect();
-    format!("import {{ {} }} from \"./client.js\";\n", Vec::from_iter(names).join(", "))
-}
-
-fn is_import(line: &str) -> bool {
-    line.starts_with("import ")
+    lines.filter(is_own)
 }
 
 /// Returns whether a line of JavaScript holds only a comment.
@@ -65,7 +67,9 @@ pub(crate) fn unmet_import(modules: &[Module]) -> Option<(&'static str, &'static
 
     modules.iter().enumerate().find_map(|(index, &(path, source))| {
         let is_earlier = |target: String| modules[..index].iter().any(|(earlier, _)| *earlier == target);
-        let unmet = source.lines().find(|line| is_import(line) && !resolve(path, line).is_some_and(is_earlier));
+        let names_module =
+            |line: &&str| (line.starts_with("import ") || line.starts_with("} from ")) && line.ends_with(';');
+        let unmet = source.lines().filter(names_module).find(|line| !resolve(path, line).is_some_and(is_earlier));
         unmet.map(|line| (path, line))
     })
 }
@@ -75,11 +79,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_name_of_the_client_is_imported_once() {
-        let first = ("a.js", "import { two, one } from \"../client.js\";\nimport { other } from \"./c.js\";\n");
-        let second = ("b.js", "import { one } from \"../client.js\";\n");
+    fn an_import_on_several_lines_is_removed_and_checked() {
+        let user = ("user.js", "import {\n  one,\n} from \"./used.js\";\none();\n");
 
-        assert_eq!(client_import(&[first, second]), "import { one, two } from \"./client.js\";\n");
+        assert_eq!(join(&[user]), "one();\n");
+        assert_eq!(unmet_import(&[user]), Some(("user.js", r#"} from "./used.js";"#)));
     }
 
     #[test]

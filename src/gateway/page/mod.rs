@@ -29,10 +29,23 @@ pub(super) const PATHS: &[Path<OwnEndpoint>] =
 
 const CLIENT_PATH: &str = "/client.js";
 const ANSWERS_PATH: &str = "/answers.js";
-const CLIENT_SOURCE: &str = include_str!("../../web/library/client.js");
-/// The page's modules. Each follows those that it imports.
+/// The modules of `/client.js`. Each follows those that it imports.
+const CLIENT_MODULES: &[Module] = modules![
+    "library/client/types.js",
+    "library/client/timing.js",
+    "library/client/protocol.js",
+    "library/client/relay-error.js",
+    "library/client/http.js",
+    "library/client/parsers.js",
+    "library/client/link-monitor.js",
+    "library/client/connector.js",
+    "library/client/request-queue.js",
+    "library/client/commands.js",
+    "library/client/question-watcher.js",
+    "library/client/relay-client.js",
+];
+/// The page's modules, which follow the client's. Each follows those that it imports.
 const MODULES: &[Module] = modules![
-    "library/client.js",
     "library/answers/format.js",
     "library/answers/branch.js",
     "shared/text.js",
@@ -90,6 +103,7 @@ const MODULES: &[Module] = modules![
 ];
 /// The modules of `/answers.js`. Each follows those that it imports.
 const ANSWERS_MODULES: &[Module] = modules![
+    "library/client/timing.js",
     "library/answers/format.js",
     "library/answers/branch.js",
     "library/answers/retries.js",
@@ -104,11 +118,13 @@ const ANSWERS_MODULES: &[Module] = modules![
     "library/answers/chat-request.js",
     "library/answers/chat-transport.js",
 ];
+/// `/answers.js` must recognize the errors that `/client.js` throws, so it has no copy of their class.
+const ANSWERS_IMPORT: &str = "import { RelayError } from \"./client.js\";\n";
 /// The page's style, starting with the rules that it shares with the admin page.
 const STYLE: &str = concat!(include_str!("../../web/shared/look.css"), include_str!("../../web/watch/watch.css"));
 
 static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
-    let script = bundle::join(MODULES);
+    let script = bundle::join(CLIENT_MODULES) + &bundle::join(MODULES);
     let markup = include_str!("../../web/watch/watch.html");
     let html = markup.replacen("/*style*/", STYLE, 1).replacen("/*script*/", &script, 1);
     let policy = format!(
@@ -124,9 +140,10 @@ static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
     ];
     BrowserFile::new("text/html; charset=utf-8", html, headers)
 });
-static CLIENT: LazyLock<BrowserFile> = LazyLock::new(|| BrowserFile::script(CLIENT_SOURCE.to_owned()));
+static CLIENT: LazyLock<BrowserFile> =
+    LazyLock::new(|| BrowserFile::script(bundle::join_with_comments(CLIENT_MODULES)));
 static ANSWERS: LazyLock<BrowserFile> =
-    LazyLock::new(|| BrowserFile::script(bundle::client_import(ANSWERS_MODULES) + &bundle::join(ANSWERS_MODULES)));
+    LazyLock::new(|| BrowserFile::script(ANSWERS_IMPORT.to_owned() + &bundle::join(ANSWERS_MODULES)));
 
 const fn public_page_route(pattern: &'static str) -> Path<OwnEndpoint> {
     let methods = &[("GET", Auth::Open, OwnEndpoint::Page), ("HEAD", Auth::Open, OwnEndpoint::Page)];
@@ -207,7 +224,7 @@ mod tests {
 
     #[test]
     fn each_module_follows_its_imports() {
-        assert_eq!(bundle::unmet_import(MODULES), None);
-        assert_eq!(bundle::unmet_import(&[&[("library/client.js", "")], ANSWERS_MODULES].concat()), None);
+        assert_eq!(bundle::unmet_import(&[CLIENT_MODULES, MODULES].concat()), None);
+        assert_eq!(bundle::unmet_import(&[&[("library/client/relay-error.js", "")], ANSWERS_MODULES].concat()), None);
     }
 }

@@ -1,9 +1,38 @@
 // The entry point of the npm package.
-import { RelayClient as ServedClient } from "./client.js";
+import { RelayClient as ServedClient } from "./client/relay-client.js";
 
-export * from "./client.js";
+export { Connector } from "./client/connector.js";
+export { fetchWhole } from "./client/http.js";
+export { LinkMonitor } from "./client/link-monitor.js";
+export { ACK_TYPES, randomId } from "./client/protocol.js";
+export { RelayError } from "./client/relay-error.js";
+export { retryDelay } from "./client/timing.js";
 
-/** @typedef {import("./client.js").ClientOptions & {url: string | URL}} ClientOptions */
+/**
+ * @typedef {import("./client/types.js").ClientOptions & {url: string | URL}} ClientOptions
+ * @typedef {import("./client/types.js").Claim} Claim
+ * @typedef {import("./client/types.js").Command} Command
+ * @typedef {import("./client/types.js").Envelope} Envelope
+ * @typedef {import("./client/types.js").Gap} Gap
+ * @typedef {import("./client/types.js").Handlers} Handlers
+ * @typedef {import("./client/types.js").Message} Message
+ * @typedef {import("./client/types.js").OpenQuestion} OpenQuestion
+ * @typedef {import("./client/types.js").Outcome} Outcome
+ * @typedef {import("./client/types.js").Page} Page
+ * @typedef {import("./client/types.js").PageQuery} PageQuery
+ * @typedef {import("./client/types.js").QuestionPage} QuestionPage
+ * @typedef {import("./client/types.js").QuestionQuery} QuestionQuery
+ * @typedef {import("./client/types.js").QuestionStatus} QuestionStatus
+ * @typedef {import("./client/types.js").QuestionWatch} QuestionWatch
+ * @typedef {import("./client/types.js").QuestionWatchOptions} QuestionWatchOptions
+ * @typedef {import("./client/types.js").Refresh} Refresh
+ * @typedef {import("./client/types.js").RelayEvent} RelayEvent
+ * @typedef {import("./client/types.js").Selection} Selection
+ * @typedef {import("./client/types.js").SessionEntry} SessionEntry
+ * @typedef {import("./client/types.js").Status} Status
+ * @typedef {import("./client/types.js").Subscription} Subscription
+ * @typedef {import("./client/types.js").SubscriptionHandle} SubscriptionHandle
+ */
 
 /** Follows a relay's events, reads its history and sends commands. */
 export class RelayClient extends ServedClient {

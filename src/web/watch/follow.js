@@ -5,7 +5,8 @@
 // then does it list one page of sessions. `SessionLoader` reads their names and states as the page shows them.
 //
 // If the connection falls behind, questions move to a new connection, where no other event can delay them.
-import { ACK_TYPES, RelayError } from "../library/client.js";
+import { ACK_TYPES } from "../library/client/protocol.js";
+import { RelayError } from "../library/client/relay-error.js";
 import { Roster } from "./base/channel.js";
 import { redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
@@ -27,7 +28,8 @@ import { checkSignOn, showLink, signOn } from "../shared/link.js";
 import { admittedToken, signIn } from "../shared/token.js";
 import { endSignIn, isUserNamed } from "../shared/user.js";
 import { count, span } from "../shared/words.js";
-/** @import { Gap, RelayClient, Status } from "../library/client.js" */
+/** @import { RelayClient } from "../library/client/relay-client.js" */
+/** @import { Gap, Status } from "../library/client/types.js" */
 /** @import { Notifier } from "./questions/notify.js" */
 /** @import { Question } from "./questions/questions.js" */
 /** @import { ListedSession } from "./sessions/listing.js" */

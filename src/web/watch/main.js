@@ -1,6 +1,7 @@
 // @ts-check
 // Starts the watch page, connects its buttons and fields, and draws it.
-import { fetchWhole, randomId } from "../library/client.js";
+import { fetchWhole } from "../library/client/http.js";
+import { randomId } from "../library/client/protocol.js";
 import { addListEntry, addSessionEntry, followAddress, parametersOf, replaceAddress } from "./base/address.js";
 import { pacing, redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";

@@ -27,7 +27,7 @@ use crate::load::target_server::{PING, Target, WEBSOCKET_KEY, percent_encoded};
 
 /// How long an event waits for the ping that confirms it (`CONFIRM_DELAY_MS` in the package's `link.js`).
 const CONFIRM_DELAY_NS: u64 = 250_000_000;
-/// The interval of the pings that check each WebSocket (`PING_MS` in the package's `client.js`).
+/// The interval of the pings that check each WebSocket (`PING_MS` in the package's `link-monitor.js`).
 const KEEPALIVE_NS: u64 = 3_000_000_000;
 /// The events in a page of history that a viewer reads, and in one that a server reads.
 const VIEWER_PAGE_EVENTS: u32 = 400;

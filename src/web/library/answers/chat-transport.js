@@ -323,7 +323,7 @@ export class RelayChatTransport {
  * @param {Partial<Failure>} failure @param {import("./conversation.js").Conversation} conversation
  */
 function turnOf({ id, earlierTurns }, { turns }) {
-  /** @param {import("../client.js").RelayEvent} event */
+  /** @param {import("../client/types.js").RelayEvent} event */
   const isAction = ({ subject, data }) => !data?.salvages && (data?.follows ?? data?.continues ?? subject) === id;
   return earlierTurns && turns.find((turn) => !earlierTurns.has(turn) && turn.events.some(isAction));
 }

@@ -1,6 +1,6 @@
 // @ts-check
 // Publishes an answer's `UIMessageChunk`s as live events, and keeps them for its message.
-import { randomId } from "../client.js";
+import { randomId } from "../client/protocol.js";
 import { CHUNK_TYPE } from "./format.js";
 import { ID_CHARS } from "./turn.js";
 import { DELTA_MEMBERS } from "./ui-chunks.js";

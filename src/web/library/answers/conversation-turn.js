@@ -4,7 +4,7 @@ import { textIn } from "./branch.js";
 import { MESSAGE_TYPES } from "./format.js";
 
 /**
- * @typedef {import("../client.js").RelayEvent} RelayEvent
+ * @typedef {import("../client/types.js").RelayEvent} RelayEvent
  * @typedef {"open" | "stalled" | "finished" | "failed" | "cancelled"} TurnState
  */
 

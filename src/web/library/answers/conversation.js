@@ -1,6 +1,6 @@
 // @ts-check
 // Reads a conversation: its stored messages, the live view of its open turn, and then both as they arrive.
-import { retryDelay } from "../client.js";
+import { retryDelay } from "../client/timing.js";
 import { currentBranch } from "./branch.js";
 import { ConversationTurn } from "./conversation-turn.js";
 import { compareTurns, liveSessionOf } from "./format.js";
@@ -8,9 +8,9 @@ import { isOutage, pause, withRetries } from "./retries.js";
 import { TurnTimers } from "./turn-timers.js";
 
 /**
- * @typedef {import("../client.js").RelayEvent} RelayEvent
+ * @typedef {import("../client/types.js").RelayEvent} RelayEvent
  * @typedef {import("./branch.js").StoredMessage} StoredMessage
- * @typedef {Pick<import("../client.js").RelayClient, "history" | "subscribe" | "command">} ConversationClient
+ * @typedef {Pick<import("../client/relay-client.js").RelayClient, "history" | "subscribe" | "command">} ConversationClient
  *
  * @typedef {object} ConversationOptions
  * @property {number} [limit] The events in a page. A turn has about four. Default: 400.
@@ -63,7 +63,7 @@ export class Conversation {
   #isRecovering = false;
   /** Whether the subscription has brought an event. */
   #hasHeard = false;
-  /** @type {import("../client.js").SubscriptionHandle | undefined} */
+  /** @type {import("../client/types.js").SubscriptionHandle | undefined} */
   #subscription;
   #timers;
   #changes = new EventTarget();
@@ -124,7 +124,7 @@ export class Conversation {
     return this.#older !== null;
   }
 
-  /** The state of the connection. @returns {import("../client.js").Status} */
+  /** The state of the connection. @returns {import("../client/types.js").Status} */
   get status() {
     return this.#subscription?.status ?? { state: "connecting" };
   }

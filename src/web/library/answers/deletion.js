@@ -1,6 +1,7 @@
 // @ts-check
 // Deletes a conversation. A running turn would store its text again, so that is stopped first.
-import { RelayClient, RelayError } from "../client.js";
+import { RelayClient } from "../client/relay-client.js";
+import { RelayError } from "../client/relay-error.js";
 import { Conversation } from "./conversation.js";
 import { liveSessionOf } from "./format.js";
 import { withRetries } from "./retries.js";
@@ -8,7 +9,7 @@ import { withRetries } from "./retries.js";
 /** Enough events to find the running turn. */
 const NEWEST_EVENTS = 8;
 
-/** @internal @param {import("../client.js").Connector} connector @param {string} name @param {number} timeoutMs */
+/** @internal @param {import("../client/connector.js").Connector} connector @param {string} name @param {number} timeoutMs */
 export async function deleteConversation(connector, name, timeoutMs) {
   const deadline = AbortSignal.timeout(timeoutMs);
   const client = new RelayClient(connector.options);
@@ -40,7 +41,7 @@ async function stopTurns(conversation) {
   }
 }
 
-/** @param {import("../client.js").Connector} connector @param {string} session @param {AbortSignal} signal */
+/** @param {import("../client/connector.js").Connector} connector @param {string} session @param {AbortSignal} signal */
 async function eraseSession(connector, session, signal) {
   const headers = { authorization: `Bearer ${await connector.token()}` };
   const response = await fetch(connector.address("history", { session }), { method: "DELETE", headers, signal });

@@ -1,9 +1,10 @@
 // @ts-check
 // A turn's WebSocket. It sends events in order, and again after a reconnect until the relay has confirmed them.
-import { LinkMonitor, retryDelay } from "../client.js";
+import { LinkMonitor } from "../client/link-monitor.js";
+import { retryDelay } from "../client/timing.js";
 
 /**
- * @typedef {import("../client.js").RelayEvent} RelayEvent
+ * @typedef {import("../client/types.js").RelayEvent} RelayEvent
  * @typedef {Record<string, any>} Frame
  * @typedef {{id: string, type: string, session?: string, json: string, bytes: number, serial: number, isRefused?: true}} Entry
  *
@@ -54,7 +55,7 @@ export class Link {
   /** The callers of `flush`. @type {(() => void)[]} */
   #waiting = [];
 
-  /** @param {import("../client.js").Connector} connector @param {LinkOptions} options */
+  /** @param {import("../client/connector.js").Connector} connector @param {LinkOptions} options */
   constructor(connector, options) {
     this.#connector = connector;
     this.#options = options;

@@ -1,6 +1,7 @@
 // @ts-check
 // Begins the turns of conversations, and reads conversations with the server's token.
-import { Connector, RelayClient } from "../client.js";
+import { Connector } from "../client/connector.js";
+import { RelayClient } from "../client/relay-client.js";
 import { Conversation } from "./conversation.js";
 import { deleteConversation } from "./deletion.js";
 import { liveSessionOf } from "./format.js";
@@ -13,7 +14,7 @@ import { ID_CHARS, Turn } from "./turn.js";
  * @property {string | URL | ((name: string) => string | URL)} url A function gets the conversation's name, and can choose its cell.
  * @property {string | ((name: string) => string | Promise<string>)} [token] A function gets the conversation's name.
  *
- * @typedef {Omit<import("../client.js").ClientOptions, "url" | "token"> & RelayAccess & import("./turn.js").TurnLimits} PublisherOptions
+ * @typedef {Omit<import("../client/types.js").ClientOptions, "url" | "token"> & RelayAccess & import("./turn.js").TurnLimits} PublisherOptions
  *
  * @typedef {object} Position Where a conversation ends.
  * @property {string} name

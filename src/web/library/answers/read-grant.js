@@ -5,8 +5,8 @@ import { liveSessionOf } from "./format.js";
 
 /**
  * @typedef {{epoch: number, seq: number}} EventPosition
- * @typedef {Awaited<ReturnType<import("../client.js").RelayClient["history"]>> & {last?: EventPosition | null}} HistoryPage
- * @typedef {(session: string, query?: import("../client.js").PageQuery) => Promise<HistoryPage>} ReadHistory
+ * @typedef {Awaited<ReturnType<import("../client/relay-client.js").RelayClient["history"]>> & {last?: EventPosition | null}} HistoryPage
+ * @typedef {(session: string, query?: import("../client/types.js").PageQuery) => Promise<HistoryPage>} ReadHistory
  */
 
 /** The live event with which a conversation's first turn tests the token. */
@@ -47,7 +47,7 @@ export async function probeReadGrant(history, name, turn) {
  */
 async function isHidden(history, session, { events, last }) {
   if (!last) return false;
-  const isLastOrLater = (/** @type {import("../client.js").RelayEvent} */ { epoch = 0, seq = -1 }) =>
+  const isLastOrLater = (/** @type {import("../client/types.js").RelayEvent} */ { epoch = 0, seq = -1 }) =>
     epoch > last.epoch || (epoch === last.epoch && seq >= last.seq);
   if (events.some(isLastOrLater)) return false;
 

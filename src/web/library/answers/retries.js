@@ -1,6 +1,7 @@
 // @ts-check
 // Waits for a relay that cannot be reached.
-import { RelayError, retryDelay } from "../client.js";
+import { RelayError } from "../client/relay-error.js";
+import { retryDelay } from "../client/timing.js";
 
 /** Milliseconds for which "wrong-cell" is retried. A proxy and its relays do not reload their cell map at the same moment. */
 const WRONG_CELL_MS = 60_000;

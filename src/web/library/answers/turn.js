@@ -3,13 +3,13 @@
 //
 // The session NAME has a conversation's messages and takes its commands. NAME~live has the deltas. Each turn has its own
 // `run` and `epoch`, and its own WebSocket, because only closing that ends the claim on the session.
-import { randomId } from "../client.js";
+import { randomId } from "../client/protocol.js";
 import { MESSAGE_TYPES, compareTurns, liveSessionOf } from "./format.js";
 import { Joiner } from "./joiner.js";
 import { Link } from "./link.js";
 
 /**
- * @typedef {import("../client.js").RelayEvent} RelayEvent
+ * @typedef {import("../client/types.js").RelayEvent} RelayEvent
  *
  * @typedef {object} TurnLimits
  * @property {number} [joinMs] How long a delta may wait for further ones. Default: 100.
@@ -73,7 +73,7 @@ export class Turn {
   #result;
   #hasSentEnd = false;
 
-  /** @internal @param {import("../client.js").Connector} connector @param {Required<TurnLimits>} limits @param {TurnStart} start */
+  /** @internal @param {import("../client/connector.js").Connector} connector @param {Required<TurnLimits>} limits @param {TurnStart} start */
   constructor(connector, limits, { name, epoch, cursor, sharedRun, followsMessages }) {
     if (!Number.isSafeInteger(epoch))
       throw new RangeError(`the session ${name} has an epoch that is too high to continue`);

@@ -76,7 +76,7 @@ function toolChunks(part) {
 export function chunkDecoder() {
   /** @type {Map<unknown, {kind: string, id: string}>} */
   const streams = new Map();
-  /** @param {import("../client.js").RelayEvent} event @returns {Chunk | undefined} */
+  /** @param {import("../client/types.js").RelayEvent} event @returns {Chunk | undefined} */
   return ({ type, subject = "", data }) => {
     // A `Chat` keeps and changes some chunks.
     const chunk = data?.chunk && structuredClone(data.chunk);

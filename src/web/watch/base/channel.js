@@ -1,6 +1,7 @@
 // @ts-check
 // Sends commands to the agent of a session, and knows from the roster whether it can receive them.
-import { ACK_TYPES, fetchWhole, randomId } from "../../library/client.js";
+import { fetchWhole } from "../../library/client/http.js";
+import { ACK_TYPES, randomId } from "../../library/client/protocol.js";
 import { tokenHeader } from "../../shared/answers.js";
 import { asCount, parseEvent } from "../../shared/event.js";
 import { checkSignOn, signOn } from "../../shared/link.js";
@@ -10,7 +11,8 @@ import { redraw } from "./frames.js";
 import { isAddressable } from "./history.js";
 import { base, state } from "./state.js";
 import { RESPOND } from "./types.js";
-/** @import { Claim, Outcome, RelayClient } from "../../library/client.js" */
+/** @import { RelayClient } from "../../library/client/relay-client.js" */
+/** @import { Claim, Outcome } from "../../library/client/types.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
 
 /** Milliseconds between two roster requests. */

@@ -1,8 +1,8 @@
 // @ts-check
 // Helpers for requests to `/history`: what they can name, and what their pages and errors mean.
-import { RelayError } from "../../library/client.js";
+import { RelayError } from "../../library/client/relay-error.js";
 import { parseEvent } from "../../shared/event.js";
-/** @import { RelayEvent } from "../../library/client.js" */
+/** @import { RelayEvent } from "../../library/client/types.js" */
 
 /** Returns whether a filter can name this session. The relay allows `*` only in types. @param {string} session */
 export const isFilterable = (session) => !session.includes("*");

@@ -3,7 +3,7 @@
 //
 // Events update the page's state as they arrive, and `draw` shows that state at most once per frame. Every collection
 // has a limit. Content from events is only ever inserted as text.
-import { RelayClient } from "../../library/client.js";
+import { RelayClient } from "../../library/client/relay-client.js";
 import { signOn } from "../../shared/link.js";
 import { FILE_ROOT, PREFIX_ROOT, locateRelay } from "../../shared/location.js";
 import { pageEnd } from "../../shared/user.js";

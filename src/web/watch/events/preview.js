@@ -5,7 +5,7 @@ import { eventsOf, isFinal } from "../base/history.js";
 import { state } from "../base/state.js";
 import { checkSignOn } from "../../shared/link.js";
 import { ROWS } from "./list.js";
-/** @import { RelayClient } from "../../library/client.js" */
+/** @import { RelayClient } from "../../library/client/relay-client.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
 /** @import { EventStore } from "./store.js" */
 

@@ -1,6 +1,6 @@
 // @ts-check
 // The loaded events of one session, or the recent events of all sessions, with the page's own notes between them.
-import { ACK_TYPES } from "../../library/client.js";
+import { ACK_TYPES } from "../../library/client/protocol.js";
 import { comparePositions, relayNow } from "../base/state.js";
 import { RESPOND } from "../base/types.js";
 import { asText } from "../../shared/event.js";

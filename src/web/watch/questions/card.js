@@ -3,7 +3,7 @@
 //
 // The buttons of a card stay in place while its answer is in flight. When the question closes, the card collapses to a
 // line, unless the agent may lack what the user entered.
-import { RelayError } from "../../library/client.js";
+import { RelayError } from "../../library/client/relay-error.js";
 import { ConfirmingButton } from "../base/confirmation.js";
 import { redraw } from "../base/frames.js";
 import { messageOf } from "../base/history.js";

@@ -5,7 +5,8 @@ import { comparePositions } from "../base/state.js";
 import { RUN_END_TYPES } from "../base/types.js";
 import { ENDINGS, Questions, questionOf } from "./questions.js";
 import { readRequest, retryPause } from "./reader.js";
-/** @import { PageQuery, RelayClient } from "../../library/client.js" */
+/** @import { RelayClient } from "../../library/client/relay-client.js" */
+/** @import { PageQuery } from "../../library/client/types.js" */
 /** @import { Follower } from "../follow.js" */
 /** @import { Session } from "../sessions/sessions.js" */
 /** @import { AepEvent } from "../../shared/event.js" */

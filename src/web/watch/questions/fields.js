@@ -1,6 +1,6 @@
 // @ts-check
 // The input controls for the fields of a question.
-import { randomId } from "../../library/client.js";
+import { randomId } from "../../library/client/protocol.js";
 import { el } from "../../shared/elements.js";
 import { asText, isObject } from "../../shared/event.js";
 import { revealed } from "../../shared/text.js";

@@ -38,7 +38,7 @@ export class QuestionLoss {
     return `Open questions from before ${time} may be missing. The relay then started ${cause}.`;
   }
 
-  /** @param {import("../../library/client.js").QuestionWatch} watch */
+  /** @param {import("../../library/client/types.js").QuestionWatch} watch */
   update({ incomplete, lostAt }) {
     this.isIncomplete = incomplete;
     this.lostAt = lostAt;

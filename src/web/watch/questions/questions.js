@@ -6,7 +6,7 @@ import { asText, isObject, parseTime } from "../../shared/event.js";
 import { DISMISSED_KEY } from "../../shared/user.js";
 import { member, says } from "../../shared/words.js";
 import { firstLine, itemsOf } from "./fields.js";
-/** @import { OpenQuestion } from "../../library/client.js" */
+/** @import { OpenQuestion } from "../../library/client/types.js" */
 /** @import { Position } from "../base/state.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
 

@@ -11,7 +11,8 @@ import { PRESENCE } from "../base/types.js";
 import { parseEvent } from "../../shared/event.js";
 import { checkSignOn } from "../../shared/link.js";
 import { ENDINGS, isFinalAnswer, questionOf } from "./questions.js";
-/** @import { OpenQuestion, RelayClient } from "../../library/client.js" */
+/** @import { RelayClient } from "../../library/client/relay-client.js" */
+/** @import { OpenQuestion } from "../../library/client/types.js" */
 /** @import { Session, SessionList } from "../sessions/sessions.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
 /** @import { Question, Questions } from "./questions.js" */

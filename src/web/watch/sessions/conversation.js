@@ -8,7 +8,8 @@ import { EventStore } from "../events/store.js";
 import { asText } from "../../shared/event.js";
 import { member } from "../../shared/words.js";
 import { chooseTask, promptIn, quoteIn } from "./task.js";
-/** @import { PageQuery, RelayClient } from "../../library/client.js" */
+/** @import { RelayClient } from "../../library/client/relay-client.js" */
+/** @import { PageQuery } from "../../library/client/types.js" */
 /** @import { Position } from "../base/state.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
 

@@ -5,7 +5,7 @@ import { liveNameOf } from "../base/live.js";
 import { RUN_END_TYPES } from "../base/types.js";
 import { asCount } from "../../shared/event.js";
 import { count } from "../../shared/words.js";
-/** @import { RelayClient } from "../../library/client.js" */
+/** @import { RelayClient } from "../../library/client/relay-client.js" */
 /** @import { EventStore } from "../events/store.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
 /** @import { LiveText } from "./streams.js" */

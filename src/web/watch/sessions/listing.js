@@ -10,7 +10,7 @@ import { SESSIONS, state } from "../base/state.js";
 import { parseEvent } from "../../shared/event.js";
 import { checkSignOn } from "../../shared/link.js";
 import { SESSION_ROWS } from "./sessions.js";
-/** @import { RelayClient } from "../../library/client.js" */
+/** @import { RelayClient } from "../../library/client/relay-client.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
 
 /** Milliseconds before a failed request for the sessions is repeated. */

@@ -9,7 +9,8 @@ import { parseEvent } from "../../shared/event.js";
 import { MARKS, STATE_COMMANDS } from "./activity.js";
 import { Conversation, lacksContent } from "./conversation.js";
 import { promptIn, quoteIn } from "./task.js";
-/** @import { PageQuery, RelayClient } from "../../library/client.js" */
+/** @import { RelayClient } from "../../library/client/relay-client.js" */
+/** @import { PageQuery } from "../../library/client/types.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
 /** @import { Session, SessionList } from "./sessions.js" */
 

@@ -6,7 +6,7 @@ import { liveEventOwner, liveNameOf } from "../base/live.js";
 import { state } from "../base/state.js";
 import { asText } from "../../shared/event.js";
 import { lacksContent } from "./conversation.js";
-/** @import { RelayClient } from "../../library/client.js" */
+/** @import { RelayClient } from "../../library/client/relay-client.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
 
 /** Maximum turns in memory, and the maximum events and characters of each. The oldest are forgotten. */

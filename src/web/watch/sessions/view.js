@@ -18,7 +18,7 @@ import { LiveText } from "./streams.js";
 import { drawSummary } from "./summary.js";
 import { Timeline } from "./timeline.js";
 import { Transcript } from "./transcript.js";
-/** @import { RelayClient } from "../../library/client.js" */
+/** @import { RelayClient } from "../../library/client/relay-client.js" */
 /** @import { Roster } from "../base/channel.js" */
 /** @import { EventList } from "../events/list.js" */
 /** @import { Search } from "../events/search.js" */

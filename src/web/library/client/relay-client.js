@@ -1,0 +1,563 @@
+// @ts-check
+// The client of aep-relay for browsers and Node.js: follows events and questions, reads history and sends commands.
+import { mayContainFreeText, outcomeOf } from "./commands.js";
+import { Connector } from "./connector.js";
+import {
+  STALL_MS,
+  acceptedBodyOf,
+  authorization,
+  closeDeadConnections,
+  fetchChunks,
+  fetchWhole,
+  isChallengeOrPage,
+  objectOf,
+} from "./http.js";
+import { LinkMonitor } from "./link-monitor.js";
+import { eventTexts, sseParser } from "./parsers.js";
+import { ACK_TYPES, SUBSCRIPTION_ID, eventKey, jsonCopy, randomId, requireName, selectionOf } from "./protocol.js";
+import { QuestionWatcher } from "./question-watcher.js";
+import { RequestQueue } from "./request-queue.js";
+import { retryDelay } from "./timing.js";
+/** @import { Claim, ClientOptions, Command, Handlers, Message, Outcome, Page, PageQuery } from "./types.js" */
+/** @import { QuestionPage, QuestionQuery, QuestionWatch, QuestionWatchOptions, Refresh } from "./types.js" */
+/** @import { RelayEvent, Selection, SessionEntry, Status, Subscription, SubscriptionHandle } from "./types.js" */
+
+const REPLY_TIMEOUT_MS = 10_000;
+/** Maximum events remembered since the last cursor. If more arrive and the connection is cut, the later ones repeat. */
+const REMEMBERED_MAX = 50_000;
+/** Maximum acknowledgements remembered. If more arrive while the stream is behind, the earliest ones repeat. */
+const ACKS_REMEMBERED_MAX = 1000;
+/** The abort reason of a connection on which no reply can be expected. */
+const CONNECTION_FAILED = "connection-failed";
+const URL_REQUIRED =
+  "RelayClient needs the relay's address in its `url` option, because the relay did not serve this module";
+
+export class RelayClient {
+  /** The clients whose `cursor` the running code has read. @type {Set<RelayClient>} */
+  static #cursorSources = new Set();
+  #cursor = "now";
+  /** The cursor of the latest `connect`, if it was this client's own. @type {string | undefined} */
+  #resumedAt;
+  /** @type {Status} */
+  status = { state: "closed" };
+  #connector;
+  /** The module's address, if it replaces `url` and no relay has been found there yet. @type {string | undefined} */
+  #unverifiedModule;
+  /** The subscriptions from `subscribe` and `watchQuestions`. @type {Set<RelayClient | QuestionWatcher>} */
+  #children = new Set();
+  #isChild = false;
+  /** Carries commands if the client has only such subscriptions. @type {{client: RelayClient, requests: number} | undefined} */
+  #sender;
+  /** @type {Handlers} */
+  #handlers = {};
+  /** @type {Selection} */
+  #selection = {};
+  #requests = new RequestQueue();
+  /** Ends the current connection attempt, or the delay before the next one. */
+  #attempt = new AbortController();
+  #failures = 0;
+  /** Whether a replay has timed out. That suggests an event too large for the link, rather than a dead link. */
+  #hasStalled = false;
+  /** The events received on this connection since the last cursor. @type {Set<string>} */
+  #uncovered = new Set();
+  /** Events that earlier connections delivered, and that this one has yet to send again. @type {Set<string>} */
+  #repeats = new Set();
+  /** The latest acknowledgements that were delivered, oldest first. @type {Set<string>} */
+  #acks = new Set();
+
+  /** @param {ClientOptions} [options] */
+  constructor({ url, token, agent, WebSocket } = {}) {
+    if (url === undefined) {
+      // Bundlers take `import.meta.url` inside `new URL` for an import. Some replace it with a `file:` address.
+      this.#unverifiedModule = import.meta.url;
+      if (!/^https?:/.test(this.#unverifiedModule)) throw new TypeError(URL_REQUIRED);
+    }
+    this.#connector = new Connector({
+      url: url === undefined ? new URL(".", this.#unverifiedModule) : url,
+      token,
+      agent,
+      WebSocket,
+    });
+  }
+
+  /** The position from which the stream resumes. */
+  get cursor() {
+    const sources = RelayClient.#cursorSources;
+    if (!sources.size) queueMicrotask(() => sources.clear());
+    sources.add(this);
+    return this.#cursor;
+  }
+
+  /** Follows the relay's events until `close` is called. Replaces an earlier `connect`. @param {Subscription} [subscription] */
+  connect(subscription = {}) {
+    this.#connector.requireWebSocket();
+    this.#selection = selectionOf(subscription);
+    const cursor = subscription.cursor ?? "now";
+    const resumed = this.#resumedClient(cursor, subscription.onEvent);
+    this.#handlers = subscription;
+    this.#repeats = new Set(resumed ? [...resumed.#repeats, ...resumed.#uncovered] : []);
+    this.#acks = new Set(resumed ? resumed.#acks : []);
+    this.#uncovered.clear();
+    this.#cursor = cursor;
+    this.#failures = 0;
+    this.#open();
+    this.#report({ state: "connecting" });
+  }
+
+  /**
+   * Adds a subscription that is independent of all others. Each has its own WebSocket.
+   * @param {Subscription} [subscription]
+   * @returns {SubscriptionHandle}
+   */
+  subscribe(subscription) {
+    const child = this.#newChild();
+    child.connect(subscription);
+    this.#children.add(child);
+    return {
+      get status() {
+        return child.status;
+      },
+      get cursor() {
+        return child.cursor;
+      },
+      close: () => void (this.#children.delete(child) && child.close()),
+    };
+  }
+
+  /**
+   * Keeps a list of the open questions up to date, through reconnects and gaps. By default it has its own WebSocket.
+   * @param {Selection & QuestionWatchOptions} [options] `filter` applies to the `attention.requested` events.
+   * @returns {QuestionWatch & {refresh: Refresh}}
+   */
+  watchQuestions(options = {}) {
+    if (options.follow !== false) this.#connector.requireWebSocket();
+    const watcher = new QuestionWatcher(this.#newChild(), options);
+    this.#children.add(watcher);
+    return {
+      get questions() {
+        return [...watcher.questions];
+      },
+      get incomplete() {
+        return watcher.incomplete;
+      },
+      get lostAt() {
+        return watcher.lostAt;
+      },
+      get status() {
+        return watcher.status;
+      },
+      refresh: (session, { ifListed = false } = {}) => watcher.refresh(session, !ifListed),
+      close: () => void (this.#children.delete(watcher) && watcher.close()),
+    };
+  }
+
+  /** Ends all subscriptions, and gives up unsent commands. A connection closes once its commands have an outcome. */
+  close() {
+    for (const child of this.#children) child.close();
+    this.#children.clear();
+    this.#sender?.client.close();
+    this.#sender = this.#connector.pageKey = undefined;
+    this.#stop({ state: "closed" });
+  }
+
+  /** Returns a page of sessions, most recently active first. @param {PageQuery} [query] @returns {Promise<Page & {sessions: SessionEntry[]}>} */
+  async sessions(query = {}) {
+    return (await this.#get("history", "sessions", query)).page;
+  }
+
+  /** Returns a page of open questions, newest first. @param {QuestionQuery} [query] @returns {Promise<QuestionPage>} */
+  async questions(query = {}) {
+    if ("session" in query) requireName("session", query.session);
+    return (await this.#get("questions", "questions", query, query.session)).page;
+  }
+
+  /**
+   * Closes a question for all users without answering it. Throws a `RelayError` if the token may not answer it.
+   * @param {{session: string, id: string, agent?: string}} request The question's `attention.requested` event.
+   */
+  async dismiss({ session, id, agent = this.#connector.agent }) {
+    // With the request's `agent`, the event reaches the consumers that select that agent.
+    const attributes = {
+      type: "attention.routed",
+      agent,
+      session,
+      subject: id,
+      relaydismiss: true,
+      data: { via: "dismissal" },
+    };
+    const body = JSON.stringify({ ...this.#connector.envelope(), id: randomId(), ...attributes });
+    const headers = { ...authorization(await this.#connector.token()), "content-type": "application/json" };
+    const signal = AbortSignal.timeout(REPLY_TIMEOUT_MS);
+    try {
+      const response = await fetch(this.#connector.address("events", {}), { method: "POST", headers, body, signal });
+      // The specification confirms with 202 and an optional body.
+      await acceptedBodyOf(
+        response,
+        (reply, text) => "accepted" in reply || (response.status === 202 && !isChallengeOrPage(response, text)),
+      );
+    } finally {
+      if (signal.aborted) closeDeadConnections(this.#connector.url);
+    }
+  }
+
+  /**
+   * Returns a session's latest events, oldest first. `json` holds the same events as they were published.
+   * @param {string} session
+   * @param {PageQuery} [query]
+   * @returns {Promise<Page & {events: RelayEvent[], json: string[], evicted: boolean}>}
+   */
+  async history(session, query = {}) {
+    requireName("session", session);
+    const { page, body } = await this.#get("history", "events", query, session);
+    return { ...page, json: eventTexts(body) };
+  }
+
+  /** Returns the sessions that can receive commands. @returns {Promise<{entries: Claim[], truncated: boolean}>} */
+  async roster() {
+    if (this.#needsSender) return this.#withSender((sender) => sender.roster());
+    const id = randomId();
+    const { isSent, reply } = await this.#request(
+      { type: "roster", id },
+      (message) => message.id === id,
+      REPLY_TIMEOUT_MS,
+    );
+    if (!isSent) throw new Error("not connected to the relay");
+    if (reply?.type !== "roster") throw new Error(reply?.detail ?? "the relay did not send the roster");
+    return { entries: reply.entries, truncated: reply.truncated === true };
+  }
+
+  /**
+   * Sends a command once, and resolves with its outcome.
+   * @param {Command} command
+   * @param {{timeoutMs?: number}} [options] How long to wait for a connection and for the agent's acknowledgement.
+   * @returns {Promise<Outcome>}
+   */
+  async command(command, { timeoutMs = REPLY_TIMEOUT_MS } = {}) {
+    if (this.#needsSender) return this.#withSender((sender) => sender.command(command, { timeoutMs }));
+    const id = command.id ?? randomId();
+    const event = /** @type {Message} */ (jsonCopy({ ...this.#connector.envelope(), ...command, id }));
+    // Nothing masks what the user typed. The label lets capture ceilings hide it from subscribers.
+    if (mayContainFreeText(event.data)) event.capture ??= "full";
+    const isReply = (/** @type {Message} */ { type, cause, session }) =>
+      cause === id && (type === "error" || (ACK_TYPES.includes(type) && session === event.session));
+    const { isSent, reply } = await this.#request(event, isReply, timeoutMs);
+    return isSent
+      ? outcomeOf(id, reply)
+      : { id, state: "undelivered", reason: "not-connected", detail: "not connected to the relay" };
+  }
+
+  /** @param {Message} frame @param {(message: Message) => boolean} isReply @param {number} timeoutMs */
+  #request(frame, isReply, timeoutMs) {
+    return this.#isStopped || !(timeoutMs > 0)
+      ? { isSent: false, reply: undefined }
+      : this.#requests.add(frame, isReply, timeoutMs);
+  }
+
+  /**
+   * Returns the client whose delivered events a new subscription must skip: this one, or a closed subscription.
+   *
+   * A client's cursor may not cover its latest events, so a handler that resumes there would get its event again for
+   * ever. An equal cursor from elsewhere asks for a replay, and another handler may lack those events.
+   * @param {string} cursor @param {Handlers["onEvent"]} onEvent
+   */
+  #resumedClient(cursor, onEvent) {
+    const sources = [...RelayClient.#cursorSources].filter((source) => source.#cursor === cursor);
+    const isOwn = sources.includes(this);
+    // A handler that is created for each call gets the events again only once.
+    const isLooping = isOwn && this.#resumedAt === cursor;
+    this.#resumedAt = isOwn ? cursor : undefined;
+    if (isLooping) return this;
+    return sources.find(
+      (source) => source.#handlers.onEvent === onEvent && (source === this || (source.#isChild && source.#isStopped)),
+    );
+  }
+
+  #newChild() {
+    const child = new RelayClient(this.#connector.options);
+    child.#unverifiedModule = this.#unverifiedModule;
+    child.#isChild = true;
+    return child;
+  }
+
+  get #isStopped() {
+    return ["closed", "failed"].includes(this.status.state);
+  }
+
+  get #needsSender() {
+    // A request on another connection could overtake those of the sender.
+    return !!this.#sender?.requests || (this.#children.size > 0 && this.#isStopped);
+  }
+
+  /**
+   * Runs a request on a connection that no subscriber can close. Concurrent requests share it, which keeps their order.
+   * @template T @param {(sender: RelayClient) => Promise<T>} request
+   */
+  async #withSender(request) {
+    const sender = (this.#sender ??= { client: this.#newChild(), requests: 0 });
+    /** @type {Handlers["onEvent"]} */
+    const onEvent = (ack, json) => this.#isStopped || this.#deliver(ack, json);
+    // This filter matches no event, so only the acknowledgements of the sender's commands arrive.
+    if (sender.requests++ === 0) sender.client.connect({ filter: { type: ACK_TYPES, cause: randomId() }, onEvent });
+    try {
+      return await request(sender.client);
+    } finally {
+      if (--sender.requests === 0) sender.client.close();
+    }
+  }
+
+  /**
+   * Fails if the server that has this module is running, but is not a relay or refuses the page's origin. Browsers hide
+   * why a WebSocket failed. A relay refuses a plain `GET /socket`.
+   */
+  async #verifyDefaultUrl() {
+    const get = (/** @type {string | URL} */ url, /** @type {BlobPart[]} */ parts = []) =>
+      fetchChunks(new URL(url), { cache: "no-store", redirect: "manual" }, STALL_MS, (bytes) =>
+        parts.push(bytes),
+      ).catch(() => undefined);
+    if (!this.#unverifiedModule) return;
+
+    // A login page, or a proxy that lacks the site, answers every address with 200.
+    const module = await get(this.#unverifiedModule);
+    if (module?.status !== 200 || !/script/i.test(module.headers.get("content-type") ?? "")) return;
+
+    /** @type {BlobPart[]} */
+    const body = [];
+    const status = (await get(this.#connector.address("socket", {}), body))?.status;
+    const { error, detail } = objectOf(await new Blob(body).text());
+    const isOriginRefused = error === "forbidden-origin";
+    if (status !== 200 && status !== 404 && !isOriginRefused) this.#unverifiedModule = undefined;
+    else if (this.#unverifiedModule && !this.#isStopped)
+      this.#fail(isOriginRefused ? `${error}: ${detail}` : URL_REQUIRED);
+  }
+
+  /** @param {string} path @param {string} list The array that the relay's page has. @param {QuestionQuery} query @param {string} [session] */
+  async #get(path, list, query, session) {
+    const { filter, capture } = selectionOf(query);
+    const { limit, before, since, until, digest, signal } = query;
+    const url = this.#connector.address(path, {
+      session,
+      filter: filter && JSON.stringify(filter),
+      capture,
+      limit,
+      before,
+      since,
+      until,
+      digest,
+    });
+    const response = await fetchWhole(url, { signal, headers: authorization(await this.#connector.token()) });
+    return acceptedBodyOf(response, (page) => Array.isArray(page[list]));
+  }
+
+  /**
+   * Ends the current connection or delay. Returns the signal that ends the next one.
+   * @param {typeof CONNECTION_FAILED} [reason]
+   */
+  #restart(reason) {
+    this.#requests.carrier = undefined;
+    this.#attempt.abort(reason);
+    this.#attempt = new AbortController();
+    return this.#attempt.signal;
+  }
+
+  /** @param {Status} status */
+  #stop(status) {
+    this.#restart();
+    this.#requests.abandonUnsent();
+    this.#report(status);
+  }
+
+  #open(afterTimeout = false) {
+    const signal = this.#restart();
+    // After a sleep or a change of network, a dead connection may never report its end.
+    const monitor = new LinkMonitor(signal, {
+      onBehind: () =>
+        this.#requests.carrier &&
+        this.status.reason !== "behind" &&
+        this.#report({ state: "replaying", reason: "behind" }),
+      onTimeout: () => {
+        this.#hasStalled ||= monitor.isReplaying;
+        this.#retry("timeout");
+      },
+    });
+    const downloads = afterTimeout && this.#hasStalled && this.#cursor !== "now";
+    this.#connector
+      .openSocket(signal, monitor, (socket, token) => this.#follow(socket, monitor, signal, { token, downloads }))
+      .catch((error) => signal.aborted || this.#retry(String(error)));
+  }
+
+  /**
+   * Handles a new connection until `signal` aborts.
+   * @param {WebSocket} socket @param {LinkMonitor} monitor @param {AbortSignal} signal @param {{token: string, downloads: boolean}} options
+   */
+  #follow(socket, monitor, signal, { token, downloads }) {
+    signal.addEventListener("abort", () =>
+      signal.reason === CONNECTION_FAILED ? socket.close() : this.#requests.retire(socket),
+    );
+    const subscribe = () => {
+      this.#expectRepeats();
+      socket.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.#cursor, ...this.#selection }));
+    };
+    socket.onopen = () => {
+      const identity = { agent: this.#connector.agent };
+      socket.send(JSON.stringify({ type: "hello", versions: ["0.1"], role: "consumer", identity, capabilities: {} }));
+      monitor.socket = socket;
+      this.#unverifiedModule = undefined;
+      if (!downloads) subscribe();
+    };
+    socket.onmessage = ({ data }) => {
+      /** @type {Message} */
+      const message = JSON.parse(data);
+      // This only resolves a promise, so the caller continues after the message has been handled below.
+      this.#requests.receive(message);
+      if (signal.aborted) return;
+      monitor.progress();
+      if (message.type.includes(".")) return this.#deliver(/** @type {RelayEvent} */ (message), data);
+      this.#handle(message, socket, monitor);
+      if (downloads && message.type === "hello" && !signal.aborted)
+        this.#download(socket, monitor, token, signal).then(() => signal.aborted || subscribe());
+    };
+    const onEnd = (reason = "") => {
+      if (!signal.aborted) this.#retry(reason || (this.#requests.carrier ? "connection-lost" : "cannot-connect"));
+    };
+    socket.onclose = ({ reason }) => onEnd(reason);
+    // Node.js 22 reports a failed connection only here, and `ws` throws an error that has no handler.
+    socket.onerror = () => onEnd();
+  }
+
+  /** Prepares for a resume, which sends the events since the cursor again. */
+  #expectRepeats() {
+    for (const key of this.#uncovered) this.#repeats.add(key);
+    this.#uncovered.clear();
+  }
+
+  /**
+   * Reads the missed events over HTTP. A WebSocket shows no progress within a message, so a large event on a slow link
+   * looks like a dead link there. After a failure, the subscription continues from wherever the download ended.
+   * @param {WebSocket} socket @param {LinkMonitor} monitor @param {string} token @param {AbortSignal} signal
+   */
+  async #download(socket, monitor, token, signal) {
+    const { filter, capture } = this.#selection;
+    const url = this.#connector.address("stream", {
+      cursor: this.#cursor,
+      cursor_events: 1,
+      filter: filter && JSON.stringify(filter),
+      capture,
+    });
+    const download = new AbortController();
+    signal.addEventListener("abort", () => download.abort());
+    const parse = sseParser(({ id, event, data }) => {
+      if (download.signal.aborted) return;
+      try {
+        if (data && !event) {
+          const message = JSON.parse(data);
+          // A command from before the download may be waiting for this event.
+          this.#requests.receive(message);
+          this.#deliver(message, data);
+        } else if (event === "gap" || event === "dropped")
+          this.#handle({ ...JSON.parse(data), type: event }, socket, monitor);
+      } catch (error) {
+        // As on the WebSocket, an error in the page's handler does not end the stream.
+        setTimeout(() => {
+          throw error;
+        });
+      }
+      if (id && !signal.aborted) this.#advance(id);
+      // `live=0` would end the stream too, but a relay may then close a slow connection before the last event is sent.
+      if (event === "cursor" && JSON.parse(data).live) download.abort();
+    });
+    this.#expectRepeats();
+    // The connection has no subscription until the download ends.
+    this.#requests.carrier = { socket, hidesAcks: true, capture };
+    monitor.isReplaying = true;
+    this.#report({ state: "replaying" });
+    const onBytes = (/** @type {Uint8Array} */ bytes, /** @type {Response} */ { ok, headers }) => {
+      monitor.progress();
+      if (ok && /^text\/event-stream/i.test(headers.get("content-type") ?? "")) parse(bytes);
+    };
+    await fetchChunks(url, { signal: download.signal, headers: authorization(token) }, STALL_MS, onBytes).catch(
+      () => undefined,
+    );
+  }
+
+  /** @param {string} cursor */
+  #advance(cursor) {
+    this.#uncovered.clear();
+    // A connection that advances the cursor works, even if it breaks before the replay ends.
+    if (cursor !== this.#cursor) this.#failures = 0;
+    this.#cursor = cursor;
+  }
+
+  /** @param {RelayEvent} event @param {string} json */
+  #deliver(event, json) {
+    const key = eventKey(event);
+    const isRepeat = this.#repeats.delete(key) || this.#acks.has(key);
+    // A command's own subscription delivers its acknowledgement at once. A stream that is behind sends it again later.
+    if (ACK_TYPES.includes(event.type) && this.#acks.add(key).size > ACKS_REMEMBERED_MAX) {
+      const [oldest = key] = this.#acks;
+      this.#acks.delete(oldest);
+    }
+    if (this.#uncovered.size + this.#repeats.size < REMEMBERED_MAX) this.#uncovered.add(key);
+    if (!isRepeat) this.#handlers.onEvent?.(event, json);
+  }
+
+  /** Handles a protocol frame. @param {Message} frame @param {WebSocket} socket @param {LinkMonitor} monitor */
+  #handle(frame, socket, monitor) {
+    const { type, id, reason, code } = frame;
+    if (type === "hello" && !frame.capabilities?.experimental?.cursor) this.#fail("the relay does not support cursors");
+    else if (type === "subscribed" && id === SUBSCRIPTION_ID) {
+      this.#requests.carrier = { socket, hidesAcks: !!this.#selection.filter, capture: this.#selection.capture };
+      monitor.isReplaying = true;
+      if (this.status.state !== "replaying") this.#report({ state: "replaying" });
+    } else if (type === "cursor") {
+      this.#advance(frame.cursor);
+      // A cursor names its subscription during a replay, and while the relay catches up after a full queue.
+      monitor.isReplaying = frame.sub !== undefined && !frame.live;
+      if (frame.live) {
+        this.#failures = 0;
+        this.#repeats.clear();
+      }
+      this.#reportIfLive(monitor);
+    } else if (type === "pong") {
+      monitor.pong(frame.t);
+      if (this.status.reason === "behind") this.#reportIfLive(monitor);
+    } else if (type === "gap") this.#handlers.onGap?.({ reason });
+    else if (type === "dropped") this.#handlers.onGap?.({ reason: type, count: frame.count });
+    else if (type === "closing") this.#retry(reason, frame.retry_ms, frame.cell);
+    else if (type === "error" && id === SUBSCRIPTION_ID) {
+      // The relay would refuse the same filter or cursor again.
+      if (code === "invalid-filter") this.#fail(frame.detail ?? code);
+      else this.#retry(frame.detail ?? code);
+    }
+  }
+
+  /** @param {LinkMonitor} monitor */
+  #reportIfLive({ isReplaying, isBehind }) {
+    if (!isReplaying && !isBehind && this.status.state !== "live") this.#report({ state: "live" });
+  }
+
+  /** @param {string} reason @param {number} [minimumMs] The delay that the relay asked for. @param {string} [cell] */
+  #retry(reason, minimumMs = 0, cell = undefined) {
+    const signal = this.#restart(CONNECTION_FAILED);
+    const open = () => this.#open(reason === "timeout");
+    if (reason !== "timeout") this.#connector.pageKey = undefined;
+    const timer = setTimeout(open, Math.max(minimumMs, retryDelay(this.#failures++)));
+    signal.addEventListener("abort", () => clearTimeout(timer));
+    globalThis.addEventListener?.("online", open, { signal });
+    this.#verifyDefaultUrl();
+    this.#report({ state: "reconnecting", reason, ...(cell && { cell }) });
+  }
+
+  /** @param {string} reason */
+  #fail(reason) {
+    this.#stop({ state: "failed", reason });
+  }
+
+  /** @param {Status} status */
+  #report(status) {
+    this.status = status;
+    const notify = () => this.#handlers.onStatus?.(status);
+    // The handler may use the handle that `subscribe` has yet to return, and its errors must not affect other subscribers.
+    if (this.#isChild) queueMicrotask(notify);
+    else notify();
+  }
+}

@@ -1,0 +1,20 @@
+// @ts-check
+// Computes the delays of timers.
+
+/** The reconnection delay doubles from the first to the second value, in milliseconds. */
+const RETRY_MIN_MS = 250;
+const RETRY_MAX_MS = 10_000;
+
+/**
+ * Returns the milliseconds before the next attempt.
+ * @param {number} failures
+ */
+export function retryDelay(failures) {
+  // The random part keeps the clients of a restarted relay from all returning at once.
+  return Math.min(RETRY_MIN_MS * 2 ** failures, RETRY_MAX_MS) * (1 - Math.random() / 2);
+}
+
+/** Returns the delay until a value of `performance.now()`, within the range of `setTimeout`. @param {number} time */
+export function delayUntil(time) {
+  return Math.min(Math.max(time - performance.now(), 0), 2 ** 31 - 1);
+}
