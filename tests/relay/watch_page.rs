@@ -85,7 +85,9 @@ fn the_client_module_needs_no_token_and_is_the_one_in_the_page() {
     let client = request_without_token(&relay, "GET", "/client.js?v=1", &[("Origin", "https://dashboard.test")]);
     assert_eq!((client.status, client.header("content-type")), (200, Some("text/javascript; charset=utf-8")));
     assert_eq!(client.header("access-control-allow-origin"), Some("*"));
-    assert!(client.text().contains("export class RelayClient"));
+    let text = client.text();
+    let (declarations, exports) = text.split_once("\nexport ").expect("exports");
+    assert_eq!(exports, "{ RelayClient, RelayError };\n");
     // The page leaves out the lines that hold only a comment.
     let page = request_without_token(&relay, "GET", "/", &[("Accept", ACCEPT)]).text();
     let code = |text: &str| -> String {
@@ -93,7 +95,7 @@ fn the_client_module_needs_no_token_and_is_the_one_in_the_page() {
         let is_doc = |line: &&str| *line == "/**" || (line.starts_with("/**") && line.ends_with("*/"));
         text.lines().map(str::trim).filter(|line| !is_comment(line) && !is_doc(line)).collect()
     };
-    assert!(code(text_between(&page, "<script type=\"module\">", "</script>")).starts_with(&code(&client.text())));
+    assert!(code(text_between(&page, "<script type=\"module\">", "</script>")).starts_with(&code(declarations)));
     let again =
         request_without_token(&relay, "GET", "/client.js", &[("If-None-Match", client.header("etag").expect("a tag"))]);
     assert_eq!((again.status, again.body.len()), (304, 0));

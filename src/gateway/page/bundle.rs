@@ -1,6 +1,6 @@
 //! Joins a page's ES modules into one, so that the page needs neither a bundler nor a request for each module.
 //!
-//! The modules are concatenated without their imports, and so share one scope. `src/web/eslint.config.cjs` refuses
+//! The modules are concatenated without their imports and exports, and so share one scope. `src/web/eslint.config.cjs` refuses
 //! the imports, exports and names for which that would change the meaning.
 //! Each page's test checks its list of modules.
 
@@ -13,7 +13,7 @@ macro_rules! modules {
 }
 pub(crate) use modules;
 
-/// Concatenates modules without their imports. Leaves out the lines that hold only a comment, which keeps a page small.
+/// Concatenates modules. Leaves out the lines that hold only a comment, which keeps a page small.
 pub(crate) fn join(modules: &[Module]) -> String {
     let mut is_in_block = false;
     let is_code = |line: &&str| {
@@ -23,15 +23,15 @@ pub(crate) fn join(modules: &[Module]) -> String {
         !was_in_block && !is_in_block && !is_comment(line)
     };
 
-    lines_without_imports(modules).filter(is_code).collect()
+    lines_in_one_scope(modules).filter(is_code).collect()
 }
 
-/// Concatenates modules without their imports. Keeps the comments, which give a saved copy its types.
+/// Concatenates modules. Keeps the comments, which give a saved copy its types.
 pub(super) fn join_with_comments(modules: &[Module]) -> String {
-    lines_without_imports(modules).collect()
+    lines_in_one_scope(modules).collect()
 }
 
-fn lines_without_imports(modules: &[Module]) -> impl Iterator<Item = &'static str> {
+fn lines_in_one_scope(modules: &[Module]) -> impl Iterator<Item = &'static str> {
     let mut is_in_import = false;
     let is_own = move |line: &&str| {
         let is_import = is_in_import || line.starts_with("import ");
@@ -40,7 +40,8 @@ fn lines_without_imports(modules: &[Module]) -> impl Iterator<Item = &'static st
     };
 
     let lines = modules.iter().flat_map(|(_, source)| source.split_inclusive('\n'));
-    lines.filter(is_own)
+    let own = lines.filter(is_own);
+    own.map(|line| line.strip_prefix("export ").unwrap_or(line))
 }
 
 /// Returns whether a line of JavaScript holds only a comment.

@@ -120,6 +120,9 @@ const ANSWERS_MODULES: &[Module] = modules![
 ];
 /// `/answers.js` must recognize the errors that `/client.js` throws, so it has no copy of their class.
 const ANSWERS_IMPORT: &str = "import { RelayError } from \"./client.js\";\n";
+/// The scripts export the same classes as the package's `index.mjs` and `answers.mjs`.
+const CLIENT_EXPORTS: &str = "export { RelayClient, RelayError };\n";
+const ANSWERS_EXPORTS: &str = "export { ChatRequestError, Conversation, ConversationTurn, RelayChatTransport };\n";
 /// The page's style, starting with the rules that it shares with the admin page.
 const STYLE: &str = concat!(include_str!("../../web/shared/look.css"), include_str!("../../web/watch/watch.css"));
 
@@ -141,9 +144,9 @@ static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
     BrowserFile::new("text/html; charset=utf-8", html, headers)
 });
 static CLIENT: LazyLock<BrowserFile> =
-    LazyLock::new(|| BrowserFile::script(bundle::join_with_comments(CLIENT_MODULES)));
+    LazyLock::new(|| BrowserFile::script(bundle::join_with_comments(CLIENT_MODULES) + CLIENT_EXPORTS));
 static ANSWERS: LazyLock<BrowserFile> =
-    LazyLock::new(|| BrowserFile::script(ANSWERS_IMPORT.to_owned() + &bundle::join(ANSWERS_MODULES)));
+    LazyLock::new(|| BrowserFile::script(ANSWERS_IMPORT.to_owned() + &bundle::join(ANSWERS_MODULES) + ANSWERS_EXPORTS));
 
 const fn public_page_route(pattern: &'static str) -> Path<OwnEndpoint> {
     let methods = &[("GET", Auth::Open, OwnEndpoint::Page), ("HEAD", Auth::Open, OwnEndpoint::Page)];

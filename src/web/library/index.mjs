@@ -1,12 +1,7 @@
 // The entry point of the npm package.
 import { RelayClient as ServedClient } from "./client/relay-client.js";
 
-export { Connector } from "./client/connector.js";
-export { fetchWhole } from "./client/http.js";
-export { LinkMonitor } from "./client/link-monitor.js";
-export { ACK_TYPES, randomId } from "./client/protocol.js";
 export { RelayError } from "./client/relay-error.js";
-export { retryDelay } from "./client/timing.js";
 
 /**
  * @typedef {import("./client/types.js").ClientOptions & {url: string | URL}} ClientOptions
@@ -15,7 +10,6 @@ export { retryDelay } from "./client/timing.js";
  * @typedef {import("./client/types.js").Envelope} Envelope
  * @typedef {import("./client/types.js").Gap} Gap
  * @typedef {import("./client/types.js").Handlers} Handlers
- * @typedef {import("./client/types.js").Message} Message
  * @typedef {import("./client/types.js").OpenQuestion} OpenQuestion
  * @typedef {import("./client/types.js").Outcome} Outcome
  * @typedef {import("./client/types.js").Page} Page

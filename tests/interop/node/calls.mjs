@@ -1,9 +1,10 @@
 // Checks that a call of RelayClient acts in order, with the values that it was given, and not after `close()`.
 import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { RelayClient, randomId } from "aep-relay-client";
+import { RelayClient } from "aep-relay-client";
 import { WebSocket } from "ws";
 
 const { RELAY_URL: url = "", RELAY_TOKEN: token = "" } = process.env;
@@ -34,14 +35,14 @@ function newClient(getToken) {
 
 /** Starts an agent that claims a new session, and records its commands. */
 async function startAgent({ acknowledges = true } = {}) {
-  const session = randomId();
+  const session = `session-${randomUUID()}`;
   const socket = new WebSocket(`${url.replace("http", "ws")}/socket?access_token=${token}`);
   opened.push(socket);
   await once(socket, "open");
   let seq = 0;
   /** @param {string} type @param {object} [attributes] */
   const publish = (type, attributes) => {
-    const envelope = { aep: "0.1", id: randomId(), time: new Date().toISOString(), source: "aep://agent", agent: "agent" };
+    const envelope = { aep: "0.1", id: randomUUID(), time: new Date().toISOString(), source: "aep://agent", agent: "agent" };
     socket.send(JSON.stringify({ ...envelope, type, session, seq: seq++, data: {}, ...attributes }));
   };
   /** @type {import("aep-relay-client").RelayEvent[]} */
