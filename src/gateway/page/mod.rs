@@ -39,6 +39,7 @@ const CLIENT_MODULES: &[Module] = modules![
     "library/client/parsers.js",
     "library/client/link-monitor.js",
     "library/client/connector.js",
+    "library/client/reconnector.js",
     "library/client/request-queue.js",
     "library/client/commands.js",
     "library/client/question-watcher.js",

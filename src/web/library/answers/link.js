@@ -1,7 +1,7 @@
 // @ts-check
 // A turn's WebSocket. It sends events in order, and again after a reconnect until the relay has confirmed them.
-import { LinkMonitor } from "../client/link-monitor.js";
-import { retryDelay } from "../client/timing.js";
+import { Reconnector } from "../client/reconnector.js";
+/** @import { LinkMonitor } from "../client/link-monitor.js" */
 
 /**
  * @typedef {import("../client/types.js").RelayEvent} RelayEvent
@@ -20,6 +20,8 @@ import { retryDelay } from "../client/timing.js";
 
 /** Milliseconds for which an event may wait for the ping that confirms it. */
 const CONFIRM_DELAY_MS = 250;
+/** The reconnection delay stops doubling early, because a turn fails if its events wait too long. */
+const RETRY_DOUBLINGS = 3;
 const CLOSE_TOO_LARGE = 1009;
 const encoder = new TextEncoder();
 
@@ -29,7 +31,7 @@ export class Link {
   #queuedBytes = new Map();
   /** Why the latest connection ended. */
   lastProblem = "no response";
-  #connector;
+  #reconnector;
   #options;
   #cursor;
   /** @type {Entry[]} */
@@ -44,10 +46,8 @@ export class Link {
   /** Counts the events sent. A ping carries its negative, because the monitor's own pings count from 1. */
   #serial = 0;
   #pingedSerial = 0;
-  #failures = 0;
   #hasSent = false;
   #isClosed = false;
-  #attempt = new AbortController();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #confirmTimer;
   /** @type {ReturnType<typeof setTimeout> | undefined} */
@@ -57,7 +57,7 @@ export class Link {
 
   /** @param {import("../client/connector.js").Connector} connector @param {LinkOptions} options */
   constructor(connector, options) {
-    this.#connector = connector;
+    this.#reconnector = new Reconnector(connector, RETRY_DOUBLINGS);
     this.#options = options;
     this.#cursor = options.subscription.cursor;
     this.#open();
@@ -97,7 +97,8 @@ export class Link {
 
   close() {
     this.#isClosed = true;
-    this.#restart();
+    this.#socket = undefined;
+    this.#reconnector.stop();
     clearTimeout(this.#confirmTimer);
     clearTimeout(this.#failureTimer);
     this.#unconfirmed = [];
@@ -140,7 +141,7 @@ export class Link {
       this.#retained.push(entry);
       this.#retainedBytes += entry.bytes;
     }
-    this.#failures = 0;
+    this.#reconnector.resetDelay();
     clearTimeout(this.#failureTimer);
     this.#failureTimer = this.#unconfirmed.length ? this.#startFailureTimer() : undefined;
     if (!this.#unconfirmed.length) for (const resolve of this.#waiting.splice(0)) resolve();
@@ -167,29 +168,19 @@ export class Link {
     this.#options.onRefusal(new Error(`the relay refused ${entry?.type ?? "an event"}: ${reason}`), entry?.session);
   }
 
-  /** Ends the current connection or delay. Returns the signal that ends the next one. */
-  #restart() {
-    this.#attempt.abort();
-    this.#attempt = new AbortController();
-    this.#socket = undefined;
-    return this.#attempt.signal;
-  }
-
   /** @param {string} reason @param {number} [minimumMs] The delay that the relay asked for. */
   #retry(reason, minimumMs = 0) {
     if (this.#isClosed) return;
     this.lastProblem = reason;
-    const signal = this.#restart();
-    const timer = setTimeout(() => this.#open(), Math.max(minimumMs, retryDelay(Math.min(this.#failures++, 3))));
-    signal.addEventListener("abort", () => clearTimeout(timer));
+    this.#socket = undefined;
+    this.#reconnector.retry(() => this.#open(), minimumMs);
   }
 
   #open() {
-    const signal = this.#restart();
-    const monitor = new LinkMonitor(signal, { onBehind: () => {}, onTimeout: () => this.#retry("timeout") });
-    this.#connector
-      .openSocket(signal, monitor, (socket) => this.#use(socket, monitor, signal))
-      .catch((error) => signal.aborted || this.#retry(String(error)));
+    this.#reconnector.open({
+      onSocket: (socket, monitor, signal) => this.#use(socket, monitor, signal),
+      onFailure: (reason) => this.#retry(reason),
+    });
   }
 
   /** @param {WebSocket} socket @param {LinkMonitor} monitor @param {AbortSignal} signal */

@@ -12,12 +12,12 @@ import {
   isChallengeOrPage,
   objectOf,
 } from "./http.js";
-import { LinkMonitor } from "./link-monitor.js";
 import { eventTexts, sseParser } from "./parsers.js";
 import { ACK_TYPES, SUBSCRIPTION_ID, eventKey, jsonCopy, randomId, requireName, selectionOf } from "./protocol.js";
 import { QuestionWatcher } from "./question-watcher.js";
+import { CONNECTION_FAILED, Reconnector } from "./reconnector.js";
 import { RequestQueue } from "./request-queue.js";
-import { retryDelay } from "./timing.js";
+/** @import { LinkMonitor } from "./link-monitor.js" */
 /** @import { Claim, ClientOptions, Command, Handlers, Message, Outcome, Page, PageQuery } from "./types.js" */
 /** @import { QuestionPage, QuestionQuery, QuestionWatch, QuestionWatchOptions, Refresh } from "./types.js" */
 /** @import { RelayEvent, Selection, SessionEntry, Status, Subscription, SubscriptionHandle } from "./types.js" */
@@ -27,8 +27,6 @@ const REPLY_TIMEOUT_MS = 10_000;
 const REMEMBERED_MAX = 50_000;
 /** Maximum acknowledgements remembered. If more arrive while the stream is behind, the earliest ones repeat. */
 const ACKS_REMEMBERED_MAX = 1000;
-/** The abort reason of a connection on which no reply can be expected. */
-const CONNECTION_FAILED = "connection-failed";
 const URL_REQUIRED =
   "RelayClient needs the relay's address in its `url` option, because the relay did not serve this module";
 
@@ -53,9 +51,7 @@ export class RelayClient {
   /** @type {Selection} */
   #selection = {};
   #requests = new RequestQueue();
-  /** Ends the current connection attempt, or the delay before the next one. */
-  #attempt = new AbortController();
-  #failures = 0;
+  #reconnector;
   /** Whether a replay has timed out. That suggests an event too large for the link, rather than a dead link. */
   #hasStalled = false;
   /** The events received on this connection since the last cursor. @type {Set<string>} */
@@ -78,6 +74,7 @@ export class RelayClient {
       agent,
       WebSocket,
     });
+    this.#reconnector = new Reconnector(this.#connector);
   }
 
   /** The position from which the stream resumes. */
@@ -99,7 +96,7 @@ export class RelayClient {
     this.#acks = new Set(resumed ? resumed.#acks : []);
     this.#uncovered.clear();
     this.#cursor = cursor;
-    this.#failures = 0;
+    this.#reconnector.resetDelay();
     this.#open();
     this.#report({ state: "connecting" });
   }
@@ -348,41 +345,28 @@ export class RelayClient {
     return acceptedBodyOf(response, (page) => Array.isArray(page[list]));
   }
 
-  /**
-   * Ends the current connection or delay. Returns the signal that ends the next one.
-   * @param {typeof CONNECTION_FAILED} [reason]
-   */
-  #restart(reason) {
-    this.#requests.carrier = undefined;
-    this.#attempt.abort(reason);
-    this.#attempt = new AbortController();
-    return this.#attempt.signal;
-  }
-
   /** @param {Status} status */
   #stop(status) {
-    this.#restart();
+    this.#requests.carrier = undefined;
+    this.#reconnector.stop();
     this.#requests.abandonUnsent();
     this.#report(status);
   }
 
   #open(afterTimeout = false) {
-    const signal = this.#restart();
-    // After a sleep or a change of network, a dead connection may never report its end.
-    const monitor = new LinkMonitor(signal, {
-      onBehind: () =>
-        this.#requests.carrier &&
-        this.status.reason !== "behind" &&
-        this.#report({ state: "replaying", reason: "behind" }),
-      onTimeout: () => {
+    this.#requests.carrier = undefined;
+    const downloads = afterTimeout && this.#hasStalled && this.#cursor !== "now";
+    this.#reconnector.open({
+      onSocket: (socket, monitor, signal, token) => this.#follow(socket, monitor, signal, { token, downloads }),
+      onFailure: (reason, monitor) => {
         this.#hasStalled ||= monitor.isReplaying;
-        this.#retry("timeout");
+        this.#retry(reason);
+      },
+      onBehind: () => {
+        if (this.#requests.carrier && this.status.reason !== "behind")
+          this.#report({ state: "replaying", reason: "behind" });
       },
     });
-    const downloads = afterTimeout && this.#hasStalled && this.#cursor !== "now";
-    this.#connector
-      .openSocket(signal, monitor, (socket, token) => this.#follow(socket, monitor, signal, { token, downloads }))
-      .catch((error) => signal.aborted || this.#retry(String(error)));
   }
 
   /**
@@ -483,7 +467,7 @@ export class RelayClient {
   #advance(cursor) {
     this.#uncovered.clear();
     // A connection that advances the cursor works, even if it breaks before the replay ends.
-    if (cursor !== this.#cursor) this.#failures = 0;
+    if (cursor !== this.#cursor) this.#reconnector.resetDelay();
     this.#cursor = cursor;
   }
 
@@ -513,7 +497,7 @@ export class RelayClient {
       // A cursor names its subscription during a replay, and while the relay catches up after a full queue.
       monitor.isReplaying = frame.sub !== undefined && !frame.live;
       if (frame.live) {
-        this.#failures = 0;
+        this.#reconnector.resetDelay();
         this.#repeats.clear();
       }
       this.#reportIfLive(monitor);
@@ -537,11 +521,10 @@ export class RelayClient {
 
   /** @param {string} reason @param {number} [minimumMs] The delay that the relay asked for. @param {string} [cell] */
   #retry(reason, minimumMs = 0, cell = undefined) {
-    const signal = this.#restart(CONNECTION_FAILED);
+    this.#requests.carrier = undefined;
     const open = () => this.#open(reason === "timeout");
     if (reason !== "timeout") this.#connector.pageKey = undefined;
-    const timer = setTimeout(open, Math.max(minimumMs, retryDelay(this.#failures++)));
-    signal.addEventListener("abort", () => clearTimeout(timer));
+    const signal = this.#reconnector.retry(open, minimumMs);
     globalThis.addEventListener?.("online", open, { signal });
     this.#verifyDefaultUrl();
     this.#report({ state: "reconnecting", reason, ...(cell && { cell }) });
