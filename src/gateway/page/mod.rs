@@ -40,6 +40,7 @@ const CLIENT_MODULES: &[Module] = modules![
     "library/client/link-monitor.js",
     "library/client/connector.js",
     "library/client/reconnector.js",
+    "library/client/position.js",
     "library/client/request-queue.js",
     "library/client/commands.js",
     "library/client/question-watcher.js",

@@ -120,6 +120,19 @@ for (const isAsync of [false, true]) {
   }
 }
 
+test("the same handler resumes at its cursor, whether or not `cursor` was read", async () => {
+  const { session, publish } = await startAgent();
+  publish("run.finished");
+  const { client } = newClient();
+  /** @type {unknown[]} */
+  const received = [];
+  const follow = () => client.connect({ cursor: "start", filter: { session }, onEvent });
+  const onEvent = (/** @type {{seq?: number}} */ { seq }) => void (received.push(seq) === 1 && follow());
+  follow();
+  await until(() => received.includes(1));
+  assert.deepEqual(received, [0, 1]);
+});
+
 test("connecting at a saved cursor within onEvent replays every event", async () => {
   const { client } = newClient();
   const { cursor } = await client.sessions({ limit: 0 });

@@ -13,7 +13,8 @@ import {
   objectOf,
 } from "./http.js";
 import { eventTexts, sseParser } from "./parsers.js";
-import { ACK_TYPES, SUBSCRIPTION_ID, eventKey, jsonCopy, randomId, requireName, selectionOf } from "./protocol.js";
+import { StreamPosition } from "./position.js";
+import { ACK_TYPES, SUBSCRIPTION_ID, jsonCopy, randomId, requireName, selectionOf } from "./protocol.js";
 import { QuestionWatcher } from "./question-watcher.js";
 import { CONNECTION_FAILED, Reconnector } from "./reconnector.js";
 import { RequestQueue } from "./request-queue.js";
@@ -23,19 +24,11 @@ import { RequestQueue } from "./request-queue.js";
 /** @import { RelayEvent, Selection, SessionEntry, Status, Subscription, SubscriptionHandle } from "./types.js" */
 
 const REPLY_TIMEOUT_MS = 10_000;
-/** Maximum events remembered since the last cursor. If more arrive and the connection is cut, the later ones repeat. */
-const REMEMBERED_MAX = 50_000;
-/** Maximum acknowledgements remembered. If more arrive while the stream is behind, the earliest ones repeat. */
-const ACKS_REMEMBERED_MAX = 1000;
 const URL_REQUIRED =
   "RelayClient needs the relay's address in its `url` option, because the relay did not serve this module";
 
 export class RelayClient {
-  /** The clients whose `cursor` the running code has read. @type {Set<RelayClient>} */
-  static #cursorSources = new Set();
-  #cursor = "now";
-  /** The cursor of the latest `connect`, if it was this client's own. @type {string | undefined} */
-  #resumedAt;
+  #position = new StreamPosition("now");
   /** @type {Status} */
   status = { state: "closed" };
   #connector;
@@ -54,12 +47,6 @@ export class RelayClient {
   #reconnector;
   /** Whether a replay has timed out. That suggests an event too large for the link, rather than a dead link. */
   #hasStalled = false;
-  /** The events received on this connection since the last cursor. @type {Set<string>} */
-  #uncovered = new Set();
-  /** Events that earlier connections delivered, and that this one has yet to send again. @type {Set<string>} */
-  #repeats = new Set();
-  /** The latest acknowledgements that were delivered, oldest first. @type {Set<string>} */
-  #acks = new Set();
 
   /** @param {ClientOptions} [options] */
   constructor({ url, token, agent, WebSocket } = {}) {
@@ -79,23 +66,15 @@ export class RelayClient {
 
   /** The position from which the stream resumes. */
   get cursor() {
-    const sources = RelayClient.#cursorSources;
-    if (!sources.size) queueMicrotask(() => sources.clear());
-    sources.add(this);
-    return this.#cursor;
+    return this.#position.cursor;
   }
 
   /** Follows the relay's events until `close` is called. Replaces an earlier `connect`. @param {Subscription} [subscription] */
   connect(subscription = {}) {
     this.#connector.requireWebSocket();
     this.#selection = selectionOf(subscription);
-    const cursor = subscription.cursor ?? "now";
-    const resumed = this.#resumedClient(cursor, subscription.onEvent);
+    this.#position = this.#position.next(subscription.cursor ?? "now", subscription.onEvent);
     this.#handlers = subscription;
-    this.#repeats = new Set(resumed ? [...resumed.#repeats, ...resumed.#uncovered] : []);
-    this.#acks = new Set(resumed ? resumed.#acks : []);
-    this.#uncovered.clear();
-    this.#cursor = cursor;
     this.#reconnector.resetDelay();
     this.#open();
     this.#report({ state: "connecting" });
@@ -250,25 +229,6 @@ export class RelayClient {
       : this.#requests.add(frame, isReply, timeoutMs);
   }
 
-  /**
-   * Returns the client whose delivered events a new subscription must skip: this one, or a closed subscription.
-   *
-   * A client's cursor may not cover its latest events, so a handler that resumes there would get its event again for
-   * ever. An equal cursor from elsewhere asks for a replay, and another handler may lack those events.
-   * @param {string} cursor @param {Handlers["onEvent"]} onEvent
-   */
-  #resumedClient(cursor, onEvent) {
-    const sources = [...RelayClient.#cursorSources].filter((source) => source.#cursor === cursor);
-    const isOwn = sources.includes(this);
-    // A handler that is created for each call gets the events again only once.
-    const isLooping = isOwn && this.#resumedAt === cursor;
-    this.#resumedAt = isOwn ? cursor : undefined;
-    if (isLooping) return this;
-    return sources.find(
-      (source) => source.#handlers.onEvent === onEvent && (source === this || (source.#isChild && source.#isStopped)),
-    );
-  }
-
   #newChild() {
     const child = new RelayClient(this.#connector.options);
     child.#unverifiedModule = this.#unverifiedModule;
@@ -350,12 +310,13 @@ export class RelayClient {
     this.#requests.carrier = undefined;
     this.#reconnector.stop();
     this.#requests.abandonUnsent();
+    if (this.#isChild && !this.#isStopped) this.#position.keepForHandler();
     this.#report(status);
   }
 
   #open(afterTimeout = false) {
     this.#requests.carrier = undefined;
-    const downloads = afterTimeout && this.#hasStalled && this.#cursor !== "now";
+    const downloads = afterTimeout && this.#hasStalled && this.cursor !== "now";
     this.#reconnector.open({
       onSocket: (socket, monitor, signal, token) => this.#follow(socket, monitor, signal, { token, downloads }),
       onFailure: (reason, monitor) => {
@@ -378,8 +339,8 @@ export class RelayClient {
       signal.reason === CONNECTION_FAILED ? socket.close() : this.#requests.retire(socket),
     );
     const subscribe = () => {
-      this.#expectRepeats();
-      socket.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.#cursor, ...this.#selection }));
+      this.#position.expectRepeats();
+      socket.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.cursor, ...this.#selection }));
     };
     socket.onopen = () => {
       const identity = { agent: this.#connector.agent };
@@ -408,12 +369,6 @@ export class RelayClient {
     socket.onerror = () => onEnd();
   }
 
-  /** Prepares for a resume, which sends the events since the cursor again. */
-  #expectRepeats() {
-    for (const key of this.#uncovered) this.#repeats.add(key);
-    this.#uncovered.clear();
-  }
-
   /**
    * Reads the missed events over HTTP. A WebSocket shows no progress within a message, so a large event on a slow link
    * looks like a dead link there. After a failure, the subscription continues from wherever the download ended.
@@ -422,7 +377,7 @@ export class RelayClient {
   async #download(socket, monitor, token, signal) {
     const { filter, capture } = this.#selection;
     const url = this.#connector.address("stream", {
-      cursor: this.#cursor,
+      cursor: this.cursor,
       cursor_events: 1,
       filter: filter && JSON.stringify(filter),
       capture,
@@ -449,7 +404,7 @@ export class RelayClient {
       // `live=0` would end the stream too, but a relay may then close a slow connection before the last event is sent.
       if (event === "cursor" && JSON.parse(data).live) download.abort();
     });
-    this.#expectRepeats();
+    this.#position.expectRepeats();
     // The connection has no subscription until the download ends.
     this.#requests.carrier = { socket, hidesAcks: true, capture };
     monitor.isReplaying = true;
@@ -465,23 +420,14 @@ export class RelayClient {
 
   /** @param {string} cursor */
   #advance(cursor) {
-    this.#uncovered.clear();
     // A connection that advances the cursor works, even if it breaks before the replay ends.
-    if (cursor !== this.#cursor) this.#reconnector.resetDelay();
-    this.#cursor = cursor;
+    if (cursor !== this.cursor) this.#reconnector.resetDelay();
+    this.#position.advance(cursor);
   }
 
   /** @param {RelayEvent} event @param {string} json */
   #deliver(event, json) {
-    const key = eventKey(event);
-    const isRepeat = this.#repeats.delete(key) || this.#acks.has(key);
-    // A command's own subscription delivers its acknowledgement at once. A stream that is behind sends it again later.
-    if (ACK_TYPES.includes(event.type) && this.#acks.add(key).size > ACKS_REMEMBERED_MAX) {
-      const [oldest = key] = this.#acks;
-      this.#acks.delete(oldest);
-    }
-    if (this.#uncovered.size + this.#repeats.size < REMEMBERED_MAX) this.#uncovered.add(key);
-    if (!isRepeat) this.#handlers.onEvent?.(event, json);
+    if (this.#position.admit(event)) this.#handlers.onEvent?.(event, json);
   }
 
   /** Handles a protocol frame. @param {Message} frame @param {WebSocket} socket @param {LinkMonitor} monitor */
@@ -498,7 +444,7 @@ export class RelayClient {
       monitor.isReplaying = frame.sub !== undefined && !frame.live;
       if (frame.live) {
         this.#reconnector.resetDelay();
-        this.#repeats.clear();
+        this.#position.endReplay();
       }
       this.#reportIfLive(monitor);
     } else if (type === "pong") {

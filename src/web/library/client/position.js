@@ -1,0 +1,104 @@
+// @ts-check
+// Remembers how far a subscription has come, so that a resume repeats no event.
+import { ACK_TYPES, eventKey } from "./protocol.js";
+/** @import { Handlers, RelayEvent } from "./types.js" */
+
+/** Maximum events remembered since the last cursor. If more arrive and the connection is cut, the later ones repeat. */
+const REMEMBERED_MAX = 50_000;
+/** Maximum acknowledgements remembered. If more arrive while the stream is behind, the earliest ones repeat. */
+const ACKS_REMEMBERED_MAX = 1000;
+/** Maximum closed subscriptions remembered for one handler. Resuming an earlier one can repeat its latest events. */
+const CLOSED_REMEMBERED_MAX = 16;
+
+/** The positions of each handler's closed subscriptions, oldest first. @type {WeakMap<object, StreamPosition[]>} */
+const closedPositions = new WeakMap();
+
+/** A cursor, and the events after it that a handler has already received. */
+export class StreamPosition {
+  #cursor;
+  #onEvent;
+  /** The events received on this connection since the last cursor. @type {Set<string>} */
+  #uncovered = new Set();
+  /** Events that earlier connections delivered, and that this one has yet to send again. @type {Set<string>} */
+  #repeats = new Set();
+  /** The latest acknowledgements that were delivered, oldest first. @type {Set<string>} */
+  #acks = new Set();
+  /** The cursor at which this position took over from one with later events, until the stream is live. @type {string | undefined} */
+  #retriedCursor;
+
+  /** @param {string} cursor @param {Handlers["onEvent"]} [onEvent] */
+  constructor(cursor, onEvent) {
+    this.#cursor = cursor;
+    this.#onEvent = onEvent;
+  }
+
+  get cursor() {
+    return this.#cursor;
+  }
+
+  /**
+   * Returns the position for the client's next subscription. If the same handler has stopped at the same cursor, here or
+   * in a closed subscription, the new position skips the events that it has received since.
+   * @param {string} cursor @param {Handlers["onEvent"]} onEvent
+   */
+  next(cursor, onEvent) {
+    const next = new StreamPosition(cursor, onEvent);
+    const isSameCursor = cursor === this.#cursor;
+    if (isSameCursor && this.#uncovered.size > 0) next.#retriedCursor = cursor;
+    // A handler that reconnects with a new handler at each event would otherwise get the same event for ever.
+    const isLooping = next.#retriedCursor === cursor && this.#retriedCursor === cursor;
+    const isResuming = isSameCursor && onEvent === this.#onEvent;
+
+    const resumed = isResuming || isLooping ? this : takeClosedPosition(cursor, onEvent);
+    if (resumed) {
+      next.#repeats = new Set([...resumed.#repeats, ...resumed.#uncovered]);
+      next.#acks = new Set(resumed.#acks);
+    }
+    return next;
+  }
+
+  /** Lets one later subscription with the same handler resume here. */
+  keepForHandler() {
+    if (!this.#onEvent) return;
+    const earlier = closedPositions.get(this.#onEvent) ?? [];
+    closedPositions.set(this.#onEvent, [...earlier, this].slice(-CLOSED_REMEMBERED_MAX));
+  }
+
+  /** Notes an event, and returns whether the handler has yet to receive it. @param {RelayEvent} event */
+  admit(event) {
+    const key = eventKey(event);
+    const isRepeat = this.#repeats.delete(key) || this.#acks.has(key);
+    // A command's own subscription delivers its acknowledgement at once. A stream that is behind sends it again later.
+    if (ACK_TYPES.includes(event.type) && this.#acks.add(key).size > ACKS_REMEMBERED_MAX) {
+      const [oldest = key] = this.#acks;
+      this.#acks.delete(oldest);
+    }
+    if (this.#uncovered.size + this.#repeats.size < REMEMBERED_MAX) this.#uncovered.add(key);
+    return !isRepeat;
+  }
+
+  /** Moves to a cursor, which covers all events received on this connection. @param {string} cursor */
+  advance(cursor) {
+    this.#uncovered.clear();
+    this.#cursor = cursor;
+  }
+
+  /** Prepares for a reconnect, after which the relay sends the events since the cursor again. */
+  expectRepeats() {
+    for (const key of this.#uncovered) this.#repeats.add(key);
+    this.#uncovered.clear();
+  }
+
+  /** Notes that the stream is live, so that no more events will be sent again. */
+  endReplay() {
+    this.#repeats.clear();
+    this.#retriedCursor = undefined;
+  }
+}
+
+/** @param {string} cursor @param {Handlers["onEvent"]} onEvent */
+function takeClosedPosition(cursor, onEvent) {
+  const positions = (onEvent && closedPositions.get(onEvent)) ?? [];
+  const index = positions.findIndex((position) => position.cursor === cursor);
+  return index < 0 ? undefined : positions.splice(index, 1)[0];
+}

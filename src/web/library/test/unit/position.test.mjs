@@ -1,0 +1,41 @@
+// Checks which events a new subscription skips.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { StreamPosition } from "../../client/position.js";
+
+const EVENT = { id: "1", type: "run.started", time: "", source: "aep://agent", agent: "agent", session: "s" };
+
+/** Returns a handler, and its position after `EVENT` has followed the cursor "saved". */
+function afterEvent() {
+  const onEvent = () => {};
+  const position = new StreamPosition("saved", onEvent);
+  assert.ok(position.admit(EVENT));
+  return { onEvent, position };
+}
+
+test("only the same handler at the same cursor skips what it has received", () => {
+  const { onEvent, position } = afterEvent();
+  assert.equal(position.next("saved", onEvent).admit(EVENT), false);
+  assert.equal(position.next("earlier", onEvent).admit(EVENT), true);
+  assert.equal(position.next("saved", () => {}).admit(EVENT), true);
+});
+
+test("a subscription is resumed only after it has closed, and only once", () => {
+  const { onEvent, position } = afterEvent();
+  const isDelivered = () => new StreamPosition("now").next("saved", onEvent).admit(EVENT);
+  assert.equal(isDelivered(), true);
+  position.keepForHandler();
+  assert.deepEqual([isDelivered(), isDelivered()], [false, true]);
+});
+
+test("new handlers that interrupt each replay get an event twice, and otherwise every time", () => {
+  for (const becomesLive of [false, true]) {
+    let { position } = afterEvent();
+    const deliveries = [1, 2, 3].map(() => {
+      position = position.next("saved", () => {});
+      if (becomesLive) position.endReplay();
+      return position.admit(EVENT);
+    });
+    assert.deepEqual(deliveries, [true, becomesLive, becomesLive]);
+  }
+});
