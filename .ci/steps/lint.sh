@@ -15,6 +15,8 @@ lint_scripts() {
     local modules=$PWD/target/ci/axe/node_modules
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/web/eslint.config.cjs src/web perf/peers perf/benchmarks
     "$modules/.bin/tsc" -p src/web
+    "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext --target es2023 \
+        --typeRoots src/web/library/node_modules/@types --types node src/web/library/test/unit/*.mjs
     npm run --prefix src/web/library --silent format:check
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs perf/benchmarks/conversations.mjs

@@ -9,18 +9,26 @@ import { packChanges, packMessage } from "./ui-messages.js";
 
 /**
  * @typedef {import("./chat-action.js").Action} Action
+ * @typedef {import("./sdk.js").SdkMessage} SdkMessage
+ * @typedef {import("./ui-chunks.js").Chunk} Chunk
  * @typedef {import("./turn.js").Turn} Turn
  * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
- * @typedef {{action: Action, messages?: any[]}} ChatRequest The JSON body that `RelayChatTransport` posts.
+ * @typedef {{action: Action, messages?: SdkMessage[]}} ChatRequest The JSON body that `RelayChatTransport` posts.
  * @typedef {{run: string | null, refusal?: string, done: Promise<void>}} ChatResponse
  * @typedef {{hasOlder: boolean, incomplete: boolean}} Omissions Whether `window` leaves messages out, and whether the relay has lost some.
- * @typedef {(abortSignal: AbortSignal, messages: any[], omissions: Omissions) => ReadableStream<any> | Promise<ReadableStream<any>>} Generate Returns the answer's chunks.
  *
  * @typedef {object} ChatOptions
- * @property {import("./message-builder.js").ReadMessages} readUIMessageStream The function of that name from the package `ai`.
+ * @property {import("./sdk.js").ReadMessages} readUIMessageStream The function of that name from the package `ai`.
  * @property {(error: unknown) => void} [onError] Receives what goes wrong after `answer` has resolved. Default: `console.error`.
  * @property {number} [window] The most messages that `generate` gets. Default: all.
  * @property {number} [historyBytes] A request that needs more of the conversation is refused. Default: 32 MiB.
+ */
+
+/**
+ * @template {SdkMessage} [Message=SdkMessage]
+ * @callback Generate Returns the answer's chunks.
+ * @param {AbortSignal} abortSignal @param {Message[]} messages @param {Omissions} omissions
+ * @returns {ReadableStream<Chunk> | Promise<ReadableStream<Chunk>>}
  */
 
 const SHUTTING_DOWN = "the server is shutting down";
@@ -60,12 +68,13 @@ export class ChatPublisher {
   /**
    * Stores a request's action, and publishes its answer in the background. Respond with `{run, refusal}`. `done` resolves
    * once the turn has ended, and never rejects. A serverless function must wait for it.
-   * @param {string} name The conversation. @param {ChatRequest} request @param {Generate} generate
+   * @template {SdkMessage} [Message=SdkMessage] The application's own type of message.
+   * @param {string} name The conversation. @param {ChatRequest} request @param {Generate<Message>} generate
    * @returns {Promise<ChatResponse>}
    */
   async answer(name, request, generate) {
     if (this.#phase !== "serving") throw Object.assign(new Error(SHUTTING_DOWN), { status: 503 });
-    const response = this.#answer(name, request, generate);
+    const response = this.#answer(name, request, /** @type {Generate} */ (generate));
     const finished = response.then(({ done }) => done).catch(() => undefined);
     this.#requests.add(finished);
     finished.then(() => this.#requests.delete(finished));
@@ -79,14 +88,15 @@ export class ChatPublisher {
 
   /**
    * Returns a conversation's `UIMessage`s, with the text so far of a running answer. Throws if the relay has lost some.
+   * @template {SdkMessage} [Message=SdkMessage] The application's own type of message.
    * @param {string} name @param {{allowIncomplete?: boolean}} [options] `allowIncomplete` returns the remaining ones instead.
-   * @returns {Promise<any[]>}
+   * @returns {Promise<Message[]>}
    */
   async messages(name, { allowIncomplete = false } = {}) {
     const { conversation, stored } = await this.#store.readAll(name);
     if (conversation.incomplete && !allowIncomplete)
       throw new Error(`the relay no longer has all messages of ${name}: restore them, or set \`allowIncomplete\``);
-    return stored;
+    return /** @type {Message[]} */ (stored);
   }
 
   /** Stores the first messages of a conversation, unless it has begun. @param {string} name @param {ChatMessage[]} messages */
@@ -151,7 +161,7 @@ export class ChatPublisher {
     // The handler of an AI SDK application reads the messages there.
     Reflect.set(request, "messages", given);
     const done = this.#run(turn, {
-      generate: (signal) => generate(signal, given, omissions),
+      generate: (signal) => generate(signal, /** @type {SdkMessage[]} */ (given), omissions),
       continued: action.type === "continue" ? plan.update?.after : undefined,
       replaces:
         action.type === "regenerate"

@@ -9,10 +9,12 @@ import { isSameJson, replyIdOf, unpackMessages } from "./ui-messages.js";
 
 /**
  * @typedef {import("./conversation-turn.js").ConversationTurn} ConversationTurn
+ * @typedef {import("./sdk.js").SdkChunk} SdkChunk
+ * @typedef {import("./sdk.js").SdkMessage} SdkMessage
  * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
- * @typedef {{messages: any[], readonly status: string, resumeStream: () => Promise<void>, clearError: () => void}} SyncedChat The SDK's `Chat`.
+ * @typedef {{messages: SdkMessage[], readonly status: string, resumeStream: () => Promise<void>, clearError: () => void}} SyncedChat The SDK's `Chat`.
  * @typedef {import("./chat-request.js").RequestOptions & {conversation: import("./conversation.js").Conversation}} TransportOptions
- * @typedef {import("./chat-request.js").RequestCall & {messages: any[], trigger: string, messageId?: string}} SendOptions
+ * @typedef {import("./chat-request.js").RequestCall & {messages: SdkMessage[], trigger: string, messageId?: string}} SendOptions
  *
  * @typedef {object} Failure A request that has failed.
  * @property {string} id The last message of the request.
@@ -125,11 +127,11 @@ export class RelayChatTransport {
     this.#conversation.close();
   }
 
-  /** @param {SendOptions} options @returns {Promise<ReadableStream<any>>} */
+  /** @param {SendOptions} options @returns {Promise<ReadableStream<SdkChunk>>} */
   async sendMessages(options) {
     this.#answer?.abort();
     const request = (this.#request = this.#post(options));
-    const { id, role } = options.messages.at(-1) ?? {};
+    const { id = "", role } = options.messages.at(-1) ?? {};
     // The chat has cut its list for an edit or a regeneration. That is no removal by the user.
     this.#synced = [];
     this.#syncedRevision = this.#failure = undefined;
@@ -155,7 +157,7 @@ export class RelayChatTransport {
     }
   }
 
-  /** @returns {Promise<ReadableStream<any> | null>} */
+  /** @returns {Promise<ReadableStream<SdkChunk> | null>} */
   async reconnectToStream() {
     const turn = this.#resumable() ?? this.#conversation.openTurn;
     if (!turn) return null;
@@ -187,7 +189,7 @@ export class RelayChatTransport {
     };
     this.#answer?.abort();
     this.#answer = new TurnChunks({ conversation, tools: this.#tools, run, isResumed, stored, onRename, onEnd });
-    return this.#answer.stream;
+    return /** @type {ReadableStream<SdkChunk>} */ (this.#answer.stream);
   }
 
   async #runToStop() {
@@ -237,7 +239,7 @@ export class RelayChatTransport {
       ),
     );
     this.#oldestId = oldestId;
-    if (older.length) chat.messages = [...copyForChat(older), ...chat.messages];
+    if (older.length) chat.messages = /** @type {SdkMessage[]} */ ([...copyForChat(older), ...chat.messages]);
   }
 
   /** Replaces the chat's messages, except what only this tab has. @param {SyncedChat} chat */
@@ -275,7 +277,7 @@ export class RelayChatTransport {
     const messages = [...this.#synced, ...localOnly];
     const hasChanged =
       messages.length !== chat.messages.length || messages.some((message, index) => message !== chat.messages[index]);
-    if (hasChanged) chat.messages = messages;
+    if (hasChanged) chat.messages = /** @type {SdkMessage[]} */ (messages);
     this.#clearOutdatedError(chat, turn);
   }
 

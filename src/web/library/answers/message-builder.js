@@ -5,7 +5,8 @@ import { closeTexts } from "./ui-messages.js";
 /**
  * @typedef {import("./ui-chunks.js").Chunk} Chunk
  * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
- * @typedef {(options: {stream: ReadableStream<any>, message?: any, onError?: (error: unknown) => void}) => AsyncIterable<any>} ReadMessages
+ * @typedef {import("./sdk.js").ReadMessages} ReadMessages
+ * @typedef {import("./sdk.js").SdkMessage} SdkMessage
  */
 
 /** Milliseconds after which building a message lets other work run. The SDK copies the message for each chunk. */
@@ -24,7 +25,11 @@ export async function buildMessage(readMessages, { chunks, continued, onError })
   const stream = slicedStream(chunks.map((chunk) => (chunk.type === "start" ? { ...chunk, messageId: id } : chunk)));
   /** @type {ChatMessage | undefined} */
   let message;
-  for await (const snapshot of readMessages({ stream, message: structuredClone(continued), onError }))
+  for await (const snapshot of readMessages({
+    stream,
+    message: /** @type {SdkMessage | undefined} */ (structuredClone(continued)),
+    onError,
+  }))
     message = snapshot;
   return message?.parts.length ? closeTexts(message) : undefined;
 }

@@ -407,6 +407,7 @@ test("a page's tool result is sent if it arrives just after the replay of a fini
 
 test("a stopped answer is stored however long it takes to build", async () => {
   const id = newName();
+  /** @returns {AsyncIterable<ai.UIMessage>} */
   async function* readUIMessageStream() {
     await sleep(5500);
     yield { id: "a", role: "assistant", parts: [{ type: "text", text: "slow" }] };
@@ -476,7 +477,7 @@ test("a message is built from one delta for each stream, and lets timers run", a
       Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 6);
       if (inputTextDelta ?? delta) seen.push(inputTextDelta ?? delta);
     }
-    yield { id: "a", role: "assistant", parts: [] };
+    yield /** @type {ai.UIMessage} */ ({ id: "a", role: "assistant", parts: [] });
   }
   const chunks = [...inputs, ...deltas, ...textChunks("d"), ...textChunks("e")];
   await (
