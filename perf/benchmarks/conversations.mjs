@@ -13,7 +13,7 @@ import { RelayClient } from "../../src/web/library/client/relay-client.js";
 
 /** About one token of English. */
 const DELTA = "the ";
-const QUESTION = "q".repeat(100);
+const USER_MESSAGE = "q".repeat(100);
 /** The answers begin evenly within this many milliseconds, so that their deltas do not arrive together. */
 const SPREAD_MS = 1000;
 const TIMEOUT_MS = 30_000;
@@ -48,7 +48,7 @@ async function openViewer() {
 async function answer(viewer, index) {
   await sleep((SPREAD_MS * index) / conversations);
   const turn = await publisher.begin(viewer.name);
-  turn.message({ role: "user", text: QUESTION });
+  turn.message({ role: "user", text: USER_MESSAGE });
   const stream = turn.stream();
   const began = performance.now();
   for (let count = 1; count <= deltas; count++) {

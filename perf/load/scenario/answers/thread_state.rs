@@ -31,7 +31,7 @@ pub(super) struct AnswerStats {
     /// From when an event was due until its viewer received it.
     pub(super) latency: Latencies,
     pub(super) send_delay: Histogram<u64>,
-    /// From the start of a turn until the relay had confirmed its question.
+    /// From the start of a turn until the relay had confirmed its user message.
     pub(super) turn_start: Histogram<u64>,
 }
 

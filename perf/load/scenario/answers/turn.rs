@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::load::harness::now_rfc3339;
 
-const QUESTION_BYTES: usize = 100;
+const USER_MESSAGE_BYTES: usize = 100;
 const PROSE: &str = "A relay carries each piece of an answer to the page that shows it, and stores the whole text. ";
 
 /// One of a conversation's two sessions.
@@ -55,8 +55,8 @@ impl Turn {
         self.event(Session::Stored, "run.started", r#"{"trigger":"user"}"#, "")
     }
 
-    pub(super) fn question(&mut self) -> Event {
-        self.message("message.user.submitted", QUESTION_BYTES)
+    pub(super) fn user_message(&mut self) -> Event {
+        self.message("message.user.submitted", USER_MESSAGE_BYTES)
     }
 
     /// Returns the live events before the first delta.

@@ -69,7 +69,7 @@ enum Step {
     /// The server's read before a turn, or after the conversation's last turn.
     ServerPages,
     StartConfirmation,
-    QuestionConfirmation,
+    UserMessageConfirmation,
     NextDelta,
     AnswerConfirmation,
     EndConfirmation,
@@ -223,10 +223,10 @@ impl<'a> User<'a> {
             Step::Deliveries if self.viewer_check.has_caught_up() => return self.end_conversation(thread),
             _ if self.awaited_replies > 0 => {}
             Step::StartConfirmation => {
-                let question = self.turn.question();
-                self.publish_and_confirm([question], Step::QuestionConfirmation);
+                let user_message = self.turn.user_message();
+                self.publish_and_confirm([user_message], Step::UserMessageConfirmation);
             }
-            Step::QuestionConfirmation => self.begin_streaming(thread),
+            Step::UserMessageConfirmation => self.begin_streaming(thread),
             Step::AnswerConfirmation => {
                 let end = self.turn.end();
                 self.publish_and_confirm([end], Step::EndConfirmation);

@@ -86,10 +86,10 @@ export class ChatStore {
   async restore(name, saved) {
     const timeout = AbortSignal.timeout(RESTORE_WAIT_MS);
     // The relay may have lost the conversation without a trace, and then have been given its greeting again.
-    const firstQuestion = saved.find(({ role }) => role === "user")?.id;
+    const firstUserMessage = saved.find(({ role }) => role === "user")?.id;
     for (; saved.length; await pause(RESTORE_CHECK_MS, timeout)) {
       const { conversation, position, stored } = await this.readAll(name);
-      const isComplete = stored.length > 0 && !conversation.incomplete && hasStored(conversation, firstQuestion);
+      const isComplete = stored.length > 0 && !conversation.incomplete && hasStored(conversation, firstUserMessage);
       if (isComplete) return;
 
       const { openTurn, silenceMs } = conversation;

@@ -193,9 +193,9 @@ test("a page's tool runs only in the tab that asked, also if it reloads at once"
   assert.deepEqual(await Promise.all([a, b].map((tab) => tab.evaluate("app.seen.toolRuns.length"))), [2, 0]);
 
   // The transport alone sends this, so the tab has seen none of the answer when it reloads.
-  const question = "{ id: 'again', role: 'user', parts: [{ type: 'text', text: 'locate 3' }] }";
+  const userMessage = "{ id: 'again', role: 'user', parts: [{ type: 'text', text: 'locate 3' }] }";
   await a.evaluate(
-    `app.transport.sendMessages({ chatId: app.chat.id, messages: [...app.chat.messages, ${question}] }).then(() => app.conversation.close())`,
+    `app.transport.sendMessages({ chatId: app.chat.id, messages: [...app.chat.messages, ${userMessage}] }).then(() => app.conversation.close())`,
   );
   await settled(4, b);
   await reload(a);
@@ -226,7 +226,7 @@ test("a reload of a finished conversation of 95 kB fetches at most four times it
   const id = newName();
   const turns = 50;
   for (let turn = 0; turn < turns; turn++) {
-    const action = { type: "send", id: `question-${turn}`, parts: [{ type: "text", text: "287" }] };
+    const action = { type: "send", id: `user-${turn}`, parts: [{ type: "text", text: "287" }] };
     await fetch(first.api, { method: "POST", body: JSON.stringify({ id, action }) });
     const ends = `${relays.pages.url}/history?${new URLSearchParams({ session: id, limit: "1", access_token: jwt("page", GRANTS.page) })}`;
     await until("the turn ends", async () => (await (await fetch(ends)).text()).includes("run.finished"));
@@ -267,8 +267,8 @@ test("a killed worker is reported, and the next turn hides no earlier message", 
   await reload(b);
   await b.until("app.shown()[1]?.includes('狐')");
   await ask(b, "5");
-  const [question, partial, ...rest] = await settled(2, a, b);
-  assert.deepEqual([question, partial.slice(0, 2), ...rest], ["write", "0狐", "5", whole(5)]);
+  const [userMessage, partial, ...rest] = await settled(2, a, b);
+  assert.deepEqual([userMessage, partial.slice(0, 2), ...rest], ["write", "0狐", "5", whole(5)]);
   assert.deepEqual(await states(a), ["stalled", "finished"]);
 });
 

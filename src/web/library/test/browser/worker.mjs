@@ -1,6 +1,6 @@
 // An application's backend with a mock model. Usage: node worker.mjs RELAY_URL TOKEN_URL [CLOCK_SKEW_MS]
 //
-// A question is a script: the tools to call, one in each step, and then the number of words. The answer is "0狐 1狐 … .".
+// A user message is a script: the tools to call, one in each step, and then the number of words. The answer is "0狐 1狐 … .".
 // Without a number, the model writes until `POST /release`.
 import http from "node:http";
 import { json } from "node:stream/consumers";

@@ -433,13 +433,13 @@ test("with a window, the model learns that the page shows messages that are lost
   const windowed = new ChatPublisher({ ...backend, window: 2 });
   /** @type {object[]} */
   const seen = [];
-  for (const [question, first] of [
+  for (const [userMessage, first] of [
     ["a", "lost"],
     ["b", "a"],
     ["c", "a"],
     ["d", "a"],
   ]) {
-    const request = { action: { ...sending(question).action, first } };
+    const request = { action: { ...sending(userMessage).action, first } };
     await (
       await windowed.answer(id, request, (_, __, omissions) => (seen.push(omissions), ok()))
     ).done;

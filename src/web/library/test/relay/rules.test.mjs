@@ -161,7 +161,7 @@ test("events whose bytes or confirmations were lost are sent again, and shown on
   const stream = turn.stream();
   proxy.losesReplies = true;
   stream.write("a");
-  turn.message({ role: "user", text: "question" });
+  turn.message({ role: "user", text: "hello" });
   await until(
     "the unconfirmed events arrive",
     () => conversation.openTurn?.text === "a" && conversation.messages.length,
@@ -174,7 +174,7 @@ test("events whose bytes or confirmations were lost are sent again, and shown on
   stream.write("c");
   await turn.end();
   await reaches(conversation, turn.run, "finished");
-  assert.deepEqual([conversation.turns[0].text, texts(conversation)], [`a${"b".repeat(1000)}c`, ["question"]]);
+  assert.deepEqual([conversation.turns[0].text, texts(conversation)], [`a${"b".repeat(1000)}c`, ["hello"]]);
   assert.deepEqual(
     (await stored(name)).map(({ seq }) => seq),
     [0, 1, 2],
@@ -326,17 +326,17 @@ test("a stalled turn of a publisher without the SDK opens again in a Chat", asyn
   const shown = () =>
     chat.messages.map(({ parts }) => parts.map((part) => (part.type === "text" ? part.text : "")).join("")).join();
   const turn = await new Publisher({ ...backend, heartbeatMs: 3_600_000 }).begin(name);
-  turn.message({ role: "user", text: "question" });
+  turn.message({ role: "user", text: "hello" });
   const stream = turn.stream();
   stream.write("a");
-  await until("the stall", () => chat.status === "error" && shown() === "question,a");
+  await until("the stall", () => chat.status === "error" && shown() === "hello,a");
   stream.write("b");
-  await until("the answer goes on", () => shown() === "question,ab");
+  await until("the answer goes on", () => shown() === "hello,ab");
   turn.message({ role: "assistant", id: "answer", text: "ab" });
   await turn.end();
   await until(
     "the stored answer",
-    () => chat.status === "ready" && shown() === "question,ab" && chat.lastMessage?.id === "answer",
+    () => chat.status === "ready" && shown() === "hello,ab" && chat.lastMessage?.id === "answer",
   );
 });
 
