@@ -23,9 +23,9 @@ use crate::client::http_client::percent_encode;
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
 use crate::client::terminal_escaping::escape_unprintable;
+use crate::ops::cells::CHECK_SESSION as SESSION;
 use crate::wire::json::ObjectWriter;
 
-const SESSION: &str = "aep-relay-check";
 const FILTER: &str = r#"{"session":"aep-relay-check"}"#;
 /// Short, because a monitoring system limits the time of the whole check.
 const HOOK_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

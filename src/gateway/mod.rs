@@ -44,7 +44,7 @@ use crate::engine::service::{
 use crate::limits::Limits;
 use crate::ops::allowed_hosts::Hosts;
 use crate::ops::auth::{Access, hash_token};
-use crate::ops::cells::Cell;
+use crate::ops::cells::{Cell, key_of_prefix};
 use crate::ops::metrics::{self, Metrics};
 use crate::ops::origins::Origins;
 use crate::protocol::principal::{Principal, TokenLapse};
@@ -266,12 +266,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         }
     }
 
-    /// Builds `/cells`, which reports where this relay's map places a key.
+    /// Builds `/cells`, which reports where this relay's map places a key. A `/` ends the key, as in a session's name.
     fn key_response(&self, target: Target<'_>) -> Response {
         let Some((cell, key)) = self.config.cell.as_ref().zip(target.first_query_value_lossy("key")) else {
             return Refusal::new(HttpCode::BadRequest, "key: name the key to look up").response(Vec::new());
         };
-        let placement = cell.map.placement(&key);
+        let placement = cell.map.placement(key_of_prefix(&key).unwrap_or(&key));
         let moving_to = placement.mark.as_ref().map(|mark| &*mark.destination);
         let report = KeyReport { cell: &cell.name, owner: &placement.owner, moving_to, settled: cell.is_settled() };
         json_response(200, Vec::new(), simd_json::to_vec(&report).unwrap_or_default())

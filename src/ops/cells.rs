@@ -7,6 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The key of the map's line for the default cell, and of every session whose name has no `/`.
 pub(crate) const DEFAULT_KEY: &str = "/";
+/// The session of `aep-relay check`. Every cell accepts it, so that each can be monitored.
+pub(crate) const CHECK_SESSION: &str = "aep-relay-check";
+/// The key of that session. No map can list it.
+const CHECK_KEY: &str = "//";
 pub(crate) const CELL_NAME_RULE: &str = "a cell's name has only letters, digits, _ and -";
 /// The principal of a client that has the main token, or needs none.
 const MAIN_PRINCIPAL: &str = "AEP_TOKEN";
@@ -19,7 +23,7 @@ pub(crate) fn key_of_prefix(prefix: &str) -> Option<&str> {
 }
 
 pub(crate) fn key_of_session(session: &str) -> &str {
-    key_of_prefix(session).unwrap_or(DEFAULT_KEY)
+    key_of_prefix(session).unwrap_or(if session == CHECK_SESSION { CHECK_KEY } else { DEFAULT_KEY })
 }
 
 pub(crate) fn is_cell_name(name: &str) -> bool {
@@ -128,6 +132,7 @@ impl Cell {
     pub(crate) fn access(&self, key: &str, principal: Option<&str>) -> KeyAccess<'_> {
         let placement @ Placement { owner, mark } = self.map.placement(key);
         match mark {
+            _ if key == CHECK_KEY => KeyAccess::Allowed,
             _ if **owner != self.name && !self.is_destination(placement) => KeyAccess::Elsewhere(owner),
             Some(mark) if *mark.mover != *principal.unwrap_or(MAIN_PRINCIPAL) => KeyAccess::Moving,
             _ => KeyAccess::Allowed,
