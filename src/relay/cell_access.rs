@@ -155,6 +155,7 @@ pub(super) fn check_request(
         Some((_, SubscriptionStart::Cursor(_))) => {
             stream_params::closing_response(refusal.code.as_str(), refusal.cell.as_deref())
         }
-        _ => refusal.response(refusal.code.headers()),
+        // The client will repeat a POST, so no pipelined one may overtake it.
+        _ => Response { close: endpoint == ActivityEndpoint::Publish, ..refusal.response(refusal.code.headers()) },
     })
 }

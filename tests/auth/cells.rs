@@ -152,6 +152,7 @@ fn every_request_that_names_a_refused_key_is_refused_and_stores_nothing() {
             let expected = if owner.is_some() { (421, None) } else { (503, Some("1")) };
             assert_eq!((response.status, response.header("retry-after")), expected, "{session}: {}", request.0);
             assert_eq!(response.header("access-control-allow-origin"), Some("*"));
+            assert!(request.2.is_empty() || response.closes_connection(), "a pipelined POST could overtake it");
         }
 
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
@@ -224,6 +225,15 @@ fn own_keys_the_mover_and_requests_without_a_key_are_accepted() {
             assert_eq!(west.auth.request_status(&token, line), status, "{sessions}: {line}");
         }
     }
+}
+
+#[test]
+#[cfg(feature = "client")]
+fn check_passes_in_a_cell_that_is_not_the_default() {
+    let west = West::start(MAP);
+    let url = format!("http://{}", west.auth.relay.address());
+    let check = Options::default().token(MAIN).build_command().args(["check", "--url", &url]).output().unwrap();
+    assert!(check.status.success(), "{check:?}");
 }
 
 #[test]
@@ -387,6 +397,7 @@ fn any_valid_token_can_look_up_a_key_in_a_large_map() {
     let token = token_with_grants(json!({"publish": [{"session": "x"}]}));
     for (key, expected) in [
         ("key99999", json!({"cell": "west", "owner": "east", "settled": true})),
+        ("far/s", json!({"cell": "west", "owner": "east", "settled": true})),
         ("unlisted", json!({"cell": "west", "owner": "north", "settled": true})),
         ("arriving", json!({"cell": "west", "owner": "east", "moving_to": "west", "settled": true})),
     ] {

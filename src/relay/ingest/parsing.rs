@@ -171,7 +171,9 @@ impl Ingest {
                 Err(refusal) => {
                     let figures = excess_count.map(|count| [("max", shared.limits.batch_events_max), ("count", count)]);
                     let figures = figures.as_slice().as_flattened();
-                    let response = refusal.response_with_numeric_members(refusal.code.headers(), figures);
+                    let mut response = refusal.response_with_numeric_members(refusal.code.headers(), figures);
+                    // The client will repeat such a POST, so no pipelined one may overtake it.
+                    response.close |= matches!(refusal.code, ErrorCode::WrongCell | ErrorCode::KeyMoving);
                     refused.push((conn, (refusal.code != ErrorCode::KeyMoving).then_some(refusal.code), response));
                 }
             }
