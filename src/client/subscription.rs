@@ -71,9 +71,8 @@ impl<'a> TailSubscription<'a> {
 
     /// Returns whether the relay can tell from the subscription which cell owns its sessions.
     pub(crate) fn names_key(&self) -> bool {
-        let is_keyed = |name: &str| name.contains('/') || !name.ends_with('*');
         let has_keyed_prefix = !self.ws && self.prefix.contains('/');
-        has_keyed_prefix || self.sessions_named_in_filter().is_some_and(|names| names.iter().all(|name| is_keyed(name)))
+        has_keyed_prefix || self.sessions_named_in_filter().is_some()
     }
 
     /// Returns whether the relay advertises cursors, which come with `/history`.
