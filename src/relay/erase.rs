@@ -41,6 +41,7 @@ const NO_SESSION: &str = "session: name exactly one session to erase; it is eras
 const NO_WILDCARD: &str = "session: a * matches only itself, so nothing was erased; use `aep-relay erase --prefix`";
 const HISTORY_UNLISTED: &str = "the history is off, so the sessions in history.db are not listed; restart the relay \
                                 with --history, or after deleting that file with its -wal and -shm files";
+const MEMORY_ONLY: &str = "this relay has neither a history nor a cluster, so it keeps sessions only in memory";
 const UNFINISHED: &str = "the session could not be erased from the disk completely; see the relay's log, and retry";
 const HISTORY_OFF: &str = "the session is gone from memory but remains in history.db, because the history is off; \
                            delete that file with its -wal and -shm files, or start the relay with --history and erase \
@@ -81,6 +82,7 @@ impl Erasures {
     pub(super) fn parse_listing(
         &self,
         shared: &Shared,
+        store: &Store,
         target: Target<'_>,
         principal: Option<&Principal>,
     ) -> Result<HistoryRequest, Response> {
@@ -99,6 +101,7 @@ impl Erasures {
         }
 
         let omission = self.unused_history.is_some().then_some(HISTORY_UNLISTED);
+        let omission = omission.or((is_for_copy(target) && !store.keeps_evicted_events()).then_some(MEMORY_ONLY));
         HistoryRequest::parse_erasable_query(target, SubscriptionLimits::from_limits(&shared.limits), &prefix, omission)
     }
 

@@ -306,7 +306,7 @@ impl Relay {
                 let limits = SubscriptionLimits::from_limits(&self.shared.limits);
                 let parsed = match endpoint {
                     ActivityEndpoint::History if erase::asks_for_erasable_names(request.target) => {
-                        self.erasures.parse_listing(&self.shared, request.target, principal)
+                        self.erasures.parse_listing(&self.shared, self.owner.store(), request.target, principal)
                     }
                     ActivityEndpoint::History => HistoryRequest::parse(request.target, limits, principal),
                     _ => HistoryRequest::parse_questions_query(request.target, limits, principal, self.shared.control),

@@ -190,7 +190,7 @@ fn publish_key_with_losses(west: &TestCell) {
         question("acme/questions", 1, "dismissed"),
         question("acme/questions", 2, "open"),
         event("acme/questions", 3).kind("attention.answered").string_field("subject", "answered").build(),
-        dismissal_event("acme/questions", "dismissed").build(),
+        dismissal_event("acme/questions", "dismissed").string_field("desk", "support").build(),
     ]);
     let unusual = r#"{"big":12345678901234567890123,"text":"\u00e9 é \ud83d\ude00"}"#;
     relay.publish(&[

@@ -43,6 +43,46 @@ fn a_repeated_move_reports_what_the_source_has_evicted_since() {
 }
 
 #[test]
+fn a_loss_is_still_reported_if_it_ends_without_seq_and_a_late_event_precedes_it() {
+    let (west, east) = (&TestCell::start("west", &SMALL), &TestCell::start("east", &[]));
+    west.relay.publish(&[event("acme/s", 5).build(), dismissal_event("acme/s", "question").build()]);
+    west.fill_until(|| history(&west.relay, "acme/s")["events"] == json!([]));
+    west.relay.publish(&numbered_events("acme/s", [1, 6].into_iter()));
+
+    assign([west, east], TO_EAST);
+    expect_moved(west, east, &[]);
+    assign([west, east], "east");
+    for (seq, has_gap) in [(1, true), (5, true), (6, false)] {
+        let from = json!([{"session": "acme/s", "epoch": 0, "seq": seq}]).to_string();
+        let messages = replay(&east.relay, &[("from", &from)]);
+        assert_eq!(messages.iter().any(|text| text.starts_with("replay-exhausted")), has_gap, "{seq}");
+    }
+}
+
+#[test]
+fn the_operator_can_accept_that_the_destination_forgets_sessions_without_events() {
+    let (west, east) = (&TestCell::start("west", &SMALL), &TestCell::start("east", &[("AEP_HISTORY_BYTES", "1MiB")]));
+    let name = |number| format!("acme/{number}-{}", "n".repeat(200));
+    west.relay.publish(&Vec::from_iter((0..150).map(|number| event(&name(number), 0).build())));
+    west.fill_until(|| history(&west.relay, &name(149))["events"] == json!([]));
+
+    assign([west, east], TO_EAST);
+    expect_moved(west, east, &["--accept-loss"]);
+}
+
+#[test]
+fn a_copy_that_is_only_in_memory_does_not_replace_a_stored_one() {
+    let (west, east) = (&TestCell::start("west", &[]), &TestCell::start("east", &[("AEP_HISTORY", "off")]));
+    west.relay.publish(&numbered_events("acme/s", 0..2));
+
+    assign([west, east], TO_EAST);
+    expect_refusal(run_move(west, east, &[]), "only in memory");
+    expect_moved(west, east, &["--accept-loss"]);
+    assign([west, east], "east");
+    expect_refusal(run_move(west, east, &["--remove-old-copy"]), "only in memory");
+}
+
+#[test]
 fn nothing_is_copied_without_the_mark_in_both_cells_and_a_token_that_reads_everything() {
     let [west, east] = &start_cells();
     west.relay.publish(&numbered_events("acme/s", 0..2));

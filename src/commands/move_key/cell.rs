@@ -67,7 +67,7 @@ pub(super) struct SessionSummary {
 pub(super) struct SessionLoss {
     /// The highest position that the session has had.
     pub(super) last: Option<EventPosition>,
-    /// The highest position that it is known to have lost. Events before that can still be stored.
+    /// The position at which its known losses end. Events before that can still be stored.
     lost: Option<EventPosition>,
 }
 

@@ -81,19 +81,18 @@ pub(super) fn copy_and_verify(source: &CellKey<'_>, destination: &CellKey<'_>) -
         let differs = |name: &&String| found.get(*name).is_none_or(|found| found.digest != expected[*name].digest);
         Ok(expected.keys().filter(differs).cloned().collect())
     };
-    let mismatch = |name: &str| destination.describe(format!("its copy of {name} differs; try again, and {REMEDY}"));
 
     // A cluster with a full index replays late and repeated events as they arrived, unless a filter names the session.
     for name in differing_sessions(ALL, &expected)? {
         let filter = json!({"session": &*name}).encode();
         if !differing_sessions(&filter, &source.summarize(&filter, &SessionHashes::new(), is_from_replay)?)?.is_empty()
         {
-            return Err(mismatch(&name).into());
+            return Err(destination.describe(format!("its copy of {name} differs; try again, and {REMEDY}")).into());
         }
     }
     let (_, found_evicted) = destination.list_evicted_sessions()?;
     if let Some(name) = evicted.keys().find(|name| !found_evicted.contains_key(*name)) {
-        return Err(mismatch(name).into());
+        destination.report_loss(&format!("it cannot remember that sessions such as {name} have lost events"))?;
     }
 
     compare_open_questions(source, destination)?;

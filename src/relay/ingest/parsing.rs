@@ -11,7 +11,7 @@ use crate::protocol::core_ownership::SessionHome;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
 use crate::relay::cell_access;
-use crate::relay::command_access::{ClientLookup, check_publish_grant, log_command};
+use crate::relay::command_access::{ClientLookup, check_command_grant, check_publish_grant, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event, EventError, IncrementalParse, Parser, Scope};
 use crate::relay::ingest::batches::BatchesByOwner;
@@ -280,7 +280,12 @@ impl ParsingPost {
                     post.push(number, event);
                 }
                 Ok(event) => {
+                    // The main token's dismissals can have attributes that a scoped token could not give its own.
+                    let is_allowed_copy = is_copy
+                        && event.is_dismissal()
+                        && check_command_grant(&event, self.principal.as_deref()).is_ok();
                     if let Some(principal) = &self.principal
+                        && !is_allowed_copy
                         && let Err(detail) =
                             check_publish_grant(shared, ConnName(self.core, self.conn), client_of, &event, principal)
                     {

@@ -293,10 +293,10 @@ pub(crate) trait EventStore {
     /// Offers every name that the page can take, including those of sessions whose events are all gone.
     fn offer_session_names(&self, listing: &mut NameListing) -> StoreResult<()>;
 
-    /// Returns a session's marks, and the highest position that it is known to have lost. Returns `None` if the session
-    /// is unknown, or if only its events could show whether it has lost any.
+    /// Returns a session's marks, and the position at which its known losses end. Returns `None` if the session is
+    /// unknown, or if only its events could show whether it has lost any.
     fn marks_without_load(&self, name: &str) -> StoreResult<Option<(Marks, Option<Position>)>> {
-        Ok(self.session_metadata(name)?.map(|facts| (facts.marks, facts.marks.highest_evicted())))
+        Ok(self.session_metadata(name)?.map(|facts| (facts.marks, facts.marks.end_of_losses())))
     }
 
     /// Summarizes exactly the events of a session that match the selection. Returns `None` if that needs a scan.
