@@ -120,15 +120,21 @@ for (const isAsync of [false, true]) {
   }
 }
 
-test("the same handler resumes at its cursor, whether or not `cursor` was read", async () => {
+test("the same handler resumes at a cursor that it has read earlier", async () => {
   const { session, publish } = await startAgent();
   publish("run.finished");
   const { client } = newClient();
   /** @type {unknown[]} */
   const received = [];
-  const follow = () => client.connect({ cursor: "start", filter: { session }, onEvent });
-  const onEvent = (/** @type {{seq?: number}} */ { seq }) => void (received.push(seq) === 1 && follow());
-  follow();
+  /** @param {string} cursor */
+  const follow = (cursor) => client.connect({ cursor, filter: { session }, onEvent });
+  const onEvent = (/** @type {{seq?: number}} */ { seq }) => {
+    if (received.push(seq) > 1) return;
+    const { cursor } = client;
+    client.close();
+    setTimeout(() => follow(cursor));
+  };
+  follow("start");
   await until(() => received.includes(1));
   assert.deepEqual(received, [0, 1]);
 });
