@@ -9,11 +9,11 @@ import { packChanges, packMessage } from "./ui-messages.js";
 
 /**
  * @typedef {import("./chat-action.js").Action} Action
- * @typedef {import("./sdk.js").SdkMessage} SdkMessage
+ * @typedef {import("./sdk.js").SdkMessage} UIMessage The generated declarations use this name for a template's default.
  * @typedef {import("./ui-chunks.js").Chunk} Chunk
  * @typedef {import("./turn.js").Turn} Turn
  * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
- * @typedef {{action: Action, messages?: SdkMessage[]}} ChatRequest The JSON body that `RelayChatTransport` posts.
+ * @typedef {{action: Action, messages?: UIMessage[]}} ChatRequest The JSON body that `RelayChatTransport` posts.
  * @typedef {{run: string | null, refusal?: string, done: Promise<void>}} ChatResponse
  * @typedef {{hasOlder: boolean, incomplete: boolean}} Omissions Whether `window` leaves messages out, and whether the relay has lost some.
  *
@@ -25,7 +25,7 @@ import { packChanges, packMessage } from "./ui-messages.js";
  */
 
 /**
- * @template {SdkMessage} [Message=SdkMessage]
+ * @template {UIMessage} [Message=UIMessage]
  * @callback Generate Returns the answer's chunks.
  * @param {AbortSignal} abortSignal @param {Message[]} messages @param {Omissions} omissions
  * @returns {ReadableStream<Chunk> | Promise<ReadableStream<Chunk>>}
@@ -68,7 +68,7 @@ export class ChatPublisher {
   /**
    * Stores a request's action, and publishes its answer in the background. Respond with `{run, refusal}`. `done` resolves
    * once the turn has ended, and never rejects. A serverless function must wait for it.
-   * @template {SdkMessage} [Message=SdkMessage] The application's own type of message.
+   * @template {UIMessage} [Message=UIMessage] The application's own type of message.
    * @param {string} name The conversation. @param {ChatRequest} request @param {Generate<Message>} generate
    * @returns {Promise<ChatResponse>}
    */
@@ -88,7 +88,7 @@ export class ChatPublisher {
 
   /**
    * Returns a conversation's `UIMessage`s, with the text so far of a running answer. Throws if the relay has lost some.
-   * @template {SdkMessage} [Message=SdkMessage] The application's own type of message.
+   * @template {UIMessage} [Message=UIMessage] The application's own type of message.
    * @param {string} name @param {{allowIncomplete?: boolean}} [options] `allowIncomplete` returns the remaining ones instead.
    * @returns {Promise<Message[]>}
    */
@@ -161,7 +161,7 @@ export class ChatPublisher {
     // The handler of an AI SDK application reads the messages there.
     Reflect.set(request, "messages", given);
     const done = this.#run(turn, {
-      generate: (signal) => generate(signal, /** @type {SdkMessage[]} */ (given), omissions),
+      generate: (signal) => generate(signal, /** @type {UIMessage[]} */ (given), omissions),
       continued: action.type === "continue" ? plan.update?.after : undefined,
       replaces:
         action.type === "regenerate"

@@ -46,6 +46,9 @@ function modelOf(parts, hangs = false) {
   });
 }
 
+/** Returns the first part of a stored message. @param {string} id @param {number} index @returns {Promise<Record<string, any>>} */
+const firstPartOf = async (id, index) => (await publisher.messages(id))[index].parts[0];
+
 /** Starts a relay, and an application whose record is a database. @param {Parameters<typeof startRelay>[0]} options */
 async function startApplicationWithDatabase(options) {
   const relay = await startRelay(options);
@@ -147,7 +150,7 @@ test("a tool's result is stored as its JSON", async () => {
   await (
     await publisher.answer(id, sending(), () => streamOf(chunks))
   ).done;
-  assert.deepEqual((await publisher.messages(id))[1].parts[0].output, { user: { name: "ann" }, price: "0.10" });
+  assert.deepEqual((await firstPartOf(id, 1)).output, { user: { name: "ann" }, price: "0.10" });
   assert.doesNotMatch(JSON.stringify([await eventsOf(id), await eventsOf(`${id}~live`)]), /secret/);
 });
 
@@ -170,10 +173,7 @@ test("a tool's preliminary results are joined", async () => {
     )
   ).done;
   const lengths = (await eventsOf(`${id}~live`)).flatMap(({ data }) => data?.chunk?.output?.length ?? []);
-  assert.deepEqual(
-    [lengths, builtChunks, (await publisher.messages(id))[1].parts[0].output.length],
-    [[5, 10_000], 3, 10_000],
-  );
+  assert.deepEqual([lengths, builtChunks, (await firstPartOf(id, 1)).output.length], [[5, 10_000], 3, 10_000]);
 });
 
 test("an answer that times out or ends early is cut off, without an error", async () => {
@@ -313,7 +313,7 @@ test("a handler from the guide of 0.10.0 gets the stored messages in the request
   await (
     await publisher.answer(id, body, () => streamOf(textChunks(textsOf(body.messages ?? []))))
   ).done;
-  assert.equal((await publisher.messages(id))[2].parts[0].text, "hello,q");
+  assert.equal((await firstPartOf(id, 2)).text, "hello,q");
 });
 
 test("a database restores a conversation that has expired, for an open page and a new one", async () => {
