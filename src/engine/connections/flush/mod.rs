@@ -10,8 +10,12 @@
 //!
 //! # The rules
 //!
-//! Each rule names the scenario of `perf/compare --only` that gets worse without it. The figures are in
-//! perf/flush-rules.md.
+//! Each rule names the scenario of `perf/compare --only` that gets worse without it. To measure what a rule gains,
+//! build the relay without that rule, and compare the two builds. For a history, add `-history` to both peers.
+//!
+//! ```sh
+//! RELAY_BEFORE=MODIFIED_BINARY perf/compare --only SCENARIO --peers relay,relay-before --repeats 3 --tail-duration 2s
+//! ```
 //!
 //! 1. **Budget** (`budget.rs`). A flush ends after 256 writes or 8 MiB. The remaining connections stay on their lists,
 //!    and the next iteration starts without sleeping. This protects every client with unread input, which would
