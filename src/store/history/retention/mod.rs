@@ -3,9 +3,20 @@
 //! One small commit marks the oldest segments as expired, which hides their events from every query. Their rows are
 //! then deleted in steps.
 //!
-//! A segment spans up to 1/64 of each limit (`limits.rs`), so an event can outlive the age limit by that share: 11
-//! hours by default. Expired events disappear from memory too. The log line `removed events from the history` gives the
-//! reason and the amount.
+//! A segment spans up to 1/64 of each limit (`limits.rs`), so an event can outlive the age limit by 1/64, which is
+//! 11 hours by default. Expired events disappear from memory too. The log line `removed events from the history` gives
+//! the reason and the amount.
+//!
+//! # Terms
+//!
+//! - A *group* is either the live sessions of one principal, or all its other sessions.
+//! - A *share* is the number of bytes that one group's events take in one segment (`principal_usage.rs`). At the size
+//!   limit, the sums of the shares decide which groups lose events (`eviction_choice.rs`).
+//! - *Thinning* removes those groups' events from a segment, instead of expiring the whole segment. It copies the other
+//!   events to a new table, and drops the old table (`fair_eviction.rs`).
+//! - A *zone* is a range of [`ZONE_ARRIVALS`] arrival numbers. The index keeps a digest of the sessions whose last
+//!   event arrived in each zone, so that a search can skip zones (`index/zones.rs`). Retention deletes the zones that
+//!   it has emptied.
 
 mod eviction_choice;
 mod fair_eviction;
