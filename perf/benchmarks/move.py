@@ -80,7 +80,7 @@ def measure(options: argparse.Namespace, stores: tuple[str, str], sessions: int)
         for cell, cell_map in cells:
             mark_key(cell, cell_map)
 
-        load = [options.binaries / "aep-load", "fanout", "--consumers=10", f"--rate={options.rate}",
+        load = [options.binaries / "aep-load", "fanout", "--consumers=10", "--publish=ws", f"--rate={options.rate}",
                 f"--duration={SECONDS_MAX + 2}s"]
         loads = [stack.enter_context(running(*load, "--target", cell.url, env=environment, stderr=subprocess.STDOUT))
                  for cell in [west, east] if options.rate]
