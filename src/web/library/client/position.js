@@ -49,12 +49,29 @@ export class StreamPosition {
     const isLooping = next.#retriedCursor === cursor && this.#retriedCursor === cursor;
     const isResuming = isSameCursor && onEvent === this.#onEvent;
 
-    const resumed = isResuming || isLooping ? this : takeClosedPosition(cursor, onEvent);
-    if (resumed) {
-      next.#repeats = new Set([...resumed.#repeats, ...resumed.#uncovered]);
-      next.#acks = new Set(resumed.#acks);
-    }
+    if (isResuming || isLooping) next.#inherit(this);
+    else next.#resumeClosed();
     return next;
+  }
+
+  /**
+   * Takes the place of one closed subscription. If the handler has stopped here in several, any of them may be meant,
+   * so this position and the remaining ones skip the events of all.
+   */
+  #resumeClosed() {
+    const closed = (this.#onEvent && closedPositions.get(this.#onEvent)) ?? [];
+    const [taken, ...remaining] = closed.filter(({ cursor }) => cursor === this.#cursor);
+    if (!taken) return;
+
+    closed.splice(closed.indexOf(taken), 1);
+    for (const position of [taken, ...remaining]) this.#inherit(position);
+    for (const position of remaining) position.#inherit(taken);
+  }
+
+  /** Skips the events that were delivered at another position with the same cursor. @param {StreamPosition} other */
+  #inherit(other) {
+    this.#repeats = new Set([...this.#repeats, ...other.#repeats, ...other.#uncovered]);
+    this.#acks = new Set([...new Set([...this.#acks, ...other.#acks])].slice(-ACKS_REMEMBERED_MAX));
   }
 
   /** Lets one later subscription with the same handler resume here. */
@@ -94,11 +111,4 @@ export class StreamPosition {
     this.#repeats.clear();
     this.#retriedCursor = undefined;
   }
-}
-
-/** @param {string} cursor @param {Handlers["onEvent"]} onEvent */
-function takeClosedPosition(cursor, onEvent) {
-  const positions = (onEvent && closedPositions.get(onEvent)) ?? [];
-  const index = positions.findIndex((position) => position.cursor === cursor);
-  return index < 0 ? undefined : positions.splice(index, 1)[0];
 }

@@ -28,6 +28,16 @@ test("a subscription is resumed only after it has closed, and only once", () => 
   assert.deepEqual([isDelivered(), isDelivered()], [false, true]);
 });
 
+test("a handler that has stopped at one cursor in several subscriptions resumes each without repeats", () => {
+  for (const order of ["idle first", "idle last"]) {
+    const { onEvent, position } = afterEvent();
+    const closed = [new StreamPosition("saved", onEvent), position];
+    for (const each of order === "idle first" ? closed : closed.reverse()) each.keepForHandler();
+    const isDelivered = () => new StreamPosition("now").next("saved", onEvent).admit(EVENT);
+    assert.deepEqual([isDelivered(), isDelivered(), isDelivered()], [false, false, true], order);
+  }
+});
+
 test("new handlers that interrupt each replay get an event twice, and otherwise every time", () => {
   for (const becomesLive of [false, true]) {
     let { position } = afterEvent();
