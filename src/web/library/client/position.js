@@ -23,8 +23,9 @@ export class StreamPosition {
   #repeats = new Set();
   /** The latest acknowledgements that were delivered, oldest first. @type {Set<string>} */
   #acks = new Set();
-  /** The cursor at which this position took over from one with later events, until the stream is live. @type {string | undefined} */
+  /** The cursor at which the previous handler has replaced itself with this one, until the stream is live. @type {string | undefined} */
   #retriedCursor;
+  #isInHandler = false;
 
   /** @param {string} cursor @param {Handlers["onEvent"]} [onEvent] */
   constructor(cursor, onEvent) {
@@ -44,7 +45,7 @@ export class StreamPosition {
   next(cursor, onEvent) {
     const next = new StreamPosition(cursor, onEvent);
     const isSameCursor = cursor === this.#cursor;
-    if (isSameCursor && this.#uncovered.size > 0) next.#retriedCursor = cursor;
+    if (isSameCursor && this.#isInHandler) next.#retriedCursor = cursor;
     // A handler that reconnects with a new handler at each event would otherwise get the same event for ever.
     const isLooping = next.#retriedCursor === cursor && this.#retriedCursor === cursor;
     const isResuming = isSameCursor && onEvent === this.#onEvent;
@@ -92,6 +93,16 @@ export class StreamPosition {
     }
     if (this.#uncovered.size + this.#repeats.size < REMEMBERED_MAX) this.#uncovered.add(key);
     return !isRepeat;
+  }
+
+  /** Passes an event to the handler. @param {() => void} callHandler */
+  deliver(callHandler) {
+    this.#isInHandler = true;
+    try {
+      callHandler();
+    } finally {
+      this.#isInHandler = false;
+    }
   }
 
   /** Moves to a cursor, which covers all events received on this connection. @param {string} cursor */

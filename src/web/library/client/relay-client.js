@@ -427,7 +427,7 @@ export class RelayClient {
 
   /** @param {RelayEvent} event @param {string} json */
   #deliver(event, json) {
-    if (this.#position.admit(event)) this.#handlers.onEvent?.(event, json);
+    if (this.#position.admit(event)) this.#position.deliver(() => this.#handlers.onEvent?.(event, json));
   }
 
   /** Handles a protocol frame. @param {Message} frame @param {WebSocket} socket @param {LinkMonitor} monitor */

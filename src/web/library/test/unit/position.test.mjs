@@ -38,14 +38,17 @@ test("a handler that has stopped at one cursor in several subscriptions resumes 
   }
 });
 
-test("new handlers that interrupt each replay get an event twice, and otherwise every time", () => {
-  for (const becomesLive of [false, true]) {
+test("new handlers get an event every time, unless each replaces itself during the replay", () => {
+  for (const replacement of ["in the handler", "in the handler, when live", "from outside"]) {
     let { position } = afterEvent();
+    const replace = () => void (position = position.next("saved", () => {}));
     const deliveries = [1, 2, 3].map(() => {
-      position = position.next("saved", () => {});
-      if (becomesLive) position.endReplay();
+      if (replacement === "from outside") replace();
+      else position.deliver(replace);
+      if (replacement.endsWith("live")) position.endReplay();
       return position.admit(EVENT);
     });
-    assert.deepEqual(deliveries, [true, becomesLive, becomesLive]);
+    const isLoop = replacement === "in the handler";
+    assert.deepEqual(deliveries, [true, !isLoop, !isLoop], replacement);
   }
 });
