@@ -20,6 +20,7 @@ use crate::engine::service::{
     Response, UnprocessedBytes, Verdict, Work,
 };
 use crate::limits::Limits;
+use crate::ops::cells::Cell;
 use crate::ops::metrics;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
@@ -306,6 +307,9 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
             }
         }
     }
+
+    /// Ignores the map, because cells divide only the activity relay, which needs no lease.
+    fn set_cell(&mut self, _cell: &Arc<Cell>) {}
 
     fn on_reload(&mut self, limits: &Limits, control: bool) {
         match self {

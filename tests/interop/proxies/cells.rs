@@ -212,6 +212,7 @@ impl Site {
 }
 
 impl Drop for Site {
+    #[allow(clippy::print_stderr, reason = "the logs explain a failed test")]
     fn drop(&mut self) {
         // HAProxy's workers end with their master.
         self.haproxy = None;
