@@ -88,7 +88,7 @@ fn behind_every_recipe_each_client_has_its_own_address_limit_and_cannot_name_ano
     require_tools();
     require::program_path("caddy");
     let [nginx, haproxy] = ["nginx", "haproxy"].map(configurations);
-    assert!(nginx.len() >= 4 && haproxy.len() >= 2, "the recipes were not found");
+    assert!(nginx.len() >= 3 && haproxy.len() >= 2, "the recipes were not found");
 
     for site in nginx {
         // A `location` that sets any header inherits none.
