@@ -102,9 +102,11 @@ fn followers_continue_in_the_new_cell_after_a_gap_notice() {
 
     cells.reload_relays(MOVING);
     tails.iter().chain([&notify]).for_each(|follower| follower.wait_for_notice("the relay is busy"));
+    // `tail` asks for the cell's name before it subscribes, so the proxy changes while both cells still refuse it.
+    cells.reload_proxy("east");
+    tails[3..].iter().for_each(|tail| tail.wait_for_notice("only the cell east"));
     cells.reload_relays("east");
     cells.east.publish(&events);
-    cells.reload_proxy("east");
 
     notify.wait_for_notice("gap: ");
     for (tail, has_key) in tails.iter().zip([true, true, true, false, false]) {
