@@ -21,8 +21,8 @@ lint_scripts() {
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs perf/benchmarks/conversations.mjs
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/web/eslint.config.cjs tests/auth/provider.mjs \
-        tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/interop/codex/login.mjs \
-        tests/sessions/cut_early.mjs tests/interop/node docs/examples .ci/book
+        tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/coding_agents/codex/login.mjs \
+        tests/sessions/cut_early.mjs tests/web/library/node docs/examples .ci/book
     # The script is checked beside the packages that it imports.
     cp tests/auth/provider.mjs target/ci/oidc/
     (cd target/ci/oidc && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
@@ -31,7 +31,7 @@ lint_scripts() {
     local project=target/ci/ws/project
     rm -rf "$project"
     mkdir "$project"
-    cp docs/examples/*.mjs tests/interop/node/*.mjs "$project/"
+    cp docs/examples/*.mjs tests/web/library/node/*.mjs "$project/"
     .ci/pack-client 0.0.0 "$project"
     npm install --prefix "$project" --offline --silent --no-audit --no-fund "./$project/aep-relay-client-0.0.0.tgz"
     (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
@@ -40,13 +40,13 @@ lint_scripts() {
     project=target/ci/answers/project
     rm -rf "$project"
     mkdir -p "$project"
-    tests/interop/answers/create-project "$project"
+    tests/web/library/answers/create-project "$project"
     (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
         --target es2023 --types node {browser,relay}/*.mjs)
     # The chat example's server, and its page.
     (cd "$project/chat" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve \
         --target es2023 --jsx react-jsx --types node ./*.mjs ./*.jsx)
-    NODE_PATH=$modules "$modules/.bin/eslint" -c tests/interop/answers/eslint.config.cjs docs/examples/chat/*.{js,jsx}
+    NODE_PATH=$modules "$modules/.bin/eslint" -c tests/web/library/answers/eslint.config.cjs docs/examples/chat/*.{js,jsx}
 }
 
 lint_ci() {

@@ -47,6 +47,3 @@ mod tenants;
 mod throttled_neighbours;
 mod throttling;
 mod token_expiry;
-#[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
-#[path = "../interop/tool.rs"]
-mod tool;

@@ -6,8 +6,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::fixture::*;
+use crate::support::tool::Program;
 use crate::support::*;
-use crate::tool::Program;
 
 const RULES: &str = r#"
 require = { hd = "example.com" }

@@ -8,8 +8,8 @@ use std::process::Command;
 use crate::failures::expect_startup_failure;
 use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, TOKEN, start_clustered_relay};
 use crate::support::program::expect_success;
+use crate::support::tool::{self, Program};
 use crate::support::{Http, Relay, Sse, request_bytes, require, wait_until};
-use crate::tool::{self, Program};
 use crate::{admin_get, events, replay_events_and_notices};
 
 /// Returns the first code block in `language` from the manual's page on clusters.

@@ -43,9 +43,6 @@ mod support;
 #[cfg(feature = "client")]
 mod tail_and_pub;
 mod tls_files;
-#[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
-#[path = "../interop/tool.rs"]
-mod tool;
 mod unlinked_records;
 mod unvouched_end;
 

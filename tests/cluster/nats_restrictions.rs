@@ -292,7 +292,7 @@ fn documented_commands_move_a_lone_relays_history_into_a_cluster() {
         .replace("relay1:8787", &new.address().to_string())
         .replace("aep-relay", env!("CARGO_BIN_EXE_aep-relay"));
     expect_success(
-        crate::tool::command_with_relay_env("sh", &old)
+        crate::support::tool::command_with_relay_env("sh", &old)
             .args(["-ec", &script])
             .env("AEP_TOKEN", TOKEN)
             .current_dir(&nats.site.directory),

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::nats::ServerSandbox;
+use crate::support::tool::Program;
 use crate::support::{Relay, wait_until};
-use crate::tool::Program;
 
 /// Starts nginx and returns its address. `upstreams` gives the relay for each host name in `config`.
 pub fn start_nginx<'a>(

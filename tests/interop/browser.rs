@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::chromium::Chromium;
+use crate::support::chromium::Chromium;
 use crate::support::http::percent_encode;
 use crate::support::proxy::Proxy;
 use crate::support::*;

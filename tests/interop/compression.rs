@@ -9,10 +9,10 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::chromium::Chromium;
-use crate::devtools::Page;
+use crate::support::chromium::Chromium;
+use crate::support::devtools::Page;
+use crate::support::tool::{self, Program};
 use crate::support::*;
-use crate::tool::{self, Program};
 
 /// How a client reaches the relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

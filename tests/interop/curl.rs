@@ -3,8 +3,8 @@
 use std::io::Write;
 use std::process::Stdio;
 
+use crate::support::tool::{self, Program};
 use crate::support::*;
-use crate::tool::{self, Program};
 
 /// Runs a shell command with the relay's URL in `$R`, and returns its stdout.
 #[track_caller]

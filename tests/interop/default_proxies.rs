@@ -8,11 +8,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::support::caddy::{CADDY_OFFLINE, caddy_command};
+use crate::support::tool::{self, Program};
 use crate::support::*;
-use crate::tool::{self, Program};
-
-/// Caddy's global options in tests: no admin endpoint, no certificates from ACME, and only loopback listeners.
-pub const CADDY_OFFLINE: &str = "admin off\n auto_https off\n persist_config off\n default_bind 127.0.0.1\n";
 
 /// A running proxy in front of one relay.
 #[derive(Debug)]
@@ -70,15 +68,6 @@ impl Drop for DefaultProxy {
         self.program.kill();
         let _ = fs::remove_dir_all(&self.directory);
     }
-}
-
-/// Returns the command that runs Caddy with `caddyfile`, and keeps all its files in `directory`.
-pub fn caddy_command(relay: &Relay, directory: &Path, caddyfile: &str) -> Command {
-    fs::write(directory.join("Caddyfile"), caddyfile).unwrap();
-    let mut command = tool::command_with_relay_env("caddy", relay);
-    command.args(["run", "--config", "Caddyfile"]).current_dir(directory);
-    command.envs(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, directory)));
-    command
 }
 
 /// A stream through a proxy, from a client that sends no `Accept-Encoding`.

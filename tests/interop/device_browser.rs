@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::sync::mpsc;
 use std::{fs, thread};
 
-use crate::chromium::Chromium;
+use crate::support::chromium::Chromium;
 use crate::support::{DEADLINE, Options, Relay};
 
 /// Registers a desktop with `clientType` in the query and a phone with it in the frame, and reports one call's result.

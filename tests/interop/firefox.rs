@@ -11,7 +11,6 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::*;
-use crate::tool;
 
 /// Firefox starts slowly on a busy machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);

@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 use crate::support::program::{expect_success, send_signal};
 use crate::support::wait::wait_with_timeout;
 use crate::support::*;
-use crate::{network_namespace, python};
 
 /// The pod's addresses differ from those that the relay would allow as `localhost`.
 const POD_IPV4: &str = "127.0.0.77";
@@ -39,7 +38,7 @@ fn generate_objects(arguments: &[&str]) -> Vec<Value> {
         Command::new(Relay::binary_path()).args(["generate", "kubernetes", "--output"]).arg(&directory).args(arguments),
     );
     let validator = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/manifests.py");
-    let objects = expect_success(Command::new(python::python_with_sdk()).arg(validator).arg(file.trim()));
+    let objects = expect_success(Command::new(require::python_with_sdk()).arg(validator).arg(file.trim()));
     fs::remove_dir_all(directory).unwrap();
     serde_json::from_str(&objects).unwrap()
 }
@@ -195,7 +194,7 @@ impl Pod {
 fn the_manifests_are_valid_and_their_pods_start_pass_their_probes_and_stop_without_loss() {
     // The manifests are validated against the schemas of Kubernetes 1.28 and 1.37. Their command, probes and shutdown
     // run as plain processes.
-    python::python_with_sdk();
+    require::python_with_sdk();
     require::program_path("nats-server");
     network_namespace::run_isolated(check_generated_pods_restart);
 }

@@ -9,9 +9,9 @@ use std::thread;
 use serde_json::Value;
 
 use crate::default_proxies::DefaultProxy;
+use crate::proxies;
 use crate::support::program::expect_success;
 use crate::support::*;
-use crate::{network_namespace, proxies};
 
 fn run_aep_load(arguments: &str, address: SocketAddr) -> (Option<i32>, Value) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));

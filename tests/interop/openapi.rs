@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use crate::support::*;
-use crate::tool;
 
 const ADMIN_TOKEN: &str = "operator";
 

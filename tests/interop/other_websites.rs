@@ -4,9 +4,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::chromium::Chromium;
 use crate::cursors::dashboards::serve_documents;
-use crate::devtools::Page;
+use crate::support::chromium::Chromium;
+use crate::support::devtools::Page;
 use crate::support::*;
 
 /// Returns a script that publishes, reads the history, and opens a stream and a WebSocket.

@@ -10,10 +10,9 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::network_namespace;
 use crate::support::program::expect_success;
+use crate::support::tool::Program;
 use crate::support::*;
-use crate::tool::Program;
 
 const PAGE: &str = include_str!("../../docs/guide/production.md");
 /// The fleet that the page sizes, and the one that the test runs in its place.

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::python::python_with_sdk;
 use crate::support::program::expect_success;
+use crate::support::require::python_with_sdk;
+use crate::support::tool;
 use crate::support::{Relay, require};
-use crate::tool;
 
 /// Checks that the reference relay is installed, and returns the Python interpreter.
 fn require_reference_relay() -> PathBuf {

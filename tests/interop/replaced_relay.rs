@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 
 use crate::support::program::expect_success;
 use crate::support::proxy::Proxy;
+use crate::support::tool::Program;
 use crate::support::*;
-use crate::tool::Program;
 
 #[derive(Debug, Clone, Copy)]
 enum Kind {

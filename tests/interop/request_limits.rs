@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use crate::proxies::{self, Proxy};
 use crate::support::program::expect_success;
 use crate::support::proxy::DistantLink;
+use crate::support::tool::Program;
 use crate::support::*;
-use crate::tool::Program;
 
 const SESSIONS: usize = 30;
 

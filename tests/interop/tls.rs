@@ -2,11 +2,11 @@
 
 use std::process::Command;
 
-use crate::chromium::Chromium;
-use crate::devtools::Page;
-use crate::python::python_with_sdk;
+use crate::support::chromium::Chromium;
+use crate::support::devtools::Page;
+use crate::support::require::python_with_sdk;
+use crate::support::tool::{self, Program};
 use crate::support::*;
-use crate::tool::{self, Program};
 
 /// Starts a relay and returns it with its URL.
 fn start_tls_relay() -> (Relay, String) {

@@ -21,9 +21,14 @@ mod batch_formats;
 #[cfg(feature = "client")]
 mod busiest_sessions;
 mod capture_ceiling;
+#[cfg(feature = "client")]
+mod cell_commands;
 mod cli;
 #[cfg(feature = "client")]
 mod client;
+#[cfg(feature = "client")]
+mod client_commands;
+mod clock_jumps;
 mod command_routing;
 mod compression;
 mod conformance;
@@ -47,6 +52,9 @@ mod history;
 mod history_space;
 mod http;
 mod http_framing;
+mod hung_core;
+#[cfg(feature = "client")]
+mod impostors;
 mod ingest;
 mod iteration_time;
 mod lenient_validation;
@@ -56,6 +64,8 @@ mod manual_links;
 mod memory_accounting;
 mod metrics;
 mod metrics_token;
+#[cfg(feature = "client")]
+mod network_change;
 mod open_relay;
 mod openapi;
 mod opening;
@@ -76,6 +86,8 @@ mod scale;
 mod sendfile;
 mod session_affinity;
 mod slow_consumers;
+#[cfg(feature = "client")]
+mod slow_links;
 mod slow_uploads;
 mod snapshot_capacity;
 #[cfg(target_os = "linux")]
@@ -85,6 +97,7 @@ mod sockets;
 mod sse;
 mod stored_history;
 mod subscription_confirmation;
+mod test_data;
 mod time_formats;
 mod tls;
 mod watch_page;

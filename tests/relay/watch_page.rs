@@ -1,4 +1,4 @@
-//! Access to the watch page, and its response headers. `tests/interop/watch/mod.rs` tests its content in a browser.
+//! Access to the watch page, and its response headers. `tests/web/watch/mod.rs` tests its content in a browser.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -4,18 +4,26 @@
 //! Every read has a timeout, so a missing response fails its test instead of hanging it.
 
 mod buffered_connection;
+#[allow(dead_code, reason = "only some suites run Caddy")]
+pub mod caddy;
 mod certificate;
+#[allow(dead_code, reason = "only some suites run a browser")]
+pub mod chromium;
 #[allow(dead_code, reason = "only some suites send commands")]
 pub mod command_routing;
 mod consumer_pool;
 #[allow(dead_code, reason = "only some suites test dead connections")]
 pub mod dead_connections;
+#[allow(dead_code, reason = "only some suites run a browser")]
+pub mod devtools;
 mod event_builder;
 #[allow(dead_code, reason = "only some suites set the clock")]
 pub mod fake_clock;
 #[allow(dead_code, reason = "only some suites stall a thread")]
 pub mod held_thread;
 pub mod http;
+#[allow(dead_code, reason = "only some suites isolate tests")]
+pub mod network_namespace;
 pub mod operator_view;
 pub mod port;
 #[allow(dead_code, reason = "only some suites use PostgreSQL")]
@@ -30,6 +38,10 @@ pub mod random;
 mod relay;
 #[allow(dead_code, reason = "each suite needs other programs")]
 pub mod require;
+#[allow(dead_code, reason = "only some suites validate events")]
+pub mod schemas;
+#[allow(dead_code, reason = "only some suites script a proxy")]
+pub mod scripted_proxy;
 #[allow(dead_code, reason = "only some suites filter system calls")]
 pub mod seccomp;
 #[allow(dead_code, reason = "only some suites measure sockets")]
@@ -38,7 +50,13 @@ mod sse;
 #[allow(dead_code, reason = "only some suites isolate tests")]
 pub mod subprocess;
 mod tcp_or_tls;
+#[allow(dead_code, reason = "only some suites run client commands")]
+pub mod temp_home;
 mod temp_paths;
+#[allow(dead_code, reason = "only some suites run other programs")]
+pub mod tool;
+#[allow(dead_code, reason = "only some suites use cells")]
+pub mod two_cells;
 pub mod wait;
 mod websocket;
 

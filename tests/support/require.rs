@@ -59,6 +59,12 @@ pub fn python_with_modules(modules: &[&str]) -> PathBuf {
     unwrap_or_panic_with_remedy(&what, remedy, output.is_ok_and(|output| output.status.success()).then_some(python))
 }
 
+/// Returns a Python interpreter that has the AEP SDK.
+#[track_caller]
+pub fn python_with_sdk() -> PathBuf {
+    python_with_modules(&["aep_sdk"])
+}
+
 /// Returns the directory of the reference relay's `server.cjs`.
 #[track_caller]
 pub fn reference_relay_directory() -> PathBuf {

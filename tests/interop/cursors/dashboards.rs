@@ -8,11 +8,11 @@ use std::thread;
 use serde_json::Value;
 
 use super::{ClientView, RestartableRelay, assert_clients_survive_all_faults};
-use crate::chromium::Chromium;
-use crate::devtools::Page;
 use crate::firefox::Firefox;
+use crate::support::chromium::Chromium;
+use crate::support::devtools::Page;
 use crate::support::require;
-use crate::tool;
+use crate::support::tool;
 
 /// The pages of the manual that have a dashboard, as their only `html` block.
 const MANUAL_PAGES: [&str; 2] = ["guide/getting-started.md", "guide/clients.md"];

@@ -8,11 +8,10 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::python;
 use crate::support::port::free_port;
 use crate::support::proxy::Proxy;
+use crate::support::tool::{self, Program};
 use crate::support::*;
-use crate::tool::{self, Program};
 
 /// The distinct events of each session, in order.
 type Sessions = BTreeMap<String, Vec<Value>>;
@@ -68,7 +67,7 @@ impl PrintedEventTracker {
 #[test]
 #[ignore = "needs Python"]
 fn the_example_gets_every_event_when_it_or_a_relay_with_history_crashes() {
-    let python = python::python_with_sdk();
+    let python = require::python_with_sdk();
     let port = free_port();
     let directory = scratch_directory("follow");
     let start_relay = || {
@@ -116,7 +115,7 @@ fn the_example_gets_every_event_when_it_or_a_relay_with_history_crashes() {
 #[test]
 #[ignore = "needs Python"]
 fn the_example_reports_a_gap_and_exits_on_a_wrong_token() {
-    let python = python::python_with_sdk();
+    let python = require::python_with_sdk();
     let directory = scratch_directory("follow");
     let errors = directory.join("errors");
     // An empty file, as `mktemp` creates it, holds no cursor.

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use super::{ClientView, RestartableRelay, assert_clients_survive_all_faults};
+use crate::support::tool::{self, Program};
 use crate::support::*;
-use crate::tool::{self, Program};
 
 fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/cursors").join(name)

@@ -15,11 +15,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::network_namespace;
 use crate::support::http::percent_encode;
 use crate::support::program::expect_success;
+use crate::support::tool::Program;
 use crate::support::*;
-use crate::tool::Program;
 
 const PAGE: &str = include_str!("../../../docs/guide/cells.md");
 const TOKEN: &str = "the-token-of-every-client";

@@ -1,14 +1,12 @@
 //! nginx and HAProxy in front of the relay with the configuration that `aep-relay generate` prints, and Caddy with the
 //! manual's recipe. The tests change only addresses, paths and times. Each proxy also gets a listener without TLS.
 
-mod admin;
-mod admin_state;
 #[cfg(feature = "cluster")]
 mod cells;
 mod client_addresses;
 mod prefixes;
 mod proxy_protocol;
-pub mod scripted;
+mod watch_page;
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -16,9 +14,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::default_proxies::{CADDY_OFFLINE, caddy_command};
+use crate::support::caddy::{CADDY_OFFLINE, caddy_command};
 use crate::support::*;
-use crate::tool;
 
 const TOKEN: &str = "hunter2";
 /// The proxies' idle timeout in these tests. The relay sends a heartbeat every second.

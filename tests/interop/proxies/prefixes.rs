@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::json;
 
-use super::scripted::{HTML, Request, ScriptedProxy, Step, redirect, respond};
 use crate::admin_page::start_with_admin_listener;
-use crate::chromium::Chromium;
-use crate::devtools::Page;
+use crate::support::chromium::Chromium;
+use crate::support::devtools::Page;
+use crate::support::scripted_proxy::{HTML, Request, ScriptedProxy, Step, redirect, respond};
 use crate::support::*;
 
 fn start_relay_with_session(session: &str) -> Relay {

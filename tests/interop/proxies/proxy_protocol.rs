@@ -8,7 +8,6 @@ use std::process::{Child, Command};
 
 use super::require_tools;
 use crate::support::*;
-use crate::tool;
 
 const SETTINGS: [(&str, &str); 2] = [("AEP_PROXY_PROTOCOL", "on"), ("AEP_TRUSTED_PROXIES", "127.0.0.1")];
 

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use super::{next_json_line, python_with_sdk};
 use crate::support::port::free_port;
 use crate::support::program::expect_success;
+use crate::support::tool::{self, Program};
 use crate::support::*;
-use crate::tool::{self, Program};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -27,7 +27,7 @@ fn start_reader(relay: &Relay) -> Program {
     let project = scratch_directory("answer-reader");
     fs::create_dir_all(project.join("node_modules")).unwrap();
     symlink(Path::new(ROOT).join("src/web/library"), project.join("node_modules/aep-relay-client")).unwrap();
-    fs::copy(Path::new(ROOT).join("tests/interop/node/reader.mjs"), project.join("reader.mjs")).unwrap();
+    fs::copy(Path::new(ROOT).join("tests/web/library/node/reader.mjs"), project.join("reader.mjs")).unwrap();
 
     let node = Path::new(ROOT).join("target/ci/node22/bin/node");
     let node =

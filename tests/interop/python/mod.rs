@@ -9,14 +9,9 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::support::proxy::Proxy;
+use crate::support::require::python_with_sdk;
+use crate::support::tool::{self, Program};
 use crate::support::*;
-use crate::tool::{self, Program};
-
-/// Returns the interpreter that has the SDK.
-#[track_caller]
-pub fn python_with_sdk() -> PathBuf {
-    require::python_with_modules(&["aep_sdk"])
-}
 
 /// Builds the command for a script in `tests/interop/`.
 fn script_command(interpreter: &PathBuf, relay: &Relay, name: &str) -> Command {

@@ -6,8 +6,8 @@
 use serde_json::Value;
 
 use super::{python_with_sdk, script_command};
+use crate::support::tool::Program;
 use crate::support::{EventBuilder, Relay, event, require};
-use crate::tool::Program;
 
 /// Returns the sorted ids of the requests that the SDK holds pending after each event.
 fn sdk_pending_after_each_event(relay: &Relay, events: &[String]) -> Vec<Vec<String>> {
