@@ -2,7 +2,6 @@
 # The steps of .ci/run that run the test suites.
 
 newest_postgres=postgresql=18.6
-agent_names='Codex|Qwen Code|Gemini CLI'
 
 # Starts a temporary PostgreSQL server on loopback for the store tests. The server refuses to run as root.
 postgres() {
@@ -37,11 +36,12 @@ with_test_build() {
     RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/optimise-relay timeout --foreground "$@"
 }
 
-# marked REASON: prints a nextest filter for the tests whose #[ignore] reason contains this regular expression.
+# marked REASON: prints a nextest filter for the tests with this #[ignore] reason. `|` separates several reasons.
+# docs/contributing/development.md lists them.
 marked() {
     local names
     names=$(grep -rhPzo --include='*.rs' --exclude-dir={target,node_modules} \
-        "ignore = \"[^\"]*($1)[^\"]*\"\)?\]\s*(#\[.*\]\s*)*fn \K\w+" src perf tests | tr '\0' '|') ||
+        "ignore = \"($1)\"\)?\]\s*(#\[.*\]\s*)*fn \K\w+" src perf tests | tr '\0' '|') ||
         die "no test is ignored for the reason $1"
     echo "test(/(^|::)(${names%|})$/)"
 }
@@ -50,7 +50,7 @@ marked() {
 # and the tests of unpublished data if that is absent. It fails if no test matches.
 nextest() {
     local omitted='a measurement'
-    [ ! -e "$AEP_TEST_SHARED/PUBLIC_ONLY" ] || omitted+='|unpublished'
+    [ ! -e "$AEP_TEST_SHARED/PUBLIC_ONLY" ] || omitted+='|needs unpublished test data'
     omitted=$(marked "$omitted")
     with_test_build 3600 cargo nextest run --locked --filterset "($1) and not $omitted" "${@:2}"
 }
@@ -91,21 +91,21 @@ ignored_tests() {
     steps test_tools postgres build_tests
     [ ! -e "$AEP_TEST_SHARED/PUBLIC_ONLY" ] || skipped "the tests that need unpublished data"
     local matching
-    matching=$(marked "$agent_names|Firefox|--features load")
+    matching=$(marked 'needs a coding agent|needs Firefox|needs --features load')
     nextest "not $matching" --run-ignored only
 }
 
 real_agents() {
     steps test_tools codex agents build_tests
     local matching
-    matching=$(marked "$agent_names")
+    matching=$(marked 'needs a coding agent')
     nextest "$matching" --run-ignored only --test-threads "$(nproc)"
 }
 
 firefox_tests() {
     steps conda_programs install_firefox build_tests
     local matching
-    matching=$(marked Firefox)
+    matching=$(marked 'needs Firefox')
     PATH=$PWD/target/ci/firefox/bin:$PATH nextest "$matching" --run-ignored only
 }
 
@@ -113,7 +113,7 @@ firefox_tests() {
 baselines() {
     steps packages conda_programs
     local matching
-    matching=$(marked '--features load')
+    matching=$(marked 'needs --features load')
     nextest "kind(bin) or $matching" --features load --bin aep-chart --test aep_load
 }
 
@@ -147,7 +147,7 @@ old_nats() {
     steps test_tools build_tests
     /usr/sbin/nats-server --version
     local matching
-    matching=$(marked 'nats-server 2.12')
+    matching=$(marked 'needs nats-server 2.12')
     PATH=/usr/sbin:$PATH nextest "not $matching" --run-ignored only --test cluster
 }
 

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs network namespaces"]
+    #[ignore = "needs root"]
     fn a_listener_in_another_namespace_accepts_only_the_addresses_of_that() {
         let script = "ip link set lo up && ip address add 192.0.2.7/32 dev lo && echo ready && exec cat";
         let mut command = Command::new("unshare");

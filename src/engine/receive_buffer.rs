@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs Linux 5.15"]
+    #[ignore = "needs a kernel feature"]
     fn only_idle_and_empty_buffers_shrink_until_half_of_the_budget_is_free() {
         let budget = GrowthBudget::new(1 << 20);
         let mut sockets = [(); 3].map(|()| grown_socket(&budget));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs Linux 5.15"]
+    #[ignore = "needs a kernel feature"]
     fn a_shrunk_buffer_is_restored_only_when_the_budget_allows_it() {
         let budget = GrowthBudget::new(512 << 10);
         let (socket, mut buffer, _peer) = grown_socket(&budget);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs Linux 5.15"]
+    #[ignore = "needs a kernel feature"]
     fn a_buffer_keeps_its_size_through_repeated_shrinking() {
         let budget = GrowthBudget::new(1 << 20);
         let (mut socket, mut buffer, mut peer) = grown_socket(&budget);

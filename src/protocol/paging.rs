@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
+    #[cfg_attr(not(debug_assertions), ignore = "needs a debug build")]
     #[should_panic(expected = "a page arrived that was not requested")]
     fn receiving_an_unrequested_page_panics() {
         Paging::new([(ONE, 'a')]).on_page(None);

@@ -158,7 +158,7 @@ fn every_scenario_passes_against_the_relay() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
     let relay = Relay::start(|options| {
         options.tls(Certificate::shared_for_all_tests());

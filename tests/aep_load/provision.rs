@@ -25,7 +25,7 @@ fn write_token_and_config(name: &str, config: &str) -> PathBuf {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn the_command_in_the_manual_sizes_a_relay_with_tls_a_scoped_token_and_a_history() {
     let directory = write_token_and_config("load-sizing", manual_block("toml"));
     let relay = Relay::start(|options| {

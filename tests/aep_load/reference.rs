@@ -37,7 +37,7 @@ impl Drop for ReferenceRelay {
 }
 
 #[test]
-#[ignore = "needs the reference relay"]
+#[ignore = "needs other programs"]
 fn reference_relay_passes_fanout_and_resume_over_sse_and_websocket() {
     let reference = ReferenceRelay::start();
     for (kind, scenario, delivered) in [

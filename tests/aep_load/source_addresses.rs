@@ -19,7 +19,7 @@ fn start_proxy_recording_client_ips(relay: SocketAddr) -> (SocketAddr, Receiver<
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "only Linux has all of 127.0.0.0/8 on its loopback interface")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a kernel feature")]
 fn connections_are_spread_evenly_over_the_source_addresses() {
     let relay = Relay::start_default();
     let (proxy, clients) = start_proxy_recording_client_ips(relay.address());

@@ -163,7 +163,7 @@ fn another_generator_does_not_change_the_bytes_per_delivery() {
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn runs_that_start_at_the_same_time_have_different_ids() {
     let clock = support::fake_clock::FakeClock::new();
     clock.freeze();

@@ -313,7 +313,7 @@ fn a_reload_closes_exactly_the_connections_of_the_key_that_it_marks_or_takes_awa
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn a_map_does_not_settle_before_the_events_that_the_previous_one_admitted_are_stored() {
     for kind in ["single", "batch", "socket"] {
         let west = West::start("/ west\n");

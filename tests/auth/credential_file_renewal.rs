@@ -9,7 +9,7 @@ use crate::mock_issuer::*;
 use crate::support::*;
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn an_unusable_credential_file_keeps_its_old_value_while_other_files_are_renewed() {
     let files = AuthFiles::new();
     let issuer = Issuer::start(&[]);

@@ -168,7 +168,7 @@ fn discovery_must_name_the_configured_issuer() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn key_files_are_read_in_the_forms_that_providers_write() {
     let rsa = RsaKey::new();
     let ed = EdKey::new(Some("k1"));

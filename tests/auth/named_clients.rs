@@ -254,7 +254,7 @@ fn a_publisher_keeps_its_client_when_it_moves_to_another_core() {
 }
 
 #[test]
-#[ignore = "needs script"]
+#[ignore = "needs other programs"]
 fn top_names_the_slow_consumer_and_the_heaviest_publisher_and_escapes_their_text() {
     let server = start(&[]);
     let mut ws = Ws::from_pending_upgrade(send(&server, forwarded(ANN, &user_token("ann"), "GET /socket", "")));

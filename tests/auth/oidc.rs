@@ -69,7 +69,7 @@ fn private_ca_config() -> String {
 }
 
 #[test]
-#[ignore = "needs openssl and oidc-provider"]
+#[ignore = "needs Node.js"]
 fn group_rules_apply_and_open_streams_survive_a_key_rotation() {
     let provider = OpenIdProvider::start();
     let server = AuthRelay::start(&provider.relay_auth_config(&private_ca_config()));
@@ -102,7 +102,7 @@ fn group_rules_apply_and_open_streams_survive_a_key_rotation() {
 }
 
 #[test]
-#[ignore = "needs openssl and oidc-provider"]
+#[ignore = "needs Node.js"]
 fn keys_are_fetched_with_a_private_ca_a_proxy_and_a_bearer_token_that_changes() {
     let provider = OpenIdProvider::start();
     provider.send_control_request("/guard/secret-one");

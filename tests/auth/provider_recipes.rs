@@ -170,7 +170,7 @@ fn documented_config(heading: &str) -> &'static str {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn each_provider_recipe_admits_its_own_users_only() {
     let key = RsaKey::new();
     for Recipe { heading, jwk, header, claims, sessions, variants } in provider_recipe_cases(&key) {

@@ -268,7 +268,7 @@ fn check_config_in_pipe_and_terminal(files: &AuthFiles, flags: &str) -> [String;
 }
 
 #[test]
-#[ignore = "needs script"]
+#[ignore = "needs other programs"]
 fn check_config_ends_with_a_summary_only_in_a_terminal() {
     let files = AuthFiles::new();
     files.write_config(&format!("port = 9000\n{HS256}"));

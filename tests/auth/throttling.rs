@@ -12,7 +12,7 @@ use crate::support::*;
 const AGENTS: usize = 200;
 
 #[test]
-#[ignore = "needs Linux 5.15"]
+#[ignore = "needs a kernel feature"]
 fn throttling_200_busy_agents_stays_within_the_memory_budget() {
     let config = format!("memory = '96MiB'\n{}", named_token_config("one", "publish = true"));
     let server =

@@ -87,13 +87,13 @@ fn check_client_certificate(tls_option: &str, handshake_first: &str) {
 }
 
 #[test]
-#[ignore = "needs nats-server and openssl"]
+#[ignore = "needs nats-server"]
 fn a_relay_presents_its_client_certificate() {
     check_client_certificate("", "off");
 }
 
 #[test]
-#[ignore = "needs nats-server 2.12 and openssl"]
+#[ignore = "needs nats-server 2.12"]
 fn a_relay_connects_to_a_server_with_handshake_first() {
     check_client_certificate(", handshake_first: true", "on");
 }
@@ -112,7 +112,7 @@ fn evicting_active_sessions_raises_no_alert_because_nats_has_them() {
 }
 
 #[test]
-#[ignore = "needs nats-server and openssl"]
+#[ignore = "needs nats-server"]
 fn tls_and_credentials_are_verified() {
     let site = ServerSandbox::new();
     let [ca, _] = create_certificate(&site);
@@ -196,7 +196,7 @@ fn start_documented_nginx(nginx: &Path, site: &ServerSandbox, relays: &[Relay; 3
 }
 
 #[test]
-#[ignore = "needs nats-server and nginx"]
+#[ignore = "needs nats-server"]
 fn documented_nginx_recipe_routes_around_a_relay_that_is_cut_off_from_nats() {
     let nats = Nats::start();
     let nginx = require::program_path("nginx");
@@ -227,7 +227,7 @@ fn documented_nginx_recipe_routes_around_a_relay_that_is_cut_off_from_nats() {
 }
 
 #[test]
-#[ignore = "needs nats-server, Python, the reference relay and nginx"]
+#[ignore = "needs nats-server"]
 fn sdk_smoke_suites_pass_through_nginx_round_robin() {
     let nats = Nats::start();
     let nginx = require::program_path("nginx");

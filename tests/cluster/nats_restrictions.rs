@@ -269,7 +269,7 @@ fn slow_startup_read_from_nats_logs_its_progress_and_no_outage() {
 }
 
 #[test]
-#[ignore = "needs nats-server, curl and jq"]
+#[ignore = "needs nats-server"]
 fn documented_commands_move_a_lone_relays_history_into_a_cluster() {
     // The commands omit past control commands, which must not be delivered again. They add the open questions whose
     // requests the old relay has evicted. Events keep their `epoch` and `seq`, so replays omit the duplicates of a

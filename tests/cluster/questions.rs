@@ -308,7 +308,7 @@ fn a_connected_agents_question_outlives_a_full_table_and_a_full_stream_on_every_
 }
 
 #[test]
-#[ignore = "needs nats-server, curl and jq"]
+#[ignore = "needs nats-server"]
 #[cfg(feature = "client")]
 fn the_documented_move_from_a_single_relay_keeps_evicted_and_buffered_questions() {
     let single = Relay::start(|options| _ = options.token(crate::nats::TOKEN).env("AEP_BUFFER", 2));

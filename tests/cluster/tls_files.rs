@@ -55,7 +55,7 @@ fn der(pem: &str) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "needs nats-server and openssl"]
+#[ignore = "needs nats-server"]
 fn tls_files_work_as_editors_and_other_tools_save_them() {
     let server = TlsServer::start();
     let formats: [Format; 8] = [
@@ -79,7 +79,7 @@ fn tls_files_work_as_editors_and_other_tools_save_them() {
 }
 
 #[test]
-#[ignore = "needs nats-server and openssl"]
+#[ignore = "needs nats-server"]
 fn an_unusable_tls_file_is_named() {
     let server = TlsServer::start();
 
@@ -92,7 +92,7 @@ fn an_unusable_tls_file_is_named() {
 }
 
 #[test]
-#[ignore = "needs nats-server and openssl"]
+#[ignore = "needs nats-server"]
 fn a_wrong_ca_key_or_host_name_is_refused() {
     let server = TlsServer::start();
     let [ca, cert, key] = server.settings();
@@ -106,7 +106,7 @@ fn a_wrong_ca_key_or_host_name_is_refused() {
 }
 
 #[test]
-#[ignore = "needs nats-server and openssl"]
+#[ignore = "needs nats-server"]
 fn renewed_tls_files_are_used_on_reconnect() {
     let mut server = TlsServer::start();
     let relay = server.nats.start_ready_relay(&server.settings());
@@ -120,7 +120,7 @@ fn renewed_tls_files_are_used_on_reconnect() {
 }
 
 #[test]
-#[ignore = "needs nats-server and openssl"]
+#[ignore = "needs nats-server"]
 fn a_configured_ca_works_although_the_systems_cas_are_unreadable() {
     let server = TlsServer::start();
     let settings = [&server.settings()[..], &[("SSL_CERT_FILE", "/nonexistent")]].concat();

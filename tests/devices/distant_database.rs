@@ -126,7 +126,7 @@ impl Crowd<'_> {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL and pgbouncer"]
+#[ignore = "needs PostgreSQL"]
 fn phones_with_stored_tokens_share_round_trips_through_pgbouncer() {
     let mut postgres = Postgres::start();
     let (link, url) = distant_database(postgres.start_pgbouncer());

@@ -134,7 +134,7 @@ fn the_relay_skips_silent_and_read_only_hosts_and_follows_a_failover() {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL and pgbouncer"]
+#[ignore = "needs PostgreSQL"]
 fn account_storage_works_through_pgbouncer_and_leaves_no_session_state() {
     require::program_path("pgbouncer");
     let mut postgres = Postgres::start();
@@ -156,7 +156,7 @@ fn account_storage_works_through_pgbouncer_and_leaves_no_session_state() {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL and pgbouncer"]
+#[ignore = "needs PostgreSQL"]
 fn prepared_statements_are_reused_and_prepared_again_after_a_reconnect() {
     require::program_path("pgbouncer");
     let mut postgres = Postgres::start();

@@ -340,7 +340,7 @@ fn a_flood_of_alerts_neither_drops_nor_delays_another_accounts_alert() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn an_https_push_server_must_have_a_trusted_certificate() {
     let files = Certificates::new();
     let chain = vec![CertificateDer::from_pem_file(files.file_path("server.crt")).unwrap()];

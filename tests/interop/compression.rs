@@ -131,7 +131,7 @@ fn script_path(name: &str) -> PathBuf {
 }
 
 #[test]
-#[ignore = "needs nginx and curl"]
+#[ignore = "needs other programs"]
 fn curl_decodes_each_event_at_once() {
     require::program_path("curl");
     for site in Deployment::start_direct_and_behind_nginx() {
@@ -157,13 +157,13 @@ fn assert_node_client_decodes_events(client: &str) {
 }
 
 #[test]
-#[ignore = "needs nginx and node"]
+#[ignore = "needs Node.js"]
 fn node_fetch_decodes_each_event_at_once() {
     assert_node_client_decodes_events("fetch");
 }
 
 #[test]
-#[ignore = "needs nginx and node"]
+#[ignore = "needs Node.js"]
 fn node_websocket_decodes_each_event_at_once() {
     assert_node_client_decodes_events("websocket");
 }
@@ -180,19 +180,19 @@ fn assert_python_client_decodes_events(client: &str) {
 }
 
 #[test]
-#[ignore = "needs Python and nginx"]
+#[ignore = "needs Python"]
 fn python_requests_decodes_each_event_at_once() {
     assert_python_client_decodes_events("requests");
 }
 
 #[test]
-#[ignore = "needs Python and nginx"]
+#[ignore = "needs Python"]
 fn python_httpx_decodes_each_event_at_once() {
     assert_python_client_decodes_events("httpx");
 }
 
 #[test]
-#[ignore = "needs Python and nginx"]
+#[ignore = "needs Python"]
 fn python_websockets_decodes_each_event_at_once() {
     assert_python_client_decodes_events("websockets");
 }
@@ -220,7 +220,7 @@ const BROWSER_CLIENTS: &str = r#"
 "#;
 
 #[test]
-#[ignore = "needs Chromium and nginx"]
+#[ignore = "needs Chromium"]
 fn chromium_decodes_each_event_at_once() {
     let program = Chromium::find_executable();
     let mut page: Option<Page> = None;

@@ -29,7 +29,7 @@ fn run_shell(relay: &Relay, line: &str, input: &[u8]) -> String {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs other programs"]
 fn curl_follows_a_live_stream() {
     require::program_path("curl");
     let relay = Relay::start(|options| {
@@ -55,7 +55,7 @@ fn curl_follows_a_live_stream() {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs other programs"]
 fn every_curl_upload_mode_gets_a_response() {
     require::program_path("curl");
     let relay = Relay::start(|options| {
@@ -92,7 +92,7 @@ fn every_curl_upload_mode_gets_a_response() {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs other programs"]
 fn one_connection_serves_many_requests() {
     require::program_path("curl");
     let relay = Relay::start_default();

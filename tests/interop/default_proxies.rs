@@ -126,14 +126,14 @@ fn check_output_is_not_buffered(start_proxy: fn(&Relay) -> DefaultProxy) {
 }
 
 #[test]
-#[ignore = "needs caddy"]
+#[ignore = "needs other programs"]
 fn caddy_decompresses_and_forwards_each_message_without_buffering() {
     require::program_path("caddy");
     check_output_is_not_buffered(DefaultProxy::start_caddy);
 }
 
 #[test]
-#[ignore = "needs traefik"]
+#[ignore = "needs other programs"]
 fn traefik_decompresses_and_forwards_each_message_without_buffering() {
     require::program_path("traefik");
     check_output_is_not_buffered(DefaultProxy::start_traefik);

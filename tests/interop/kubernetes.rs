@@ -190,7 +190,7 @@ impl Pod {
 }
 
 #[test]
-#[ignore = "needs Python, network namespaces and nats-server"]
+#[ignore = "needs nats-server"]
 fn the_manifests_are_valid_and_their_pods_start_pass_their_probes_and_stop_without_loss() {
     // The manifests are validated against the schemas of Kubernetes 1.28 and 1.37. Their command, probes and shutdown
     // run as plain processes.

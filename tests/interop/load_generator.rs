@@ -49,7 +49,7 @@ fn check_load_through_proxy(proxy: SocketAddr) {
 }
 
 #[test]
-#[ignore = "needs nginx and HAProxy"]
+#[ignore = "needs other programs"]
 fn aep_load_runs_through_nginx_and_haproxy() {
     proxies::require_tools();
     let relay = start_relay();
@@ -60,7 +60,7 @@ fn aep_load_runs_through_nginx_and_haproxy() {
 }
 
 #[test]
-#[ignore = "needs caddy and traefik"]
+#[ignore = "needs other programs"]
 fn aep_load_runs_through_caddy_and_traefik() {
     require::installed_programs(&["caddy", "traefik"]);
     let relay = Relay::start_default();
@@ -77,7 +77,7 @@ fn check_load_through_both_proxies(proxies: [SocketAddr; 2]) {
 }
 
 #[test]
-#[ignore = "needs network namespaces and tc"]
+#[ignore = "needs root"]
 fn a_saturated_link_is_named_as_the_bottleneck() {
     require::program_path("tc");
     network_namespace::run_isolated(assert_saturated_link_is_reported);

@@ -104,7 +104,7 @@ fn ask_prometheus(target: &str) -> Value {
 }
 
 #[test]
-#[ignore = "needs root, network namespaces, Prometheus, openssl and curl"]
+#[ignore = "needs root"]
 fn the_production_guide_works_as_written() {
     require::installed_programs(&["prometheus", "promtool", "openssl", "curl"]);
     network_namespace::run_isolated(follow_the_guide);

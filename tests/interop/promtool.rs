@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::support::*;
 
 #[test]
-#[ignore = "needs promtool"]
+#[ignore = "needs other programs"]
 fn promtool_finds_no_problem_in_the_metrics() {
     let promtool = require::program_path("promtool");
     let relay = Relay::start_default();
@@ -24,7 +24,7 @@ fn promtool_finds_no_problem_in_the_metrics() {
 
 /// Substitutes the variables first, as Grafana would.
 #[test]
-#[ignore = "needs promtool"]
+#[ignore = "needs other programs"]
 fn promtool_understands_every_expression_of_the_dashboard() {
     let promtool = require::program_path("promtool");
     let dashboard: Value = serde_json::from_str(include_str!("../../src/deploy/grafana.json")).unwrap();

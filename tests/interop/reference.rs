@@ -15,7 +15,7 @@ fn require_reference_relay() -> PathBuf {
 }
 
 #[test]
-#[ignore = "needs Python and the reference relay"]
+#[ignore = "needs Python"]
 fn sdk_smoke_suites_give_the_same_results_as_on_the_reference_relay() {
     // To run this file's comparisons:
     //   pip install agenteventprotocol-sdk==0.1.0.dev1
@@ -34,7 +34,7 @@ fn sdk_smoke_suites_give_the_same_results_as_on_the_reference_relay() {
 }
 
 #[test]
-#[ignore = "needs Python and the reference relay"]
+#[ignore = "needs Python"]
 #[cfg(feature = "client")]
 fn every_difference_from_the_reference_relay_is_documented() {
     // Why aep-relay differs from the reference relay, by the names in `docs/guide/migrating.md`:

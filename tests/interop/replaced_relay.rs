@@ -117,7 +117,7 @@ fn check_replacement([from, to]: [Kind; 2], start: Start, flags: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs the reference relay, node and curl"]
+#[ignore = "needs Node.js"]
 fn tail_prints_a_session_that_began_while_the_reference_relay_was_replaced() {
     for start in [Start::DuringOutage, Start::BeforeOutage] {
         for flags in [&[][..], &["--ws"], &["--positions", scratch_path("positions").to_str().unwrap()]] {
@@ -127,7 +127,7 @@ fn tail_prints_a_session_that_began_while_the_reference_relay_was_replaced() {
 }
 
 #[test]
-#[ignore = "needs the reference relay, node and curl"]
+#[ignore = "needs Node.js"]
 fn tail_prints_a_session_that_began_while_the_reference_relay_took_over() {
     for start in [Start::DuringOutage, Start::BeforeOutage] {
         for flags in [&[][..], &["--ws"], &["--positions", scratch_path("positions").to_str().unwrap()]] {

@@ -34,7 +34,7 @@ fn client_command(link: &DistantLink) -> Command {
 }
 
 #[test]
-#[ignore = "needs nginx and openssl"]
+#[ignore = "needs other programs"]
 fn tail_prints_the_last_events_of_more_sessions_than_a_burst_allows() {
     let relay = Relay::start_default();
     let time = |index| format!("2026-01-01T12:00:{index:02}Z");
@@ -50,7 +50,7 @@ fn tail_prints_the_last_events_of_more_sessions_than_a_burst_allows() {
 }
 
 #[test]
-#[ignore = "needs nginx and openssl"]
+#[ignore = "needs other programs"]
 fn notify_reads_the_details_of_more_questions_than_a_burst_allows() {
     let relay = Relay::start_default();
     let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();

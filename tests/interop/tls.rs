@@ -18,7 +18,7 @@ fn start_tls_relay() -> (Relay, String) {
 }
 
 #[test]
-#[ignore = "needs openssl and curl"]
+#[ignore = "needs other programs"]
 fn curl_publishes_and_replays_with_both_tls_versions() {
     let curl = require::program_path("curl");
     let (relay, url) = start_tls_relay();
@@ -35,7 +35,7 @@ fn curl_publishes_and_replays_with_both_tls_versions() {
 }
 
 #[test]
-#[ignore = "needs Python and openssl"]
+#[ignore = "needs Python"]
 fn the_python_sdk_emits_and_consumes_over_tls() {
     let python = python_with_sdk();
     let (relay, url) = start_tls_relay();
@@ -55,7 +55,7 @@ fn the_python_sdk_emits_and_consumes_over_tls() {
 }
 
 #[test]
-#[ignore = "needs Chromium and openssl"]
+#[ignore = "needs Chromium"]
 fn chromium_receives_over_https_and_wss() {
     let chromium = Chromium::find_executable();
     let (relay, url) = start_tls_relay();

@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
+mod ignore_reasons;
 mod load_generator;
 mod private_fields;
 mod source_scanner;

@@ -230,7 +230,7 @@ fn stall_consumers(watched: &AdminRelay, session: &str, count: usize, is_done: i
 }
 
 #[test]
-#[ignore = "needs script"]
+#[ignore = "needs other programs"]
 fn top_shows_lagging_consumers_and_every_list_that_fits_the_terminal() {
     let watched = AdminRelay::start_with("AEP_MAX_BODY", "262144");
     let past = stall_consumers(&watched, "past", 3, || watched.relay.metric_sum("slow_consumers", "") == 3);

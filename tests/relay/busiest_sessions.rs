@@ -129,7 +129,7 @@ fn the_sessions_command_fails_if_the_relay_reports_no_rates() {
 }
 
 #[test]
-#[ignore = "needs script"]
+#[ignore = "needs other programs"]
 fn top_names_the_busiest_session_and_escapes_its_text() {
     let relay = Relay::start(|options| _ = options.env("AEP_ADMIN", 0));
     relay.publish(&events_by("red\u{9b}31m", "flood\u{9b}2J", 500));

@@ -43,7 +43,7 @@ impl Cli {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn everything_that_send_pub_and_check_emit_matches_the_schemas() {
     let relay = Relay::start(|options| {
         options.token("sesame");
@@ -88,7 +88,7 @@ fn everything_that_send_pub_and_check_emit_matches_the_schemas() {
 }
 
 #[test]
-#[ignore = "needs script"]
+#[ignore = "needs other programs"]
 fn tail_shows_the_whole_prompt_id_options_and_fields_of_a_question() {
     let relay = Relay::start_default();
     let padding = "x".repeat(400);
@@ -115,7 +115,7 @@ fn tail_shows_the_whole_prompt_id_options_and_fields_of_a_question() {
 }
 
 #[test]
-#[ignore = "needs script"]
+#[ignore = "needs other programs"]
 fn control_characters_are_escaped_on_a_terminal_and_unchanged_in_a_pipe() {
     let relay = Relay::start_default();
     let cli = Cli::for_relay(&relay);
@@ -136,7 +136,7 @@ fn control_characters_are_escaped_on_a_terminal_and_unchanged_in_a_pipe() {
 }
 
 #[test]
-#[ignore = "needs script"]
+#[ignore = "needs other programs"]
 fn tail_shows_events_whose_attributes_violate_the_schema() {
     let relay = Relay::start_default();
     let cases = [
@@ -193,7 +193,7 @@ impl Demo {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn the_demo_agents_react_to_commands_and_match_the_schemas() {
     let mut demos = [
         ("respond --subject=ID --option=allow", ["tool.completed", "run.finished"]),
@@ -221,7 +221,7 @@ fn the_demo_agents_react_to_commands_and_match_the_schemas() {
 }
 
 #[test]
-#[ignore = "needs the reference relay and node"]
+#[ignore = "needs Node.js"]
 fn tail_and_pub_work_with_the_reference_relay() {
     let directory = require::reference_relay_directory();
     let node = require::program_path("node");
@@ -244,7 +244,7 @@ fn tail_and_pub_work_with_the_reference_relay() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn the_validator_reports_envelope_and_payload_violations() {
     let event = command_event("control.cancel", "s").without_field("agent").build();
     let report = run_validator(&[event]);

@@ -73,7 +73,7 @@ fn begin_upload(relay: &Relay, length: usize) -> Http {
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
     let clock = FakeClock::new();
     let mut relay = clock.start_relay(|options| {
@@ -168,7 +168,7 @@ fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn timeouts_still_fire_after_a_clock_jump() {
     let clock = FakeClock::new();
     let relay = clock.start_relay(|options| {
@@ -195,7 +195,7 @@ fn timeouts_still_fire_after_a_clock_jump() {
 
 /// The bursts far exceed the small write queues, so delivery depends on backpressure.
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn backpressure_keeps_working_across_clock_jumps() {
     const EVENTS: u64 = 1500;
     let clock = FakeClock::new();
@@ -230,7 +230,7 @@ fn backpressure_keeps_working_across_clock_jumps() {
 
 /// Ack timeouts must use the monotonic clock.
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn deliveries_are_dead_lettered_on_time_despite_clock_jumps() {
     let clock = FakeClock::new();
     let relay = clock.start_relay(|options| {

@@ -44,7 +44,7 @@ fn start_on_small_disk() -> (Relay, String) {
 }
 
 #[test]
-#[ignore = "needs script, and root to mount a small file system"]
+#[ignore = "needs root"]
 fn top_leads_with_a_full_disk_until_space_is_freed() {
     let (relay, filler) = start_on_small_disk();
     fs::write(&filler, vec![0; 16 << 20]).unwrap_err();
@@ -65,7 +65,7 @@ fn top_leads_with_a_full_disk_until_space_is_freed() {
 }
 
 #[test]
-#[ignore = "needs script, and root to mount a small file system"]
+#[ignore = "needs root"]
 fn top_shows_a_refused_batch_after_a_small_write_has_succeeded() {
     let (relay, filler) = start_on_small_disk();
     fs::write(filler, vec![0; 14 << 20]).unwrap();

@@ -44,7 +44,7 @@ fn warning_on_small_volume(prepare: &str, history_bytes: &str) -> Option<String>
 }
 
 #[test]
-#[ignore = "needs root to mount a small file system"]
+#[ignore = "needs root"]
 fn the_warning_counts_the_existing_history_and_suggests_a_limit_that_fits() {
     let warning = warning_on_small_volume("true", "1GiB").unwrap();
     assert!(warning.contains("room for 160 MiB") && warning.contains("to 130MiB or less"), "{warning}");

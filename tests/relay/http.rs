@@ -33,7 +33,7 @@ fn boot_line_shows_address_cores_and_control_mode() {
 }
 
 #[test]
-#[ignore = "needs IPv6"]
+#[ignore = "needs a kernel feature"]
 fn ipv6_loopback_can_be_bound() {
     require::unwrap_or_panic_with_remedy("IPv6", "enable it on loopback", std::net::TcpListener::bind("[::1]:0").ok());
     let relay = Relay::start(|options| {

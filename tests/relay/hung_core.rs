@@ -4,7 +4,7 @@ use crate::support::held_thread::HeldThread;
 use crate::support::*;
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn the_admin_listener_reports_a_hung_core() {
     let relay = Relay::start(|options| {
         options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.internal").env("AEP_CORES", 2);

@@ -8,7 +8,7 @@ use crate::support::*;
 const OLD_NETWORK: &str = "192.0.2.1";
 
 #[test]
-#[ignore = "needs network namespaces"]
+#[ignore = "needs root"]
 fn the_connection_of_an_agent_that_changed_networks_is_closed_after_it_reconnects() {
     network_namespace::run_isolated(assert_network_change_closes_old_connection);
 }

@@ -198,7 +198,7 @@ fn authentication_or_an_explicit_setting_replaces_the_defaults() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn tls_ends_only_the_default_for_hosts() {
     let relay = Relay::start(|options| _ = options.tls(Certificate::shared_for_all_tests()));
     assert_eq!([get(&relay, "/history", &[FOREIGN]), get_with_host(&relay, "/history", "news.example")], [403, 200]);
@@ -262,7 +262,7 @@ fn maintenance_commands_run_with_the_images_variables_and_no_token() {
 }
 
 #[test]
-#[ignore = "needs root, to create a network namespace"]
+#[ignore = "needs root"]
 fn a_public_socket_from_the_service_manager_needs_authentication_or_consent() {
     subprocess::run_in_child_process(&["unshare", "--net"], || {
         expect_success(std::process::Command::new("ip").args(["link", "set", "lo", "up"]));

@@ -292,7 +292,7 @@ fn a_waiting_agent_that_reconnects_after_a_restart_can_be_answered() {
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn an_agent_regains_its_claim_after_hours_but_its_question_expires_with_the_history_age() {
     let site = RelayLauncher::new(RestartStorage::History);
     let clock = FakeClock::new();
@@ -618,7 +618,7 @@ fn a_request_that_is_repeated_after_the_size_limit_has_removed_it_survives_a_res
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn the_age_limit_ends_a_question_whose_request_the_size_limit_has_removed() {
     let clock = FakeClock::new();
     let relay = RelayLauncher::new(RestartStorage::History).start(1, |options| {

@@ -59,7 +59,7 @@ fn run_shell(script: &str) -> String {
 
 /// Runs each page's `console` blocks in order against a new relay with default settings.
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs other programs"]
 fn console_examples_print_what_the_pages_show() {
     require::program_path("curl");
     let mut commands = 0;
@@ -90,7 +90,7 @@ fn mask_ids_and_times(printed: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs other programs"]
 fn sessions_example_prints_what_the_page_shows() {
     require::program_path("curl");
     let lines = commands_and_expected_output(&read_page("docs/guide/work-queues.md"), "```console sessions");
@@ -120,7 +120,7 @@ fn mask_names_and_numbers(printed: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs the device-client example"]
+#[ignore = "needs other programs"]
 fn devices_example_prints_what_the_page_shows() {
     let client = Path::new(env!("CARGO_BIN_EXE_aep-relay")).with_file_name("examples").join("device-client");
     require::unwrap_or_panic_with_remedy(

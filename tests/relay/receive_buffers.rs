@@ -23,7 +23,7 @@ fn publish_2_mb(agent: &mut Ws) {
 }
 
 #[test]
-#[ignore = "needs Linux 5.15 and ss"]
+#[ignore = "needs a kernel feature"]
 fn a_distant_publishers_buffer_grows_although_idle_agents_had_used_up_the_budget() {
     let relay = Relay::start(|options| {
         options.env("AEP_CORES", 4).env("AEP_MAX_BODY", 2 * MIB).env("AEP_RECEIVE_BYTES", 2 * MIB);

@@ -150,7 +150,7 @@ fn stall_on_lent_blocks(relay: &Relay, source: &mut EventSource, crowd: &mut [Ss
 }
 
 #[test]
-#[ignore = "needs prlimit"]
+#[ignore = "needs other programs"]
 fn a_file_size_limit_that_is_set_later_ends_lending_and_loses_nothing() {
     let relay = start_relay(|_| {});
     let mut source = EventSource::new(9);
@@ -171,7 +171,7 @@ fn a_file_size_limit_that_is_set_later_ends_lending_and_loses_nothing() {
 }
 
 #[test]
-#[ignore = "needs prlimit"]
+#[ignore = "needs other programs"]
 fn the_files_are_closed_when_descriptors_run_out_below_the_limit_of_the_start() {
     let relay = start_relay(|_| {});
     let mut crowd = open_streams(&relay);
@@ -186,7 +186,7 @@ fn the_files_are_closed_when_descriptors_run_out_below_the_limit_of_the_start() 
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn any_failed_system_call_falls_back_to_copying() {
     let [memfd_create, pwrite, sendfile] = if cfg!(target_arch = "x86_64") { [319, 18, 40] } else { [279, 68, 71] };
 
@@ -199,7 +199,7 @@ fn any_failed_system_call_falls_back_to_copying() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn encrypted_output_is_not_lent() {
     let relay = start_relay(|options| _ = options.tls(Certificate::shared_for_all_tests()));
     assert_eq!(check_delivery(&relay, 6), 0);

@@ -98,7 +98,7 @@ fn every_kind_of_client_changes_core_once_and_loses_nothing() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn tls_clients_move_to_their_sessions_core() {
     expect_clients_on_one_core(&start_four_core_relay(|options| _ = options.tls(Certificate::shared_for_all_tests())));
 }

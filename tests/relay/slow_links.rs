@@ -74,7 +74,7 @@ fn start_tail(flags: &[&str], relay: &Relay, address: SocketAddr) -> ClientProce
 
 /// The cases run at once, because each waits for a timeout.
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn clients_drop_a_silent_connection_and_keep_a_slow_or_idle_one() {
     let (relay, wire) = relay_behind_proxy();
     let idle = [start_tail(&[], &relay, wire.address), start_tail(&["--ws"], &relay, wire.address)];
@@ -160,7 +160,7 @@ fn the_worker_resumes_after_silence() {
 }
 
 #[test]
-#[ignore = "needs network namespaces"]
+#[ignore = "needs root"]
 fn commands_notice_that_their_network_has_gone() {
     network_namespace::run_isolated(assert_commands_detect_network_loss);
 }

@@ -76,7 +76,7 @@ fn a_thousand_vanished_consumers_fit_in_a_budget_of_256_mib() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn kernel_memory_of_stalled_sockets_is_limited_with_every_transport_and_event_size() {
     let transports = ["plain", "no io_uring", "gzip", "tls"];
     for (transport, event_bytes) in

@@ -87,7 +87,7 @@ impl Drop for Workspace {
 }
 
 #[test]
-#[ignore = "needs git and jq"]
+#[ignore = "needs other programs"]
 fn the_pinned_commits_are_fetched_only_when_the_pins_change() {
     let workspace = Workspace::new();
     let [first, second, _] = [1, 2, 3].map(|version| workspace.commit_data_version(version));
@@ -100,7 +100,7 @@ fn the_pinned_commits_are_fetched_only_when_the_pins_change() {
 }
 
 #[test]
-#[ignore = "needs git and jq"]
+#[ignore = "needs other programs"]
 fn capture_levels_are_derived_from_the_schemas() {
     let workspace = Workspace::new();
     let level = |level| json!({"x-aep-capture": level});
@@ -117,7 +117,7 @@ fn capture_levels_are_derived_from_the_schemas() {
 }
 
 #[test]
-#[ignore = "needs git and jq"]
+#[ignore = "needs other programs"]
 fn a_failed_fetch_keeps_the_previous_data() {
     let workspace = Workspace::new();
     let [first, second] = [1, 2].map(|version| workspace.commit_data_version(version));
@@ -135,7 +135,7 @@ fn a_failed_fetch_keeps_the_previous_data() {
 }
 
 #[test]
-#[ignore = "needs git and jq"]
+#[ignore = "needs other programs"]
 fn a_directory_that_the_script_did_not_create_is_not_replaced() {
     let workspace = Workspace::new();
     let commit = workspace.commit_data_version(1);
@@ -168,5 +168,5 @@ fn a_test_that_needs_an_installed_program_fails_unless_it_is_ignored() {
         .env_remove("TEST_TLS")
         .output()
         .unwrap();
-    assert!(String::from_utf8_lossy(&output.stdout).contains(r#"add #[ignore = "needs sh"]"#), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ignore this test, which needs sh"), "{output:?}");
 }

@@ -113,7 +113,7 @@ fn parse_in_watch_page(events: &[String]) -> Vec<(Option<i64>, u64)> {
 }
 
 #[test]
-#[ignore = "needs node"]
+#[ignore = "needs Node.js"]
 fn the_watch_page_reads_a_deadline_in_any_date_notation_but_not_from_a_plain_number() {
     let dates = [
         "2024-02-28T00:00:00Z",
@@ -187,7 +187,7 @@ proptest! {
     }
 
     #[test]
-    #[ignore = "needs node"]
+    #[ignore = "needs Node.js"]
     fn the_watch_page_understands_every_notation(times in time_text_strategy()) {
         let epochs = ["2", "2.7", "\"2\"", "\"2.7\"", "20e-1"].iter().cycle();
         let events = times.iter().zip(epochs).map(|((time, _), epoch)| {

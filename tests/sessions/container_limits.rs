@@ -94,7 +94,7 @@ fn dropping_a_few_dead_letters_shrinks_the_file_whether_or_not_the_relay_runs() 
 }
 
 #[test]
-#[ignore = "needs root, to mount a small file system"]
+#[ignore = "needs root"]
 fn dropping_some_dead_letters_from_a_full_volume_admits_publishers_again() {
     subprocess::run_in_child_process(&["unshare", "--mount"], || {
         let volume = scratch_directory("volume");
@@ -122,7 +122,7 @@ fn dropping_some_dead_letters_from_a_full_volume_admits_publishers_again() {
 }
 
 #[test]
-#[ignore = "needs root, to make the temporary directories read-only"]
+#[ignore = "needs root"]
 fn large_changes_and_backups_need_no_temporary_directory() {
     subprocess::run_in_child_process(&["unshare", "--mount"], || {
         let volume = scratch_directory("volume");

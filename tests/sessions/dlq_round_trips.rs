@@ -47,7 +47,7 @@ fn run_dlq(url: &str, verb: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn dead_letters_share_round_trips_and_are_redriven_in_order() {
     let server = Server::start(|options| _ = options.token("sesame").tls(Certificate::shared_for_all_tests()));
     let tasks = create_dead_letters(&server, 120);

@@ -64,7 +64,7 @@ fn a_session_becomes_idle_after_its_last_subscription_ends() {
 }
 
 #[test]
-#[ignore = "needs root, to create a network namespace, and waits 90 seconds for a TCP timeout"]
+#[ignore = "needs root"]
 fn the_session_of_a_subscriber_that_vanishes_ends() {
     subprocess::run_in_child_process(&["unshare", "--net"], || {
         let ip = |arguments: &str| expect_success(Command::new("ip").args(arguments.split(' ')));

@@ -222,7 +222,7 @@ fn the_response_lists_tracked_events_that_no_tracked_subscription_matches() {
 }
 
 #[test]
-#[ignore = "needs eventsource"]
+#[ignore = "needs Node.js"]
 fn eventsource_loses_nothing_if_disconnected_before_its_first_event() {
     let modules = require::env_variable("AEP_EVENTSOURCE_MODULES", "eventsource");
     let server = Server::start_default();

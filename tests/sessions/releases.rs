@@ -103,7 +103,7 @@ fn assert_walkthrough_matches_manual(commit: &str, page: &str) {
 }
 
 #[test]
-#[ignore = "needs the Git history, bash and curl"]
+#[ignore = "needs other programs"]
 fn the_walkthrough_of_each_release_prints_what_its_manual_shows() {
     std::thread::scope(|scope| {
         RELEASES
@@ -180,7 +180,7 @@ fn assert_released_workers_survive_restart(commits: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs Python and the Git history"]
+#[ignore = "needs Python"]
 fn the_worker_and_producer_of_each_release_run_every_task_once() {
     let commits: Vec<_> = RELEASES.iter().filter(|(.., has_worker)| *has_worker).map(|(commit, ..)| *commit).collect();
     std::thread::scope(|scope| {
@@ -192,7 +192,7 @@ fn the_worker_and_producer_of_each_release_run_every_task_once() {
 }
 
 #[test]
-#[ignore = "needs Python and the Git history"]
+#[ignore = "needs Python"]
 fn released_workers_without_resume_run_a_long_task_once_across_three_disconnects() {
     for commit in ["282b774", "5752bb7"] {
         let mut fleet = Fleet::start(&[]);

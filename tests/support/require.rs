@@ -17,7 +17,7 @@ pub fn unwrap_or_panic_with_remedy<T>(what: &str, remedy: &str, found: Option<T>
     let runs_ignored_tests = env::args().any(|argument| argument == "--ignored" || argument == "--include-ignored");
     // With `TEST_TLS`, every test needs a certificate.
     let is_allowed = runs_ignored_tests || env::var_os("TEST_TLS").is_some();
-    assert!(is_allowed, "plain `cargo test` must need only Rust: add #[ignore = \"needs {what}\"] to this test");
+    assert!(is_allowed, "plain `cargo test` must need only Rust: ignore this test, which needs {what}; {SEE_MANUAL}");
     found
 }
 

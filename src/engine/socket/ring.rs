@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "needs io_uring"]
+    #[ignore = "needs a kernel feature"]
     fn full_short_and_reset_sends_do_not_affect_the_rest_of_a_submission() {
         let mut ring =
             SendRing::new().and_then(SendRing::enable).expect("this test needs a system that allows io_uring");

@@ -67,7 +67,7 @@ fn core_runs_another_iteration_without_sleeping_after_a_backlog_overflow() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
+#[cfg_attr(not(debug_assertions), ignore = "needs a debug build")]
 fn unanswered_request_of_a_quiescent_service_panics_during_the_drain() {
     subprocess::expect_failure_in_child_process(
         "a quiescent service has an unanswered request",

@@ -199,7 +199,7 @@ fn member_gets_only_frames_added_between_joining_and_leaving() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
+#[cfg_attr(not(debug_assertions), ignore = "needs a debug build")]
 #[should_panic(expected = "a member joined while frames were pending")]
 fn joining_with_pending_frames_panics() {
     let mut out = StalledStreams::new();
@@ -210,7 +210,7 @@ fn joining_with_pending_frames_panics() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
+#[cfg_attr(not(debug_assertions), ignore = "needs a debug build")]
 #[should_panic(expected = "a member left while frames were pending")]
 fn leaving_with_pending_frames_panics() {
     let mut out = StalledStreams::new();

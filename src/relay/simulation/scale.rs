@@ -155,7 +155,7 @@ fn consumers_on_64_cores_resume_after_a_restart_and_release_their_replays() {
 }
 
 #[test]
-#[ignore = "a measurement that takes minutes and several GiB"]
+#[ignore = "a measurement"]
 #[expect(clippy::print_stdout, reason = "the figures are the result")]
 fn a_million_consumers_resume_within_2_gib() {
     let consumers = std::env::var("SCALE_CONSUMERS").map_or(1_000_000, |count| count.parse().unwrap());

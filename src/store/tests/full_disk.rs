@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-#[ignore = "needs root, to mount a small file system"]
+#[ignore = "needs root"]
 fn a_full_disk_commits_acks_and_then_accepts_events_again() {
     run_on_small_disk(fill_and_empty_the_disk);
 }

@@ -214,7 +214,7 @@ fn run_forty_agents(server: &AuthRelay, prefix: &str) -> usize {
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn sessions_that_are_silent_for_a_day_without_an_agent_are_evicted_as_if_ended() {
     for cores in [1, 4] {
         let clock = FakeClock::new();

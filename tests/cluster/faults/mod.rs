@@ -73,7 +73,7 @@ fn seeded_faults_with_one_nats_server_lose_and_reorder_nothing_and_repeat_no_com
 
 /// Before 2.12, the replicas can diverge when a NATS server fails.
 #[test]
-#[ignore = "needs nats-server 2.12 or later"]
+#[ignore = "needs nats-server 2.12"]
 fn seeded_faults_with_three_nats_servers_lose_and_reorder_nothing_and_repeat_no_command() {
     use Fault::*;
     let version = Nats::start().version();

@@ -28,7 +28,7 @@ fn run_client_command(relay: &Relay, arguments: &[&str]) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn a_session_that_left_memory_is_replayed_and_listed() {
     for deployment in start_disk_and_nats_deployments(&[("AEP_MAX_SESSIONS", 500)]) {
         let relay = &deployment.relay;
@@ -50,7 +50,7 @@ fn a_session_that_left_memory_is_replayed_and_listed() {
 
 #[cfg(feature = "client")]
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn pub_continues_the_numbering_of_an_expired_session() {
     for mut deployment in start_disk_and_nats_deployments(&[("AEP_MAX_SESSIONS", 1)]) {
         let publish = |relay: &Relay| run_client_command(relay, &["pub", "--type=run.started", "--session=s"]);
@@ -85,7 +85,7 @@ fn a_consumer_is_notified_if_a_forgotten_session_restarts_its_numbering() {
 }
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn an_event_without_a_position_is_replayed_after_the_events_before_it_have_expired() {
     for mut deployment in start_disk_and_nats_deployments(&[("AEP_BUFFER", 1)]) {
         deployment.relay.publish(&numbered_events("s", 0..3));
@@ -104,7 +104,7 @@ fn an_event_without_a_position_is_replayed_after_the_events_before_it_have_expir
 }
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn a_late_event_in_memory_does_not_hide_stored_events_with_higher_positions() {
     for mut deployment in start_disk_and_nats_deployments(&[]) {
         let mut sent = numbered_events("s", 2..5);
@@ -173,7 +173,7 @@ fn expiry_causes_a_gap_notice_in_a_session_partly_reloaded_after_a_restart() {
 }
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn a_cache_does_not_reveal_the_position_of_a_session_that_another_agent_began() {
     for mut deployment in start_disk_and_nats_deployments(SMALL_MEMORY) {
         deployment.relay.publish(&[event("s", 0).agent("tester").build()]);
@@ -222,7 +222,7 @@ fn consumers_that_resume_from_about_the_same_place_share_one_read_from_nats() {
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn a_second_loss_during_a_replay_gets_its_own_gap() {
     let Deployment { relay, .. } =
         &Deployment::start(Store::Disk, &[("AEP_HISTORY_BYTES", 24 << 20), ("AEP_BUFFER", 2)]);
@@ -238,7 +238,7 @@ fn a_second_loss_during_a_replay_gets_its_own_gap() {
 }
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn the_advertised_replay_buffer_is_the_number_of_events_that_a_session_keeps() {
     for deployment in Store::ALL.into_iter().map(|store| Deployment::start(store, &[("AEP_BUFFER", 16)])) {
         let relay = &deployment.relay;
@@ -255,7 +255,7 @@ fn the_advertised_replay_buffer_is_the_number_of_events_that_a_session_keeps() {
 }
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn a_history_read_stops_when_its_client_disconnects() {
     for deployment in
         start_disk_and_nats_deployments(&[("AEP_BUFFER", 1), ("AEP_CORES", 1), ("AEP_CLUSTER_COLD_BYTES", 3 << 20)])

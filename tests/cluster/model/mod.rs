@@ -20,14 +20,14 @@ use crate::support::random::number_from_env;
 use store_deployment::{Deployment, Store};
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn every_store_answers_like_the_model() {
     compare_each_store_with_model(number_from_env("MODEL_SEED", 1));
 }
 
 /// Seed 8 holds a notice back until an event without `seq`. In seed 13, the cache lacks a session's first agent.
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn scoped_tokens_get_the_same_responses_on_every_store_in_rare_cases() {
     [8, 13].into_iter().for_each(compare_each_store_with_model);
 }

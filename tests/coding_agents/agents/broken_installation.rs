@@ -4,7 +4,7 @@ use super::*;
 use crate::setup::{expect_success, install_program, write_script};
 
 #[test]
-#[ignore = "needs Gemini CLI and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_gemini_cli_and_its_users_hook_work_while_aep_relay_is_broken_or_removed() {
     run_in_network_namespace(|| {
         let (_model, settings, program) = prepare_gemini_cli();
@@ -13,7 +13,7 @@ fn the_real_gemini_cli_and_its_users_hook_work_while_aep_relay_is_broken_or_remo
 }
 
 #[test]
-#[ignore = "needs Qwen Code and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_qwen_code_and_its_users_hook_work_while_aep_relay_is_broken_or_removed() {
     run_in_network_namespace(|| {
         let (model, settings, program) = prepare_qwen_code("default");

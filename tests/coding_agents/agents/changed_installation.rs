@@ -34,13 +34,13 @@ impl TerminalAgent {
 }
 
 #[test]
-#[ignore = "needs Qwen Code and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn an_open_session_of_the_real_qwen_code_follows_a_changed_installation() {
     run_in_network_namespace(|| check_planted_secrets(&[]));
 }
 
 #[test]
-#[ignore = "needs Qwen Code and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn an_open_session_of_the_real_qwen_code_that_sends_in_the_background_follows_a_changed_installation() {
     run_in_network_namespace(|| check_planted_secrets(&["--send-in-background"]));
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::hooks::distant_relay::move_installed_hooks_away;
 
 #[test]
-#[ignore = "needs Qwen Code and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_question_of_the_real_qwen_code_is_answered_across_a_distant_link() {
     run_in_network_namespace(|| {
         let (model, settings, program) = prepare_qwen_code("default");

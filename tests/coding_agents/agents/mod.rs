@@ -34,19 +34,19 @@ const HELD: &[&str] = &["--wait=5m", "--wait-unattended=5s"];
 pub const AWAY: &[&str] = &["--capture=redacted", "--wait-while-away", "--wait-unattended=1m"];
 
 #[test]
-#[ignore = "needs Qwen Code and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_qwen_code_runs_a_command_only_if_it_is_allowed() {
     run_in_network_namespace(check_qwen_code_approval);
 }
 
 #[test]
-#[ignore = "needs Qwen Code and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_qwen_code_waits_while_its_user_is_away_except_for_its_plan() {
     run_in_network_namespace(check_qwen_code_with_absent_user);
 }
 
 #[test]
-#[ignore = "needs Gemini CLI and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_gemini_cli_shows_its_question_as_waiting_in_the_terminal() {
     run_in_network_namespace(check_gemini_cli_question);
 }

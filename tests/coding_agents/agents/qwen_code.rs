@@ -7,25 +7,25 @@ const SETUP: &[&str] = &["--capture=redacted", "--wait-while-away", "--wait-unat
 const ANSWERED: &str = "attention.requested control.accepted control.accepted attention.answered attention.resolved";
 
 #[test]
-#[ignore = "needs Qwen Code and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn each_question_of_the_real_qwen_code_names_its_call_and_lasts_while_the_terminal_asks() {
     run_in_network_namespace(check_questions_of_one_reply);
 }
 
 #[test]
-#[ignore = "needs Qwen Code and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_qwen_code_shows_its_prompt_as_a_question_after_it_has_ignored_an_approval() {
     run_in_network_namespace(check_ignored_approval);
 }
 
 #[test]
-#[ignore = "needs Qwen Code and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_qwen_code_reports_its_tasks_subagent_and_form_with_commented_settings_in_qwen_home() {
     run_in_network_namespace(check_tasks_subagent_and_form);
 }
 
 #[test]
-#[ignore = "needs Qwen Code and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_one_shot_run_of_the_real_qwen_code_waits_for_an_answer_only_without_interactive_only() {
     run_in_network_namespace(check_one_shot_runs);
 }

@@ -18,7 +18,7 @@ use crate::support::schemas::assert_events_valid;
 use crate::support::*;
 
 #[test]
-#[ignore = "needs Codex, Chromium and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_page_on_a_phone_stops_the_real_codex_and_its_running_command() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", allow_cancel);
@@ -56,7 +56,7 @@ fn the_page_on_a_phone_stops_the_real_codex_and_its_running_command() {
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn send_cancels_a_turn_of_the_real_codex_at_a_question_and_spares_the_command_of_an_earlier_turn() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", allow_cancel);
@@ -96,7 +96,7 @@ fn send_cancels_a_turn_of_the_real_codex_at_a_question_and_spares_the_command_of
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn cancelling_a_run_of_the_real_codex_stops_its_subagent_and_that_subagents_command() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", allow_cancel);
@@ -115,7 +115,7 @@ fn cancelling_a_run_of_the_real_codex_stops_its_subagent_and_that_subagents_comm
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_waiting_subagent_of_the_real_codex_can_be_cancelled_after_the_main_turn() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", allow_cancel);
@@ -134,7 +134,7 @@ fn a_waiting_subagent_of_the_real_codex_can_be_cancelled_after_the_main_turn() {
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_cancel_that_the_real_codexs_frozen_daemon_ignores_reports_its_failure_and_can_be_repeated() {
     run_in_network_namespace(|| {
         let (mut codex, _model, daemon) = start_codex_with_daemon("", allow_cancel);

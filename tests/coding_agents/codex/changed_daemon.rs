@@ -41,19 +41,19 @@ const CHANGED_APPROVALS: [(&str, Changes); 8] = [
 ];
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_changed_request_of_the_real_codex_shows_as_waiting_in_the_terminal_until_it_is_answered() {
     run_in_network_namespace(check_changed_requests);
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn an_unknown_request_is_no_question_while_the_real_codex_does_not_wait() {
     run_in_network_namespace(check_requests_without_a_wait);
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_reason_that_the_real_codex_refuses_is_reported_and_the_denial_holds() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});

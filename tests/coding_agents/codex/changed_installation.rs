@@ -16,13 +16,13 @@ use crate::hooks::TempHome;
 use crate::support::*;
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn an_open_session_of_the_real_codex_follows_a_changed_installation() {
     run_in_network_namespace(|| check_planted_secrets("/fork", |_| {}));
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn an_open_session_of_the_real_codex_that_sends_in_the_background_follows_a_changed_installation() {
     run_in_network_namespace(|| {
         check_planted_secrets(&format!("/side {PLANTED}"), |home| {
@@ -34,7 +34,7 @@ fn an_open_session_of_the_real_codex_that_sends_in_the_background_follows_a_chan
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_goal_of_the_real_codex_is_published_after_the_model_has_changed() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
@@ -49,7 +49,7 @@ fn a_goal_of_the_real_codex_is_published_after_the_model_has_changed() {
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_session_of_the_real_codex_ends_although_it_has_reloaded_its_settings_without_our_hooks() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});

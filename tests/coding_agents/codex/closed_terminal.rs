@@ -23,7 +23,7 @@ use crate::support::*;
 const ABANDON_TIME: Duration = Duration::from_secs(5);
 
 #[test]
-#[ignore = "needs Codex, Chromium and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_page_approves_commands_of_the_real_codex_after_its_terminal_has_closed() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
@@ -52,7 +52,7 @@ fn the_page_approves_commands_of_the_real_codex_after_its_terminal_has_closed() 
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn after_quit_input_for_a_command_of_the_real_codex_is_answerable_until_the_daemon_ends() {
     run_in_network_namespace(|| {
         let (mut codex, model, daemon) = start_codex_with_daemon("", |_| {});
@@ -84,7 +84,7 @@ fn after_quit_input_for_a_command_of_the_real_codex_is_answerable_until_the_daem
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_subagent_of_the_real_codex_is_answerable_without_a_terminal_while_its_parent_is_idle() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
@@ -117,7 +117,7 @@ fn a_subagent_of_the_real_codex_is_answerable_without_a_terminal_while_its_paren
 }
 
 #[test]
-#[ignore = "needs Codex, ntfy and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn multiple_choice_questions_of_the_real_codex_notify_and_are_answerable_without_a_terminal() {
     require::program_path("ntfy");
     run_in_network_namespace(|| {
@@ -173,7 +173,7 @@ fn multiple_choice_questions_of_the_real_codex_notify_and_are_answerable_without
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_question_of_a_real_codex_subagent_that_outlives_its_session_ends_with_the_daemon() {
     run_in_network_namespace(|| {
         let (mut codex, model, daemon) = start_codex_with_daemon("", |_| {});

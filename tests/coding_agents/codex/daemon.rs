@@ -32,32 +32,32 @@ done
 "#;
 
 #[test]
-#[ignore = "needs Codex, Chromium and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_codex_runs_a_command_once_whether_the_page_or_the_terminal_or_both_allow_it() {
     run_in_network_namespace(check_first_answer_wins);
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn an_answer_reaches_only_the_request_of_the_real_codex_that_was_shown() {
     run_in_network_namespace(check_answers_reach_their_requests);
 }
 
 #[test]
-#[ignore = "needs Codex, ntfy and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_codex_notifies_only_for_a_question_that_its_user_leaves_unanswered() {
     require::program_path("ntfy");
     run_in_network_namespace(assert_only_unanswered_questions_notify);
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_codex_asks_nobody_about_a_request_that_another_hook_decides() {
     run_in_network_namespace(assert_no_question_if_another_hook_decides);
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_question_of_the_real_codex_moves_to_the_terminal_if_a_background_process_is_killed() {
     run_in_network_namespace(assert_question_outlives_killed_helpers);
 }

@@ -7,7 +7,7 @@ use crate::agents::{ScriptedModel, TerminalAgent};
 use crate::hooks::distant_relay::move_installed_hooks_away;
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_waiting_hook_of_the_real_codex_is_answered_across_a_distant_link() {
     run_in_network_namespace(|| {
         let (mut codex, model) = start_codex_in_terminal_with(CONFIG, "exec --skip-git-repo-check go", |home| {
@@ -20,7 +20,7 @@ fn a_waiting_hook_of_the_real_codex_is_answered_across_a_distant_link() {
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_daemon_of_the_real_codex_is_answered_across_a_distant_link_with_background_sending() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |home| {

@@ -12,7 +12,7 @@ use crate::notify::{NotifyProcess, Ntfy};
 use crate::support::*;
 
 #[test]
-#[ignore = "needs Codex, ntfy and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_message_of_the_real_codex_notifies_takes_a_reply_and_ends_with_its_turn() {
     require::program_path("ntfy");
     run_in_network_namespace(|| {
@@ -46,7 +46,7 @@ fn a_message_of_the_real_codex_notifies_takes_a_reply_and_ends_with_its_turn() {
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_reason_for_a_denial_neither_closes_a_form_of_the_real_codex_nor_starts_a_run() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});

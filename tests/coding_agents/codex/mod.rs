@@ -63,7 +63,7 @@ wire_api = "responses"
 "#;
 
 #[test]
-#[ignore = "needs Codex, Chromium and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_codex_runs_a_command_only_if_the_watch_page_allows_it() {
     run_in_network_namespace(check_approval_on_watch_page);
 }

@@ -24,7 +24,7 @@ impl Drop for RunningCodex {
 }
 
 #[test]
-#[ignore = "needs Codex, Chromium and ntfy"]
+#[ignore = "needs a coding agent"]
 fn the_link_in_an_ntfy_message_lets_a_phone_allow_the_command_of_the_real_codex() {
     require::program_path("ntfy");
     run_in_network_namespace(check_approval_through_ntfy_link);

@@ -19,7 +19,7 @@ fn add_blocking_hook(home: &TempHome, name: &str) {
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_run_of_the_real_codex_ends_if_another_hook_blocks_its_prompt() {
     run_in_network_namespace(|| {
         let (mut codex, _model, _daemon) =
@@ -31,7 +31,7 @@ fn a_run_of_the_real_codex_ends_if_another_hook_blocks_its_prompt() {
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_run_of_the_real_codex_continues_and_can_fail_if_another_hook_refuses_its_stop() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |home| add_blocking_hook(home, "Stop"));

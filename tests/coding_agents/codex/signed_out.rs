@@ -13,7 +13,7 @@ use crate::support::*;
 const HOOK_TOKEN: &str = "token-of-the-developer";
 
 #[test]
-#[ignore = "needs Chromium, curl, oauth2-proxy, oidc-provider and network namespaces"]
+#[ignore = "needs Chromium"]
 fn a_page_that_oauth2_proxy_has_signed_out_continues_after_a_sign_in_in_another_tab() {
     single_sign_on_servers::require_tools();
     require::program_path("curl");

@@ -13,7 +13,7 @@ use crate::agents::{CANCELLABLE, ScriptedModel, TerminalAgent};
 use crate::support::*;
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_goal_of_the_real_codex_becomes_the_task_and_a_cancel_pauses_it() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_idle_codex();
@@ -48,7 +48,7 @@ fn a_goal_of_the_real_codex_becomes_the_task_and_a_cancel_pauses_it() {
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_review_of_the_real_codex_becomes_the_task_and_ends_with_its_verdict_or_an_interrupt() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_idle_codex();
@@ -69,7 +69,7 @@ fn a_review_of_the_real_codex_becomes_the_task_and_ends_with_its_verdict_or_an_i
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn init_and_plan_of_the_real_codex_are_prompts_and_compact_publishes_no_summary() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_idle_codex();

@@ -24,7 +24,7 @@ const HOOK_TOKEN: &str = "token-of-the-developer";
 const ALLOW: &str = ".question button:enabled";
 
 #[test]
-#[ignore = "needs Codex, Chromium, oauth2-proxy, oidc-provider and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn a_teammate_approves_through_single_sign_on_but_other_teams_and_origins_cannot() {
     single_sign_on_servers::require_tools();
     run_in_network_namespace(check_team_approval);

@@ -19,20 +19,20 @@ pub(super) const SPAWN_CALL: &str = "spawn";
 pub(super) const SPAWN_AND_SLEEP_CALL: &str = "spawn-and-sleep";
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn without_its_daemon_the_real_codex_waits_only_while_its_user_is_away() {
     run_in_network_namespace(check_waits_only_while_away);
 }
 
 #[test]
-#[ignore = "needs Codex, ntfy and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_codex_notifies_for_its_question_and_a_usage_limit_but_not_an_auto_review() {
     crate::support::require::program_path("ntfy");
     run_in_network_namespace(assert_questions_and_usage_limits_notify);
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_codex_exec_waits_for_an_answer_although_its_user_has_just_typed() {
     run_in_network_namespace(check_exec_waits_for_answer);
 }

@@ -24,7 +24,7 @@ fn a_hook_publishes_its_payload_while_its_input_stays_open() {
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn a_question_can_be_answered_whatever_the_agents_clock_shows() {
     for offset_seconds in [-120, -86_400, 0, 120] {
         let setup = HookFixture::new("claude-code");
@@ -78,7 +78,7 @@ fn run_hook_in_outage(setup: &HookFixture, preparation: &str, flags: &str, input
 }
 
 #[test]
-#[ignore = "needs flock"]
+#[ignore = "needs other programs"]
 fn senders_keep_retrying_without_the_agents_directory_and_locks() {
     for input in [hook_input("SessionEnd", json!({})), permission_request_input("ls")] {
         let mut setup = HookFixture::new("codex");
@@ -94,7 +94,7 @@ fn senders_keep_retrying_without_the_agents_directory_and_locks() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_monitor_of_a_killed_agent_keeps_retrying_without_its_directory() {
     let mut setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");

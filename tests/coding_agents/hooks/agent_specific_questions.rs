@@ -29,7 +29,7 @@ fn no_answer_is_offered_that_qwen_code_would_ignore() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn a_background_agent_of_claude_code_waits_in_the_terminal_until_it_completes() {
     let setup = HookFixture::new("claude-code");
     for kind in ["agent_needs_input", "auth_success", "agent_completed"] {

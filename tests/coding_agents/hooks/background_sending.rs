@@ -32,7 +32,7 @@ impl DistantAgent {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn hooks_return_before_the_relay_responds_and_share_one_connection() {
     let setup = HookFixture::new("codex");
     let too_long_for_a_socket = setup.home.0.join("long".repeat(30));
@@ -51,7 +51,7 @@ fn hooks_return_before_the_relay_responds_and_share_one_connection() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn final_hooks_wait_for_delivery_and_the_monitor_then_exits() {
     let setup = HookFixture::new("codex");
     let mut agent = DistantAgent::start(&setup, "");
@@ -73,7 +73,7 @@ fn final_hooks_wait_for_delivery_and_the_monitor_then_exits() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_question_follows_the_earlier_events_and_is_answered() {
     let setup = HookFixture::new("codex");
     let mut agent = DistantAgent::start(&setup, "");
@@ -90,7 +90,7 @@ fn a_question_follows_the_earlier_events_and_is_answered() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_monitor_sends_again_after_an_outage_without_a_later_hook() {
     let setup = HookFixture::new("codex");
     let requests = AtomicU32::new(0);
@@ -104,7 +104,7 @@ fn the_monitor_sends_again_after_an_outage_without_a_later_hook() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_final_hook_reports_that_the_relay_refuses_the_token() {
     let setup = HookFixture::new("codex");
     let mut agent = DistantAgent::start(&setup, "AEP_TOKEN=wrong");
@@ -115,7 +115,7 @@ fn a_final_hook_reports_that_the_relay_refuses_the_token() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_hook_sends_its_own_event_if_no_monitor_has_the_flag() {
     let setup = HookFixture::new("codex");
     setup.run_hook(&tool_call_input(0), &[FLAG]);
@@ -128,7 +128,7 @@ fn a_hook_sends_its_own_event_if_no_monitor_has_the_flag() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn an_event_is_not_dropped_for_the_grants_of_a_token_that_was_replaced() {
     for new_file in ["first.token", "second.token"] {
         let setup = fixture_with_scoped_token("codex", "publish = [{ type = 'run.*' }]");

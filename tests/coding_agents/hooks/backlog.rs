@@ -83,7 +83,7 @@ fn hooks_that_time_out_on_a_frozen_relay_keep_their_events_and_a_background_proc
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn a_question_from_the_backlog_arrives_expired_and_before_a_new_question() {
     let mut setup = HookFixture::new("codex");
     setup.relay.kill();
@@ -110,7 +110,7 @@ fn a_question_from_the_backlog_arrives_expired_and_before_a_new_question() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn a_full_backlog_drops_its_oldest_events_and_reports_how_many() {
     let mut setup = fixture_with_backlog(1);
     let data = json!({"padding": "x".repeat(64 << 10)}).to_string();

@@ -34,7 +34,7 @@ fn wait_until_disconnected(setup: &HookFixture) {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn a_cancel_survives_a_relay_restart_reports_its_failure_and_is_not_repeated_for_a_later_turn() {
     let mut setup = HookFixture::new("codex");
     let mut daemon = SimulatedAgent::start(&setup, "codex", &DAEMON, "");
@@ -74,7 +74,7 @@ fn a_cancel_survives_a_relay_restart_reports_its_failure_and_is_not_repeated_for
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn cancel_is_unsupported_without_the_flag_without_the_daemon_and_for_other_agents() {
     for (name, program, input, flags) in [
         ("codex", "codex", DAEMON, ""),
@@ -93,7 +93,7 @@ fn cancel_is_unsupported_without_the_flag_without_the_daemon_and_for_other_agent
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_token_that_may_not_announce_a_turn_still_receives_answers() {
     let grants = "publish = [{ session = 's*', type = ['run.*', 'attention.*', 'control.*'] }]";
     let setup = fixture_with_scoped_token("codex", grants);
@@ -110,7 +110,7 @@ fn a_token_that_may_not_announce_a_turn_still_receives_answers() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_listener_disconnects_if_only_the_transcript_shows_the_end_of_a_turn() {
     let setup = fixture_with_scoped_token("codex", "publish = [{ session = 'pay-*' }]");
     let mut daemon = SimulatedAgent::start(&setup, "codex", &DAEMON, "AEP_TOKEN=team-secret");

@@ -343,7 +343,7 @@ fn the_same_flags_in_another_settings_file_publish_while_the_removed_hooks_stay_
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_agent_sdk_is_recognized_so_only_its_earlier_process_is_disconnected() {
     let setup = HookFixture::new("claude-code");
     let line = format!("aep-relay hook claude-code {} {PATIENT} {REDACTED}", setup.url_flag());
@@ -514,7 +514,7 @@ fn failure(turn: &str, message: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_monitor_follows_a_change_without_any_hook() {
     for flags in [REDACTED, "--capture=redacted --send-in-background"] {
         for (change, types) in [
@@ -535,7 +535,7 @@ fn the_monitor_follows_a_change_without_any_hook() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_restarted_agent_resumes_in_full_although_the_old_monitor_is_alive() {
     for (old_flags, change) in [("--capture=metadata", Some(REDACTED)), (REDACTED, None)] {
         let (setup, _old_agent, transcript) = start_turn(old_flags);
@@ -556,7 +556,7 @@ fn a_restarted_agent_resumes_in_full_although_the_old_monitor_is_alive() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_old_agent_stays_restricted_after_another_has_resumed_its_session() {
     let (setup, mut old_agent, transcript) = start_turn(REDACTED);
     setup.install_or_remove(Some("--capture=metadata"));
@@ -625,7 +625,7 @@ fn a_disconnected_session_warns_whenever_it_is_resumed_after_its_end() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn an_unrecognized_agent_stays_restricted_after_a_recognized_one_has_resumed_its_session() {
     let (setup, old_line) = open_session(REDACTED);
     setup.install_or_remove(Some("--capture=metadata"));
@@ -647,7 +647,7 @@ fn new_session_id() -> String {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_session_whose_first_hook_follows_the_change_is_restricted_if_it_has_the_old_commands() {
     // The variable makes the hooks read the processes from `ps`.
     for variables in ["", "TEST_AEP_FALLBACKS=1"] {
@@ -675,7 +675,7 @@ fn a_session_whose_first_hook_follows_the_change_is_restricted_if_it_has_the_old
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_running_turn_takes_no_cancel_once_the_flag_or_the_hooks_are_removed() {
     for change in [None, Some("")] {
         let setup = HookFixture::new("codex");

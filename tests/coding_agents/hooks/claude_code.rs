@@ -19,7 +19,7 @@ fn wait_for_question(setup: &HookFixture, count: usize) -> Value {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_question_of_a_subagent_waits_only_while_the_user_is_away() {
     let setup = HookFixture::new("claude-code");
     let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::Terminal, "");
@@ -42,7 +42,7 @@ fn the_question_of_a_subagent_waits_only_while_the_user_is_away() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_background_session_is_answered_through_the_relay_and_ends_with_its_process() {
     for (title, variables) in [
         ("claude bg-spare", ""),

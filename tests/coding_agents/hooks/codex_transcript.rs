@@ -571,7 +571,7 @@ fn a_goal_that_is_set_during_a_turn_replaces_the_task_in_a_state_without_a_curso
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
     const HOOKS: &str = r#"{"command":"aep-relay hook codex --capture redacted --wait 9s || exit 1","timeout":9}"#;
     const TRUSTED: &str = "[projects.p]\ntrust_level = \"trusted\"\n\
@@ -624,7 +624,7 @@ fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn after_a_change_to_another_hook_the_next_hook_publishes_its_goal() {
     let (setup, transcript) = start_fixture();
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");

@@ -55,7 +55,7 @@ fn silent_relay() -> (HookFixture, Proxy) {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn a_question_is_answered_across_a_distant_link() {
     let (setup, link) = distant_tls_relay();
     let mut questions = Sse::subscribe(&setup.relay, &[("filter", r#"{"type":"attention.requested"}"#)]);
@@ -80,7 +80,7 @@ fn the_listener_opens_its_two_connections_at_the_same_time() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn events_cross_a_distant_link_although_their_hooks_give_up() {
     let (setup, link) = distant_tls_relay();
     for input in [tool_call_input(0), tool_call_input(1), hook_input("SessionEnd", json!({}))] {
@@ -152,7 +152,7 @@ fn the_event_of_a_final_hook_arrives_after_an_outage_without_a_later_hook() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_default_wait_for_a_hold_allows_for_a_slow_connection() {
     let setup = HookFixture::new("codex");
     let link = DistantLink::to(setup.relay.address(), ROUND_TRIP_MS);

@@ -32,7 +32,7 @@ fn with_prefixed_choice_ids(mut case: Value) -> Value {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn codex_hooks_produce_the_events_in_the_fixtures() {
     let fixtures = require::test_data_text("agent-hooks/codex.json");
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
@@ -59,7 +59,7 @@ fn codex_hooks_produce_the_events_in_the_fixtures() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn claude_code_hooks_produce_the_events_in_the_fixtures() {
     let fixtures = require::test_data_text("agent-hooks/claude-code.json");
     let fixtures: Value = serde_json::from_str(&fixtures).unwrap();
@@ -90,7 +90,7 @@ fn claude_code_hooks_produce_the_events_in_the_fixtures() {
 }
 
 #[test]
-#[ignore = "needs Python and unpublished test data"]
+#[ignore = "needs unpublished test data"]
 fn payloads_recorded_from_codex_become_linked_events() {
     let recorded = require::test_data_text("agent-hooks/codex-recorded.jsonl");
     let setup = HookFixture::new("codex");
@@ -115,7 +115,7 @@ fn payloads_recorded_from_codex_become_linked_events() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn claude_code_hooks_reveal_content_only_as_the_capture_level_allows() {
     let private = "PRIVATE password=hunter2";
     let tool = |name: &str, mut members: Value| {
@@ -285,7 +285,7 @@ fn a_value_has_a_digest_only_if_masking_would_not_change_it() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn oversized_output_is_truncated_and_marked_but_keeps_its_digest() {
     let setup = HookFixture::new("claude-code");
     for response in [json!({"stdout": "é".repeat(1 << 17), "stderr": "kept"}), json!(vec!["line"; 50_000])] {

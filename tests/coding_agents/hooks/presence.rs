@@ -13,7 +13,7 @@ use crate::agents::PRESENCE;
 const AWAY: &str = "--wait-while-away --wait-unattended=1h";
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn a_question_waits_if_the_terminal_is_idle_long_enough_and_until_the_user_returns() {
     // The second variant reads the processes from `ps`, as on macOS.
     for variables in ["", "TEST_AEP_FALLBACKS=1"] {
@@ -46,7 +46,7 @@ fn a_question_waits_if_the_terminal_is_idle_long_enough_and_until_the_user_retur
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_claude_code_question_waits_even_for_an_active_user_until_the_next_key_press() {
     let setup = HookFixture::new("claude-code");
     let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::Terminal, "");
@@ -68,7 +68,7 @@ fn a_claude_code_question_waits_even_for_an_active_user_until_the_next_key_press
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn with_interactive_only_a_scripted_run_does_not_wait_but_a_terminal_does() {
     let setup = HookFixture::new("codex");
     let flags = format!("{AWAY} --interactive-only");
@@ -84,7 +84,7 @@ fn with_interactive_only_a_scripted_run_does_not_wait_but_a_terminal_does() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_hook_waits_for_the_answer_itself_if_the_daemon_of_codex_does_not_respond() {
     let setup = HookFixture::new("codex");
     let terminal = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -109,7 +109,7 @@ fn a_hook_waits_for_the_answer_itself_if_the_daemon_of_codex_does_not_respond() 
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn opening_a_new_codex_terminal_ends_the_wait_of_a_daemon_question() {
     let setup = HookFixture::new("codex");
     let first = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -122,7 +122,7 @@ fn opening_a_new_codex_terminal_ends_the_wait_of_a_daemon_question() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_word_exec_in_a_prompt_does_not_hide_the_user_at_the_terminal() {
     let setup = HookFixture::new("codex");
     let arguments = AgentInput::TerminalWith("'fix the exec call'");
@@ -136,7 +136,7 @@ fn the_word_exec_in_a_prompt_does_not_hide_the_user_at_the_terminal() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_question_does_not_wait_if_the_return_of_the_user_could_not_be_seen() {
     let setup = HookFixture::new("codex");
     for (program, input) in [("codex", AgentInput::Elsewhere), ("unknown", AgentInput::Terminal)] {
@@ -147,7 +147,7 @@ fn a_question_does_not_wait_if_the_return_of_the_user_could_not_be_seen() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_question_of_an_absent_user_does_not_wait_if_no_answer_can_arrive() {
     let setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -160,7 +160,7 @@ fn a_question_of_an_absent_user_does_not_wait_if_no_answer_can_arrive() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_return_of_the_user_ends_the_wait_even_if_the_relay_has_frozen() {
     let setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -178,7 +178,7 @@ fn the_return_of_the_user_ends_the_wait_even_if_the_relay_has_frozen() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_question_of_an_absent_user_survives_a_long_outage_of_the_relay() {
     let mut setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -247,7 +247,7 @@ fn the_latest_turn_context_decides_whether_a_person_reviews_a_request() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn with_interactive_only_claude_code_waits_unless_it_is_in_print_mode() {
     const SCRIPTED: &str = "a scripted run does not wait";
     const WAITED: &str = "no answer arrived in time";

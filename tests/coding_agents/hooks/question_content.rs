@@ -73,7 +73,7 @@ fn an_edit_shows_its_identifiers_and_says_whether_its_masked_values_differ() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn every_kind_of_question_warns_of_a_mask_and_reveals_nothing_at_metadata() {
     let claude = HookFixture::new("claude-code");
     let gemini = HookFixture::new("gemini-cli");

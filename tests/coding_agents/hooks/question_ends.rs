@@ -146,7 +146,7 @@ fn the_question_of_the_main_agent_outlasts_a_prompt_during_its_turn() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn esc_closes_a_claude_code_question_once_the_transcript_shows_it() {
     let setup = HookFixture::new("claude-code");
     let transcript = setup.home.0.join("transcript");
@@ -241,7 +241,7 @@ fn the_next_prompt_ends_the_terminal_question_of_a_subagent_only_after_an_interr
 }
 
 #[test]
-#[ignore = "needs ntfy"]
+#[ignore = "needs other programs"]
 fn a_turn_of_codex_that_ends_with_an_unread_message_notifies_and_leaves_no_question() {
     let setup = HookFixture::new("codex");
     let mut ntfy = Ntfy::start(free_address());

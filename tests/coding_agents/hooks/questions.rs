@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn only_an_explicit_allow_answer_grants_permission() {
     let setup = HookFixture::new("codex");
     let denied = json!({"behavior": "deny", "message": "The user denied this request."});
@@ -95,7 +95,7 @@ fn a_text_that_is_cut_inside_an_emoji_is_unescaped_and_masked() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn the_prompt_shows_every_tool_argument_or_the_question_is_left_to_the_terminal() {
     let setup = HookFixture::new("claude-code");
     let arguments =
@@ -123,7 +123,7 @@ fn the_prompt_shows_every_tool_argument_or_the_question_is_left_to_the_terminal(
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn form_answers_are_validated_and_translated_for_claude_code() {
     let setup = HookFixture::new("claude-code");
     let options = json!([{"label": "Red"}, {"label": "Blue"}]);
@@ -223,7 +223,7 @@ fn a_relay_without_a_token_does_not_keep_the_agent_waiting() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn a_request_hides_its_secrets_and_shows_its_programs_and_targets() {
     let setup = HookFixture::new("codex");
     let key = "-----BEGIN PRIVATE KEY-----\nTm90QVJlYWxLZXlOb3RBUmVhbEtleQ\nWnk4dA==\n-----END PRIVATE KEY-----";
@@ -260,7 +260,7 @@ fn a_request_hides_its_secrets_and_shows_its_programs_and_targets() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn a_denial_ends_the_call_that_the_question_was_about() {
     let setup = HookFixture::new("codex");
     for (id, command) in [("first", "make"), ("second", "make clean")] {

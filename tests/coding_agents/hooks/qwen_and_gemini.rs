@@ -29,13 +29,13 @@ fn assert_hooks_match_fixtures(agent: &'static str, count: usize, corrections: &
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn qwen_code_hooks_produce_the_events_in_the_fixtures() {
     assert_hooks_match_fixtures("qwen-code", 20, &json!({}));
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn gemini_cli_hooks_produce_the_fixture_events_except_where_the_recording_differs() {
     let prompt = "write_file wants to modify src/app.ts";
     let corrections = json!({
@@ -74,7 +74,7 @@ fn event_types(events: &[Value]) -> String {
 }
 
 #[test]
-#[ignore = "needs Python and unpublished test data"]
+#[ignore = "needs unpublished test data"]
 fn payloads_recorded_from_qwen_code_make_one_run_per_prompt() {
     let events = replay_recording("qwen-code");
     let asks = "run.started attention.requested attention.timeout";
@@ -88,7 +88,7 @@ fn payloads_recorded_from_qwen_code_make_one_run_per_prompt() {
 }
 
 #[test]
-#[ignore = "needs Python and unpublished test data"]
+#[ignore = "needs unpublished test data"]
 fn recorded_gemini_cli_payloads_get_cause_links_although_they_have_no_call_ids() {
     let events = replay_recording("gemini-cli");
     let expected = "session.started run.started tool.requested tool.completed run.finished session.ended \

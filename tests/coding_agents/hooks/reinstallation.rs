@@ -236,7 +236,7 @@ fn only_a_flag_moves_the_hooks_to_another_relay() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn the_check_uses_the_installed_relay_token_and_ca() {
     let user = User::new();
     fs::copy(Certificate::ca_path(), user.0.0.join("ca.pem")).unwrap();

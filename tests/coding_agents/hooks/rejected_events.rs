@@ -58,7 +58,7 @@ fn events_of_a_forbidden_session_stay_in_the_backlog_and_block_no_other_session(
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn an_event_that_is_always_refused_is_dropped_and_reported_by_an_event() {
     for status in [400, 403, 413] {
         let setup = HookFixture::new("codex");

@@ -36,7 +36,7 @@ fn wait_until_no_monitor_runs(setup: &HookFixture) {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn closing_the_terminal_ends_a_waiting_question_all_runs_and_the_session() {
     let setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -58,7 +58,7 @@ fn closing_the_terminal_ends_a_waiting_question_all_runs_and_the_session() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_codex_daemon_session_outlives_its_terminal_and_ends_with_the_daemon() {
     let setup = HookFixture::new("codex");
     let mut terminal = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
@@ -87,7 +87,7 @@ fn a_codex_daemon_session_outlives_its_terminal_and_ends_with_the_daemon() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn only_the_agent_is_monitored_and_not_a_wrapper_with_a_similar_path() {
     let setup = HookFixture::new("codex");
     for (program, monitors) in
@@ -102,7 +102,7 @@ fn only_the_agent_is_monitored_and_not_a_wrapper_with_a_similar_path() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_first_session_after_a_reboot_ends_the_sessions_from_before_it() {
     let setup = HookFixture::new("claude-code");
     let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::Terminal, "");
@@ -125,7 +125,7 @@ fn the_first_session_after_a_reboot_ends_the_sessions_from_before_it() {
 }
 
 #[test]
-#[ignore = "needs Python and unpublished test data"]
+#[ignore = "needs unpublished test data"]
 fn the_recorded_run_of_a_codex_subagent_ends_with_the_subagent() {
     let recording = require::test_data_text("agent-hooks/codex-subagent-recorded.jsonl");
     let setup = HookFixture::new("codex");
@@ -152,7 +152,7 @@ fn a_state_file_of_the_previous_release_keeps_its_position_and_its_run() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_monitor_that_has_outlived_an_upgrade_leaves_the_newer_state_unchanged() {
     let setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");

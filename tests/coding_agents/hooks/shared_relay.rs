@@ -127,7 +127,7 @@ fn install_succeeds_before_a_relay_runs_with_the_generated_token() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn events_name_their_machine_and_branch_as_the_capture_level_allows() {
     let setup = HookFixture::new("codex");
     let git = |arguments: &str| {

@@ -12,7 +12,7 @@ fn prompt_input() -> Value {
 }
 
 #[test]
-#[ignore = "needs the reference relay and test data"]
+#[ignore = "needs other programs"]
 fn a_metadata_consumer_of_the_reference_relay_sees_no_prompt() {
     let home = TempHome::new();
     let port = free_port();

@@ -25,7 +25,7 @@ fn build_hold_command(question: &Value) -> EventBuilder {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn a_question_goes_to_the_terminal_if_no_watching_client_may_answer() {
     let setup = fixture_with_scoped_token("codex", "read = true");
     let mut reader = connect_with_scoped_token(&setup);
@@ -40,7 +40,7 @@ fn a_question_goes_to_the_terminal_if_no_watching_client_may_answer() {
 }
 
 #[test]
-#[ignore = "needs Python and test data"]
+#[ignore = "needs Python"]
 fn only_a_held_question_keeps_waiting_and_a_hold_only_token_cannot_answer_it() {
     let setup = fixture_with_scoped_token(
         "codex",

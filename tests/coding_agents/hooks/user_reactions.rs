@@ -28,7 +28,7 @@ fn reported_at_desk_values(setup: &HookFixture) -> Vec<bool> {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn only_a_key_press_after_a_terminal_question_counts_as_a_reaction() {
     // The questions go to the terminal at once, and after a wait.
     for (name, program, flags) in
@@ -56,7 +56,7 @@ fn only_a_key_press_after_a_terminal_question_counts_as_a_reaction() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_key_press_is_not_a_reaction_once_the_agent_has_continued() {
     let setup = HookFixture::new("codex");
     let mut agent = start_prompted_agent(&setup, "codex", "UserPromptSubmit");
@@ -68,7 +68,7 @@ fn a_key_press_is_not_a_reaction_once_the_agent_has_continued() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn the_user_going_idle_again_is_reported_while_a_hook_still_blocks_the_agent() {
     let setup = HookFixture::new("codex");
     let mut agent = start_prompted_agent(&setup, "codex", "UserPromptSubmit");
@@ -83,7 +83,7 @@ fn the_user_going_idle_again_is_reported_while_a_hook_still_blocks_the_agent() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn a_claude_code_notification_after_a_user_reaction_opens_no_new_question() {
     let setup = HookFixture::new("claude-code");
     let mut agent = start_prompted_agent(&setup, "claude", "UserPromptSubmit");
@@ -98,7 +98,7 @@ fn a_claude_code_notification_after_a_user_reaction_opens_no_new_question() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn terminal_input_that_starts_no_command_only_delays_the_notification() {
     let setup = HookFixture::new("gemini-cli");
     let mut agent = start_prompted_agent(&setup, "gemini", "BeforeAgent");
@@ -123,7 +123,7 @@ fn terminal_input_that_starts_no_command_only_delays_the_notification() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn one_command_counts_as_the_answer_to_only_one_of_two_questions() {
     let setup = HookFixture::new("codex");
     let mut agent = start_prompted_agent(&setup, "codex", "UserPromptSubmit");
@@ -142,7 +142,7 @@ fn one_command_counts_as_the_answer_to_only_one_of_two_questions() {
 }
 
 #[test]
-#[ignore = "needs bash, script, setsid and ps"]
+#[ignore = "needs other programs"]
 fn approving_an_old_question_in_the_terminal_does_not_suppress_the_next_notification() {
     let setup = HookFixture::new("codex");
     let mut agent = start_prompted_agent(&setup, "codex", "UserPromptSubmit");

@@ -189,7 +189,7 @@ fn run_failed_event(session: &str, seq: u64) -> String {
 }
 
 #[test]
-#[ignore = "needs ntfy"]
+#[ignore = "needs other programs"]
 fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
     require::program_path("ntfy");
     let relay = start_relay();
@@ -239,7 +239,7 @@ fn answered_event(session: &str, seq: u64) -> String {
 }
 
 #[test]
-#[ignore = "needs ntfy"]
+#[ignore = "needs other programs"]
 fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_restart() {
     require::program_path("ntfy");
     let relay = start_relay();

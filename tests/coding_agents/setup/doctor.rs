@@ -91,7 +91,7 @@ impl PrivateCaMachine {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn doctor_tests_the_running_notifier_with_its_own_environment_and_destination() {
     let mut user = PrivateCaMachine::new("agents", "");
     let ca = user.machine.home.0.canonicalize().unwrap().join("ca.pem");
@@ -129,7 +129,7 @@ fn doctor_tests_the_running_notifier_with_its_own_environment_and_destination() 
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn doctor_tests_a_notifier_with_filters_and_names_what_they_leave_out() {
     let mut user = PrivateCaMachine::new("agents", "--session=work --agent qwen --after 50m");
     let _notifier = user.start_notifier();
@@ -154,7 +154,7 @@ fn doctor_tests_a_notifier_with_filters_and_names_what_they_leave_out() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn doctor_reports_a_notifier_that_receives_events_but_sends_nothing() {
     let mut user = PrivateCaMachine::new("busy", "");
     let _notifier = user.start_notifier();
@@ -168,7 +168,7 @@ fn doctor_reports_a_notifier_that_receives_events_but_sends_nothing() {
 }
 
 #[test]
-#[ignore = "needs ntfy"]
+#[ignore = "needs other programs"]
 fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     require::program_path("ntfy");
     let machine = Machine::new();

@@ -43,7 +43,7 @@ impl Drop for Mac {
 }
 
 #[test]
-#[ignore = "needs python3 and a debug build"]
+#[ignore = "needs Python"]
 fn on_macos_setup_loads_and_removes_a_launchd_agent() {
     require::program_path("python3");
     require::unwrap_or_panic_with_remedy("a debug build", "omit --release", cfg!(debug_assertions).then_some(()));

@@ -429,7 +429,7 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
 }
 
 #[test]
-#[ignore = "needs script"]
+#[ignore = "needs other programs"]
 fn the_link_of_a_server_that_is_not_this_relay_gets_no_qr_code() {
     let machine = Machine::new();
     let _relay = machine.start_relay(&machine.run_setup(&[&format!("--hook-flags={PATIENT}")]));

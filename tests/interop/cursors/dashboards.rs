@@ -80,7 +80,7 @@ fn serve_dashboards(sites: &[RestartableRelay]) -> String {
 }
 
 #[test]
-#[ignore = "needs Chromium and caddy"]
+#[ignore = "needs Chromium"]
 fn the_manuals_dashboards_survive_a_disconnect_a_restart_a_stall_and_a_crash() {
     let chromium = Chromium::find_executable();
     require::program_path("caddy");
@@ -92,7 +92,7 @@ fn the_manuals_dashboards_survive_a_disconnect_a_restart_a_stall_and_a_crash() {
 }
 
 #[test]
-#[ignore = "needs Firefox and caddy"]
+#[ignore = "needs Firefox"]
 fn the_manuals_dashboards_survive_the_same_faults_in_firefox() {
     require::installed_programs(&["firefox", "geckodriver", "caddy"]);
     assert_clients_survive_all_faults(|sites| {

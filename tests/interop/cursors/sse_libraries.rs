@@ -11,7 +11,7 @@ fn script_path(name: &str) -> PathBuf {
 }
 
 #[test]
-#[ignore = "needs Python, eventsource and caddy"]
+#[ignore = "needs Python"]
 fn sse_libraries_survive_a_disconnect_a_restart_a_stall_and_a_crash() {
     let python = require::python_with_modules(&["httpx_sse", "ld_eventsource"]);
     let modules = require::env_variable("AEP_EVENTSOURCE_MODULES", "eventsource");

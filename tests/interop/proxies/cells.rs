@@ -303,7 +303,7 @@ impl Traffic {
 }
 
 #[test]
-#[ignore = "needs root, network namespaces, HAProxy, nats-server, openssl, curl and jq"]
+#[ignore = "needs nats-server"]
 fn the_cells_guide_works_as_written() {
     require::installed_programs(&["haproxy", "nats-server", "openssl", "curl", "jq"]);
     network_namespace::run_isolated(follow_the_guide);

@@ -83,7 +83,7 @@ fn check_limit_per_address(site: &str, start: impl FnOnce(&Relay) -> Proxy) {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy, caddy, openssl and curl"]
+#[ignore = "needs other programs"]
 fn behind_every_recipe_each_client_has_its_own_address_limit_and_cannot_name_another() {
     require_tools();
     require::program_path("caddy");

@@ -278,7 +278,7 @@ fn start_caddy(relay: &Relay) -> Proxy {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy, caddy, openssl and curl"]
+#[ignore = "needs other programs"]
 fn caddy_lets_everything_through_but_metrics_and_logs_no_token() {
     require_tools();
     require::program_path("caddy");
@@ -288,7 +288,7 @@ fn caddy_lets_everything_through_but_metrics_and_logs_no_token() {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy, openssl and curl"]
+#[ignore = "needs other programs"]
 fn nginx_lets_everything_through_but_metrics_and_logs_no_token() {
     require_tools();
     let relay = start_relay();
@@ -297,7 +297,7 @@ fn nginx_lets_everything_through_but_metrics_and_logs_no_token() {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy, openssl and curl"]
+#[ignore = "needs other programs"]
 fn haproxy_lets_everything_through_but_metrics_and_logs_no_token() {
     require_tools();
     let relay = start_relay();
@@ -306,7 +306,7 @@ fn haproxy_lets_everything_through_but_metrics_and_logs_no_token() {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy, openssl and curl"]
+#[ignore = "needs other programs"]
 fn a_refused_http2_upload_does_not_affect_the_next_client() {
     require_tools();
     let relay = Relay::start(|options| {
@@ -343,7 +343,7 @@ fn numbered_uuid(number: u32) -> String {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy, caddy, openssl and curl"]
+#[ignore = "needs other programs"]
 fn all_500_sessions_can_be_resumed_through_each_proxy() {
     require_tools();
     require::program_path("caddy");

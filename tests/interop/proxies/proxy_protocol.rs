@@ -62,7 +62,7 @@ fn start_relay(uses_tls: bool, settings: &[(&str, &str)]) -> Relay {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy, openssl and curl"]
+#[ignore = "needs other programs"]
 fn both_versions_give_the_clients_address_with_and_without_tls() {
     require_tools();
     let versions = ["send-proxy check", "send-proxy-v2 proxy-v2-options crc32c check"];
@@ -85,7 +85,7 @@ fn both_versions_give_the_clients_address_with_and_without_tls() {
 }
 
 #[test]
-#[ignore = "needs nginx, HAProxy, openssl and curl"]
+#[ignore = "needs other programs"]
 fn unexpected_header_is_refused_and_the_log_names_the_setting() {
     // Only a trusted peer may send the header. It may also omit it, so that probes can connect directly.
     require_tools();
@@ -108,7 +108,7 @@ fn unexpected_header_is_refused_and_the_log_names_the_setting() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn header_may_be_split_and_a_bad_or_truncated_one_ends_only_its_connection() {
     // A header above 16 KiB also ends its connection.
     let relay = start_relay(false, &SETTINGS);

@@ -11,7 +11,7 @@ use crate::support::devtools::Page;
 use crate::support::*;
 
 #[test]
-#[ignore = "needs Chromium, nginx and HAProxy"]
+#[ignore = "needs Chromium"]
 fn the_page_resumes_200_sessions_through_each_proxy() {
     let program = Chromium::find_executable();
     require_tools();
@@ -51,7 +51,7 @@ fn the_page_resumes_200_sessions_through_each_proxy() {
 }
 
 #[test]
-#[ignore = "needs nginx and HAProxy"]
+#[ignore = "needs other programs"]
 fn each_proxy_tells_the_relay_the_scheme_and_port_of_its_own_pages() {
     require_tools();
     let relay = Relay::start(|options| _ = options.token("added"));
@@ -69,7 +69,7 @@ fn each_proxy_tells_the_relay_the_scheme_and_port_of_its_own_pages() {
 }
 
 #[test]
-#[ignore = "needs Chromium, nginx and HAProxy"]
+#[ignore = "needs Chromium"]
 fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
     let program = Chromium::find_executable();
     require_tools();

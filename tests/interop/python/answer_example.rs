@@ -59,7 +59,7 @@ fn long_question() -> String {
 }
 
 #[test]
-#[ignore = "needs the Python SDK and Node.js 22"]
+#[ignore = "needs Python"]
 fn a_turn_continues_after_a_crash_of_the_relay_until_the_reader_stops_it() {
     for history in ["off", "on"] {
         let port = free_port();
@@ -106,7 +106,7 @@ fn a_turn_continues_after_a_crash_of_the_relay_until_the_reader_stops_it() {
 }
 
 #[test]
-#[ignore = "needs the Python SDK and Node.js 22"]
+#[ignore = "needs Python"]
 fn a_newer_turn_ends_the_older_one_and_finishes() {
     let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_VALIDATE", "strict"));
     let mut reader = start_reader(&relay);

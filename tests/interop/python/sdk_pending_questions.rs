@@ -28,7 +28,7 @@ fn open_question_ids(relay: &Relay) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs Python and the reference relay"]
+#[ignore = "needs Python"]
 fn the_sdks_fixture_gives_the_same_questions_except_after_an_answer_or_the_end_of_a_session() {
     let fixture = require::reference_relay_directory().join("../projection/events.jsonl");
     let lines = Vec::from_iter(std::fs::read_to_string(fixture).unwrap().lines().map(str::to_owned));

@@ -25,7 +25,7 @@ fn expect_notice_without_credentials(command: &RunningCommand, text: &str) {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn notify_tunnels_tls_to_its_destination_and_reaches_the_relay_directly() {
     // A second relay serves as the webhook.
     let webhook = Relay::start(|options| _ = options.tls(Certificate::shared_for_all_tests()));

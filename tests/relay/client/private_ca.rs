@@ -131,7 +131,7 @@ fn expect_quiet_success(command: &mut Command) {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn every_command_connects_with_flags_variables_or_a_configuration_file() {
     for source in [SettingSource::Flags, SettingSource::Variables, SettingSource::File] {
         let mut private = PrivateRelay::start(source);
@@ -153,7 +153,7 @@ fn every_command_connects_with_flags_variables_or_a_configuration_file() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn without_the_ca_a_command_refuses_the_certificate_and_names_the_flag() {
     let private = PrivateRelay::start(SettingSource::Variables);
     let clients = CLIENT_LINES.into_iter().chain(["send s cancel"]).map(|line| private.client(line));
@@ -169,7 +169,7 @@ fn without_the_ca_a_command_refuses_the_certificate_and_names_the_flag() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn dlq_is_not_hindered_by_variables_that_are_meant_for_another_relay() {
     let private = PrivateRelay::start(SettingSource::Variables);
     let other_ca = Certificate::issue(Certificate::P256, 2).cert;
@@ -186,7 +186,7 @@ fn dlq_is_not_hindered_by_variables_that_are_meant_for_another_relay() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn dlq_trusts_only_the_ca_in_its_flag() {
     let private = PrivateRelay::start(SettingSource::Variables);
     let other_ca = Certificate::issue(Certificate::P256, 2).cert;

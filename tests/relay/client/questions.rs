@@ -125,7 +125,7 @@ fn an_overflow_of_the_relays_question_table_is_reported() {
 }
 
 #[test]
-#[ignore = "needs script"]
+#[ignore = "needs other programs"]
 fn a_terminal_shows_how_to_answer_and_no_control_characters() {
     let script = require::program_path("script");
     let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CORES", 1));

@@ -51,7 +51,7 @@ fn one_event_per_session() -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn the_first_response_over_tls_takes_three_round_trips() {
     let relay = Relay::start(|options| _ = options.token("other").tls(Certificate::shared_for_all_tests()));
     let address = relay.address();
@@ -72,7 +72,7 @@ fn the_first_response_over_tls_takes_three_round_trips() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn commands_connect_to_a_server_without_x25519() {
     let certificate = Certificate::shared_for_all_tests();
 

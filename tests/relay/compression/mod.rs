@@ -191,7 +191,7 @@ fn short_writes_long_events_replays_and_shutdown_lose_nothing() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn short_writes_long_events_replays_and_shutdown_lose_nothing_over_tls() {
     assert_short_writes_lose_nothing(true);
 }

@@ -99,7 +99,7 @@ fn waiting_commands_do_not_blame_the_relay_for_a_proxys_502() {
 }
 
 #[test]
-#[ignore = "needs caddy"]
+#[ignore = "needs other programs"]
 fn caddy_without_a_matching_site_is_an_outage() {
     let scene = Scene::new();
     let address = free_address();

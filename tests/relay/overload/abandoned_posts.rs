@@ -18,7 +18,7 @@ fn abandon(relay: &Relay, requests: impl IntoIterator<Item = Vec<u8>>, other_con
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn abandoned_posts_release_their_connections_and_are_still_stored() {
     for protocol in Protocol::BOTH {
         let relay = start_relay(|_| {});
@@ -43,7 +43,7 @@ fn abandoned_posts_release_their_connections_and_are_still_stored() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn a_half_closed_client_reads_an_ordinary_response_after_a_stall() {
     for protocol in Protocol::BOTH {
         let relay = start_relay(|_| {});
@@ -65,7 +65,7 @@ fn a_half_closed_client_reads_an_ordinary_response_after_a_stall() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn too_many_abandoned_posts_refuse_only_posts_of_their_protocol() {
     for protocol in Protocol::BOTH {
         let relay = start_relay(|options| _ = options.env("AEP_MAX_CONNECTIONS", 64));
@@ -89,7 +89,7 @@ fn too_many_abandoned_posts_refuse_only_posts_of_their_protocol() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn all_commands_of_an_abandoned_post_are_delivered() {
     let relay = start_relay(|options| _ = options.token("secret").env("AEP_POST_COMMANDS", "on"));
     let mut agent =

@@ -42,7 +42,7 @@ fn expect_large_and_gzipped_posts_to_pass(relay: &Relay, protocol: Protocol) {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn a_stall_refuses_large_bodies_after_the_timeout_and_keeps_small_ones() {
     for protocol in Protocol::BOTH {
         let relay = start_relay(|options| _ = options.env("AEP_BODY_TIME", 2));
@@ -68,7 +68,7 @@ fn a_stall_refuses_large_bodies_after_the_timeout_and_keeps_small_ones() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn a_burst_stays_unread_during_a_stall_and_is_then_accepted() {
     const POSTS: usize = 60;
 
@@ -95,7 +95,7 @@ fn a_burst_stays_unread_during_a_stall_and_is_then_accepted() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn a_session_event_that_expires_while_its_upload_is_paused_reaches_open_streams() {
     const LIFETIME: Duration = Duration::from_secs(5);
     let relay = start_relay(|options| _ = options.env("AEP_BODY_TIME", 600).env("AEP_CORES", 1));
@@ -134,7 +134,7 @@ fn a_session_event_that_expires_while_its_upload_is_paused_reaches_open_streams(
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn short_gzip_bodies_that_inflate_to_large_ones_are_limited_too() {
     let relay = start_relay(|options| _ = options.env("AEP_BODY_TIME", 1).env("AEP_CORES", 1));
     let _stall = Protocol::Activity.stall_disk(&relay);
@@ -146,7 +146,7 @@ fn short_gzip_bodies_that_inflate_to_large_ones_are_limited_too() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn messages_of_reconnecting_websockets_count_until_the_disk_responds() {
     let relay = start_relay(|options| {
         _ = options
@@ -265,7 +265,7 @@ fn short_messages_of_another_token_pass_throttled_websockets() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn slow_uploads_of_another_protocol_need_not_take_turns_during_a_stall() {
     let relay = start_relay(|options| _ = options.env("AEP_BODY_TIME", 600));
     let _stall = Protocol::Activity.stall_disk(&relay);

@@ -14,7 +14,7 @@ fn wait_for_warning(relay: &Relay) {
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn a_clock_that_is_briefly_a_year_ahead_deletes_nothing_even_across_a_restart() {
     let directory = scratch_path("history");
     let clock = FakeClock::new();
@@ -44,7 +44,7 @@ fn a_clock_that_is_briefly_a_year_ahead_deletes_nothing_even_across_a_restart() 
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn events_expire_after_a_sleep_and_after_a_long_stop() {
     let directory = scratch_path("history");
     let clock = FakeClock::new();
@@ -65,7 +65,7 @@ fn events_expire_after_a_sleep_and_after_a_long_stop() {
 }
 
 #[test]
-#[ignore = "needs libfaketime"]
+#[ignore = "needs other programs"]
 fn events_expire_on_a_relay_that_never_runs_for_an_hour() {
     let directory = scratch_path("history");
     let clock = FakeClock::new();

@@ -369,7 +369,7 @@ fn metrics_report_the_size_and_the_span_of_the_history() {
 
 /// A limit on the size of files makes writes fail as on a full disk, and needs no privileges.
 #[test]
-#[ignore = "needs prlimit"]
+#[ignore = "needs other programs"]
 fn a_full_disk_refuses_publishers_keeps_what_is_stored_and_recovers() {
     let prlimit = require::program_path("prlimit");
     let directory = scratch_path("history");

@@ -52,7 +52,7 @@ fn days_until_expiry(relay: &Relay) -> u64 {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn concatenated_pem_serves_the_whole_chain_and_a_truncated_one_is_rejected() {
     let chain = CertificateChain::new("joined");
     let [cert, middle, key] = ["cert", "middle", "key"].map(|name| fs::read_to_string(chain.0.join(name)).unwrap());
@@ -81,7 +81,7 @@ fn concatenated_pem_serves_the_whole_chain_and_a_truncated_one_is_rejected() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn non_pem_files_are_accepted_or_the_error_gives_a_working_conversion_command() {
     let chain = CertificateChain::new("formats");
     chain.run_shell(
@@ -122,7 +122,7 @@ fn non_pem_files_are_accepted_or_the_error_gives_a_working_conversion_command() 
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn reload_refuses_an_expired_intermediate_and_a_certificate_that_is_not_valid_yet() {
     let chain = CertificateChain::new("validity");
     chain.run_shell(
@@ -144,7 +144,7 @@ fn reload_refuses_an_expired_intermediate_and_a_certificate_that_is_not_valid_ye
 
 #[cfg(feature = "client")]
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn the_error_for_a_plain_self_signed_certificate_gives_the_cause_and_a_working_command() {
     let chain = CertificateChain::new("self-signed");
     // Without `CA:FALSE`, OpenSSL marks a self-signed certificate as a CA, and the commands refuse it as a server's.
@@ -173,7 +173,7 @@ fn update_kubernetes_secret_volume(volume: &Path, version: &str, certificate: &C
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn renewed_files_apply_without_a_signal_but_half_written_ones_and_config_edits_do_not() {
     let volume = Certificate::ca_path().with_file_name("volume");
     let [first, second] = [2, 20].map(|days| Certificate::issue(Certificate::P256, days));

@@ -79,7 +79,7 @@ fn read_until_text(client: &mut Client, text: &str) {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn tls_1_2_and_1_3_negotiate_alpn_resume_and_end_with_close_notify() {
     let relay = start_tls_relay(&[]);
     assert!(relay.startup_message().starts_with("aep-relay on https://127.0.0.1:"));
@@ -100,7 +100,7 @@ fn tls_1_2_and_1_3_negotiate_alpn_resume_and_end_with_close_notify() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn plain_http_is_refused_with_the_reason_and_publishes_nothing() {
     let relay = start_tls_relay(&[]);
     let mut plain = connect_tcp(relay.address());
@@ -116,7 +116,7 @@ fn plain_http_is_refused_with_the_reason_and_publishes_nothing() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn an_unfinished_handshake_times_out_and_a_finished_one_does_not() {
     let relay = start_tls_relay(&[("AEP_HEAD_TIME", "1")]);
     let mut finished = connect_with_handshake(&relay);
@@ -134,7 +134,7 @@ fn an_unfinished_handshake_times_out_and_a_finished_one_does_not() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn a_backlog_of_handshakes_is_spread_over_many_iterations() {
     const HANDSHAKES: usize = 400;
     let relay = start_tls_relay(&[("AEP_CORES", "1")]);
@@ -154,14 +154,14 @@ fn a_backlog_of_handshakes_is_spread_over_many_iterations() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn the_memory_budget_includes_handshakes() {
     let relay = start_tls_relay(&[("AEP_MAX_CONNECTIONS", "128"), ("AEP_LOG", "debug")]);
     wait_until("the budget is logged", || relay.stderr().contains("TLS handshakes and sessions 3 MiB"));
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn records_and_handshake_messages_may_be_split_anywhere() {
     let relay = start_tls_relay(&[]);
     for version in [&TLS12, &TLS13] {
@@ -186,7 +186,7 @@ fn records_and_handshake_messages_may_be_split_anywhere() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn events_flow_while_a_key_update_has_arrived_in_part_and_after_it() {
     let relay = start_tls_relay(&[]);
     let mut client = connect_with_handshake(&relay);
@@ -202,7 +202,7 @@ fn events_flow_while_a_key_update_has_arrived_in_part_and_after_it() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn a_request_that_arrives_with_close_notify_is_answered_and_then_closed() {
     let relay = start_tls_relay(&[]);
     let mut client = connect_with_handshake(&relay);
@@ -212,7 +212,7 @@ fn a_request_that_arrives_with_close_notify_is_answered_and_then_closed() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn mass_disconnect_closes_every_socket_cleanly_and_frees_its_slot() {
     const CLIENTS: usize = 200;
     let relay = start_tls_relay(&[("AEP_CORES", "1"), ("AEP_MAX_CONNECTIONS", &CLIENTS.to_string())]);
@@ -235,7 +235,7 @@ fn mass_disconnect_closes_every_socket_cleanly_and_frees_its_slot() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn damaged_input_ends_only_its_own_connection() {
     let relay = start_tls_relay(&[]);
     let mut damaged = connect_with_handshake(&relay);
@@ -269,7 +269,7 @@ fn damaged_input_ends_only_its_own_connection() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn a_client_over_the_connection_limit_gets_its_refusal_over_tls() {
     let relay = start_tls_relay(&[("AEP_MAX_CONNECTIONS", "1")]);
     let _only = Sse::open(&relay, "/stream");
@@ -278,7 +278,7 @@ fn a_client_over_the_connection_limit_gets_its_refusal_over_tls() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn a_relay_that_is_out_of_descriptors_still_answers_over_tls() {
     let relay = Relay::start(|options| {
         options.tls(Certificate::shared_for_all_tests()).descriptor_limit(40).env("AEP_CORES", 1);
@@ -291,7 +291,7 @@ fn a_relay_that_is_out_of_descriptors_still_answers_over_tls() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn reload_replaces_the_certificate_keeps_connections_and_refuses_a_bad_pair() {
     let [files, expired, renewed] = [2, 0, 20].map(|days| Certificate::issue(Certificate::P256, days));
     let relay = start_tls_relay_with_certificate(&files, &[]);
@@ -322,7 +322,7 @@ fn reload_replaces_the_certificate_keeps_connections_and_refuses_a_bad_pair() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn usual_key_types_and_file_layouts_are_accepted() {
     for (key_type, form) in [
         ("rsa:2048", "pkey -traditional"),
@@ -339,7 +339,7 @@ fn usual_key_types_and_file_layouts_are_accepted() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn unusable_files_are_refused_with_the_cause_and_without_the_key() {
     let good = Certificate::shared_for_all_tests();
     let bad = Certificate::issue(Certificate::P256, 2);
@@ -367,7 +367,7 @@ fn unusable_files_are_refused_with_the_cause_and_without_the_key() {
 
 #[cfg(feature = "client")]
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn commands_and_the_admin_listener_work_with_a_private_ca() {
     let ca = Certificate::ca_path();
     let data = Certificate::ca_path().with_file_name("data");

@@ -11,7 +11,7 @@ fn short_writes_and_resets_lose_nothing_for_other_consumers() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs other programs"]
 fn short_writes_and_resets_lose_nothing_for_other_consumers_over_tls() {
     assert_short_writes_lose_nothing(true);
 }
@@ -43,7 +43,7 @@ fn assert_short_writes_lose_nothing(tls: bool) {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs Python"]
 fn relay_falls_back_to_send_when_seccomp_forbids_io_uring() {
     const IO_URING_SETUP: u32 = 425;
     for (mode, action, reason) in [("auto", KILL, "a seccomp filter"), ("on", EPERM, "AEP_IO_URING is on, but")] {

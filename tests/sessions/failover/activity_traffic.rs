@@ -69,13 +69,13 @@ fn expect_tails_and_publishers_share_a_relay(program: &str, has_backup: bool) {
 }
 
 #[test]
-#[ignore = "needs haproxy and openssl"]
+#[ignore = "needs other programs"]
 fn behind_haproxy_tail_clients_follow_publishers_to_the_backup_and_back() {
     expect_tails_and_publishers_share_a_relay("haproxy", true);
 }
 
 #[test]
-#[ignore = "needs nginx and openssl"]
+#[ignore = "needs other programs"]
 fn behind_nginx_tail_clients_and_publishers_wait_for_the_first_relay() {
     expect_tails_and_publishers_share_a_relay("nginx", false);
 }

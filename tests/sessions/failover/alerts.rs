@@ -49,7 +49,7 @@ fn expect_alert_firing(samples: &[Sample], instances: usize) {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL and promtool"]
+#[ignore = "needs PostgreSQL"]
 fn the_no_active_relay_alert_fires_while_neither_relay_can_load_the_store() {
     require::program_path("promtool");
     let postgres = Postgres::start();

@@ -173,7 +173,7 @@ fn the_least_privilege_recipe_works_and_check_config_finds_each_missing_step() {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL and pgbouncer"]
+#[ignore = "needs PostgreSQL"]
 fn the_schema_recipe_keeps_every_table_out_of_public_also_through_pgbouncer() {
     require::program_path("pgbouncer");
     let mut postgres = Postgres::start();
@@ -288,7 +288,7 @@ fn an_account_command_upgrades_the_tables_although_it_cannot_see_other_connectio
 }
 
 #[test]
-#[ignore = "needs PostgreSQL and pgbouncer"]
+#[ignore = "needs PostgreSQL"]
 fn a_pooler_works_with_a_single_connection_but_is_refused_in_statement_mode() {
     require::program_path("pgbouncer");
     let mut postgres = Postgres::start();

@@ -49,7 +49,7 @@ fn expect_untrusted(postgres: &Postgres, url: &str, cause: &str) {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL, and root to mount a hosts file"]
+#[ignore = "needs PostgreSQL"]
 fn a_remote_server_without_tls_or_a_trusted_certificate_is_refused_until_the_url_has_a_remedy() {
     let postgres = Postgres::start();
     let url = |rest: &str| remote_url(&[postgres.port], rest);
@@ -77,7 +77,7 @@ fn a_remote_server_without_tls_or_a_trusted_certificate_is_refused_until_the_url
 }
 
 #[test]
-#[ignore = "needs PostgreSQL, and root to mount a hosts file"]
+#[ignore = "needs PostgreSQL"]
 fn an_unreachable_remote_server_makes_a_standby_that_verifies_it_later() {
     let postgres = Postgres::start();
     let [ca, other, roots] = ["ca.crt", "other.crt", "roots"].map(|name| postgres.files.file_path(name));

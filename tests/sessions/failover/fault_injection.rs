@@ -194,7 +194,7 @@ enum InjectedFault {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL and haproxy"]
+#[ignore = "needs PostgreSQL"]
 fn seeded_faults_lose_no_accepted_task_and_redeliver_no_acknowledged_one() {
     use InjectedFault::*;
     const FAULTS: [InjectedFault; 6] = [Kill, Pause, Terminate, Partition, CrashDatabase, FreezeWorker];

@@ -179,7 +179,7 @@ fn expect_balancer_routes_to_active_relay(program: &str) {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL and haproxy"]
+#[ignore = "needs PostgreSQL"]
 fn the_haproxy_recipe_sends_sessions_to_the_active_relay() {
     // The recipe also moves activity traffic to the second relay while the first is down. When the first returns,
     // HAProxy disconnects those clients, so that they reconnect to it.
@@ -187,7 +187,7 @@ fn the_haproxy_recipe_sends_sessions_to_the_active_relay() {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL and nginx"]
+#[ignore = "needs PostgreSQL"]
 fn the_nginx_recipe_sends_sessions_to_the_active_relay() {
     // nginx has no active health checks, so it repeats a request on the other relay after a standby's 503. Repeating a
     // POST is safe, because the events keep their ids. nginx may try the standby first, which takes a second while that
@@ -196,7 +196,7 @@ fn the_nginx_recipe_sends_sessions_to_the_active_relay() {
 }
 
 #[test]
-#[ignore = "needs haproxy, nginx and openssl"]
+#[ignore = "needs other programs"]
 fn both_recipes_answer_503_with_retry_after_while_no_relay_is_active() {
     let relays = [(); 2].map(|()| start_relay(&database_url(free_port()), |_| {}));
     for program in ["haproxy", "nginx"] {

@@ -112,7 +112,7 @@ fn a_standby_takes_over_after_a_crash_when_the_lease_ends() {
 }
 
 #[test]
-#[ignore = "needs PostgreSQL and pgbouncer"]
+#[ignore = "needs PostgreSQL"]
 fn a_takeover_works_through_pgbouncer_and_leaves_no_session_state() {
     require::program_path("pgbouncer");
     let mut postgres = Postgres::start();

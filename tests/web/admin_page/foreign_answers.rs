@@ -26,7 +26,7 @@ fn expect_live(page: &mut Page) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn the_admin_page_reports_a_sign_out_and_continues_with_its_token() {
     let (_relay, admin, proxy, mut page) = open_page_behind_proxy();
 

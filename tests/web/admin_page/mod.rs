@@ -22,7 +22,7 @@ pub fn start_with_admin_listener(port: u16) -> (Relay, SocketAddr) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn an_operator_sees_lagging_consumers_and_disconnects_them() {
     let program = Chromium::find_executable();
     let (mut relay, admin) = start_with_admin_listener(0);
@@ -116,7 +116,7 @@ fn disconnect_buttons_take_a_double_click_and_do_not_move_under_the_pointer() {
 }
 
 #[test]
-#[ignore = "needs Chromium, axe-core and PostgreSQL"]
+#[ignore = "needs Chromium"]
 fn the_page_shows_the_role_before_and_after_a_takeover() {
     let program = Chromium::find_executable();
     let database = postgres::Postgres::start();
@@ -142,7 +142,7 @@ fn the_page_shows_the_role_before_and_after_a_takeover() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn the_page_names_a_slow_consumer_a_heavy_publisher_and_a_failing_store() {
     let program = Chromium::find_executable();
     let directory = scratch_path("history");

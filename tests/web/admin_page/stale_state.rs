@@ -31,7 +31,7 @@ fn expect_on_screen(page: &mut Page, selector: &str, text: &str) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn the_page_notices_a_frozen_relay_and_a_dead_one_behind_an_open_proxy() {
     let (frozen, admin) = start_with_admin_listener(0);
     let (mut dead, behind_proxy) = start_with_admin_listener(0);
@@ -69,7 +69,7 @@ fn the_page_notices_a_frozen_relay_and_a_dead_one_behind_an_open_proxy() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn lists_and_actions_show_their_true_state_on_a_phone() {
     let (relay, admin) = start_with_admin_listener(0);
     let _streams: Vec<_> =

@@ -7,7 +7,7 @@ use crate::support::two_cells::{MOVING, TwoCells};
 use crate::support::*;
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn the_watch_page_names_its_cell_and_follows_a_key_that_moves() {
     let cells = TwoCells::start();
     let url = cells.url(&format!("/k/acme/#token={TOKEN}"));

@@ -56,7 +56,7 @@ fn wait_for_activity(page: &mut Page, activity: &str) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_cancellation_reports_a_late_reply_and_an_agent_that_has_gone() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent = SlowAgent::start_run(&relay, 0, "a");
@@ -104,7 +104,7 @@ fn a_session_that_was_paused_long_ago_is_idle_in_the_list_once_its_agent_has_gon
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_session_is_paused_from_the_acceptance_until_it_resumes_and_has_no_buttons_once_ended() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent = SlowAgent::start_run(&relay, 0, "a");
@@ -181,7 +181,7 @@ fn a_filter_does_not_change_the_state_of_a_session() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_token_gets_only_the_buttons_that_it_may_use() {
     let directory = scratch_directory("button-tokens");
     let tokens = [

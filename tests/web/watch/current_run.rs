@@ -78,7 +78,7 @@ fn cancel_failure(message: Option<&str>) -> Value {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn the_outcome_of_a_cancellation_is_shown_until_the_next_run() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "codex", CANCELS);

@@ -9,7 +9,7 @@ use crate::support::temp_home::{TOKEN, TempHome};
 use crate::support::*;
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn the_demo_url_opens_a_question_and_the_agent_reacts_to_the_answer() {
     let program = Chromium::find_executable();
     let mut demo = Relay::start(|options| {

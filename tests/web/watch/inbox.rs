@@ -21,7 +21,7 @@ fn permission_request_data(page: &mut Page, text: &str, minutes: u32) -> Value {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     let program = Chromium::find_executable();
     let relay = Relay::start(|options| _ = options.token("sesame"));

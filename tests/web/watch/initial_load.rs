@@ -116,7 +116,7 @@ fn the_page_downloads_under_a_megabyte_to_find_50_questions_in_a_stored_history(
 
 #[cfg(feature = "cluster")]
 #[test]
-#[ignore = "needs Chromium and nats-server"]
+#[ignore = "needs Chromium"]
 fn the_page_downloads_under_a_megabyte_to_find_50_questions_in_a_cluster() {
     let nats = super::nats::Nats::start();
     let relay = nats.start_relay();

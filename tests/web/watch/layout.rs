@@ -113,7 +113,7 @@ fn open_page_with_three_questions<'a>(
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn three_cards_fit_a_laptop_screen_with_distinct_line_wraps_and_buttons() {
     let home = TempHome::new();
     let relay = Relay::start(|options| _ = options.token(TOKEN));
@@ -152,7 +152,7 @@ fn three_cards_fit_a_laptop_screen_with_distinct_line_wraps_and_buttons() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_long_patch_scrolls_in_its_card_and_hides_no_buttons_even_beside_a_timeline() {
     let home = TempHome::new();
     let relay = Relay::start(|options| _ = options.token(TOKEN));

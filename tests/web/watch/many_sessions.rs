@@ -139,7 +139,7 @@ fn checkouts_with_one_name_show_their_machine_and_branch() {
 /// The events of all sessions, and those of the selected one, may each have 64 million characters. Beyond that, the
 /// oldest are removed. A list has at most 5,000 rows, and a search reaches older ones.
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn old_events_load_on_demand_and_can_be_searched_opened_and_downloaded() {
     let program = Chromium::find_executable();
     let relay = Relay::start_default();
@@ -218,7 +218,7 @@ fn a_new_question_raises_a_browser_notification_once_notifications_are_enabled()
 }
 
 #[test]
-#[ignore = "needs Chromium and unpublished test data"]
+#[ignore = "needs unpublished test data"]
 fn the_recorded_trace_is_listed_and_each_tool_call_is_paired() {
     let program = Chromium::find_executable();
     let trace = require::test_data_text("traces/metadata.jsonl");

@@ -118,7 +118,7 @@ fn accept_next_command(agent: &mut Ws, run: &RunEvents, seq: u64) -> Value {
 
 /// The event list starts with the five most recently active sessions, and adds all new events.
 #[test]
-#[ignore = "needs Chromium, axe-core and curl"]
+#[ignore = "needs Chromium"]
 fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {
     let program = Chromium::find_executable();
     let mut relay = Relay::start(|options| {

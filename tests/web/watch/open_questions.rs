@@ -219,7 +219,7 @@ fn a_link_to_a_closed_question_shows_the_open_ones_while_its_history_fails() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn the_page_loads_a_truncated_request_and_warns_of_an_overflow() {
     let relay = Relay::start(|options| {
         options.env("AEP_BUFFER_BYTES", "4MiB").env("AEP_MAX_BODY", "128KiB").env("AEP_BUFFER", 2);
@@ -336,7 +336,7 @@ fn dismiss_closes_a_question_on_every_page_unless_the_token_may_not_answer() {
 
 /// A deadline is near when less than 15 minutes are left.
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_card_shows_how_long_it_has_waited_until_its_deadline_is_near() {
     let relay = Relay::start_default();
     let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
@@ -578,7 +578,7 @@ fn an_idle_page_downloads_its_questions_only_once() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn dismiss_asks_first_and_withdraws_its_question_when_the_agent_returns() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     relay.publish(&[question_event("s", 0, "q").build()]);

@@ -32,7 +32,7 @@ fn wait_for_listed_type(page: &mut Page, kind: &str, count: usize) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn listing_older_sessions_during_an_outage_or_after_a_restart_loses_no_event() {
     let directory = scratch_directory("page-outage");
     let start = |port: u16| {
@@ -111,7 +111,7 @@ fn the_page_reports_a_frozen_relay_and_then_catches_up() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_download_reports_its_own_outcome_and_never_saves_an_empty_file() {
     let mut relay = Relay::start_default();
     let port = relay.address().port();

@@ -44,7 +44,7 @@ pub(super) fn run_hook(home: &TempHome, relay: &Relay, agent: &str, payload: &st
 }
 
 #[test]
-#[ignore = "needs Chromium and unpublished test data"]
+#[ignore = "needs unpublished test data"]
 fn the_page_shows_the_expected_session_state_after_every_recorded_hook() {
     let program = Chromium::find_executable();
     let home = TempHome::new();

@@ -55,7 +55,7 @@ pub(super) fn assert_on_first_screen(page: &mut Page, selector: &str) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_phone_shows_the_task_and_the_message_first_and_folds_the_events_away() {
     let home = TempHome::new();
     let relay = Relay::start(|options| _ = options.token(TOKEN));
@@ -97,7 +97,7 @@ fn a_phone_shows_the_task_and_the_message_first_and_folds_the_events_away() {
 }
 
 #[test]
-#[ignore = "needs Chromium and unpublished test data"]
+#[ignore = "needs unpublished test data"]
 fn each_recorded_turn_shows_the_prompt_and_the_message_of_the_main_agent() {
     let home = TempHome::new();
     let relay = Relay::start(|options| _ = options.token(TOKEN));
@@ -165,7 +165,7 @@ fn a_long_run_with_subagents_shows_its_own_task_and_is_the_one_that_is_cancelled
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_run_whose_start_was_evicted_shows_the_quoted_task_and_can_be_cancelled() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "codex", CANCELS);

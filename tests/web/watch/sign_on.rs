@@ -141,7 +141,7 @@ fn a_page_with_its_own_token_reports_each_sign_out_and_loses_nothing() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_page_that_is_signed_out_closes_its_websocket_and_notifies_once() {
     let mut site = Site::open(ADD_TOKEN, "/");
     site.page.call_browser_devtools_method("Browser.grantPermissions", json!({"permissions": ["notifications"]}));
@@ -219,7 +219,7 @@ fn a_signed_out_page_only_asks_for_json_and_pauses_while_the_user_signs_in() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn an_outage_or_a_false_success_is_not_a_sign_out_and_keeps_the_token_and_the_questions() {
     let mut site = Site::open(FORWARD, "/#token=sesame&remember=1");
     site.ask("waits");

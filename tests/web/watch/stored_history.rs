@@ -206,7 +206,7 @@ fn the_page_warns_only_if_the_list_of_sessions_is_incomplete() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_hard_reboot_is_named_with_its_date_until_the_user_dismisses_it() {
     let start = |directory: &std::path::Path, port: u16| {
         Relay::start(|options| {

@@ -267,7 +267,7 @@ fn session_lists_with_long_names_return_short_pages_that_can_be_continued() {
 }
 
 #[test]
-#[ignore = "needs root, to mount a small file system"]
+#[ignore = "needs root"]
 fn a_history_that_has_filled_its_disk_still_migrates_erases_expires_and_recovers() {
     crate::store::tests::run_on_small_disk(fill_the_disk_and_recover);
 }

@@ -98,13 +98,13 @@ fn assert_cases_pass_on_every_store(restarts: bool) {
 }
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn late_and_repeated_events_open_or_close_no_further_question() {
     assert_cases_pass_on_every_store(false);
 }
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn a_restart_after_every_event_leaves_the_same_questions_open() {
     assert_cases_pass_on_every_store(true);
 }

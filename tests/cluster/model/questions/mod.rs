@@ -26,7 +26,7 @@ use reference::{Model, string_member};
 const ROUND_OPERATIONS: usize = 150;
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn every_store_answers_like_the_model() {
     thread::scope(|scope| {
         for store in Store::selected_by_env() {
@@ -63,7 +63,7 @@ fn compare_with_model(deployment: Deployment) {
 }
 
 #[test]
-#[ignore = "needs nats-server and libfaketime"]
+#[ignore = "needs nats-server"]
 fn a_full_store_answers_like_the_model() {
     thread::scope(|scope| {
         for store in Store::selected_by_env() {

@@ -16,7 +16,7 @@ fn wait_for_exit(mut exec: Child) {
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn after_setup_the_real_codex_exec_waits_for_an_answer_only_if_configured_to() {
     run_in_network_namespace(|| {
         assert_isolated();
@@ -51,7 +51,7 @@ fn after_setup_the_real_codex_exec_waits_for_an_answer_only_if_configured_to() {
 }
 
 #[test]
-#[ignore = "needs Codex and network namespaces"]
+#[ignore = "needs a coding agent"]
 fn the_real_codex_runs_its_users_hooks_while_ours_are_changed_broken_or_removed() {
     run_in_network_namespace(|| {
         assert_isolated();

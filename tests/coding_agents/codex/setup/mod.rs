@@ -81,7 +81,7 @@ fn decode_qr_code(printed: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs Codex, Chromium, a systemd user instance and ntfy"]
+#[ignore = "needs a coding agent"]
 fn after_setup_a_phone_allows_a_command_of_the_real_codex_before_and_after_a_reboot() {
     let remedy = "install systemd, and run as root with cgroup v2";
     require::unwrap_or_panic_with_remedy("a systemd user instance", remedy, UserSystemd::is_available().then_some(()));

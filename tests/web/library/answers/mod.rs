@@ -68,7 +68,7 @@ fn example_command(script: &str) -> Command {
 
 #[cfg(feature = "client")]
 #[test]
-#[ignore = "needs Node.js 22 and the AI SDK"]
+#[ignore = "needs Node.js"]
 fn the_library_passes_npm_test() {
     require_node_packages();
     let path = format!("{ROOT}/target/ci/node22/bin:{}", std::env::var("PATH").unwrap());
@@ -78,20 +78,20 @@ fn the_library_passes_npm_test() {
 }
 
 #[test]
-#[ignore = "needs Chromium, Node.js 22 and the AI SDK"]
+#[ignore = "needs Chromium"]
 fn use_chat_passes_the_scenarios_in_memory() {
     expect_tests_pass(&mut scenarios_command(&create_project(), "memory"));
 }
 
 #[test]
-#[ignore = "needs Chromium, Node.js 22 and the AI SDK"]
+#[ignore = "needs Chromium"]
 fn use_chat_passes_the_scenarios_with_a_history() {
     expect_tests_pass(&mut scenarios_command(&create_project(), "history"));
 }
 
 #[cfg(feature = "cluster")]
 #[test]
-#[ignore = "needs Chromium, Node.js 22, the AI SDK and nats-server"]
+#[ignore = "needs Chromium"]
 fn use_chat_passes_the_scenarios_in_a_cluster() {
     let nats_server = require::program_path("nats-server");
     let project = create_project();
@@ -104,7 +104,7 @@ fn use_chat_passes_the_scenarios_in_a_cluster() {
 
 #[cfg(feature = "client")]
 #[test]
-#[ignore = "needs Chromium, axe-core, Node.js 22, the AI SDK, Pydantic AI and network namespaces"]
+#[ignore = "needs Chromium"]
 fn the_guide_works_as_written() {
     crate::support::network_namespace::run_isolated(|| {
         let python = require::python_with_modules(&["fastapi", "uvicorn"]);
@@ -114,7 +114,7 @@ fn the_guide_works_as_written() {
 }
 
 #[test]
-#[ignore = "needs Chromium, axe-core, Node.js 22, the AI SDK and network namespaces"]
+#[ignore = "needs Chromium"]
 fn the_example_shows_each_outage_and_keeps_the_conversation() {
     crate::support::network_namespace::run_isolated(|| {
         expect_tests_pass(&mut example_command("browser/outages.test.mjs"))

@@ -29,7 +29,7 @@ fn set_up_app_project(project: &Path, relay: &Relay) {
 }
 
 #[test]
-#[ignore = "needs Chromium, npm, TypeScript and Vite"]
+#[ignore = "needs Chromium"]
 fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
     let chromium = Chromium::find_executable();
     let [tsc, vite] = ["axe/node_modules/.bin/tsc", "vite/node_modules/.bin/vite"]

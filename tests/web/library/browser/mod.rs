@@ -168,7 +168,7 @@ fn the_client_asks_for_a_token_until_one_works_and_stops_on_a_bad_filter() {
 }
 
 #[test]
-#[ignore = "needs Chromium, Python and test data"]
+#[ignore = "needs Chromium"]
 fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
     let program = Chromium::find_executable();
     let relay = Relay::start(|options| {

@@ -59,7 +59,7 @@ fn relay_with_history(port: u16, directory: &Path) -> Relay {
 }
 
 #[test]
-#[ignore = "needs the Python SDK"]
+#[ignore = "needs Python"]
 fn the_agent_is_answered_or_cancelled_after_a_restart_and_a_crash() {
     // `ask.py` stays answerable because it reconnects with the same `identity` and repeats its question.
     let port = free_port();
@@ -100,7 +100,7 @@ fn the_agent_is_answered_or_cancelled_after_a_restart_and_a_crash() {
 }
 
 #[test]
-#[ignore = "needs the Python SDK"]
+#[ignore = "needs Python"]
 fn the_agent_asks_again_after_a_relay_without_history_has_crashed() {
     let port = free_port();
     let start = || Relay::start(|options| _ = options.token("sesame").env("AEP_PORT", port));
@@ -117,7 +117,7 @@ fn the_agent_asks_again_after_a_relay_without_history_has_crashed() {
 }
 
 #[test]
-#[ignore = "needs the Python SDK"]
+#[ignore = "needs Python"]
 fn the_agent_reconnects_after_a_nat_has_forgotten_its_connection() {
     // `ask.py` pings, so it notices a silent link.
     let relay = Relay::start(|options| _ = options.token("sesame"));
@@ -144,7 +144,7 @@ fn the_agent_reconnects_after_a_nat_has_forgotten_its_connection() {
 }
 
 #[test]
-#[ignore = "needs the Python SDK, Node.js 22, npm and TypeScript"]
+#[ignore = "needs Python"]
 fn the_approval_bot_keeps_approving_tools_after_it_or_the_relay_restarts() {
     // `approve.mjs` needs no saved state, so it survives its own restart.
     let node = node_22_path();
@@ -199,7 +199,7 @@ fn the_approval_bot_keeps_approving_tools_after_it_or_the_relay_restarts() {
 }
 
 #[test]
-#[ignore = "needs the Python SDK"]
+#[ignore = "needs Python"]
 fn ctrl_c_makes_the_agent_close_its_question() {
     crate::support::program::restore_signals_for_children();
     let relay = relay_with_history(free_port(), &scratch_directory("ask"));

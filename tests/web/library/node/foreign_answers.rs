@@ -23,7 +23,7 @@ fn request_results(relay: &Relay, proxy: &ScriptedProxy) -> Vec<Value> {
 }
 
 #[test]
-#[ignore = "needs Node.js and ws"]
+#[ignore = "needs Node.js"]
 fn a_request_that_another_server_answers_throws_a_foreign_error() {
     let relay = Relay::start_default();
     let proxy = ScriptedProxy::start(|request| match request.target.as_str() {
@@ -55,7 +55,7 @@ fn a_request_that_another_server_answers_throws_a_foreign_error() {
 }
 
 #[test]
-#[ignore = "needs Node.js and ws"]
+#[ignore = "needs Node.js"]
 fn a_relays_successes_and_refusals_are_its_own() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let address = relay.address();

@@ -80,7 +80,7 @@ fn await_connection_state(program: &mut Program, state: &str) -> Value {
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn a_refused_connection_is_retried_without_a_timeout_or_a_crash() {
     for web_socket in ["builtin", "ws-option", "ws-global"] {
         let relay = Relay::start_default();
@@ -104,7 +104,7 @@ fn a_refused_connection_is_retried_without_a_timeout_or_a_crash() {
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn a_refused_upgrade_is_retried_without_a_timeout_or_a_crash() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     for web_socket in ["builtin", "ws-option"] {
@@ -121,7 +121,7 @@ fn a_refused_upgrade_is_retried_without_a_timeout_or_a_crash() {
 }
 
 #[test]
-#[ignore = "needs Node.js and ws"]
+#[ignore = "needs Node.js"]
 fn without_a_websocket_subscriptions_throw_and_requests_work() {
     let relay = Relay::start_default();
     relay.publish(&[event("s", 0).build(), event("s", 1).kind("attention.requested").build()]);
@@ -134,7 +134,7 @@ fn without_a_websocket_subscriptions_throw_and_requests_work() {
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn calls_act_in_order_with_their_values_and_not_after_close() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let output = script_command(node_22_path(), "calls.mjs", &relay, relay.address()).output().unwrap();

@@ -56,7 +56,7 @@ fn questions_request_count(relay: &Relay) -> u64 {
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn events_open_close_and_move_questions_that_match_the_filter() {
     let relay = start_relay();
     let ask = |session: &str| {
@@ -95,7 +95,7 @@ fn events_open_close_and_move_questions_that_match_the_filter() {
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn a_periodic_refresh_picks_up_changes_that_no_subscribed_event_reports() {
     let relay = start_relay();
     let mut agent = Ws::connect_with_role(&relay, "emitter", "agent");
@@ -110,7 +110,7 @@ fn a_periodic_refresh_picks_up_changes_that_no_subscribed_event_reports() {
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn the_list_is_reloaded_after_a_reconnect_and_after_a_crash() {
     for web_socket in ["builtin", "ws-option"] {
         let port = free_port();
@@ -145,7 +145,7 @@ fn the_list_is_reloaded_after_a_reconnect_and_after_a_crash() {
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn a_long_list_is_read_in_pages_and_a_busy_relay_causes_few_requests() {
     let relay = start_relay();
     let ask = |sessions: std::ops::Range<u32>| {
@@ -171,7 +171,7 @@ fn a_long_list_is_read_in_pages_and_a_busy_relay_causes_few_requests() {
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn a_scoped_token_sees_its_questions_and_a_wrong_one_is_reported() {
     let config = scratch_path("config.toml");
     let token_file = scratch_path("token");
@@ -194,7 +194,7 @@ fn a_scoped_token_sees_its_questions_and_a_wrong_one_is_reported() {
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn a_refused_filter_or_a_missing_route_ends_the_watch_and_an_overflow_is_reported() {
     let relay = start_relay();
     let server = |status: &'static str, body: &'static str| {
@@ -225,7 +225,7 @@ fn a_refused_filter_or_a_missing_route_ends_the_watch_and_an_overflow_is_reporte
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn one_clients_dismissal_leaves_another_clients_list() {
     let relay = start_relay();
     relay.publish(&[question_event("s").build()]);
@@ -241,7 +241,7 @@ fn one_clients_dismissal_leaves_another_clients_list() {
 }
 
 #[test]
-#[ignore = "needs Node.js 22 and ws"]
+#[ignore = "needs Node.js"]
 fn a_minutes_checks_of_an_unchanged_list_of_two_pages_transfer_under_10_kb() {
     let relay = start_relay();
     let mut agent = Ws::connect_with_role(&relay, "emitter", "agent");

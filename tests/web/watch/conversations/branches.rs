@@ -75,7 +75,7 @@ fn watch_chat() -> (Relay, Page) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn edits_regenerations_and_removals_mark_all_that_the_user_no_longer_sees() {
     let (relay, mut page) = watch_chat();
     let seed = [answer("hi", "Welcome"), question("q1", "Capital?"), answer("a1", "Of what?"), finished()];

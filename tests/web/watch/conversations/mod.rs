@@ -82,7 +82,7 @@ fn wait_for_texts(page: &mut Page, texts: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn live_text_survives_a_reload_and_a_reconnect_until_the_stored_message_replaces_it() {
     let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_BUFFER", 10_000));
     let wire = Proxy::forward_to(relay.address());
@@ -296,7 +296,7 @@ fn a_download_has_the_live_session_whatever_is_loaded_or_says_what_it_lacks() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn long_names_show_where_they_differ_and_an_answer_without_text_names_its_parts() {
     let relay = Relay::start_default();
     let prefix = "acme-corporation/customer-support/europe/annabelle.fitzgerald/conversation-";

@@ -30,7 +30,7 @@ fn answer_to(agent: &mut Agent, page: &mut Page, data: Value, act: impl FnOnce(&
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn every_entry_is_sent_unchanged_with_any_button() {
     let (relay, mut page) = open_session_page();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);

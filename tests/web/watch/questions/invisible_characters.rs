@@ -32,7 +32,7 @@ fn matched_by(page: &mut crate::support::devtools::Page, expression: &str) -> Ha
 }
 
 #[test]
-#[ignore = "needs Chromium and script"]
+#[ignore = "needs Chromium"]
 fn the_page_and_the_commands_escape_the_same_characters() {
     require::installed_programs(&["script"]);
     let (relay, mut page) = open_session_page();

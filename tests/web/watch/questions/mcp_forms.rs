@@ -43,7 +43,7 @@ fn hook_output(hook: Child) -> Value {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_form_shows_its_descriptions_enforces_its_constraints_and_keeps_every_digit() {
     let home = TempHome::new();
     let (relay, mut page) = open_session_page();
@@ -120,7 +120,7 @@ fn a_form_shows_its_descriptions_enforces_its_constraints_and_keeps_every_digit(
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_request_takes_an_empty_choice_single_lines_a_refusal_or_a_confirmation() {
     let home = TempHome::new();
     let (relay, mut page) = open_session_page();

@@ -83,7 +83,7 @@ fn wait_for_enabled_button_count(page: &mut Page, count: usize) {
 
 /// Arrows in the margin mark wrapped lines. Buttons ignore clicks for 0.8 seconds after they appear or move.
 #[test]
-#[ignore = "needs Chromium, Python and test data"]
+#[ignore = "needs Chromium"]
 fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
     let (relay, mut page) = open_session_page();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
@@ -167,7 +167,7 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
 }
 
 #[test]
-#[ignore = "needs Chromium, axe-core, Python and test data"]
+#[ignore = "needs Chromium"]
 fn forms_text_answers_and_commands_match_the_schemas() {
     let (relay, mut page) = open_session_page();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
@@ -296,7 +296,7 @@ fn a_question_that_cannot_be_answered_says_why() {
 
 /// A `label`'s later lines are shown as a description.
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
     let (relay, mut page) = open_session_page();
     let args = json!({"tool": {"name": "Write"}, "args": {"file_path": "deploy.sh", "content": "set -e\nrm -rf /srv"}});

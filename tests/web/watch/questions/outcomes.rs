@@ -36,7 +36,7 @@ fn deny(page: &mut Page, position: usize) {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn each_outcome_appears_in_the_place_of_its_card_on_a_phone() {
     let (relay, mut page) = open_session_page();
     page.resize(390, 664);
