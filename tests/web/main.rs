@@ -9,4 +9,6 @@ mod support;
 
 mod admin_page;
 mod library;
+#[cfg(feature = "client")]
+mod path_prefixes;
 mod watch;

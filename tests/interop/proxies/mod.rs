@@ -4,7 +4,6 @@
 #[cfg(feature = "cluster")]
 mod cells;
 mod client_addresses;
-mod prefixes;
 mod proxy_protocol;
 mod watch_page;
 
