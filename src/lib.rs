@@ -57,6 +57,7 @@
 mod admin;
 mod auth;
 mod base;
+mod cli;
 mod client;
 #[cfg(feature = "cluster")]
 mod cluster;

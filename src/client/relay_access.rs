@@ -1,6 +1,6 @@
 //! Chooses the token and the CAs with which a command connects to a relay.
 //!
-//! `ops/config/command/target_url.rs` chooses the address.
+//! `ops/config/target_url.rs` chooses the address.
 
 #[cfg(feature = "client")]
 use std::path::PathBuf;

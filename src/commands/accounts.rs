@@ -11,10 +11,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use super::jwt;
 use super::table::TextTable;
+use crate::cli::{AccountCommand, DeviceCommand, KeyCommand, NewCredential, TokenCommand};
 use crate::client::terminal_escaping::escape_unprintable;
-use crate::ops::config::{
-    AccountCommand, Config, DatabaseUrl, DeviceCommand, KeyCommand, NewCredential, Source, TokenCommand,
-};
+use crate::ops::config::{Config, DatabaseUrl, Source};
 use crate::store::accounts::ids::{CredentialId, DeviceId};
 use crate::store::accounts::management::{
     CredentialRow, LIFETIME_SECONDS, ListRange, ManagementOperation, ManagementResult, check_name,

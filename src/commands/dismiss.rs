@@ -6,6 +6,7 @@
 use std::error::Error;
 use std::io::Write;
 
+use crate::cli::DismissCommand;
 use crate::client::error::LinkError;
 use crate::client::event_attributes::EventAttributes;
 use crate::client::event_builder;
@@ -15,7 +16,7 @@ use crate::client::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::client::subscription::TailSubscription;
-use crate::ops::config::{Config, DismissCommand, EventSelection};
+use crate::ops::config::{Config, EventSelection};
 use crate::relay::event::DISMISSAL_EXTENSION;
 
 /// Maximum dismissals per request.

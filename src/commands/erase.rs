@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::Write;
 
+use crate::cli::EraseCommand;
 use crate::client::concurrent_reads::retry_while_throttled;
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::LinkError;
@@ -20,7 +21,7 @@ use crate::client::relay_link::RelayLink;
 use crate::client::terminal_escaping::escape_unprintable;
 use crate::coding_agents::hook::erasure::selection::{ErasedSessions, LocalCopy};
 use crate::limits::LIVE_SUFFIX;
-use crate::ops::config::{Config, EraseCommand};
+use crate::ops::config::Config;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::{Kind, Value, value_at};
 

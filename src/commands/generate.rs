@@ -10,7 +10,8 @@ use std::path::Path;
 use clap::Command;
 use clap_mangen::Man;
 
-use crate::ops::config::{GenerateCommand, GeneratedFilesKind, documented_command, example_file};
+use crate::cli::{GenerateCommand, GeneratedFilesKind, documented_command};
+use crate::ops::config::example_file;
 
 /// Prints the files, or writes them to the output directory and prints their paths.
 pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {

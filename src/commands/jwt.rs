@@ -15,10 +15,11 @@ use crate::auth::policy::AccessPolicy;
 use crate::auth::{jwks, jwt};
 use crate::base::text_encoding;
 use crate::base::time::whole_ms;
+use crate::cli::JwtCommand;
 use crate::client::terminal_escaping::escape_unprintable;
 use crate::ops::auth::{JWT_BYTES_MAX, hash_token};
 use crate::ops::auth_settings::{KeySource, NamedToken};
-use crate::ops::config::{Config, JwtCommand};
+use crate::ops::config::Config;
 use crate::wire::json;
 
 const NOT_A_JWT: &str = "the input is not a JWT";

@@ -1,6 +1,6 @@
 //! The subcommands of `aep-relay`, such as `tail`, `dlq` and `backup`.
 //!
-//! [`crate::ops::config`] parses the command line, and [`dispatch`] executes the chosen subcommand. Each
+//! [`crate::cli`] parses the command line, and [`dispatch`] executes the chosen subcommand. Each
 //! subcommand has a module here, except `hook`, `notify`, `setup` and `doctor`, which are in `coding_agents/`.
 //!
 //! A command accepts only the flags in its `--help`, and only one address flag. It ignores variables and keys that it
@@ -43,29 +43,30 @@ use std::error::Error;
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 
+use crate::cli::{Command, EarlyExit, Invocation};
 use crate::client::print_notice;
 use crate::client::terminal_escaping::TerminalOutput;
 #[cfg(feature = "client")]
 use crate::client::{event_output::OutputFormat, interrupt, relay_access::RelayAccess, relay_link::RelayLink};
 #[cfg(feature = "client")]
 use crate::coding_agents::{hook, notify, setup};
-use crate::ops::config::{Command, Config, EarlyExit};
+use crate::ops::config::Config;
 #[cfg(feature = "client")]
-use crate::ops::{config::OutputOptions, relay_url::RelayUrl};
+use crate::{cli::OutputOptions, ops::relay_url::RelayUrl};
 
-/// Runs the `aep-relay` program: reads the [`Config`], then runs a subcommand or the server.
+/// Runs the `aep-relay` program: reads the command line, then runs a subcommand or the server.
 #[must_use]
 pub fn main() -> ExitCode {
-    match Config::from_process() {
+    match Invocation::from_process() {
         Err(stop) => report(stop),
-        Ok(config) => dispatch(&config).unwrap_or_else(|| crate::server::run(config, |_| Ok(String::new()))),
+        Ok(Invocation { command, config }) => command
+            .and_then(|command| dispatch(&command, &config))
+            .unwrap_or_else(|| crate::server::run(config, |_| Ok(String::new()))),
     }
 }
 
-/// Runs the subcommand that `config` names, with output on standard output. Returns `None` if there is none.
-fn dispatch(config: &Config) -> Option<ExitCode> {
-    let command = config.command.as_ref()?;
-
+/// Runs a subcommand, with output on standard output. Returns `None` for `serve`.
+fn dispatch(command: &Command, config: &Config) -> Option<ExitCode> {
     // The server and `check-config` report these along with their other warnings.
     if !matches!(command, Command::CheckConfig { .. }) {
         for warning in &config.value_warnings {

@@ -7,6 +7,7 @@ use std::error::Error;
 use std::io::{self, Write};
 use std::time::Duration;
 
+use crate::cli::QuestionsCommand;
 use crate::client::event_attributes::EventAttributes;
 use crate::client::event_output::{self, OutputFormat, format_duration};
 use crate::client::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
@@ -16,7 +17,7 @@ use crate::client::subscription::TailSubscription;
 use crate::client::{interrupt, print_notice};
 use crate::commands::table::TextTable;
 use crate::ops::clock::now_ms;
-use crate::ops::config::{Config, QuestionsCommand};
+use crate::ops::config::Config;
 use crate::wire::timestamp;
 
 const HEAD: [&str; 5] = ["SESSION", "ID", "AGENT", "AGE", "ANSWERABLE"];

@@ -8,12 +8,12 @@ use std::error::Error;
 use std::io::Write;
 use std::time::Instant;
 
+use crate::cli::SendCommand;
 use crate::client::error::{LinkError, RelayRejection};
 use crate::client::event_attributes::EventAttributes;
 use crate::client::event_builder;
 use crate::client::event_output::{OutputFormat, format_duration};
 use crate::client::relay_link::RelayLink;
-use crate::ops::config::SendCommand;
 use crate::wire::json::{Kind, ObjectWriter, Value};
 
 /// Sends the command and prints the acknowledgement that names it as its cause. A rejection is status 1.

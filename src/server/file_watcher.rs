@@ -44,7 +44,7 @@ impl PendingChange {
 /// Starts the thread if any setting comes from a file. Dropping the result ends the thread.
 pub(super) fn start(reloader: &Arc<ConfigReloader>) -> io::Result<Option<Sender<()>>> {
     let config = reloader.config();
-    if !config.has_settings_from_files() || config.command.is_some() {
+    if !config.has_settings_from_files() || config.is_demo() {
         return Ok(None);
     }
     let (stop, stopped) = bounded(0);

@@ -52,8 +52,8 @@ fn serve_until_shutdown(config: Config, on_ready: impl FnOnce(&ListenAddress) ->
     let started = Arc::new(SignalTargets::new());
     let ended = Arc::clone(&started);
     let reloaded = Arc::clone(&started);
-    // A relay that a subcommand runs (`demo`) has nothing to reload, and ends when its terminal closes.
-    let reloads = config.command.is_none();
+    // The demo's relay has nothing to reload, and ends when its terminal closes.
+    let reloads = !config.is_demo();
     let on_hangup = move || {
         let (shutdown, reloader) = reloaded.wait();
         if reloads { drop(reloader.reload()) } else { shutdown.begin_shutdown(None) }

@@ -18,12 +18,7 @@ const WAITING_ERASURES_MAX: usize = 256;
 
 fn runs_beside_unused_history(config: &Config) -> bool {
     // A demo's events are not meant for the history.
-    #[cfg(feature = "client")]
-    if matches!(config.command, Some(crate::ops::config::Command::Demo)) {
-        return false;
-    }
-
-    config.history.is_none() && has_unused_history(&config.data_dir)
+    !config.is_demo() && config.history.is_none() && has_unused_history(&config.data_dir)
 }
 
 /// Notes beside an unused history that it will lack this process's events.

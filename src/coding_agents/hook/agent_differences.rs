@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{HookResult, directory_from_env_or_home};
-use crate::ops::config::CodingAgent;
+use crate::cli::CodingAgent;
 use crate::wire::json::Value;
 
 const COMMON_HOOKS: &[&str] = &[

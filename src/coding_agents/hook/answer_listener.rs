@@ -30,12 +30,13 @@ use super::inherited_resources;
 use super::question::mcp_form::ChoiceAliases;
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
 use super::{HookResult, answer_validation, task_privacy, time_limits, watchdog};
+use crate::cli::{CodingAgent, HookCommand};
 use crate::client::error::{LinkError, RejectionKind, RelayRejection, is_timeout};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::client::socket::RelaySocket;
 use crate::ops::clock::now_ms;
-use crate::ops::config::{CodingAgent, Config, HookCommand};
+use crate::ops::config::Config;
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 
 /// How long published questions survive without a connection, which is long enough for a relay to restart.

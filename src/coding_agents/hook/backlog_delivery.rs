@@ -20,11 +20,11 @@ use super::installation_record::{RecordedCommand, recorded_commands};
 use super::session::SessionFiles;
 use super::task_privacy;
 use super::token_probe::{PostEvents, TokenProbe};
+use crate::cli::HookCommand;
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::{LinkError, RelayRejection};
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
-use crate::ops::config::HookCommand;
 use crate::wire::json::{ObjectWriter, value_at};
 
 /// The first request is small, so that a hook makes progress over a slow link. Each success doubles the size.

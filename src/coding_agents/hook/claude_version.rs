@@ -10,8 +10,8 @@ use std::sync::{LazyLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use crate::cli::CodingAgent;
 use crate::client::installation::find_programs_in_path;
-use crate::ops::config::CodingAgent;
 
 /// The first version that skips an unknown hook.
 const VERSION_MIN: [u32; 3] = [2, 1, 101];

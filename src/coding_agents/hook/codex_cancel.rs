@@ -15,7 +15,7 @@ use super::codex_daemon::CodexDaemon;
 use super::content_filter::ContentFilter;
 use super::event_mapping::{DraftEvent, read_text_member};
 use super::session::{DaemonTurn, LockedSession, SessionFiles, error_event};
-use crate::ops::config::HookCommand;
+use crate::cli::HookCommand;
 use crate::wire::json::Value;
 
 pub(super) const CANCEL: &str = "control.cancel";

@@ -19,8 +19,8 @@ use super::agent_differences;
 use super::content_filter::short_hash;
 use super::flag_list::InstalledFlag;
 use super::settings::shell_command::FAILURE_GUARD;
+use crate::cli::CodingAgent;
 use crate::client::user_files::read_text;
-use crate::ops::config::CodingAgent;
 
 /// Our flags that change neither what is published nor who can read it.
 const HARMLESS_FLAGS: [&str; 10] = [

@@ -14,7 +14,7 @@ use simd_json::{OwnedValue, json};
 use super::answer_validation::{DENIED, chosen_labels};
 use super::event_mapping::{HookInput, read_display_text_member, read_text_member};
 use super::question::{array_elements, option_label, question_wording, user_questions};
-use crate::ops::config::CodingAgent;
+use crate::cli::CodingAgent;
 use crate::wire::json::Value;
 
 /// The tool that waits for the answers, and returns them as its result.

@@ -33,10 +33,11 @@ use super::session::{
 };
 use super::user_presence::PresenceSnapshot;
 use super::{HookResult, answer_listener, codex_input, send_backlog_and_own_events, watchdog};
+use crate::cli::{CodingAgent, HookCommand};
 use crate::client::print_notice;
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
-use crate::ops::config::{CodingAgent, Config, HookCommand};
+use crate::ops::config::Config;
 use crate::wire::json::{Value, scan, value_at};
 
 /// How long the background process waits for a response of the daemon.

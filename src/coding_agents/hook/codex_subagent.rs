@@ -12,7 +12,7 @@ use super::event_mapping::HookInput;
 use super::process::AgentProcess;
 use super::question::AgentQuestion;
 use super::session::SessionFiles;
-use crate::ops::config::{CodingAgent, HookCommand};
+use crate::cli::{CodingAgent, HookCommand};
 
 /// Returns whether a subagent of Codex has started the hook.
 pub(super) fn is_subagent_hook(input: &HookInput<'_>) -> bool {

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::event_mapping::HookInput;
 use super::transcript::{TAIL_BYTES, find_last_line, open_regular_file};
-use crate::ops::config::CodingAgent;
+use crate::cli::CodingAgent;
 
 /// How far from the transcript's end the start of a turn is searched. Beyond it, the user counts as the reviewer.
 const TURN_BYTES_MAX: u64 = 32 << 20;

@@ -12,8 +12,8 @@ use super::agent_differences::is_merged_project_file;
 use super::installation_record::{RecordedCommand, recorded_commands};
 use super::installed_hook::InstalledHook;
 use super::settings_file::{HookSettingsFile, command_arguments};
+use crate::cli::{HookAction, HookCommand};
 use crate::client::user_files::{shell_quote, shell_quote_path};
-use crate::ops::config::{HookAction, HookCommand};
 
 /// Builds the commands for one settings file.
 pub(in crate::coding_agents) struct CommandBuilder {

@@ -11,11 +11,12 @@ use std::env;
 use sha2::{Digest, Sha256};
 
 use super::redaction::{self, RedactedText, Redactor, SECRET, TextKind};
+use crate::cli::HookCommand;
 use crate::client::event_attributes::string_value_lossy;
 use crate::client::installation::read_token;
 use crate::client::relay_access::RelayAccess;
 use crate::ops::auth::Token;
-use crate::ops::config::{Config, HookCommand};
+use crate::ops::config::Config;
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, quoted, unescape};
 

@@ -16,8 +16,8 @@ use simd_json::prelude::Writable;
 
 use super::content_filter::{ContentFilter, ContentPolicy, canonical_json_digest};
 use super::{agent_differences, host_and_branch};
+use crate::cli::{CodingAgent, HookCommand};
 use crate::client::event_attributes::{attribute_text, string_value_lossy};
-use crate::ops::config::{CodingAgent, HookCommand};
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, integer, value_at};
 

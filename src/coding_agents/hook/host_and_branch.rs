@@ -9,9 +9,9 @@ use std::fs::File;
 use std::path::Path;
 
 use crate::base::text_encoding;
+use crate::cli::HookCommand;
 use crate::client::event_builder::GENERIC_SOURCE;
 use crate::client::http_client::percent_encode;
-use crate::ops::config::HookCommand;
 
 /// A larger `.git` or `HEAD` file is ignored.
 const GIT_FILE_BYTES_MAX: u64 = 4096;

@@ -14,12 +14,13 @@ use super::reinstallation::{Reinstallation, TokenFile};
 use super::settings_file::{HookSettingsFile, command_arguments, describe_where_to_answer};
 use super::token_probe::{self, TokenVerdict};
 use super::{HookResult, agent_differences, answer_listener};
+use crate::cli::HookCommand;
 use crate::client::installation::stable_program_path;
 use crate::client::print_notice;
 use crate::client::terminal_escaping::escape_unprintable;
 use crate::client::user_files::shell_quote_path;
 use crate::ops::auth::Token;
-use crate::ops::config::{Config, HookCommand, Source};
+use crate::ops::config::{Config, Source};
 use crate::ops::relay_url::RelayUrl;
 use crate::ops::tls::parse_certificates;
 

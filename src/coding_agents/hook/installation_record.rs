@@ -16,11 +16,11 @@ use super::content_filter::short_hash;
 use super::private_files::record_directories;
 use super::settings_file::{HookSettingsFile, command_arguments};
 use crate::base::time::whole_ms;
+use crate::cli::{CodingAgent, HookCommand};
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::print_notice;
 use crate::client::user_files::{create_directory, read_text};
 use crate::ops::clock::now_ms;
-use crate::ops::config::{CodingAgent, HookCommand};
 
 /// The most replaced commands that are recorded in full per agent, and the most installed ones of deleted files.
 const COMMANDS_MAX: usize = 64;

@@ -2,7 +2,7 @@
 
 use super::flag_list::{InstalledFlag, edit_flags};
 use super::settings::shell_command::hook_words;
-use crate::ops::config::CodingAgent;
+use crate::cli::CodingAgent;
 use crate::ops::relay_url::RelayUrl;
 
 /// The command of a hook that an agent has now.

@@ -88,13 +88,14 @@ use std::io::{self, Write};
 use std::time::Instant;
 use std::{env, panic};
 
+use crate::cli::{HookAction, HookCommand, is_agent_hook};
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::{LinkError, RelayRejection};
 use crate::client::print_notice;
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::client::user_files::directory_from_env_or_home;
-use crate::ops::config::{Config, HookAction, HookCommand, is_agent_hook};
+use crate::ops::config::Config;
 use crate::ops::test_timeouts::test_override_or_default;
 use crate::wire::json::scan;
 use answer_wait::{question_left_to_terminal_error, wait_for_answer};

@@ -7,11 +7,12 @@ use std::path;
 use std::time::Duration;
 
 use super::content_filter::short_hash;
+use crate::cli::HookCommand;
 use crate::client::installation::read_token;
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::ops::auth::Token;
-use crate::ops::config::{Config, HookCommand};
+use crate::ops::config::Config;
 
 /// How long the monitor keeps an idle connection. That covers most pauses between an agent's steps, and is shorter than
 /// the relay's default `--idle-time`. TCP keepalives detect a link that dies meanwhile.

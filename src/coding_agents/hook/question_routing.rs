@@ -11,7 +11,7 @@ use super::question::AgentQuestion;
 use super::session::SessionFiles;
 use super::user_presence::{AgentTerminals, PresenceSnapshot};
 use super::{codex_input, codex_shared_question, codex_subagent};
-use crate::ops::config::HookCommand;
+use crate::cli::HookCommand;
 
 const AT_DESK: &str = "the user is at the terminal, and this agent can ask in only one place at a time";
 const NO_TERMINAL: &str = "the agent has no terminal that would show whether the user is away";

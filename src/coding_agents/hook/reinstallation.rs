@@ -14,11 +14,12 @@ use super::flag_list::{InstalledFlag, edit_flags, replace_flags};
 use super::installation_record::recorded_commands;
 use super::installed_hook::{InstalledHook, flags_of_hook};
 use super::settings_file::HookSettingsFile;
+use crate::cli::{HookAction, HookCommand};
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::installation::{Installation, new_token, read_token};
 use crate::client::user_files::shell_join;
 use crate::ops::auth::Token;
-use crate::ops::config::{Config, HookAction, HookCommand, Source};
+use crate::ops::config::{Config, Source};
 use crate::ops::relay_url::RelayUrl;
 
 /// The flags with which a handwritten command can name its relay in place of `--url`.

@@ -31,8 +31,9 @@ use super::process::{AgentProcess, SessionProcesses};
 use super::session::{LockedSession, SavedEvents, SessionFiles};
 use super::user_presence::AgentTerminals;
 use super::{HookResult, answer_listener, codex_subagent, monitor_socket, send_backlog_and_own_events, watchdog};
+use crate::cli::HookCommand;
 use crate::client::print_notice;
-use crate::ops::config::{Config, HookCommand};
+use crate::ops::config::Config;
 use crate::ops::platform::is_linux;
 
 /// Returns the processes to monitor, if the hook begins a session or a turn. A resumed session has new processes.

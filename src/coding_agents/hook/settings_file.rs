@@ -10,10 +10,10 @@ use super::installed_hook::InstalledHook;
 use super::settings::AgentSettings;
 use super::settings::shell_command::{FAILURE_GUARD, command_without_comments_or_guard};
 use super::{HookResult, agent_differences};
+use crate::cli::{CodingAgent, HookCommand};
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::installation::stable_program_path;
 use crate::client::user_files::{absolute_path_string, read_text, shell_join};
-use crate::ops::config::{CodingAgent, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::quoted;
 

@@ -4,7 +4,7 @@ use super::codex_input;
 use super::content_filter::ContentPolicy;
 use super::event_mapping::HookInput;
 use super::question::{AgentQuestion, NO_DECISION};
-use crate::ops::config::CodingAgent;
+use crate::cli::CodingAgent;
 
 /// The tools whose `requiresUserInteraction` always makes Qwen Code ignore a hook's approval.
 const QWEN_CODE_INTERACTIVE_TOOLS: [&str; 5] =

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::event_mapping::HookInput;
 use super::session::SessionFiles;
+use crate::cli::HookCommand;
 use crate::client::event_output::format_duration;
-use crate::ops::config::HookCommand;
 
 /// Allows for eight round trips of 300 ms and a few lost packets.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);

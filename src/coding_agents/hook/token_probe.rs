@@ -12,12 +12,13 @@ use uuid::Uuid;
 use super::content_filter::ContentPolicy;
 use super::event_mapping::finish_json;
 use super::{host_and_branch, session};
+use crate::cli::HookCommand;
 use crate::client::error::LinkError;
 use crate::client::event_builder;
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::ops::auth::Token;
-use crate::ops::config::{Config, HookCommand};
+use crate::ops::config::Config;
 
 /// How long the check waits for the relay, unless `--timeout` is longer.
 const CHECK_TIME: Duration = Duration::from_secs(10);

@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::base::time::whole_ms;
+use crate::cli::{NotifyCommand, NotifyFormat};
 use crate::client::event_attributes::{EventAttributes, string_value_lossy};
 use crate::client::terminal_escaping::escape_unprintable;
-use crate::ops::config::{NotifyCommand, NotifyFormat};
 use crate::relay::event::{Attribute, Event, Position};
 use crate::relay::questions::closing_rules::{self, QuestionStage, QuestionView};
 use crate::wire::json::{Kind, unescape, value_at};

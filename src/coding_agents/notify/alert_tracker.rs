@@ -15,11 +15,11 @@ use super::alert::{Alert, AlertKind, hash_event_source_and_id, parse_zoned_time_
 use super::presence_event::Presence;
 use super::session_names::SessionNames;
 use crate::base::time::whole_ms;
+use crate::cli::NotifyCommand;
 use crate::client::dedup::RecentEvents;
 use crate::client::event_attributes::{EventAttributes, PRESENCE};
 use crate::client::print_notice;
 use crate::client::question_pages::{ListedQuestion, QuestionPage};
-use crate::ops::config::NotifyCommand;
 use crate::relay::event::{Attribute, Event, Fingerprinter, Parser};
 use crate::relay::questions::closing_rules::{self, EventEffect, EventRole, QuestionStage};
 
@@ -417,7 +417,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::ops::config::NotifyFormat;
+    use crate::cli::NotifyFormat;
     use crate::ops::relay_url::RelayUrl;
 
     /// 2026-01-01T00:00:00Z.

@@ -12,11 +12,11 @@ use sha2::{Digest, Sha256};
 
 use super::destination::{Destination, PostOutcome, read_secret};
 use super::message::NotificationMessage;
+use crate::cli::{NotifyCommand, SecretSource};
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::event_attributes::EventAttributes;
 use crate::client::print_notice;
 use crate::client::user_files::read_text;
-use crate::ops::config::{NotifyCommand, SecretSource};
 
 /// An agent's name completes the test session's name, which the watch page then hides. The first word keeps it apart
 /// from the session in which `doctor` runs that agent's hooks.

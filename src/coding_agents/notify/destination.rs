@@ -16,13 +16,13 @@ use ureq::http::Uri;
 
 use super::message::NotificationMessage;
 use crate::base::text_encoding;
+use crate::cli::{NotifyCommand, NotifyFormat, SecretSource};
 use crate::client::backoff::Backoff;
 use crate::client::forward_proxy::{describe_tunnel_failure, is_https_proxy_set, parse_proxy};
 use crate::client::http_client::{HttpClient, HttpSendError, RelayRequest};
 use crate::client::print_notice;
 use crate::client::relay_response::{is_firewall_challenge, is_html};
 use crate::ops::clock::now_ms;
-use crate::ops::config::{NotifyCommand, NotifyFormat, SecretSource};
 use crate::ops::https_client_tls;
 use crate::ops::relay_url::RelayUrl;
 

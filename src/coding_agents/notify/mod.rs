@@ -34,6 +34,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::cli::{NotifyCommand, NotifyFormat, SecretSource};
 use crate::client::dedup::RecentEvents;
 use crate::client::event_attributes::{EventAttributes, PRESENCE};
 use crate::client::feed::message::GapReason;
@@ -42,7 +43,7 @@ use crate::client::relay_link::RelayLink;
 use crate::client::subscription::TailSubscription;
 use crate::client::{interrupt, print_notice};
 use crate::ops::clock::now_ms;
-use crate::ops::config::{Config, EventSelection, NotifyCommand, NotifyFormat, SecretSource};
+use crate::ops::config::{Config, EventSelection};
 use alert::Alert;
 use alert_tracker::{AlertTracker, FeedPhase};
 use cursor_follower::EventSink;

@@ -1,20 +1,25 @@
 //! Parses the command lines that `setup` installs, as their commands will, but without the environment's settings.
 
-use crate::ops::config::{Command, CommandLine, Config};
+use crate::cli::{Command, CommandLine, Invocation};
+use crate::ops::config::Config;
 use crate::ops::machine_resources::Machine;
 
 /// The flags that name a relay, a destination or a secret. `setup` sets them itself.
 const OWN_FLAGS: [&str; 11] =
     ["url", "host", "port", "listen", "link", "config", "token-file", "to", "to-file", "secret", "settings"];
 
-pub(super) fn parse_config(arguments: &[String]) -> Result<Config, String> {
+fn parse(arguments: &[String]) -> Result<Invocation, String> {
     let first_line = |error: String| error.lines().next().unwrap_or_default().replacen("error: ", "", 1);
     let line = CommandLine::parse(arguments).map_err(|error| first_line(error.to_string()))?;
-    Config::resolve(&line, &|_| None, Machine::raise_limit_and_detect()).map_err(|error| error.to_string())
+    Invocation::resolve(&line, &|_| None, Machine::raise_limit_and_detect()).map_err(|error| error.to_string())
+}
+
+pub(super) fn parse_config(arguments: &[String]) -> Result<Config, String> {
+    Ok(parse(arguments)?.config)
 }
 
 pub(super) fn parse_command(arguments: &[String]) -> Result<Command, String> {
-    Ok(parse_config(arguments)?.command.ok_or("the arguments name no command")?)
+    Ok(parse(arguments)?.command.ok_or("the arguments name no command")?)
 }
 
 /// Refuses the user's `flags` in `option` if they include one of [`OWN_FLAGS`].

@@ -5,11 +5,11 @@
 
 use std::path::{self, Path, PathBuf};
 
+use crate::cli::{CodingAgent, SetupCommand};
 use crate::client::installation::{Installation, SetupChoices, find_programs_in_path};
 use crate::coding_agents::hook::agent_differences::{hooks_to_install, program_name, settings_path};
 use crate::coding_agents::hook::claude_version::{depends_on_version, may_have};
 use crate::coding_agents::hook::settings_file::HookSettingsFile;
-use crate::ops::config::{CodingAgent, SetupCommand};
 
 /// Returns whether this run connects the chosen agents that have no hooks.
 pub(super) fn may_connect(command: &SetupCommand, installation: &Installation, earlier: Option<&SetupChoices>) -> bool {

@@ -15,13 +15,13 @@ use super::hooks;
 use super::service_manager::{UserServiceManager, run_for_output};
 use super::services::UserService;
 use super::{SetupResult, codex_hook_trust, launcher, notification_check, notifier, print_lines, reachability};
+use crate::cli::{CodingAgent, NotifyCommand, VERSION};
 use crate::client::installation::{Installation, SetupChoices, find_programs_in_path, read_token};
 use crate::client::user_files::absolute_path_string;
 use crate::coding_agents::hook::agent_differences::program_name;
 use crate::coding_agents::hook::claude_version::may_have;
 use crate::coding_agents::hook::settings_file::{HookSettingsFile, has_exit_status_guard};
 use crate::ops::auth::Token;
-use crate::ops::config::{CodingAgent, NotifyCommand, VERSION};
 
 const RUN_SETUP: &str = "Run `aep-relay setup`";
 /// A longer `--after` is pointed out, because a user who tries a question would give up before its notification.

@@ -11,6 +11,7 @@ use super::connected_agents::{
     self, chosen_settings_files, is_connected, is_new_hook, known_settings_files, may_have_hooks,
 };
 use super::plan::SetupPlan;
+use crate::cli::{CodingAgent, Command, HookCommand, SetupCommand};
 use crate::client::installation::{Installation, SetupChoices};
 use crate::client::user_files::{shell_join, shell_quote_path};
 use crate::coding_agents::hook::agent_differences::post_install_advice;
@@ -18,7 +19,6 @@ use crate::coding_agents::hook::command_builder::CommandBuilder;
 use crate::coding_agents::hook::flag_list::{InstalledFlag, edit_flags, replace_flags};
 use crate::coding_agents::hook::installed_hook::{InstalledHook, flags_of_hook};
 use crate::coding_agents::hook::settings_file::HookSettingsFile;
-use crate::ops::config::{CodingAgent, Command, HookCommand, SetupCommand};
 
 pub(super) const NO_AGENT: &str =
     "found none of claude, codex, qwen and gemini. Install one, and run `aep-relay setup` again";

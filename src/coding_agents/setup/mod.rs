@@ -32,11 +32,12 @@ use std::io::{self, IsTerminal, Write};
 
 use super::hook::flag_list::edit_flags;
 use super::notify::delivery_test::send_test_message;
+use crate::cli::SetupCommand;
 use crate::client::installation::{Installation, SetupChoices, new_token, read_token};
 use crate::client::terminal_escaping::escape_unprintable;
 use crate::client::user_files::create_directory;
 use crate::ops::auth::Token;
-use crate::ops::config::{Config, PORT_DEFAULT, SetupCommand, Source};
+use crate::ops::config::{Config, PORT_DEFAULT, Source};
 use launcher::ProgramLauncher;
 use plan::SetupPlan;
 use service_manager::UserServiceManager;

@@ -4,6 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::SetupResult;
+use crate::cli::NotifyCommand;
 use crate::client::event_attributes::EventPosition;
 use crate::client::event_builder;
 use crate::client::relay_access::RelayAccess;
@@ -13,7 +14,6 @@ use crate::coding_agents::notify::delivery_test::{
 };
 use crate::ops::auth::Token;
 use crate::ops::clock::now_ms;
-use crate::ops::config::NotifyCommand;
 
 /// A notifier that has lost the relay reconnects within about 10 seconds.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -5,11 +5,11 @@ use std::{env, io};
 use super::arguments::parse_command;
 use super::plan::SetupPlan;
 use super::{SetupResult, notification_check};
+use crate::cli::{Command, NotifyCommand, SecretSource, SetupCommand};
 use crate::client::installation::{Installation, SetupChoices};
 use crate::client::user_files::{absolute_path_string, shell_join};
 use crate::coding_agents::hook::flag_list::InstalledFlag;
 use crate::coding_agents::notify;
-use crate::ops::config::{Command, NotifyCommand, SecretSource, SetupCommand};
 
 /// The variables that name the CAs which `notify` trusts. A service does not inherit them from the user's shell.
 const CA_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];

@@ -10,6 +10,7 @@ use std::io::Write;
 use simd_json::json;
 use simd_json::prelude::Writable;
 
+use crate::cli::{ConnectionSelection, OperatorCommand};
 use crate::client::connection::has_loopback_host;
 use crate::client::error::{LinkError, RelayRejection};
 use crate::client::event_output::OutputFormat;
@@ -19,7 +20,7 @@ use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::client::relay_response::PROXY_ADVICE;
 use crate::client::terminal_escaping::escape_unprintable;
-use crate::ops::config::{Config, ConnectionSelection, OperatorCommand};
+use crate::ops::config::Config;
 use crate::server::request_reload;
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 use entry_lists::{BUSIEST_SESSIONS, CONNECTIONS, SESSIONS, SLOW, print_list};

@@ -18,7 +18,8 @@ use std::fmt;
 use std::io::Write;
 
 use super::table::TextTable;
-use crate::ops::config::{Config, DeadLetterAction, DeadLetterCommand, DeadLetterSelection};
+use crate::cli::{DeadLetterAction, DeadLetterCommand, DeadLetterSelection};
+use crate::ops::config::Config;
 use crate::ops::relay_url::RelayUrl;
 use crate::server::session_store_location;
 use crate::store::leased::OfflineStore;

@@ -6,6 +6,7 @@ use serde::Deserialize;
 use siphasher::sip::SipHasher13;
 
 use super::MoveResult;
+use crate::cli::MoveCommand;
 use crate::client::concurrent_reads::{get_each, retry_while_throttled};
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::event_attributes::{EventAttributes, EventPosition};
@@ -17,7 +18,7 @@ use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::{FEED_READ_TIMEOUT, RelayLink};
 use crate::client::subscription::TailSubscription;
 use crate::commands::erase::{OLD_COPY, list_names};
-use crate::ops::config::{Config, EventSelection, MoveCommand};
+use crate::ops::config::{Config, EventSelection};
 use crate::ops::relay_url::RelayUrl;
 use crate::relay::event::EVICTION_MARK;
 use crate::wire::json::{Kind, Value, value_at};

@@ -11,8 +11,9 @@ use std::error::Error;
 use std::io::Write;
 
 use super::erase;
+use crate::cli::MoveCommand;
 use crate::client::backoff::Backoff;
-use crate::ops::config::{Config, MoveCommand};
+use crate::ops::config::Config;
 use cell::{ALL, CellKey, SessionHashes};
 
 /// How often the relays are asked whether they have applied their map. The pauses add up to about 10 seconds.

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
+use crate::cli::{EventFlags, EventLines, PublishInput, is_command_type};
 use crate::client::backoff::{Backoff, retry_time};
 use crate::client::error::LinkError;
 use crate::client::event_attributes::{EventAttributes, EventPosition};
@@ -26,7 +27,6 @@ use crate::client::event_builder;
 use crate::client::event_output::OutputFormat;
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
-use crate::ops::config::{EventFlags, EventLines, PublishInput, is_command_type};
 use crate::wire::json::scan;
 pub(super) use input::InputEvent;
 use pacer::Pacer;

@@ -29,6 +29,7 @@ use std::error::Error;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use crate::cli::{TailCommand, TailFrom};
 use crate::client::backoff::{Backoff, WrongCellTimeout};
 use crate::client::error::LinkError;
 use crate::client::event_attributes::EventPosition;
@@ -39,7 +40,6 @@ use crate::client::http_client::percent_encode;
 use crate::client::relay_link::RelayLink;
 use crate::client::subscription::{FROM_BYTES_MAX, TailSubscription};
 use crate::client::{health, interrupt, print_notice};
-use crate::ops::config::{TailCommand, TailFrom};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
 use feed_printer::{FeedEnd, FeedPrinter};

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::fmt;
 
 use super::table::all_setting_rows;
-use super::{CommandLine, Config, ConfigError, file};
+use super::{Config, ConfigError, Flags, file};
 use crate::ops::machine_resources::Machine;
 
 /// The settings and secrets that a program has given to an embedded relay.
@@ -17,12 +17,12 @@ pub(crate) struct EmbeddedSettings {
 }
 
 impl EmbeddedSettings {
-    pub(super) fn command_line(&self) -> Result<CommandLine, ConfigError> {
+    fn flags(&self) -> Result<Flags, ConfigError> {
         let known = self.values.iter().map(|(key, value)| match all_setting_rows().find(|row| row.flag == key) {
             Some(row) => Ok((row.flag, value.clone())),
             None => Err(ConfigError::new(file::unknown_setting_message(&key.escape_debug().to_string()))),
         });
-        known.collect::<Result<_, _>>().map(CommandLine::from_settings)
+        Ok(Flags { values: known.collect::<Result<_, _>>()?, ..Flags::default() })
     }
 
     pub(super) fn secret(&self, name: &str) -> Option<OsString> {
@@ -45,7 +45,7 @@ impl Config {
         if let Some((name, _)) = given.secrets.iter().find(|(_, value)| value.is_empty()) {
             return Err(ConfigError::new(format!("{name} is empty; pass a value or leave it unset")));
         }
-        let config = Self::resolve(&given.command_line()?, &|name| given.secret(name), Machine::detect())?;
+        let config = Self::resolve(&given.flags()?, &|name| given.secret(name), Machine::detect())?;
         Ok(Self { embedded: Some(given), ..config })
     }
 

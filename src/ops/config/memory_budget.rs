@@ -18,8 +18,8 @@
 //! is outside the budget. It covers any cursor, or about 20 positions in `from`. Equal filters share memory only within
 //! a core: `{"agent":"a"}` needs 1.6 KB on 2 cores and 9.4 KB on 64.
 
-use super::command::setting_scope::SettingScope;
 use super::setting::{ConfigError, Settings};
+use super::setting_scope::SettingScope;
 use super::table::{BYTES_MAX, all_setting_rows, resolve_limit_rows};
 use crate::limits::{self, DeviceLimits, Limits};
 use crate::ops::machine_resources::Machine;
@@ -289,15 +289,15 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::ops::config::{CommandLine, Config};
+    use crate::ops::config::{Config, Flags};
 
     const FEATURES: [&str; 5] =
         ["--compression", "--history", "--sessions", "--devices", "--cluster-url=nats://127.0.0.1:4222"];
 
-    fn command_line_with_memory_and_cores(mib: usize, cores: usize, features: &[&str]) -> CommandLine {
+    fn flags_with_memory_and_cores(mib: usize, cores: usize, features: &[&str]) -> Flags {
         let sizes = [format!("--memory={mib}MiB"), format!("--cores={cores}")];
         let sizes = sizes.iter().map(String::as_str);
-        CommandLine::parse(["aep-relay"].into_iter().chain(sizes).chain(features.iter().copied())).unwrap()
+        Flags::from_words(sizes.chain(features.iter().copied()))
     }
 
     fn resolve_test_config(
@@ -307,7 +307,7 @@ mod tests {
         descriptors: u64,
     ) -> Result<Config, ConfigError> {
         Config::resolve(
-            &command_line_with_memory_and_cores(mib, cores, features),
+            &flags_with_memory_and_cores(mib, cores, features),
             &|_| None,
             Machine { cores, descriptors, memory: 1 << 40 },
         )
@@ -363,8 +363,8 @@ mod tests {
         assert!(outcomes.iter().all(|count| *count > 100), "{outcomes:?}");
     }
 
-    fn resolve_on_64_cpus(flags: &[&str]) -> (CommandLine, Result<Config, ConfigError>) {
-        let arguments = CommandLine::parse(["aep-relay"].iter().chain(flags)).unwrap();
+    fn resolve_on_64_cpus(flags: &[&str]) -> (Flags, Result<Config, ConfigError>) {
+        let arguments = Flags::from_words(flags.iter().copied());
         let config =
             Config::resolve(&arguments, &|_| None, Machine { cores: 64, descriptors: 20_000, memory: 1 << 40 });
         (arguments, config)
@@ -438,7 +438,7 @@ mod tests {
                 expected.devices.waiting_bytes_max = config.limits.devices.waiting_bytes_max;
                 assert_eq!(config.limits, expected);
 
-                let same_flags = command_line_with_memory_and_cores(mib, cores, features);
+                let same_flags = flags_with_memory_and_cores(mib, cores, features);
                 assert_eq!(config.resolve_reload(&same_flags, &|_| None).unwrap().0.limits, expected);
             }
         }
@@ -526,7 +526,7 @@ mod tests {
         let running = resolve_test_config(128, 2, &["--history"], 20_000).unwrap();
         assert!(running.limits.body_bytes_max < (64 << 20) / Limits::bodies_min(2));
         let (reloaded, changed) = running
-            .resolve_reload(&command_line_with_memory_and_cores(128, 2, &["--history", "--heartbeat=3"]), &|_| None)
+            .resolve_reload(&flags_with_memory_and_cores(128, 2, &["--history", "--heartbeat=3"]), &|_| None)
             .unwrap();
         assert_eq!(changed, ["heartbeat"]);
         assert_eq!(reloaded.limits, Limits { heartbeat_interval: Duration::from_secs(3), ..running.limits });

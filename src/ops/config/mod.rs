@@ -1,66 +1,57 @@
 //! Resolves flags, environment variables and the configuration file into a [`Config`].
 //!
 //! A flag overrides a variable, and a variable overrides the file. An empty variable counts as unset. `table/mod.rs`
-//! defines the settings, `setting/mod.rs` reads one of them, `command/mod.rs` lists the subcommands, and `reload.rs`
-//! compares a new configuration with the running one.
+//! defines the settings, `setting/mod.rs` reads one of them, and `reload.rs` compares a new configuration with the
+//! running one. `cli/` parses the command line into [`Flags`].
 //!
 //! A [`Config`] satisfies every relation between limits that `limits/mod.rs` states. A value that breaks one is refused
 //! with exit status 2, never adjusted. Errors never contain a secret.
 
 mod admin_listener;
-mod command;
 mod database_url;
 mod embedded;
+#[cfg(feature = "client")]
+mod event_selection;
 mod failover;
 mod file;
+mod flags;
 mod memory_budget;
 mod reload;
 mod setting;
+mod setting_scope;
 mod settings_listing;
 mod table;
+#[cfg(feature = "client")]
+pub(crate) mod target_url;
 mod token;
-mod unit_warnings;
+pub(crate) mod unit_warnings;
 mod unknown_variables;
 pub(crate) mod watched_files;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fmt;
-use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::sync::Arc;
 
 pub(crate) use admin_listener::AdminSettings;
-pub(crate) use command::Command;
-pub(crate) use command::account::{AccountCommand, DeviceCommand, JwtCommand, KeyCommand, NewCredential, TokenCommand};
-pub(crate) use command::dead_letter::{DeadLetterAction, DeadLetterCommand, DeadLetterSelection};
-#[cfg(feature = "client")]
-pub(crate) use command::{
-    admin::{ConnectionSelection, OperatorCommand},
-    client::{
-        DismissCommand, EraseCommand, EventFlags, EventLines, MoveCommand, OutputOptions, PublishInput, SendCommand,
-        is_command_type,
-    },
-    generate::{GenerateCommand, GeneratedFilesKind},
-    hook::{CodingAgent, HookAction, HookCommand},
-    notify::{NotifyCommand, NotifyFormat, SecretSource},
-    setup::SetupCommand,
-    tail::{EventSelection, QuestionsCommand, TailCommand, TailFrom},
-};
 pub(crate) use database_url::DatabaseUrl;
 pub(crate) use embedded::EmbeddedSettings;
+#[cfg(feature = "client")]
+pub(crate) use event_selection::EventSelection;
+pub(crate) use flags::Flags;
 pub(crate) use reload::ReloadError;
+#[cfg(feature = "client")]
+pub(crate) use setting::value::parse_switch;
 pub use setting::value::{parse_bytes, parse_duration};
-pub(crate) use setting::{ConfigError, Source};
+pub(crate) use setting::{ConfigError, Settings, Source, without_url_secrets};
+pub(crate) use setting_scope::SettingScope;
 pub(crate) use settings_listing::ListedSetting;
 pub(crate) use table::cluster::ClusterSettings;
-pub(crate) use table::command_line::CommandLine;
 #[cfg(feature = "client")]
-pub(crate) use table::command_line::{VERSION, is_agent_hook};
-#[cfg(feature = "client")]
-pub(crate) use table::{command_line::documented_command, example_file};
+pub(crate) use table::example_file;
+pub(crate) use table::{SettingRow, all_setting_rows};
 
 use crate::base::listen_address::{ListenAddress, UNIX, unix_path};
 use crate::limits::{Limits, MemoryBudget};
@@ -72,12 +63,11 @@ use crate::ops::log::{self, LogFormat};
 use crate::ops::machine_resources::Machine;
 use crate::ops::origins::{Origins, is_origin};
 use crate::ops::tls::{TlsIdentity, TlsSettings};
-use command::setting_scope::SettingScope;
 use failover::{FailoverSettings, SESSION_DATABASE};
 use memory_budget::BudgetedLimits;
-use setting::{Setting, Settings};
+use setting::Setting;
 use table::history::{HISTORY, HistorySettings};
-use table::{DEVICES, SESSIONS, all_setting_rows};
+use table::{DEVICES, SESSIONS};
 use unknown_variables::UnknownVariables;
 use watched_files::{FileReader, LoadedFiles};
 
@@ -88,7 +78,9 @@ const UNUSED_HISTORY: &str = "--data-dir has a history.db, which this relay does
                               --history; keep --data-dir, so that the history can report the events that it misses";
 
 /// Looks up an environment variable.
-type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<OsString>;
+pub(crate) type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<OsString>;
+/// Reads the settings that a subcommand's own arguments depend on.
+type SettingsReader<'a> = &'a mut dyn FnMut(&Settings<'_>) -> Result<(), ConfigError>;
 
 const PUSH_URL_ACCEPTED: &str =
     "http://HOST[:PORT] or https://HOST[:PORT], in lower case, without a path or the default port";
@@ -96,8 +88,8 @@ const PUSH_URL_ACCEPTED: &str =
 /// The resolved configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct Config {
-    /// The subcommand to run instead of the server.
-    pub(crate) command: Option<Command>,
+    /// The flags, which a reload starts from.
+    flags: Flags,
     /// The file from which a client command's token was read.
     #[cfg(feature = "client")]
     pub(crate) client_token_file: Option<PathBuf>,
@@ -177,7 +169,7 @@ pub(crate) struct Config {
     unknown: UnknownVariables,
     /// Warnings about values that probably do not mean what the user intended.
     pub(crate) value_warnings: Vec<String>,
-    /// An embedded relay's settings, which a reload starts from.
+    /// An embedded relay's settings, whose secrets a reload reads again.
     embedded: Option<EmbeddedSettings>,
 }
 
@@ -240,51 +232,14 @@ impl fmt::Display for Host {
     }
 }
 
-/// The reason to exit during argument parsing.
-#[derive(Debug)]
-pub(crate) enum EarlyExit {
-    /// `--help` or `--version`: text for standard output, exit status 0.
-    Output(String),
-    /// An invalid setting: one line for standard error, exit status 2.
-    Refusal(ConfigError),
-}
-
-impl EarlyExit {
-    /// Prints the message and returns the exit status.
-    pub(crate) fn report(self) -> ExitCode {
-        // Write errors are ignored: the pipe may be closed.
-        match self {
-            Self::Output(text) => {
-                let _ = io::stdout().write_all(text.as_bytes());
-                ExitCode::SUCCESS
-            }
-            Self::Refusal(error) => {
-                let _ = writeln!(io::stderr(), "aep-relay: {error}");
-                ExitCode::from(2)
-            }
-        }
-    }
-}
-
 impl Config {
-    /// Reads the process's arguments and environment.
+    /// Resolves `flags` with the process's environment.
     ///
     /// # Errors
-    /// `--help` or `--version` was given, or a setting is invalid.
-    pub(crate) fn from_process() -> Result<Self, EarlyExit> {
-        let args = CommandLine::parse(std::env::args_os()).map_err(|error| {
-            if error.use_stderr() {
-                EarlyExit::Refusal(ConfigError::from_usage_error(&error))
-            } else {
-                EarlyExit::Output(error.to_string())
-            }
-        })?;
-        #[cfg(feature = "client")]
-        if let Some(Err(problem)) = args.command().map(Command::check_typed_hook_flags) {
-            return Err(EarlyExit::Refusal(ConfigError::new(problem)));
-        }
-        let config = Self::resolve(&args, &|name| std::env::var_os(name), Machine::raise_limit_and_detect())
-            .map_err(EarlyExit::Refusal)?;
+    /// A setting is invalid.
+    pub(crate) fn from_process(flags: &Flags, read_more: SettingsReader<'_>) -> Result<Self, ConfigError> {
+        let machine = Machine::raise_limit_and_detect();
+        let config = Self::resolve_with_reader(flags, &|name| std::env::var_os(name), machine, read_more)?;
         Ok(Self { unknown: Self::unknown_variables(), ..config })
     }
 
@@ -293,12 +248,9 @@ impl Config {
     /// # Errors
     /// A setting is invalid, or needs a restart.
     pub(crate) fn reload(&self) -> Result<(Self, Vec<&'static str>), ReloadError> {
-        let (config, changed) = if let Some(given) = &self.embedded {
-            self.resolve_reload(&given.command_line().map_err(ReloadError::Wrong)?, &|name| given.secret(name))?
-        } else {
-            let args = CommandLine::parse(std::env::args_os())
-                .map_err(|error| ReloadError::Wrong(ConfigError::from_usage_error(&error)))?;
-            self.resolve_reload(&args, &|name| std::env::var_os(name))?
+        let (config, changed) = match &self.embedded {
+            Some(given) => self.resolve_reload(&|name| given.secret(name))?,
+            None => self.resolve_reload(&|name| std::env::var_os(name))?,
         };
         Ok((Self { unknown: self.unknown.clone(), embedded: self.embedded.clone(), ..config }, changed))
     }
@@ -308,7 +260,7 @@ impl Config {
         UnknownVariables::from_names(given.map(|(name, _)| name.to_string_lossy().into_owned()))
     }
 
-    /// Resolves a command line, with `variable` as the environment.
+    /// Resolves `flags`, with `variable` as the environment.
     ///
     /// The last of a repeated flag counts. `~` in a path means `$HOME`, unless that path exists under `./~`.
     ///
@@ -318,32 +270,43 @@ impl Config {
     ///
     /// # Errors
     /// The first invalid setting.
-    pub(crate) fn resolve(args: &CommandLine, variable: EnvLookup<'_>, machine: Machine) -> Result<Self, ConfigError> {
-        Self::resolve_with_running_values(args, variable, machine, HashMap::new(), &LoadedFiles::default())
+    pub(crate) fn resolve(flags: &Flags, variable: EnvLookup<'_>, machine: Machine) -> Result<Self, ConfigError> {
+        Self::resolve_with_reader(flags, variable, machine, &mut |_| Ok(()))
     }
 
-    /// Resolves a command line. The values in `running` replace the defaults of their settings.
+    /// Resolves like [`Self::resolve`], and passes the settings to `read_more`, so that each file is read only once.
+    pub(crate) fn resolve_with_reader(
+        flags: &Flags,
+        variable: EnvLookup<'_>,
+        machine: Machine,
+        read_more: SettingsReader<'_>,
+    ) -> Result<Self, ConfigError> {
+        Self::resolve_with_running_values(flags, variable, machine, HashMap::new(), &LoadedFiles::default(), read_more)
+    }
+
+    /// Resolves the settings. The values in `running` replace the defaults of their settings.
     fn resolve_with_running_values(
-        args: &CommandLine,
+        flags: &Flags,
         variable: EnvLookup<'_>,
         machine: Machine,
         running: HashMap<&'static str, Setting>,
         earlier_files: &LoadedFiles,
+        read_more: SettingsReader<'_>,
     ) -> Result<Self, ConfigError> {
-        let flag = |flag: &str| args.flag_value(flag).map(str::to_owned);
+        let flag = |flag: &str| flags.values.get(flag).cloned();
         let settings =
-            Settings::new(&flag, variable).with_scope(args.scope).with_files(FileReader::for_reload(earlier_files));
+            Settings::new(&flag, variable).with_scope(flags.scope).with_files(FileReader::for_reload(earlier_files));
         let (file, auth) = file::read_config_file(&settings)?;
         let settings = settings.with_fallback_values(running.into_iter().chain(file).collect());
 
         let cores = memory_budget::resolve_cores(&settings, machine)?;
         let (socket, host) = listen_address(&settings)?;
         let (token, token_source) = token::resolve_token_setting(&settings, "AEP_TOKEN", "token-file")?;
-        let port = settings.read_port("port", if args.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
+        let port = settings.read_port("port", if flags.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
         let (admin, admin_token, admin_source) =
             admin_listener::resolve_admin_settings(&settings, token.as_ref(), socket.is_none().then_some(port))?;
         let BudgetedLimits { limits, memory, is_scaled, snapshot_bytes_max } =
-            memory_budget::resolve_limits(&settings, args.scope, cores, machine)?;
+            memory_budget::resolve_limits(&settings, flags.scope, cores, machine)?;
         token::reject_named_token_equal_to_unrestricted(auth.as_ref(), [&token, &admin_token])?;
         let (metrics_token, metrics_source) =
             token::resolve_metrics_token(&settings, auth.as_ref(), [&token, &admin_token])?;
@@ -363,7 +326,7 @@ impl Config {
             database_url::settings_listing_entry(SESSION_DATABASE, failover.session_database_url.as_ref()),
         ];
 
-        let command = resolve_command(args, &settings)?;
+        read_more(&settings)?;
 
         Ok(Self {
             listed: settings_listing::list_settings(
@@ -372,9 +335,9 @@ impl Config {
                 &limits,
                 [("cores", cores), ("memory", memory)],
             ),
-            command,
+            flags: flags.clone(),
             #[cfg(feature = "client")]
-            client_token_file: token::client_token_file(&settings, args.scope)?,
+            client_token_file: token::client_token_file(&settings, flags.scope)?,
             host,
             port,
             socket,
@@ -425,7 +388,7 @@ impl Config {
             // Must come after every setting that reads a file.
             files: settings.loaded_files(),
             unknown: UnknownVariables::default(),
-            value_warnings: [unit_warnings::unitless_duration_warnings(&settings), args.warnings.clone()].concat(),
+            value_warnings: [unit_warnings::unitless_duration_warnings(&settings), flags.warnings.clone()].concat(),
             embedded: None,
         })
     }
@@ -514,13 +477,18 @@ impl Config {
         if self.is_embedded() {
             return None;
         }
-        let is_default = self.command.is_none() && !self.is_explicitly_set("host") && !self.is_explicitly_set("listen");
+        let is_default = !self.is_demo() && !self.is_explicitly_set("host") && !self.is_explicitly_set("listen");
         let in_container = ["container", "KUBERNETES_SERVICE_HOST"].iter().any(|name| std::env::var_os(name).is_some())
             || ["/.dockerenv", "/run/.containerenv"].iter().any(|marker| Path::new(marker).exists());
         (is_default && in_container).then_some(
             "listening on 127.0.0.1 inside a container; to accept connections from outside it, set AEP_HOST=0.0.0.0 and \
              AEP_TOKEN",
         )
+    }
+
+    /// Returns whether the settings are those of the relay that `aep-relay demo` runs.
+    pub(crate) fn is_demo(&self) -> bool {
+        self.flags.scope == SettingScope::Demo
     }
 
     /// Whether a flag, a variable or the file sets the setting with this name.
@@ -587,26 +555,6 @@ impl Config {
     }
 }
 
-/// Completes the subcommand's arguments that depend on the environment or on settings.
-fn resolve_command(args: &CommandLine, settings: &Settings<'_>) -> Result<Option<Command>, ConfigError> {
-    let Some(mut command) = args.command().cloned() else { return Ok(None) };
-    if let Command::Backup { directory } = &mut command {
-        let value = directory.to_string_lossy().into_owned();
-        *directory = settings.parse_path(&Setting { name: "DIR".to_owned(), source: Source::Flag, value })?;
-    }
-
-    #[cfg(feature = "client")]
-    if let Command::Hook(hook) = &mut command {
-        hook.tls_ca = settings.read_path("tls-ca")?;
-        hook.url_source = command::target_url::url_source(args.scope, args.url_source, &settings.without_environment());
-    }
-    #[cfg(feature = "client")]
-    if let Some(url) = command.url_mut() {
-        command::target_url::resolve_url(url, args.scope, args.url_source, &settings.without_environment())?;
-    }
-    Ok(Some(command))
-}
-
 /// Reads the Unix socket, if one is set, and the host.
 fn listen_address(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), ConfigError> {
     let socket = settings.parse_setting_with("listen", UNIX, |text| unix_path(text).map(Path::to_owned))?;
@@ -653,5 +601,3 @@ fn parse_bundle_id(text: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod value_warning_tests;

@@ -18,7 +18,7 @@ use super::failover::SESSION_DATABASE;
 use super::setting::{ConfigError, Setting, Source};
 use super::settings_listing::ListedSetting;
 use super::table::{SettingRow, all_setting_rows};
-use super::{ClusterSettings, CommandLine, Config, DatabaseUrl, EnvLookup};
+use super::{ClusterSettings, Config, DatabaseUrl, EnvLookup};
 use crate::limits::Limits;
 
 /// Why a reload failed. Displayed as one line per reason.
@@ -53,18 +53,23 @@ impl Config {
     ///
     /// # Errors
     /// A setting is invalid or needs a restart, or the token was removed.
-    pub(super) fn resolve_reload(
-        &self,
-        args: &CommandLine,
-        variable: EnvLookup<'_>,
-    ) -> Result<(Self, Vec<&'static str>), ReloadError> {
+    pub(super) fn resolve_reload(&self, variable: EnvLookup<'_>) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let mut running = limit_values_kept_on_reload(&self.listed, self.limits.clone());
         if !self.is_explicitly_set("cores") {
             let value = self.cores.to_string();
             running.insert("cores", Setting { name: "cores".to_owned(), source: Source::Default, value });
         }
 
-        let resolve = |running| Self::resolve_with_running_values(args, variable, self.machine, running, &self.files);
+        let resolve = |running| {
+            Self::resolve_with_running_values(
+                &self.flags,
+                variable,
+                self.machine,
+                running,
+                &self.files,
+                &mut |_| Ok(()),
+            )
+        };
         let mut new = resolve(running).map_err(|error| {
             // An edit that needs a restart can also make a running default invalid. Report the edit, not the default.
             let edited = resolve(HashMap::new()).map(|restarted| edits_that_need_restart(self, &restarted));

@@ -10,7 +10,7 @@ use crate::limits::FRAMING_BYTES;
 const MACHINE: Machine = Machine { cores: 2, descriptors: 20_000, memory: 20 << 30 };
 
 fn resolve_with(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Config, ConfigError> {
-    let raw = CommandLine::parse(["aep-relay"].iter().chain(arguments)).unwrap();
+    let raw = Flags::from_words(arguments.iter().copied());
     let environment: HashMap<_, _> = environment.iter().copied().collect();
     Config::resolve(&raw, &|name| environment.get(name).map(|value| OsString::from(*value)), MACHINE)
 }
@@ -21,16 +21,7 @@ fn resolve_error_message(arguments: &[&str], environment: &[(&str, &str)]) -> St
 
 /// Returns each setting's flag (without dashes), environment variable and default, as its help text gives them.
 fn documented_settings() -> Vec<(String, String, String)> {
-    let command = table::command_line::build_full_parser();
-    let described = command.get_arguments().filter(|argument| argument.get_help_heading().is_some());
-    described
-        .map(|argument| {
-            let help = argument.get_help().unwrap().to_string();
-            let bracket = help.rsplit_once('[').unwrap().1.strip_suffix(']').unwrap();
-            let (variable, default) = bracket.split_once(',').unwrap();
-            (argument.get_long().unwrap().to_owned(), variable.to_owned(), default.trim().to_owned())
-        })
-        .collect()
+    all_setting_rows().map(|row| (row.flag.to_owned(), row.variable_name(), row.default_text())).collect()
 }
 
 #[test]
@@ -49,9 +40,7 @@ fn empty_configuration_uses_the_documented_defaults() {
 #[test]
 fn every_flag_names_its_variable_and_its_true_default() {
     let plain = resolve_with(&[], &[]).unwrap();
-    let all = documented_settings();
-    assert_eq!(all.len(), all_setting_rows().count());
-    for (flag, variable, default) in all {
+    for (flag, variable, default) in documented_settings() {
         assert_eq!(setting::flag_to_variable(&flag), variable);
         let Some(value) = default.strip_prefix("default ") else {
             assert!(default.starts_with("default: "), "{flag}: {default}");
@@ -63,7 +52,7 @@ fn every_flag_names_its_variable_and_its_true_default() {
         ] {
             let listed = |config: &Config| config.listed.iter().map(|row| row.value.clone()).collect::<Vec<_>>();
             assert_eq!(listed(&config), listed(&plain), "{flag}");
-            let rest = |config| format!("{:?}", Config { listed: Vec::new(), ..config });
+            let rest = |config| format!("{:?}", Config { listed: Vec::new(), flags: Flags::default(), ..config });
             assert_eq!(rest(config), rest(plain.clone()), "{flag}");
         }
     }
@@ -85,56 +74,6 @@ fn every_setting_is_read_from_its_flag_and_its_variable_and_refused_under_that_n
         let by_variable = resolve_error_message(&[], &[(&variable, nonsense)]);
         assert!(by_variable.starts_with(&format!("{variable} is \"a=b\\n=c/\"")), "{by_variable}");
         assert!(by_variable.contains("; accepted: "), "{by_variable}");
-    }
-}
-
-#[test]
-fn flags_may_precede_or_follow_a_subcommand_and_the_last_wins() {
-    let written = |arguments: &[&str]| {
-        let config = resolve_with(arguments, &[]).unwrap();
-        let action = config.command.map(|command| match command {
-            Command::DeadLetters(options) => options.action,
-            other => panic!("{other:?}"),
-        });
-        (action, config.data_dir.to_str().unwrap().parse::<u8>().unwrap(), config.limits.sessions)
-    };
-    let list = |limit| Some(DeadLetterAction::List { tenant: None, session: None, limit, json: false });
-    assert_eq!(written(&["--data-dir=1", "--sessions"]), (None, 1, true));
-    assert_eq!(written(&["--data-dir=1", "--sessions", "dlq", "list"]), (list(None), 1, true));
-    assert_eq!(written(&["dlq", "--data-dir=1", "list", "--sessions", "--limit=7"]), (list(Some(7)), 1, true));
-    assert_eq!(written(&["dlq", "--sessions", "list", "--data-dir=1"]), (list(None), 1, true));
-
-    let show = Some(DeadLetterAction::Show { id: "x".to_owned() });
-    assert_eq!(written(&["--data-dir=1", "dlq", "--data-dir=2", "show", "x", "--data-dir=3"]), (show, 3, false));
-
-    let selection = DeadLetterSelection { id: Some("x".to_owned()), session: None, tenant: None };
-    assert_eq!(written(&["--data-dir=1", "dlq", "drop", "x"]).0, Some(DeadLetterAction::Drop(selection.clone())));
-    let redrive = DeadLetterAction::Redrive { selection, to_all: false };
-    assert_eq!(written(&["dlq", "redrive", "x", "--data-dir=1"]).0, Some(redrive));
-}
-
-#[test]
-fn every_account_command_is_parsed() {
-    let x = || "x".to_owned();
-    let credential = || NewCredential { account: x(), lifetime: None };
-    let scopes = vec!["rpc".to_owned(), "read".to_owned()];
-    for (line, expected) in [
-        ("account add x", Command::Account(AccountCommand::Add { name: x() })),
-        ("token issue x", Command::Token(TokenCommand::Issue(credential()))),
-        ("token revoke x", Command::Token(TokenCommand::Revoke { id: x() })),
-        (
-            "key issue x --scopes rpc,read --data-dir=1",
-            Command::Key(KeyCommand::Issue { scopes, credential: credential() }),
-        ),
-        ("key revoke x", Command::Key(KeyCommand::Revoke { id: x() })),
-        ("device list x", Command::Device(DeviceCommand::List { name: x() })),
-    ] {
-        let command = resolve_with(&Vec::from_iter(line.split(' ')), &[]).unwrap().command.unwrap();
-        assert_eq!(format!("{command:?}"), format!("{expected:?}"));
-    }
-
-    for wrong in [&["key", "issue", "x"][..], &["key", "issue", "x", "--scopes=admin"], &["account"], &["token", "x"]] {
-        assert!(CommandLine::parse(["aep-relay"].iter().chain(wrong)).is_err(), "{wrong:?}");
     }
 }
 
@@ -397,7 +336,7 @@ fn unset_limits_shrink_to_fit_the_memory_budget() {
 #[test]
 fn default_process_wide_byte_limits_grow_with_the_memory_budget() {
     let resolve = |cores: &str, memory: &str, more: &str| {
-        let raw = CommandLine::parse(["aep-relay", "--cores", cores, "--memory", memory, more]).unwrap();
+        let raw = Flags::from_words(["--cores", cores, "--memory", memory, more]);
         let config = Config::resolve(&raw, &|_| None, Machine { descriptors: 1 << 20, ..MACHINE }).unwrap();
         assert!(config.budget().total_bytes() <= config.memory && !config.is_scaled, "{memory}");
         config.limits
@@ -435,7 +374,7 @@ fn explicit_limits_are_kept_and_defaults_shrink() {
 #[test]
 fn memory_budget_defaults_to_three_quarters_of_the_machines_memory() {
     let small = Machine { memory: 400 << 20, ..MACHINE };
-    let config = Config::resolve(&CommandLine::default(), &|_| None, small).unwrap();
+    let config = Config::resolve(&Flags::default(), &|_| None, small).unwrap();
     assert_eq!(config.memory, 300 << 20);
     assert!(config.budget().total_bytes() <= 300 << 20);
 }
@@ -541,11 +480,11 @@ fn start_and_reload(
     after: &str,
 ) -> Result<(Config, Vec<&'static str>), String> {
     let file = TomlFile::with_text("reload", before);
-    let raw = CommandLine::parse(["aep-relay", "--config", file.path()]).unwrap();
+    let raw = Flags::from_words(["--config", file.path()]);
     let variable = |name: &str| environment.iter().find(|(of, _)| *of == name).map(|(_, value)| OsString::from(value));
     let running = Config::resolve(&raw, &variable, MACHINE).unwrap();
     std::fs::write(file.path(), after).unwrap();
-    running.resolve_reload(&raw, &variable).map_err(|error| error.to_string())
+    running.resolve_reload(&variable).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -600,7 +539,6 @@ fn values_are_accepted_in_common_notations() {
     let config = resolve_with(&arguments, &[("AEP_TOKEN", "\u{feff}hunter2\r\n")]).unwrap();
     assert_eq!([config.limits.head_time.as_secs(), config.limits.keep_alive_time.as_secs()], [20, 300]);
     assert_eq!((config.memory, config.log_format), (1_000_000_000, LogFormat::Json));
-    assert!(config.command.is_none());
     assert_eq!(config.data_dir, Path::new("sessions"));
     assert_eq!(config.token, Token::parse(b"hunter2"));
     assert!(config.hosts.unwrap().allows(b"b.example"));
@@ -616,7 +554,6 @@ fn a_blank_secret_is_refused_rather_than_treated_as_unset() {
 #[test]
 fn a_tilde_that_cannot_be_expanded_is_refused() {
     assert!(resolve_error_message(&["--snapshot=~/s"], &[]).contains("HOME is not set"));
-    assert!(resolve_error_message(&["backup", "~ada/copy"], &[("HOME", "/home/ada")]).contains("~USER"));
 }
 
 #[test]
@@ -625,29 +562,4 @@ fn a_flag_without_effect_causes_a_warning() {
     assert_eq!(warnings(&["--listen=unix:/a", "--port=1"]), ["--port has no effect with --listen"]);
     assert_eq!(warnings(&["--device-rate=1"]), ["--device-rate has no effect without --devices"]);
     assert!(warnings(&["--device-rate=1", "--devices", "--data-dir=x", "--sessions=off"]).is_empty());
-}
-
-#[cfg(feature = "client")]
-#[test]
-fn commands_connect_to_the_address_in_flags_or_the_file() {
-    let file = TomlFile::with_text("target", "host = '::'\nport = 1\nadmin = 'unix:/admin'");
-    for (arguments, expected) in [
-        (&["tail"][..], "http://[::1]:1"),
-        (&["tail", "--host=0.0.0.0", "--port=2"], "http://127.0.0.1:2"),
-        (&["tail", "--listen=unix:/relay"], "unix:/relay"),
-        (&["tail", "--url=http://relay"], "http://relay"),
-        (&["check", "http://relay"], "http://relay"),
-        (&["check", "--url=http://relay"], "http://relay"),
-        (&["drain"], "unix:/admin"),
-        (&["--admin=3", "drain"], "http://127.0.0.1:3"),
-    ] {
-        let url = match resolve_with(arguments, &[("AEP_CONFIG", file.path()), ("AEP_PORT", "x")]).unwrap().command {
-            Some(Command::Tail(command)) => command.client.relay.url,
-            Some(Command::Check(command)) => command.url().clone(),
-            Some(Command::Operator(command)) => command.options().url.clone(),
-            other => panic!("{other:?}"),
-        };
-        assert_eq!(url.to_string(), expected, "{arguments:?}");
-    }
-    assert!(resolve_error_message(&["tail", "--port=1", "--listen=unix:/relay"], &[]).contains("both name"));
 }

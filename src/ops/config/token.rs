@@ -7,8 +7,8 @@
 #[cfg(feature = "client")]
 use std::path::PathBuf;
 
-use super::command::setting_scope::SettingScope;
 use super::setting::{ConfigError, Setting, Settings, Source};
+use super::setting_scope::SettingScope;
 use crate::base::text_encoding;
 use crate::ops::auth::Token;
 use crate::ops::auth_settings::AuthSettings;

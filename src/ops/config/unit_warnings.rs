@@ -10,7 +10,7 @@ use super::table::all_setting_rows;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
-pub(super) const DAY: Duration = Duration::from_secs(86_400);
+pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 
 /// Checks every duration and size that the operator has set.
 pub(super) fn unitless_duration_warnings(settings: &Settings<'_>) -> Vec<String> {
@@ -32,14 +32,14 @@ pub(super) fn unitless_duration_warnings(settings: &Settings<'_>) -> Vec<String>
 }
 
 /// Checks a threshold of `check`, the only durations in which a plain number means milliseconds.
-pub(super) fn threshold_problem(value: &str) -> Option<String> {
+pub(crate) fn threshold_problem(value: &str) -> Option<String> {
     let is_too_small = value.parse::<f64>().is_ok_and(|number| number > 0.0 && number <= 10.0);
     is_too_small.then(|| format!("which means {value} milliseconds; write {value}s or {value}ms"))
 }
 
 /// Finds a plain number that is so far from the default that it was probably meant in another unit. `default` is zero
 /// if there is none.
-pub(super) fn duration_problem(value: &str, default: Duration) -> Option<String> {
+pub(crate) fn duration_problem(value: &str, default: Duration) -> Option<String> {
     let duration = parse_duration(value).ok()??;
     if units(value).next().is_some() || duration.is_zero() || default.is_zero() {
         return None;

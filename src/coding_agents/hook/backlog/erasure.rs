@@ -4,9 +4,9 @@ use std::io;
 use std::path::Path;
 
 use super::{EventBacklog, backlog_name_for};
+use crate::cli::CodingAgent;
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::coding_agents::hook::erasure::selection::{ErasedSessions, LocalCopy, files_with_extension};
-use crate::ops::config::CodingAgent;
 use crate::ops::relay_url::RelayUrl;
 
 /// Returns the sessions that have events in a backlog under the state directory `root`, for any relay.

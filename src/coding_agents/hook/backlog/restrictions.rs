@@ -18,13 +18,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{EventBacklog, backlog_name};
 use crate::base::time::whole_ms;
+use crate::cli::{CodingAgent, HookCommand};
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::print_notice;
 use crate::coding_agents::hook::event_mapping::{finish_json, read_text_member};
 use crate::coding_agents::hook::private_files::record_directories;
 use crate::coding_agents::hook::{HookResult, directory_from_env_or_home};
 use crate::ops::clock::now_ms;
-use crate::ops::config::{CodingAgent, HookCommand};
 use crate::relay::capture::{self, Lowered};
 use crate::relay::event::{Capture, Fingerprinter, Parser};
 use crate::wire::json::{ObjectWriter, Value, quoted, value_at};

@@ -37,9 +37,10 @@ use super::event_mapping::HookInput;
 use super::installation_record::{RecordedCommand, recorded_commands};
 use super::process::AgentProcess;
 use super::session::SessionFiles;
+use crate::cli::{CodingAgent, HookCommand};
 use crate::client::installation::read_token;
 use crate::ops::clock::now_ms;
-use crate::ops::config::{CodingAgent, Config, HookCommand};
+use crate::ops::config::Config;
 
 /// How much two readings of a process's start time can differ. `ps` prints whole seconds.
 const START_TIME_ERROR_MS: u64 = 1000;

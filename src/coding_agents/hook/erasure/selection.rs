@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::ops::config::CodingAgent;
+use crate::cli::CodingAgent;
 use crate::ops::relay_url::RelayUrl;
 
 /// The sessions that a relay has erased.

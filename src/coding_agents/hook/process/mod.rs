@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::event_mapping::HookInput;
 use super::{agent_differences, codex_transcript, directory_from_env_or_home};
-use crate::ops::config::CodingAgent;
+use crate::cli::CodingAgent;
 use crate::ops::platform::{is_linux, read_proc};
 use table::{ProcessEntry, ProcessIdentity};
 

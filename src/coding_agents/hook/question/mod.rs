@@ -19,8 +19,8 @@ use super::event_mapping::{DraftEvent, HookInput, finish_json, read_display_text
 use super::host_and_branch;
 use super::redaction::{TextKind, has_mask, is_patch};
 use super::user_presence::PresenceSnapshot;
+use crate::cli::CodingAgent;
 use crate::client::event_attributes::string_value_lossy;
-use crate::ops::config::CodingAgent;
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, unescape};
 use mcp_form::{McpField, elicitation_form};

@@ -15,12 +15,12 @@ use simd_json::json;
 use simd_json::prelude::Writable;
 
 use super::{LockedSession, OpenQuestion, QuestionStage};
+use crate::cli::CodingAgent;
 use crate::client::event_attributes::PRESENCE;
 use crate::coding_agents::hook::agent_differences::asks_while_hook_waits;
 use crate::coding_agents::hook::event_mapping::DraftEvent;
 use crate::coding_agents::hook::process::SessionProcesses;
 use crate::coding_agents::hook::user_presence::PresenceSnapshot;
-use crate::ops::config::CodingAgent;
 
 /// What is known about the user since a question was asked.
 #[derive(Debug, Serialize, Deserialize)]

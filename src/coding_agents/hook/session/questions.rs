@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::presence::{PresenceStage, UserPresence};
 use super::{CallAwaitingPermission, LockedSession};
 use crate::base::time::whole_ms;
+use crate::cli::CodingAgent;
 use crate::coding_agents::hook::codex_input::{self, ASYNC_INPUT_TOOL, INPUT_TOOL, MESSAGE_TOOL};
 use crate::coding_agents::hook::content_filter::ContentFilter;
 use crate::coding_agents::hook::event_mapping::{DraftEvent, ELICITATION_PREFIX, HookInput, finish_json, join_objects};
@@ -18,7 +19,6 @@ use crate::coding_agents::hook::question::AgentQuestion;
 use crate::coding_agents::hook::question::mcp_form::{ChoiceAliases, choice_aliases};
 use crate::coding_agents::hook::{claude_transcript, codex_transcript};
 use crate::ops::clock::now_ms;
-use crate::ops::config::CodingAgent;
 use crate::wire::json::ObjectWriter;
 
 const NO_LONGER_ASKED: &str = "the agent no longer waits for this answer";

@@ -7,12 +7,12 @@ use simd_json::json;
 use simd_json::prelude::Writable;
 
 use super::{HookState, LockedSession, OpenRun, QuestionEnd, SessionFiles, error_object};
+use crate::cli::CodingAgent;
 use crate::coding_agents::hook::claude_transcript;
 use crate::coding_agents::hook::codex_transcript::{self, TurnFailure};
 use crate::coding_agents::hook::content_filter::ContentFilter;
 use crate::coding_agents::hook::event_mapping::{DraftEvent, finish_json};
 use crate::coding_agents::hook::process::SessionProcesses;
-use crate::ops::config::CodingAgent;
 use crate::wire::json::ObjectWriter;
 
 /// What a monitor needs to know in order to end a session.

@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::OpenQuestion;
+use crate::cli::CodingAgent;
 use crate::coding_agents::hook::codex_input::INPUT_TOOL;
 use crate::coding_agents::hook::event_mapping::HookInput;
-use crate::ops::config::CodingAgent;
 
 /// Unfinished tool calls that are remembered, to link each result to its request. The oldest is forgotten first.
 const CALLS_MAX: usize = 64;

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use super::event_mapping::read_text_member;
 use super::question::array_elements;
-use crate::ops::config::CodingAgent;
+use crate::cli::CodingAgent;
 use crate::wire::json::{Kind, Value, scan, value_at};
 use comments::CommentedJson;
 use shell_command::CommandKind;

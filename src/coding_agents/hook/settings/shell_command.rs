@@ -1,6 +1,6 @@
 //! Distinguishes the shell commands that we install from the user's own.
 
-use crate::ops::config::CodingAgent;
+use crate::cli::CodingAgent;
 
 /// Ends each installed command. If the program is missing or damaged, the shell's status could block the agent: 2 does
 /// so in every agent, and any status above 1 in Gemini CLI. All agents treat 1 as a warning.

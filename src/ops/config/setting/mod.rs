@@ -8,12 +8,10 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::error::{ContextKind, ContextValue};
-
-use super::command::setting_scope::SettingScope;
+use super::setting_scope::SettingScope;
 use super::watched_files::{FileReader, LoadedFiles};
 use crate::base::text_encoding;
 use value::{parse_bytes, parse_duration, parse_integer, parse_switch};
@@ -25,27 +23,6 @@ pub(crate) struct ConfigError(String);
 impl ConfigError {
     pub(crate) fn new(message: impl Into<String>) -> Self {
         Self(message.into())
-    }
-
-    /// Reports a usage error, using the first paragraph of clap's message.
-    pub(super) fn from_usage_error(error: &clap::Error) -> Self {
-        let mut text = error.to_string();
-        for (_, given) in error.context() {
-            if let ContextValue::String(given) = given {
-                text = text.replace(given, &without_url_secrets(given));
-            }
-        }
-        let words: Vec<&str> = text.split("\n\n").next().unwrap_or_default().split_whitespace().skip(1).collect();
-        let line = words.join(" ");
-        let kinds = [ContextKind::SuggestedArg, ContextKind::SuggestedSubcommand];
-        let suggestion = kinds.into_iter().find_map(|kind| match error.get(kind)? {
-            ContextValue::String(meant) => Some(meant),
-            // The closest match is the last.
-            ContextValue::Strings(meant) => meant.last(),
-            _ => None,
-        });
-        let suggestion = suggestion.map(|meant| format!("; did you mean '{meant}'?")).unwrap_or_default();
-        Self(format!("{line}{suggestion} (see --help)"))
     }
 
     /// Reports a problem with the file that a setting names.
@@ -70,7 +47,7 @@ impl ConfigError {
 }
 
 /// Replaces the credentials and parameters of a URL, which may be malformed, with `…`. Other text is unchanged.
-fn without_url_secrets(text: &str) -> String {
+pub(crate) fn without_url_secrets(text: &str) -> String {
     let has_password = text.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'));
     let (scheme, rest) = match text.find("://") {
         Some(at) => text.split_at(at + "://".len()),
@@ -131,7 +108,7 @@ pub(super) struct Setting {
 }
 
 /// Reads settings from flags, variables and fallback values.
-pub(super) struct Settings<'a> {
+pub(crate) struct Settings<'a> {
     flag: &'a dyn Fn(&str) -> Option<String>,
     variable: &'a dyn Fn(&str) -> Option<OsString>,
     fallback: HashMap<&'static str, Setting>,
@@ -224,8 +201,14 @@ impl<'a> Settings<'a> {
         Ok(self.parse_setting_with(flag, &format!("{default} or {other}"), parse)? == Some(other))
     }
 
-    pub(super) fn read_path(&self, flag: &str) -> Result<Option<PathBuf>, ConfigError> {
+    pub(crate) fn read_path(&self, flag: &str) -> Result<Option<PathBuf>, ConfigError> {
         self.find_by_precedence(flag).map(|setting| self.parse_path(&setting)).transpose()
+    }
+
+    /// Parses a subcommand's argument like a setting that is a path. `name` is its name in an error.
+    pub(crate) fn parse_path_argument(&self, name: &str, path: &Path) -> Result<PathBuf, ConfigError> {
+        let value = path.to_string_lossy().into_owned();
+        self.parse_path(&Setting { name: name.to_owned(), source: Source::Flag, value })
     }
 
     /// Parses a path and expands a leading `~`, which a shell leaves alone in files, in quotes and after `--flag=`.

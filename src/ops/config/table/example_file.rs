@@ -85,7 +85,7 @@ impl SettingRow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ops::config::{CommandLine, Config};
+    use crate::ops::config::{Config, Flags};
     use crate::ops::machine_resources::Machine;
 
     #[test]
@@ -104,7 +104,7 @@ mod tests {
                 && (cfg!(feature = "cluster") || flag != "cluster-url")
             {
                 let flag = format!("--{flag}={}", value.trim_matches('"'));
-                let written = CommandLine::parse(["aep-relay", &flag]).unwrap();
+                let written = Flags::from_words([flag.as_str()]);
                 let token = |name: &str| (name == "AEP_TOKEN").then(|| "sesame".into());
                 Config::resolve(&written, &token, machine).unwrap_or_else(|error| panic!("{error}"));
             }

@@ -10,7 +10,6 @@
 pub(super) mod cells;
 pub(super) mod client_limits;
 pub(super) mod cluster;
-pub(super) mod command_line;
 mod devices;
 #[cfg(feature = "client")]
 mod example_file;
@@ -49,12 +48,12 @@ pub(super) const DEVICES: &str = "Device relay";
 const LARGEST: fn(&Limits, usize) -> usize = |limits, _| limits.largest_message_bytes() + FRAMING_BYTES;
 const LARGEST_WHY: &str = "AEP_MAX_BODY plus 65536 bytes of framing";
 
-pub(super) struct SettingRow {
+pub(crate) struct SettingRow {
     /// The flag without its leading dashes.
-    pub(super) flag: &'static str,
+    pub(crate) flag: &'static str,
     /// The heading in the help.
-    pub(super) heading: &'static str,
-    help: &'static str,
+    pub(crate) heading: &'static str,
+    pub(crate) help: &'static str,
     /// The default as help text, or `None` to take it from [`Limits`].
     default: Option<&'static str>,
     /// Whether the setting can change without a restart.
@@ -85,7 +84,7 @@ enum SettingKind {
 }
 
 /// Returns every setting that has a flag.
-pub(super) fn all_setting_rows() -> impl Iterator<Item = &'static SettingRow> {
+pub(crate) fn all_setting_rows() -> impl Iterator<Item = &'static SettingRow> {
     TABLE
         .iter()
         .chain(history::HISTORY_ROWS)
@@ -596,7 +595,7 @@ const TABLE: &[SettingRow] = &[
 ];
 
 impl SettingRow {
-    pub(super) fn variable_name(&self) -> String {
+    pub(crate) fn variable_name(&self) -> String {
         flag_to_variable(self.flag)
     }
 
@@ -606,7 +605,7 @@ impl SettingRow {
     }
 
     /// Returns the value's name in the help.
-    pub(super) fn placeholder(&self) -> &'static str {
+    pub(crate) fn placeholder(&self) -> &'static str {
         match self.kind {
             SettingKind::Custom(placeholder) => placeholder,
             SettingKind::Switch { .. } => "ON|OFF",
@@ -616,7 +615,7 @@ impl SettingRow {
         }
     }
 
-    pub(super) fn default_text(&self) -> String {
+    pub(crate) fn default_text(&self) -> String {
         let default = || format!("default {}", self.format_limit_value(&mut Limits::default()).unwrap_or_default());
         self.default.map_or_else(default, str::to_owned)
     }

@@ -3,8 +3,8 @@
 use rustls::pki_types::CertificateDer;
 
 use super::{SettingKind, SettingRow};
-use crate::ops::config::command::setting_scope::SettingScope;
 use crate::ops::config::setting::{ConfigError, Setting, Settings, Source};
+use crate::ops::config::setting_scope::SettingScope;
 use crate::ops::https_client_tls::system_roots;
 use crate::ops::tls::{TlsIdentity, TlsSettings, parse_certificates, parse_key};
 

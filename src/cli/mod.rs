@@ -1,46 +1,69 @@
 //! The subcommands and their arguments, from which clap derives the parser, the help and the man pages.
 //!
 //! A subcommand is a variant of [`Command`], and has an entry in `table.rs`. A flag is a field. The doc comment of a
-//! variant or field is its help text.
+//! variant or field is its help text. `command_line.rs` parses the arguments, `invocation.rs` resolves them, and
+//! `commands/` runs the subcommand.
 //!
 //! A struct that derives `Args` has a plain comment, because a doc comment would replace its subcommand's summary.
 
-pub(super) mod account;
+mod account;
 #[cfg(feature = "client")]
-pub(super) mod admin;
+mod admin;
 #[cfg(feature = "client")]
-pub(super) mod client;
-pub(super) mod dead_letter;
+mod client;
+mod command_line;
+mod dead_letter;
 #[cfg(feature = "client")]
-pub(super) mod generate;
+mod generate;
 #[cfg(feature = "client")]
-pub(super) mod hook;
+mod hook;
+mod invocation;
+#[cfg(test)]
+mod invocation_tests;
 #[cfg(feature = "client")]
-pub(super) mod notify;
+mod notify;
 #[cfg(feature = "client")]
 mod resolved_arguments;
-pub(super) mod setting_scope;
 #[cfg(feature = "client")]
-pub(super) mod setup;
-pub(super) mod table;
+mod setup;
+mod table;
 #[cfg(feature = "client")]
-pub(super) mod tail;
-#[cfg(feature = "client")]
-pub(super) mod target_url;
+mod tail;
 #[cfg(test)]
 mod tests;
-pub(super) mod value_warnings;
+#[cfg(test)]
+mod value_warning_tests;
+mod value_warnings;
 
 use std::path::PathBuf;
 
 use clap::Subcommand;
 
+pub(crate) use account::{AccountCommand, DeviceCommand, JwtCommand, KeyCommand, NewCredential, TokenCommand};
+pub(crate) use command_line::CommandLine;
+pub(crate) use dead_letter::{DeadLetterAction, DeadLetterCommand, DeadLetterSelection};
+pub(crate) use invocation::{EarlyExit, Invocation};
+#[cfg(feature = "client")]
+pub(crate) use {
+    admin::{ConnectionSelection, OperatorCommand},
+    client::{
+        DismissCommand, EraseCommand, EventFlags, EventLines, MoveCommand, OutputOptions, PublishInput, SendCommand,
+        is_command_type,
+    },
+    command_line::{VERSION, documented_command, is_agent_hook},
+    generate::{GenerateCommand, GeneratedFilesKind},
+    hook::{CodingAgent, HookAction, HookCommand},
+    notify::{NotifyCommand, NotifyFormat, SecretSource},
+    setup::SetupCommand,
+    tail::{QuestionsCommand, TailCommand, TailFrom},
+};
+
+use crate::ops::config::SettingScope;
 #[cfg(feature = "client")]
 use crate::ops::relay_url::RelayUrl;
-use setting_scope::SettingScope;
 
 /// The subcommand that means the same as none.
-pub(super) const SERVE: &str = "serve";
+const SERVE: &str = "serve";
 
 /// A subcommand with all its arguments.
 // With `defer`, clap defines only the chosen subcommand's arguments. An agent starts `hook` for every tool call.
@@ -153,7 +176,7 @@ pub(crate) enum Command {
 impl Command {
     /// Refuses hook flags that only an installed hook may have. The parser accepts them, because it also reads those.
     #[cfg(feature = "client")]
-    pub(super) fn check_typed_hook_flags(&self) -> Result<(), String> {
+    fn check_typed_hook_flags(&self) -> Result<(), String> {
         match self {
             Self::Hook(hook::HookCommand { action: hook::HookAction::Install(flags), .. }) => {
                 hook::check_typed_durations(flags)
@@ -168,7 +191,7 @@ impl Command {
     }
 
     /// Returns the settings that this command reads, if they differ from those of the other commands of its name.
-    pub(super) const fn own_setting_scope(&self) -> Option<SettingScope> {
+    const fn own_setting_scope(&self) -> Option<SettingScope> {
         match self {
             Self::Token(account::TokenCommand::Jwt(_)) => Some(SettingScope::Jwt),
             // The relay itself must check the configuration, so that it logs and counts a refusal.
@@ -180,7 +203,7 @@ impl Command {
 
     /// Returns the URL that settings may replace, if the command connects to a relay or its admin listener.
     #[cfg(feature = "client")]
-    pub(super) fn url_mut(&mut self) -> Option<&mut RelayUrl> {
+    fn url_mut(&mut self) -> Option<&mut RelayUrl> {
         Some(match self {
             Self::Tail(command) => &mut command.client.relay.url,
             Self::Pub(command) => &mut command.client.relay.url,

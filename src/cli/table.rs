@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-use super::setting_scope::SettingScope::{
+use crate::ops::config::SettingScope::{
     self, Accounts, Backup, Client, CopySessions, DeadLetters, Demo, Generate, Migrate, Move, Operator, Server, Setup,
 };
 
@@ -30,12 +30,12 @@ const GROUPS: &[(&str, &[(&str, SettingScope)])] = &[
 const EVERYDAY_GROUPS: usize = 2;
 
 /// Returns the settings that a subcommand reads, or `None` if no subcommand has this name.
-pub(in crate::ops::config) fn setting_scope(name: &str) -> Option<SettingScope> {
+pub(super) fn setting_scope(name: &str) -> Option<SettingScope> {
     GROUPS.iter().flat_map(|(_, rows)| *rows).find(|(listed, _)| *listed == name).map(|(_, scope)| *scope)
 }
 
 /// Replaces clap's flat list of subcommands with the groups. `is_brief` selects the form for `-h`.
-pub(in crate::ops::config) fn with_grouped_help(parser: Command, is_brief: bool) -> Command {
+pub(super) fn with_grouped_help(parser: Command, is_brief: bool) -> Command {
     let mut sections = Vec::new();
     let mut summaries = Vec::new();
     for (index, (heading, rows)) in GROUPS.iter().enumerate() {

@@ -9,8 +9,7 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand, ValueEnum
 
 use super::client::{CAPTURE_LEVELS, UrlArgument};
 use super::resolved_arguments::resolved_from;
-use crate::ops::config::setting::Source;
-use crate::ops::config::setting::value::parse_duration;
+use crate::ops::config::{Source, parse_duration};
 use crate::ops::relay_url::RelayUrl;
 
 const DURATION_MAX: Duration = Duration::from_secs(86_400);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, ArgGroup, Args, Subcommand, value_parser};
 
-use crate::ops::config::setting::value::{parse_duration, parse_switch};
+use crate::ops::config::{parse_duration, parse_switch};
 use crate::ops::relay_url::RelayUrl;
 
 const URL_DEFAULT: &str = "http://127.0.0.1:8788";

@@ -4,13 +4,13 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use simd_json::prelude::*;
 
-use crate::ops::config::CommandLine;
-use crate::ops::config::setting::value::parse_duration;
+use super::CommandLine;
+use crate::ops::config::parse_duration;
 use crate::ops::config::unit_warnings::{DAY, duration_problem, threshold_problem};
 use crate::ops::log::TEMPORARY_FILTER_TIME;
 
 /// Checks the arguments of `command`, or of its subcommand if it has one.
-pub(in crate::ops::config) fn warnings(command: &Command, given: &ArgMatches) -> Vec<String> {
+pub(super) fn warnings(command: &Command, given: &ArgMatches) -> Vec<String> {
     if let Some((name, given)) = given.subcommand() {
         // An agent runs its hooks for every event, so only `hook install` warns.
         let is_agent_hook = command.get_name() == "hook" && name != "install";
@@ -44,7 +44,7 @@ pub(in crate::ops::config) fn warnings(command: &Command, given: &ArgMatches) ->
 fn installed_flag_warnings(command: &[&str], given: &ArgMatches, id: &str) -> Vec<String> {
     let flags = given.get_many::<Vec<String>>(id).into_iter().flatten().flatten().map(String::as_str);
     let words = ["aep-relay"].into_iter().chain(command.iter().copied()).chain(flags);
-    CommandLine::parse(words).map(|line| line.warnings).unwrap_or_default()
+    CommandLine::parse(words).map(|line| line.flags.warnings).unwrap_or_default()
 }
 
 fn value_warning(command: &Command, argument: &Arg, value: &str) -> Option<String> {

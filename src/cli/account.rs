@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand};
 
-use crate::ops::config::setting::value::parse_duration;
+use crate::ops::config::parse_duration;
 
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 #[command(defer = true, arg_required_else_help = false, disable_help_subcommand = true)]

@@ -2,8 +2,7 @@
 
 use clap::{Arg, ArgGroup, Command, Subcommand};
 
-use super::{SERVE, table};
-use crate::ops::config::CommandLine;
+use super::{CommandLine, SERVE, table};
 
 fn definition() -> Command {
     super::Command::augment_subcommands(Command::new("aep-relay").disable_help_subcommand(true))
@@ -79,7 +78,7 @@ fn parsing_a_hook_defines_no_arguments_of_other_subcommands() {
 #[test]
 fn every_subcommand_is_parsed_and_only_serve_starts_the_server() {
     let servers: Vec<String> =
-        parse_every_subcommand().filter(|(_, parsed)| parsed.command().is_none()).map(|(line, _)| line).collect();
+        parse_every_subcommand().filter(|(_, parsed)| parsed.command.is_none()).map(|(line, _)| line).collect();
     assert_eq!(servers, [SERVE]);
 }
 
@@ -87,8 +86,8 @@ fn every_subcommand_is_parsed_and_only_serve_starts_the_server() {
 #[test]
 fn a_subcommand_that_accepts_address_settings_has_a_url_for_them_to_replace() {
     for (line, parsed) in parse_every_subcommand() {
-        let accepts_address = !parsed.scope.relay_address_setting_names().is_empty();
-        let has_url = parsed.command().cloned().is_some_and(|mut command| command.url_mut().is_some());
+        let accepts_address = !parsed.flags.scope.relay_address_setting_names().is_empty();
+        let has_url = parsed.command.is_some_and(|mut command| command.url_mut().is_some());
         assert_eq!(has_url, accepts_address, "{line}: check its arm in `url_mut`");
     }
 }

@@ -6,7 +6,7 @@
 /// The group of settings that a subcommand reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[cfg_attr(not(feature = "client"), allow(dead_code, reason = "some commands need the feature"))]
-pub(in crate::ops::config) enum SettingScope {
+pub(crate) enum SettingScope {
     /// Every setting: the server and `check-config`.
     #[default]
     Server,
@@ -27,7 +27,7 @@ pub(in crate::ops::config) enum SettingScope {
 
 impl SettingScope {
     /// Whether the command reads the setting with this flag name. Secrets are named likewise: `token`.
-    pub(in crate::ops::config) fn includes(self, setting: &str) -> bool {
+    pub(crate) fn includes(self, setting: &str) -> bool {
         let settings: &[&str] = match self {
             Self::Server => return true,
             Self::Client | Self::Move => &["config", "token", "token-file", "tls-ca"],
@@ -75,7 +75,7 @@ impl SettingScope {
     }
 
     /// Returns the server settings that can name the relay to connect to, in place of a URL.
-    pub(in crate::ops::config) const fn relay_address_setting_names(self) -> &'static [&'static str] {
+    pub(crate) const fn relay_address_setting_names(self) -> &'static [&'static str] {
         match self {
             Self::Client => &["host", "port", "listen"],
             Self::Operator => &["admin"],

@@ -10,14 +10,14 @@ use std::time::Duration;
 use clap::builder::{FalseyValueParser, NonEmptyStringValueParser};
 use clap::{ArgGroup, Args, value_parser};
 
-use crate::ops::config::setting::value::parse_duration;
+use crate::ops::config::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
 pub(super) const SEVERITIES: [&str; 6] = ["debug", "info", "notice", "warning", "error", "critical"];
 
 pub(super) const CAPTURE_LEVELS: [&str; 4] = ["none", "metadata", "redacted", "full"];
 
-pub(in crate::ops::config) const RESPOND: &str = "control.attention.respond";
+pub(super) const RESPOND: &str = "control.attention.respond";
 /// The commands that the protocol defines. Vendors add theirs as `x.VENDOR.control.NAME`.
 const COMMAND_TYPES: [&str; 4] = ["control.cancel", "control.pause", "control.resume", RESPOND];
 

@@ -3,30 +3,27 @@
 //! The order is that of every setting: a flag (`--url` or `--port`), the URL variable, the configuration file, the
 //! default. The server's address variables are not read, because Kubernetes sets `AEP_PORT` for its own purposes.
 
+use super::setting::{ConfigError, Settings, Source};
 use super::setting_scope::SettingScope;
+use super::{PORT_DEFAULT, admin_listener, listen_address};
 use crate::base::listen_address::ListenAddress;
-use crate::ops::config::setting::{ConfigError, Settings, Source};
-use crate::ops::config::{PORT_DEFAULT, admin_listener, listen_address};
 use crate::ops::platform;
 use crate::ops::relay_url::RelayUrl;
 
 /// Returns what names the relay to connect to, unless it is the default. `argument` is the source of the URL argument.
-pub(in crate::ops::config) fn url_source(
-    scope: SettingScope,
-    argument: Option<Source>,
-    settings: &Settings<'_>,
-) -> Option<Source> {
+pub(crate) fn url_source(argument: Option<Source>, settings: &Settings<'_>) -> Option<Source> {
+    let (scope, settings) = (settings.scope(), settings.without_environment());
     let given = scope.relay_address_setting_names().iter().filter_map(|name| settings.find_by_precedence(name));
     argument.into_iter().chain(given.map(|setting| setting.source)).min_by_key(|source| *source != Source::Flag)
 }
 
-/// Replaces `url` if the address settings of `scope` have a higher precedence than `url_source`.
-pub(in crate::ops::config) fn resolve_url(
+/// Replaces `url` if the command's address settings have a higher precedence than `url_source`.
+pub(crate) fn resolve_url(
     url: &mut RelayUrl,
-    scope: SettingScope,
     url_source: Option<Source>,
     settings: &Settings<'_>,
 ) -> Result<(), ConfigError> {
+    let (scope, settings) = (settings.scope(), &settings.without_environment());
     let given: Vec<_> =
         scope.relay_address_setting_names().iter().filter_map(|name| settings.find_by_precedence(name)).collect();
     let flags: Vec<&str> = given.iter().filter(|of| of.source == Source::Flag).map(|of| of.name.as_str()).collect();

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, value_parser};
 
 use super::client::{CAPTURE_LEVELS, ClientOptions, SEVERITIES, client_help, parse_session_prefix};
+use crate::ops::config::EventSelection;
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = client_help(TAIL_EXAMPLES))]
@@ -109,19 +110,6 @@ impl EventConditions {
         having.retain(|(_, values)| !values.is_empty());
         EventSelection { having, severity, filter, capture }
     }
-}
-
-/// The events that a command reads.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct EventSelection {
-    /// The accepted values of `session`, `type` and `agent`.
-    pub(crate) having: Vec<(&'static str, Vec<String>)>,
-    /// The lowest severity to show.
-    pub(crate) severity: Option<String>,
-    /// Further conditions, as a JSON filter.
-    pub(crate) filter: Option<String>,
-    /// The capture ceiling.
-    pub(crate) capture: Option<String>,
 }
 
 /// Where `tail` starts.

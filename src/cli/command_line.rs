@@ -6,12 +6,13 @@ use std::ffi::{OsStr, OsString};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command, FromArgMatches, Subcommand};
 
-use super::{SettingRow, all_setting_rows};
-use crate::ops::config::command::setting_scope::SettingScope;
-use crate::ops::config::command::table::{setting_scope, with_grouped_help};
-use crate::ops::config::command::{Command as ParsedCommand, SERVE, value_warnings};
+use super::table::{setting_scope, with_grouped_help};
+use super::{Command as ParsedCommand, SERVE, value_warnings};
 #[cfg(feature = "client")]
-use crate::ops::config::{TailFrom, command::client::RESPOND, setting::Source};
+use super::{TailFrom, client::RESPOND};
+#[cfg(feature = "client")]
+use crate::ops::config::Source;
+use crate::ops::config::{Flags, SettingRow, SettingScope, all_setting_rows};
 
 /// The version, with the commit and target from `src/build.rs`.
 pub(crate) const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("AEP_BUILD"), ")");
@@ -55,17 +56,13 @@ SIGHUP reloads the configuration. SIGTERM or SIGINT shuts the relay down gracefu
 status is 1 if the drain times out, the snapshot cannot be written or a second signal arrives.";
 
 /// The parsed arguments. The values of settings are not validated yet.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug)]
 pub(crate) struct CommandLine {
-    flags: HashMap<&'static str, String>,
-    command: Option<ParsedCommand>,
-    /// Warnings about arguments that probably do not mean what the user intended.
-    pub(in crate::ops::config) warnings: Vec<String>,
-    /// The settings that the subcommand reads.
-    pub(in crate::ops::config) scope: SettingScope,
+    pub(super) flags: Flags,
+    pub(super) command: Option<ParsedCommand>,
     /// Where the subcommand's URL came from, unless it is the default.
     #[cfg(feature = "client")]
-    pub(in crate::ops::config) url_source: Option<Source>,
+    pub(super) url_source: Option<Source>,
 }
 
 impl CommandLine {
@@ -111,25 +108,11 @@ impl CommandLine {
         }
 
         Ok(Self {
-            flags,
+            flags: Flags { values: flags, scope, warnings },
             command,
-            warnings,
-            scope,
             #[cfg(feature = "client")]
             url_source,
         })
-    }
-
-    pub(in crate::ops::config) fn from_settings(flags: HashMap<&'static str, String>) -> Self {
-        Self { flags, ..Self::default() }
-    }
-
-    pub(in crate::ops::config) fn command(&self) -> Option<&ParsedCommand> {
-        self.command.as_ref()
-    }
-
-    pub(in crate::ops::config) fn flag_value(&self, flag: &str) -> Option<&str> {
-        self.flags.get(flag).map(String::as_str)
     }
 }
 
@@ -231,7 +214,7 @@ fn is_subcommand(word: &OsStr) -> bool {
 }
 
 /// Builds the parser with all settings.
-pub(in crate::ops::config) fn build_full_parser() -> Command {
+pub(super) fn build_full_parser() -> Command {
     command_with_settings(&all_setting_rows().collect::<Vec<_>>())
 }
 

@@ -9,7 +9,7 @@ use clap::{ArgMatches, Args, ValueEnum};
 
 use super::client::{CAPTURE_LEVELS, UrlArgument};
 use super::resolved_arguments::resolved_from;
-use crate::ops::config::setting::value::parse_duration;
+use crate::ops::config::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
 #[derive(Debug, Clone)]

@@ -1,6 +1,6 @@
 //! A value that probably does not mean what was intended gets one warning, and a similar healthy value gets none.
 
-use super::{CommandLine, Config};
+use super::{CommandLine, Invocation};
 use crate::ops::machine_resources::Machine;
 
 const MACHINE: Machine = Machine { cores: 2, descriptors: 20_000, memory: 20 << 30 };
@@ -9,7 +9,7 @@ const MACHINE: Machine = Machine { cores: 2, descriptors: 20_000, memory: 20 << 
 fn warnings(command: &str, value: &str) -> Vec<String> {
     let words = ["aep-relay"].into_iter().chain(command.split(' ')).chain([value]);
     let line = CommandLine::parse(words).unwrap();
-    Config::resolve(&line, &|_| None, MACHINE).unwrap().value_warnings
+    Invocation::resolve(&line, &|_| None, MACHINE).unwrap().config.value_warnings
 }
 
 /// Checks that `command` warns with `cause` after each value in `suspect`, and is silent after each in `healthy`.
