@@ -12,6 +12,8 @@ import { MESSAGE_TYPES } from "./format.js";
  * @typedef {object} Discard Why a stored message is not in the current branch.
  * @property {"duplicate" | "removed" | "replaced"} reason A duplicate is a repeated user message, or the salvaged copy of a stored answer.
  * @property {StoredMessage} by The message that has removed or replaced it, or the duplicate itself.
+ *
+ * @typedef {{id: string, type: string, run?: string, subject?: string, data?: Record<string, any>}} BranchEvent
  */
 
 /** @internal @param {Record<string, any> | undefined} data @returns {string} */
@@ -34,62 +36,75 @@ function resendDetector() {
 }
 
 /**
- * Returns the messages that no edit has replaced. Only `removes`, `restores`, a known or null `parent` and a user's repeated
- * id remove messages, so a lost message or two turns that overlap hide nothing.
+ * The messages that no edit has replaced. Only `removes`, `restores`, a known or null `parent` and a user's repeated id
+ * remove messages, so a lost message or two turns that overlap hide nothing.
  * @internal
- * @param {{id: string, type: string, run?: string, subject?: string, data?: Record<string, any>}[]} events In the order of their turns.
  */
-export function currentBranch(events) {
+export class Branch {
   /** @type {StoredMessage[]} */
-  let messages = [];
+  messages = [];
   /** The other messages, by their payloads. @type {Map<StoredMessage["data"], Discard>} */
-  const discarded = new Map();
+  discarded = new Map();
+  /** Whether a message follows one that may be on an older page. */
+  lacksParent = false;
+  /** Whether a message continues one that is not loaded. */
+  lacksStart = false;
   /** @type {Set<unknown>} */
-  const seen = new Set();
+  #seen = new Set();
+  /** The ids that may be in `messages`. A restoration would otherwise search the list for each of its messages. @type {Set<unknown>} */
+  #sinceRestoration = new Set();
   /** The turns that have stored their own answer, which is then better than its salvaged copy. @type {Set<unknown>} */
-  const answered = new Set();
-  const isResent = resendDetector();
-  /** @param {unknown} id */
-  const indexOf = (id) => (seen.has(id) ? messages.findLastIndex((message) => message.id === id) : -1);
-  let lacksParent = false;
-  let lacksStart = false;
+  #answered = new Set();
+  #isResent = resendDetector();
 
-  for (const event of events) {
+  /** Takes the next event, in the order of the turns. @param {BranchEvent} event */
+  add(event) {
     const role =
       event.type === MESSAGE_TYPES.user ? "user" : event.type === MESSAGE_TYPES.assistant ? "assistant" : undefined;
-    if (!role) continue;
+    if (!role) return;
     const data = event.data ?? {};
     /** @type {StoredMessage} */
     const message = { id: event.subject ?? event.id, role, text: textIn(data), data };
     /** @param {StoredMessage[]} list @param {Discard["reason"]} reason */
-    const discard = (list, reason) => list.forEach((one) => discarded.set(one.data, { reason, by: message }));
+    const discard = (list, reason) => list.forEach((one) => this.discarded.set(one.data, { reason, by: message }));
 
-    const isNeedlessSalvage = data.salvages && answered.has(data.salvages);
-    if (isResent(data) || isNeedlessSalvage) {
-      discard([message], "duplicate");
-      continue;
-    }
-    if (role === "assistant" && !data.salvages) answered.add(event.run);
+    const isNeedlessSalvage = data.salvages && this.#answered.has(data.salvages);
+    if (this.#isResent(data) || isNeedlessSalvage) return discard([message], "duplicate");
+    if (role === "assistant" && !data.salvages) this.#answered.add(event.run);
     if (Array.isArray(data.removes)) {
       const isRemoved = (/** @type {StoredMessage} */ known) => data.removes.includes(known.data.continues ?? known.id);
-      discard(messages.filter(isRemoved), "removed");
-      messages = messages.filter((known) => !isRemoved(known));
+      discard(this.messages.filter(isRemoved), "removed");
+      this.messages = this.messages.filter((known) => !isRemoved(known));
     }
 
+    const { messages } = this;
     // A restoration stores the whole conversation again.
     if (data.restores) {
       discard(messages.splice(0), "replaced");
-      lacksParent = lacksStart = false;
+      this.#sinceRestoration.clear();
+      this.lacksParent = this.lacksStart = false;
     }
-    lacksStart ||= data.continues !== undefined && !seen.has(data.continues);
-    const [own, parent] = [indexOf(message.id), indexOf(data.parent)];
+    this.lacksStart ||= data.continues !== undefined && !this.#seen.has(data.continues);
+    const [own, parent] = [this.#indexOf(message.id), this.#indexOf(data.parent)];
     if (own >= 0) discard(messages.splice(own, role === "user" ? Infinity : 1, message), "replaced");
     else if (parent >= 0 || data.parent === null) discard(messages.splice(parent + 1, Infinity, message), "replaced");
     else {
-      lacksParent ||= data.parent !== undefined && !seen.has(data.parent) && messages.length > 0;
+      this.lacksParent ||= data.parent !== undefined && !this.#seen.has(data.parent) && messages.length > 0;
       messages.push(message);
     }
-    seen.add(message.id);
+    this.#seen.add(message.id);
+    this.#sinceRestoration.add(message.id);
   }
-  return { messages, discarded, lacksParent, lacksStart };
+
+  /** @param {unknown} id */
+  #indexOf(id) {
+    return this.#sinceRestoration.has(id) ? this.messages.findLastIndex((message) => message.id === id) : -1;
+  }
+}
+
+/** @internal @param {BranchEvent[]} events In the order of their turns. */
+export function currentBranch(events) {
+  const branch = new Branch();
+  for (const event of events) branch.add(event);
+  return branch;
 }

@@ -47,6 +47,8 @@ export class RelayChatTransport {
   #failure;
   /** The latest turn whose failure the chat has been told. @type {string | undefined} */
   #failedRun;
+  /** The answers that were cut off, at a revision of the conversation. @type {{revision: number, ids: Set<unknown>} | undefined} */
+  #cutOff;
   /** Makes `sync` update its chat soon. @type {(() => void) | undefined} */
   #wake;
 
@@ -111,10 +113,10 @@ export class RelayChatTransport {
 
   /** Returns whether a stop or a failure has ended a stored answer. @param {string} messageId */
   isCutOff(messageId) {
-    const { messages, turns } = this.#conversation;
-    if (messages.findLast(({ id, data }) => (data.continues ?? id) === messageId)?.data.salvages) return true;
-    const end = turns.findLast((turn) => replyIdOf(turn) === messageId)?.end;
-    return end !== undefined && end.type !== "run.finished";
+    // A page asks this for each message that it renders.
+    const { revision } = this.#conversation;
+    if (this.#cutOff?.revision !== revision) this.#cutOff = { revision, ids: cutOffIds(this.#conversation) };
+    return this.#cutOff.ids.has(messageId);
   }
 
   /** Returns whether a user message is not stored, because its request has failed. `chat.regenerate()` sends it again. @param {string} messageId */
@@ -328,6 +330,17 @@ function turnOf({ id, earlierTurns }, { turns }) {
   /** @param {import("../client/types.js").RelayEvent} event */
   const isAction = ({ subject, data }) => !data?.salvages && (data?.follows ?? data?.continues ?? subject) === id;
   return earlierTurns && turns.find((turn) => !earlierTurns.has(turn) && turn.events.some(isAction));
+}
+
+/** Returns the ids of the answers whose latest entry is salvaged, or whose latest turn has not finished. @param {import("./conversation.js").Conversation} conversation */
+function cutOffIds({ messages, turns }) {
+  const [salvaged, unfinished] = [new Set(), new Set()];
+  for (const { id, data } of messages) salvaged[data.salvages ? "add" : "delete"](data.continues ?? id);
+  for (const turn of turns) {
+    const isUnfinished = turn.end !== undefined && turn.end.type !== "run.finished";
+    unfinished[isUnfinished ? "add" : "delete"](replyIdOf(turn));
+  }
+  return new Set([...salvaged, ...unfinished]);
 }
 
 /** @param {ConversationTurn} turn */

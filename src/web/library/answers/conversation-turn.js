@@ -15,6 +15,21 @@ const END_STATES = new Map([
   ["run.cancelled", "cancelled"],
 ]);
 
+/**
+ * Returns how many items of a sorted list pass a test that only its first items pass.
+ * @internal
+ * @template T @param {T[]} list @param {(item: T) => boolean} isBefore
+ */
+export function countBefore(list, isBefore) {
+  let low = 0;
+  for (let high = list.length; low < high;) {
+    const middle = (low + high) >>> 1;
+    if (isBefore(list[middle])) low = middle + 1;
+    else high = middle;
+  }
+  return low;
+}
+
 /** One request and its answer, as far as the reader knows them. */
 export class ConversationTurn {
   /** A turn is `stalled` if its worker has gone silent. It opens again if the worker returns. @type {TurnState} */
@@ -72,9 +87,9 @@ export class ConversationTurn {
 
   /** @internal Returns whether the event is new. @param {RelayEvent} event @param {number} seq */
   addStored(event, seq) {
-    const before = this.events.findLastIndex((known) => Number(known.seq) <= seq);
-    if (this.events[before]?.seq === seq) return false;
-    this.events.splice(before + 1, 0, event);
+    const index = countBefore(this.events, (known) => Number(known.seq) < seq);
+    if (this.events[index]?.seq === seq) return false;
+    this.events.splice(index, 0, event);
     if (END_STATES.has(event.type)) this.end = event;
     return true;
   }

@@ -1,8 +1,8 @@
 // @ts-check
 // Reads a conversation: its stored messages, the live view of its open turn, and then both as they arrive.
 import { retryDelay } from "../client/timing.js";
-import { currentBranch } from "./branch.js";
-import { ConversationTurn } from "./conversation-turn.js";
+import { Branch } from "./branch.js";
+import { ConversationTurn, countBefore } from "./conversation-turn.js";
 import { compareTurns, liveSessionOf } from "./format.js";
 import { isOutage, pause, withRetries } from "./retries.js";
 import { TurnTimers } from "./turn-timers.js";
@@ -50,6 +50,8 @@ export class Conversation {
   /** @type {Map<string, ConversationTurn>} */
   #turnsByRun = new Map();
   #messagesRevision = 0;
+  /** The branch of all loaded events, or `undefined` if one has come out of order since. @type {Branch | undefined} */
+  #branch;
   /** The newest turn that has begun to store the whole conversation again. @type {ConversationTurn | undefined} */
   #restoringTurn;
   /** Whether a message follows one that may be on an older page. */
@@ -166,6 +168,12 @@ export class Conversation {
   async loadOlder() {
     await this.#readOlder();
     await this.#readParents();
+    this.#update();
+  }
+
+  /** @internal Adds older pages until it has more than `bytesMax`, and lists the messages only once. */
+  async loadAll(bytesMax = Infinity) {
+    while (this.hasOlder && this.bytes <= bytesMax) await this.#readOlder();
     this.#update();
   }
 
@@ -312,12 +320,19 @@ export class Conversation {
     if (!turn) {
       const added = (turn = new ConversationTurn(run, epoch));
       this.#turnsByRun.set(run, added);
-      this.turns.splice(this.turns.findLastIndex((known) => compareTurns(known, added) < 0) + 1, 0, added);
+      this.turns.splice(
+        countBefore(this.turns, (known) => compareTurns(known, added) < 0),
+        0,
+        added,
+      );
     }
 
     if (event.session === this.name) {
       if (!turn.addStored(event, seq)) return false;
       this.revision++;
+      if (event === this.turns.at(-1)?.events.at(-1)) this.#branch?.add(event);
+      else this.#branch = undefined;
+      if (event.data?.restores && compareTurns(turn, this.#restoringTurn ?? turn) >= 0) this.#restoringTurn = turn;
       // The server has seen the loss before the session began again, which a later read may not show.
       if (event.data?.incomplete === true) this.#noteLoss(epoch);
     } else {
@@ -371,10 +386,12 @@ export class Conversation {
   #listMessages() {
     if (this.#messagesRevision === this.revision) return;
     this.#messagesRevision = this.revision;
-    const { messages, lacksParent, lacksStart } = currentBranch(this.turns.flatMap(({ events }) => events));
-    this.messages = messages;
-    this.#lacksParent = lacksParent;
-    this.lacksStart = lacksStart;
-    this.#restoringTurn = this.turns.findLast(({ events }) => events.some(({ data }) => data?.restores));
+    if (!this.#branch) {
+      this.#branch = new Branch();
+      for (const { events } of this.turns) for (const event of events) this.#branch.add(event);
+    }
+    this.messages = [...this.#branch.messages];
+    this.#lacksParent = this.#branch.lacksParent;
+    this.lacksStart = this.#branch.lacksStart;
   }
 }

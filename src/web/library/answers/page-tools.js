@@ -105,6 +105,7 @@ export class PageTools {
 
   /** Adds the tool results, and perhaps approvals, that the page has not yet sent. @param {ChatMessage} stored @param {ChatMessage} local */
   withResponses(stored, local, takesApprovals = true) {
+    if (!stored.parts.some(({ state }) => RESPONSE_STATES.has(state))) return stored;
     const { parts } = this.unmask(local);
     /** @param {Part} part */
     const responseTo = ({ toolCallId, state }) => {

@@ -94,9 +94,14 @@ export function unpackMessages({ messages, turns, hasOlder }) {
     }
   }
 
+  const continuedIds = new Set();
+  for (const { events } of turns)
+    for (const { data } of events) if (data?.continues !== undefined) continuedIds.add(data.continues);
+  const involved = messages.filter(({ id, data }) => data.continues !== undefined || continuedIds.has(id));
+
   // A message that is stored again already has its earlier continuations.
-  const ahead = new Map(messages.map(({ id, data }) => [id, data]));
-  for (const turn of turns) {
+  const ahead = new Map(involved.map(({ id, data }) => [id, data]));
+  for (const turn of continuedIds.size ? turns : []) {
     const isRunning = turn.state === "open" && !turn.end && turn === turns.at(-1);
     for (const { type, subject = "", data } of turn.events) {
       const isInBranch = ahead.get(subject) === data;
@@ -117,5 +122,8 @@ export function unpackMessages({ messages, turns, hasOlder }) {
 export function isSameJson(a, b) {
   if (a === b) return true;
   if (!a || !b || typeof a !== "object" || typeof b !== "object" || Array.isArray(a) !== Array.isArray(b)) return false;
-  return Object.keys({ ...a, ...b }).every((key) => isSameJson(a[key], b[key]));
+  if (Array.isArray(a)) return a.length === b.length && a.every((item, index) => isSameJson(item, b[index]));
+  for (const key in a) if (!isSameJson(a[key], b[key])) return false;
+  for (const key in b) if (b[key] !== undefined && !Object.hasOwn(a, key)) return false;
+  return true;
 }

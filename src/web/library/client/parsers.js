@@ -33,11 +33,20 @@ export function eventTexts(body) {
   const texts = [];
   for (let at = 0, depth = 0, start = 0; at < body.length; at++) {
     const character = body[at];
-    if (character === '"') {
-      for (at++; at < body.length && body[at] !== '"'; at++) if (body[at] === "\\") at++;
-    } else if (character === "{" || character === "[") {
+    if (character === '"') at = closingQuote(body, at);
+    else if (character === "{" || character === "[") {
       if (++depth === 3) start = at;
     } else if ((character === "}" || character === "]") && depth-- === 3) texts.push(body.slice(start, at + 1));
   }
   return texts;
+}
+
+/** Returns the index of the quotation mark that ends a string. @param {string} json Valid JSON. @param {number} opening */
+function closingQuote(json, opening) {
+  for (let at = opening; (at = json.indexOf('"', at + 1)) >= 0;) {
+    let backslashes = 0;
+    while (json[at - 1 - backslashes] === "\\") backslashes++;
+    if (backslashes % 2 === 0) return at;
+  }
+  return json.length;
 }
