@@ -22,6 +22,7 @@ import { packChanges, packMessage } from "./ui-messages.js";
  * @property {(error: unknown) => void} [onError] Receives what goes wrong after `answer` has resolved. Default: `console.error`.
  * @property {number} [window] The most messages that `generate` gets. Default: all.
  * @property {number} [historyBytes] A request that needs more of the conversation is refused. Default: 32 MiB.
+ * @property {number} [cacheBytes] The memory for the events of long conversations. 0 keeps none. Default: 64 MiB.
  */
 
 /**
@@ -38,7 +39,7 @@ export class ChatPublisher {
   #store;
   #readMessages;
   #onError;
-  #limits;
+  #window;
   /** Each resolves when a request has failed or its turn has ended. @type {Set<Promise<unknown>>} */
   #requests = new Set();
   /** The turns whose answers are being generated. @type {Set<Turn>} */
@@ -52,6 +53,7 @@ export class ChatPublisher {
     onError = (error) => console.error(error),
     window = Infinity,
     historyBytes = 32 << 20,
+    cacheBytes = 64 << 20,
     ...options
   }) {
     if (typeof readUIMessageStream !== "function")
@@ -59,10 +61,10 @@ export class ChatPublisher {
     if (!(window >= 1) || Math.floor(window) !== window)
       throw new RangeError("`window` must be a whole number of at least 1");
     this.#publisher = new Publisher(options);
-    this.#store = new ChatStore(this.#publisher, readUIMessageStream, onError);
+    this.#store = new ChatStore(this.#publisher, readUIMessageStream, onError, { window, historyBytes, cacheBytes });
     this.#readMessages = readUIMessageStream;
     this.#onError = onError;
-    this.#limits = { window, historyBytes };
+    this.#window = window;
   }
 
   /**
@@ -114,7 +116,7 @@ export class ChatPublisher {
 
   /** Stops a conversation's running turn on any server, waits for its end, and erases the conversation. @param {string} name */
   delete(name) {
-    return this.#publisher.delete(name);
+    return this.#store.delete(name);
   }
 
   /**
@@ -137,7 +139,7 @@ export class ChatPublisher {
   async #answer(name, request, generate) {
     const action = parseAction(request);
     if (action.type === "probe") return { run: "", done: Promise.resolve() };
-    const snapshot = await this.#store.readFor(name, action, this.#limits);
+    const snapshot = await this.#store.readFor(name, action);
     const { conversation, stored } = snapshot;
     const plan = planAction(action, stored, conversation);
     if (plan.run) return { run: plan.run, done: Promise.resolve() };
@@ -153,7 +155,7 @@ export class ChatPublisher {
       throw error;
     }
 
-    const given = windowOf(plan.messages, this.#limits.window, conversation.hasOlder);
+    const given = windowOf(plan.messages, this.#window, conversation.hasOlder);
     const omissions = {
       hasOlder: conversation.hasOlder || given.length < plan.messages.length,
       incomplete: snapshot.incomplete,

@@ -2,6 +2,7 @@
 // Reads the `UIMessage`s of conversations for a server, and stores those that come from the application.
 import { CHANGED, Refusal } from "./chat-action.js";
 import { REGENERATION_TYPE } from "./format.js";
+import { HistoryCache } from "./history-cache.js";
 import { buildMessage } from "./message-builder.js";
 import { pause } from "./retries.js";
 import { chunkDecoder } from "./ui-chunks.js";
@@ -31,28 +32,33 @@ export class ChatStore {
   #publisher;
   #readMessages;
   #onError;
+  #limits;
+  #cache;
 
   /**
    * @param {import("./publisher.js").Publisher} publisher @param {import("./message-builder.js").ReadMessages} readMessages
-   * @param {(error: unknown) => void} onError
+   * @param {(error: unknown) => void} onError @param {{window: number, historyBytes: number, cacheBytes: number}} limits
    */
-  constructor(publisher, readMessages, onError) {
+  constructor(publisher, readMessages, onError, limits) {
     this.#publisher = publisher;
     this.#readMessages = readMessages;
     this.#onError = onError;
+    this.#limits = limits;
+    this.#cache = new HistoryCache(limits);
   }
 
   /** @param {string} name @returns {Promise<Snapshot>} */
   async readAll(name) {
-    return this.#snapshotOf(await this.#publisher.read(name, PAGE_EVENTS, () => false));
+    return this.#snapshotOf(await this.#publisher.read(name, PAGE_EVENTS, (read) => read.loadAll(), this.#cache));
   }
 
   /**
    * Reads back to the conversation's start, or as far as an action's window needs.
-   * @param {string} name @param {import("./chat-action.js").Action} action @param {{window: number, historyBytes: number}} limits
+   * @param {string} name @param {import("./chat-action.js").Action} action
    * @returns {Promise<Snapshot & {incomplete: boolean}>} `incomplete` also counts a loss that only the page shows.
    */
-  async readFor(name, { type, id, first, latest }, { window, historyBytes }) {
+  async readFor(name, { type, id, first, latest }) {
+    const { window, historyBytes } = this.#limits;
     /** @param {Conversation} conversation */
     const fillsWindow = ({ messages, bytes }) => {
       const whole = messages.filter(({ data }) => data.continues === undefined);
@@ -61,7 +67,14 @@ export class ChatStore {
         throw new Refusal("the conversation is too large: begin a new one");
       return countBefore >= window;
     };
-    const read = await this.#publisher.read(name, Math.min(2 * window + 4, PAGE_EVENTS), fillsWindow);
+    const needsAll = window === Infinity;
+    /** @param {Conversation} conversation */
+    const loadOlder = async (conversation) => {
+      if (needsAll) await conversation.loadAll(historyBytes);
+      while (conversation.hasOlder && !fillsWindow(conversation)) await conversation.loadOlder();
+    };
+    const limit = Math.min(2 * window + 4, PAGE_EVENTS);
+    const read = await this.#publisher.read(name, limit, loadOlder, needsAll ? this.#cache : undefined);
 
     // The model must not lack, in silence, what the user sees.
     const { conversation } = read;
@@ -104,9 +117,15 @@ export class ChatStore {
     }
   }
 
+  /** @param {string} name */
+  delete(name) {
+    return this.#publisher.delete(name).finally(() => this.#cache.forget(name));
+  }
+
   /** @param {Pick<Snapshot, "conversation" | "position">} read @returns {Promise<Snapshot>} */
   async #snapshotOf(read) {
-    const stored = unpackMessages(read.conversation).map(closeMessage);
+    // The application may change its messages, but the cache has their events.
+    const stored = unpackMessages(read.conversation).map(closeMessage).map(deepCopy);
     const turn = read.conversation.openTurn;
     const lacksAnswer = turn && replyIdOf(turn) === undefined;
     // A regeneration that does not finish replaces nothing.
@@ -125,6 +144,15 @@ export class ChatStore {
     const others = stored.filter((other) => other !== continued);
     return { ...read, stored: [...others, message], salvage: { role: "assistant", salvages: turn.run, ...fields } };
   }
+}
+
+/** Copies a JSON value. Unlike `structuredClone`, this shares the strings. @template T @param {T} value @returns {T} */
+function deepCopy(value) {
+  if (!value || typeof value !== "object") return value;
+  if (Array.isArray(value)) return /** @type {T} */ (value.map(deepCopy));
+  const copy = { ...value };
+  for (const name in copy) copy[name] = deepCopy(copy[name]);
+  return copy;
 }
 
 /** Returns whether the loaded turns have a message, even a replaced one. True without an id. @param {Conversation} conversation @param {string | undefined} id */

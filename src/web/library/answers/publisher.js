@@ -121,15 +121,17 @@ export class Publisher {
   }
 
   /**
-   * Reads a conversation from its end, `limit` events at a time, until `isEnough`.
+   * Reads a conversation's newest `limit` events, and then lets `loadOlder` add pages. Only a read of all may use `cache`.
    * @internal
-   * @param {string} name @param {number} limit @param {(conversation: Conversation) => boolean} isEnough
+   * @param {string} name @param {number} limit @param {(conversation: Conversation) => Promise<void>} loadOlder
+   * @param {import("./history-cache.js").HistoryCache} [cache]
    */
-  async read(name, limit, isEnough) {
+  async read(name, limit, loadOlder, cache) {
     const history = this.#historyFor(name);
-    const { conversation, cursor, last } = await Conversation.read({ history }, name, limit);
+    const cached = cache?.historyFor(name, { history, summary: () => this.#summaryOf(name) });
+    const { conversation, cursor, last } = await Conversation.read({ history: cached ?? history }, name, limit);
     await assertReadsAll(history, conversation, last);
-    while (conversation.hasOlder && !isEnough(conversation)) await conversation.loadOlder();
+    await loadOlder(conversation);
     const followsMessages = conversation.messages.length > 0;
     return {
       conversation,
@@ -156,6 +158,13 @@ export class Publisher {
     const token = this.#token;
     const url = typeof this.#url === "function" ? this.#url(name) : this.#url;
     return new Connector({ ...this.#options, url, token: typeof token === "function" ? () => token(name) : token });
+  }
+
+  /** Returns a session's entry in the list of sessions. It tries once, because the read that follows reports errors. @param {string} name */
+  async #summaryOf(name) {
+    const query = { filter: { session: name }, limit: 1, signal: this.#newDeadline() };
+    const page = await new RelayClient(this.#connectorFor(name).options).sessions(query).catch(() => undefined);
+    return page?.sessions[0];
   }
 
   /** @param {string} name @param {AbortSignal} [deadline] By default, each read has its own. @returns {import("./read-grant.js").ReadHistory} */

@@ -80,7 +80,9 @@ test("an open chat and its running answer continue through a move", async () => 
   const handler = async (_, init) =>
     Response.json({ run: (await publisher.answer(id, JSON.parse(String(init?.body)), generate)).run });
 
-  await publisher.seed(id, [{ id: "hello", role: "assistant", parts: [{ type: "text", text: "hello" }] }]);
+  // The metadata makes the conversation long enough for the server's cache.
+  const metadata = ".".repeat(70_000);
+  await publisher.seed(id, [{ id: "hello", role: "assistant", metadata, parts: [{ type: "text", text: "hello" }] }]);
   const client = new RelayClient({ url: urlOf(id), token: PAGE_TOKEN });
   const conversation = await Conversation.open(client, id);
   const transport = new RelayChatTransport({ conversation, fetch: handler });
@@ -138,6 +140,9 @@ test("an open chat and its running answer continue through a move", async () => 
     assert.equal(new Set(ids).size, ids.length);
   }
   client.close();
+
+  await new ChatPublisher({ url: urlOf, token: MOVER_TOKEN, readUIMessageStream: ai.readUIMessageStream }).delete(id);
+  assert.deepEqual(await publisher.messages(id), []);
 });
 
 test("a lasting wrong cell is reported with its owner", async () => {
