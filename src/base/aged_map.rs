@@ -41,6 +41,11 @@ impl<V> AgedMap<V> {
         self.by_name.get(name).map(|(_, value)| value)
     }
 
+    #[must_use]
+    pub(crate) fn age_of(&self, name: &str) -> Option<u64> {
+        self.by_name.get(name).map(|(age, _)| *age)
+    }
+
     pub(crate) fn remove(&mut self, name: &str) -> Option<V> {
         let (age, value) = self.by_name.remove(name)?;
         self.by_age.remove(&age);

@@ -5,12 +5,14 @@
 //! The table is outside the memory budget.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use super::record::ConnKey;
 use crate::base::aged_map::AgedMap;
 use crate::limits::LISTED_NAME_BYTES_MAX;
 use crate::relay::error::ErrorCode;
+use crate::relay::filter::grants::{GrantList, RevealedName};
 use crate::relay::frames::message;
 use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::claim::ControlCapabilities;
@@ -27,20 +29,12 @@ const ENTRY_START: &[u8] = b",{\"session\":";
 #[derive(Default)]
 struct HeldClaims {
     details: ClaimDetails,
-    agent: Option<String>,
+    agent: Option<Arc<str>>,
     /// For each session, whether its claim is a restored one.
     sessions: AgedMap<bool>,
 }
 
 impl HeldClaims {
-    /// Returns the sessions that the client may see, oldest claim first.
-    fn visible_sessions<'a>(&'a self, query: &'a RosterQuery) -> impl Iterator<Item = &'a str> {
-        self.sessions
-            .iter_by_age_from(0)
-            .map(|(_, name)| name)
-            .filter(|name| (query.filter)(name, self.agent.as_deref()))
-    }
-
     /// Returns the text of a roster entry after the session's name.
     fn roster_json_after_session_name(&self) -> String {
         let members = self.details.members.strip_prefix('{').filter(|members| members.trim_start() != "}");
@@ -71,6 +65,7 @@ pub(super) struct ClaimTable {
     by_session: HolderIndex,
     /// The holders that have a client tag, by its key.
     by_client: HolderIndex,
+    by_agent: HolderIndex,
 }
 
 impl ClaimTable {
@@ -88,7 +83,11 @@ impl ClaimTable {
             && let Ok(document) = json::scan(members)
         {
             held.details.members = document.root.text.into();
+            held.agent.iter().for_each(|agent| remove_from_index(&mut self.by_agent, agent, holder));
             held.agent = document.root.member("agent").and_then(Value::string).map(Into::into);
+            if let Some(agent) = &held.agent {
+                self.by_agent.entry(Arc::clone(agent)).or_default().insert(holder);
+            }
         }
 
         if let (Some(client), None) = (client, &held.details.client) {
@@ -113,6 +112,7 @@ impl ClaimTable {
         held.sessions.remove(session)?;
         let client = held.details.client.clone();
         if held.sessions.is_empty() {
+            held.agent.iter().for_each(|agent| remove_from_index(&mut self.by_agent, agent, holder));
             self.by_holder.remove(&holder);
             client.iter().for_each(|client| remove_from_index(&mut self.by_client, client.key(), holder));
         }
@@ -129,7 +129,7 @@ impl ClaimTable {
             }
             holder.0 != instance
         });
-        for index in [&mut self.by_session, &mut self.by_client] {
+        for index in [&mut self.by_session, &mut self.by_client, &mut self.by_agent] {
             index.retain(|_, holders| {
                 holders.retain(|holder| holder.0 != instance);
                 !holders.is_empty()
@@ -206,22 +206,52 @@ impl ClaimTable {
         })
     }
 
+    /// Returns each connection's claims, oldest first. If `grants` name sessions or agents, returns only their claims.
+    fn claims_named_by(&self, grants: Option<&GrantList>) -> Vec<(&HeldClaims, Vec<&str>)> {
+        let Some(names) = grants.and_then(GrantList::revealed_names) else {
+            let all = self.by_holder.values();
+            return all.map(|held| (held, held.sessions.iter_by_age_from(0).map(|(_, name)| name).collect())).collect();
+        };
+
+        let mut named: BTreeMap<ClaimHolder, BTreeMap<u64, &str>> = BTreeMap::new();
+        for name in names {
+            let (index, first) = match name {
+                RevealedName::Session(first) | RevealedName::Prefix(first) => (&self.by_session, &**first),
+                RevealedName::Agent(agent) => (&self.by_agent, agent),
+            };
+            let following = index.range::<str, _>((Bound::Included(first), Bound::Unbounded));
+            for (key, holders) in following.take_while(|(key, _)| name.matches(key)) {
+                for (holder, held) in holders.iter().filter_map(|holder| self.by_holder.get_key_value(holder)) {
+                    let claims = named.entry(*holder).or_default();
+                    match name {
+                        RevealedName::Agent(_) => claims.extend(held.sessions.iter_by_age_from(0)),
+                        _ => claims.extend(held.sessions.age_of(key).map(|age| (age, &**key))),
+                    }
+                }
+            }
+        }
+        named.into_iter().map(|(holder, claims)| (&self.by_holder[&holder], claims.into_values().collect())).collect()
+    }
+
     /// Builds the `roster` frame. If it would be too large, each connection gets an equal share, as on a lone relay.
     pub(super) fn roster(&self, query: &RosterQuery) -> Vec<u8> {
+        let grants = query.grants.as_ref();
+        let mut visible = self.claims_named_by(grants);
         let mut sizes = SizeHistogram::default();
-        for held in self.by_holder.values() {
+        for (held, names) in &mut visible {
+            names.retain(|name| grants.is_none_or(|grants| grants.may_reveal_session(name, held.agent.as_deref())));
             let fixed = ENTRY_START.len() + held.details.members.len().max(1);
-            let listed = held.visible_sessions(query).filter(|name| name.len() <= LISTED_NAME_BYTES_MAX);
+            let listed = names.iter().filter(|name| name.len() <= LISTED_NAME_BYTES_MAX);
             sizes.add(listed.map(|name| fixed + json::quoted(name).len()).sum());
         }
         let share = sizes.per_connection_limit(query.bytes_max);
 
         let mut entries = Vec::new();
         let mut truncated = false;
-        for held in self.by_holder.values() {
+        for (held, names) in visible {
             let limit = entries.len() + share;
             let end = held.roster_json_after_session_name();
-            for name in held.visible_sessions(query) {
+            for name in names {
                 if name.len() > LISTED_NAME_BYTES_MAX {
                     truncated = true;
                     continue;

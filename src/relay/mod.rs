@@ -716,6 +716,7 @@ impl Relay {
             "subscriptions or claims are still counted after all clients left"
         );
         assert!(self.clients.all().is_empty(), "connections remain after all clients left");
+        assert!(self.clients.claim_index().is_empty(), "indexed claims remain after all clients left");
         assert!(self.shared.counts.class_placement.is_empty(), "class members remain after all clients left");
         self.flow.check_empty();
         self.owner.check_empty();

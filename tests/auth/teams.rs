@@ -119,8 +119,8 @@ fn assert_history_and_cursors_isolate_teams(home: &AuthRelay, away: &AuthRelay) 
 
 /// Checks that a client that may command a session finds it in the roster, whatever it may read.
 fn assert_roster_lists_commandable_sessions(home: &AuthRelay, away: &AuthRelay) {
-    let _agents = ["ops-1", "dev-1"].map(|session| {
-        let mut agent = home.open_websocket(&token_with_grants(json!({"publish": true})), "coder");
+    let mut agents = [("ops-1", "operator"), ("dev-1", "coder")].map(|(session, name)| {
+        let mut agent = home.open_websocket(&token_with_grants(json!({"publish": true})), name);
         agent.send_text(event(session, 1).build());
         agent.sync_with_ping();
         agent
@@ -131,11 +131,25 @@ fn assert_roster_lists_commandable_sessions(home: &AuthRelay, away: &AuthRelay) 
         (json!({"read": questions, "command": [{"type": kind}]}), &["dev-1", "ops-1"][..]),
         (json!({"read": questions, "command": [{"type": kind, "session": "ops-*"}]}), &["ops-1"]),
         (json!({"command": [{"session": "dev-1"}]}), &["dev-1"]),
+        (json!({"command": [{"agent": "coder"}]}), &["dev-1"]),
+        (json!({"command": [{"agent": "coder"}, {"session": ["dev-*", "ops-1"]}]}), &["dev-1", "ops-1"]),
+        (json!({"read": [{"filter": {"session": "ops-*", "agent": "coder"}}]}), &[]),
+        (json!({"command": [{"session": "dev"}]}), &[]),
         (json!({"read": questions}), &[]),
     ] {
         let mut sessions = fetch_roster(&mut away.open_websocket(&token_with_grants(grants.clone()), "approver"));
         sessions.sort_by_key(ToString::to_string);
         assert_eq!(sessions, expected, "{grants}");
+    }
+
+    // Claims are listed oldest first, and one that has ended and begun again is the newest.
+    for (session, seq, kind) in [("dev-0", 1, "progress.status"), ("dev-1", 2, "session.ended"), ("dev-1", 3, "progress.status")] {
+        agents[1].send_text(event(session, seq).kind(kind).build());
+    }
+    agents[1].sync_with_ping();
+    for filter in [json!({"session": "dev-*"}), json!({"session": ["dev-1", "dev-0"]}), json!({"agent": "coder"})] {
+        let mut viewer = away.open_websocket(&token_with_grants(json!({"command": [filter]})), "approver");
+        assert_eq!(fetch_roster(&mut viewer), ["dev-0", "dev-1"], "{filter}");
     }
 }
 

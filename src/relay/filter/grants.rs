@@ -120,6 +120,25 @@ pub(super) struct GrantEntry {
     is_prefix_a_guess: bool,
 }
 
+/// A name by which an index finds sessions that grants may reveal.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum RevealedName<'a> {
+    Session(&'a Arc<str>),
+    Prefix(&'a Arc<str>),
+    Agent(&'a str),
+}
+
+impl RevealedName<'_> {
+    /// Returns whether `name` is this session or agent, or begins with this prefix.
+    pub(crate) fn matches(self, name: &str) -> bool {
+        match self {
+            Self::Session(session) => name == &**session,
+            Self::Prefix(prefix) => name.starts_with(&**prefix),
+            Self::Agent(agent) => name == agent,
+        }
+    }
+}
+
 impl GrantList {
     /// Parses a `publish` or `command` member.
     pub(crate) fn parse_publish_or_command_grants(value: Value<'_>) -> Result<Self, String> {
@@ -211,6 +230,21 @@ impl GrantList {
                     || (filter.texts.len() == usize::from(agents.is_some())
                         && is_superset_ignoring_text_rules(filter, &Filter::everything())))
         })
+    }
+
+    /// Returns names of which one matches each session that [`Self::may_reveal_session`] accepts, or its agent. Returns
+    /// `None` if the grants reveal every session.
+    pub(crate) fn revealed_names(&self) -> Option<impl Iterator<Item = RevealedName<'_>>> {
+        // An entry that names neither sessions nor agents reveals either every session, including this one, or none.
+        let reveals_all = self.may_reveal_session("", None);
+        let names = self.0.iter().flat_map(|entry| {
+            let sessions = entry.sessions.iter().flat_map(|any| {
+                any.exact().iter().map(RevealedName::Session).chain(any.prefixes().iter().map(RevealedName::Prefix))
+            });
+            let agents = entry.filter.texts(Attribute::Agent).filter(|_| entry.sessions.is_none());
+            sessions.chain(agents.into_iter().flatten().map(|agent| RevealedName::Agent(agent)))
+        });
+        (!reveals_all).then_some(names)
     }
 
     /// Returns what a request may read: the token's read grants, intersected with the sessions that begin with

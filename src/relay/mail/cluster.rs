@@ -11,6 +11,7 @@ use crate::engine::service::{ConnId, CoreId};
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
+use crate::relay::filter::grants::GrantList;
 use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::claim::ClusterClaimUpdate;
 use crate::relay::mail::history::EraseRequest;
@@ -49,16 +50,14 @@ impl fmt::Debug for ClusterLink {
     }
 }
 
-/// Decides from a claim's session and agent whether a client may see it in the roster.
-pub(crate) type RosterFilter = Box<dyn Fn(&str, Option<&str>) -> bool + Send>;
-
 /// A client's request for the cluster's roster.
 pub(crate) struct RosterQuery {
     pub(crate) conn: ConnId,
     /// The JSON text of the request's `id`.
     pub(crate) id: Box<str>,
     pub(crate) bytes_max: usize,
-    pub(crate) filter: RosterFilter,
+    /// The grants that limit which sessions are listed.
+    pub(crate) grants: Option<GrantList>,
 }
 
 /// Identifies one sending of a command: the sender's relay, and that relay's number for it.

@@ -19,13 +19,13 @@ use crate::protocol::transport_binding::Binding;
 use crate::relay::event::Event;
 use crate::relay::fanout::consumers::SubscriptionSpec;
 use crate::relay::fanout::subscription;
+use crate::relay::filter::grants::GrantList;
 use crate::relay::history::HistoryRequest;
 use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::ingest::session_cap::PendingEvictions;
 use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::cluster::{
-    ClaimDetails, ClusterLink, ClusterMail, ClusterRequest, CommandDeliveryResult, FeedItem, ReadFence, RosterFilter,
-    RosterQuery,
+    ClaimDetails, ClusterLink, ClusterMail, ClusterRequest, CommandDeliveryResult, FeedItem, ReadFence, RosterQuery,
 };
 use crate::relay::mail::connection_list::ListKind;
 use crate::relay::mail::notice::RelayNotice;
@@ -238,12 +238,12 @@ impl Relay {
         }
     }
 
-    /// Requests the cluster's roster for a client, limited to the claims that `filter` passes.
-    pub(in crate::relay) fn request_cluster_roster(&mut self, conn: ConnId, id: Box<str>, filter: RosterFilter) {
+    /// Requests the cluster's roster for a client, limited to the claims that `grants` reveal.
+    pub(in crate::relay) fn request_cluster_roster(&mut self, conn: ConnId, id: Box<str>, grants: Option<GrantList>) {
         let Some(cluster) = &mut self.cluster else { return };
         cluster.unanswered += 1;
         let bytes_max = self.shared.limits.listing_bytes_max();
-        (cluster.link.send)(self.core, ClusterRequest::Roster(RosterQuery { conn, id, bytes_max, filter }));
+        (cluster.link.send)(self.core, ClusterRequest::Roster(RosterQuery { conn, id, bytes_max, grants }));
     }
 
     #[inline(never)]

@@ -7,12 +7,14 @@ use std::sync::Arc;
 
 use crate::base::aged_map::AgedMap;
 use crate::base::memory_footprint;
+use crate::engine::service::ConnId;
 
 use crate::relay::mail::claim::Claimant;
 
 /// Returns the bytes that a claim uses, on its connection's core and on the owner together.
 fn claim_footprint(session: &str) -> usize {
     const FIXED: usize = AgedMap::<()>::ENTRY_BYTES
+        + memory_footprint::collection_item_bytes::<(Arc<str>, ConnId)>()
         + memory_footprint::table_entry_bytes::<(Arc<str>, Vec<Claimant>)>()
         + memory_footprint::allocation_bytes(size_of::<Claimant>());
     FIXED + memory_footprint::arc_str_bytes(session.len())
@@ -88,6 +90,10 @@ impl ClaimedSessions {
             claimed.restored.remove(session);
         }
         self.claimed.take_if(|claimed| claimed.sessions.is_empty());
+    }
+
+    pub(super) fn serial_of(&self, session: &str) -> Option<u64> {
+        self.claimed.as_ref()?.sessions.age_of(session)
     }
 
     pub(super) fn is_claim_restored(&self, session: &str) -> bool {

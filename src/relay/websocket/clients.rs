@@ -18,6 +18,7 @@ use crate::relay::event::{Event, Scope};
 use crate::relay::mail::claim::ClaimChange;
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::shared::Shared;
+use crate::relay::websocket::claim_index::ClaimIndex;
 use crate::relay::websocket::claimed_sessions::ClaimedSessions;
 use crate::relay::websocket::hello::{Hello, WebSocketClient};
 
@@ -26,6 +27,7 @@ pub(crate) struct WebSocketClients {
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
     by_conn: ConnMap<WebSocketClient>,
+    claim_index: ClaimIndex,
     /// Disconnected clients whose claims have yet to be withdrawn.
     disconnected: VecDeque<(ConnId, ClaimedSessions)>,
     /// The replies that have begun to wait for this core's WebSocket events, and those that have finished. Each waits
@@ -37,8 +39,8 @@ pub(crate) struct WebSocketClients {
 impl WebSocketClients {
     #[must_use]
     pub(crate) fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        let (by_conn, disconnected) = Default::default();
-        Self { shared, metrics, by_conn, disconnected, replies_begun: 0, replies_finished: 0 }
+        let (by_conn, claim_index, disconnected) = Default::default();
+        Self { shared, metrics, by_conn, claim_index, disconnected, replies_begun: 0, replies_finished: 0 }
     }
 
     pub(crate) fn reload(&mut self, shared: &Arc<Shared>) {
@@ -72,6 +74,11 @@ impl WebSocketClients {
         &self.by_conn
     }
 
+    #[must_use]
+    pub(crate) fn claim_index(&self) -> &ClaimIndex {
+        &self.claim_index
+    }
+
     /// Returns whether no claim is waiting to be withdrawn.
     #[must_use]
     pub(crate) fn is_idle(&self) -> bool {
@@ -83,6 +90,7 @@ impl WebSocketClients {
         self.shared.update_reserved_bytes(&self.metrics, 0, hello.footprint());
         self.shared.counts.clients.fetch_add(1, Ordering::Relaxed);
         client.serial = hello.client_tag().map_or(0, |tag| self.shared.counts.siblings.record_connect(tag));
+        self.claim_index.add_client(conn, &hello);
         client.hello = Some(Box::new(hello));
     }
 
@@ -97,12 +105,18 @@ impl WebSocketClients {
     /// Removes a client without claims that leaves this core. It still counts as connected.
     pub(in crate::relay) fn remove_for_migration(&mut self, conn: ConnId) -> Option<WebSocketClient> {
         let client = self.by_conn.remove(conn)?;
-        self.shared.update_reserved_bytes(&self.metrics, client.hello.as_ref().map_or(0, |hello| hello.footprint()), 0);
+        if let Some(hello) = &client.hello {
+            self.shared.update_reserved_bytes(&self.metrics, hello.footprint(), 0);
+            self.claim_index.remove_client(conn, hello);
+        }
         Some(client)
     }
 
     pub(in crate::relay) fn add_migrated_client(&mut self, conn: ConnId, client: WebSocketClient) {
-        self.shared.update_reserved_bytes(&self.metrics, 0, client.hello.as_ref().map_or(0, |hello| hello.footprint()));
+        if let Some(hello) = &client.hello {
+            self.shared.update_reserved_bytes(&self.metrics, 0, hello.footprint());
+            self.claim_index.add_client(conn, hello);
+        }
         self.by_conn.insert(conn, client);
     }
 
@@ -122,6 +136,11 @@ impl WebSocketClients {
             None
         };
         self.shared.update_reserved_bytes(&self.metrics, before, client.claims.bytes());
+        match &begins {
+            Some(Some((name, _))) => self.claim_index.add_claim(conn, name),
+            Some(None) => self.claim_index.remove_claim(conn, session.into()),
+            None => {}
+        }
         if let (Some(Some(_)), Some(tag)) = (&begins, hello.client_tag()) {
             self.shared.counts.siblings.count_claim(tag, Some(client.serial));
         }
@@ -141,6 +160,7 @@ impl WebSocketClients {
         let max = limits.claims_per_connection_max;
         let bytes_max = limits.connection_subscription_bytes_max();
         sessions.retain(|session| client.claims.restore(session, max, bytes_max));
+        sessions.iter().for_each(|session| self.claim_index.add_claim(conn, session));
         self.shared.update_reserved_bytes(&self.metrics, before, client.claims.bytes());
     }
 
@@ -170,6 +190,7 @@ impl WebSocketClients {
         let before = client.claims.bytes();
         let session = client.claims.pop_oldest_over_limit(max, limits.connection_subscription_bytes_max())?;
         self.shared.update_reserved_bytes(&self.metrics, before, client.claims.bytes());
+        self.claim_index.remove_claim(conn, Arc::clone(&session));
         Some(session)
     }
 
@@ -202,6 +223,7 @@ impl WebSocketClients {
         let Some(client) = self.by_conn.remove(conn) else { return };
         if let Some(hello) = &client.hello {
             self.shared.counts.clients.fetch_sub(1, Ordering::Relaxed);
+            self.claim_index.remove_client(conn, hello);
             if let Some(tag) = hello.client_tag() {
                 self.shared.counts.siblings.record_disconnect(tag, client.serial);
             }
@@ -233,7 +255,10 @@ impl WebSocketClients {
 
     fn drop_suspended_claims(&mut self, conn: ConnId) {
         if let Some(client) = self.by_conn.get_mut(conn).filter(|client| !client.suspended.is_empty()) {
-            self.shared.update_reserved_bytes(&self.metrics, std::mem::take(&mut client.suspended).bytes(), 0);
+            self.shared.update_reserved_bytes(&self.metrics, client.suspended.bytes(), 0);
+            while let Some(session) = client.suspended.pop_oldest() {
+                self.claim_index.remove_claim(conn, session);
+            }
         }
     }
 
@@ -253,6 +278,7 @@ impl WebSocketClients {
         {
             let before = claims.bytes();
             let sessions = std::iter::from_fn(|| claims.pop_oldest()).take(left);
+            let sessions = sessions.inspect(|session| self.claim_index.remove_claim(*conn, Arc::clone(session)));
             left -= withdraw_claims(&self.shared, *conn, sessions, sent);
             self.shared.update_reserved_bytes(&self.metrics, before, claims.bytes());
             if claims.is_empty() {

@@ -5,6 +5,8 @@
 //! oldest claims first, up to the same byte limit for each connection. A pass stops when its budget is spent, and
 //! resumes by connection slot and claim number.
 //!
+//! If a token's grants name so few claims that one step can find them in the index, a pass visits only those.
+//!
 //! Invariants: if a connection closes between two steps, its partly written entries are removed. A part never exceeds
 //! its size limit, even if claims were added after the first pass.
 
@@ -18,6 +20,7 @@ use crate::wire::json;
 use crate::relay::filter::grants::GrantList;
 use crate::relay::mail::connection_list::{ListKind, ListPart, ListPartRequest};
 use crate::relay::mail::list_size_limit::SizeHistogram;
+use crate::relay::websocket::claim_index::{ClaimIndex, ClaimSelection};
 use crate::relay::websocket::hello::{ListEntryTemplate, WebSocketClient};
 
 /// One unit of work is a connection, a claim, or this many bytes.
@@ -44,11 +47,15 @@ impl ListPartQueue {
     pub(crate) fn continue_first_request(
         &mut self,
         clients: &ConnMap<WebSocketClient>,
+        index: &ClaimIndex,
         subscriptions: &dyn Fn(ConnId) -> usize,
         budget: usize,
     ) -> Option<(CoreId, ListPart)> {
         let mut budget = ListWorkBudget(budget);
         let listing = self.asked.front_mut()?;
+        if !std::mem::replace(&mut listing.has_begun, true) {
+            listing.selected = listing.grants.as_ref().and_then(|grants| index.select(clients, grants, &mut budget.0));
+        }
         if !listing.continue_within_budget(clients, subscriptions, &mut budget) {
             return None;
         }
@@ -95,6 +102,9 @@ struct ListPartBuilder {
     current: Option<ConnectionListProgress>,
     scratch: Vec<u8>,
     grants: Option<GrantList>,
+    has_begun: bool,
+    /// The claims to visit, or `None` for all.
+    selected: Option<ClaimSelection>,
 }
 
 impl ListPartBuilder {
@@ -122,6 +132,8 @@ impl ListPartBuilder {
             current: None,
             scratch,
             grants: None,
+            has_begun: false,
+            selected: None,
         }
     }
 
@@ -145,6 +157,9 @@ impl ListPartBuilder {
             if let Some(current) = self.current.take() {
                 self.current = self.continue_connection_entries(clients, current, budget);
                 continue;
+            }
+            if let Some(selected) = &self.selected {
+                self.slot = selected.range((self.slot, 0)..).next().map_or(u32::MAX, |(slot, _)| *slot);
             }
             if self.slot >= clients.slot_count() {
                 return true;
@@ -206,7 +221,8 @@ impl ListPartBuilder {
         };
 
         let agent = self.grants.as_ref().and_then(|_| client.hello.as_ref()?.agent_name());
-        for (number, session) in client.claims.iter_from_serial(current.next_claim) {
+        for (number, session) in claims_to_visit(client, self.selected.as_ref(), current.conn.slot, current.next_claim)
+        {
             if budget.0 == 0 {
                 return Some(current);
             }
@@ -257,6 +273,18 @@ impl ListPartBuilder {
         }
         None
     }
+}
+
+/// Returns the claims of the client in `slot` from the number `first` on. With a selection, returns only those in it.
+fn claims_to_visit<'a>(
+    client: &'a WebSocketClient,
+    selected: Option<&'a ClaimSelection>,
+    slot: u32,
+    first: u64,
+) -> Box<dyn Iterator<Item = (u64, &'a str)> + 'a> {
+    let Some(selected) = selected else { return Box::new(client.claims.iter_from_serial(first)) };
+    let numbers = selected.range((slot, first)..=(slot, u64::MAX)).map(|(_, number)| *number);
+    Box::new(numbers.filter_map(|number| client.claims.iter_from_serial(number).next().filter(|own| own.0 == number)))
 }
 
 fn push_separator(out: &mut Vec<u8>) {
@@ -313,11 +341,17 @@ mod tests {
         query: ListPartRequest,
         bytes_max: usize,
     ) -> (ListPart, usize) {
+        let mut index = ClaimIndex::default();
+        for (conn, client) in clients.iter() {
+            index.add_client(conn, client.hello.as_ref().unwrap());
+            client.claimed_sessions().for_each(|session| index.add_claim(conn, &session.into()));
+        }
+
         let mut listings = ListPartQueue::default();
         listings.push(FIRST, query, bytes_max);
         for steps in 1.. {
             assert!(!listings.is_empty());
-            if let Some((to, part)) = listings.continue_first_request(clients, &|_| 2, BUDGET) {
+            if let Some((to, part)) = listings.continue_first_request(clients, &index, &|_| 2, BUDGET) {
                 assert_eq!(to, FIRST);
                 assert!(listings.is_empty());
                 return (part, steps);
@@ -360,6 +394,45 @@ mod tests {
         one.insert(conn_id(999), client_with_claims("late", 1));
         let (_, steps) = build_list_part(&one, ListPartRequest::Sizes(ListKind::Roster), usize::MAX);
         assert!(steps >= 1000 / BUDGET, "empty slots should count against the budget");
+    }
+
+    #[test]
+    fn a_token_s_roster_takes_no_more_steps_beside_other_users_claims() {
+        let roster = |grants: &str, others: usize| {
+            // Other users have claims on connections of their own, and on the one that claims `me/b`.
+            let mut all = clients_with_claims(&[vec![others], vec![1; others]].concat());
+            for session in ["me/b", "me/a", "me0"] {
+                all.get_mut(conn_id(0)).unwrap().claims.claim(session);
+            }
+            all.insert(conn_id(2000), client_with_claims("mine", 0));
+            all.get_mut(conn_id(2000)).unwrap().claims.claim("me/a");
+
+            let grants = GrantList::parse_publish_or_command_grants(json::scan(grants.as_bytes()).unwrap().root);
+            let entries = ListPartRequest::Entries { list: ListKind::Roster, share: 100_000 };
+            let (part, steps) =
+                build_list_part(&all, ListPartRequest::Within(Box::new((entries, grants.unwrap()))), 100_000);
+            let ListPart::Entries { entries, truncated: false } = part else { panic!("{part:?}") };
+            let listed: Vec<serde_json::Value> = serde_json::from_slice(&[b"[", &entries[..], b"]"].concat()).unwrap();
+            (Vec::from_iter(listed.iter().map(|entry| entry["session"].as_str().unwrap().to_owned())), steps)
+        };
+
+        for (grants, expected) in [
+            (r#"[{"session":"me/a"}]"#, &["me/a", "me/a"][..]),
+            (r#"[{"session":"me/*"}]"#, &["me/b", "me/a", "me/a"]),
+            (r#"[{"session":"me/*","agent":"mine"}]"#, &["me/a"]),
+            (r#"[{"agent":"mine"},{"session":["me","me/a"]}]"#, &["me/a", "me/a"]),
+            (r#"[{"agent":"mine"}]"#, &["me/a"]),
+            (r#"[{"type":"tool.*"}]"#, &[]),
+        ] {
+            let (listed, steps) = roster(grants, 1000);
+            assert_eq!(listed, expected, "{grants}");
+            assert_eq!((listed, steps), roster(grants, 0), "{grants}");
+        }
+
+        for grants in [r#"[{"session":"s*"}]"#, r#"[{"session":"me0"},{}]"#] {
+            let (listed, steps) = roster(grants, 100);
+            assert!(listed.len() >= 200 && steps >= 200 / BUDGET, "a wide grant should list all, in steps: {grants}");
+        }
     }
 
     #[test]
@@ -430,13 +503,13 @@ mod tests {
             let mut all = clients_with_claims(&[1, 100, 1]);
             let mut listings = ListPartQueue::default();
             listings.push(FIRST, ListPartRequest::Entries { list, share: 100_000 }, 100_000);
+            let mut step = |all: &_| listings.continue_first_request(all, &ClaimIndex::default(), &|_| 0, BUDGET);
             for _ in 0..4 {
-                assert!(listings.continue_first_request(&all, &|_| 0, BUDGET).is_none());
+                assert!(step(&all).is_none());
             }
             all.remove(conn_id(1));
             all.insert(ConnId { slot: 1, generation: 1 }, client_with_claims("stranger", 1));
-            let part =
-                std::iter::repeat_with(|| listings.continue_first_request(&all, &|_| 0, BUDGET)).flatten().next();
+            let part = std::iter::repeat_with(|| step(&all)).flatten().next();
             let Some((_, ListPart::Entries { entries, truncated: false })) = part else { panic!("{part:?}") };
             let listed: serde_json::Value = serde_json::from_slice(&[b"[", &entries[..], b"]"].concat()).unwrap();
             let agents: Vec<&str> =

@@ -331,11 +331,7 @@ impl Relay {
             FrameRequest::Roster(id) if self.store().tracks_claims() => {
                 self.flush_websocket_events(out);
                 self.clients.set_awaiting_reply(conn);
-                let grants = roster_grants();
-                let reveals = move |session: &str, agent: Option<&str>| {
-                    grants.as_ref().is_none_or(|grants| grants.may_reveal_session(session, agent))
-                };
-                self.request_cluster_roster(conn, id, Box::new(reveals));
+                self.request_cluster_roster(conn, id, roster_grants());
             }
             FrameRequest::Roster(id) => {
                 self.clients.set_awaiting_reply(conn);

@@ -1,5 +1,6 @@
 //! The activity relay's WebSocket clients: their hellos, claims and requests (protocol §6).
 
+mod claim_index;
 mod claim_recovery;
 pub(crate) mod claimed_sessions;
 pub(crate) mod clients;

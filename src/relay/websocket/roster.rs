@@ -77,8 +77,9 @@ impl ConnectionLists {
         if let Some(query) = self.gatherings.start_next_gather(self.shared.owners.cores()) {
             self.query_all_cores(sent, query);
         }
+        let budget = self.shared.budgets.list_work;
         if let Some((core, part)) =
-            self.listings.continue_first_request(clients.all(), subscriptions, self.shared.budgets.list_work)
+            self.listings.continue_first_request(clients.all(), clients.claim_index(), subscriptions, budget)
         {
             sent.push_back((core, RelayMail::Gathered(part)));
         }
