@@ -17,7 +17,7 @@ use super::page_router::CacheGuard;
 use super::page_writer::ReplayPageWriter;
 use super::visibility::{excludes_type, filter_reveals_session, grants_reveal_session};
 use crate::relay::buffer::Marks;
-use crate::relay::event::{Attribute, Capture};
+use crate::relay::event::{Attribute, Capture, Event};
 use crate::relay::filter::Filter;
 use crate::relay::mail::history::{
     EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary, add_item_if_fits,
@@ -71,8 +71,8 @@ struct HistoryReader<'a, 'w> {
 }
 
 impl HistoryReader<'_, '_> {
-    /// Returns an event's text if the event belongs in the response.
-    fn event_text_if_matching<'e>(&mut self, item: ScanItem<'e>) -> Option<&'e [u8]> {
+    /// Returns the parsed event if it belongs in the response.
+    fn parse_if_matching<'e>(&'e mut self, item: ScanItem<'e>) -> Option<Event<'e>> {
         self.work.count_skipped_events(if let ScanItem::Skipped(_, events) = item { events } else { 2 });
         self.found.has_damage |= matches!(item, ScanItem::Damaged(_));
         let EventSelection { filter, times, .. } = self.selection;
@@ -82,7 +82,7 @@ impl HistoryReader<'_, '_> {
         }
         self.work.count_scanned_bytes(stored.raw.len());
         let event = self.work.parser().parse(stored.raw).ok()?;
-        (filter.matches(&event) && times.contains(&event.time_ms())).then_some(stored.raw)
+        (filter.matches(&event) && times.contains(&event.time_ms())).then_some(event)
     }
 
     /// Returns a matching event without the content that the client must not receive.
@@ -156,7 +156,7 @@ impl HistoryReader<'_, '_> {
         }
 
         let scan = store.scan_by_position(name, KeyRange::After(summary.after), selection, &mut |item| {
-            if let Some(raw) = self.event_text_if_matching(item) {
+            if let Some(raw) = self.parse_if_matching(item).map(|event| event.raw()) {
                 if summary.count == 0 {
                     summary.first = raw.to_vec();
                 }
@@ -191,8 +191,9 @@ impl HistoryReader<'_, '_> {
                     return ControlFlow::Break(());
                 }
 
-                if let Some(raw) = self.event_text_if_matching(item) {
-                    let rendered = self.render_redacted(raw);
+                let ceiling = self.ceiling;
+                if let Some(event) = self.parse_if_matching(item) {
+                    let rendered = render_event(&event, selection.filter, ceiling);
                     if !add_item_if_fits(self.found, 0, rendered, self.bytes_max) {
                         return ControlFlow::Break(());
                     }
