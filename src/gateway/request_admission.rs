@@ -199,7 +199,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let host = authority(head.target).map(str::as_bytes).or_else(|| head.field("host"));
         if host.is_none_or(|host| hosts.allows(host)) {
             let is_refused = !self.config.access.has_token()
-                && forwarded_hosts(head).any(|host| !hosts.allows(host))
+                && has_forwarded_host(head, |host| !hosts.allows(host))
                 && !self.needs_no_default_protection(head);
             is_refused.then(|| if is_admin() { FORWARDED_HOST_ADMIN } else { FORWARDED_HOST })
         } else if hosts.is_default() {
@@ -349,16 +349,16 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 }
 
-/// Returns every host that a proxy reports in `X-Forwarded-Host` or `Forwarded` (RFC 7239).
+/// Returns whether a proxy reports a host that satisfies `predicate`, in `X-Forwarded-Host` or `Forwarded` (RFC 7239).
 ///
 /// Separators count even within quotes, so that a client's unclosed quote cannot hide what a proxy appends.
-fn forwarded_hosts<'a>(head: &'a RequestHead<'_>) -> impl Iterator<Item = &'a [u8]> {
-    let listed = head.fields_named("x-forwarded-host").flat_map(|list| list.split(|byte| *byte == b','));
-    let parameters = head.fields_named("forwarded").flat_map(|list| list.split(|byte| b",;".contains(byte)));
-    let named = parameters.filter_map(|parameter| {
-        let (name, value) = parameter.trim_ascii().split_at_checked("host=".len())?;
+fn has_forwarded_host(head: &RequestHead<'_>, predicate: impl Fn(&[u8]) -> bool) -> bool {
+    let matches = |host: &[u8]| !host.trim_ascii().is_empty() && predicate(host.trim_ascii());
+    let names_match = |parameter: &[u8]| {
+        let Some((name, value)) = parameter.trim_ascii().split_at_checked("host=".len()) else { return false };
         let unquoted = value.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\""));
-        name.eq_ignore_ascii_case(b"host=").then_some(unquoted.unwrap_or(value))
-    });
-    listed.chain(named).map(<[u8]>::trim_ascii).filter(|host| !host.is_empty())
+        name.eq_ignore_ascii_case(b"host=") && matches(unquoted.unwrap_or(value))
+    };
+    head.fields_named("x-forwarded-host").any(|list| list.split(|byte| *byte == b',').any(matches))
+        || head.fields_named("forwarded").any(|list| list.split(|byte| b",;".contains(byte)).any(names_match))
 }
