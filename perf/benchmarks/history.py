@@ -29,6 +29,8 @@ SINGLE_PUBLISHERS = 200
 # Large enough that filling the store removes nothing.
 STORE_BYTES = "8GiB"
 PAGE_SESSIONS = 50
+# A session in the small store has a tenth of the events. It must fill a page too, so that both stores do equal work.
+PAGE_EVENTS = 20
 
 
 def get(connection: http.client.HTTPConnection, **parameters: object) -> tuple[dict[str, Any], float]:
@@ -108,7 +110,10 @@ class HistoryBench(Bench):
             get(connection, limit=0)
             startup = 1000 * (time.perf_counter() - begun)
             listed, _ = get(connection, limit=PAGE_SESSIONS)
-            page = statistics.median(get(connection, session=entry["session"])[1] for entry in listed["sessions"])
+            names = [entry["session"] for entry in listed["sessions"] if entry["events"] >= PAGE_EVENTS]
+            if not names:
+                sys.exit(f"no listed session of the {size} store has {PAGE_EVENTS} events; lower --sessions")
+            page = statistics.median(get(connection, session=name, limit=PAGE_EVENTS)[1] for name in names)
             return {f"startup_{size}": startup, f"page_{size}": page, f"memory_{size}": relay.memory_mib("VmHWM")}
 
 
@@ -122,7 +127,7 @@ def print_targets(figures: Figures, consumers: int, events: int) -> None:
         (f"CPU µs per delivery, {consumers:,} consumers", "No history", "cpu_on", "cpu_off", "≤", 1.05),
         (f"Startup in ms, {events:,} stored events", fewer, "startup_large", "startup_small", "≤", 2),
         (f"MiB of memory, {events:,} stored events", fewer, "memory_large", "memory_small", "≤", 2),
-        (f"A session's newest page in ms, {events:,} stored events", fewer, "page_large", "page_small", "≤", 2),
+        (f"A session's newest {PAGE_EVENTS} events in ms, of {events:,}", fewer, "page_large", "page_small", "≤", 1.5),
         ("Bytes on disk per byte of events", "The events alone", "disk", "one", "≤", 1.5),
     ]:
         ratio = figures[ours] / figures[baseline]
