@@ -4,8 +4,8 @@ Each row runs at a usual size and at ten times that size, or with a store that i
 has a new relay with one core, and fails unless the expected events arrive. Several binaries take turns within each
 round. Values are medians of the rounds.
 
-The rows busy, busy-queues and history-* keep the relay's data in TMPDIR. The others keep it in /dev/shm, so that they
-wait for no disk. Workers open their streams with worker_events=own, which a relay without that parameter ignores.
+The rows busy, busy-queues, erase and history-* keep the relay's data in TMPDIR. The others keep it in /dev/shm, so that
+they wait for no disk. Workers open their streams with worker_events=own, which a relay without that parameter ignores.
 
 CPU time is that of all the relay's threads, per item. The longest event-loop iteration is that of either size. It is
 the upper bound of a bucket of aep_relay_turn_seconds, and includes any time in which another process had the CPU.
@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from benchmarks.growth_rows import dead_letters, full_stores, subscriptions, tokens, workers
+from benchmarks.growth_rows import dead_letters, full_stores, many_users, subscriptions, tokens, workers
 from benchmarks.growth_rows.trial import Trial, WorkNotDone
 from harness.figures import summary
 
@@ -56,6 +56,11 @@ def history_row(principals: int, has_deltas: bool) -> Row:
     return Row(run, 0, "event", description, is_on_disk=True, full_size=OVERWRITES, ratio_max=3.0)
 
 
+def roster_row(grant: dict[str, str], kind: str) -> Row:
+    run = partial(many_users.request_rosters, grant=grant)
+    return Row(run, 2000, "roster", f"claims of other users, for a token that names {kind}")
+
+
 ROWS = {
     "busy": Row(workers.post_to_busy_fleet, 50, "task", "busy workers, a queue for every 10", is_on_disk=True),
     "busy-tmpfs": Row(workers.post_to_busy_fleet, 50, "task", "busy workers, a queue for every 10, without a disk"),
@@ -68,6 +73,13 @@ ROWS = {
     "replay": Row(subscriptions.replay, 400, "subscription", "subscriptions that replay on one WebSocket"),
     "unsubscribe": Row(subscriptions.unsubscribe, 400, "subscription", "subscriptions that end on one WebSocket"),
     "dead-letters": Row(dead_letters.post_to_full_store, 2000, "task", "tenants that fill the dead letters"),
+    "roster-session": roster_row({"session": "me/0"}, "a session"),
+    "roster-prefix": roster_row({"session": "me/*"}, "a prefix"),
+    "roster-agent": roster_row({"agent": "me"}, "an agent"),
+    "cell-publish": Row(many_users.publish_to_cell, 2000, "event", "keys in the map of cells"),
+    "cell-lookup": Row(many_users.look_up_keys, 2000, "request", "keys in the map of cells"),
+    "cell-reload": Row(many_users.reload_cell_map, 2000, "key", "keys in the map, a WebSocket for every 10"),
+    "erase": Row(many_users.erase_conversations, 2000, "conversation", "stored conversations", is_on_disk=True),
     "check-config": Row(tokens.check_config, 800, "token", "named tokens in check-config"),
     "start": Row(tokens.start, 800, "token", "named tokens at a start"),
     "reload": Row(tokens.reload, 800, "token", "named tokens at a reload"),

@@ -20,19 +20,22 @@ LENGTH_16_BITS = 126
 
 
 class WebSocket:
-    """A blocking connection. Messages must be shorter than 64 KiB. Times are nanoseconds since the Unix epoch."""
+    """A blocking connection. Messages must be shorter than 64 KiB. Times are nanoseconds since the Unix epoch.
 
-    def __init__(self, url: str, path: str) -> None:
+    Without `token`, it sends the token in AEP_TOKEN if that is set.
+    """
+
+    def __init__(self, url: str, path: str, token: str | None = None) -> None:
         server = urlsplit(url)
         self.socket = socket.create_connection((server.hostname, server.port or 80), TIMEOUT_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
         # When the last byte that was read arrived, or None if the kernel did not record it.
         self.received_at: int | None = None
-        self.upgrade(server.netloc, path)
+        self.upgrade(server.netloc, path, token or os.environ.get("AEP_TOKEN"))
 
-    def upgrade(self, host: str, path: str) -> None:
-        """Complete the opening handshake, with the token in AEP_TOKEN if it is set."""
+    def upgrade(self, host: str, path: str, token: str | None) -> None:
+        """Complete the opening handshake."""
         lines = [
             f"GET {path} HTTP/1.1",
             f"Host: {host}",
@@ -41,7 +44,7 @@ class WebSocket:
             "Sec-WebSocket-Version: 13",
             "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
         ]
-        if token := os.environ.get("AEP_TOKEN"):
+        if token:
             lines.append(f"Authorization: Bearer {token}")
         self.socket.sendall("\r\n".join(lines).encode() + b"\r\n\r\n")
         head = b""
