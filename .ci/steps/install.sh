@@ -44,6 +44,7 @@ packages() {
     has curl || missing+=(curl)
     has c++ || missing+=(g++)
     has chromium || missing+=(chromium)
+    has chromium-headless-shell || missing+=(chromium-headless-shell)
     has chromedriver || missing+=(chromium-driver)
     has valgrind || missing+=(valgrind)
     # This package provides promtool. Its Prometheus server is not started.

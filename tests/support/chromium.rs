@@ -21,6 +21,17 @@ impl Chromium {
         require::unwrap_or_panic_with_remedy("Chromium", "apt install chromium", found)
     }
 
+    /// Returns the path of Chromium's headless shell, or else of the browser. The shell has the same engine, and saves
+    /// about a CPU second at each start. Tests of notifications, cookies or background tabs need the browser.
+    #[track_caller]
+    pub fn find_headless_shell() -> PathBuf {
+        let browser = Self::find_executable();
+        // Killing Debian's script in /usr/bin would leave the shell running.
+        Some(PathBuf::from("/usr/lib/chromium/chromium-headless-shell"))
+            .filter(|shell| shell.exists())
+            .unwrap_or(browser)
+    }
+
     #[track_caller]
     pub fn launch_at_url(program: &Path, relay: &Relay, url: &str) -> Self {
         let profile = crate::support::system_scratch_path("browser");

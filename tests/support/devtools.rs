@@ -206,9 +206,9 @@ impl Page {
     #[track_caller]
     pub fn wait_until_true(&mut self, what: &str, expression: &str) {
         let expression = format!("(() => {{ try {{ return !!({expression}) }} catch {{ return false }} }})()");
-        let end = Instant::now() + BROWSER_TIMEOUT;
+        let start = Instant::now();
         while self.evaluate_js(&expression) != true {
-            if Instant::now() > end {
+            if start.elapsed() > BROWSER_TIMEOUT {
                 let text = self.evaluate_js("document.body.innerText");
                 panic!(
                     "{what}: not to be seen on the page; {:?}\n{}",
@@ -216,7 +216,8 @@ impl Page {
                     text.as_str().unwrap_or_default()
                 );
             }
-            thread::park_timeout(Duration::from_millis(20));
+            // Each check costs CPU time in three processes, so a long wait checks less often.
+            thread::park_timeout((start.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(100)));
         }
     }
 
@@ -258,8 +259,10 @@ impl Page {
     /// Saves wide, narrow, light and dark screenshots of the page in `target/ci/`, and checks each layout with axe-core.
     #[track_caller]
     pub fn screenshot_and_check_accessibility(&mut self, name: &str) {
-        let axe = fs::read_to_string(require::env_variable("AEP_AXE", "axe-core")).expect("AEP_AXE names a script");
-        self.evaluate_js(&format!("{axe};0"));
+        if self.evaluate_js("typeof axe") == "undefined" {
+            let axe = fs::read_to_string(require::env_variable("AEP_AXE", "axe-core")).expect("AEP_AXE names a script");
+            self.evaluate_js(&format!("{axe};0"));
+        }
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("ci");
         fs::create_dir_all(&folder).unwrap();
         // The desktop size comes last, so that the test continues with it.
@@ -268,7 +271,7 @@ impl Page {
                 self.resize(width, height);
                 let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
                 self.call_devtools_method("Emulation.setEmulatedMedia", media);
-                let picture = self.call_devtools_method("Page.captureScreenshot", json!({"format": "png"}));
+                let picture = self.call_devtools_method("Page.captureScreenshot", json!({"optimizeForSpeed": true}));
                 let picture = STANDARD.decode(picture["data"].as_str().unwrap()).unwrap();
                 fs::write(folder.join(format!("{name}-{width}-{scheme}.png")), picture).unwrap();
                 let is_wide = self.evaluate_js("document.documentElement.scrollWidth > innerWidth");

@@ -95,14 +95,9 @@ pub fn run_psql(url: &str, sql: &str) -> String {
 
 impl Postgres {
     pub fn start() -> Self {
-        find_postgres_program("initdb");
+        let version = run_expecting_success(Command::new(find_postgres_program("initdb")).arg("--version"));
         let servers = Self { port: free_port(), files: Certificates::new(), bouncer: None };
-        if is_root() {
-            run_expecting_success(Command::new("chown").args(["-R", "postgres"]).arg(&servers.files.0));
-        }
-        run_expecting_success(
-            &mut servers.unprivileged_command("initdb -D primary -U admin -A trust -E UTF8 --locale=C --no-sync"),
-        );
+        servers.create_data_directory(&Path::new(env!("CARGO_TARGET_TMPDIR")).join(version));
         let rules = "host all,replication admin 127.0.0.1/32 trust\nlocal all all trust\n\
                      hostssl secure app 127.0.0.1/32 scram-sha-256\nhostnossl plain app 127.0.0.1/32 scram-sha-256\n";
         fs::write(servers.files.file_path("primary/pg_hba.conf"), rules).unwrap();
@@ -118,6 +113,27 @@ impl Postgres {
             servers.run_as_superuser("postgres", &format!("CREATE DATABASE {database} OWNER app"));
         }
         servers
+    }
+
+    /// Creates the primary's data directory. `initdb` is slow, so its first result is kept as `template` and copied.
+    fn create_data_directory(&self, template: &Path) {
+        let data = self.files.0.join("primary");
+        let copy = |from: &Path, to: &Path| run_expecting_success(Command::new("cp").arg("-Rp").args([from, to]));
+        if template.exists() {
+            copy(template, &data);
+        }
+        if is_root() {
+            run_expecting_success(Command::new("chown").args(["-R", "postgres"]).arg(&self.files.0));
+        }
+        if !data.exists() {
+            run_expecting_success(
+                &mut self.unprivileged_command("initdb -D primary -U admin -A trust -E UTF8 --locale=C --no-sync"),
+            );
+            let complete = super::scratch_path("initdb");
+            copy(&data, &complete);
+            // Another test may have been faster.
+            fs::rename(&complete, template).or_else(|_| fs::remove_dir_all(&complete)).unwrap();
+        }
     }
 
     /// The servers refuse to run as root.

@@ -72,7 +72,7 @@ fn a_token_that_an_earlier_release_kept_without_the_slash_works_until_the_user_s
     let relay = start_relay_with_session("mine");
     let address = relay.address();
     let proxy = ScriptedProxy::start(under_prefix(address, move |request| request.forward_to(address)));
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &proxy.url("/relay"));
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, &proxy.url("/relay"));
     page.wait_for_text("#link", "token required");
     page.evaluate_js("localStorage.setItem('aep-relay token /relay', 'sesame')");
 
@@ -96,7 +96,7 @@ fn a_page_whose_relay_has_just_stopped_does_not_show_the_relay_above_it() {
         Some(_) => respond(502, "", ""),
         None => request.forward_to(other),
     });
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &proxy.url("/relay#token=sesame"));
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, &proxy.url("/relay#token=sesame"));
     page.wait_for_text("#link", "relay unreachable");
 
     proxy.set_script(under_prefix(address, move |request| request.forward_to(other)));
@@ -109,7 +109,7 @@ fn the_watch_page_works_under_a_file_name() {
     // The page works under a name such as `/relay/watch.html` if the relay's routes are beside it.
     let relay = start_relay_with_session("mine");
     let proxy = ScriptedProxy::start(|_| respond(404, "", ""));
-    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, "about:blank");
 
     for (name, below) in [("watch.html", 404), ("watch", 200)] {
         proxy.set_script(under_file_name(relay.address(), name, below));
@@ -125,7 +125,7 @@ fn one_failed_probe_does_not_make_the_watch_page_choose_the_wrong_root() {
     let neighbour = start_relay_with_session("other");
     let [address, other] = [relay.address(), neighbour.address()];
     let proxy = ScriptedProxy::start(|_| respond(404, "", ""));
-    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, "about:blank");
 
     for link in ["/relay", "/relay/watch.html"] {
         let has_failed = AtomicBool::new(false);
@@ -157,7 +157,7 @@ fn the_admin_page_works_without_the_final_slash() {
     let (relay, admin) = start_with_admin_listener(0);
     let (_neighbour, other) = start_with_admin_listener(0);
     let proxy = ScriptedProxy::start(under_prefix(admin, |_| respond(404, "", "")));
-    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, "about:blank");
     expect_working_admin_page(&mut page, &proxy.url("/relay"), &relay);
 
     // Some proxies remove a final slash, so a redirect to it would loop.
@@ -174,7 +174,7 @@ fn the_admin_page_works_without_the_final_slash() {
 fn the_admin_page_works_under_a_file_name() {
     let (relay, admin) = start_with_admin_listener(0);
     let proxy = ScriptedProxy::start(|_| respond(404, "", ""));
-    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, "about:blank");
 
     for (name, below) in [("admin.html", 404), ("admin", 200), ("index.php", 403), ("status", 502)] {
         proxy.set_script(under_file_name(admin, name, below));

@@ -11,7 +11,7 @@ use crate::support::*;
 fn open_page_behind_proxy() -> (Relay, SocketAddr, ScriptedProxy, Page) {
     let (relay, admin) = start_with_admin_listener(0);
     let proxy = ScriptedProxy::start(move |request| request.forward_to(admin));
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &proxy.url("/"));
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, &proxy.url("/"));
     page.wait_until_true("the token is asked for", "document.activeElement.id === 'token'");
     page.type_and_submit("operator");
     page.wait_for_text("#cores td", "0");

@@ -24,7 +24,7 @@ pub fn start_with_admin_listener(port: u16) -> (Relay, SocketAddr) {
 #[test]
 #[ignore = "needs Chromium"]
 fn an_operator_sees_lagging_consumers_and_disconnects_them() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let (mut relay, admin) = start_with_admin_listener(0);
     let mut page = Page::open(&program, &relay, &format!("http://{admin}/"));
     page.wait_until_true("the token is asked for", "document.activeElement.id === 'token'");
@@ -81,7 +81,7 @@ fn an_operator_sees_lagging_consumers_and_disconnects_them() {
 #[test]
 #[ignore = "needs Chromium"]
 fn disconnect_buttons_take_a_double_click_and_do_not_move_under_the_pointer() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let (relay, admin) = start_with_admin_listener(0);
     let _streams = [(); 2].map(|()| Sse::open(&relay, "/stream"));
     let mut page = Page::open(&program, &relay, &format!("http://{admin}/"));
@@ -118,7 +118,7 @@ fn disconnect_buttons_take_a_double_click_and_do_not_move_under_the_pointer() {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_shows_the_role_before_and_after_a_takeover() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let database = postgres::Postgres::start();
     let start = || {
         Relay::start(|options| {
@@ -144,7 +144,7 @@ fn the_page_shows_the_role_before_and_after_a_takeover() {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_names_a_slow_consumer_a_heavy_publisher_and_a_failing_store() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let directory = scratch_path("history");
     let relay = Relay::start(|options| {
         options.env("AEP_ADMIN", 0).env("AEP_TRUSTED_PROXIES", "127.0.0.1").env("AEP_MAX_BODY", "256KiB");

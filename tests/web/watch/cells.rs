@@ -11,7 +11,7 @@ use crate::support::*;
 fn the_watch_page_names_its_cell_and_follows_a_key_that_moves() {
     let cells = TwoCells::start();
     let url = cells.url(&format!("/k/acme/#token={TOKEN}"));
-    let mut page = Page::open(&Chromium::find_executable(), &cells.west, &url);
+    let mut page = Page::open(&Chromium::find_headless_shell(), &cells.west, &url);
     page.wait_for_text("#cell", "only the cell west");
     page.wait_for_text("#first", "--session-prefix=acme/");
     page.wait_for_text("#hello", r#""session":"acme/s1""#);

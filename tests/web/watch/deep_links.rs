@@ -84,7 +84,7 @@ fn allow_first_question(page: &mut Page, wire: &Proxy, agent: &mut Ws, count: us
 #[test]
 #[ignore = "needs Chromium"]
 fn a_question_link_shows_allow_after_at_most_a_megabyte_however_large_the_history() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let directory = scratch_directory("page-links");
     let config = directory.join("relay.toml");
     let token_file = directory.join("phone.token");
@@ -124,7 +124,7 @@ fn a_question_link_shows_allow_after_at_most_a_megabyte_however_large_the_histor
 #[test]
 #[ignore = "needs Chromium"]
 fn a_link_finds_a_question_buried_under_a_long_history_and_says_if_it_is_closed() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_BUFFER", 10_000));
     let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS_ONLY);
     agent.send_text(question_asked_now("s", 0).id("first").data(&permission_data("May I?").to_string()).build());
@@ -149,7 +149,7 @@ fn a_link_finds_a_question_buried_under_a_long_history_and_says_if_it_is_closed(
 #[test]
 #[ignore = "needs Chromium"]
 fn a_link_to_the_prompt_that_follows_a_timeout_shows_one_card() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     relay.publish(&[
         question_asked_now("s", 0).id("asked").data(&permission_data("May I?").to_string()).build(),
@@ -164,7 +164,7 @@ fn a_link_to_the_prompt_that_follows_a_timeout_shows_one_card() {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_asks_for_the_roster_again_if_its_connection_ends_before_the_reply() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS_ONLY);
     agent.send_text(question_asked_now("s", 0).id("q").data(&permission_data("May I?").to_string()).build());
@@ -189,7 +189,7 @@ fn the_page_asks_for_the_roster_again_if_its_connection_ends_before_the_reply() 
 #[test]
 #[ignore = "needs Chromium"]
 fn a_link_requests_the_question_list_only_once_while_history_requests_fail() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, "about:blank");
     // The list of all questions takes as long as three attempts to read the history.

@@ -11,7 +11,7 @@ use crate::support::*;
 #[test]
 #[ignore = "needs Chromium"]
 fn the_demo_url_opens_a_question_and_the_agent_reacts_to_the_answer() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let mut demo = Relay::start(|options| {
         options.run_shell_before_start("set -- demo");
     });

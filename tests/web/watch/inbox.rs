@@ -156,7 +156,7 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_tool_call_closes_the_wait_in_the_terminal_that_names_its_tool_and_command() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "live");

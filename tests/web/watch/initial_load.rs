@@ -60,7 +60,7 @@ fn start_byte_counting_proxy(relay: &Relay) -> (Proxy, Arc<AtomicUsize>) {
 
 /// Fills a relay, opens the page on it, and checks what the page shows and downloads.
 fn check_page_load_with_many_sessions(store: &str, relay: &Relay) -> Page {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     for first in (0..SESSIONS).step_by(50) {
         relay.publish(&Vec::from_iter((first..first + 50).flat_map(session_events)));
     }

@@ -100,7 +100,7 @@ fn open_page_with_three_questions<'a>(
     shop.ask_permission("apply_patch", &json!({ "command": patch }), "10m");
     let mut docs = HookedProject::start(home, relay, "codex", "docs", "install-guide", "Update the install guide");
     docs.ask_permission("Bash", &json!({"command": "git push origin HEAD"}), "0s");
-    let mut page = Page::open(&Chromium::find_executable(), relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_headless_shell(), relay, "about:blank");
     page.resize(1280, 800);
     page.navigate_to(&format!("http://{}/#token={TOKEN}", relay.address()));
     wait_for_element_count(&mut page, "#questions .choices button:enabled", 4);

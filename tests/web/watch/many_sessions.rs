@@ -29,7 +29,7 @@ fn session_rows(page: &mut Page) -> Value {
 #[test]
 #[ignore = "needs Chromium"]
 fn every_session_and_open_question_is_listed_however_long_the_history() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     // Each question is followed by 100 kB of tool output. The first belongs to the least recently active session.
     let output = json!({"tool": {"name": "Read"}, "result": "x".repeat(25_000)}).to_string();
@@ -73,7 +73,7 @@ fn every_session_and_open_question_is_listed_however_long_the_history() {
 #[test]
 #[ignore = "needs Chromium"]
 fn sessions_are_named_and_show_their_activity() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     let now = page.evaluate_js("new Date().toISOString()");
@@ -123,7 +123,7 @@ fn sessions_are_named_and_show_their_activity() {
 #[test]
 #[ignore = "needs Chromium"]
 fn checkouts_with_one_name_show_their_machine_and_branch() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     for (number, machine, label) in [(1, "desk%207", "api (main)"), (2, "laptop", "api (fix)")] {
         let started = event(&format!("pay-{}", numbered_uuid(number)), 0).kind("session.started");
@@ -141,7 +141,7 @@ fn checkouts_with_one_name_show_their_machine_and_branch() {
 #[test]
 #[ignore = "needs Chromium"]
 fn old_events_load_on_demand_and_can_be_searched_opened_and_downloaded() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let call = |number: u64| {
         let tool = format!(r#""tool":{{"name":"Bash","call_id":"c{number}"}}"#);
@@ -220,7 +220,7 @@ fn a_new_question_raises_a_browser_notification_once_notifications_are_enabled()
 #[test]
 #[ignore = "needs unpublished test data"]
 fn the_recorded_trace_is_listed_and_each_tool_call_is_paired() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let trace = require::test_data_text("traces/metadata.jsonl");
     let relay = Relay::start_default();
     let lines: Vec<&str> = trace.lines().collect();
@@ -240,7 +240,7 @@ fn the_recorded_trace_is_listed_and_each_tool_call_is_paired() {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_page_that_falls_behind_closes_the_question_and_reports_only_evicted_events() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     for (buffer, evicts) in [(10_000, false), (10, true)] {
         let relay = Relay::start(|options| {
             options.env("AEP_MAX_BODY", "1MiB").env("AEP_BUFFER", buffer);

@@ -120,7 +120,7 @@ fn accept_next_command(agent: &mut Ws, run: &RunEvents, seq: u64) -> Value {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let mut relay = Relay::start(|options| {
         options.token("sesame");
     });

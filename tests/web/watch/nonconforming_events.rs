@@ -71,7 +71,7 @@ fn assert_page_has_no_rendering_errors(page: &mut Page) {
 #[test]
 #[ignore = "needs Chromium"]
 fn nonconforming_events_break_neither_the_watch_page_nor_the_admin_page() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let (relay, admin) = admin_page::start_with_admin_listener(0);
     let events = nonconforming_samples();
     let expand_all = |page: &mut Page, list: &str, count: usize| {

@@ -49,7 +49,7 @@ fn expect_cards(page: &mut Page, prompts: &[&str]) {
 #[test]
 #[ignore = "needs Chromium"]
 fn after_a_gap_the_page_closes_and_adds_the_questions_whose_events_were_evicted() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let mut browser = None;
     for link in ["", "filter=type%3Derror.*"] {
         let relay = Relay::start(|options| _ = options.env("AEP_BUFFER", 2));
@@ -80,7 +80,7 @@ fn after_a_gap_the_page_closes_and_adds_the_questions_whose_events_were_evicted(
 #[test]
 #[ignore = "needs Chromium"]
 fn after_a_restart_the_page_shows_the_questions_that_the_relay_has_kept() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let mut browser = None;
     // Each case has the setting, and whether the relay finds its data again.
     for (history, is_kept) in [("off", false), ("on", true), ("on", false)] {
@@ -112,7 +112,7 @@ fn after_a_restart_the_page_shows_the_questions_that_the_relay_has_kept() {
 fn the_page_goes_live_only_with_the_question_list_and_applies_earlier_answers() {
     let relay = Relay::start_default();
     relay.publish(&["answered", "stays"].map(|name| question_event(name, 0, name).build()));
-    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, "about:blank");
     // The first request fails, and the response to the second is held back.
     let source = "const direct = fetch;
         const held = new Promise((resolve) => (window.release = resolve));
@@ -147,7 +147,7 @@ fn live_events_open_and_close_the_same_questions_as_on_the_relay() {
         question_event("moved", 0, "moved").build(),
         outcome_event("moved", 1, "attention.timeout", "moved").agent("codex").build(),
     ]);
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/", relay.address()));
     expect_cards(&mut page, &["moved"]);
     relay.publish(&[
         repeated,
@@ -186,7 +186,7 @@ fn a_token_that_reads_only_requests_sees_that_a_question_waits_in_the_terminal()
         outcome_event("answered", 1, "attention.answered", "answered").build(),
     ]);
     let link = format!("http://{}/#token=phone-token-0123456789&session=answered&question=answered", relay.address());
-    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, "about:blank");
     page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({ "source": HOLD_PERIODIC_CHECK }));
     page.navigate_to(&link);
     expect_cards(&mut page, &["announced", "moved"]);
@@ -205,7 +205,7 @@ fn a_link_to_a_closed_question_shows_the_open_ones_while_its_history_fails() {
     let relay = Relay::start_default();
     relay.publish(&["answered", "stays"].map(|name| question_event(name, 0, name).build()));
     relay.publish(&[outcome_event("answered", 1, "attention.answered", "answered").build()]);
-    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, "about:blank");
     let source = "const direct = fetch;
         window.isFailing = true;
         window.fetch = async (url, options) => isFailing && String(url).includes('/history?session=')
@@ -233,7 +233,7 @@ fn the_page_loads_a_truncated_request_and_warns_of_an_overflow() {
     relay.publish(&[1, 2].map(|seq| event("evicted", seq).kind("progress.status").build()));
     let items = relay.get("/questions").json()["questions"].take();
     assert_eq!([&items[0]["truncated"], &items[1]["truncated"]], [true, true]);
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "live");
     page.wait_for_text("#questions", "end of kept");
     page.wait_for_text("#questions .status", "no longer has the text");
@@ -291,8 +291,9 @@ fn start_relay_with_viewer() -> (Relay, std::path::PathBuf) {
 #[ignore = "needs Chromium"]
 fn dismiss_closes_a_question_on_every_page_unless_the_token_may_not_answer() {
     let (relay, _) = start_relay_with_viewer();
-    let open =
-        |link: &str| Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/#{link}", relay.address()));
+    let open = |link: &str| {
+        Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/#{link}", relay.address()))
+    };
     let dismiss = |page: &mut Page| {
         wait_for_element_count(page, "#questions .question:not(.moving) .dismiss:not([hidden])", 1);
         page.click_element_with_text("#questions .dismiss", "Dismiss");
@@ -339,7 +340,7 @@ fn dismiss_closes_a_question_on_every_page_unless_the_token_may_not_answer() {
 #[ignore = "needs Chromium"]
 fn a_card_shows_how_long_it_has_waited_until_its_deadline_is_near() {
     let relay = Relay::start_default();
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/", relay.address()));
     let mut in_minutes =
         |minutes: i32| page.evaluate_js(&format!("new Date(Date.now() + {minutes} * 60_000).toISOString()"));
     for (name, minutes) in [("near", 10), ("far", 23 * 60)] {
@@ -382,7 +383,7 @@ fn a_page_whose_token_is_no_longer_accepted_changes_its_title_and_notifies_once(
 /// Opens a page whose requests for questions return `window.list` while that is set, as another relay of a cluster may.
 fn open_page_with_replaceable_list(relay: &Relay) -> Page {
     let mut page =
-        Page::open(&Chromium::find_executable(), relay, &format!("http://{}/#token=sesame", relay.address()));
+        Page::open(&Chromium::find_headless_shell(), relay, &format!("http://{}/#token=sesame", relay.address()));
     expect_cards(&mut page, &[]);
     page.evaluate_js(
         "const direct = fetch;
@@ -444,7 +445,7 @@ fn a_list_that_keeps_a_question_overrules_its_ending_but_not_its_dismissal() {
 /// Opens a page that runs `body` in place of each request for questions. There, `read()` makes the request.
 /// The page makes no periodic reads.
 fn open_page_with_intercepted_list(relay: &Relay, body: &str) -> Page {
-    let mut page = Page::open(&Chromium::find_executable(), relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_headless_shell(), relay, "about:blank");
     let source = format!(
         "const direct = fetch;
          window.fetch = async (url, options) => {{
@@ -583,7 +584,7 @@ fn dismiss_asks_first_and_withdraws_its_question_when_the_agent_returns() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     relay.publish(&[question_event("s", 0, "q").build()]);
     let mut page =
-        Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/#token=sesame", relay.address()));
+        Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/#token=sesame", relay.address()));
     page.click_element_with_text(".dismiss", "Dismiss");
     page.evaluate_js("document.querySelector('.dismiss').dispatchEvent(new MouseEvent('click', { detail: 2 }))");
     page.wait_for_text(".dismiss", "Dismiss for everybody?");

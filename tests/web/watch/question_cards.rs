@@ -20,7 +20,7 @@ fn shell_request_data(text: &str, members: &Value) -> Value {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_card_highlights_the_command_warns_of_masks_and_shows_the_whole_prompt() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     let mut seq = 0;
@@ -97,7 +97,7 @@ fn a_card_highlights_the_command_warns_of_masks_and_shows_the_whole_prompt() {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_card_names_the_tool_the_directory_and_the_branch_once_whatever_the_session_is_called() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "live");
@@ -136,7 +136,7 @@ fn a_card_names_the_tool_the_directory_and_the_branch_once_whatever_the_session_
 #[test]
 #[ignore = "needs Chromium"]
 fn a_card_heading_ignores_directory_and_branch_lines_that_the_hook_did_not_write() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "live");
@@ -174,7 +174,7 @@ fn a_card_heading_ignores_directory_and_branch_lines_that_the_hook_did_not_write
 #[test]
 #[ignore = "needs Chromium"]
 fn the_sessions_of_doctor_are_neither_listed_nor_counted() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let start = |session: &str| event(session, 0).kind("session.started").agent("codex").build();
     relay.publish(&[start("aep-relay-doctor-codex")]);
@@ -193,7 +193,7 @@ fn the_sessions_of_doctor_are_neither_listed_nor_counted() {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_form_shows_its_tool_arguments_only_if_they_add_information() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     // A live page already has each tool call. Otherwise it would request it, and give up after five seconds.
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
@@ -218,7 +218,7 @@ fn a_form_shows_its_tool_arguments_only_if_they_add_information() {
 #[test]
 #[ignore = "needs Chromium"]
 fn hold_commands_and_their_acknowledgements_are_hidden_from_the_event_list() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut page = Page::open(&program, &relay, &format!("http://{}/#token=sesame", relay.address()));
     page.wait_for_text("#link", "live");
@@ -266,7 +266,7 @@ fn hold_commands_and_their_acknowledgements_are_hidden_from_the_event_list() {
 fn typed_text_disables_allow_only_on_the_card_of_a_hook() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut page =
-        Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/#token=sesame", relay.address()));
+        Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/#token=sesame", relay.address()));
     let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS_ONLY);
     let reason = "but stay out of prod";
     let cases = [
@@ -310,7 +310,7 @@ fn typed_text_disables_allow_only_on_the_card_of_a_hook() {
 #[ignore = "needs Chromium"]
 fn a_form_omits_a_prompt_that_only_repeats_its_labels() {
     let relay = Relay::start_default();
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/", relay.address()));
     let fields = json!([{"id": "1", "label": "Store: Which one?"}, {"id": "2", "label": "Keep the data?"}]);
     let cases = [
         ("Which one?\nKeep the data?", ""),

@@ -46,7 +46,7 @@ pub(super) fn run_hook(home: &TempHome, relay: &Relay, agent: &str, payload: &st
 #[test]
 #[ignore = "needs unpublished test data"]
 fn the_page_shows_the_expected_session_state_after_every_recorded_hook() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let home = TempHome::new();
     let source = Relay::start(|options| _ = options.token(TOKEN));
     let relay = Relay::start_default();

@@ -37,7 +37,7 @@ pub(super) fn run_event(seq: u64, kind: &str, run: &str, data: &Value) -> String
 }
 
 pub(super) fn open_on_phone(relay: &Relay, link: &str) -> Page {
-    let mut page = Page::open(&Chromium::find_executable(), relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_headless_shell(), relay, "about:blank");
     page.resize(390, 664);
     page.navigate_to(&format!("http://{}/#{link}", relay.address()));
     page
@@ -215,7 +215,8 @@ fn a_token_limited_to_metadata_sees_why_there_is_no_task() {
 #[ignore = "needs Chromium"]
 fn a_time_has_no_date_until_its_day_has_ended() {
     let relay = Relay::start_default();
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/#session=s", relay.address()));
+    let mut page =
+        Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/#session=s", relay.address()));
     page.wait_for_text("#link", "live");
     page.evaluate_js("Date.now = () => Date.parse('2026-03-15T12:00:00Z'); 0");
     let started = event("s", 0).kind("run.started").string_field("time", "2026-03-15T12:00:00Z");

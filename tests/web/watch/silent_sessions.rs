@@ -27,7 +27,7 @@ fn session_with_old_question(session: &str, hours: u32, data: &Value) -> Vec<Str
 #[test]
 #[ignore = "needs Chromium"]
 fn the_end_of_a_run_leaves_the_state_of_an_overlapping_run_unchanged() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let now = humantime::format_rfc3339(SystemTime::now()).to_string();
     let start = "run.started";
@@ -88,7 +88,7 @@ fn the_end_of_a_run_leaves_the_state_of_an_overlapping_run_unchanged() {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_silent_session_is_no_longer_shown_as_waiting_unless_its_question_is_answerable() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let in_terminal = json!({"prompt": "May I, at the desk?", "respond_via": ["oob"]});
     let mut held = permission_data("May I, later?");

@@ -30,7 +30,7 @@ const IS_LIVE: &str = "document.querySelector('#link').dataset.state === 'live'"
 #[test]
 #[ignore = "needs Chromium"]
 fn pages_drop_a_silent_connection_and_make_progress_on_a_slow_one() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     thread::scope(|scope| {
         scope.spawn(|| the_client_receives_a_large_event_and_sends_commands_meanwhile(&program));
         scope.spawn(|| the_client_resumes_and_reads_history_after_silence(&program));

@@ -17,7 +17,7 @@ fn history_request_count(page: &mut Page) -> u64 {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_reaches_stored_sessions_after_a_restart_and_starts_at_a_given_time() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let directory = scratch_directory("page-history");
     let start = || {
         Relay::start(|options| {
@@ -64,7 +64,7 @@ fn the_page_reaches_stored_sessions_after_a_restart_and_starts_at_a_given_time()
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let directory = scratch_directory("page-many");
     let relay = Relay::start(|options| {
         options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()).env("AEP_CORES", 1);
@@ -111,7 +111,7 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_warns_of_a_damaged_event_that_it_meets_while_loading_or_downloading() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let directory = scratch_directory("page-damage");
     let start =
         || Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
@@ -144,7 +144,7 @@ fn the_page_warns_of_a_damaged_event_that_it_meets_while_loading_or_downloading(
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_lists_older_sessions_on_demand() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let directory = scratch_directory("page-older");
     let relay = Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
     relay.publish(&Vec::from_iter(
@@ -163,7 +163,7 @@ fn the_page_lists_older_sessions_on_demand() {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_names_many_waiting_sessions_with_few_requests() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let directory = scratch_directory("page-covered");
     let relay = Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
     for (numbers, last) in [(0..100, "attention.requested"), (100..700, "session.ended")] {
@@ -189,7 +189,7 @@ fn the_page_names_many_waiting_sessions_with_few_requests() {
 fn the_page_warns_only_if_the_list_of_sessions_is_incomplete() {
     let relay = Relay::start_default();
     relay.publish(&numbered_events("s", 0..2));
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#loaded", "2 loaded");
     wait_for_element_count(&mut page, "#coverage:empty", 1);
 
@@ -228,7 +228,7 @@ fn a_hard_reboot_is_named_with_its_date_until_the_user_dismisses_it() {
     };
 
     reboot(&mut relay);
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "incomplete");
     page.wait_for_text("#missing", "hard reboot");
     let lost_at = relay.get("/questions").json()["lost_at"].take();

@@ -25,7 +25,7 @@ fn follow_up_event(session: &str, seq: u64, kind: &str, data: &Value) -> String 
 #[test]
 #[ignore = "needs Chromium"]
 fn a_card_without_buttons_gives_the_reason_live_and_after_a_reload() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "live");
@@ -61,7 +61,7 @@ fn a_card_without_buttons_gives_the_reason_live_and_after_a_reload() {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_question_for_page_and_terminal_keeps_its_buttons_until_the_terminal_answers() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut page = Page::open(&program, &relay, &format!("http://{}/#token=sesame", relay.address()));
     page.wait_for_text("#link", "live");
@@ -90,7 +90,7 @@ fn a_question_for_page_and_terminal_keeps_its_buttons_until_the_terminal_answers
 #[test]
 #[ignore = "needs Chromium"]
 fn presence_events_change_neither_a_terminal_wait_nor_the_session_state() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "live");

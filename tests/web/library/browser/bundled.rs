@@ -31,7 +31,7 @@ fn set_up_app_project(project: &Path, relay: &Relay) {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
-    let chromium = Chromium::find_executable();
+    let chromium = Chromium::find_headless_shell();
     let [tsc, vite] = ["axe/node_modules/.bin/tsc", "vite/node_modules/.bin/vite"]
         .map(|program| Path::new(ROOT).join("target/ci").join(program));
     require::unwrap_or_panic_with_remedy(

@@ -41,7 +41,7 @@ fn publish_to_old_and_new_sessions(relay: &Relay, round: u64) -> Vec<String> {
 /// Checks that a dashboard loses nothing across a cut and a snapshot restart, and hears of a gap after a crash.
 /// `start` runs the dashboard, and returns once its stream is open.
 fn check_survives_disconnect_and_restart(name: &str, start: impl FnOnce(&mut Page)) {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let snapshot = scratch_directory(name).join("snapshot");
     let start_relay = |port: u16, cores: u32| {
         Relay::start(|options| {
@@ -120,7 +120,7 @@ fn the_client_loses_no_event_across_a_restart_and_reports_a_gap_after_a_crash() 
 #[test]
 #[ignore = "needs Chromium"]
 fn the_client_delivers_a_backlog_once_over_a_link_that_keeps_breaking() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let events: Vec<String> = (0..2000)
         .map(|number| event(&format!("s{}", number % 4), number / 4).string_field("pad", &"x".repeat(350)).build())
@@ -143,7 +143,7 @@ fn the_client_delivers_a_backlog_once_over_a_link_that_keeps_breaking() {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_client_asks_for_a_token_until_one_works_and_stops_on_a_bad_filter() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -170,7 +170,7 @@ fn the_client_asks_for_a_token_until_one_works_and_stops_on_a_bad_filter() {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -221,7 +221,7 @@ fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
 #[test]
 #[ignore = "needs Chromium"]
 fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_BODY", "256KiB");
     });
@@ -256,7 +256,7 @@ fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
 #[test]
 #[ignore = "needs Chromium"]
 fn subscriptions_of_one_client_resume_and_close_independently() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let wire = Proxy::with_small_buffer(relay.address());
     relay.publish(&[event("a", 0).build(), event("b", 0).build()]);
@@ -294,7 +294,7 @@ fn subscriptions_of_one_client_resume_and_close_independently() {
 #[test]
 #[ignore = "needs Chromium"]
 fn commands_keep_their_order_and_outlive_the_subscription_that_sent_them() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent =
         Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
@@ -324,7 +324,7 @@ fn commands_keep_their_order_and_outlive_the_subscription_that_sent_them() {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_status_handler_can_use_its_subscription_and_its_errors_do_not_affect_others() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start_default();
     let mut page = open_dashboard(&program, &relay, relay.address());
     run_script_with_relay_client(
@@ -344,7 +344,7 @@ fn a_status_handler_can_use_its_subscription_and_its_errors_do_not_affect_others
 #[test]
 #[ignore = "needs Chromium"]
 fn a_stalled_check_of_the_default_url_is_abandoned_and_does_not_fail_the_client() {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut page = open_dashboard(&program, &relay, relay.address());
     // The wrong token makes the client check its URL. The first request of that check gets no response.

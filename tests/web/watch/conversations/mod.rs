@@ -86,7 +86,8 @@ fn wait_for_texts(page: &mut Page, texts: &[&str]) {
 fn live_text_survives_a_reload_and_a_reconnect_until_the_stored_message_replaces_it() {
     let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_BUFFER", 10_000));
     let wire = Proxy::forward_to(relay.address());
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/#token=sesame", wire.address));
+    let mut page =
+        Page::open(&Chromium::find_headless_shell(), &relay, &format!("http://{}/#token=sesame", wire.address));
     page.resize(1280, 800);
     page.wait_for_text("#first", "Nothing has been published yet");
 

@@ -67,7 +67,7 @@ impl Agent {
 
 /// Starts a relay with a token, and opens the session `s1` in a browser.
 fn open_session_page() -> (Relay, Page) {
-    let program = Chromium::find_executable();
+    let program = Chromium::find_headless_shell();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });

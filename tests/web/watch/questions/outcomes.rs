@@ -204,7 +204,7 @@ fn a_form_that_is_sent_as_the_connection_drops_says_whose_answer_was_used() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let wire = Proxy::forward_to(relay.address());
     let url = format!("http://{}/#token=sesame&session=s1", wire.address);
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &url);
+    let mut page = Page::open(&Chromium::find_headless_shell(), &relay, &url);
     page.resize(390, 844);
     let mut agent = Agent::connect(&relay, &ACCEPTS_ALL.replace("60000", "1000"), 0);
     let form =
