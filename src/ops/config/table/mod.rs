@@ -152,7 +152,7 @@ const TABLE: &[SettingRow] = &[
         flag: "sendfile",
         heading: "Listening",
         help: "Send large broadcasts with sendfile (Linux), so that they are not copied for each consumer: auto, on or \
-               off. auto avoids sendfile under a seccomp filter, which could kill the process",
+               off. auto means on unless a seccomp filter could kill the process for that call",
         default: Some("default off"),
         reloadable: false,
         kind: SettingKind::Custom("MODE"),
@@ -178,7 +178,7 @@ const TABLE: &[SettingRow] = &[
         flag: "require-token",
         heading: "Access",
         help: "Refuse to start without a token or an [auth] table. An empty AEP_TOKEN counts as no token. Set it to off to serve the network without authentication",
-        default: Some("default: only on an address that other machines can reach"),
+        default: Some("default: on if other machines can reach the address"),
         reloadable: false,
         kind: SettingKind::Custom("ON|OFF"),
     },
@@ -203,7 +203,7 @@ const TABLE: &[SettingRow] = &[
         flag: "hosts",
         heading: "Access",
         help: "Allowed Host headers, to prevent DNS rebinding: comma-separated names or addresses without ports. The listen address is always allowed. Other hosts get 421",
-        default: Some("default: only local names on a loopback port without authentication or TLS, otherwise no check"),
+        default: Some("default: local names if the relay is on loopback without authentication or TLS, otherwise any"),
         reloadable: true,
         kind: SettingKind::Custom("HOSTS"),
     },
@@ -219,8 +219,9 @@ const TABLE: &[SettingRow] = &[
         flag: "max-sessions",
         heading: "Replay",
         help: "Sessions kept in memory for replay, as far as --buffer-bytes allows. The least recently written \
-               session is evicted first",
-        default: Some("default: 10000, of which a WebSocket's closing message lists at most 500"),
+               session is evicted first. If set, it also replaces the limit of 500 sessions in a WebSocket's closing \
+               message",
+        default: Some("default 10000"),
         reloadable: true,
         kind: SettingKind::Count { field: |limits| &mut limits.sessions_max, max: COUNT_MAX },
     },

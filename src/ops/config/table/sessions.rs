@@ -189,7 +189,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         flag: "session-unmatched-bytes",
         heading: SESSIONS,
         help: "Disk space for the dead letters of events without a subscriber. When it is full, the tenant that holds \
-               the most gets rate_limited, and loses its oldest letters to other tenants",
+               the most gets rate_limited, and other tenants' new letters replace its oldest",
         default: None,
         reloadable: false,
         kind: SettingKind::Bytes { field: |limits| &mut limits.session_unmatched_bytes_max, max: BYTES_MAX },
