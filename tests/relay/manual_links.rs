@@ -47,6 +47,7 @@ const PAGES_NAMED_BY_RELEASES: &[&str] = &[
     "docs/reference/access-control.md",
     "docs/reference/admin-api.md",
     "docs/reference/aep-load.md",
+    "docs/reference/answers.md",
     "docs/reference/benchmarks.md",
     "docs/reference/cluster.md",
     "docs/reference/configuration.md",

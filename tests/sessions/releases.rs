@@ -14,7 +14,7 @@ use crate::support::{require, scratch_path, wait_until};
 use crate::worker_fleet::{Fleet, named_task};
 
 /// Each released commit, with its manual page for sessions and whether it has an example worker.
-const RELEASES: [(&str, &str, bool); 10] = [
+const RELEASES: [(&str, &str, bool); 11] = [
     ("0d44905", "README.md", false),
     ("ae8b413", "docs/sessions.md", true),
     ("282b774", "docs/sessions.md", true),
@@ -25,6 +25,7 @@ const RELEASES: [(&str, &str, bool); 10] = [
     ("cad035c", "docs/guide/work-queues.md", true),
     ("8fa93a6", "docs/guide/work-queues.md", true),
     ("bea32de", "docs/guide/work-queues.md", true),
+    ("d6fb217", "docs/guide/work-queues.md", true),
 ];
 
 /// Returns a file as it was in a commit.
