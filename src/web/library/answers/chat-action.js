@@ -85,7 +85,8 @@ function userMessageOf({ id, parts = [], metadata }) {
 function planSend(action, stored, { turns }) {
   const { id, responses = [], removes = [] } = action;
   const message = userMessageOf(action);
-  const earlier = turns.flatMap(({ events }) => events).find(({ subject }) => subject === id);
+  const hasId = (/** @type {{subject?: string}} */ { subject }) => subject === id;
+  const earlier = turns.find(({ events }) => events.some(hasId))?.events.find(hasId);
   if (earlier) {
     const { text, parts, metadata } = earlier.data ?? {};
     // The page repeats a request whose response it has not received.

@@ -226,7 +226,7 @@ export class RelayChatTransport {
   /** Makes the only changes that a chat needs while it shows its own request's turn. @param {SyncedChat} chat @param {TurnChunks} answer */
   #tidyOwnTurn(chat, { messageId, formerIds }) {
     // A `Chat` adds a message again when its id changes.
-    const hasFormerCopy = chat.messages.some(({ id }) => formerIds.has(id));
+    const hasFormerCopy = formerIds.size > 0 && chat.messages.some(({ id }) => formerIds.has(id));
     if (hasFormerCopy && chat.messages.some(({ id }) => id === messageId))
       chat.messages = chat.messages.filter(({ id }) => !formerIds.has(id));
 

@@ -278,7 +278,7 @@ export class Conversation {
     // A turn that was over before it was loaded waits for nothing.
     for (const turn of this.turns) if (!known.has(turn) && (turn.end || turn !== this.turns.at(-1))) this.#settle(turn);
     const lastEpoch = /** @type {{last?: {epoch: number} | null}} */ (page).last?.epoch;
-    const epochs = page.events.flatMap(({ seq, epoch = 0 }) => (seq === undefined ? [] : epoch));
+    const epochs = page.events.filter(({ seq }) => seq !== undefined).map(({ epoch = 0 }) => epoch);
     if (page.evicted) this.#noteLoss(epochs[0] ?? lastEpoch);
     if (page.damaged) this.#noteLoss(epochs.at(-1) ?? lastEpoch);
     return page;

@@ -19,7 +19,8 @@ const PROBE_TYPE = "x.aisdk.ui.check";
  */
 export async function assertReadsAll(history, { name, turns, messages }, last) {
   const lacksContent = messages.length > 0 && messages.every(({ data }) => data.text === undefined);
-  const events = turns.flatMap((turn) => turn.events);
+  // An earlier turn has no event at a higher position.
+  const events = turns.filter(({ epoch }) => epoch >= (last?.epoch ?? 0)).flatMap((turn) => turn.events);
   if (lacksContent || (await isHidden(history, name, { events, last }))) throw grantError(name);
 }
 

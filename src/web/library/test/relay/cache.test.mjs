@@ -58,6 +58,13 @@ async function warmServer(options) {
   return { server, name };
 }
 
+/** Begins a turn that stays open when newer ones stop it, until `finish` stores its answer. @param {string} name */
+async function beginLateTurn(name, url = backend.url) {
+  const turn = await new Publisher({ ...backend, url }).begin(name);
+  /** @type {any} */ (turn).keepOpenUntilEnd();
+  return { finish: () => (turn.message({ role: "assistant", text: "late" }), turn.end()) };
+}
+
 test("the cache follows the turns, edits and regenerations of other servers and tabs", async () => {
   const { server, name } = await warmServer();
   await ask(new ChatPublisher(backend), name, "r");
@@ -77,17 +84,14 @@ test("the cache follows the turns, edits and regenerations of other servers and 
 
 test("a running answer and the late events of earlier turns reach the model", async () => {
   const { server, name } = await warmServer();
-  const late = await new Publisher(backend).begin(name);
-  // Such a turn stays open when a newer one stops it.
-  /** @type {any} */ (late).keepOpenUntilEnd();
+  const late = await beginLateTurn(name);
   const { done } = await server.answer(name, sending("r"), endlessAnswer);
   await until("the live text", async () => textsOf(await server.messages(name)).endsWith("half"));
   assert.equal(await fromCache(() => ask(server, name, "s")), "secret,a,b,c,q,ok,r,half,s");
   await done;
   assert.equal(textsOf(await fromCache(() => server.messages(name))), "secret,a,b,c,q,ok,r,half,s,ok");
 
-  late.message({ role: "assistant", text: "late" });
-  await late.end();
+  await late.finish();
   assert.equal(await ask(server, name, "t"), "secret,a,b,c,q,ok,late,r,half,s,ok,t");
 });
 
@@ -120,6 +124,7 @@ test("a token that has lost access gets nothing from the cache", async () => {
     [runs, replies],
     [runs, { filter, capture: "metadata" }],
     [runs, replies, { filter, capture: "metadata" }],
+    [runs, { filter: { ...filter, type: "message.user.submitted" } }, { filter, capture: "metadata" }],
   ];
   for (const lesser of [...reads.map((read) => jwt("backend", { ...GRANTS.backend, read })), jwt("old", {}, -3600)]) {
     token = backend.token;
@@ -129,15 +134,23 @@ test("a token that has lost access gets nothing from the cache", async () => {
       [server, new ChatPublisher({ ...backend, token })].map((one) => one.messages(name).then(textsOf, String)),
     );
     assert.equal(cached, plain);
-    assert.doesNotMatch(cached, /secret/);
+    assert.doesNotMatch(cached, /secret,a/);
   }
 });
 
 test("evicted messages are not used, and neither are those that a restart has lost", async () => {
-  const relay = await startRelay({ args: ["--buffer", "16"] });
+  const relay = await startRelay({ args: ["--buffer", "15"] });
   const evicting = await warmServer({ url: relay.url });
   for (const text of ["r", "s"]) await ask(new ChatPublisher({ ...backend, url: relay.url }), evicting.name, text);
-  assert.equal(await ask(evicting.server, evicting.name, "t"), "…a,b,c,q,ok,r,ok,s,ok,t");
+  assert.equal(await ask(evicting.server, evicting.name, "t"), "…b,c,q,ok,r,ok,s,ok,t");
+
+  // Two late events evict two others, so the count and the newest events stay the same.
+  const full = await warmServer({ url: relay.url });
+  const late = await beginLateTurn(full.name, relay.url);
+  await ask(full.server, full.name, "r");
+  await full.server.messages(full.name);
+  await late.finish();
+  assert.equal(await ask(full.server, full.name, "s"), "…a,b,c,q,ok,late,r,ok,s");
 
   const { server, name } = await warmServer({ url: relay.url });
   await relay.kill();
