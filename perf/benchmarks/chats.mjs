@@ -75,7 +75,10 @@ const messagesOf = (turns) =>
     { id: `a${index}`, role: "assistant", parts: [{ type: "text", text: ANSWER_TEXT, state: "done" }] },
   ]).flat();
 
-/** Stores the events of finished turns, and returns the conversation's name. @param {number} turns @param {object[]} [files] Those of each user message. */
+/**
+ * Stores the events of finished turns, and returns the conversation's name.
+ * @param {number} turns @param {object[]} [files] Those of each user message.
+ */
 async function stored(turns, files = []) {
   const session = `acme/${newId()}`;
   const payloadOf = (/** @type {string} */ id, /** @type {string} */ text, /** @type {object[]} */ others = []) => ({
@@ -111,7 +114,10 @@ async function stored(turns, files = []) {
   return session;
 }
 
-/** Runs a turn on a server. @param {any} publisher @param {string} name @param {object} [action] @param {object} [shape] */
+/**
+ * Runs a turn on a server.
+ * @param {any} publisher @param {string} name @param {object} [action] @param {object} [shape]
+ */
 async function turn(publisher, name, action = {}, shape = {}) {
   const request = { action: { type: "send", id: newId(), parts: [{ type: "text", text: USER_TEXT }], ...action } };
   const { refusal, done } = await publisher.answer(name, request, () => answerOf(shape));
@@ -119,7 +125,10 @@ async function turn(publisher, name, action = {}, shape = {}) {
   await done;
 }
 
-/** Returns the setup of a server's step in a conversation of `size` turns. @param {(publisher: any, name: string, size: number) => Promise<unknown>} step @returns {Setup} */
+/**
+ * Returns the setup of a server's step in a conversation of `size` turns.
+ * @param {(publisher: any, name: string, size: number) => Promise<unknown>} step @returns {Setup}
+ */
 const onServer =
   (step, options = {}) =>
   async (size) => {
@@ -141,7 +150,13 @@ async function loadAll(conversation) {
   while (conversation.hasOlder) await conversation.loadOlder();
 }
 
-/** Returns the setup of a step in a tab that has loaded all turns. @param {(chat: any) => Promise<unknown>} step @param {(size: number) => Promise<string>} store @param {(size: number) => object} bodyOf @returns {Setup} */
+/**
+ * Returns the setup of a step in a tab that has loaded all turns.
+ * @param {(chat: any) => Promise<unknown>} step
+ * @param {(size: number) => Promise<string>} store
+ * @param {(size: number) => object} bodyOf
+ * @returns {Setup}
+ */
 const inTab =
   (step, store = stored, bodyOf = () => ({})) =>
   async (size) => {
@@ -176,7 +191,7 @@ const FEATURES = {
     100,
     async (size) => () => newPublisher().restore(`acme/${newId()}`, messagesOf(size)),
   ],
-  "Server: `messages` of N seeded turns": [
+  "Server: `messages` of N seeded turns, on a new server": [
     100,
     async (size) => {
       const name = await stored(0);

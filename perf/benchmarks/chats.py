@@ -1,11 +1,12 @@
 """Measure each feature of the chat library at a small size N, and at ten times that.
 
-A stored turn has a user message of 100 characters and an answer of 1,410. A mock model answers at once. The relay has one
-core and a history. Each feature runs in a new Node.js process, which takes the mean of five steps after three to warm
-up. The CPU time is that of the whole process, including its garbage collector and its compiler.
+A stored turn has a user message of 100 characters and an answer of 1,410. A mock model answers at once. The relay has
+one core and a history. Each feature runs in a new Node.js process, which takes the mean of five steps after three to
+warm up. The CPU time is that of the whole process, including its garbage collector and its compiler.
 
-A tab is the AI SDK's `Chat` with `RelayChatTransport`, in Node.js and without rendering. Another process answers it. "The
-SDK's part" is the same `Chat` with a transport that returns the chunks from memory. The bytes are those of HTTP responses.
+A tab is the AI SDK's `Chat` with `RelayChatTransport`, in Node.js and without rendering. Another process answers it.
+"The SDK's part" is the same `Chat` with a transport that returns the chunks from memory. The bytes are those of HTTP
+responses.
 
 The watch page is the relay's own, in Chromium. Its figures are the CPU time of the page's main thread in one step.
 
@@ -83,7 +84,8 @@ def watch(node: Path, browser: Browser, relay: Server, turns: int) -> list[float
 
 def print_row(name: str, size: int, small: Sequence[float], large: Sequence[float], others: str = " | ") -> None:
     ratio = statistics.median(large) / statistics.median(small)
-    print(f"| {name} | {size:,} | {summary(list(small), 0)} | {summary(list(large), 0)} | {ratio:.1f} | {others} |", flush=True)
+    times = f"{summary(list(small), 0)} | {summary(list(large), 0)}"
+    print(f"| {name} | {size:,} | {times} | {ratio:.1f} | {others} |", flush=True)
 
 
 def print_feature(options: argparse.Namespace, feature: str) -> None:
@@ -109,8 +111,8 @@ def print_watch_page(options: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=Path, help="the relay")
-    parser.add_argument("--libraries", type=Path, nargs="+", default=[LIBRARY], help="copies of the library, which take turns")
-    parser.add_argument("--only", nargs="+", default=[""], help="measure the features whose names have one of these texts")
+    parser.add_argument("--libraries", type=Path, nargs="+", default=[LIBRARY], help="library folders to compare")
+    parser.add_argument("--only", nargs="+", default=[""], help="select features by a part of their names")
     parser.add_argument("--rounds", type=int, default=3, help="how often each feature is measured")
     parser.add_argument("--node", default=CI_NODE if CI_NODE.exists() else "node", help="the Node.js program")
     options = parser.parse_args()

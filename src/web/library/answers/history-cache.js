@@ -2,8 +2,8 @@
 // Keeps the events of long conversations on a server, so that a turn reads only the newest ones from the relay.
 //
 // No event is used unchecked. Each read asks the relay, with the current token, for the session's first event and its
-// number of events, and reads the last exchange again. An erasure, an eviction, a late event or a lost grant changes one
-// of these, and the whole conversation is then read from the relay.
+// number of events, and reads the last exchange again. An erasure, an eviction, a late event or a lost grant changes
+// one of these, and the whole conversation is then read from the relay.
 import { MESSAGE_TYPES } from "./format.js";
 import { isSameJson } from "./ui-messages.js";
 
@@ -63,7 +63,10 @@ export class HistoryCache {
     this.#entries.delete(name);
   }
 
-  /** Returns the whole conversation, unless the relay's differs from the kept one by more than newer events. @param {string} name @param {Source} source */
+  /**
+   * Returns the whole conversation, unless the relay's differs from the kept one by more than newer events.
+   * @param {string} name @param {Source} source
+   */
   async #refresh(name, { history, summary }) {
     const known = this.#entries.get(name)?.kept;
     const stored = known && (await summary());
@@ -87,7 +90,10 @@ export class HistoryCache {
     return { ...pages[pages.length - 1], events: kept.map(({ event }) => event), json: [], next: null };
   }
 
-  /** Replaces a conversation's events, and returns whether they are kept. @param {string} name @param {KeptEvent[]} kept */
+  /**
+   * Replaces a conversation's events, and returns whether they are kept.
+   * @param {string} name @param {KeptEvent[]} kept
+   */
   #keep(name, kept) {
     const { cacheBytes, historyBytes } = this.#limits;
     const chars = kept.reduce((sum, { chars }) => sum + chars, 0);
@@ -114,7 +120,10 @@ function keptEventsOf({ events, json }) {
   return events.map((event, index) => ({ event, chars: json[index].length, bytes: memoryOf(event) }));
 }
 
-/** Estimates the bytes of a parsed value. The length of its JSON would miss most of a list of empty objects. @param {any} value */
+/**
+ * Estimates the bytes of a parsed value. The length of its JSON would miss most of a list of empty objects.
+ * @param {any} value
+ */
 function memoryOf(value) {
   let bytes = 0;
   for (const waiting = [value]; waiting.length; bytes += VALUE_BYTES) {

@@ -95,7 +95,7 @@ fn use_chat_passes_the_scenarios_with_a_history() {
 fn use_chat_passes_the_scenarios_in_a_cluster() {
     let nats_server = require::program_path("nats-server");
     let project = create_project();
-    for script in ["relay/chats.test.mjs", "relay/record.test.mjs"] {
+    for script in ["relay/cache.test.mjs", "relay/chats.test.mjs", "relay/record.test.mjs"] {
         let mut command = script_command(&project, script);
         expect_tests_pass(command.env("RELAY_MODE", "cluster").env("NATS_SERVER", &nats_server));
     }

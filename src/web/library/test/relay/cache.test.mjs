@@ -10,7 +10,7 @@ const PADDING = ".".repeat(70_000);
 
 let bytesRead = 0;
 const plainFetch = fetch;
-globalThis.fetch = async (...args) => {
+globalThis.fetch = async (/** @type {Parameters<typeof plainFetch>} */ ...args) => {
   const response = await plainFetch(...args);
   bytesRead += (await response.clone().arrayBuffer()).byteLength;
   return response;
@@ -21,7 +21,10 @@ const textsOf = (messages) =>
   messages
     .map(({ parts }) => parts.map((/** @type {any} */ { text = "" }) => text.replace(PADDING, "")).join(""))
     .join();
-/** Returns a long conversation. Those with different secrets have the same ids. @param {string} secret @returns {any[]} */
+/**
+ * Returns a long conversation. Those with different secrets have the same ids.
+ * @param {string} secret @returns {any[]}
+ */
 const recordWith = (secret) =>
   [secret + PADDING, "a", "b", "c"].map((text, index) => ({
     id: `m${index}`,
@@ -30,7 +33,10 @@ const recordWith = (secret) =>
     metadata: { tags: ["stored"] },
   }));
 
-/** Runs a turn that answers "ok", and returns what the model has got. @param {ChatPublisher} server @param {string} name @param {string} text */
+/**
+ * Runs a turn that answers "ok", and returns what the model has got.
+ * @param {ChatPublisher} server @param {string} name @param {string} text
+ */
 async function ask(server, name, text) {
   let prompt = "";
   const { refusal, done } = await server.answer(name, sending(text), (_, messages, { incomplete }) => {
@@ -41,7 +47,10 @@ async function ask(server, name, text) {
   return refusal ?? prompt;
 }
 
-/** Returns a step's result, and checks that the server has not read the long message. @template T @param {() => Promise<T>} step */
+/**
+ * Returns a step's result, and checks that the server has not read the long message.
+ * @template T @param {() => Promise<T>} step
+ */
 async function fromCache(step) {
   const before = bytesRead;
   const result = await step();
@@ -49,7 +58,10 @@ async function fromCache(step) {
   return result;
 }
 
-/** Returns a server that has cached a new conversation. @param {Partial<ConstructorParameters<typeof ChatPublisher>[0]>} [options] */
+/**
+ * Returns a server that has cached a new conversation.
+ * @param {Partial<ConstructorParameters<typeof ChatPublisher>[0]>} [options]
+ */
 async function warmServer(options) {
   const [server, name] = [new ChatPublisher({ ...backend, ...options }), newName()];
   await server.seed(name, recordWith("secret"));

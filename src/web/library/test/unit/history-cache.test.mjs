@@ -9,7 +9,10 @@ v8.setFlagsFromString("--expose-gc");
 const collectGarbage = vm.runInNewContext("gc");
 const CACHE_BYTES = 8 << 20;
 
-/** Reads a conversation of one message, and returns whether the cache has served it. @param {HistoryCache} cache @param {string} name @param {string} data */
+/**
+ * Reads a conversation of one message, and returns whether the cache has served it.
+ * @param {HistoryCache} cache @param {string} name @param {string} data
+ */
 async function read(cache, name, data) {
   const json = `{"id":"1","type":"message.user.submitted","session":"${name}","data":${data}}`;
   const event = JSON.parse(json);
