@@ -57,14 +57,16 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("client", &["ops", "wire", "base", "limits"]),
+    ("cli", &["ops"]),
     (
         "coding_agents",
-        &["client", "relay::capture", "relay::event", "relay::questions::closing_rules", "ops", "wire", "base"],
+        &["cli", "client", "relay::capture", "relay::event", "relay::questions::closing_rules", "ops", "wire", "base"],
     ),
     (
         "commands",
         &[
             "coding_agents",
+            "cli",
             "client",
             "auth",
             "relay::capture",
@@ -211,6 +213,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
         &["std::env"],
         &[
             "build.rs",
+            "cli/invocation.rs",
             "coding_agents/hook/",
             "client/forward_proxy.rs",
             "client/installation.rs",
@@ -263,7 +266,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "coding_agents/setup/",
             "client/atomic_file.rs",
             "server",
-            "ops/config/mod.rs",
+            "cli/invocation.rs",
             "ops/shutdown.rs",
             "engine/",
         ],

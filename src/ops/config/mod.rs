@@ -249,8 +249,8 @@ impl Config {
     /// A setting is invalid, or needs a restart.
     pub(crate) fn reload(&self) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let (config, changed) = match &self.embedded {
-            Some(given) => self.resolve_reload(&|name| given.secret(name))?,
-            None => self.resolve_reload(&|name| std::env::var_os(name))?,
+            Some(given) => self.resolve_reload(&self.flags, &|name| given.secret(name))?,
+            None => self.resolve_reload(&self.flags, &|name| std::env::var_os(name))?,
         };
         Ok((Self { unknown: self.unknown.clone(), embedded: self.embedded.clone(), ..config }, changed))
     }

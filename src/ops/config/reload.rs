@@ -18,7 +18,7 @@ use super::failover::SESSION_DATABASE;
 use super::setting::{ConfigError, Setting, Source};
 use super::settings_listing::ListedSetting;
 use super::table::{SettingRow, all_setting_rows};
-use super::{ClusterSettings, Config, DatabaseUrl, EnvLookup};
+use super::{ClusterSettings, Config, DatabaseUrl, EnvLookup, Flags};
 use crate::limits::Limits;
 
 /// Why a reload failed. Displayed as one line per reason.
@@ -53,7 +53,11 @@ impl Config {
     ///
     /// # Errors
     /// A setting is invalid or needs a restart, or the token was removed.
-    pub(super) fn resolve_reload(&self, variable: EnvLookup<'_>) -> Result<(Self, Vec<&'static str>), ReloadError> {
+    pub(super) fn resolve_reload(
+        &self,
+        flags: &Flags,
+        variable: EnvLookup<'_>,
+    ) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let mut running = limit_values_kept_on_reload(&self.listed, self.limits.clone());
         if !self.is_explicitly_set("cores") {
             let value = self.cores.to_string();
@@ -61,14 +65,7 @@ impl Config {
         }
 
         let resolve = |running| {
-            Self::resolve_with_running_values(
-                &self.flags,
-                variable,
-                self.machine,
-                running,
-                &self.files,
-                &mut |_| Ok(()),
-            )
+            Self::resolve_with_running_values(flags, variable, self.machine, running, &self.files, &mut |_| Ok(()))
         };
         let mut new = resolve(running).map_err(|error| {
             // An edit that needs a restart can also make a running default invalid. Report the edit, not the default.

@@ -484,7 +484,7 @@ fn start_and_reload(
     let variable = |name: &str| environment.iter().find(|(of, _)| *of == name).map(|(_, value)| OsString::from(value));
     let running = Config::resolve(&raw, &variable, MACHINE).unwrap();
     std::fs::write(file.path(), after).unwrap();
-    running.resolve_reload(&variable).map_err(|error| error.to_string())
+    running.resolve_reload(&raw, &variable).map_err(|error| error.to_string())
 }
 
 #[test]
