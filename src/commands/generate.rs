@@ -13,6 +13,8 @@ use clap_mangen::Man;
 use crate::cli::{GenerateCommand, GeneratedFilesKind, documented_command};
 use crate::ops::config::example_file;
 
+const HAPROXY: &str = include_str!("../deploy/haproxy.cfg");
+
 /// Prints the files, or writes them to the output directory and prints their paths.
 pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     let files = generate_files(&command.kind)?;
@@ -55,9 +57,7 @@ fn generate_files(kind: &GeneratedFilesKind) -> io::Result<Vec<(String, Vec<u8>)
         GeneratedFilesKind::Grafana => vec![kept("grafana.json", include_str!("../deploy/grafana.json"))],
         GeneratedFilesKind::Alerts => vec![kept("alerts.yaml", include_str!("../deploy/alerts.yaml"))],
         GeneratedFilesKind::Nginx => vec![kept("nginx.conf", include_str!("../deploy/nginx.conf"))],
-        GeneratedFilesKind::Haproxy { map: None, .. } => {
-            vec![kept("haproxy.cfg", include_str!("../deploy/haproxy.cfg"))]
-        }
+        GeneratedFilesKind::Haproxy { map: None, .. } => vec![kept("haproxy.cfg", HAPROXY)],
         GeneratedFilesKind::Haproxy { map: Some(map), cells, admin_port } => {
             vec![kept("haproxy.cfg", &haproxy_for_cells(map, cells, *admin_port))]
         }
@@ -88,10 +88,20 @@ fn generate_files(kind: &GeneratedFilesKind) -> io::Result<Vec<(String, Vec<u8>)
 }
 
 /// Returns HAProxy's configuration for cells: a frontend that routes by the map, and a backend for each cell.
+/// It takes the parts that it shares from the configuration for one relay.
 fn haproxy_for_cells(map: &str, cells: &[(String, Vec<String>)], admin_port: u16) -> String {
-    let mut config = include_str!("../deploy/haproxy-cells.cfg").replace("CELL_MAP", map);
+    let between = |before: &str, after: &str| {
+        let part = HAPROXY.split_once(before).and_then(|(_, rest)| rest.split_once(after));
+        part.expect("haproxy.cfg has these lines").0
+    };
+    let rules = between("http/1.1\n", "    default_backend").replace("%ts", "%ts %b/%s %[var(txn.logged_key)]");
+    let mut config = include_str!("../deploy/haproxy-cells.cfg")
+        .replace("SHARED_START\n", between(">>/etc/haproxy/haproxy.cfg\n", "    log global"))
+        .replace("SHARED_RULES\n", &rules)
+        .replace("CELL_MAP", map);
+
     for (name, relays) in cells {
-        config += &include_str!("../deploy/haproxy-cell-backend.cfg").replace("CELL_NAME", name);
+        config += &format!("\nbackend aep_cell_{name}\n{}", between("\nbackend aep_relay\n", "    server "));
         if relays.len() > 1 {
             config += "    # Use the cluster's ready relays in turn, and try another if one cannot be reached.\n";
             config += "    balance roundrobin\n    option redispatch 1\n    option httpchk GET /readyz\n";
