@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use crate::engine::service::Response;
-use crate::gateway::page::bundle::{self, Module, modules};
+use crate::gateway::page::bundle::{self, Module, SHARED_MODULES, modules};
 use crate::gateway::page::sha256_base64;
 use crate::wire::http1::RequestHead;
 
@@ -21,20 +21,9 @@ static POLICY: LazyLock<String> = LazyLock::new(|| {
 });
 /// The style, starting with the rules that it shares with the watch page.
 const STYLE: &str = concat!(include_str!("../web/shared/look.css"), include_str!("../web/admin/page.css"));
-/// The page's modules. Each follows those that it imports.
-const MODULES: &[Module] = modules![
-    "shared/text.js",
-    "shared/event.js",
-    "shared/answers.js",
-    "shared/location.js",
-    "shared/user.js",
-    "shared/token.js",
-    "shared/elements.js",
-    "shared/link.js",
-    "shared/words.js",
-    "admin/page.js",
-];
-static SCRIPT: LazyLock<String> = LazyLock::new(|| bundle::join(MODULES));
+/// The page's own modules, which follow the shared ones.
+const MODULES: &[Module] = modules!["admin/page.js",];
+static SCRIPT: LazyLock<String> = LazyLock::new(|| bundle::join(SHARED_MODULES) + &bundle::join(MODULES));
 static INLINE_SCRIPT: LazyLock<String> = LazyLock::new(|| bundle::join(modules!["admin/prefix.js",]));
 static MARKUP: LazyLock<String> =
     LazyLock::new(|| include_str!("../web/admin/page.html").replacen("/*script*/", &INLINE_SCRIPT, 1));
@@ -70,7 +59,7 @@ mod tests {
 
     #[test]
     fn each_module_follows_its_imports() {
-        assert_eq!(bundle::unmet_import(MODULES), None);
+        assert_eq!(bundle::unmet_import(&[SHARED_MODULES, MODULES].concat()), None);
     }
 
     #[test]

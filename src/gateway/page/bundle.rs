@@ -13,6 +13,19 @@ macro_rules! modules {
 }
 pub(crate) use modules;
 
+/// The modules of both the watch page and the admin page. Each follows those that it imports.
+pub(crate) const SHARED_MODULES: &[Module] = modules![
+    "shared/text.js",
+    "shared/event.js",
+    "shared/answers.js",
+    "shared/location.js",
+    "shared/user.js",
+    "shared/token.js",
+    "shared/elements.js",
+    "shared/link.js",
+    "shared/words.js",
+];
+
 /// Concatenates modules. Leaves out the lines that hold only a comment, which keeps a page small.
 pub(crate) fn join(modules: &[Module]) -> String {
     let mut is_in_block = false;

@@ -15,7 +15,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sha2::{Digest as _, Sha256};
 
-use self::bundle::{Module, modules};
+use self::bundle::{Module, SHARED_MODULES, modules};
 use super::routes::OwnEndpoint;
 use crate::engine::service::Response;
 use crate::ops::metrics;
@@ -46,19 +46,10 @@ const CLIENT_MODULES: &[Module] = modules![
     "library/client/question-watcher.js",
     "library/client/relay-client.js",
 ];
-/// The page's modules, which follow the client's. Each follows those that it imports.
+/// The page's own modules, which follow the client's and the shared ones. Each follows those that it imports.
 const MODULES: &[Module] = modules![
     "library/answers/format.js",
     "library/answers/branch.js",
-    "shared/text.js",
-    "shared/event.js",
-    "shared/answers.js",
-    "shared/location.js",
-    "shared/user.js",
-    "shared/token.js",
-    "shared/elements.js",
-    "shared/link.js",
-    "shared/words.js",
     "watch/base/types.js",
     "watch/base/state.js",
     "watch/base/live.js",
@@ -129,7 +120,7 @@ const ANSWERS_EXPORTS: &str = "export { ChatRequestError, Conversation, Conversa
 const STYLE: &str = concat!(include_str!("../../web/shared/look.css"), include_str!("../../web/watch/watch.css"));
 
 static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
-    let script = bundle::join(CLIENT_MODULES) + &bundle::join(MODULES);
+    let script = [CLIENT_MODULES, SHARED_MODULES, MODULES].map(bundle::join).concat();
     let markup = include_str!("../../web/watch/watch.html");
     let html = markup.replacen("/*style*/", STYLE, 1).replacen("/*script*/", &script, 1);
     let policy = format!(
@@ -229,7 +220,7 @@ mod tests {
 
     #[test]
     fn each_module_follows_its_imports() {
-        assert_eq!(bundle::unmet_import(&[CLIENT_MODULES, MODULES].concat()), None);
+        assert_eq!(bundle::unmet_import(&[CLIENT_MODULES, SHARED_MODULES, MODULES].concat()), None);
         assert_eq!(bundle::unmet_import(&[&[("library/client/relay-error.js", "")], ANSWERS_MODULES].concat()), None);
     }
 }
