@@ -70,8 +70,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         match committed {
             Ok(outcomes) => {
                 if has_writes {
-                    self.has_refused_write = false;
-                    self.write_status.record_recovery();
+                    self.health.record_successful_write();
                 }
 
                 let is_slow = began.elapsed() > self.limits.query_timeout / 2;
@@ -95,8 +94,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             }
             Err(error) => {
                 if has_writes {
-                    self.has_refused_write = matches!(error, SqlError::Failed(_)) || !self.database.is_remote();
-                    self.write_status.record_failure(&error);
+                    self.health.record_failed_write(&error, self.database.is_remote());
                 }
 
                 if matches!(error, SqlError::Unreachable(_)) {
@@ -160,7 +158,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             match (result, deletion) {
                 // A deleted device must get `device-unlinked` before the loss of its token disconnects it.
                 (Ok(Some(result)), Some(deletion)) => {
-                    self.deletion_log.record_request(self.now(), &deletion);
+                    self.deletion_log.record_request(&deletion);
                     self.finish_task(queued, result);
                     self.report_revoked_credentials(revoked);
                 }

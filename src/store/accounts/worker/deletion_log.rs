@@ -1,8 +1,10 @@
 //! Logs the deletions of devices, with a rate limit.
 
+use std::time::Instant;
+
 use tracing::{info, warn};
 
-use crate::base::time::Now;
+use crate::base::time::{Now, whole_ms};
 use crate::base::token_bucket::{TokenBucket, TokenRate};
 use crate::store::accounts::rows::{DeletedDevice, DeletionOutcome};
 
@@ -11,21 +13,30 @@ const RATE: TokenRate = TokenRate { per_second: 1, burst: 20 };
 /// Maximum token ids per line. Further tokens are only counted.
 const TOKENS_MAX: usize = 10;
 
-#[derive(Default)]
 pub(super) struct DeletionLog {
-    lines: TokenBucket,
-    skipped: u64,
+    started: Instant,
+    requests: LineLimit,
+    /// A separate limit, so that clients cannot hide an operator's deletion.
+    commands: LineLimit,
 }
 
 impl DeletionLog {
-    pub(super) fn record_command(&mut self, now: Now, DeletedDevice { user, device }: DeletedDevice) {
-        if let Some(skipped) = self.take_line(now) {
+    pub(super) fn new() -> Self {
+        Self { started: Instant::now(), requests: LineLimit::default(), commands: LineLimit::default() }
+    }
+
+    fn now(&self) -> Now {
+        Now(whole_ms(self.started.elapsed()))
+    }
+
+    pub(super) fn record_command(&mut self, DeletedDevice { user, device }: DeletedDevice) {
+        if let Some(skipped) = self.commands.take_line(self.now()) {
             info!(account = %user, %device, skipped, "an operator deleted a device");
         }
     }
 
-    pub(super) fn record_request(&mut self, now: Now, outcome: &DeletionOutcome) {
-        let Some(skipped) = self.take_line(now) else { return };
+    pub(super) fn record_request(&mut self, outcome: &DeletionOutcome) {
+        let Some(skipped) = self.requests.take_line(self.now()) else { return };
 
         let DeletedDevice { user, device } = outcome.deleted;
         info!(account = %user, %device, revoked_tokens = outcome.revoked.len(), skipped, "a client deleted a device");
@@ -41,7 +52,15 @@ impl DeletionLog {
             );
         }
     }
+}
 
+#[derive(Default)]
+struct LineLimit {
+    lines: TokenBucket,
+    skipped: u64,
+}
+
+impl LineLimit {
     /// Returns the number of deletions that were skipped since the last line, or `None` if this one is skipped too.
     fn take_line(&mut self, now: Now) -> Option<u64> {
         if self.lines.try_take(RATE, now) {
@@ -58,7 +77,7 @@ mod tests {
 
     #[test]
     fn deletions_above_the_rate_are_counted_in_the_next_line() {
-        let mut log = DeletionLog::default();
+        let mut log = LineLimit::default();
         assert_eq!((0..100).filter_map(|_| log.take_line(Now(0))).count(), 20);
         assert_eq!([1000, 1000, 2000].map(|at| log.take_line(Now(at))), [Some(80), None, Some(1)]);
     }
