@@ -33,7 +33,7 @@
 //! |---|---|
 //! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/timer_expiry.rs`, `core/input/mod.rs`, `core/close_queue.rs`, `core/drain.rs` |
 //! | Calls into the service | `core/service_host/mod.rs`, `core/service_host/input_dispatch.rs`, `core/service_host/timeouts.rs` |
-//! | Per-connection state machines | `connection/http.rs`, `connection/websocket.rs`, `connection/event_stream.rs` |
+//! | Per-connection state machines | `connection/http.rs`, `connection/websocket/`, `connection/event_stream.rs` |
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox/mod.rs` |
 //! | Sharing one copy of an event among consumers | `delivery_blocks/mod.rs`, `write_queue/mod.rs`, `connections/message_queueing.rs`, `connections/flush/mod.rs` |
 //! | Upload limits and backpressure | `connections/input_budgets.rs`, `connections/input_queues.rs`, `connections/backpressure.rs` |

@@ -1,4 +1,4 @@
-//! Simulates the engine's detection of peers that have stopped responding (`engine/connection/websocket.rs`).
+//! Simulates the engine's detection of peers that have stopped responding (`engine/connection/websocket/liveness.rs`).
 //!
 //! A simulated peer answers every ping at once, until the test driver calls `SimEngine::freeze_peer`. Pings and pongs
 //! do not appear among a socket's bytes.
