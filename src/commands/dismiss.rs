@@ -43,12 +43,6 @@ pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write
     let format = OutputFormat::for_stdout(command.client.output.json, true);
     open.chunks(BATCH_EVENTS).try_for_each(|batch| dismiss_batch(&link, batch, format, out))?;
     out.flush()?;
-
-    // An older relay accepts the event, but ignores its meaning.
-    let left = fetch_all_questions(&subscription)?;
-    if left.iter().any(|question| open.iter().any(|dismissed| dismissed.request == question.request)) {
-        return Err("the relay still lists the question; upgrade the relay, which does not support dismissals".into());
-    }
     Ok(0)
 }
 

@@ -1,8 +1,5 @@
 //! The admin API, `sessions --busiest` and `top` name the session that floods the relay.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
-
 use serde_json::{Value, json};
 
 use crate::support::operator_view::{admin_list, top_screen};
@@ -108,24 +105,6 @@ fn the_sessions_command_lists_the_busiest_first() {
     let printed = program::expect_success(Options::default().build_command().args(arguments));
 
     assert_eq!(sessions_and_agents(&[serde_json::from_str(&printed).unwrap()]), json!([["flood", "loop"]]));
-}
-
-#[test]
-fn the_sessions_command_fails_if_the_relay_reports_no_rates() {
-    // Release 0.8.0 ignores `sort`, and lists its latest sessions.
-    let body = r#"{"sessions":[{"session":"quiet","core":0,"events":1,"bytes":200,"lowest":"0:1","highest":"0:1"}]}"#;
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("--admin-url=http://{}", listener.local_addr().unwrap());
-    std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty);
-        write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
-    });
-
-    let output = Options::default().build_command().args(["sessions", "--busiest", &url]).output().unwrap();
-
-    assert!(output.status.code() == Some(1) && output.stdout.is_empty(), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("too old for --busiest"), "{output:?}");
 }
 
 #[test]

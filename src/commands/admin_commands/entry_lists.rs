@@ -137,12 +137,6 @@ impl<const N: usize> EntryList<N> {
         response.member(self.0).into_iter().flat_map(|list| list.elements())
     }
 
-    /// Returns whether an older relay has ignored `sort`, and listed its latest sessions in place of the busiest.
-    fn lacks_rates(&self, page: Value<'_>) -> bool {
-        let rate = BUSIEST_SESSIONS.2[0];
-        self.2[0] == rate && self.entries_in_response(page).any(|entry| entry.member(rate).is_none())
-    }
-
     pub(super) fn table_cells_for_entry(&self, entry: Value<'_>) -> [String; N] {
         self.2.map(|member| match member {
             "disconnected_at" if slow_consumer_state(entry) == "disconnected" => format_cell(entry, "at"),
@@ -183,9 +177,6 @@ pub(super) fn print_list<const N: usize>(
         let response = link.get(&format!("/{}?limit={}{query}{after}", list.0, left.min(PAGE_MAX)))?;
         let page = value_at(&response, 0)
             .ok_or("the response is not JSON; check that --admin-url points to an admin listener")?;
-        if list.lacks_rates(page) {
-            return Err("the relay is too old for --busiest and reports no rates; upgrade it, or omit --busiest".into());
-        }
 
         let text = match format {
             OutputFormat::Json => list.entries_in_response(page).map(|entry| format!("{}\n", entry.text)).collect(),
