@@ -8,6 +8,7 @@ use crate::harness::{
     Server, Stream, at_least_once_subscription, new_event, run_on_one_and_four_cores, to_ndjson, with_json_member,
 };
 use crate::no_subscriber::{dead_events, dead_letters, post, run_with_postgres};
+use crate::restarts::stopped_relay_with_fixture;
 use crate::support::program::expect_success;
 use crate::support::{Options, wait_until};
 
@@ -168,4 +169,30 @@ fn start_above_the_limit_deletes_no_letter() {
     // Names of the same lengths make this letter as large as the one that it pushes out.
     assert_eq!(post_unmatched(&server, "quiet", "tan", &tasks[9..]), 1);
     assert_eq!(dead_events(&server, "tenant_id=red"), tasks[1..8]);
+}
+
+/// `data/d6fb217` has the database of that release after `kill -9`, with its write-ahead log merged.
+///
+/// No subscription existed. The session `flood` of tenant `red` posted `t1` to `t3`, and `quiet` of `tan` posted `t4`.
+/// Each has 2,000 bytes of text.
+#[test]
+fn released_letters_count_towards_the_limit_and_can_be_redriven() {
+    let mut server = stopped_relay_with_fixture("d6fb217");
+    server.crash_and_restart_with(|options| _ = options.token("sesame").env("AEP_SESSION_UNMATCHED_BYTES", "8KiB"));
+    let (red, tan) = (dead_events(&server, "tenant_id=red"), dead_events(&server, "tenant_id=tan"));
+    let payload = json!({"text": "x".repeat(2000)});
+    assert_eq!(Vec::from_iter(red.iter().chain(&tan).map(|event| &event["id"])), ["t1", "t2", "t3", "t4"]);
+    assert!(red.iter().chain(&tan).all(|event| event["payload"] == payload));
+
+    let small =
+        [with_json_member(new_event("task.submitted", json!({})), "delivery", json!({"mode": "at_least_once"}))];
+    assert_eq!(post_unmatched(&server, "flood", "red", &small), 0);
+    assert_eq!(post_unmatched(&server, "new", "blue", &small), 1);
+    assert_eq!(dead_events(&server, "tenant_id=red"), red[1..]);
+
+    post(&server, "worker", Some("tan"), &[new_event("subscription.requested", at_least_once_subscription())]);
+    let redrive = format!("/aep/api/dlq/{}/redrive", dead_letters(&server, "tenant_id=tan")[0]["id"].as_str().unwrap());
+    assert_eq!(server.request("POST", &redrive, &[], b"").status, 202);
+    let task = Stream::open(&server, "worker").skip_to_event_type("task.submitted");
+    assert_eq!((&task["id"], &task["payload"]), (&json!("t4"), &payload));
 }

@@ -155,6 +155,17 @@ fn a_session_continues_from_its_remembered_position_only_if_the_relay_knows_none
     assert_eq!(published_position(&last, &state, "../other"), (0, 0), "a refused event uses no number");
 }
 
+/// Release d6fb217 wrote this file for the third event of the session `build`.
+#[test]
+fn a_session_continues_from_the_position_that_a_release_has_remembered() {
+    let state = scratch_path("state");
+    let positions = state.join("aep-relay/positions");
+    fs::create_dir_all(&positions).unwrap();
+    fs::write(positions.join("44575cf5b28512d75644bf54a517dcef"), r#"{"epoch":0,"seq":2}"#).unwrap();
+
+    assert_eq!(published_position(&Relay::start_default(), &state, "build"), (0, 3));
+}
+
 #[test]
 fn the_state_directory_is_bounded_and_may_be_damaged_or_unwritable() {
     let relay = Relay::start_default();
