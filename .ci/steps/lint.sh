@@ -16,7 +16,8 @@ lint_scripts() {
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/web/eslint.config.cjs src/web perf/peers perf/benchmarks
     "$modules/.bin/tsc" -p src/web
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext --target es2023 \
-        --typeRoots src/web/library/node_modules/@types --types node src/web/library/test/unit/*.mjs
+        --typeRoots src/web/library/node_modules/@types --types node src/web/library/test/unit/*.mjs \
+        perf/benchmarks/chats.mjs
     npm run --prefix src/web/library --silent format:check
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs perf/benchmarks/conversations.mjs
@@ -72,8 +73,10 @@ dependencies() {
     fi
 }
 
+# Clippy has its own target directory, because Cargo's lock would make it and the tests wait for each other.
 lint() {
     steps packages
+    local -x CARGO_TARGET_DIR=$PWD/target/ci/clippy
     cargo clippy --locked --no-default-features -- -D warnings
     # This covers the default features too, because the other features add no code to the relay.
     cargo clippy --all-targets --locked --all-features -- -D warnings

@@ -22,7 +22,7 @@ impl Chromium {
     }
 
     /// Returns the path of Chromium's headless shell, or else of the browser. The shell has the same engine, and saves
-    /// about a CPU second at each start. Tests of notifications, cookies or background tabs need the browser.
+    /// about a CPU second at each start. Tests of notifications, cookies or several tabs need the browser.
     #[track_caller]
     pub fn find_headless_shell() -> PathBuf {
         let browser = Self::find_executable();
