@@ -20,13 +20,17 @@ use crate::protocol::refusal::Refusal;
 use crate::relay::Relay;
 use crate::relay::cell_access::{check_key, keys_of_filter};
 use crate::relay::error::ErrorCode;
+use crate::relay::fanout::consumers::random_retry_ms;
 use crate::relay::filter::grants::ActivityGrants;
+use crate::relay::frames::message::ClosingNotice;
 use crate::relay::ingest::IngestFence;
 
 /// The time between two steps of applying a map.
 const STEP_INTERVAL: Duration = Duration::from_millis(2);
 /// A step ends after the connection with which it has checked this many connections and keys.
 const CHECKS_PER_STEP: usize = 4096;
+/// The range of the random reconnect delay after a key was refused, in milliseconds.
+const RETRY_SPREAD_MS: u64 = 1000;
 
 /// What the request of a stream or a WebSocket was admitted with.
 #[derive(Debug)]
@@ -163,6 +167,7 @@ impl Relay {
             client = client.address_for_log(),
             "closing a connection because its key belongs to another cell or is moving"
         );
-        self.fanout.close_for_cell(out, conn, reason, owner);
+        let retry_ms = Some(random_retry_ms(RETRY_SPREAD_MS));
+        self.fanout.close_for_cell(out, conn, ClosingNotice { reason, cell: owner, retry_ms });
     }
 }

@@ -22,6 +22,7 @@ use crate::protocol::refusal::Refusal;
 use crate::relay::fanout::consumers::{REASON_SHUTDOWN, SubscriptionSpec, random_retry_ms};
 use crate::relay::fanout::subscription::SubscriptionStart;
 use crate::relay::frames::cursor;
+use crate::relay::frames::message::ClosingNotice;
 use crate::relay::mail::read_progress::ResumePosition;
 
 /// Limits on the size of a subscription request.
@@ -103,7 +104,7 @@ pub(crate) fn retry_later_response(is_draining: bool) -> Response {
 
 /// Returns a stream that has only a `closing` notice with a reconnect delay. `cell` is the owner of a refused key.
 pub(super) fn closing_response(reason: &str, cell: Option<&str>) -> Response {
-    let body = cursor::encode_closing(reason, cell, Some(random_retry_ms(RETRY_SPREAD_MS)));
+    let body = cursor::encode_closing(ClosingNotice { reason, cell, retry_ms: Some(random_retry_ms(RETRY_SPREAD_MS)) });
     let fields = vec![("content-type", Cow::Borrowed(sse::CONTENT_TYPE)), NO_STORE];
     Response { status: 200, fields, body: body.into(), close: true }
 }
@@ -211,7 +212,7 @@ const SEQ_RULE: &str = "from: seq must be a number; use -1 to replay from the st
 const EPOCH_RULE: &str = "from: epoch must be a number";
 
 /// Parses a `Last-Event-ID` of the form `{session}:{epoch}:{seq}`. The session name may contain colons.
-fn parse_last_event_id(field: &[u8]) -> Option<ResumePosition> {
+pub(super) fn parse_last_event_id(field: &[u8]) -> Option<ResumePosition> {
     // Browsers send UTF-8. The HTTP clients of Python and Node send Latin-1.
     let latin1 = |_| field.iter().copied().map(char::from).collect();
     let text = std::str::from_utf8(field).map_or_else(latin1, Cow::Borrowed);

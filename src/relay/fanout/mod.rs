@@ -26,22 +26,24 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::time::{Deadline, Now};
-use crate::engine::service::{ConnId, CoreId, Outbox, Work};
+use crate::base::time::{Deadline, Now, whole_ms};
+use crate::engine::service::{ConnId, CoreId, Outbox, WebSocketClose, Work};
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::inbound_queue::IterationBudget;
 use crate::protocol::principal::TokenLapse;
 use crate::protocol::transport_binding::Binding;
 use crate::relay::query_warnings::ReadRoute;
+use crate::wire::websocket::close::CloseCode;
 use crate::wire::{sse, websocket};
 
 use crate::relay::event::{Event, Parser};
 use crate::relay::frames::FrameEncoder;
+use crate::relay::frames::message::{self, ClosingNotice};
 use crate::relay::mail::replay_page::{Page, PageItem};
 use crate::relay::mail::{FanoutBatch, RelayMailQueue, SubRef};
 use crate::relay::shared::Shared;
 use consumer::Consumer;
-use consumers::Consumers;
+use consumers::{Consumers, REASON_SHUTDOWN, random_retry_ms};
 use ending::EndingQueue;
 use heartbeat::CursorHeartbeat;
 use live_delivery::{FanoutProgress, LiveDelivery};
@@ -308,7 +310,13 @@ impl Fanout {
 
     /// Closes a consumer after its queued data, telling it when to reconnect.
     pub(crate) fn close_gracefully(&mut self, out: &mut dyn Outbox, conn: ConnId) {
-        self.consumers.close_gracefully(out, conn, true);
+        self.close_as_shutting_down(out, conn, true);
+    }
+
+    fn close_as_shutting_down(&mut self, out: &mut dyn Outbox, conn: ConnId, with_retry_delay: bool) {
+        let retry_ms = with_retry_delay.then(|| random_retry_ms(whole_ms(self.shared.limits.retry_spread)));
+        let notice = ClosingNotice { reason: REASON_SHUTDOWN, cell: None, retry_ms };
+        self.consumers.close(out, conn, notice, CloseCode::GOING_AWAY);
     }
 
     /// Closes a limited number of consumers for shutdown, each after its queued data.
@@ -325,17 +333,27 @@ impl Fanout {
             let with_retry_delay =
                 is_gradual || self.subscriptions().consumer(conn).is_some_and(Consumer::uses_cursors);
             self.consumers.send_cursor(out, conn);
-            self.consumers.close_gracefully(out, conn, with_retry_delay);
+            self.close_as_shutting_down(out, conn, with_retry_delay);
         }
         work
     }
 
     pub(super) fn close_for_lapsed_token(&mut self, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
-        self.consumers.close_for_lapsed_token(out, conn, lapse);
+        match self.subscriptions().consumer(conn) {
+            Some(_) => self.consumers.close(out, conn, ClosingNotice::new(lapse.as_str()), CloseCode::POLICY_VIOLATION),
+            None => lapse.close_connection(out, conn),
+        }
     }
 
-    pub(super) fn close_for_cell(&mut self, out: &mut dyn Outbox, conn: ConnId, reason: &str, cell: Option<&str>) {
-        self.consumers.close_for_cell(out, conn, reason, cell);
+    /// Ends a stream or a WebSocket whose key is moving, or belongs to another cell.
+    pub(super) fn close_for_cell(&mut self, out: &mut dyn Outbox, conn: ConnId, notice: ClosingNotice<'_>) {
+        let code = CloseCode::TRY_AGAIN_LATER;
+        if self.subscriptions().consumer(conn).is_some() {
+            return self.consumers.close(out, conn, notice, code);
+        }
+        // A WebSocket is not a consumer before its hello.
+        out.push_always(conn, &message::encode_closing(notice, &[], false), 0);
+        out.close_websocket(conn, WebSocketClose { code: code.value(), reason: notice.reason });
     }
 
     #[cfg(test)]

@@ -4,6 +4,7 @@ use memchr::memchr2;
 
 use crate::protocol::transport_binding::Binding;
 use crate::relay::cursor::GapReason;
+use crate::relay::frames::message::ClosingNotice;
 use crate::wire::http1::chunk::{CHUNK_END, StreamFraming, encode_chunk_head};
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket;
@@ -99,8 +100,8 @@ pub(crate) fn encode_dropped(framing: StreamFraming, count: u64) -> Vec<u8> {
     )
 }
 
-/// Encodes the last message of an SSE stream, without chunk framing. `cell` is the owner of a refused key.
-pub(crate) fn encode_closing(reason: &str, cell: Option<&str>, retry_ms: Option<u64>) -> Vec<u8> {
+/// Encodes the last message of an SSE stream, without chunk framing.
+pub(crate) fn encode_closing(ClosingNotice { reason, cell, retry_ms }: ClosingNotice<'_>) -> Vec<u8> {
     let mut data = ObjectWriter::default();
     data.string("reason", reason);
     data.optional("cell", cell);

@@ -170,15 +170,29 @@ pub(crate) fn encode_version_unsupported(detail: &str) -> Vec<u8> {
     encode_text_frame(&frame.finish())
 }
 
-/// Encodes `closing`. `delivered` lists (subscription, session, last delivered position), `is_truncated` says that it
-/// may omit sessions, `retry_ms` suggests a reconnect delay, and `cell` is the owner of a refused key.
+/// Why the relay ends a stream or a WebSocket.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClosingNotice<'a> {
+    pub(crate) reason: &'a str,
+    /// The owner of a refused key.
+    pub(crate) cell: Option<&'a str>,
+    /// The suggested reconnect delay.
+    pub(crate) retry_ms: Option<u64>,
+}
+
+impl<'a> ClosingNotice<'a> {
+    pub(crate) const fn new(reason: &'a str) -> Self {
+        Self { reason, cell: None, retry_ms: None }
+    }
+}
+
+/// Encodes `closing`. `delivered` lists (subscription, session, last delivered position), and `is_truncated` says that
+/// it may omit sessions.
 #[must_use]
 pub(crate) fn encode_closing(
-    reason: &str,
-    cell: Option<&str>,
+    ClosingNotice { reason, cell, retry_ms }: ClosingNotice<'_>,
     delivered: &[(&str, &str, Position)],
     is_truncated: bool,
-    retry_ms: Option<u64>,
 ) -> Vec<u8> {
     let list = json::array(delivered.iter().map(|(sub, session, position)| {
         let mut entry = ObjectWriter::with_capacity(96 + sub.len() + session.len());

@@ -13,6 +13,7 @@ use crate::relay::fanout::consumer::Consumer;
 use crate::relay::fanout::consumers::Consumers;
 use crate::relay::fanout::delivery_class::{ClassId, ClassKey, ClassMembership};
 use crate::relay::fanout::subscription::{Replay, Subscription};
+use crate::relay::frames::message::ClosingNotice;
 use crate::relay::frames::{self, cursor};
 use crate::relay::mail::SubRef;
 
@@ -175,10 +176,8 @@ impl Consumers {
         } else {
             let id = format!("id: {}\n", cursors.final_cursor(&self.cursor, scope));
             if self.subscriptions.consumer_mut(conn).is_some_and(Consumer::end_delivery) {
-                out.complete_event_stream(
-                    conn,
-                    &[id.into_bytes(), cursor::encode_closing("replay-complete", None, None)].concat(),
-                );
+                let closing = cursor::encode_closing(ClosingNotice::new("replay-complete"));
+                out.complete_event_stream(conn, &[id.into_bytes(), closing].concat());
             }
         }
     }

@@ -19,20 +19,18 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, Ending, Outbox, Run, WebSocketClose};
 use crate::limits::{CLOSING_NAME_BYTES_MAX, QueueShare};
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::broadcast_group::{BackloggedMember, PendingFrame};
 use crate::protocol::core_ownership::{CoreMask, PerCoreNumbers};
-use crate::protocol::principal::TokenLapse;
 use crate::protocol::transport_binding::Binding;
 use crate::relay::query_warnings::QueryWarnings;
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::cursor::{CursorScope, LiveCursor};
 use crate::relay::event::{Capture, Position};
-use crate::relay::fanout::consumer::{Consumer, PushOutcome};
+use crate::relay::fanout::consumer::PushOutcome;
 use crate::relay::fanout::delivery_class::{ClassId, ClassKey, ClassMembership, DeliveryClasses};
 use crate::relay::fanout::positions::{LastSentPositions, SentOffsets};
 use crate::relay::fanout::subscription::{
@@ -40,7 +38,8 @@ use crate::relay::fanout::subscription::{
 };
 use crate::relay::fanout::subscriptions::Subscriptions;
 use crate::relay::filter::Filter;
-use crate::relay::frames::{cursor, message};
+use crate::relay::frames::cursor;
+use crate::relay::frames::message::{self, ClosingNotice};
 use crate::relay::mail::SubRef;
 use crate::relay::mail::replay_page::SessionGapState;
 use crate::relay::shared::Shared;
@@ -48,8 +47,6 @@ use crate::relay::shared::Shared;
 pub(crate) const REASON_SLOW: &str = "slow-consumer";
 /// The shortest reconnect delay. An `EventSource` keeps using the last delay that it was sent.
 const RETRY_MS_MIN: u64 = 500;
-/// The range of the random reconnect delay after a key was refused, in milliseconds.
-const CELL_RETRY_SPREAD_MS: u64 = 1000;
 
 pub(crate) const REASON_SHUTDOWN: &str = "shutting-down";
 
@@ -493,7 +490,7 @@ impl Consumers {
         let last = match binding {
             // Unsent frames will be discarded, so their positions are not reported.
             Binding::WebSocket => {
-                self.closing_frame(conn, REASON_SLOW, None, None, SentOffsets::for_connection(out, conn))
+                self.closing_frame(conn, ClosingNotice::new(REASON_SLOW), SentOffsets::for_connection(out, conn))
             }
             Binding::Stream(_) => Vec::new(),
         };
@@ -501,27 +498,31 @@ impl Consumers {
         out.disconnect(conn, &last, close, Ending::SlowConsumer);
     }
 
-    /// Closes a consumer after its queued data. If `with_retry_delay` is set, sends a random reconnect delay, so that
-    /// clients do not all reconnect at once.
-    pub(crate) fn close_gracefully(&mut self, out: &mut dyn Outbox, conn: ConnId, with_retry_delay: bool) {
+    /// Closes a consumer after its queued data. A WebSocket is first sent the positions to resume from, and then `code`.
+    pub(super) fn close(&mut self, out: &mut dyn Outbox, conn: ConnId, notice: ClosingNotice<'_>, code: CloseCode) {
+        self.flush_delivery_classes(out);
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         if !consumer.end_delivery() {
             return;
         }
-        let retry_ms = with_retry_delay.then(|| random_retry_ms(whole_ms(self.shared.limits.retry_spread)));
+
+        let ClosingNotice { reason, cell, retry_ms } = notice;
+        let is_shutdown = reason == REASON_SHUTDOWN;
         match consumer.transport_binding() {
             Binding::Stream(_) if consumer.uses_cursors() => {
-                out.end_event_stream(conn, &cursor::encode_closing(REASON_SHUTDOWN, None, retry_ms));
+                out.end_event_stream(conn, &cursor::encode_closing(notice))
             }
             Binding::Stream(_) => {
-                let retry = retry_ms.map(|ms| format!("retry: {ms}\n")).unwrap_or_default();
-                out.end_event_stream(conn, format!("{retry}: shutting-down\n\n").as_bytes());
+                // Some of these clients reject the `retry` line, so only a shutdown sends it.
+                let retry = retry_ms.filter(|_| is_shutdown).map(|ms| format!("retry: {ms}\n")).unwrap_or_default();
+                let owner = cell.map(|cell| format!(" {cell}")).unwrap_or_default();
+                out.end_event_stream(conn, format!("{retry}: {reason}{owner}\n\n").as_bytes());
             }
             Binding::WebSocket => {
-                let closing = self.closing_frame(conn, REASON_SHUTDOWN, None, retry_ms, SentOffsets::EVERYTHING);
-                out.push_always(conn, &closing, 0);
-                let close = WebSocketClose { code: CloseCode::GOING_AWAY.value(), reason: REASON_SHUTDOWN };
-                out.close_websocket(conn, close);
+                // Its claims end now, so that they do not compete with those of its next connection.
+                self.disconnected.extend((!is_shutdown).then_some(conn));
+                out.push_always(conn, &self.closing_frame(conn, notice, SentOffsets::EVERYTHING), 0);
+                out.close_websocket(conn, WebSocketClose { code: code.value(), reason });
             }
         }
     }
@@ -591,49 +592,6 @@ impl Consumers {
         }
     }
 
-    /// Ends a connection whose token has lapsed. A WebSocket is first sent the positions to resume from.
-    pub(super) fn close_for_lapsed_token(&mut self, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
-        self.flush_delivery_classes(out);
-        let consumer = self.subscriptions.consumer_mut(conn);
-        if consumer
-            .as_ref()
-            .is_some_and(|consumer| consumer.uses_cursors() && consumer.transport_binding() != Binding::WebSocket)
-        {
-            consumer.map(Consumer::end_delivery);
-            return out.end_event_stream(conn, &cursor::encode_closing(lapse.as_str(), None, None));
-        }
-        if consumer
-            .is_some_and(|consumer| consumer.end_delivery() && consumer.transport_binding() == Binding::WebSocket)
-        {
-            out.push_always(conn, &self.closing_frame(conn, lapse.as_str(), None, None, SentOffsets::EVERYTHING), 0);
-            // Its claims end now, so that they do not compete with those of its next connection.
-            self.disconnected.push(conn);
-        }
-        lapse.close_connection(out, conn);
-    }
-
-    /// Ends a stream or a WebSocket whose key is moving, or belongs to `cell`.
-    pub(super) fn close_for_cell(&mut self, out: &mut dyn Outbox, conn: ConnId, reason: &str, cell: Option<&str>) {
-        self.flush_delivery_classes(out);
-        let retry_ms = Some(random_retry_ms(CELL_RETRY_SPREAD_MS));
-        // A WebSocket is not a consumer before its hello.
-        if let Some(consumer) = self.subscriptions.consumer_mut(conn) {
-            match (consumer.end_delivery(), consumer.transport_binding()) {
-                (false, _) => return,
-                (true, Binding::WebSocket) => self.disconnected.push(conn),
-                _ if consumer.uses_cursors() => {
-                    return out.end_event_stream(conn, &cursor::encode_closing(reason, cell, retry_ms));
-                }
-                _ => {
-                    let owner = cell.map(|cell| format!(" {cell}")).unwrap_or_default();
-                    return out.end_event_stream(conn, format!(": {reason}{owner}\n\n").as_bytes());
-                }
-            }
-        }
-        out.push_always(conn, &self.closing_frame(conn, reason, cell, retry_ms, SentOffsets::EVERYTHING), 0);
-        out.close_websocket(conn, WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason });
-    }
-
     /// Holds back a gap notice until the subscription receives an event of the session.
     /// If the notice exceeds a memory limit, the consumer is disconnected, so that it resumes and misses no gap.
     pub(super) fn defer_gap_notice(&mut self, out: &mut dyn Outbox, sub: SubRef, session: &str, earliest: Position) {
@@ -657,14 +615,7 @@ impl Consumers {
     }
 
     /// Builds a WebSocket's `closing` frame, with the last positions that were sent up to the offsets `to` (§6.6).
-    fn closing_frame(
-        &self,
-        conn: ConnId,
-        reason: &str,
-        cell: Option<&str>,
-        retry_ms: Option<u64>,
-        to: SentOffsets,
-    ) -> Vec<u8> {
+    fn closing_frame(&self, conn: ConnId, notice: ClosingNotice<'_>, to: SentOffsets) -> Vec<u8> {
         let mut delivered = LastSentPositions::new(to);
         if let Some(positions) = self.subscriptions.consumer(conn).and_then(|consumer| consumer.position_log()) {
             delivered.add_from_consumer_log(positions);
@@ -680,7 +631,7 @@ impl Consumers {
             }
         }
         let id_of = |sub| self.subscriptions.get(sub).and_then(Subscription::id).map(|id| &**id);
-        delivered.build_closing_frame(reason, cell, retry_ms, self.shared.limits.closing_sessions_max, id_of)
+        delivered.build_closing_frame(notice, self.shared.limits.closing_sessions_max, id_of)
     }
 
     #[cfg(test)]

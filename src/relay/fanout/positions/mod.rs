@@ -30,7 +30,7 @@ use std::sync::Arc;
 use crate::engine::service::{ConnId, Outbox, Unsent};
 use crate::limits::CLOSING_NAME_BYTES_MAX;
 use crate::relay::event::Position;
-use crate::relay::frames::message;
+use crate::relay::frames::message::{self, ClosingNotice};
 use crate::relay::mail::SubRef;
 use log::LogOrder;
 
@@ -129,9 +129,7 @@ impl LastSentPositions {
     #[must_use]
     pub(crate) fn build_closing_frame<'a>(
         &self,
-        reason: &str,
-        cell: Option<&str>,
-        retry_ms: Option<u64>,
+        notice: ClosingNotice<'_>,
         sessions_max: usize,
         id_of: impl Fn(SubRef) -> Option<&'a str>,
     ) -> Vec<u8> {
@@ -153,6 +151,6 @@ impl LastSentPositions {
                 is_truncated = true;
             }
         }
-        message::encode_closing(reason, cell, &named, is_truncated, retry_ms)
+        message::encode_closing(notice, &named, is_truncated)
     }
 }
