@@ -86,6 +86,12 @@ fn parse_line(line: &[u8]) -> Result<Option<(&str, Placement)>, &'static str> {
         _ if line.starts_with('#') => return Ok(None),
         [key, ..] if key.starts_with('#') => return Err("a comment must begin in the first column"),
         [key, ..] if key != DEFAULT_KEY && key.contains('/') => return Err("a key cannot contain /"),
+        ref words if words.iter().any(|word| has_invisible_character(word)) => {
+            return Err("the line has a no-break space or another invisible character");
+        }
+        [key, ..] if has_punctuation_of_another_format(key) => {
+            return Err("a key cannot be quoted, contain a comma or a semicolon, or end in a colon");
+        }
         [key, owner] => (key, owner, None),
         [key, owner, "moving-to", destination, "by", mover] => {
             if key == DEFAULT_KEY || destination == owner {
@@ -102,6 +108,17 @@ fn parse_line(line: &[u8]) -> Result<Option<(&str, Placement)>, &'static str> {
         return Err(CELL_NAME_RULE);
     }
     Ok(Some((key, Placement { owner: owner.into(), mark })))
+}
+
+fn has_invisible_character(word: &str) -> bool {
+    // Apart from these three characters, `escape_debug` escapes only what cannot be printed.
+    word.split(['"', '\'', '\\']).any(|part| part.escape_debug().ne(part.chars()))
+}
+
+/// Returns whether a key looks like one from CSV, JSON or YAML, whose punctuation would make it a different key.
+fn has_punctuation_of_another_format(key: &str) -> bool {
+    const QUOTES: &[char] = &['"', '\'', '`', '“', '”', '„', '‘', '’', '«', '»'];
+    key.starts_with(QUOTES) || key.ends_with(QUOTES) || key.contains([',', ';']) || key.ends_with(':')
 }
 
 /// What a cell does with a client's use of a key.
@@ -159,7 +176,9 @@ mod tests {
 
     #[test]
     fn a_map_may_have_comments_blank_lines_tabs_and_crlf() {
-        let file = "# a comment\r\n\r\n \t\n  /\twest \r\né|1 east\tmoving-to  b by jwt:https://a#b\nacme east";
+        let file =
+            "# a \"comment\",\u{a0}\r\n\r\n \t\n  /\twest \r\né|1 east\tmoving-to  b by jwt:https://a#b\nacme east";
+        CellMap::parse("/ a\no'brien@a.example b\nurn:a\\b= b\nहिन्दी b\ne\u{301} b".as_bytes()).unwrap();
         let map = CellMap::parse(file.as_bytes()).unwrap();
         for (session, owner) in
             [("acme/a/b", "east"), ("é|1/", "east"), ("acme", "west"), ("Acme/a", "west"), ("/acme/a", "west")]
@@ -182,6 +201,16 @@ mod tests {
             (&long_comment[..], "line 2: the line is longer"),
             (b"/ a\n # b", "line 2: a comment must begin"),
             (b"/ a\nk/ b", "line 2: a key cannot contain /"),
+            (b"/ a\n\"k\" b", "line 2: a key cannot be quoted"),
+            (b"/ a\n'k' b", "line 2: a key cannot be quoted"),
+            ("/ a\n“k” b".as_bytes(), "line 2: a key cannot be quoted"),
+            (b"/ a\nk, b", "line 2: a key cannot be quoted"),
+            (b"/ a\nk;l b", "line 2: a key cannot be quoted"),
+            (b"/ a\nk: b", "line 2: a key cannot be quoted"),
+            ("/ a\nk\u{a0} b".as_bytes(), "line 2: the line has a no-break space"),
+            ("/ a\nk\u{202f}b".as_bytes(), "line 2: the line has a no-break space"),
+            ("/ a\n\u{200b}k b".as_bytes(), "line 2: the line has a no-break space"),
+            ("/ a\nk a moving-to b by token:m\u{a0}".as_bytes(), "line 2: the line has a no-break space"),
             (b"/ a\nk", "line 2: expected"),
             (b"/ a # default", "line 1: expected"),
             (b"/ a\nk a moving-to b", "line 2: expected"),
