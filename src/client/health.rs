@@ -1,4 +1,4 @@
-//! Reads a relay's `/healthz`: its cell, and whether it accepts a link's token, without causing a refusal in its log.
+//! Reads a relay's `/healthz` to learn whether it accepts a link's token, without causing a refusal in its log.
 
 use serde::Deserialize;
 
@@ -10,7 +10,6 @@ struct HealthResponse {
     ok: bool,
     /// Only an authorized request gets this member.
     uptime_s: Option<f64>,
-    cell: Option<String>,
 }
 
 /// Returns whether `/healthz` shows the link its details, or `None` if the server does not respond like a relay.
@@ -19,9 +18,4 @@ pub(crate) fn is_authorized(link: &RelayLink) -> Result<Option<bool>, LinkError>
     let health = simd_json::from_slice::<HealthResponse>(&mut body).ok().filter(|health| health.ok);
 
     Ok(health.map(|health| health.uptime_s.is_some()))
-}
-
-/// Returns the name of the relay's cell, or `None` if it has no cell map or the request fails.
-pub(crate) fn cell_name(link: &RelayLink) -> Option<String> {
-    simd_json::from_slice::<HealthResponse>(&mut link.get("/healthz").ok()?.into_bytes()).ok()?.cell
 }

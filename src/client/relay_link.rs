@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::CertificateDer;
-use ureq::http::Response;
+use ureq::http::{HeaderValue, Response};
 use ureq::{Body, BodyReader};
 
 use super::connection::DEFAULT_TIMEOUT;
@@ -41,6 +41,8 @@ pub(crate) struct RelayLink {
     roots: Vec<CertificateDer<'static>>,
     /// How far the `Date` of the latest response was ahead of this machine's clock.
     clock_lead: Mutex<Duration>,
+    /// The latest `aep-cell` header.
+    cell: Mutex<Option<String>>,
 }
 
 impl RelayLink {
@@ -54,7 +56,8 @@ impl RelayLink {
         let http =
             HttpClient::with_idle_max(access.url, https_client_tls::tls_config_with_roots(&roots), None, idle_max);
         let authorization = Mutex::new(access.token.as_ref().map(Token::authorization));
-        Self { http, authorization, token_file: access.token_file, roots, clock_lead: Mutex::default() }
+        let (clock_lead, cell) = Default::default();
+        Self { http, authorization, token_file: access.token_file, roots, clock_lead, cell }
     }
 
     /// Returns a link to the same relay that sends no token.
@@ -83,6 +86,17 @@ impl RelayLink {
         let lead = date.and_then(|date| date.duration_since(SystemTime::now()).ok());
 
         *self.clock_lead.lock().unwrap_or_else(PoisonError::into_inner) = lead.unwrap_or_default();
+    }
+
+    /// Returns the cell that has responded to the latest read of events, if the relay has a map of cells.
+    pub(crate) fn cell(&self) -> Option<String> {
+        self.cell.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn record_cell(&self, header: Option<&HeaderValue>) {
+        if let Some(cell) = header.and_then(|cell| cell.to_str().ok()) {
+            *self.cell.lock().unwrap_or_else(PoisonError::into_inner) = Some(cell.to_owned());
+        }
     }
 
     fn lock_authorization_header(&self) -> MutexGuard<'_, Option<String>> {
@@ -173,6 +187,7 @@ impl RelayLink {
     pub(crate) fn open_websocket_with_hello(&self, hello: &str) -> Result<RelaySocket, LinkError> {
         self.request_with_token_retry(|authorization| {
             RelaySocket::connect(self.http.url(), &self.roots, authorization, hello)
+                .inspect(|socket| self.record_cell(socket.cell()))
         })
     }
 
@@ -194,6 +209,7 @@ impl RelayLink {
             HttpSendError::Transport(error) => self.unreachable_error(&error),
         })?;
         self.record_clock_lead(&response);
+        self.record_cell(response.headers().get("aep-cell"));
 
         if response.status().is_success() || is_firewall_challenge(response.headers()) {
             return Ok(response);

@@ -47,6 +47,8 @@ pub(crate) struct RelaySocket {
     /// When the link counts as dead, unless a byte arrives.
     dead_at: Option<Instant>,
     relay_hello: Utf8Bytes,
+    /// The `aep-cell` header of the handshake.
+    cell: Option<HeaderValue>,
     /// An error that [`Self::try_receive`] has left for the next read.
     unreported: Option<Error>,
 }
@@ -118,7 +120,7 @@ impl RelaySocket {
             };
         };
 
-        let (socket, _) = handshake.map_err(|error| match error {
+        let (socket, response) = handshake.map_err(|error| match error {
             HandshakeError::Failure(Error::Http(answer))
                 if answer.status().is_success() || is_firewall_challenge(answer.headers()) =>
             {
@@ -139,6 +141,7 @@ impl RelaySocket {
             next_ping: Instant::now() + PING_INTERVAL,
             dead_at: None,
             relay_hello: Utf8Bytes::default(),
+            cell: response.headers().get("aep-cell").cloned(),
             unreported: None,
         };
         this.send(hello)?;
@@ -149,6 +152,10 @@ impl RelaySocket {
     /// Returns the relay's `hello` frame, which lists its capabilities.
     pub(crate) fn relay_hello(&self) -> &str {
         &self.relay_hello
+    }
+
+    pub(super) fn cell(&self) -> Option<&HeaderValue> {
+        self.cell.as_ref()
     }
 
     pub(crate) fn send(&mut self, text: &str) -> Result<(), LinkError> {

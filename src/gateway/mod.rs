@@ -322,6 +322,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         if label == Some(metrics::Endpoint::Socket) {
             fields.extend(head.and_then(first_subprotocol).map(|name| ("sec-websocket-protocol", Cow::Owned(name))));
         }
+        if let Some(cell) = &self.config.cell
+            && matches!(label, Some(metrics::Endpoint::Stream | metrics::Endpoint::Socket | metrics::Endpoint::History))
+        {
+            fields.push(("aep-cell", Cow::Owned(cell.name.clone())));
+        }
         ResponseContext { fields, endpoint: label.unwrap_or(metrics::Endpoint::Other) }
     }
 

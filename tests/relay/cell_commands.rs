@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use crate::support::proxy::Proxy;
+use crate::support::proxy::{Proxy, read_http_head};
 use crate::support::temp_home::TOKEN;
 use crate::support::two_cells::{MOVING, TwoCells};
 use crate::support::*;
@@ -106,11 +106,9 @@ fn followers_continue_in_the_new_cell_after_a_gap_notice() {
 
     cells.reload_relays(MOVING);
     tails.iter().chain([&notify]).for_each(|follower| follower.wait_for_notice("the relay is busy"));
-    // `tail` asks for the cell's name before it subscribes, so the proxy changes while both cells still refuse it.
-    cells.reload_proxy("east");
-    tails[3..].iter().for_each(|tail| tail.wait_for_notice("only the cell east"));
     cells.reload_relays("east");
     cells.east.publish(&events);
+    cells.reload_proxy("east");
 
     notify.wait_for_notice("gap: ");
     for (tail, has_key) in tails.iter().zip([true, true, true, false, false]) {
@@ -120,6 +118,28 @@ fn followers_continue_in_the_new_cell_after_a_gap_notice() {
         let named = ["only the cell west", "only the cell east"].map(|notice| notices.matches(notice).count());
         assert_eq!(named, [usize::from(!has_key); 2], "{notices}");
     }
+}
+
+#[test]
+fn tail_names_the_cell_that_sends_its_events_without_a_further_request() {
+    let cells = TwoCells::start();
+    cells.assign_key_to_east();
+    cells.east.publish(&numbered_events("acme/s", 0..1));
+    let (west, east) = (cells.west.address(), cells.east.address());
+    let proxy = Proxy::with_handler(move |mut client| {
+        let head = read_http_head(&mut client.reader)?;
+        let (line, headers) = head.split_once("\r\n").unwrap();
+        let close = if line.contains(" /socket") { "" } else { "Connection: close\r\n" };
+        let cell = if line.contains(" /healthz") || line.contains(" /.well-known/") { west } else { east };
+        client.forward_to_server(cell, format!("{line}\r\n{close}{headers}").as_bytes())
+    });
+
+    for flags in ["--from=all", "--from=all --ws", "--from=all --raw", "--no-follow --raw", "--no-follow --last=1"] {
+        let mut tail = client_command(&format!("http://{}", proxy.address), &["tail", "--count=1"]);
+        let notices = String::from_utf8(tail.args(flags.split(' ')).output().unwrap().stderr).unwrap();
+        assert!(notices.contains("only the cell east") && !notices.contains("west"), "{flags}: {notices}");
+    }
+    assert_eq!(cells.west.metric_sum("requests", r#"endpoint="healthz""#), 0);
 }
 
 #[test]

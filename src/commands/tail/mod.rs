@@ -39,7 +39,7 @@ use crate::client::feed::message::GapReason;
 use crate::client::http_client::percent_encode;
 use crate::client::relay_link::RelayLink;
 use crate::client::subscription::{FROM_BYTES_MAX, TailSubscription};
-use crate::client::{health, interrupt, print_notice};
+use crate::client::{interrupt, print_notice};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
 use feed_printer::{FeedEnd, FeedPrinter};
@@ -99,6 +99,8 @@ pub(super) fn run(
     let has_starting_point =
         args.last.is_some() || follower.cursor().is_some() || follower.followed_sessions().count() > 0;
     tail.follow_with_reconnects()?;
+    // A run that does not follow may have opened no live feed.
+    tail.report_cell();
     if args.no_follow && !has_starting_point {
         older_events::report_if_missing(&tail.subscription, &tail.follower);
     }
@@ -184,7 +186,6 @@ impl TailRun<'_, '_> {
         if !has_cursors {
             self.follower.set_cursor(None, false);
         }
-        self.report_cell();
 
         if let Some(count) = self.last {
             self.print_latest_events(count, has_cursors)?;
@@ -383,7 +384,7 @@ impl TailRun<'_, '_> {
     /// leaving events out.
     fn report_cell(&mut self) {
         if !self.subscription.names_key()
-            && let Some(cell) = health::cell_name(self.subscription.link)
+            && let Some(cell) = self.subscription.link.cell()
             && self.reported_cell.as_ref() != Some(&cell)
         {
             print_notice(&format!("showing only the cell {cell}; for another, end the URL in /cell/NAME"));
@@ -404,6 +405,7 @@ impl TailRun<'_, '_> {
                 ),
             });
         }
+        self.report_cell();
         self.was_connected = true;
         self.connected = Some(Instant::now());
     }
