@@ -18,10 +18,10 @@ use crate::relay::fanout::subscription::SubscriptionStart;
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::shared::Shared;
-use crate::relay::stream_params::{self, SubscriptionLimits};
+use crate::relay::stream_params;
 
 const MOVING: &str = "the key is moving to another cell; retry later";
-pub(super) const RESERVED_TYPE: &str = "type: only `aep-relay move` may publish an event of this type";
+const RESERVED_TYPE: &str = "type: only `aep-relay move` may publish an event of this type";
 const NOT_ARRIVING: &str = "copy=1 is only for the mover of a key that is moving to this cell";
 const SPANS_CELLS: &str = "prefix: sessions with this prefix may be in several cells; add the / that ends their key";
 const NOT_AN_OLD_COPY: &str = "old_copy: only a cell that neither owns the key nor is its destination accepts \
@@ -39,23 +39,29 @@ pub(super) fn check_key(cell: &Cell, key: &str, principal: Option<&Principal>) -
     }
 }
 
-/// Checks the session of an event or a command. An `agent.*` event has none, and every cell accepts it.
+/// Checks an event or a command. Every cell accepts an `agent.*` event, which has no session.
+///
+/// `is_copy` is true in a POST with `copy=1`, whose keys must be moving to this cell. Only the mover may use those.
 #[inline]
-pub(super) fn check_session<'a>(
+pub(super) fn check_event(
     shared: &Shared,
-    session: impl FnOnce() -> Option<&'a str>,
+    event: &Event<'_>,
     principal: Option<&Principal>,
+    is_copy: bool,
 ) -> Result<(), Refusal<ErrorCode>> {
-    let Some(cell) = &shared.cell else { return Ok(()) };
-    session().map_or(Ok(()), |session| check_key(cell, key_of_session(session), principal))
-}
+    let mut is_arriving = false;
+    if let Some(cell) = &shared.cell
+        && let Some(key) = event.session().map(key_of_session)
+    {
+        check_key(cell, key, principal)?;
+        is_arriving = is_copy && cell.is_destination(cell.map.placement(key));
+    }
 
-/// Checks that an event of a POST with `copy=1` has a key that is moving to this cell. [`check_session`] admits
-/// only the mover to such a key.
-pub(super) fn check_copied_event(shared: &Shared, event: &Event<'_>) -> Result<(), Refusal<ErrorCode>> {
-    let key = key_of_session(event.session().unwrap_or_default());
-    let is_arriving = shared.cell.as_ref().is_some_and(|cell| cell.is_destination(cell.map.placement(key)));
-    if is_arriving { Ok(()) } else { Err(Refusal::new(ErrorCode::NotGranted, NOT_ARRIVING)) }
+    match is_copy {
+        true if !is_arriving => Err(Refusal::new(ErrorCode::NotGranted, NOT_ARRIVING)),
+        false if event.is_eviction_mark() => Err(Refusal::new(ErrorCode::NotGranted, RESERVED_TYPE)),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the keys of the sessions that a filter names, apart from those in its grants.
@@ -101,7 +107,15 @@ pub(super) fn routed_key(request: &Request<'_>) -> Option<Box<str>> {
     request.head.field("aep-key").map(|key| percent_decode(key).decode_utf8_lossy().into())
 }
 
-/// Checks the keys that a request's header and query name. An invalid query is left to the route's handler.
+/// Returns the keys in a request's header, its `session` and its `prefix`.
+fn named_keys(request: &Request<'_>) -> [Option<Box<str>>; 3] {
+    let parameter = |name| request.target.first_query_value_lossy(name).filter(|value| !value.is_empty());
+    let session = parameter("session").map(|session| key_of_session(&session).into());
+    let prefix = parameter("prefix").and_then(|prefix| key_of_prefix(&prefix).map(Box::from));
+    [routed_key(request), session, prefix]
+}
+
+/// Checks a request's [`named_keys`] and its `old_copy`. A read must also pass [`check_http_read`] once it is parsed.
 pub(super) fn check_request(
     shared: &Shared,
     endpoint: ActivityEndpoint,
@@ -112,50 +126,56 @@ pub(super) fn check_request(
     if matches!(endpoint, ActivityEndpoint::Discovery | ActivityEndpoint::Socket) {
         return Ok(());
     }
-    let parameter = |name| request.target.first_query_value_lossy(name);
     let bad_request = |detail| Err(Refusal::new(HttpCode::BadRequest, detail).response(Vec::new()));
     let lists_erasable = endpoint == ActivityEndpoint::History && asks_for_erasable_names(request.target);
     let takes_old_copy = lists_erasable || matches!(endpoint, ActivityEndpoint::Erase | ActivityEndpoint::Stream);
-    let old_copy = if takes_old_copy { parameter("old_copy") } else { None };
+    let old_copy = if takes_old_copy { request.target.first_query_value_lossy("old_copy") } else { None };
     let Some(cell) = &shared.cell else { return old_copy.map_or(Ok(()), |_| bad_request(NOT_AN_OLD_COPY)) };
 
-    let (session, prefix, routed) = (parameter("session"), parameter("prefix"), routed_key(request));
-    let (session_key, prefix_key) = (session.as_deref().map(key_of_session), prefix.as_deref().and_then(key_of_prefix));
-    if lists_erasable && prefix_key.is_none() {
-        return bad_request(SPANS_CELLS);
-    }
-    let mut named = Vec::from_iter(routed.as_deref());
-    let key = if endpoint == ActivityEndpoint::Erase { session_key } else { prefix_key };
-    let has_left = |key| matches!(cell.access(key, None), KeyAccess::Elsewhere(_));
-    match old_copy.as_deref() {
-        None => named.extend(session_key.into_iter().chain(prefix_key)),
-        Some("1") if key.is_some_and(has_left) => {}
+    let [routed, session, prefix] = named_keys(request);
+    let old_key = if endpoint == ActivityEndpoint::Erase { &session } else { &prefix };
+    let has_left = |key: &str| matches!(cell.access(key, None), KeyAccess::Elsewhere(_));
+    let keys = match old_copy.as_deref() {
+        _ if lists_erasable && prefix.is_none() => return bad_request(SPANS_CELLS),
+        None => [routed, session, prefix],
+        Some("1") if old_key.as_deref().is_some_and(has_left) => [routed, None, None],
         Some(_) => return bad_request(NOT_AN_OLD_COPY),
-    }
-
-    let bounds = SubscriptionLimits::from_limits(&shared.limits);
-    let read = match endpoint {
-        _ if old_copy.is_some() || lists_erasable => None,
-        ActivityEndpoint::Stream => {
-            // An `EventSource` chooses its `Last-Event-ID` itself, and never reconnects after a refusal.
-            let spec = stream_params::parse_subscription(request.target, None, bounds);
-            spec.ok().map(|spec| (spec.filter, spec.from))
-        }
-        ActivityEndpoint::History | ActivityEndpoint::Questions => {
-            let filter = parameter("filter").and_then(|text| stream_params::parse_filter(text.as_bytes(), bounds).ok());
-            Some((filter.unwrap_or_else(Filter::everything), SubscriptionStart::Now))
-        }
-        _ => None,
     };
-    let checked = match &read {
-        Some((filter, from)) => check_read(cell, named, filter, from, principal),
-        None => named.into_iter().try_for_each(|key| check_key(cell, key, principal)),
-    };
-    checked.map_err(|refusal| match read {
-        Some((_, SubscriptionStart::Cursor(_))) => {
-            stream_params::closing_response(refusal.code.as_str(), refusal.cell.as_deref())
-        }
+    keys.iter().flatten().try_for_each(|key| check_key(cell, key, principal)).map_err(|refusal| {
+        let is_cursor_stream = endpoint == ActivityEndpoint::Stream && stream_params::has_cursor(request.target);
+        let mut response = refusal_response(&refusal, is_cursor_stream);
         // The client will repeat a POST, so no pipelined one may overtake it.
-        _ => Response { close: endpoint == ActivityEndpoint::Publish, ..refusal.response(refusal.code.headers()) },
+        response.close |= endpoint == ActivityEndpoint::Publish;
+        response
     })
+}
+
+/// Applies [`check_read`] to a request. `stream_start` is `None` for a page of a list.
+pub(super) fn check_http_read(
+    shared: &Shared,
+    request: &Request<'_>,
+    filter: &Filter,
+    stream_start: Option<&SubscriptionStart>,
+    principal: Option<&Principal>,
+) -> Result<(), Response> {
+    let Some(cell) = &shared.cell else { return Ok(()) };
+    let last_event = request.head.field("last-event-id").and_then(stream_params::parse_last_event_id);
+    let from = match stream_start {
+        Some(_) if request.target.first_query_value_lossy("old_copy").is_some() => return Ok(()),
+        // An `EventSource` chooses its `Last-Event-ID` itself, and never reconnects after a refusal.
+        Some(SubscriptionStart::Positions(asked)) if asked.first() == last_event.as_ref() => &SubscriptionStart::Now,
+        start => start.unwrap_or(&SubscriptionStart::Now),
+    };
+
+    let named = named_keys(request);
+    check_read(cell, named.iter().flatten().map(|key| &**key).collect(), filter, from, principal)
+        .map_err(|refusal| refusal_response(&refusal, matches!(from, SubscriptionStart::Cursor(_))))
+}
+
+fn refusal_response(refusal: &Refusal<ErrorCode>, is_cursor_stream: bool) -> Response {
+    if is_cursor_stream {
+        stream_params::closing_response(refusal.code.as_str(), refusal.cell.as_deref())
+    } else {
+        refusal.response(refusal.code.headers())
+    }
 }

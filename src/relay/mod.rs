@@ -77,6 +77,7 @@ use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket::close::CloseCode;
 
+use crate::relay::cell_access::check_http_read;
 use crate::relay::cell_connections::{CellAdmission, CellConnections};
 use crate::relay::client_commands::ClientCommands;
 use crate::relay::endpoints::ActivityEndpoint;
@@ -264,14 +265,11 @@ impl Relay {
             }
             // The response begins once the owners have registered the subscription.
             ActivityEndpoint::Stream => {
-                match endpoints::build_subscription(
-                    &self.shared,
-                    self.fanout.consumers(),
-                    conn,
-                    out.out().now(),
-                    request,
-                    principal,
-                ) {
+                let (shared, consumers, now) = (&self.shared, self.fanout.consumers(), out.out().now());
+                let spec = endpoints::build_subscription(shared, consumers, conn, now, request, principal);
+                match spec.and_then(|spec| {
+                    check_http_read(shared, request, &spec.filter, Some(&spec.from), principal).map(|()| spec)
+                }) {
                     Ok(spec) => {
                         if self.affinity.move_subscriber(out.outbox(), &self.shared, &self.clients, conn, &spec, None) {
                             return Verdict::Defer;
@@ -304,12 +302,20 @@ impl Relay {
             }
             ActivityEndpoint::History | ActivityEndpoint::Questions => {
                 let limits = SubscriptionLimits::from_limits(&self.shared.limits);
+                let (shared, target) = (&self.shared, request.target);
+                let check = |read: HistoryRequest| {
+                    check_http_read(shared, request, read.filter(), None, principal).map(|()| read)
+                };
                 let parsed = match endpoint {
-                    ActivityEndpoint::History if erase::asks_for_erasable_names(request.target) => {
-                        self.erasures.parse_listing(&self.shared, self.owner.store(), request.target, principal)
+                    ActivityEndpoint::History if erase::asks_for_erasable_names(target) => {
+                        self.erasures.parse_listing(shared, self.owner.store(), target, principal)
                     }
-                    ActivityEndpoint::History => HistoryRequest::parse(request.target, limits, principal),
-                    _ => HistoryRequest::parse_questions_query(request.target, limits, principal, self.shared.control),
+                    ActivityEndpoint::History => {
+                        HistoryRequest::parse(target, limits, principal, shared.cell.is_some()).and_then(check)
+                    }
+                    _ => {
+                        HistoryRequest::parse_questions_query(target, limits, principal, shared.control).and_then(check)
+                    }
                 };
                 match parsed {
                     Ok(request) => {

@@ -180,6 +180,7 @@ fn a_consumer_of_the_whole_cell_resumes_although_one_of_its_sessions_has_left() 
         for request in [
             (path_with_query("GET /stream", &[("from", &from)]), vec![], String::new()),
             ("GET /stream".to_owned(), vec![("Last-Event-ID", format!("{session}:0:1"))], String::new()),
+            ("GET /stream?from=[]".to_owned(), vec![("Last-Event-ID", format!("{session}:0:1"))], String::new()),
         ] {
             assert_eq!(send(&west, MAIN, &request).read_response_head().status, 200, "{session}: {}", request.0);
         }
@@ -212,6 +213,8 @@ fn own_keys_the_mover_and_requests_without_a_key_are_accepted() {
     west.auth.relay.publish(&[agent_event("agent.presence").build()]);
     for line in ["GET /stream", "GET /history?prefix=fa", "GET /questions"] {
         assert_eq!(west.auth.request_status(MAIN, line), 200, "{line}");
+        let empty = format!("{line}{}session=", if line.contains('?') { '&' } else { '?' });
+        assert_eq!(west.auth.request_status(MAIN, &empty), 200, "{empty}");
     }
     for line in ["GET /healthz", "GET /events", "GET /client.js", "GET /cells?key=far", "OPTIONS /events"] {
         let status = west.auth.send_request(MAIN, line, &[("aep-key", "far")], "").read_response_head().status;

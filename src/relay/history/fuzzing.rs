@@ -57,7 +57,8 @@ fn history_request_target(query: &str) -> Target<'_> {
 }
 
 fn parse_request(query: &str) -> Option<HistoryRequest> {
-    HistoryRequest::parse(history_request_target(query), SubscriptionLimits::from_limits(&Limits::default()), None).ok()
+    let bounds = SubscriptionLimits::from_limits(&Limits::default());
+    HistoryRequest::parse(history_request_target(query), bounds, None, false).ok()
 }
 
 fn two_core_owners() -> Owners {

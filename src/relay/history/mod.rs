@@ -28,7 +28,7 @@ use crate::relay::mail::history::{
     DIGEST_MODULUS, EventListing, HistoryItems, HistoryQuery, HistoryTarget, QuestionListing, SessionListing,
     add_item_to_digest,
 };
-use crate::relay::mail::name_listing::{NameListing, write_evicted_and_last};
+use crate::relay::mail::name_listing::{NameListing, write_evicted_and_last, write_position};
 use crate::relay::mail::read_progress::{GapNoticeMode, MultiOwnerRange, ReadProgress, ReplayPhase};
 use crate::relay::mail::replay_page::{PageBuffers, PageRequest, PageRequester};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
@@ -56,7 +56,7 @@ const RECENT_EVENTS: u64 = 100_000;
 const UNTIL_RULE: &str = "until: must be an RFC 3339 time such as 2026-02-10T10:00:00Z; write a + as %2B";
 const SINCE_RULE: &str = "since: must be an RFC 3339 time such as 2026-02-10T10:00:00Z; write a + as %2B";
 const BEFORE_RULE: &str = "before: must be the `next` value of an earlier response to the same query";
-const BEFORE_EXPIRED: &str = "before: the relay has restarted since this value was made; request the first page again";
+const BEFORE_EXPIRED: &str = "before: the relay has restarted or the key has moved; request the first page again";
 
 #[derive(Debug)]
 pub(super) struct HistoryRequest {
@@ -73,25 +73,38 @@ pub(super) struct HistoryRequest {
 enum HistorySubject {
     /// The list of sessions. A later page has the timeline id and the rank of the previous page's last session.
     Sessions(Option<(u64, u64)>),
-    /// A session's events before a key.
-    Events(Arc<str>, Option<EventSortKey>),
+    /// A page of a session's events.
+    Events(EventPage),
     /// The open questions. A later page has the timeline id and the arrival number of the previous page's last one.
     Questions(QuestionListing, Option<(u64, u64)>),
     /// The names that an erasure by prefix must cover.
     Names(NameListing),
 }
 
+#[derive(Debug)]
+struct EventPage {
+    session: Arc<str>,
+    before: Option<EventSortKey>,
+    /// See [`EventListing::expected_id`].
+    expected_id: Option<u64>,
+    /// Whether `next` ends in `.` and a hash of its event's id. A relay of a cluster that has no map may not parse that.
+    is_in_cell: bool,
+    is_for_copy: bool,
+}
+
 impl HistoryRequest {
-    /// Parses the query string of `/history` and applies the token's grants.
+    /// Parses the query string of `/history` and applies the token's grants. `is_in_cell` is true if there is a map.
     pub(super) fn parse(
         target: Target<'_>,
         bounds: SubscriptionLimits,
         principal: Option<&Principal>,
+        is_in_cell: bool,
     ) -> Result<Self, Response> {
         Self::parse_common_parameters(target, bounds, principal, |session, before, _| match session {
             Some(session) => {
-                let before = before.map(|text| EventSortKey::parse(text).ok_or_else(|| bad_request(BEFORE_RULE)));
-                Ok(HistorySubject::Events(session, before.transpose()?))
+                let (before, expected_id) = before.map(parse_event_token).transpose()?.unzip();
+                let (expected_id, is_for_copy) = (expected_id.filter(|_| is_in_cell), is_for_copy(target));
+                Ok(HistorySubject::Events(EventPage { session, before, expected_id, is_in_cell, is_for_copy }))
             }
             None => Ok(HistorySubject::Sessions(before.map(parse_before_token).transpose()?)),
         })
@@ -185,6 +198,10 @@ impl HistoryRequest {
         Ok(Self { filter: Arc::new(filter), ceiling, limit, publish, subject, times, warnings })
     }
 
+    pub(super) fn filter(&self) -> &Filter {
+        &self.filter
+    }
+
     /// Returns the number of the request's queue. Lists can take long, so publishers do not wait behind them.
     fn queue_index(&self) -> usize {
         usize::from(self.limit > 0 && matches!(self.subject, HistorySubject::Sessions(_)))
@@ -231,14 +248,15 @@ impl HistoryRequest {
                 }
                 query
             }
-            (HistorySubject::Events(session, before), _) if owners.owner_of(&**session) == owner => {
+            (HistorySubject::Events(EventPage { session, before, expected_id, .. }), _)
+                if owners.owner_of(&**session) == owner =>
+            {
                 let listing = EventListing {
                     session: Arc::clone(session),
                     publish: self.publish.clone(),
                     before: before.map(|key| key.with_arrival(key.arrival().saturating_add(timeline.arrival_offset()))),
-                    oldest_item: None,
-                    last: None,
-                    evicted: false,
+                    expected_id: *expected_id,
+                    ..EventListing::default()
                 };
                 self.build_query(HistoryTarget::Events(listing), PAGE_BYTES)
             }
@@ -261,6 +279,12 @@ pub(super) fn is_for_copy(target: Target<'_>) -> bool {
 fn parse_before_token(text: &str) -> Result<(u64, u64), Response> {
     let (timeline, rank) = text.split_once('-').unwrap_or_default();
     u64::from_str_radix(timeline, 16).ok().zip(rank.parse().ok()).ok_or_else(|| bad_request(BEFORE_RULE))
+}
+
+/// Parses `KEY` or `KEY.HASH`. A missing hash is 0, which no event has.
+fn parse_event_token(text: &str) -> Result<(EventSortKey, u64), Response> {
+    let (key, id) = text.split_once('.').unwrap_or((text, "0"));
+    EventSortKey::parse(key).zip(u64::from_str_radix(id, 16).ok()).ok_or_else(|| bad_request(BEFORE_RULE))
 }
 
 fn bad_request(detail: &'static str) -> Response {
@@ -484,8 +508,8 @@ fn build_response(running: RunningRequest) -> Response {
             let discarded = discarded.sum::<u64>() % DIGEST_MODULUS;
             body.number("digest", items.into_iter().fold(discarded, add_item_to_digest));
         }
-        HistorySubject::Events(..) => {
-            parts.iter().for_each(|part| write_events(&mut body, part, timeline.arrival_offset()))
+        HistorySubject::Events(page) => {
+            parts.iter().for_each(|part| write_events(&mut body, page, part, timeline.arrival_offset()))
         }
         HistorySubject::Names(_) => {
             let listings = parts.iter().filter_map(|part| match &part.target {
@@ -558,12 +582,16 @@ fn merge_and_write_list<'a>(
     items
 }
 
-fn write_events(body: &mut ObjectWriter, part: &HistoryQuery, offset: u64) {
+fn write_events(body: &mut ObjectWriter, page: &EventPage, part: &HistoryQuery, offset: u64) {
     let HistoryTarget::Events(listing) = &part.target else { return };
     let next = if part.found.has_more { listing.oldest_item } else { None };
     let next = next.map(|key| key.with_arrival(key.arrival().saturating_sub(offset)).to_url_token());
+    let next = next.map(|key| if page.is_in_cell { format!("{key}.{:x}", listing.oldest_id) } else { key });
     body.string("session", &listing.session);
     body.raw("events", &json::array(part.found.items.iter().rev().map(|(_, item)| item)));
     body.nullable("next", next.as_deref());
     write_evicted_and_last(body, listing.evicted, listing.last);
+    if page.is_for_copy {
+        write_position(body, "lost", listing.lost);
+    }
 }

@@ -252,26 +252,17 @@ impl ParsingPost {
             };
             on_line(line.len() + 1);
 
-            cell_access::check_session(shared, || parsed.as_ref().ok()?.session(), self.principal.as_deref())
-                .map_err(|refusal| Refusal { line: Some(number), ..refusal })?;
-
-            if let Ok(event) = &parsed
-                && event.scope() == Scope::Command
-            {
-                let checked = self.command_policy.check(shared, client_of, event, self.principal.as_deref());
-                checked.map_err(|refusal| Refusal { line: Some(number), ..refusal })?;
-            }
-
             let is_copy = matches!(self.command_policy, CommandPolicy::Copied);
-            if is_copy && let Ok(event) = &parsed {
-                cell_access::check_copied_event(shared, event).map_err(|it| Refusal { line: Some(number), ..it })?;
+            if let Ok(event) = &parsed {
+                let principal = self.principal.as_deref();
+                let at_line = |refusal| Refusal { line: Some(number), ..refusal };
+                cell_access::check_event(shared, event, principal, is_copy).map_err(at_line)?;
+                if event.scope() == Scope::Command {
+                    self.command_policy.check(shared, client_of, event, principal).map_err(at_line)?;
+                }
             }
 
             match parsed {
-                Ok(event) if event.is_eviction_mark() && !is_copy => {
-                    let refusal = Refusal::new(ErrorCode::NotGranted, cell_access::RESERVED_TYPE);
-                    return Err(Refusal { line: Some(number), ..refusal });
-                }
                 Ok(event) if event.raw().len() > self.event_bytes_max => {
                     return Err(Refusal { line: Some(number), ..event_too_large_refusal(self.event_bytes_max) });
                 }

@@ -171,7 +171,7 @@ pub(crate) struct SessionSummary {
 }
 
 /// The progress of a page of one session's events.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct EventListing {
     /// The session.
     pub(crate) session: Arc<str>,
@@ -179,8 +179,14 @@ pub(crate) struct EventListing {
     pub(crate) publish: Option<GrantList>,
     /// Events from this one on have been examined.
     pub(crate) before: Option<EventSortKey>,
-    /// The oldest event among the items.
+    /// The hash of the id of the event that `before` stands for, until that is checked. A moved session's events have
+    /// new arrival numbers.
+    pub(crate) expected_id: Option<u64>,
+    /// The oldest event among the items, and the hash of its id.
     pub(crate) oldest_item: Option<EventSortKey>,
+    pub(crate) oldest_id: u64,
+    /// The position below which a resume misses an event, if the client may know it.
+    pub(crate) lost: Option<Position>,
     /// The session's highest position, if the client may know it.
     pub(crate) last: Option<Position>,
     /// Whether events older than all items are known to be gone.

@@ -160,7 +160,7 @@ pub(crate) fn write_evicted_and_last(object: &mut ObjectWriter, evicted: bool, l
     write_position(object, "last", last);
 }
 
-fn write_position(object: &mut ObjectWriter, name: &str, position: Option<Position>) {
+pub(crate) fn write_position(object: &mut ObjectWriter, name: &str, position: Option<Position>) {
     let position = position.map(|Position { epoch, seq }| format!("{{\"epoch\":{epoch},\"seq\":{seq}}}"));
     object.raw(name, position.as_deref().unwrap_or("null").as_bytes());
 }

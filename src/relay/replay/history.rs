@@ -16,7 +16,7 @@ use super::event_store::{
 use super::page_router::CacheGuard;
 use super::page_writer::ReplayPageWriter;
 use super::visibility::{excludes_type, filter_reveals_session, grants_reveal_session};
-use crate::relay::buffer::Marks;
+use crate::relay::buffer::{Marks, agent_hash};
 use crate::relay::event::{Attribute, Capture, Event};
 use crate::relay::filter::Filter;
 use crate::relay::mail::history::{
@@ -185,6 +185,7 @@ impl HistoryReader<'_, '_> {
         };
 
         if self.limit > 0 {
+            self.check_page_start(listing)?;
             let scan = store.scan_by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {
                 self.found.has_more = self.found.items.len() >= self.limit;
                 if self.found.has_more || self.work.is_full() {
@@ -193,11 +194,11 @@ impl HistoryReader<'_, '_> {
 
                 let ceiling = self.ceiling;
                 if let Some(event) = self.parse_if_matching(item) {
-                    let rendered = render_event(&event, selection.filter, ceiling);
+                    let (rendered, id) = (render_event(&event, selection.filter, ceiling), agent_hash(event.id()));
                     if !add_item_if_fits(self.found, 0, rendered, self.bytes_max) {
                         return ControlFlow::Break(());
                     }
-                    listing.oldest_item = Some(item.key());
+                    (listing.oldest_item, listing.oldest_id) = (Some(item.key()), id);
                 }
                 listing.before = Some(item.key());
                 ControlFlow::Continue(())
@@ -209,12 +210,35 @@ impl HistoryReader<'_, '_> {
 
         if !self.found.items.is_empty() || self.may_reveal_session(listing, &marks)? {
             listing.last = listing.last.max(marks.highest_admitted());
+            listing.lost = marks.end_of_losses();
             listing.evicted = self.limit > 0 && !self.found.has_more && marks.has_evicted_any_event();
         } else {
             // The notice would confirm that the session exists.
             self.found.has_damage = false;
         }
         Ok(Completion::Finished)
+    }
+
+    /// Makes a page begin with all events at the position of `before`, unless that key still belongs to the event that
+    /// ended the previous page. The page then repeats events instead of skipping any.
+    fn check_page_start(&mut self, listing: &mut EventListing) -> StoreResult<()> {
+        let Some((key, expected_id)) = listing.before.zip(listing.expected_id) else { return Ok(()) };
+        let (store, selection) = (self.store, self.selection);
+        let up_to_key = KeyRange::Before(Some(key.with_arrival(key.arrival().saturating_add(1))));
+
+        let mut id = None;
+        _ = store.scan_by_position(&listing.session, up_to_key, selection, &mut |item| {
+            if item.key() == key {
+                id = self.parse_if_matching(item).map(|event| agent_hash(event.id()));
+            }
+            ControlFlow::Break(())
+        })?;
+
+        listing.expected_id = None;
+        if id != Some(expected_id) {
+            listing.before = Some(key.with_arrival(u64::MAX));
+        }
+        Ok(())
     }
 
     /// Returns whether the client's grants name the session or the agent that began it.

@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use crate::engine::service::{ConnId, CoreId, Outbox, Post};
 use crate::limits::PROBE_TIME;
+use crate::ops::cells::key_of_session;
 use crate::protocol::moment::unix_millis;
 use crate::relay::Relay;
 use crate::relay::cell_access;
@@ -95,7 +96,9 @@ impl Relay {
             sessions.retain(|session| grants.may_reveal_session(session, agent.as_deref()));
         }
         let principal = self.principals.get(conn).map(|principal| &**principal);
-        sessions.retain(|session| cell_access::check_session(&self.shared, || Some(session), principal).is_ok());
+        if let Some(cell) = &self.shared.cell {
+            sessions.retain(|session| cell_access::check_key(cell, key_of_session(session), principal).is_ok());
+        }
         self.clients.restore_claims(conn, &mut sessions);
         self.announce_claims_to_owners(conn, sessions, true);
     }

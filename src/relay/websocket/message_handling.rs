@@ -108,7 +108,14 @@ impl Relay {
             None => self.parser.parse(text),
         };
 
-        if let Err(refusal) = cell_access::check_session(&self.shared, || parsed.as_ref().ok()?.session(), principal) {
+        if let Ok(event) = &parsed
+            && let Err(refusal) = cell_access::check_event(&self.shared, event, principal, false)
+        {
+            if refusal.code == ErrorCode::NotGranted {
+                self.metrics.rejected.increment(refusal.code.into());
+                let error = message::encode_event_error(Some(event.id()), refusal.code, &refusal.detail);
+                return self.reject_message(out.outbox(), conn, refusal.code, error);
+            }
             self.metrics.rejected.add(RejectionCode::WrongCell, u64::from(refusal.code == ErrorCode::WrongCell));
             self.close_for_cell(out.outbox(), conn, &refusal);
             return Flow::Continue;
@@ -119,12 +126,6 @@ impl Relay {
                 let Refusal { code, detail, .. } = event_too_large_refusal(self.ingest.event_bytes_max());
                 self.metrics.rejected.increment(code.into());
                 let error = message::encode_event_error(Some(event.id()), code, &detail);
-                return self.reject_message(out.outbox(), conn, code, error);
-            }
-            Ok(event) if event.is_eviction_mark() => {
-                let code = ErrorCode::NotGranted;
-                self.metrics.rejected.increment(code.into());
-                let error = message::encode_event_error(Some(event.id()), code, cell_access::RESERVED_TYPE);
                 return self.reject_message(out.outbox(), conn, code, error);
             }
             Ok(event) if event.scope() == Scope::Command => {

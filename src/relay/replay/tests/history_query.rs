@@ -32,10 +32,7 @@ impl Query {
             Some(session) => HistoryTarget::Events(EventListing {
                 session: session.into(),
                 publish: self.publish_grants.map(parse_grants),
-                before: None,
-                oldest_item: None,
-                last: None,
-                evicted: false,
+                ..EventListing::default()
             }),
         };
         HistoryQuery {
