@@ -94,9 +94,10 @@ pub(in crate::cluster) struct CatalogSession {
     /// The arrival numbers of the known duplicates, in ascending order.
     duplicates: Vec<u64>,
     irregular: IrregularEvents,
-    /// The highest position that an eviction mark has reported as lost, and that mark's arrival number.
+    /// The highest position that an eviction mark has reported as lost, whether events without `seq` were lost after
+    /// it, and that mark's arrival number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    marked_loss: Option<(Option<Position>, u64)>,
+    marked_loss: Option<(Option<Position>, bool, u64)>,
     #[serde(skip)]
     ends: SessionEnds,
 }
@@ -143,7 +144,7 @@ impl CatalogSession {
             self.begin_with_event(event, arrival, floor);
         }
         if event.is_eviction_mark() {
-            self.add_eviction_mark(event.position(), arrival, is_only_retained_event);
+            self.add_eviction_mark(event, arrival, is_only_retained_event);
             return EventOrder::NewAndInOrder;
         }
 
@@ -184,19 +185,26 @@ impl CatalogSession {
     }
 
     /// Records a loss in the cell that the session was moved from. The mark does not count among the events.
-    fn add_eviction_mark(&mut self, position: Option<Position>, arrival: u64, begins_session: bool) {
+    fn add_eviction_mark(&mut self, mark: &Event<'_>, arrival: u64, begins_session: bool) {
+        let position = mark.position();
         if begins_session {
             self.rank = arrival;
             self.drop_first_and_latest_events();
         }
         self.lowest = self.lowest.into_iter().chain(position).min();
         self.highest = self.highest.max(position);
-        self.marked_loss = self.marked_loss.max(Some((position, arrival)));
+        self.marked_loss = self.marked_loss.max(Some((position, mark.marks_unsequenced_loss(), arrival)));
     }
 
     /// Returns the position and the arrival number of the highest eviction mark. Without one, the number is 0.
     pub(super) fn marked_loss(&self) -> (Option<Position>, u64) {
-        self.marked_loss.unwrap_or_default()
+        self.marked_loss.map_or((None, 0), |(position, _, arrival)| (position, arrival))
+    }
+
+    /// Returns whether the session's losses may end later than just before its lowest retained position.
+    pub(super) fn may_have_irregular_losses(&self, floor: u64) -> bool {
+        let is_irregular = self.irregular.has_unsequenced_event() || !self.has_no_late_or_duplicate_events();
+        (is_irregular && self.known_since <= floor) || matches!(self.marked_loss, Some((_, true, _)))
     }
 
     /// Returns false only if the session has lost no event.
@@ -411,8 +419,8 @@ impl CatalogSession {
         });
         let mut marks =
             Marks::from_archive(self.lowest, self.highest, removed, self.agent).with_evicted_arrival(lost_until);
-        if let Some((position, arrival)) = self.marked_loss {
-            marks = marks.with_evicted_event(EventSortKey::new(position, arrival), true);
+        if let Some((position, is_unsequenced, arrival)) = self.marked_loss {
+            marks = marks.with_evicted_event(EventSortKey::new(position, arrival), !is_unsequenced);
         }
 
         let earliest = match first_part {

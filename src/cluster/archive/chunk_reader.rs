@@ -406,7 +406,8 @@ impl<'a> ChunkReader<'a> {
                 continue;
             };
             if event.is_eviction_mark() {
-                self.chunk.marked_loss = self.chunk.marked_loss.max(event.position());
+                let loss = event.position().map(|position| (position, event.marks_unsequenced_loss()));
+                self.chunk.marked_loss = self.chunk.marked_loss.max(loss);
                 continue;
             }
             if events.is_empty() && event.scope() != Scope::Command {

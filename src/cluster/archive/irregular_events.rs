@@ -79,6 +79,10 @@ impl IrregularEvents {
         expired.any(|event| !event.is_sequenced && event.highest_before >= position)
     }
 
+    pub(super) fn has_unsequenced_event(&self) -> bool {
+        self.notes.iter().any(|event| !event.is_sequenced)
+    }
+
     /// Frees the notes up to the arrival number `floor`, except for the last two.
     pub(super) fn drop_expired(&mut self, floor: u64) {
         // The last event without a position may be followed by a late one, and both still matter.

@@ -1,11 +1,11 @@
 //! Publishes a key's events at its destination, in order and in batches that are safe to send again.
 
 use super::MoveResult;
-use super::cell::CellKey;
-use crate::client::event_attributes::{EventAttributes, EventPosition};
+use super::cell::{CellKey, LossEnd};
+use crate::client::event_attributes::EventAttributes;
 use crate::client::event_builder::{begin_event, finish_event};
 use crate::commands::publish::{BatchPublisher, InputEvent};
-use crate::relay::event::EVICTION_MARK;
+use crate::relay::event::{EVICTION_MARK, UNSEQUENCED_LOSS};
 
 const BATCH_BYTES: usize = 512 << 10;
 /// A store recognizes a repeated event without `seq` only among its session's latest 32. A batch therefore ends before
@@ -62,10 +62,11 @@ impl<'a> CopyBatches<'a> {
         Ok(())
     }
 
-    /// Adds the event that makes the destination record a session's loss of the events up to `position`.
-    pub(super) fn push_eviction_mark(&mut self, session: &str, agent: &str, position: EventPosition) -> MoveResult<()> {
-        let mark = begin_event(EVICTION_MARK, agent).1;
-        let mark = finish_event(mark, &[("session", session.to_owned())], Some(position), None)?;
+    /// Adds the event that makes the destination record a session's loss.
+    pub(super) fn push_eviction_mark(&mut self, session: &str, agent: &str, end: LossEnd) -> MoveResult<()> {
+        let mut mark = begin_event(EVICTION_MARK, agent).1;
+        mark.optional("subject", end.is_unsequenced.then_some(UNSEQUENCED_LOSS));
+        let mark = finish_event(mark, &[("session", session.to_owned())], Some(end.position), None)?;
         self.push(&mark, &EventAttributes::read(&mark))
     }
 

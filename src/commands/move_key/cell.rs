@@ -62,25 +62,47 @@ pub(super) struct SessionSummary {
     /// The first result of [`position_after_losses`].
     pub(super) first_position: Option<EventPosition>,
     pub(super) last_position: Option<EventPosition>,
+    pub(super) begins_without_seq: bool,
+}
+
+/// The position up to which a session has lost events.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct LossEnd {
+    pub(super) position: EventPosition,
+    /// Whether a resume from that position misses events too, which have no `seq`.
+    pub(super) is_unsequenced: bool,
 }
 
 /// What a cell knows of a session that has lost events.
 pub(super) struct SessionLoss {
     /// The highest position that the session has had.
-    pub(super) last: Option<EventPosition>,
-    /// The position at which its known losses end. Events before that can still be stored.
+    last: Option<EventPosition>,
+    /// The position below which a resume misses an event. Events before that can still be stored.
     lost: Option<EventPosition>,
 }
 
 impl SessionLoss {
-    /// Returns the position up to which events are lost, given the first one that the session still has.
-    pub(super) fn lost_until(&self, first_kept: Option<EventPosition>) -> EventPosition {
-        let before_kept = first_kept.map(|EventPosition { epoch, seq }| match seq {
+    /// Returns where the losses end, given the events that the session still has.
+    pub(super) fn end(&self, kept: &SessionSummary) -> LossEnd {
+        let before_kept = kept.first_position.map(|EventPosition { epoch, seq }| match seq {
             0 if epoch > 0 => EventPosition { epoch: epoch - 1, seq: i64::MAX.cast_unsigned() },
             _ => EventPosition { epoch, seq: seq.saturating_sub(1) },
         });
-        before_kept.or(self.last).max(self.lost).unwrap_or(EventPosition { epoch: 0, seq: 0 })
+        // The destination sorts such an event before all positions, so a resume there does not get it.
+        let after_misplaced = kept.first_position.filter(|_| kept.begins_without_seq);
+        let ends_misplaced = kept.first_position.is_none() && kept.begins_without_seq && self.last.is_some();
+
+        let position = before_kept.or(self.last).max(self.lost.min(self.last)).max(after_misplaced);
+        let position = position.unwrap_or(EventPosition { epoch: 0, seq: 0 });
+        LossEnd { position, is_unsequenced: ends_misplaced || self.lost > self.last }
     }
+}
+
+/// Which sessions of a copy a cell has the last event of. It has evicted that of any session in neither list.
+#[derive(Default)]
+pub(super) struct CopyEnds {
+    pub(super) kept: SessionHashes,
+    pub(super) missing: Vec<String>,
 }
 
 /// A key in one cell.
@@ -148,7 +170,7 @@ impl<'a> CellKey<'a> {
 
         // No stored event matches the filter, so the first page is also the oldest, which has `evicted`.
         let filter = percent_encode(&format!(r#"{{"type":"{EVICTION_MARK}"}}"#));
-        let target_of = |name: &String| format!("/history?filter={filter}&session={}", percent_encode(name));
+        let target_of = |name: &String| format!("/history?copy=1&filter={filter}&session={}", percent_encode(name));
         for page in get_each(&self.link, names.difference(&described).map(target_of).collect(), FEED_READ_TIMEOUT) {
             value_at(&page.map_err(|error| self.describe(error))?, 0).and_then(&mut add);
         }
@@ -215,7 +237,8 @@ impl<'a> CellKey<'a> {
             if is_counted(&attributes) {
                 let summary = sessions.entry(attributes.session.to_string()).or_default();
                 if summary.events == 0 || starts.get(&*attributes.session) == Some(&hash) {
-                    *summary = SessionSummary { first_hash: hash, ..SessionSummary::default() };
+                    let begins_without_seq = attributes.position.is_none();
+                    *summary = SessionSummary { first_hash: hash, begins_without_seq, ..SessionSummary::default() };
                 }
                 summary.events += 1;
                 summary.digest = SipHasher13::new_with_keys(summary.digest, hash).hash(&[]);
@@ -226,5 +249,29 @@ impl<'a> CellKey<'a> {
             Ok(())
         })?;
         Ok(sessions)
+    }
+
+    /// Looks here for the last event of each session in another cell's `copy`.
+    pub(super) fn find_ends_of(&self, copy: &BTreeMap<String, SessionSummary>) -> MoveResult<CopyEnds> {
+        let mut ends = CopyEnds::default();
+        if copy.is_empty() {
+            return Ok(ends);
+        }
+        let hashes = copy.iter().map(|(name, copied)| (name.clone(), copied.last_hash)).collect();
+        let sessions = self.summarize(ALL, &hashes, |_| true)?;
+        let (_, evicted) = self.list_evicted_sessions()?;
+
+        for (name, copied) in copy {
+            let own = sessions.get(name).copied().unwrap_or_default();
+            let has_only_later_events = own.first_position.is_none() || own.first_position > copied.last_position;
+            let has_evicted_end =
+                has_only_later_events && evicted.get(name).is_some_and(|loss| loss.last >= copied.last_position);
+            if own.first_hash == copied.last_hash {
+                ends.kept.insert(name.clone(), copied.last_hash);
+            } else if !has_evicted_end {
+                ends.missing.push(name.clone());
+            }
+        }
+        Ok(ends)
     }
 }

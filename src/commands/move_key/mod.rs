@@ -71,20 +71,9 @@ fn check_maps(command: &MoveCommand, source: &CellKey<'_>, destination: &CellKey
 fn check_owner_has_copy(old: &CellKey<'_>, owner: &CellKey<'_>) -> MoveResult<()> {
     // This checks that the token can see all of the old copy.
     old.list_names(|_| {})?;
-    let old_sessions = old.summarize(ALL, &SessionHashes::new(), |_| true)?;
-    let ends = old_sessions.iter().map(|(name, summary)| (name.clone(), summary.last_hash)).collect();
-    let kept = owner.summarize(ALL, &ends, |_| true)?;
-    let (_, evicted) = owner.list_evicted_sessions()?;
-
-    let mut missing = old_sessions.iter().filter(|(name, old)| {
-        let kept = kept.get(*name).copied().unwrap_or_default();
-        let has_only_later_events = kept.first_position.is_none() || kept.first_position > old.last_position;
-        let was_evicted =
-            has_only_later_events && evicted.get(*name).is_some_and(|loss| loss.last >= old.last_position);
-        kept.first_hash != old.last_hash && !was_evicted
-    });
-    missing.next().map_or(Ok(()), |(name, _)| {
-        let count = missing.count() + 1;
+    let missing = owner.find_ends_of(&old.summarize(ALL, &SessionHashes::new(), |_| true)?)?.missing;
+    missing.first().map_or(Ok(()), |name| {
+        let count = missing.len();
         owner.report_loss(&format!("it lacks {count} sessions of the old copy, such as {name}, or their last events"))
     })
 }

@@ -537,7 +537,9 @@ fn append_batch(database: &mut HistoryDatabase, owned: &mut OwnerBatch, now_ms: 
             copied.principal = agent_hash(copied.session);
         }
         match incoming {
-            Some(mark) if event.is_eviction_mark() => database.record_session_loss(&mark)?,
+            Some(mark) if event.is_eviction_mark() => {
+                database.record_session_loss(&mark, event.marks_unsequenced_loss())?;
+            }
             Some(event) if database.append(&event, now_ms)? => stored += 1,
             // A duplicate is a success, so that a publisher can safely resend.
             Some(_) => owned.stored_before.push(index),

@@ -142,10 +142,10 @@ impl Marks {
         self.evicted?.placement
     }
 
-    /// Returns the position below which a resume misses an evicted event. It never exceeds the highest admitted one.
+    /// Returns the position below which a resume misses an evicted event. It can follow the highest admitted one.
     pub(crate) fn end_of_losses(&self) -> Option<Position> {
         let after_unsequenced = self.evicted_unsequenced.and_then(|key| key.placement).map(next_position);
-        self.highest_evicted().max(after_unsequenced.min(self.highest_admitted))
+        self.highest_evicted().max(after_unsequenced)
     }
 
     /// Returns whether an event was evicted that a resume from `from` needs and that sorts after `last_served`, the

@@ -137,8 +137,10 @@ pub struct Event<'a> {
 /// The attribute that makes an `attention.routed` event a dismissal. Unlike a payload, it passes every capture ceiling.
 pub(crate) const DISMISSAL_EXTENSION: &str = "relaydismiss";
 /// The type by which `aep-relay move` reports that a session has lost its events up to this position. Every store
-/// records the loss, and none replays the event.
+/// records the loss, and no consumer receives the event.
 pub(crate) const EVICTION_MARK: &str = "x.aep-relay.session.evicted";
+/// The `subject` of an eviction mark at a session's last position, if events without `seq` were lost after it.
+pub(crate) const UNSEQUENCED_LOSS: &str = "unsequenced";
 
 impl<'a> Event<'a> {
     /// Returns the bytes to deliver: one JSON object on one line, without surrounding whitespace.
@@ -284,6 +286,11 @@ impl<'a> Event<'a> {
     #[inline]
     pub(crate) fn is_eviction_mark(&self) -> bool {
         self.kind() == EVICTION_MARK
+    }
+
+    /// Returns whether an eviction mark also covers the events without `seq` that followed its position.
+    pub(crate) fn marks_unsequenced_loss(&self) -> bool {
+        self.attribute(Attribute::Subject) == Some(UNSEQUENCED_LOSS)
     }
 
     fn span_text(&self, span: Span) -> &'a str {

@@ -77,7 +77,7 @@ impl LiveDelivery {
             candidates.clear();
             consumers.delivery_classes().collect_candidate_classes(&event, &mut candidates);
             slice.spend(1 + candidates.len());
-            if candidates.is_empty() {
+            if candidates.is_empty() || event.is_eviction_mark() {
                 continue;
             }
 

@@ -517,7 +517,11 @@ impl Owner {
 
         let written = loop {
             if event.is_eviction_mark() {
-                break self.directory.record_event_as_evicted(session, &new, tick);
+                let written = self.directory.record_event_as_evicted(session, &new, tick);
+                if event.marks_unsequenced_loss() {
+                    self.directory.record_event_as_evicted(session, &NewEvent { position: None, ..new }, tick);
+                }
+                break written;
             }
             match self.directory.write(session, &new, tick) {
                 Ok(written) => break written,

@@ -294,7 +294,7 @@ pub(crate) trait EventStore {
     fn offer_session_names(&self, listing: &mut NameListing) -> StoreResult<()>;
 
     /// Returns a session's marks, and the position at which its known losses end. Returns `None` if the session is
-    /// unknown, or if only its events could show whether it has lost any.
+    /// unknown, or if only its events could show which it has lost.
     fn marks_without_load(&self, name: &str) -> StoreResult<Option<(Marks, Option<Position>)>> {
         Ok(self.session_metadata(name)?.map(|facts| (facts.marks, facts.marks.end_of_losses())))
     }

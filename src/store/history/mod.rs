@@ -228,8 +228,8 @@ impl HistoryDatabase {
 
     /// Records that a session has lost its events up to the position of `mark`, which takes an arrival number but is
     /// not stored. This must run inside [`HistoryDatabase::in_write_transaction`].
-    pub(crate) fn record_session_loss(&mut self, mark: &IncomingEvent<'_>) -> HistoryResult<()> {
-        self.index.record_session_loss(&self.connection, mark)?;
+    pub(crate) fn record_session_loss(&mut self, mark: &IncomingEvent<'_>, is_unsequenced: bool) -> HistoryResult<()> {
+        self.index.record_session_loss(&self.connection, mark, is_unsequenced)?;
         self.retention.on_partial_loss(self.index.bounds().last);
         Ok(())
     }

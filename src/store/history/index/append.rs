@@ -61,10 +61,12 @@ impl EventIndex {
     }
 
     /// Changes a session's row as if retention had removed `mark`. An unknown session becomes a tombstone.
+    /// With `is_unsequenced`, the loss includes the events without `seq` that followed.
     pub(crate) fn record_session_loss(
         &mut self,
         connection: &Connection,
         mark: &IncomingEvent<'_>,
+        is_unsequenced: bool,
     ) -> rusqlite::Result<()> {
         let arrival = self.bounds.last + 1;
         self.raise_last_arrival_to(arrival);
@@ -75,7 +77,7 @@ impl EventIndex {
         let position = mark.position.unwrap_or(NO_PLACEMENT);
         session.lowest = if session.lowest == NO_PLACEMENT { position } else { session.lowest.min(position) };
         session.highest = session.highest.max(position);
-        session.removed = session.removed.max(Some((position, false)));
+        session.removed = session.removed.max(Some((position, is_unsequenced)));
         // Fair eviction deletes the session's rows up to `removed_arrival`, so that must precede all of its events.
         let before_events = session.digest.first_arrival().saturating_sub(1);
         session.removed_arrival = session.removed_arrival.max(arrival.min(before_events));
