@@ -221,7 +221,7 @@ const TABLE: &[SettingRow] = &[
         help: "Sessions kept in memory for replay, as far as --buffer-bytes allows. The least recently written \
                session is evicted first. If set, it also replaces the limit of 500 sessions in a WebSocket's closing \
                message",
-        default: Some("default 10000"),
+        default: Some("default: 10000"),
         reloadable: true,
         kind: SettingKind::Count { field: |limits| &mut limits.sessions_max, max: COUNT_MAX },
     },
