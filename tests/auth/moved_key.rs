@@ -1,8 +1,9 @@
 //! Two cells of any kind, and a key with everything that a move must keep. The cluster's suite uses this too.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use serde_json::{Value, json};
 
@@ -111,6 +112,12 @@ pub fn expect_moved(from: &TestCell, to: &TestCell, flags: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+pub fn request_as_mover(cell: &TestCell, method: &str, target: &str, body: &str) -> Response {
+    let bearer = format!("Bearer {MOVER}");
+    let fields = [("Authorization", &*bearer), ("Content-Type", "application/x-ndjson")];
+    Http::send_on_new_connection(&cell.relay, request_bytes(method, target, &fields, body.as_bytes())).1
+}
+
 pub fn question(session: &str, seq: u64, id: &str) -> String {
     event(session, seq).kind("attention.requested").id(id).data(r#"{"kind":"permission","prompt":"ok?"}"#).build()
 }
@@ -199,6 +206,12 @@ fn publish_key_with_losses(west: &TestCell) {
     ]);
 }
 
+/// Returns the events of a resume by position, or `None` if it gets a notice.
+fn resume_at(relay: &Relay, session: &str, epoch: u64, seq: u64) -> Option<Vec<String>> {
+    let messages = replay(relay, &[("from", &json!([{"session": session, "epoch": epoch, "seq": seq}]).to_string())]);
+    (!messages.iter().any(|text| text.starts_with("replay-exhausted"))).then_some(messages)
+}
+
 /// Checks which resumes by position get a notice.
 #[track_caller]
 pub fn assert_losses_are_reported(relay: &Relay) {
@@ -212,10 +225,7 @@ pub fn assert_losses_are_reported(relay: &Relay) {
         ("acme/turns", 2, 0, false),
         ("acme/chat", 0, 0, false),
     ] {
-        let messages =
-            replay(relay, &[("from", &json!([{"session": session, "epoch": epoch, "seq": seq}]).to_string())]);
-        let notice = messages.iter().find(|text| text.starts_with("replay-exhausted"));
-        assert_eq!(notice.is_some(), has_gap, "{session} {epoch}:{seq}: {notice:?}");
+        assert_eq!(resume_at(relay, session, epoch, seq).is_none(), has_gap, "{session} {epoch}:{seq}");
     }
 }
 
@@ -290,5 +300,133 @@ pub fn repeat_while_the_source_evicts(west: &TestCell, east: &TestCell) {
     for (session, events) in [("acme/gone", 3), ("acme/trimmed", 6)] {
         let page = history(&east.relay, session);
         assert_eq!((page["events"].as_array().unwrap().len(), &page["evicted"]), (events, &json!(true)), "{page}");
+    }
+}
+
+/// Returns a session's events: one with that `seq` for each digit, and one without `seq` for each letter.
+fn events_like(session: &str, pattern: &str) -> Vec<String> {
+    let build = |name: char| match name.to_digit(10) {
+        Some(seq) => event(session, seq.into()).id(&format!("{session}-{name}")).build(),
+        None => dismissal_event(session, "question").id(&format!("{session}-{name}")).build(),
+    };
+    pattern.chars().map(build).collect()
+}
+
+/// Gives each session the events of the first pattern, lets `west` evict them, and adds those of the second.
+fn publish_around_eviction(west: &TestCell, sessions: &[(&str, &str, &str)]) {
+    sessions.iter().for_each(|(name, lost, _)| west.relay.publish(&events_like(name, lost)));
+    west.fill_until(|| sessions.iter().all(|(name, ..)| history(&west.relay, name)["events"] == json!([])));
+    west.relay.publish(&Vec::from_iter(sessions.iter().flat_map(|(name, _, kept)| events_like(name, kept))));
+}
+
+/// Moves sessions whose losses do not end just before their first event, there and back. `west` must have a size limit
+/// of 4 MiB.
+pub fn resume_after_irregular_losses(west: &TestCell, east: &mut TestCell) {
+    let sessions = [
+        ("acme/end-lost", "01a", ""),
+        ("acme/continued", "01a", "23"),
+        ("acme/late-first", "3a", "14"),
+        ("acme/late-last", "3", "41"),
+        ("acme/start-kept", "01", "a2"),
+        ("acme/end-kept", "01", "a"),
+    ];
+    publish_around_eviction(west, &sessions);
+    let resumes = |cell: &TestCell| {
+        let starts = sessions.iter().flat_map(|(name, ..)| (0..5).map(move |seq| (*name, seq)));
+        Vec::from_iter(starts.map(|(name, seq)| (name, seq, resume_at(&cell.relay, name, 0, seq))))
+    };
+    let expected = resumes(west);
+    let check = |cell: &TestCell| {
+        let differing = resumes(cell).into_iter().filter(|found| found.2.is_some() && !expected.contains(found));
+        assert_eq!(Vec::from_iter(differing), [], "resumes without a notice");
+        for (name, last) in [("acme/continued", 3), ("acme/late-first", 4), ("acme/start-kept", 2)] {
+            assert_eq!(resume_at(&cell.relay, name, 0, last), Some(vec![]), "{name}");
+        }
+        assert_eq!(history(&cell.relay, "acme/end-lost")["last"]["seq"], 1);
+    };
+
+    assign([west, east], TO_EAST);
+    expect_moved(west, east, &[]);
+    assign([west, east], "east");
+    check(east);
+    east.restart();
+    expect_moved(west, east, &["--remove-old-copy"]);
+    check(east);
+
+    assign([west, east], TO_WEST);
+    expect_moved(east, west, &[]);
+    assign([west, east], "west");
+    check(west);
+    west.relay.publish(&events_like("acme/end-lost", "2"));
+    assert_eq!([1, 2].map(|seq| resume_at(&west.relay, "acme/end-lost", 0, seq)), [None, Some(vec![])]);
+}
+
+/// Repeats a copy whose last events `west` has evicted, while `tail | pub` exports `east`. `west` must have a size
+/// limit of 4 MiB.
+pub fn continue_after_the_source_has_evicted(west: &TestCell, east: &TestCell) {
+    let sessions = [("acme/adjacent", "01", "23"), ("acme/gone", "0123", ""), ("acme/later", "0123", "45")];
+    publish_around_eviction(west, &sessions);
+    assign([west, east], TO_EAST);
+
+    let client = |relay: &Relay, arguments: &[&str]| {
+        let mut command = Command::new(Relay::binary_path());
+        command.env_clear().env("AEP_TOKEN", "sesame").env("AEP_URL", format!("http://{}", relay.address()));
+        command.args(arguments);
+        command
+    };
+    let mut tail = client(&east.relay, &["tail", "--from=all", "--count=10"]);
+    let mut tail = tail.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut notices = BufReader::new(tail.stderr.take().unwrap()).lines();
+    assert!(notices.next().unwrap().unwrap().contains("only the cell east"));
+
+    let copied = sessions.map(|(name, ..)| events_like(name, "01")).concat();
+    assert_eq!(request_as_mover(east, "POST", "/events?copy=1", &copied.join("\n")).status, 202);
+    for _ in 0..2 {
+        assert_eq!(expect_moved(west, east, &[]), "copied and verified acme: 2 sessions, 4 events\n");
+    }
+    assign([west, east], "east");
+    expect_moved(west, east, &["--remove-old-copy"]);
+
+    let import = Relay::start(|options| _ = options.token("sesame"));
+    program::expect_success(client(&import, &["pub"]).stdin(tail.stdout.take().unwrap()));
+    assert!(tail.wait().unwrap().success());
+    for (name, _, kept) in sessions {
+        for relay in [&east.relay, &import] {
+            let events = replay(relay, &[("filter", &json!({"session": name}).to_string())]);
+            assert_eq!(events, events_like(name, &format!("01{kept}")));
+        }
+        assert_eq!(resume_at(&east.relay, name, 0, 1).is_some(), name == "acme/adjacent", "{name}");
+    }
+}
+
+/// Continues reading a session from the end of each page, in the cell that made the page and after each of two moves.
+pub fn page_across_moves(west: &TestCell, east: &TestCell) {
+    let page = |cell: &TestCell, before: &str| {
+        let query = [("session", "acme/s"), ("limit", "1"), ("before", before)];
+        let page = cell.relay.get(&path_with_query("/history", &query)).json();
+        (page["events"][0]["id"].clone(), page["next"].as_str().map(str::to_owned))
+    };
+    let pages = |cell: &TestCell, before: &str| {
+        let next = |(_, next): &(Value, Option<String>)| Some(page(cell, next.as_ref()?));
+        Vec::from_iter(std::iter::successors(Some(page(cell, before)), next).take(20))
+    };
+    west.relay.publish(&events_like("acme/s", "a0bc1d2"));
+    // An arrival number of the first cell then belongs to another event at the same position.
+    east.relay.publish(&events_like("bystander/s", "0"));
+    let (ids, tokens): (Vec<_>, Vec<_>) = pages(west, "").into_iter().unzip();
+    assert_eq!(ids.len(), 7);
+
+    for (from, to, mark, owner) in [(west, east, TO_EAST, "east"), (east, west, TO_WEST, "west")] {
+        assign([west, east], mark);
+        expect_moved(from, to, &[]);
+        assign([west, east], owner);
+        expect_moved(from, to, &["--remove-old-copy"]);
+
+        let read = |before: &str| Vec::from_iter(pages(to, before).into_iter().map(|(id, _)| id));
+        assert_eq!(read(""), ids);
+        for (unread, token) in (1..).zip(tokens.iter().flatten()) {
+            let found = read(token);
+            assert!(found.ends_with(&ids[unread..]) && ids.ends_with(&found), "{owner} {token}: {found:?}");
+        }
     }
 }

@@ -21,12 +21,6 @@ fn expect_refusal(output: Output, reason: &str) {
     assert!(output.status.code() == Some(1) && notices.contains(reason), "{}: {notices}", output.status);
 }
 
-fn request_as_mover(cell: &TestCell, method: &str, target: &str, body: &str) -> Response {
-    let bearer = format!("Bearer {MOVER}");
-    let fields = [("Authorization", &*bearer), ("Content-Type", "application/x-ndjson")];
-    Http::send_on_new_connection(&cell.relay, request_bytes(method, target, &fields, body.as_bytes())).1
-}
-
 fn large_events(session: &str, count: u64, bytes: usize) -> Vec<String> {
     let data = json!({"text": "x".repeat(bytes)}).to_string();
     (0..count).map(|seq| event(session, seq).data(&data).build()).collect()
@@ -43,20 +37,19 @@ fn a_repeated_move_reports_what_the_source_has_evicted_since() {
 }
 
 #[test]
-fn a_loss_is_still_reported_if_it_ends_without_seq_and_a_late_event_precedes_it() {
-    let (west, east) = (&TestCell::start("west", &SMALL), &TestCell::start("east", &[]));
-    west.relay.publish(&[event("acme/s", 5).build(), dismissal_event("acme/s", "question").build()]);
-    west.fill_until(|| history(&west.relay, "acme/s")["events"] == json!([]));
-    west.relay.publish(&numbered_events("acme/s", [1, 6].into_iter()));
+fn a_resume_after_a_move_gets_every_event_or_a_notice() {
+    resume_after_irregular_losses(&TestCell::start("west", &SMALL), &mut TestCell::start("east", &[]));
+}
 
-    assign([west, east], TO_EAST);
-    expect_moved(west, east, &[]);
-    assign([west, east], "east");
-    for (seq, has_gap) in [(1, true), (5, true), (6, false)] {
-        let from = json!([{"session": "acme/s", "epoch": 0, "seq": seq}]).to_string();
-        let messages = replay(&east.relay, &[("from", &from)]);
-        assert_eq!(messages.iter().any(|text| text.starts_with("replay-exhausted")), has_gap, "{seq}");
-    }
+#[test]
+fn a_killed_move_continues_although_the_source_has_evicted_past_it() {
+    continue_after_the_source_has_evicted(&TestCell::start("west", &SMALL), &TestCell::start("east", &[]));
+}
+
+#[test]
+fn a_paged_read_skips_no_event_across_a_move() {
+    let [west, east] = &start_cells();
+    page_across_moves(west, east);
 }
 
 #[test]

@@ -59,3 +59,28 @@ fn sessions_that_a_full_index_has_dropped_keep_their_losses_and_move_on() {
         assert_losses_are_reported(&east.relay);
     });
 }
+
+/// Runs `check` with a cluster as the source, and with one as the destination.
+fn from_and_to_a_cluster(check: impl Fn(&TestCell, &mut TestCell)) {
+    let [first, second] = [Nats::start(), Nats::start()];
+    check(&start_cluster_cell("west", &first, "4MiB"), &mut TestCell::start("east", &[]));
+    check(&start_small_history(), &mut start_cluster_cell("east", &second, "256MiB"));
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_resume_after_a_move_gets_every_event_or_a_notice() {
+    from_and_to_a_cluster(resume_after_irregular_losses);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_killed_move_continues_although_the_source_has_evicted_past_it() {
+    from_and_to_a_cluster(|west, east| continue_after_the_source_has_evicted(west, east));
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_paged_read_skips_no_event_across_a_move() {
+    from_and_to_a_cluster(|west, east| page_across_moves(west, east));
+}

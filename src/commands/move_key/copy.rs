@@ -1,8 +1,8 @@
 //! Copies a key from its source to its destination, and compares the two.
 //!
 //! A repeated copy continues each session after the destination's last event, so it does not depend on the relay's
-//! search for duplicates. The source may evict events at any time, even beyond that event. The destination may therefore
-//! have events of an evicted session that precede all of the source's, but no other difference passes.
+//! search for duplicates. The source may evict events at any time, even beyond that event. The destination may
+//! therefore have events of an evicted session that precede all of the source's, but no other difference passes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

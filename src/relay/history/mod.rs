@@ -87,7 +87,7 @@ struct EventPage {
     before: Option<EventSortKey>,
     /// See [`EventListing::expected_id`].
     expected_id: Option<u64>,
-    /// Whether `next` ends in `.` and a hash of its event's id. A relay of a cluster that has no map may not parse that.
+    /// Whether `next` ends in `.` and a hash of its event's id. Older relays of a cluster cannot parse that.
     is_in_cell: bool,
     is_for_copy: bool,
 }

@@ -498,7 +498,7 @@ impl Consumers {
         out.disconnect(conn, &last, close, Ending::SlowConsumer);
     }
 
-    /// Closes a consumer after its queued data. A WebSocket is first sent the positions to resume from, and then `code`.
+    /// Closes a consumer after its queued data. A WebSocket gets the positions to resume from, and then `code`.
     pub(super) fn close(&mut self, out: &mut dyn Outbox, conn: ConnId, notice: ClosingNotice<'_>, code: CloseCode) {
         self.flush_delivery_classes(out);
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
