@@ -135,6 +135,7 @@ fn assert_roster_lists_commandable_sessions(home: &AuthRelay, away: &AuthRelay) 
         (json!({"command": [{"agent": "coder"}, {"session": ["dev-*", "ops-1"]}]}), &["dev-1", "ops-1"]),
         (json!({"read": [{"filter": {"session": "ops-*", "agent": "coder"}}]}), &[]),
         (json!({"command": [{"session": "dev"}]}), &[]),
+        (json!({"command": [{"session": "dev"}, {"session": "dev*"}, {"session": "dev-1"}]}), &["dev-1"]),
         (json!({"read": questions}), &[]),
     ] {
         let mut sessions = fetch_roster(&mut away.open_websocket(&token_with_grants(grants.clone()), "approver"));
@@ -143,7 +144,9 @@ fn assert_roster_lists_commandable_sessions(home: &AuthRelay, away: &AuthRelay) 
     }
 
     // Claims are listed oldest first, and one that has ended and begun again is the newest.
-    for (session, seq, kind) in [("dev-0", 1, "progress.status"), ("dev-1", 2, "session.ended"), ("dev-1", 3, "progress.status")] {
+    for (session, seq, kind) in
+        [("dev-0", 1, "progress.status"), ("dev-1", 2, "session.ended"), ("dev-1", 3, "progress.status")]
+    {
         agents[1].send_text(event(session, seq).kind(kind).build());
     }
     agents[1].sync_with_ping();
