@@ -148,8 +148,9 @@ fn assert_roster_lists_commandable_sessions(home: &AuthRelay, away: &AuthRelay) 
         [("dev-0", 1, "progress.status"), ("dev-1", 2, "session.ended"), ("dev-1", 3, "progress.status")]
     {
         agents[1].send_text(event(session, seq).kind(kind).build());
+        // A cluster does not order the events of sessions with different owners.
+        agents[1].sync_with_ping();
     }
-    agents[1].sync_with_ping();
     for filter in [json!({"session": "dev-*"}), json!({"session": ["dev-1", "dev-0"]}), json!({"agent": "coder"})] {
         let mut viewer = away.open_websocket(&token_with_grants(json!({"command": [filter]})), "approver");
         assert_eq!(fetch_roster(&mut viewer), ["dev-0", "dev-1"], "{filter}");
