@@ -47,3 +47,16 @@ impl IssuerPolicy {
             && jwt.id.as_ref().is_none_or(|id| !self.settings.revoked_ids.contains(id))
     }
 }
+
+/// Returns a warning if the issuer's `public-key-file` has a block that may hold a key, but is not used.
+pub(crate) fn skipped_key_warning(settings: &JwtSettings) -> Option<String> {
+    let KeySource::PublicKeys(pem) = &settings.keys else { return None };
+    let (_, has_skipped_block) = keys::read_pem(pem).ok()?;
+    has_skipped_block.then(|| {
+        format!(
+            "the public-key-file of auth.jwt {:?} has blocks that verify no JWT, such as a CERTIFICATE beside a PUBLIC \
+             KEY, an RSA PUBLIC KEY, or one whose line does not start with -----BEGIN; repair or remove those blocks",
+            settings.issuer
+        )
+    })
+}

@@ -12,7 +12,6 @@ use rustls::pki_types::alg_id;
 use rustls::pki_types::pem::{PemObject, SectionKind};
 use serde::Deserialize;
 use simd_json::OwnedValue;
-use tracing::warn;
 use x509_cert::Certificate;
 use x509_cert::der::{AnyRef, Decode, Encode, EncodeValue};
 use x509_cert::spki::SubjectPublicKeyInfoRef;
@@ -87,9 +86,13 @@ pub(super) fn from_secret(secret: &str) -> Result<Vec<JwtKey>, &'static str> {
     Ok(keys)
 }
 
-/// Reads the public keys of a PEM file, or if it has none, the keys of its certificates. Logs a warning if it skips a
-/// block that may hold another key.
+/// Reads the public keys of a PEM file, or if it has none, the keys of its certificates.
 pub(super) fn from_pem(text: &str) -> Result<Vec<JwtKey>, &'static str> {
+    read_pem(text).map(|(keys, _)| keys)
+}
+
+/// Returns the keys of [`from_pem`], and whether it skips a block that may hold another key.
+pub(super) fn read_pem(text: &str) -> Result<(Vec<JwtKey>, bool), &'static str> {
     const RULE: &str = "the file must hold PEM PUBLIC KEY or CERTIFICATE blocks: RSA with at least 2048 bits, P-256, \
                         P-384 or Ed25519; create it with: openssl pkey -in KEY -pubout";
     let text = separate_joined_files(text);
@@ -106,14 +109,9 @@ pub(super) fn from_pem(text: &str) -> Result<Vec<JwtKey>, &'static str> {
 
     let begins_block = |line: &&str| line.contains("-----BEGIN ") && !line.trim_start().starts_with('#');
     let has_unread_block = text.lines().filter(begins_block).count() > blocks.len();
-    if has_unread_block || certified.is_none_or(|certified| certified.iter().any(|key| !keys.contains(key))) {
-        warn!(
-            "a public-key-file has blocks that verify no JWT, such as a CERTIFICATE beside a PUBLIC KEY, an RSA \
-             PUBLIC KEY, or one whose line does not start with -----BEGIN; repair or remove those blocks"
-        );
-    }
+    let has_unused_certificate = certified.is_none_or(|certified| certified.iter().any(|key| !keys.contains(key)));
     let as_rs256 = |key: JwtKey| JwtKey { algorithm: key.algorithm.or(Some(Algorithm::RS256)), ..key };
-    Ok(keys.into_iter().map(as_rs256).collect())
+    Ok((keys.into_iter().map(as_rs256).collect(), has_unread_block || has_unused_certificate))
 }
 
 /// Removes the byte order marks of files that were joined with `cat`, and adds the missing line breaks between them.

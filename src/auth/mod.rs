@@ -13,7 +13,7 @@ pub(crate) mod client_usage;
 pub(super) mod fuzzing;
 mod grant_template;
 pub(crate) mod grants;
-mod issuer;
+pub(crate) mod issuer;
 pub(crate) mod jwks;
 pub(crate) mod jwt;
 mod key_refresh;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use crate::auth::client_usage::ClientUsage;
+use crate::auth::issuer::skipped_key_warning;
 use crate::auth::policy::AccessPolicy;
 use crate::auth::verifier::VerifyQueue;
 use crate::auth::{Authority, KeyStatusSink};
@@ -15,6 +16,11 @@ use crate::ops::metrics::Metrics;
 /// Checks the grants and keys in the configuration.
 pub(super) fn check_auth_config(config: &Config) -> Result<(), String> {
     AccessPolicy::new(config.auth.as_ref(), &ClientUsage::default()).map(drop)
+}
+
+/// Returns warnings about the key files. They are not among [`Config::warnings`], which does not parse keys.
+pub(super) fn key_warnings(config: &Config) -> impl Iterator<Item = String> {
+    config.auth.iter().flat_map(|auth| &auth.issuers).filter_map(|issuer| skipped_key_warning(issuer))
 }
 
 /// Creates the state that all gateways share. It accepts no scoped token until [`apply_token_config`] is called.

@@ -81,13 +81,18 @@ const CLUSTER: &str = "cluster";
 /// Runs the startup checks that need neither a port nor a lock, so it works beside a running relay. Returns warnings.
 pub(crate) fn check(config: &Config) -> Result<Vec<String>, Box<dyn Error>> {
     auth::check_auth_config(config)?;
-    let mut warnings = config.warnings();
+    let mut warnings = config_warnings(config);
     warnings.extend(Exposure::new(config, &[]).check(config)?);
     warnings.extend(preflight::check_storage(config)?);
     warnings.extend(devices::check_device_config(config)?);
     warnings.extend(failover::check_lease_database(config)?);
     preflight::check_sockets(config)?;
     Ok(warnings)
+}
+
+/// Returns the warnings about a configuration that `check-config`, startup and a reload all report.
+fn config_warnings(config: &Config) -> Vec<String> {
+    config.warnings().into_iter().chain(auth::key_warnings(config)).collect()
 }
 
 /// A relay that accepts connections.
@@ -117,7 +122,7 @@ struct StartedRelay {
 /// Starts every thread of a relay. After an error, those that were already started end by themselves.
 /// Setting `stop_requested` ends a wait for NATS.
 fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Box<dyn Error>> {
-    for warning in config.warnings() {
+    for warning in config_warnings(&config) {
         tracing::warn!("{warning}");
     }
     for notice in config.notices() {

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use super::exposure::Exposure;
 use super::systemd::ServiceManager;
 use super::tls::ServerTls;
-use super::{auth, gateway_config};
+use super::{auth, config_warnings, gateway_config};
 use crate::engine::EngineHandle;
 use crate::gateway::LiveSettings;
 use crate::gateway::client_guard::token_resolver::SharedAuth;
@@ -205,7 +205,7 @@ impl ConfigReloader {
             if changed.contains(&"log") {
                 log::set_filter(&config.log);
             }
-            config.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+            config_warnings(&config).iter().for_each(|warning| tracing::warn!("{warning}"));
         }
 
         *self.config.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);

@@ -130,6 +130,8 @@ fn a_skipped_block_of_a_public_key_file_gets_a_warning() {
         server.relay.reload();
         wait_until("the log is written", || server.relay.stderr().contains("configuration reloaded"));
         assert_eq!(server.relay.stderr().contains("verify no JWT"), warns, "{other}");
+        let (status, text) = run_cli_with_config(&server.files, &["check-config"]);
+        assert_eq!((status, text.contains("verify no JWT")), (0, warns), "{other}: {text}");
     }
 }
 
