@@ -214,12 +214,9 @@ impl ClaimTable {
         };
 
         let mut named: BTreeMap<ClaimHolder, BTreeMap<u64, &str>> = BTreeMap::new();
-        for name in names {
-            let (index, first) = match name {
-                RevealedName::Session(first) | RevealedName::Prefix(first) => (&self.by_session, &**first),
-                RevealedName::Agent(agent) => (&self.by_agent, agent),
-            };
-            let following = index.range::<str, _>((Bound::Included(first), Bound::Unbounded));
+        for name in RevealedName::without_overlaps(names) {
+            let index = if name.is_agent() { &self.by_agent } else { &self.by_session };
+            let following = index.range::<str, _>((Bound::Included(name.text()), Bound::Unbounded));
             for (key, holders) in following.take_while(|(key, _)| name.matches(key)) {
                 for (holder, held) in holders.iter().filter_map(|holder| self.by_holder.get_key_value(holder)) {
                     let claims = named.entry(*holder).or_default();

@@ -128,6 +128,29 @@ pub(crate) enum RevealedName<'a> {
     Agent(&'a str),
 }
 
+#[cfg(feature = "cluster")]
+impl<'a> RevealedName<'a> {
+    /// Leaves out each name that another covers, so that no session or agent matches two names of the result.
+    pub(crate) fn without_overlaps(names: impl Iterator<Item = Self>) -> Vec<Self> {
+        let mut names = Vec::from_iter(names);
+        // After sorting, the names that a prefix covers follow it directly.
+        names.sort_by_key(|name| (name.is_agent(), name.text(), !matches!(name, Self::Prefix(_))));
+        names.dedup_by(|later, earlier| later.is_agent() == earlier.is_agent() && earlier.matches(later.text()));
+        names
+    }
+
+    pub(crate) const fn is_agent(self) -> bool {
+        matches!(self, Self::Agent(_))
+    }
+
+    pub(crate) fn text(self) -> &'a str {
+        match self {
+            Self::Session(text) | Self::Prefix(text) => text,
+            Self::Agent(text) => text,
+        }
+    }
+}
+
 impl RevealedName<'_> {
     /// Returns whether `name` is this session or agent, or begins with this prefix.
     pub(crate) fn matches(self, name: &str) -> bool {
@@ -426,6 +449,16 @@ mod tests {
             crate::wire::json::scan(format!("[{filter}]").as_bytes()).unwrap().root,
         )
         .unwrap()
+    }
+
+    #[test]
+    #[cfg(feature = "cluster")]
+    fn overlapping_grants_name_each_session_and_agent_once() {
+        let entries = r#"{"session":["a","ab*","b","c"]},{"session":["a*","ba*"]},{"agent":["c","cd"]}"#;
+        let grants = parse_grant_list(&[entries; 80].join(","));
+        let names = RevealedName::without_overlaps(grants.revealed_names().unwrap());
+        let expected = r#"[Prefix("a"), Session("b"), Prefix("ba"), Session("c"), Agent("c"), Agent("cd")]"#;
+        assert_eq!(format!("{names:?}"), expected);
     }
 
     #[test]
