@@ -1,6 +1,7 @@
 //! Runs the example worker and the producer recipes of every released commit, unchanged, against this relay. They come
 //! from the Git history, so these tests need a full clone.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
@@ -120,6 +121,13 @@ fn write_released_worker(commit: &str) -> String {
     path.display().to_string()
 }
 
+/// Returns the script with which a release's manual publishes tasks.
+fn read_released_producer(commit: &str) -> String {
+    let (_, page, _) = RELEASES.into_iter().find(|(own, ..)| *own == commit).unwrap();
+    let page = read_file_at_commit(commit, page);
+    code_blocks(&page, "sh").find(|block| block.contains("session_id=boss")).unwrap().to_owned()
+}
+
 fn numbered_tasks(prefix: &str, count: usize) -> Vec<Value> {
     (0..count).map(|number| new_event("task.submitted", json!({"do": format!("{prefix}{number}")}))).collect()
 }
@@ -144,10 +152,8 @@ fn assert_released_workers_survive_restart(commits: &[&str]) {
         let worker = write_released_worker(commit);
         fleet.spawn_python_worker(&[&worker]);
     }
-    let (commit, page, _) = RELEASES.into_iter().find(|(commit, ..)| *commit == commits[0]).unwrap();
-    let page = read_file_at_commit(commit, page);
-    let producer = code_blocks(&page, "sh").find(|block| block.contains("session_id=boss")).unwrap();
-    let outcome: Value = serde_json::from_str(&run_manual_script(producer, &fleet.server)).unwrap();
+    let producer = read_released_producer(commits[0]);
+    let outcome: Value = serde_json::from_str(&run_manual_script(&producer, &fleet.server)).unwrap();
     assert_eq!(outcome, json!({"accepted": 2, "rejected": 0, "errors": []}));
 
     // The workers reject a task without a job.
@@ -183,13 +189,22 @@ fn assert_released_workers_survive_restart(commits: &[&str]) {
 #[test]
 #[ignore = "needs Python"]
 fn the_worker_and_producer_of_each_release_run_every_task_once() {
-    let commits: Vec<_> = RELEASES.iter().filter(|(.., has_worker)| *has_worker).map(|(commit, ..)| *commit).collect();
-    std::thread::scope(|scope| {
-        commits
-            .iter()
-            .for_each(|&commit| _ = scope.spawn(move || assert_released_workers_survive_restart(&[commit, commit])));
-        scope.spawn(|| assert_released_workers_survive_restart(&commits));
-    });
+    const RELAYS_AT_ONCE: usize = 3;
+    let mut seen = BTreeSet::new();
+    let is_distinct = |commit: &&str| {
+        seen.insert((read_file_at_commit(commit, "docs/examples/worker.py"), read_released_producer(commit)))
+    };
+    let with_worker = RELEASES.iter().filter(|(.., has_worker)| *has_worker).map(|(commit, ..)| *commit);
+    let commits: Vec<_> = with_worker.filter(is_distinct).collect();
+
+    for batch in commits.chunks(RELAYS_AT_ONCE) {
+        std::thread::scope(|scope| {
+            for &commit in batch {
+                scope.spawn(move || assert_released_workers_survive_restart(&[commit, commit]));
+            }
+        });
+    }
+    assert_released_workers_survive_restart(&commits);
 }
 
 #[test]
