@@ -47,7 +47,7 @@ export class RelayChatTransport {
   #failure;
   /** The latest turn whose failure the chat has been told. @type {string | undefined} */
   #failedRun;
-  /** The answers that were cut off, at a revision of the conversation. @type {{revision: number, ids: Set<unknown>} | undefined} */
+  /** The ids of the cut-off answers in a list of messages. @type {{messages: object, ids: Set<unknown>} | undefined} */
   #cutOff;
   /** Makes `sync` update its chat soon. @type {(() => void) | undefined} */
   #wake;
@@ -113,9 +113,9 @@ export class RelayChatTransport {
 
   /** Returns whether a stop or a failure has ended a stored answer. @param {string} messageId */
   isCutOff(messageId) {
-    // A page asks this for each message that it renders.
-    const { revision } = this.#conversation;
-    if (this.#cutOff?.revision !== revision) this.#cutOff = { revision, ids: cutOffIds(this.#conversation) };
+    // A page asks this for each message that it renders. Each stored event replaces the list.
+    const { messages } = this.#conversation;
+    if (this.#cutOff?.messages !== messages) this.#cutOff = { messages, ids: cutOffIds(this.#conversation) };
     return this.#cutOff.ids.has(messageId);
   }
 
