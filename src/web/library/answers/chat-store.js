@@ -124,8 +124,7 @@ export class ChatStore {
 
   /** @param {Pick<Snapshot, "conversation" | "position">} read @returns {Promise<Snapshot>} */
   async #snapshotOf(read) {
-    // The application may change its messages, but the cache has their events.
-    const stored = unpackMessages(read.conversation).map(closeMessage).map(deepCopy);
+    const stored = unpackMessages(read.conversation).map(closeMessage);
     const turn = read.conversation.openTurn;
     const lacksAnswer = turn && replyIdOf(turn) === undefined;
     // A regeneration that does not finish replaces nothing.
@@ -144,15 +143,6 @@ export class ChatStore {
     const others = stored.filter((other) => other !== continued);
     return { ...read, stored: [...others, message], salvage: { role: "assistant", salvages: turn.run, ...fields } };
   }
-}
-
-/** Copies a JSON value. Unlike `structuredClone`, this shares the strings. @template T @param {T} value @returns {T} */
-function deepCopy(value) {
-  if (!value || typeof value !== "object") return value;
-  if (Array.isArray(value)) return /** @type {T} */ (value.map(deepCopy));
-  const copy = { ...value };
-  for (const name in copy) copy[name] = deepCopy(copy[name]);
-  return copy;
 }
 
 /** Returns whether the loaded turns have a message, even a replaced one. True without an id. @param {Conversation} conversation @param {string | undefined} id */

@@ -1,10 +1,10 @@
 // @ts-check
 // Keeps the events of long conversations on a server, so that a turn reads only the newest ones from the relay.
 //
-// No event is used unchecked. Each read asks the relay, with the current token, for the session's first event and its
-// number of events, and reads the last exchange again. An erasure, an eviction, a late event or a lost grant changes
-// one of these, and the whole conversation is then read from the relay.
-import { MESSAGE_TYPES } from "./format.js";
+// Each read asks the relay, with the current token, for the session's first and latest event and its number of events,
+// and reads the last exchange again. An erasure, an eviction, a late event or a lost grant changes one of these, and
+// the whole conversation is then read from the relay. Two changes go unnoticed: damage to an older event on disk, and a
+// grant that lowers the capture level of only some older messages of an agent.
 import { isSameJson } from "./ui-messages.js";
 
 /**
@@ -24,9 +24,9 @@ const CACHED_CHARS_MIN = 64 << 10;
 const CHAR_BYTES = 2;
 const VALUE_BYTES = 96;
 
-/** @internal All readers get the same events, so none may change them. */
+/** @internal No reader gets the kept objects themselves, because the application may change its messages. */
 export class HistoryCache {
-  /** The conversations, least recently read first. @type {Map<string, {kept: KeptEvent[], bytes: number}>} */
+  /** The conversations, least recently read first. @type {Map<string, KeptEvent[]>} */
   #entries = new Map();
   #bytes = 0;
   #limits;
@@ -42,108 +42,120 @@ export class HistoryCache {
    * @param {string} name @param {Source} source @returns {ReadHistory}
    */
   historyFor(name, source) {
-    /** The pages so far, oldest first. @type {HistoryPage[]} */
-    const pages = [];
+    /** The events so far, or `undefined` once they cannot be kept. @type {KeptEvent[] | undefined} */
+    let kept = [];
     return async (session, query) => {
       if (session !== name) return source.history(session, query);
-      const whole = pages.length ? undefined : await this.#refresh(name, source);
+      const whole = query?.before ? undefined : await this.#refresh(name, source);
       if (whole) return whole;
 
       this.forget(name);
       const page = await source.history(name, query);
-      pages.unshift(page);
-      if (!page.next && !pages.some(reportsLoss)) this.#keep(name, pages.flatMap(keptEventsOf));
+      kept &&= this.#prepend(page, kept);
+      if (kept && !page.next && sum(kept, "chars") >= CACHED_CHARS_MIN) this.#keep(name, deepCopy(kept));
       return page;
     };
   }
 
   /** @param {string} name */
   forget(name) {
-    this.#bytes -= this.#entries.get(name)?.bytes ?? 0;
+    this.#bytes -= sum(this.#entries.get(name) ?? [], "bytes");
     this.#entries.delete(name);
   }
 
   /**
    * Returns the whole conversation, unless the relay's differs from the kept one by more than newer events.
-   * @param {string} name @param {Source} source
+   * @param {string} name @param {Source} source @returns {Promise<HistoryPage | undefined>}
    */
   async #refresh(name, { history, summary }) {
-    const known = this.#entries.get(name)?.kept;
+    const known = this.#entries.get(name);
     const stored = known && (await summary());
     if (!known || !stored || !isSameJson(stored.first, known[0].event)) return undefined;
 
     const reused = lastExchangeIndex(known);
-    /** @type {HistoryPage[]} */
-    const pages = [];
-    for (let left = stored.events - reused; left > 0 && pages[0]?.next !== null; left -= pages[0].events.length)
-      pages.unshift(await history(name, { limit: left, before: pages[0]?.next }));
+    const count = stored.events - reused;
+    if (count < 1) return undefined;
+    const first = await history(name, { limit: count });
+    let newest = this.#prepend(first, []);
+    for (let page = first; newest && newest.length < count && page.next; newest = this.#prepend(page, newest))
+      page = await history(name, { limit: count - newest.length, before: page.next });
 
-    // If the relay's count fits, exactly `reused` events precede these.
-    const newest = pages.flatMap(keptEventsOf);
-    const isAligned = reused + newest.length === stored.events && isSameJson(newest[0]?.event, known[reused].event);
+    // If these are the last events that the relay has counted, exactly `reused` events precede them.
+    const isCounted = newest?.length === count && isSameJson(stored.latest, newest[count - 1].event);
+    if (!newest || !isCounted || !isSameJson(newest[0].event, known[reused].event)) return undefined;
     const byId = new Map(newest.map(({ event }) => [event.id, event]));
     const isUnchanged = known.slice(reused).every(({ event }) => isSameJson(event, byId.get(event.id)));
-    if (!isAligned || !isUnchanged || pages.some(reportsLoss)) return undefined;
-
     const kept = [...known.slice(0, reused), ...newest];
-    if (!this.#keep(name, kept)) return undefined;
-    return { ...pages[pages.length - 1], events: kept.map(({ event }) => event), json: [], next: null };
+    if (!isUnchanged || !this.#fits(kept)) return undefined;
+
+    this.#keep(name, kept);
+    const events = kept.map(({ event }) => ({ ...event, data: deepCopy(event.data) }));
+    return { ...first, events, json: [], next: null };
   }
 
   /**
-   * Replaces a conversation's events, and returns whether they are kept.
-   * @param {string} name @param {KeptEvent[]} kept
+   * Returns a page's events followed by newer ones, or `undefined` if they are too large or lack something.
+   * @param {HistoryPage} page @param {KeptEvent[]} newer
    */
-  #keep(name, kept) {
-    const { cacheBytes, historyBytes } = this.#limits;
-    const chars = kept.reduce((sum, { chars }) => sum + chars, 0);
-    const bytes = kept.reduce((sum, { bytes }) => sum + bytes, 0);
-    this.forget(name);
-    // Only a read in pages enforces `historyBytes`.
-    const fits = chars >= CACHED_CHARS_MIN && chars <= historyBytes && bytes <= cacheBytes;
-    if (!fits) return false;
+  #prepend({ events, json, evicted, damaged }, newer) {
+    // The content would still be missing when a later token may read it.
+    const lacksContent = events.some(({ seq, capture }) => seq !== undefined && capture !== "full");
+    if (evicted || damaged || lacksContent) return undefined;
+    const older = events.map((event, index) => ({ event, chars: json[index].length, bytes: memoryOf(event) }));
+    const kept = [...older, ...newer];
+    return this.#fits(kept) ? kept : undefined;
+  }
 
-    this.#entries.set(name, { kept, bytes });
-    this.#bytes += bytes;
-    for (const oldest of this.#entries.keys()) if (this.#bytes > cacheBytes) this.forget(oldest);
-    return true;
+  /** Also checks `historyBytes`, which only a read in pages enforces. @param {KeptEvent[]} kept */
+  #fits(kept) {
+    return sum(kept, "chars") <= this.#limits.historyBytes && sum(kept, "bytes") <= this.#limits.cacheBytes;
+  }
+
+  /** @param {string} name @param {KeptEvent[]} kept */
+  #keep(name, kept) {
+    this.forget(name);
+    this.#entries.set(name, kept);
+    this.#bytes += sum(kept, "bytes");
+    for (const oldest of this.#entries.keys()) if (this.#bytes > this.#limits.cacheBytes) this.forget(oldest);
   }
 }
 
-/** @param {HistoryPage} page */
-function reportsLoss({ evicted, damaged }) {
-  return evicted || damaged;
-}
-
-/** @param {HistoryPage} page @returns {KeptEvent[]} */
-function keptEventsOf({ events, json }) {
-  return events.map((event, index) => ({ event, chars: json[index].length, bytes: memoryOf(event) }));
+/** @param {KeptEvent[]} kept @param {"chars" | "bytes"} unit */
+function sum(kept, unit) {
+  return kept.reduce((total, one) => total + one[unit], 0);
 }
 
 /**
  * Estimates the bytes of a parsed value. The length of its JSON would miss most of a list of empty objects.
- * @param {any} value
+ * @param {any} value @returns {number}
  */
 function memoryOf(value) {
-  let bytes = 0;
-  for (const waiting = [value]; waiting.length; bytes += VALUE_BYTES) {
-    const next = waiting.pop();
-    if (typeof next === "string") bytes += CHAR_BYTES * next.length;
-    else
-      for (const name in next) {
-        bytes += CHAR_BYTES * name.length;
-        waiting.push(next[name]);
-      }
-  }
+  let bytes = VALUE_BYTES;
+  if (typeof value === "string") bytes += CHAR_BYTES * value.length;
+  else if (Array.isArray(value)) for (const item of value) bytes += memoryOf(item);
+  else if (typeof value === "object")
+    for (const name in value) bytes += CHAR_BYTES * name.length + memoryOf(value[name]);
   return bytes;
 }
 
+/** Copies a JSON value. Unlike `structuredClone`, this shares the strings. @template T @param {T} value @returns {T} */
+function deepCopy(value) {
+  if (!value || typeof value !== "object") return value;
+  if (Array.isArray(value)) return /** @type {T} */ (value.map(deepCopy));
+  const copy = { ...value };
+  for (const name in copy) copy[name] = deepCopy(copy[name]);
+  return copy;
+}
+
 /**
- * Returns the index from which the events include the last message of each role. A stopped turn's late events follow
- * that index, and reading those messages again shows that the token may still read content.
+ * Returns the index from which the events include the last message of each role and agent. A stopped turn's late events
+ * follow that index, and reading those messages again shows that the token may still read their content.
  * @param {KeptEvent[]} kept
  */
 function lastExchangeIndex(kept) {
-  const indexes = Object.values(MESSAGE_TYPES).map((type) => kept.findLastIndex(({ event }) => event.type === type));
-  return Math.max(Math.min(...indexes), 0);
+  /** @type {Map<string, number>} */
+  const lastIndexes = new Map();
+  for (const [index, { event }] of kept.entries())
+    if (event.type.startsWith("message.")) lastIndexes.set(`${event.type} ${event.agent}`, index);
+  return [...lastIndexes.values()].reduce((a, b) => Math.min(a, b), kept.length - 1);
 }

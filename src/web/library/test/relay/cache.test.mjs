@@ -107,6 +107,14 @@ test("a running answer and the late events of earlier turns reach the model", as
   assert.equal(await ask(server, name, "t"), "secret,a,b,c,q,ok,late,r,half,s,ok,t");
 });
 
+test("a page's stop leaves the cache in use", async () => {
+  const { server, name } = await warmServer();
+  const { run, done } = await server.answer(name, sending("r"), endlessAnswer);
+  await (await open(name)).conversation.cancel(String(run));
+  await done;
+  assert.equal(await fromCache(() => ask(server, name, "s")), "secret,a,b,c,q,ok,r,half,s");
+});
+
 test("erased text is not used, even if the conversation has begun again with the same ids", async () => {
   const other = new ChatPublisher({ ...backend, token: jwt("backend", { ...GRANTS.backend, erase: true }) });
   for (const remove of [erase, (/** @type {string} */ name) => other.delete(name)]) {
@@ -150,6 +158,17 @@ test("a token that has lost access gets nothing from the cache", async () => {
   }
 });
 
+test("the cache follows a token that loses or gains the content of one agent's older messages", async () => {
+  let token = backend.token;
+  const { server, name } = await warmServer({ token: () => token });
+  await ask(new ChatPublisher({ ...backend, agent: "doctor" }), name, "private");
+  await ask(server, name, "r");
+  const filter = { session: "acme/*" };
+  const read = [{ filter: { ...filter, agent: "assistant" } }, { filter, capture: "metadata" }];
+  for (token of [backend.token, jwt("backend", { ...GRANTS.backend, read }), backend.token])
+    assert.equal(textsOf(await server.messages(name)).includes("private"), token === backend.token);
+});
+
 test("evicted messages are not used, and neither are those that a restart has lost", async () => {
   const relay = await startRelay({ args: ["--buffer", "15"] });
   const evicting = await warmServer({ url: relay.url });
@@ -187,6 +206,10 @@ test("the application cannot change the cache through its messages", async () =>
     first.metadata.tags.push("changed");
   };
   spoil(await server.messages(name));
+  // This server's first read fills its cache.
+  const other = new ChatPublisher(backend);
+  spoil(await other.messages(name));
+  assert.deepEqual((await fromCache(() => other.messages(name))).slice(0, 4), recordWith("secret"));
   const generate = (/** @type {unknown} */ _, /** @type {any[]} */ messages) => (spoil(messages), streamOf([]));
   await (
     await server.answer(name, sending("r"), generate)
