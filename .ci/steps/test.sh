@@ -33,7 +33,7 @@ stop_postgres() {
 # with_test_build ARGUMENT…: runs `timeout ARGUMENT…` with the test build's settings. Without them, Cargo would build
 # the relay and its tests again.
 with_test_build() {
-    RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/optimise-relay timeout --foreground "$@"
+    CARGO_PROFILE_DEV_OPT_LEVEL=1 RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/optimise-relay timeout --foreground "$@"
 }
 
 # marked REASON: prints a nextest filter for the tests with this #[ignore] reason. `|` separates several reasons.
