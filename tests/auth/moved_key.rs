@@ -327,15 +327,19 @@ pub fn resume_after_irregular_losses(west: &TestCell, east: &mut TestCell) {
         ("acme/continued", "01a", "23"),
         ("acme/late-first", "3a", "14"),
         ("acme/late-last", "3", "41"),
+        ("acme/late-paged", "3a", "1bc4"),
         ("acme/start-kept", "01", "a2"),
         ("acme/end-kept", "01", "a"),
     ];
     publish_around_eviction(west, &sessions);
     let resumes = |cell: &TestCell| {
         let starts = sessions.iter().flat_map(|(name, ..)| (0..5).map(move |seq| (*name, seq)));
+        // A move places `b` and `c` at this position, so a resume from it repeats them.
+        let starts = starts.filter(|start| *start != ("acme/late-paged", 4));
         Vec::from_iter(starts.map(|(name, seq)| (name, seq, resume_at(&cell.relay, name, 0, seq))))
     };
     let expected = resumes(west);
+    let token = west.relay.get("/history?session=acme/late-paged&limit=2").json()["next"].as_str().unwrap().to_owned();
     let check = |cell: &TestCell| {
         let differing = resumes(cell).into_iter().filter(|found| found.2.is_some() && !expected.contains(found));
         assert_eq!(Vec::from_iter(differing), [], "resumes without a notice");
@@ -343,6 +347,8 @@ pub fn resume_after_irregular_losses(west: &TestCell, east: &mut TestCell) {
             assert_eq!(resume_at(&cell.relay, name, 0, last), Some(vec![]), "{name}");
         }
         assert_eq!(history(&cell.relay, "acme/end-lost")["last"]["seq"], 1);
+        let older = cell.relay.get(&format!("/history?session=acme/late-paged&before={token}")).json();
+        assert_eq!(older["events"][1]["id"], "acme/late-paged-b", "{older}");
     };
 
     assign([west, east], TO_EAST);
@@ -382,7 +388,10 @@ pub fn continue_after_the_source_has_evicted(west: &TestCell, east: &TestCell) {
     let copied = sessions.map(|(name, ..)| events_like(name, "01")).concat();
     assert_eq!(request_as_mover(east, "POST", "/events?copy=1", &copied.join("\n")).status, 202);
     for _ in 0..2 {
-        assert_eq!(expect_moved(west, east, &[]), "copied and verified acme: 2 sessions, 4 events\n");
+        let Output { status, stdout, stderr } = run_move(west, east, &[]);
+        let notices = String::from_utf8(stderr).unwrap();
+        assert!(status.success() && notices.contains("cannot be verified"), "{notices}");
+        assert_eq!(stdout, b"copied and verified acme: 2 sessions, 4 events\n");
     }
     assign([west, east], "east");
     expect_moved(west, east, &["--remove-old-copy"]);

@@ -15,6 +15,7 @@ use super::cell::{
     ALL, CellKey, CopyEnds, LossEnd, ReplayedEvent, SessionHashes, SessionLoss, SessionSummary, position_after_losses,
 };
 use crate::client::event_attributes::EventAttributes;
+use crate::client::print_notice;
 
 const REMEDY: &str = "if it lacks space or has an outdated copy, take the mark out of the map, remove its copy with \
                       --remove-old-copy and the two URLs exchanged, and begin again";
@@ -39,9 +40,18 @@ pub(super) fn copy_and_verify(source: &CellKey<'_>, destination: &CellKey<'_>) -
     let summarize =
         |cell: &CellKey<'_>, filter: &str, starts: &SessionHashes| cell.summarize(filter, starts, is_from_replay);
 
-    let CopyEnds { kept, missing } = source.find_ends_of(&summarize(destination, ALL, &SessionHashes::new())?)?;
+    let copied = summarize(destination, ALL, &SessionHashes::new())?;
+    let CopyEnds { kept, missing } = source.find_ends_of(&copied)?;
     if let Some(name) = missing.first() {
         return Err(destination.describe(format!("it has events of {name} that the source lacks; {REMEDY}")).into());
+    }
+    // An interrupted copy looks the same as an outdated one whose session was erased and then begun again.
+    if let Some(name) = copied.keys().find(|name| !kept.contains_key(*name)) {
+        let unverified = format!(
+            "it keeps events of sessions such as {name} that cannot be verified, because the source has evicted their \
+             positions, and a gap may follow them; {REMEDY}"
+        );
+        print_notice(&format!("warning: {}", destination.describe(unverified)));
     }
     let marked = copy_events(source, kept, &evicted, &mut batches)?;
 

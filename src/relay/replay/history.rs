@@ -16,7 +16,7 @@ use super::event_store::{
 use super::page_router::CacheGuard;
 use super::page_writer::ReplayPageWriter;
 use super::visibility::{excludes_type, filter_reveals_session, grants_reveal_session};
-use crate::relay::buffer::{Marks, agent_hash};
+use crate::relay::buffer::{EventSortKey, Marks, agent_hash};
 use crate::relay::event::{Attribute, Capture, Event};
 use crate::relay::filter::Filter;
 use crate::relay::mail::history::{
@@ -185,7 +185,7 @@ impl HistoryReader<'_, '_> {
         };
 
         if self.limit > 0 {
-            self.check_page_start(listing)?;
+            self.check_page_start(listing, &marks)?;
             let scan = store.scan_by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {
                 self.found.has_more = self.found.items.len() >= self.limit;
                 if self.found.has_more || self.work.is_full() {
@@ -221,13 +221,13 @@ impl HistoryReader<'_, '_> {
 
     /// Makes a page begin with all events at the position of `before`, unless that key still belongs to the event that
     /// ended the previous page. The page then repeats events instead of skipping any.
-    fn check_page_start(&mut self, listing: &mut EventListing) -> StoreResult<()> {
+    fn check_page_start(&mut self, listing: &mut EventListing, marks: &Marks) -> StoreResult<()> {
         let Some((key, expected_id)) = listing.before.zip(listing.expected_id) else { return Ok(()) };
         let (store, selection) = (self.store, self.selection);
         let up_to_key = KeyRange::Before(Some(key.with_arrival(key.arrival().saturating_add(1))));
 
         let mut id = None;
-        _ = store.scan_by_position(&listing.session, up_to_key, selection, &mut |item| {
+        let scan = store.scan_by_position(&listing.session, up_to_key, selection, &mut |item| {
             if item.key() == key {
                 id = self.parse_if_matching(item).map(|event| agent_hash(event.id()));
             }
@@ -236,7 +236,10 @@ impl HistoryReader<'_, '_> {
 
         listing.expected_id = None;
         if id != Some(expected_id) {
-            listing.before = Some(key.with_arrival(u64::MAX));
+            // If an event without `seq` follows a late event, a move places it at the end of the session's losses.
+            let has_older_events = scan.is_break();
+            let position = key.sort_position().max(marks.end_of_losses().filter(|_| has_older_events));
+            listing.before = Some(EventSortKey::new(position, u64::MAX));
         }
         Ok(())
     }
