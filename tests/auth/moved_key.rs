@@ -294,7 +294,7 @@ pub fn repeat_while_the_source_evicts(west: &TestCell, east: &TestCell) {
     assign([west, east], TO_EAST);
     expect_moved(west, east, &[]);
     west.fill_until(|| history(&west.relay, "filler/first")["evicted"] == true);
-    assert_eq!(expect_moved(west, east, &[]), "copied and verified acme: 1 sessions, 3 events\n");
+    assert_eq!(expect_moved(west, east, &["--accept-loss"]), "copied and verified acme: 1 sessions, 3 events\n");
 
     assign([west, east], "east");
     for (session, events) in [("acme/gone", 3), ("acme/trimmed", 6)] {
@@ -388,7 +388,12 @@ pub fn continue_after_the_source_has_evicted(west: &TestCell, east: &TestCell) {
     let copied = sessions.map(|(name, ..)| events_like(name, "01")).concat();
     assert_eq!(request_as_mover(east, "POST", "/events?copy=1", &copied.join("\n")).status, 202);
     for _ in 0..2 {
-        let Output { status, stdout, stderr } = run_move(west, east, &[]);
+        // The copied events could also be from before an erasure.
+        let refused = run_move(west, east, &[]);
+        let error = String::from_utf8(refused.stderr).unwrap();
+        assert!(!refused.status.success() && error.contains("cannot be verified"), "{error}");
+
+        let Output { status, stdout, stderr } = run_move(west, east, &["--accept-loss"]);
         let notices = String::from_utf8(stderr).unwrap();
         assert!(status.success() && notices.contains("cannot be verified"), "{notices}");
         assert_eq!(stdout, b"copied and verified acme: 2 sessions, 4 events\n");

@@ -42,7 +42,7 @@ fn a_resume_after_a_move_gets_every_event_or_a_notice() {
 }
 
 #[test]
-fn a_killed_move_continues_although_the_source_has_evicted_past_it() {
+fn a_move_that_the_source_has_evicted_past_continues_only_if_the_loss_is_accepted() {
     continue_after_the_source_has_evicted(&TestCell::start("west", &SMALL), &TestCell::start("east", &[]));
 }
 

@@ -75,7 +75,7 @@ fn a_resume_after_a_move_gets_every_event_or_a_notice() {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_killed_move_continues_although_the_source_has_evicted_past_it() {
+fn a_move_that_the_source_has_evicted_past_continues_only_if_the_loss_is_accepted() {
     from_and_to_a_cluster(|west, east| continue_after_the_source_has_evicted(west, east));
 }
 

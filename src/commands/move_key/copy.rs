@@ -1,8 +1,9 @@
 //! Copies a key from its source to its destination, and compares the two.
 //!
 //! A repeated copy continues each session after the destination's last event, so it does not depend on the relay's
-//! search for duplicates. The source may evict events at any time, even beyond that event. The destination may
-//! therefore have events of an evicted session that precede all of the source's, but no other difference passes.
+//! search for duplicates. The source may evict events at any time. The destination may therefore have events of an
+//! evicted session that precede all of the source's, but no other difference passes. If the source has evicted the
+//! destination's last event too, nothing shows that both have the same session, so only `--accept-loss` continues.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -15,7 +16,6 @@ use super::cell::{
     ALL, CellKey, CopyEnds, LossEnd, ReplayedEvent, SessionHashes, SessionLoss, SessionSummary, position_after_losses,
 };
 use crate::client::event_attributes::EventAttributes;
-use crate::client::print_notice;
 
 const REMEDY: &str = "if it lacks space or has an outdated copy, take the mark out of the map, remove its copy with \
                       --remove-old-copy and the two URLs exchanged, and begin again";
@@ -47,11 +47,10 @@ pub(super) fn copy_and_verify(source: &CellKey<'_>, destination: &CellKey<'_>) -
     }
     // An interrupted copy looks the same as an outdated one whose session was erased and then begun again.
     if let Some(name) = copied.keys().find(|name| !kept.contains_key(*name)) {
-        let unverified = format!(
-            "it keeps events of sessions such as {name} that cannot be verified, because the source has evicted their \
-             positions, and a gap may follow them; {REMEDY}"
-        );
-        print_notice(&format!("warning: {}", destination.describe(unverified)));
+        destination.report_loss(&format!(
+            "it has events of sessions such as {name} that cannot be verified, because the source has evicted their \
+             positions; they may have been erased there, and a gap may follow them; {REMEDY}"
+        ))?;
     }
     let marked = copy_events(source, kept, &evicted, &mut batches)?;
 
