@@ -227,7 +227,8 @@ pub(crate) struct MoveCommand {
     /// Erase the key from the cell that it has left, once the map assigns it to the other
     #[arg(long)]
     pub(crate) remove_old_copy: bool,
-    /// Continue although a cell reports damage or an incomplete list, or the new owner lacks part of the old copy
+    /// Continue although a cell reports damage or an incomplete list, an earlier copy cannot be verified, or the new
+    /// owner lacks part of the old copy
     #[arg(long)]
     pub(crate) accept_loss: bool,
 }
