@@ -605,9 +605,11 @@ fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
         write_codex_file(&setup.home, "hooks.json", HOOKS);
         write_codex_file(&setup.home, "config.toml", TRUSTED);
         let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
-        agent.start_hook(&transcript.hook_input("UserPromptSubmit", "t"), REDACTED[0]).wait_for_output();
+        let prompt = agent.start_hook(&transcript.hook_input("UserPromptSubmit", "t"), REDACTED[0]);
+        assert_eq!(prompt.wait_for_output(), "");
         transcript.append(&[commentary("t", "Working")]);
-        wait_until("the commentary is published", || published_texts(&setup) == ["Working"]);
+        wait_until("the commentary is published", || !published_texts(&setup).is_empty());
+        assert_eq!(published_texts(&setup), ["Working"], "{:?}", setup.published_events());
 
         match &change {
             Some((name, text)) => write_codex_file(&setup.home, name, text),
