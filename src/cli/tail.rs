@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, value_parser};
 
 use super::client::{CAPTURE_LEVELS, ClientOptions, SEVERITIES, client_help, parse_session_prefix};
-use crate::ops::config::EventSelection;
+use crate::client::subscription::EventSelection;
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = client_help(TAIL_EXAMPLES))]

@@ -11,11 +11,23 @@ use super::feed::Feed;
 use super::feed::message::{ReceivedCursor, ServerMessage, parse_retry_delay};
 use super::http_client::percent_encode;
 use super::relay_link::{FEED_READ_TIMEOUT, RelayLink};
-use crate::ops::config::EventSelection;
 use crate::wire::json::{Kind, ObjectWriter, array, quoted, unescape, value_at};
 
 /// Maximum bytes of positions to send in a URL. Proxies accept about 8 KiB of headers.
 pub(crate) const FROM_BYTES_MAX: usize = 6 << 10;
+
+/// The events that a command reads.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EventSelection {
+    /// The accepted values of `session`, `type` and `agent`.
+    pub(crate) having: Vec<(&'static str, Vec<String>)>,
+    /// The lowest severity to show.
+    pub(crate) severity: Option<String>,
+    /// Further conditions, as a JSON filter.
+    pub(crate) filter: Option<String>,
+    /// The capture ceiling.
+    pub(crate) capture: Option<String>,
+}
 
 /// The events that a command such as `tail` or `notify` asks a relay for.
 pub(crate) struct TailSubscription<'a> {

@@ -15,8 +15,8 @@ use crate::client::print_notice;
 use crate::client::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
-use crate::client::subscription::TailSubscription;
-use crate::ops::config::{Config, EventSelection};
+use crate::client::subscription::{EventSelection, TailSubscription};
+use crate::ops::config::Config;
 use crate::relay::event::DISMISSAL_EXTENSION;
 
 /// Maximum dismissals per request.

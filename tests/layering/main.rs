@@ -57,7 +57,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("client", &["ops", "wire", "base", "limits"]),
-    ("cli", &["ops"]),
+    ("cli", &["client::subscription", "ops"]),
     (
         "coding_agents",
         &["cli", "client", "relay::capture", "relay::event", "relay::questions::closing_rules", "ops", "wire", "base"],

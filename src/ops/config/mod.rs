@@ -10,8 +10,6 @@
 mod admin_listener;
 mod database_url;
 mod embedded;
-#[cfg(feature = "client")]
-mod event_selection;
 mod failover;
 mod file;
 mod flags;
@@ -38,8 +36,6 @@ use std::sync::Arc;
 pub(crate) use admin_listener::AdminSettings;
 pub(crate) use database_url::DatabaseUrl;
 pub(crate) use embedded::EmbeddedSettings;
-#[cfg(feature = "client")]
-pub(crate) use event_selection::EventSelection;
 pub(crate) use flags::Flags;
 pub(crate) use reload::ReloadError;
 #[cfg(feature = "client")]
