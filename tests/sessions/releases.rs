@@ -107,11 +107,19 @@ fn assert_walkthrough_matches_manual(commit: &str, page: &str) {
 #[test]
 #[ignore = "needs other programs"]
 fn the_walkthrough_of_each_release_prints_what_its_manual_shows() {
-    std::thread::scope(|scope| {
-        RELEASES
-            .iter()
-            .for_each(|(commit, page, _)| _ = scope.spawn(|| assert_walkthrough_matches_manual(commit, page)));
-    });
+    check_in_parallel(&RELEASES, |(commit, page, _)| assert_walkthrough_matches_manual(commit, page));
+}
+
+/// Runs `check` for each release, but only for a few at once, because each starts a relay.
+fn check_in_parallel<T: Sync>(releases: &[T], check: impl Fn(&T) + Sync) {
+    const RELAYS_AT_ONCE: usize = 3;
+    for batch in releases.chunks(RELAYS_AT_ONCE) {
+        std::thread::scope(|scope| {
+            for release in batch {
+                scope.spawn(|| check(release));
+            }
+        });
+    }
 }
 
 /// Writes a release's example worker to a new file, and returns its path.
@@ -189,7 +197,6 @@ fn assert_released_workers_survive_restart(commits: &[&str]) {
 #[test]
 #[ignore = "needs Python"]
 fn the_worker_and_producer_of_each_release_run_every_task_once() {
-    const RELAYS_AT_ONCE: usize = 3;
     let mut seen = BTreeSet::new();
     let is_distinct = |commit: &&str| {
         seen.insert((read_file_at_commit(commit, "docs/examples/worker.py"), read_released_producer(commit)))
@@ -197,13 +204,7 @@ fn the_worker_and_producer_of_each_release_run_every_task_once() {
     let with_worker = RELEASES.iter().filter(|(.., has_worker)| *has_worker).map(|(commit, ..)| *commit);
     let commits: Vec<_> = with_worker.filter(is_distinct).collect();
 
-    for batch in commits.chunks(RELAYS_AT_ONCE) {
-        std::thread::scope(|scope| {
-            for &commit in batch {
-                scope.spawn(move || assert_released_workers_survive_restart(&[commit, commit]));
-            }
-        });
-    }
+    check_in_parallel(&commits, |&commit| assert_released_workers_survive_restart(&[commit, commit]));
     assert_released_workers_survive_restart(&commits);
 }
 
