@@ -2,6 +2,10 @@
 # The steps of .ci/run that run the test suites.
 
 newest_postgres=postgresql=18.6
+# The tests of the step `long_tests`. The first two run alone for a minute or more. The others repeat, on another store,
+# a test that the main part runs with a history.
+longest_tests='test(the_rate_of_a_server_with_a_fixed_service_time) or test(expiring_events_that_rotate_through_types)
+    or test(use_chat_passes_the_scenarios_in_) or test(to_find_50_questions_in_a_cluster)'
 
 # Starts a temporary PostgreSQL server on loopback for the store tests. The server refuses to run as root.
 postgres() {
@@ -92,7 +96,12 @@ ignored_tests() {
     [ ! -e "$AEP_TEST_SHARED/PUBLIC_ONLY" ] || skipped "the tests that need unpublished data"
     local matching
     matching=$(marked 'needs a coding agent|needs Firefox|needs --features load')
-    nextest "not $matching" --run-ignored only
+    nextest "not ($matching or $longest_tests)" --run-ignored only
+}
+
+long_tests() {
+    steps test_tools build_tests
+    nextest "$longest_tests" --run-ignored only
 }
 
 real_agents() {
