@@ -294,7 +294,11 @@ pub fn repeat_while_the_source_evicts(west: &TestCell, east: &TestCell) {
     assign([west, east], TO_EAST);
     expect_moved(west, east, &[]);
     west.fill_until(|| history(&west.relay, "filler/first")["evicted"] == true);
-    assert_eq!(expect_moved(west, east, &["--accept-loss"]), "copied and verified acme: 1 sessions, 3 events\n");
+    let Output { status, stdout, stderr } = run_move(west, east, &["--accept-loss"]);
+    let notices = String::from_utf8(stderr).unwrap();
+    let mut warnings = notices.lines().filter(|line| line.contains("warning"));
+    assert!(status.success() && warnings.all(|line| line.contains("cannot be verified")), "{notices}");
+    assert_eq!(stdout, b"copied and verified acme: 1 sessions, 3 events\n");
 
     assign([west, east], "east");
     for (session, events) in [("acme/gone", 3), ("acme/trimmed", 6)] {
