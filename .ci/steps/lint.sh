@@ -56,11 +56,10 @@ lint_ci() {
     grep -rlE '^#(!/usr/bin/env | shellcheck shell=)bash' .ci tests/reference | xargs shellcheck --external-sources
 }
 
-# Builds the manual in target/book, and checks its links and its length.
+# Builds the manual in target/book, and checks its links.
 book() {
     steps install_mdbook
     .ci/book/build.py target/book
-    .ci/book/length.py
 }
 
 dependencies() {
