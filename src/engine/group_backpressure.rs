@@ -22,7 +22,7 @@ pub(super) struct GroupBackpressure {
     slows: AtomicU64,
     /// Limits the publishing rate while a consumer is slow.
     throttle: SharedTokenBucket,
-    /// The total of the group's backlogs.
+    /// The total of the group's backlogs, except those of clients that may not slow publishers.
     backlog_bytes: AtomicUsize,
 }
 

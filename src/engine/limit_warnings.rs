@@ -17,11 +17,15 @@ pub(super) enum ProcessLimit {
     Backlog,
     /// A POST was rejected because too many earlier ones still wait, although their clients have left.
     AbandonedRequests,
+    /// An anonymous client was disconnected to free its input.
+    AnonymousInput,
+    /// An anonymous client was disconnected because the backlogs of such clients exceeded their half.
+    AnonymousBacklog,
 }
 
 /// One log throttle per [`ProcessLimit`].
 #[derive(Debug, Default)]
-pub(super) struct LimitWarnings([LogThrottle; 5]);
+pub(super) struct LimitWarnings([LogThrottle; 7]);
 
 impl LimitWarnings {
     /// Counts an occurrence, and logs a warning if one is due.
@@ -52,6 +56,14 @@ impl LimitWarnings {
                     "AEP_MAX_CONNECTIONS is reached by waiting POSTs whose clients have left: rejecting new POSTs; \
                      check for a stalled disk or database"
                 )
+            }
+            ProcessLimit::AnonymousInput => warn!(
+                times,
+                "AEP_RECEIVE_BYTES is reached, or anonymous clients hold half of it: disconnecting anonymous clients \
+                 that send more than 16 KiB at once"
+            ),
+            ProcessLimit::AnonymousBacklog => {
+                warn!(times, "anonymous clients hold half of AEP_BACKLOG_BYTES: disconnecting the slowest of them")
             }
             ProcessLimit::Backlog => {
                 warn!(times, "AEP_BACKLOG_BYTES is reached: disconnecting the slowest consumers to free memory")

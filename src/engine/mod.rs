@@ -37,6 +37,8 @@
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox/mod.rs` |
 //! | Sharing one copy of an event among consumers | `delivery_blocks/mod.rs`, `write_queue/mod.rs`, `connections/message_queueing.rs`, `connections/flush/mod.rs` |
 //! | Upload limits and backpressure | `connections/input_budgets.rs`, `connections/input_queues.rs`, `connections/backpressure.rs` |
+//! | What viewers and anonymous clients may cost | `service/client_policy.rs`, `backlog_totals.rs`, `connections/anonymous_input.rs` |
+//! | The bytes sent to each principal | `connections/principals.rs` |
 //! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_memory_scan.rs` |
 //! | Handling a new subscription before a publish request that arrives with it | `connections/publish_ordering/mod.rs` |
 //! | Moving a connection to another core | `core/migration.rs`, `connections/migration.rs`, `connection_handover.rs` |
@@ -46,6 +48,7 @@
 //! | Large broadcasts through `sendfile` | `delivery_blocks/lending.rs` |
 //! | Messages from background threads to the cores | `mailbox/external_sender.rs` |
 
+mod backlog_totals;
 mod clock;
 mod compression;
 mod connection;

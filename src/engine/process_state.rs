@@ -17,6 +17,7 @@ use rustls::ServerConfig;
 
 use crate::base::mutex::lock;
 use crate::base::time::{Deadline, Now};
+use crate::engine::backlog_totals::BacklogTotals;
 use crate::engine::clock::EngineClock;
 use crate::engine::connection_handover::{Handover, MovedConnectionCounts};
 use crate::engine::core_signal::CoreSignal;
@@ -26,7 +27,7 @@ use crate::engine::limit_warnings::{LimitWarnings, ProcessLimit};
 use crate::engine::mailbox::Inbox;
 use crate::engine::mailbox::wakeup::{WakeCondition, adjust_total_and_check_eased, wake_waiting_cores};
 use crate::engine::receive_buffer::GrowthBudget;
-use crate::engine::service::{Admits, ConnId, CoreId, GROUPS, Group};
+use crate::engine::service::{Admits, ClientClass, ConnId, CoreId, GROUPS, Group};
 use crate::engine::socket::proxy_protocol::ProxyPolicy;
 use crate::engine::waiting_input::{InputSource, SourceCounts, WaitingBytes};
 use crate::limits::{BORROWERS_MAX, CORES_MAX, FAVOUR_BYTES_PER_SECOND_MIN, FAVOUR_TIME, Limits, RECEIVE_BYTES_FREE};
@@ -65,7 +66,7 @@ pub(super) struct ProcessState {
     borrowers: AtomicUsize,
     /// The connection with priority cannot borrow, because there are too many borrowers.
     needs_borrower_slot: AtomicBool,
-    backlog_bytes: AtomicUsize,
+    pub(super) backlogs: BacklogTotals,
     paces: [GroupBackpressure; GROUPS],
     pub(super) control: ControlFlags,
     /// The listener was inherited.
@@ -164,6 +165,7 @@ impl ProcessState {
             receive_buffers: GrowthBudget::new(limits.receiving_bytes_max),
             waiting_bytes: WaitingBytes::new(&limits),
             abandoned_requests: SourceCounts::default(),
+            backlogs: BacklogTotals::new(limits.backlog_bytes_max),
             limits,
             loads: inboxes.iter().map(|_| CoreLoad::default()).collect(),
             opening: inboxes.iter().map(|_| OpeningStatus::default()).collect(),
@@ -180,7 +182,6 @@ impl ProcessState {
             priority_until: Mutex::new(0),
             borrowers: AtomicUsize::new(0),
             needs_borrower_slot: AtomicBool::new(false),
-            backlog_bytes: AtomicUsize::new(0),
             control: ControlFlags::default(),
             is_port_inherited,
             busy_cores: AtomicU64::new(u64::MAX),
@@ -335,6 +336,15 @@ impl ProcessState {
         self.receiving_bytes.load(Ordering::Relaxed) < self.limits.receiving_bytes_max
     }
 
+    /// Returns whether anonymous clients may keep their input, and a further `bytes`.
+    pub(super) fn has_capacity_for_anonymous_input(&self, bytes: usize) -> bool {
+        let source = InputSource::Anonymous;
+        let held = self.receiving_by_source.get(source) + self.waiting_bytes.get(source);
+        held + bytes <= self.limits.receiving_bytes_max / 2
+            && self.has_receive_capacity()
+            && !self.waiting_bytes.is_at_limit()
+    }
+
     /// Returns whether a source may receive even if the receive budget is full. The paused uploads of a stalled source
     /// can keep it full, which would otherwise make all other uploads take turns until the stall ends.
     #[inline]
@@ -441,30 +451,15 @@ impl ProcessState {
         if holder.core() == conn.core() { PRIORITY_BACKOFF_MS } else { 0 }
     }
 
-    /// Changes a connection's share of the backlog totals from `before` to `now` bytes.
-    pub(super) fn update_backlog_totals(&self, group: Option<Group>, before: usize, now: usize) {
-        adjust_total_and_check_eased(&self.backlog_bytes, before, now, |_| ());
+    /// Changes a connection's share of the backlog totals from `before` to `now` bytes. `group` is the one whose
+    /// publishers the connection can delay.
+    pub(super) fn update_backlog_totals(&self, group: Option<Group>, class: ClientClass, before: usize, now: usize) {
+        self.backlogs.update(class, before, now);
         let Some(group) = group else { return };
         let admits = |bytes| Admits::for_queue_size(bytes, self.limits.group_backlog_bytes_max());
         if adjust_total_and_check_eased(self.group_backpressure(group).backlog_bytes_counter(), before, now, admits) {
             wake_waiting_cores(&self.inboxes, WakeCondition::backpressure_eased(group));
         }
-    }
-
-    /// Returns whether the total of all backlogs exceeds its limit.
-    pub(super) fn is_backlog_over_limit(&self) -> bool {
-        self.backlog_bytes.load(Ordering::Relaxed) > self.limits.backlog_bytes_max
-    }
-
-    /// Returns whether the backlogs exceed their limit by an eighth, so that none may grow until some are freed.
-    pub(super) fn is_backlog_far_over_limit(&self) -> bool {
-        let bytes_max = self.limits.backlog_bytes_max;
-        self.backlog_bytes.load(Ordering::Relaxed) > bytes_max.saturating_add(bytes_max / 8)
-    }
-
-    /// Returns the part of the backlog limit that no backlog uses.
-    pub(super) fn unused_backlog_bytes(&self) -> usize {
-        self.limits.backlog_bytes_max.saturating_sub(self.backlog_bytes.load(Ordering::Relaxed))
     }
 
     /// Publishes the cost of a core's costliest backlog, and returns whether it is the highest in the process. If
@@ -663,8 +658,8 @@ mod tests {
     #[test]
     fn only_the_core_with_the_costliest_backlog_disconnects_a_consumer() {
         let process = test_process(2, |limits| limits.backlog_bytes_max = 100);
-        process.update_backlog_totals(None, 0, 101);
-        assert!(process.is_backlog_over_limit());
+        process.update_backlog_totals(None, ClientClass::Trusted, 0, 101);
+        assert!(process.backlogs.excess().is_some());
         assert!(process.has_costliest_backlog(CoreId(0), 60));
         assert!(process.has_costliest_backlog(CoreId(1), 61));
         assert!(!process.has_costliest_backlog(CoreId(0), 60));

@@ -3,6 +3,7 @@
 //! Linux grows the receive buffer of a socket that is read quickly, up to several MiB. If the relay then reads slowly,
 //! because of a rate limit or backpressure, the peer fills that buffer, and nothing can free it. The growth is therefore
 //! limited in advance: all sockets share a budget, and a buffer is frozen while it has taken as much as is still free.
+//! An anonymous WebSocket's buffer is always frozen.
 //!
 //! A distant peer needs a large buffer, because it can send only one buffer per round trip. If the budget denies it one,
 //! the cores shrink idle buffers (`connections/receive_buffer_scan.rs`). Merely not counting those would let them all
@@ -91,10 +92,15 @@ impl ReceiveBuffer {
     /// Freezes or thaws the buffer, because the read that follows may make it grow.
     #[inline]
     pub(super) fn before_read(&mut self, socket: &Socket, budget: &GrowthBudget) {
-        let must_freeze = self.must_freeze(budget);
-        if must_freeze != self.is_frozen {
-            self.is_frozen = must_freeze;
-            socket.freeze_receive_buffer(must_freeze);
+        self.set_frozen(socket, self.must_freeze(budget));
+    }
+
+    /// Stops or allows the buffer's growth.
+    #[inline]
+    pub(super) fn set_frozen(&mut self, socket: &Socket, is_frozen: bool) {
+        if is_frozen != self.is_frozen {
+            self.is_frozen = is_frozen;
+            socket.freeze_receive_buffer(is_frozen);
         }
     }
 

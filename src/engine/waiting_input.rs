@@ -12,21 +12,26 @@ use crate::limits::{BORROWERS_MAX, Limits};
 
 /// A source may always use a limit divided by this number.
 const GUARANTEED_SHARE: usize = 8;
-const SOURCES: usize = 3 * GROUPS;
+const SOURCES: usize = 3 * GROUPS + 1;
 
-/// One kind of input of one protocol.
+/// A kind of input that is counted separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum InputSource {
     Bodies(Group),
     Messages(Group),
     /// The messages of clients that are above their rate limits. They wait even while the protocol is idle.
     ThrottledMessages(Group),
+    /// All input of anonymous clients (`connections/anonymous_input.rs`).
+    Anonymous,
 }
 
 impl InputSource {
-    pub(super) const fn group(self) -> Group {
-        let (Self::Bodies(group) | Self::Messages(group) | Self::ThrottledMessages(group)) = self;
-        group
+    /// Returns the group whose ingest queues can hold the input. Anonymous clients cannot publish, so theirs has none.
+    pub(super) const fn group(self) -> Option<Group> {
+        match self {
+            Self::Bodies(group) | Self::Messages(group) | Self::ThrottledMessages(group) => Some(group),
+            Self::Anonymous => None,
+        }
     }
 
     fn index(self) -> usize {
@@ -34,6 +39,7 @@ impl InputSource {
             Self::Bodies(group) => group.index(),
             Self::Messages(group) => GROUPS + group.index(),
             Self::ThrottledMessages(group) => 2 * GROUPS + group.index(),
+            Self::Anonymous => 3 * GROUPS,
         }
     }
 
@@ -42,7 +48,7 @@ impl InputSource {
     fn progress_index(self) -> usize {
         match self {
             Self::ThrottledMessages(group) => Self::Messages(group).index(),
-            Self::Bodies(_) | Self::Messages(_) => self.index(),
+            Self::Bodies(_) | Self::Messages(_) | Self::Anonymous => self.index(),
         }
     }
 }
@@ -55,6 +61,10 @@ pub(super) struct SourceCounts {
 }
 
 impl SourceCounts {
+    pub(super) fn get(&self, source: InputSource) -> usize {
+        self.by_source[source.index()].load(Ordering::Relaxed)
+    }
+
     pub(super) fn add(&self, source: InputSource, amount: usize) {
         self.by_source[source.index()].fetch_add(amount, Ordering::Relaxed);
         self.total.fetch_add(amount, Ordering::Relaxed);
@@ -73,7 +83,7 @@ impl SourceCounts {
     }
 
     pub(super) fn has_used_share(&self, source: InputSource, limit: usize) -> bool {
-        self.by_source[source.index()].load(Ordering::Relaxed) >= limit.div_ceil(GUARANTEED_SHARE)
+        self.get(source) >= limit.div_ceil(GUARANTEED_SHARE)
     }
 }
 
@@ -96,6 +106,10 @@ impl WaitingBytes {
         let overshoot = limits.body_bytes_max.saturating_mul(BORROWERS_MAX);
         let overfull_bytes = limit.saturating_add(overshoot).saturating_add(limit / GUARANTEED_SHARE);
         Self { counts: SourceCounts::default(), limit, overfull_bytes, progress_at: Default::default() }
+    }
+
+    pub(super) fn get(&self, source: InputSource) -> usize {
+        self.counts.get(source)
     }
 
     pub(super) fn add(&self, source: InputSource, bytes: usize) {
@@ -130,7 +144,7 @@ impl WaitingBytes {
     /// source read more, so without this limit every further throttled client would add to the total.
     pub(super) fn can_take_over_input(&self, source: InputSource) -> bool {
         let bytes_max = self.overfull_bytes.saturating_add(self.limit / GUARANTEED_SHARE);
-        self.counts.by_source[source.index()].load(Ordering::Relaxed) < bytes_max
+        self.get(source) < bytes_max
     }
 
     pub(super) fn last_progress(&self, source: InputSource) -> Now {

@@ -28,7 +28,7 @@ use crate::engine::connection::upload_timer::UploadTimer;
 use crate::engine::connection::websocket::WebSocket;
 use crate::engine::receive_buffer::ReceiveBuffer;
 use crate::engine::service::audience_size::AudienceSize;
-use crate::engine::service::{CoreId, Group};
+use crate::engine::service::{ClientPolicy, CoreId, Group};
 use crate::engine::socket::Socket;
 use crate::engine::waiting_input::InputSource;
 use crate::engine::write_queue::WriteQueue;
@@ -59,6 +59,8 @@ pub(in crate::engine) struct Connection {
     /// The source that `receiving_bytes` counts for.
     pub(in crate::engine) receiving_source: Option<InputSource>,
     pub(in crate::engine) flags: Flags,
+    /// `Some` if the latest request has a principal. Only `ConnectionMut::set_policy` changes it.
+    pub(in crate::engine) principal_policy: Option<ClientPolicy>,
     /// `Some` if its output is compressed.
     pub(in crate::engine) compression: Option<Box<CompressionState>>,
     /// When the write delay allows the next write of events.
@@ -150,6 +152,7 @@ impl Connection {
             receiving_bytes: 0,
             receiving_source: None,
             flags: Flags { writable: true, ..Flags::default() },
+            principal_policy: None,
             compression: None,
             next_event_write: Deadline(0),
             delayed_bytes: 0,
@@ -176,9 +179,20 @@ impl Connection {
         }
     }
 
+    #[inline]
+    pub(in crate::engine) fn policy(&self) -> ClientPolicy {
+        self.principal_policy.unwrap_or_default()
+    }
+
+    /// Returns the group whose publishers this connection's write queue can delay, if there is one.
+    pub(in crate::engine) fn delayed_group(&self) -> Option<Group> {
+        self.backpressure_group().filter(|_| self.policy().slows_publishers)
+    }
+
     /// Returns the source that the current body or message will count for while it waits, if it will count.
     pub(in crate::engine) fn input_source(&self) -> Option<InputSource> {
         match &self.protocol {
+            _ if self.policy().is_anonymous => Some(InputSource::Anonymous),
             ProtocolState::Http(protocol) => protocol.body_group().map(InputSource::Bodies),
             ProtocolState::WebSocket(protocol) if self.flags.throttled => {
                 Some(InputSource::ThrottledMessages(protocol.backpressure_group()))
@@ -195,8 +209,8 @@ impl Connection {
         }
     }
 
-    /// Returns whether this consumer causes backpressure when it reads slowly.
-    pub(in crate::engine) fn causes_backpressure(&self) -> bool {
+    /// Returns whether the connection's protocol waits for a consumer that reads slowly.
+    pub(in crate::engine) fn has_protocol_that_waits(&self) -> bool {
         !matches!(&self.protocol, ProtocolState::WebSocket(protocol) if !protocol.rules().slows)
     }
 
@@ -218,9 +232,11 @@ impl Connection {
             (ClosePhase::Finishing(_) | ClosePhase::Lingering(_), _) => true,
             (ClosePhase::Open, _) if self.flags.parked => false,
             (ClosePhase::Open, ProtocolState::Http(protocol)) => {
-                // Nothing may be queued after a compressed response until that has been written.
-                let is_compressing = self.compression.is_some() && !self.queue.is_empty();
-                protocol.accepts_input() && self.queue.bytes() <= QUEUED_RESPONSE_BYTES_MAX && !is_compressing
+                // Nothing may be queued after a compressed response until that has been written. A principal's response
+                // must be written before the next request replaces the principal.
+                let must_write_first = self.compression.is_some() || self.principal_policy.is_some();
+                let queued_max = if must_write_first { 0 } else { QUEUED_RESPONSE_BYTES_MAX };
+                protocol.accepts_input() && self.queue.bytes() <= queued_max
             }
             (ClosePhase::Open, ProtocolState::WebSocket(protocol)) => protocol.accepts_input(),
             (ClosePhase::Open, ProtocolState::EventStream(_)) => true,

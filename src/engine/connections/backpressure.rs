@@ -17,6 +17,10 @@
 //! queue per [`READING_TIME`], which is less than the queue has left. A burst therefore waits for a reading consumer,
 //! while a stalled one does not delay a steady flow. A protocol can exempt its WebSockets (`WebSocketRules::slows`).
 //!
+//! A connection whose `ClientPolicy` forbids it to slow publishers counts in no row of the table, and its backlog is not
+//! part of its group's. That includes the second row, because a slow consumer's socket is writable after each
+//! acknowledgement, and for many iterations if its output is compressed or waits behind a crowd's.
+//!
 //! Nothing polls. A core that lowers a count below its limit wakes the waiting cores (`mailbox/wakeup.rs`). If only
 //! time can change the result, the core schedules a wakeup ([`NextWakeup`]). The cost per iteration is one check for
 //! each connection with a large queue.
@@ -41,9 +45,10 @@ impl Connections {
         let limits = &resources.limits;
         let mut by_group = [CoreBackpressure { admits: Admits::Everything, slow: false }; GROUPS];
         self.lists.retain_with_large_queue(&mut self.all, |conn| {
+            let Some(group) = conn.delayed_group() else { return false };
             let is_heavy =
                 conn.queue.bytes() > limits.large_queue_threshold_bytes() && conn.accepts_outgoing_messages();
-            if is_heavy && let Some(group) = conn.backpressure_group() {
+            if is_heavy {
                 add_connection_backpressure(&mut by_group[group.index()], conn, now, limits, &resources.next_wakeup);
             }
             is_heavy
@@ -69,9 +74,9 @@ impl Connections {
     /// Returns whether a consumer in `group` has a backlog and is still reading.
     fn has_reading_consumer_with_backlog(&self, group: Group, resources: &CoreResources) -> bool {
         let reads = |id: &ConnId| {
-            let conn = self.get(*id).filter(|conn| conn.backpressure_group() == Some(group));
+            let conn = self.get(*id).filter(|conn| conn.delayed_group() == Some(group));
             let conn = conn.filter(|conn| {
-                conn.causes_backpressure() && conn.queue.backlog_bytes() > 0 && conn.accepts_outgoing_messages()
+                conn.has_protocol_that_waits() && conn.queue.backlog_bytes() > 0 && conn.accepts_outgoing_messages()
             });
             conn.is_some_and(|conn| is_consumer_still_reading(conn, resources.clock.now(), &resources.next_wakeup))
         };
@@ -139,7 +144,7 @@ fn add_connection_backpressure(
         backpressure.admits = backpressure.admits.min(if is_quarter_full { Admits::Nothing } else { Admits::Little });
     } else {
         backpressure.slow |=
-            conn.causes_backpressure() && is_quarter_full && is_consumer_still_reading(conn, now, next_wakeup);
+            conn.has_protocol_that_waits() && is_quarter_full && is_consumer_still_reading(conn, now, next_wakeup);
     }
 }
 

@@ -1,5 +1,5 @@
 //! Decides how much a connection may read, given the two process-wide limits on memory for input. `input_queues.rs`
-//! holds the connections that must wait.
+//! holds the connections that must wait. Anonymous clients follow the rules of `anonymous_input.rs` instead.
 //!
 //! # The receive budget
 //!
@@ -73,7 +73,11 @@ impl ConnectionMut<'_> {
     pub(in crate::engine) fn read_socket(&mut self, into: &mut [u8]) -> io::Result<Received> {
         let conn = &mut *self.conn;
         let budget = &self.resources.process.receive_buffers;
-        conn.receive_buffer.before_read(&conn.socket, budget);
+        if conn.policy().is_anonymous && matches!(conn.protocol, ProtocolState::WebSocket(_)) {
+            conn.receive_buffer.set_frozen(&conn.socket, true);
+        } else {
+            conn.receive_buffer.before_read(&conn.socket, budget);
+        }
         let received = conn.socket.read(into)?;
         if let Received::Bytes(bytes) = received
             && conn.receive_buffer.count_read(bytes, bytes == into.len())
@@ -87,8 +91,13 @@ impl ConnectionMut<'_> {
         Ok(received)
     }
 
-    /// Checks the limits on waiting and on incomplete input.
+    /// Checks the limits on waiting and on incomplete input. An anonymous connection that exceeds them is closed.
     pub(in crate::engine) fn request_read_permit(&mut self) -> ReadPermit {
+        if self.conn.policy().is_anonymous {
+            self.enforce_anonymous_input_limit(0);
+            return ReadPermit::Bytes(RECEIVE_BYTES_FREE);
+        }
+
         // This check comes first, so that a paused upload does not take the priority.
         let waiting_limit = self.read_limit_from_waiting_input();
         if waiting_limit == 0
@@ -182,7 +191,10 @@ impl ConnectionMut<'_> {
 
     /// Brings the connection's deadline forward to its upload's next check.
     pub(in crate::engine) fn schedule_upload_check(&mut self) {
-        let deadline = self.conn.upload_timer().map(UploadTimer::deadline);
+        let deadline = Deadline::earliest([
+            self.conn.upload_timer().map(UploadTimer::deadline),
+            self.next_anonymous_input_check(),
+        ]);
         if let Some(deadline) = deadline.filter(|deadline| *deadline < self.conn.timers.deadline()) {
             self.set_deadline(deadline);
         }

@@ -69,9 +69,9 @@ impl InputCharges {
         }
     }
 
-    pub(in crate::engine) fn on_websocket_paused(&mut self, conn: ConnId, group: Group, message_bytes: usize) {
+    pub(in crate::engine) fn on_websocket_paused(&mut self, conn: ConnId, source: InputSource, message_bytes: usize) {
         if message_bytes > RECEIVE_BYTES_FREE {
-            let (source, bytes) = self.messages.entry(conn).or_insert((InputSource::Messages(group), 0));
+            let (source, bytes) = self.messages.entry(conn).or_insert((source, 0));
             *bytes += message_bytes;
 
             let source = *source;

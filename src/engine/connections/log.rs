@@ -8,19 +8,22 @@
 //! the address that a trusted proxy forwards.
 //!
 //! A PROXY protocol header replaces the peer's address and port. In the admin API, a connection has a `principal` only
-//! after a valid scoped token or JWT. Its `agent` is the name in a WebSocket's hello, or a device's id and account.
+//! after a valid scoped token or JWT, or an anonymous read. Its `agent` is the name in a WebSocket's hello, or a
+//! device's id and account.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tracing::{Level, debug, enabled};
 
 use crate::base::excerpt::excerpt;
-use crate::base::time::Now;
+use crate::base::time::{Deadline, Now};
 use crate::engine::connection::Connection;
-use crate::engine::connections::request_senders::{RequestSender, RequestSenders};
+use crate::engine::connections::forwarded_addresses::ForwardedAddresses;
+use crate::engine::connections::principals::ConnectionPrincipals;
 use crate::engine::service::{ClientIdentity, ClientReport, ConnId, ConnName, CoreId, Ending, Response};
 use crate::engine::socket::Socket;
+use crate::ops::principals::PrincipalUsage;
 use crate::ops::trusted_proxies::TrustedProxies;
 use crate::wire::http1::RequestHead;
 use crate::wire::json;
@@ -30,7 +33,10 @@ use crate::wire::url::Target;
 #[derive(Debug)]
 pub(in crate::engine) struct ConnectionLog {
     by_slot: Vec<Option<Box<ConnectionRecord>>>,
-    senders: RequestSenders,
+    forwarded: ForwardedAddresses,
+    principals: ConnectionPrincipals,
+    /// Whether any connection has had details or a principal. Until then, a write costs only a test of this field.
+    counts_writes: bool,
     /// The rate-limited client that closed last. The service logs its unpublished event after the connection is gone.
     closed_while_throttled: Option<(ConnId, ClientReport)>,
     proxies: Option<TrustedProxies>,
@@ -39,7 +45,11 @@ pub(in crate::engine) struct ConnectionLog {
 
 /// The details of a connection that is on its way to another core.
 #[derive(Debug)]
-pub(in crate::engine) struct MovedRecord(Option<Box<ConnectionRecord>>, RequestSender);
+pub(in crate::engine) struct MovedRecord {
+    record: Option<Box<ConnectionRecord>>,
+    forwarded: Option<IpAddr>,
+    principal: Option<Arc<PrincipalUsage>>,
+}
 
 // With the admin API, each idle consumer has a record.
 const _: () = assert!(size_of::<ConnectionRecord>() <= 96);
@@ -63,7 +73,9 @@ impl ConnectionLog {
     pub(in crate::engine) fn new(is_watched: bool, proxies: Option<TrustedProxies>) -> Self {
         Self {
             by_slot: Vec::new(),
-            senders: RequestSenders::default(),
+            forwarded: ForwardedAddresses::default(),
+            principals: ConnectionPrincipals::default(),
+            counts_writes: false,
             closed_while_throttled: None,
             proxies,
             is_watched,
@@ -86,15 +98,23 @@ impl ConnectionLog {
             self.by_slot.resize_with(slot + 1, || None);
         }
         self.by_slot[slot] = Some(record);
+        self.counts_writes = true;
     }
 
     pub(in crate::engine) fn take_for_move(&mut self, id: ConnId) -> MovedRecord {
-        MovedRecord(self.take_record(id), self.senders.take(id))
+        MovedRecord {
+            record: self.take_record(id),
+            forwarded: self.forwarded.take(id),
+            principal: self.principals.take(id),
+        }
     }
 
-    pub(in crate::engine) fn insert_after_move(&mut self, id: ConnId, MovedRecord(record, sender): MovedRecord) {
-        self.insert_record(id, record);
-        self.senders.insert(id, sender);
+    pub(in crate::engine) fn insert_after_move(&mut self, id: ConnId, moved: MovedRecord) {
+        self.insert_record(id, moved.record);
+        self.forwarded.insert(id, moved.forwarded);
+        if let Some(usage) = &moved.principal {
+            self.record_principal(id, usage);
+        }
     }
 
     /// Removes a connection's details.
@@ -117,13 +137,12 @@ impl ConnectionLog {
 
     /// Returns the sender of a connection's latest request, without its dropped events.
     pub(super) fn client_report(&self, id: ConnId, socket: &Socket) -> ClientReport {
-        let sender = self.senders.get(id);
         let details = self.get(id);
         let peer = || details.map_or_else(|| socket.client_address(), |details| details.peer);
 
         ClientReport {
-            address: sender.forwarded.or_else(|| Some(peer()?.ip().to_canonical())),
-            principal: sender.principal,
+            address: self.forwarded.get(id).or_else(|| Some(peer()?.ip().to_canonical())),
+            principal: self.principals.get(id).map(|usage| usage.name().into()),
             shares_connection: details.is_some_and(|details| details.is_shared),
             dropped: 0,
         }
@@ -133,25 +152,34 @@ impl ConnectionLog {
         self.closed_while_throttled.as_ref().filter(|(closed, _)| *closed == id).map(|(_, client)| client)
     }
 
-    pub(super) fn record_principal(&mut self, id: ConnId, name: &Arc<str>) {
-        self.senders.set_principal(id, name);
+    pub(super) fn record_principal(&mut self, id: ConnId, usage: &Arc<PrincipalUsage>) {
+        self.principals.insert(id, Arc::clone(usage));
+        self.counts_writes = true;
+    }
+
+    /// Adds the bytes sent to their principals' usage if that is due. Returns when to call this again, if any are left.
+    #[inline]
+    pub(super) fn report_sent_bytes_if_due(&mut self, now: Now) -> Option<Deadline> {
+        self.principals.report_if_due(now)
     }
 
     pub(super) fn forget_sender(&mut self, id: ConnId) {
-        self.senders.take(id);
+        self.forwarded.take(id);
+        self.principals.take(id);
     }
 
     /// Replaces the previous request's sender with the client that a trusted proxy names, if any.
     #[inline(never)]
     fn record_forwarded_client(&mut self, id: ConnId, socket: &Socket, head: &RequestHead<'_>) {
         let Some(proxies) = &self.proxies else { return };
-        let previous = self.senders.take(id).forwarded;
+        let previous = self.forwarded.take(id);
+        self.principals.take(id);
 
         // Only a trusted peer has a previous address, which saves a system call for each further request.
         let forwarded = proxies
             .forwarded_client(head.fields_named("x-forwarded-for"))
             .filter(|_| previous.is_some() || socket.is_trusted_proxy(proxies));
-        self.senders.insert(id, RequestSender { forwarded, principal: None });
+        self.forwarded.insert(id, forwarded);
 
         if let Some(details) = self.get_mut(id) {
             details.is_shared |= forwarded != previous && !details.request.is_empty();
@@ -188,7 +216,7 @@ impl ConnectionLog {
 
     #[inline]
     pub(super) fn record_bytes_written(&mut self, id: ConnId, bytes: usize) {
-        if !self.by_slot.is_empty() {
+        if self.counts_writes {
             self.add_byte_counts(id, 0, bytes);
         }
     }
@@ -196,6 +224,7 @@ impl ConnectionLog {
     /// Kept out of line, so that unrecorded reads and writes cost only one comparison.
     #[cold]
     fn add_byte_counts(&mut self, id: ConnId, bytes_in: usize, bytes_out: usize) {
+        self.principals.count_sent_bytes(id, bytes_out);
         if let Some(details) = self.get_mut(id) {
             details.bytes_in += bytes_in as u64;
             details.bytes_out += bytes_out as u64;

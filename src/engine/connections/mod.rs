@@ -7,11 +7,13 @@
 //! Invariant: code that changes what a connection waits for or has to write also updates its lists and its timer.
 
 mod abandoned_requests;
+mod anonymous_input;
 pub(super) mod backpressure;
 mod close;
 pub(super) mod core_resources;
 pub(super) mod flush;
 mod flush_latency;
+mod forwarded_addresses;
 pub(super) mod input_budgets;
 pub(super) mod input_charges;
 mod input_queues;
@@ -20,10 +22,11 @@ mod message_queueing;
 mod migration;
 pub(super) mod outbox;
 pub(super) mod output;
+mod principals;
 pub(super) mod publish_ordering;
 mod receive_buffer_scan;
-mod request_senders;
 pub(super) mod responses;
+mod slot_table;
 pub(super) mod slow_consumers;
 pub(super) mod socket_budget;
 mod socket_memory_scan;
@@ -48,7 +51,7 @@ use crate::engine::connections::work_lists::WorkLists;
 use crate::engine::connections::write_delay::HeldWrites;
 use crate::engine::delivery_blocks::DeliveryBlocks;
 use crate::engine::service::audience_size::AudienceSize;
-use crate::engine::service::{ClientReport, ConnId, ConnName};
+use crate::engine::service::{ClientClass, ClientPolicy, ClientReport, ConnId, ConnName};
 use crate::engine::write_queue::WriteQueue;
 use crate::wire::http1::RequestHead;
 
@@ -191,12 +194,12 @@ impl Connections {
         self.lagging_metric.update(&mut self.all, &mut self.lists, resources);
     }
 
-    /// Returns the backlog that is the first to give up when memory runs out.
-    pub(in crate::engine) fn costliest_backlog(&self, now: Now) -> Option<BacklogCost> {
-        let backlogs = self
-            .lists
-            .backlog_candidates()
-            .filter_map(|id| Some(BacklogCost::for_connection(*id, self.get(*id)?, now)));
+    /// Returns the backlog that is the first to give up when memory runs out, among those of `class` if that is given.
+    pub(in crate::engine) fn costliest_backlog(&self, class: Option<ClientClass>, now: Now) -> Option<BacklogCost> {
+        let backlogs = self.lists.backlog_candidates().filter_map(|id| {
+            let conn = self.get(*id).filter(|conn| class.is_none_or(|class| conn.policy().class() == class))?;
+            Some(BacklogCost::for_connection(*id, conn, now))
+        });
         backlogs.max_by_key(|backlog| backlog.cost).filter(|backlog| backlog.bytes > 0)
     }
 }
@@ -242,15 +245,34 @@ impl ConnectionMut<'_> {
         self.resources.client_report(self.id, self.conn)
     }
 
-    /// Records a request for the log and the admin API.
+    /// Records a request for the log and the admin API, and forgets the previous request's principal.
     #[inline]
     pub(in crate::engine) fn record_request(&mut self, head: &RequestHead<'_>) {
         self.resources.log.record_request(self.id, &self.conn.socket, head);
+        self.set_policy(None);
     }
 
     /// Keeps a request without a valid head from being attributed to the sender of the previous one.
     pub(in crate::engine) fn forget_previous_sender(&mut self) {
         self.resources.log.forget_sender(self.id);
+        self.set_policy(None);
+    }
+
+    /// Sets the policy of the connection's principal, or `None` if it has no principal.
+    #[inline]
+    fn set_policy(&mut self, policy: Option<ClientPolicy>) {
+        if self.conn.principal_policy != policy {
+            self.change_and_recount_backlog(|conn| conn.principal_policy = policy);
+        }
+    }
+
+    /// Makes a change that can alter which totals the connection's backlog belongs to, and transfers the backlog.
+    fn change_and_recount_backlog(&mut self, change: impl FnOnce(&mut Connection)) {
+        let process = &self.resources.process;
+        let backlog = self.conn.queue.backlog_bytes();
+        process.update_backlog_totals(self.conn.delayed_group(), self.conn.policy().class(), backlog, 0);
+        change(self.conn);
+        process.update_backlog_totals(self.conn.delayed_group(), self.conn.policy().class(), 0, backlog);
     }
 
     pub(in crate::engine) fn set_deadline(&mut self, deadline: Deadline) {

@@ -184,14 +184,9 @@ impl ConnectionMut<'_> {
 
     /// Switches the connection's protocol, and transfers its counts in the connection gauge and the backlog totals.
     fn switch_protocol(&mut self, protocol: ProtocolState) {
-        let process = &self.resources.process;
-        let metrics = &self.resources.metrics;
-        metrics.connections.lower(self.conn.kind());
-        let backlog = self.conn.queue.backlog_bytes();
-        process.update_backlog_totals(self.conn.backpressure_group(), backlog, 0);
-        self.conn.protocol = protocol;
-        process.update_backlog_totals(self.conn.backpressure_group(), 0, backlog);
-        metrics.connections.raise(self.conn.kind());
+        self.resources.metrics.connections.lower(self.conn.kind());
+        self.change_and_recount_backlog(|conn| conn.protocol = protocol);
+        self.resources.metrics.connections.raise(self.conn.kind());
     }
 }
 

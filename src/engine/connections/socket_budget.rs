@@ -10,14 +10,18 @@
 //!   for the next.
 //! - A socket that has delivered nothing for [`READING_TIME`] gets nothing more.
 //! - Any socket may hold [`SOCKET_BYTES_FREE`], so a reading consumer always makes progress.
+//! - For a limited client, the last quarter of the share does not count as free, and for an anonymous one the last half.
+//!   Viewers would otherwise shrink a trusted consumer's socket until that consumer slows the publishers.
 //!
 //! What a socket may not take waits in its write queue, where consumers share their bytes.
 
 use std::time::Duration;
 
 use crate::base::time::Now;
+use crate::engine::connection::Connection;
 use crate::engine::connection::socket_memory::SocketMemory;
 use crate::engine::process_state::ProcessState;
+use crate::engine::service::ClientClass;
 use crate::engine::socket::Socket;
 use crate::limits::{READING_TIME, RECEIVE_BYTES_FREE};
 use crate::ops::test_timeouts::test_override_or_default;
@@ -82,41 +86,54 @@ impl SocketBudget {
         of.bytes() >= SOCKET_BYTES_FREE
     }
 
+    /// Returns the usage up to which the sockets of `class` may fill the budget.
+    const fn limit_for(&self, class: ClientClass) -> usize {
+        match class {
+            ClientClass::Trusted => self.limit,
+            ClientClass::Limited => self.limit - self.limit / 4,
+            ClientClass::Anonymous => self.limit / 2,
+        }
+    }
+
     /// Returns how many bytes a socket may be given now.
-    pub(super) fn writable_bytes_for_socket(&self, of: SocketMemory, now: Now) -> usize {
+    pub(super) fn writable_bytes_for_socket(&self, of: SocketMemory, class: ClientClass, now: Now) -> usize {
         if !self.is_over_half_used() {
             return usize::MAX;
         }
-        let free = if of.is_stalled_for(READING_TIME, now) { 0 } else { self.limit.saturating_sub(self.used) };
+        let free =
+            if of.is_stalled_for(READING_TIME, now) { 0 } else { self.limit_for(class).saturating_sub(self.used) };
         free.max(SOCKET_BYTES_FREE).saturating_sub(of.bytes())
     }
 
-    /// Returns whether a socket is worth resetting: less than a quarter of the budget is free, and the socket has
-    /// long been stalled with more than half of an equal part among `sockets`.
-    fn is_stalled_socket_worth_resetting(&self, of: SocketMemory, sockets: usize, now: Now) -> bool {
-        self.used > self.limit - self.limit / 4
-            && of.bytes() > self.limit / 2 / sockets.max(1)
-            && of.is_stalled_for(stall_reset_timeout(), now)
-    }
-
-    /// Returns whether a socket must be reset to free its memory. `may_stall` protects a peer that still answers.
-    pub(super) fn must_reset(
+    /// Returns whether a socket is worth resetting: the budget is tight, less than a quarter of what `class` may fill is
+    /// free, and the socket has long been stalled with more than half of an equal part among `sockets`.
+    fn is_stalled_socket_worth_resetting(
         &self,
-        socket: &Socket,
         of: SocketMemory,
-        may_stall: bool,
+        class: ClientClass,
         sockets: usize,
         now: Now,
     ) -> bool {
+        let limit = self.limit_for(class);
+        self.is_over_half_used()
+            && self.used > limit - limit / 4
+            && of.bytes() > limit / 2 / sockets.max(1)
+            && of.is_stalled_for(stall_reset_timeout(), now)
+    }
+
+    /// Returns whether a connection must be reset to free its socket's memory. `Flags::may_stall` protects a peer that
+    /// still answers.
+    pub(super) fn must_reset(&self, conn: &Connection, sockets: usize, now: Now) -> bool {
+        let is_unprotected = |unanswered| !conn.flags.may_stall || unanswered >= stall_reset_timeout();
         // A Unix socket's output is already with its peer, so a reset would free nothing.
-        self.is_stalled_socket_worth_resetting(of, sockets, now)
-            && socket.unacknowledged_time().is_some_and(|unanswered| !may_stall || unanswered >= stall_reset_timeout())
+        self.is_stalled_socket_worth_resetting(conn.socket_use, conn.policy().class(), sockets, now)
+            && conn.socket.unacknowledged_time().is_some_and(is_unprotected)
     }
 }
 
 fn per_core_budget(process: &ProcessState) -> usize {
     let reserved = process.limits.connections_max.saturating_mul(RECEIVE_BYTES_FREE);
-    reserved.saturating_add(process.unused_backlog_bytes()) / process.cores()
+    reserved.saturating_add(process.backlogs.unused_bytes()) / process.cores()
 }
 
 fn stall_reset_timeout() -> Duration {
@@ -134,9 +151,30 @@ mod tests {
     const SOCKET_BYTES_MAX: usize = 256 << 10;
 
     fn write_within_budget(budget: &mut SocketBudget, socket: &mut SocketMemory, bytes: usize, now: Now) -> usize {
-        let taken = bytes.min(budget.writable_bytes_for_socket(*socket, now)).min(SOCKET_BYTES_MAX - socket.bytes());
+        let taken = bytes
+            .min(budget.writable_bytes_for_socket(*socket, ClientClass::Trusted, now))
+            .min(SOCKET_BYTES_MAX - socket.bytes());
         budget.add_sent_bytes(socket, taken);
         taken
+    }
+
+    #[test]
+    fn viewers_that_fill_their_part_of_the_budget_leave_the_next_class_a_full_buffer() {
+        let mut budget = SocketBudget { limit: LIMIT, used: 0 };
+        let mut open_socket = |class| {
+            let mut socket = SocketMemory::default();
+            let taken = budget.writable_bytes_for_socket(socket, class, Now(1)).min(SOCKET_BYTES_MAX);
+            budget.add_sent_bytes(&mut socket, taken);
+            taken
+        };
+
+        for (class, next) in
+            [(ClientClass::Anonymous, ClientClass::Limited), (ClientClass::Limited, ClientClass::Trusted)]
+        {
+            let taken: Vec<_> = (0..50).map(|_| open_socket(class)).collect();
+            assert_eq!(taken.last(), Some(&SOCKET_BYTES_FREE));
+            assert_eq!(open_socket(next), SOCKET_BYTES_MAX);
+        }
     }
 
     proptest! {
@@ -156,7 +194,7 @@ mod tests {
             let later = Now(1 + RESET_TIME.as_millis() as u64);
             for socket in &mut sockets {
                 socket.set_measured_bytes(socket.bytes() as u32, Now(1));
-                if budget.is_stalled_socket_worth_resetting(*socket, count, later) {
+                if budget.is_stalled_socket_worth_resetting(*socket, ClientClass::Trusted, count, later) {
                     budget.release_socket(socket);
                 }
             }

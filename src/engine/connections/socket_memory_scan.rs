@@ -160,7 +160,7 @@ impl SocketScan {
         let Some(conn) = all.get_mut(id) else { return 0 };
         let budget = &mut resources.socket_budget;
         let holds_memory = budget.measure_socket(&conn.socket, &mut conn.socket_use, now);
-        if holds_memory && budget.must_reset(&conn.socket, conn.socket_use, conn.flags.may_stall, sockets, now) {
+        if holds_memory && budget.must_reset(conn, sockets, now) {
             budget.release_socket(&mut conn.socket_use);
             conn.socket.reset_on_close();
             stalled.push(id);
@@ -173,7 +173,7 @@ impl SocketScan {
         }
 
         if conn.socket_use.had_progress_at_last_measurement()
-            && budget.writable_bytes_for_socket(conn.socket_use, now) > 0
+            && budget.writable_bytes_for_socket(conn.socket_use, conn.policy().class(), now) > 0
         {
             conn.flags.awaits_socket_budget = false;
             ConnectionMut { id, conn, lists, resources }.on_writable();

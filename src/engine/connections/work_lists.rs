@@ -46,7 +46,7 @@ pub(in crate::engine) struct WorkLists {
     compressing: VecDeque<ConnId>,
     /// Connections with queued output and a full socket.
     lagging: Vec<ConnId>,
-    /// Connections whose write queue exceeds `Limits::large_queue_threshold_bytes`.
+    /// Connections that may slow publishers, and whose write queue exceeds `Limits::large_queue_threshold_bytes`.
     heavy: Vec<ConnId>,
     /// Connections that need `Service::on_drained`.
     drained: Vec<ConnId>,
@@ -164,7 +164,7 @@ impl WorkLists {
 
     #[cold]
     pub(super) fn add_with_large_queue(&mut self, id: ConnId, conn: &mut Connection) {
-        if conn.membership.join(WorkList::Heavy) {
+        if conn.policy().slows_publishers && conn.membership.join(WorkList::Heavy) {
             self.heavy.push(id);
         }
     }

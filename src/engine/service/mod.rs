@@ -13,6 +13,7 @@
 pub(crate) mod audience_size;
 mod backpressure;
 mod callbacks;
+mod client_policy;
 mod mail;
 mod outbox;
 mod survey;
@@ -25,6 +26,8 @@ use crate::base::slab::slab_key;
 pub use backpressure::Group;
 pub(crate) use backpressure::{Admits, GROUPS, UnprocessedBytes};
 pub use callbacks::{Flow, HttpError, LateInput, Message, MovedState, ResponseContext, Service, Verdict, Work};
+pub(in crate::engine) use client_policy::ClientClass;
+pub(crate) use client_policy::ClientPolicy;
 pub(crate) use mail::SendLane;
 pub use mail::{Mail, Post};
 pub(crate) use outbox::{OUTPUT_BUFFERS, Outbox, OutputBuffer, Pushed, Run, Unsent};

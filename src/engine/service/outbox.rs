@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::{
-    Admits, ClientReport, ConnId, CoreId, Ending, EventStreamOpen, Group, Response, Survey, UnprocessedBytes,
-    WebSocketClose, WebSocketUpgrade,
+    Admits, ClientPolicy, ClientReport, ConnId, CoreId, Ending, EventStreamOpen, Group, Response, Survey,
+    UnprocessedBytes, WebSocketClose, WebSocketUpgrade,
 };
 #[cfg(doc)]
 use super::{Flow, Service, Verdict};
 use crate::base::time::{Deadline, Now};
 use crate::limits::{Limits, QueueShare};
 use crate::ops::metrics::CoreMetrics;
+use crate::ops::principals::PrincipalUsage;
 
 /// Identifies one of a core's output buffers. Data written consecutively to one buffer is contiguous, so a write queue
 /// can merge it into one entry.
@@ -98,8 +99,9 @@ pub trait Outbox {
     fn peer(&self, conn: ConnId) -> Option<SocketAddr>;
     /// Returns the sender of the connection's latest request. This may make a system call.
     fn client_report(&self, conn: ConnId) -> ClientReport;
-    /// Names the principal of the connection's current request in the log and the admin API.
-    fn record_principal(&mut self, conn: ConnId, name: &Arc<str>);
+    /// Sets the principal of the connection's current request, or of its stream or WebSocket. The engine names it in
+    /// the log and the admin API, counts the bytes sent in `usage`, and applies `policy` until the next request.
+    fn record_principal(&mut self, conn: ConnId, usage: &Arc<PrincipalUsage>, policy: ClientPolicy);
     /// Counts events that a consumer has lost by reading too slowly. The engine logs its first loss.
     fn record_dropped_events(&mut self, conn: ConnId, count: u64);
 

@@ -15,11 +15,13 @@ use std::time::{Duration, SystemTime};
 use super::socket::{PRIORITY_MARK, RequestState, Socket, SocketKind};
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    Admits, ClientReport, ConnId, CoreId, Ending, EventStreamOpen, Group, Mail, OUTPUT_BUFFERS, Outbox, OutputBuffer,
-    Post, Pushed, Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
+    Admits, ClientPolicy, ClientReport, ConnId, CoreId, Ending, EventStreamOpen, Group, Mail, OUTPUT_BUFFERS, Outbox,
+    OutputBuffer, Post, Pushed, Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose,
+    WebSocketUpgrade,
 };
 use crate::limits::{Limits, QueueShare};
 use crate::ops::metrics::CoreMetrics;
+use crate::ops::principals::PrincipalUsage;
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::websocket::frame::encode_text;
 
@@ -260,9 +262,10 @@ impl<M> Outbox for SimOutbox<M> {
         ClientReport { address: self.peer(conn).map(|peer| peer.ip()), ..recorded }
     }
 
-    fn record_principal(&mut self, conn: ConnId, name: &Arc<str>) {
+    /// Ignores the policy, because the simulation chooses the backpressure and the overflows at random.
+    fn record_principal(&mut self, conn: ConnId, usage: &Arc<PrincipalUsage>, _: ClientPolicy) {
         if let Some(socket) = self.sockets.get_mut(&conn) {
-            socket.client.principal = Some(Arc::clone(name));
+            socket.client.principal = Some(usage.name().into());
         }
     }
 

@@ -19,13 +19,14 @@ use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::mailbox::Mailbox;
 use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::service::{
-    Admits, ClientReport, ConnId, CoreId, DisconnectRecord, Ending, EventStreamOpen, GROUPS, Group, Mail, Outbox,
-    OutputBuffer, Post, Pushed, Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose,
+    Admits, ClientPolicy, ClientReport, ConnId, CoreId, DisconnectRecord, Ending, EventStreamOpen, GROUPS, Group, Mail,
+    Outbox, OutputBuffer, Post, Pushed, Response, Run, SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose,
     WebSocketUpgrade,
 };
 use crate::limits::Limits;
 use crate::limits::{PEER_SILENCE_MAX, PROBE_TIME, QueueShare};
 use crate::ops::metrics::CoreMetrics;
+use crate::ops::principals::PrincipalUsage;
 use crate::wire::http1::response::encode_interim_continue;
 use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
 
@@ -45,13 +46,17 @@ impl<M: Mail> Context<M> {
     }
 }
 
-/// Sends the batched messages, resets the capacity checks and frees unreferenced delivery blocks.
+/// Sends the batched messages, resets the capacity checks, reports sent bytes and frees unreferenced delivery blocks.
 pub(in crate::engine) fn end_iteration<M: Mail>(context: &mut Context<M>) {
     let Context { resources, mailbox, checked_cores, .. } = context;
     mailbox.send_batches();
     checked_cores.take();
     if resources.input_charges.has_abandoned_messages() {
         release_abandoned_messages(resources, mailbox);
+    }
+
+    if let Some(at) = resources.log.report_sent_bytes_if_due(resources.clock.now()) {
+        resources.next_wakeup.request_no_later_than(at);
     }
 
     let blocks = resources.output.delivery_blocks();
@@ -65,7 +70,8 @@ pub(in crate::engine) fn end_iteration<M: Mail>(context: &mut Context<M>) {
 #[cold]
 fn release_abandoned_messages<M: Mail>(resources: &mut CoreResources, mailbox: &Mailbox<M>) {
     for source in resources.input_charges.sources_with_abandoned_messages() {
-        if backpressure::strictest_ingest_backpressure_level(mailbox, source.group()) != Admits::Nothing {
+        let is_full = |group| backpressure::strictest_ingest_backpressure_level(mailbox, group) == Admits::Nothing;
+        if !source.group().is_some_and(is_full) {
             resources.input_charges.release_abandoned_messages(source, resources.clock.now());
         }
     }
@@ -144,9 +150,10 @@ impl<M: Mail> Outbox for Context<M> {
         }
     }
 
-    fn record_principal(&mut self, id: ConnId, name: &Arc<str>) {
-        if self.connections.get(id).is_some() {
-            self.resources.log.record_principal(id, name);
+    fn record_principal(&mut self, id: ConnId, usage: &Arc<PrincipalUsage>, policy: ClientPolicy) {
+        if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources) {
+            conn.set_policy(Some(policy));
+            self.resources.log.record_principal(id, usage);
         }
     }
 

@@ -278,6 +278,9 @@ impl<S: Service> ServiceHost<S> {
         };
 
         let message_bytes = if let Message::Text(text) = &message { text.len() } else { 0 };
+        if conn.enforce_anonymous_input_limit(message_bytes) {
+            return (used, false);
+        }
         conn.flags.has_sent_message = true;
         let flow = self.call_service(|service, context| service.on_message(context, id, message));
         if flow == Flow::Park
@@ -287,8 +290,10 @@ impl<S: Service> ServiceHost<S> {
             conn.flags.parked = true;
             let is_throttled = conn.flags.throttled;
             if let Some(group) = conn.backpressure_group() {
+                let source =
+                    if conn.policy().is_anonymous { InputSource::Anonymous } else { InputSource::Messages(group) };
                 let resources = &mut self.context_mut().resources;
-                resources.input_charges.on_websocket_paused(id, group, message_bytes);
+                resources.input_charges.on_websocket_paused(id, source, message_bytes);
                 if is_throttled {
                     resources.input_charges.on_websocket_throttled(id, resources.clock.now());
                 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use tracing::debug;
 
 use crate::base::time::Now;
+use crate::engine::backlog_totals::BacklogExcess;
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::upload_timer::UploadStatus;
 use crate::engine::connections::ConnectionMut;
@@ -151,6 +152,9 @@ impl<S: Service> ServiceHost<S> {
     /// Enforces the timeouts of a connection's upload. Returns whether the upload was rejected.
     pub(super) fn enforce_upload_timeouts(&mut self, id: ConnId) -> bool {
         let Some(mut conn) = self.find_connection(id) else { return false };
+        if conn.enforce_anonymous_input_limit(0) {
+            return true;
+        }
         let (error, close, ending) = match conn.check_upload_timeouts() {
             None | Some(UploadStatus::Good) => return false,
             Some(UploadStatus::TooSlow) => {
@@ -238,21 +242,28 @@ impl<S: Service> ServiceHost<S> {
         }
     }
 
-    /// While the backlogs exceed their total limit, disconnects the consumer with the costliest one, if it is on this
-    /// core.
+    /// While the backlogs exceed a limit (`backlog_totals.rs`), disconnects the consumer with the costliest one, if it
+    /// is on this core.
     pub(super) fn enforce_backlog_limit(&mut self) {
-        while self.context.resources.process.is_backlog_over_limit() {
-            let costliest = self.context.connections.costliest_backlog(self.now());
+        while let Some(excess) = self.context.resources.process.backlogs.excess() {
+            let class = excess.class_to_disconnect();
+            let costliest = self.context.connections.costliest_backlog(class, self.now());
             let resources = &self.context.resources;
             let cost = costliest.map_or(0, |backlog| backlog.cost);
             // A core without backlogs must publish that too.
             let is_costliest = resources.process.has_costliest_backlog(resources.core, cost);
-            if !is_costliest {
-                return;
+            if costliest.is_none() && class.is_some() {
+                // The core that has such a backlog may be asleep, and may never have published its cost.
+                resources.process.wake_sleeping_cores();
+                resources.next_wakeup.request_no_later_than(self.now().after(Duration::from_millis(1)));
             }
+            let Some(backlog) = costliest.filter(|_| is_costliest) else { return };
 
-            let Some(backlog) = costliest else { return };
-            self.disconnect_for_memory(backlog.conn);
+            let limit = match excess {
+                BacklogExcess::AnonymousShare => ProcessLimit::AnonymousBacklog,
+                BacklogExcess::Total(_) => ProcessLimit::Backlog,
+            };
+            self.disconnect_for_memory(backlog.conn, limit);
             if let Some(mut conn) =
                 self.find_connection(backlog.conn).filter(|conn| conn.queue.backlog_bytes() == backlog.bytes)
             {
@@ -267,7 +278,7 @@ impl<S: Service> ServiceHost<S> {
     pub(super) fn enforce_delivery_block_limit(&mut self) {
         while !self.context.connections.free_delivery_blocks_over_limit(&mut self.context.resources) {
             self.enforce_backlog_limit();
-            if self.context.resources.process.is_backlog_over_limit() {
+            if self.context.resources.process.backlogs.excess().is_some() {
                 // Another core has the costliest backlog, and has been woken.
                 return self
                     .context
@@ -282,7 +293,7 @@ impl<S: Service> ServiceHost<S> {
     #[inline]
     pub(super) fn reset_stalled_sockets(&mut self) {
         for id in self.context.connections.scan_sockets(&mut self.context.resources) {
-            self.disconnect_for_memory(id);
+            self.disconnect_for_memory(id, ProcessLimit::Backlog);
             if let Some(mut conn) = self.find_connection(id) {
                 conn.close_immediately(Ending::SlowConsumer);
             }
@@ -290,8 +301,8 @@ impl<S: Service> ServiceHost<S> {
     }
 
     /// Disconnects a slow consumer because all of them together hold too much memory.
-    fn disconnect_for_memory(&mut self, id: ConnId) {
-        self.context.resources.process.limit_warnings.record_limit_hit(ProcessLimit::Backlog, self.now());
+    fn disconnect_for_memory(&mut self, id: ConnId, limit: ProcessLimit) {
+        self.context.resources.process.limit_warnings.record_limit_hit(limit, self.now());
         self.call_service(|service, context| service.on_overflow(context, id));
         // If the service did not disconnect the consumer, it gets no closing message.
         self.context.disconnect(id, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);

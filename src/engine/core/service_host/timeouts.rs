@@ -107,8 +107,8 @@ impl<S: Service> ServiceHost<S> {
             // The close handshake's timeout counts from the last write progress.
             None => {
                 let until = peer_progress_at(&conn, now).after(CLOSE_TIME);
-                // A consumer that causes no backpressure does not delay a shutdown either.
-                let is_strict = conn.flags.strict || (draining && !conn.causes_backpressure());
+                // A protocol that does not wait for a slow consumer does not wait in a shutdown either.
+                let is_strict = conn.flags.strict || (draining && !conn.has_protocol_that_waits());
                 if is_strict || until.is_due(now) {
                     conn.close_on_linger_timeout(Ending::Service);
                 } else {
