@@ -34,6 +34,8 @@ const CLIENT_MODULES: &[Module] = modules![
     "library/client/types.js",
     "library/client/timing.js",
     "library/client/protocol.js",
+    "library/client/options.js",
+    "library/client/join.js",
     "library/client/relay-error.js",
     "library/client/http.js",
     "library/client/parsers.js",

@@ -26,6 +26,7 @@ export { RelayError } from "./client/relay-error.js";
  * @typedef {import("./client/types.js").Status} Status
  * @typedef {import("./client/types.js").Subscription} Subscription
  * @typedef {import("./client/types.js").SubscriptionHandle} SubscriptionHandle
+ * @typedef {import("./client/types.js").ViewerCount} ViewerCount
  */
 
 /** Follows a relay's events, reads its history and sends commands. */

@@ -1,23 +1,10 @@
 // @ts-check
 // Waits for a relay that cannot be reached.
 import { RelayError } from "../client/relay-error.js";
-import { retryDelay } from "../client/timing.js";
+import { pause, retryDelay } from "../client/timing.js";
 
 /** Milliseconds for which "wrong-cell" is retried. A proxy and its relays do not reload their cell map at the same moment. */
 const WRONG_CELL_MS = 60_000;
-
-/** @internal Waits, but not beyond the abort of `signal`. @param {number} delayMs @param {AbortSignal} signal @returns {Promise<void>} */
-export function pause(delayMs, signal) {
-  return new Promise((resolve) => {
-    const finish = () => {
-      clearTimeout(timer);
-      signal.removeEventListener("abort", finish);
-      resolve();
-    };
-    const timer = setTimeout(finish, signal.aborted ? 0 : delayMs);
-    signal.addEventListener("abort", finish);
-  });
-}
 
 /** @internal Returns whether a request that has got this HTTP status may succeed later. @param {number} status */
 export function isPassingStatus(status) {

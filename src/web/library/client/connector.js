@@ -7,10 +7,14 @@ import { SILENT_CHECKS } from "./link-monitor.js";
 const WEBSOCKET_REQUIRED =
   "RelayClient needs a WebSocket: use Node.js 22 or later, or pass the `ws` package's class as the `WebSocket` option";
 
+/** The addresses of the relays to which this page has failed to open a WebSocket without a page key. @type {Set<string>} */
+const relaysWantingKey = new Set();
+
 /** Holds a relay's address and a client's credentials, and opens WebSockets with them. */
 export class Connector {
   /** The page key, which outlives a timeout: the browser's idle HTTP connections are probably dead too. @type {string | null | undefined} */
   pageKey;
+  #tokenOption;
   #WebSocket;
 
   /** @param {ClientOptions & {url: string | URL}} options */
@@ -19,13 +23,14 @@ export class Connector {
     this.url.protocol = this.url.protocol.replace("ws", "http");
     this.url.pathname = this.url.pathname.replace(/\/?$/, "/");
     this.token = typeof token === "function" ? token : () => token;
+    this.#tokenOption = token;
     this.agent = agent;
     this.#WebSocket = WebSocket;
   }
 
   /** Returns the options for another client of the same relay. */
   get options() {
-    return { url: this.url, token: this.token, agent: this.agent, WebSocket: this.#WebSocket };
+    return { url: this.url, token: this.#tokenOption, agent: this.agent, WebSocket: this.#WebSocket };
   }
 
   /** @param {string} path @param {Record<string, unknown>} parameters */
@@ -61,13 +66,18 @@ export class Connector {
   async openSocket(signal, monitor, onSocket) {
     const token = await this.token();
     monitor.progress(SILENT_CHECKS.connecting);
-    const key = token ? null : (this.pageKey ??= await this.#readPageKey(signal));
+    const mayNeedKey = !token && this.url.origin === globalThis.location?.origin;
+    // Only some sign-on proxies need the key. A client without any token tries without it, and so joins with one request.
+    const readsKey = mayNeedKey && (typeof this.#tokenOption === "function" || relaysWantingKey.has(this.url.href));
+    const key = readsKey ? (this.pageKey ??= await this.#readPageKey(signal)) : null;
     if (signal.aborted) return;
     // Browsers cannot set headers on a WebSocket.
     const url = this.address("socket", { access_token: token || null, page_key: key });
     url.protocol = url.protocol.replace("http", "ws");
     const Socket = this.requireWebSocket();
-    onSocket(new Socket(url.href), token);
+    const socket = new Socket(url.href);
+    if (mayNeedKey) socket.addEventListener("error", () => relaysWantingKey.add(this.url.href));
+    onSocket(socket, token);
   }
 
   /**
@@ -75,9 +85,10 @@ export class Connector {
    * @param {AbortSignal} signal
    */
   async #readPageKey(signal) {
-    if (this.url.origin !== globalThis.location?.origin) return null;
     const response = await fetch(new URL("healthz", this.url), { signal, cache: "no-store" }).catch(() => null);
     await response?.arrayBuffer().catch(() => null);
-    return response?.headers.get("aep-page-key");
+    const key = response?.headers.get("aep-page-key");
+    if (response?.ok && !key) relaysWantingKey.delete(this.url.href);
+    return key;
   }
 }

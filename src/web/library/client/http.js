@@ -1,6 +1,7 @@
 // @ts-check
 // Makes HTTP requests that survive a stalled connection, and tells the relay's responses from a proxy's.
 import { RelayError } from "./relay-error.js";
+import { delayUntil, pause, retryDelay } from "./timing.js";
 /** @import { Message } from "./types.js" */
 
 /** An HTTP request is abandoned if no byte arrives for this many milliseconds. */
@@ -105,5 +106,20 @@ export async function fetchWhole(url, init) {
     const response = await fetchChunks(url, init, stallMs, (bytes) => parts.push(bytes));
     if (response) return new Response(parts.length ? new Blob(parts) : null, response);
     await closeDeadConnections(new URL(".", url));
+  }
+}
+
+/**
+ * Makes a `GET` request like `fetchWhole`, and repeats it after `Retry-After` while the relay's rate limit refuses it.
+ * @param {URL} url @param {() => string | Promise<string>} getToken @param {AbortSignal} [signal]
+ */
+export async function fetchWithinRate(url, getToken, signal) {
+  for (let refusals = 0; ; refusals++) {
+    const response = await fetchWhole(url, { signal, headers: authorization(await getToken()) });
+    if (response.status !== 429 || objectOf(await response.clone().text()).error !== "limit-exceeded") return response;
+
+    // Clients that share a limit get the same `Retry-After`. The random delay keeps them from returning at once.
+    const delayMs = 1000 * (Number(response.headers.get("retry-after")) || 0) + retryDelay(refusals);
+    await pause(delayUntil(performance.now() + delayMs), signal);
   }
 }

@@ -1,10 +1,11 @@
 // @ts-check
 // Remembers how far a subscription has come, so that a resume repeats no event.
+import { JOIN_MAX, JoinProgress, isJoinCursor } from "./join.js";
 import { ACK_TYPES, eventKey } from "./protocol.js";
 /** @import { Handlers, RelayEvent } from "./types.js" */
 
 /** Maximum events remembered since the last cursor. If more arrive and the connection is cut, the later ones repeat. */
-const REMEMBERED_MAX = 50_000;
+const REMEMBERED_MAX = JOIN_MAX.events * JOIN_MAX.sessions;
 /** Maximum acknowledgements remembered. If more arrive while the stream is behind, the earliest ones repeat. */
 const ACKS_REMEMBERED_MAX = 1000;
 /** Maximum closed subscriptions remembered for one handler. Resuming an earlier one can repeat its latest events. */
@@ -26,11 +27,14 @@ export class StreamPosition {
   /** The cursor at which the previous handler has replaced itself with this one, until the stream is live. @type {string | undefined} */
   #retriedCursor;
   #isInHandler = false;
+  /** Set until the first cursor of a subscription with `last-N`. @type {JoinProgress | undefined} */
+  #join;
 
   /** @param {string} cursor @param {Handlers["onEvent"]} [onEvent] */
   constructor(cursor, onEvent) {
     this.#cursor = cursor;
     this.#onEvent = onEvent;
+    if (isJoinCursor(cursor)) this.#join = new JoinProgress();
   }
 
   get cursor() {
@@ -73,6 +77,7 @@ export class StreamPosition {
   #inherit(other) {
     this.#repeats = new Set([...this.#repeats, ...other.#repeats, ...other.#uncovered]);
     this.#acks = new Set([...new Set([...this.#acks, ...other.#acks])].slice(-ACKS_REMEMBERED_MAX));
+    if (other.#join) this.#join?.inherit(other.#join);
   }
 
   /** Lets one later subscription with the same handler resume here. */
@@ -80,6 +85,11 @@ export class StreamPosition {
     if (!this.#onEvent) return;
     const earlier = closedPositions.get(this.#onEvent) ?? [];
     closedPositions.set(this.#onEvent, [...earlier, this].slice(-CLOSED_REMEMBERED_MAX));
+  }
+
+  /** Returns whether an interrupted join may have lost events before this one. Call it before `admit`. @param {RelayEvent} event */
+  followsGap(event) {
+    return this.#join?.followsGap(event.session, this.#repeats.has(eventKey(event))) ?? false;
   }
 
   /** Notes an event, and returns whether the handler has yet to receive it. @param {RelayEvent} event */
@@ -105,16 +115,24 @@ export class StreamPosition {
     }
   }
 
-  /** Moves to a cursor, which covers all events received on this connection. @param {string} cursor */
+  /**
+   * Moves to a cursor, which covers all events received on this connection. Returns whether that ends an interrupted
+   * join that may have lost the last events of a session.
+   * @param {string} cursor
+   */
   advance(cursor) {
+    const hasGap = this.#join?.lacksSession ?? false;
+    this.#join = undefined;
     this.#uncovered.clear();
     this.#cursor = cursor;
+    return hasGap;
   }
 
   /** Prepares for a reconnect, after which the relay sends the events since the cursor again. */
   expectRepeats() {
     for (const key of this.#uncovered) this.#repeats.add(key);
     this.#uncovered.clear();
+    this.#join?.restart();
   }
 
   /** Notes that the stream is live, so that no more events will be sent again. */

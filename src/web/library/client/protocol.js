@@ -1,6 +1,6 @@
 // @ts-check
-// Names, identifiers and checks for what the client sends and receives.
-/** @import { RelayEvent, Selection } from "./types.js" */
+// Names and identifiers for what the client sends and receives.
+/** @import { RelayEvent } from "./types.js" */
 
 export const ACK_TYPES = ["control.accepted", "control.rejected"];
 export const SUBSCRIPTION_ID = "events";
@@ -22,17 +22,4 @@ export function jsonCopy(value) {
   const revive = (_, parsed, { source } = {}) =>
     (typeof parsed === "number" && source && source !== String(parsed) && rawJSON?.(source)) || parsed;
   return value && JSON.parse(JSON.stringify(value), revive);
-}
-
-/** Returns a checked copy of a call's filter and capture ceiling. @param {Selection} selection @returns {Selection} */
-export function selectionOf({ filter, capture }) {
-  // The relay refuses `null` in a filter.
-  for (const name of ["session", "agent"])
-    if (name in Object(filter) && filter?.[name] !== null) requireName(name, filter?.[name]);
-  return { filter: jsonCopy(filter), capture };
-}
-
-/** Throws if a value is missing. A request would omit it, and so select everything. @param {string} name @param {unknown} value */
-export function requireName(name, value) {
-  if (value === undefined || value === null) throw new TypeError(`\`${name}\` must be a name, but is ${value}`);
 }

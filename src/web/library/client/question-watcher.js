@@ -1,6 +1,7 @@
 // @ts-check
 // Implements `RelayClient.watchQuestions`.
-import { eventKey, selectionOf } from "./protocol.js";
+import { KNOWN_OPTIONS, selectionOf } from "./options.js";
+import { eventKey } from "./protocol.js";
 import { RelayError } from "./relay-error.js";
 import { delayUntil, retryDelay } from "./timing.js";
 /** @import { RelayClient } from "./relay-client.js" */
@@ -62,7 +63,7 @@ export class QuestionWatcher {
   constructor(client, options) {
     this.#client = client;
     this.#options = options;
-    this.#selection = selectionOf(options);
+    this.#selection = selectionOf(options, KNOWN_OPTIONS.watch);
     this.#setStatus(this.status);
     this.#schedule();
   }
@@ -196,7 +197,7 @@ export class QuestionWatcher {
 
   /** @param {Selection["filter"]} filter */
   async #readPages(filter) {
-    const query = { filter, capture: this.#selection.capture, limit: 1000, signal: this.#stop.signal };
+    const query = { ...this.#selection, filter, limit: 1000, signal: this.#stop.signal };
     const first = await this.#client.questions(query);
     const pages = [first];
     for (let page = first; page.next; pages.push(page)) {
@@ -220,6 +221,7 @@ export class QuestionWatcher {
   #follow(cursor) {
     const session = this.#selection.filter?.session;
     this.#client.connect({
+      ...this.#selection,
       cursor,
       // The rest of the caller's filter describes requests, and need not match the events that end them.
       filter: { type: WATCHED_TYPES, ...(session !== undefined && { session }) },

@@ -8,13 +8,22 @@ import {
   authorization,
   closeDeadConnections,
   fetchChunks,
-  fetchWhole,
+  fetchWithinRate,
   isChallengeOrPage,
   objectOf,
 } from "./http.js";
+import { exceedsJoinLimits } from "./join.js";
+import {
+  KNOWN_OPTIONS,
+  isOutsidePrefix,
+  requireKnownOptions,
+  requireName,
+  selectionOf,
+  selectionParameters,
+} from "./options.js";
 import { eventTexts, sseParser } from "./parsers.js";
 import { StreamPosition } from "./position.js";
-import { ACK_TYPES, SUBSCRIPTION_ID, jsonCopy, randomId, requireName, selectionOf } from "./protocol.js";
+import { ACK_TYPES, SUBSCRIPTION_ID, jsonCopy, randomId } from "./protocol.js";
 import { QuestionWatcher } from "./question-watcher.js";
 import { CONNECTION_FAILED, Reconnector } from "./reconnector.js";
 import { RequestQueue } from "./request-queue.js";
@@ -22,10 +31,12 @@ import { RequestQueue } from "./request-queue.js";
 /** @import { Claim, ClientOptions, Command, Handlers, Message, Outcome, Page, PageQuery } from "./types.js" */
 /** @import { QuestionPage, QuestionQuery, QuestionWatch, QuestionWatchOptions, Refresh } from "./types.js" */
 /** @import { RelayEvent, Selection, SessionEntry, Status, Subscription, SubscriptionHandle } from "./types.js" */
+/** @import { ViewerCount } from "./types.js" */
 
 const REPLY_TIMEOUT_MS = 10_000;
 const URL_REQUIRED =
   "RelayClient needs the relay's address in its `url` option, because the relay did not serve this module";
+const PREFIX_IGNORED = "the relay ignores `prefix`: upgrade it, or name the sessions in `filter`";
 
 export class RelayClient {
   #position = new StreamPosition("now");
@@ -49,7 +60,9 @@ export class RelayClient {
   #hasStalled = false;
 
   /** @param {ClientOptions} [options] */
-  constructor({ url, token, agent, WebSocket } = {}) {
+  constructor(options = {}) {
+    requireKnownOptions(options, KNOWN_OPTIONS.client);
+    const { url, token, agent, WebSocket } = options;
     if (url === undefined) {
       // Bundlers take `import.meta.url` inside `new URL` for an import. Some replace it with a `file:` address.
       this.#unverifiedModule = import.meta.url;
@@ -72,7 +85,7 @@ export class RelayClient {
   /** Follows the relay's events until `close` is called. Replaces an earlier `connect`. @param {Subscription} [subscription] */
   connect(subscription = {}) {
     this.#connector.requireWebSocket();
-    this.#selection = selectionOf(subscription);
+    this.#selection = selectionOf(subscription, KNOWN_OPTIONS.subscription);
     this.#position = this.#position.next(subscription.cursor ?? "now", subscription.onEvent);
     this.#handlers = subscription;
     this.#reconnector.resetDelay();
@@ -138,13 +151,13 @@ export class RelayClient {
 
   /** Returns a page of sessions, most recently active first. @param {PageQuery} [query] @returns {Promise<Page & {sessions: SessionEntry[]}>} */
   async sessions(query = {}) {
-    return (await this.#get("history", "sessions", query)).page;
+    return (await this.#getPage("history", "sessions", query)).page;
   }
 
   /** Returns a page of open questions, newest first. @param {QuestionQuery} [query] @returns {Promise<QuestionPage>} */
   async questions(query = {}) {
     if ("session" in query) requireName("session", query.session);
-    return (await this.#get("questions", "questions", query, query.session)).page;
+    return (await this.#getPage("questions", "questions", query, query.session)).page;
   }
 
   /**
@@ -184,8 +197,19 @@ export class RelayClient {
    */
   async history(session, query = {}) {
     requireName("session", session);
-    const { page, body } = await this.#get("history", "events", query, session);
+    const { page, body } = await this.#getPage("history", "events", query, session);
     return { ...page, json: eventTexts(body) };
+  }
+
+  /**
+   * Returns the number of subscriptions that name a session.
+   * @param {string} session @param {{signal?: AbortSignal}} [options] @returns {Promise<ViewerCount>}
+   */
+  async viewers(session, options = {}) {
+    requireName("session", session);
+    requireKnownOptions(options, KNOWN_OPTIONS.viewers);
+    const response = await this.#get("viewers", { session }, options.signal);
+    return (await acceptedBodyOf(response, ({ viewers }) => typeof viewers === "number")).page;
   }
 
   /** Returns the sessions that can receive commands. @returns {Promise<{entries: Claim[], truncated: boolean}>} */
@@ -288,21 +312,20 @@ export class RelayClient {
   }
 
   /** @param {string} path @param {string} list The array that the relay's page has. @param {QuestionQuery} query @param {string} [session] */
-  async #get(path, list, query, session) {
-    const { filter, capture } = selectionOf(query);
+  async #getPage(path, list, query, session) {
+    const selection = selectionOf(query, list === "questions" ? KNOWN_OPTIONS.questions : KNOWN_OPTIONS.page);
     const { limit, before, since, until, digest, signal } = query;
-    const url = this.#connector.address(path, {
-      session,
-      filter: filter && JSON.stringify(filter),
-      capture,
-      limit,
-      before,
-      since,
-      until,
-      digest,
-    });
-    const response = await fetchWhole(url, { signal, headers: authorization(await this.#connector.token()) });
-    return acceptedBodyOf(response, (page) => Array.isArray(page[list]));
+    const parameters = { session, ...selectionParameters(selection), limit, before, since, until, digest };
+    const result = await acceptedBodyOf(await this.#get(path, parameters, signal), (page) => Array.isArray(page[list]));
+    const isForeignItem = (/** @type {Message} */ item) =>
+      isOutsidePrefix(selection, (list === "questions" ? item.event : item).session);
+    if (selection.prefix && result.page[list].some(isForeignItem)) throw new Error(PREFIX_IGNORED);
+    return result;
+  }
+
+  /** @param {string} path @param {Record<string, unknown>} parameters @param {AbortSignal} [signal] */
+  #get(path, parameters, signal) {
+    return fetchWithinRate(this.#connector.address(path, parameters), () => this.#connector.token(), signal);
   }
 
   /** @param {Status} status */
@@ -375,12 +398,11 @@ export class RelayClient {
    * @param {WebSocket} socket @param {LinkMonitor} monitor @param {string} token @param {AbortSignal} signal
    */
   async #download(socket, monitor, token, signal) {
-    const { filter, capture } = this.#selection;
+    const { capture } = this.#selection;
     const url = this.#connector.address("stream", {
       cursor: this.cursor,
       cursor_events: 1,
-      filter: filter && JSON.stringify(filter),
-      capture,
+      ...selectionParameters(this.#selection),
     });
     const download = new AbortController();
     signal.addEventListener("abort", () => download.abort());
@@ -396,9 +418,7 @@ export class RelayClient {
           this.#handle({ ...JSON.parse(data), type: event }, socket, monitor);
       } catch (error) {
         // As on the WebSocket, an error in the page's handler does not end the stream.
-        setTimeout(() => {
-          throw error;
-        });
+        throwLater(error);
       }
       if (id && !signal.aborted) this.#advance(id);
       // `live=0` would end the stream too, but a relay may then close a slow connection before the last event is sent.
@@ -422,12 +442,30 @@ export class RelayClient {
   #advance(cursor) {
     // A connection that advances the cursor works, even if it breaks before the replay ends.
     if (cursor !== this.cursor) this.#reconnector.resetDelay();
-    this.#position.advance(cursor);
+    if (this.#position.advance(cursor)) this.#reportJoinGap();
   }
 
   /** @param {RelayEvent} event @param {string} json */
   #deliver(event, json) {
-    if (this.#position.admit(event)) this.#position.deliver(() => this.#handlers.onEvent?.(event, json));
+    // A command's acknowledgement has its own subscription.
+    if (isOutsidePrefix(this.#selection, event.session) && !ACK_TYPES.includes(event.type))
+      return this.#fail(PREFIX_IGNORED);
+
+    const position = this.#position;
+    if (position.followsGap(event)) {
+      this.#reportJoinGap();
+      // The handler may have closed or replaced the subscription.
+      if (this.#isStopped || position !== this.#position) return;
+    }
+    if (position.admit(event)) position.deliver(() => this.#handlers.onEvent?.(event, json));
+  }
+
+  #reportJoinGap() {
+    try {
+      this.#handlers.onGap?.({ reason: "interrupted-join" });
+    } catch (error) {
+      throwLater(error);
+    }
   }
 
   /** Handles a protocol frame. @param {Message} frame @param {WebSocket} socket @param {LinkMonitor} monitor */
@@ -435,11 +473,15 @@ export class RelayClient {
     const { type, id, reason, code } = frame;
     if (type === "hello" && !frame.capabilities?.experimental?.cursor) this.#fail("the relay does not support cursors");
     else if (type === "subscribed" && id === SUBSCRIPTION_ID) {
-      this.#requests.carrier = { socket, hidesAcks: !!this.#selection.filter, capture: this.#selection.capture };
+      const { filter, prefix, capture } = this.#selection;
+      this.#requests.carrier = { socket, hidesAcks: !!(filter || prefix), capture };
       monitor.isReplaying = true;
       if (this.status.state !== "replaying") this.#report({ state: "replaying" });
     } else if (type === "cursor") {
+      const position = this.#position;
       this.#advance(frame.cursor);
+      // `onGap` may have closed or replaced the subscription.
+      if (this.#isStopped || position !== this.#position) return;
       // A cursor names its subscription during a replay, and while the relay catches up after a full queue.
       monitor.isReplaying = frame.sub !== undefined && !frame.live;
       if (frame.live) {
@@ -454,8 +496,9 @@ export class RelayClient {
     else if (type === "dropped") this.#handlers.onGap?.({ reason: type, count: frame.count });
     else if (type === "closing") this.#retry(reason, frame.retry_ms, frame.cell);
     else if (type === "error" && id === SUBSCRIPTION_ID) {
-      // The relay would refuse the same filter or cursor again.
-      if (code === "invalid-filter") this.#fail(frame.detail ?? code);
+      // The relay would refuse the same filter or cursor again. Other limits, such as a full memory, can pass.
+      const isTooLarge = code === "limit-exceeded" && exceedsJoinLimits(this.cursor, this.#selection);
+      if (code === "invalid-filter" || isTooLarge) this.#fail(frame.detail ?? code);
       else this.#retry(frame.detail ?? code);
     }
   }
@@ -489,4 +532,11 @@ export class RelayClient {
     if (this.#isChild) queueMicrotask(notify);
     else notify();
   }
+}
+
+/** Reports a handler's error as uncaught, without interrupting the caller. @param {unknown} error */
+function throwLater(error) {
+  setTimeout(() => {
+    throw error;
+  });
 }

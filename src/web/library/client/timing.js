@@ -1,5 +1,5 @@
 // @ts-check
-// Computes the delays of timers.
+// Computes the delays of timers, and waits.
 
 /** The reconnection delay doubles from the first to the second value, in milliseconds. */
 const RETRY_MIN_MS = 250;
@@ -17,4 +17,17 @@ export function retryDelay(failures) {
 /** Returns the delay until a value of `performance.now()`, within the range of `setTimeout`. @param {number} time */
 export function delayUntil(time) {
   return Math.min(Math.max(time - performance.now(), 0), 2 ** 31 - 1);
+}
+
+/** Waits, but not beyond the abort of `signal`. @param {number} delayMs @param {AbortSignal} [signal] @returns {Promise<void>} */
+export function pause(delayMs, signal) {
+  return new Promise((resolve) => {
+    const finish = () => {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", finish);
+      resolve();
+    };
+    const timer = setTimeout(finish, signal?.aborted ? 0 : delayMs);
+    signal?.addEventListener("abort", finish);
+  });
 }

@@ -31,6 +31,7 @@
  *
  * @typedef {object} Selection
  * @property {Record<string, unknown>} [filter]
+ * @property {string} [prefix] Selects only the sessions whose names begin with this text.
  * @property {"none" | "metadata" | "redacted" | "full"} [capture]
  *
  * @typedef {object} Status
@@ -39,11 +40,11 @@
  * @property {string} [cell] With the reason "wrong-cell", the cell that owns the sessions.
  *
  * @typedef {object} Gap
- * @property {string} reason "evicted", "unknown-cursor" or "dropped".
+ * @property {string} reason "evicted", "unknown-cursor", "dropped" or "interrupted-join".
  * @property {number} [count] The number of dropped events.
  *
  * @typedef {object} Handlers
- * @property {string} [cursor] "now" (the default), "start" or a saved cursor.
+ * @property {string} [cursor] "now" (the default), "start", a saved cursor, or "last-N" for the newest N events of each session in `filter`.
  * @property {(event: RelayEvent, json: string) => void} [onEvent]
  * @property {(gap: Gap) => void} [onGap] Called when events may be missing. The stream continues.
  * @property {(status: Status) => void} [onStatus]
@@ -55,6 +56,7 @@
  * @typedef {{session: string, events: number, first: RelayEvent, latest: RelayEvent}} SessionEntry
  * @typedef {PageQuery & {session?: string, digest?: "all"}} QuestionQuery
  * @typedef {{questions: OpenQuestion[], next: string | null, cursor: string, digest?: number, incomplete?: true, lost_at?: string}} QuestionPage
+ * @typedef {{session: string, viewers: number, scope?: "relay"}} ViewerCount In a cluster, `scope` says that the count covers one relay.
  * @typedef {{session: string, agent: string, control?: {accepts?: unknown, ack_window_ms?: unknown}}} Claim
  * @typedef {{type: string, session: string, id?: string} & Record<string, unknown>} Command
  *

@@ -89,14 +89,14 @@ export const GRANTS = {
 
 /**
  * Starts a relay that accepts the tokens of `jwt`. It restarts at the same address, by default with the same `args`.
- * @param {{history?: boolean, args?: string[]}} [options]
+ * @param {{history?: boolean, args?: string[], config?: string}} [options] `config` is added to the configuration file.
  */
-export async function startRelay({ history = false, args = [] } = {}) {
+export async function startRelay({ history = false, args = [], config = "" } = {}) {
   const home = fs.mkdtempSync(`${scratch}/relay-`);
   fs.writeFileSync(`${home}/secret`, SECRET, { mode: 0o600 });
   fs.writeFileSync(
     `${home}/relay.toml`,
-    `[[auth.jwt]]\nissuer = "test"\naudience = "aep-relay"\nsecret-file = "${home}/secret"\n`,
+    `[[auth.jwt]]\nissuer = "test"\naudience = "aep-relay"\nsecret-file = "${home}/secret"\n${config}`,
   );
   const common = ["--config", `${home}/relay.toml`, "--host", RELAY_HOST, "--cores", "2"];
   if (history) common.push("--history", "--data-dir", `${home}/data`);
