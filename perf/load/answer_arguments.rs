@@ -1,10 +1,10 @@
 //! The options of the `answers` scenario, and of `capacity --answers`.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 
+use super::jwt::JwtArgs;
 use super::values::{parse_duration, parse_size};
 
 pub(crate) const ANSWERS_MAX: u32 = 1_000_000;
@@ -26,9 +26,11 @@ pub(crate) struct AnswerArgs {
     pub(crate) warmup: Duration,
     #[command(flatten)]
     pub(crate) turns: TurnArgs,
+    #[command(flatten)]
+    pub(crate) jwt: JwtArgs,
 }
 
-/// What each user's turns publish, with which token and to which cell.
+/// What each user's turns publish, and to which cell.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Options of answers")]
 pub(crate) struct TurnArgs {
@@ -54,15 +56,6 @@ pub(crate) struct TurnArgs {
     /// Treat --target as the proxy of the cells, and connect to /k/KEY/ below it
     #[arg(long, requires = "keys")]
     pub(crate) proxy: bool,
-    /// Sign JWTs with a subject for each user, with the secret in this file (default: all users share one token)
-    #[arg(long, value_name = "FILE")]
-    pub(crate) jwt_secret_file: Option<PathBuf>,
-    /// The issuer of the JWTs
-    #[arg(long, default_value = "chat", requires = "jwt_secret_file", value_name = "ISSUER")]
-    pub(crate) jwt_issuer: String,
-    /// The audience of the JWTs
-    #[arg(long, default_value = "aep-relay", requires = "jwt_secret_file", value_name = "AUDIENCE")]
-    pub(crate) jwt_audience: String,
 }
 
 impl TurnArgs {

@@ -115,7 +115,7 @@ fn relay_outside(targets: &[String], url: &str) -> Option<String> {
 }
 
 /// Reads a token file. Errors omit the path, which may be a token that was set by mistake.
-fn read_token(path: &Path) -> Result<String, String> {
+pub(crate) fn read_token(path: &Path) -> Result<String, String> {
     let content = File::open(path).and_then(|file| read_and_decode(file, TOKEN_FILE_BYTES_MAX));
     let content = content.map_err(|error| error.to_string())?;
     let token = trim_bom_and_whitespace(&content);

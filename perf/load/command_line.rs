@@ -1,19 +1,21 @@
 //! Reads the command line, and keeps the secrets of its URLs out of usage errors and reports.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _};
 
 use super::arguments::Arguments;
+use super::outputs::Outputs;
 use super::url::without_secrets;
 
-const TARGET_FLAGS: [&str; 2] = ["--target", "--url"];
+const URL_FLAGS: [&str; 3] = ["--target", "--url", "--metrics-url"];
 
-/// Parses the arguments, or exits with a usage error. That error may quote a URL whose `--target` was forgotten.
-pub(super) fn parse_or_exit() -> Arguments {
-    parse(std::env::args_os()).unwrap_or_else(|mut error| {
+/// Parses the arguments. A usage error may quote a URL whose `--target` was forgotten, and then omits its secrets.
+pub(super) fn parse_arguments() -> Result<Arguments, clap::Error> {
+    parse(std::env::args_os()).map_err(|mut error| {
         for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
             if let Some(ContextValue::String(quoted)) = error.get(kind)
                 && quoted.contains(':')
@@ -22,8 +24,24 @@ pub(super) fn parse_or_exit() -> Arguments {
                 error.insert(kind, ContextValue::String(shown));
             }
         }
-        error.exit()
+        error
     })
+}
+
+/// Returns the outputs that an invalid command line names. The parser cannot, because it stops at the first error.
+pub(super) fn outputs_of_invalid_arguments() -> Outputs {
+    let words: Vec<OsString> = std::env::args_os().skip(1).take_while(|word| word != "--").collect();
+    let path_after = |flag: &str| {
+        let joined = words.iter().find_map(|word| word.to_str()?.strip_prefix(flag)?.strip_prefix('='));
+        let separate = words.iter().skip_while(|word| *word != flag).nth(1);
+        let separate = separate.filter(|word| !word.as_encoded_bytes().starts_with(b"-"));
+        joined.map(PathBuf::from).or_else(|| separate.map(PathBuf::from))
+    };
+
+    // A log that the command line names a second time may be an input.
+    let is_named_once = |path: &PathBuf| words.iter().filter(|word| *word == path.as_os_str()).count() <= 1;
+    let is_json = words.iter().any(|word| word == "--json");
+    Outputs::new(is_json, path_after("--report"), path_after("--histograms").filter(is_named_once), &[])
 }
 
 fn parse(words: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error> {
@@ -40,8 +58,8 @@ fn parse(words: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error
 pub(super) fn shown_arguments() -> Vec<String> {
     let arguments: Vec<_> = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     let show = |(previous, argument): (&String, &String)| match argument.split_once('=') {
-        _ if TARGET_FLAGS.contains(&previous.as_str()) => without_secrets(argument),
-        Some((flag, urls)) if TARGET_FLAGS.contains(&flag) => format!("{flag}={}", without_secrets(urls)),
+        _ if URL_FLAGS.contains(&previous.as_str()) => without_secrets(argument),
+        Some((flag, urls)) if URL_FLAGS.contains(&flag) => format!("{flag}={}", without_secrets(urls)),
         _ => argument.clone(),
     };
     arguments.iter().zip(arguments.iter().skip(1)).map(show).collect()

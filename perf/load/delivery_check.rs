@@ -34,7 +34,7 @@ impl FollowedSessions {
         Self { first: 0, count: 0, of: 1 }
     }
 
-    fn index_of_session(self, session: u32) -> Option<usize> {
+    pub(crate) fn index_of_session(self, session: u32) -> Option<usize> {
         let place = if session >= self.first { session - self.first } else { session + self.of - self.first };
         (session < self.of && place < self.count).then_some(place as usize)
     }
@@ -150,6 +150,14 @@ impl DeliveryChecker {
             skipped += count;
         }
         skipped
+    }
+
+    /// Makes a session that has had no event start at `seq`. Returns the number at which it would have started.
+    pub(crate) fn start_session_at(&mut self, session: u32, seq: u64) -> u64 {
+        let Some(index) = self.follows.index_of_session(session) else { return seq };
+        let sequence = &mut self.sequences[index];
+        sequence.expected_after = 0;
+        std::mem::replace(&mut sequence.next, seq)
     }
 
     /// Records a gap notice. Published events after the last one received in each session no longer count as lost.

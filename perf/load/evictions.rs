@@ -6,17 +6,20 @@ use super::report::Report;
 use super::run_state::RunState;
 use super::target_server::{Target, metric_sum};
 
-/// Adds a figure and a note if the relay could not keep all sessions of the run.
-pub(crate) fn report_evicted_sessions(target: &Target, shared: &RunState, report: &mut Report) {
+/// Adds a figure, and a note if the relay could not keep all sessions of the run. `metrics` serves its metrics.
+pub(crate) fn report_evicted_sessions(target: &Target, metrics: &Target, shared: &RunState, report: &mut Report) {
     let counts = (0..).zip(shared.published_counts());
     let written: Vec<u32> = counts.filter(|(_, events)| *events > 0).map(|(session, _)| session).collect();
     let total = written.len() as u64;
-    if target.kind != ServerKind::Aep || total < 2 {
+    if target.kind != ServerKind::Aep {
         return;
     }
+    if total < 2 {
+        return report.add_rare_count("evicted_sessions", 0);
+    }
 
-    let (kept, other_limit) = match target.fetch_metrics() {
-        Ok(metrics) => (exceeded_session_limit(&metrics), ""),
+    let (kept, other_limit) = match metrics.fetch_metrics() {
+        Ok(metrics) => (Some(exceeded_session_limit(&metrics).unwrap_or(total)), ""),
         // A restart also removes sessions from the list.
         Err(_) if shared.restart.get().is_some() => return,
         // A scoped token or a proxy may hide the metrics. The list of sessions does not say which limit was reached.
@@ -26,9 +29,12 @@ pub(crate) fn report_evicted_sessions(target: &Target, shared: &RunState, report
         Err(_) => return,
     };
     // If the run's sessions fit, the relay has evicted only those of earlier runs.
-    let Some(kept) = kept.filter(|kept| *kept < total) else { return };
+    let Some(kept) = kept else { return };
+    report.add_rare_count("evicted_sessions", total.saturating_sub(kept));
+    if kept >= total {
+        return;
+    }
 
-    report.set_figure("evicted_sessions", (total - kept) as f64);
     let note = format!(
         "the relay kept only {kept} of the {total} sessions, so consumers that resume will miss events, and the CPU \
          and memory figures do not hold for this fleet; raise AEP_MAX_SESSIONS to at least {total}{other_limit}"

@@ -24,6 +24,7 @@ use super::publishers::{Pace, PublisherPlan, Publishers, thread_panic_failure};
 use super::report::Report;
 use super::run_state::{RunState, new_run_id};
 use super::schedule_stats::{BUSY, ScheduleStats, p99};
+use super::server_usage;
 use super::target_server::Target;
 use super::unit_format::format_number;
 
@@ -122,9 +123,14 @@ impl<'a> Harness<'a> {
         })
     }
 
-    /// Returns the server's memory use in bytes, if `--pid` names a process that is still running.
+    /// Returns the server's memory use in bytes, if that is known.
     pub(crate) fn server_memory_bytes(&self) -> Option<u64> {
-        Some(process_stats::memory_bytes(&self.common.pid)).filter(|bytes| *bytes > 0)
+        server_usage::memory_bytes(self.common)
+    }
+
+    /// Returns the servers to ask for the relays' metrics.
+    pub(crate) fn metrics_target(&self) -> &Target {
+        self.common.metrics.as_ref().map_or(&self.target, |metrics| &metrics.target)
     }
 
     /// Starts consumers, and waits until all are subscribed.
@@ -164,7 +170,7 @@ impl<'a> Harness<'a> {
     ) -> Result<(ConsumerThreads, PhaseStats, Option<Failure>), Failure> {
         let wanted = self.shared.open.load(Ordering::SeqCst) + plans.len() as u64;
         self.target.publish_marker_for_reference_relay()?;
-        if plans.iter().any(|plan| plan.uses_cursor) {
+        if plans.iter().any(|plan| plan.uses_cursor) && self.shared.crowd.get().is_none() {
             self.target.servers().try_for_each(Target::require_cursors)?;
         }
 
@@ -291,7 +297,7 @@ impl<'a> Harness<'a> {
     }
 
     /// Returns the network's times without load, if `pace` has a schedule to compare them with.
-    fn idle_network_times(&self, pace: &Pace) -> Option<IdleNetwork> {
+    pub(crate) fn idle_network_times(&self, pace: &Pace) -> Option<IdleNetwork> {
         pace.is_scheduled().then(|| *self.idle_network.get_or_init(|| IdleNetwork::measure(&self.target)))
     }
 
@@ -485,17 +491,15 @@ impl<'a> Harness<'a> {
     /// Adds the run's remaining problems to the report. Call it after adding the delivery counts.
     pub(crate) fn report_problems(&self, report: &mut Report) {
         let ended = self.shared.ended.load(Ordering::SeqCst);
-        if ended > 0 {
-            report.add_figure("connections_ended_by_server", ended as f64);
-            // A consumer that expects no more events loses none, but is missing from the load.
-            if report.sound && !self.consumers_resume.get() {
-                report.incomplete.get_or_insert(format!("the server ended {ended} of the consumers' connections"));
-            }
+        report.add_rare_count("connections_ended_by_server", ended);
+        // A consumer that expects no more events loses none, but is missing from the load.
+        if ended > 0 && report.sound && !self.consumers_resume.get() {
+            report.incomplete.get_or_insert(format!("the server ended {ended} of the consumers' connections"));
         }
         report.notes.extend(self.shared.problems());
         // After an early end, the server may not answer.
         if report.incomplete.is_none() {
-            report_evicted_sessions(&self.target, &self.shared, report);
+            report_evicted_sessions(&self.target, self.metrics_target(), &self.shared, report);
         }
         if let Some(trace) = self.shared.replay.as_ref().map(|replay| replay.trace()) {
             if trace.skipped > 0 {
@@ -606,6 +610,8 @@ impl<'a> Harness<'a> {
     }
 
     fn snapshot_counters(&self) -> CounterSnapshot {
+        // A request for the metrics takes time, which must not count as part of the phase.
+        let server_cpu = server_usage::cpu_time(self.common);
         CounterSnapshot {
             at: Instant::now(),
             date: SystemTime::now(),
@@ -615,7 +621,7 @@ impl<'a> Harness<'a> {
             event_bytes: self.shared.event_bytes.load(Ordering::SeqCst),
             foreign_bytes: self.shared.foreign_bytes.load(Ordering::SeqCst),
             excused: self.shared.excused.load(Ordering::SeqCst),
-            server_cpu: (!self.common.pid.is_empty()).then(|| process_stats::cpu_time(&self.common.pid)),
+            server_cpu,
             server_threads: process_stats::thread_times(&self.common.pid),
             threads: process_stats::own_thread_times(),
         }
@@ -633,7 +639,7 @@ impl<'a> Harness<'a> {
         timeline: TimelineSampler<'_>,
     ) -> PhaseStats {
         let seconds = before.at.elapsed().as_secs_f64();
-        let server_cpu = before.server_cpu.map(|cpu| process_stats::cpu_time(&self.common.pid).saturating_sub(cpu));
+        let server_cpu = server_usage::cpu_time_since(self.common, before.server_cpu);
         let threads: Vec<ThreadTime> = process_stats::own_thread_times()
             .into_iter()
             .map(|(thread, time)| time.since(before.threads.get(&thread).copied().unwrap_or_default()))

@@ -6,10 +6,12 @@
 
 mod answer_arguments;
 mod arguments;
+mod baseline;
 mod client_settings;
 mod command_line;
 mod config_file;
 mod consumers;
+mod crowd_state;
 mod decode;
 mod delivery_check;
 mod event;
@@ -19,10 +21,12 @@ mod harness;
 mod history_check;
 mod input_file;
 mod interrupt;
+mod join_check;
+mod jwt;
 mod latencies;
 mod listeners;
 mod network_probe;
-mod output_file;
+mod outputs;
 mod phase_stats;
 mod process_stats;
 mod progress;
@@ -33,8 +37,10 @@ mod run_state;
 mod scenario;
 mod schedule_stats;
 mod server_processes;
+mod server_usage;
 mod source_addresses;
 mod target_server;
+mod threshold;
 mod transport;
 mod unit_format;
 mod url;
@@ -45,21 +51,30 @@ use std::process::ExitCode;
 
 use clap::CommandFactory as _;
 
-use arguments::{Arguments, Command};
+use arguments::{Arguments, Command, CommonArgs};
+use baseline::Baseline;
 use failure::Failure;
-use output_file::OutputFile;
-use report::Verdict;
+use outputs::Outputs;
+use report::{Report, Verdict};
 
 /// Exit status if events were lost, duplicated, reordered or damaged.
 const FAILED: u8 = 1;
 /// Exit status if the run could not start or ended early.
 const INCOMPLETE: u8 = 2;
-/// Exit status if the latency was too high, or events that were due were not sent.
+/// Exit status if the latency was too high, events that were due were not sent, or a `--fail-if` condition holds.
 const TOO_SLOW: u8 = 3;
 
 /// Runs the command line and returns the exit status.
 pub(crate) fn run() -> ExitCode {
-    match run_and_report(command_line::parse_or_exit()) {
+    let arguments = command_line::parse_arguments().unwrap_or_else(|error| {
+        // `--help` and `--version` are errors too, but go to standard output.
+        if error.use_stderr() {
+            report_usage_error(&error);
+        }
+        error.exit()
+    });
+
+    match run_and_report(arguments) {
         Ok(Verdict::Sound) => ExitCode::SUCCESS,
         Ok(Verdict::Failed) => ExitCode::from(FAILED),
         Ok(Verdict::TooSlow) => ExitCode::from(TOO_SLOW),
@@ -79,14 +94,52 @@ fn print_message(what: &str) {
     let _unread = writeln!(std::io::stderr(), "aep-load: {what}");
 }
 
-/// Runs the scenario and writes its report.
-fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdict, Failure> {
+/// Marks the outputs of an invalid command line as incomplete.
+fn report_usage_error(error: &clap::Error) {
+    let message = error.to_string();
+    let paragraph = message.trim_start_matches("error:").split("\n\n").next().unwrap_or_default();
+    let report = Report::without_results("", paragraph.split_whitespace().collect::<Vec<_>>().join(" "));
+
+    let outputs = command_line::outputs_of_invalid_arguments();
+    let printed = if outputs.is_json { report.print(true) } else { Ok(()) };
+    if let Err(failure) = printed.and(outputs.write_files(&report)) {
+        print_message(&failure.to_string());
+    }
+}
+
+/// Runs the scenario and writes its report, even if it cannot start.
+fn run_and_report(Arguments { command, common }: Arguments) -> Result<Verdict, Failure> {
     if matches!(command, Command::Man) {
         return print_manual().map(|()| Verdict::Sound).map_err(|error| Failure::Local("printing the manual", error));
     }
 
+    let name = scenario::name(&command);
+    let mut inputs = if let Command::Merge { files } = &command { files.clone() } else { Vec::new() };
+    inputs.extend(common.baseline.clone());
+    let outputs = Outputs::new(common.json, common.report.clone(), common.histograms.clone(), &inputs);
+    let outcome = outputs
+        .prepare_files(&Report::without_results(name, "the run is still going on, or was killed".into()))
+        .and_then(|()| run_and_judge(&command, common));
+    let report = outcome.unwrap_or_else(|failure| Report::without_results(name, failure.to_string()));
+
+    // The files must be written even if the terminal has closed.
+    let written = report.print(outputs.is_json).and(outputs.write_files(&report));
+    match (written, report.verdict()) {
+        (Err(failure), Verdict::Incomplete(why)) if why != failure.to_string() => {
+            Ok(Verdict::Incomplete(format!("{why}; {failure}")))
+        }
+        (written, verdict) => written.map(|()| verdict),
+    }
+}
+
+/// Runs the scenario, and compares its results with `--baseline` and `--fail-if`.
+fn run_and_judge(command: &Command, mut common: CommonArgs) -> Result<Report, Failure> {
     interrupt::install_signal_handlers(&common.interrupted, INCOMPLETE)
         .map_err(|error| Failure::Local("installing signal handlers", error))?;
+
+    let baseline = common.baseline.as_deref().map(|path| Baseline::read(path, scenario::name(command))).transpose()?;
+    let checks = common.fail_if.iter().map(|threshold| threshold.resolve(baseline.as_ref()));
+    let checks: Vec<_> = checks.collect::<Result<_, _>>()?;
 
     let has_target = !matches!(command, Command::Merge { .. });
     let mut target =
@@ -97,13 +150,11 @@ fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdic
         target.warnings.iter().for_each(|warning| print_message(&format!("warning: {warning}")));
     }
 
-    let page = common.report.as_deref().map(OutputFile::open).transpose()?;
-    let log = common.histograms.as_deref().map(OutputFile::open).transpose()?;
     // Raise the limit to the hard limit. `scenario::run` checks that it is enough.
     let descriptors = rlimit::increase_nofile_limit(u64::MAX).unwrap_or(0);
 
-    common.progress.start(scenario::planned_duration(&command));
-    let report = scenario::run(&command, &common, descriptors);
+    common.progress.start(scenario::planned_duration(command));
+    let report = scenario::run(command, &common, descriptors);
     common.progress.remove_bar();
 
     let mut report = report?;
@@ -111,17 +162,11 @@ fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdic
         report.target = Some(target.urls);
         report.notes.extend(target.warnings);
     }
-
-    let printed = report.print(common.json);
-    if common.has_received_signal() && !report.has_measurements() {
-        // Skip `--report` and `--histograms`, because the files may hold the results of an earlier run.
-        return printed.map(|()| report.verdict());
+    if let Some(baseline) = baseline {
+        report.compare_with(baseline);
     }
-
-    // The files must be written even if the terminal has closed.
-    let page = page.map_or(Ok(()), |page| page.write(Ok(report.to_html().into_bytes())));
-    let log = log.map_or(Ok(()), |log| log.write(report.histogram_log()));
-    printed.and(page).and(log).map(|()| report.verdict())
+    report.evaluate_thresholds(&checks);
+    Ok(report)
 }
 
 /// Prints the manual page, which refers to `--help` for each scenario's options.

@@ -79,9 +79,9 @@ pub(crate) struct PhaseStats {
     pub(crate) foreign_bytes: u64,
     /// The part of `delivered` that a `dropped` or `gap` notice accounted for, rather than a received event.
     pub(crate) excused: u64,
-    /// The server's CPU time, if `--pid` was given.
+    /// The server's CPU time, if it is known.
     pub(crate) server_cpu: Option<Duration>,
-    /// The server's memory use in bytes at the end, if `--pid` was given.
+    /// The server's memory use in bytes at the end, if it is known.
     pub(crate) server_memory: Option<u64>,
     /// The CPU use of the generator's busiest thread, as a fraction of one CPU.
     pub(crate) busiest_thread: f64,
@@ -101,6 +101,11 @@ impl PhaseStats {
     pub(crate) fn totals(&self) -> IntervalStats {
         let Self { seconds, sent, delivered, .. } = *self;
         IntervalStats { at: seconds, seconds, sent, delivered, server_cpu: self.server_cpu.unwrap_or_default() }
+    }
+
+    /// Returns whether the slices have the server's CPU time. Only `--pid` is cheap enough to read for each.
+    pub(crate) fn has_cpu_timeline(&self) -> bool {
+        self.timeline.iter().any(|slice| !slice.server_cpu.is_zero())
     }
 
     /// Sums the slices round-robin into parts. A short span has fewer parts, or none.

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
+use super::crowd_state::CrowdState;
 use super::event::session_name;
 use super::event::trace_replay::TraceReplay;
 use super::failure::Failure;
@@ -39,6 +40,8 @@ pub(crate) struct RunState {
     pub(crate) replay: Option<Arc<TraceReplay>>,
     /// Set if the run continues through restarts of the server.
     pub(crate) restart: OnceLock<RestartState>,
+    /// Set if viewers join with the newest events.
+    pub(crate) crowd: OnceLock<CrowdState>,
     /// Per session: events sent, plus [`FOLLOWER`] for each consumer that reads them. Both are in one word, so that a
     /// consumer that joins during the run learns exactly which events it must receive.
     sessions: Vec<AtomicU64>,
@@ -58,7 +61,7 @@ pub(crate) struct RunState {
     pub(crate) due: AtomicU64,
     /// First-time deliveries, plus the events that a `dropped` or `gap` notice accounted for.
     pub(crate) delivered: AtomicU64,
-    /// Tracked deliveries that are neither acknowledged nor dead-lettered.
+    /// Tracked deliveries that are neither acknowledged nor dead-lettered, or viewers that are not yet live.
     pub(crate) unsettled: AtomicU64,
     /// Events sent.
     pub(crate) sent: AtomicU64,
@@ -92,6 +95,7 @@ impl RunState {
             session_prefix: String::new(),
             replay: None,
             restart: OnceLock::new(),
+            crowd: OnceLock::new(),
             sessions: (0..sessions).map(|_| AtomicU64::new(0)).collect(),
             wire_bytes: AtomicU64::new(0),
             event_bytes: AtomicU64::new(0),
@@ -139,6 +143,11 @@ impl RunState {
     /// Returns the number of events sent in each session.
     pub(crate) fn published_counts(&self) -> Vec<u64> {
         self.sessions.iter().map(|counter| counter.load(Ordering::SeqCst) % FOLLOWER).collect()
+    }
+
+    /// Returns the number of events sent in one session.
+    pub(crate) fn published_count(&self, session: u32) -> u64 {
+        self.sessions.get(session as usize).map_or(0, |counter| counter.load(Ordering::SeqCst) % FOLLOWER)
     }
 
     /// Adds a consumer to a session, from the next event on or from the session's beginning. Returns the number of

@@ -80,6 +80,18 @@ impl Bottleneck {
 }
 
 impl ScheduleStats {
+    /// Returns the JSON key and the value of the measurements that only a bottleneck's evidence shows.
+    pub(crate) fn evidence_figures(&self) -> impl Iterator<Item = (&'static str, f64)> {
+        let micros = |time: Duration| time.as_nanos() as f64 / 1e3;
+        let figures = [
+            ("generator_runnable_share", self.runnable),
+            ("response_p99_us", micros(self.response_time)),
+            ("handshake_delay_us", micros(self.congestion.queueing)),
+            ("retransmitted_share", self.congestion.loss),
+        ];
+        figures.into_iter().chain(self.server_runnable.map(|share| ("server_runnable_share", share)))
+    }
+
     /// Returns what caused the latency `p99`, and the evidence for it. Returns `None` if all events went out and
     /// arrived, with a p99 of at most `acceptable`.
     pub(crate) fn bottleneck(&self, p99: Duration, acceptable: Duration) -> Option<(Bottleneck, String)> {

@@ -36,7 +36,7 @@ fn consumers_that_resume_by_cursor_miss_nothing() {
         let resume =
             format!("resume --cursor --consumers 4 --binding mix --sessions 6 --cut-every 25 --events 300 {more}");
         let figures = run_expecting_pass(&arguments_with_long_duration(&resume), &relay);
-        assert_eq!((&figures["delivered"], &figures["gap_notices"]), (&delivered.into(), &Value::Null), "{figures:#}");
+        assert_eq!((&figures["delivered"], &figures["gap_notices"]), (&delivered.into(), &0.into()), "{figures:#}");
         assert!(figures["cuts_and_resumes"].as_u64().unwrap() >= 4, "{figures:#}");
     }
 }

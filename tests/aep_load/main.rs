@@ -6,12 +6,15 @@ mod answers;
 mod capacity;
 mod capacity_recheck;
 mod compression_and_cursors;
+mod crowd;
 mod dashboards;
 mod devices;
+mod failed_start;
 mod faulty_proxy;
 mod histograms;
 mod impossible_loads;
 mod input_limits;
+mod metrics_url;
 mod preload;
 mod provision;
 mod publisher_threads;
@@ -31,6 +34,7 @@ mod stalled_consumers;
 #[path = "../support/mod.rs"]
 mod support;
 mod target_urls;
+mod thresholds;
 mod trace_replay;
 mod whole_load;
 
@@ -250,11 +254,6 @@ fn an_unwritable_html_report_path_fails_before_the_run() {
         run_and_parse_report(&mut aep_load_command(&["fanout", "--report", "/nonexist/x.html"], gone, "aep"));
     assert_eq!(status, Some(2));
     assert!(stderr.contains("/nonexist/x.html"), "{stderr}");
-
-    let path = support::system_scratch_path("load-none.html");
-    let (status, ..) =
-        run_and_parse_report(&mut aep_load_command(&["fanout", "--report", path.to_str().unwrap()], gone, "aep"));
-    assert_eq!((status, path.exists()), (Some(2), false), "no page of a run that was not made");
 }
 
 #[test]

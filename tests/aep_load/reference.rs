@@ -50,7 +50,7 @@ fn reference_relay_passes_fanout_and_resume_over_sse_and_websocket() {
         let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&arguments, reference.address, kind));
         assert_eq!(status, Some(0), "{scenario}: {stderr}{report:#}");
         assert_eq!(report["figures"]["delivered"], delivered, "{scenario}");
-        assert!(report["figures"]["replay_exhausted"].is_null(), "the marker session's gap must not be counted");
+        assert_eq!(report["figures"]["replay_exhausted"], 0, "the marker session's gap must not be counted");
         if scenario.starts_with("fanout") {
             assert!(report["provision"]["cpus"]["explanation"].to_string().contains("no metrics"), "{report:#}");
         }

@@ -32,7 +32,7 @@ fn the_session_limit_is_named_only_if_it_cost_events_of_this_run() {
     let evicted = |relay: &Relay, sessions: u32, events: u32| {
         let words = format!("fanout --consumers 1 --batch 100 --sessions {sessions} --events {events}");
         let report = run_expecting_status(&words, relay, 0);
-        let evicted = report["figures"]["evicted_sessions"].as_u64();
+        let evicted = report["figures"]["evicted_sessions"].as_u64().filter(|count| *count > 0);
         assert_eq!(report["notes"].to_string().contains("AEP_MAX_SESSIONS"), evicted.is_some(), "{report:#}");
         evicted
     };

@@ -69,8 +69,8 @@ fn an_interrupt_in_any_phase_keeps_the_results_so_far() {
 }
 
 #[test]
-fn an_interrupt_replaces_earlier_files_only_if_something_was_measured() {
-    for (warmup, is_kept) in [("10m", true), ("0s", false)] {
+fn an_interrupt_replaces_earlier_files_even_if_nothing_was_measured() {
+    for warmup in ["10m", "0s"] {
         let relay = Relay::start_default();
         let paths = ["earlier.html", "earlier.hlog"].map(system_scratch_path);
         for path in &paths {
@@ -84,7 +84,8 @@ fn an_interrupt_replaces_earlier_files_only_if_something_was_measured() {
         assert_eq!(child.wait_with_output().unwrap().status.code(), Some(2));
 
         for path in paths {
-            assert_eq!(std::fs::read_to_string(&path).unwrap() == "earlier", is_kept, "{warmup}");
+            let content = std::fs::read_to_string(&path).unwrap();
+            assert!(content.contains("INCOMPLETE") && content.contains("interrupted"), "{warmup}: {content}");
             std::fs::remove_file(path).unwrap();
         }
     }

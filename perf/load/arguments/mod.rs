@@ -1,6 +1,7 @@
 //! The subcommands and flags of `aep-load`, and their validation.
 
 mod activity;
+mod crowd;
 mod devices;
 mod session_transport;
 
@@ -12,17 +13,21 @@ use std::time::{Duration, Instant};
 
 use aep_relay::internals::RelayUrl;
 use clap::builder::ArgPredicate;
-use clap::{Arg, Args, Parser, Subcommand, ValueEnum};
+use clap::{Arg, ArgGroup, Args, Parser, Subcommand, ValueEnum};
 
 pub(crate) use self::activity::{
     BackgroundConsumerArgs, Binding, ConsumerArgs, Filter, FilterAttribute, LoadArgs, PaceArgs, PublishTransport,
 };
+pub(crate) use self::crowd::{CrowdArgs, JoinArgs};
 pub(crate) use self::devices::{DeviceArgs, Frequency};
 pub(crate) use self::session_transport::SessionArgs;
 use super::answer_arguments::{ANSWERS_MAX, AnswerArgs, TurnArgs};
 use super::failure::Failure;
+use super::jwt::JwtArgs;
 use super::process_stats::cpu_count;
 use super::progress::Progress;
+use super::server_usage::MetricsEndpoints;
+use super::threshold::Threshold;
 use super::values::{parse_duration, parse_latency};
 
 pub(crate) const CONSUMERS_MAX: u32 = 100_000;
@@ -33,6 +38,8 @@ const TRACKED_PAIRS_MAX: u64 = 20_000_000;
 
 /// The publisher options that would keep `capacity` from setting the pace.
 const NOT_FOR_CAPACITY: [&str; 4] = ["events", "window", "recorded_timing", "speed"];
+/// The options of consumers and publishers that do not apply to a crowd.
+const NOT_FOR_CROWD: [&str; 3] = ["events", "window", "cursor"];
 /// The options of `capacity` that do not apply to answers.
 const NOT_FOR_ANSWERS: [&str; 12] = [
     "ConsumerArgs",
@@ -62,8 +69,8 @@ Exit status:
   2  The run could not start, measured nothing, or was ended early by a
      signal or by the server. Partial results are marked as incomplete.
      A second Ctrl-C exits immediately.
-  3  The run was too slow: --p99 was exceeded, or events or --joins that
-     were due were not sent.";
+  3  The run was too slow: --p99 was exceeded, or events or joins that
+     were due were not sent. Or a --fail-if condition holds.";
 
 /// Load-test a relay, and check that every event arrives once and in order.
 #[derive(Debug, Parser)]
@@ -107,6 +114,20 @@ pub(crate) struct CommonArgs {
     /// Measure the CPU and memory use of this server process and its children; may be repeated
     #[arg(long, global = true)]
     pub(crate) pid: Vec<u32>,
+    /// Read the relay's CPU time and memory from /metrics at this URL, such as that of its admin listener. For a
+    /// cluster, separate the URLs with commas
+    #[arg(long, global = true, value_name = "URL", conflicts_with = "pid")]
+    pub(crate) metrics_url: Option<String>,
+    /// Send the token in this file to --metrics-url (default: send none)
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) metrics_token_file: Option<PathBuf>,
+    /// Compare the results with those that an earlier run printed with --json
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) baseline: Option<PathBuf>,
+    /// Exit with status 3 if this condition on a JSON key holds, such as 'latency_p99_us>50ms' or
+    /// 'server_cpu_us_per_delivery>baseline+10%'; may be repeated
+    #[arg(long, global = true, value_name = "CONDITION", value_parser = Threshold::parse)]
+    pub(crate) fail_if: Vec<Threshold>,
     /// Print the results as one JSON object
     #[arg(long, global = true)]
     pub(crate) json: bool,
@@ -125,6 +146,9 @@ pub(crate) struct CommonArgs {
     /// The token to send.
     #[arg(skip)]
     pub(crate) token: Option<String>,
+    /// The endpoints that `--metrics-url` names.
+    #[arg(skip)]
+    pub(crate) metrics: Option<Arc<MetricsEndpoints>>,
     /// The number of publishing threads beyond the first for which there are file descriptors.
     #[arg(skip)]
     pub(crate) extra_publisher_threads_max: usize,
@@ -197,7 +221,7 @@ pub(crate) enum Command {
     ///
     /// Raises the rate until --p99 is exceeded or an event is lost, narrows the result down, and confirms it with a
     /// longer run. With --rate, raises the number of consumers instead, starting from --consumers. With --answers,
-    /// raises the number of running answers.
+    /// raises the number of running answers. With --viewers, raises the number of viewers that join a crowd.
     #[command(after_help = "Example:\n  aep-load capacity --consumers 1000 --p99 50ms --report capacity.html")]
     #[command(mut_arg("duration", |it| it.default_value("3s").help("How long to measure each step")))]
     #[command(mut_arg("publishers", |it| it.help("Least number of publishers; more are added as the rate needs them")))]
@@ -205,7 +229,10 @@ pub(crate) enum Command {
     #[command(mut_arg("rate", |it| it.help("Keep this many events per second, and raise the number of consumers")))]
     #[command(mut_args(|it| if NOT_FOR_CAPACITY.contains(&it.get_id().as_str()) { it.hide(true) } else { it }))]
     #[command(mut_arg("consumers", allow_only_dashboards))]
-    #[command(mut_group("TurnArgs", |it| it.requires("answers")))]
+    #[command(group(ArgGroup::new("users").args(["answers", "viewers"])))]
+    #[command(mut_group("TurnArgs", |it| it.requires("answers").conflicts_with("viewers")))]
+    #[command(mut_group("JoinArgs", |it| it.requires("viewers").conflicts_with("answers")))]
+    #[command(mut_group("JwtArgs", |it| it.requires("users")))]
     Capacity {
         #[command(flatten)]
         consumers: ConsumerArgs,
@@ -225,8 +252,25 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with_all = NOT_FOR_ANSWERS)]
         #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(ANSWERS_MAX)))]
         answers: Option<u32>,
+        /// Run the `crowd` scenario, and raise the number of viewers that join, starting from this number
+        #[arg(long, conflicts_with_all = ["dashboards", "start_rate"])]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(CONSUMERS_MAX)))]
+        viewers: Option<u32>,
         #[command(flatten)]
         turns: Box<TurnArgs>,
+        #[command(flatten)]
+        joins: Box<JoinArgs>,
+        #[command(flatten)]
+        jwt: Box<JwtArgs>,
+    },
+    /// Let many viewers join live sessions with their newest events, and measure the time until each is live
+    #[command(after_help = "Example:\n  aep-load crowd --viewers 10000 --join-within 5s --slow-share 0.05")]
+    #[command(mut_arg("consumers", |it| it.help("Number of consumers that are watching before the viewers join")))]
+    #[command(mut_arg("rate", |it| it.help("Total events per second across all publishers (default: 10)")))]
+    #[command(mut_args(|it| if NOT_FOR_CROWD.contains(&it.get_id().as_str()) { it.hide(true) } else { it }))]
+    Crowd {
+        #[command(flatten)]
+        crowd: CrowdArgs,
     },
     /// Stream answers to their viewers in whole turns, as the npm package does
     #[command(after_help = "Example:\n  aep-load answers --answers 1000 --jwt-secret-file secret --duration 1m")]

@@ -145,7 +145,7 @@ impl CatchUp<'_> {
             ServerMessage::Gap => stats.gaps += 1,
             ServerMessage::Dropped(count) => stats.shed += count,
             ServerMessage::Refused(status, answer) => refusal = Some((status, answer)),
-            ServerMessage::Open | ServerMessage::Exhausted(_) | ServerMessage::Closing(_) => {}
+            ServerMessage::Open | ServerMessage::Live | ServerMessage::Exhausted(_) | ServerMessage::Closing(_) => {}
         });
 
         if let Some((status, answer)) = refusal {

@@ -10,9 +10,6 @@ use crate::load::failure::Failure;
 use crate::load::target_server::Target;
 use crate::load::transport::Transport;
 
-/// A stalled consumer's receive buffer, kept small so that backpressure reaches the server soon.
-const STALLED_RECEIVE_BYTES: usize = 4096;
-
 #[derive(Debug)]
 pub(crate) struct BufferedConnection {
     pub(super) stream: Transport,
@@ -36,15 +33,15 @@ pub(crate) enum ConnectionStatus {
 }
 
 impl BufferedConnection {
-    /// Starts connecting, and queues the request `out`. With `stalls`, the receive buffer is small.
+    /// Starts connecting, and queues the request `out`. `receive_bytes` sets the size of the receive buffer.
     pub(crate) fn connect(
         target: &Target,
         (out, decoder): (Vec<u8>, Decoder),
-        stalls: bool,
+        receive_bytes: Option<usize>,
         registry: &Registry,
         token: Token,
     ) -> io::Result<Self> {
-        let mut stream = target.start_connecting(stalls.then_some(STALLED_RECEIVE_BYTES))?;
+        let mut stream = target.start_connecting(receive_bytes)?;
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
         let stream = Transport::new(stream, target.tls.as_ref())?;
         Ok(Self { stream, decoder, out, sent: 0, open: false })
@@ -69,25 +66,36 @@ impl BufferedConnection {
         buffer: &mut [u8],
         on: MessageHandler<'_>,
     ) -> io::Result<ConnectionStatus> {
+        loop {
+            let (count, status) = self.read_once(buffer, on)?;
+            // A short read has emptied the socket, and new data will trigger a new readiness event. An EOF that is
+            // already pending will not, so keep reading if `closed` is set.
+            if count == 0 || (count < buffer.len() && !closed) {
+                return Ok(status);
+            }
+        }
+    }
+
+    /// Sends queued bytes, and passes the messages of one read to `on`. Also returns the number of bytes read, which
+    /// is 0 if none are available or the connection cannot continue.
+    pub(super) fn read_once(
+        &mut self,
+        buffer: &mut [u8],
+        on: MessageHandler<'_>,
+    ) -> io::Result<(usize, ConnectionStatus)> {
         self.flush()?;
 
         loop {
             match self.stream.read(buffer) {
-                Ok(0) => return Ok(ConnectionStatus::Ended("end of stream".into())),
+                Ok(0) => return Ok((0, ConnectionStatus::Ended("end of stream".into()))),
                 Ok(count) => {
                     let input = buffer.get(..count).unwrap_or_default();
                     if let Err(error) = self.decoder.feed(input, &mut self.out, on) {
-                        return Ok(ConnectionStatus::Broken(error.0));
+                        return Ok((0, ConnectionStatus::Broken(error.0)));
                     }
-                    self.flush()?;
-
-                    // A short read has emptied the socket, and new data will trigger a new readiness event. An EOF that
-                    // is already pending will not, so keep reading if `closed` is set.
-                    if count < buffer.len() && !closed {
-                        return Ok(ConnectionStatus::Open);
-                    }
+                    return self.flush().map(|()| (count, ConnectionStatus::Open));
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(ConnectionStatus::Open),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok((0, ConnectionStatus::Open)),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }

@@ -7,11 +7,16 @@ use mio::{Registry, Token};
 
 use super::ConsumerPlan;
 use super::connection::{BufferedConnection, ConnectionStatus};
+use super::viewer::{SlowLink, ViewerState};
 use crate::load::decode::ServerMessage;
 use crate::load::delivery_check::DeliveryChecker;
 use crate::load::failure::{Failure, is_out_of_ports};
+use crate::load::join_check::JoinCheck;
 use crate::load::run_state::RunState;
 use crate::load::target_server::{CursorRequest, Subscription, Target};
+
+/// A stalled consumer's receive buffer, kept small so that backpressure reaches the server soon.
+const STALLED_RECEIVE_BYTES: usize = 4096;
 
 #[derive(Debug)]
 pub(crate) struct Consumer {
@@ -28,13 +33,31 @@ pub(crate) struct Consumer {
     pub(crate) until_disconnect: u64,
     /// When the current connection was started, in nanoseconds of the run.
     pub(crate) began: u64,
+    /// Set for a viewer of a crowd.
+    pub(super) viewer: Option<Box<ViewerState>>,
+    /// Set while each read must be followed by a pause.
+    pub(super) slow_link: Option<SlowLink>,
+    /// The nanoseconds for which a slow link is busy with its latest read. It reads nothing until this is cleared.
+    pub(super) pause_ns: Option<u64>,
 }
 
 impl Consumer {
     pub(crate) fn new(plan: ConsumerPlan) -> Self {
         let check = DeliveryChecker::new(plan.follows);
         let until_disconnect = plan.reconnect_every.unwrap_or(u64::MAX);
-        Self { plan, check, link: None, server: 0, was_open: false, is_in_outage: false, until_disconnect, began: 0 }
+        Self {
+            check,
+            link: None,
+            server: 0,
+            was_open: false,
+            is_in_outage: false,
+            until_disconnect,
+            began: 0,
+            viewer: plan.join.map(|_| Box::default()),
+            slow_link: plan.join.and_then(|join| join.slow_link),
+            pause_ns: None,
+            plan,
+        }
     }
 
     /// Starts connecting. With several targets, each reconnect goes to the next one.
@@ -47,8 +70,17 @@ impl Consumer {
         token: Token,
     ) -> ConnectionStatus {
         self.server = if self.was_open { self.server + 1 } else { target.next_server_index() };
+        let last = self.plan.join.map(|join| join.last).filter(|last| *last > 0);
+        if let (Some(last), Some(viewer), Some(crowd)) = (last, &mut self.viewer, shared.crowd.get()) {
+            viewer.join_check = Some(JoinCheck::new(last, self.plan.follows, |session| crowd.stored_count(session)));
+        }
+
         let cursor = self.plan.uses_cursor.then(|| CursorRequest {
-            initial: if self.plan.from_beginning { "start" } else { "now" },
+            initial: match last {
+                Some(last) => format!("last-{last}"),
+                None if self.plan.from_beginning => "start".into(),
+                None => "now".into(),
+            },
             latest: self.check.resume_by_cursor(target.servers().count() > 1),
         });
         let target = target.server_at_index(self.server);
@@ -57,6 +89,7 @@ impl Consumer {
 
         let (out, decoder) = target.consumer_handshake(&Subscription {
             websocket: self.plan.websocket,
+            identity: &self.plan.identity,
             filters: &self.plan.filters,
             follows: self.plan.follows,
             from,
@@ -68,7 +101,9 @@ impl Consumer {
         });
 
         self.began = now;
-        match BufferedConnection::connect(target, (out, decoder), self.plan.stalls, registry, token) {
+        let receive_bytes =
+            self.plan.stalls.then_some(STALLED_RECEIVE_BYTES).or(self.slow_link.map(SlowLink::receive_buffer_bytes));
+        match BufferedConnection::connect(target, (out, decoder), receive_bytes, registry, token) {
             Ok(link) => {
                 self.link = Some(link);
                 ConnectionStatus::Open
@@ -127,7 +162,9 @@ impl Consumer {
         buffer: &mut [u8],
         on: &mut dyn FnMut(&mut DeliveryChecker, ServerMessage<'_>),
     ) -> ConnectionStatus {
-        let Self { link: Some(link), check, plan, was_open, server, .. } = self else { return ConnectionStatus::Open };
+        let Self { link: Some(link), check, plan, was_open, server, slow_link, pause_ns, .. } = self else {
+            return ConnectionStatus::Open;
+        };
         let lost = |error: io::Error| {
             if *was_open {
                 ConnectionStatus::Ended(error.to_string())
@@ -138,7 +175,15 @@ impl Consumer {
         if plan.stalls && link.open {
             return link.flush().map_or_else(lost, |()| ConnectionStatus::Open);
         }
-        link.on_ready(closed, buffer, &mut |message| on(check, message)).unwrap_or_else(lost)
+        let Some(slow_link) = *slow_link else {
+            return link.on_ready(closed, buffer, &mut |message| on(check, message)).unwrap_or_else(lost);
+        };
+
+        let bytes = slow_link.bytes_per_read().min(buffer.len());
+        link.read_once(&mut buffer[..bytes], &mut |message| on(check, message)).map_or_else(lost, |(count, status)| {
+            *pause_ns = (count > 0).then(|| slow_link.transfer_ns(count));
+            status
+        })
     }
 
     /// Reads a stalled consumer's backlog, subtracting the bytes from the budget `left`, and drops the connection if it

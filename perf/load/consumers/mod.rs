@@ -8,6 +8,7 @@ mod connection;
 mod consumer;
 mod recorder;
 mod session_stream_check;
+mod viewer;
 mod worker;
 
 use std::ops::Range;
@@ -26,11 +27,12 @@ use super::failure::Failure;
 use super::latencies::{Latencies, add_histogram};
 use super::phase_stats::nanosecond_histogram;
 use super::run_state::RunState;
-use super::target_server::Target;
+use super::target_server::{Identity, Target};
 
 pub(crate) use catch_up::CatchUpStats;
 pub(crate) use connection::{BufferedConnection, ConnectionStatus};
 use session_stream_check::DeliveryOutcomes;
+pub(crate) use viewer::{JoinPlan, SlowLink, ViewerStats};
 use worker::ConsumerWorker;
 
 /// A filter with this many session names fits in the URLs that proxies accept by default.
@@ -40,6 +42,7 @@ const LISTED_SESSIONS_MAX: u32 = 64;
 #[derive(Debug, Clone)]
 pub(crate) struct ConsumerPlan {
     pub(crate) websocket: bool,
+    pub(crate) identity: Identity,
     /// Offers compression.
     pub(crate) compress: bool,
     /// Subscribes and resumes with a cursor.
@@ -59,6 +62,8 @@ pub(crate) struct ConsumerPlan {
     pub(crate) reconnect_every: Option<u64>,
     /// The session to read, on the session transport.
     pub(crate) session_stream: Option<SessionStream>,
+    /// Set for a viewer of a crowd.
+    pub(crate) join: Option<JoinPlan>,
 }
 
 impl ConsumerPlan {
@@ -66,6 +71,7 @@ impl ConsumerPlan {
     pub(crate) fn new(follows: FollowedSessions, filters: Arc<[String]>) -> Self {
         Self {
             websocket: false,
+            identity: Identity::Shared,
             compress: false,
             uses_cursor: false,
             follows,
@@ -76,6 +82,7 @@ impl ConsumerPlan {
             from_beginning: false,
             reconnect_every: None,
             session_stream: None,
+            join: None,
         }
     }
 
@@ -101,6 +108,13 @@ pub(crate) struct SessionStream {
 
 pub(crate) fn plan_consumers(arguments: &ConsumerArgs, shared: &RunState) -> Vec<ConsumerPlan> {
     plan_numbered_consumers(arguments, shared, 0..arguments.consumers)
+}
+
+/// Plans consumers whose filters list their sessions, even if they follow all.
+pub(crate) fn plan_named_session_consumers(arguments: &ConsumerArgs, shared: &RunState) -> Vec<ConsumerPlan> {
+    let filter =
+        if arguments.filter == Filter::All { Filter::Sessions(shared.session_count()) } else { arguments.filter };
+    plan_consumers(&ConsumerArgs { filter, ..arguments.clone() }, shared)
 }
 
 /// Plans the consumers with these numbers. A consumer's number decides its transport and its sessions.
@@ -188,6 +202,7 @@ pub(crate) struct ConsumerStats {
     /// Events that the server reported as dropped for stalled consumers.
     pub(crate) stalled_shed: u64,
     pub(crate) caught_up: CatchUpStats,
+    pub(crate) viewers: ViewerStats,
     /// The outcomes of tracked deliveries. `acknowledging` has the acknowledgements' response times in nanoseconds.
     pub(crate) outcomes: DeliveryOutcomes,
     pub(crate) acknowledging: Histogram<u64>,
@@ -208,6 +223,7 @@ impl ConsumerStats {
             stalled_disconnects: 0,
             stalled_shed: 0,
             caught_up: CatchUpStats::default(),
+            viewers: ViewerStats::new(),
             outcomes: DeliveryOutcomes::default(),
             acknowledging: nanosecond_histogram(),
         }
@@ -226,6 +242,7 @@ impl ConsumerStats {
         self.stalled_disconnects += other.stalled_disconnects;
         self.stalled_shed += other.stalled_shed;
         self.caught_up.add(&other.caught_up);
+        self.viewers.add(&other.viewers);
         self.outcomes.add(&other.outcomes);
         add_histogram(&mut self.acknowledging, &other.acknowledging);
     }

@@ -2,7 +2,8 @@
 //!
 //! The clock and the shared counters are used once per readiness event rather than per event, to keep bursts cheap.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +20,7 @@ use crate::load::arguments::ServerKind;
 use crate::load::decode::ServerMessage;
 use crate::load::event::{EventVerifier, VerificationResult};
 use crate::load::failure::Failure;
+use crate::load::latencies::record_nanoseconds;
 use crate::load::restart::{RETRY_PAUSE, is_temporary_refusal};
 use crate::load::run_state::RunState;
 use crate::load::target_server::Target;
@@ -44,6 +46,10 @@ pub(crate) struct ConsumerWorker {
     consumers: Vec<Consumer>,
     /// Consumers waiting to connect.
     waiting: VecDeque<usize>,
+    /// Viewers that have not connected, in the order of their times.
+    viewers: VecDeque<usize>,
+    /// Viewers on slow links, by the time at which they read again, in nanoseconds of the run.
+    paused: BinaryHeap<Reverse<(u64, usize)>>,
     /// Consumers that wait for the server to restart, and the time of their next attempt.
     retries: VecDeque<(Instant, usize)>,
     /// Connections started but not yet subscribed.
@@ -69,6 +75,7 @@ impl ConsumerWorker {
             .with_session_prefix(&shared.session_prefix)
             .with_trace_replay(shared.replay.clone());
         let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
+        let (viewers, waiting) = (0..plans.len()).partition(|index| plans[*index].join.is_some());
 
         Ok(Self {
             acknowledger: Acknowledger::open_connections(&target, &shared, &plans, poll.registry())?,
@@ -76,7 +83,9 @@ impl ConsumerWorker {
             shared,
             stop,
             poll,
-            waiting: (0..plans.len()).collect(),
+            waiting,
+            viewers,
+            paused: BinaryHeap::new(),
             consumers: plans.into_iter().map(Consumer::new).collect(),
             retries: VecDeque::new(),
             opening: 0,
@@ -93,6 +102,7 @@ impl ConsumerWorker {
         let start = self.shared.elapsed_ns();
         while !self.stop.load(Ordering::Relaxed) && !self.shared.is_stopped() {
             let timeout = self.open_more_connections(start).min(self.acknowledger.time_until_next_ack());
+            let timeout = timeout.min(self.connect_due_viewers()).min(self.resume_slow_links(&mut buffer));
             match self.poll.poll(&mut events, Some(timeout)) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     self.shared.abort_with_failure(Failure::Local("polling", error));
@@ -122,6 +132,48 @@ impl ConsumerWorker {
                 self.on_ready(event.token().0, event.is_read_closed(), buffer);
             }
         }
+    }
+
+    /// Connects the viewers that are due. Like a real crowd, they do not wait for the server to answer earlier ones.
+    /// Returns the timeout for the next poll.
+    fn connect_due_viewers(&mut self) -> Duration {
+        for _ in 0..OPENING_MAX {
+            let Some(&index) = self.viewers.front() else { return POLL_TIMEOUT };
+            let now = self.shared.elapsed_ns();
+            let Some(elapsed) = self.time_in_measurement(now) else { return Duration::from_millis(1) };
+            let consumer = &mut self.consumers[index];
+            let due = consumer.plan.join.map_or(Duration::ZERO, |join| join.at);
+            let Some(delay) = elapsed.checked_sub(due) else { return due - elapsed };
+
+            self.viewers.pop_front();
+            record_nanoseconds(&mut self.seen.viewers.connect_delay, delay.as_nanos() as u64);
+            let status = consumer.connect(&self.target, &self.shared, now, self.poll.registry(), Token(index));
+            self.on_connection_status(index, status);
+        }
+        Duration::ZERO
+    }
+
+    /// Lets the viewers on slow links read whose pause has ended. Returns the timeout for the next poll.
+    fn resume_slow_links(&mut self, buffer: &mut [u8]) -> Duration {
+        let now = self.shared.elapsed_ns();
+        while let Some(&Reverse((at, index))) = self.paused.peek() {
+            if at > now {
+                return Duration::from_nanos(at - now);
+            }
+            self.paused.pop();
+            let elapsed = self.time_in_measurement(now);
+            let consumer = &mut self.consumers[index];
+            consumer.pause_ns = None;
+            consumer.slow_link.take_if(|link| Some(link.until) <= elapsed);
+            // The readiness events of the pause were ignored, and one may have announced the end of the stream.
+            self.on_ready(index, true, buffer);
+        }
+        POLL_TIMEOUT
+    }
+
+    /// Returns how long the measured phase has lasted at the time `now`, if it has begun.
+    fn time_in_measurement(&self, now: u64) -> Option<Duration> {
+        now.checked_sub(self.shared.measured_from.load(Ordering::Relaxed)).map(Duration::from_nanos)
     }
 
     /// Starts as many connections as `ramp` and `OPENING_MAX` allow. Returns the timeout for the next poll.
@@ -164,6 +216,9 @@ impl ConsumerWorker {
             }
             return;
         };
+        if consumer.pause_ns.is_some() {
+            return;
+        }
 
         let now = shared.elapsed_ns();
         let mut recorder = MessageRecorder::new(shared, seen, consumer, now);
@@ -176,8 +231,16 @@ impl ConsumerWorker {
             }
             recorder.on_event(check, received, event.len());
         });
-        let summary = recorder.summary;
+        let MessageRecorder { summary, viewer, .. } = recorder;
+        consumer.viewer = viewer;
         let uses_cursor = consumer.plan.uses_cursor;
+        if let Some(pause) = consumer.pause_ns {
+            self.paused.push(Reverse((now + pause, index)));
+        }
+
+        // To a consumer with a cursor, the relay responds 200 and `closing` in place of an error status.
+        let closing = summary.close_reason.clone().filter(|_| !consumer.was_open && !summary.opened);
+        let refusal = summary.refused.or(closing.map(|reason| (if reason == "busy" { 503 } else { 0 }, reason)));
 
         shared.wire_bytes.fetch_add(consumer.take_received_bytes(), Ordering::Relaxed);
         shared.event_bytes.fetch_add(summary.event_bytes, Ordering::Relaxed);
@@ -185,15 +248,19 @@ impl ConsumerWorker {
         if summary.opened && !consumer.is_open() {
             self.on_consumer_opened(index, now);
         }
-        if let Some((status, answer)) = summary.refused {
+        if let Some((status, answer)) = refusal {
             if is_temporary_refusal(status) && self.schedule_retry(index) {
                 return;
             }
-            self.shared.abort_with_failure(self.target.failure_from_response("a subscription", status, answer));
+            let identity = &self.consumers[index].plan.identity;
+            self.shared.abort_with_failure(self.target.subscription_failure(identity, status, answer));
             return;
         }
         if summary.delivered > 0 {
             self.shared.on_delivered(summary.delivered);
+        }
+        if summary.joined {
+            self.shared.unsettled.fetch_sub(1, Ordering::SeqCst);
         }
 
         let status = match (status, summary.close_reason) {
@@ -278,6 +345,10 @@ impl ConsumerWorker {
                 if !consumer.plan.stalls {
                     self.shared.ended.fetch_add(1, Ordering::SeqCst);
                     self.shared.record_problem(format!("the server ended a consumer's connection: {why}"));
+                }
+                if consumer.viewer.as_ref().is_some_and(|viewer| viewer.live_since.is_none()) {
+                    let what = format!("the server ended a viewer's connection before it was live: {why}");
+                    self.shared.abort_with_failure(Failure::Stuck(what));
                 }
                 if consumer.plan.reconnect_every.is_some() {
                     self.waiting.push_back(index);

@@ -7,7 +7,10 @@ use memchr::{memchr, memmem};
 
 use super::http::{BodyDecoder, HeadReader, ResponseHead};
 use super::inflate::GzipBody;
-use super::{MESSAGE_BYTES_MAX, MessageHandler, ProtocolError, ServerMessage, SseLabels, excerpt};
+use super::{
+    MESSAGE_BYTES_MAX, MessageHandler, ProtocolError, ServerMessage, SseLabels, closing_reason, excerpt,
+    with_owning_cell,
+};
 
 /// A session whose gap notice stands in for `: open`, which the reference relay does not send.
 pub(crate) const MARKER_SESSION: &str = "aep-load-marker";
@@ -259,16 +262,17 @@ impl MessageSplitter {
 
 /// Handles a message of a stream with cursors. Returns `None` if the protocol has no such message.
 fn on_cursor_message(fields: &Fields<'_>, is_comment: bool, on: MessageHandler<'_>) -> Option<()> {
+    let mut is_live = false;
     match (fields.name, fields.data) {
         (None, Some(event)) => on(ServerMessage::Event(event, None)),
         (None, None) if is_comment && fields.id.is_none() => {}
         (Some(name), Some(data)) => {
             let notice: serde_json::Value = serde_json::from_slice(data).ok()?;
             match name {
-                b"cursor" if notice["cursor"].as_str()?.as_bytes() == fields.id? => {}
+                b"cursor" if notice["cursor"].as_str()?.as_bytes() == fields.id? => is_live = notice["live"] == true,
                 b"gap" => on(ServerMessage::Gap),
                 b"dropped" => on(ServerMessage::Dropped(notice["count"].as_u64()?)),
-                b"closing" => on(ServerMessage::Closing(notice["reason"].as_str()?)),
+                b"closing" => on(ServerMessage::Closing(&closing_reason(&notice)?)),
                 _ => return None,
             }
         }
@@ -276,6 +280,9 @@ fn on_cursor_message(fields: &Fields<'_>, is_comment: bool, on: MessageHandler<'
     }
     if let Some(cursor) = fields.id {
         on(ServerMessage::Cursor(cursor));
+    }
+    if is_live {
+        on(ServerMessage::Live);
     }
     Some(())
 }
@@ -294,7 +301,8 @@ fn on_comment(dialect: SseDialect, comment: &[u8], on: MessageHandler<'_>) -> bo
         },
         ("replay-exhausted", gap) if gap.starts_with(MARKER_SESSION) => on(ServerMessage::Open),
         ("replay-exhausted", gap) => on(ServerMessage::Exhausted(parse_session_and_seq(gap))),
-        ("shutting-down", "") => on(ServerMessage::Closing("shutting-down")),
+        (reason @ ("shutting-down" | "busy"), "") => on(ServerMessage::Closing(reason)),
+        (reason @ "wrong-cell", cell) => on(ServerMessage::Closing(&with_owning_cell(reason, cell))),
         ("ping" | "replay-complete", "") => {}
         _ => return false,
     }
@@ -398,7 +406,7 @@ mod tests {
             "event: dropped\ndata: {\"count\":3}\n\nretry: 10\nevent: closing\ndata: {\"reason\":\"busy\"}\n\n",
         ]);
         let expected =
-            ["open", "cursor A", "gap", "event 1", "cursor B", "event 2", "cursor C", "shed 3", "goodbye busy"];
+            ["open", "cursor A", "gap", "event 1", "cursor B", "live", "event 2", "cursor C", "shed 3", "goodbye busy"];
         assert_decodes_at_any_split(stream, &input, &expected);
         for message in
             ["id: s:0:1\nevent: a.b\ndata: {}\n\n", "id: A\n\n", "id: A\nevent: cursor\ndata: {\"cursor\":\"B\"}\n\n"]

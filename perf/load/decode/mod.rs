@@ -26,6 +26,8 @@ pub(crate) enum ServerMessage<'a> {
     Exhausted(Option<(&'a str, u64)>),
     /// A cursor that covers all events before it.
     Cursor(&'a [u8]),
+    /// The replay of a consumer with a cursor has ended. This follows the cursor that carries the mark.
+    Live,
     /// A consumer with a cursor may have missed events.
     Gap,
     /// The server will close the connection, for this reason.
@@ -130,6 +132,16 @@ impl PartialMessage {
     }
 }
 
+/// Returns the reason in a `closing` notice, with the cell that it names.
+fn closing_reason(notice: &serde_json::Value) -> Option<String> {
+    let reason = notice["reason"].as_str()?;
+    Some(notice["cell"].as_str().map_or_else(|| reason.to_owned(), |cell| with_owning_cell(reason, cell)))
+}
+
+fn with_owning_cell(reason: &str, cell: &str) -> String {
+    format!("{reason}: the sessions belong to the cell {}", excerpt(cell.as_bytes()))
+}
+
 /// Returns the first 200 bytes of `text` on one line, for an error message.
 fn excerpt(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text.get(..200).unwrap_or(text));
@@ -161,6 +173,7 @@ pub(crate) mod testing {
                     }
                     ServerMessage::Dropped(count) => format!("shed {count}"),
                     ServerMessage::Cursor(cursor) => format!("cursor {}", String::from_utf8_lossy(cursor)),
+                    ServerMessage::Live => "live".to_owned(),
                     ServerMessage::Gap => "gap".to_owned(),
                     ServerMessage::Exhausted(_) => "exhausted".to_owned(),
                     ServerMessage::Closing(reason) => format!("goodbye {reason}"),

@@ -11,7 +11,7 @@ use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
 use super::http::HeadReader;
 use super::inflate::MessageInflater;
-use super::{MESSAGE_BYTES_MAX, MessageHandler, PartialMessage, ProtocolError, ServerMessage, excerpt};
+use super::{MESSAGE_BYTES_MAX, MessageHandler, PartialMessage, ProtocolError, ServerMessage, closing_reason, excerpt};
 
 /// The masking key. A fixed key is safe without a proxy in front of the server under test.
 const MASK: [u8; 4] = [0x5a, 0xc3, 0x17, 0x9e];
@@ -184,12 +184,17 @@ fn on_text_message(text: &[u8], awaited: &mut usize, on: MessageHandler<'_>) -> 
         // A publisher sends a ping after its hello and after every batch, so a pong confirms those.
         "pong" => on(ServerMessage::Open),
         "dropped" => on(ServerMessage::Dropped(frame["count"].as_u64().ok_or_else(unrecognized)?)),
-        "cursor" => on(ServerMessage::Cursor(frame["cursor"].as_str().ok_or_else(unrecognized)?.as_bytes())),
+        "cursor" => {
+            on(ServerMessage::Cursor(frame["cursor"].as_str().ok_or_else(unrecognized)?.as_bytes()));
+            if frame["live"] == true {
+                on(ServerMessage::Live);
+            }
+        }
         "gap" => on(ServerMessage::Gap),
         "replay-exhausted" => {
             on(ServerMessage::Exhausted(frame["session"].as_str().zip(frame["earliest"]["seq"].as_u64())))
         }
-        "closing" => on(ServerMessage::Closing(frame["reason"].as_str().unwrap_or("closing"))),
+        "closing" => on(ServerMessage::Closing(closing_reason(&frame).as_deref().unwrap_or("closing"))),
         "error" => on(ServerMessage::Refused(0, excerpt(text))),
         _ => return Err(unrecognized()),
     }

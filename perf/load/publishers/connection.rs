@@ -33,6 +33,8 @@ pub(crate) struct PublisherConnection {
     out: Vec<u8>,
     written: usize,
     write_error: Option<io::Error>,
+    /// The first reason that the server has given for closing the connection.
+    close_reason: Option<String>,
     in_flight: VecDeque<InFlightBatch>,
     /// Whether the first connection has completed its handshakes.
     is_established: bool,
@@ -108,6 +110,7 @@ impl PublisherConnection {
             out,
             written: 0,
             write_error: None,
+            close_reason: None,
             in_flight: handshake.into_iter().collect(),
             is_established: false,
             is_on_trial: false,
@@ -254,6 +257,9 @@ impl PublisherConnection {
             ResponseDecoder::Stream(decoder) => decoder.feed(input, &mut self.out, &mut |message| match message {
                 ServerMessage::Open => answers.accepted += 1,
                 ServerMessage::Refused(status, text) => answers.refused = Some((status, text)),
+                ServerMessage::Closing(reason) if !reason.is_empty() => {
+                    self.close_reason.get_or_insert_with(|| reason.to_owned());
+                }
                 _ => {}
             })?,
         }
@@ -280,6 +286,7 @@ impl PublisherConnection {
 
     fn on_closed(&mut self, reason: String, registry: &Registry) -> Result<(), ConnectionError> {
         let reason = self.write_error.take().map_or(reason, |error| error.to_string());
+        let reason = self.close_reason.take().unwrap_or(reason);
         if !matches!(self.decoder, ResponseDecoder::Http(_)) || !self.is_established || self.is_on_trial {
             return Err(ConnectionError::Ended(reason));
         }

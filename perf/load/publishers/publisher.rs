@@ -32,6 +32,8 @@ pub(super) struct Publisher {
     pub(super) busy_since: Option<u64>,
     /// With `--restart`: the batches that the server has not confirmed.
     pub(super) unconfirmed: VecDeque<(Batch, Vec<SerializedEvent>)>,
+    /// In a crowd: the session and `seq` of each event that the server has not confirmed.
+    pub(super) in_flight: VecDeque<(u32, u64)>,
     /// With `--restart`: when its connection failed, unless it has recovered.
     pub(super) failed_at: Option<Instant>,
 }
@@ -50,6 +52,7 @@ impl Publisher {
             unblocked_at: 0,
             busy_since: None,
             unconfirmed: VecDeque::new(),
+            in_flight: VecDeque::new(),
             failed_at: None,
         }
     }

@@ -34,6 +34,10 @@ pub(crate) struct SearchStep {
     dashboard_p50_us: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     dashboard_p99_us: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    viewer_p99_us: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    join_p99_us: Option<f64>,
     /// Why the load was too much, if it was.
     pub(crate) miss: Option<String>,
     pub(crate) bottleneck: Option<Bottleneck>,
@@ -59,6 +63,8 @@ impl SearchStep {
             p99_us: percentile(report.times.as_ref(), 99.0),
             dashboard_p50_us: percentile(report.dashboard_times.as_ref(), 50.0),
             dashboard_p99_us: percentile(report.dashboard_times.as_ref(), 99.0),
+            viewer_p99_us: report.figure_value("viewer_latency_p99_us"),
+            join_p99_us: report.figure_value("join_p99_us"),
             miss,
             bottleneck,
         }
@@ -69,9 +75,9 @@ impl SearchStep {
         self.p50_us.into_iter().chain(self.dashboard_p50_us).reduce(f64::max)
     }
 
-    /// Returns the p99 latency of the consumers or of the dashboards, whichever is higher.
+    /// Returns the p99 latency of the consumers, the dashboards or the viewers, whichever is highest.
     pub(crate) fn worst_p99_us(&self) -> Option<f64> {
-        self.p99_us.into_iter().chain(self.dashboard_p99_us).reduce(f64::max)
+        self.p99_us.into_iter().chain(self.dashboard_p99_us).chain(self.viewer_p99_us).reduce(f64::max)
     }
 
     pub(super) fn table_cells(&self) -> [String; 4] {

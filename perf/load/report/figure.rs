@@ -6,7 +6,7 @@ use crate::load::phase_stats::ValueRange;
 use crate::load::unit_format::{best_unit, format_number};
 
 /// Name suffixes and their units. The first match applies.
-const UNITS: [(&str, &str); 10] = [
+const UNITS: [(&str, &str); 11] = [
     ("_per_server_cpu_s", "/s of server CPU"),
     ("_per_s", "/s"),
     ("_us", "µs"),
@@ -14,18 +14,23 @@ const UNITS: [(&str, &str); 10] = [
     ("_bytes", "bytes"),
     ("capacity_consumers", "consumers"),
     ("capacity_answers", "answers"),
+    ("capacity_viewers", "viewers"),
     ("generator_share", "of all processors"),
     ("_share", "processors"),
     ("_share_held", "processors"),
 ];
 /// Parts of JSON keys, and the words that replace them in labels.
-const WORDING: [(&str, &str); 26] = [
+const WORDING: [(&str, &str); 30] = [
     ("final_server_memory", "server memory after the load"),
     ("final_memory_per_connection", "memory per connection after the load"),
     ("server_memory", "server memory after connecting"),
     ("capacity_events", "capacity"),
     ("capacity_consumers", "capacity"),
     ("capacity_answers", "capacity"),
+    ("capacity_viewers", "capacity"),
+    ("join_lag", "aep-load connect delay"),
+    ("join_p", "time until live p"),
+    ("join_max", "time until live max"),
     ("not_sent", "due but not sent"),
     ("round_trip", "round trip without load"),
     ("wire_to_event_ratio", "bytes on the wire / bytes of events"),
@@ -49,14 +54,14 @@ const WORDING: [(&str, &str); 26] = [
 ];
 
 /// A named measurement.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Figure {
     /// The JSON key, with the unit at the end or before `per`.
     pub(super) name: String,
     pub(super) value: f64,
     /// The minimum and maximum over parts of the run.
     pub(super) spread: Option<ValueRange>,
-    /// Whether it comes from the CPU time or memory of `--pid`.
+    /// Whether it comes from the server's CPU time or memory.
     pub(super) is_of_server: bool,
 }
 

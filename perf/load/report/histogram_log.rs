@@ -132,9 +132,6 @@ pub(super) fn read_log(path: &Path, memory: &mut MemoryShare) -> Result<Histogra
             }
         }
     }
-    if intervals.is_empty() {
-        return Err("it holds no histograms".into());
-    }
 
     let comments = text.lines().filter_map(|line| line.strip_prefix('#')?.strip_prefix(SUMMARY_PREFIX));
     let summaries: Result<Vec<RunSummary>, _> = comments.map(serde_json::from_str).collect();
@@ -145,5 +142,9 @@ pub(super) fn read_log(path: &Path, memory: &mut MemoryShare) -> Result<Histogra
         ..RunSummary::default()
     };
     let summary = summaries.map_err(|_| INVALID)?.into_iter().reduce(combine).unwrap_or_default();
+    if intervals.is_empty() {
+        let cause = summary.problem.map_or(String::new(), |problem| format!(", and its run reports: {problem}"));
+        return Err(format!("it holds no histograms{cause}"));
+    }
     Ok(HistogramLog { intervals, summary })
 }

@@ -11,12 +11,19 @@ use crate::load::unit_format::{format_bytes, format_micros};
 use crate::palette;
 
 const CPU_TILE: &str = "server_cpu_us_per_delivery";
+const JOIN_CPU_TILE: &str = "server_cpu_us_per_join";
 const MEMORY_TILE: &str = "memory_per_connection_bytes";
 /// The headline figures and their titles.
 const TILES: [(&str, &str); 4] = [
     ("deliveries_per_s", "Deliveries"),
     ("latency_p99_us", "Latency, p99"),
     (CPU_TILE, "Server CPU per delivery"),
+    (MEMORY_TILE, "Memory per connection"),
+];
+const CROWD_TILES: [(&str, &str); 4] = [
+    ("join_p99_us", "Time until live, p99"),
+    ("latency_p99_us", "Latency of those already watching, p99"),
+    (JOIN_CPU_TILE, "Server CPU per join"),
     (MEMORY_TILE, "Memory per connection"),
 ];
 
@@ -30,7 +37,8 @@ impl Report {
         let class = if self.warning.is_some() { format!("{class} warning") } else { class };
 
         let capacity = self.figures.iter().filter(|figure| figure.name.starts_with("capacity"));
-        let tiles = capacity.map(|figure| (figure.name.as_str(), "Capacity")).chain(TILES).take(TILES.len());
+        let usual = if self.figure_value("wrong_joins").is_some() { CROWD_TILES } else { TILES };
+        let tiles = capacity.map(|figure| (figure.name.as_str(), "Capacity")).chain(usual).take(usual.len());
         let tiles: String = tiles.map(|(name, title)| self.render_tile(name, title)).collect();
         // Ratios are the main result of scenarios that compare two runs.
         let ratios = self.figures.iter().filter(|figure| figure.display_value_and_unit().1 == "×");
@@ -43,6 +51,9 @@ impl Report {
         let steps = render_table("Steps of the search", [unit, "p50", "p99", "Result"], steps);
         let provision = self.provision.as_ref().map_or(String::new(), |provision| {
             render_table(&provision.title(), ["Resource", "Amount", "Basis", "Explanation"], provision.table_rows())
+        });
+        let baseline = self.baseline_title().map_or(String::new(), |title| {
+            render_table(&escape_html(&title), ["Figure", "Baseline", "This run", "Change"], self.baseline_rows())
         });
         let seconds = render_table(
             "Each second",
@@ -61,11 +72,11 @@ impl Report {
              <dl class=\"tiles\">\n{tiles}</dl>\n{ratios}\
              <p class=\"about\">{target}<code>aep-load {arguments}</code><br>{date}, aep-load {VERSION}, {machine}</p>\n\
              </header>\n{notes}<main>\n{charts}</main>\n\
-             {provision}{steps}<h2>All results</h2>\n<table>\n{rows}</table>\n{seconds}</body></html>\n",
+             {provision}{baseline}{steps}<h2>All results</h2>\n<table>\n{rows}</table>\n{seconds}</body></html>\n",
             scenario = escape_html(self.scenario),
             dark = palette::dark_mode_css(),
             why = escape_html(&why),
-            arguments = escape_html(&self.parameters.join(" ")),
+            arguments = escape_html(&self.command_line()),
             date = escape_html(&self.date.replace('T', " ").replace('Z', " UTC")),
             machine = escape_html(&self.machine),
             charts = self.render_charts(),
@@ -74,6 +85,15 @@ impl Report {
 
     /// Renders a headline figure, or the reason why it is missing.
     fn render_tile(&self, name: &str, title: &str) -> String {
+        // The target's own metrics give totals, but no cost per join or connection.
+        let is_of_server = matches!(name, CPU_TILE | JOIN_CPU_TILE | MEMORY_TILE);
+        if let Some(provision) = self.provision.as_ref().filter(|_| is_of_server && !self.has_named_server)
+            && provision.has_server_usage()
+        {
+            let (title, amount, below) = provision.headline(name == MEMORY_TILE);
+            return format_tile(title, &amount, "", &escape_html(below));
+        }
+
         let (name, samples) = match name {
             "latency_p99_us" if self.has_only_dashboards() => ("dashboard_latency_p99_us", "dashboard_latencies"),
             _ => (name, "latencies"),
@@ -92,7 +112,7 @@ impl Report {
                             dashboards.map_or(String::new(), |p99| format!("; dashboards: {}", format_micros(p99)));
                         format!("of {} deliveries{dashboards}", samples.display_value_and_unit().0)
                     }
-                    _ if figure.value == 0.0 => {
+                    _ if name == MEMORY_TILE && figure.value == 0.0 => {
                         "memory did not grow: the server may have reused memory from an earlier run; restart it \
                          and measure \
                          again"
@@ -102,14 +122,7 @@ impl Report {
                 };
                 (value, unit, below)
             }
-            // Without `--pid`, the relay's metrics give totals, but no cost per delivery or connection.
-            None => match self.provision.as_ref().filter(|_| matches!(name, CPU_TILE | MEMORY_TILE) && !self.has_pid) {
-                Some(provision) if provision.has_server_usage() => {
-                    let (title, amount, below) = provision.headline(name == MEMORY_TILE);
-                    return format_tile(title, &amount, "", &escape_html(below));
-                }
-                _ => ("–".into(), "", self.missing_figure_reason(name).into()),
-            },
+            None => ("–".into(), "", self.missing_figure_reason(name).into()),
         };
         let below = match self.figure_value("final_server_memory_bytes") {
             Some(bytes) if name == MEMORY_TILE => format!("{} in all after the load<br>{below}", format_bytes(bytes)),
@@ -121,8 +134,10 @@ impl Report {
     fn missing_figure_reason(&self, name: &str) -> &'static str {
         if self.scenario == "merge" {
             "the logs do not hold this figure"
-        } else if matches!(name, CPU_TILE | MEMORY_TILE) && !self.figures.iter().any(|figure| figure.is_of_server) {
-            if self.has_pid { "not measured in this run" } else { "requires --pid" }
+        } else if matches!(name, CPU_TILE | JOIN_CPU_TILE | MEMORY_TILE)
+            && !self.figures.iter().any(|figure| figure.is_of_server)
+        {
+            if self.has_named_server { "not measured in this run" } else { "requires --pid or --metrics-url" }
         } else if self.delivered == 0 && name != MEMORY_TILE {
             "nothing was delivered"
         } else {
@@ -131,9 +146,11 @@ impl Report {
     }
 
     fn render_charts(&self) -> String {
-        let times = self.curves.first().map(|(of, _)| format!("{of} by percentile"));
-        let curves: Vec<_> = self.curves.iter().map(|(_, run)| run.clone()).collect();
-        let times = times.and_then(|title| Some((plot_percentiles(&title, &curves)?, title)));
+        let by_percentile = self.curves.chunk_by(|(one, _), (other, _)| one == other).map(|curves| {
+            let title = format!("{} by percentile", curves.first()?.0);
+            let runs: Vec<_> = curves.iter().map(|(_, run)| run.clone()).collect();
+            Some((plot_percentiles(&title, &runs)?, title))
+        });
         let rates = plot_throughput("Throughput over time", &self.timelines)
             .map(|picture| (picture, "Throughput over time".into()));
         let titled = |title: String, draw: &dyn Fn(&str) -> Option<Chart>| Some((draw(&title)?, title));
@@ -142,8 +159,9 @@ impl Report {
             self.times.as_ref().or(self.dashboard_times.as_ref()).map(|times| format!("{} over time", times.title));
         let by_second = by_second
             .and_then(|title| titled(title, &|title| plot_latency_by_second(title, &self.displayed_seconds())));
-        [by_load, times, by_second, rates]
-            .into_iter()
+        std::iter::once(by_load)
+            .chain(by_percentile)
+            .chain([by_second, rates])
             .flatten()
             .map(|(picture, title)| render_chart(&picture, &title))
             .collect()

@@ -5,6 +5,8 @@
 
 mod capacity_steps;
 mod chart;
+mod comparison;
+mod crowd;
 mod figure;
 mod histogram_log;
 mod html;
@@ -15,11 +17,12 @@ mod restart;
 mod verdict;
 
 use std::io::Write as _;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
+use super::baseline::Baseline;
 use super::command_line;
 use super::consumers::ConsumerStats;
 use super::delivery_check::DeliveryCounts;
@@ -33,7 +36,7 @@ use super::unit_format::format_micros;
 
 pub(crate) use capacity_steps::{SearchStep, SearchSteps};
 use chart::NamedRun;
-use figure::Figure;
+use figure::{Figure, json_number};
 use per_second::Timings;
 pub(crate) use provision::{Amount, Provision};
 pub(crate) use verdict::Verdict;
@@ -53,10 +56,12 @@ pub(crate) struct Report {
     pub(crate) parameters: Vec<String>,
     /// The URLs of the servers, unless the report merges logs.
     pub(crate) target: Option<String>,
-    /// Whether `--pid` names a process.
-    pub(crate) has_pid: bool,
+    /// Whether `--pid` or `--metrics-url` names the server.
+    pub(crate) has_named_server: bool,
     /// In output order.
     figures: Vec<Figure>,
+    /// The names of the counts that are 0, and that only the JSON lists.
+    zero_counts: Vec<&'static str>,
     /// Warnings and caveats.
     pub(crate) notes: Vec<String>,
     /// Whether every event arrived once, intact and in order. An incomplete run ignores missing events.
@@ -101,6 +106,11 @@ pub(crate) struct Report {
     dashboard_times: Option<Timings>,
     pub(crate) steps: Option<SearchSteps>,
     pub(crate) provision: Option<Provision>,
+    /// A p99 of a crowd's viewers that exceeded its limit, and that limit.
+    viewer_miss: Option<[Duration; 2]>,
+    baseline: Option<Baseline>,
+    /// The outcome of each `--fail-if`.
+    thresholds: Vec<Value>,
 }
 
 impl Report {
@@ -116,16 +126,27 @@ impl Report {
         }
     }
 
+    /// Creates the incomplete report of a run that has no results. It omits the arguments, because a wrong one may be a
+    /// misplaced secret.
+    pub(crate) fn without_results(scenario: &'static str, why: String) -> Self {
+        Self { parameters: Vec::new(), incomplete: Some(why), ..Self::new(scenario) }
+    }
+
+    /// Adds a count that the text and the HTML report omit if it is 0.
+    pub(crate) fn add_rare_count(&mut self, name: &'static str, count: u64) {
+        if count > 0 { self.set_figure(name, count as f64) } else { self.zero_counts.push(name) }
+    }
+
     pub(crate) fn add_figure(&mut self, name: impl Into<String>, value: f64) {
         self.add_figure_with_range(name, value, None);
     }
 
-    /// Adds a figure that comes from the CPU time or memory of `--pid`.
+    /// Adds a figure that comes from the server's CPU time or memory.
     pub(crate) fn add_server_figure(&mut self, name: &str, value: f64) {
         self.add_server_figures(|report| report.add_figure(name, value));
     }
 
-    /// Runs `add`, all of whose figures come from the CPU time or memory of `--pid`.
+    /// Runs `add`, all of whose figures come from the server's CPU time or memory.
     pub(crate) fn add_server_figures(&mut self, add: impl FnOnce(&mut Self)) {
         let first = self.figures.len();
         add(self);
@@ -143,7 +164,7 @@ impl Report {
             || self.steps.as_ref().is_some_and(|search| !search.steps.is_empty())
     }
 
-    /// Removes all that was derived from the CPU time and memory of `--pid`.
+    /// Removes all that was derived from the server's CPU time and memory.
     pub(crate) fn remove_server_figures(&mut self) {
         self.figures.retain(|figure| !figure.is_of_server);
         self.provision = None;
@@ -168,6 +189,12 @@ impl Report {
     /// Adds a figure that `measure` calculates for a whole phase, with its minimum and maximum over the phase's parts.
     fn add_phase_figure(&mut self, name: &str, span: &PhaseStats, measure: fn(&IntervalStats) -> f64) {
         self.add_figure_with_range(name, measure(&span.totals()), span.value_range_over_subsamples(measure));
+    }
+
+    /// Adds a figure of the server's CPU time in a phase, with its range if that time is known for the phase's parts.
+    fn add_cpu_figure(&mut self, name: &str, span: &PhaseStats, measure: fn(&IntervalStats) -> f64) {
+        let spread = span.value_range_over_subsamples(measure).filter(|_| span.has_cpu_timeline());
+        self.add_figure_with_range(name, measure(&span.totals()), spread);
     }
 
     /// Adds a figure with its minimum and maximum over parts of the run.
@@ -237,7 +264,7 @@ impl Report {
 
     /// Compares the cost of publishing without and with non-matching subscriptions.
     pub(crate) fn add_idle_subscription_comparison(&mut self, without: &PhaseStats, with: &PhaseStats) {
-        if without.server_cpu.is_some() {
+        if without.server_cpu.is_some() && with.server_cpu.is_some() {
             let cpu = IntervalStats::cpu_us_per_event;
             let parts = with
                 .round_robin_subsamples()
@@ -245,8 +272,13 @@ impl Report {
                 .zip(without.round_robin_subsamples())
                 .map(|(with, without)| [cpu(&with), cpu(&without)]);
             self.add_server_figures(|report| {
-                report.add_phase_figure("server_cpu_us_per_event_without", without, cpu);
-                report.add_ratio("cpu_with_to_without", [cpu(&with.totals()), cpu(&without.totals())], parts);
+                report.add_cpu_figure("server_cpu_us_per_event_without", without, cpu);
+                let totals = [cpu(&with.totals()), cpu(&without.totals())];
+                if with.timeline.is_empty() || with.has_cpu_timeline() {
+                    report.add_ratio("cpu_with_to_without", totals, parts);
+                } else {
+                    report.add_figure("cpu_with_to_without", totals[0] / totals[1]);
+                }
             });
         }
         self.add_phase_figure("events_per_s_without", without, IntervalStats::events_per_s);
@@ -266,9 +298,7 @@ impl Report {
             self.add_figure("due", span.sent.saturating_add(schedule.not_sent) as f64);
             self.add_figure("not_sent", schedule.not_sent as f64);
             self.add_figure("round_trip_us", schedule.round_trip.as_nanos() as f64 / 1e3);
-            if schedule.reconnects > 0 {
-                self.add_figure("publisher_reconnects", schedule.reconnects as f64);
-            }
+            self.add_rare_count("publisher_reconnects", schedule.reconnects);
             if schedule.not_sent > 0 {
                 self.mark_too_slow(format!("{} events were due but not sent", schedule.not_sent));
             }
@@ -301,12 +331,13 @@ impl Report {
 
         if let Some(cpu) = span.server_cpu {
             self.add_server_figures(|report| {
+                report.add_figure("server_cpu_s", cpu.as_secs_f64());
                 report.add_figure("server_cpu_share", cpu.as_secs_f64() / span.seconds);
                 if span.sent > 0 {
-                    report.add_phase_figure("server_cpu_us_per_event", &span, IntervalStats::cpu_us_per_event);
+                    report.add_cpu_figure("server_cpu_us_per_event", &span, IntervalStats::cpu_us_per_event);
                 }
                 if span.delivered > 0 {
-                    report.add_phase_figure("server_cpu_us_per_delivery", &span, IntervalStats::cpu_us_per_delivery);
+                    report.add_cpu_figure("server_cpu_us_per_delivery", &span, IntervalStats::cpu_us_per_delivery);
                 }
             });
         }
@@ -434,9 +465,7 @@ impl Report {
             ("gap_notices", seen.gaps),
             ("covered_by_gaps", seen.tally.covered_by_gaps),
         ] {
-            if count > 0 {
-                self.add_figure(name, count as f64);
-            }
+            self.add_rare_count(name, count);
         }
         if seen.gaps > 0 {
             self.notes.push(GAP_NOTE.into());
@@ -499,7 +528,7 @@ impl Report {
 
     fn to_text(&self) -> String {
         let width = self.figures.iter().map(|figure| figure.label().len()).max().unwrap_or(0);
-        let mut text = format!("aep-load {}\n", self.parameters.join(" "));
+        let mut text = format!("aep-load {}\n", self.command_line());
         text.extend(self.target.iter().map(|target| format!("Target: {target}\n")));
         for figure in &self.figures {
             let (value, unit) = figure.display_value_and_unit();
@@ -509,6 +538,7 @@ impl Report {
             text.push_str(line.trim_end());
             text.push('\n');
         }
+        text.push_str(&self.baseline_to_text());
         for note in self.notes_and_bottleneck() {
             text.push_str(&format!("note: {note}\n"));
         }
@@ -516,6 +546,10 @@ impl Report {
         let (word, why) = self.verdict_text();
         text.push_str(&format!("{word}: {why}\n"));
         text
+    }
+
+    fn command_line(&self) -> String {
+        if self.parameters.is_empty() { self.scenario.into() } else { self.parameters.join(" ") }
     }
 
     /// Returns the notes, and last the bottleneck.
@@ -527,8 +561,17 @@ impl Report {
         self.notes.iter().cloned().chain(bottleneck)
     }
 
+    /// Returns every measured number, including those that the other formats omit or give only within a sentence.
+    fn figures_to_json(&self) -> Map<String, Value> {
+        let zeros = self.zero_counts.iter().map(|name| (*name, 0.0));
+        let evidence = self.schedule.iter().flat_map(ScheduleStats::evidence_figures);
+        let inputs = self.provision.iter().flat_map(|provision| provision.inputs.iter().copied());
+        let unlisted = zeros.chain(evidence).chain(inputs).map(|(name, value)| (name.to_owned(), json_number(value)));
+        unlisted.chain(self.figures.iter().flat_map(Figure::json_members)).collect()
+    }
+
     fn to_json(&self) -> Value {
-        let figures: Map<String, Value> = self.figures.iter().flat_map(Figure::json_members).collect();
+        let figures = self.figures_to_json();
         let (verdict, explanation) = self.verdict_text();
         json!({
             "scenario": self.scenario,
@@ -543,6 +586,8 @@ impl Report {
             "history_kept": self.history_kept,
             "faults": self.errors,
             "incomplete": self.incomplete,
+            "baseline": self.baseline_to_json(&figures),
+            "fail_if": self.thresholds,
             "figures": figures,
             "notes": self.notes_and_bottleneck().collect::<Vec<_>>(),
             "too_slow": self.misses,

@@ -37,6 +37,8 @@ pub(crate) struct Provision {
     pub(crate) events_per_s: f64,
     /// CPUs, bytes of memory, outgoing Mbit/s, and bytes of disk per hour.
     pub(crate) amounts: [Amount; 4],
+    /// The JSON key and the value of each measurement that only the amounts' explanations show.
+    pub(crate) inputs: Vec<(&'static str, f64)>,
 }
 
 impl Provision {

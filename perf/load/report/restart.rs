@@ -31,9 +31,8 @@ impl Report {
         }
 
         let disconnected = restart.disconnected_consumer_count();
-        if disconnected > 0 {
-            self.add_figure("consumers_not_back", disconnected as f64);
-        } else if let Some(outage) = restart.longest_outage() {
+        self.add_rare_count("consumers_not_back", disconnected);
+        if let Some(outage) = restart.longest_outage().filter(|_| disconnected == 0) {
             self.add_headline_figure("all_consumers_back_after_s", outage.as_secs_f64());
             let losses = match with_notice {
                 0 if self.history_kept == Some(true) => "nothing was lost".to_owned(),
@@ -41,7 +40,7 @@ impl Report {
                 count => format!("{count} deliveries were lost with a notice and none without"),
             };
             self.conclusion = Some(format!("every consumer was back after {}; {losses}", format_duration(outage)));
-        } else {
+        } else if disconnected == 0 {
             self.incomplete.get_or_insert_with(|| "the server was not restarted during the run".into());
             return;
         }
@@ -52,7 +51,10 @@ impl Report {
 
     fn add_history_outcome(&mut self, history: HistoryOutcome) {
         match history {
-            HistoryOutcome::Kept => self.history_kept = Some(true),
+            HistoryOutcome::Kept => {
+                self.history_kept = Some(true);
+                self.add_rare_count("missing_from_history", 0);
+            }
             HistoryOutcome::Unknown(why) => self.add_warning(&format!("the relay may have lost its history: {why}")),
             HistoryOutcome::Lost { missing } => {
                 let mut warning = "the relay lost its history".to_owned();

@@ -19,7 +19,8 @@ pub(crate) enum Verdict {
     Sound,
     /// Errors were found.
     Failed,
-    /// No errors were found, but the latency was too high or events that were due were not sent.
+    /// No errors were found, but the latency was too high, events that were due were not sent, or a `--fail-if` condition
+    /// holds.
     TooSlow,
     /// The run ended early or lacks a measurement, for this reason.
     Incomplete(String),
@@ -100,7 +101,9 @@ impl Report {
         }
 
         self.bottleneck = self.schedule.as_ref().and_then(|schedule| {
-            schedule.bottleneck(measured.unwrap_or_default(), p99_max.unwrap_or(schedule.round_trip + ACCEPTABLE_DELAY))
+            let acceptable = p99_max.unwrap_or(schedule.round_trip + ACCEPTABLE_DELAY);
+            let of_viewers = || self.viewer_miss.and_then(|[p99, limit]| schedule.bottleneck(p99, limit));
+            schedule.bottleneck(measured.unwrap_or_default(), acceptable).or_else(of_viewers)
         });
     }
 
@@ -147,6 +150,9 @@ impl Report {
             Verdict::Sound => "nothing lost, duplicated, out of order or damaged".into(),
             Verdict::Failed => [&self.errors[..], &self.misses].concat().join(", "),
             Verdict::TooSlow => self.misses.join(", "),
+            Verdict::Incomplete(why) if self.sound && self.figures.is_empty() && self.steps.is_none() => {
+                format!("{why}; there are no results")
+            }
             Verdict::Incomplete(why) if self.sound => format!("{why}; the results are partial"),
             Verdict::Incomplete(why) => format!("{why}; the results are partial; errors: {}", self.errors.join(", ")),
         };

@@ -45,7 +45,7 @@ pub(super) fn run(
     let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
 
-    let metrics_before = (!rig.has_ended_early()).then(|| provision::scrape_metrics(&rig.target));
+    let metrics_before = (!rig.has_ended_early()).then(|| provision::scrape_metrics(rig.metrics_target()));
 
     let joining =
         consumers.consumers..consumers.consumers.saturating_add(background.joining_consumer_count(&load.pace));
@@ -54,7 +54,7 @@ pub(super) fn run(
         .map(|rate| rig.start_consumers_gradually(plan_numbered_consumers(consumers, &rig.shared, joining), rate));
     let late = late.transpose()?;
 
-    let span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
+    let mut span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
     // A server may allocate a connection's compressor only when it first sends to it.
     if let (Some(before), Some(after)) = (memory, rig.server_memory_bytes()) {
         let connections = rig.shared.open.load(Ordering::SeqCst) as f64 + f64::from(load.pace.publishers);
@@ -64,8 +64,8 @@ pub(super) fn run(
 
     // The relay's memory must be read while the clients are connected. After an early end, it may not answer.
     if let Some(before) = metrics_before.filter(|_| !rig.has_ended_early()) {
-        let after = provision::scrape_metrics(&rig.target);
-        report.provision = Some(provision::estimate(&span, publishers.stats.bytes, before, after));
+        let after = provision::scrape_metrics(rig.metrics_target());
+        report.provision = Some(provision::estimate(&mut span, publishers.stats.bytes, before, after));
     }
 
     let late = late.map(ConsumerThreads::finish);

@@ -86,6 +86,14 @@ impl Footprint {
                 footprint.add_publishers(&load.pace, event_bytes(load), load.publish);
                 footprint.add_preload(load, *preload);
             }
+            Command::Crowd { crowd } => {
+                let crowd = crowd.with_defaults();
+                let sessions = crowd.validated_session_count(&common.session_prefix)?;
+                footprint.add_checkers(&crowd.all_consumers(), sessions);
+                footprint.add_receive_buffers(&crowd.all_consumers(), &crowd.load);
+                footprint.add_publishers(&crowd.load.pace, event_bytes(&crowd.load), crowd.load.publish);
+                footprint.add_preload(&crowd.load, crowd.preloaded_event_count(sessions));
+            }
             Command::Resume { consumers, load, preload, reconnect_every: 0, restart: None } => {
                 footprint
                     .add_checkers(consumers, load.validated_session_count(Some(consumers), &common.session_prefix)?);
@@ -201,6 +209,7 @@ fn connection_count(command: &Command) -> u64 {
         Command::Resume { consumers, load, .. } | Command::Slow { consumers, load, .. } => {
             u64::from(consumers.consumers) + u64::from(load.pace.publishers)
         }
+        Command::Crowd { crowd } => u64::from(crowd.all_consumers().consumers) + u64::from(crowd.load.pace.publishers),
         Command::Answers { answers } => (answers.answers * CONNECTIONS_PER_ANSWER).into(),
         Command::Ingest { load } => load.pace.publishers.into(),
         Command::Connect { consumers, .. } => consumers.consumers.into(),

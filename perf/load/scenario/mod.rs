@@ -4,6 +4,7 @@ mod answers;
 mod capacity;
 mod connect;
 mod container_limit;
+mod crowd;
 mod devices;
 mod fanout;
 mod feasibility;
@@ -14,12 +15,14 @@ mod resume;
 mod sessions;
 mod slow_consumers;
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::arguments::{Command, CommonArgs, PaceArgs, ServerKind};
+use super::arguments::{Command, CommonArgs, CrowdArgs, PaceArgs, ServerKind};
 use super::failure::Failure;
 use super::report::{Report, Verdict};
 use super::server_processes::ServerProcesses;
+use super::server_usage::MetricsEndpoints;
 use super::target_server::Target;
 
 use capacity::SearchedLoad;
@@ -36,6 +39,7 @@ pub(crate) fn planned_duration(command: &Command) -> Duration {
             Duration::ZERO
         }
         Command::Fanout { load, .. } | Command::Ingest { load } | Command::Resume { load, .. } => paced(&load.pace, 1),
+        Command::Crowd { crowd } => paced(&crowd.load.pace, 1),
         Command::Slow { load, .. } => paced(&load.pace, 1) * 2,
         Command::IdleMatch { load, .. } => paced(&load.pace, 2),
         Command::Sessions { sessions, pace } => paced(pace, if sessions.unmatched > 0 { 2 } else { 1 }),
@@ -48,10 +52,11 @@ pub(crate) fn planned_duration(command: &Command) -> Duration {
 /// Runs and judges a scenario, unless it cannot work. `descriptors` is the limit of file descriptors.
 pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> Result<Report, Failure> {
     let server = ServerProcesses::find(&common.pid)?;
-    let common = &CommonArgs { pid: server.pids(), ..common.clone() };
+    let metrics = MetricsEndpoints::connect(common)?.map(Arc::new);
+    let common = &CommonArgs { pid: server.pids(), metrics, ..common.clone() };
     let (mut report, problem) = run_against(&server, command, common, descriptors)?;
 
-    report.has_pid = !common.pid.is_empty();
+    report.has_named_server = !common.pid.is_empty() || common.metrics.is_some();
     report.notes.extend(server.describe_descendants());
     if let Some(problem) = problem {
         // An incomplete verdict would hide a failure's exit status, or the reason for an early end.
@@ -62,7 +67,7 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
             }
             Verdict::Failed | Verdict::Incomplete(_) => report.notes.push(problem),
         }
-    } else if report.has_pid
+    } else if !common.pid.is_empty()
         && let Ok(target) = Target::parse_list(common)
     {
         let addresses: Vec<_> = target.servers().map(|server| server.address.clone()).collect();
@@ -74,7 +79,7 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
     Ok(report)
 }
 
-/// Runs a scenario, or one step of a search. Also returns why `--pid` did not measure the server, if it did not.
+/// Runs a scenario, or one step of a search. Also returns why the server was not measured, if it was not.
 fn run_against(
     server: &ServerProcesses,
     command: &Command,
@@ -89,21 +94,42 @@ fn run_against(
     let extra_publisher_threads_max = feasibility::extra_publisher_threads_max(command, common, descriptors);
     let common = &CommonArgs { extra_publisher_threads_max, ..common.clone() };
 
+    let find_measurement_problem =
+        || server.find_measurement_problem().or_else(|| common.metrics.as_ref()?.find_measurement_problem());
+
     let outcome = match command {
         // The search runs and judges each of its steps as a scenario.
-        Command::Capacity { consumers, load, dashboards, start_rate, time_limit, answers, turns } => {
-            let searched = match (*answers, load.pace.rate) {
-                (Some(start), _) => SearchedLoad::Answers { start, turns },
-                (None, Some(_)) => SearchedLoad::Consumers,
-                (None, None) => SearchedLoad::Rate { start: *start_rate },
+        Command::Capacity {
+            consumers,
+            load,
+            dashboards,
+            start_rate,
+            time_limit,
+            answers,
+            viewers,
+            turns,
+            joins,
+            jwt,
+        } => {
+            let crowd = viewers.map(|viewers| {
+                let (joins, jwt) = (joins.as_ref().clone(), jwt.as_ref().clone());
+                CrowdArgs { viewers, consumers: consumers.clone(), load: load.clone(), joins, jwt }.with_defaults()
+            });
+            let load = crowd.as_ref().map_or(load, |crowd| &crowd.load);
+            let searched = match (*answers, &crowd, load.pace.rate) {
+                (Some(start), ..) => SearchedLoad::Answers { start, turns, jwt },
+                (None, Some(crowd), _) => SearchedLoad::Viewers(crowd),
+                (None, None, Some(_)) => SearchedLoad::Consumers,
+                (None, None, None) => SearchedLoad::Rate { start: *start_rate },
             };
             let run_step = |step: &_, common: &_| Ok(run_against(server, step, common, descriptors)?.0);
             let report = capacity::run(common, consumers, load, *dashboards, searched, *time_limit, &run_step)?;
-            return Ok((report, server.find_measurement_problem()));
+            return Ok((report, find_measurement_problem()));
         }
         Command::Fanout { consumers, load, background, preload } => {
             fanout::run(common, consumers, load, background, *preload)
         }
+        Command::Crowd { crowd } => crowd::run(common, &crowd.with_defaults()),
         Command::Answers { answers } => answers::run(common, answers),
         Command::Ingest { load } => ingest::run(common, load),
         Command::Connect { consumers, ramp, hold } => connect::run(common, consumers, *ramp, *hold),
@@ -123,13 +149,13 @@ fn run_against(
     let mut report = match outcome {
         // A signal to the process group also ends the programs that the setup runs.
         Err(_) if common.has_received_signal() => {
-            let mut report = Report::new(scenario_name(command));
+            let mut report = Report::new(name(command));
             report.incomplete = Some("interrupted before anything was measured".into());
             report
         }
         outcome => outcome?,
     };
-    let problem = server.find_measurement_problem();
+    let problem = find_measurement_problem();
     if problem.is_some() {
         report.remove_server_figures();
     }
@@ -142,9 +168,10 @@ fn run_against(
     Ok((report, problem))
 }
 
-fn scenario_name(command: &Command) -> &'static str {
+pub(crate) fn name(command: &Command) -> &'static str {
     match command {
         Command::Capacity { .. } => "capacity",
+        Command::Crowd { .. } => "crowd",
         Command::Answers { .. } => "answers",
         Command::Fanout { .. } => "fanout",
         Command::Ingest { .. } => "ingest",

@@ -1,11 +1,14 @@
 //! Derives what to provision from a measured phase and from the relay's metrics.
 
+use std::time::Duration;
+
 use super::container_limit::container_limit;
 use crate::load::arguments::ServerKind;
 use crate::load::failure::Failure;
 use crate::load::phase_stats::PhaseStats;
 use crate::load::report::{Amount, Provision};
-use crate::load::target_server::{Target, metric_samples};
+use crate::load::server_usage::{CPU_METRIC, MEMORY_METRIC, START_METRIC};
+use crate::load::target_server::{Target, metric_samples, metric_total};
 use crate::load::unit_format::{format_bytes, format_number};
 
 /// The CPUs to provision for each CPU in use, so that bursts and reconnects find idle time.
@@ -17,6 +20,7 @@ const MEMORY_HEADROOM: f64 = 1.5;
 /// The relay updates the size of its history once a second, so a shorter phase cannot measure its growth.
 const HISTORY_SECONDS_MIN: f64 = 10.0;
 const SECONDS_PER_HOUR: f64 = 3600.0;
+const BUFFER_BYTES: &str = r#"aep_relay_limit{what="buffer-bytes"}"#;
 
 /// The metrics of all targets at one time, or the reason why there are none.
 pub(super) type Scrape = Result<String, &'static str>;
@@ -44,34 +48,36 @@ struct Metrics {
 impl Metrics {
     fn new(before: Scrape, after: Scrape) -> Result<Self, &'static str> {
         let metrics = Self { before: before?, after: after? };
-        if metrics.growth("process_start_time_seconds").is_some_and(|seconds| seconds != 0.0) {
+        if metrics.growth(START_METRIC).is_some_and(|seconds| seconds != 0.0) {
             return Err("/metrics came from different processes, as after a restart or behind a load balancer");
         }
         Ok(metrics)
     }
 
     fn latest(&self, name: &str) -> Option<f64> {
-        sum(&self.after, name)
+        metric_total(&self.after, name)
     }
 
     fn growth(&self, name: &str) -> Option<f64> {
-        Some(self.latest(name)? - sum(&self.before, name)?)
+        Some(self.latest(name)? - metric_total(&self.before, name)?)
     }
 }
 
-fn sum(metrics: &str, name: &str) -> Option<f64> {
-    metric_samples(metrics, name).reduce(|sum: f64, sample| sum + sample)
-}
-
-/// Returns what the load of `span` needs. `published_bytes` is the size of its events.
-pub(super) fn estimate(span: &PhaseStats, published_bytes: u64, before: Scrape, after: Scrape) -> Provision {
+/// Returns what the load of `span` needs. `published_bytes` is the size of its events. If `span` lacks the
+/// server's CPU time or memory, this adds them from the metrics.
+pub(super) fn estimate(span: &mut PhaseStats, published_bytes: u64, before: Scrape, after: Scrape) -> Provision {
     let metrics = Metrics::new(before, after);
     let missing = metrics.as_ref().err().copied().unwrap_or("the relay's metrics lack this figure");
     let metrics = metrics.ok();
     let metrics = metrics.as_ref();
 
-    let unknown = || Amount::Unknown(format!("{missing}; --pid measures a server on this machine"));
-    let cpus = cpus(span, metrics).unwrap_or_else(unknown);
+    let cpu = span.server_cpu.or_else(|| Duration::try_from_secs_f64(metrics?.growth(CPU_METRIC)?).ok());
+    span.server_cpu = span.server_cpu.or(cpu.filter(|cpu| !cpu.is_zero()));
+    span.server_memory = span.server_memory.or_else(|| Some(metrics?.latest(MEMORY_METRIC)? as u64));
+
+    let remedy = "give the relay's admin listener as --metrics-url, or a server on this machine as --pid";
+    let unknown = || Amount::Unknown(format!("{missing}; {remedy}"));
+    let cpus = cpu.map_or_else(unknown, |cpu| cpus(cpu.as_secs_f64() / span.seconds));
     let memory = memory(span, metrics).unwrap_or_else(unknown);
 
     let mbit_per_s = span.wire_bytes as f64 * 8.0 / 1e6 / span.seconds;
@@ -79,37 +85,45 @@ pub(super) fn estimate(span: &PhaseStats, published_bytes: u64, before: Scrape, 
 
     let hourly = |bytes: f64| bytes / span.seconds * SECONDS_PER_HOUR;
     let published = published_bytes as f64;
-    let disk = match metrics.ok_or(missing).and_then(|metrics| history_growth(metrics, span.seconds, published)) {
+    let growth = metrics.ok_or(missing).and_then(|metrics| history_growth(metrics, span.seconds, published));
+    let disk = match growth {
         Ok(bytes) => Amount::Calculated(hourly(bytes), format!("from a measured growth of {}", format_bytes(bytes))),
         Err(why) => Amount::Unknown(format!("{why}; the events alone take {}", format_bytes(hourly(published)))),
     };
 
-    Provision { events_per_s: span.totals().events_per_s(), amounts: [cpus, memory, outgoing, disk] }
+    let inputs = [
+        ("unused_buffer_bytes", metrics.and_then(unused_buffer_bytes)),
+        ("history_growth_bytes", growth.ok()),
+        ("published_bytes_per_hour", Some(hourly(published))),
+    ];
+    let inputs = inputs.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+    Provision { events_per_s: span.totals().events_per_s(), amounts: [cpus, memory, outgoing, disk], inputs }
 }
 
-fn cpus(span: &PhaseStats, metrics: Option<&Metrics>) -> Option<Amount> {
-    let local = span.server_cpu.map(|time| time.as_secs_f64());
-    let used = local.or_else(|| metrics?.growth("process_cpu_seconds_total"))? / span.seconds;
+/// Returns the CPUs to provision for a server that keeps `used` CPUs busy.
+fn cpus(used: f64) -> Amount {
     if used == 0.0 {
-        return Some(Amount::Unknown("the run was too short to measure the CPU use".into()));
+        return Amount::Unknown("the run was too short to measure the CPU use".into());
     }
     let how = format!("{CPU_HEADROOM} × the measured use of {}, rounded up", format_number(used));
-    Some(Amount::Calculated((used * CPU_HEADROOM).ceil().max(1.0), how))
+    Amount::Calculated((used * CPU_HEADROOM).ceil().max(1.0), how)
 }
 
 fn memory(span: &PhaseStats, metrics: Option<&Metrics>) -> Option<Amount> {
-    let latest = |name| metrics?.latest(name);
-    let used = span.server_memory.map(|bytes| bytes as f64).or_else(|| latest("process_resident_memory_bytes"))?;
+    let used = span.server_memory? as f64;
     let measured = || Amount::Measured(used, "after the load; it grows until any replay buffers are full".into());
     Some(metrics.and_then(|metrics| container_memory(used, metrics)).unwrap_or_else(measured))
 }
 
+fn unused_buffer_bytes(metrics: &Metrics) -> Option<f64> {
+    Some((metrics.latest(BUFFER_BYTES)? - metrics.latest(r#"aep_relay_limit_used{what="buffer-bytes"}"#)?).max(0.0))
+}
+
 /// Returns the sum of the containers' limits for relays that use `used` bytes in all, and are set up alike.
 fn container_memory(used: f64, metrics: &Metrics) -> Option<Amount> {
-    const BUFFER_BYTES: &str = r#"aep_relay_limit{what="buffer-bytes"}"#;
     let samples = |name| metric_samples::<f64>(&metrics.after, name).count();
     let buffers_max = metrics.latest(BUFFER_BYTES)?;
-    let unused = (buffers_max - metrics.latest(r#"aep_relay_limit_used{what="buffer-bytes"}"#)?).max(0.0);
+    let unused = unused_buffer_bytes(metrics)?;
     let connections = metrics.latest(r#"aep_relay_limit_used{what="max-connections"}"#)?;
 
     let relays = samples(BUFFER_BYTES);
@@ -161,8 +175,8 @@ mod tests {
     /// Returns the amounts for a phase that publishes 300 bytes and delivers 2 Mbit per second.
     fn amounts(seconds: u32, before: String, after: String) -> [Result<f64, String>; 4] {
         let wire_bytes = u64::from(seconds) * 250_000;
-        let span = PhaseStats { seconds: seconds.into(), wire_bytes, ..PhaseStats::default() };
-        estimate(&span, u64::from(seconds) * 300, Ok(before), Ok(after)).amounts.map(|amount| match amount {
+        let mut span = PhaseStats { seconds: seconds.into(), wire_bytes, ..PhaseStats::default() };
+        estimate(&mut span, u64::from(seconds) * 300, Ok(before), Ok(after)).amounts.map(|amount| match amount {
             Amount::Measured(value, _) | Amount::Calculated(value, _) => Ok(value),
             Amount::Unknown(why) => Err(why),
         })

@@ -21,8 +21,9 @@ pub(super) fn run(
     restart_timeout: Option<Duration>,
 ) -> Result<Report, Failure> {
     let usage = |what: String| Err(Failure::Usage(what));
-    if restart_timeout.is_some() && !common.pid.is_empty() {
-        return usage("--pid cannot be used with --restart, because the restart ends that process".into());
+    if restart_timeout.is_some() && (!common.pid.is_empty() || common.metrics.is_some()) {
+        let flag = if common.metrics.is_some() { "--metrics-url" } else { "--pid" };
+        return usage(format!("{flag} cannot be used with --restart, because the restart ends that process"));
     }
     let reconnects = reconnect_every > 0 || restart_timeout.is_some();
     if preload == 0 && !reconnects {

@@ -106,8 +106,8 @@ fn run_load_once(
     }
 
     // A catch-up is invisible to its consumer, so only the relay can show that there was one.
-    let replays_before =
-        (stalled > 0 && consumers.cursor && !rig.has_ended_early()).then(|| rig.target.fetch_started_replay_count());
+    let replays_before = (stalled > 0 && consumers.cursor && !rig.has_ended_early())
+        .then(|| rig.metrics_target().fetch_started_replay_count());
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
@@ -121,7 +121,7 @@ fn run_load_once(
         && report.incomplete.is_none()
         && seen.caught_up.disconnects + seen.caught_up.shed == 0
     {
-        match before.zip(rig.target.fetch_started_replay_count()) {
+        match before.zip(rig.metrics_target().fetch_started_replay_count()) {
             Some((before, after)) if after > before => {}
             Some(_) => report_light_load(report),
             None => report.notes.push(NO_METRICS.into()),

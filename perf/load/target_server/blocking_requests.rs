@@ -222,6 +222,11 @@ pub(crate) fn metric_sum(metrics: &str, name: &str) -> Option<u64> {
     metric_samples(metrics, name).reduce(u64::saturating_add)
 }
 
+/// Returns the sum of the samples in `metrics` that start with `name` and may have fractions, if there are any.
+pub(crate) fn metric_total(metrics: &str, name: &str) -> Option<f64> {
+    metric_samples(metrics, name).reduce(|sum: f64, sample| sum + sample)
+}
+
 /// Returns the values of the samples in `metrics` that start with `name`.
 pub(crate) fn metric_samples<T: FromStr>(metrics: &str, name: &str) -> impl Iterator<Item = T> {
     let samples = metrics.lines().filter(move |line| line.starts_with(name));

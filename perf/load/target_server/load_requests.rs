@@ -1,6 +1,6 @@
 //! Builds the requests of consumers, publishers and devices, for each kind of server.
 
-use super::{Target, VERSION_HEADER, percent_encoded, session_path};
+use super::{Identity, Target, VERSION_HEADER, percent_encoded, session_path};
 use crate::load::arguments::{PublishTransport, ServerKind};
 use crate::load::decode::Decoder;
 use crate::load::decode::event_stream::{MARKER_SESSION, SseDecoder, SseDialect};
@@ -19,6 +19,7 @@ const DEFLATE_OFFER: &str = "Sec-WebSocket-Extensions: permessage-deflate; clien
 #[derive(Debug)]
 pub(crate) struct Subscription<'a> {
     pub(crate) websocket: bool,
+    pub(crate) identity: &'a Identity,
     /// `attr-match` filters, one per subscription. SSE uses only the first.
     pub(crate) filters: &'a [String],
     pub(crate) follows: FollowedSessions,
@@ -37,8 +38,8 @@ pub(crate) struct Subscription<'a> {
 /// Where a consumer with a cursor starts.
 #[derive(Debug)]
 pub(crate) struct CursorRequest {
-    /// `now` or `start`.
-    pub(crate) initial: &'static str,
+    /// `now`, `start` or `last-N`.
+    pub(crate) initial: String,
     /// The last cursor received. Like a browser, an SSE consumer keeps its URL and sends this as `Last-Event-ID`.
     pub(crate) latest: Option<String>,
 }
@@ -65,7 +66,7 @@ impl Target {
             };
             let offer = if subscription.compress { DEFLATE_OFFER } else { "" };
             return (
-                self.upgrade_request(&path, offer),
+                self.build_request_as(subscription.identity, "GET", &path, &upgrade_headers(offer)),
                 Decoder::WebSocket(WebSocketDecoder::new(WEBSOCKET_KEY, greeting, awaited)),
             );
         }
@@ -73,6 +74,7 @@ impl Target {
         let path = match self.kind {
             ServerKind::Nchan => "/sub/load".to_owned(),
             ServerKind::Sessions => session_path(subscription.session.unwrap_or_default()),
+            ServerKind::Bare if subscription.cursor.is_some() => subscription.sse_request_path(None),
             ServerKind::Bare if subscription.from.is_some() => "/stream?from=all".to_owned(),
             ServerKind::Bare => format!("/stream{}", subscription.query_for_baseline_server()),
             ServerKind::Reference => subscription.sse_request_path(Some(MARKER_SESSION)),
@@ -82,7 +84,8 @@ impl Target {
         let offer = if subscription.compress { "Accept-Encoding: gzip\r\n" } else { "" };
         let latest = subscription.cursor.as_ref().and_then(|cursor| cursor.latest.as_ref());
         let resume = latest.map_or(String::new(), |cursor| format!("Last-Event-ID: {cursor}\r\n"));
-        let request = self.build_request("GET", &path, &format!("Accept: text/event-stream\r\n{offer}{resume}"));
+        let headers = format!("Accept: text/event-stream\r\n{offer}{resume}");
+        let request = self.build_request_as(subscription.identity, "GET", &path, &headers);
 
         let dialect = match self.kind {
             ServerKind::Nchan => SseDialect::Any,
@@ -196,11 +199,7 @@ impl Target {
     }
 
     pub(crate) fn upgrade_request(&self, path: &str, more: &str) -> Vec<u8> {
-        let headers = format!(
-            "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n\
-             Sec-WebSocket-Key: {WEBSOCKET_KEY}\r\n{more}"
-        );
-        self.build_request("GET", path, &headers)
+        self.build_request("GET", path, &upgrade_headers(more))
     }
 
     fn nats_connect_command(&self, then: &str) -> Vec<u8> {
@@ -234,6 +233,13 @@ pub(crate) struct SerializedEvent {
 /// The reply to this ping confirms that the relay has read all earlier messages.
 pub(crate) const PING: &str = r#"{"type":"ping","t":0}"#;
 
+fn upgrade_headers(more: &str) -> String {
+    format!(
+        "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n\
+         Sec-WebSocket-Key: {WEBSOCKET_KEY}\r\n{more}"
+    )
+}
+
 fn hello_message(role: &str) -> String {
     format!(
         r#"{{"type":"hello","versions":["0.1"],"role":"{role}","identity":{{"agent":"aep-load"}},"capabilities":{{}}}}"#
@@ -245,7 +251,7 @@ impl Subscription<'_> {
     fn sse_request_path(&self, marker: Option<&str>) -> String {
         let filter = self.filters.first().filter(|filter| *filter != "{}");
         let capture = self.full_capture.then(|| "full".to_owned());
-        let cursor = self.cursor.as_ref().map(|cursor| cursor.initial.to_owned());
+        let cursor = self.cursor.as_ref().map(|cursor| cursor.initial.clone());
         let parameters = [
             ("filter", filter.cloned()),
             ("from", self.positions_json(marker)),
@@ -271,7 +277,7 @@ impl Subscription<'_> {
     /// Returns the `hello` and `subscribe` messages, and the number of `subscribed` replies to expect.
     fn handshake_messages(&self) -> (Vec<String>, usize) {
         let from = match &self.cursor {
-            Some(cursor) => format!(r#","cursor":"{}""#, cursor.latest.as_deref().unwrap_or(cursor.initial)),
+            Some(cursor) => format!(r#","cursor":"{}""#, cursor.latest.as_deref().unwrap_or(&cursor.initial)),
             None => self.positions_json(None).map_or(String::new(), |from| format!(",\"from\":{from}")),
         };
         let capture = if self.full_capture { r#","capture":"full""# } else { "" };
@@ -306,6 +312,7 @@ mod tests {
     fn test_sse_subscription(filters: &[String]) -> Subscription<'_> {
         Subscription {
             websocket: false,
+            identity: &Identity::Shared,
             filters,
             follows: FollowedSessions::all(1),
             from: None,

@@ -15,10 +15,11 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustix::io::Errno;
 use socket2::{Domain, SockAddr, Socket, Type};
 
-pub(crate) use self::blocking_requests::{metric_samples, metric_sum};
+pub(crate) use self::blocking_requests::{metric_samples, metric_sum, metric_total};
 pub(crate) use self::load_requests::{CursorRequest, PING, SerializedEvent, Subscription, WEBSOCKET_KEY};
 use super::arguments::{CommonArgs, ServerKind};
 use super::failure::Failure;
+use super::jwt::refused_jwt_failure;
 use super::source_addresses::SourceAddresses;
 use super::transport::TlsClient;
 use super::url::{ServerUrl, split_list};
@@ -27,6 +28,15 @@ use super::url::{ServerUrl, split_list};
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reference relay rejects a publish request without this header.
 const VERSION_HEADER: &str = "AEP-Version: 0.1\r\n";
+
+/// The token that a consumer sends.
+#[derive(Debug, Clone)]
+pub(crate) enum Identity {
+    /// The run's token, if it has one.
+    Shared,
+    Anonymous,
+    Jwt(String),
+}
 
 #[derive(Debug)]
 pub(crate) struct Target {
@@ -160,13 +170,34 @@ impl Target {
         }
     }
 
+    /// Returns the failure for an error response to the subscription of a consumer with this `identity`.
+    pub(crate) fn subscription_failure(&self, identity: &Identity, status: u16, answer: String) -> Failure {
+        match (identity, status) {
+            (Identity::Jwt(_), 401) => refused_jwt_failure("a subscription"),
+            (Identity::Anonymous, 401) => Failure::Usage(
+                "an anonymous subscription was refused with 401: the relay needs [auth.anonymous] for these sessions"
+                    .into(),
+            ),
+            _ => self.failure_from_response("a subscription", status, answer),
+        }
+    }
+
     /// Returns this target with a different token.
     pub(crate) fn with_token(self, token: String) -> Self {
         Self { token: Some(token), ..self }
     }
 
     pub(crate) fn build_request(&self, method: &str, path: &str, headers: &str) -> Vec<u8> {
-        let token = self.token.as_ref().map_or(String::new(), |token| format!("Authorization: Bearer {token}\r\n"));
+        self.build_request_as(&Identity::Shared, method, path, headers)
+    }
+
+    fn build_request_as(&self, identity: &Identity, method: &str, path: &str, headers: &str) -> Vec<u8> {
+        let token = match identity {
+            Identity::Shared => self.token.as_ref(),
+            Identity::Anonymous => None,
+            Identity::Jwt(token) => Some(token),
+        };
+        let token = token.map_or(String::new(), |token| format!("Authorization: Bearer {token}\r\n"));
         let Self { authority, base_path, .. } = self;
         format!("{method} {base_path}{path} HTTP/1.1\r\nHost: {authority}\r\n{token}{headers}\r\n").into_bytes()
     }

@@ -329,6 +329,9 @@ impl PublisherWorker {
         if self.shared.restart.get().is_some() {
             publisher.unconfirmed.push_back((batch, self.written.clone()));
         }
+        if self.shared.crowd.get().is_some() {
+            publisher.in_flight.extend(self.written.iter().map(|event| (event.session, event.seq)));
+        }
         publisher.connection.queue_batch(batch, |server, out| {
             server.push_batch_requests(out, self.plan.transport, self.shared.run, &self.written)
         });
@@ -358,11 +361,17 @@ impl PublisherWorker {
         let now = self.shared.elapsed_ns();
         let start = phase.map_or(0, |phase| phase.start);
         for (index, closed) in ready {
-            let Publisher { connection, busy_since, unconfirmed, failed_at, .. } = &mut self.publishers[index];
+            let Publisher { connection, busy_since, unconfirmed, in_flight, failed_at, .. } =
+                &mut self.publishers[index];
             let was_established = connection.is_established();
             let answered = connection.on_ready(closed, self.poll.registry(), &mut |batch| {
                 unconfirmed.pop_front();
                 *failed_at = None;
+                if let Some(crowd) = self.shared.crowd.get() {
+                    in_flight
+                        .drain(..batch.events as usize)
+                        .for_each(|(session, seq)| crowd.on_confirmed(session, seq));
+                }
                 self.unanswered -= batch.events;
                 self.shared.answered.fetch_add(batch.events, Ordering::SeqCst);
                 self.stats.response_times.record(batch.due.saturating_sub(start), now.saturating_sub(batch.due));

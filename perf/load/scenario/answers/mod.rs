@@ -60,7 +60,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &AnswerArgs) -> Result<Report,
     if common.kind != ServerKind::Aep {
         return Err(Failure::Usage("the answers scenario requires --kind aep".into()));
     }
-    let tokens = Tokens::new(common, &arguments.turns, arguments.warmup.saturating_add(arguments.duration))?;
+    let tokens = Tokens::new(common, arguments)?;
     // A relay that serves several keys is listed several times, but its metrics must count once.
     let urls = BTreeSet::from_iter(canonical_list(common.target()).map_err(Failure::Usage)?);
     let given_target = Some(Vec::from_iter(urls).join(","));
@@ -121,12 +121,13 @@ fn run_phases(
 
     let before = scrape_metrics(rig, arguments);
     shared.measured_from.store(shared.elapsed_ns(), Ordering::SeqCst);
-    let span = rig.measure_for("streaming", arguments.duration)?;
+    let mut span = rig.measure_for("streaming", arguments.duration)?;
     if rig.has_ended_early() {
         return Ok(span);
     }
     // The relay's memory must be read while the clients are connected.
-    report.provision = Some(provision::estimate(&span, span.event_bytes, before, scrape_metrics(rig, arguments)));
+    let published_bytes = span.event_bytes;
+    report.provision = Some(provision::estimate(&mut span, published_bytes, before, scrape_metrics(rig, arguments)));
 
     shared.stop_publishing();
     rig.defer_failure_if_measured(true, rig.wait_until("ending", &|| 1.0, has_finished).err())?;
@@ -134,10 +135,10 @@ fn run_phases(
 }
 
 fn scrape_metrics(rig: &Harness<'_>, arguments: &AnswerArgs) -> Scrape {
-    if arguments.turns.proxy {
+    if arguments.turns.proxy && rig.common.metrics.is_none() {
         return Err("the proxy hides the relays' metrics");
     }
-    provision::scrape_metrics(&rig.target)
+    provision::scrape_metrics(rig.metrics_target())
 }
 
 fn add_results(
@@ -151,9 +152,7 @@ fn add_results(
     report.add_figure("turns", stats.turns as f64);
     report.add_figure("stored_events_read_back", stats.read_back as f64);
     report.add_delivery_counts(&stats.tally, shared.sent.load(Ordering::SeqCst));
-    if stats.tally.covered_by_gaps > 0 {
-        report.add_figure("covered_by_gaps", stats.tally.covered_by_gaps as f64);
-    }
+    report.add_rare_count("covered_by_gaps", stats.tally.covered_by_gaps);
     if stats.tally.covered_by_gaps + stats.tally.shed > 0 {
         report.notes.push(LOSS_NOTE.into());
     }

@@ -436,7 +436,7 @@ impl<'a> User<'a> {
     fn connect(&mut self, link: Link, handshake: (Vec<u8>, Decoder), thread: &ThreadState) -> Result<(), Failure> {
         let server = self.server_of(link);
         let token = Token(self.index * Link::ALL.len() + link as usize);
-        let connection = BufferedConnection::connect(server, handshake, false, thread.poll.registry(), token);
+        let connection = BufferedConnection::connect(server, handshake, None, thread.poll.registry(), token);
         self.links[link as usize] = Some(connection.map_err(|error| server.connection_failure(error))?);
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! The `capacity` scenario: repeats `fanout` or `answers` at different loads, to find the highest that stays within a
-//! latency limit.
+//! The `capacity` scenario: repeats `fanout`, `crowd` or `answers` at different loads, to find the highest that stays
+//! within a latency limit.
 
 #[cfg(test)]
 mod noise_tests;
@@ -10,18 +10,20 @@ use std::time::{Duration, Instant};
 use super::answers::CONNECTIONS_PER_ANSWER;
 use crate::load::answer_arguments::{ANSWERS_MAX, AnswerArgs, TurnArgs};
 use crate::load::arguments::{
-    BackgroundConsumerArgs, CONSUMERS_MAX, Command, CommonArgs, ConsumerArgs, Filter, LoadArgs, RATE_MAX,
+    BackgroundConsumerArgs, CONSUMERS_MAX, Command, CommonArgs, ConsumerArgs, CrowdArgs, Filter, LoadArgs, RATE_MAX,
 };
 use crate::load::failure::{Failure, is_out_of_ports};
-use crate::load::process_stats;
+use crate::load::jwt::JwtArgs;
 use crate::load::report::{Report, SearchStep, SearchSteps, Verdict};
 use crate::load::schedule_stats::Bottleneck;
+use crate::load::server_usage;
 use crate::load::target_server::Target;
 use crate::load::unit_format::{format_duration, format_number};
 
 use search::{Search, Trial};
 
 const DEFAULT_P99: Duration = Duration::from_millis(50);
+const DEFAULT_JOIN_P99: Duration = Duration::from_secs(1);
 /// The first rate without `--start-rate`, in batches per second.
 const FIRST_RATE: u32 = 10;
 /// A confirmation takes this many times `--duration`.
@@ -47,7 +49,8 @@ type RunScenario<'a> = &'a dyn Fn(&Command, &CommonArgs) -> Result<Report, Failu
 pub(super) enum SearchedLoad<'a> {
     Rate { start: Option<u32> },
     Consumers,
-    Answers { start: u32, turns: &'a TurnArgs },
+    Viewers(&'a CrowdArgs),
+    Answers { start: u32, turns: &'a TurnArgs, jwt: &'a JwtArgs },
 }
 
 pub(super) fn run(
@@ -80,6 +83,7 @@ pub(super) fn run(
             ("events/s", Search::new(start.unwrap_or(FIRST_RATE * load.pace.batch), RATE_MAX))
         }
         SearchedLoad::Consumers => ("consumers", Search::new(consumers.consumers, CONSUMERS_MAX)),
+        SearchedLoad::Viewers(crowd) => ("viewers", Search::new(crowd.viewers, CONSUMERS_MAX)),
         SearchedLoad::Answers { start, .. } => ("answers", Search::new(start, ANSWERS_MAX)),
     };
     let mut capacity = CapacitySearch {
@@ -96,7 +100,7 @@ pub(super) fn run(
         publishers_max: PUBLISHERS_MAX,
         is_saturated: false,
         is_server_gone: false,
-        initial_memory: process_stats::memory_bytes(&common.pid),
+        initial_memory: server_usage::memory_bytes(&common).unwrap_or(0),
         memory_per_connection: None,
         best: None,
         interrupted_step: None,
@@ -282,21 +286,31 @@ impl CapacitySearch<'_> {
     }
 
     fn consumer_count(&self, trial: Trial) -> u32 {
-        if self.load.pace.rate.is_some() { trial.load } else { self.consumers.consumers }
+        match self.searched {
+            SearchedLoad::Consumers => trial.load,
+            SearchedLoad::Viewers(_) => self.consumers.consumers + trial.load,
+            SearchedLoad::Rate { .. } | SearchedLoad::Answers { .. } => self.consumers.consumers,
+        }
     }
 
     fn trial_command(&self, trial: Trial, publishers: u32) -> Command {
         let mut load = self.load.clone();
         load.pace.duration *= if trial.confirms { CONFIRMATION_FACTOR } else { 1 };
-        if let SearchedLoad::Answers { turns, .. } = self.searched {
+        if let SearchedLoad::Answers { turns, jwt, .. } = self.searched {
             let (duration, warmup) = (load.pace.duration, load.pace.warmup);
             return Command::Answers {
-                answers: AnswerArgs { answers: trial.load, duration, warmup, turns: turns.clone() },
+                answers: AnswerArgs { answers: trial.load, duration, warmup, turns: turns.clone(), jwt: jwt.clone() },
             };
         }
 
-        let consumers = ConsumerArgs { consumers: self.consumer_count(trial), ..self.consumers.clone() };
         load.pace.publishers = publishers;
+        if let SearchedLoad::Viewers(crowd) = self.searched {
+            let mut crowd = CrowdArgs { viewers: trial.load, load, ..crowd.clone() };
+            crowd.joins.join_p99.get_or_insert(DEFAULT_JOIN_P99);
+            return Command::Crowd { crowd };
+        }
+
+        let consumers = ConsumerArgs { consumers: self.consumer_count(trial), ..self.consumers.clone() };
         load.pace.rate.get_or_insert(trial.load.into());
         let background = BackgroundConsumerArgs { dashboards: self.dashboards, ..BackgroundConsumerArgs::default() };
         Command::Fanout { consumers, load, background, preload: 0 }
@@ -409,6 +423,7 @@ impl CapacitySearch<'_> {
         let figure = match self.searched {
             SearchedLoad::Rate { .. } => "capacity_events_per_s",
             SearchedLoad::Consumers => "capacity_consumers",
+            SearchedLoad::Viewers(_) => "capacity_viewers",
             SearchedLoad::Answers { .. } => "capacity_answers",
         };
         report.add_headline_figure(figure, load.into());
@@ -420,6 +435,7 @@ impl CapacitySearch<'_> {
     fn format_load(&self, load: u32) -> String {
         let unit = match (load, self.searched) {
             (1, SearchedLoad::Consumers) => "consumer",
+            (1, SearchedLoad::Viewers(_)) => "viewer",
             (1, SearchedLoad::Answers { .. }) => "answer",
             _ => self.steps.unit,
         };

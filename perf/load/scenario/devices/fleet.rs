@@ -478,7 +478,7 @@ impl<'a> DeviceFleet<'a> {
         first.push('}');
         let target = &self.accounts[device.account].target;
         let begun = target.device_handshake(if device.is_phone() { "mobile" } else { "desktop" }, first);
-        let link = BufferedConnection::connect(target, begun, false, self.poll.registry(), Token(index));
+        let link = BufferedConnection::connect(target, begun, None, self.poll.registry(), Token(index));
         let device = &mut self.devices[index];
         device.began = Instant::now();
         device.link = Some(link.map_err(|error| target.connection_failure(error))?);

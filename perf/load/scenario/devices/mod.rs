@@ -18,6 +18,7 @@ use crate::load::process_stats::cpu_count;
 use crate::load::report::{Report, Verdict};
 use crate::load::run_state::new_run_id;
 use crate::load::schedule_stats::{ScheduleStats, p99};
+use crate::load::server_usage;
 
 use device::DeviceStats;
 use fleet::DeviceFleet;
@@ -30,7 +31,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
 
     let accounts = accounts::create_accounts(common, arguments, new_run_id()?)?;
     let mut report = Report::new("devices");
-    let memory = || (!common.pid.is_empty()).then(|| process_stats::memory_bytes(&common.pid));
+    let memory = || server_usage::memory_bytes(common);
     let before = memory();
 
     let mut fleet = DeviceFleet::new(common, arguments, &accounts)?;
@@ -156,11 +157,9 @@ fn measure_phase<'a>(
     fleet: &mut DeviceFleet<'a>,
     act: impl FnOnce(&mut DeviceFleet<'a>) -> Result<(), Failure>,
 ) -> Result<PhaseStats, Failure> {
-    let cpu = || {
-        ((!common.pid.is_empty()).then(|| process_stats::cpu_time(&common.pid)), process_stats::current_thread_time())
-    };
+    let server = server_usage::cpu_time(common);
     let began = Instant::now();
-    let (server, own) = cpu();
+    let own = process_stats::current_thread_time();
     let server_threads = process_stats::thread_times(&common.pid);
     let sent = fleet.seen.sent;
     let delivered = fleet.seen.tally.delivered;
@@ -174,8 +173,7 @@ fn measure_phase<'a>(
     }
 
     let seconds = began.elapsed().as_secs_f64();
-    let (server_now, own_now) = cpu();
-    let own = own_now.since(own);
+    let own = process_stats::current_thread_time().since(own);
     let busy = own.running.as_secs_f64() / seconds;
     Ok(PhaseStats {
         began: SystemTime::now().checked_sub(began.elapsed()),
@@ -184,7 +182,7 @@ fn measure_phase<'a>(
         seconds,
         sent: fleet.seen.sent - sent,
         delivered: fleet.seen.tally.delivered - delivered,
-        server_cpu: server_now.zip(server).map(|(now, before)| now.saturating_sub(before)),
+        server_cpu: server_usage::cpu_time_since(common, server),
         server_runnable: process_stats::runnable_share(&common.pid, &server_threads, seconds),
         busiest_thread: busy,
         generator: busy / cpu_count() as f64,
