@@ -14,10 +14,17 @@
 )]
 
 mod bursts;
+#[allow(dead_code, reason = "this suite uses a part of it")]
+#[path = "../relay/cursor/client.rs"]
+mod cursor_client;
+#[allow(dead_code, reason = "this suite uses a part of it")]
+#[path = "../auth/fixture.rs"]
+mod fixture;
 mod publishers;
 #[allow(dead_code, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]
 mod support;
+mod viewers;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
