@@ -50,9 +50,10 @@ impl<C> Paging<C> {
         self.cores.push_front((core, Some(progress)));
     }
 
-    /// Returns whether [`Paging::next_step`] would request a page.
-    pub(crate) fn can_request_page(&self) -> bool {
-        !self.awaits_drain && self.cores.front().is_some_and(|(_, progress)| progress.is_some())
+    /// Returns the page that [`Paging::next_step`] would request, if it would request one.
+    pub(crate) fn next_request(&self) -> Option<(CoreId, &C)> {
+        let (core, progress) = self.cores.front().filter(|_| !self.awaits_drain)?;
+        Some((*core, progress.as_ref()?))
     }
 
     /// Returns how many cores the queue has allocated memory for.

@@ -41,7 +41,7 @@ const NAMES: [(&str, &[ReadRoute], bool); 22] = [
     ("since", LIST, false),
     ("until", LIST, false),
     ("session", LIST, true),
-    ("prefix", &[ReadRoute::Stream, ReadRoute::List], false),
+    ("prefix", ALL, false),
     ("id", &[], true),
     ("type", &[], true),
     ("source", &[], true),
@@ -91,6 +91,7 @@ impl QueryWarnings {
             let Ok(name) = json::unescape(member.name) else { continue };
             bits |= match (&*name, member.value.text) {
                 ("id", _) | ("live", "true" | "1") | (_, "null" | r#""""#) => 0,
+                ("prefix", _) if member.value.string().is_some_and(|prefix| prefix.ends_with('*')) => PREFIX_WITH_STAR,
                 // A second `type` with another value was meant for the filter.
                 ("type", _) if member.value.string().as_deref() == Some("subscribe") => 0,
                 (name, _) => ignored_name_bit(name, ReadRoute::Subscribe),

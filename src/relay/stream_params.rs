@@ -25,6 +25,9 @@ use crate::relay::frames::cursor;
 use crate::relay::frames::message::ClosingNotice;
 use crate::relay::mail::read_progress::ResumePosition;
 
+/// The most sessions that the filter of `cursor=last-N` may name.
+const JOINED_SESSIONS_MAX: usize = 100;
+
 /// Limits on the size of a subscription request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SubscriptionLimits {
@@ -59,9 +62,7 @@ pub(crate) fn parse_subscription(
         (Some(_), Some(_)) => return Err(Refusal::new(ErrorCode::InvalidFrom, CURSOR_WITH_FROM)),
         (Some(cursor), None) => {
             let (text, rule) = last_event_id.map_or((cursor.as_bytes(), CURSOR_RULE), |id| (id, LAST_EVENT_ID_RULE));
-            SubscriptionStart::Cursor(
-                CursorStart::parse(text).ok_or_else(|| Refusal::new(ErrorCode::InvalidFrom, rule))?,
-            )
+            parse_cursor(text, rule, &filter)?
         }
         (None, Some(text)) => parse_from_parameter(&text, bounds)?,
         (None, None) => SubscriptionStart::Now,
@@ -86,7 +87,43 @@ pub(crate) fn parse_subscription(
 
     let cursor_events = parameter("cursor_events").is_some_and(|value| value != "0");
     let warnings = QueryWarnings::for_query(target, ReadRoute::Stream);
-    Ok(SubscriptionSpec { filter, ceiling, from, live, id: None, ignores_last_event_id, cursor_events, warnings })
+    Ok(SubscriptionSpec {
+        filter,
+        ceiling,
+        from,
+        live,
+        id: None,
+        ignores_last_event_id,
+        cursor_events,
+        warnings,
+        read_limit: None,
+        is_anonymous: false,
+    })
+}
+
+/// Parses the `cursor` of a subscription whose own filter, without grants, is `filter`.
+///
+/// # Errors
+/// `invalid-from` with `rule` if the text is malformed. `last-N` also needs a filter that names a limited number of
+/// sessions.
+pub(crate) fn parse_cursor(
+    text: &[u8],
+    rule: &'static str,
+    filter: &Filter,
+) -> Result<SubscriptionStart, Refusal<ErrorCode>> {
+    let start = CursorStart::parse(text).ok_or_else(|| Refusal::new(ErrorCode::InvalidFrom, rule))?;
+    if matches!(start, CursorStart::Last(_)) {
+        let sessions = filter.texts(Attribute::Session).unwrap_or_default().len();
+        if sessions == 0 {
+            let detail = r#"cursor: last-N needs a filter that names its sessions, such as {"session":"s1"}"#;
+            return Err(Refusal::new(ErrorCode::InvalidFrom, detail));
+        }
+        if sessions > JOINED_SESSIONS_MAX {
+            let detail = format!("cursor: last-N takes a filter with at most {JOINED_SESSIONS_MAX} sessions");
+            return Err(Refusal::new(ErrorCode::LimitExceeded, detail));
+        }
+    }
+    Ok(SubscriptionStart::Cursor(start))
 }
 
 pub(crate) fn has_cursor(target: Target<'_>) -> bool {

@@ -33,7 +33,11 @@ pub(crate) use timeline::{ArchivedProcess, CursorTimeline, stored_range_for_snap
 #[cfg(feature = "cluster")]
 pub(crate) use timeline::{CursorTags, StreamAlias};
 
-pub(crate) const CURSOR_RULE: &str = "cursor: must be now, start, or a cursor from an earlier stream or /history";
+pub(crate) const CURSOR_RULE: &str =
+    "cursor: must be now, start, last-1 to last-1000, or a cursor from an earlier stream or /history";
+
+/// The highest N of `last-N`.
+const LAST_EVENTS_MAX: usize = 1000;
 
 /// Where a cursor subscription begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +46,8 @@ pub(crate) enum CursorStart {
     Now,
     /// With all retained events.
     Start,
+    /// With this many of the newest matching events of each session that the filter names.
+    Last(usize),
     /// After this cursor.
     After(StreamCursor),
 }
@@ -52,6 +58,10 @@ impl CursorStart {
         match text {
             b"now" => Some(Self::Now),
             b"start" => Some(Self::Start),
+            [b'l', b'a', b's', b't', b'-', digits @ ..] if digits.iter().all(u8::is_ascii_digit) => {
+                let count = str::from_utf8(digits).ok()?.parse().ok()?;
+                (1..=LAST_EVENTS_MAX).contains(&count).then_some(Self::Last(count))
+            }
             _ => StreamCursor::parse(text).map(Self::After),
         }
     }

@@ -68,6 +68,8 @@ pub(crate) struct Consumer {
     wants_cursor_events: bool,
     /// Whether a cursor was held back because the consumer was too slow.
     missed_cursor: bool,
+    /// Whether its `closing` frame lists the positions that it was sent.
+    logs_positions: bool,
     /// Created when a WebSocket first gets per-event delivery.
     positions: Option<Box<ConsumerPositionLog>>,
     /// Fingerprints of the commands routed to it during a replay, which the catch-up must not repeat.
@@ -93,6 +95,7 @@ impl Consumer {
             uses_cursors: false,
             wants_cursor_events: false,
             missed_cursor: false,
+            logs_positions: binding == Binding::WebSocket,
             positions: None,
             commands: None,
         }
@@ -101,6 +104,15 @@ impl Consumer {
     #[must_use]
     pub(crate) fn transport_binding(&self) -> Binding {
         self.binding
+    }
+
+    pub(crate) fn logs_positions(&self) -> bool {
+        self.logs_positions
+    }
+
+    /// Keeps a WebSocket from logging positions. Call this before its first subscription is added.
+    pub(crate) fn disable_position_log(&mut self) {
+        self.logs_positions = false;
     }
 
     pub(crate) fn uses_cursors(&self) -> bool {
@@ -301,7 +313,7 @@ impl Consumer {
 
     /// Returns a WebSocket's own position log, creating it if needed. Returns `None` for SSE.
     pub(crate) fn ensure_position_log(&mut self, sessions_max: usize) -> Option<&mut ConsumerPositionLog> {
-        if self.binding == Binding::WebSocket {
+        if self.logs_positions {
             let new = || Box::new(ConsumerPositionLog::new(sessions_max.saturating_mul(SUBSCRIPTIONS_LOGGED)));
             self.positions.get_or_insert_with(new);
         }

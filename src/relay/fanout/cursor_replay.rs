@@ -19,6 +19,9 @@
 //! If the archive is needed, each pass begins with a joint read of all owners, because an archive holds their events in
 //! one order.
 //!
+//! `last-N` begins with a pass too, which reads each owner's newest events up to the registration. No cursor could say
+//! which of them the consumer has, so its first cursor follows that pass.
+//!
 //! The replay of `start` may send long stretches without a cursor, for example if a session's events arrived out of
 //! order. Events that are evicted before it reaches their session cause no gap. If it is interrupted and resumed, the
 //! rest comes in arrival order, and an earlier eviction can count as a gap.
@@ -33,7 +36,9 @@ use crate::relay::cursor::{
     CursorScope, CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint, SPREAD_MAX, UncheckedTag,
 };
 use crate::relay::filter::Filter;
-use crate::relay::mail::read_progress::{ArrivalRound, GapNoticeMode, MultiOwnerRange, ReadProgress, ReplayPhase};
+use crate::relay::mail::read_progress::{
+    ArrivalRound, GapNoticeMode, MultiOwnerRange, NewestEvents, ReadProgress, ReplayPhase,
+};
 
 /// The arrival numbers in the first levelling pass. Every resume begins with a short pass, so that a connection that
 /// keeps breaking still makes progress.
@@ -56,7 +61,8 @@ pub(crate) struct CursorReplay {
 /// What a subscription's first replay begins with.
 #[derive(Debug)]
 struct InitialReplayState {
-    /// Once the stream is open and needs no levelling, a cursor is replaced by `Now` to free its memory.
+    /// Once the stream is open and needs no levelling, a cursor is replaced by `Now` to free its memory. So is `Last`
+    /// after its pass.
     start: CursorStart,
     /// The resume point, if the cursor belongs to a known timeline. It is freed with `start`.
     point: Option<Arc<ResumePoint>>,
@@ -107,7 +113,7 @@ impl CursorReplay {
     ) -> Self {
         let start = timeline.translate_imported_cursor(start);
         let (point, gap) = match &start {
-            CursorStart::Now | CursorStart::Start => (None, None),
+            CursorStart::Now | CursorStart::Start | CursorStart::Last(_) => (None, None),
             CursorStart::After(cursor) => match timeline.resolve_to_resume_point(cursor) {
                 Some(point) if point.may_cover_lost_events() => (Some(point), Some(GapReason::Evicted)),
                 Some(point) => (Some(point), None),
@@ -127,7 +133,8 @@ impl CursorReplay {
         }
 
         // With a resume point, the owners report whether memory is enough. A single owner can just try.
-        let needs_archive = timeline.has_archive() && point.is_none() && watched.len() > 1;
+        let reads_all_events = point.is_none() && !matches!(start, CursorStart::Last(_));
+        let needs_archive = timeline.has_archive() && reads_all_events && watched.len() > 1;
         let unchecked = point.as_ref().and_then(|point| point.unchecked_tag());
         replay.opening = Some(InitialReplayState {
             start,
@@ -198,7 +205,7 @@ impl CursorReplay {
     }
 
     /// Starts the first replay, once the owners have registered the subscription at `snapshots`. Sets the owners to
-    /// read, and returns the stream's first cursor.
+    /// read, and returns the stream's first cursor if it is due.
     pub(super) fn start(
         &mut self,
         snapshots: &PerCoreNumbers,
@@ -213,6 +220,10 @@ impl CursorReplay {
                 return Some(self.final_cursor(core, scope));
             }
             CursorStart::Start => core.initial_cursor().text(),
+            CursorStart::Last(_) => {
+                *unread = self.owners_to_read();
+                return None;
+            }
             CursorStart::After(cursor) => {
                 let mut end = 0;
                 if point.is_some() {
@@ -266,6 +277,11 @@ impl CursorReplay {
         has_skipped_live: bool,
     ) -> Option<ReadProgress> {
         let after = self.progress.get(owner)?;
+        if let Some(count) = self.newest_events_count() {
+            let phase = ReplayPhase::Newest(Box::new(NewestEvents { count, current: None }));
+            return Some(ReadProgress::new(phase, snapshot, GapNoticeMode::ForCursor, false));
+        }
+
         let level = self.levelling.map(|levelling| levelling.level);
         let until = level.unwrap_or(snapshot).max(after);
         // Skipped live events are read in further rounds, which a levelling pass does not have.
@@ -310,14 +326,34 @@ impl CursorReplay {
         })))
     }
 
-    /// Returns whether owners are being read only up to a common level, so that none of them goes live.
-    pub(super) fn is_reading_owners_to_common_arrival(&self) -> bool {
-        self.levelling.is_some()
+    /// Returns the N of `last-N`, until those events have been read.
+    fn newest_events_count(&self) -> Option<usize> {
+        if let CursorStart::Last(count) = self.opening.as_ref()?.start { Some(count) } else { None }
     }
 
-    /// Ends a levelling pass and makes the owners unread again. Returns the consumer's cursor, unless the pass was the
-    /// last.
-    pub(super) fn finish_owner_alignment_pass(&mut self, unread: &mut CoreMask, core: &LiveCursor) -> Option<String> {
+    /// Returns whether the current pass levels the owners or reads their newest events. No owner goes live in such a
+    /// pass, and its pages carry no cursors.
+    pub(super) fn is_in_preliminary_pass(&self) -> bool {
+        self.levelling.is_some() || self.newest_events_count().is_some()
+    }
+
+    /// Ends a preliminary pass and makes the owners unread again. Returns the consumer's cursor, if one is due.
+    pub(super) fn finish_preliminary_pass(
+        &mut self,
+        unread: &mut CoreMask,
+        core: &LiveCursor,
+        scope: CursorScope,
+    ) -> Option<String> {
+        if self.levelling.is_some() {
+            return self.finish_owner_alignment_pass(unread, core);
+        }
+        self.opening.as_mut()?.start = CursorStart::Now;
+        self.begin_pass_over_owners(unread);
+        Some(self.final_cursor(core, scope))
+    }
+
+    /// Ends a levelling pass. Returns the consumer's cursor, unless the pass was the last.
+    fn finish_owner_alignment_pass(&mut self, unread: &mut CoreMask, core: &LiveCursor) -> Option<String> {
         let OwnerAlignment { level, end, .. } = self.levelling?;
         let was_last_pass = level == end;
         if was_last_pass {
@@ -352,7 +388,7 @@ impl CursorReplay {
     /// Returns the consumer's cursor for a page to advance, given the owners that are `live`. Returns `None` if the
     /// page's progress cannot be expressed as a cursor.
     pub(super) fn cursor(&self, core: &LiveCursor, live: CoreMask) -> Option<LiveCursor> {
-        if self.is_reading_owners_to_common_arrival() {
+        if self.is_in_preliminary_pass() {
             return None;
         }
 
@@ -361,7 +397,7 @@ impl CursorReplay {
         if cursor.text_stays_exact_up_to(core) { Some(cursor) } else { None }
     }
 
-    /// Returns the cursor of a stream with `live=0` that has no owner left to read.
+    /// Returns the cursor of a consumer that is live on no owner, between two passes or at the end of `live=0`.
     pub(super) fn final_cursor(&self, core: &LiveCursor, scope: CursorScope) -> String {
         let mut cursor = core.with_replaced_arrivals(|owner| self.progress.get(owner));
         String::from_utf8_lossy(cursor.text(scope)).into_owned()

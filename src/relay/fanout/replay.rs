@@ -2,13 +2,16 @@
 //!
 //! An owner's next page is requested when the write queue has drained and the core has a free slot
 //! (`page_limiter.rs`). A connection's replays run one at a time, and skip events that another of its subscriptions
-//! delivers (`replay_dedup.rs`).
+//! delivers (`replay_dedup.rs`). A client with a read rate also waits for that (`relay/read_rate.rs`).
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::ops::metrics::CoreMetrics;
+use crate::ops::principals::ReadLimit;
 use crate::protocol::paging::PageStep;
 
 use crate::relay::event::Parser;
@@ -16,15 +19,19 @@ use crate::relay::fanout::consumer::Consumer;
 use crate::relay::fanout::consumers::Consumers;
 use crate::relay::fanout::page_delivery::PageDelivery;
 use crate::relay::fanout::page_limiter::PageRequestLimiter;
+use crate::relay::fanout::replayed_events::ReplayedEventCache;
 use crate::relay::fanout::subscription::ReplayPriority;
 use crate::relay::filter::Filter;
 use crate::relay::frames::FrameEncoder;
 use crate::relay::mail::read_progress::ReadProgress;
 use crate::relay::mail::replay_page::{Page, PageBuffers, PageItem, PageRequest, PageRequester};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::read_rate::{self, PausedReplays};
 use crate::relay::shared::Shared;
 
 const PAGE_MEMORY_KEPT: usize = 4;
+/// The size of the cache of replayed events, in pages.
+const CACHED_PAGES: usize = 4;
 
 /// One core's replay delivery, with buffers that are reused for each page.
 #[derive(Debug)]
@@ -32,11 +39,15 @@ pub(crate) struct ReplayDelivery {
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
     frames: Vec<u8>,
+    cache: ReplayedEventCache,
     /// The buffers of delivered pages, for the next requests.
     memory: Vec<PageBuffers>,
     /// How often a replay has let the others of its connection go first.
     yields: u64,
     page_limiter: PageRequestLimiter,
+    paused: PausedReplays,
+    /// The read rates to which the pages in flight count. A page counts even if its subscription has ended.
+    charged_pages: HashMap<SubRef, ReadLimit>,
     /// For each owner, the arrival number of the last live event that this core has received.
     newest_live: Box<[u64]>,
 }
@@ -46,7 +57,39 @@ impl ReplayDelivery {
     pub(crate) fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         let page_limiter = PageRequestLimiter::new(shared.budgets.max_pages_in_flight());
         let newest_live = vec![0; shared.owners.cores()].into();
-        Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0, page_limiter, newest_live }
+        let paused = PausedReplays::default();
+        let cache = ReplayedEventCache::new(CACHED_PAGES * shared.limits.page_bytes());
+        Self {
+            shared,
+            metrics,
+            frames: Vec::new(),
+            cache,
+            memory: Vec::new(),
+            yields: 0,
+            page_limiter,
+            paused,
+            charged_pages: HashMap::new(),
+            newest_live,
+        }
+    }
+
+    /// Returns when a replay that waits for its client's read rate may continue.
+    pub(super) fn next_deadline(&self) -> Option<Deadline> {
+        self.paused.next_deadline()
+    }
+
+    /// Continues a limited number of the paused replays that are due.
+    #[cold]
+    pub(super) fn continue_paused_replays(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        sent: &mut RelayMailQueue,
+    ) {
+        for _ in 0..self.shared.budgets.max_pages_in_flight() {
+            let Some(conn) = self.paused.pop_due(out.now()) else { return };
+            self.continue_replay(out, consumers, sent, conn);
+        }
     }
 
     /// Records that this core has begun to deliver an owner's events up to `arrival`.
@@ -58,7 +101,7 @@ impl ReplayDelivery {
 
     #[cfg(test)]
     pub(super) fn is_idle(&self) -> bool {
-        self.page_limiter.is_idle()
+        self.page_limiter.is_idle() && self.charged_pages.is_empty()
     }
 
     pub(crate) fn reload(&mut self, shared: &Arc<Shared>) {
@@ -92,14 +135,22 @@ impl ReplayDelivery {
                 return out.notify_drained(conn);
             }
 
-            // In a cluster, a page for positions may have to wait for NATS, which must not hold up other replays.
-            let is_limited = uses_cursors || !self.shared.limits.cluster;
-            if is_limited && replay.paging.can_request_page() && !self.page_limiter.acquire_or_queue(conn, sub) {
+            if let Some(limit) = replay.read_limit.as_ref().filter(|_| replay.reads_past_events_next())
+                && self.paused.pause_if_over_rate(conn, limit, out.now())
+            {
                 return;
             }
 
+            // In a cluster, a page for positions may have to wait for NATS, which must not hold up other replays.
+            let is_limited = uses_cursors || !self.shared.limits.cluster;
+            if is_limited && replay.paging.next_request().is_some() && !self.page_limiter.acquire_or_queue(conn, sub) {
+                return;
+            }
+
+            let limit = replay.read_limit.clone().filter(|_| replay.reads_past_events_next());
             match replay.paging.next_step() {
                 PageStep::Query(owner, progress) => {
+                    self.charged_pages.extend(limit.map(|limit| (sub, limit)));
                     consumers.subscriptions_mut().update(sub, |own| own.set_replay_priority(ReplayPriority::Running));
                     let Some(class) = consumers.delivery_classes().class(class) else { return };
                     return request_page(
@@ -165,6 +216,10 @@ impl ReplayDelivery {
         }
 
         self.page_limiter.release(sub);
+        if let Some(limit) = self.charged_pages.remove(&sub) {
+            read_rate::charge_page(&limit, page.bytes.len(), page.scanned, out.now());
+        }
+
         // The owner has already counted the page's deferred gap checks. Those that are not stored are subtracted again.
         let mut unstored = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
         let mut dedup_work = 0;
@@ -172,7 +227,7 @@ impl ReplayDelivery {
             let owners = &self.shared.owners;
             if let Some(mut delivery) = PageDelivery::new(out, consumers, &mut self.frames, &page, (owner, owners), sub)
             {
-                unstored -= delivery.queue_page_frames(frames, parser, &self.metrics);
+                unstored -= delivery.queue_page_frames(frames, &mut self.cache, parser, &self.metrics);
                 dedup_work = delivery.dedup_work();
             }
             self.continue_after_page(out, consumers, sent, owner, sub, next);
@@ -201,6 +256,7 @@ impl ReplayDelivery {
         sub: SubRef,
     ) {
         self.page_limiter.release(sub);
+        self.charged_pages.remove(&sub);
         while let Some(conn) = self.page_limiter.admit_next_waiting_connection() {
             self.continue_replay(out, consumers, sent, conn);
         }

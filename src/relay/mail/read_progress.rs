@@ -73,6 +73,7 @@ impl ReadProgress {
     pub(crate) fn requested_session(&self) -> Option<&Arc<str>> {
         match &self.phase {
             ReplayPhase::Positions { asked, .. } => asked.front().map(|first| &first.session),
+            ReplayPhase::Newest(newest) => newest.current.as_ref().map(|(name, _)| name),
             ReplayPhase::History(query) => match &query.target {
                 HistoryTarget::Events(listing) => Some(&listing.session),
                 HistoryTarget::Nothing
@@ -102,6 +103,7 @@ impl ReadProgress {
             ReplayPhase::Sessions(walk) => {
                 walk.owners.iter().map(|part| size_of::<OwnerScan>() + part.walk.heap_bytes()).sum()
             }
+            ReplayPhase::Newest(_) => memory_footprint::allocation_bytes(size_of::<NewestEvents>()),
             ReplayPhase::Positions { .. } | ReplayPhase::History(_) => 0,
         };
         joint + phase
@@ -150,6 +152,8 @@ pub(crate) enum ReplayPhase {
     Positions { asked: VecDeque<ResumePosition>, at: Option<SessionProgress> },
     /// Reading all sessions, the least recently written first.
     Sessions(Box<SessionScan>),
+    /// Reading the newest events of each session that the filter names.
+    Newest(Box<NewestEvents>),
     /// Reading events in order of arrival.
     Arrivals(Box<ArrivalRound>),
     /// Answering a `/history` query.
@@ -165,6 +169,31 @@ pub(crate) struct SessionProgress {
     pub(crate) loss_stamp: u64,
     /// The position that the last gap notice named.
     pub(crate) announced: Option<Position>,
+}
+
+/// The progress of `cursor=last-N` on one owner. It reads the sessions in the order of their names.
+#[derive(Debug)]
+pub(crate) struct NewestEvents {
+    /// The number of events to send of each session.
+    pub(crate) count: usize,
+    /// The session that is being read. `None` before the first.
+    pub(crate) current: Option<(Arc<str>, NewestStage)>,
+}
+
+#[derive(Debug)]
+pub(crate) enum NewestStage {
+    Searching(NewestSearch),
+    Sending(Option<SessionProgress>),
+}
+
+/// The progress of a search from a session's newest event backwards.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct NewestSearch {
+    /// The last event examined.
+    pub(crate) before: Option<EventSortKey>,
+    pub(crate) examined: usize,
+    pub(crate) matches: usize,
+    pub(crate) oldest_match: Option<EventSortKey>,
 }
 
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ use super::session_order::unread_range;
 use crate::relay::event::Parser;
 use crate::relay::mail::history::HistoryTarget;
 use crate::relay::mail::memory_excerpt::{CopiedEvent, MemoryExcerpt};
-use crate::relay::mail::read_progress::{ReplayPhase, ResumePosition};
+use crate::relay::mail::read_progress::{NewestStage, ReplayPhase, ResumePosition};
 use crate::relay::mail::replay_page::PageRequest;
 
 impl PageReader<'_> {
@@ -26,6 +26,10 @@ impl PageReader<'_> {
                 let range = unread_range(asked[0].position, at.and_then(|at| at.last));
                 (range, self.would_send_notice(&selection, &asked[0])?)
             }
+            ReplayPhase::Newest(newest) => match newest.current.as_ref().ok_or(StoreUnavailable)?.1 {
+                NewestStage::Searching(search) => (KeyRange::Before(search.before), false),
+                NewestStage::Sending(at) => (unread_range(None, at.and_then(|at| at.last)), false),
+            },
             ReplayPhase::History(query) => match &query.target {
                 HistoryTarget::Events(listing) => (KeyRange::Before(listing.before), false),
                 _ => return Err(StoreUnavailable),

@@ -58,17 +58,28 @@ impl CacheGuard<'_> {
         name: &str,
         need: SessionRequirement,
     ) -> StoreResult<Option<SessionMetadata>> {
-        let source = std::mem::replace(&mut self.source, PageSource::Any);
+        self.require_session(name, need)?;
+        self.forget_source();
+        store.open_session(name, need)
+    }
+
+    /// Fails if the store is a cache that may lack what a read needs of a session.
+    pub(super) fn require_session(&mut self, name: &str, need: SessionRequirement) -> StoreResult<()> {
         if let Some(cache) = self.cache
-            && source != PageSource::Memory
+            && self.source != PageSource::Memory
         {
-            let state = cache.session_cache_state(name, need, source);
+            let state = cache.session_cache_state(name, need, self.source);
             if state != CacheState::Complete {
                 self.refused = cache.describe_cached_session(name, state);
                 return Err(StoreUnavailable);
             }
         }
-        store.open_session(name, need)
+        Ok(())
+    }
+
+    /// Records that the page has finished with its first session.
+    pub(super) fn forget_source(&mut self) {
+        self.source = PageSource::Any;
     }
 }
 

@@ -115,14 +115,29 @@ impl<'a> ReplayPageWriter<'a> {
         self.push_item(PageItem::Session { name, note });
     }
 
-    /// Adds an event of the current session if it matches the filter. Returns whether it does.
-    pub(super) fn add_event_if_matching(&mut self, stored: &StoredEvent<'_>) -> bool {
-        if !self.takes_session && excludes_type(self.filter, stored) {
+    /// Returns whether an event of the current session matches the filter.
+    pub(super) fn check_event_without_adding(&mut self, stored: &StoredEvent<'_>) -> bool {
+        if self.takes_session {
+            self.count_skipped_events(1);
+        }
+        self.takes_session || self.parse_and_match(stored)
+    }
+
+    fn parse_and_match(&mut self, stored: &StoredEvent<'_>) -> bool {
+        if excludes_type(self.filter, stored) {
             self.count_skipped_events(2);
             return false;
         }
         self.scanned += stored.raw.len();
-        let wanted = self.takes_session || self.parser.parse(stored.raw).is_ok_and(|event| self.filter.matches(&event));
+        self.parser.parse(stored.raw).is_ok_and(|event| self.filter.matches(&event))
+    }
+
+    /// Adds an event of the current session if it matches the filter. Returns whether it does.
+    pub(super) fn add_event_if_matching(&mut self, stored: &StoredEvent<'_>) -> bool {
+        if self.takes_session {
+            self.scanned += stored.raw.len();
+        }
+        let wanted = self.takes_session || self.parse_and_match(stored);
         if wanted {
             let raw = self.append_bytes(stored.raw);
             let StoredEvent { position, placement, arrival, outline, .. } = *stored;

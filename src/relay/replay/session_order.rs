@@ -24,7 +24,7 @@ use crate::relay::mail::scan_state::RecencyScan;
 
 /// If a filter names at most this many sessions, they are looked up instead of searched for.
 const LOOKED_UP_SESSIONS_MAX: usize = 32;
-/// The cost of opening a session, in skipped events.
+/// The cost of opening a session in an archive, in skipped events.
 const OPEN_COST: usize = 16;
 
 impl PageReader<'_> {
@@ -128,8 +128,13 @@ impl PageReader<'_> {
         Ok(walk.queue.pop().map_or(RecencyScanStep::End, RecencyScanStep::Session))
     }
 
+    /// Returns the cost of opening a session, in skipped events.
+    pub(super) fn session_opening_cost(self) -> usize {
+        if self.role == StoreRole::Archive { OPEN_COST } else { 1 }
+    }
+
     /// Reports a session's gap and writes its events. `at` is `None` for the session's first page.
-    fn read_session(
+    pub(super) fn read_session(
         self,
         writer: &mut ReplayPageWriter<'_>,
         guard: &mut CacheGuard<'_>,
@@ -159,7 +164,7 @@ impl PageReader<'_> {
             return Err(StoreUnavailable);
         }
 
-        writer.count_skipped_events(if self.role == StoreRole::Archive { OPEN_COST } else { 1 });
+        writer.count_skipped_events(self.session_opening_cost());
         writer.begin_session(name, facts.as_ref());
         let highest = facts.and_then(|facts| facts.marks.highest_admitted());
         if let (Some(asked), None) = (seen, highest) {

@@ -31,12 +31,32 @@ use crate::relay::mail::batch_pool::BatchPool;
 use crate::relay::questions::QuestionTable;
 use crate::relay::questions::unclaimed_sessions::UnclaimedSessions;
 use crate::relay::sibling_connections::SiblingTable;
+use crate::relay::viewer_counts::ViewerCounts;
 use budgets::Budgets;
 use operator_slots::OperatorSlots;
 use owner_status::{CacheAligned, OwnerStatus};
 
 /// Replays are plentiful once they use `AEP_SUBSCRIPTION_BYTES` divided by this.
 const MANY_REPLAYS_SHARE: usize = 16;
+/// The headroom for resumes is `AEP_SUBSCRIPTION_BYTES` divided by this. Consumers come back on other cores, where they
+/// may share fewer classes than before.
+const RESUME_HEADROOM_SHARE: usize = 16;
+
+/// What decides how much of `AEP_SUBSCRIPTION_BYTES` a new subscription or hello may fill.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MemoryAdmission {
+    pub(crate) is_anonymous: bool,
+    pub(crate) may_use_headroom: bool,
+}
+
+impl MemoryAdmission {
+    /// Returns the highest total at which it is admitted. The half for anonymous clients includes their headroom.
+    fn total_bytes_max(self, budget: usize) -> usize {
+        let headroom = budget / RESUME_HEADROOM_SHARE;
+        let share = if self.is_anonymous { budget / 2 - headroom } else { budget };
+        share.saturating_add(if self.may_use_headroom { headroom } else { 0 })
+    }
+}
 
 /// State shared by the relays of all cores. On a reload, each core makes its own copy with the new settings.
 #[derive(Debug, Clone)]
@@ -78,6 +98,8 @@ pub(crate) struct Counts {
     replay_bytes: CacheAligned<AtomicUsize>,
     /// Throttles the warning that this limit is reached.
     refusals: LogThrottle,
+    /// Throttles the warning that the share of anonymous clients is reached.
+    anonymous_refusals: LogThrottle,
     /// Throttles the warning that active sessions are evicted.
     pub(crate) active_evictions: CacheAligned<LogThrottle>,
     /// Throttles the line that names a principal whose events are evicted.
@@ -98,6 +120,7 @@ pub(crate) struct Counts {
     pub(crate) siblings: SiblingTable,
     pub(crate) operator_slots: OperatorSlots,
     pub(crate) class_placement: ClassPlacement,
+    pub(crate) viewers: ViewerCounts,
 }
 
 /// The error detail for a request that [`Shared::should_reject_memory_reservation`] rejects.
@@ -134,6 +157,7 @@ impl Shared {
                 subscription_bytes: CacheAligned(AtomicUsize::new(0)),
                 replay_bytes: CacheAligned(AtomicUsize::new(0)),
                 refusals: LogThrottle::default(),
+                anonymous_refusals: LogThrottle::default(),
                 active_evictions: CacheAligned(LogThrottle::default()),
                 principal_evictions: CacheAligned(LogThrottle::default()),
                 principals,
@@ -147,6 +171,7 @@ impl Shared {
                 siblings: SiblingTable::default(),
                 operator_slots: OperatorSlots::default(),
                 class_placement: ClassPlacement::new(&limits, cores),
+                viewers: ViewerCounts::default(),
             }),
             limits,
         }
@@ -190,18 +215,21 @@ impl Shared {
         self.counts.subscription_bytes.load(Ordering::Relaxed).saturating_add(more) > self.limits.subscription_bytes_max
     }
 
-    /// Checks [`Shared::would_exceed_subscription_limit`] for a new subscription or hello. If the limit is exceeded, logs a warning
-    /// at most once a minute.
+    /// Returns whether a new subscription or hello of `more` bytes does not fit in `AEP_SUBSCRIPTION_BYTES`. If so, logs a
+    /// warning at most once a minute.
     #[must_use]
-    pub(crate) fn should_reject_memory_reservation(&self, more: usize, now: Now) -> bool {
-        self.should_reject_memory_with_headroom(0, more, now)
-    }
-
-    /// Like [`Shared::should_reject_memory_reservation`], but lets the total exceed the limit by `headroom` bytes.
-    pub(crate) fn should_reject_memory_with_headroom(&self, headroom: usize, more: usize, now: Now) -> bool {
+    pub(crate) fn should_reject_memory_reservation(&self, admission: MemoryAdmission, more: usize, now: Now) -> bool {
         let total = self.counts.subscription_bytes.load(Ordering::Relaxed).saturating_add(more);
-        let refuses = total > self.limits.subscription_bytes_max.saturating_add(headroom);
-        if refuses && let Some(times) = self.counts.refusals.record_and_count_if_due(now) {
+        let refuses = total > admission.total_bytes_max(self.limits.subscription_bytes_max);
+        if refuses && admission.is_anonymous {
+            if let Some(times) = self.counts.anonymous_refusals.record_and_count_if_due(now) {
+                warn!(
+                    times,
+                    "nearly half of AEP_SUBSCRIPTION_BYTES is in use: rejecting anonymous subscriptions; raise the \
+                     limit to accept more"
+                );
+            }
+        } else if refuses && let Some(times) = self.counts.refusals.record_and_count_if_due(now) {
             warn!(
                 times,
                 "AEP_SUBSCRIPTION_BYTES is reached: rejecting new subscriptions and large hello messages; raise \

@@ -5,14 +5,16 @@ use crate::engine::service::ConnId;
 use crate::relay::query_warnings::QueryWarnings;
 use crate::wire::json::{self, Kind, Value};
 
+use crate::ops::cells::key_of_prefix;
+use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
-use crate::relay::cursor::{CURSOR_RULE, CursorStart};
+use crate::relay::cursor::CURSOR_RULE;
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Capture, js_coercion};
 use crate::relay::fanout::consumers::{Consumers, SubscriptionSpec};
 use crate::relay::fanout::subscription::SubscriptionStart;
 use crate::relay::filter::Filter;
-use crate::relay::filter::grants::{GrantList, NO_READ};
+use crate::relay::filter::grants::{ActivityGrants, NO_READ};
 use crate::relay::frames::message::{self, ClientFrame};
 use crate::relay::frames::ping::encode_pong;
 use crate::relay::mail::SubRef;
@@ -26,7 +28,11 @@ pub(crate) enum FrameRequest {
     Refused(ErrorCode, Vec<u8>),
     /// Send this pong, after the client's earlier events are buffered.
     Pong(Vec<u8>),
-    Subscribe(SubscriptionSpec),
+    /// Begin this subscription. `prefix_key` is the key of a cell that its `prefix` names.
+    Subscribe {
+        spec: SubscriptionSpec,
+        prefix_key: Option<Box<str>>,
+    },
     /// End these subscriptions and send this reply.
     Unsubscribe(Vec<SubRef>, Vec<u8>),
     /// Send the roster, with this request id.
@@ -41,8 +47,7 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) client: &'a WebSocketClient,
     pub(crate) conn: ConnId,
     pub(crate) now: Now,
-    /// The client's read grants, if it has a scoped token.
-    pub(crate) grants: Option<&'a GrantList>,
+    pub(crate) principal: Option<&'a Principal>,
     /// Whether its token may send any command. Such a client may ask for the roster without a read grant.
     pub(crate) may_command: bool,
 }
@@ -56,7 +61,7 @@ impl RequestContext<'_> {
             ClientFrame::Ping(t) => FrameRequest::Pong(encode_pong(t.map(str::as_bytes))),
             ClientFrame::Roster(object) if self.may_command => self.validate_roster_request(object),
             ClientFrame::Subscribe(object) | ClientFrame::Roster(object)
-                if self.grants.is_some_and(GrantList::is_empty) =>
+                if self.principal.is_some_and(|principal| ActivityGrants::for_principal(principal).read.is_empty()) =>
             {
                 rejected_request(&message::request_id(object), ErrorCode::Unauthorized, NO_READ)
             }
@@ -73,13 +78,11 @@ impl RequestContext<'_> {
 
     fn validate_subscribe(&self, object: Value<'_>) -> FrameRequest {
         let id = message::request_id(object);
-        match self.parse_subscription(object, &id) {
-            Ok(spec) => FrameRequest::Subscribe(spec),
-            Err(refusal) => rejected_request(&id, refusal.code, &refusal.detail),
-        }
+        self.parse_subscription(object, &id)
+            .unwrap_or_else(|refusal| rejected_request(&id, refusal.code, &refusal.detail))
     }
 
-    fn parse_subscription(&self, object: Value<'_>, id: &str) -> Result<SubscriptionSpec, Refusal<ErrorCode>> {
+    fn parse_subscription(&self, object: Value<'_>, id: &str) -> Result<FrameRequest, Refusal<ErrorCode>> {
         let max = self.shared.limits.subscriptions_per_connection_max;
         if self
             .consumers
@@ -102,10 +105,9 @@ impl RequestContext<'_> {
             Some(_) if cursor.is_some() => {
                 return Err(Refusal::new(ErrorCode::InvalidFilter, stream_params::CURSOR_WITH_FROM));
             }
-            None => match cursor.map(|cursor| CursorStart::parse(cursor.string()?.as_bytes())) {
-                Some(start) => {
-                    SubscriptionStart::Cursor(start.ok_or_else(|| Refusal::new(ErrorCode::InvalidFilter, CURSOR_RULE))?)
-                }
+            None => match cursor.map(|cursor| cursor.string().unwrap_or_default()) {
+                Some(text) => stream_params::parse_cursor(text.as_bytes(), CURSOR_RULE, &filter)
+                    .map_err(with_invalid_filter_code)?,
                 None => SubscriptionStart::Now,
             },
             Some(word) if word.kind == Kind::String => match word.string().as_deref() {
@@ -129,13 +131,16 @@ impl RequestContext<'_> {
             ignores_last_event_id: false,
             cursor_events: false,
             warnings: QueryWarnings::for_subscribe_frame(object, level.as_deref()),
+            read_limit: None,
+            is_anonymous: false,
         };
 
-        if let Some(grants) = self.grants {
-            grants.restrict_filter_and_ceiling(&mut spec.filter, &mut spec.ceiling);
-        }
+        let not_a_string = || Refusal::new(ErrorCode::InvalidFilter, "prefix: must be a string");
+        let prefix =
+            object.non_null_member("prefix").map(|prefix| prefix.string().ok_or_else(not_a_string)).transpose()?;
+        spec.restrict(self.principal, prefix.as_deref());
         self.check_memory_limits(&spec)?;
-        Ok(spec)
+        Ok(FrameRequest::Subscribe { spec, prefix_key: prefix.as_deref().and_then(key_of_prefix).map(Box::from) })
     }
 
     /// Checks a new subscription against the per-connection and process-wide memory limits.

@@ -156,6 +156,6 @@ fn sessions_to_be_read_next<'a>(
             let ahead = queued.take(SESSIONS_MAX).filter(may_match).take(query.limit.max(LISTED_SESSIONS_MIN));
             Some(ahead.filter(lacks_summary).collect())
         }
-        ReplayPhase::Positions { .. } | ReplayPhase::Arrivals(_) => None,
+        ReplayPhase::Positions { .. } | ReplayPhase::Newest(_) | ReplayPhase::Arrivals(_) => None,
     }
 }

@@ -34,6 +34,8 @@ impl ReplayedEvents {
     pub(in crate::relay::fanout) fn from_start(from: SubscriptionStart, replay: Option<&Replay>) -> Self {
         match from {
             SubscriptionStart::Now | SubscriptionStart::Cursor(CursorStart::Now) => Self::Nothing,
+            // Only the owners know where the newest events begin, so another replay may repeat them.
+            SubscriptionStart::Cursor(CursorStart::Last(_)) => Self::Nothing,
             SubscriptionStart::All => Self::Everything,
             SubscriptionStart::Positions(mut asked) => {
                 asked.sort_unstable_by(|one, other| one.session.cmp(&other.session));

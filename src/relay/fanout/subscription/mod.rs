@@ -41,7 +41,7 @@ pub(crate) enum SubscriptionStart {
     All,
     /// These positions, one per session.
     Positions(Vec<ResumePosition>),
-    /// A cursor, `now` or `start`. The subscription is sent cursors.
+    /// A cursor, `now`, `start` or `last-N`. The subscription is sent cursors.
     Cursor(CursorStart),
 }
 
@@ -342,7 +342,7 @@ impl Subscription {
     pub(crate) fn on_owner_replayed(&mut self, owner: CoreId) {
         if let SubscriptionStage::Replaying { live, replay } = &mut self.stage
             && replay.live
-            && !replay.cursors.as_ref().is_some_and(|cursors| cursors.is_reading_owners_to_common_arrival())
+            && !replay.cursors.as_ref().is_some_and(|cursors| cursors.is_in_preliminary_pass())
         {
             live.insert(owner);
         }
@@ -420,7 +420,7 @@ impl Subscription {
 
     /// Removes from the weight what the resume no longer uses. Returns that size in bytes.
     pub(super) fn release_resume_memory(&mut self) -> usize {
-        let is_level = self.cursor_replay().is_some_and(|(replay, _)| !replay.is_reading_owners_to_common_arrival());
+        let is_level = self.cursor_replay().is_some_and(|(replay, _)| !replay.is_in_preliminary_pass());
         let is_live = self.is_live();
         let keeps_nothing = self.covered.is_none() && self.gap_checks.is_none();
         let ResumeFootprint { cursor, replay, kept, .. } = &mut self.weight.resume;

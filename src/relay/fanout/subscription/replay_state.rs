@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::base::memory_footprint;
 use crate::engine::service::CoreId;
+use crate::ops::principals::ReadLimit;
 use crate::protocol::core_ownership::{CoreMask, Owners, PerCoreNumbers};
 use crate::protocol::paging::Paging;
 
@@ -42,6 +43,8 @@ pub(crate) struct Replay {
     pub(crate) announced: HashMap<Box<str>, Position>,
     pub(crate) cursors: Option<Box<CursorReplay>>,
     pub(super) priority: ReplayPriority,
+    /// The client's rate for reading the events from before the subscription.
+    pub(in crate::relay::fanout) read_limit: Option<ReadLimit>,
 }
 
 /// A replay's place among those of its connection, which run one at a time. The lowest is next.
@@ -128,6 +131,7 @@ impl Replay {
             announced: HashMap::new(),
             cursors: None,
             priority: ReplayPriority::New,
+            read_limit: None,
         })
     }
 
@@ -138,6 +142,15 @@ impl Replay {
 
     fn new_read_progress(&self, snapshot: u64, phase: ReplayPhase) -> ReadProgress {
         ReadProgress::new(phase, snapshot, self.notices, self.live)
+    }
+
+    /// Returns whether a page is due that begins with events from before the subscription.
+    pub(in crate::relay::fanout) fn reads_past_events_next(&self) -> bool {
+        self.paging.next_request().is_some_and(|(owner, progress)| match &progress.phase {
+            ReplayPhase::Arrivals(round) => progress.joint.is_some() || Some(round.after) < self.snapshots.get(owner),
+            ReplayPhase::Positions { asked, .. } => !asked.is_empty(),
+            ReplayPhase::Sessions(_) | ReplayPhase::Newest(_) | ReplayPhase::History(_) => true,
+        })
     }
 
     /// Returns the first page request of a joint read, if one is due.
