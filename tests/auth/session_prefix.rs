@@ -118,6 +118,69 @@ fn a_prefix_intersects_the_grants_in_a_cluster() {
     assert_prefix_intersects_grants(&start_in_cluster(&nats, &[]), &start_in_cluster(&nats, &[("AEP_CORES", "3")]));
 }
 
+/// Returns the names in all pages of a list of sessions.
+fn list_all_pages(server: &AuthRelay, token: &str, prefix: &str) -> Vec<String> {
+    let (mut names, mut before) = (Vec::new(), String::new());
+    loop {
+        let page = get_page(server, token, "/history", &[("prefix", prefix), ("limit", "400"), ("before", &before)]);
+        let sessions = page["sessions"].as_array().unwrap();
+        names.extend(sessions.iter().map(|entry| entry["session"].as_str().unwrap().to_owned()));
+        let Some(next) = page["next"].as_str() else { return names };
+        before = next.to_owned();
+    }
+}
+
+/// Each size of prefix makes a store choose differently between its order by name and its order by recency.
+fn assert_prefixes_of_any_size_are_complete(server: &AuthRelay) {
+    let tenant = |number| match number {
+        0..2100 => "old",
+        _ if number % 13 == 0 => "few",
+        _ => "most",
+    };
+    let names = Vec::from_iter((0..6000).map(|number| format!("{}/{}", tenant(number), number * 7 % 6000)));
+    for batch in names.chunks(500) {
+        server.publish(&Vec::from_iter(batch.iter().map(|name| event(name, 0).id(name).build())));
+    }
+    let granted = json!([{"filter": {"session": ["old/1*", "few/*"]}}, {"filter": {"session": ["few/1*", "old/0"]}}]);
+    let granted = token_with_grants(json!({"read": granted}));
+    // The sessions of one request have no defined order, so the list of all sessions supplies it.
+    let all = list_all_pages(server, MAIN_TOKEN, "");
+
+    for (token, prefix, wanted) in [
+        (MAIN_TOKEN, "old/", &["old/"][..]),
+        (MAIN_TOKEN, "few/", &["few/"]),
+        (MAIN_TOKEN, "most/", &["most/"]),
+        (&granted, "", &["old/1", "few/", "old/0"]),
+    ] {
+        let is_wanted = |name: &String| wanted.iter().any(|prefix| name.starts_with(prefix));
+        let mut expected = all.clone();
+        expected.retain(is_wanted);
+        assert_eq!(expected.len(), names.iter().filter(|name| is_wanted(name)).count());
+        assert_eq!(list_all_pages(server, token, prefix), expected, "{wanted:?}");
+
+        expected.sort();
+        for start in [("from", "all"), ("cursor", "start")] {
+            assert_eq!(sorted_strings(&replay(server, token, prefix, start), "/session"), expected, "{wanted:?}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn prefixes_with_hundreds_or_thousands_of_sessions_are_complete_in_memory_and_in_a_history() {
+    for settings in [&[][..], &[("AEP_HISTORY", "on"), ("AEP_MAX_SESSIONS", "2")]] {
+        assert_prefixes_of_any_size_are_complete(&start_relay(settings));
+    }
+}
+
+#[test]
+#[cfg(feature = "cluster")]
+#[ignore = "needs nats-server"]
+fn prefixes_with_hundreds_or_thousands_of_sessions_are_complete_in_a_cluster() {
+    let nats = crate::nats::Nats::start();
+    assert_prefixes_of_any_size_are_complete(&start_in_cluster(&nats, &[]));
+}
+
 #[test]
 fn a_gap_follows_the_prefix_unless_it_would_confirm_a_guess() {
     let server = start_relay(&[("AEP_BUFFER", "1")]);

@@ -92,8 +92,8 @@ use crate::relay::replay::event_store::{
     ScanItem, SessionBatch, SessionMetadata, StoreResult, StoreUnavailable,
 };
 use crate::store::history::{
-    ArrivalBounds, HistoryDatabase, HistoryError, HistoryResult, OwnerId, ScanOrder, ScannedEntry, ScannedEvent,
-    StoredSession, StoredText,
+    ArrivalBounds, HistoryDatabase, HistoryError, HistoryResult, LatestSessionsSearch, OwnerId, ScanOrder,
+    ScannedEntry, ScannedEvent, StoredSession, StoredText,
 };
 
 /// The archive, for the duration of one read transaction.
@@ -290,7 +290,7 @@ impl EventStore for DiskStore<'_> {
         if walk.queue.is_empty() || walk.search.is_some() {
             walk.search = self.record_error_as_unavailable(self.database.reader().oldest_sessions(
                 walk.rank,
-                walk.search,
+                walk.search.clone(),
                 &mut walk.queue,
                 &SelectionQuery(selection),
             ))?;
@@ -303,10 +303,17 @@ impl EventStore for DiskStore<'_> {
         Ok(RecencyScanStep::Session((rank, name)))
     }
 
-    fn newest_sessions(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
+    fn newest_sessions(
+        &self,
+        before: u64,
+        count: usize,
+        search: &mut Option<LatestSessionsSearch>,
+        selection: &EventSelection<'_>,
+    ) -> StoreResult<SessionBatch> {
         let (sessions, next) = self.record_error_as_unavailable(self.database.reader().latest_sessions(
             before,
             count,
+            search,
             &SelectionQuery(selection),
         ))?;
         Ok(SessionBatch { sessions, next })

@@ -67,10 +67,6 @@ impl IndexQuery for SelectionQuery<'_> {
     }
 
     fn session_patterns(&self, count_max: usize) -> Option<Vec<NamePattern<'_>>> {
-        let rules = self.0.filter.session_names_and_prefixes()?;
-        let names = rules.iter().flat_map(|[names, _]| *names).map(|name| NamePattern::Exact(name));
-        let prefixes = rules.iter().flat_map(|[_, prefixes]| *prefixes).map(|prefix| NamePattern::Prefix(prefix));
-        let patterns: Vec<_> = names.chain(prefixes).take(count_max + 1).collect();
-        (patterns.len() <= count_max).then_some(patterns)
+        self.0.session_patterns(count_max)
     }
 }

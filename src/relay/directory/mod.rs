@@ -546,6 +546,15 @@ impl Directory {
             .filter_map(|(tick, slot)| Some((tick, &self.slots[slot as usize].as_ref()?.name)))
     }
 
+    /// Returns each session's tick and name, in name order from `start` on.
+    pub(crate) fn names_in_order_from<'a>(
+        &'a self,
+        start: &str,
+    ) -> impl Iterator<Item = (u64, &'a Arc<str>)> + use<'a> {
+        let sessions = self.by_name.range::<str, _>((Bound::Included(start), Bound::Unbounded));
+        sessions.map(|(name, id)| (self.last_write_tick(*id), name))
+    }
+
     /// Returns each session's tick, slot, name and buffer, least recently written first. The list begins at `slot` if
     /// that still has `tick`.
     pub(crate) fn sessions_oldest_first_from(

@@ -25,7 +25,8 @@ pub(crate) struct RecencyScan {
 impl RecencyScan {
     pub(crate) fn heap_bytes(&self) -> usize {
         let names: usize = self.queue.iter().map(|(_, name)| memory_footprint::arc_str_bytes(name.len())).sum();
-        names + size_of_val(&self.queue[..]) + size_of_val(&self.visited.0[..])
+        let search = self.search.as_ref().map_or(0, OldestSessionsSearch::heap_bytes);
+        names + search + size_of_val(&self.queue[..]) + size_of_val(&self.visited.0[..])
     }
 }
 

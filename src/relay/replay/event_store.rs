@@ -16,6 +16,7 @@ use crate::relay::event::Position;
 use crate::relay::filter::Filter;
 use crate::relay::mail::name_listing::NameListing;
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
+use crate::store::history::{LatestSessionsSearch, NamePattern};
 
 /// The store cannot answer now. It keeps the reason for the code that created it, and the read can be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +63,23 @@ impl EventSelection<'_> {
             ReadScope::Owner(_, until) => until,
             ReadScope::Joint(untils) => untils.max().unwrap_or(0),
         }
+    }
+
+    /// Returns patterns that cover all wanted sessions, if the filter or its grants have at most `count_max`. They are
+    /// sorted, and no name matches two of them.
+    pub(crate) fn session_patterns(&self, count_max: usize) -> Option<Vec<NamePattern<'_>>> {
+        let rules = self.filter.session_names_and_prefixes()?;
+        let names = rules.iter().flat_map(|[names, _]| *names).map(|name| NamePattern::Exact(name));
+        let prefixes = rules.iter().flat_map(|[_, prefixes]| *prefixes).map(|prefix| NamePattern::Prefix(prefix));
+        let mut patterns: Vec<_> = prefixes.chain(names).take(count_max + 1).collect();
+        if patterns.len() > count_max {
+            return None;
+        }
+
+        // The sort is stable, so a prefix directly precedes all that it covers.
+        patterns.sort_by_key(|pattern| pattern.text());
+        patterns.dedup_by(|later, earlier| earlier.matches(later.text()));
+        Some(patterns)
     }
 
     /// Returns the wanted sessions in name order, if the filter or its grants name at most `count_max` sessions.
@@ -288,7 +306,14 @@ pub(crate) trait EventStore {
     ) -> StoreResult<RecencyScanStep>;
 
     /// Returns the next sessions that rank below `before` and may have a wanted event. `count` of them are enough.
-    fn newest_sessions(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch>;
+    /// `search` is kept between calls, for a store that needs several to find them.
+    fn newest_sessions(
+        &self,
+        before: u64,
+        count: usize,
+        search: &mut Option<LatestSessionsSearch>,
+        selection: &EventSelection<'_>,
+    ) -> StoreResult<SessionBatch>;
 
     /// Offers every name that the page can take, including those of sessions whose events are all gone.
     fn offer_session_names(&self, listing: &mut NameListing) -> StoreResult<()>;

@@ -8,7 +8,8 @@
 //! and gets it back advanced. A replay has two phases:
 //!
 //! 1. It reads the events from before the subscription: by position (`session_order.rs`) or, for a cursor, by arrival.
-//!    `from=all`, and a cursor that needs the archive, do this for all owners in one *joint* read.
+//!    `from=all`, and a cursor that needs the archive, do this for all owners in one *joint* read. `cursor=last-N` reads
+//!    only the newest of them (`newest_events.rs`).
 //! 2. On each owner, it reads later events in rounds (`arrival_order.rs`), until none has arrived since the last round.
 //!    The owner itself reads that last page, which travels in the same FIFO queue as live events. The switch to live
 //!    delivery therefore leaves no gap.
@@ -23,6 +24,8 @@ mod history;
 mod jump_check;
 pub(crate) mod large_pages;
 mod memory;
+pub(crate) mod newest_first;
+mod newest_events;
 pub(crate) mod page_router;
 pub(crate) mod page_writer;
 mod session_order;
@@ -182,6 +185,7 @@ impl PageReader<'_> {
                 Ok(PhaseStep::Continue)
             }
             ReplayPhase::Sessions(walk) => self.read_sessions(writer, guard, selection, walk),
+            ReplayPhase::Newest(newest) => self.read_newest_events(writer, guard, &selection, newest, source),
             ReplayPhase::Arrivals(round) => {
                 if self.must_read_session_by_session(&selection, round)? {
                     *phase = ReplayPhase::Sessions(Box::default());

@@ -166,7 +166,8 @@ impl FuzzedHistory {
             "the scan returns the wrong events"
         );
 
-        let (listed, _) = self.database.reader().latest_sessions(u64::MAX, SESSIONS.len(), &AllEventsQuery)?;
+        let (listed, _) =
+            self.database.reader().latest_sessions(u64::MAX, SESSIONS.len(), &mut None, &AllEventsQuery)?;
         for name in SESSIONS {
             let mut found = Vec::new();
             let mut count = 0;

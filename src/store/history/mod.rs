@@ -55,9 +55,9 @@ pub(crate) use disk_space::SIZED_FILES;
 use erase::Erasure;
 pub(crate) use erase::OwnerId;
 use index::{AppendedEvent, EventIndex, EventLabeller, IndexReader};
-pub(crate) use index::{OldestSessionsSearch, ScannedEntry, ScannedEvent};
+pub(crate) use index::{LatestSessionsSearch, OldestSessionsSearch, ScannedEntry, ScannedEvent};
 pub(crate) use limits::RetentionLimits;
-pub(crate) use query::{IndexQuery, NamePattern};
+pub(crate) use query::{IndexQuery, NamePattern, PATTERNS_MAX};
 pub(crate) use questions::{QuestionChange, QuestionLoss, QuestionRow, StoreRemoval};
 use retention::Retention;
 pub(crate) use rows::{

@@ -7,10 +7,28 @@ use super::event_digest::{EventDigest, UNKNOWN_TIME};
 use super::labels::{LabelId, LabelTable};
 use super::rows::IndexEntry;
 
+/// A search ignores the patterns of a query that has more than this many.
+pub(crate) const PATTERNS_MAX: usize = 4096;
+
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum NamePattern<'a> {
     Exact(&'a str),
     Prefix(&'a str),
+}
+
+impl<'a> NamePattern<'a> {
+    /// Returns the lowest name that matches.
+    pub(crate) fn text(self) -> &'a str {
+        let (Self::Exact(text) | Self::Prefix(text)) = self;
+        text
+    }
+
+    pub(crate) fn matches(self, name: &str) -> bool {
+        match self {
+            Self::Exact(exact) => name == exact,
+            Self::Prefix(prefix) => name.starts_with(prefix),
+        }
+    }
 }
 
 /// The events that a read wants. The provided methods want all of them.
@@ -34,7 +52,8 @@ pub(crate) trait IndexQuery {
         Some(true)
     }
 
-    /// Returns patterns that cover all wanted sessions, if at most `count_max` do.
+    /// Returns patterns that cover all wanted sessions, if at most `count_max` do. They are sorted, and no name
+    /// matches two of them.
     fn session_patterns(&self, _count_max: usize) -> Option<Vec<NamePattern<'_>>> {
         None
     }

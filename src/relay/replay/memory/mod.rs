@@ -9,6 +9,7 @@ use super::event_store::{
     ANY_TIME, ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep,
     ScanItem, SessionBatch, SessionMetadata, StoreResult,
 };
+use super::newest_first::NewestFirstSearch;
 use crate::relay::buffer::ScanOrder;
 use crate::relay::cursor::OwnerId;
 use crate::relay::directory::{BufferOrTombstone, Directory};
@@ -17,6 +18,7 @@ use crate::relay::filter::partial_attribute_match::{GroupMatch, KnownAttributes}
 use crate::relay::mail::name_listing::NameListing;
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 use crate::relay::mail::suspect_jumps::SuspectJumps;
+use crate::store::history::LatestSessionsSearch;
 
 /// The unwanted sessions that a walk skips for one page.
 const SKIPPED_SESSIONS_MAX: usize = if cfg!(test) { 2 } else { 1024 };
@@ -157,15 +159,18 @@ impl EventStore for MemoryStore<'_> {
         Ok(RecencyScanStep::End)
     }
 
-    fn newest_sessions(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
-        let wanted = self
-            .directory
-            .names_newest_first()
-            .filter(|(rank, name)| *rank < before && selection.filter.admits_session(name));
-        let sessions: Vec<_> = wanted.take(count).map(|(rank, name)| (rank, Arc::clone(name))).collect();
-        let may_have_more = sessions.len() == count;
-        let next = if may_have_more { sessions.last().map(|(rank, _)| *rank) } else { None };
-        Ok(SessionBatch { sessions, next })
+    fn newest_sessions(
+        &self,
+        before: u64,
+        count: usize,
+        _: &mut Option<LatestSessionsSearch>,
+        selection: &EventSelection<'_>,
+    ) -> StoreResult<SessionBatch> {
+        let entry = |(rank, name)| (rank, name, ());
+        let by_rank = self.directory.names_newest_first().map(entry);
+        let by_name_from = |start: &str| self.directory.names_in_order_from(start).map(entry);
+        let search = NewestFirstSearch { ranks: 0..before, count, examined_max: usize::MAX };
+        Ok(search.run(selection, by_rank, by_name_from, |()| true))
     }
 
     fn offer_session_names(&self, listing: &mut NameListing) -> StoreResult<()> {

@@ -12,6 +12,7 @@ use crate::relay::replay::event_store::{
     SessionBatch, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
 };
 use crate::relay::replay::memory::MemoryStore;
+use crate::store::history::LatestSessionsSearch;
 
 /// What an archive knows in addition to the events. Each comment begins with the script's step that sets the field.
 #[derive(Default)]
@@ -145,8 +146,14 @@ impl EventStore for FakeArchive<'_> {
         self.memory.next_oldest_session(walk, selection)
     }
 
-    fn newest_sessions(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
-        self.memory.newest_sessions(before, count, selection)
+    fn newest_sessions(
+        &self,
+        before: u64,
+        count: usize,
+        search: &mut Option<LatestSessionsSearch>,
+        selection: &EventSelection<'_>,
+    ) -> StoreResult<SessionBatch> {
+        self.memory.newest_sessions(before, count, search, selection)
     }
 
     fn offer_session_names(&self, listing: &mut NameListing) -> StoreResult<()> {

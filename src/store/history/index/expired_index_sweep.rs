@@ -21,13 +21,11 @@ use super::read::IndexReader;
 use super::sessions::query_first_session;
 use crate::store::history::event_digest::EventDigest;
 use crate::store::history::index_blocks::IndexBlock;
-use crate::store::history::query::IndexQuery;
+use crate::store::history::query::{IndexQuery, PATTERNS_MAX};
 use crate::store::history::rows::{HistoryResult, IndexEntry, ScanOrder, StoredSession, clamp_to_i64, select_sessions};
 
 /// The sessions and blocks that one commit rewrites.
 const STEP_ROWS: usize = if cfg!(test) { 3 } else { 32 };
-/// A search for losses ignores the patterns of a query that has more than this many.
-const PATTERNS_MAX: usize = 4096;
 
 /// What a sweep deletes.
 #[derive(Debug, Clone, Copy)]
@@ -144,7 +142,11 @@ impl IndexReader<'_> {
             selected = self.sessions_named_by_query_up_to(lossy as usize, query)?;
         }
 
-        for session in self.selected_sessions_or_else_unindexed(selected.as_deref()) {
+        let candidates = match &selected {
+            Some(selected) => Vec::from_iter(selected),
+            None => self.sessions_with_waiting_entries().collect(),
+        };
+        for session in candidates {
             if offer(session)?.is_break() {
                 return Ok(());
             }

@@ -8,7 +8,7 @@
 
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use super::read::IndexReader;
@@ -19,6 +19,8 @@ use crate::store::history::rows::{HistoryResult, IndexEntry, SessionRowId, Store
 
 /// Sessions that have less than one in this many events are read through their blocks instead of the chunks.
 const SPARSE_RATIO: u64 = if cfg!(test) { 2 } else { 64 };
+/// A scan that has looked up this many unwanted sessions reads the ids of the wanted ones instead.
+const UNWANTED_LOOKUPS_MAX: usize = if cfg!(test) { 2 } else { 512 };
 /// The cost of decoding a block or a chunk, in skipped events.
 pub(super) const DECODING_COST: usize = 16;
 
@@ -105,16 +107,28 @@ impl IndexReader<'_> {
     ) -> rusqlite::Result<ControlFlow<()>> {
         let matcher = self.index_matcher(query, None);
         let mut session_limits = HashMap::new();
+        let mut unwanted_lookups = 0;
+        let mut named: Option<HashSet<SessionRowId>> = None;
         let mut has_reached_end = false;
 
         let mut visit_chunk = |entries: &[ChunkEntry], complete_until: u64| {
             let mut cost = if entries.is_empty() { 1 } else { DECODING_COST };
             for entry in entries.iter().filter(|entry| entry.arrival <= until && matcher.may_match_label(entry.label)) {
+                if named.as_ref().is_some_and(|named| !named.contains(&entry.session)) {
+                    continue;
+                }
                 let limit = match session_limits.entry(entry.session) {
                     Entry::Occupied(known) => *known.get(),
                     Entry::Vacant(vacant) => {
                         cost += 1;
-                        *vacant.insert(self.arrival_limit_for_session(entry.session, query)?)
+                        let limit = *vacant.insert(self.arrival_limit_for_session(entry.session, query)?);
+                        if limit.is_none() {
+                            unwanted_lookups += 1;
+                            if unwanted_lookups == UNWANTED_LOOKUPS_MAX {
+                                named = self.ids_of_named_sessions(query)?;
+                            }
+                        }
+                        limit
                     }
                 };
                 let is_wanted = limit.is_some_and(|limit| entry.arrival <= limit);

@@ -13,7 +13,7 @@ use crate::store::history::rows::{
 };
 
 /// If a query's patterns cover more sessions than this, or more bytes of names, the sessions are searched for instead.
-const SELECTED_MAX: usize = if cfg!(test) { 3 } else { 256 };
+pub(super) const SELECTED_MAX: usize = if cfg!(test) { 3 } else { 256 };
 const SELECTED_BYTES_MAX: usize = 1 << 20;
 
 const SELECT_NAMES_FROM: &str = "SELECT name FROM name_order WHERE name >= ?1 ORDER BY name";
@@ -28,11 +28,15 @@ impl IndexReader<'_> {
     }
 
     /// Returns a summary that may still include expired events.
-    fn session_including_expired(&self, name: &str) -> rusqlite::Result<Option<StoredSession>> {
+    pub(super) fn session_including_expired(&self, name: &str) -> rusqlite::Result<Option<StoredSession>> {
         match self.index.unindexed.get(name) {
             Some(open) => Ok(Some(open.session().clone())),
             None => session_row(self.connection, name),
         }
+    }
+
+    pub(super) fn sessions_with_waiting_entries(&self) -> impl Iterator<Item = &StoredSession> {
+        self.index.unindexed.values().map(|open| open.session())
     }
 
     /// Visits the stored names in ascending order from `start`, until `visit` returns false. Tombstones are included.

@@ -2,13 +2,17 @@
 //!
 //! A search reads the sessions' rows zone by zone (`zones.rs`), and pauses when its budget is spent. A row does not
 //! include the session's waiting entries, so the sessions in memory are examined separately.
+//!
+//! If the query has names or prefixes, each call takes a step either of that search or of one by name
+//! (`sessions_by_name.rs`).
 
 use std::cmp::Reverse;
 use std::ops::ControlFlow::{self, Break, Continue};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use super::read::IndexReader;
+use super::sessions_by_name::NameSearch;
 use super::zones::Zone;
 use crate::store::history::blob_encoding::blob_column;
 use crate::store::history::query::IndexQuery;
@@ -22,6 +26,8 @@ const NAME_BYTES_PER_COST: u64 = 256;
 /// A walk finds sessions ahead until they take this many bytes, counting [`QUEUED_BYTES`] and the name for each.
 const QUEUE_BYTES_MAX: usize = if cfg!(test) { 160 } else { 32 << 10 };
 const QUEUED_BYTES: usize = 48;
+/// A list's search by name keeps the newest sessions until they take this many bytes.
+const LISTED_BYTES_MAX: usize = 1 << 20;
 
 /// Session names with their ranks, the highest first.
 pub(crate) type RankedNames = Vec<(u64, Arc<str>)>;
@@ -32,8 +38,25 @@ enum Direction {
     NewestFirst,
 }
 
+/// The result of one step through the sessions' rows.
+struct RowSearchStep {
+    /// The last arrival number that the step has reached, unless it has read its whole range.
+    reached: Option<u64>,
+    /// The rows that it has read although the query does not want their sessions.
+    unwanted: usize,
+}
+
+/// The progress of a list's search by name.
+#[derive(Debug)]
+pub(crate) struct LatestSessionsSearch {
+    by_name: NameSearch,
+    found: RankedNames,
+    /// Sessions below this rank are left to the next search.
+    floor: Option<u64>,
+}
+
 /// The progress of a search for the sessions with the lowest ranks.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct OldestSessionsSearch {
     /// The rows have been examined up to this last arrival number.
     reached: u64,
@@ -41,21 +64,20 @@ pub(crate) struct OldestSessionsSearch {
     ceiling: u64,
     /// The database's last arrival number at the pause.
     paused_at: u64,
+    by_name: Option<NameSearch>,
 }
 
 impl OldestSessionsSearch {
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.by_name.as_ref().map_or(0, NameSearch::heap_bytes)
+    }
+
     /// Sorts `found`, and keeps the lowest ranks up to [`QUEUE_BYTES_MAX`]. The first rank dropped becomes the ceiling.
     fn sort_and_truncate_results(&mut self, found: &mut RankedNames) {
         found.retain(|(rank, _)| *rank < self.ceiling);
         found.sort_unstable_by_key(|(rank, _)| *rank);
         found.dedup_by_key(|(rank, _)| *rank);
-        let mut bytes = 0;
-        let excess = found.iter().position(|(_, name)| {
-            let is_full = bytes >= QUEUE_BYTES_MAX;
-            bytes += QUEUED_BYTES + name.len();
-            is_full
-        });
-        if let Some(excess) = excess {
+        if let Some(excess) = first_beyond_bytes(found, QUEUE_BYTES_MAX) {
             self.ceiling = found[excess].0;
             found.truncate(excess);
         }
@@ -64,48 +86,107 @@ impl OldestSessionsSearch {
     }
 }
 
+/// Returns the index of the first session that is preceded by at least `bytes_max` bytes.
+fn first_beyond_bytes(sessions: &RankedNames, bytes_max: usize) -> Option<usize> {
+    let mut bytes = 0;
+    sessions.iter().position(|(_, name)| {
+        let is_full = bytes >= bytes_max;
+        bytes += QUEUED_BYTES + name.len();
+        is_full
+    })
+}
+
+/// Sorts `found`, and keeps the `count` highest ranks. Returns the lowest of them if it has dropped any.
+fn keep_highest_ranks(found: &mut RankedNames, count: usize) -> Option<u64> {
+    found.sort_unstable_by_key(|(rank, _)| Reverse(*rank));
+    let has_excess = found.len() > count;
+    found.truncate(count);
+    found.last().filter(|_| has_excess).map(|(rank, _)| *rank)
+}
+
+fn rank_and_name(session: &StoredSession) -> (u64, Arc<str>) {
+    (session.last_arrival(), Arc::clone(&session.name))
+}
+
 impl IndexReader<'_> {
     /// Lists up to `count` sessions whose last arrival number is below `before`. Also returns the number below which
-    /// the list continues, unless it is complete.
+    /// the list continues, unless it is complete. The next call must get that number and the same `search`.
     pub(crate) fn latest_sessions(
         &self,
         before: u64,
         count: usize,
+        search: &mut Option<LatestSessionsSearch>,
         query: &dyn IndexQuery,
     ) -> HistoryResult<(RankedNames, Option<u64>)> {
-        let ranked = |session: &StoredSession| (session.last_arrival(), Arc::clone(&session.name));
-        let mut found = Vec::new();
-        let mut reached = None;
-
-        let selected = self.sessions_named_by_query(query)?;
-        if selected.is_none() {
-            let range = self.index.bounds.removed + 1..=before.saturating_sub(1);
-            let flow =
-                self.search_session_rows(range, Direction::NewestFirst, SEARCH_COST_MAX, query, &mut |session| {
-                    if !self.index.has_waiting_entries(session) {
-                        found.push(ranked(session));
-                    }
-                    Ok(if found.len() < count { Continue(()) } else { Break(()) })
-                })?;
-            reached = flow.break_value();
+        if search.is_none() {
+            let by_name = self.begin_name_search(query)?;
+            *search = by_name.map(|by_name| LatestSessionsSearch { by_name, found: Vec::new(), floor: None });
         }
+
+        let Some(mut due) = search.take_if(|search| search.by_name.is_due()) else {
+            let (found, RowSearchStep { reached, unwanted }) = self.latest_sessions_by_recency(before, count, query)?;
+            if let Some(search) = search.as_mut().filter(|_| found.len() < count) {
+                search.by_name.earn_step(unwanted);
+            }
+            return Ok((found, reached));
+        };
+
+        // The search by recency may have listed some of them since the last step.
+        due.found.retain(|(rank, _)| *rank < before);
+        let sessions = self.continue_name_search(&mut due.by_name, query)?;
+        due.found.extend(self.latest_matching_among(sessions.iter(), due.floor.unwrap_or(0)..before, count, query));
+        due.floor = keep_highest_ranks(&mut due.found, count).or(due.floor);
+        if let Some(excess) = first_beyond_bytes(&due.found, LISTED_BYTES_MAX) {
+            due.floor = keep_highest_ranks(&mut due.found, excess);
+        }
+
+        if due.by_name.is_finished() {
+            return Ok((due.found, due.floor.map(|floor| floor.min(before))));
+        }
+        *search = Some(due);
+        Ok((Vec::new(), Some(before)))
+    }
+
+    fn latest_sessions_by_recency(
+        &self,
+        before: u64,
+        count: usize,
+        query: &dyn IndexQuery,
+    ) -> rusqlite::Result<(RankedNames, RowSearchStep)> {
+        let mut found = Vec::new();
+        let range = self.index.bounds.removed + 1..=before.saturating_sub(1);
+        let mut step =
+            self.search_session_rows(range, Direction::NewestFirst, SEARCH_COST_MAX, query, &mut |session| {
+                if !self.index.has_waiting_entries(session) {
+                    found.push(rank_and_name(session));
+                }
+                Ok(if found.len() < count { Continue(()) } else { Break(()) })
+            })?;
 
         // A session below `reached` must wait for the next call, because unread rows may rank above it.
-        let ranks = reached.unwrap_or(0)..before;
-        let matcher = self.index_matcher(query, None);
-        let mut others = self.selected_sessions_or_else_unindexed(selected.as_deref());
-        others.retain(|session| ranks.contains(&session.last_arrival()) && matcher.may_match_digest(&session.digest));
-        others.sort_unstable_by_key(|session| Reverse(session.last_arrival()));
-        let wanted = others.into_iter().filter(|session| self.session_may_match_query(session, query));
-        // One extra session shows whether the list continues.
-        found.extend(wanted.take(count + 1).map(ranked));
+        let ranks = step.reached.unwrap_or(0)..before;
+        found.extend(self.latest_matching_among(self.sessions_with_waiting_entries(), ranks, count, query));
+        step.reached = keep_highest_ranks(&mut found, count).or(step.reached);
+        Ok((found, step))
+    }
 
-        found.sort_unstable_by_key(|(rank, _)| Reverse(*rank));
-        if found.len() > count {
-            found.truncate(count);
-            reached = found.last().map(|(rank, _)| *rank);
-        }
-        Ok((found, reached))
+    /// Returns the `count` newest matching sessions within `ranks`, and one more to show whether the list continues.
+    fn latest_matching_among<'s>(
+        &self,
+        sessions: impl Iterator<Item = &'s StoredSession>,
+        ranks: Range<u64>,
+        count: usize,
+        query: &dyn IndexQuery,
+    ) -> RankedNames {
+        let matcher = self.index_matcher(query, None);
+        let mut candidates =
+            Vec::from_iter(sessions.filter(|session| {
+                ranks.contains(&session.last_arrival()) && matcher.may_match_digest(&session.digest)
+            }));
+        candidates.sort_unstable_by_key(|session| Reverse(session.last_arrival()));
+
+        let wanted = candidates.into_iter().filter(|session| self.session_may_match_query(session, query));
+        wanted.take(count + 1).map(rank_and_name).collect()
     }
 
     /// Fills `found` with the next sessions above the rank `after`. A session's rank is its last wanted arrival number,
@@ -141,26 +222,42 @@ impl IndexReader<'_> {
             Ok(())
         };
 
-        let mut search = paused.unwrap_or(OldestSessionsSearch { reached: after, ceiling: u64::MAX, paused_at: last });
-        if paused.is_none() {
+        let matcher = self.index_matcher(query, None);
+        let is_candidate =
+            |session: &StoredSession| session.last_arrival() > after && matcher.may_match_digest(&session.digest);
+
+        let is_first_step = paused.is_none();
+        let mut search = match paused {
+            Some(search) => search,
+            None => {
+                let by_name = self.begin_name_search(query)?;
+                OldestSessionsSearch { reached: after, ceiling: u64::MAX, paused_at: last, by_name }
+            }
+        };
+
+        if let Some(by_name) = search.by_name.as_mut().filter(|by_name| by_name.is_due()) {
+            for session in &self.continue_name_search(by_name, query)? {
+                if is_candidate(session) && self.session_may_match_query(session, query) {
+                    add(found, session)?;
+                }
+            }
+            let is_finished = by_name.is_finished();
+            search.sort_and_truncate_results(found);
+            return Ok((!is_finished).then_some(search));
+        }
+
+        if is_first_step {
             // Rows only move up, so the ascending search finds every session that does not rank above its row.
             let ranks_above_row = |session: &StoredSession| {
                 let Some(first) = self.index.unindexed_entries(session).first() else { return false };
                 query.last_wanted_arrival(&session.name).is_some_and(|until| first.arrival <= until)
             };
-            let selected = self.sessions_named_by_query(query)?;
-            let matcher = self.index_matcher(query, None);
-            for session in self.selected_sessions_or_else_unindexed(selected.as_deref()) {
-                let is_candidate = session.last_arrival() > after && matcher.may_match_digest(&session.digest);
-                if is_candidate && (selected.is_some() || ranks_above_row(session)) {
+            for session in self.sessions_with_waiting_entries() {
+                if is_candidate(session) && ranks_above_row(session) {
                     add(found, session)?;
                 }
             }
-
             search.sort_and_truncate_results(found);
-            if selected.is_some() {
-                return Ok(None);
-            }
         }
 
         if search.reached >= search.ceiling {
@@ -171,30 +268,22 @@ impl IndexReader<'_> {
         // The search must outrun the rows that publishers add.
         let budget = SEARCH_COST_MAX / 2 + SESSION_COST * last.saturating_sub(search.paused_at);
         let range = search.reached + 1..=last;
-        let flow = self.search_session_rows(range, Direction::OldestFirst, budget, query, &mut |session| {
+        let step = self.search_session_rows(range, Direction::OldestFirst, budget, query, &mut |session| {
             add(found, session)?;
             Ok(Continue(()))
         })?;
         search.sort_and_truncate_results(found);
-        Ok(flow.break_value().map(|reached| OldestSessionsSearch { reached, paused_at: last, ..search }))
-    }
-
-    pub(super) fn selected_sessions_or_else_unindexed<'a>(
-        &'a self,
-        selected: Option<&'a [StoredSession]>,
-    ) -> Vec<&'a StoredSession> {
-        match selected {
-            Some(selected) => selected.iter().collect(),
-            None => self.index.unindexed.values().map(|open| open.session()).collect(),
+        if let Some(by_name) = &mut search.by_name {
+            by_name.earn_step(step.unwanted);
         }
+        Ok(step.reached.map(|reached| OldestSessionsSearch { reached, paused_at: last, ..search }))
     }
 
     fn session_may_match_query(&self, session: &StoredSession, query: &dyn IndexQuery) -> bool {
         self.index_matcher(query, Some(&session.name)).may_match_digest(&session.digest)
     }
 
-    /// Visits the matching rows whose last arrival number is in `range`. If `visit` or the budget ends the
-    /// search, returns `Break` with the number that it has reached.
+    /// Visits the matching rows whose last arrival number is in `range`, until `visit` or the budget ends the step.
     fn search_session_rows(
         &self,
         range: RangeInclusive<u64>,
@@ -202,7 +291,7 @@ impl IndexReader<'_> {
         budget: u64,
         query: &dyn IndexQuery,
         visit: &mut dyn FnMut(&StoredSession) -> rusqlite::Result<ControlFlow<()>>,
-    ) -> rusqlite::Result<ControlFlow<u64>> {
+    ) -> rusqlite::Result<RowSearchStep> {
         let (low, high) = range.into_inner();
         let order = match direction {
             Direction::OldestFirst => "ASC",
@@ -216,6 +305,7 @@ impl IndexReader<'_> {
 
         let matcher = self.index_matcher(query, None);
         let mut cost = 0;
+        let mut unwanted = 0;
         while let Some(zone_row) = zones.next()? {
             let zone = Zone::from_column(zone_row, 0)?;
             let first = zone.first_arrival().max(low);
@@ -226,22 +316,27 @@ impl IndexReader<'_> {
                 while let Some(row) = rows.next()? {
                     let session = StoredSession::from_row(row)?;
                     cost += SESSION_COST + session.name.len() as u64 / NAME_BYTES_PER_COST;
-                    let is_match =
-                        matcher.may_match_digest(&session.digest) && self.session_may_match_query(&session, query);
+                    let is_wanted = query.last_wanted_arrival(&session.name).is_some();
+                    unwanted += usize::from(!is_wanted);
+                    let is_match = is_wanted
+                        && matcher.may_match_digest(&session.digest)
+                        && self.session_may_match_query(&session, query);
                     if (is_match && visit(&session)?.is_break()) || cost >= budget {
-                        return read_u64_column(row, StoredSession::LAST_ARRIVAL_COLUMN).map(Break);
+                        let reached = read_u64_column(row, StoredSession::LAST_ARRIVAL_COLUMN)?;
+                        return Ok(RowSearchStep { reached: Some(reached), unwanted });
                     }
                 }
             }
 
             cost += 1;
             if cost >= budget {
-                return Ok(Break(match direction {
+                let reached = match direction {
                     Direction::OldestFirst => last,
                     Direction::NewestFirst => first,
-                }));
+                };
+                return Ok(RowSearchStep { reached: Some(reached), unwanted });
             }
         }
-        Ok(Continue(()))
+        Ok(RowSearchStep { reached: None, unwanted })
     }
 }

@@ -46,7 +46,7 @@ fn listing_sessions_skips_whole_arrival_ranges_that_cannot_match() {
     while database.run_idle_maintenance().unwrap() {}
     // One search examines at most six sessions.
     for query in [TestQuery { times: 0..=15, ..ANY }, TestQuery { prefix: "s15", ..ANY }] {
-        assert_eq!(database.reader().latest_sessions(u64::MAX, 1, &query).unwrap().0, [(15, "s15".into())]);
+        assert_eq!(database.reader().latest_sessions(u64::MAX, 1, &mut None, &query).unwrap().0, [(15, "s15".into())]);
     }
 }
 

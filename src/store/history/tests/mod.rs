@@ -9,6 +9,7 @@ mod full_history;
 mod indexes;
 mod migration;
 mod model;
+mod prefixes;
 mod removal;
 mod rollback;
 mod turned_off;
@@ -185,9 +186,10 @@ fn read_by_arrival(database: &HistoryDatabase, mut after: u64, query: &dyn Index
 fn list_sessions(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64, Arc<str>)> {
     let mut found = Vec::new();
     let mut next = Some(u64::MAX);
+    let mut search = None;
     while let Some(before) = next {
         let part;
-        (part, next) = database.reader().latest_sessions(before, 2, query).unwrap();
+        (part, next) = database.reader().latest_sessions(before, 2, &mut search, query).unwrap();
         assert!(part.len() <= 2, "{part:?}");
         found.extend(part);
     }
@@ -259,7 +261,8 @@ fn session_lists_with_long_names_return_short_pages_that_can_be_continued() {
     while database.run_idle_maintenance().unwrap() {}
     let mut listed = vec![u64::MAX];
     while listed.len() <= 16 {
-        let part = database.reader().latest_sessions(listed[listed.len() - 1], 100, &AllEventsQuery).unwrap().0;
+        let part =
+            database.reader().latest_sessions(listed[listed.len() - 1], 100, &mut None, &AllEventsQuery).unwrap().0;
         assert!((1..=9).contains(&part.len()));
         listed.extend(part.iter().map(|(arrival, _)| arrival));
     }

@@ -114,7 +114,7 @@ fn a_search_for_sessions_pauses_after_many_zones_without_a_match() {
         (0..events).for_each(|seq| _ = append_event(&mut database, &format!("s{}", seq / 4), seq, "{}", 0).unwrap());
         index_everything(&mut database);
 
-        let (found, next) = database.reader().latest_sessions(u64::MAX, 2, &before_every_event).unwrap();
+        let (found, next) = database.reader().latest_sessions(u64::MAX, 2, &mut None, &before_every_event).unwrap();
 
         assert_eq!((found.len(), next.is_some()), (0, pauses), "{events} events");
     }
