@@ -19,7 +19,7 @@ use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Refused, Request};
 use crate::relay::event::Capture;
 use crate::relay::filter::Filter;
-use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
+use crate::relay::filter::grants::{ActivityGrants, NO_READ};
 use crate::relay::filter::partial_attribute_match::{GroupMatch, KnownAttributes};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::response_value::json_response;
@@ -48,6 +48,8 @@ pub(crate) enum ActivityEndpoint {
     Erase,
     /// `GET /questions`
     Questions,
+    /// `GET /viewers`
+    Viewers,
 }
 
 pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
@@ -55,8 +57,8 @@ pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
         pattern: "/events",
         label: metrics::Endpoint::Events,
         methods: &[
-            ("GET", Auth::Token, ActivityEndpoint::Discovery),
-            ("HEAD", Auth::Token, ActivityEndpoint::Discovery),
+            ("GET", Auth::TokenOrAnonymous, ActivityEndpoint::Discovery),
+            ("HEAD", Auth::TokenOrAnonymous, ActivityEndpoint::Discovery),
             ("POST", Auth::Token, ActivityEndpoint::Publish),
         ],
     },
@@ -64,19 +66,19 @@ pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
         pattern: "/.well-known/aep",
         label: metrics::Endpoint::Discovery,
         methods: &[
-            ("GET", Auth::Token, ActivityEndpoint::Discovery),
-            ("HEAD", Auth::Token, ActivityEndpoint::Discovery),
+            ("GET", Auth::TokenOrAnonymous, ActivityEndpoint::Discovery),
+            ("HEAD", Auth::TokenOrAnonymous, ActivityEndpoint::Discovery),
         ],
     },
     Path {
         pattern: "/stream",
         label: metrics::Endpoint::Stream,
-        methods: &[("GET", Auth::Token, ActivityEndpoint::Stream)],
+        methods: &[("GET", Auth::TokenOrAnonymous, ActivityEndpoint::Stream)],
     },
     Path {
         pattern: "/socket",
         label: metrics::Endpoint::Socket,
-        methods: &[("GET", Auth::Token, ActivityEndpoint::Socket)],
+        methods: &[("GET", Auth::TokenOrAnonymous, ActivityEndpoint::Socket)],
     },
     Path {
         pattern: "/connections",
@@ -86,12 +88,20 @@ pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
     Path {
         pattern: "/history",
         label: metrics::Endpoint::History,
-        methods: &[("GET", Auth::Token, ActivityEndpoint::History), ("DELETE", Auth::Token, ActivityEndpoint::Erase)],
+        methods: &[
+            ("GET", Auth::TokenOrAnonymous, ActivityEndpoint::History),
+            ("DELETE", Auth::Token, ActivityEndpoint::Erase),
+        ],
     },
     Path {
         pattern: "/questions",
         label: metrics::Endpoint::Questions,
         methods: &[("GET", Auth::Token, ActivityEndpoint::Questions)],
+    },
+    Path {
+        pattern: "/viewers",
+        label: metrics::Endpoint::Viewers,
+        methods: &[("GET", Auth::TokenOrAnonymous, ActivityEndpoint::Viewers)],
     },
 ];
 
@@ -101,7 +111,7 @@ pub(super) fn refusal_if_grant_missing(endpoint: ActivityEndpoint, principal: &P
     match endpoint {
         ActivityEndpoint::Discovery | ActivityEndpoint::Publish => None,
         // The grants that these need depend on the query, so their handlers check them.
-        ActivityEndpoint::History | ActivityEndpoint::Erase => None,
+        ActivityEndpoint::History | ActivityEndpoint::Erase | ActivityEndpoint::Viewers => None,
         ActivityEndpoint::Stream | ActivityEndpoint::Questions => {
             grants.read.is_empty().then_some(AccessRefusal::NotGranted(NO_READ))
         }
@@ -166,10 +176,7 @@ pub(super) fn build_subscription(
     )
     .map_err(|refusal| refusal.response(Vec::new()))?;
 
-    let prefix = request.target.first_query_value_lossy("prefix");
-    if let Some(readable) = GrantList::for_read_request(principal, prefix.as_deref()) {
-        readable.restrict_filter_and_ceiling(&mut spec.filter, &mut spec.ceiling);
-    }
+    spec.restrict(principal, request.target.first_query_value_lossy("prefix").as_deref());
 
     if consumers.exceeds_memory_budget(&spec, consumers.subscription_footprint(conn, &spec), now) {
         if spec.uses_cursors() {

@@ -44,6 +44,7 @@ pub(crate) mod mail_dispatch;
 pub(crate) mod owner;
 mod query_warnings;
 pub(crate) mod questions;
+mod read_rate;
 pub(crate) mod replay;
 mod session_affinity;
 pub(crate) mod shared;
@@ -51,6 +52,8 @@ mod sibling_connections;
 #[cfg(test)]
 mod simulation;
 pub(crate) mod stream_params;
+mod viewer_counts;
+mod viewers;
 pub(crate) mod websocket;
 
 use std::sync::Arc;
@@ -289,6 +292,10 @@ impl Relay {
             ActivityEndpoint::Connections => {
                 self.lists.queue_request(conn, ListRequest::Connections, None);
                 Verdict::Later
+            }
+            ActivityEndpoint::Viewers => {
+                let (counts, is_in_cluster) = (&self.shared.counts.viewers, self.cluster.is_some());
+                Verdict::Respond(viewers::viewers_response(counts, request.target, principal, is_in_cluster))
             }
             ActivityEndpoint::Erase => {
                 match self.erasures.begin(out.out(), &self.shared, self.owner.store(), conn, request.target, principal)
@@ -652,6 +659,7 @@ impl Protocol for Relay {
         if self.fanout.has_ending_subscriptions() {
             self.fanout.continue_ending(out.outbox(), &mut self.sent);
         }
+        self.fanout.continue_paused_replays(out.outbox(), &mut self.sent);
         // Before the owner runs, so that it handles this core's own requests in this iteration.
         self.send_requests_to_owners(out);
         self.process_owner_inputs(out);
@@ -724,6 +732,7 @@ impl Relay {
         assert!(self.clients.all().is_empty(), "connections remain after all clients left");
         assert!(self.clients.claim_index().is_empty(), "indexed claims remain after all clients left");
         assert!(self.shared.counts.class_placement.is_empty(), "class members remain after all clients left");
+        assert!(self.shared.counts.viewers.is_empty(), "viewers remain after all clients left");
         self.flow.check_empty();
         self.owner.check_empty();
         self.fanout.check_empty();

@@ -87,6 +87,7 @@ fn requests_naming(session: &str) -> Vec<Request> {
         post(command_event("control.attention.respond", session).string_field("subject", "q").build()),
         query("GET /history", "session", session),
         query("GET /questions", "session", session),
+        query("GET /viewers", "session", session),
         query("GET /stream", "from", &json!([{"session": session, "seq": 1}]).to_string()),
         query("GET /stream", "filter", &format!(r#"{{"session":"{escaped}"}}"#)),
         (format!("GET /history?%73ession={}", percent_encode(session)), vec![], String::new()),

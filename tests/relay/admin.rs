@@ -450,7 +450,7 @@ fn no_cache_may_store_live_state_from_either_listener() {
     };
 
     let shared = "/healthz /metrics /connections /openapi.json /missing";
-    let public = "/.well-known/aep /history /questions /aep/api/stats /aep/api/pending /aep/api/dlq";
+    let public = "/.well-known/aep /history /questions /viewers?session=s /aep/api/stats /aep/api/pending /aep/api/dlq";
     for path in shared.split(' ').chain(public.split(' ')) {
         expect_no_store(path, admin.relay.get(path));
     }

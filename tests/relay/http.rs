@@ -10,7 +10,8 @@ const DISCOVERY: &str = concat!(
     r#""endpoints":{"events":"/events","stream":"/stream","socket":"/socket"},"#,
     r#""capabilities":{"filters":["attr-match"],"replay":{"buffer":10000,"all":true},"#,
     r#""capture":["none","metadata","redacted","full"],"control":{"accepts":[]},"roster":{},"#,
-    r#""experimental":{"cursor":{"version":1},"history":{"endpoint":"/history"},"questions":{"endpoint":"/questions"}}}}"#
+    r#""experimental":{"cursor":{"version":1},"history":{"endpoint":"/history"},"questions":{"endpoint":"/questions"},"#,
+    r#""viewers":{"endpoint":"/viewers"}}}}"#
 );
 
 #[test]

@@ -127,6 +127,8 @@ labels! {
         History => "history",
         /// `/questions`.
         Questions => "questions",
+        /// `/viewers`.
+        Viewers => "viewers",
         /// Anything else, including preflights and unparsable requests.
         Other => "other",
     }

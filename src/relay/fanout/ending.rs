@@ -14,6 +14,7 @@ use std::sync::Arc;
 use crate::engine::service::{ConnId, Flow, Outbox};
 use crate::relay::fanout::Fanout;
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::viewer_counts::ViewerCounts;
 
 /// The least that a subscription counts towards the budget, although it frees fewer bytes if it shares its class.
 const SUBSCRIPTION_BYTES_MIN: usize = 2 << 10;
@@ -91,7 +92,10 @@ impl Fanout {
             }
 
             if let Some(sub) = group.subscriptions.next() {
-                self.ending.spent_bytes += self.remove_subscription(out, sent, sub).max(SUBSCRIPTION_BYTES_MIN);
+                // Each named session's count of viewers is lowered, even if the subscription's class remains.
+                let least =
+                    self.consumers.filter_of(sub).map_or(0, ViewerCounts::footprint).max(SUBSCRIPTION_BYTES_MIN);
+                self.ending.spent_bytes += self.remove_subscription(out, sent, sub).max(least);
             } else if let Some(EndingGroup { reply: Some((conn, reply)), .. }) = self.ending.groups.pop_front() {
                 self.push_frame(out, conn, &reply);
                 out.resume(conn);

@@ -28,7 +28,7 @@ fn write_capabilities(out: &mut String, store: AdvertisedStore) {
         "{{\"filters\":[\"attr-match\"],\"replay\":{{\"buffer\":{buffer_events_max},\"all\":true}},\
          \"capture\":[\"none\",\"metadata\",\"redacted\",\"full\"],\"control\":{{\"accepts\":[]}},\"roster\":{{}},\
          \"experimental\":{{\"cursor\":{{\"version\":1}},\"history\":{{\"endpoint\":\"/history\"{indexed}}},\
-         \"questions\":{{\"endpoint\":\"/questions\"}}}}}}"
+         \"questions\":{{\"endpoint\":\"/questions\"}},\"viewers\":{{\"endpoint\":\"/viewers\"}}}}}}"
     );
 }
 

@@ -105,6 +105,10 @@ def exchange_activity_frames():
     agent.expect("CursorFrame")
     agent.ask({"type": "unsubscribe", "id": 3}, "UnsubscribedFrame")
 
+    join = {"type": "subscribe", "id": 4, "cursor": "last-1", "prefix": "s", "filter": {"session": "s1"}}
+    assert agent.ask(join, "DeliveredEvent")["seq"] == 8
+    agent.ask({"type": "unsubscribe", "id": 4}, "UnsubscribedFrame")
+
 
 def cause_dropped_and_closing_frames():
     consumer = activity_client(role="consumer")

@@ -31,11 +31,13 @@ def call_activity_operations(main, admin):
     with connect(url, additional_headers=bearer(main.listener.token)) as socket:
         hello = {"type": "hello", "versions": ["0.1"], "identity": {"agent": "coder", "instance": 1}}
         event = activity_event("s1", 1, **LOOSE_ATTRIBUTES)
-        for frame in (hello, {"type": "subscribe", "id": "all"}, event, {"type": "ping"}):
+        viewer = {"type": "subscribe", "id": "one", "filter": {"session": "watched"}}
+        for frame in (hello, {"type": "subscribe", "id": "all"}, viewer, event, {"type": "ping"}):
             socket.send(json.dumps(frame))
         while json.loads(socket.recv(TIMEOUT_S))["type"] != "pong":
             pass
         assert main.call("listClients")["connections"]
+        assert wait_until(lambda: main.call("countViewers", query={"session": "watched"})["viewers"]) == 1
         assert main.call("getHistory")["sessions"]
         assert main.call("getHistory", query={"session": "s1"})["events"]
         assert not main.call("getHistory", query={"session": "s1", "filter": '{"type":"tool.*"}'})["events"]
