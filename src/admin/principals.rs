@@ -1,4 +1,4 @@
-//! `GET /principals`: the principals that publish or hold the most.
+//! `GET /principals`: the principals and shared limits that publish, read or hold the most.
 //!
 //! `bytes` and `events` include invalid POSTs. The rates are moving averages, like those of sessions. `history_bytes`
 //! omits the newest events, and is known only for the heaviest principals (`REPORTED_MAX` in
@@ -17,12 +17,15 @@ use crate::wire::url::Target;
 pub(super) const PATH: &str = "/principals";
 
 /// The values of `sort`. The first is the default.
-const SORT_KEYS: [(&str, UsageMeasure); 10] = [
+const SORT_KEYS: [(&str, UsageMeasure); 13] = [
     ("bytes", |report| report.bytes),
     ("events", |report| report.events),
     ("bytes_per_second", |report| report.bytes_per_second),
     ("events_per_second", |report| report.events_per_second),
+    ("sent_bytes", |report| report.sent_bytes),
+    ("sent_bytes_per_second", |report| report.sent_bytes_per_second),
     ("rate_limited", |report| report.rate_limited),
+    ("read_limited", |report| report.read_limited),
     ("connections", |report| report.connections),
     ("sessions", |report| report.sessions),
     ("buffer_bytes", |report| report.buffer_bytes),

@@ -1,22 +1,30 @@
-//! Counts connections per address, and holds the table of principals.
+//! Counts connections per address and those of anonymous clients, and holds the tables of principals and read rates.
 //!
-//! A core takes a lock here only when a limit is set and a stream or WebSocket opens or closes.
+//! A core takes a lock here only for an anonymous request, or when a limit is set and a stream or WebSocket opens or
+//! closes.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::base::mutex::lock;
 use crate::ops::auth_settings::ClientLimits;
-use crate::ops::principals::PrincipalTable;
+use crate::ops::principals::{AddressRates, PrincipalTable};
 
 #[derive(Debug, Default)]
 pub(crate) struct ClientUsage {
     /// The limits at startup. The current limits of principals are in `principals`.
     pub(crate) limits: ClientLimits,
     connections: Mutex<HashMap<IpAddr, usize>>,
+    anonymous_connections: AtomicUsize,
     pub(crate) principals: Arc<PrincipalTable>,
+    pub(crate) address_rates: AddressRates,
 }
+
+/// Counts one anonymous connection until it is dropped.
+#[derive(Debug)]
+pub(crate) struct AnonymousPermit(Arc<ClientUsage>);
 
 /// Counts one connection until it is dropped.
 #[derive(Debug)]
@@ -35,6 +43,19 @@ impl ClientUsage {
             *count += 1;
             ConnectionPermit(Arc::clone(self), address)
         })
+    }
+
+    /// Counts an anonymous connection, unless there already are `max` of them.
+    pub(crate) fn try_acquire_anonymous_permit(self: &Arc<Self>, max: usize) -> Option<AnonymousPermit> {
+        let add_one = |count| (count < max).then_some(count + 1);
+        self.anonymous_connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one).ok()?;
+        Some(AnonymousPermit(Arc::clone(self)))
+    }
+}
+
+impl Drop for AnonymousPermit {
+    fn drop(&mut self) {
+        self.0.anonymous_connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::base::excerpt::excerpt;
 use crate::ops::principals::PrincipalUsage;
 use crate::protocol::principal::{Principal, TenantGrant};
+use crate::relay::event::Capture;
 use crate::relay::filter::grants::{ActivityGrants, GrantList};
 use crate::wire::json::{self, Kind, ObjectWriter, Value};
 
@@ -53,6 +54,22 @@ impl TokenGrants {
         Ok(Self { activity: Arc::new(activity), inspect, tenants, bytes: text.len() })
     }
 
+    /// Parses the `read` grant of `[auth.anonymous]`. Each entry must name sessions or prefixes, and its ceiling
+    /// defaults to `metadata`.
+    pub(super) fn parse_anonymous(text: &str) -> Result<Self, String> {
+        let list = json::scan(text.as_bytes()).map_err(|error| error.to_string())?.root;
+        let read = GrantList::parse_read_grants_with_default_ceiling(list, Capture::Metadata)?;
+        if !read.is_limited_to_sessions() {
+            return Err(
+                "each entry's filter must name sessions or prefixes, such as session = \"public/*\"; an entry \
+                        for all sessions would make every tenant public"
+                    .to_owned(),
+            );
+        }
+        let activity = Arc::new(ActivityGrants { read, ..ActivityGrants::default() });
+        Ok(Self { activity, inspect: false, tenants: TenantGrant::NONE, bytes: text.len() })
+    }
+
     /// Returns whether these grants certainly allow everything that `other` does.
     pub(super) fn is_superset_of(&self, other: &Self) -> bool {
         (self.inspect || !other.inspect)
@@ -62,7 +79,10 @@ impl TokenGrants {
 
     pub(super) fn to_principal(&self, usage: Arc<PrincipalUsage>) -> Principal {
         let Self { activity, inspect, tenants, .. } = self.clone();
-        Principal { name: usage.name().into(), inspect, tenants, activity, account: None, usage }
+        if !activity.publish.is_empty() || tenants != TenantGrant::NONE {
+            usage.allow_publishing();
+        }
+        Principal { name: usage.name().into(), inspect, tenants, activity, account: None, usage, address_rate: None }
     }
 }
 

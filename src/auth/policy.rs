@@ -14,7 +14,7 @@ use super::issuer::IssuerPolicy;
 use super::jwt::{TokenError, UnverifiedJwt, VerifiedJwt};
 use super::keys::JwtKey;
 use crate::ops::auth::{TokenHash, hash_token};
-use crate::ops::auth_settings::{AuthSettings, JwtSettings, KeyLocation, RemoteKeys};
+use crate::ops::auth_settings::{ANONYMOUS, AuthSettings, JwtSettings, KeyLocation, RemoteKeys};
 use crate::ops::metrics::TokenRefusal;
 use crate::protocol::principal::{AccountGrant, Principal, TokenLapse};
 
@@ -27,13 +27,15 @@ pub(crate) struct AccessPolicy {
     /// Looking up a hash takes the same time however much of a guessed token is right.
     named: HashMap<TokenHash, Arc<ScopedToken>>,
     issuers: Vec<IssuerPolicy>,
+    /// Stands in for the token of a client that presents none.
+    anonymous: Option<Arc<ScopedToken>>,
 }
 
 /// An authentic token. [`AccessPolicy::check_token_still_valid`] decides whether it is still valid.
 #[derive(Debug)]
 pub(crate) struct ScopedToken {
     pub(crate) principal: Arc<Principal>,
-    /// Milliseconds since 1970, or `u64::MAX` for a named token.
+    /// Milliseconds since 1970, or `u64::MAX` unless it is a JWT.
     pub(crate) expires_ms: u64,
     grants: TokenGrants,
     proof: TokenProof,
@@ -41,6 +43,7 @@ pub(crate) struct ScopedToken {
 
 #[derive(Debug)]
 enum TokenProof {
+    Anonymous,
     Named(TokenHash),
     Jwt(Box<JwtProof>),
 }
@@ -91,11 +94,20 @@ impl AccessPolicy {
         let issuer = |settings: &Arc<JwtSettings>| {
             IssuerPolicy::new(settings).map_err(|problem| format!("auth.jwt {:?}: {problem}", settings.issuer))
         };
-        Ok(Self { named, issuers: settings.issuers.iter().map(issuer).collect::<Result<_, _>>()? })
+        let anonymous = settings.anonymous.as_deref().map(TokenGrants::parse_anonymous).transpose();
+        let anonymous = anonymous.map_err(|problem| format!("auth.anonymous: read: {problem}"))?.map(|grants| {
+            let principal = Arc::new(grants.to_principal(usage.principals.usage_for_principal(ANONYMOUS)));
+            Arc::new(ScopedToken { principal, expires_ms: u64::MAX, grants, proof: TokenProof::Anonymous })
+        });
+        Ok(Self { named, issuers: settings.issuers.iter().map(issuer).collect::<Result<_, _>>()?, anonymous })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.named.is_empty() && self.issuers.is_empty()
+        self.named.is_empty() && self.issuers.is_empty() && self.anonymous.is_none()
+    }
+
+    pub(crate) fn anonymous_token(&self) -> Option<&Arc<ScopedToken>> {
+        self.anonymous.as_ref()
     }
 
     pub(crate) fn find_named_token(&self, hash: &TokenHash) -> Option<&Arc<ScopedToken>> {
@@ -190,6 +202,9 @@ impl AccessPolicy {
             return Err(TokenLapse::Expired);
         }
         let is_covered = match &token.proof {
+            TokenProof::Anonymous => {
+                self.anonymous_token().ok_or(TokenLapse::Revoked)?.grants.is_superset_of(&token.grants)
+            }
             TokenProof::Named(hash) => {
                 self.find_named_token(hash).ok_or(TokenLapse::Revoked)?.grants.is_superset_of(&token.grants)
             }

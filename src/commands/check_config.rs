@@ -2,8 +2,8 @@
 //!
 //! The listing shows whether a reload can change each setting, and shows secrets only as `set` or `unset`. The check
 //! tests write access, but not whether the port is free or the databases are intact. Only a terminal gets the final
-//! summary: the settings that were set, the number of named tokens and JWT issuers, the warnings and a verdict. For an
-//! unusable configuration, the only output is the error.
+//! summary: the settings that were set, the number of named tokens and JWT issuers, the grants of anonymous
+//! clients, the warnings and a verdict. For an unusable configuration, the only output is the error.
 
 use std::error::Error;
 use std::io::{self, IsTerminal, Write};
@@ -47,6 +47,9 @@ fn print_summary(config: &Config, warnings: &[String], out: &mut dyn Write) -> i
 
     if let Some(auth) = &config.auth {
         writeln!(out, "Named tokens: {}. JWT issuers: {}.", auth.tokens.len(), auth.issuers.len())?;
+        if let Some(grants) = &auth.anonymous {
+            writeln!(out, "Readable without a token: {}", escape_unprintable(grants))?;
+        }
     }
 
     writeln!(out)?;

@@ -9,9 +9,10 @@
 //! use the format of the protocol that serves the path.
 //!
 //! For each connection, the gateway remembers which protocol serves it and which token it used
-//! (`client_guard/mod.rs`, `shared_token_users.rs`).
+//! (`client_guard/mod.rs`, `shared_token_users.rs`, `anonymous.rs`).
 
 pub(crate) mod admin_queries;
+mod anonymous;
 pub(crate) mod client_guard;
 mod cors;
 mod cross_origin;
@@ -36,6 +37,7 @@ use crossbeam_channel::Receiver;
 use serde::Serialize;
 use tracing::info;
 
+use crate::auth::client_usage::AnonymousPermit;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
     ClientIdentity, ConnId, ConnName, CoreId, Ending, Flow, HttpError, LateInput, Message, MovedState, Outbox, Post,
@@ -47,6 +49,7 @@ use crate::ops::auth::{Access, hash_token};
 use crate::ops::cells::{Cell, key_of_prefix};
 use crate::ops::metrics::{self, Metrics};
 use crate::ops::origins::Origins;
+use crate::protocol::conn_map::ConnMap;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::refusal::{HttpCode, Refusal};
 use crate::protocol::routes::{self as route_table, Match, Path};
@@ -101,6 +104,7 @@ pub(crate) struct Gateway<A, B, C> {
     auth: Option<Arc<SharedAuth>>,
     guard: Option<Box<ClientGuard>>,
     shared_token_users: SharedTokenUsers,
+    anonymous_connections: ConnMap<AnonymousPermit>,
     /// The source of `/openapi.json`. `None` disables that path.
     description: Option<Box<ApiDescription>>,
 }
@@ -126,6 +130,7 @@ struct KeyReport<'a> {
 struct MovedClient {
     access: Option<client_guard::MovedAccess>,
     token_version: Option<TokenVersion>,
+    anonymous: Option<AnonymousPermit>,
     protocol: Option<protocol_dispatch::MovedProtocol>,
 }
 
@@ -148,6 +153,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             auth: None,
             guard: None,
             shared_token_users,
+            anonymous_connections: ConnMap::default(),
             description: None,
         }
     }
@@ -416,6 +422,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
             description.invalidate();
         }
         self.guard = self.guard.take().or_else(|| ClientGuard::new_if_needed(self.auth.as_ref()?));
+        if let Some(guard) = &mut self.guard {
+            guard.on_reload();
+        }
         Some(limits)
     }
 
@@ -423,6 +432,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         if let Some(guard) = &mut self.guard {
             guard.on_closing(conn);
         }
+        self.anonymous_connections.remove(conn);
         self.shared_token_users.release(conn);
         self.protocols.on_closing(out, conn);
     }
@@ -434,14 +444,19 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     fn on_move_out(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) -> MovedState {
         let access = self.guard.as_mut().and_then(|guard| guard.detach_for_move(conn));
         let token_version = self.shared_token_users.release(conn);
-        Box::new(MovedClient { access, token_version, protocol: self.protocols.on_connection_move_out(out, conn) })
+        let anonymous = self.anonymous_connections.remove(conn);
+        let protocol = self.protocols.on_connection_move_out(out, conn);
+        Box::new(MovedClient { access, token_version, anonymous, protocol })
     }
 
     fn on_move_in(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, state: MovedState) {
         let Ok(client) = state.downcast::<MovedClient>() else { return };
         if let Some((access, link)) = client.access.zip(self.auth.as_ref()) {
             // This core may not have seen the reload that added scoped tokens yet.
-            self.guard.get_or_insert_with(|| ClientGuard::new(link)).attach_after_move(out.out(), conn, access);
+            self.guard.get_or_insert_with(|| ClientGuard::new(link)).attach_after_move(out.outbox(), conn, access);
+        }
+        if let Some(permit) = client.anonymous {
+            self.anonymous_connections.insert(conn, permit);
         }
         if let Some(version) = client.token_version {
             self.shared_token_users.attach_after_move(conn, version);

@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::client_guard::Denial;
+use super::client_guard::{Denial, client_policy};
 use super::protocol_dispatch::MailOf;
 use super::{Gateway, Handler, HandlerOf, cross_origin, page, publisher_reserve, routes};
 use crate::auth::policy::ScopedToken;
@@ -44,7 +44,7 @@ struct AdmittedRequest<'a, H> {
     handler: H,
     /// The path parameter, still percent-encoded.
     segment: Option<&'a str>,
-    /// Set if the request carries a valid scoped token.
+    /// Set if the request carries a valid scoped token, or is admitted as anonymous.
     principal: Option<Arc<Principal>>,
 }
 
@@ -164,13 +164,17 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             return Ok(AdmittedRequest { handler, segment, principal: None });
         }
 
-        let token =
-            if self.guard.is_some() { self.verify_scoped_token(out.outbox(), conn, head, target, auth)? } else { None };
+        let (token, principal) =
+            if self.guard.is_some() { self.identify_client(out.outbox(), conn, head, target, auth)? } else { None }
+                .unzip();
         if token.is_none() {
             self.check_shared_token(head, target, auth).map_err(Verdict::Respond)?;
             self.shared_token_users.record_request(conn, head, auth);
         }
-        let principal = token.as_ref().map(|token| Arc::clone(&token.principal));
+        if self.guard.is_some() && principal.as_ref().map_or(auth != Auth::Open, |client| !client.is_anonymous()) {
+            // A proxy uses one connection for clients with and without a token.
+            self.anonymous_connections.remove(conn);
+        }
         if self.guard.is_some() && matches!(handler, Handler::Protocol(_)) {
             self.check_connection_limits(out.out(), conn, head, target, token)?;
         }
@@ -182,7 +186,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let needs_token = match auth {
             Auth::Open => false,
             Auth::Own => true,
-            Auth::Token | Auth::TokenOrForbidden => self.config.access.control_enabled(),
+            Auth::Token | Auth::TokenOrAnonymous | Auth::TokenOrForbidden => self.config.access.control_enabled(),
         };
         needs_token
             && !(self.accepts_query_token(head.method, target.path)
@@ -242,6 +246,29 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         matches!(self.metric_label(head), Some(Endpoint::Health | Endpoint::Devices | Endpoint::DeviceSocket))
     }
 
+    /// Returns the request's scoped or anonymous token and its principal, and reports that principal to the engine.
+    #[inline(never)]
+    fn identify_client(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        head: &RequestHead<'_>,
+        target: Target<'_>,
+        auth: Auth,
+    ) -> Result<Option<(Arc<ScopedToken>, Arc<Principal>)>, Verdict> {
+        let (principal, token) = if let Some(token) = self.verify_scoped_token(out, conn, head, target, auth)? {
+            (Arc::clone(&token.principal), token)
+        } else if let Some(token) = self.anonymous_token(head, target, auth) {
+            (self.admit_anonymous(out, conn, head, &token).map_err(Verdict::Respond)?, token)
+        } else {
+            return Ok(None);
+        };
+        // Only a GET opens a stream or a WebSocket, so publishing needs no lookup.
+        let endpoint = if head.method == "GET" { self.metric_label(head) } else { None };
+        client_policy::record_principal(out, conn, &principal, endpoint);
+        Ok(Some((token, principal)))
+    }
+
     /// Verifies the request's scoped token, which a client may present instead of `AEP_TOKEN`.
     ///
     /// Returns `None` if the request has no scoped token or needs none. An open route ignores an invalid token. A route
@@ -249,7 +276,6 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     ///
     /// If a request has a token in both `Authorization` and `access_token`, `AEP_TOKEN` is accepted in either place,
     /// and otherwise the header decides.
-    #[inline(never)]
     fn verify_scoped_token(
         &mut self,
         out: &mut dyn Outbox,
@@ -272,10 +298,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         }
 
         match guard.authenticate(out, conn, text).ok_or(Verdict::Defer)? {
-            Ok(token) => {
-                out.record_principal(conn, &token.principal.name);
-                Ok(Some(token))
-            }
+            Ok(token) => Ok(Some(token)),
             Err(_) if auth == Auth::Open => Ok(None),
             Err(denial) => Err(self.deny_access(conn, target, denial)),
         }
@@ -287,13 +310,14 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             Auth::TokenOrForbidden if !self.config.access.control_enabled() => {
                 Err(self.error_response_for_path(target.path, Refused::Forbidden))
             }
-            Auth::Token | Auth::TokenOrForbidden if !self.is_authorized(head, target) => Err(self
-                .error_response_with_header(
+            Auth::Token | Auth::TokenOrAnonymous | Auth::TokenOrForbidden if !self.is_authorized(head, target) => {
+                Err(self.error_response_with_header(
                     target.path,
                     Refused::Unauthorized,
                     ("www-authenticate", Cow::Borrowed("Bearer")),
-                )),
-            Auth::Open | Auth::Own | Auth::Token | Auth::TokenOrForbidden => Ok(()),
+                ))
+            }
+            Auth::Open | Auth::Own | Auth::Token | Auth::TokenOrAnonymous | Auth::TokenOrForbidden => Ok(()),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Tracks the connections that a listener's shared token has admitted, and finds those whose token a reload replaced.
 //!
 //! The shared token is `AEP_TOKEN` or the admin token. A listener without a token counts as having one that every
-//! client knows, so adding a token ends the anonymous connections. `client_guard/` does the same for scoped tokens.
+//! client knows, so adding a token ends all its connections. `client_guard/` does the same for scoped tokens.
 
 use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, ConnectionKind, Outbox};
@@ -43,7 +43,7 @@ impl SharedTokenUsers {
     /// The subscription behind the admin listener's `/tail` is left out, because it ends with its client's token.
     pub(super) fn record_request(&mut self, conn: ConnId, head: &RequestHead<'_>, auth: Auth) {
         let is_tail = head.method == "GET" && is_own_process(head.field(OWN_PROCESS_HEADER));
-        if matches!(auth, Auth::Token | Auth::TokenOrForbidden) && !is_tail {
+        if matches!(auth, Auth::Token | Auth::TokenOrAnonymous | Auth::TokenOrForbidden) && !is_tail {
             self.admitted_with.insert(conn, self.current);
         }
     }

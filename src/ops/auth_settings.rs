@@ -12,12 +12,17 @@ use super::relay_url::has_invalid_port;
 use super::trusted_proxies::TrustedProxies;
 use crate::base::text_encoding;
 
+/// The principal of the clients that `[auth.anonymous]` admits. No token or JWT can have this name.
+pub(crate) const ANONYMOUS: &str = "anonymous";
+
 /// The `[auth]` table of the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AuthSettings {
     pub(crate) tokens: Vec<NamedToken>,
     pub(crate) issuers: Vec<Arc<JwtSettings>>,
-    /// The limits of single principals, by name.
+    /// The `read` grant of clients without a token, as JSON text.
+    pub(crate) anonymous: Option<String>,
+    /// The `[[auth.limit]]` entries, by their `principal`.
     pub(crate) limits: BTreeMap<String, PrincipalLimits>,
     /// Warnings about the units of those limits.
     pub(crate) unit_warnings: Vec<String>,
@@ -30,15 +35,24 @@ impl AuthSettings {
         self.unrestricted_issuer_warnings().chain(self.literal_placeholder_warnings()).chain(limit_warnings)
     }
 
-    /// Returns a warning for each limit that names neither a configured token nor a subject of a configured issuer.
+    /// Returns a warning for each limit that matches no configured principal and no subject of a configured issuer.
     fn unused_limit_warnings(&self) -> impl Iterator<Item = String> {
-        let token_names: BTreeSet<&str> = self.tokens.iter().map(|token| token.name.as_str()).collect();
-        let is_possible = move |name: &str| {
-            name.strip_prefix("token:").is_some_and(|name| token_names.contains(name))
-                || self.issuers.iter().any(|issuer| name.starts_with(&issuer.principal_prefix))
-        };
-        self.limits.keys().filter(move |name| !is_possible(name)).map(|name| {
-            format!("auth.limit {name:?} applies to no client; use the name that the admin API lists at /principals")
+        let tokens = self.tokens.iter().map(|token| format!("token:{}", token.name));
+        let names: BTreeSet<String> = tokens.chain(self.anonymous.as_ref().map(|_| ANONYMOUS.to_owned())).collect();
+        self.limits.keys().filter_map(move |name| {
+            let prefix = shared_limit_prefix(name);
+            let has_prefix = |text: &String| prefix.is_some_and(|prefix| text.starts_with(prefix));
+            let mut issuers = self.issuers.iter().map(|issuer| &issuer.principal_prefix);
+            let problem = if names.contains(name) || (prefix.is_some() && names.iter().any(has_prefix)) {
+                return None;
+            } else if prefix.unwrap_or(name).contains('*') {
+                "has a * that matches only itself; a * is a wildcard only at the end"
+            } else if issuers.any(|subjects| name.starts_with(subjects) || has_prefix(subjects)) {
+                return None;
+            } else {
+                "applies to no client; use the name that the admin API lists at /principals"
+            };
+            Some(format!("auth.limit {name:?} {problem}"))
         })
     }
 
@@ -212,13 +226,24 @@ pub(crate) fn is_https_or_loopback(url: &str) -> bool {
         || ["http://localhost", "http://127.0.0.1", "http://[::1]"].into_iter().any(is_local)
 }
 
-/// The events and bytes that a principal may publish per second, and its streams and WebSockets. `None` means that no
-/// limit is set.
+/// Returns the prefix of an `[[auth.limit]]` entry's `principal`, if the entry is a limit that principals share.
+pub(crate) fn shared_limit_prefix(principal: &str) -> Option<&str> {
+    principal.strip_suffix('*')
+}
+
+/// The limits of one principal, or of all that share a limit. `None` means that the value is not set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct PrincipalLimits {
+    /// Published events per second.
     pub(crate) events: Option<usize>,
+    /// Published bytes per second.
     pub(crate) bytes: Option<usize>,
+    /// Bytes per second of replays and `/history` pages.
+    pub(crate) read_bytes: Option<usize>,
+    /// Streams and WebSockets.
     pub(crate) connections: Option<usize>,
+    /// Whether slow reading causes backpressure, whatever the `read` grants are.
+    pub(crate) backpressure: Option<bool>,
 }
 
 impl PrincipalLimits {
@@ -230,6 +255,8 @@ impl PrincipalLimits {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClientLimits {
     pub(crate) address_connections: Option<usize>,
+    /// Bytes per second of replays and `/history` pages, for the anonymous clients of each address.
+    pub(crate) anonymous_read_bytes: usize,
     pub(crate) principal: PrincipalLimits,
     pub(crate) proxies: TrustedProxies,
 }

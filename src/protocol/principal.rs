@@ -1,17 +1,18 @@
-//! The identity, grants and usage of a client that presents a scoped token.
+//! The identity, grants and usage of a client that presents a scoped token, or that is anonymous.
 
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, Outbox, WebSocketClose};
-use crate::ops::principals::PrincipalUsage;
+use crate::ops::auth_settings::ANONYMOUS;
+use crate::ops::principals::{AddressRate, PrincipalUsage, ReadLimit};
 use crate::wire::websocket::close::CloseCode;
 
-/// The identity and grants of a client that presented a scoped token.
-#[derive(Debug)]
+/// The identity and grants of a client that presented a scoped token, or that `[auth.anonymous]` admits.
+#[derive(Debug, Clone)]
 pub(crate) struct Principal {
-    /// `token:NAME`, `jwt:SUB`, or for an issuer in a list, `jwt:ISSUER#SUB`.
+    /// `anonymous`, `token:NAME`, `jwt:SUB`, or for an issuer in a list, `jwt:ISSUER#SUB`.
     pub(crate) name: Arc<str>,
     pub(crate) inspect: bool,
     pub(crate) tenants: TenantGrant,
@@ -21,6 +22,20 @@ pub(crate) struct Principal {
     pub(crate) account: Option<AccountGrant>,
     /// Shared by all tokens with this name.
     pub(crate) usage: Arc<PrincipalUsage>,
+    /// The read rate of an anonymous client's address.
+    pub(crate) address_rate: Option<AddressRate>,
+}
+
+impl Principal {
+    /// Returns whether the client has presented no token.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        &*self.name == ANONYMOUS
+    }
+
+    /// Returns the rates that limit the client's replays and `/history` pages.
+    pub(crate) fn read_limit(&self) -> ReadLimit {
+        ReadLimit::new(Arc::clone(&self.usage), self.address_rate.clone())
+    }
 }
 
 /// The tenants of the session transport that a token may use.

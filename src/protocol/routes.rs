@@ -23,6 +23,8 @@ pub(crate) enum Auth {
     Open,
     /// The token is required if one is configured (401 without it).
     Token,
+    /// Like `Token`, but `[auth.anonymous]` admits a request that presents none.
+    TokenOrAnonymous,
     /// The token is required. If none is configured, every request gets 403.
     TokenOrForbidden,
     /// The protocol authenticates the client itself.

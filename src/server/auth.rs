@@ -44,10 +44,11 @@ pub(super) fn apply_initial_auth_config(
     apply_token_config(link, config)
 }
 
-/// Applies the configuration's limits per principal. The rates also affect open connections.
+/// Applies the configuration's limits per principal and per anonymous address. The rates also affect open connections.
 pub(super) fn apply_principal_limits(link: &SharedAuth, config: &Config) {
     let limits = config.auth.as_ref().map(|auth| auth.limits.clone()).unwrap_or_default();
     link.authority.usage.principals.set_limits(config.clients.principal, limits);
+    link.authority.usage.address_rates.set_limit(config.clients.anonymous_read_bytes);
 }
 
 /// Makes the configuration's tokens valid, and starts the JWT threads when they are first needed. Keys are fetched

@@ -3,6 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
 mod admin_reads;
+mod anonymous;
+mod anonymous_memory;
+mod backpressure_policy;
 mod cells;
 mod claim_placeholders;
 mod claim_rules;
@@ -17,6 +20,7 @@ mod fixture;
 mod grants;
 mod issuer_keys;
 mod limits;
+mod metadata_grants;
 mod mock_issuer;
 #[cfg(feature = "client")]
 mod moved_key;
@@ -27,6 +31,7 @@ mod named_clients;
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../cluster/nats.rs"]
 mod nats;
+mod newest_events;
 mod oidc;
 mod operator_reserve;
 mod origins;
@@ -36,8 +41,11 @@ mod prefix_commands;
 mod provider_recipes;
 mod pyjwt_tokens;
 mod questions;
+mod read_limits;
+mod sent_bytes;
 mod session_prefix;
 mod settings;
+mod shared_limits;
 mod shared_token_changes;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]
@@ -47,3 +55,4 @@ mod tenants;
 mod throttled_neighbours;
 mod throttling;
 mod token_expiry;
+mod viewers;

@@ -313,6 +313,8 @@ fn every_setting_that_check_config_lists_as_reloadable_is_tested() {
     let tested = LIMIT_CASES.iter().chain(TIMES).map(|(setting, ..)| *setting).chain(["log", "token", "token-file"]);
     // `write_delay.rs` tests the write delay, and `tests/auth/fairness/` the limits per principal.
     let tested = tested.chain(["write-delay", "principal-rate", "principal-byte-rate", "principal-connections"]);
+    // `tests/auth/shared_limits.rs` tests the read rates.
+    let tested = tested.chain(["principal-read-rate", "anonymous-read-rate"]);
     // `session_affinity.rs` tests the session affinity, and `tests/auth/posted_commands.rs` commands by POST.
     let tested = tested.chain(["session-affinity", "post-commands"]);
     // `metrics_token.rs` tests the metrics token.

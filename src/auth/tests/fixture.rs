@@ -97,6 +97,7 @@ pub(crate) fn try_policy(tokens: &[(&str, &str, &str)], issuers: &[Arc<JwtSettin
     let settings = AuthSettings {
         tokens: tokens.collect(),
         issuers: issuers.to_vec(),
+        anonymous: None,
         limits: [].into(),
         unit_warnings: Vec::new(),
     };

@@ -1,8 +1,9 @@
 //! Tracks which scoped token each connection uses, applies the per-client limits, and finds tokens that have lapsed
 //! (expired, been revoked or lost grants).
 //!
-//! A gateway has a [`ClientGuard`] only once scoped tokens or an address limit are configured.
+//! A gateway has a [`ClientGuard`] only once scoped tokens, anonymous clients or an address limit are configured.
 
+pub(super) mod client_policy;
 #[cfg(test)]
 mod tests;
 pub(crate) mod token_resolver;
@@ -19,7 +20,7 @@ use crate::auth::policy::ScopedToken;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, ConnName, ConnectionKind, Outbox, Response};
 use crate::ops::metrics::Endpoint;
-use crate::ops::principals::PrincipalPermit;
+use crate::ops::principals::{LimitScope, PrincipalPermit};
 use crate::protocol::AccessRefusal;
 use crate::protocol::body::BodyKind;
 use crate::protocol::conn_map::ConnMap;
@@ -37,6 +38,8 @@ pub(super) const CHECKS_PER_ITERATION: u32 = 1024;
 const ADDRESS_FULL: &str = "AEP_ADDRESS_CONNECTIONS: too many connections from this IP address; close one and retry";
 const PRINCIPAL_FULL: &str =
     "AEP_PRINCIPAL_CONNECTIONS: too many connections for this token or JWT subject; close one and retry";
+const SHARED_LIMIT_FULL: &str =
+    "[[auth.limit]]: the clients that share this limit have too many connections; retry later";
 
 /// Counts a connection for its principal, and for its address if that has a limit.
 type Permits = (PrincipalPermit, Option<ConnectionPermit>);
@@ -75,11 +78,21 @@ impl Denial {
 #[derive(Debug)]
 struct GuardedRequest {
     token: Option<Arc<ScopedToken>>,
+    endpoint: Option<Endpoint>,
     /// Whether the request opens a stream or a WebSocket.
     is_long_lived: bool,
     /// Whether the request's body, if any, consists of events.
     has_events: bool,
     _permits: Option<Permits>,
+}
+
+impl GuardedRequest {
+    /// Gives an open stream or WebSocket the policy that follows from the current `[[auth.limit]]` entries.
+    fn renew_client_policy(&self, out: &mut dyn Outbox, conn: ConnId) {
+        if let Some(token) = self.token.as_ref().filter(|_| self.is_long_lived) {
+            client_policy::record_principal(out, conn, &token.principal, self.endpoint);
+        }
+    }
 }
 
 /// A connection's token and permits, on their way to another core.
@@ -102,6 +115,8 @@ pub(super) struct ClientGuard {
     scanned_version: u64,
     /// The next slot of the scan in progress.
     scan: Option<u32>,
+    /// Whether that scan follows a reload, and so renews the connections' policies.
+    renews_policies: bool,
 }
 
 impl ClientGuard {
@@ -121,7 +136,18 @@ impl ClientGuard {
             earliest_expiry: u64::MAX,
             scanned_version: 0,
             scan: None,
+            renews_policies: false,
         })
+    }
+
+    /// Begins a scan that applies a changed `backpressure` to the open connections.
+    pub(super) fn on_reload(&mut self) {
+        (self.scan, self.renews_policies) = (Some(0), true);
+    }
+
+    /// Returns the grants of clients without a token, if `[auth.anonymous]` is configured.
+    pub(super) fn anonymous_token(&mut self) -> Option<Arc<ScopedToken>> {
+        self.tokens.policy().0.anonymous_token().cloned()
     }
 
     /// Returns whether `token` looks like a JWT and some issuer may sign clients in to device relay accounts.
@@ -164,7 +190,8 @@ impl ClientGuard {
             );
         let permits = is_long_lived.then(|| self.acquire_permits(out, conn, head, token.as_deref())).transpose()?;
         if is_long_lived || token.is_some() {
-            self.requests.insert(conn, GuardedRequest { token, is_long_lived, has_events, _permits: permits });
+            self.requests
+                .insert(conn, GuardedRequest { token, endpoint, is_long_lived, has_events, _permits: permits });
         }
         Ok(())
     }
@@ -191,9 +218,10 @@ impl ClientGuard {
         }
 
         let principal = token.map_or(self.usage.principals.main(), |token| &token.principal.usage);
-        let by_principal = principal
-            .try_acquire_permit(out.is_above_limit(conn))
-            .ok_or_else(|| Denial::over_limit(PRINCIPAL_FULL, 0))?;
+        let by_principal = principal.try_acquire_permit(out.is_above_limit(conn)).map_err(|scope| {
+            let is_shared = scope == LimitScope::Shared || token.is_some_and(|token| token.principal.is_anonymous());
+            Denial::over_limit(if is_shared { SHARED_LIMIT_FULL } else { PRINCIPAL_FULL }, 0)
+        })?;
 
         if let Some(token) = token {
             self.earliest_expiry = self.earliest_expiry.min(token.expires_ms);
@@ -228,7 +256,9 @@ impl ClientGuard {
 
         token.principal.usage.try_charge_rate_limits(events, body.len(), out.now()).map_err(|at| {
             Denial::over_limit(
-                if token.principal.usage.is_over_byte_rate(out.now()) {
+                if token.principal.usage.shared_rates_blocked_until(out.now()).is_some() {
+                    "[[auth.limit]]: the clients that share this limit are publishing too fast; retry later"
+                } else if token.principal.usage.is_over_byte_rate(out.now()) {
                     "AEP_PRINCIPAL_BYTE_RATE: this token or JWT subject is publishing too many bytes; retry later"
                 } else {
                     "AEP_PRINCIPAL_RATE: this token or JWT subject is publishing too fast; retry later"
@@ -267,7 +297,7 @@ impl ClientGuard {
         Some(MovedAccess { request: self.requests.remove(conn)?, verified })
     }
 
-    pub(super) fn attach_after_move(&mut self, out: &dyn Outbox, conn: ConnId, access: MovedAccess) {
+    pub(super) fn attach_after_move(&mut self, out: &mut dyn Outbox, conn: ConnId, access: MovedAccess) {
         let MovedAccess { request, verified } = access;
         if request.is_long_lived
             && let Some(token) = &request.token
@@ -277,6 +307,7 @@ impl ClientGuard {
                 self.tokens.policy().0.check_token_still_valid(token, unix_millis(out.time_of_day())).is_ok();
             self.earliest_expiry = self.earliest_expiry.min(if is_valid { token.expires_ms } else { 0 });
         }
+        request.renew_client_policy(out, conn);
         if let Some(verified) = verified {
             self.tokens.insert_deferred_token(conn, verified);
         }
@@ -319,6 +350,9 @@ impl ClientGuard {
                 continue;
             }
             let Some(token) = &request.token else { continue };
+            if self.renews_policies {
+                request.renew_client_policy(out, conn);
+            }
             let kind = || Some(out.survey().facts(conn)?.kind);
             match policy.check_token_still_valid(token, now_ms) {
                 Ok(()) => self.earliest_expiry = self.earliest_expiry.min(token.expires_ms),
@@ -328,6 +362,7 @@ impl ClientGuard {
             }
         }
 
+        self.renews_policies &= self.scan.is_some();
         lapsed
     }
 }

@@ -21,6 +21,8 @@ pub(super) struct ServedRoute {
 #[derive(Clone, Copy)]
 pub(super) struct TokenRule {
     pub(super) is_required: bool,
+    /// Whether `[auth.anonymous]` admits a request without a token. An invalid token still gets 401.
+    pub(super) allows_anonymous: bool,
     pub(super) allows_query: bool,
 }
 
@@ -92,6 +94,7 @@ impl ApiDocument {
         if let Some(rule) = route.token.filter(|rule| rule.is_required || is_token_optional) {
             operation.security.push(security_requirement(HEADER_SCHEME));
             operation.security.extend(rule.allows_query.then(|| security_requirement(QUERY_SCHEME)));
+            operation.security.extend(rule.allows_anonymous.then(SecurityRequirement::default));
         }
         if operation.security.is_empty() || is_token_optional {
             operation.responses.remove("401");

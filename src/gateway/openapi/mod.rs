@@ -126,9 +126,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             Auth::Own => return None,
             Auth::Open => false,
             Auth::Token if pattern == "/metrics" => !self.config.access.opens_metrics(None),
-            Auth::Token | Auth::TokenOrForbidden => true,
+            Auth::Token | Auth::TokenOrAnonymous | Auth::TokenOrForbidden => true,
         };
-        let rule = TokenRule { is_required, allows_query: self.accepts_query_token(method, pattern) };
+        let allows_anonymous = auth == Auth::TokenOrAnonymous
+            && self.auth.as_ref().is_some_and(|link| link.authority.policy().anonymous_token().is_some());
+        let rule = TokenRule { is_required, allows_anonymous, allows_query: self.accepts_query_token(method, pattern) };
         self.config.access.has_token().then_some(rule)
     }
 }

@@ -23,6 +23,7 @@ fn a_protocol_that_enforces_no_grants_never_sees_a_scoped_token() {
         activity: Arc::new(()),
         account: None,
         usage: Arc::default(),
+        address_rate: None,
     });
 
     // 426 is the protocol's own response to a request without an upgrade.

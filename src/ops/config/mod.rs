@@ -396,7 +396,7 @@ impl Config {
     }
 
     /// Returns the token that grants everything, or `None` if authentication is off. With `[auth]` and no `AEP_TOKEN`
-    /// it is a random one, which keeps anonymous clients out and lets the admin listener read events.
+    /// it is a random one, which keeps clients without a token out and lets the admin listener read events.
     pub(crate) fn full_access_token(&self) -> Option<&Token> {
         self.token.as_ref().or_else(|| self.auth.as_ref().map(|_| Token::random_process_token()))
     }
@@ -436,6 +436,15 @@ impl Config {
         }
 
         warnings.extend(self.auth.iter().flat_map(AuthSettings::warnings));
+        let has_only_viewers =
+            |auth: &AuthSettings| auth.anonymous.is_some() && auth.tokens.is_empty() && auth.issuers.is_empty();
+        if self.token.is_none() && self.cluster.is_none() && self.auth.as_ref().is_some_and(has_only_viewers) {
+            warnings.push(
+                "[auth.anonymous] turns authentication on, but there is no token, so no client can publish; set \
+                 AEP_TOKEN, or add [[auth.token]] or [auth.jwt]"
+                    .to_owned(),
+            );
+        }
         warnings.extend(self.tls.identity.as_ref().and_then(TlsIdentity::validity_problem));
         if self.limits.tls && self.socket.is_some() && !self.tls.admin {
             warnings.push("AEP_TLS_CERT has no effect on AEP_LISTEN: a Unix socket never uses TLS".to_owned());

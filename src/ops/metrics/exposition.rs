@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
-use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::MetricType::{self, Counter, Gauge};
 use prometheus_client::registry::Registry;
 
 use super::process::process_metrics;
@@ -17,16 +17,46 @@ use super::value::{BUCKETS, MetricKind, Sample};
 use super::{CoreMetrics, Metrics};
 use crate::base::time::Now;
 use crate::ops::log;
-use crate::ops::principals::{UsageMeasure, top_usage_reports};
+use crate::ops::principals::{UsageMeasure, UsageReport, top_usage_reports};
 
 /// Each metric by principal has series for at most this many, those with the highest values. The help texts name it.
 const PRINCIPALS_MAX: usize = 10;
-/// The name, help and value of each gauge by principal.
-const PRINCIPAL_GAUGES: [(&str, &str, UsageMeasure); 4] = [
-    ("principal_connections", "Streams and WebSockets, for the top 10 principals.", |report| report.connections),
-    ("principal_sessions", "Sessions in memory, for the top 10 principals.", |report| report.sessions),
-    ("principal_buffer_bytes", "Replay buffer bytes, for the top 10 principals.", |report| report.buffer_bytes),
-    ("principal_history_bytes", "Stored history bytes, for the top 10 principals.", |report| report.history_bytes),
+
+/// The name, type, help and value of a metric with the label `principal`.
+type UsageMetric = (&'static str, MetricType, &'static str, UsageMeasure);
+
+const PRINCIPAL_METRICS: [UsageMetric; 6] = [
+    ("principal_connections", Gauge, "Streams and WebSockets, for the top 10 principals.", |report| report.connections),
+    ("principal_sessions", Gauge, "Sessions in memory, for the top 10 principals.", |report| report.sessions),
+    ("principal_buffer_bytes", Gauge, "Replay buffer bytes, for the top 10 principals.", |report| report.buffer_bytes),
+    ("principal_history_bytes", Gauge, "Stored history bytes, for the top 10 principals.", |report| {
+        report.history_bytes
+    }),
+    (
+        "principal_published_bytes",
+        Counter,
+        "Bytes published with scoped tokens, for the top 10 principals.",
+        |report| report.bytes,
+    ),
+    (
+        "principal_sent_bytes",
+        Counter,
+        "Bytes sent to scoped or anonymous clients, for the top 10 principals.",
+        |report| report.sent_bytes,
+    ),
+];
+
+/// These have one series for each `[[auth.limit]]` entry that ends in `*`.
+const SHARED_LIMIT_METRICS: [UsageMetric; 3] = [
+    ("shared_limit_connections", Gauge, "Streams and WebSockets of the principals that share a limit.", |report| {
+        report.connections
+    }),
+    ("shared_limit_published_bytes", Counter, "Bytes published by the principals that share a limit.", |report| {
+        report.bytes
+    }),
+    ("shared_limit_sent_bytes", Counter, "Bytes sent to the principals that share a limit.", |report| {
+        report.sent_bytes
+    }),
 ];
 
 /// The only row of the table that is reported per core.
@@ -121,7 +151,7 @@ impl Collector for RelayCollector {
                 "build_info",
                 "Version and commit of the relay. Always 1. AEP_COMMIT sets the commit at build time.",
                 None,
-                MetricType::Gauge,
+                Gauge,
             )?
             .encode_family(&labels)?
             .encode_gauge(&1u64)?;
@@ -132,7 +162,7 @@ impl Collector for RelayCollector {
                 "log_lines_dropped",
                 "Log lines dropped by the rate limit or a full buffer.",
                 None,
-                MetricType::Counter,
+                Counter,
             )?
             .encode_counter::<NoLabelSet, u64, u64>(&log::dropped_lines(), None)
     }
@@ -147,7 +177,7 @@ struct ProcessCollector {
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         for stat in process_metrics(self.connections) {
-            let kind = if stat.is_counter { MetricType::Counter } else { MetricType::Gauge };
+            let kind = if stat.is_counter { Counter } else { Gauge };
             let mut metric = encoder.encode_descriptor(stat.name, stat.help, None, kind)?;
             if stat.is_counter {
                 metric.encode_counter::<NoLabelSet, f64, f64>(&stat.value, None)?;
@@ -162,7 +192,7 @@ impl Collector for ProcessCollector {
 /// Encodes each core's sum of `iteration_seconds`.
 fn encode_busy_seconds(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
     let help = "Time each core spent working. Its rate is the core's utilization, from 0 to 1.";
-    let mut metric = encoder.encode_descriptor("core_busy_seconds", help, None, MetricType::Counter)?;
+    let mut metric = encoder.encode_descriptor("core_busy_seconds", help, None, Counter)?;
     for (core, set) in metrics.per_core_metrics().enumerate() {
         let labels = [("core", core.to_string())];
         metric.encode_family(&labels)?.encode_counter::<NoLabelSet, f64, f64>(&set.iteration_seconds.sum(), None)?;
@@ -170,22 +200,35 @@ fn encode_busy_seconds(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -
     Ok(())
 }
 
-/// Encodes the usage of the heaviest principals.
+/// Encodes the usage of the heaviest principals, and of every shared limit.
 fn encode_principals(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
     // No metric is a rate, so the time does not matter.
-    let mut reports = metrics.principal_table().usage_reports(Now(0));
-    for (name, help, measure) in PRINCIPAL_GAUGES {
-        let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for report in top_usage_reports(&mut reports, measure, PRINCIPALS_MAX) {
-            metric.encode_family(&[("principal", &*report.principal)])?.encode_gauge(&measure(report))?;
-        }
+    let reports = metrics.principal_table().usage_reports(Now(0));
+    let (mut totals, mut principals): (Vec<_>, Vec<_>) = reports.into_iter().partition(|report| report.shared);
+    principals.retain(|report| report.has_series);
+
+    for metric @ (.., measure) in PRINCIPAL_METRICS {
+        // Principals at zero tie for the last places, and would add new series as they come and go.
+        let top = top_usage_reports(&mut principals, measure, PRINCIPALS_MAX).iter();
+        encode_usage(encoder, metric, top.filter(|report| measure(report) > 0))?;
     }
-    let help = "Bytes published with scoped tokens, for the top 10 principals.";
-    let mut metric = encoder.encode_descriptor("principal_published_bytes", help, None, MetricType::Counter)?;
-    for report in top_usage_reports(&mut reports, |report| report.bytes, PRINCIPALS_MAX) {
-        metric
-            .encode_family(&[("principal", &*report.principal)])?
-            .encode_counter::<NoLabelSet, u64, u64>(&report.bytes, None)?;
+    totals.sort_unstable_by(|one, other| one.principal.cmp(&other.principal));
+    SHARED_LIMIT_METRICS.into_iter().try_for_each(|metric| encode_usage(encoder, metric, totals.iter()))
+}
+
+fn encode_usage<'a>(
+    encoder: &mut DescriptorEncoder<'_>,
+    (name, kind, help, measure): UsageMetric,
+    reports: impl Iterator<Item = &'a UsageReport>,
+) -> fmt::Result {
+    let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
+    for report in reports {
+        let labels = [("principal", &*report.principal)];
+        let mut series = metric.encode_family(&labels)?;
+        match kind {
+            Counter => series.encode_counter::<NoLabelSet, u64, u64>(&measure(report), None)?,
+            _ => series.encode_gauge(&measure(report))?,
+        }
     }
     Ok(())
 }
@@ -193,12 +236,12 @@ fn encode_principals(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> 
 fn encode_limits(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
     let levels: Vec<_> = metrics.limit_usage().collect();
     let used = "Current usage of each limit, in the same unit as aep_relay_limit.";
-    let mut metric = encoder.encode_descriptor("limit_used", used, None, MetricType::Gauge)?;
+    let mut metric = encoder.encode_descriptor("limit_used", used, None, Gauge)?;
     for level in &levels {
         metric.encode_family(&[("what", level.what)])?.encode_gauge(&level.used)?;
     }
     let max = "Configured limits, by setting. The unit is connections, sessions, database queries or bytes.";
-    let mut metric = encoder.encode_descriptor("limit", max, None, MetricType::Gauge)?;
+    let mut metric = encoder.encode_descriptor("limit", max, None, Gauge)?;
     for level in &levels {
         metric.encode_family(&[("what", level.what)])?.encode_gauge(&level.max)?;
     }
@@ -211,8 +254,8 @@ fn encode_metric_family(encoder: &mut DescriptorEncoder<'_>, row: &MetricRow, me
     let Some(first) = sets.first() else { return Ok(()) };
     let kind = (row.value)(first).kind();
     let metric_type = match kind {
-        MetricKind::Counter => MetricType::Counter,
-        MetricKind::Gauge => MetricType::Gauge,
+        MetricKind::Counter => Counter,
+        MetricKind::Gauge => Gauge,
         MetricKind::Histogram => MetricType::Histogram,
     };
     let mut metric = encoder.encode_descriptor(row.name, row.help.trim_start(), None, metric_type)?;

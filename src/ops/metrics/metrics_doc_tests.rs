@@ -12,7 +12,9 @@ const INTRODUCTION: &str = "\
 # Metrics
 
 This page lists every metric at `/metrics`. [Monitoring](../guide/monitoring.md) covers scraping and alerts. Metrics
-about principals have the label `principal`, which holds a token's name or a JWT's subject.
+about principals have the label `principal`, which holds a token's name, a JWT's subject, `anonymous`, or the name of a
+[shared limit](access-control.md#shared-limits). A principal has no series while its value is 0. A JWT subject has none
+until it publishes or has its own `[[auth.limit]]` entry, so viewers add no series. To count them, add a shared limit.
 ";
 
 /// Each metric type, with the heading of its section.

@@ -7,8 +7,10 @@
 //! The table keeps a principal only while a token, a session, stored events or an unpaid rate refers to it.
 
 mod eviction_order;
+mod limit_entries;
 mod published;
 mod rate_limiter;
+mod read_limit;
 mod session_group;
 mod usage;
 
@@ -22,9 +24,11 @@ use crate::base::time::Now;
 use crate::limits::SessionKind;
 use crate::ops::auth_settings::PrincipalLimits;
 pub(crate) use eviction_order::{OldestSessions, SessionStage};
+use limit_entries::LimitEntries;
+pub(crate) use read_limit::{AddressRate, AddressRates, ReadLimit};
 pub(crate) use session_group::SessionGroup;
 use usage::MAIN_NAME;
-pub(crate) use usage::{PrincipalPermit, PrincipalUsage, UsageReport};
+pub(crate) use usage::{LimitScope, PrincipalPermit, PrincipalUsage, UsageReport};
 
 /// A principal that holds at most a limit divided by this is not singled out. Otherwise a client with two sessions
 /// would lose one to the abandoned sessions of clients that have one each.
@@ -75,22 +79,9 @@ struct PrincipalRegistry {
     by_name: HashMap<Arc<str>, Arc<PrincipalUsage>>,
     /// The size of `by_name` at which unused principals are next removed.
     sweep_at: usize,
-    default_limits: PrincipalLimits,
-    limits: BTreeMap<String, PrincipalLimits>,
+    limits: LimitEntries,
     /// The bytes in the stored history of the groups that have most, by key.
     history_bytes: HashMap<u64, u64>,
-}
-
-impl PrincipalRegistry {
-    fn limits_for_principal(&self, name: &str) -> PrincipalLimits {
-        let own = self.limits.get(name).copied().unwrap_or_default();
-        let default = self.default_limits;
-        PrincipalLimits {
-            events: own.events.or(default.events),
-            bytes: own.bytes.or(default.bytes),
-            connections: own.connections.or(default.connections),
-        }
-    }
 }
 
 impl Default for PrincipalTable {
@@ -145,17 +136,16 @@ impl PrincipalTable {
         }
         let name = Arc::<str>::from(name);
         let usage = Arc::new(PrincipalUsage::new(Arc::clone(&name), Arc::clone(&self.rate_warnings)));
-        usage.set_limits(registry.limits_for_principal(&name));
+        registry.limits.apply_to(&usage);
         registry.by_name.insert(name, Arc::clone(&usage));
         usage
     }
 
-    /// Sets the limits of all principals, including those that are connected. `limits` overrides `default_limits`.
-    pub(crate) fn set_limits(&self, default_limits: PrincipalLimits, limits: BTreeMap<String, PrincipalLimits>) {
+    /// Sets the limits of all principals, including those that are connected. `entries` is `[[auth.limit]]`.
+    pub(crate) fn set_limits(&self, defaults: PrincipalLimits, entries: BTreeMap<String, PrincipalLimits>) {
         let mut registry = lock(&self.registry);
-        registry.default_limits = default_limits;
-        registry.limits = limits;
-        registry.by_name.values().for_each(|usage| usage.set_limits(registry.limits_for_principal(usage.name())));
+        registry.limits.replace(defaults, entries, &self.rate_warnings);
+        registry.by_name.values().for_each(|usage| registry.limits.apply_to(usage));
     }
 
     /// Changes the sessions and the bytes that a group holds in the replay buffers.
@@ -270,13 +260,36 @@ impl PrincipalTable {
             .cloned()
     }
 
-    /// Returns the counters of all principals, in no order. Their rates are those at `now`.
+    /// Returns the counters of all principals and shared limits, in no order. Their rates are those at `now`.
     pub(crate) fn usage_reports(&self, now: Now) -> Vec<UsageReport> {
         let registry = lock(&self.registry);
         let all = registry.by_name.values().chain(self.is_enabled().then_some(&self.main));
         let history_bytes =
             |usage: &PrincipalUsage| usage.group_keys().iter().filter_map(|key| registry.history_bytes.get(key)).sum();
-        all.map(|usage| usage.to_report(history_bytes(usage), now)).collect()
+        let total_report = |total: &PrincipalUsage| {
+            let mut report = total.to_report(0, now);
+            report.shared = true;
+            report
+        };
+        let mut totals: HashMap<&str, UsageReport> =
+            registry.limits.totals().map(|total| (total.name(), total_report(total))).collect();
+
+        let mut reports = Vec::new();
+        for usage in all {
+            let mut report = usage.to_report(history_bytes(usage), now);
+            report.has_series |= registry.limits.has_entry_for(usage.name());
+            // Eviction works on single principals, so a total does not track what its members hold.
+            usage.for_each_total(|total| {
+                if let Some(total) = totals.get_mut(total.name()) {
+                    total.sessions += report.sessions;
+                    total.buffer_bytes += report.buffer_bytes;
+                    total.history_bytes += report.history_bytes;
+                }
+            });
+            reports.push(report);
+        }
+        reports.extend(totals.into_values());
+        reports
     }
 }
 

@@ -1,4 +1,4 @@
-//! Counts what a principal publishes, in total and per second.
+//! Counts what a principal publishes or is sent, in total and per second.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -33,6 +33,7 @@ fn principal(name: &str, filters: &[&str]) -> Arc<Principal> {
         activity,
         account: None,
         usage: Arc::default(),
+        address_rate: None,
     })
 }
 

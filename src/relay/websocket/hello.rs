@@ -226,6 +226,13 @@ impl Hello {
             + self.client.as_ref().map_or(0, |_| ClientTag::CONNECTED_BYTES + SiblingTable::CLIENT_BYTES)
     }
 
+    /// Returns the hello that replaces an anonymous client's. It has no identity, so that the client takes no entry in
+    /// the tables of agents and claims, and writes nothing to a cluster.
+    pub(super) fn anonymous() -> Self {
+        let control = ControlCapabilities::new(None);
+        Self { role: Role::Consumer, identity: None, control, emits: None, client: None }
+    }
+
     /// Tags a client that can claim sessions and names both its `agent` and its `instance`.
     pub(super) fn with_client_tag(self, principal: Option<&str>, since_ms: u64) -> Self {
         let text = |name| self.identity_field(name)?.string();

@@ -29,7 +29,7 @@ use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::frames::{discovery, message, ping};
 use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::mail::{OwnerInput, RelayMail};
-use crate::relay::shared::SUBSCRIPTION_MEMORY_FULL;
+use crate::relay::shared::{MemoryAdmission, SUBSCRIPTION_MEMORY_FULL};
 use crate::relay::sibling_connections::SiblingTable;
 use crate::relay::websocket::flow_control::DeferredMessage;
 use crate::relay::websocket::hello::{Hello, HelloError};
@@ -210,7 +210,10 @@ impl Relay {
 
         let name = principal.map(|principal| &*principal.name);
         let now_ms = unix_millis(out.time_of_day());
-        match Hello::parse(text).map(|hello| hello.with_client_tag(name, now_ms)) {
+        let is_anonymous = principal.is_some_and(Principal::is_anonymous);
+        let admitted =
+            |hello: Hello| if is_anonymous { Hello::anonymous() } else { hello.with_client_tag(name, now_ms) };
+        match Hello::parse(text).map(admitted) {
             Ok(hello) => {
                 let home = self.affinity.home_core_for_reconnect(&self.shared, &hello);
                 if self.affinity.move_to_owner_core(out, conn, home, Some(text)) {
@@ -233,7 +236,11 @@ impl Relay {
         let bytes = hello.footprint();
         // The client cannot shorten its entry in the sibling table, so that does not make its hello a large one.
         let sibling_bytes = hello.client_tag().map_or(0, |_| SiblingTable::CLIENT_BYTES);
-        if bytes - sibling_bytes > CONNECTION_BYTES && self.shared.should_reject_memory_reservation(bytes, out.now()) {
+        let is_anonymous = principal.is_some_and(Principal::is_anonymous);
+        let admission = MemoryAdmission { is_anonymous, may_use_headroom: false };
+        if bytes - sibling_bytes > CONNECTION_BYTES
+            && self.shared.should_reject_memory_reservation(admission, bytes, out.now())
+        {
             return reject_hello(
                 out,
                 conn,
@@ -291,7 +298,6 @@ impl Relay {
         principal: Option<&Principal>,
     ) -> Flow {
         let Some(client) = self.clients.get(conn) else { return Flow::Continue };
-        let grants = principal.map(|principal| &ActivityGrants::for_principal(principal).read);
         let consumers = self.fanout.consumers();
         let now = out.out().now();
         let may_command =
@@ -299,17 +305,22 @@ impl Relay {
         let roster_grants =
             || principal.map(|principal| ActivityGrants::for_principal(principal).grants_for_roster_visibility());
 
-        match (RequestContext { shared: &self.shared, consumers, client, conn, now, grants, may_command })
+        match (RequestContext { shared: &self.shared, consumers, client, conn, now, principal, may_command })
             .parse_request(text)
         {
             FrameRequest::Nothing => {}
             FrameRequest::Refused(code, error) => return self.reject_message(out.outbox(), conn, code, error),
             FrameRequest::Pong(pong) => return self.send_pong(out.outbox(), conn, pong),
+            FrameRequest::Roster(id) if principal.is_some_and(Principal::is_anonymous) => {
+                let error = message::encode_error(&id, ErrorCode::Unauthorized, "the roster requires a token");
+                return self.reject_message(out.outbox(), conn, ErrorCode::Unauthorized, error);
+            }
             _ if self.flow.has_pending_replies(conn) => return self.hold_message_until_replies_sent(conn, text),
             request if self.reserve.is_watching(conn, &request) => close_as_busy(out.outbox(), &self.metrics, conn),
-            FrameRequest::Subscribe(spec) => {
+            FrameRequest::Subscribe { spec, prefix_key } => {
+                let keys = Vec::from_iter(prefix_key.as_deref());
                 if let Some(cell) = &self.shared.cell
-                    && let Err(refusal) = cell_access::check_read(cell, Vec::new(), &spec.filter, &spec.from, principal)
+                    && let Err(refusal) = cell_access::check_read(cell, keys, &spec.filter, &spec.from, principal)
                 {
                     self.close_for_cell(out.outbox(), conn, &refusal);
                     return Flow::Continue;

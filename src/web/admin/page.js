@@ -304,6 +304,8 @@ function ending({ id, client, address }) {
   return el("button", { textContent: "Disconnect", onclick });
 }
 const who = (c) => [c.client, c.principal, c.address, c.kind, c.agent];
+/** @type {(entry: {principal: string, shared: boolean}) => string} */
+const principalLabel = (entry) => (entry.shared ? `${entry.principal} (shared limit)` : entry.principal);
 const received = (c) => bytes(c.bytes_in) + (c.shared ? " (several clients)" : "");
 const follows = (c) => c.matched_session ?? c.sessions?.join(", ") ?? c.filter;
 const outcome = (c) => (c.connected ? "connected" : c.reason === "dropped-events" ? "left" : "disconnected");
@@ -332,10 +334,10 @@ async function refresh() {
   const busiest = await readList("sessions?sort=events_per_second&", "sessions", 10);
   fill("busiest", busiest.rows, (s) => s.session, (s) => [short(s.events_per_second), s.agent, s.session], busiest.note);
   const heaviest = async (key) => (await ask(`principals?sort=${key}&limit=10`, "principals")).principals.filter((p) => p[key]);
-  const ranked = [...await heaviest("events_per_second"), ...await heaviest("bytes")];
-  const senders = [...new Map(ranked.map((p) => [p.principal, p])).values()];
+  const ranked = [...await heaviest("events_per_second"), ...await heaviest("bytes"), ...await heaviest("sent_bytes")];
+  const senders = [...new Map(ranked.map((p) => [principalLabel(p), p])).values()];
   $("senders").hidden = !senders.length;
-  fill("principals", senders, (p) => p.principal, (p) => [p.principal, short(p.events_per_second), short(p.events), bytes(p.bytes_per_second), bytes(p.bytes), short(p.rate_limited)]);
+  fill("principals", senders, principalLabel, (p) => [principalLabel(p), short(p.events_per_second), short(p.events), bytes(p.bytes_per_second), bytes(p.bytes), short(p.rate_limited), bytes(p.sent_bytes_per_second), bytes(p.sent_bytes), short(p.read_limited)]);
   const sessions = await readList(`sessions?q=${encodeURIComponent($("session").value)}&`, "sessions", 50);
   fill("sessions", sessions.rows, (s) => s.session, (s) => [s.session, short(s.events), bytes(s.bytes), s.highest ?? ""], sessions.note);
 }

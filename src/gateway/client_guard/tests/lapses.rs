@@ -72,7 +72,7 @@ fn a_stream_that_moves_between_cores_still_ends_when_its_token_lapses() {
         // The target scans for this revocation while the stream is on neither core.
         target.revoke_subject(revoked);
         assert_eq!(target.poll_at(0), []);
-        target.guard.attach_after_move(&target.out, conn(5), access);
+        target.guard.attach_after_move(&mut target.out, conn(5), access);
 
         assert_eq!(target.poll_at(now_ms), [(5, lapse)]);
     }

@@ -85,7 +85,7 @@ fn a_request_that_moves_to_another_core_is_not_deferred_again() {
     source.admit(0, PUBLISH, &json!({}));
 
     source.guard.keep_token_for_repeated_request(conn(0));
-    target.guard.attach_after_move(&target.out, conn(0), source.guard.detach_for_move(conn(0)).unwrap());
+    target.guard.attach_after_move(&mut target.out, conn(0), source.guard.detach_for_move(conn(0)).unwrap());
 
     assert_eq!(present(&mut target, &token), "jwt:ann");
 }

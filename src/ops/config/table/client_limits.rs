@@ -6,6 +6,8 @@ use crate::ops::config::setting::{ConfigError, Settings};
 use crate::ops::trusted_proxies::TrustedProxies;
 
 const LIMIT_MAX: usize = PrincipalLimits::EVENTS_MAX;
+/// Lets about 20 viewers behind one address join per second, with 50 events of 1 KiB each.
+const ANONYMOUS_READ_RATE: usize = 1 << 20;
 
 pub(super) const CLIENT_ROWS: &[SettingRow] = &[
     SettingRow {
@@ -34,6 +36,25 @@ pub(super) const CLIENT_ROWS: &[SettingRow] = &[
             "principal-byte-rate",
             "Maximum bytes published per second per named token or JWT subject. Above it, a POST gets 429 and a \
              WebSocket is throttled",
+        )
+    },
+    SettingRow {
+        reloadable: true,
+        kind: SettingKind::Custom("BYTES"),
+        ..limit_row(
+            "principal-read-rate",
+            "Maximum bytes of replays and /history pages per second per named token or JWT subject. Above it, a \
+             replay is paced and a page gets 429. Live delivery is not limited",
+        )
+    },
+    SettingRow {
+        reloadable: true,
+        default: Some("default 1MiB"),
+        kind: SettingKind::Custom("BYTES"),
+        ..limit_row(
+            "anonymous-read-rate",
+            "Maximum bytes of replays and /history pages per second for the [auth.anonymous] clients of one IP \
+             address. Above it, a replay is paced and a page gets 429. Live delivery is not limited",
         )
     },
     SettingRow {
@@ -83,15 +104,17 @@ pub(in crate::ops::config) fn resolve_client_limits(settings: &Settings<'_>) -> 
         ));
     }
 
-    let flag = "principal-byte-rate";
-    let byte_rate =
-        settings.find_by_precedence(flag).map(|_| settings.read_size(flag, 1, 1..=PrincipalLimits::BYTES_MAX, ""));
+    let read_rate = |flag, default| settings.read_size(flag, default, 1..=PrincipalLimits::BYTES_MAX, "");
+    let byte_rate = |flag| settings.find_by_precedence(flag).map(|_| read_rate(flag, 1)).transpose();
     Ok(ClientLimits {
         address_connections: limit("address-connections")?,
+        anonymous_read_bytes: read_rate("anonymous-read-rate", ANONYMOUS_READ_RATE)?,
         principal: PrincipalLimits {
             events: limit("principal-rate")?,
-            bytes: byte_rate.transpose()?,
+            bytes: byte_rate("principal-byte-rate")?,
+            read_bytes: byte_rate("principal-read-rate")?,
             connections: limit("principal-connections")?,
+            backpressure: None,
         },
         proxies,
     })

@@ -68,7 +68,7 @@ impl SettingRow {
             SettingKind::Custom("PATH") => format!("/etc/aep-relay/{}", self.flag.trim_end_matches("-file")),
             SettingKind::Custom(UNIX) => "unix:/run/aep-relay/relay.sock".to_owned(),
             SettingKind::Custom("ADDRESS") => "127.0.0.1:8788".to_owned(),
-            SettingKind::Custom("BYTES") if self.flag == "principal-byte-rate" => "1MiB".to_owned(),
+            SettingKind::Custom("BYTES") if self.flag.ends_with("-rate") => "1MiB".to_owned(),
             SettingKind::Custom("BYTES") => "4GiB".to_owned(),
             SettingKind::Custom("NETWORKS") => "10.0.0.0/8".to_owned(),
             SettingKind::Custom("ON|OFF") => "on".to_owned(),

@@ -10,7 +10,7 @@ use toml::de::{DeTable, DeValue};
 use super::LineIndex;
 use crate::base::text_encoding;
 use crate::ops::auth::{Token, hash_token};
-use crate::ops::auth_settings::{AuthSettings, NamedToken, PrincipalLimits};
+use crate::ops::auth_settings::{ANONYMOUS, AuthSettings, NamedToken, PrincipalLimits};
 use crate::ops::config::setting::value::{parse_bytes, parse_integer};
 use crate::ops::config::setting::{ConfigError, Setting, Settings, Source};
 use crate::ops::config::unit_warnings::byte_rate_problem;
@@ -19,6 +19,7 @@ use crate::wire::json;
 /// Large enough for a bundle of all public CAs.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const TOKEN_KEYS: &[&str] = &["name", "file", "grants", "publish", "read", "command", "erase", "inspect", "tenant"];
+const LIMIT_KEYS: &[&str] = &["principal", "rate", "byte-rate", "read-rate", "connections", "backpressure"];
 
 type TomlNode<'a> = Spanned<DeValue<'a>>;
 
@@ -37,13 +38,14 @@ pub(super) fn read_auth_table(
     let file = DeTable::parse(text).map_err(|error| ConfigError::new(error.message()))?;
     let Some(auth) = file.get_ref().get("auth") else { return Ok(None) };
     let reader = AuthReader { settings, path, lines: LineIndex::new(text) };
-    let table = reader.read_table(auth, "[auth]", &["token", "jwt", "limit"])?;
+    let table = reader.read_table(auth, "[auth]", &["token", "jwt", "anonymous", "limit"])?;
     let tokens = reader
         .read_list(table.get("token"), "auth.token must be an array of tables; start each entry with [[auth.token]]")?;
     let mut unit_warnings = Vec::new();
     Ok(Some(AuthSettings {
         tokens: tokens.iter().map(|token| reader.read_token(token)).collect::<Result<_, _>>()?,
         issuers: table.get("jwt").map(|jwt| reader.read_issuers(jwt)).transpose()?.unwrap_or_default(),
+        anonymous: table.get("anonymous").map(|anonymous| reader.read_anonymous(anonymous)).transpose()?,
         limits: reader.read_limits(table.get("limit"), &mut unit_warnings)?,
         unit_warnings,
     }))
@@ -73,6 +75,16 @@ impl AuthReader<'_> {
         Ok(NamedToken { name, hash: hash_token(token.as_bytes()), grants })
     }
 
+    /// Returns the `read` list of `[auth.anonymous]` as JSON.
+    fn read_anonymous(&self, node: &TomlNode<'_>) -> Result<String, ConfigError> {
+        const RULE: &str = "[auth.anonymous] needs a list of the sessions or prefixes that are public, such as \
+                            read = [{ filter = { session = \"public/*\" } }]";
+        match self.read_table(node, "[auth.anonymous]", &["read"])?.get("read") {
+            Some(read) if !self.read_list(Some(read), RULE)?.is_empty() => Ok(to_json(read.get_ref())),
+            _ => Err(self.error_at(node, RULE)),
+        }
+    }
+
     /// Reads the `[[auth.limit]]` entries.
     fn read_limits(
         &self,
@@ -86,7 +98,7 @@ impl AuthReader<'_> {
         for entry in
             self.read_list(node, "auth.limit must be an array of tables; start each entry with [[auth.limit]]")?
         {
-            let table = self.read_table(entry, "[[auth.limit]]", &["principal", "rate", "byte-rate", "connections"])?;
+            let table = self.read_table(entry, "[[auth.limit]]", LIMIT_KEYS)?;
             let limit = |key: &str, unit: &str, parse: fn(&str) -> Option<usize>, max: usize| {
                 let read = |node: &TomlNode<'_>| {
                     let problem = || self.error_at(node, &format!("{key} must be from 1 to {max} {unit}"));
@@ -97,18 +109,29 @@ impl AuthReader<'_> {
 
             let events = limit("rate", "events per second", parse_integer, PrincipalLimits::EVENTS_MAX)?;
             let bytes = limit("byte-rate", "bytes per second", parse_bytes, PrincipalLimits::BYTES_MAX)?;
+            let read_bytes = limit("read-rate", "bytes per second", parse_bytes, PrincipalLimits::BYTES_MAX)?;
             let connections =
                 limit("connections", "streams and WebSockets", parse_integer, PrincipalLimits::EVENTS_MAX)?;
+            let switch = |node: &TomlNode<'_>| {
+                node.get_ref().as_bool().ok_or_else(|| self.error_at(node, "backpressure must be true or false"))
+            };
+            let backpressure = table.get("backpressure").map(switch).transpose()?;
             let principal = self.read_string(entry, "principal")?;
-
-            if let Some(rate) = table.get("byte-rate").map(text_of)
-                && let Some(problem) = byte_rate_problem(&rate)
-            {
-                let rate = rate.escape_debug();
-                warnings.push(format!("the byte-rate of auth.limit {principal:?} is {rate}, {problem}"));
+            if principal == ANONYMOUS && backpressure == Some(true) {
+                return Err(self.error_at(entry, "anonymous clients may not slow publishers; remove backpressure"));
             }
 
-            if limits.insert(principal, PrincipalLimits { events, bytes, connections }).is_some() {
+            for key in ["byte-rate", "read-rate"] {
+                if let Some(rate) = table.get(key).map(text_of)
+                    && let Some(problem) = byte_rate_problem(&rate)
+                {
+                    let rate = rate.escape_debug();
+                    warnings.push(format!("the {key} of auth.limit {principal:?} is {rate}, {problem}"));
+                }
+            }
+
+            let entry_limits = PrincipalLimits { events, bytes, read_bytes, connections, backpressure };
+            if limits.insert(principal, entry_limits).is_some() {
                 return Err(self.error_at(entry, "another [[auth.limit]] entry has the same principal; merge the two"));
             }
         }

@@ -1,0 +1,29 @@
+//! Decides what a principal's connection may cost other clients.
+
+use crate::engine::service::{ClientPolicy, ConnId, Outbox};
+use crate::ops::metrics::Endpoint;
+use crate::protocol::principal::Principal;
+use crate::relay::filter::grants::ActivityGrants;
+
+/// Reports the principal of a connection's request to the engine, with its policy.
+pub(in crate::gateway) fn record_principal(
+    out: &mut dyn Outbox,
+    conn: ConnId,
+    principal: &Principal,
+    endpoint: Option<Endpoint>,
+) {
+    // The `read` grants say nothing about the streams of the other protocols.
+    let is_activity_consumer = matches!(endpoint, Some(Endpoint::Stream | Endpoint::Socket));
+    let is_anonymous = principal.is_anonymous();
+    let slows_publishers = !is_anonymous && (!is_activity_consumer || causes_backpressure(principal));
+    out.record_principal(conn, &principal.usage, ClientPolicy { slows_publishers, is_anonymous });
+}
+
+/// Returns whether all publishers are slowed while one of the principal's streams or WebSockets reads too slowly.
+///
+/// A reader of one tenant's events must not slow the other tenants. A token without `read` receives only commands and
+/// replies, which no cursor could recover.
+fn causes_backpressure(principal: &Principal) -> bool {
+    let read = &ActivityGrants::for_principal(principal).read;
+    principal.usage.configured_backpressure().unwrap_or_else(|| read.is_empty() || read.spans_all_publishers())
+}
