@@ -1,6 +1,6 @@
 //! Decides whether an event that `pub --type` builds must be labelled as sensitive.
 //!
-//! A relay removes content for a consumer only if the event's `capture` label is above the consumer's ceiling.
+//! A ceiling that a consumer asks for removes content only if the event's `capture` label is above that ceiling.
 
 use crate::relay::capture::sensitive_fields;
 use crate::wire::json::{Value, unescape};

@@ -32,7 +32,7 @@ pub(crate) struct Lowering {
 struct OpenContainer {
     container: JsonContainerScan,
     rule: FieldRule,
-    /// Whether the envelope's `capture`, or an object's prompt or label, has been handled.
+    /// Whether the envelope's `capture`, or an object's prompt or label, needs no further replacement.
     has_written: bool,
 }
 
@@ -86,7 +86,7 @@ impl Lowering {
     pub(crate) fn begin(event: &Event<'_>, level: Capture, out: &mut Vec<u8>) -> Self {
         let fields = if level == Capture::None { None } else { sensitive_fields(event.kind()) };
         let container = JsonContainerScan::start_and_write_opening_bracket(event.raw_text(), 0, out);
-        let envelope = OpenContainer { container, rule: FieldRule::Envelope, has_written: false };
+        let envelope = OpenContainer { container, rule: FieldRule::Envelope, has_written: event.capture() <= level };
         Self { level, fields, stack: vec![envelope], walking: None }
     }
 
@@ -180,7 +180,7 @@ impl Lowering {
                     _ => skip,
                 },
                 ("data", Some(_)) => PartAction::Inside(FieldRule::Object("")),
-                ("capture", _) => {
+                ("capture", _) if !level.has_written => {
                     level.has_written = true;
                     PartAction::Walk(ValueAction::Replaced)
                 }

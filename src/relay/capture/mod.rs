@@ -3,17 +3,19 @@
 //!
 //! [`lower`] edits the event's text without building a tree or parsing numbers, so the bytes it keeps cannot change.
 //! The result is a valid event. Its level is `none` or `metadata`, because a relay cannot guarantee that text is
-//! redacted.
+//! redacted. A label that is already that low stays as it is, so an event with nothing to remove keeps all its bytes.
 //!
 //! Invariant: the output is no longer than the input plus the values that replace prompts and labels, each written once
 //! per object, and the `capture` member.
 
 mod allowed_fields;
+mod ceiling;
 mod json_container_copy;
 mod level_lowering;
 mod payload_rules;
 mod sensitive_fields;
 
+pub(crate) use ceiling::{Ceiling, trusts_labels};
 pub(crate) use level_lowering::Lowering;
 #[cfg(any(test, feature = "client"))]
 pub(crate) use sensitive_fields::sensitive_fields;
@@ -32,21 +34,17 @@ pub enum Lowered {
     Rewritten(Capture),
 }
 
-/// Returns the level at which an event of level `capture` is delivered under `ceiling`.
-#[must_use]
-pub(crate) fn delivered_level(capture: Capture, ceiling: Capture) -> Capture {
-    if capture <= ceiling { capture } else { ceiling.min(Capture::Metadata) }
+/// Appends a copy of `event` without the content above `ceiling` to `out`, unless its label is within the ceiling.
+pub fn lower(event: &Event<'_>, ceiling: Capture, out: &mut Vec<u8>) -> Lowered {
+    let Some(level) = Ceiling::asked(ceiling).lowered_level(event) else { return Lowered::Unchanged };
+    lower_to_level(event, level, out);
+    Lowered::Rewritten(level)
 }
 
-/// Appends a copy of `event` without the content above `ceiling` to `out`, unless the event is within the ceiling.
-pub fn lower(event: &Event<'_>, ceiling: Capture, out: &mut Vec<u8>) -> Lowered {
-    let level = delivered_level(event.capture(), ceiling);
-    if level == event.capture() {
-        return Lowered::Unchanged;
-    }
+/// Appends a copy of `event` without the content above `level` to `out`, whatever its label says.
+pub(crate) fn lower_to_level(event: &Event<'_>, level: Capture, out: &mut Vec<u8>) {
     let mut all = usize::MAX;
     Lowering::begin(event, level, out).walk(event, &mut all, out);
-    Lowered::Rewritten(level)
 }
 
 fn write_capture_level_json(level: Capture, out: &mut Vec<u8>) {

@@ -1,7 +1,7 @@
 //! The sensitive payload fields of each registered event type (docs/reference/protocol-activity.md §5).
 //!
 //! A path joins member names with dots; `[]` means each item of an array. Unlisted fields are of level `metadata`. An
-//! unlisted type loses its whole payload when it is lowered, unless it has an allow-list (`allowed_fields.rs`).
+//! unlisted type loses its whole payload when its label is lowered, unless it has an allow-list (`allowed_fields.rs`).
 //!
 //! Invariants: the types are sorted, and no path of a type is nested in another.
 

@@ -56,7 +56,9 @@ fn a_redacted_ceiling_lowers_a_full_event_to_metadata() {
         (Metadata, None, None),
         (None, None, None),
     ] {
-        assert_eq!(delivered_level(capture, ceiling), reached, "{capture:?} under {ceiling:?}");
+        let text = event_json("run.started", &format!(r#""capture":"{}""#, capture.as_str()));
+        let lowered = with_parsed_event(text.as_bytes(), |event| Ceiling::asked(ceiling).lowered_level(&event));
+        assert_eq!(lowered.unwrap_or(capture), reached, "{capture:?} under {ceiling:?}");
     }
 }
 
@@ -402,7 +404,13 @@ proptest! {
         prop_assert_eq!(&apply_ceiling_to_json(&once, Capture::Metadata).0, &Lowered::Unchanged);
         // Lowering is idempotent, even if the result is relabelled `full`.
         let again = once.replacen("\"capture\":\"metadata\"", "\"capture\":\"full\"", 1);
-        prop_assert_eq!(apply_ceiling_to_json(&again, Capture::Metadata).1, once);
+        prop_assert_eq!(&apply_ceiling_to_json(&again, Capture::Metadata).1, &once);
+        // A grant removes the same content from an event that is labelled `metadata`, and nothing from the result.
+        for labelled in [&text.replacen("\"capture\":\"full\"", "\"capture\":\"metadata\"", 1), &once] {
+            let mut out = Vec::new();
+            with_parsed_event(labelled.as_bytes(), |event| lower_to_level(&event, Capture::Metadata, &mut out));
+            prop_assert_eq!(&String::from_utf8(out).unwrap(), &once);
+        }
     }
 }
 

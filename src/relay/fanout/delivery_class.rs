@@ -23,6 +23,7 @@ use crate::limits::QueueShare;
 use crate::protocol::broadcast_group::{BroadcastGroup, GroupFlushResult, GroupMember};
 use crate::protocol::transport_binding::Binding;
 
+use crate::relay::capture::Ceiling;
 use crate::relay::cursor::CursorScope;
 use crate::relay::event::{Capture, Event, Position};
 use crate::relay::fanout::positions::PositionLog;
@@ -30,6 +31,7 @@ use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
 use crate::relay::frames::EventArrival;
 use crate::relay::mail::SubRef;
+use crate::relay::viewer_counts::ViewerCounts;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ClassKey {
@@ -39,6 +41,8 @@ pub(crate) struct ClassKey {
     pub(crate) binding: Binding,
     /// The scope that follows from the filter, or `None` for a class without cursors.
     pub(crate) cursors: Option<CursorScope>,
+    /// Whether the consumers' `closing` frames list the positions that they were sent.
+    pub(crate) logs_positions: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -93,16 +97,20 @@ impl DeliveryClass {
         &self.key
     }
 
+    pub(super) fn subscription_count(&self) -> u32 {
+        self.subscriptions
+    }
+
     pub(super) fn whole_session(&self) -> Option<&Arc<str>> {
         self.whole_session.as_ref()
     }
 
     /// Returns the capture ceiling at which the class receives an event, or `None` if the event does not match.
     #[inline]
-    pub(super) fn ceiling_if_matches(&self, event: &Event<'_>) -> Option<Capture> {
+    pub(super) fn ceiling_if_matches(&self, event: &Event<'_>) -> Option<Ceiling> {
         let ClassKey { filter, ceiling, .. } = &self.key;
         match self.whole_session.as_deref() {
-            Some(session) => (event.session() == Some(session)).then_some(*ceiling),
+            Some(session) => (event.session() == Some(session)).then_some(Ceiling::asked(*ceiling)),
             None => filter.matches(event).then(|| filter.granted_capture_ceiling(event, *ceiling)),
         }
     }
@@ -185,7 +193,7 @@ impl DeliveryClasses {
             + memory_footprint::allocation_bytes(ORIGINS_CAPACITY * size_of::<EventOrigin>())
             + memory_footprint::allocation_bytes(size_of::<PositionLog<Arc<str>>>());
         let owners = if cores > 1 { Index::<CoreId>::footprint_on_all_owners(filter, cores) } else { 0 };
-        FIXED + filter.footprint() + Index::<ClassId>::footprint(filter) + owners
+        FIXED + filter.footprint() + Index::<ClassId>::footprint(filter) + ViewerCounts::footprint(filter) + owners
     }
 
     /// Adds a subscription to the class for `key`. Returns the class, and its filter if that is new on this core.
@@ -197,7 +205,7 @@ impl DeliveryClasses {
             return (id, None);
         }
 
-        let log = (key.binding == Binding::WebSocket).then(|| Box::new(PositionLog::new(sessions_max)));
+        let log = key.logs_positions.then(|| Box::new(PositionLog::new(sessions_max)));
         let footprint = Self::footprint(&key.filter, cores);
         self.bytes += footprint;
         self.restricted += usize::from(key.filter.grants().is_some());
@@ -402,7 +410,7 @@ mod tests {
 
     fn class_key(filter: &str) -> ClassKey {
         let filter = Arc::new(Filter::parse(filter.as_bytes(), 100).unwrap());
-        ClassKey { filter, ceiling: Capture::Full, binding: Binding::WebSocket, cursors: None }
+        ClassKey { filter, ceiling: Capture::Full, binding: Binding::WebSocket, cursors: None, logs_positions: true }
     }
 
     #[test]

@@ -16,8 +16,9 @@ use crate::protocol::broadcast_group::GroupMember;
 use crate::protocol::inbound_queue::IterationBudget;
 use crate::protocol::transport_binding::Binding;
 
+use crate::relay::capture::Ceiling;
 use crate::relay::cursor::CursorScope;
-use crate::relay::event::{Capture, Event, Position};
+use crate::relay::event::{Event, Position};
 use crate::relay::fanout::consumer::queue_limit_for;
 use crate::relay::fanout::consumers::Consumers;
 use crate::relay::fanout::delivery_class::{ClassId, ClassKey, EventOrigin};
@@ -29,7 +30,7 @@ use crate::relay::mail::{FanoutBatch, SubRef};
 struct IndividualMatch {
     conn: ConnId,
     sub: SubRef,
-    ceiling: Capture,
+    ceiling: Ceiling,
     /// Whether the subscription has pending gap checks, one of which this event may resolve.
     has_gap_checks: bool,
     /// For a cursor subscription, its scope and whether it is live. Only then may its events carry a cursor.
@@ -315,7 +316,7 @@ pub(crate) fn continue_redaction(
         consumers.delivery_classes().class(id).is_none_or(|class| {
             let ClassKey { filter, ceiling, .. } = class.key();
             let ceiling = filter.granted_capture_ceiling(&event, *ceiling);
-            event.capture() <= ceiling
+            ceiling.lowered_level(&event).is_none()
                 || !filter.matches(&event)
                 || frames.continue_capture_lowering(arrived, &event, ceiling, &mut bytes)
         })
@@ -333,7 +334,7 @@ fn deliver_command_to_non_targets(
     except: ConnId,
 ) {
     let Some(class) = consumers.delivery_classes().class(id) else { return };
-    let &ClassKey { ref filter, ceiling, binding, cursors } = class.key();
+    let &ClassKey { ref filter, ceiling, binding, cursors, .. } = class.key();
     let ceiling = filter.granted_capture_ceiling(event, ceiling);
 
     // The flush may turn members into individuals, which must get the command too.

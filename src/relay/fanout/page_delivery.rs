@@ -11,13 +11,16 @@ use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::core_ownership::Owners;
 use crate::protocol::transport_binding::Binding;
+use crate::relay::capture::Ceiling;
 use crate::relay::cursor::{CursorScope, GapReason, LiveCursor};
 use crate::relay::event::{Capture, Event, Outline, Parser, Position, Scope};
 use crate::relay::fanout::consumer::Consumer;
 use crate::relay::fanout::consumers::Consumers;
+use crate::relay::fanout::delivery_class::ClassId;
 use crate::relay::fanout::replay_dedup::{EventOrder, ReplayDedup};
+use crate::relay::fanout::replayed_events::ReplayedEventCache;
 use crate::relay::fanout::subscription::{PendingGap, Subscription};
-use crate::relay::filter::grants::GrantList;
+use crate::relay::filter::Filter;
 use crate::relay::frames::{FrameEncoder, append_frame, cursor, message};
 use crate::relay::mail::SubRef;
 use crate::relay::mail::replay_page::{Page, PageItem, SessionGapState};
@@ -44,6 +47,7 @@ pub(super) struct PageDelivery<'a> {
     sub: SubRef,
     conn: ConnId,
     binding: Binding,
+    logs_positions: bool,
     ceiling: Capture,
     cursors: bool,
     /// The consumer's cursor, if this page can advance it.
@@ -53,12 +57,14 @@ pub(super) struct PageDelivery<'a> {
     covered: u64,
     /// Bytes of events queued since the last cursor.
     uncovered_bytes: usize,
-    /// The subscriber's read grants, which may lower the ceiling of each event.
-    grants: Option<GrantList>,
+    /// The filter has the subscriber's read grants, which may lower the ceiling of each event.
+    filter: Arc<Filter>,
     /// The events that the connection's other subscriptions deliver, by owner. `None` if it has no other.
     coverage: Option<BTreeMap<CoreId, ReplayDedup>>,
     /// Whether events need no check for duplicates or grants, and so may be framed without parsing.
     plain: bool,
+    /// The subscription's class, if it has other subscriptions and alone decides what this one gets of an event.
+    shared_class: Option<ClassId>,
     session: &'a str,
     note: SessionGapState,
     /// The session's interned name, if its positions are logged.
@@ -92,21 +98,25 @@ impl<'a> PageDelivery<'a> {
         let class = subscription.delivery_class_id();
         let (cursor, uncovered_bytes) = subscription.replay_cursor(consumers.cursor());
 
+        let has_peers = consumers.delivery_classes().class(class)?.subscription_count() > 1;
         let key = consumers.delivery_classes().class(class)?.key();
         let ceiling = key.ceiling;
         let cursors = key.cursors.is_some();
-        let grants = key.filter.grants().cloned();
+        let filter = Arc::clone(&key.filter);
         let cursor_scope = consumers.cursor_scope(conn);
 
         let consumer = consumers.subscriptions_mut().consumer_mut(conn)?;
         let binding = consumer.transport_binding();
+        let logs_positions = consumer.logs_positions();
         let alone = consumer.subscriptions().len() == 1;
         if consumer.has_unreported_drops() {
             // Live events of other subscriptions were dropped since the page was requested.
             consumer.push_dropped_notice(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
 
-        let plain = alone && consumer.delivered_commands().is_none() && grants.is_none();
+        let has_no_duplicates = alone && consumer.delivered_commands().is_none();
+        let plain = has_no_duplicates && !filter.is_limited_by_grants();
+        let shared_class = (has_no_duplicates && has_peers).then_some(class);
         let coverage = (!alone).then(BTreeMap::new);
         let session = "";
         let note = SessionGapState::default();
@@ -123,15 +133,17 @@ impl<'a> PageDelivery<'a> {
             sub,
             conn,
             binding,
+            logs_positions,
             ceiling,
             cursors,
             cursor,
             cursor_scope,
             covered: 0,
             uncovered_bytes,
-            grants,
+            filter,
             coverage,
             plain,
+            shared_class,
             session,
             note,
             interned_name,
@@ -142,6 +154,7 @@ impl<'a> PageDelivery<'a> {
     pub(super) fn queue_page_frames(
         &mut self,
         frames: &mut FrameEncoder,
+        cache: &mut ReplayedEventCache,
         parser: &mut Parser,
         metrics: &CoreMetrics,
     ) -> usize {
@@ -173,7 +186,7 @@ impl<'a> PageDelivery<'a> {
                     let is_covered =
                         matches!(page.items.get(index + 1), Some(PageItem::Covered(until)) if *until == arrival);
                     let event = PageEvent { raw: page.item_bytes(raw), position, outline, stored, is_covered };
-                    if self.write_event(frames, parser, event) {
+                    if self.write_event(frames, cache, parser, event) {
                         metrics.deliveries.increment();
                     }
                 }
@@ -223,8 +236,7 @@ impl<'a> PageDelivery<'a> {
     fn switch_to_session(&mut self, session: &'a str, note: SessionGapState) {
         self.session = session;
         self.note = note;
-        self.interned_name =
-            (self.binding == Binding::WebSocket).then(|| self.consumers.interned_session_name(session));
+        self.interned_name = self.logs_positions.then(|| self.consumers.interned_session_name(session));
         if !self.plain {
             self.owner = self.owners.owner_of(session);
         }
@@ -235,7 +247,13 @@ impl<'a> PageDelivery<'a> {
     }
 
     /// Appends an event's frame to `pending`, unless it is a duplicate or not permitted. Returns whether it did.
-    fn write_event(&mut self, frames: &mut FrameEncoder, parser: &mut Parser, event: PageEvent<'_>) -> bool {
+    fn write_event(
+        &mut self,
+        frames: &mut FrameEncoder,
+        cache: &mut ReplayedEventCache,
+        parser: &mut Parser,
+        event: PageEvent<'_>,
+    ) -> bool {
         let PageEvent { raw, position, outline, stored, is_covered } = event;
         if self.consumers.subscriptions().get(self.sub).is_some_and(|sub| sub.pending_gap_checks() > 0) {
             self.push_pending_frames();
@@ -243,37 +261,32 @@ impl<'a> PageDelivery<'a> {
         }
 
         let begun = self.pending.len();
-        let cursor_framing = match self.binding {
-            Binding::Stream(framing) if self.cursors => Some(framing),
-            _ => None,
-        };
-        let carries_cursor = is_covered && cursor_framing.is_some() && self.cursor.is_some();
+        let carries_cursor = is_covered && self.cursor_framing().is_some() && self.cursor.is_some();
         let id = if carries_cursor { Some(stored.arrival) } else { None };
 
-        let can_send_unparsed = self.plain && outline.capture <= self.ceiling;
-        match (outline.kind(raw), cursor_framing) {
-            (Some(_), Some(framing)) if can_send_unparsed => self.append_cursor_event(framing, id, raw),
-            (Some(kind), None) if can_send_unparsed => {
-                append_frame(self.pending, self.binding, position.map(|at| (self.session, at)), kind, raw);
+        let known_text = if self.plain && outline.capture <= self.ceiling {
+            Some(raw)
+        } else {
+            self.shared_class.and_then(|class| cache.get(class, stored.arrival, raw))
+        };
+        if let Some((kind, text)) = outline.kind(raw).zip(known_text) {
+            self.append_event(id, position.map(|at| (self.session, at)), kind, text);
+        } else {
+            let Ok(event) = parser.parse(raw) else { return false };
+            let others = self.coverage.as_mut().and_then(|others| others.get_mut(&self.owner));
+            if others.is_some_and(|others| others.is_duplicate(self.consumers, &event, stored))
+                || self.is_command_routed_to_this_consumer(&event, stored.arrival)
+            {
+                return false;
             }
-            _ => {
-                let Ok(event) = parser.parse(raw) else { return false };
-                let others = self.coverage.as_mut().and_then(|others| others.get_mut(&self.owner));
-                if others.is_some_and(|others| others.is_duplicate(self.consumers, &event, stored))
-                    || self.is_command_routed_to_this_consumer(&event, stored.arrival)
-                {
-                    return false;
-                }
 
-                let granted = self.grants.as_ref().map_or(Some(Capture::Full), |grants| grants.capture_ceiling(&event));
-                let Some(granted) = granted else { return false };
-                frames.reset_for_new_event(None);
-                let ceiling = self.ceiling.min(granted);
-                match cursor_framing {
-                    Some(framing) => self.append_cursor_event(framing, id, frames.event_json(&event, ceiling)),
-                    None => frames.append(self.pending, &event, self.binding, ceiling),
-                }
+            let Some(granted) = self.filter.granted_level(&event) else { return false };
+            frames.reset_for_new_event(None);
+            let text = frames.event_json(&event, Ceiling::new(self.ceiling, granted));
+            if let Some(class) = self.shared_class {
+                cache.insert(class, stored.arrival, raw, text);
             }
+            self.append_event(id, event.session().zip(event.position()), event.kind(), text);
         }
 
         let len = message::length_as_u32(self.pending.get(begun..).unwrap_or_default());
@@ -291,8 +304,19 @@ impl<'a> PageDelivery<'a> {
         true
     }
 
-    /// Appends the SSE message of a cursor subscription's event. Its id is the cursor that covers `arrival`, if given.
-    fn append_cursor_event(&mut self, framing: StreamFraming, arrival: Option<u64>, data: &[u8]) {
+    /// Returns the framing of an SSE stream with cursors.
+    fn cursor_framing(&self) -> Option<StreamFraming> {
+        match self.binding {
+            Binding::Stream(framing) if self.cursors => Some(framing),
+            _ => None,
+        }
+    }
+
+    /// Appends an event's frame. On an SSE stream with cursors, its id is the cursor that covers `arrival`, if given.
+    fn append_event(&mut self, arrival: Option<u64>, at: Option<(&str, Position)>, kind: &str, data: &[u8]) {
+        let Some(framing) = self.cursor_framing() else {
+            return append_frame(self.pending, self.binding, at, kind, data);
+        };
         let id = self.cursor.as_mut().zip(arrival).map(|(cursor, arrival)| {
             advance_owner_cursors(cursor, &self.scope, arrival);
             cursor.text(self.cursor_scope)
@@ -323,8 +347,7 @@ impl<'a> PageDelivery<'a> {
         if known == Some(earliest) {
             return;
         }
-        if self.grants.as_ref().is_none_or(|grants| visibility::grants_reveal_session(grants, session, self.note.agent))
-        {
+        if visibility::filter_reveals_session(&self.filter, session, self.note.agent) {
             self.consumers.send_replay_exhausted(self.out, sub, session, earliest);
         } else {
             self.consumers.defer_gap_notice(self.out, sub, session, earliest);

@@ -180,7 +180,7 @@ fn a_subscription_gets_an_event_at_the_highest_ceiling_of_its_matching_read_gran
         let ceilings = ["a", "b"].map(|name| {
             let event = format!(r#""type":"tool.a","session":"{name}","agent":"{name}","seq":1"#);
             with_event_from_members(&event, |event| {
-                filter.matches(&event).then(|| filter.granted_capture_ceiling(&event, ceiling))
+                filter.matches(&event).then(|| filter.granted_capture_ceiling(&event, ceiling).level())
             })
         });
         assert_eq!(ceilings, expected, "{entries}");

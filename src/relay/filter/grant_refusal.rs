@@ -53,7 +53,7 @@ fn explain(refusal: &str, name: &str, grant: &GrantList, event: &Event<'_>, kind
 /// Returns the names of the attributes whose rules in `entry` the event does not satisfy.
 fn failed_attributes<'a>(entry: &'a GrantEntry, event: &'a Event<'_>, kind: &str) -> impl Iterator<Item = &'a str> {
     // This pattern has no `..`, so that a new rule cannot go unexplained. A grant's own filter has no `grants`.
-    let Filter { severities, captures, epochs, kinds, texts, extensions, grants: _ } = &entry.filter;
+    let Filter { severities, captures, epochs, kinds, texts, extensions, grants: _, uniform_grant: _ } = &entry.filter;
 
     let fixed = [
         ("session", entry.sessions.as_ref().is_none_or(|any| event.session().is_some_and(|name| any.contains(name)))),

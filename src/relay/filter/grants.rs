@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock};
 use super::{Filter, NamePatterns, Scalars, contains_text, parse};
 use crate::ops::cells::{key_of_prefix, key_of_session};
 use crate::protocol::principal::Principal;
+use crate::relay::capture::trusts_labels;
 use crate::relay::event::{Attribute, Capture, DISMISSAL_EXTENSION, Event, Severity};
 use crate::wire::json::{Kind, Value};
 
@@ -81,8 +82,16 @@ impl ActivityGrants {
         let commanded = self.command.0.iter().map(|entry| {
             // Rules on a command's type or levels do not limit which sessions it can target. If the entry has a session
             // rule, all its other rules are ignored too.
-            let Filter { texts, extensions, severities: _, captures: _, epochs: _, kinds: _, grants: _ } =
-                &entry.filter;
+            let Filter {
+                texts,
+                extensions,
+                severities: _,
+                captures: _,
+                epochs: _,
+                kinds: _,
+                grants: _,
+                uniform_grant: _,
+            } = &entry.filter;
             let mut filter = Filter::everything();
             if entry.sessions.is_none() {
                 filter.texts = texts.clone();
@@ -178,10 +187,15 @@ impl GrantList {
     }
 
     pub(crate) fn parse_read_grants(value: Value<'_>) -> Result<Self, String> {
-        Self::parse(value, GrantEntry::parse_read_grant)
+        Self::parse_read_grants_with_default_ceiling(value, Capture::Full)
     }
 
-    fn parse(value: Value<'_>, entry: fn(Value<'_>) -> Result<GrantEntry, String>) -> Result<Self, String> {
+    /// Parses a `read` member in which an entry without `capture` has the ceiling `default`. `true` allows everything.
+    pub(crate) fn parse_read_grants_with_default_ceiling(value: Value<'_>, default: Capture) -> Result<Self, String> {
+        Self::parse(value, |entry| GrantEntry::parse_read_grant(entry, default))
+    }
+
+    fn parse(value: Value<'_>, entry: impl Fn(Value<'_>) -> Result<GrantEntry, String>) -> Result<Self, String> {
         match value.kind {
             Kind::True => Ok(Self(Arc::new([GrantEntry::unrestricted()]))),
             Kind::False => Ok(Self::default()),
@@ -196,6 +210,21 @@ impl GrantList {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns whether every entry is limited to sessions or prefixes, which is also true of an empty list. The prefix
+    /// `*` matches every session, so it is not a limit.
+    pub(crate) fn is_limited_to_sessions(&self) -> bool {
+        self.0.iter().all(|entry| entry.sessions.as_ref().is_some_and(|any| !any.has_prefix_of("")))
+    }
+
+    /// Returns whether an entry covers all publishers, because it selects events at most by their type or levels.
+    pub(crate) fn spans_all_publishers(&self) -> bool {
+        self.0.iter().any(|GrantEntry { sessions, filter, .. }| {
+            sessions.as_ref().is_none_or(|any| any.has_prefix_of(""))
+                && filter.texts.is_empty()
+                && filter.extensions.is_empty()
+        })
     }
 
     pub(crate) fn allows_event(&self, event: &Event<'_>) -> bool {
@@ -296,11 +325,15 @@ impl GrantList {
 
     /// Limits a subscription's filter and ceiling to these grants.
     pub(crate) fn restrict_filter_and_ceiling(&self, filter: &mut Filter, ceiling: &mut Capture) {
-        *ceiling = self.0.iter().map(|entry| entry.ceiling).max().unwrap_or(Capture::None).min(*ceiling);
-        let is_unrestricted =
-            |entry: &GrantEntry| entry.sessions.is_none() && entry.filter.is_everything() && entry.ceiling >= *ceiling;
-        if !self.0.iter().any(is_unrestricted) {
-            filter.grants = Some(self.clone());
+        let highest = self.0.iter().map(|entry| entry.ceiling).max().unwrap_or(Capture::None);
+        *ceiling = highest.min(*ceiling);
+
+        // Events need no check against the entries if one of them matches every event, and no other adds content.
+        let unrestricted = self.0.iter().filter(|entry| entry.sessions.is_none() && entry.filter.is_everything());
+        match unrestricted.map(|entry| entry.ceiling).max() {
+            Some(level) if trusts_labels(level) && level >= *ceiling => {}
+            Some(level) if level == highest => filter.uniform_grant = level,
+            _ => filter.grants = Some(self.clone()),
         }
     }
 
@@ -345,7 +378,7 @@ impl GrantEntry {
         })
     }
 
-    fn parse_read_grant(value: Value<'_>) -> Result<Self, String> {
+    fn parse_read_grant(value: Value<'_>, default_ceiling: Capture) -> Result<Self, String> {
         const RULE: &str =
             "each entry of this grant must be an object with only the keys filter and capture, each at most once";
         let mut entry = None;
@@ -363,7 +396,7 @@ impl GrantEntry {
                 _ => return Err(RULE.to_owned()),
             }
         }
-        Ok(Self { ceiling: ceiling.unwrap_or(Capture::Full), ..entry.unwrap_or_else(Self::unrestricted) })
+        Ok(Self { ceiling: ceiling.unwrap_or(default_ceiling), ..entry.unwrap_or_else(Self::unrestricted) })
     }
 
     /// Parses a filter, and refuses the mistakes that a subscription's filter tolerates.
@@ -419,7 +452,7 @@ fn is_filter_superset(wide: &Filter, narrow: &Filter) -> bool {
 
 fn is_superset_ignoring_text_rules(wide: &Filter, narrow: &Filter) -> bool {
     // This pattern has no `..`, because an ignored member would widen a grant. A grant's own filter has no `grants`.
-    let Filter { severities, captures, epochs, kinds, extensions, texts: _, grants: _ } = wide;
+    let Filter { severities, captures, epochs, kinds, extensions, texts: _, grants: _, uniform_grant: _ } = wide;
 
     let scalars = |any: &Scalars, some: &Scalars| {
         contains_all(&any.texts, &some.texts)
@@ -486,6 +519,19 @@ mod tests {
                     "{wide} {narrow}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn grants_are_limited_to_sessions_only_if_every_entry_excludes_some() {
+        for (entries, expected) in [
+            ("", true),
+            (r#"{"session":["a","b/*"]},{"session":{"exact":"*"},"agent":"a"}"#, true),
+            (r#"{"session":"a"},{"agent":"a"}"#, false),
+            (r#"{"session":["a","*"]}"#, false),
+            ("{}", false),
+        ] {
+            assert_eq!(parse_grant_list(entries).is_limited_to_sessions(), expected, "{entries}");
         }
     }
 

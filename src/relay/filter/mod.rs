@@ -23,6 +23,7 @@ mod parse;
 use std::sync::Arc;
 
 use self::grants::GrantList;
+use super::capture::Ceiling;
 use super::event::{Attribute, Capture, Event, Scalar};
 use crate::base::memory_footprint;
 use crate::protocol::core_ownership::{CoreMask, Owners};
@@ -72,6 +73,8 @@ pub struct Filter {
     extensions: Box<[(Arc<str>, Scalars)]>,
     /// The subscriber's read grants. An event must also match one of them.
     grants: Option<GrantList>,
+    /// `none` or `metadata` if the subscriber may read every event, but only at that level. Otherwise `full`.
+    uniform_grant: Capture,
 }
 
 /// An any-of list of names and prefixes: a filter's rule for `type`, or a grant's rule for `session`.
@@ -102,13 +105,14 @@ impl Filter {
             texts: Box::default(),
             extensions: Box::default(),
             grants: None,
+            uniform_grant: Capture::Full,
         }
     }
 
-    /// Returns whether the filter is equivalent to `{}`.
+    /// Returns whether the filter matches the same events as `{}`.
     #[must_use]
     pub(crate) fn is_everything(&self) -> bool {
-        *self == Self::everything()
+        *self == Self { uniform_grant: self.uniform_grant, ..Self::everything() }
     }
 
     /// Returns the canonical filter that matches no event.
@@ -159,10 +163,21 @@ impl Filter {
             && self.grants.as_ref().is_none_or(|grants| grants.allows_event(event))
     }
 
-    /// Lowers a subscription's ceiling to what its grants allow for a matching event.
+    /// Combines a subscription's ceiling with what its grants allow for a matching event.
     #[inline]
-    pub(crate) fn granted_capture_ceiling(&self, event: &Event<'_>, asked: Capture) -> Capture {
-        self.grants.as_ref().map_or(asked, |grants| grants.capture_ceiling(event).unwrap_or(Capture::None).min(asked))
+    pub(crate) fn granted_capture_ceiling(&self, event: &Event<'_>, asked: Capture) -> Ceiling {
+        Ceiling::new(asked, self.granted_level(event).unwrap_or(Capture::None))
+    }
+
+    /// Returns the highest capture level that the grants allow for an event, or `None` if they do not allow the event.
+    #[inline]
+    pub(crate) fn granted_level(&self, event: &Event<'_>) -> Option<Capture> {
+        self.grants.as_ref().map_or(Some(self.uniform_grant), |grants| grants.capture_ceiling(event))
+    }
+
+    /// Returns whether the grants may withhold an event, or content of an event whose label is within the ceiling.
+    pub(crate) fn is_limited_by_grants(&self) -> bool {
+        self.grants.is_some() || self.uniform_grant != Capture::Full
     }
 
     pub(crate) fn grants(&self) -> Option<&GrantList> {
@@ -192,7 +207,7 @@ impl Filter {
         lists.clone().all(|any| any.is_some()).then_some(names)
     }
 
-    /// Returns a session's name if the filter matches all events of that session and no others.
+    /// Returns a session's name if the filter matches all events of that session and no others, and no grant limits it.
     pub(crate) fn whole_session(&self) -> Option<&Arc<str>> {
         let Self {
             severities: SEVERITIES_ALL,
@@ -202,6 +217,7 @@ impl Filter {
             texts,
             extensions,
             grants: None,
+            uniform_grant: Capture::Full,
         } = self
         else {
             return None;

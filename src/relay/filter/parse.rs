@@ -189,6 +189,7 @@ impl FilterBuilder {
             texts,
             extensions: self.extensions.into_iter().collect(),
             grants: None,
+            uniform_grant: Capture::Full,
         }
     }
 }

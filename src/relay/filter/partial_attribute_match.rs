@@ -34,7 +34,7 @@ impl Filter {
     /// Returns which events with these attributes satisfy the filter and its grants.
     pub(crate) fn match_known_attributes(&self, known: KnownAttributes<'_>) -> GroupMatch {
         // This pattern has no `..`, because an index would return events that an ignored member excludes.
-        let Self { severities, captures, epochs, kinds, texts, extensions, grants } = self;
+        let Self { severities, captures, epochs, kinds, texts, extensions, grants, uniform_grant: _ } = self;
 
         let levels = match known.levels {
             Some((severity, capture)) if severities >> severity & captures >> capture & 1 == 0 => GroupMatch::None,

@@ -14,7 +14,7 @@ use crate::protocol::transport_binding::{BINDINGS, Binding};
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::sse::EventId;
 
-use super::capture::{self, Lowering};
+use super::capture::{self, Ceiling, Lowering};
 use super::cursor::CursorScope;
 use super::event::{Capture, Event, Position, Scope, Severity};
 
@@ -61,6 +61,22 @@ impl LoweredForm {
 /// An event's owner core and arrival number.
 pub(crate) type EventArrival = (CoreId, u64);
 
+/// What tells apart the frames of one event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct FrameKey {
+    buffer: OutputBuffer,
+    binding: Binding,
+    has_cursor: bool,
+    /// See [`Ceiling::level_despite_label`].
+    level_despite_label: Option<Capture>,
+}
+
+impl FrameKey {
+    fn new(buffer: OutputBuffer, binding: Binding, has_cursor: bool, event: &Event<'_>, ceiling: Ceiling) -> Self {
+        Self { buffer, binding, has_cursor, level_despite_label: ceiling.level_despite_label(event.capture()) }
+    }
+}
+
 /// An encoder that caches the current event's frames and reuses its buffers.
 #[derive(Debug, Default)]
 pub(crate) struct FrameEncoder {
@@ -70,8 +86,8 @@ pub(crate) struct FrameEncoder {
     /// The event that `continue_capture_lowering` is lowering.
     prepared: Option<EventArrival>,
     runs: [[Option<Run>; CEILINGS]; BINDINGS],
-    /// The event's frames for SSE cursor subscriptions, by buffer, by framing and by whether they carry a cursor.
-    cursor_runs: Vec<((OutputBuffer, StreamFraming, bool), Run)>,
+    /// The event's frames for SSE cursor subscriptions, and for clients whose grant overrides its label.
+    other_runs: Vec<(FrameKey, Run)>,
 }
 
 impl FrameEncoder {
@@ -83,7 +99,7 @@ impl FrameEncoder {
             self.to_metadata.clear();
         }
         self.runs = [[None; CEILINGS]; BINDINGS];
-        self.cursor_runs.clear();
+        self.other_runs.clear();
     }
 
     /// Continues lowering an event to `ceiling` within `budget`. Returns whether it is done. The result is kept only if
@@ -92,7 +108,7 @@ impl FrameEncoder {
         &mut self,
         arrived: EventArrival,
         event: &Event<'_>,
-        ceiling: Capture,
+        ceiling: Ceiling,
         budget: &mut usize,
     ) -> bool {
         if self.prepared != Some(arrived) {
@@ -111,14 +127,11 @@ impl FrameEncoder {
         form.is_complete
     }
 
-    /// Returns the cache slot and level for `ceiling`, or `None` if the event is within it.
-    fn cache_slot_for_ceiling(&mut self, event: &Event<'_>, ceiling: Capture) -> Option<(&mut LoweredForm, Capture)> {
-        match ceiling {
-            _ if event.capture() <= ceiling => None,
-            Capture::None => Some((&mut self.to_none, Capture::None)),
-            // A relay cannot guarantee that text is redacted, so `full` under a `redacted` ceiling becomes `metadata`.
-            _ => Some((&mut self.to_metadata, Capture::Metadata)),
-        }
+    /// Returns the cache slot and level for `ceiling`, or `None` if the event is delivered as received.
+    #[inline]
+    fn cache_slot_for_ceiling(&mut self, event: &Event<'_>, ceiling: Ceiling) -> Option<(&mut LoweredForm, Capture)> {
+        let level = ceiling.lowered_level(event)?;
+        Some((if level == Capture::None { &mut self.to_none } else { &mut self.to_metadata }, level))
     }
 
     /// Returns the event's shared frame for this binding and ceiling, writing it on first use.
@@ -127,16 +140,45 @@ impl FrameEncoder {
         out: &mut dyn Outbox,
         event: &Event<'_>,
         binding: Binding,
-        ceiling: Capture,
+        ceiling: Ceiling,
     ) -> Run {
+        if ceiling.level_despite_label(event.capture()).is_some() {
+            return self.shared_frame_despite_label(out, event, binding, ceiling);
+        }
+
         let row = binding.index();
-        let column = ceiling as usize;
+        let column = ceiling.level() as usize;
         if let Some(run) = self.runs[row][column] {
             return run;
         }
-        let run = write_event(out, output_buffer(binding, ceiling), event, self.encode(event, binding, ceiling));
+        let buffer = output_buffer(binding, ceiling.level());
+        let run = write_event(out, buffer, event, self.encode(event, binding, ceiling));
         self.runs[row][column] = Some(run);
         run
+    }
+
+    /// Returns the event's shared frame under a grant that overrides its label. Clients that only ask for the same level
+    /// may get more content, so their frame cannot be used.
+    #[inline(never)]
+    fn shared_frame_despite_label(
+        &mut self,
+        out: &mut dyn Outbox,
+        event: &Event<'_>,
+        binding: Binding,
+        ceiling: Ceiling,
+    ) -> Run {
+        let key = FrameKey::new(output_buffer(binding, ceiling.level()), binding, false, event, ceiling);
+        if let Some(run) = self.find_other_run(key) {
+            return run;
+        }
+
+        let run = write_event(out, key.buffer, event, self.encode(event, binding, ceiling));
+        self.other_runs.push((key, run));
+        run
+    }
+
+    fn find_other_run(&self, key: FrameKey) -> Option<Run> {
+        self.other_runs.iter().find(|(known, _)| *known == key).map(|(_, run)| *run)
     }
 
     /// Returns the event's shared frame for SSE cursor subscriptions of a scope. `cursor` is `None` for those that
@@ -146,7 +188,7 @@ impl FrameEncoder {
         out: &mut dyn Outbox,
         event: &Event<'_>,
         framing: StreamFraming,
-        ceiling: Capture,
+        ceiling: Ceiling,
         scope: CursorScope,
         cursor: Option<&[u8]>,
     ) -> Run {
@@ -155,11 +197,11 @@ impl FrameEncoder {
             // An event has one owner, so all scopes of a single owner that receive it are the same.
             CursorScope::Owner(_) => ONE_OWNER_ROW,
         };
-        let buffer = ACTIVITY.buffer(row * CEILINGS + ceiling as usize);
+        let buffer = ACTIVITY.buffer(row * CEILINGS + ceiling.level() as usize);
 
-        let key = (buffer, framing, cursor.is_some());
-        if let Some((_, run)) = self.cursor_runs.iter().find(|(known, _)| *known == key) {
-            return *run;
+        let key = FrameKey::new(buffer, Binding::Stream(framing), cursor.is_some(), event, ceiling);
+        if let Some(run) = self.find_other_run(key) {
+            return run;
         }
 
         let mut frame = std::mem::take(&mut self.frame);
@@ -168,39 +210,29 @@ impl FrameEncoder {
         let run = write_event(out, buffer, event, &frame);
         self.frame = frame;
 
-        self.cursor_runs.push((key, run));
+        self.other_runs.push((key, run));
         run
     }
 
     /// Encodes the event's frame in the scratch buffer.
-    fn encode(&mut self, event: &Event<'_>, binding: Binding, ceiling: Capture) -> &[u8] {
+    fn encode(&mut self, event: &Event<'_>, binding: Binding, ceiling: Ceiling) -> &[u8] {
         let mut frame = std::mem::take(&mut self.frame);
         frame.clear();
-        self.append(&mut frame, event, binding, ceiling);
+        let at = event.session().zip(event.position());
+        append_frame(&mut frame, binding, at, event.kind(), self.event_json(event, ceiling));
         self.frame = frame;
         &self.frame
     }
 
-    /// Appends the event's frame to `out`.
-    pub(crate) fn append(&mut self, out: &mut Vec<u8>, event: &Event<'_>, binding: Binding, ceiling: Capture) {
-        append_frame(
-            out,
-            binding,
-            event.session().zip(event.position()),
-            event.kind(),
-            self.event_json(event, ceiling),
-        );
-    }
-
     /// Returns the event's JSON text under a ceiling.
     #[inline]
-    pub(crate) fn event_json<'a>(&'a mut self, event: &Event<'a>, ceiling: Capture) -> &'a [u8] {
+    pub(crate) fn event_json<'a>(&'a mut self, event: &Event<'a>, ceiling: Ceiling) -> &'a [u8] {
         match self.cache_slot_for_ceiling(event, ceiling) {
             None => event.raw(),
             Some((form, target)) => {
                 if !form.is_complete {
                     form.bytes.clear();
-                    capture::lower(event, target, &mut form.bytes);
+                    capture::lower_to_level(event, target, &mut form.bytes);
                     form.is_complete = true;
                 }
                 &form.bytes

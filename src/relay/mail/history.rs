@@ -12,11 +12,12 @@ use siphasher::sip::SipHasher13;
 use super::name_listing::NameListing;
 use crate::engine::service::ConnId;
 use crate::relay::buffer::EventSortKey;
-use crate::relay::capture::{self, Lowered};
+use crate::relay::capture;
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Capture, Event, Position};
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::GrantList;
+use crate::store::history::LatestSessionsSearch;
 
 /// One owner's part of a query, with the results so far.
 #[derive(Debug)]
@@ -68,11 +69,13 @@ pub(crate) fn add_item_if_fits(found: &mut HistoryItems, rank: u64, item: Vec<u8
 
 /// Returns an event without the content that the client must not receive.
 pub(crate) fn render_event(event: &Event<'_>, filter: &Filter, ceiling: Capture) -> Vec<u8> {
+    let Some(level) = filter.granted_capture_ceiling(event, ceiling).lowered_level(event) else {
+        return event.raw().to_vec();
+    };
+
     let mut lowered = Vec::new();
-    match capture::lower(event, filter.granted_capture_ceiling(event, ceiling), &mut lowered) {
-        Lowered::Unchanged => event.raw().to_vec(),
-        Lowered::Rewritten(_) => lowered,
-    }
+    capture::lower_to_level(event, level, &mut lowered);
+    lowered
 }
 
 /// The data that a query reads on one owner.
@@ -151,6 +154,8 @@ pub(crate) struct SessionListing {
     pub(crate) before: Option<u64>,
     /// The next sessions to read and their ranks, the next one last.
     pub(crate) queue: Vec<(u64, Arc<str>)>,
+    /// The progress of `history.db` in finding the sessions below `before`.
+    pub(crate) search: Option<LatestSessionsSearch>,
     /// The progress within the next session.
     pub(crate) summary: SessionSummary,
     /// The consecutive sessions whose events were examined without a match.
