@@ -13,9 +13,9 @@ use crate::load::unit_format::format_duration;
 /// Without `--join-p99`, the joins count as slow if their p99 exceeds this.
 const ACCEPTABLE_JOIN: Duration = Duration::from_secs(1);
 const PACING_NOTE: &str = "the relay paces the replays of anonymous clients by address, and aep-load's viewers share \
-    theirs; raise that limit for the run, or add addresses with --source";
-const SHORT_JOIN_NOTE: &str = "a join is also short if the relay holds fewer than --last events of a session; check \
-    AEP_BUFFER and AEP_BUFFER_BYTES";
+    theirs; raise AEP_ANONYMOUS_READ_RATE for the run, or add addresses with --source";
+const SHORT_JOIN_NOTE: &str = "a join is also short if the viewers may not read the run's sessions (check \
+    --session-prefix), or if the relay holds fewer than --last of their events (check AEP_BUFFER and AEP_BUFFER_BYTES)";
 
 impl Report {
     /// Adds the joins. `joining` is the time until the last viewer was live, and the server's CPU time in it.
