@@ -21,6 +21,9 @@ lint_scripts() {
     npm run --prefix src/web/library --silent format:check
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs perf/benchmarks/conversations.mjs
+    # The browser's types would hide Bun's direct streams.
+    "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
+        --lib esnext --typeRoots "$modules/@types" --types bun perf/peers/bun-crowd.mjs
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/web/eslint.config.cjs tests/auth/provider.mjs \
         tests/interop/compressed.mjs tests/interop/cursors/follow.mjs tests/coding_agents/codex/login.mjs \
         tests/sessions/cut_early.mjs tests/web/library/node docs/examples .ci/book
@@ -37,6 +40,11 @@ lint_scripts() {
     npm install --prefix "$project" --offline --silent --no-audit --no-fund "./$project/aep-relay-client-0.0.0.tgz"
     (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
         --target es2023 --lib es2023 --types node ./*.mjs)
+    # The public page imports the relay's /client.js, which has the package's exports.
+    cp -r docs/examples/public "$project/"
+    echo 'export * from "aep-relay-client";' >"$project/client.d.ts"
+    (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve \
+        --target es2023 public/page.js)
     # These also check the package's declarations against those of the AI SDK.
     project=target/ci/answers/project
     rm -rf "$project"
@@ -47,7 +55,8 @@ lint_scripts() {
     # The chat example's server, and its page.
     (cd "$project/chat" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve \
         --target es2023 --jsx react-jsx --types node ./*.mjs ./*.jsx)
-    NODE_PATH=$modules "$modules/.bin/eslint" -c tests/web/library/answers/eslint.config.cjs docs/examples/chat/*.{js,jsx}
+    NODE_PATH=$modules "$modules/.bin/eslint" -c tests/web/library/answers/eslint.config.cjs docs/examples/chat/*.{js,jsx} \
+        docs/examples/public/page.js
 }
 
 lint_ci() {

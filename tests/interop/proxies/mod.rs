@@ -5,6 +5,7 @@
 mod cells;
 mod client_addresses;
 mod proxy_protocol;
+mod public_page;
 mod watch_page;
 
 use std::fs::{self, File};

@@ -116,6 +116,15 @@ fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
         );
         page.wait_for_text(&format!("{card} .status"), "accepted by coder");
         assert_eq!(page.evaluate_js("/token|Sign out/.test(document.body.innerText)"), false);
+
+        // A client without a `token` option asks for the key only after a refusal. Later clients ask at once.
+        page.navigate_to(&format!("http://{}/healthz", proxy.address));
+        let states = "import('/client.js').then(({ RelayClient }) => new Promise((resolve) => {
+            const states = [];
+            new RelayClient().connect({ onStatus: ({ state }) => states.push(state) && state === 'live' && resolve(states) });
+        }))";
+        assert_eq!(page.evaluate_js(states), json!(["connecting", "reconnecting", "replaying", "live"]));
+        assert_eq!(page.evaluate_js(states), json!(["connecting", "replaying", "live"]));
         page.navigate_to("about:blank");
     }
 }
