@@ -31,6 +31,7 @@ MEASUREMENTS = {
     "full-buffers": "--only full --peers relay,bun,bun-keeping --tail-duration 6s",
     "capacity": "--only capacity-fleet --peers relay,bun --duration 1s",
     "quiet": "--only quiet-events --peers relay,bun --tail-duration 4s",
+    "crowd": "crowd BINARIES",
     "http": "--only post-max --peers relay,relay-history,relay-cluster",
     "compression": "--only bandwidth-ws --peers relay,relay-compress,bun-shared,bun-dedicated "
                    "--trace TRACE --trace-events 400",
