@@ -100,7 +100,7 @@ impl HistoryReader<'_, '_> {
         {
             let count = QUEUE_SESSIONS.min(self.limit.max(16) + 1);
             SessionBatch { sessions: listing.queue, next: listing.before } =
-                self.store.newest_sessions(before, count, self.selection)?;
+                self.store.newest_sessions(before, count, &mut listing.search, self.selection)?;
             listing.queue.reverse();
         }
 
