@@ -19,6 +19,7 @@ pub(crate) mod positions;
 pub(crate) mod registration;
 pub(crate) mod replay;
 pub(crate) mod replay_dedup;
+mod replayed_events;
 pub(crate) mod subscription;
 pub(crate) mod subscriptions;
 
@@ -119,7 +120,14 @@ impl Fanout {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Deadline> {
-        self.heartbeat.next_deadline()
+        Deadline::earliest([self.heartbeat.next_deadline(), self.replays.next_deadline()])
+    }
+
+    /// Continues the replays that have waited long enough for their client's read rate.
+    pub(crate) fn continue_paused_replays(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
+        if self.replays.next_deadline().is_some() {
+            self.replays.continue_paused_replays(out, &mut self.consumers, sent);
+        }
     }
 
     /// Returns whether no heartbeat query is in flight, and no subscription waits to be removed.
@@ -166,6 +174,9 @@ impl Fanout {
             // Count it only now, so that a client that sees the count can rely on the next event being delivered.
             self.shared.counts.subscribers.fetch_add(1, Ordering::Relaxed);
             self.metrics.subscriptions.raise(1);
+            if let Some(filter) = self.consumers.filter_of(sub) {
+                self.shared.counts.viewers.add_subscription(filter);
+            }
             self.registered.push_back(sub);
         }
     }

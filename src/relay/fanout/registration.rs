@@ -49,7 +49,10 @@ impl Fanout {
         let owners = self.shared.owners;
         let uses_cursors = spec.uses_cursors();
         let watched = spec.filter.matching_owners(&owners);
-        let replay = Replay::new(&spec.from, spec.live, &spec.filter, watched, &owners, timeline);
+        let mut replay = Replay::new(&spec.from, spec.live, &spec.filter, watched, &owners, timeline);
+        if let Some(replay) = &mut replay {
+            replay.read_limit.clone_from(&spec.read_limit);
+        }
         let replays = replay.is_some();
         let read = replay.as_ref().map_or(watched, |replay| replay.owners_to_read());
         let point = replay.as_ref().and_then(|replay| replay.cursors.as_ref()?.resume_point().cloned());

@@ -14,6 +14,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Outbox, Response};
+use crate::ops::principals::ReadLimit;
 use crate::protocol::AccessRefusal;
 use crate::protocol::core_ownership::{CoreMask, Owners, PerCoreNumbers};
 use crate::protocol::moment::unix_millis;
@@ -30,9 +31,10 @@ use crate::relay::mail::history::{
 };
 use crate::relay::mail::name_listing::{NameListing, write_evicted_and_last, write_position};
 use crate::relay::mail::read_progress::{GapNoticeMode, MultiOwnerRange, ReadProgress, ReplayPhase};
-use crate::relay::mail::replay_page::{PageBuffers, PageRequest, PageRequester};
+use crate::relay::mail::replay_page::{Page, PageBuffers, PageRequest, PageRequester};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::query_warnings::{QueryWarnings, ReadRoute};
+use crate::relay::read_rate;
 use crate::relay::stream_params::{self, SubscriptionLimits};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{self, ObjectWriter};
@@ -67,6 +69,7 @@ pub(super) struct HistoryRequest {
     subject: HistorySubject,
     times: RangeInclusive<i64>,
     warnings: QueryWarnings,
+    read_limit: Option<ReadLimit>,
 }
 
 #[derive(Debug)]
@@ -183,11 +186,9 @@ impl HistoryRequest {
         )?;
 
         let grants = principal.map(ActivityGrants::for_principal);
-        if let Some(grants) = grants {
-            let asks_position = limit == 0 && matches!(subject, HistorySubject::Events(..));
-            if grants.read.is_empty() && (grants.publish.is_empty() || !asks_position) {
-                return Err(refusal::access_denied_response(AccessRefusal::NotGranted(NO_READ)));
-            }
+        let asks_position = limit == 0 && matches!(subject, HistorySubject::Events(..));
+        if grants.is_some_and(|grants| grants.read.is_empty() && (grants.publish.is_empty() || !asks_position)) {
+            return Err(refusal::access_denied_response(AccessRefusal::NotGranted(NO_READ)));
         }
         if let Some(readable) = GrantList::for_read_request(principal, parameter("prefix").as_deref()) {
             readable.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
@@ -195,7 +196,9 @@ impl HistoryRequest {
 
         let publish = grants.map(|grants| grants.publish.clone());
         let warnings = QueryWarnings::for_query(target, ReadRoute::List);
-        Ok(Self { filter: Arc::new(filter), ceiling, limit, publish, subject, times, warnings })
+        // A publisher that only asks where to continue reads no event.
+        let read_limit = principal.filter(|_| !asks_position).map(Principal::read_limit);
+        Ok(Self { filter: Arc::new(filter), ceiling, limit, publish, subject, times, warnings, read_limit })
     }
 
     pub(super) fn filter(&self) -> &Filter {
@@ -393,6 +396,13 @@ impl HistoryRequests {
         while let Some(queue) = self.startable_queue_index()
             && let Some((conn, mut request)) = self.waiting[queue].pop_front()
         {
+            // Checked only now, because the requests before this one may have used up the rate.
+            let limit = request.read_limit.as_ref();
+            if let Some(refusal) = limit.and_then(|limit| read_rate::refusal_if_over_rate(limit, out.now())) {
+                out.respond(conn, refusal);
+                continue;
+            }
+
             let before = match &mut request.subject {
                 HistorySubject::Sessions(before) => *before,
                 HistorySubject::Names(listing) if listing.records_to_search().is_some() && !timeline.is_shared() => {
@@ -436,9 +446,14 @@ impl HistoryRequests {
         sent: &mut RelayMailQueue,
         owner: CoreId,
         number: u32,
-        progress: ReadProgress,
+        page: Page,
     ) {
-        let Some(running) = self.running.get_mut(&number) else { return };
+        let (Some(running), Some(progress)) = (self.running.get_mut(&number), page.next) else { return };
+        if let (Some(limit), ReplayPhase::History(query)) = (&running.request.read_limit, &progress.phase) {
+            let found = query.found.items.iter().filter(|_| query.found.is_finished);
+            read_rate::charge_page(limit, found.map(|(_, item)| item.len()).sum(), page.scanned, out.now());
+        }
+
         match progress.phase {
             _ if running.conn.is_none() => {}
             ReplayPhase::History(query) if query.found.is_finished => running.parts[usize::from(owner.0)] = Some(query),

@@ -133,9 +133,7 @@ impl Relay {
                     self.inflow.spend(work);
                 }
                 PageRequester::History(number) => {
-                    if let Some(progress) = page.next {
-                        self.histories.on_page(out.outbox(), &mut self.sent, from, number, progress);
-                    }
+                    self.histories.on_page(out.outbox(), &mut self.sent, from, number, *page)
                 }
             },
             RelayMail::Handover { token, target, command } => {

@@ -152,7 +152,7 @@ impl OperatorReserve {
 
     /// Returns whether an operator in the reserve subscribes to more than its commands need.
     pub(super) fn is_watching(&self, conn: ConnId, request: &FrameRequest) -> bool {
-        let FrameRequest::Subscribe(spec) = request else { return false };
+        let FrameRequest::Subscribe { spec, .. } = request else { return false };
 
         self.operators.contains_key(&conn) && !is_ack_subscription(spec) && !is_sdk_control_subscription(spec)
     }

@@ -160,8 +160,8 @@ impl Consumers {
         let replay = self.subscriptions.get_mut(sub).and_then(Subscription::replay_mut);
         let Some(Replay { unread, cursors: Some(cursors), live, .. }) = replay else { return };
 
-        if cursors.is_reading_owners_to_common_arrival() {
-            if let Some(text) = cursors.finish_owner_alignment_pass(unread, &self.cursor) {
+        if cursors.is_in_preliminary_pass() {
+            if let Some(text) = cursors.finish_preliminary_pass(unread, &self.cursor, scope) {
                 self.send_subscription_cursor(out, sub, text.as_bytes());
             }
         } else if *live {

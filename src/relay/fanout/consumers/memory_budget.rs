@@ -4,18 +4,19 @@
 //! ordinary resume therefore does not count when a subscription is admitted. It is *exempt*, and limited per connection
 //! instead. A WebSocket with more replays than that limit allows is not read until they have ended. Only a resume with
 //! many positions must fit in the budget.
+//!
+//! Anonymous clients are admitted only while less than half of the budget is in use, by any client. The other half is
+//! therefore always left to clients with tokens.
 
 use crate::base::time::Now;
 use crate::engine::service::{ConnId, Outbox};
 use crate::relay::fanout::consumers::{Consumers, SubscriptionSpec};
 use crate::relay::fanout::subscription::{Subscription, SubscriptionFootprint};
 use crate::relay::mail::SubRef;
+use crate::relay::shared::MemoryAdmission;
 
 /// The exempt bytes of each connection. A cursor of 64 cores fits, or about twenty positions.
 const EXEMPT_BYTES: usize = 12 << 10;
-/// An exempt resume may exceed the budget by the budget divided by this. Consumers come back on other cores, where they
-/// may share fewer classes than before.
-const RESUME_HEADROOM_SHARE: usize = 16;
 
 impl Consumers {
     /// Returns the memory that a new subscription of `conn` would use.
@@ -37,12 +38,12 @@ impl Consumers {
         now: Now,
     ) -> bool {
         let SubscriptionFootprint { whole, resume, .. } = weight;
-        if !resume.is_exempt {
-            return self.shared.should_reject_memory_reservation(whole + resume.bytes_freed_after_replay(), now);
-        }
-        let headroom =
-            if spec.from.is_resume() { self.shared.limits.subscription_bytes_max / RESUME_HEADROOM_SHARE } else { 0 };
-        self.shared.should_reject_memory_with_headroom(headroom, whole - resume.kept, now)
+        let more = if resume.is_exempt { whole - resume.kept } else { whole + resume.bytes_freed_after_replay() };
+        let admission = MemoryAdmission {
+            is_anonymous: spec.is_anonymous,
+            may_use_headroom: resume.is_exempt && spec.from.is_resume(),
+        };
+        self.shared.should_reject_memory_reservation(admission, more, now)
     }
 
     /// Changes the charge for a subscription's resume from `before` to `after` bytes.

@@ -22,8 +22,10 @@ use std::sync::atomic::Ordering;
 use crate::engine::service::{ConnId, Ending, Outbox, Run, WebSocketClose};
 use crate::limits::{CLOSING_NAME_BYTES_MAX, QueueShare};
 use crate::ops::metrics::CoreMetrics;
+use crate::ops::principals::ReadLimit;
 use crate::protocol::broadcast_group::{BackloggedMember, PendingFrame};
 use crate::protocol::core_ownership::{CoreMask, PerCoreNumbers};
+use crate::protocol::principal::Principal;
 use crate::protocol::transport_binding::Binding;
 use crate::relay::query_warnings::QueryWarnings;
 use crate::wire::websocket::close::CloseCode;
@@ -38,6 +40,7 @@ use crate::relay::fanout::subscription::{
 };
 use crate::relay::fanout::subscriptions::Subscriptions;
 use crate::relay::filter::Filter;
+use crate::relay::filter::grants::GrantList;
 use crate::relay::frames::cursor;
 use crate::relay::frames::message::{self, ClosingNotice};
 use crate::relay::mail::SubRef;
@@ -64,6 +67,8 @@ pub(crate) struct SubscriptionSpec {
     /// Whether an SSE stream asked for `cursor` events instead of messages with only an id.
     pub(crate) cursor_events: bool,
     pub(crate) warnings: QueryWarnings,
+    pub(crate) read_limit: Option<ReadLimit>,
+    pub(crate) is_anonymous: bool,
 }
 
 /// Returns a reconnect delay in milliseconds: `RETRY_MS_MIN` plus a random part below `spread_ms`, so that clients do
@@ -73,6 +78,15 @@ pub(crate) fn random_retry_ms(spread_ms: u64) -> u64 {
 }
 
 impl SubscriptionSpec {
+    /// Applies the client's grants and limits, and the request's `prefix`.
+    pub(crate) fn restrict(&mut self, principal: Option<&Principal>, prefix: Option<&str>) {
+        if let Some(readable) = GrantList::for_read_request(principal, prefix) {
+            readable.restrict_filter_and_ceiling(&mut self.filter, &mut self.ceiling);
+        }
+        self.read_limit = principal.map(Principal::read_limit);
+        self.is_anonymous = principal.is_some_and(Principal::is_anonymous);
+    }
+
     pub(crate) fn uses_cursors(&self) -> bool {
         matches!(self.from, SubscriptionStart::Cursor(_))
     }
@@ -160,6 +174,11 @@ impl Consumers {
         &self.classes
     }
 
+    /// Returns a subscription's filter, including its grants.
+    pub(super) fn filter_of(&self, sub: SubRef) -> Option<&Filter> {
+        Some(&self.classes.class(self.subscriptions.get(sub)?.delivery_class_id())?.key().filter)
+    }
+
     pub(crate) fn pop_disconnected_consumer(&mut self) -> Option<ConnId> {
         self.disconnected.pop()
     }
@@ -185,8 +204,15 @@ impl Consumers {
             self.cursor_subscriptions += 1;
         }
 
+        // A position log grows after its subscription was admitted, which would take anonymous clients over their share.
+        let consumer = self.subscriptions.consumer_mut(conn)?;
+        if spec.is_anonymous {
+            consumer.disable_position_log();
+        }
+        let logs_positions = consumer.logs_positions();
+
         let SubscriptionSpec { filter, ceiling, from, id, ignores_last_event_id, warnings, .. } = spec;
-        let key = ClassKey { filter: Arc::new(filter), ceiling, binding, cursors };
+        let key = ClassKey { filter: Arc::new(filter), ceiling, binding, cursors, logs_positions };
         let before = self.classes.bytes();
         let (class, interest) = self.classes.join(key, self.shared.limits.closing_sessions_max, cores);
         self.shared.update_reserved_bytes(&self.metrics, before, self.classes.bytes());
@@ -233,6 +259,9 @@ impl Consumers {
             self.shared.counts.streams.fetch_sub(usize::from(subscription.id().is_none()), Ordering::Relaxed);
             self.shared.counts.subscribers.fetch_sub(1, Ordering::Relaxed);
             self.metrics.subscriptions.lower(1);
+            if let Some(class) = self.classes.class(subscription.delivery_class_id()) {
+                self.shared.counts.viewers.remove_subscription(&class.key().filter);
+            }
         }
         self.shared.counts.gap_checks.fetch_sub(subscription.pending_gap_checks(), Ordering::Relaxed);
         let before = self.classes.bytes();
@@ -616,6 +645,10 @@ impl Consumers {
 
     /// Builds a WebSocket's `closing` frame, with the last positions that were sent up to the offsets `to` (§6.6).
     fn closing_frame(&self, conn: ConnId, notice: ClosingNotice<'_>, to: SentOffsets) -> Vec<u8> {
+        if self.subscriptions.consumer(conn).is_some_and(|consumer| !consumer.logs_positions()) {
+            return message::encode_closing(notice, &[], true);
+        }
+
         let mut delivered = LastSentPositions::new(to);
         if let Some(positions) = self.subscriptions.consumer(conn).and_then(|consumer| consumer.position_log()) {
             delivered.add_from_consumer_log(positions);
