@@ -29,6 +29,7 @@ MEASUREMENTS = {
     "everyday": "--only everyday-ws --peers relay,relay-16,relay-16-history,bun --base bun --tail-duration 4s",
     "dashboards": "--only dashboards-50,dashboards-200 --peers relay-16,relay-64,bun --tail-duration 4s",
     "full-buffers": "--only full --peers relay,bun,bun-keeping --tail-duration 6s",
+    "buffer-memory": "buffer-memory TRACE RELAY",
     "capacity": "--only capacity-fleet --peers relay,bun --duration 1s",
     "quiet": "--only quiet-events --peers relay,bun --tail-duration 4s",
     "crowd": "crowd BINARIES",
@@ -114,7 +115,7 @@ def measure(name: str, options: argparse.Namespace) -> tuple[str, int]:
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=COMPARE["Help"])
-    parser.add_argument("--trace", type=Path, help="a JSONL file of events, for compression and history")
+    parser.add_argument("--trace", type=Path, help="a JSONL file of events, for buffer-memory, compression and history")
     parser.add_argument("--database", help="a PostgreSQL URL, for failover")
     parser.add_argument("--only", nargs="+", choices=list(MEASUREMENTS), help="run only these measurements")
     parser.add_argument("--no-build", action="store_true", help="use the existing release binaries")
