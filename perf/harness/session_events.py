@@ -1,4 +1,4 @@
-"""Builds sessions whose events repeat each other as much as real ones do, for measuring compressed buffers.
+"""Builds sessions whose events repeat each other as much as real ones do, for measuring a server's memory.
 
 Every name, id and digest is new, because a literal copy of a trace would compress far better than real traffic.
 """
