@@ -39,6 +39,9 @@ const AMBIENT_TOKEN: &str = "the request looks like one from a page of another o
                              proxy adds for the user; send your own token in the access_token parameter, or send an \
                              Origin that AEP_ORIGINS lists";
 
+/// A client's scoped or anonymous token, and its principal.
+type IdentifiedClient = (Arc<ScopedToken>, Arc<Principal>);
+
 /// A request that has passed every check.
 struct AdmittedRequest<'a, H> {
     handler: H,
@@ -255,7 +258,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         head: &RequestHead<'_>,
         target: Target<'_>,
         auth: Auth,
-    ) -> Result<Option<(Arc<ScopedToken>, Arc<Principal>)>, Verdict> {
+    ) -> Result<Option<IdentifiedClient>, Verdict> {
         let (principal, token) = if let Some(token) = self.verify_scoped_token(out, conn, head, target, auth)? {
             (Arc::clone(&token.principal), token)
         } else if let Some(token) = self.anonymous_token(head, target, auth) {
