@@ -14,9 +14,14 @@ export function isJoinCursor(cursor) {
 }
 
 /** Returns whether a subscription is a join that exceeds `JOIN_MAX`. @param {string} cursor @param {Selection} selection */
-export function exceedsJoinLimits(cursor, { filter }) {
+export function exceedsJoinLimits(cursor, selection) {
   if (!isJoinCursor(cursor)) return false;
-  return Number(cursor.slice("last-".length)) > JOIN_MAX.events || [filter?.session].flat().length > JOIN_MAX.sessions;
+  return Number(cursor.slice("last-".length)) > JOIN_MAX.events || namedSessions(selection).length > JOIN_MAX.sessions;
+}
+
+/** @param {Selection} selection @returns {unknown[]} */
+function namedSessions({ filter }) {
+  return [filter?.session ?? []].flat();
 }
 
 /** The sessions of which a handler has received events during a join. */
@@ -31,9 +36,9 @@ export class JoinProgress {
     for (const session of other.#received) this.#received.add(session);
   }
 
-  /** Notes that another attempt begins. */
-  restart() {
-    this.#interrupted = new Set(this.#received);
+  /** Notes that another attempt begins. Its filter may name other sessions than an earlier one's. @param {Selection} selection */
+  restart(selection) {
+    this.#interrupted = new Set(namedSessions(selection).filter((session) => this.#received.has(session)));
   }
 
   /**

@@ -2,7 +2,7 @@
 // Remembers how far a subscription has come, so that a resume repeats no event.
 import { JOIN_MAX, JoinProgress, isJoinCursor } from "./join.js";
 import { ACK_TYPES, eventKey } from "./protocol.js";
-/** @import { Handlers, RelayEvent } from "./types.js" */
+/** @import { Handlers, RelayEvent, Selection } from "./types.js" */
 
 /** Maximum events remembered since the last cursor. If more arrive and the connection is cut, the later ones repeat. */
 const REMEMBERED_MAX = JOIN_MAX.events * JOIN_MAX.sessions;
@@ -128,11 +128,11 @@ export class StreamPosition {
     return hasGap;
   }
 
-  /** Prepares for a reconnect, after which the relay sends the events since the cursor again. */
-  expectRepeats() {
+  /** Prepares for a reconnect, after which the relay sends the events since the cursor again. @param {Selection} selection */
+  expectRepeats(selection) {
     for (const key of this.#uncovered) this.#repeats.add(key);
     this.#uncovered.clear();
-    this.#join?.restart();
+    this.#join?.restart(selection);
   }
 
   /** Notes that the stream is live, so that no more events will be sent again. */

@@ -362,7 +362,7 @@ export class RelayClient {
       signal.reason === CONNECTION_FAILED ? socket.close() : this.#requests.retire(socket),
     );
     const subscribe = () => {
-      this.#position.expectRepeats();
+      this.#position.expectRepeats(this.#selection);
       socket.send(JSON.stringify({ type: "subscribe", id: SUBSCRIPTION_ID, cursor: this.cursor, ...this.#selection }));
     };
     socket.onopen = () => {
@@ -424,7 +424,7 @@ export class RelayClient {
       // `live=0` would end the stream too, but a relay may then close a slow connection before the last event is sent.
       if (event === "cursor" && JSON.parse(data).live) download.abort();
     });
-    this.#position.expectRepeats();
+    this.#position.expectRepeats(this.#selection);
     // The connection has no subscription until the download ends.
     this.#requests.carrier = { socket, hidesAcks: true, capture };
     monitor.isReplaying = true;

@@ -130,6 +130,23 @@ test("a handler that closes the client at a join's gap gets nothing more", async
   assert.deepEqual(viewer.received, names(session, 0, 1));
 });
 
+test("a handler that changes to another session during a join gets no gap", async (context) => {
+  const [left, chosen] = ["public/left", "public/chosen"];
+  for (const session of [left, chosen]) await publish(relay, session, range(0, 3));
+  const client = new RelayClient({ url });
+  context.after(() => client.close());
+  const received = /** @type {string[]} */ ([]);
+  /** @type {import("aep-relay-client").Subscription} */
+  const join = {
+    cursor: "last-3",
+    onEvent: ({ id }) => void (received.push(id) === 1 && client.connect({ ...join, filter: { session: chosen } })),
+    onGap: ({ reason }) => received.push(reason),
+  };
+  client.connect({ ...join, filter: { session: left } });
+  await until("live", () => client.status.state === "live");
+  assert.deepEqual(received, [...names(left, 0, 1), ...names(chosen, 0, 3)]);
+});
+
 test("a viewer that is live resumes from its cursor, beyond the N of its join", async (context) => {
   const session = "public/resumed";
   await publish(relay, session, range(0, 5));
