@@ -96,6 +96,8 @@ impl ThresholdCheck {
         let ordering = match (value, &self.limit) {
             (_, Value::Number(limit)) => value.as_f64()?.partial_cmp(&limit.as_f64()?)?,
             (value, limit) if value == limit => Equal,
+            // A flag is null if it is unknown.
+            (Value::Null, Value::Bool(_)) => return None,
             (Value::Null, _)
             | (_, Value::Null)
             | (Value::Bool(_), Value::Bool(_))
@@ -165,7 +167,9 @@ mod tests {
             ("seconds.0.p99_us>6.5", Some(true)),
             ("bottleneck==server", Some(true)),
             ("sound==false", Some(false)),
-            ("history_kept!=true", Some(true)),
+            ("history_kept==false", None),
+            ("history_kept!=true", None),
+            ("history_kept==null", Some(true)),
             ("history_kept>0", None),
             ("sound==no", None),
             ("lost==none", None),

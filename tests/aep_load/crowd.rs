@@ -72,6 +72,20 @@ fn an_event_that_a_viewer_misses_or_gets_twice_fails_the_run() {
 }
 
 #[test]
+fn a_gap_notice_fails_a_join_and_causes_a_warning_after_it() {
+    let relay = Relay::start_default();
+    let proxy = faulty_proxy::start_faulty_proxy(relay.address(), Fault::Gap);
+    let run = |words: &str| run_and_parse_report(&mut command_from_words(&format!("{words} --binding mix"), proxy));
+
+    let (status, report, stderr) = run(QUIET);
+    assert_eq!((status, &report["figures"]["wrong_joins"]), (Some(1), &4.into()), "{stderr}{report:#}");
+
+    let (status, report, stderr) = run("crowd --consumers 1 --viewers 2 --last 0 --rate 20 --duration 500ms");
+    assert_eq!(status, Some(0), "{stderr}{report:#}");
+    assert!(report["explanation"].to_string().contains("viewers missed events"), "{report:#}");
+}
+
+#[test]
 fn viewers_on_slow_links_get_every_event_and_have_their_own_figures() {
     let relay = Relay::start_default();
     let crowd = "crowd --consumers 1 --viewers 8 --last 5 --rate 100 --duration 1s --slow-share 0.25 --slow-rate 8kB";

@@ -34,6 +34,8 @@ pub(crate) enum Fault {
         lost: usize,
         said: u64,
     },
+    /// Sends a cursor consumer's gap notice in place of the event.
+    Gap,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,6 +129,13 @@ impl Binding {
             Self::WebSocket => format!("{{\"type\":\"dropped\",\"count\":{count}}}").into_bytes(),
         }
     }
+
+    fn gap_notice(self) -> &'static str {
+        match self {
+            Self::EventStream => "event: gap\ndata: {\"reason\":\"evicted\"}\n\n",
+            Self::WebSocket => r#"{"type":"gap","reason":"evicted"}"#,
+        }
+    }
 }
 
 impl Fault {
@@ -160,6 +169,7 @@ impl Fault {
                 framed[at] ^= 1;
             }
             Self::Doubled => return vec![framed.clone(), framed],
+            Self::Gap => framed = binding.add_framing(binding.gap_notice().as_bytes()),
             Self::None | Self::Late | Self::LeftOut { .. } => {}
         }
         vec![framed]

@@ -116,9 +116,13 @@ impl<'a> MessageRecorder<'a> {
             self.start_session_at(check, session, 1);
         }
         if let Some(error) = join.find_error() {
-            self.seen.viewers.wrong_joins += 1;
-            self.shared.record_problem(format!("a join was wrong: {error}"));
+            self.on_wrong_join(&error);
         }
+    }
+
+    fn on_wrong_join(&mut self, error: &str) {
+        self.seen.viewers.wrong_joins += 1;
+        self.shared.record_problem(format!("a join was wrong: {error}"));
     }
 
     /// Returns an event's mark if the event is new, or the reason if it is invalid.
@@ -170,9 +174,8 @@ impl<'a> MessageRecorder<'a> {
                 }
             }
             ServerMessage::Gap => {
-                // The notice also excuses a viewer's first events.
-                if let Some(viewer) = &mut self.viewer {
-                    viewer.join_check = None;
+                if self.viewer.as_mut().and_then(|viewer| viewer.join_check.take()).is_some() {
+                    self.on_wrong_join("a gap notice preceded its first cursor");
                 }
                 self.seen.gaps += 1;
                 let published = self.shared.published_counts();

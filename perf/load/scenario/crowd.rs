@@ -90,6 +90,10 @@ fn measure(common: &CommonArgs, crowd: &CrowdArgs, signer: Option<&JwtSigner<'_>
     report.add_join_stats(&seen.viewers, joining);
     report.add_figure("published", rig.shared.published_counts().iter().sum::<u64>() as f64);
     report.add_consumer_stats(&seen, rig.expected_deliveries(&seen));
+    if seen.gaps + seen.tally.shed > 0 {
+        report.add_warning("the server announced that viewers missed events");
+        report.conclusion = Some("nothing else was lost, duplicated, out of order or damaged".into());
+    }
     report.add_phase_stats(span);
     report.add_delivery_latency(&seen.latency, &publishers.stats);
     report.add_viewer_latency(&seen.viewers);
