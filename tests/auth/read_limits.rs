@@ -88,6 +88,19 @@ fn a_replay_above_the_rate_waits_and_then_misses_nothing() {
 }
 
 #[test]
+fn a_join_searches_large_events_of_the_history_in_pages_that_count_towards_the_rate() {
+    let server = start_relay(&[("AEP_HISTORY", "on"), ("AEP_BUFFER", "2")]);
+    publish_large_events(&server, 0..20);
+
+    let mut viewer = Viewer::on_stream(&server, &reader("viewer"), &filter(), "last-50");
+    wait_until("the search has paused", || times_limited(&server, "jwt:viewer") > 0);
+    assert_eq!(server.relay.metric_sum("deliveries", ""), 0);
+
+    server.reload(&config_with_read_rate("1GiB"));
+    expect_seqs(&mut viewer, 0..20);
+}
+
+#[test]
 fn a_paced_replay_ends_without_a_reload() {
     let server = start_relay(&[("AEP_ANONYMOUS_READ_RATE", "512KiB")]);
     publish_large_events(&server, 0..10);

@@ -115,10 +115,11 @@ impl<'a> ReplayPageWriter<'a> {
         self.push_item(PageItem::Session { name, note });
     }
 
-    /// Returns whether an event of the current session matches the filter.
-    pub(super) fn check_event_without_adding(&mut self, stored: &StoredEvent<'_>) -> bool {
+    /// Returns whether an event of the current session matches the filter. An archive has read the event's text even if
+    /// the filter needs none of it, so its size counts.
+    pub(super) fn check_event_without_adding(&mut self, stored: &StoredEvent<'_>, is_from_archive: bool) -> bool {
         if self.takes_session {
-            self.count_skipped_events(1);
+            self.scanned += if is_from_archive { stored.raw.len() } else { SKIP_COST };
         }
         self.takes_session || self.parse_and_match(stored)
     }
