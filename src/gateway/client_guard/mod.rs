@@ -286,7 +286,9 @@ impl ClientGuard {
 
     /// Keeps the token that has just admitted a request, because the request will be presented again.
     pub(super) fn keep_token_for_repeated_request(&mut self, conn: ConnId) {
-        if let Some(token) = self.requests.get(conn).and_then(|request| request.token.as_ref()) {
+        let token = self.requests.get(conn).and_then(|request| request.token.as_ref());
+        // An anonymous request has resolved no token, so its grants would be kept for another client's.
+        if let Some(token) = token.filter(|token| !token.principal.is_anonymous()) {
             self.tokens.keep_token_for_next_resolve(conn, token);
         }
     }

@@ -2,9 +2,11 @@
 
 use serde_json::json;
 
-use super::{PUBLISH, TestCore, conn};
+use super::{PUBLISH, STREAM, TestCore, conn};
+use crate::auth::client_usage::ClientUsage;
 use crate::auth::policy::AccessPolicy;
 use crate::auth::tests::fixture::{KEY, issuer_policy};
+use crate::ops::auth_settings::AuthSettings;
 
 /// Presents a token on connection 0. Returns its principal, or else `refused` or `deferred`.
 fn present(core: &mut TestCore, token: &str) -> String {
@@ -88,6 +90,25 @@ fn a_request_that_moves_to_another_core_is_not_deferred_again() {
     target.guard.attach_after_move(&mut target.out, conn(0), source.guard.detach_for_move(conn(0)).unwrap());
 
     assert_eq!(present(&mut target, &token), "jwt:ann");
+}
+
+#[test]
+fn a_repeated_anonymous_request_does_not_make_the_previous_token_valid() {
+    let settings = AuthSettings {
+        tokens: Vec::new(),
+        issuers: Vec::new(),
+        anonymous: Some(r#"[{"filter":{"session":"public/*"}}]"#.to_owned()),
+        limits: [].into(),
+        unit_warnings: Vec::new(),
+    };
+    let mut core = TestCore::start_with(AccessPolicy::new(Some(&settings), &ClientUsage::default()).unwrap(), None);
+    assert_eq!(present(&mut core, "wrong"), "refused");
+    let anonymous = core.guard.anonymous_token().unwrap();
+    core.register(0, STREAM, Some(anonymous)).unwrap();
+
+    core.guard.keep_token_for_repeated_request(conn(0));
+
+    assert_eq!(present(&mut core, "wrong"), "refused");
 }
 
 #[test]
