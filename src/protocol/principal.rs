@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, Outbox, WebSocketClose};
-use crate::ops::auth_settings::ANONYMOUS;
 use crate::ops::principals::{AddressRate, PrincipalUsage, ReadLimit};
 use crate::wire::websocket::close::CloseCode;
 
@@ -29,7 +28,7 @@ pub(crate) struct Principal {
 impl Principal {
     /// Returns whether the client has presented no token.
     pub(crate) fn is_anonymous(&self) -> bool {
-        &*self.name == ANONYMOUS
+        self.usage.is_anonymous()
     }
 
     /// Returns the rates that limit the client's replays and `/history` pages.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::PrincipalUsage;
 use crate::base::log_throttle::LogThrottle;
-use crate::ops::auth_settings::{ANONYMOUS, PrincipalLimits, shared_limit_prefix};
+use crate::ops::auth_settings::{PrincipalLimits, shared_limit_prefix};
 
 #[derive(Debug, Default)]
 pub(super) struct LimitEntries {
@@ -51,7 +51,7 @@ impl LimitEntries {
         let shared: Vec<&SharedLimit> = longest_first.collect();
         let own = self.by_name.get(name).copied().unwrap_or_default();
         // The defaults are sized for one client, and this principal stands for a crowd.
-        let defaults = if name == ANONYMOUS { PrincipalLimits::default() } else { self.defaults };
+        let defaults = if usage.is_anonymous() { PrincipalLimits::default() } else { self.defaults };
 
         usage.set_limits(PrincipalLimits {
             events: own.events.or(defaults.events),

@@ -17,7 +17,7 @@ use crate::base::log_throttle::LogThrottle;
 use crate::base::mutex::lock;
 use crate::base::time::{Deadline, Now};
 use crate::limits::SessionKind;
-use crate::ops::auth_settings::PrincipalLimits;
+use crate::ops::auth_settings::{ANONYMOUS, PrincipalLimits};
 
 /// The name under which everything without a scoped token is counted. No scoped principal can have it.
 pub(super) const MAIN_NAME: &str = "AEP_TOKEN";
@@ -122,6 +122,11 @@ impl PrincipalUsage {
 
     pub(crate) fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns whether this is the principal of the clients without a token.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.name() == ANONYMOUS
     }
 
     /// Returns a hash of the name, which is 0 only for clients without a scoped token.
