@@ -1,14 +1,12 @@
 //! Reads the command line, and keeps the secrets of its URLs out of usage errors and reports.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _};
 
 use super::arguments::Arguments;
-use super::outputs::Outputs;
 use super::url::without_secrets;
 
 const URL_FLAGS: [&str; 3] = ["--target", "--url", "--metrics-url"];
@@ -26,22 +24,6 @@ pub(super) fn parse_arguments() -> Result<Arguments, clap::Error> {
         }
         error
     })
-}
-
-/// Returns the outputs that an invalid command line names. The parser cannot, because it stops at the first error.
-pub(super) fn outputs_of_invalid_arguments() -> Outputs {
-    let words: Vec<OsString> = std::env::args_os().skip(1).take_while(|word| word != "--").collect();
-    let path_after = |flag: &str| {
-        let joined = words.iter().find_map(|word| word.to_str()?.strip_prefix(flag)?.strip_prefix('='));
-        let separate = words.iter().skip_while(|word| *word != flag).nth(1);
-        let separate = separate.filter(|word| !word.as_encoded_bytes().starts_with(b"-"));
-        joined.map(PathBuf::from).or_else(|| separate.map(PathBuf::from))
-    };
-
-    // A log that the command line names a second time may be an input.
-    let is_named_once = |path: &PathBuf| words.iter().filter(|word| *word == path.as_os_str()).count() <= 1;
-    let is_json = words.iter().any(|word| word == "--json");
-    Outputs::new(is_json, path_after("--report"), path_after("--histograms").filter(is_named_once), &[])
 }
 
 fn parse(words: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error> {

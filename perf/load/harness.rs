@@ -42,6 +42,7 @@ pub(crate) struct Harness<'a> {
     pub(crate) shared: Arc<RunState>,
     pub(crate) sessions: u32,
     pub(crate) common: &'a CommonArgs,
+    metrics_target: Option<Target>,
     /// Measured before the first phase that has a schedule.
     idle_network: OnceCell<IdleNetwork>,
     /// The failure that ended the run early.
@@ -117,6 +118,7 @@ impl<'a> Harness<'a> {
             shared,
             sessions,
             common,
+            metrics_target: server_usage::parse_metrics_target(common)?,
             idle_network: OnceCell::new(),
             early_failure: RefCell::default(),
             consumers_resume: Cell::new(false),
@@ -130,7 +132,7 @@ impl<'a> Harness<'a> {
 
     /// Returns the servers to ask for the relays' metrics.
     pub(crate) fn metrics_target(&self) -> &Target {
-        self.common.metrics.as_ref().map_or(&self.target, |metrics| &metrics.target)
+        self.metrics_target.as_ref().unwrap_or(&self.target)
     }
 
     /// Starts consumers, and waits until all are subscribed.

@@ -100,7 +100,7 @@ fn report_usage_error(error: &clap::Error) {
     let paragraph = message.trim_start_matches("error:").split("\n\n").next().unwrap_or_default();
     let report = Report::without_results("", paragraph.split_whitespace().collect::<Vec<_>>().join(" "));
 
-    let outputs = command_line::outputs_of_invalid_arguments();
+    let outputs = Outputs::of_invalid_arguments();
     let printed = if outputs.is_json { report.print(true) } else { Ok(()) };
     if let Err(failure) = printed.and(outputs.write_files(&report)) {
         print_message(&failure.to_string());

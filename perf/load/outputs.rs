@@ -3,6 +3,7 @@
 //! The files never keep the verdict of an earlier run. They are marked as incomplete before the run begins, so that
 //! this also holds if the process is killed.
 
+use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,6 +38,22 @@ impl Outputs {
         };
         let files = [file(page, |report| Ok(report.to_html().into_bytes())), file(log, Report::histogram_log)];
         Self { is_json, files: files.into_iter().flatten().collect() }
+    }
+
+    /// Returns the outputs that an invalid command line names. The parser cannot, because it stops at the first error.
+    pub(crate) fn of_invalid_arguments() -> Self {
+        let words: Vec<OsString> = std::env::args_os().skip(1).take_while(|word| word != "--").collect();
+        let path_after = |flag: &str| {
+            let joined = words.iter().find_map(|word| word.to_str()?.strip_prefix(flag)?.strip_prefix('='));
+            let separate = words.iter().skip_while(|word| *word != flag).nth(1);
+            let separate = separate.filter(|word| !word.as_encoded_bytes().starts_with(b"-"));
+            joined.map(PathBuf::from).or_else(|| separate.map(PathBuf::from))
+        };
+
+        // A log that the command line names a second time may be an input.
+        let is_named_once = |path: &PathBuf| words.iter().filter(|word| *word == path.as_os_str()).count() <= 1;
+        let is_json = words.iter().any(|word| word == "--json");
+        Self::new(is_json, path_after("--report"), path_after("--histograms").filter(is_named_once), &[])
     }
 
     /// Writes `placeholder` before the run, which also checks that the files are writable.

@@ -8,6 +8,15 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+/// The metrics of a server whose `/proc` is out of reach.
+pub(crate) trait MetricsSource: std::fmt::Debug + Send + Sync {
+    /// Returns a metric's total over the server's processes, or records why it is unknown.
+    fn read(&self, name: &str) -> Option<f64>;
+
+    /// Returns why the readings so far do not describe the server, if they do not.
+    fn find_measurement_problem(&self) -> Option<String>;
+}
+
 /// The length of a tick in `stat`. Linux reports 100 per second.
 const TICK: Duration = Duration::from_millis(10);
 /// The positions of the user time in `stat`, after the command name. The system time follows each.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::arguments::{CommonArgs, ServerKind};
 use super::client_settings::read_token;
 use super::failure::Failure;
-use super::process_stats;
+use super::process_stats::{self, MetricsSource};
 use super::target_server::{Target, metric_total};
 use super::url::canonical_list;
 
@@ -18,7 +18,7 @@ pub(crate) const START_METRIC: &str = "process_start_time_seconds";
 /// The listeners that `--metrics-url` names.
 #[derive(Debug)]
 pub(crate) struct MetricsEndpoints {
-    pub(crate) target: Target,
+    target: Target,
     /// The sum of the processes' start times, which changes if one restarts.
     started: Option<f64>,
     /// Why the first reading that failed did so.
@@ -28,36 +28,17 @@ pub(crate) struct MetricsEndpoints {
 impl MetricsEndpoints {
     /// Checks that each endpoint serves the metrics of a process. Returns `None` without `--metrics-url`.
     pub(crate) fn connect(common: &CommonArgs) -> Result<Option<Self>, Failure> {
-        let Some(urls) = &common.metrics_url else {
-            let unused = common.metrics_token_file.is_some();
-            return if unused {
-                Err(Failure::Usage("--metrics-token-file needs --metrics-url".into()))
-            } else {
-                Ok(None)
-            };
-        };
-        let usage = |why: String| Failure::Usage(format!("--metrics-url: {}", why.trim_start_matches("--target: ")));
-        let urls = canonical_list(urls).map_err(usage)?;
-        let urls = BTreeSet::from_iter(urls.iter().map(|url| match url.strip_suffix("/metrics") {
-            Some(base) if url.starts_with("http") => base,
-            _ => url,
-        }));
-        let token = common.metrics_token_file.as_deref().map(read_token).transpose();
-        let token = token.map_err(|error| Failure::Usage(format!("--metrics-token-file: {error}")))?;
-
-        let given_target = Some(Vec::from_iter(urls).join(","));
-        let settings = CommonArgs { given_target, token, kind: ServerKind::Aep, source: Vec::new(), ..common.clone() };
-        let target = Target::parse_list(&settings).map_err(|failure| usage(failure.to_string()))?;
+        let Some(target) = parse_metrics_target(common)? else { return Ok(None) };
         let started = metric_total(&scrape(&target).map_err(usage)?, START_METRIC);
         Ok(Some(Self { target, started, problem: OnceLock::new() }))
     }
+}
 
-    /// Returns why the readings so far do not describe the server, if they do not.
-    pub(crate) fn find_measurement_problem(&self) -> Option<String> {
+impl MetricsSource for MetricsEndpoints {
+    fn find_measurement_problem(&self) -> Option<String> {
         self.problem.get().map(|why| format!("--metrics-url did not measure the server: {why}"))
     }
 
-    /// Returns a metric's total over the endpoints, or records why it is unknown.
     fn read(&self, name: &str) -> Option<f64> {
         if self.problem.get().is_some() {
             return None;
@@ -70,6 +51,29 @@ impl MetricsEndpoints {
         self.problem.get_or_init(|| problem);
         None
     }
+}
+
+/// Returns the listeners that `--metrics-url` names, if it is given.
+pub(crate) fn parse_metrics_target(common: &CommonArgs) -> Result<Option<Target>, Failure> {
+    let Some(urls) = &common.metrics_url else {
+        let unused = common.metrics_token_file.is_some();
+        return if unused { Err(Failure::Usage("--metrics-token-file needs --metrics-url".into())) } else { Ok(None) };
+    };
+    let urls = canonical_list(urls).map_err(usage)?;
+    let urls = BTreeSet::from_iter(urls.iter().map(|url| match url.strip_suffix("/metrics") {
+        Some(base) if url.starts_with("http") => base,
+        _ => url,
+    }));
+    let token = common.metrics_token_file.as_deref().map(read_token).transpose();
+    let token = token.map_err(|error| Failure::Usage(format!("--metrics-token-file: {error}")))?;
+
+    let given_target = Some(Vec::from_iter(urls).join(","));
+    let settings = CommonArgs { given_target, token, kind: ServerKind::Aep, source: Vec::new(), ..common.clone() };
+    Target::parse_list(&settings).map(Some).map_err(|failure| usage(failure.to_string()))
+}
+
+fn usage(why: String) -> Failure {
+    Failure::Usage(format!("--metrics-url: {}", why.trim_start_matches("--target: ")))
 }
 
 /// Returns the metrics of all endpoints.

@@ -169,14 +169,14 @@ pub(super) fn build_subscription(
     principal: Option<&Principal>,
 ) -> Result<SubscriptionSpec, Response> {
     let last_event_id = request.head.field("last-event-id");
-    let mut spec = stream_params::parse_subscription(
+    let spec = stream_params::parse_subscription(
         request.target,
         last_event_id,
         SubscriptionLimits::from_limits(&shared.limits),
     )
     .map_err(|refusal| refusal.response(Vec::new()))?;
 
-    spec.restrict(principal, request.target.first_query_value_lossy("prefix").as_deref());
+    let spec = spec.restricted(principal, request.target.first_query_value_lossy("prefix").as_deref());
 
     if consumers.exceeds_memory_budget(&spec, consumers.subscription_footprint(conn, &spec), now) {
         if spec.uses_cursors() {

@@ -26,7 +26,16 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("ops", &["wire::json", "base", "limits"]),
     (
         "engine",
-        &["wire", "base", "limits", "ops::metrics", "ops::platform", "ops::trusted_proxies", "ops::test_timeouts"],
+        &[
+            "wire",
+            "base",
+            "limits",
+            "ops::metrics",
+            "ops::platform",
+            "ops::principals::PrincipalUsage",
+            "ops::trusted_proxies",
+            "ops::test_timeouts",
+        ],
     ),
     (
         "store",
@@ -46,7 +55,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("protocol", &["engine::service", "wire", "base", "limits", "ops::cells", "ops::metrics", "ops::principals"]),
     ("cluster", &["relay", "engine::service", "engine::spawn", "wire", "base", "limits", "ops"]),
-    ("auth", &["relay::filter", "protocol::principal", "engine::spawn", "wire", "base", "ops"]),
+    (
+        "auth",
+        &["relay::event::Capture", "relay::filter", "protocol::principal", "engine::spawn", "wire", "base", "ops"],
+    ),
     ("gateway", &["auth", "relay", "protocol", "engine::service", "engine::tests", "wire", "base", "limits", "ops"]),
     ("admin", &["gateway", "store::accounts", "protocol", "engine", "ops", "wire", "base", "limits"]),
     (
@@ -201,6 +213,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "ops/allowed_hosts.rs",
             "ops/origins.rs",
             "ops/platform.rs",
+            "ops/principals/read_limit.rs",
             "ops/trusted_proxies.rs",
             "auth/client_usage.rs",
             "server",

@@ -24,9 +24,8 @@ pub(crate) use self::session_transport::SessionArgs;
 use super::answer_arguments::{ANSWERS_MAX, AnswerArgs, TurnArgs};
 use super::failure::Failure;
 use super::jwt::JwtArgs;
-use super::process_stats::cpu_count;
+use super::process_stats::{MetricsSource, cpu_count};
 use super::progress::Progress;
-use super::server_usage::MetricsEndpoints;
 use super::threshold::Threshold;
 use super::values::{parse_duration, parse_latency};
 
@@ -148,7 +147,7 @@ pub(crate) struct CommonArgs {
     pub(crate) token: Option<String>,
     /// The endpoints that `--metrics-url` names.
     #[arg(skip)]
-    pub(crate) metrics: Option<Arc<MetricsEndpoints>>,
+    pub(crate) metrics: Option<Arc<dyn MetricsSource>>,
     /// The number of publishing threads beyond the first for which there are file descriptors.
     #[arg(skip)]
     pub(crate) extra_publisher_threads_max: usize,

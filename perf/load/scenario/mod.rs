@@ -52,7 +52,7 @@ pub(crate) fn planned_duration(command: &Command) -> Duration {
 /// Runs and judges a scenario, unless it cannot work. `descriptors` is the limit of file descriptors.
 pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> Result<Report, Failure> {
     let server = ServerProcesses::find(&common.pid)?;
-    let metrics = MetricsEndpoints::connect(common)?.map(Arc::new);
+    let metrics = MetricsEndpoints::connect(common)?.map(|endpoints| Arc::new(endpoints) as _);
     let common = &CommonArgs { pid: server.pids(), metrics, ..common.clone() };
     let (mut report, problem) = run_against(&server, command, common, descriptors)?;
 

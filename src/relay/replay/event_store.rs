@@ -16,7 +16,8 @@ use crate::relay::event::Position;
 use crate::relay::filter::Filter;
 use crate::relay::mail::name_listing::NameListing;
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
-use crate::store::history::{LatestSessionsSearch, NamePattern};
+pub(crate) use crate::store::history::LatestSessionsSearch;
+use crate::store::history::NamePattern;
 
 /// The store cannot answer now. It keeps the reason for the code that created it, and the read can be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

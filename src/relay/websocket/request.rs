@@ -122,7 +122,7 @@ impl RequestContext<'_> {
         let level = level.map(|level| level.string().unwrap_or_default());
         let ceiling = level.as_deref().map_or(Capture::Full, stream_params::parse_capture_ceiling);
 
-        let mut spec = SubscriptionSpec {
+        let spec = SubscriptionSpec {
             filter,
             ceiling,
             from,
@@ -138,7 +138,7 @@ impl RequestContext<'_> {
         let not_a_string = || Refusal::new(ErrorCode::InvalidFilter, "prefix: must be a string");
         let prefix =
             object.non_null_member("prefix").map(|prefix| prefix.string().ok_or_else(not_a_string)).transpose()?;
-        spec.restrict(self.principal, prefix.as_deref());
+        let spec = spec.restricted(self.principal, prefix.as_deref());
         self.check_memory_limits(&spec)?;
         Ok(FrameRequest::Subscribe { spec, prefix_key: prefix.as_deref().and_then(key_of_prefix).map(Box::from) })
     }

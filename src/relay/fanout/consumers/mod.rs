@@ -79,12 +79,12 @@ pub(crate) fn random_retry_ms(spread_ms: u64) -> u64 {
 
 impl SubscriptionSpec {
     /// Applies the client's grants and limits, and the request's `prefix`.
-    pub(crate) fn restrict(&mut self, principal: Option<&Principal>, prefix: Option<&str>) {
+    pub(crate) fn restricted(mut self, principal: Option<&Principal>, prefix: Option<&str>) -> Self {
         if let Some(readable) = GrantList::for_read_request(principal, prefix) {
             readable.restrict_filter_and_ceiling(&mut self.filter, &mut self.ceiling);
         }
-        self.read_limit = principal.map(Principal::read_limit);
-        self.is_anonymous = principal.is_some_and(Principal::is_anonymous);
+        let is_anonymous = principal.is_some_and(Principal::is_anonymous);
+        Self { read_limit: principal.map(Principal::read_limit), is_anonymous, ..self }
     }
 
     pub(crate) fn uses_cursors(&self) -> bool {
