@@ -86,7 +86,9 @@ impl Viewer {
     }
 }
 
-const TRANSPORTS: [fn(&AuthRelay, &str, &Value, &str) -> Viewer; 2] = [Viewer::on_stream, Viewer::on_socket];
+type Subscribe = fn(&AuthRelay, &str, &Value, &str) -> Viewer;
+
+const TRANSPORTS: [Subscribe; 2] = [Viewer::on_stream, Viewer::on_socket];
 
 fn ids_by_session(events: &[Value]) -> BTreeMap<&str, Vec<&str>> {
     let mut sessions = BTreeMap::<_, Vec<_>>::new();
