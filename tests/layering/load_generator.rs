@@ -4,12 +4,24 @@ use crate::source_scanner::{Source, assert_no_violations, load_generator_sources
 
 /// The modules of each layer, from the bottom up. A module may import only from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["decode", "failure", "listeners", "process_stats", "progress", "transport", "unit_format", "url", "values"],
-    &["answer_arguments", "input_file", "server_processes"],
-    &["config_file", "event", "interrupt", "output_file", "restart", "source_addresses"],
-    &["arguments", "delivery_check", "run_state"],
+    &[
+        "crowd_state",
+        "decode",
+        "failure",
+        "listeners",
+        "process_stats",
+        "progress",
+        "transport",
+        "unit_format",
+        "url",
+        "values",
+    ],
+    &["input_file", "jwt", "server_processes"],
+    &["answer_arguments", "baseline", "config_file", "event", "interrupt", "restart", "source_addresses"],
+    &["delivery_check", "threshold"],
+    &["arguments", "join_check", "run_state"],
     &["client_settings", "command_line", "target_server"],
-    &["network_probe"],
+    &["network_probe", "server_usage"],
     &["schedule_stats"],
     &["phase_stats"],
     &["latencies"],
@@ -17,7 +29,7 @@ const LAYERS: &[&[&str]] = &[
     &["consumers"],
     &["history_check"],
     &["report"],
-    &["evictions"],
+    &["evictions", "outputs"],
     &["harness"],
     &["scenario"],
 ];

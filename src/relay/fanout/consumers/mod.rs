@@ -79,12 +79,13 @@ pub(crate) fn random_retry_ms(spread_ms: u64) -> u64 {
 
 impl SubscriptionSpec {
     /// Applies the client's grants and limits, and the request's `prefix`.
-    pub(crate) fn restricted(mut self, principal: Option<&Principal>, prefix: Option<&str>) -> Self {
+    pub(crate) fn restricted(self, principal: Option<&Principal>, prefix: Option<&str>) -> Self {
+        let Self { mut filter, mut ceiling, .. } = self;
         if let Some(readable) = GrantList::for_read_request(principal, prefix) {
-            readable.restrict_filter_and_ceiling(&mut self.filter, &mut self.ceiling);
+            readable.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
         }
         let is_anonymous = principal.is_some_and(Principal::is_anonymous);
-        Self { read_limit: principal.map(Principal::read_limit), is_anonymous, ..self }
+        Self { filter, ceiling, read_limit: principal.map(Principal::read_limit), is_anonymous, ..self }
     }
 
     pub(crate) fn uses_cursors(&self) -> bool {
