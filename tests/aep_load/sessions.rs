@@ -94,6 +94,6 @@ fn every_fault_injected_into_a_session_stream_is_detected() {
 fn a_relay_without_the_session_transport_is_reported() {
     let relay = Relay::start_default();
     let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&["sessions"], relay.address(), "aep"));
-    assert_eq!((status, report), (Some(2), json!(null)));
+    assert_eq!((status, &report["verdict"]), (Some(2), &json!("INCOMPLETE")));
     assert!(stderr.contains("start the relay with --sessions"), "{stderr}");
 }
