@@ -255,7 +255,7 @@ impl<M: Copy> SegmentLog<M> {
         let class = segment_class_for_log(self.bytes_before_position(self.end) + len);
         while self.last_segment_end_position() < end {
             self.pieces.reserve(pool, 1)?;
-            let segment = take_largest_available_segment(pool, class)?;
+            let segment = pool.take_at_most(class)?;
             self.pieces.items.push_back(LogPiece { start: self.last_segment_end_position(), segment });
         }
         Ok(())
@@ -270,16 +270,6 @@ impl<M: Copy> SegmentLog<M> {
 /// Returns the segment size for a log of `bytes`. It wastes at most a quarter of them, or 1 KiB.
 fn segment_class_for_log(bytes: usize) -> SegmentClass {
     SegmentClass::ALL.into_iter().find(|class| bytes < 16 * class.bytes()).unwrap_or(SegmentClass::Kib64)
-}
-
-/// Takes a segment of `class`, or the largest smaller one that is available.
-fn take_largest_available_segment(pool: &mut SegmentPool, mut class: SegmentClass) -> Result<Segment, PoolFull> {
-    loop {
-        match (pool.take(class), class.smaller()) {
-            (Err(PoolFull), Some(smaller)) => class = smaller,
-            (taken, _) => return taken,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -266,6 +266,16 @@ impl SegmentPool {
         Ok(segment)
     }
 
+    /// Allocates a segment of `class`, or the largest smaller one that is available.
+    pub(crate) fn take_at_most(&mut self, mut class: SegmentClass) -> Result<Segment, PoolFull> {
+        loop {
+            match (self.take(class), class.smaller()) {
+                (Err(PoolFull), Some(smaller)) => class = smaller,
+                (taken, _) => return taken,
+            }
+        }
+    }
+
     /// Frees a segment.
     pub fn put(&mut self, segment: Segment) {
         let free = self.free_unit_mask(segment.chunk);

@@ -5,6 +5,7 @@
 
 use std::io::{ErrorKind, Write};
 
+use crate::support::random::incompressible_text;
 use crate::support::*;
 
 const MIB: usize = 1 << 20;
@@ -258,13 +259,15 @@ fn replay_buffer_memory_matches_its_accounting() {
         [("small events", 400, 0), ("events of 4 KiB", 50, 4096), ("events of 900 KB", 3, 900_000)]
     {
         let measured = MeasuredRelay::start(&[("AEP_BUFFER_BYTES", BUDGET)]);
-        let data = format!(r#"{{"text":"{}"}}"#, "a".repeat(text));
-        let size = event("s", 1).data(&data).build().len();
+        // Half of the text can be compressed.
+        let texts = Vec::from_iter((0..7).map(|seed| incompressible_text(seed, text / 2) + &"a".repeat(text / 2)));
+        let data = Vec::from_iter(texts.iter().map(|text| format!(r#"{{"text":"{text}"}}"#)));
+        let size = event("s", 1).data(&data[0]).build().len();
         let batch = (500_000 / size).clamp(1, 1000);
         let mut seq = 0;
-        while seq * size < 2 * BUDGET {
+        while seq * size < 3 * BUDGET {
             let events: Vec<_> = (seq..seq + batch)
-                .map(|n| event(&format!("session-{}", n % sessions), n as u64).data(&data).build())
+                .map(|n| event(&format!("session-{}", n % sessions), n as u64).data(&data[n % 7]).build())
                 .collect();
             measured.relay.publish(&events);
             seq += batch;
@@ -439,7 +442,7 @@ fn relay_stays_within_a_small_memory_limit_with_every_budget_full() {
     let remembering = subscribe_until_memory_limit(&relay, |n| {
         format!(r#"{{"type":"subscribe","id":"{n}","filter":{{"id":"{n:x}","agent":"{n}"}}}}"#)
     });
-    let data = format!(r#"{{"text":"{}"}}"#, "a".repeat(8000));
+    let data = format!(r#"{{"text":"{}"}}"#, incompressible_text(0, 8200));
     for first in (0..20_000).step_by(100) {
         let events: Vec<_> = (first..first + 100)
             .map(|n| event(&format!("session-{}", n % 100), n).severity("error").data(&data).build())

@@ -6,6 +6,7 @@ use std::ops::Range;
 use serde_json::Value;
 
 use crate::restart::SnapshotFile;
+use crate::support::random::incompressible_text;
 use crate::support::*;
 
 /// Starts a relay with `settings`, which are `NAME=VALUE` words.
@@ -21,7 +22,7 @@ fn start(snapshot: &SnapshotFile, settings: &str) -> Relay {
 
 /// Publishes ten events of 10 kB for each batch number, which also selects one of `sessions`.
 fn publish(relay: &Relay, batches: Range<u64>, sessions: u64) {
-    let padding = "x".repeat(10_000);
+    let padding = incompressible_text(0, 10_000);
     for batch in batches {
         let session = format!("s{}", batch % sessions);
         let events = (0..10).map(|index| event(&session, 10 * batch + index).string_field("pad", &padding).build());
@@ -88,6 +89,37 @@ fn a_full_snapshot_opens_whole_on_more_cores() {
 
     assert_eq!(count_events(&relay), saved);
     assert_eq!(startup_line(&relay, "does not fit"), None);
+}
+
+#[test]
+fn a_full_snapshot_of_compressed_events_opens_whole_on_other_cores_and_in_a_history() {
+    const BUDGET: u64 = 1 << 20;
+    let settings = format!("AEP_MAX_BODY=32KiB AEP_BUFFER_BYTES={BUDGET}");
+    let replay = |relay: &Relay| Sse::replay(relay, &[("from", "all")]);
+
+    // In the second case, each session begins with events that make compression pause.
+    for incompressible_batches in [0, 1] {
+        let snapshot = SnapshotFile::new("compressed");
+        let mut relay = start(&snapshot, &format!("{settings} AEP_CORES=1"));
+        for batch in 0..300 {
+            let events = (10 * batch..10 * batch + 10).map(|seq| {
+                let is_random = batch % 20 < incompressible_batches;
+                let padding = if is_random { incompressible_text(seq, 1500) } else { "x".repeat(1500) };
+                event(&format!("s{}", batch / 20), seq).string_field("pad", &padding).build()
+            });
+            relay.publish(&events.collect::<Vec<_>>());
+        }
+        assert!(relay.metric_sum("sessions_evicted", "bytes") > 0);
+        let saved = replay(&relay);
+
+        for change in ["AEP_CORES=8", "AEP_CORES=3", "AEP_HISTORY=on"] {
+            assert!(relay.terminate().success());
+            assert!((BUDGET * 3 / 2..8 * BUDGET).contains(&fs::metadata(snapshot.path()).unwrap().len()));
+            relay = start(&snapshot, &format!("{settings} {change}"));
+
+            assert!(replay(&relay) == saved, "{change}");
+        }
+    }
 }
 
 #[test]

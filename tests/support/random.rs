@@ -25,3 +25,9 @@ impl Random {
         items[self.number_below(items.len() as u64) as usize].clone()
     }
 }
+
+/// Returns `len` letters that the replay buffers cannot compress, unless a neighbouring event has the same `seed`.
+pub fn incompressible_text(seed: u64, len: usize) -> String {
+    let mut random = Random::new(seed);
+    (0..len).map(|_| char::from(b'a' + random.number_below(26) as u8)).collect()
+}

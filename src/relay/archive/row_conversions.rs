@@ -20,7 +20,14 @@ pub(super) fn to_scan_item(place: IndexEntry, text: StoredText<'_>) -> ScanItem<
             let placement = from_database_position(place.placement);
             let outline = Outline::unpack(outline);
             let position = if place.is_sequenced { placement } else { None };
-            ScanItem::Event(StoredEvent { position, placement, arrival: place.arrival, outline, raw })
+            ScanItem::Event(StoredEvent {
+                position,
+                placement,
+                arrival: place.arrival,
+                outline,
+                raw,
+                decompressed_bytes: 0,
+            })
         }
         StoredText::Erased => ScanItem::Skipped(to_buffer_key(place.key()), 1),
         StoredText::Damaged => ScanItem::Damaged(to_buffer_key(place.key())),

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 
 use super::{process_registration, to_incoming_event};
 use crate::relay::Relay;
-use crate::relay::buffer::ScanOrder;
+use crate::relay::buffer::{ScanOrder, SessionBuffer};
 use crate::relay::cursor::stored_range_for_snapshot_arrival;
 use crate::relay::directory::SessionId;
 use crate::relay::event::{Event, Parser};
@@ -46,10 +46,8 @@ pub(crate) fn import_buffered_events(
         let trimmed = directory.sessions_newest_first().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
         lost = evicted.chain(trimmed).fold(lost.max(directory.highest_forgotten_arrival()), u64::max);
         for (_, session) in directory.session_ids_oldest_first() {
-            _ = directory.scan_session_events(session, ScanOrder::ArrivedAfter(0), &mut |stored| {
-                events.push((stored.arrival, owner, ImportedItem::Event(session)));
-                ControlFlow::Continue(())
-            });
+            let arrivals = directory.buffer(session).into_iter().flat_map(SessionBuffer::arrival_numbers);
+            events.extend(arrivals.map(|arrival| (arrival, owner, ImportedItem::Event(session))));
         }
 
         let questions = owner.questions().questions_before_arrival(u64::MAX);

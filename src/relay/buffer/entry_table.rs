@@ -7,27 +7,28 @@
 //!
 //! Invariants:
 //! - `order` lists exactly the live entries, ascending by [`EventSortKey`].
-//! - `arrivals` is ascending. An item is *current* if its number is its entry's `arrival` or `duplicate_arrival`, and
-//!   *stale* otherwise. Both numbers of a live entry have an item, unless 0.
+//! - `arrivals` is ascending. An item is *current* if its number is that of its entry or of that entry's latest
+//!   duplicate, and *stale* otherwise. Both numbers of a live entry have an item, unless 0.
 //! - The first item of `arrivals` is current.
 //! - `order.len() ≤ capacity`, `arrivals.len() ≤ arrivals_capacity`.
 
 use std::collections::VecDeque;
 
+use super::charged_slab::next_capacity;
 use super::entry::Entry;
 use super::fingerprints::{BUCKET_BYTES, Fingerprints, bucket_count_for};
 use super::watermarks::EventSortKey;
 use crate::base::segment_pool::{PoolFull, SegmentPool};
 
-const CAPACITY_MIN: usize = 8;
-/// The size of an entry and its slots in `order` and `vacant`.
-const ENTRY_BYTES: usize = size_of::<Entry>() + 2 * size_of::<u32>();
+/// The size of an entry and its slot in `order`.
+const ENTRY_BYTES: usize = size_of::<Entry>() + size_of::<u32>();
 const ARRIVAL_BYTES: usize = size_of::<Arrival>();
 
 /// The arrival of an event or of a duplicate.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Arrival {
-    pub(super) number: u64,
+#[repr(C, packed(4))]
+struct Arrival {
+    number: u64,
     id: u32,
 }
 
@@ -35,7 +36,10 @@ pub(super) struct Arrival {
 pub(super) struct EntryTable {
     /// Indexed by id.
     entries: Vec<Entry>,
-    vacant: Vec<u32>,
+    /// The id of the next entry: the first of a list of vacant ones, which ends with the length of `entries`.
+    vacant: u32,
+    /// The arrival number of each entry's latest duplicate, or 0, by id. It is empty until the first duplicate.
+    duplicate_arrivals: Vec<u64>,
     order: VecDeque<u32>,
     arrivals: VecDeque<Arrival>,
     fingerprints: Fingerprints,
@@ -51,12 +55,12 @@ impl EntryTable {
     }
 
     pub(super) fn charged_bytes(&self) -> usize {
-        table_bytes(self.capacity) + self.arrivals_capacity * ARRIVAL_BYTES
+        table_bytes(self.capacity) + self.arrivals_capacity * ARRIVAL_BYTES + size_of_val(&self.duplicate_arrivals[..])
     }
 
     /// Returns the id of the entry with this fingerprint.
     pub(super) fn find_by_fingerprint(&self, fingerprint: u128) -> Option<u32> {
-        self.fingerprints.find(fingerprint, |id| self.entry(id).fingerprint == fingerprint)
+        self.fingerprints.find(fingerprint, |id| self.entry(id).fingerprint() == fingerprint)
     }
 
     /// Loads the buckets for inserting `fingerprints`, and for evicting the entries that then exceed `entries_max`.
@@ -67,7 +71,7 @@ impl EntryTable {
     ) {
         let evicted = (self.len() + fingerprints.len()).saturating_sub(entries_max).min(fingerprints.len());
         self.fingerprints.prefetch(fingerprints);
-        self.fingerprints.prefetch(self.order.iter().take(evicted).map(|&id| self.entry(id).fingerprint));
+        self.fingerprints.prefetch(self.order.iter().take(evicted).map(|&id| self.entry(id).fingerprint()));
     }
 
     pub(super) fn lowest_entry(&self) -> Option<&Entry> {
@@ -95,7 +99,7 @@ impl EntryTable {
     pub(super) fn arrivals_after(&self, after: u64) -> impl Iterator<Item = (u64, &Entry)> {
         let start = self.arrivals.partition_point(|arrival| arrival.number <= after);
         let since = self.arrivals.range(start..);
-        since.filter(|&&arrival| is_current_arrival(&self.entries, arrival)).map(|a| (a.number, self.entry(a.id)))
+        since.filter(|&&arrival| self.is_current(arrival)).map(|a| (a.number, self.entry(a.id)))
     }
 
     /// Returns the entries whose first arrival is in `(after, until]`, in order of arrival.
@@ -109,10 +113,10 @@ impl EntryTable {
         self.arrivals.front().is_none_or(|first| first.number >= self.reordered)
     }
 
-    /// Reserves capacity for one more entry and its arrival. The capacity doubles, up to `entries_max`.
+    /// Reserves capacity for one more entry and its arrival. The capacity grows in steps, up to `entries_max`.
     pub(super) fn reserve_entry(&mut self, pool: &mut SegmentPool, entries_max: usize) -> Result<(), PoolFull> {
         if self.order.len() == self.capacity {
-            let capacity = (self.capacity * 2).max(CAPACITY_MIN).min(entries_max).max(self.capacity + 1);
+            let capacity = next_capacity(self.capacity).min(entries_max).max(self.capacity + 1);
             // Ids have 32 bits, and `u32::MAX` marks an empty bucket.
             if capacity >= u32::MAX as usize {
                 return Err(PoolFull);
@@ -121,7 +125,6 @@ impl EntryTable {
             let more = capacity - self.capacity;
             self.entries.reserve_exact(more);
             self.order.reserve_exact(capacity - self.order.len());
-            self.vacant.reserve_exact(capacity - self.vacant.len());
             if bucket_count_for(capacity) != bucket_count_for(self.capacity) || self.capacity == 0 {
                 self.fingerprints.rehash(bucket_count_for(capacity));
             }
@@ -130,21 +133,33 @@ impl EntryTable {
         self.reserve_arrival(pool)
     }
 
+    /// Reserves capacity for the arrival of a duplicate.
+    pub(super) fn reserve_duplicate(&mut self, pool: &mut SegmentPool) -> Result<(), PoolFull> {
+        let more = self.capacity - self.duplicate_arrivals.len();
+        if more > 0 {
+            pool.charge(more * size_of::<u64>())?;
+            self.duplicate_arrivals.reserve_exact(more);
+            self.duplicate_arrivals.resize(self.capacity, 0);
+        }
+        self.reserve_arrival(pool)
+    }
+
     /// Reserves capacity for one more arrival by removing stale items. If that frees less than a quarter, the capacity
-    /// doubles, which keeps the amortized cost constant.
-    pub(super) fn reserve_arrival(&mut self, pool: &mut SegmentPool) -> Result<(), PoolFull> {
+    /// grows, which keeps the amortized cost constant.
+    fn reserve_arrival(&mut self, pool: &mut SegmentPool) -> Result<(), PoolFull> {
         if self.arrivals.len() < self.arrivals_capacity {
             return Ok(());
         }
 
         // Every entry has a current item, so only further items can be stale. The scan loads every entry.
         if self.arrivals.len() > self.order.len() {
-            let entries = &self.entries;
-            self.arrivals.retain(|&arrival| is_current_arrival(entries, arrival));
+            let mut arrivals = std::mem::take(&mut self.arrivals);
+            arrivals.retain(|&arrival| self.is_current(arrival));
+            self.arrivals = arrivals;
         }
 
         if self.arrivals.len() * 4 > self.arrivals_capacity * 3 || self.arrivals_capacity == 0 {
-            let capacity = (self.arrivals_capacity * 2).max(CAPACITY_MIN);
+            let capacity = next_capacity(self.arrivals_capacity);
             pool.charge((capacity - self.arrivals_capacity) * ARRIVAL_BYTES)?;
             self.arrivals.reserve_exact(capacity - self.arrivals.len());
             self.arrivals_capacity = capacity;
@@ -153,8 +168,7 @@ impl EntryTable {
     }
 
     pub(super) fn next_entry_id(&self) -> u32 {
-        // `reserve_entry` keeps ids below u32::MAX.
-        self.vacant.last().copied().unwrap_or(self.entries.len() as u32)
+        self.vacant
     }
 
     /// Returns the entries by id, so that the log can update the locations of moved records.
@@ -167,11 +181,13 @@ impl EntryTable {
         let id = self.next_entry_id();
         let key = entry.sort_key();
         debug_assert!(self.arrivals.back().is_none_or(|last| last.number < entry.arrival), "arrivals out of order");
-        self.fingerprints.insert(entry.fingerprint, id);
+        self.fingerprints.insert(entry.fingerprint(), id);
         self.arrivals.push_back(Arrival { number: entry.arrival, id });
-        match self.vacant.pop() {
-            Some(id) => self.entries[id as usize] = entry,
-            None => self.entries.push(entry),
+        if let Some(vacant) = self.entries.get_mut(id as usize) {
+            self.vacant = std::mem::replace(vacant, entry).next_vacant();
+        } else {
+            self.entries.push(entry);
+            self.vacant = id + 1;
         }
         if self.highest_entry().is_none_or(|highest| highest.sort_key() < key) {
             self.order.push_back(id);
@@ -182,19 +198,22 @@ impl EntryTable {
         }
     }
 
-    /// Records the arrival of a duplicate of entry `id`. Call `reserve_arrival` first.
+    /// Records the arrival of a duplicate of entry `id`. Call `reserve_duplicate` first.
     pub(super) fn record_duplicate_arrival(&mut self, id: u32, arrival: u64) {
         debug_assert!(self.arrivals.back().is_none_or(|last| last.number < arrival), "arrivals out of order");
-        self.entries[id as usize].duplicate_arrival = arrival;
+        self.duplicate_arrivals[id as usize] = arrival;
         self.arrivals.push_back(Arrival { number: arrival, id });
         self.drop_stale_arrivals();
     }
 
     pub(super) fn remove_lowest(&mut self) -> Option<Entry> {
         let id = self.order.pop_front()?;
-        let entry = std::mem::replace(&mut self.entries[id as usize], Entry::VACANT);
-        self.vacant.push(id);
-        self.fingerprints.remove(entry.fingerprint, id);
+        let entry = *self.entry(id);
+        self.entries[id as usize].vacate(std::mem::replace(&mut self.vacant, id));
+        if let Some(duplicate_arrival) = self.duplicate_arrivals.get_mut(id as usize) {
+            *duplicate_arrival = 0;
+        }
+        self.fingerprints.remove(entry.fingerprint(), id);
         self.drop_stale_arrivals();
         Some(entry)
     }
@@ -209,8 +228,17 @@ impl EntryTable {
         &self.entries[id as usize]
     }
 
+    fn duplicate_arrival(&self, id: u32) -> u64 {
+        self.duplicate_arrivals.get(id as usize).copied().unwrap_or(0)
+    }
+
+    /// Returns whether the item's entry still has its number. Numbers are unique, so a reused id cannot match.
+    fn is_current(&self, Arrival { number, id }: Arrival) -> bool {
+        self.entry(id).arrival == number || self.duplicate_arrival(id) == number
+    }
+
     fn drop_stale_arrivals(&mut self) {
-        while self.arrivals.front().is_some_and(|&arrival| !is_current_arrival(&self.entries, arrival)) {
+        while self.arrivals.front().is_some_and(|&arrival| !self.is_current(arrival)) {
             self.arrivals.pop_front();
         }
     }
@@ -219,31 +247,25 @@ impl EntryTable {
     pub(super) fn check_invariants(&self) {
         assert!(self.order.len() <= self.capacity && self.entries.len() <= self.capacity);
         assert!(self.arrivals.len() <= self.arrivals_capacity);
-        assert_eq!(self.order.len() + self.vacant.len(), self.entries.len());
+        let next_vacant = |&id: &u32| self.entries.get(id as usize).map(Entry::next_vacant);
+        let vacant = std::iter::successors(Some(self.vacant), next_vacant).count() - 1;
+        assert_eq!(self.order.len() + vacant, self.entries.len());
         assert_eq!(self.fingerprints.len(), self.order.len());
         assert!(self.order.iter().is_sorted_by(|&&a, &&b| self.entry(a).sort_key() < self.entry(b).sort_key()));
         assert!(self.arrivals.iter().is_sorted_by(|a, b| a.number < b.number));
-        assert!(self.arrivals.front().is_none_or(|&first| is_current_arrival(&self.entries, first)));
+        assert!(self.arrivals.front().is_none_or(|&first| self.is_current(first)));
         for &id in &self.order {
             let entry = self.entry(id);
-            assert!(entry.arrival > 0 && (entry.placement.is_some() || !entry.sequenced));
-            assert_eq!(self.find_by_fingerprint(entry.fingerprint), Some(id));
-            let numbers = [entry.arrival, entry.duplicate_arrival];
-            let items = self.arrivals.iter().filter(|a| a.id == id && numbers.contains(&a.number)).count();
-            assert_eq!(items, 1 + usize::from(entry.duplicate_arrival > 0));
+            assert!(entry.arrival > 0);
+            assert_eq!(self.find_by_fingerprint(entry.fingerprint()), Some(id));
+            let numbers = [entry.arrival, self.duplicate_arrival(id)];
+            let items = self.arrivals.iter().filter(|a| a.id == id && numbers.contains(&{ a.number })).count();
+            assert_eq!(items, 1 + usize::from(self.duplicate_arrival(id) > 0));
         }
     }
-}
-
-/// Returns whether the item's entry still has its number. Numbers are unique, so a reused id cannot match.
-fn is_current_arrival(entries: &[Entry], arrival: Arrival) -> bool {
-    let entry = &entries[arrival.id as usize];
-    entry.arrival == arrival.number || entry.duplicate_arrival == arrival.number
 }
 
 fn table_bytes(capacity: usize) -> usize {
     let buckets = if capacity == 0 { 0 } else { bucket_count_for(capacity) };
     capacity * ENTRY_BYTES + buckets * BUCKET_BYTES
 }
-
-const _: () = assert!(size_of::<Entry>() <= 96);

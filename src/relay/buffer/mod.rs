@@ -4,6 +4,9 @@
 //! A [`SessionBuffer`] belongs to the core that owns the session. Its event bytes and indexes count against that core's
 //! [`SegmentPool`]. [`SessionBuffer::close`] frees both and returns the session's [`Marks`].
 //!
+//! Older events are compressed in blocks (`record_log.rs`). Live delivery does not read the buffer, so only replays
+//! decompress them, through the core's [`BlockCache`].
+//!
 //! The caller supplies each event's arrival number (increasing, from 1) and fingerprint (a keyed hash of `(source,
 //! id)`). The buffer does not parse JSON.
 //!
@@ -14,6 +17,11 @@
 //! - A [`PoolFull`] error leaves the session's events unchanged.
 //! - Admission is O(1) for an event that sorts last, as nearly all do.
 
+mod block_cache;
+mod charged_slab;
+mod compressed_store;
+#[cfg(test)]
+mod compression_tests;
 mod entry;
 mod entry_table;
 mod fingerprints;
@@ -23,6 +31,7 @@ mod record_log;
 mod scan;
 mod watermarks;
 
+pub(crate) use block_cache::BlockCache;
 pub(crate) use scan::ScanOrder;
 pub(crate) use scan::StoredEvent;
 pub(crate) use watermarks::Marks;
@@ -99,7 +108,7 @@ impl SessionBuffer {
     /// Returns the placement of the event that sorts last.
     #[must_use]
     pub(crate) fn highest(&self) -> Option<Position> {
-        self.table.highest_entry().and_then(|entry| entry.placement)
+        self.table.highest_entry().and_then(Entry::placement)
     }
 
     /// Returns the bytes used by segments and indexes.
@@ -123,6 +132,11 @@ impl SessionBuffer {
     pub(crate) fn next_arrival_number(&self, after: u64, with_duplicates: bool) -> Option<u64> {
         let next = self.table.arrivals_after(after).find(|(number, entry)| with_duplicates || *number == entry.arrival);
         next.map(|(number, _)| number)
+    }
+
+    /// Returns the arrival numbers of the events held, in ascending order.
+    pub(crate) fn arrival_numbers(&self) -> impl Iterator<Item = u64> {
+        self.table.entries_arrived_between(0, u64::MAX).map(|entry| entry.arrival)
     }
 
     /// Evicts the lowest events until none is left that arrived up to `arrival`.
@@ -160,7 +174,7 @@ impl SessionBuffer {
         events_max: usize,
     ) -> Result<Admission, PoolFull> {
         if let Some(id) = self.table.find_by_fingerprint(event.fingerprint) {
-            self.table.reserve_arrival(pool)?;
+            self.table.reserve_duplicate(pool)?;
             self.table.record_duplicate_arrival(id, event.arrival);
             self.last_arrival = event.arrival;
             return Ok(Admission::Duplicate);
@@ -170,23 +184,14 @@ impl SessionBuffer {
         let placement = self.sort_position_for_event(event);
         // The length is checked first, because the lowest entry is rarely in the CPU cache.
         let is_full = self.table.len() >= events_max;
-        if is_full && self.table.lowest_entry().is_some_and(|lowest| placement < lowest.placement) {
+        if is_full && self.table.lowest_entry().is_some_and(|lowest| placement < lowest.placement()) {
             return Ok(self.record_as_evicted(event));
         }
 
         self.table.reserve_entry(pool, events_max.saturating_add(1))?;
         let id = self.table.next_entry_id();
-        let body = self.log.append(pool, self.table.entries_mut(), id, event.raw)?;
-        self.table.insert(Entry {
-            placement,
-            arrival: event.arrival,
-            duplicate_arrival: 0,
-            fingerprint: event.fingerprint,
-            body,
-            len,
-            sequenced: event.position.is_some(),
-            outline: event.outline,
-        });
+        let location = self.log.append(pool, self.table.entries_mut(), id, event.raw)?;
+        self.table.insert(Entry::new(event, len, placement, location));
         self.marks.on_admitted(event.position);
         self.last_arrival = event.arrival;
 
@@ -195,6 +200,11 @@ impl SessionBuffer {
             evicted += 1;
         }
         Ok(Admission::Placed { placement, kept: true, evicted })
+    }
+
+    /// Makes the buffer compress its next full block, even if the previous one has hardly shrunk.
+    pub(crate) fn resume_compression(&mut self) {
+        self.log.resume_compression();
     }
 
     /// Warms the CPU cache for admitting events with these fingerprints.
@@ -226,8 +236,7 @@ impl SessionBuffer {
     #[must_use = "the returned marks record which of the session's events were evicted"]
     pub fn close(mut self, pool: &mut SegmentPool) -> Marks {
         for entry in self.table.take_all(pool) {
-            self.marks.on_evicted(entry.sort_key(), entry.sequenced);
-            self.log.free_record_if_multi_segment(pool, entry.body);
+            self.marks.on_evicted(entry.sort_key(), entry.is_sequenced());
         }
         self.log.clear(pool);
         self.marks
@@ -244,7 +253,7 @@ impl SessionBuffer {
 
     /// Returns the event's sort position. An event without `seq` follows the highest buffered or evicted position.
     fn sort_position_for_event(&self, event: &NewEvent<'_>) -> Option<Position> {
-        let buffered = || self.table.highest_entry().and_then(|entry| entry.placement);
+        let buffered = || self.table.highest_entry().and_then(Entry::placement);
         event.position.or_else(|| buffered().max(self.marks.highest_evicted()))
     }
 
@@ -261,10 +270,10 @@ impl SessionBuffer {
         let Some(entry) = self.table.remove_lowest() else {
             return false;
         };
-        self.marks.on_evicted(entry.sort_key(), entry.sequenced);
-        self.log.remove(pool, self.table.entries_mut(), entry.body, entry.len as usize);
+        self.marks.on_evicted(entry.sort_key(), entry.is_sequenced());
+        self.log.remove(pool, self.table.entries_mut(), &entry);
         if self.table.len() == 0 {
-            self.log.free_tail_segment(pool);
+            self.log.clear(pool);
             drop(self.table.take_all(pool));
         }
         true
@@ -274,8 +283,7 @@ impl SessionBuffer {
     pub(crate) fn check_invariants(&self) {
         self.table.check_invariants();
         self.marks.check_invariants();
-        self.log
-            .check_invariants(self.table.entries_ascending(|_| false).map(|entry| (&entry.body, entry.len as usize)));
+        self.log.check_invariants(self.table.entries_ascending(|_| false));
         assert!(self.log.is_compact());
         assert!(!self.is_empty() || self.held_bytes() == 0 || self.table.charged_bytes() > 0);
     }

@@ -4,16 +4,14 @@ use std::ops::ControlFlow;
 
 use proptest::prelude::*;
 
+use super::compression_tests::noise;
 use super::*;
 use crate::base::segment_pool::{CHUNK_BYTES, PoolBudget};
 
-const EVENTS_MAX: usize = 12;
-const FINGERPRINTS: u8 = 40;
-
 #[derive(Debug, Clone)]
 enum Step {
-    /// Admits an event with this position, if any, this fingerprint and this length in bytes.
-    Admit(Option<(u64, u64)>, u8, usize),
+    /// Admits an event with this position, if any, this fingerprint and this content.
+    Admit(Option<(u64, u64)>, u8, Content),
     AdmitWithoutMemory(Option<(u64, u64)>, u8),
     Trim(usize),
     CloseAndRecreate,
@@ -24,6 +22,9 @@ enum Step {
     /// Scans in every order, from the key and the arrival number of this admitted event.
     Scan(prop::sample::Index),
 }
+
+/// An event's length in bytes, and the percentage of them that cannot be compressed.
+type Content = (usize, usize);
 
 #[derive(Debug, Clone, PartialEq)]
 struct Event {
@@ -88,6 +89,10 @@ struct Scanned {
 struct BufferModel {
     pool: SegmentPool,
     buffer: SessionBuffer,
+    events_max: usize,
+    cache: BlockCache,
+    /// The number of buffers that have been closed.
+    generation: u64,
     held: Vec<Event>,
     /// Every event ever admitted.
     admitted: Vec<Event>,
@@ -101,8 +106,11 @@ fn to_position((epoch, seq): (u64, u64)) -> Position {
 }
 
 impl BufferModel {
-    fn new(capacity: usize) -> Self {
+    fn new(capacity: usize, events_max: usize) -> Self {
         Self {
+            events_max,
+            cache: BlockCache::default(),
+            generation: 0,
             pool: SegmentPool::new(PoolBudget::new(capacity)),
             buffer: SessionBuffer::default(),
             held: Vec::new(),
@@ -115,12 +123,12 @@ impl BufferModel {
 
     fn apply_step(&mut self, step: Step) {
         match step {
-            Step::Admit(position, fingerprint, bytes) => {
-                self.admit_event(position.map(to_position), fingerprint, bytes)
+            Step::Admit(position, fingerprint, content) => {
+                self.admit_event(position.map(to_position), fingerprint, content)
             }
             Step::AdmitWithoutMemory(position, fingerprint) => {
                 self.arrival += 1;
-                let event = self.make_event(position.map(to_position), fingerprint, 3);
+                let event = self.make_event(position.map(to_position), fingerprint, (3, 0));
                 let admission =
                     self.buffer.record_as_evicted_unless_duplicate(&new_event(&event, position.map(to_position)));
 
@@ -142,6 +150,7 @@ impl BufferModel {
                 let marks = std::mem::take(&mut self.buffer).close(&mut self.pool);
                 assert_eq!(self.pool.held_bytes(), 0);
                 self.buffer = SessionBuffer::new(marks);
+                self.generation += 1;
                 self.evicted.append(&mut self.held);
             }
             Step::Read(from) => self.subscribe(from.map(to_position)),
@@ -152,11 +161,12 @@ impl BufferModel {
         self.assert_buffer_matches_model();
     }
 
-    fn make_event(&self, position: Option<Position>, fingerprint: u8, bytes: usize) -> Event {
+    fn make_event(&self, position: Option<Position>, fingerprint: u8, (bytes, random): Content) -> Event {
         // The pattern repeats after 256 bytes, and copying is much faster than computing in an unoptimised build.
         let period: Vec<u8> = (0..256).map(|at| (at * 31 + self.arrival) as u8).collect();
         let mut raw = period.repeat(bytes.div_ceil(period.len()));
         raw.truncate(bytes);
+        raw[..bytes * random / 100].copy_from_slice(noise(self.arrival, bytes * random / 100));
         Event {
             placement: position.or_else(|| self.held.iter().chain(&self.evicted).filter_map(Event::position).max()),
             arrival: self.arrival,
@@ -167,11 +177,11 @@ impl BufferModel {
         }
     }
 
-    fn admit_event(&mut self, position: Option<Position>, fingerprint: u8, bytes: usize) {
+    fn admit_event(&mut self, position: Option<Position>, fingerprint: u8, content: Content) {
         self.arrival += 1;
-        let event = self.make_event(position, fingerprint, bytes);
+        let event = self.make_event(position, fingerprint, content);
         let before = (*self.buffer.marks(), self.buffer.last_arrival());
-        let admission = self.buffer.admit(&mut self.pool, &new_event(&event, position), EVENTS_MAX);
+        let admission = self.buffer.admit(&mut self.pool, &new_event(&event, position), self.events_max);
         let Ok(admission) = admission else {
             // A failure changes nothing. `assert_buffer_matches_model` compares the buffered events.
             assert_eq!(before, (*self.buffer.marks(), self.buffer.last_arrival()));
@@ -186,7 +196,7 @@ impl BufferModel {
         self.admitted.push(event.clone());
         self.held.push(event);
         self.held.sort_by_key(Event::key);
-        let evicted: Vec<Event> = self.held.drain(..self.held.len().saturating_sub(EVENTS_MAX)).collect();
+        let evicted: Vec<Event> = self.held.drain(..self.held.len().saturating_sub(self.events_max)).collect();
         let kept = evicted.iter().all(|gone| gone.arrival != arrival);
         assert_eq!(admission, Admission::Placed { placement, kept, evicted: evicted.len() });
         self.evicted.extend(evicted);
@@ -228,7 +238,8 @@ impl BufferModel {
     /// Scans at most `events_max` events, and compares them with the model. Also returns whether the scan ended.
     fn checked_scan(&self, order: ScanOrder, events_max: usize) -> (Vec<Scanned>, bool) {
         let mut scanned = Vec::new();
-        let flow = self.buffer.scan_events(&self.pool, order, &mut |stored| {
+        let reader = self.cache.reader(self.generation);
+        let flow = self.buffer.scan_events(&self.pool, reader, order, u64::MAX, &mut |stored| {
             scanned.push(Scanned { key: stored.sort_key(), position: stored.position, raw: stored.raw.to_vec() });
             if scanned.len() == events_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
@@ -357,36 +368,74 @@ fn new_event(event: &Event, position: Option<Position>) -> NewEvent<'_> {
     }
 }
 
-fn arbitrary_steps() -> impl Strategy<Value = Vec<Step>> {
-    let position = || prop::option::weighted(0.8, (0u64..3, 0u64..12));
-    let bytes = prop_oneof![6 => 1usize..600, 3 => 2000usize..20_000, 1 => 30_000usize..150_000];
+/// Generates steps whose events have up to `seqs` sequence numbers and `fingerprints` ids, and lengths from `bytes`.
+/// `admissions` is the weight of admitting an event, and the other steps have 13 together.
+fn arbitrary_steps(
+    (seqs, fingerprints): (u64, u8),
+    bytes: impl Strategy<Value = usize> + 'static,
+    admissions: u32,
+    steps_max: usize,
+) -> impl Strategy<Value = Vec<Step>> {
+    let position = || prop::option::weighted(0.8, (0u64..3, 0..seqs));
+    let content = (bytes, prop_oneof![3 => Just(0), 6 => 0usize..60, 1 => Just(100)]);
+    let admit = (position(), 0..fingerprints, content);
     let step = prop_oneof![
-        12 => (position(), 0..FINGERPRINTS, bytes).prop_map(|(position, id, bytes)| Step::Admit(position, id, bytes)),
-        1 => (position(), 0..FINGERPRINTS).prop_map(|(position, id)| Step::AdmitWithoutMemory(position, id)),
+        admissions => admit.prop_map(|(position, id, content)| Step::Admit(position, id, content)),
+        1 => (position(), 0..fingerprints).prop_map(|(position, id)| Step::AdmitWithoutMemory(position, id)),
         1 => (0usize..100_000).prop_map(Step::Trim),
         1 => Just(Step::CloseAndRecreate),
         3 => position().prop_map(Step::Read),
         6 => (1usize..6).prop_map(Step::Page),
         1 => any::<prop::sample::Index>().prop_map(Step::Scan),
     ];
-    prop::collection::vec(step, 1..120)
+    prop::collection::vec(step, 1..steps_max)
+}
+
+fn short_session_steps() -> impl Strategy<Value = Vec<Step>> {
+    let bytes = prop_oneof![6 => 1usize..600, 3 => 2000usize..20_000, 1 => 30_000usize..150_000];
+    arbitrary_steps((12, 40), bytes, 12, 120)
+}
+
+/// Generates sessions of many compressed blocks, whose events are evicted in random order.
+fn long_session_steps() -> impl Strategy<Value = Vec<Step>> {
+    arbitrary_steps((1000, u8::MAX), prop_oneof![20 => 0usize..1500, 1 => 1500usize..17_000], 300, 600)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn session_buffer_matches_a_naive_model(chunks in 1usize..12, steps in arbitrary_steps()) {
-        let mut model = BufferModel::new(chunks * CHUNK_BYTES + 3000);
+    fn session_buffer_matches_a_naive_model(chunks in 1usize..12, steps in short_session_steps()) {
+        let mut model = BufferModel::new(chunks * CHUNK_BYTES + 3000, 12);
         steps.into_iter().for_each(|step| model.apply_step(step));
     }
 }
 
-/// A session whose events consist of their arrival number, repeated.
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+
+    #[test]
+    fn compressed_blocks_match_a_naive_model(
+        chunks in 1usize..4,
+        events_max in 20usize..150,
+        steps in long_session_steps(),
+    ) {
+        let mut model = BufferModel::new(chunks * CHUNK_BYTES + 20_000, events_max);
+        steps.into_iter().for_each(|step| model.apply_step(step));
+    }
+}
+
+/// A session whose events cannot be compressed, so that its blocks stay plain.
 struct Session {
     pool: SegmentPool,
     buffer: SessionBuffer,
     arrival: u64,
+}
+
+fn incompressible_event(arrival: u64, bytes: usize) -> Vec<u8> {
+    let mut raw = noise(arrival, bytes.min(CHUNK_BYTES)).repeat(bytes.div_ceil(CHUNK_BYTES));
+    raw.truncate(bytes);
+    raw
 }
 
 impl Session {
@@ -397,7 +446,7 @@ impl Session {
 
     fn admit_event(&mut self, position: (u64, u64), bytes: usize, events_max: usize) -> Result<Admission, PoolFull> {
         self.arrival += 1;
-        let raw: Vec<u8> = self.arrival.to_le_bytes().into_iter().cycle().take(bytes).collect();
+        let raw = incompressible_event(self.arrival, bytes);
         let fingerprint = u128::from(self.arrival.wrapping_mul(0x9E37_79B9_7F4A_7C15));
         let event = NewEvent {
             raw: &raw,
@@ -412,11 +461,17 @@ impl Session {
     fn assert_stored_events_intact(&self) {
         self.buffer.check_invariants();
         let mut count = 0;
-        _ = self.buffer.scan_events(&self.pool, ScanOrder::After(None), &mut |stored| {
-            assert!(stored.raw.iter().eq(stored.arrival.to_le_bytes().iter().cycle().take(stored.raw.len())));
-            count += 1;
-            ControlFlow::Continue(())
-        });
+        _ = self.buffer.scan_events(
+            &self.pool,
+            BlockCache::default().reader(0),
+            ScanOrder::After(None),
+            u64::MAX,
+            &mut |stored| {
+                assert!(stored.raw == incompressible_event(stored.arrival, stored.raw.len()));
+                count += 1;
+                ControlFlow::Continue(())
+            },
+        );
         assert_eq!(count, self.buffer.len());
     }
 
@@ -427,14 +482,16 @@ impl Session {
         let mut last = None;
         loop {
             let mut page = Vec::new();
-            let flow = self.buffer.scan_events(&self.pool, order_after(last), &mut |stored| {
-                if page.len() == 2 {
-                    return ControlFlow::Break(());
-                }
-                page.push(stored.arrival);
-                last = Some(stored.sort_key());
-                ControlFlow::Continue(())
-            });
+            let cache = BlockCache::default();
+            let flow =
+                self.buffer.scan_events(&self.pool, cache.reader(0), order_after(last), u64::MAX, &mut |stored| {
+                    if page.len() == 2 {
+                        return ControlFlow::Break(());
+                    }
+                    page.push(stored.arrival);
+                    last = Some(stored.sort_key());
+                    ControlFlow::Continue(())
+                });
 
             pages.push(page);
             if flow.is_continue() {
@@ -500,7 +557,7 @@ fn scattered_live_records_are_compacted() {
 
 #[test]
 fn full_pool_compacts_a_segment_to_admit_an_event() {
-    let mut session = Session::new(4 * CHUNK_BYTES);
+    let mut session = Session::new(12 * CHUNK_BYTES);
     let mut seq = 0;
     while session.admit_event((seq % 3, seq), 2000, 1000).is_ok() {
         seq += 1;

@@ -1,53 +1,90 @@
-//! Storage for a session's event bytes: records appended to segments from the pool.
+//! Storage for a session's event bytes: records appended to blocks in segments from the pool.
 //!
-//! A record of up to 16 KiB is contiguous and can be read without copying; its header names its entry. A larger record
-//! is *spread* over dedicated segments. Segments grow with the log from 1 to 64 KiB, so small sessions stay small.
+//! A record of up to 16 KiB lies in one block; its header names its entry. Records are appended to the *tail*, a plain
+//! block of 4 KiB, or of 16 KiB if a record needs that. A full tail is compressed into the [`CompressedStore`], and
+//! keeps its index and its offsets. A larger record is *spread* over dedicated segments, and is not compressed.
 //!
-//! Records are removed in any order, and a segment without live records is freed at once. *Compaction* reclaims dead
-//! bytes: the live records of the sparsest closed segment move to the tail or, if they do not fit, to the start of
-//! their segment, which becomes the tail. Neither needs a new segment, so compaction cannot fail. One step copies at
-//! most half a segment and updates the moved records' entries.
+//! There are two exceptions. A small session uses plain blocks of 1 KiB until they fill a tail. After a block that
+//! hardly shrinks, compression pauses, and plain blocks grow with the log up to 64 KiB.
+//!
+//! Records are removed in any order, and a block without live records is freed at once. *Compaction* reclaims dead
+//! bytes, and updates the moved records' entries:
+//! - The live records of the sparsest plain block move to the tail or, if they do not fit, to the start of their
+//!   segment, which becomes the tail. Neither needs a new segment. One step copies at most half a segment.
+//! - While more than half of the compressed store is dead, each removal appends the live records of at most one sparse
+//!   block again. If the pool is full, they stay until a later removal.
 //!
 //! Invariants, after each public call:
-//! - `live ≤ used ≤ size` for each segment. Only the tail may have `live = 0`, and then `used = 0`.
-//! - `held ≤ 2 × live + 128 KiB`; the slack covers the tail and one more segment.
+//! - `live ≤ used ≤ size` for each plain block. Only the tail may have `live = 0`, and then `used = 0`.
+//! - `held ≤ 2 × live + 128 KiB` for the plain blocks; the slack covers the tail and one more segment.
 //! - A spread record of n bytes occupies less than 4/3 n + 1 KiB.
-//!
-//! Segment descriptors (at most 24 bytes each) are not charged to the pool.
 
-use super::entry::{BodyLocation, Entry, RecordLocation};
+use super::block_cache::BlockReader;
+use super::charged_slab::ChargedSlab;
+use super::compressed_store::{BLOCK_BYTES_MAX, CompressedBlock, CompressedStore};
+use super::entry::{Entry, RecordLocation};
 use crate::base::segment_pool::{CHUNK_BYTES, PoolFull, Segment, SegmentClass, SegmentPool};
 
-/// Entry id and length, little-endian.
-const HEADER_BYTES: usize = 8;
+/// A length of 16 bits and an entry id of 32, little-endian.
+const HEADER_BYTES: usize = 6;
 /// Longer records are spread, so less than a quarter of a 64 KiB segment is wasted at its end.
-const WHOLE_BYTES_MAX: usize = CHUNK_BYTES / 4 - HEADER_BYTES;
+const WHOLE_BYTES_MAX: usize = BLOCK_BYTES_MAX - HEADER_BYTES;
 /// Unused bytes that do not trigger compaction, since the tail may be empty.
 const SLACK_BYTES: usize = CHUNK_BYTES;
+/// The usual size of a tail. Larger blocks compress little better, and reading one event decompresses its whole block.
+const TAIL_CLASS: SegmentClass = SegmentClass::Kib4;
+/// The bytes that stay plain after a block that hardly shrinks. Each further such block doubles them, up to the maximum.
+const PAUSE_BYTES_MIN: u32 = 32 << 10;
+const PAUSE_BYTES_MAX: u32 = 1 << 20;
+/// The most blocks that one removal examines to find a sparse compressed one.
+const EXAMINED_BLOCKS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct RecordLog {
-    segments: Vec<Option<LogSegment>>,
-    /// Indices into `segments` that are `None`.
-    vacant: Vec<u32>,
-    /// The segment that is appended to.
+    blocks: ChargedSlab<Block>,
+    compressed: CompressedStore,
+    /// The plain block that is appended to.
     tail: Option<u32>,
-    /// Bytes of all `segments`.
+    /// Bytes of the plain blocks' segments.
     held: usize,
     /// Bytes of the live records in them, headers included.
     live: usize,
     /// Bytes of the segments of spread records.
     spread: usize,
+    /// Compression pauses until plain blocks of this many bytes have been opened.
+    pause_left: u32,
+    /// The length of the latest pause, or 0 if the latest block has shrunk.
+    pause: u32,
+    /// The block at which the search for a sparse compressed block continues.
+    next_examined: u32,
 }
 
 #[derive(Debug)]
-struct LogSegment {
+enum Block {
+    Plain(PlainBlock),
+    Compressed(CompressedBlock),
+    /// One record without a header, split over dedicated segments, in order.
+    Spread(Box<[Segment]>),
+}
+
+impl Block {
+    fn as_plain(&self) -> Option<&PlainBlock> {
+        if let Self::Plain(plain) = self { Some(plain) } else { None }
+    }
+
+    fn as_plain_mut(&mut self) -> Option<&mut PlainBlock> {
+        if let Self::Plain(plain) = self { Some(plain) } else { None }
+    }
+}
+
+#[derive(Debug)]
+struct PlainBlock {
     segment: Segment,
     used: u32,
     live: u32,
 }
 
-impl LogSegment {
+impl PlainBlock {
     fn free_bytes(&self) -> usize {
         self.segment.bytes() - self.used as usize
     }
@@ -55,11 +92,15 @@ impl LogSegment {
     fn dead_bytes(&self) -> usize {
         self.segment.bytes() - self.live as usize
     }
+
+    fn records<'a>(&self, pool: &'a SegmentPool) -> &'a [u8] {
+        &pool.bytes(&self.segment)[..self.used as usize]
+    }
 }
 
 impl RecordLog {
     pub(super) fn held_bytes(&self) -> usize {
-        self.held + self.spread
+        self.held + self.spread + self.compressed.held_bytes() + self.blocks.charged_bytes()
     }
 
     /// Appends the record of entry `id`, and updates `entries` if other records move to make space.
@@ -69,250 +110,343 @@ impl RecordLog {
         entries: &mut [Entry],
         id: u32,
         raw: &[u8],
-    ) -> Result<BodyLocation, PoolFull> {
+    ) -> Result<RecordLocation, PoolFull> {
         if raw.len() > WHOLE_BYTES_MAX {
-            return self.append_multi_segment_record(pool, raw).map(BodyLocation::Spread);
+            return self.append_multi_segment_record(pool, raw);
         }
 
         let need = HEADER_BYTES + raw.len();
-        let index = match self.tail {
-            Some(tail) if self.tail_free_bytes() >= need => tail,
-            _ => self.open_tail_segment(pool, entries, need)?,
-        };
-        let Some(tail) = self.segments[index as usize].as_mut() else {
-            return Err(PoolFull);
-        };
+        // A new tail lacks the space only if it has taken over a small session's records, which happens once.
+        while self.tail_free_bytes() < need {
+            self.open_tail(pool, entries, need)?;
+        }
+        let index = self.tail.ok_or(PoolFull)?;
+        let tail = self.blocks.get_mut(index).and_then(Block::as_plain_mut).ok_or(PoolFull)?;
 
         let at = tail.used as usize;
         let record = &mut pool.bytes_mut(&tail.segment)[at..at + need];
-        record[..4].copy_from_slice(&id.to_le_bytes());
-        // This length, and every length and offset cast below, is at most `CHUNK_BYTES`.
-        record[4..HEADER_BYTES].copy_from_slice(&(raw.len() as u32).to_le_bytes());
+        // This length, and every length and offset cast below, is less than `CHUNK_BYTES`.
+        record[..2].copy_from_slice(&(raw.len() as u16).to_le_bytes());
+        record[2..HEADER_BYTES].copy_from_slice(&id.to_le_bytes());
         record[HEADER_BYTES..].copy_from_slice(raw);
 
         tail.used += need as u32;
         tail.live += need as u32;
         self.live += need;
-        Ok(BodyLocation::Whole(RecordLocation { segment: index, at: at as u16 }))
+        Ok(RecordLocation { block: index, at: at as u16 })
     }
 
-    /// Removes a record of `len` bytes and compacts if needed. Its entry must already be [`Entry::VACANT`].
-    pub(super) fn remove(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], body: BodyLocation, len: usize) {
-        match body {
-            BodyLocation::Spread(segments) => self.free_multi_segment_record(pool, segments.into_vec()),
-            BodyLocation::Whole(place) => {
-                let need = HEADER_BYTES + len;
-                self.live -= need;
-                if let Some(Some(segment)) = self.segments.get_mut(place.segment as usize) {
-                    segment.live -= need as u32;
-                    if segment.live == 0 {
-                        segment.used = 0;
-                        if self.tail != Some(place.segment) {
-                            self.free_segment(pool, place.segment);
-                        }
-                    }
-                }
-                while self.held > 2 * self.live + SLACK_BYTES && self.compact(pool, entries) {}
-            }
+    /// Removes the record of `removed` and compacts if needed. That entry must already be vacant in `entries`.
+    pub(super) fn remove(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], removed: &Entry) {
+        self.release_record(pool, removed.location().block, removed.len as usize);
+        if self.compressed.needs_compaction() {
+            let _retried_by_the_next_removal = self.rewrite_sparse_compressed_block(pool, entries);
         }
+        while self.held > 2 * self.live + SLACK_BYTES && self.compact_plain_block(pool, entries) {}
     }
 
-    /// Returns a record's bytes. A spread record is reassembled in `scratch`.
+    /// Returns an entry's record, and the number of bytes that were decompressed to read it.
     pub(super) fn read<'a>(
         &self,
         pool: &'a SegmentPool,
-        body: &BodyLocation,
-        len: usize,
-        scratch: &'a mut Vec<u8>,
-    ) -> &'a [u8] {
-        match body {
-            BodyLocation::Whole(place) => match &self.segments[place.segment as usize] {
-                Some(segment) => {
-                    let start = usize::from(place.at) + HEADER_BYTES;
-                    &pool.bytes(&segment.segment)[start..start + len]
-                }
-                None => &[],
-            },
-            BodyLocation::Spread(segments) => {
-                scratch.clear();
-                scratch.reserve_exact(len);
+        entry: &Entry,
+        reader: &'a mut BlockReader<'_>,
+    ) -> (&'a [u8], usize) {
+        let (RecordLocation { block, at }, len) = (entry.location(), entry.len as usize);
+        let start = usize::from(at) + HEADER_BYTES;
+        match self.blocks.get(block) {
+            Some(Block::Plain(plain)) => (&pool.bytes(&plain.segment)[start..start + len], 0),
+            Some(Block::Compressed(block)) => {
+                let mut decompressed = 0;
+                let records = reader.block(block.serial, |out| {
+                    self.compressed.decompress(pool, block, out);
+                    decompressed = out.len();
+                });
+                (&records[start..start + len], decompressed)
+            }
+            Some(Block::Spread(segments)) => {
+                let joined = &mut reader.joined;
+                joined.clear();
+                joined.reserve_exact(len);
                 for segment in segments {
                     let bytes = pool.bytes(segment);
-                    scratch.extend_from_slice(&bytes[..bytes.len().min(len - scratch.len())]);
+                    joined.extend_from_slice(&bytes[..bytes.len().min(len - joined.len())]);
                 }
-                scratch
+                (joined, 0)
             }
+            None => (&[], 0),
         }
     }
 
-    /// Frees a record's dedicated segments, if any. Call it for every record before [`RecordLog::clear`].
-    pub(super) fn free_record_if_multi_segment(&mut self, pool: &mut SegmentPool, body: BodyLocation) {
-        if let BodyLocation::Spread(segments) = body {
-            self.free_multi_segment_record(pool, segments.into_vec());
-        }
+    /// Ends a pause of compression.
+    pub(super) fn resume_compression(&mut self) {
+        self.pause_left = 0;
     }
 
-    /// Frees the tail segment of an empty log.
-    pub(super) fn free_tail_segment(&mut self, pool: &mut SegmentPool) {
-        debug_assert_eq!(self.live, 0, "only an empty log may free its tail segment");
-        if let Some(tail) = self.tail.take() {
-            self.free_segment(pool, tail);
-        }
-    }
-
-    /// Frees all shared segments. Spread records must already have been freed.
+    /// Frees all records and tables.
     pub(super) fn clear(&mut self, pool: &mut SegmentPool) {
-        debug_assert_eq!(self.spread, 0, "a spread record was not freed");
-        self.segments.drain(..).flatten().for_each(|segment| pool.put(segment.segment));
-        *self = Self::default();
+        for block in self.blocks.take_all(pool) {
+            self.free_segments(pool, block);
+        }
+        self.compressed.clear(pool);
+        *self = Self { compressed: std::mem::take(&mut self.compressed), ..Self::default() };
+    }
+
+    /// Counts a record of `len` bytes as dead, and frees its block if no other is live.
+    fn release_record(&mut self, pool: &mut SegmentPool, index: u32, len: usize) {
+        let bytes = HEADER_BYTES + len;
+        let is_unused = match self.blocks.get_mut(index) {
+            Some(Block::Plain(plain)) => {
+                self.live -= bytes;
+                plain.live -= bytes as u32;
+                if plain.live == 0 {
+                    plain.used = 0;
+                }
+                plain.live == 0 && self.tail != Some(index)
+            }
+            Some(Block::Compressed(block)) => self.compressed.remove_record(pool, block, bytes),
+            Some(Block::Spread(_)) | None => true,
+        };
+        if is_unused {
+            self.free_block(pool, index);
+        }
+    }
+
+    fn free_block(&mut self, pool: &mut SegmentPool, index: u32) {
+        if let Some(block) = self.blocks.remove(index) {
+            self.free_segments(pool, block);
+        }
+    }
+
+    /// Frees the segments that belong to this block alone.
+    fn free_segments(&mut self, pool: &mut SegmentPool, block: Block) {
+        match block {
+            Block::Plain(plain) => {
+                self.held -= plain.segment.bytes();
+                pool.put(plain.segment);
+            }
+            Block::Spread(segments) => {
+                for segment in segments {
+                    self.spread -= segment.bytes();
+                    pool.put(segment);
+                }
+            }
+            Block::Compressed(_) => {}
+        }
+    }
+
+    fn plain_block(&self, index: u32) -> Option<&PlainBlock> {
+        self.blocks.get(index)?.as_plain()
     }
 
     fn tail_free_bytes(&self) -> usize {
-        self.tail.and_then(|tail| self.segments[tail as usize].as_ref()).map_or(0, LogSegment::free_bytes)
+        self.tail.and_then(|tail| self.plain_block(tail)).map_or(0, PlainBlock::free_bytes)
     }
 
-    /// Starts a tail with space for `need` bytes: a new segment or, failing that, a compacted one.
-    fn open_tail_segment(
-        &mut self,
-        pool: &mut SegmentPool,
-        entries: &mut [Entry],
-        need: usize,
-    ) -> Result<u32, PoolFull> {
-        let least = SegmentClass::smallest_for(need).ok_or(PoolFull)?;
-        let mut class = Some(least.max(self.next_segment_size_class()));
-        // A nearly full pool may still have a smaller segment.
-        while let Some(wanted) = class.filter(|&class| class >= least) {
-            if let Ok(segment) = pool.take(wanted) {
-                let tail = self.insert_segment(segment);
-                self.set_tail_segment(pool, tail);
-                return Ok(tail);
-            }
-            class = wanted.smaller();
+    // ── Changing the tail ──
+
+    /// Starts a tail whose segment can hold `need` bytes: a new one or, failing that, a compacted one.
+    fn open_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], need: usize) -> Result<(), PoolFull> {
+        if self.open_new_tail(pool, entries, need).is_ok() {
+            return Ok(());
         }
 
-        let victim = self.closed_segments().max_by_key(|(_, segment)| segment.dead_bytes());
         // Compacting a whole segment every few records would cost too much, so require 16 KiB of dead bytes.
-        let worth = |segment: &LogSegment| segment.dead_bytes() >= need.max(CHUNK_BYTES / 4);
-        let Some((victim, _)) = victim.filter(|(_, segment)| worth(segment)) else {
+        let dead_min = need.max(CHUNK_BYTES / 4);
+        if self.held - self.live < dead_min {
             return Err(PoolFull);
-        };
-
+        }
+        let victim = self.closed_plain_blocks().max_by_key(|(_, plain)| plain.dead_bytes());
+        let (victim, _) = victim.filter(|(_, plain)| plain.dead_bytes() >= dead_min).ok_or(PoolFull)?;
         self.compact_in_place(pool, entries, victim);
-        self.set_tail_segment(pool, victim);
-        Ok(victim)
+        self.set_tail(pool, victim);
+        Ok(())
     }
 
-    /// Returns the size of the next segment: the smallest above a quarter of `held`, up to 64 KiB.
-    fn next_segment_size_class(&self) -> SegmentClass {
-        let fits = |class: &SegmentClass| self.held < 4 * class.bytes();
+    /// Compresses the tail if it is eligible, and starts another.
+    fn open_new_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], need: usize) -> Result<(), PoolFull> {
+        let least = SegmentClass::smallest_for(need).ok_or(PoolFull)?;
+        self.blocks.reserve(pool, 1)?;
+        let emptied = self.compress_tail(pool)?;
+
+        let is_small = self.pause_left == 0 && self.compressed.is_empty() && self.held <= TAIL_CLASS.bytes();
+        let class = least.max(if self.pause_left > 0 {
+            self.plain_segment_size_class()
+        } else if is_small && self.held < TAIL_CLASS.bytes() {
+            SegmentClass::Kib1
+        } else {
+            TAIL_CLASS
+        });
+        let segment = match emptied {
+            Some(segment) if segment.bytes() == class.bytes() => segment,
+            emptied => {
+                emptied.into_iter().for_each(|segment| pool.put(segment));
+                self.take_tail_segment(pool, least, class)?
+            }
+        };
+
+        self.held += segment.bytes();
+        self.pause_left = self.pause_left.saturating_sub(segment.bytes() as u32);
+        let tail = self.blocks.insert(Block::Plain(PlainBlock { segment, used: 0, live: 0 }));
+        self.set_tail(pool, tail);
+
+        if is_small && class >= TAIL_CLASS && self.tail_free_bytes() >= self.live {
+            // Blocks of 1 KiB hold too few events to compress well on their own.
+            let small: Vec<u32> = self.closed_plain_blocks().map(|(index, _)| index).collect();
+            small.into_iter().for_each(|index| self.move_live_records_to_tail(pool, entries, index, tail));
+        }
+        Ok(())
+    }
+
+    /// Takes a segment of `class`. While compression pauses, a nearly full pool may supply one down to `least`.
+    fn take_tail_segment(
+        &self,
+        pool: &mut SegmentPool,
+        least: SegmentClass,
+        class: SegmentClass,
+    ) -> Result<Segment, PoolFull> {
+        // A smaller tail would not be compressed, and full buffers are the normal state.
+        let segment = if self.pause_left > 0 { pool.take_at_most(class)? } else { pool.take(class)? };
+        if segment.bytes() < least.bytes() {
+            pool.put(segment);
+            return Err(PoolFull);
+        }
+        Ok(segment)
+    }
+
+    /// Replaces the tail by a compressed block and returns its segment, unless the tail must stay plain.
+    fn compress_tail(&mut self, pool: &mut SegmentPool) -> Result<Option<Segment>, PoolFull> {
+        let Some(slot) = self.tail.filter(|_| self.pause_left == 0).and_then(|tail| self.blocks.get_mut(tail)) else {
+            return Ok(None);
+        };
+        let sizes = TAIL_CLASS.bytes()..=BLOCK_BYTES_MAX;
+        let Some(tail) = slot.as_plain().filter(|tail| tail.live > 0 && sizes.contains(&tail.segment.bytes())) else {
+            return Ok(None);
+        };
+
+        let block = self.compressed.insert(pool, &tail.segment, tail.used as usize, tail.live as usize)?;
+        self.held -= tail.segment.bytes();
+        self.live -= tail.live as usize;
+        self.tail = None;
+        self.pause = if block.has_shrunk() { 0 } else { (self.pause * 2).clamp(PAUSE_BYTES_MIN, PAUSE_BYTES_MAX) };
+        self.pause_left = self.pause;
+
+        Ok(match std::mem::replace(slot, Block::Compressed(block)) {
+            Block::Plain(tail) => Some(tail.segment),
+            Block::Compressed(_) | Block::Spread(_) => None,
+        })
+    }
+
+    /// Returns the size of a block that will stay plain: the smallest above a quarter of `held`, from 4 to 64 KiB.
+    fn plain_segment_size_class(&self) -> SegmentClass {
+        let fits = |class: &SegmentClass| *class >= TAIL_CLASS && self.held < 4 * class.bytes();
         SegmentClass::ALL.into_iter().find(fits).unwrap_or(SegmentClass::Kib64)
     }
 
-    fn insert_segment(&mut self, segment: Segment) -> u32 {
-        self.held += segment.bytes();
-        let segment = Some(LogSegment { segment, used: 0, live: 0 });
-        if let Some(index) = self.vacant.pop() {
-            self.segments[index as usize] = segment;
-            return index;
-        }
-        self.segments.push(segment);
-        // The cast is safe: 2³² segments would be at least 4 TiB.
-        (self.segments.len() - 1) as u32
-    }
-
-    /// Makes `tail` the segment to append to, and frees the previous tail if it is empty.
-    fn set_tail_segment(&mut self, pool: &mut SegmentPool, tail: u32) {
-        let Some(former) = self.tail.replace(tail) else {
-            return;
-        };
-        if former != tail && self.segments[former as usize].as_ref().is_some_and(|segment| segment.live == 0) {
-            self.free_segment(pool, former);
+    /// Makes `tail` the block to append to, and frees the previous tail if it is empty.
+    fn set_tail(&mut self, pool: &mut SegmentPool, tail: u32) {
+        if let Some(former) = self.tail.replace(tail)
+            && former != tail
+            && self.plain_block(former).is_some_and(|plain| plain.live == 0)
+        {
+            self.free_block(pool, former);
         }
     }
 
-    fn free_segment(&mut self, pool: &mut SegmentPool, index: u32) {
-        if let Some(segment) = self.segments[index as usize].take() {
-            self.held -= segment.segment.bytes();
-            pool.put(segment.segment);
-            self.vacant.push(index);
+    // ── Compaction ──
+
+    /// Appends the live records of the next sparse compressed block again, which frees that block.
+    fn rewrite_sparse_compressed_block(
+        &mut self,
+        pool: &mut SegmentPool,
+        entries: &mut [Entry],
+    ) -> Result<(), PoolFull> {
+        let victim = (0..EXAMINED_BLOCKS_MAX).find_map(|_| {
+            let index = self.next_examined;
+            self.next_examined = if index + 1 < self.blocks.index_end() { index + 1 } else { 0 };
+            match self.blocks.get(index)? {
+                Block::Compressed(block) if self.compressed.is_sparse(block) => Some((index, *block)),
+                _ => None,
+            }
+        });
+        let Some((index, block)) = victim else { return Ok(()) };
+
+        let mut bytes = Vec::new();
+        self.compressed.decompress(pool, &block, &mut bytes);
+        for Record { id, at, len } in live_records(&bytes, entries, index) {
+            let location = self.append(pool, entries, id, &bytes[at + HEADER_BYTES..][..len])?;
+            entries[id as usize].set_location(location);
+            self.release_record(pool, index, len);
         }
+        Ok(())
     }
 
-    /// Compacts the sparsest closed segment. Returns false if there is none, or it is more than half live.
+    /// Compacts the sparsest closed plain block. Returns false if there is none, or it is more than half live.
     ///
-    /// While more than half of the closed segments' bytes are dead, the sparsest is at most half live. Compacted in
-    /// place, it becomes a tail that can take any such segment of its size or smaller. At most four consecutive steps
+    /// While more than half of the closed blocks' bytes are dead, the sparsest is at most half live. Compacted in
+    /// place, it becomes a tail that can take any such block of its size or smaller. At most four consecutive steps
     /// therefore free no segment.
-    fn compact(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) -> bool {
-        let Some(victim) = self.sparsest_segment() else {
+    fn compact_plain_block(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) -> bool {
+        let share = |plain: &PlainBlock| plain.live as usize * (CHUNK_BYTES / plain.segment.bytes());
+        let Some((victim, plain)) = self.closed_plain_blocks().min_by_key(|(_, plain)| share(plain)) else {
             return false;
         };
-        let Some(segment) = self.segments[victim as usize].as_ref() else {
-            return false;
-        };
-        let live = segment.live as usize;
-        if live * 2 > segment.segment.bytes() {
+        let live = plain.live as usize;
+        if live * 2 > plain.segment.bytes() {
             return false;
         }
         match self.tail {
             Some(tail) if self.tail_free_bytes() >= live => self.move_live_records_to_tail(pool, entries, victim, tail),
             _ => {
                 self.compact_in_place(pool, entries, victim);
-                self.set_tail_segment(pool, victim);
+                self.set_tail(pool, victim);
             }
         }
         true
     }
 
-    /// Returns the closed segment with the smallest share of live bytes.
-    fn sparsest_segment(&self) -> Option<u32> {
-        let share = |segment: &LogSegment| segment.live as usize * (CHUNK_BYTES / segment.segment.bytes());
-        self.closed_segments().min_by_key(|(_, segment)| share(segment)).map(|(index, _)| index)
+    /// Returns all plain blocks but the tail.
+    fn closed_plain_blocks(&self) -> impl Iterator<Item = (u32, &PlainBlock)> {
+        let closed = self.blocks.iter().filter(|&(index, _)| self.tail != Some(index));
+        closed.filter_map(|(index, block)| Some((index, block.as_plain()?)))
     }
 
-    /// Returns all segments but the tail.
-    fn closed_segments(&self) -> impl Iterator<Item = (u32, &LogSegment)> {
-        let closed = (0u32..).zip(&self.segments).filter(|&(index, _)| self.tail != Some(index));
-        closed.filter_map(|(index, segment)| Some((index, segment.as_ref()?)))
-    }
-
-    /// Appends the live records of segment `from` to the tail, and frees that segment.
+    /// Appends the live records of the plain block `from` to the tail, and frees that block.
     fn move_live_records_to_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], from: u32, tail: u32) {
-        let Some(source) = self.segments[from as usize].take() else {
-            return;
-        };
-        if let Some(to) = self.segments[tail as usize].as_mut() {
-            for (at, need) in live_records(pool, &source, entries, from) {
-                pool.copy(&source.segment, at, &to.segment, to.used as usize, need);
-                update_record_location(pool, &to.segment, to.used, entries, tail);
-                to.used += need as u32;
-                to.live += need as u32;
+        let Some(block) = self.blocks.remove(from) else { return };
+        if let (Some(source), Some(to)) = (block.as_plain(), self.blocks.get_mut(tail).and_then(Block::as_plain_mut)) {
+            for Record { id, at, len } in live_records(source.records(pool), entries, from) {
+                pool.copy(&source.segment, at, &to.segment, to.used as usize, HEADER_BYTES + len);
+                entries[id as usize].set_location(RecordLocation { block: tail, at: to.used as u16 });
+                to.used += (HEADER_BYTES + len) as u32;
             }
+            to.live += source.live;
         }
-        self.segments[from as usize] = Some(source);
-        self.free_segment(pool, from);
+        self.free_segments(pool, block);
     }
 
-    /// Moves all live records of a segment to its start.
+    /// Moves all live records of a plain block to its start.
     fn compact_in_place(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], index: u32) {
-        let Some(segment) = self.segments[index as usize].as_mut() else {
-            return;
-        };
+        let Some(plain) = self.blocks.get_mut(index).and_then(Block::as_plain_mut) else { return };
         let mut used = 0;
-        for (at, need) in live_records(pool, segment, entries, index) {
-            pool.copy(&segment.segment, at, &segment.segment, used as usize, need);
-            update_record_location(pool, &segment.segment, used, entries, index);
-            used += need as u32;
+        for Record { id, at, len } in live_records(plain.records(pool), entries, index) {
+            pool.copy(&plain.segment, at, &plain.segment, used, HEADER_BYTES + len);
+            entries[id as usize].set_location(RecordLocation { block: index, at: used as u16 });
+            used += HEADER_BYTES + len;
         }
-        debug_assert_eq!(used, segment.live, "a segment's count of live bytes does not match its records");
-        segment.used = used;
+        debug_assert_eq!(used, plain.live as usize, "a block's count of live bytes does not match its records");
+        plain.used = used as u32;
     }
 
-    fn append_multi_segment_record(&mut self, pool: &mut SegmentPool, raw: &[u8]) -> Result<Box<[Segment]>, PoolFull> {
+    // ── Spread records ──
+
+    fn append_multi_segment_record(&mut self, pool: &mut SegmentPool, raw: &[u8]) -> Result<RecordLocation, PoolFull> {
+        self.blocks.reserve(pool, 1)?;
         let mut segments = Vec::with_capacity(raw.len() / CHUNK_BYTES + 9);
         let mut rest = raw;
         while !rest.is_empty() {
-            let Ok(segment) = pool.take(size_class_for_remaining_bytes(rest.len())) else {
+            // Evicting compressed sessions frees small segments, and seldom a whole chunk.
+            let Ok(segment) = pool.take_at_most(size_class_for_remaining_bytes(rest.len())) else {
                 segments.into_iter().for_each(|segment| pool.put(segment));
                 return Err(PoolFull);
             };
@@ -322,39 +456,39 @@ impl RecordLog {
             rest = remaining;
         }
         self.spread += segments.iter().map(Segment::bytes).sum::<usize>();
-        Ok(segments.into_boxed_slice())
-    }
-
-    fn free_multi_segment_record(&mut self, pool: &mut SegmentPool, segments: Vec<Segment>) {
-        for segment in segments {
-            self.spread -= segment.bytes();
-            pool.put(segment);
-        }
+        Ok(RecordLocation { block: self.blocks.insert(Block::Spread(segments.into_boxed_slice())), at: 0 })
     }
 
     #[cfg(test)]
-    pub(super) fn check_invariants<'a>(&self, bodies: impl Iterator<Item = (&'a BodyLocation, usize)>) {
-        let mut live = 0;
-        let mut spread = 0;
-        for (body, len) in bodies {
-            match body {
-                BodyLocation::Whole(_) => live += HEADER_BYTES + len,
-                BodyLocation::Spread(segments) => {
-                    let held = segments.iter().map(Segment::bytes).sum::<usize>();
-                    assert!(held >= len && held < len * 4 / 3 + 1024, "{len} bytes spread over {held}");
-                    spread += held;
+    pub(super) fn check_invariants<'a>(&self, entries: impl Iterator<Item = &'a Entry>) {
+        let mut live_by_block = vec![0; self.blocks.index_end() as usize];
+        for entry in entries {
+            assert!(self.blocks.get(entry.location().block).is_some());
+            live_by_block[entry.location().block as usize] += HEADER_BYTES + entry.len as usize;
+        }
+
+        let (mut held, mut live, mut spread) = (0, 0, 0);
+        let mut compressed = Vec::new();
+        for (index, block) in self.blocks.iter() {
+            let block_live = live_by_block[index as usize];
+            match block {
+                Block::Plain(plain) => {
+                    assert_eq!(plain.live as usize, block_live);
+                    assert!(plain.live <= plain.used && plain.used as usize <= plain.segment.bytes());
+                    assert!(plain.live > 0 || (plain.used == 0 && self.tail == Some(index)));
+                    held += plain.segment.bytes();
+                    live += block_live;
+                }
+                Block::Compressed(block) => compressed.push((block, block_live)),
+                Block::Spread(segments) => {
+                    let (len, bytes) = (block_live - HEADER_BYTES, segments.iter().map(Segment::bytes).sum::<usize>());
+                    assert!(bytes >= len && bytes < len * 4 / 3 + 1024, "{len} bytes spread over {bytes}");
+                    spread += bytes;
                 }
             }
         }
-        assert_eq!((live, spread), (self.live, self.spread));
-        let segments = || self.segments.iter().flatten();
-        assert_eq!(segments().map(|segment| segment.live as usize).sum::<usize>(), self.live);
-        assert_eq!(segments().map(|segment| segment.segment.bytes()).sum::<usize>(), self.held);
-        for (index, segment) in self.segments.iter().enumerate() {
-            let Some(segment) = segment else { continue };
-            assert!(segment.live <= segment.used && segment.used as usize <= segment.segment.bytes());
-            assert!(segment.live > 0 || (segment.used == 0 && self.tail == Some(index as u32)));
-        }
+        assert_eq!((held, live, spread), (self.held, self.live, self.spread));
+        self.compressed.check_invariants(compressed.into_iter());
     }
 
     #[cfg(test)]
@@ -373,35 +507,27 @@ fn size_class_for_remaining_bytes(left: usize) -> SegmentClass {
     }
 }
 
-/// Returns the offset and length, with header, of each live record. They are collected so that the caller can move
-/// them.
-fn live_records(pool: &SegmentPool, segment: &LogSegment, entries: &[Entry], index: u32) -> Vec<(usize, usize)> {
-    let bytes = pool.bytes(&segment.segment);
+/// A record in a block.
+struct Record {
+    id: u32,
+    /// The offset of the header.
+    at: usize,
+    /// The length without the header.
+    len: usize,
+}
+
+/// Returns the live records among `bytes`, the contents of `block`. They are collected so that the caller can move them.
+fn live_records(bytes: &[u8], entries: &[Entry], block: u32) -> Vec<Record> {
     let mut records = Vec::new();
     let mut at = 0;
-    while at < segment.used as usize {
-        let (id, len) = read_record_header(bytes, at);
-        let place = RecordLocation { segment: index, at: at as u16 };
-        if entries.get(id as usize).is_some_and(|entry| matches!(entry.body, BodyLocation::Whole(own) if own == place))
-        {
-            records.push((at, HEADER_BYTES + len));
+    while let Some(&[len_low, len_high, id @ ..]) = bytes[at..].first_chunk::<HEADER_BYTES>() {
+        let (id, len) = (u32::from_le_bytes(id), usize::from(u16::from_le_bytes([len_low, len_high])));
+        if entries.get(id as usize).is_some_and(|entry| entry.owns_record_at(RecordLocation { block, at: at as u16 })) {
+            records.push(Record { id, at, len });
         }
         at += HEADER_BYTES + len;
     }
     records
-}
-
-/// Points the entry of the record at offset `at` to that location.
-fn update_record_location(pool: &SegmentPool, segment: &Segment, at: u32, entries: &mut [Entry], index: u32) {
-    let (id, _) = read_record_header(pool.bytes(segment), at as usize);
-    if let Some(entry) = entries.get_mut(id as usize) {
-        entry.body = BodyLocation::Whole(RecordLocation { segment: index, at: at as u16 });
-    }
-}
-
-fn read_record_header(bytes: &[u8], at: usize) -> (u32, usize) {
-    let number = |at: usize| bytes[at..].first_chunk().map_or(0, |number| u32::from_le_bytes(*number));
-    (number(at), number(at + 4) as usize)
 }
 
 #[cfg(test)]

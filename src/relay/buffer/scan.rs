@@ -3,10 +3,14 @@
 use std::ops::ControlFlow;
 
 use super::SessionBuffer;
+use super::block_cache::BlockReader;
 use super::entry::Entry;
 use super::watermarks::EventSortKey;
 use crate::base::segment_pool::SegmentPool;
 use crate::relay::event::{Outline, Position};
+
+/// About this many bytes are decompressed in the time that parsing one byte takes.
+const DECOMPRESSION_SPEEDUP: usize = 4;
 
 /// An event read from the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,12 +25,14 @@ pub(crate) struct StoredEvent<'a> {
     pub outline: Outline,
     /// The event as it was received.
     pub raw: &'a [u8],
+    /// The bytes that were decompressed to read the event.
+    pub(crate) decompressed_bytes: usize,
 }
 
-impl<'a> StoredEvent<'a> {
-    pub(super) fn new(entry: &Entry, arrival: u64, raw: &'a [u8]) -> Self {
-        let Entry { placement, outline, .. } = *entry;
-        Self { position: entry.position(), placement, arrival, outline, raw }
+impl StoredEvent<'_> {
+    /// Returns the work of decompressing the event's block, in bytes examined.
+    pub(crate) fn decompression_cost(&self) -> usize {
+        self.decompressed_bytes / DECOMPRESSION_SPEEDUP
     }
 
     pub(crate) fn sort_key(&self) -> EventSortKey {
@@ -49,15 +55,23 @@ pub(crate) enum ScanOrder {
 
 impl SessionBuffer {
     /// Visits events in `order` until `visit` breaks. Returns `Continue` if the scan reached the end.
+    ///
+    /// Events whose first arrival is above `arrived_until` are skipped without being read.
     pub(crate) fn scan_events(
         &self,
         pool: &SegmentPool,
+        mut reader: BlockReader<'_>,
         order: ScanOrder,
+        arrived_until: u64,
         visit: &mut dyn FnMut(StoredEvent<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        let mut scratch = Vec::new();
         let mut visit_as = |arrival, entry: &Entry| {
-            visit(StoredEvent::new(entry, arrival, self.log.read(pool, &entry.body, entry.len as usize, &mut scratch)))
+            if entry.arrival > arrived_until {
+                return ControlFlow::Continue(());
+            }
+            let (raw, decompressed_bytes) = self.log.read(pool, entry, &mut reader);
+            let (position, placement, outline) = (entry.position(), entry.placement(), entry.outline());
+            visit(StoredEvent { position, placement, arrival, outline, raw, decompressed_bytes })
         };
         let visit = |entry: &Entry| visit_as(entry.arrival, entry);
         match order {

@@ -28,7 +28,7 @@ use crate::base::segment_pool::{PoolFull, SegmentPool};
 use crate::base::time::Now;
 use crate::limits::{TOMBSTONES_MAX, TOMBSTONES_SHARE};
 use crate::ops::principals::{PrincipalTable, PrincipalUsage, SessionGroup};
-use crate::relay::buffer::{Admission, Marks, NewEvent, ScanOrder, SessionBuffer, StoredEvent};
+use crate::relay::buffer::{Admission, BlockCache, Marks, NewEvent, ScanOrder, SessionBuffer, StoredEvent};
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::directory::forgotten_events::ForgottenEvents;
 use crate::relay::directory::principal_sessions::{HOLDING_BYTES, PrincipalSessions};
@@ -108,6 +108,8 @@ struct Session {
 #[derive(Debug)]
 pub struct Directory {
     pool: SegmentPool,
+    /// Its buffers are identified by their sessions' generations.
+    block_cache: BlockCache,
     events_max: usize,
     names: HashMap<Arc<str>, SessionId>,
     slots: Vec<Option<Session>>,
@@ -138,6 +140,7 @@ impl Directory {
         let tombstone_bytes_max = pool.budget().capacity_bytes() / TOMBSTONES_SHARE / cores;
         Self {
             pool,
+            block_cache: BlockCache::default(),
             events_max,
             names: HashMap::new(),
             slots: Vec::new(),
@@ -205,6 +208,13 @@ impl Directory {
         let marks = buffer.close(&mut self.pool);
         self.tombstones.insert(&mut self.pool, name.into(), marks);
         WriteOutcome { session: None, created: false, admission }
+    }
+
+    /// Makes a session compress its next full block, even if the previous one has hardly shrunk.
+    pub(crate) fn resume_compression(&mut self, name: &str) {
+        if let Some(session) = self.session(name).and_then(|id| session_in_slot(&mut self.slots, id)) {
+            session.buffer.resume_compression();
+        }
     }
 
     /// Records which agent began a session, so that a token whose grants name that agent can be notified of the
@@ -435,6 +445,8 @@ impl Directory {
                 .record_erased(arrival, timeline.session_owner_at_arrival(name, arrival));
         }
         self.tombstones.remove(&mut self.pool, name);
+        // The cache may also have blocks from before an eviction of the session.
+        self.block_cache.clear();
         was_held
     }
 
@@ -596,8 +608,19 @@ impl Directory {
         order: ScanOrder,
         visit: &mut dyn FnMut(StoredEvent<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
+        self.scan_session_events_until(id, order, u64::MAX, visit)
+    }
+
+    /// Visits those of a session's events whose arrival number is at most `arrived_until`, and reads no others.
+    pub(crate) fn scan_session_events_until(
+        &self,
+        id: SessionId,
+        order: ScanOrder,
+        arrived_until: u64,
+        visit: &mut dyn FnMut(StoredEvent<'_>) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
         let Some(buffer) = self.buffer(id) else { return ControlFlow::Continue(()) };
-        buffer.scan_events(&self.pool, order, visit)
+        buffer.scan_events(&self.pool, self.block_cache.reader(id.generation), order, arrived_until, visit)
     }
 
     // ── Slots ──

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::base::segment_pool::{CHUNK_BYTES, PoolBudget};
+use crate::protocol::core_ownership::Owners;
 use crate::relay::event::{Outline, Position};
 
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -110,6 +111,28 @@ fn evicting_a_session_frees_all_but_its_tombstone() {
     directory.evict(directory.session("a").unwrap()).unwrap();
     assert!(directory.held_bytes() <= 400, "a tombstone holds {} bytes", directory.held_bytes());
     directory.check_invariants();
+}
+
+#[test]
+fn a_recreated_session_is_not_read_from_the_cache_and_erasure_empties_it() {
+    let mut directory = Directory::new(SegmentPool::new(PoolBudget::new(1 << 20)), 100, 1);
+    let mut emitter = Emitter::default();
+
+    for raw in [[b'a'; 500], [b'b'; 500]] {
+        (0..50).for_each(|_| _ = directory.write("a", &emitter.next_event(&raw), 1).unwrap());
+        let id = directory.session("a").unwrap();
+        let mut intact = 0;
+        _ = directory.scan_session_events(id, ScanOrder::After(None), &mut |stored| {
+            intact += usize::from(stored.raw == raw);
+            ControlFlow::Continue(())
+        });
+        assert_eq!(intact, 50);
+        directory.evict(id).unwrap();
+    }
+
+    assert!(!directory.block_cache.is_empty());
+    directory.erase_session("a", &CursorTimeline::for_process(1, Owners::new(1)));
+    assert!(directory.block_cache.is_empty());
 }
 
 #[test]

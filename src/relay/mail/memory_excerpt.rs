@@ -19,7 +19,14 @@ pub(crate) struct CopiedEvent {
 impl CopiedEvent {
     pub(crate) fn as_stored_event(&self) -> StoredEvent<'_> {
         let Self { key, position, outline, .. } = *self;
-        StoredEvent { position, placement: key.sort_position(), arrival: key.arrival(), outline, raw: &self.raw }
+        StoredEvent {
+            position,
+            placement: key.sort_position(),
+            arrival: key.arrival(),
+            outline,
+            raw: &self.raw,
+            decompressed_bytes: 0,
+        }
     }
 }
 

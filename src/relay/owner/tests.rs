@@ -61,9 +61,9 @@ fn replays_that_match_nothing_share_the_scan_budget() {
     while owner.has_work() {
         let pages = run_and_collect_pages(&mut owner, &mut parser);
         let scanned: usize = pages.iter().map(|page| page.scanned).sum();
-        // The last page may add a full page budget and one more event.
+        // The last page may add a full page budget and one more event, with the cost of decompressing its block.
         assert!(
-            scanned < BUDGETS.scan_bytes + BUDGETS.page_scan_bytes + 500,
+            scanned < BUDGETS.scan_bytes + BUDGETS.page_scan_bytes + 1500,
             "{scanned} bytes were scanned in one step"
         );
 

@@ -215,7 +215,7 @@ impl RoundVisitor<'_, '_> {
 impl ArrivalVisitor for RoundVisitor<'_, '_> {
     fn on_item(&mut self, session: &str, item: ScanItem<'_>) {
         if self.end.is_some() || item.key().arrival() <= self.floor.for_session(session) {
-            return self.writer.count_skipped_events(1);
+            return self.writer.count_skipped_item(&item);
         }
         if !self.writer.is_current_session(session) {
             // The consumer's core needs the facts only for notices that name a session.

@@ -41,7 +41,7 @@ impl PageReader<'_> {
         let mut bytes = 0;
         let scan = self.store.scan_by_position(name, range, &selection, &mut |item| {
             let ScanItem::Event(stored) = item else { return ControlFlow::Continue(()) };
-            bytes += size_of::<CopiedEvent>() + stored.raw.len();
+            bytes += size_of::<CopiedEvent>() + stored.raw.len() + stored.decompression_cost();
             if bytes > self.shared.limits.page_bytes() && !events.is_empty() {
                 return ControlFlow::Break(());
             }

@@ -1,6 +1,6 @@
 //! Fills a page with the events that match a filter, and counts the work that this takes.
 
-use super::event_store::SessionMetadata;
+use super::event_store::{ScanItem, SessionMetadata};
 use super::visibility::excludes_type;
 use crate::relay::buffer::{EventSortKey, StoredEvent};
 use crate::relay::cursor::GapReason;
@@ -90,6 +90,14 @@ impl<'a> ReplayPageWriter<'a> {
         self.scanned += SKIP_COST * events;
     }
 
+    /// Counts the work of reading an item that is not examined.
+    pub(super) fn count_skipped_item(&mut self, item: &ScanItem<'_>) {
+        self.count_skipped_events(1);
+        if let ScanItem::Event(stored) = item {
+            self.scanned += stored.decompression_cost();
+        }
+    }
+
     fn append_bytes(&mut self, bytes: &[u8]) -> (u32, u32) {
         let span = (offset_as_u32(self.memory.bytes.len()), offset_as_u32(bytes.len()));
         self.memory.bytes.extend_from_slice(bytes);
@@ -118,6 +126,7 @@ impl<'a> ReplayPageWriter<'a> {
     /// Returns whether an event of the current session matches the filter. An archive has read the event's text even if
     /// the filter needs none of it, so its size counts.
     pub(super) fn check_event_without_adding(&mut self, stored: &StoredEvent<'_>, is_from_archive: bool) -> bool {
+        self.scanned += stored.decompression_cost();
         if self.takes_session {
             self.scanned += if is_from_archive { stored.raw.len() } else { SKIP_COST };
         }
@@ -135,6 +144,7 @@ impl<'a> ReplayPageWriter<'a> {
 
     /// Adds an event of the current session if it matches the filter. Returns whether it does.
     pub(super) fn add_event_if_matching(&mut self, stored: &StoredEvent<'_>) -> bool {
+        self.scanned += stored.decompression_cost();
         if self.takes_session {
             self.scanned += stored.raw.len();
         }

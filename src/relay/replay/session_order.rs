@@ -227,7 +227,7 @@ impl PageReader<'_> {
                     }
                     _ = writer.add_event_if_matching(event)
                 }
-                ScanItem::Event(_) => writer.count_skipped_events(1),
+                ScanItem::Event(_) => writer.count_skipped_item(&item),
                 ScanItem::Skipped(_, events) => writer.count_skipped_events(*events),
                 ScanItem::Damaged(key) => {
                     let next = key.sort_position().map(next_position);

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::random::Random;
+use crate::support::random::{Random, incompressible_text};
 use crate::support::{Http, Relay, event_without_seq, path_with_query, request_bytes};
 
 /// An epoch and a sequence number.
@@ -28,7 +28,7 @@ impl Event {
             .agent(self.agent)
             .severity(self.severity)
             .string_field("time", &rfc3339_time_at_second(self.second))
-            .data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(self.padding)));
+            .data(&format!(r#"{{"text":"{}"}}"#, incompressible_text(self.padding as u64, self.padding)));
         match self.position {
             Some((epoch, seq)) => event.epoch(epoch).json_field("seq", &seq.to_string()).build(),
             None => event.build(),

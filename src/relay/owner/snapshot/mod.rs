@@ -174,12 +174,9 @@ pub(crate) fn write(directories: &[Directory], out: &mut dyn Write) -> io::Resul
         let Some(directory) = directories.get(core) else { continue };
         let Some((name, buffer)) = directory.name_and_buffer(id) else { continue };
 
-        let mut steps = Vec::with_capacity(buffer.len());
         let mut previous = 0;
-        _ = directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
-            steps.push(stored.arrival - std::mem::replace(&mut previous, stored.arrival));
-            ControlFlow::Continue(())
-        });
+        let step_to = |arrival| arrival - std::mem::replace(&mut previous, arrival);
+        let steps: Vec<u64> = buffer.arrival_numbers().map(step_to).collect();
 
         let principal = directory.session_principal(id).filter(|principal| principal.name_hash() != 0);
         write_session_header(out, name, principal.map(|principal| principal.name()), buffer.marks(), &steps)?;
@@ -330,6 +327,8 @@ fn restore_event(
         // A snapshot does not record when an event arrived.
         owner.directory.set_clock(u64::try_from(event.time_ms()).unwrap_or(0));
     }
+    // A pause of compression could cover other events than it did in the writer, and they would no longer fit.
+    owner.directory.resume_compression(session);
     // The caller enforces the session limit.
     let mut owed = 0;
     owner

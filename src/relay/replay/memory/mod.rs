@@ -100,9 +100,7 @@ impl EventStore for MemoryStore<'_> {
             KeyRange::After(key) => ScanOrder::After(key),
             KeyRange::Before(key) => ScanOrder::Before(key),
         };
-        Ok(self.directory.scan_session_events(session, order, &mut |event| {
-            if event.arrival > until { ControlFlow::Continue(()) } else { visit(ScanItem::Event(event)) }
-        }))
+        Ok(self.directory.scan_session_events_until(session, order, until, &mut |event| visit(ScanItem::Event(event))))
     }
 
     fn scan_by_arrival(
