@@ -25,7 +25,8 @@ const SLOT_ENTRIES_KEPT: usize = 64;
 /// A timer wheel with keys of type `K`. The resolution `TICK_MS` is a constant, which avoids a division per deadline.
 #[derive(Debug)]
 pub(crate) struct TimerWheel<K, const TICK_MS: u64> {
-    levels: Vec<WheelLevel<K>>,
+    /// Stored inline, because every event-loop iteration reads the levels' `occupied` bits.
+    levels: [WheelLevel<K>; LEVELS],
     /// The last expired tick. Every entry in a slot is later.
     present: u64,
     /// Expired keys that [`Self::advance`] has yet to return.
@@ -63,8 +64,8 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
     #[must_use]
     pub(crate) fn new() -> Self {
         const { assert!(TICK_MS > 0, "a tick must last at least 1 ms") };
-        let level = || WheelLevel { slots: (0..SLOTS).map(|_| Vec::new()).collect(), occupied: 0 };
-        Self { levels: (0..LEVELS).map(|_| level()).collect(), present: 0, due: Vec::new(), len: 0 }
+        let level = |_| WheelLevel { slots: (0..SLOTS).map(|_| Vec::new()).collect(), occupied: 0 };
+        Self { levels: std::array::from_fn(level), present: 0, due: Vec::new(), len: 0 }
     }
 
     /// Adds a timer. A deadline at or before the present tick expires in the next [`Self::advance`].

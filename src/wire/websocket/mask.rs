@@ -5,8 +5,8 @@ const BLOCK: usize = 32;
 
 /// Unmasks, or masks, a piece that begins `offset` bytes into its frame's payload.
 pub fn unmask(payload: &mut [u8], mask: [u8; 4], offset: usize) {
-    let mut key = mask;
-    key.rotate_left(offset % mask.len());
+    // Rotating an integer is one instruction, whereas rotating the array calls a general routine.
+    let key = u32::from_be_bytes(mask).rotate_left(8 * (offset % mask.len()) as u32).to_be_bytes();
     let wide: [u8; BLOCK] = std::array::from_fn(|i| key[i % key.len()]);
     let (blocks, rest) = payload.as_chunks_mut::<BLOCK>();
     for block in blocks {

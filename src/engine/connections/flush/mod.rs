@@ -87,6 +87,10 @@ use crate::engine::service::audience_size::AudienceSize;
 /// allow the few hundred small events that a fast publisher sends during one pass over a crowd.
 const BEHIND_DIVISOR: usize = 8;
 
+/// A flush of fewer connections uses a plain `send` for each, which then costs less CPU time than a submission to
+/// io_uring. A lone event has two writes: its delivery and its confirmation. Benchmark: `everyday-ws`.
+const BATCHED_CONNECTIONS_MIN: usize = 3;
+
 /// A number of consumers for each of [`AudienceSize::ALL`].
 type PerAudience = [usize; AudienceSize::ALL.len()];
 
@@ -107,8 +111,8 @@ enum MemoryLimit {
 }
 
 impl Connections {
-    /// Writes queued output within the budget. Small writes go through `batch` if there is one.
-    pub(in crate::engine) fn flush(&mut self, resources: &mut CoreResources, mut batch: Option<&mut SendBatch>) {
+    /// Writes queued output within the budget. Small writes go through `batch`, if enough connections wait.
+    pub(in crate::engine) fn flush(&mut self, resources: &mut CoreResources, batch: Option<&mut SendBatch>) {
         let mut budget = FlushBudget { calls: CALLS_MAX, bytes: BYTES_MAX };
         self.release_held_writes(resources);
 
@@ -117,6 +121,7 @@ impl Connections {
 
         // The lists are counted first, so that a connection that rejoins one waits for the next flush.
         let (responses, waiting) = self.lists.pending_flush_counts();
+        let mut batch = batch.filter(|_| responses + waiting.iter().sum::<usize>() >= BATCHED_CONNECTIONS_MIN);
 
         self.flush_compressor_waiters(resources, &mut budget);
 
