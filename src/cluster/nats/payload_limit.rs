@@ -38,7 +38,8 @@ pub(super) struct PayloadLimits {
     probed: AtomicUsize,
     /// Whether NATS has closed a connection for an oversized message since the last probe.
     was_exceeded: AtomicBool,
-    /// Whether the last probe measured a lower limit. A message sent just before that can still have exceeded it.
+    /// Whether the limit was lowered after the last rejection. The next rejection then proves nothing about the new
+    /// limit, because its message may have been sent under the previous one.
     was_lowered: AtomicBool,
     /// Notified when a limit may have changed.
     pub(super) stale: Notify,
@@ -102,15 +103,15 @@ impl PayloadLimits {
 
     /// Applies the result of a probe, which is `None` if NATS did not answer.
     fn apply_probe_result(&self, probed_bytes: Option<usize>, was_exceeded: bool, current: usize) {
-        let was_lowered = self.was_lowered.swap(false, Relaxed);
+        let may_be_outdated = was_exceeded && self.was_lowered.swap(false, Relaxed);
         let bytes = match probed_bytes {
             Some(bytes) => bytes,
             // The account may allow no further connection. Halving reaches a size that NATS accepts.
-            None if was_exceeded && !was_lowered => (current / 2).max(GUESS_BYTES_MIN),
+            None if was_exceeded && !may_be_outdated => (current / 2).max(GUESS_BYTES_MIN),
             None => return,
         };
         self.login.store(bytes, Relaxed);
-        self.was_lowered.store(probed_bytes.is_some() && bytes < current, Relaxed);
+        self.was_lowered.fetch_or(bytes < current, Relaxed);
     }
 }
 
@@ -205,12 +206,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oversize_rejections_halve_the_payload_limit_except_right_after_a_probe_lowered_it() {
+    fn a_rejection_halves_the_payload_limit_unless_it_is_the_first_since_the_limit_was_lowered() {
         let limits = PayloadLimits::new(1 << 20);
         limits.apply_probe_result(Some(1 << 19), false, limits.bytes_max());
-        for expected in [1 << 19, 1 << 18, 1 << 17] {
+        for expected in [1 << 19, 1 << 18, 1 << 18, 1 << 17] {
             limits.apply_probe_result(None, true, limits.bytes_max());
             assert_eq!(limits.bytes_max(), expected);
+        }
+    }
+
+    #[test]
+    fn a_record_sent_before_a_halving_does_not_halve_the_limit_again() {
+        let limits = PayloadLimits::new(1 << 20);
+        // The second reconnect has another cause, and the third is due to the record's last attempt.
+        for was_exceeded in [true, false, true] {
+            limits.apply_probe_result(None, was_exceeded, limits.bytes_max());
+            assert_eq!(limits.bytes_max(), 1 << 19);
         }
     }
 }
