@@ -54,6 +54,10 @@ class RelayStore:
             raise ServerError(f"{target} failed with status {response.status}: {received[:300]!r}")
         return received
 
+    def reconnect(self) -> None:
+        """Use a new connection for the next request, because the relay closes an idle one."""
+        self.connection.close()
+
     def append(self, batch: Batch) -> None:
         self.request("/events", b"\n".join(event for _, event in batch))
 
