@@ -1,6 +1,7 @@
 //! Tests the AEP Python SDK: publishing, consuming, replay, commands, and resuming after either side is killed.
 
 mod answer_example;
+mod chat_agent;
 mod sdk_pending_questions;
 
 use std::path::PathBuf;
