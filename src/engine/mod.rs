@@ -27,6 +27,9 @@
 //! Unfinished work is left for the next iteration, which then starts without sleeping. A lightly loaded core sends each
 //! event at once, while a busy core combines several events into one write.
 //!
+//! Most steps have no work when a lone event arrives, and the CPU's caches are then cold. Each such step therefore has a
+//! short inline check, and keeps its work in a function that is not inlined. The benchmark is `everyday-ws`.
+//!
 //! # Files
 //!
 //! | Topic | Files |

@@ -163,6 +163,17 @@ impl<P: Leasable> LeaseFollower<P> {
         self.current.as_mut().filter(|offer| offer.term.is_held_or_expire(now) && offer.term.is_core_state_loaded())
     }
 
+    /// Returns the protocol's deadline, or the end of its term if that is earlier. The core ends the term itself,
+    /// because the lease thread may be waiting for the database.
+    #[inline(never)]
+    fn next_deadline(&self) -> Option<Deadline> {
+        let offer = self.current.as_ref()?;
+        match offer.protocol.next_deadline() {
+            Some(own) if offer.term.is_core_state_loaded() => Some(own.min(offer.term.expires_at())),
+            _ => Some(offer.term.expires_at()),
+        }
+    }
+
     /// Drops the protocol if its term has ended.
     fn end_lapsed_term(&mut self, out: &mut dyn Outbox) {
         if let Some(mut offer) = self.current.take_if(|offer| offer.term.has_ended()) {
@@ -196,6 +207,16 @@ impl<P: Leasable> LeasedProtocol<P> {
             Self::Always(protocol) => Some(protocol),
             Self::WhileActive(follower) => follower.current.as_ref().map(|offer| &offer.protocol),
         }
+    }
+
+    /// Runs the protocol's iteration, or ends its lapsed term. A disabled protocol costs no call to this function.
+    #[inline(never)]
+    fn run_iteration(&mut self, out: LeasedPost<'_, P>) -> Work {
+        let work = self.call_if_running(out, P::on_iteration);
+        if let (Self::WhileActive(follower), None) = (self, work) {
+            follower.end_lapsed_term(out.outbox());
+        }
+        work.unwrap_or(Work::Idle)
     }
 
     /// Calls the protocol. Returns `None` if it is not running.
@@ -285,26 +306,17 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
         self.call_if_running(out, |protocol, out| protocol.on_mail(out, from, mail));
     }
 
+    #[inline]
     fn on_iteration(&mut self, out: LeasedPost<'_, P>) -> Work {
-        let work = self.call_if_running(out, P::on_iteration);
-        if let (Self::WhileActive(follower), None) = (self, work) {
-            follower.end_lapsed_term(out.outbox());
-        }
-        work.unwrap_or(Work::Idle)
+        if matches!(self, Self::Disabled) { Work::Idle } else { self.run_iteration(out) }
     }
 
+    #[inline]
     fn next_deadline(&self) -> Option<Deadline> {
         match self {
             Self::Disabled => None,
             Self::Always(protocol) => protocol.next_deadline(),
-            // The core ends the term itself, because the lease thread may be waiting for the database.
-            Self::WhileActive(follower) => {
-                let offer = follower.current.as_ref()?;
-                match offer.protocol.next_deadline() {
-                    Some(own) if offer.term.is_core_state_loaded() => Some(own.min(offer.term.expires_at())),
-                    _ => Some(offer.term.expires_at()),
-                }
-            }
+            Self::WhileActive(follower) => follower.next_deadline(),
         }
     }
 

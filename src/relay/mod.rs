@@ -211,6 +211,7 @@ impl Relay {
     }
 
     /// Parses this iteration's share of the POST bodies, and responds to those that are invalid or empty.
+    #[inline(never)]
     fn parse_posts(&mut self, out: &mut dyn Post<RelayMail>) {
         let store = self.owner.store();
         let may_merge = |owner| {
@@ -369,13 +370,17 @@ impl Relay {
     fn send_requests_to_owners(&mut self, out: &mut dyn Post<RelayMail>) {
         // Subscriptions must reach the owners before events that were read after them.
         self.send_outgoing_mail(out);
-        self.send_post_batches(out);
+        if self.ingest.has_batches_to_send() {
+            self.send_post_batches(out);
+        }
         self.flush_websocket_events(out);
         while let Some((conn, post)) = self.ingest.pop_command_post() {
             self.commands.continue_post(out.outbox(), &self.shared, &self.metrics, conn, post);
         }
         // Commands follow the events, because an event may make the claim that routes a command.
-        self.commands.flush(&mut self.sent);
+        if self.commands.has_unsent() {
+            self.commands.flush(&mut self.sent);
+        }
         let subscriptions =
             |conn| self.fanout.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subscriptions().len());
         self.lists.advance_list_requests(&mut self.sent, &self.clients, &subscriptions);
@@ -418,7 +423,9 @@ impl Relay {
         }
         // A withdrawal must not overtake the event that made the claim.
         self.flush_websocket_events(out);
-        self.clients.withdraw_scheduled_claims(&mut self.sent);
+        if !self.clients.is_idle() {
+            self.clients.withdraw_scheduled_claims(&mut self.sent);
+        }
         self.enforce_session_limit(out);
         if self.owner.has_evictions_to_report() {
             self.owner.report_evictions(out.out());

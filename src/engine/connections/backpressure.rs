@@ -40,7 +40,15 @@ use crate::limits::{CATCH_UP_TIME, Limits, READING_TIME};
 
 impl Connections {
     /// Computes the backpressure from this core's consumers, and publishes it for each group.
+    #[inline]
     pub(in crate::engine) fn update_backpressure(&mut self, resources: &CoreResources) {
+        if self.is_congested || self.lists.may_cause_backpressure() {
+            self.compute_and_publish_backpressure(resources);
+        }
+    }
+
+    #[inline(never)]
+    fn compute_and_publish_backpressure(&mut self, resources: &CoreResources) {
         let now = resources.clock.now();
         let limits = &resources.limits;
         let mut by_group = [CoreBackpressure { admits: Admits::Everything, slow: false }; GROUPS];
@@ -66,6 +74,7 @@ impl Connections {
             is_congested |= backpressure.slow || backpressure.admits != Admits::Everything;
         }
 
+        self.is_congested = is_congested;
         if is_congested {
             resources.metrics.congested_iterations.increment();
         }

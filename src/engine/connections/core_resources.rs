@@ -60,7 +60,16 @@ impl CoreResources {
 
     /// Sets a connection's share of the receive budget to `now` bytes, and records whether it `borrows` beyond the
     /// budget.
+    #[inline]
     pub(super) fn set_receive_usage(&self, conn: &mut Connection, now: usize, borrows: bool) {
+        // Most reads end between two messages, and so did the read before.
+        if now > 0 || conn.receiving_bytes > 0 || borrows != conn.flags.borrows {
+            self.record_receive_usage(conn, now, borrows);
+        }
+    }
+
+    #[inline(never)]
+    fn record_receive_usage(&self, conn: &mut Connection, now: usize, borrows: bool) {
         let before = std::mem::replace(&mut conn.receiving_bytes, now);
         if before != now || (now > 0 && conn.receiving_source != conn.input_source()) {
             // A connection's source can change, so the old bytes are subtracted where they were added.

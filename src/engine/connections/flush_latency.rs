@@ -31,6 +31,11 @@ impl FlushLatency {
         self.written += written;
     }
 
+    /// Returns whether this iteration has written any consumer.
+    pub(super) const fn has_written(&self) -> bool {
+        self.written > 0
+    }
+
     /// Adds the waits of the consumers written in this iteration to `times`.
     pub(super) fn end_iteration(&mut self, now: Duration, times: &Histogram) {
         while self.written > 0 {

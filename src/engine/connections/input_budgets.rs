@@ -92,7 +92,17 @@ impl ConnectionMut<'_> {
     }
 
     /// Checks the limits on waiting and on incomplete input. An anonymous connection that exceeds them is closed.
+    #[inline]
     pub(in crate::engine) fn request_read_permit(&mut self) -> ReadPermit {
+        let process = &self.resources.process;
+        if !self.conn.policy().is_anonymous && !process.waiting_bytes.is_at_limit() && process.has_receive_capacity() {
+            return ReadPermit::Bytes(CONNECTION_BYTES_MAX);
+        }
+        self.request_limited_read_permit()
+    }
+
+    #[inline(never)]
+    fn request_limited_read_permit(&mut self) -> ReadPermit {
         if self.conn.policy().is_anonymous {
             self.enforce_anonymous_input_limit(0);
             return ReadPermit::Bytes(RECEIVE_BYTES_FREE);
@@ -190,6 +200,7 @@ impl ConnectionMut<'_> {
     }
 
     /// Brings the connection's deadline forward to its upload's next check.
+    #[inline]
     pub(in crate::engine) fn schedule_upload_check(&mut self) {
         let deadline = Deadline::earliest([
             self.conn.upload_timer().map(UploadTimer::deadline),

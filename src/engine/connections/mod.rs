@@ -68,6 +68,8 @@ pub(in crate::engine) struct Connections {
     socket_scan: SocketScan,
     receive_scan: ReceiveBufferScan,
     lagging_metric: LaggingMetric,
+    /// Whether this core has published backpressure for any group, and has yet to withdraw it.
+    is_congested: bool,
 }
 
 /// A connection, borrowed together with its core's lists and resources.
@@ -92,6 +94,7 @@ impl Connections {
             socket_scan: SocketScan::default(),
             receive_scan: ReceiveBufferScan::default(),
             lagging_metric: LaggingMetric::default(),
+            is_congested: false,
         }
     }
 

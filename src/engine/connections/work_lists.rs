@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 
+use crate::base::fifo::Fifo;
 use crate::base::slab::Slab;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::{Connection, ProtocolState};
@@ -39,9 +40,9 @@ pub(in crate::engine) struct WorkLists {
     /// Connections that continue on another core.
     moves: VecDeque<RequestedMove>,
     /// HTTP connections with queued output. These are written first.
-    responses: VecDeque<ConnId>,
+    responses: Fifo<ConnId>,
     /// SSE streams and WebSockets with queued output, by audience.
-    consumers: [VecDeque<ConnId>; AudienceSize::ALL.len()],
+    consumers: [Fifo<ConnId>; AudienceSize::ALL.len()],
     /// Connections whose replay or response waits for the compression budget.
     compressing: VecDeque<ConnId>,
     /// Connections with queued output and a full socket.
@@ -98,7 +99,7 @@ impl WorkLists {
 
     /// Returns how many HTTP connections and how many consumers of each audience wait for a flush.
     pub(super) fn pending_flush_counts(&self) -> (usize, [usize; AudienceSize::ALL.len()]) {
-        (self.responses.len(), self.consumers.each_ref().map(VecDeque::len))
+        (self.responses.len(), self.consumers.each_ref().map(Fifo::len))
     }
 
     /// Returns whether consumers of a medium or large audience wait for a flush.
@@ -110,7 +111,7 @@ impl WorkLists {
     /// Returns the next consumer of the medium audiences, and that of the large ones.
     pub(super) fn next_in_each_crowd(&self) -> impl Iterator<Item = ConnId> {
         let [_, crowds @ ..] = &self.consumers;
-        crowds.iter().filter_map(|list| list.front().copied())
+        crowds.iter().filter_map(|list| list.as_slice().first().copied())
     }
 
     /// Pops the next connection to write. The caller clears its membership.
@@ -154,12 +155,19 @@ impl WorkLists {
 
     /// Returns the connections on all flush lists.
     pub(super) fn connections_awaiting_flush(&self) -> impl Iterator<Item = &ConnId> {
-        self.responses.iter().chain(self.consumers.iter().flatten()).chain(&self.compressing)
+        self.responses.as_slice().iter().chain(self.consumers.iter().flat_map(Fifo::as_slice)).chain(&self.compressing)
     }
 
     /// Returns the consumers that may have a backlog.
     pub(super) fn backlog_candidates(&self) -> impl Iterator<Item = &ConnId> {
-        self.lagging.iter().chain(self.consumers.iter().flatten()).chain(&self.compressing)
+        self.lagging.iter().chain(self.consumers.iter().flat_map(Fifo::as_slice)).chain(&self.compressing)
+    }
+
+    /// Returns whether a consumer may have a large queue or a backlog. No other consumer causes backpressure.
+    #[inline]
+    pub(super) fn may_cause_backpressure(&self) -> bool {
+        let has_consumers_to_flush = self.consumers.iter().any(|list| !list.is_empty()) || !self.compressing.is_empty();
+        !self.heavy.is_empty() || !self.lagging.is_empty() || has_consumers_to_flush
     }
 
     #[cold]
@@ -185,6 +193,11 @@ impl WorkLists {
 
     pub(in crate::engine) fn take_drained_connections(&mut self) -> Vec<ConnId> {
         std::mem::take(&mut self.drained)
+    }
+
+    /// Returns whether a connection needs `Service::on_closing`, or must be removed.
+    pub(in crate::engine) fn has_closing_or_ended_connections(&self) -> bool {
+        !self.closing.is_empty() || !self.ended.is_empty()
     }
 
     pub(super) fn add_closing_connection(&mut self, id: ConnId) {

@@ -78,9 +78,18 @@ impl AcceptState {
         reader: &mut SocketReader,
         registry: &Registry,
     ) {
-        if !self.is_ready() && self.retry_at().is_none() && !self.has_sockets_from_other_cores() {
-            return;
+        if self.is_ready() || self.retry_at().is_some() || self.has_sockets_from_other_cores() {
+            self.accept_and_adopt(host, reader, registry);
         }
+    }
+
+    #[inline(never)]
+    fn accept_and_adopt<S: Service>(
+        &mut self,
+        host: &mut ServiceHost<S>,
+        reader: &mut SocketReader,
+        registry: &Registry,
+    ) {
         publish_ordering::announce_upcoming_accept(&host.context().resources);
         for _ in 0..ACCEPTS_MAX {
             if !self.accept_next(host, reader, registry) {
@@ -96,6 +105,7 @@ impl AcceptState {
     }
 
     /// Empties the accept queue and stops listening. An inherited listener's queue is left for the next process.
+    #[cold]
     pub(super) fn accept_all_and_stop_listening<S: Service>(
         &mut self,
         host: &mut ServiceHost<S>,

@@ -114,6 +114,7 @@ enum DrainAction {
 
 impl Drain {
     /// Starts the shutdown, with the port still open.
+    #[cold]
     pub(super) fn begin<S: Service>(host: &mut ServiceHost<S>) -> Self {
         let now = host.now();
         let resources = &mut host.context_mut().resources;
@@ -136,6 +137,7 @@ impl Drain {
     }
 
     /// Returns whether the port must be closed now. Also reports to the other cores whether this one is busy.
+    #[cold]
     pub(super) fn should_close_port<S: Service>(&self, host: &ServiceHost<S>) -> bool {
         let DrainStage::Work(until) = self.stage else { return false };
         let resources = &host.context().resources;
@@ -167,6 +169,7 @@ impl Drain {
 
     /// Advances through all completed stages. `expects_more` means that other cores have handed over sockets that are
     /// not registered yet. Returns the outcome once the core can exit.
+    #[cold]
     pub(super) fn advance<S: Service>(&mut self, host: &mut ServiceHost<S>, expects_more: bool) -> Option<Outcome> {
         loop {
             host.remove_ended_connections();

@@ -191,8 +191,10 @@ impl<S: Service> Core<S> {
             context.resume(publisher);
         }
 
-        let expects_more = self.accept_state.has_sockets_from_other_cores();
-        let outcome = self.drain.as_mut().and_then(|drain| drain.advance(&mut self.host, expects_more));
+        let outcome = self
+            .drain
+            .as_mut()
+            .and_then(|drain| drain.advance(&mut self.host, self.accept_state.has_sockets_from_other_cores()));
         outbox::end_iteration(self.host.context_mut());
         outcome
     }

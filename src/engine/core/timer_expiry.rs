@@ -50,9 +50,14 @@ impl TimerExpiry {
     pub(super) fn handle_expired_timers<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let now = host.now();
         host.context_mut().resources.wheel.advance(now, &mut self.due);
-        if !self.due.is_empty() {
-            self.expired.extend(self.due.drain(..));
+        if !self.due.is_empty() || self.has_work() {
+            self.fire_or_postpone(host, now);
         }
+    }
+
+    #[inline(never)]
+    fn fire_or_postpone<S: Service>(&mut self, host: &mut ServiceHost<S>, now: Now) {
+        self.expired.extend(self.due.drain(..));
         let mut left = TIMERS_PER_ITERATION;
         while left > 0
             && let Some(id) = self.expired.pop_front()
@@ -73,6 +78,9 @@ impl TimerExpiry {
     /// Handles the postponed timers of connections that have been read and written since.
     #[inline]
     pub(super) fn fire_postponed_timers<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+        if self.postponed.is_empty() {
+            return;
+        }
         self.postponed.retain_mut(|postponed| {
             let waits = host.find_connection(postponed.id).is_some_and(|mut conn| postponed.still_awaits_io(&mut conn));
             if !waits {

@@ -39,6 +39,6 @@ impl<M: Mail> Poster<M> {
         let bytes = mail.weight();
         self.depths.fanout.add(to, mail.group(), bytes);
         let _gone = channel.send(MailBatch::Mail(CoreId::OUTSIDE, smallvec![WeightedMail { mail, bytes }]));
-        inbox.wake_if_sleeping();
+        inbox.announce_mail();
     }
 }

@@ -7,6 +7,8 @@
 //!   received it. After that, only what the service reports counts ([`Mailbox::set_unprocessed_bytes`]). Messages are never
 //!   rejected.
 //! - Each core ends each lane once ([`Mailbox::send_ingest_end_marker`], [`Mailbox::send_fanout_end_marker`]). Only replies may follow.
+//! - A sender sets the receiver's mail flag after each send. A core clears its flag before it reads its lanes, and sets
+//!   it again if it leaves messages there. So a core whose flag is clear need not read its lanes.
 //! - Only a sleeping core is woken. The sleeper sets its flag and then checks its lanes; the sender fills the lane and
 //!   then checks the flag. With a fence on both sides, at least one sees the other.
 
@@ -28,13 +30,15 @@ use crate::engine::service::{CoreId, GROUPS, Group, Mail, UnprocessedBytes};
 /// The storage of a batch. An event and its acknowledgement fit without an allocation.
 type InlineMessages<M> = [WeightedMail<M>; 2];
 
-/// The part of a core's mailbox that other threads see: its sleep state. It is aligned so that neighbouring cores do
+/// The part of a core's mailbox that other threads see: its flags. It is aligned so that neighbouring cores do
 /// not write to the same cache line.
 #[derive(Debug)]
 #[repr(align(128))]
 pub(in crate::engine) struct Inbox {
     waker: Waker,
     sleeping: AtomicBool,
+    /// The mail flag: the core's lanes may have messages.
+    may_have_mail: AtomicBool,
     /// The core has exited.
     ended: AtomicBool,
     /// The [`WakeCondition`] bits that the core waits for.
@@ -48,10 +52,18 @@ impl Inbox {
         Self {
             waker,
             sleeping: AtomicBool::new(false),
+            may_have_mail: AtomicBool::new(false),
             ended: AtomicBool::new(false),
             awaited: AtomicU8::new(0),
             notified: AtomicBool::new(false),
         }
+    }
+
+    /// Sets the mail flag after a send, and wakes the core if it sleeps.
+    fn announce_mail(&self) {
+        // Unlike a store, a swap lets the core that clears the flag also see the batches of earlier senders.
+        self.may_have_mail.swap(true, Ordering::Release);
+        self.wake_if_sleeping();
     }
 
     /// Wakes the core if it sleeps. The caller must first store the data that the core should see.
@@ -250,17 +262,36 @@ impl<M: Mail> Mailbox<M> {
     }
 
     /// Sends all non-empty batches and wakes their receivers.
+    #[inline]
     pub(in crate::engine) fn send_batches(&mut self) {
         self.subtract_handled_mail();
-        if self.destinations.is_empty() {
-            return;
+        if !self.destinations.is_empty() {
+            self.send_to_destinations();
         }
+    }
+
+    #[inline(never)]
+    fn send_to_destinations(&mut self) {
         for to in self.destinations.drain(..) {
             let ingest = self.ingest.send_batch(self.core, to);
             let fanout = self.fanout.send_batch(self.core, to);
-            if (ingest || fanout) && to != self.core {
-                self.inboxes[usize::from(to.0)].wake_if_sleeping();
+            if ingest || fanout {
+                self.inboxes[usize::from(to.0)].announce_mail();
             }
+        }
+    }
+
+    /// Clears the mail flag, and returns whether it was set. If so, read the lanes and call [`Self::end_receiving`].
+    #[inline]
+    pub(in crate::engine) fn begin_receiving(&self) -> bool {
+        let flag = &self.inbox().may_have_mail;
+        flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Acquire)
+    }
+
+    /// Sets the mail flag again if messages are left for the next iteration.
+    pub(in crate::engine) fn end_receiving(&self) {
+        if self.lanes_have_mail() {
+            self.inbox().announce_mail();
         }
     }
 
@@ -293,7 +324,13 @@ impl<M: Mail> Mailbox<M> {
         }
     }
 
+    #[inline]
     pub(in crate::engine) fn has_mail(&self) -> bool {
+        self.inbox().may_have_mail.load(Ordering::Acquire) && self.lanes_have_mail()
+    }
+
+    #[inline(never)]
+    fn lanes_have_mail(&self) -> bool {
         self.ingest.has_mail() || self.fanout.has_mail()
     }
 
@@ -309,14 +346,14 @@ impl<M: Mail> Mailbox<M> {
     pub(in crate::engine) fn send_ingest_end_marker(&mut self) {
         self.send_batches();
         self.ingest.send_end_marker();
-        self.inboxes.iter().for_each(Inbox::wake_if_sleeping);
+        self.inboxes.iter().for_each(Inbox::announce_mail);
     }
 
     /// Sends the fan-out lane's end marker to every core, after all earlier messages.
     pub(in crate::engine) fn send_fanout_end_marker(&mut self) {
         self.send_batches();
         self.fanout.send_end_marker();
-        self.inboxes.iter().for_each(Inbox::wake_if_sleeping);
+        self.inboxes.iter().for_each(Inbox::announce_mail);
     }
 }
 
@@ -484,6 +521,34 @@ mod tests {
         assert!(cores[1].next_ingest_item().is_some() && cores[1].next_fanout_item(&mut 1).is_some());
         cores[1].send_batches();
         assert_eq!(cores[1].unprocessed_bytes(), 0);
+    }
+
+    #[test]
+    fn mail_flag_stays_set_until_every_message_is_received() {
+        let (_polls, mut cores) = mailbox_pair();
+        assert!(!cores[1].begin_receiving());
+        [1, 2].into_iter().for_each(|weight| cores[0].queue_ingest_message(ONE, TestMail(weight)));
+        cores[0].send_batches();
+
+        for weight in [1, 2] {
+            assert!(cores[1].has_mail() && cores[1].begin_receiving());
+            assert_eq!(cores[1].next_ingest_item(), Some(LaneItem::Mail(CoreId(0), TestMail(weight))));
+            cores[1].end_receiving();
+        }
+        assert!(!cores[1].has_mail() && !cores[1].begin_receiving());
+    }
+
+    #[test]
+    fn end_markers_and_messages_to_the_same_core_set_the_mail_flag() {
+        let (_polls, mut cores) = mailbox_pair();
+        cores[1].queue_fanout_message(ONE, TestMail(1));
+        cores[1].send_batches();
+        assert!(cores[1].begin_receiving() && !cores[0].begin_receiving());
+
+        cores[0].send_ingest_end_marker();
+        assert!(cores.iter().all(Mailbox::begin_receiving));
+        cores[0].send_fanout_end_marker();
+        assert!(cores.iter().all(Mailbox::begin_receiving));
     }
 
     #[test]

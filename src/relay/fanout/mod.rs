@@ -136,6 +136,7 @@ impl Fanout {
     }
 
     /// Advances the cursors of quiet consumers. Call this right after [`Fanout::flush_delivery_classes`].
+    #[inline]
     pub(crate) fn send_heartbeats(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
         if self.heartbeat.next_deadline().is_some() {
             self.heartbeat.send_due_heartbeats(out, sent, &mut self.consumers, &self.shared);

@@ -25,11 +25,8 @@ impl Relay {
     }
 
     /// Sends the batches of validated POSTs to their owners, as far as backpressure allows.
+    #[inline(never)]
     pub(in crate::relay) fn send_post_batches(&mut self, out: &mut dyn Post<RelayMail>) {
-        if !self.ingest.has_batches_to_send() {
-            return;
-        }
-
         let Self { core, ingest, allowances, owner, inflow, cluster, .. } = self;
         let now = out.out().now();
         let websocket_events = ingest.unsent_websocket_bytes();

@@ -270,7 +270,7 @@ impl WebSocketClients {
 
     /// Withdraws a limited number of disconnected clients' claims. Their events must already have been sent to the
     /// owners.
-    #[inline]
+    #[inline(never)]
     pub(crate) fn withdraw_scheduled_claims(&mut self, sent: &mut RelayMailQueue) {
         let mut left = self.shared.budgets.claims_ended;
         while left > 0

@@ -82,6 +82,7 @@ impl Relay {
     }
 
     /// Continues parsing the first deferred message, and handles it once it is complete.
+    #[inline(never)]
     pub(in crate::relay) fn parse_deferred_message(&mut self, out: &mut dyn Post<RelayMail>, budget: &mut usize) {
         // `handle_text` reports a parse error to the client.
         let Some(message) = self.flow.scan_deferred_message(budget) else { return };
@@ -200,6 +201,7 @@ impl Relay {
         }
     }
 
+    #[inline(never)]
     fn handle_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], principal: Option<&Principal>) -> Flow {
         if let Some(cell) = &self.shared.cell
             && let Err(refusal) = self.cells.check_routed_key(cell, conn, principal)
@@ -255,6 +257,7 @@ impl Relay {
         self.on_client_connected(out, conn);
     }
 
+    #[inline(never)]
     fn handle_command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
         let event = batch.event(0);
         let refusal = check_command_grant(&event, principal).err();
@@ -290,6 +293,7 @@ impl Relay {
 
     /// Handles a frame that is not an event. Returns [`Flow::Park`] if the connection moves to another core first, or
     /// waits for its pending replies or for its subscriptions to end.
+    #[inline(never)]
     fn handle_request(
         &mut self,
         out: &mut dyn Post<RelayMail>,
@@ -379,6 +383,7 @@ impl Relay {
         flow
     }
 
+    #[cold]
     fn reject_message(&mut self, out: &mut dyn Outbox, conn: ConnId, code: ErrorCode, error: Vec<u8>) -> Flow {
         debug!(
             conn = %ConnName(out.core(), conn),
@@ -444,6 +449,7 @@ pub(in crate::relay) fn reject_hello(out: &mut dyn Outbox, conn: ConnId, error: 
 }
 
 /// Returns the code and the `error` frame for a message that is not a valid event.
+#[cold]
 fn invalid_event_error(error: &EventError, text: &[u8], is_small: bool) -> (ErrorCode, Vec<u8>) {
     let (id, code) = match error {
         EventError::Json(_) | EventError::NotAnObject => (None, ErrorCode::InvalidJson),

@@ -77,6 +77,9 @@ impl ConnectionLists {
         if let Some(query) = self.gatherings.start_next_gather(self.shared.owners.cores()) {
             self.query_all_cores(sent, query);
         }
+        if self.listings.is_empty() {
+            return;
+        }
         let budget = self.shared.budgets.list_work;
         if let Some((core, part)) =
             self.listings.continue_first_request(clients.all(), clients.claim_index(), subscriptions, budget)

@@ -17,12 +17,14 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 impl Connections {
     /// Frees the oldest delivery blocks if they exceed their limit, by moving their unsent bytes into backlogs. Returns
     /// false if it had to stop because the backlogs are too large, since each consumer gets its own copy of a block.
+    #[inline]
     pub(in crate::engine) fn free_delivery_blocks_over_limit(&mut self, resources: &mut CoreResources) -> bool {
         let bytes_max = resources.limits.delivery_bytes_max;
-        if resources.output.delivery_blocks().bytes_in_use() <= bytes_max {
-            return true;
-        }
+        resources.output.delivery_blocks().bytes_in_use() <= bytes_max || self.free_oldest_blocks(resources, bytes_max)
+    }
 
+    #[cold]
+    fn free_oldest_blocks(&mut self, resources: &mut CoreResources, bytes_max: usize) -> bool {
         // Freeing a quarter at once spreads the cost of visiting all lagging consumers over many blocks.
         let age = resources.output.delivery_blocks().seal_oldest_blocks_over_limit(bytes_max - bytes_max / 4);
         self.lists.retain_lagging(&mut self.all, |conn| {
@@ -50,16 +52,20 @@ pub(in crate::engine::connections) struct LaggingMetric {
 
 impl LaggingMetric {
     /// Periodically updates the metric of lagging consumers, and removes stale entries from their list.
+    #[inline]
     pub(in crate::engine::connections) fn update(
         &mut self,
         all: &mut Slab<ConnId, Connection>,
         lists: &mut WorkLists,
         resources: &CoreResources,
     ) {
-        if lists.lagging_count() == 0 && self.due_at.is_none() {
-            return;
+        if lists.lagging_count() > 0 || self.due_at.is_some() {
+            self.count_if_due(all, lists, resources);
         }
+    }
 
+    #[inline(never)]
+    fn count_if_due(&mut self, all: &mut Slab<ConnId, Connection>, lists: &mut WorkLists, resources: &CoreResources) {
         let now = resources.clock.now();
         let is_due = self.due_at.is_none_or(|at| at.is_due(now));
         // A removed connection leaves its entry behind, so rapid reconnects would grow the list until the next update.

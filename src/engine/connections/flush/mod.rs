@@ -89,7 +89,9 @@ const BEHIND_DIVISOR: usize = 8;
 
 /// A flush of fewer connections uses a plain `send` for each, which then costs less CPU time than a submission to
 /// io_uring. A lone event has two writes: its delivery and its confirmation. Benchmark: `everyday-ws`.
-const BATCHED_CONNECTIONS_MIN: usize = 3;
+///
+/// Unit tests batch every flush, so that they reach io_uring with one connection. `TEST_IO_URING=off` selects `send`.
+const BATCHED_CONNECTIONS_MIN: usize = if cfg!(test) { 1 } else { 3 };
 
 /// A number of consumers for each of [`AudienceSize::ALL`].
 type PerAudience = [usize; AudienceSize::ALL.len()];
@@ -129,7 +131,8 @@ impl Connections {
         if responses > 0 {
             resources.process.responded.raise();
         }
-        let wanted = self.limit_crowds(responses, waiting, resources);
+        let [_, medium, large] = waiting;
+        let wanted = if medium + large > 0 { self.limit_crowds(responses, waiting, resources) } else { waiting };
 
         if responses > 0 {
             budget.spend_one_share(&wanted, |share| {
@@ -190,10 +193,6 @@ impl Connections {
     /// Returns how many of the `waiting` consumers this flush should write, if its budget allows (rules 4 and 5).
     fn limit_crowds(&mut self, responses: usize, waiting: PerAudience, resources: &CoreResources) -> PerAudience {
         let [small, medium, large] = waiting;
-        if medium + large == 0 {
-            return waiting;
-        }
-
         if self.is_a_crowd_behind(resources) {
             self.crowd_pace.use_full_flushes();
             return waiting;
@@ -360,7 +359,7 @@ impl Connections {
 
     /// Records the delivery latency of the consumers that were written in this iteration.
     pub(in crate::engine) fn record_latency(&mut self, now: Duration, resources: &CoreResources) {
-        for latency in &mut self.latency {
+        for latency in self.latency.iter_mut().filter(|latency| latency.has_written()) {
             latency.end_iteration(now, &resources.metrics.delivery_seconds);
         }
     }

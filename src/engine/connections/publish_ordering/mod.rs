@@ -41,6 +41,7 @@ pub(in crate::engine) fn announce_upcoming_accept(resources: &CoreResources) {
 }
 
 /// Returns whether a round has been requested that this core has not begun.
+#[inline]
 pub(in crate::engine) fn is_sync_round_requested(resources: &CoreResources) -> bool {
     this_core_opening_status(resources).requested.load(SeqCst) != resources.opening.round
 }
@@ -65,9 +66,8 @@ pub(in crate::engine) fn has_stream_request(resources: &CoreResources, conn: Con
 /// Returns whether a connection's first request, a publish, must wait. If so, [`report_progress_and_release_publishes`] will return `conn`.
 pub(in crate::engine) fn hold_publish_if_needed(resources: &mut CoreResources, conn: ConnId) -> bool {
     announce_pending_stream_opens(resources);
-    let must_wait = resources.opening.waiting.is_some()
-        || !resources.opening.queued.is_empty()
-        || mask_of_cores_opening_connections(&resources.process) != 0;
+    let must_wait =
+        resources.opening.has_held_publishes() || mask_of_cores_opening_connections(&resources.process) != 0;
     if must_wait {
         resources.opening.queued.push(conn);
     }
@@ -75,13 +75,19 @@ pub(in crate::engine) fn hold_publish_if_needed(resources: &mut CoreResources, c
 }
 
 /// Reports this core's progress to the others. Returns the connections whose publish has waited long enough.
+#[inline]
 pub(in crate::engine) fn report_progress_and_release_publishes(
     connections: &Connections,
     resources: &mut CoreResources,
 ) -> Vec<ConnId> {
     finish_ready_sync_rounds(connections, resources);
+    if resources.opening.has_held_publishes() { release_publishes(resources) } else { Vec::new() }
+}
+
+#[inline(never)]
+fn release_publishes(resources: &mut CoreResources) -> Vec<ConnId> {
     let mut released = Vec::new();
-    while resources.opening.waiting.is_some() || !resources.opening.queued.is_empty() {
+    while resources.opening.has_held_publishes() {
         let mut waiting = resources.opening.waiting.take().unwrap_or_else(|| WaitingPublishes {
             conns: std::mem::take(&mut resources.opening.queued),
             awaited: Vec::new(),

@@ -19,6 +19,13 @@ pub(in crate::engine) struct OpeningOrder {
     pub(super) queued: Vec<ConnId>,
 }
 
+impl OpeningOrder {
+    /// Returns whether any publish waits for a round.
+    pub(super) const fn has_held_publishes(&self) -> bool {
+        self.waiting.is_some() || !self.queued.is_empty()
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct StreamRequest {
     pub(super) conn: ConnId,

@@ -77,6 +77,7 @@ impl<S: Service> ServiceHost<S> {
     }
 
     /// Applies reloaded settings to the service and the engine.
+    #[cold]
     pub(super) fn reload(&mut self) {
         if let Some(limits) = self.call_service(|service, _| service.on_reload()) {
             self.context.resources.delays_writes = !limits.write_delay.is_zero();
@@ -185,7 +186,16 @@ impl<S: Service> ServiceHost<S> {
     // ── notifications ──
 
     /// Notifies the service of closing connections, and removes those that have ended.
+    #[inline]
     pub(super) fn remove_ended_connections(&mut self) {
+        let Context { connections, resources, .. } = &self.context;
+        if connections.work_lists().has_closing_or_ended_connections() || resources.slow_consumers.has_unlogged() {
+            self.notify_and_remove_connections();
+        }
+    }
+
+    #[inline(never)]
+    fn notify_and_remove_connections(&mut self) {
         let resources = &mut self.context.resources;
         if resources.slow_consumers.has_unlogged() {
             resources.slow_consumers.log_new(resources.core, &|id| self.service.identity(id));
@@ -244,7 +254,15 @@ impl<S: Service> ServiceHost<S> {
 
     /// While the backlogs exceed a limit (`backlog_totals.rs`), disconnects the consumer with the costliest one, if it
     /// is on this core.
+    #[inline]
     pub(super) fn enforce_backlog_limit(&mut self) {
+        if self.context.resources.process.backlogs.excess().is_some() {
+            self.disconnect_costliest_consumers();
+        }
+    }
+
+    #[cold]
+    fn disconnect_costliest_consumers(&mut self) {
         while let Some(excess) = self.context.resources.process.backlogs.excess() {
             let class = excess.class_to_disconnect();
             let costliest = self.context.connections.costliest_backlog(class, self.now());
@@ -301,6 +319,7 @@ impl<S: Service> ServiceHost<S> {
     }
 
     /// Disconnects a slow consumer because all of them together hold too much memory.
+    #[cold]
     fn disconnect_for_memory(&mut self, id: ConnId, limit: ProcessLimit) {
         self.context.resources.process.limit_warnings.record_limit_hit(limit, self.now());
         self.call_service(|service, context| service.on_overflow(context, id));
@@ -314,6 +333,15 @@ impl<S: Service> ServiceHost<S> {
     #[inline]
     pub(super) fn exchange_mail(&mut self) {
         self.context.mailbox.send_batches();
+        if self.context.mailbox.begin_receiving() {
+            self.receive_mail();
+        }
+        self.work = self.service.on_iteration(&mut self.context);
+        self.context.mailbox.send_batches();
+    }
+
+    #[inline(never)]
+    fn receive_mail(&mut self) {
         // Batches that arrive from now on wait for the next iteration, so that a fast sender cannot monopolize this
         // core.
         let mut batches = self.context.mailbox.fanout_batch_count();
@@ -330,8 +358,7 @@ impl<S: Service> ServiceHost<S> {
                 None => break,
             }
         }
-        self.work = self.service.on_iteration(&mut self.context);
-        self.context.mailbox.send_batches();
+        self.context.mailbox.end_receiving();
     }
 
     fn deliver_mail(&mut self, from: CoreId, mail: S::Mail) {

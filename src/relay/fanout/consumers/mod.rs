@@ -401,6 +401,7 @@ impl Consumers {
     }
 
     /// Switches a member to per-event delivery, starting with the first frame that did not fit in its queue.
+    #[cold]
     fn switch_to_per_event_delivery(
         &mut self,
         out: &mut dyn Outbox,
