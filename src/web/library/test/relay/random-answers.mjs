@@ -1,48 +1,48 @@
 // Generates valid streams of the AI SDK's UI message chunks from a seed.
+import { SeededRandom } from "./seeded-random.mjs";
 
 /** @typedef {{type: string} & Record<string, any>} Chunk */
 
 const WORDS = ["a ", "狐", "\n", '"\\', "😀", "\u2028", "\0", "<b>", "", "\ud83d", "\ude00"];
 const LARGE = "large ".repeat(200_000);
 
-export class RandomAnswers {
-  #state;
+/** Two such values fill one of the events into which a long answer is split. */
+const BULKY = "bulky é ".repeat(5000);
+
+export class RandomAnswers extends SeededRandom {
   #isNewest;
   #ids = 0;
   /** Whether the next value is above 1 MiB. */
   #owesLargeValue;
+  /** The calls whose results a later step brings. @type {string[]} */
+  #deferred = [];
 
   /** @param {number} seed @param {boolean} isNewest Whether the SDK has the chunks that version 7.1 has added. */
   constructor(seed, isNewest) {
-    this.#state = Math.imul(seed + 1, 0x9e3779b1) >>> 0;
+    super(seed);
     this.#isNewest = isNewest;
     this.#owesLargeValue = seed % 10 === 0;
-  }
-
-  /** Returns a whole number below `limit`. @param {number} limit */
-  below(limit) {
-    this.#state = (Math.imul(this.#state, 1664525) + 1013904223) >>> 0;
-    return Math.floor((this.#state / 2 ** 32) * limit);
   }
 
   /**
    * Returns an answer's chunks, and whether it reaches its `finish`.
    * @param {Chunk[]} [results] The chunks with which it continues a message. Otherwise it may name its own message.
+   * @param {boolean} [isLong] Whether it has many steps, which also change the parts of earlier ones.
    */
-  answer(results) {
+  answer(results, isLong = false) {
     const start = () => ({
       type: "start",
       messageId: results ? undefined : this.#maybe(this.#id()),
       messageMetadata: this.#maybe({ model: { name: this.#word() } }),
     });
-    const opening = this.#pick([
+    const opening = this.pick([
       () => [start()],
       () => [start()],
       () => [],
       () => [{ type: "data-status", data: 1 }, { type: "data-status", data: 2 }, start()],
     ])();
-    const steps = Array.from({ length: 1 + this.below(3) }, () => this.#step());
-    const finishReason = this.#pick([
+    const steps = isLong ? this.#longSteps() : Array.from({ length: 1 + this.below(3) }, () => this.#step());
+    const finishReason = this.pick([
       undefined,
       "stop",
       "length",
@@ -64,6 +64,52 @@ export class RandomAnswers {
     return { chunks: cut ? [...head, ...rest.slice(0, at), ...cut] : [...head, ...rest], isWhole: !cut };
   }
 
+  /** @returns {Chunk[][]} */
+  #longSteps() {
+    return Array.from({ length: 4 + this.below(9) }, () => {
+      const step = this.below(3) ? [{ type: "start-step" }, { type: "finish-step" }] : this.#step();
+      const added = Array.from({ length: this.below(4) }, () => this.#agentPart()).flat();
+      // An application also writes between the model's steps.
+      const between = this.below(4) ? [] : [this.#progress()];
+      return [...step.slice(0, -1), ...added, ...step.slice(-1), ...between];
+    });
+  }
+
+  /** Returns what the steps of a long agent run have. @returns {Chunk[]} */
+  #agentPart() {
+    /** @param {string} toolCallId */
+    const call = (toolCallId, fields = {}) => ({
+      type: "tool-input-available",
+      toolCallId,
+      toolName: "search",
+      input: { query: this.#word() },
+      ...fields,
+    });
+    /** @param {string} toolCallId @param {unknown} output */
+    const result = (toolCallId, output = this.#value()) => ({ type: "tool-output-available", toolCallId, output });
+    const id = this.#id();
+    return this.pick([
+      () => [this.#progress()],
+      () => [this.#progress()],
+      () => [call(id), result(id)],
+      () => [call(id), result(id, BULKY)],
+      // Some models number the calls of each step from the start.
+      () => [call("call-0"), result("call-0")],
+      () => (this.#deferred.push(id), [call(id, { providerExecuted: true })]),
+      () => this.#deferred.splice(0, 1).map((earlier) => result(earlier)),
+      () => [call(id), { type: "tool-approval-request", toolCallId: id, approvalId: `approval-${id}` }],
+      () => this.#text("text"),
+      () => this.#text("text").toSpliced(1, 0, { type: "text-delta", id: `id-${this.#ids - 1}`, delta: BULKY }),
+      () => [{ type: "message-metadata", messageMetadata: { steps: { [id]: true } } }],
+    ])();
+  }
+
+  /** Returns one of a few data parts, which therefore replaces an earlier step's. @returns {Chunk} */
+  #progress() {
+    const data = this.below(8) ? this.#value() : BULKY;
+    return { type: this.pick(["data-plan", "data-note"]), id: this.pick(["note", "plan"]), data };
+  }
+
   /** @returns {Chunk[]} */
   #step() {
     const content = () => this.#interleave(Array.from({ length: 1 + this.below(4) }, () => this.#part()));
@@ -75,7 +121,7 @@ export class RandomAnswers {
   #interleave(lists) {
     /** @type {Chunk[]} */
     const chunks = [];
-    for (let left; (left = lists.filter((list) => list.length)).length;) chunks.push(...this.#pick(left).splice(0, 1));
+    for (let left; (left = lists.filter((list) => list.length)).length;) chunks.push(...this.pick(left).splice(0, 1));
     return chunks;
   }
 
@@ -100,20 +146,20 @@ export class RandomAnswers {
         filename: this.#maybe("a.txt"),
         providerMetadata,
       }),
-      () => ({ type: this.#pick(["file", "reasoning-file"]), mediaType: "image/png", url: url(), providerMetadata }),
+      () => ({ type: this.pick(["file", "reasoning-file"]), mediaType: "image/png", url: url(), providerMetadata }),
       () => ({ type: "custom", kind: "acme.note", providerMetadata }),
       () => ({ type: "data-note", id: this.#maybe("note"), data: this.#value(), transient: this.#maybe(true) }),
-      () => ({ type: "message-metadata", messageMetadata: { [this.#pick(["a", "b"])]: this.#value() } }),
+      () => ({ type: "message-metadata", messageMetadata: { [this.pick(["a", "b"])]: this.#value() } }),
     ];
     if (this.#isNewest)
       single.push(() => ({ type: "steering-message", id: this.#id(), parts: [{ type: "text", text: this.#word() }] }));
-    return this.#pick([
+    return this.pick([
       () => this.#text("text"),
       () => this.#text("reasoning"),
       () => this.#tool(),
       () => this.#tool(),
-      () => [this.#pick(single)()],
-      () => [this.#pick(single)()],
+      () => [this.pick(single)()],
+      () => [this.pick(single)()],
     ])();
   }
 
@@ -146,7 +192,7 @@ export class RandomAnswers {
     const call = {
       toolName: "search",
       dynamic: this.#maybe(true),
-      providerExecuted: this.#pick([undefined, true, false]),
+      providerExecuted: this.pick([undefined, true, false]),
       title: this.#maybe("Search"),
     };
     const json = JSON.stringify(input);
@@ -178,7 +224,7 @@ export class RandomAnswers {
       approved,
       reason: this.#maybe("policy"),
     });
-    const outcome = this.#pick([
+    const outcome = this.pick([
       () => [],
       () => [output()],
       () => [output(true), output(true), output(true), output()],
@@ -196,11 +242,11 @@ export class RandomAnswers {
     const word = this.#word();
     return word === LARGE
       ? word
-      : this.#pick([word, null, 0.1, false, [word, { text: word, length: 1 }], new Date(0), hidden]);
+      : this.pick([word, null, 0.1, false, [word, { text: word, length: 1 }], new Date(0), hidden]);
   }
 
   #word() {
-    if (!this.#owesLargeValue || this.below(3)) return this.#pick(WORDS);
+    if (!this.#owesLargeValue || this.below(3)) return this.pick(WORDS);
     this.#owesLargeValue = false;
     return LARGE;
   }
@@ -216,10 +262,5 @@ export class RandomAnswers {
   /** @template T @param {T} value */
   #maybe(value) {
     return this.below(3) ? undefined : value;
-  }
-
-  /** @template T @param {T[]} values */
-  #pick(values) {
-    return values[this.below(values.length)];
   }
 }
