@@ -19,7 +19,6 @@ more than 1.2 times as much per event as one.
 import argparse
 import json
 import shutil
-import socket
 import statistics
 import sys
 import tempfile
@@ -30,7 +29,7 @@ from pathlib import Path
 
 from harness import jwt
 from harness.figures import Figures, summary
-from harness.servers import Server, await_ready, free_port, nats_server, output, relay_server, running
+from harness.servers import Server, await_ready, free_port, is_listening, nats_server, output, relay_server, running
 
 MAP_KEYS = 10_000
 RATIO_MAX = 1.2
@@ -79,12 +78,8 @@ def haproxy(directory: Path, cell_map: Path, relays: list[Server]) -> Iterator[S
     config = directory / "haproxy.cfg"
     config.write_text(HAPROXY_CONFIG.format(port=port, map=cell_map) + "".join(backends))
 
-    def is_listening() -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
     with running(shutil.which("haproxy") or "/usr/sbin/haproxy", "-db", "-f", config) as process:
-        await_ready("HAProxy", process, is_listening)
+        await_ready("HAProxy", process, lambda: is_listening(port))
         yield Server(f"http://127.0.0.1:{port}", process)
 
 

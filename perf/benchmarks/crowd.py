@@ -17,7 +17,6 @@ import argparse
 import itertools
 import json
 import os
-import socket
 import statistics
 import subprocess
 import sys
@@ -28,7 +27,7 @@ from functools import partial
 from pathlib import Path
 
 from harness.figures import Figures, summary
-from harness.servers import ENVIRONMENT, Server, await_ready, free_port, relay_server, running
+from harness.servers import ENVIRONMENT, Server, await_ready, free_port, is_listening, relay_server, running
 
 PEER = Path(__file__).resolve().parent.parent / "peers/bun-crowd.mjs"
 SERVER_CPU, GENERATOR_CPU = 0, 1
@@ -45,11 +44,6 @@ max-connections = 100000
 [auth.anonymous]
 read = [{ filter = { session = "public/*" } }]
 """
-
-
-def is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @contextmanager

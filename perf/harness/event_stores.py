@@ -7,12 +7,22 @@ import socket
 import subprocess
 import tempfile
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote
 
-from harness.servers import TIMEOUT_S, Server, ServerError, await_ready, free_port, nats_server, relay_server, running
+from harness.servers import (
+    TIMEOUT_S,
+    Server,
+    ServerError,
+    await_ready,
+    free_port,
+    is_listening,
+    nats_server,
+    relay_server,
+    running,
+)
 from harness.session_events import Session
 
 # Small batches keep a server's network buffers out of its memory figure.
@@ -155,17 +165,11 @@ def relay_store(binary: Path, *flags: object) -> Iterator[RelayStore]:
 @contextmanager
 def redis_store() -> Iterator[RedisStore]:
     port = free_port()
-
-    def is_listening() -> bool:
-        with suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port)):
-            return True
-        return False
-
     with tempfile.TemporaryDirectory() as directory:
         log = Path(directory, "log")
         options = ["--bind", "127.0.0.1", "--port", port, "--save", "", "--dir", directory, "--logfile", log]
         with running("redis-server", *options, stdout=subprocess.DEVNULL) as process:
-            await_ready("redis-server", process, is_listening, log)
+            await_ready("redis-server", process, lambda: is_listening(port), log)
             with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
                 yield RedisStore(Server(f"redis://127.0.0.1:{port}", process), connection)
 

@@ -91,6 +91,11 @@ def free_port() -> int:
         return int(listener.getsockname()[1])
 
 
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 def certificate(directory: str) -> dict[str, str]:
     """Create a self-signed certificate for the loopback address, and return the settings that use it."""
     command = (
