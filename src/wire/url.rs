@@ -28,8 +28,8 @@ impl<'a> Target<'a> {
 
     /// Iterates over the decoded query parameters in order, skipping empty ones.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = Pair<'a>> + use<'a> {
-        self.query.split('&').filter(|piece| !piece.is_empty()).map(|piece| {
-            let (name, value) = piece.split_once('=').unwrap_or((piece, ""));
+        self.undecoded_parameters().map(|parameter| {
+            let (name, value) = split_parameter(parameter);
             Pair { name: form_decode(name), value: form_decode(value) }
         })
     }
@@ -37,14 +37,28 @@ impl<'a> Target<'a> {
     /// Returns the decoded value of the first parameter named `name`.
     #[must_use]
     pub(crate) fn first(&self, name: &str) -> Option<Result<Cow<'a, str>, QueryError>> {
-        self.pairs().find(|pair| pair.name.as_deref() == Ok(name)).map(|pair| pair.value)
+        self.find_parameter(name).map(|parameter| form_decode(split_parameter(parameter).1))
     }
 
     /// Returns the first value of a parameter, decoded as browsers do: a stray `%` stays, and invalid UTF-8 is
     /// replaced.
     pub(crate) fn first_query_value_lossy(&self, name: &str) -> Option<Cow<'a, str>> {
-        form_urlencoded::parse(self.query.as_bytes()).find(|(found, _)| found == name).map(|(_, value)| value)
+        form_urlencoded::parse(self.find_parameter(name)?.as_bytes()).next().map(|(_, value)| value)
     }
+
+    /// Returns the undecoded text of the first parameter named `name`. It decodes no value, because one can be long.
+    fn find_parameter(&self, name: &str) -> Option<&'a str> {
+        self.undecoded_parameters().find(|parameter| form_decode(split_parameter(parameter).0).as_deref() == Ok(name))
+    }
+
+    fn undecoded_parameters(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.query.split('&').filter(|parameter| !parameter.is_empty())
+    }
+}
+
+/// Splits a parameter into its name and its value, which is empty if there is no `=`.
+fn split_parameter(parameter: &str) -> (&str, &str) {
+    parameter.split_once('=').unwrap_or((parameter, ""))
 }
 
 /// A query parameter.
@@ -223,6 +237,15 @@ mod tests {
         fn form_encoding_round_trips(text in ".{0,40}") {
             let encoded: String = text.bytes().map(|b| if b == b' ' { "+".into() } else { format!("%{b:02X}") }).collect();
             prop_assert_eq!(form_decode(&encoded), Ok(Cow::Owned::<str>(text)));
+        }
+
+        #[test]
+        fn lossy_lookup_agrees_with_decoding_the_whole_query(query in "(a|b|%61|%20|%26|%3D|%FF|%|é|[+=&=&]){0,16}") {
+            for name in ["a", "ab", "a ", "a=", "é", ""] {
+                let expected = form_urlencoded::parse(query.as_bytes()).find(|(found, _)| found == name);
+                let value = Target { path: "/", query: &query }.first_query_value_lossy(name);
+                prop_assert_eq!(value, expected.map(|(_, value)| value));
+            }
         }
 
         #[test]
