@@ -266,7 +266,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         } else {
             return Ok(None);
         };
-        // Only a GET opens a stream or a WebSocket, so publishing needs no lookup.
+        // Only a GET reads events, so publishing needs no lookup.
         let endpoint = if head.method == "GET" { self.metric_label(head) } else { None };
         client_policy::record_principal(out, conn, &principal, endpoint);
         Ok(Some((token, principal)))

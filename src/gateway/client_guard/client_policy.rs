@@ -12,11 +12,18 @@ pub(in crate::gateway) fn record_principal(
     principal: &Principal,
     endpoint: Option<Endpoint>,
 ) {
-    // The `read` grants say nothing about the streams of the other protocols.
-    let is_activity_consumer = matches!(endpoint, Some(Endpoint::Stream | Endpoint::Socket));
+    out.record_principal(conn, &principal.usage, policy_for_request(principal, endpoint));
+}
+
+pub(super) fn policy_for_request(principal: &Principal, endpoint: Option<Endpoint>) -> ClientPolicy {
+    // The `read` grants say nothing about publishing, or about the other protocols.
+    let reads_activity = matches!(
+        endpoint,
+        Some(Endpoint::Stream | Endpoint::Socket | Endpoint::History | Endpoint::Questions | Endpoint::Viewers)
+    );
     let is_anonymous = principal.is_anonymous();
-    let slows_publishers = !is_anonymous && (!is_activity_consumer || causes_backpressure(principal));
-    out.record_principal(conn, &principal.usage, ClientPolicy { slows_publishers, is_anonymous });
+    let slows_publishers = !is_anonymous && (!reads_activity || causes_backpressure(principal));
+    ClientPolicy { slows_publishers, is_anonymous }
 }
 
 /// Returns whether all publishers are slowed while one of the principal's streams or WebSockets reads too slowly.

@@ -2,6 +2,7 @@
 
 mod lapses;
 mod limits;
+mod policies;
 mod resolution;
 mod shared_token;
 
