@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use aep_relay::internals::{read_and_decode, trim_bom_and_whitespace};
@@ -30,6 +31,9 @@ pub(crate) struct JwtArgs {
     /// The audience of the JWTs
     #[arg(long, default_value = "aep-relay", requires = "jwt_secret_file", value_name = "AUDIENCE")]
     pub(crate) jwt_audience: String,
+    /// The result of reading the secret. All steps of a search share it, because the file may be a pipe.
+    #[arg(skip)]
+    key: Arc<OnceLock<Result<hmac::Key, String>>>,
 }
 
 #[derive(Debug)]
@@ -42,9 +46,12 @@ impl<'a> JwtSigner<'a> {
     /// Reads the secret. Returns `None` without `--jwt-secret-file`.
     pub(crate) fn new(arguments: &'a JwtArgs) -> Result<Option<Self>, Failure> {
         let Some(path) = &arguments.jwt_secret_file else { return Ok(None) };
-        let secret = File::open(path).and_then(|file| read_and_decode(file, SECRET_FILE_BYTES_MAX));
-        let secret = secret.map_err(|error| Failure::Usage(format!("--jwt-secret-file: {error}")))?;
-        let key = hmac::Key::new(hmac::HMAC_SHA256, trim_bom_and_whitespace(&secret).as_bytes());
+        let key = arguments.key.get_or_init(|| {
+            let secret = File::open(path).and_then(|file| read_and_decode(file, SECRET_FILE_BYTES_MAX));
+            let secret = secret.map_err(|error| format!("--jwt-secret-file: {error}"))?;
+            Ok(hmac::Key::new(hmac::HMAC_SHA256, trim_bom_and_whitespace(&secret).as_bytes()))
+        });
+        let key = key.clone().map_err(Failure::Usage)?;
         Ok(Some(Self { arguments, key }))
     }
 

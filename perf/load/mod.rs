@@ -150,6 +150,8 @@ fn run_and_judge(command: &Command, mut common: CommonArgs) -> Result<Report, Fa
         target.warnings.iter().for_each(|warning| print_message(&format!("warning: {warning}")));
     }
 
+    common.metrics_token = server_usage::read_metrics_token(&common)?;
+
     // Raise the limit to the hard limit. `scenario::run` checks that it is enough.
     let descriptors = rlimit::increase_nofile_limit(u64::MAX).unwrap_or(0);
 

@@ -53,20 +53,25 @@ impl MetricsSource for MetricsEndpoints {
     }
 }
 
+/// Reads `--metrics-token-file`, if it is given. Call this once, because the file may be a pipe.
+pub(crate) fn read_metrics_token(common: &CommonArgs) -> Result<Option<String>, Failure> {
+    let Some(path) = &common.metrics_token_file else { return Ok(None) };
+    if common.metrics_url.is_none() {
+        return Err(Failure::Usage("--metrics-token-file needs --metrics-url".into()));
+    }
+    read_token(path).map(Some).map_err(|error| Failure::Usage(format!("--metrics-token-file: {error}")))
+}
+
 /// Returns the listeners that `--metrics-url` names, if it is given.
 pub(crate) fn parse_metrics_target(common: &CommonArgs) -> Result<Option<Target>, Failure> {
-    let Some(urls) = &common.metrics_url else {
-        let unused = common.metrics_token_file.is_some();
-        return if unused { Err(Failure::Usage("--metrics-token-file needs --metrics-url".into())) } else { Ok(None) };
-    };
+    let Some(urls) = &common.metrics_url else { return Ok(None) };
     let urls = canonical_list(urls).map_err(usage)?;
     let urls = BTreeSet::from_iter(urls.iter().map(|url| match url.strip_suffix("/metrics") {
         Some(base) if url.starts_with("http") => base,
         _ => url,
     }));
-    let token = common.metrics_token_file.as_deref().map(read_token).transpose();
-    let token = token.map_err(|error| Failure::Usage(format!("--metrics-token-file: {error}")))?;
 
+    let token = common.metrics_token.clone();
     let given_target = Some(Vec::from_iter(urls).join(","));
     let settings = CommonArgs { given_target, token, kind: ServerKind::Aep, source: Vec::new(), ..common.clone() };
     Target::parse_list(&settings).map(Some).map_err(|failure| usage(failure.to_string()))

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use mio::net::TcpStream;
 use rustls::client::Resumption;
@@ -15,6 +15,27 @@ use aep_relay::internals::{client_provider, parse_certificates, read_limited};
 
 const CA_FILE_BYTES_MAX: u64 = 16 << 20;
 
+/// The CAs that a run trusts. All clones share one reading of them, because the CA file may be a pipe.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TrustedCas(Arc<OnceLock<Result<Arc<RootCertStore>, String>>>);
+
+impl TrustedCas {
+    /// Returns the CAs in `ca_file`, or else the system's. Only the first call reads them.
+    pub(crate) fn get_or_read(&self, ca_file: Option<&Path>) -> Result<Arc<RootCertStore>, String> {
+        let read = || {
+            let certificates = match ca_file {
+                Some(path) => read_certificates(path)
+                    .map_err(|error| format!("cannot use the CA file (--tls-ca or AEP_TLS_CA): {error}"))?,
+                None => rustls_native_certs::load_native_certs().certs,
+            };
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(certificates);
+            Ok(Arc::new(roots))
+        };
+        self.0.get_or_init(read).clone()
+    }
+}
+
 /// The TLS configuration and server name for connections to one server.
 #[derive(Debug, Clone)]
 pub(crate) struct TlsClient {
@@ -23,15 +44,8 @@ pub(crate) struct TlsClient {
 }
 
 impl TlsClient {
-    /// Creates a client that trusts the CAs in `ca_file`, or else the system's.
-    pub(crate) fn new(host: &str, ca_file: Option<&Path>) -> Result<Self, String> {
-        let certificates = match ca_file {
-            Some(path) => read_certificates(path)
-                .map_err(|error| format!("cannot use the CA file (--tls-ca or AEP_TLS_CA): {error}"))?,
-            None => rustls_native_certs::load_native_certs().certs,
-        };
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates);
+    /// Creates a client that trusts the CAs in `roots`.
+    pub(crate) fn new(host: &str, roots: Arc<RootCertStore>) -> Result<Self, String> {
         let mut config = ClientConfig::builder_with_provider(Arc::new(client_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| format!("cannot set up TLS: {error}"))?

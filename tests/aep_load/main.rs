@@ -15,6 +15,7 @@ mod histograms;
 mod impossible_loads;
 mod input_limits;
 mod metrics_url;
+mod piped_files;
 mod preload;
 mod provision;
 mod publisher_threads;

@@ -27,6 +27,7 @@ use super::jwt::JwtArgs;
 use super::process_stats::{MetricsSource, cpu_count};
 use super::progress::Progress;
 use super::threshold::Threshold;
+use super::transport::TrustedCas;
 use super::values::{parse_duration, parse_latency};
 
 pub(crate) const CONSUMERS_MAX: u32 = 100_000;
@@ -145,6 +146,12 @@ pub(crate) struct CommonArgs {
     /// The token to send.
     #[arg(skip)]
     pub(crate) token: Option<String>,
+    /// The token to send to `--metrics-url`.
+    #[arg(skip)]
+    pub(crate) metrics_token: Option<String>,
+    /// The certificates that `--tls-ca` or the system provides.
+    #[arg(skip)]
+    pub(crate) trusted_cas: TrustedCas,
     /// The endpoints that `--metrics-url` names.
     #[arg(skip)]
     pub(crate) metrics: Option<Arc<dyn MetricsSource>>,

@@ -91,7 +91,9 @@ impl Target {
             None if url.contains(',') => return Err(usage("this scenario tests a single server; give one URL".into())),
             None => {
                 let url = ServerUrl::parse(url).map_err(usage)?;
-                let tls = url.is_secure.then(|| TlsClient::new(&url.host, common.tls_ca.as_deref()));
+                let tls = url
+                    .is_secure
+                    .then(|| TlsClient::new(&url.host, common.trusted_cas.get_or_read(common.tls_ca.as_deref())?));
                 let tls = tls.transpose().map_err(Failure::Usage)?;
                 (url.resolve(sources).map_err(usage)?.into(), tls, url.authority, url.base_path)
             }
