@@ -1,0 +1,59 @@
+//! The description of a subscription that a client has asked for.
+
+use std::sync::Arc;
+
+use crate::ops::principals::ReadLimit;
+use crate::protocol::principal::Principal;
+use crate::relay::event::Capture;
+use crate::relay::fanout::delivery_class::DeliveryClasses;
+use crate::relay::fanout::subscription::{self, SubscriptionFootprint, SubscriptionStart};
+use crate::relay::filter::Filter;
+use crate::relay::filter::grants::GrantList;
+use crate::relay::query_warnings::QueryWarnings;
+
+#[derive(Debug)]
+pub(crate) struct SubscriptionSpec {
+    pub(crate) filter: Filter,
+    pub(crate) ceiling: Capture,
+    pub(crate) from: SubscriptionStart,
+    /// Whether live delivery follows the replay.
+    pub(crate) live: bool,
+    /// The JSON text of the client's `id`, on a WebSocket.
+    pub(crate) id: Option<Arc<str>>,
+    /// Whether the request had a `Last-Event-ID` header that could not be used.
+    pub(crate) ignores_last_event_id: bool,
+    /// Whether an SSE stream asked for `cursor` events instead of messages with only an id.
+    pub(crate) cursor_events: bool,
+    pub(crate) warnings: QueryWarnings,
+    pub(crate) read_limit: Option<ReadLimit>,
+    pub(crate) is_anonymous: bool,
+}
+
+impl SubscriptionSpec {
+    /// Applies the client's grants and limits, and the request's `prefix`.
+    pub(crate) fn restricted(self, principal: Option<&Principal>, prefix: Option<&str>) -> Self {
+        let Self { mut filter, mut ceiling, .. } = self;
+        if let Some(readable) = GrantList::for_read_request(principal, prefix) {
+            readable.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
+        }
+        let is_anonymous = principal.is_some_and(Principal::is_anonymous);
+        Self { filter, ceiling, read_limit: principal.map(Principal::read_limit), is_anonymous, ..self }
+    }
+
+    pub(crate) fn uses_cursors(&self) -> bool {
+        matches!(self.from, SubscriptionStart::Cursor(_))
+    }
+
+    /// Returns the bytes that the subscription would use.
+    pub(super) fn footprint(&self, cores: usize) -> SubscriptionFootprint {
+        let watched = self.filter.max_matching_owner_count(cores);
+        let is_socket = self.id.is_some();
+        let own = subscription::base_footprint(self.id.as_deref(), watched);
+        let resume = subscription::resume_footprint(&self.from, self.live, is_socket, watched);
+        SubscriptionFootprint {
+            whole: own + resume.kept + DeliveryClasses::footprint(&self.filter, cores),
+            own,
+            resume,
+        }
+    }
+}
