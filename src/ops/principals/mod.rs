@@ -8,7 +8,7 @@
 
 mod eviction_order;
 mod limit_entries;
-mod published;
+mod rate_counter;
 mod rate_limiter;
 mod read_limit;
 mod session_group;

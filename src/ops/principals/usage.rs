@@ -11,7 +11,7 @@ use siphasher::sip::SipHasher13;
 use tracing::warn;
 
 use super::eviction_order::OldestSessions;
-use super::published::PublishedCount;
+use super::rate_counter::RateCounter;
 use super::rate_limiter::RateLimiter;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::mutex::lock;
@@ -30,9 +30,9 @@ pub struct PrincipalUsage {
     event_rate: RateLimiter,
     byte_rate: RateLimiter,
     read_rate: RateLimiter,
-    events: PublishedCount,
-    bytes: PublishedCount,
-    sent_bytes: PublishedCount,
+    events: RateCounter,
+    bytes: RateCounter,
+    sent_bytes: RateCounter,
     rate_limited: AtomicU64,
     read_limited: AtomicU64,
     evictions: AtomicU64,

@@ -1,4 +1,4 @@
-//! Counts what a principal publishes or is sent, in total and per second.
+//! Counts a principal's events or bytes, in total and per second.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use crate::base::time::Now;
 
 /// A total that all cores add to. They take a lock only once a second, to update its rate.
 #[derive(Debug, Default)]
-pub(super) struct PublishedCount {
+pub(super) struct RateCounter {
     total: AtomicU64,
     /// The start of the second after that of `sample`, on the clock of [`Now`].
     next_sample: AtomicU64,
@@ -24,7 +24,7 @@ struct Sample {
     rate: RecentRate,
 }
 
-impl PublishedCount {
+impl RateCounter {
     pub(super) fn add(&self, count: usize, now: Now) {
         if now.0 >= self.next_sample.load(Ordering::Relaxed) {
             self.update_rate(now);
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn the_rate_does_not_depend_on_how_often_it_is_read_and_ends_with_the_traffic() {
         for is_watched in [false, true] {
-            let count = PublishedCount::default();
+            let count = RateCounter::default();
             for ms in (0..30_000).step_by(10) {
                 count.add(1, Now(ms));
                 if is_watched {
