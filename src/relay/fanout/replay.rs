@@ -135,7 +135,8 @@ impl ReplayDelivery {
                 return out.notify_drained(conn);
             }
 
-            if let Some(limit) = replay.read_limit.as_ref().filter(|_| replay.reads_past_events_next())
+            let limit = replay.read_limit.clone().filter(|_| replay.reads_past_events_next());
+            if let Some(limit) = &limit
                 && self.paused.pause_if_over_rate(conn, limit, out.now())
             {
                 return;
@@ -147,7 +148,6 @@ impl ReplayDelivery {
                 return;
             }
 
-            let limit = replay.read_limit.clone().filter(|_| replay.reads_past_events_next());
             match replay.paging.next_step() {
                 PageStep::Query(owner, progress) => {
                     self.charged_pages.extend(limit.map(|limit| (sub, limit)));
