@@ -19,6 +19,9 @@ USERS = 20_000
 TURNS_PER_CHAT = 5
 DELTAS_PER_TURN = 120
 STORE_BYTES = 64 << 20
+FILL_STEP_BYTES = STORE_BYTES // 8
+# The replay buffers charge each event at least an eighth of its size.
+CAPACITY_BYTES_MAX = 8 * STORE_BYTES
 # The share of the store's size that is measured. A store that is still filling has room for that.
 MEASURED_SHARE = 0.4
 
@@ -79,12 +82,24 @@ class Chats:
 def measure_turns(chats: Chats, overwrites: int, loss_metric: str) -> None:
     """Measure turns after the store has been filled and overwritten, or while it fills if `overwrites` is 0."""
     trial = chats.trial
-    chats.publish((1 + overwrites) * STORE_BYTES if overwrites else 1)
+
+    def has_lost() -> bool:
+        return re.search(rf"^{loss_metric} [1-9]", trial.request("/metrics"), re.MULTILINE) is not None
+
+    chats.publish(1)
+    if overwrites:
+        # A store that compresses holds more than its size.
+        capacity = 0
+        while not has_lost():
+            require(capacity < CAPACITY_BYTES_MAX, "the store does not become full")
+            chats.publish(FILL_STEP_BYTES)
+            capacity += FILL_STEP_BYTES
+        chats.publish((1 + overwrites) * max(capacity, STORE_BYTES) - capacity)
+
     with trial.measuring(0):
         trial.items, trial.longest_wait_ms = chats.publish(MEASURED_SHARE * STORE_BYTES)
 
-    has_lost = re.search(rf"^{loss_metric} [1-9]", trial.request("/metrics"), re.MULTILINE) is not None
-    require(has_lost == (overwrites > 0), "the store is full" if has_lost else "the store is not full")
+    require(overwrites or not has_lost(), "the store is full")
 
 
 def fill_history(trial: Trial, overwrites: int, principals: int, has_deltas: bool) -> None:
@@ -94,5 +109,6 @@ def fill_history(trial: Trial, overwrites: int, principals: int, has_deltas: boo
 
 
 def fill_buffers(trial: Trial, overwrites: int) -> None:
-    trial.start_relay(f"--config={jwt.write_config(trial.directory)}", f"--buffer-bytes={STORE_BYTES}")
-    measure_turns(Chats(trial, USERS, has_deltas=True), overwrites, "aep_relay_sessions_evicted_total.*")
+    config = jwt.write_config(trial.directory)
+    trial.start_relay(f"--config={config}", f"--buffer-bytes={STORE_BYTES}", f"--max-sessions={10 * USERS}")
+    measure_turns(Chats(trial, USERS, has_deltas=True), overwrites, 'aep_relay_sessions_evicted_total{cause="bytes"}')
