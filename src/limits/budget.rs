@@ -9,6 +9,8 @@ use super::{
 
 /// What TLS adds to a connection in the budget: its handshake or session state, and one partly received record.
 const TLS_CONNECTION_BYTES: usize = 24 << 10;
+/// One address's entry in the table of anonymous clients' read rates, which has at most one for each connection.
+const ADDRESS_RATE_BYTES: usize = 128;
 /// The cluster thread's fixed queues and tables, with NATS's default `max_payload` of 1 MiB.
 const CLUSTER_BYTES: usize = 48 << 20;
 /// Budgeted memory per process: program, log and allocator overhead.
@@ -75,6 +77,9 @@ impl Limits {
             budget
                 .items
                 .push(("TLS handshakes and sessions", TLS_CONNECTION_BYTES.saturating_mul(self.connections_max)));
+        }
+        if self.anonymous_clients {
+            budget.items.push(("read rates of addresses", ADDRESS_RATE_BYTES.saturating_mul(self.connections_max)));
         }
         if self.devices.on {
             budget.items.push(("updates queued for phones", self.devices.waiting_bytes_max));

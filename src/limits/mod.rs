@@ -85,6 +85,8 @@ pub struct Limits {
     pub tls: bool,
     /// Whether each command is logged with its principal. Set when scoped tokens are configured.
     pub logs_commands: bool,
+    /// Whether clients without a token may read, which needs a read rate for each of their addresses.
+    pub anonymous_clients: bool,
     /// Whether the relay is part of a cluster.
     pub cluster: bool,
     /// Memory for events waiting to be stored in NATS.
@@ -322,6 +324,7 @@ impl Default for Limits {
             strict_validation: false,
             tls: false,
             logs_commands: false,
+            anonymous_clients: false,
             cluster: false,
             cluster_publish_bytes_max: 32 << 20,
             cluster_cold_bytes_max: 192 << 20,

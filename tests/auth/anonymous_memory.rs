@@ -156,3 +156,38 @@ fn idle_anonymous_client_gives_up_its_input_when_tokens_fill_the_budget() {
     anonymous.expect_close(1013);
     uploads.into_iter().for_each(finish_large_message);
 }
+
+/// A complete message of at least 1 MiB waits until the relay has parsed it in steps.
+#[test]
+fn waiting_anonymous_input_is_freed_whether_or_not_its_client_stays() {
+    const WAITING: u64 = 1200 * KIB;
+    let server = start_relay(&[("AEP_MAX_BODY", LIMIT / 2), ("AEP_RECEIVE_BYTES", LIMIT)]);
+    let await_freed = || wait_until("the input is freed", || server.relay.metric_sum("receiving_bytes", "") == 0);
+
+    // Two messages exceed the half, so each fits only if the previous one no longer counts.
+    for _ in 0..3 {
+        let (mut leaving, last) = begin_large_message(&server, "", WAITING);
+        leaving.send([last]);
+        drop(leaving);
+        await_freed();
+
+        finish_large_message(begin_large_message(&server, "", WAITING));
+        await_freed();
+    }
+}
+
+#[test]
+fn the_memory_budget_has_the_read_rates_of_addresses_only_with_anonymous_clients() {
+    let budget = |config: &str| {
+        let server = AuthRelay::start_with(AuthFiles::new(), config, |options| {
+            options.token("main").env("AEP_MEMORY", "256MiB").env("AEP_LOG", "debug");
+        });
+        await_log_line(&server.relay, &["replay buffers", "the process itself"]);
+        server.relay.stderr()
+    };
+
+    let with_anonymous = budget(&format!("{HS256}{ANONYMOUS}"));
+    assert!(with_anonymous.contains("read rates of addresses 1 MiB"), "{with_anonymous}");
+    assert!(with_anonymous.contains("at most 256 MiB"), "{with_anonymous}");
+    assert!(!budget(HS256).contains("read rates of addresses"));
+}

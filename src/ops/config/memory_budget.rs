@@ -248,6 +248,7 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
 
         let limits = Limits {
             history: settings.read_switch("history", false)?,
+            anonymous_clients: settings.has_anonymous_clients,
             tls,
             cluster,
             sessions,

@@ -293,7 +293,8 @@ impl Config {
         let settings =
             Settings::new(&flag, variable).with_scope(flags.scope).with_files(FileReader::for_reload(earlier_files));
         let (file, auth) = file::read_config_file(&settings)?;
-        let settings = settings.with_fallback_values(running.into_iter().chain(file).collect());
+        let mut settings = settings.with_fallback_values(running.into_iter().chain(file).collect());
+        settings.has_anonymous_clients = auth.as_ref().is_some_and(|auth| auth.anonymous.is_some());
 
         let cores = memory_budget::resolve_cores(&settings, machine)?;
         let (socket, host) = listen_address(&settings)?;

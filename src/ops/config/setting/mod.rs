@@ -114,6 +114,8 @@ pub(crate) struct Settings<'a> {
     fallback: HashMap<&'static str, Setting>,
     scope: SettingScope,
     files: FileReader,
+    /// Whether the configuration file has `[auth.anonymous]`.
+    pub(super) has_anonymous_clients: bool,
 }
 
 impl<'a> Settings<'a> {
@@ -121,7 +123,14 @@ impl<'a> Settings<'a> {
         flag: &'a dyn Fn(&str) -> Option<String>,
         variable: &'a dyn Fn(&str) -> Option<OsString>,
     ) -> Self {
-        Self { flag, variable, fallback: HashMap::new(), scope: SettingScope::Server, files: FileReader::default() }
+        Self {
+            flag,
+            variable,
+            fallback: HashMap::new(),
+            scope: SettingScope::Server,
+            files: FileReader::default(),
+            has_anonymous_clients: false,
+        }
     }
 
     pub(super) fn with_files(self, files: FileReader) -> Self {
