@@ -1,5 +1,6 @@
 // @ts-check
 // Posts a page's actions to the application's handler.
+import { abortable, delayUntil } from "../client/timing.js";
 import { ACTION_VERSION } from "./format.js";
 import { isPassingStatus } from "./retries.js";
 
@@ -19,6 +20,7 @@ import { isPassingStatus } from "./retries.js";
 
 const SLOW_UPLOAD_CHARS_PER_MS = 10;
 const REFUSAL_STATUS = 409;
+const REQUEST_FAILED = "The server could not take the request.";
 /**
  * A request that changes nothing. A server of version 0.10.0 takes it for an outdated approval, and responds with
  * `run: null`. A later server sees its `action`.
@@ -29,7 +31,7 @@ const VERSION_PROBE = {
   relay: { after: -1 },
 };
 
-/** A request that has failed, or that the handler has refused. */
+/** A request that has failed, or that the handler has refused. `message` is for the user, and `cause` for the developer. */
 export class ChatRequestError extends Error {
   /** @param {string} message @param {number} [status] @param {unknown} [cause] */
   constructor(message, status, cause) {
@@ -55,57 +57,71 @@ export class ActionSender {
 
   /** Resolves with the run of the action's turn. @param {import("./chat-action.js").Action} action @param {RequestCall} call @returns {Promise<string>} */
   async send(action, call) {
-    const { ok, status, text, json } = await this.#post({ action: { ...action, version: ACTION_VERSION } }, call);
-    if (status === 500 && (await this.#isServerOutdated(call)))
+    const deadline = performance.now() + (this.#options.timeoutMs ?? 30_000);
+    const { ok, status, text, json } = await this.#post(
+      { action: { ...action, version: ACTION_VERSION } },
+      call,
+      deadline,
+    );
+    if (status === 500 && (await this.#isServerOutdated(call, deadline)))
       throw new ChatRequestError(
-        "the server has aep-relay-client 0.10.0, which is older than this page: upgrade the server",
+        REQUEST_FAILED,
         REFUSAL_STATUS,
+        "the server has aep-relay-client 0.10.0, which is older than this page: upgrade the server",
       );
-    if (!ok) throw new ChatRequestError(text || `the chat request failed with HTTP ${status}`, status);
+    // HTML and JSON come from a proxy or a framework, and may have a stack trace.
+    const isForUsers = /^\s*[^\s<{[]/.test(text);
+    if (!ok) throw new ChatRequestError(isForUsers ? text : REQUEST_FAILED, status, `HTTP ${status}: ${text}`);
 
     this.#isVersionChecked = true;
     if (json?.run === null)
-      throw new ChatRequestError(
-        json.refusal ?? "the request does not fit the stored conversation: reload the page",
-        REFUSAL_STATUS,
-      );
+      throw new ChatRequestError(json.refusal ?? "The conversation has changed. Reload the page.", REFUSAL_STATUS);
     if (typeof json?.run !== "string")
-      throw new ChatRequestError("the chat handler must respond with the JSON object {run, refusal}", status);
+      throw new ChatRequestError(
+        REQUEST_FAILED,
+        status,
+        "the chat handler must respond with the JSON object {run, refusal}",
+      );
     return json.run;
   }
 
-  /** A server of version 0.10.0 throws for an action, and its handler hides why. @param {RequestCall} call */
-  async #isServerOutdated(call) {
+  /** A server of version 0.10.0 throws for an action, and its handler hides why. @param {RequestCall} call @param {number} deadline */
+  async #isServerOutdated(call, deadline) {
     if (this.#isVersionChecked) return false;
-    const reply = await this.#post(VERSION_PROBE, call).catch(() => undefined);
+    const reply = await this.#post(VERSION_PROBE, call, deadline).catch(() => undefined);
     this.#isVersionChecked = reply?.json?.run !== null;
     return !this.#isVersionChecked;
   }
 
-  /** @param {object} members @param {RequestCall} call */
-  async #post(members, { chatId, abortSignal, ...call }) {
-    const { api = "/api/chat", credentials, timeoutMs = 30_000, fetch = globalThis.fetch, ...common } = this.#options;
-    const headers = new Headers({ "content-type": "application/json" });
-    for (const added of [await resolveOption(common.headers), call.headers])
-      new Headers(added).forEach((value, name) => headers.set(name, value));
-    const body = JSON.stringify({ ...(await resolveOption(common.body)), ...call.body, id: chatId, ...members });
-
+  /** @param {object} members @param {RequestCall} call @param {number} deadline A value of `performance.now()`. */
+  async #post(members, { chatId, abortSignal, ...call }, deadline) {
+    const { api = "/api/chat", credentials, fetch = globalThis.fetch, ...common } = this.#options;
     const request = new AbortController();
+    const { signal } = request;
     const abort = () => request.abort();
     abortSignal?.throwIfAborted();
     abortSignal?.addEventListener("abort", abort);
-    const timer = setTimeout(abort, Math.min(timeoutMs + body.length / SLOW_UPLOAD_CHARS_PER_MS, 2 ** 31 - 1));
+    let timer = setTimeout(abort, delayUntil(deadline));
+    let isSent = false;
     try {
-      const response = await fetch(api, { method: "POST", headers, credentials, body, signal: request.signal });
-      const text = await response.text();
+      const headers = new Headers({ "content-type": "application/json" });
+      for (const added of [await abortable(resolveOption(common.headers), signal), call.headers])
+        new Headers(added).forEach((value, name) => headers.set(name, value));
+      const commonBody = await abortable(resolveOption(common.body), signal);
+      const body = JSON.stringify({ ...commonBody, ...call.body, id: chatId, ...members });
+
+      clearTimeout(timer);
+      timer = setTimeout(abort, delayUntil(deadline + body.length / SLOW_UPLOAD_CHARS_PER_MS));
+      isSent = true;
+      const response = await abortable(fetch(api, { method: "POST", headers, credentials, body, signal }), signal);
+      const text = await abortable(response.text(), signal);
       return { ok: response.ok, status: response.status, text, json: parseOrUndefined(text) };
     } catch (error) {
       abortSignal?.throwIfAborted();
-      throw new ChatRequestError(
-        request.signal.aborted ? "the chat request has timed out" : "cannot reach the server",
-        undefined,
-        error,
-      );
+      // The application's own function has thrown, for example because the user is signed out.
+      if (!isSent && !signal.aborted) throw error;
+      const message = signal.aborted ? "The request has timed out." : "Cannot reach the server.";
+      throw new ChatRequestError(message, undefined, error);
     } finally {
       clearTimeout(timer);
       abortSignal?.removeEventListener("abort", abort);

@@ -2,6 +2,7 @@
 // Deletes a conversation. A running turn would store its text again, so that is stopped first.
 import { RelayClient } from "../client/relay-client.js";
 import { RelayError } from "../client/relay-error.js";
+import { abortable } from "../client/timing.js";
 import { Conversation } from "./conversation.js";
 import { liveSessionOf } from "./format.js";
 import { withRetries } from "./retries.js";
@@ -43,7 +44,7 @@ async function stopTurns(conversation) {
 
 /** @param {import("../client/connector.js").Connector} connector @param {string} session @param {AbortSignal} signal */
 async function eraseSession(connector, session, signal) {
-  const headers = { authorization: `Bearer ${await connector.token()}` };
+  const headers = { authorization: `Bearer ${await abortable(connector.token(), signal)}` };
   const response = await fetch(connector.address("history", { session }), { method: "DELETE", headers, signal });
   const body = (await response.json().catch(() => undefined)) ?? {};
   if (!response.ok || !("erased" in body)) throw new RelayError(response.status, body);

@@ -18,7 +18,7 @@ export const CHUNK_TYPE = "x.aisdk.ui.chunk";
 /** @internal The `reason` of a `run.failed` whose answer has ended early, but without an error that the SDK would show. */
 export const INCOMPLETE_REASON = "incomplete";
 /** @internal The version of the actions that a page posts. */
-export const ACTION_VERSION = 1;
+export const ACTION_VERSION = 2;
 
 /**
  * Returns the session that has a conversation's deltas. Throws if `name` cannot be a conversation's.

@@ -21,7 +21,9 @@ import { ID_CHARS, Turn } from "./turn.js";
  * @property {string} cursor
  * @property {number} [lastEpoch]
  * @property {boolean} [followsMessages] Whether a read has found messages. A reader that later finds none before the turn reports a loss.
- * @property {AbortSignal} deadline
+ * @property {import("./read-grant.js").EventPosition | null} [last] The relay's last position.
+ * @property {boolean} [isRewound] Whether `lastEpoch` is that of a turn which the relay has lost.
+ * @property {AbortSignal} [deadline] By default, the wait for a turn's start has its own.
  */
 
 /** Milliseconds for which `begin` and each read wait for the relay. */
@@ -69,7 +71,7 @@ export class Publisher {
     // of `beginSuccessor`. The rest separates turns that begin together.
     const epoch = Math.max(Date.now() * 1000, (position.lastEpoch ?? 0) + 2) + Math.floor(Math.random() * 1000);
     const turn = new Turn(this.#connectorFor(position.name), this.#limits, { ...position, epoch });
-    await turn.confirmStart(position.deadline);
+    await turn.confirmStart(position.deadline ?? this.#newDeadline());
     return turn;
   }
 
@@ -87,7 +89,7 @@ export class Publisher {
       byte.toString(16).padStart(2, "0"),
     ).join("");
     const turn = new Turn(this.#connectorFor(position.name), this.#limits, { ...position, epoch, sharedRun });
-    if (!(await turn.confirmStart(position.deadline))) return undefined;
+    if (!(await turn.confirmStart(position.deadline ?? this.#newDeadline()))) return undefined;
     if (!turn.signal.aborted) return turn;
     await turn.end();
     return undefined;
@@ -96,14 +98,15 @@ export class Publisher {
   /**
    * Begins a turn as `beginSuccessor` does, and puts it after every turn that an open page may still have.
    *
-   * In a session that the relay has lost, the epochs count from 1 again. A page would sort such a turn before its own, or
-   * mix it with an earlier one of the same run. So that turn only decides which caller continues.
+   * In a session that the relay has lost, the epochs count from 1 again, and after a backup, from an old one. A page
+   * would sort such a turn before its own, or mix it with an earlier one of the same run. So that turn only decides which
+   * caller continues.
    * @internal
    * @param {Position} position
    */
   async beginRestoration(position) {
     const successor = await this.beginSuccessor(position);
-    if (!successor || (position.lastEpoch ?? 0) >= CLOCK_EPOCH_MIN) return successor;
+    if (!successor || (!position.isRewound && (position.lastEpoch ?? 0) >= CLOCK_EPOCH_MIN)) return successor;
     try {
       return await this.beginAt(position);
     } finally {
@@ -121,22 +124,19 @@ export class Publisher {
   }
 
   /**
-   * Reads a conversation's newest `limit` events, and then lets `loadOlder` add pages. Only a read of all may use `cache`.
+   * Reads a conversation's newest `limit` events, and then lets `loadOlder` add pages.
    * @internal
-   * @param {string} name @param {number} limit @param {(conversation: Conversation) => Promise<void>} loadOlder
-   * @param {import("./history-cache.js").HistoryCache} [cache]
+   * @param {string} name
+   * @param {{limit: number, loadOlder: (conversation: Conversation) => Promise<void>, skipsLive?: boolean}} options
+   * @returns {Promise<{conversation: Conversation, position: Position}>}
    */
-  async read(name, limit, loadOlder, cache) {
+  async read(name, { limit, loadOlder, skipsLive }) {
     const history = this.#historyFor(name);
-    const cached = cache?.historyFor(name, { history, summary: () => this.#summaryOf(name) });
-    const { conversation, cursor, last } = await Conversation.read({ history: cached ?? history }, name, limit);
+    const { conversation, cursor, last } = await Conversation.read({ history }, name, limit, skipsLive);
     await assertReadsAll(history, conversation, last);
     await loadOlder(conversation);
     const followsMessages = conversation.messages.length > 0;
-    return {
-      conversation,
-      position: { name, cursor, lastEpoch: last?.epoch, followsMessages, deadline: this.#newDeadline() },
-    };
+    return { conversation, position: { name, cursor, lastEpoch: last?.epoch, last, followsMessages } };
   }
 
   /** @internal Throws if the token cannot read what a new turn publishes. @param {string} name @param {Turn} turn */
@@ -149,8 +149,13 @@ export class Publisher {
     return deleteConversation(this.#connectorFor(name), name, this.#limits.timeoutMs);
   }
 
+  /** @internal The milliseconds that one request may take. */
+  get requestTimeoutMs() {
+    return Math.min(BEGIN_TIMEOUT_MS, this.#limits.timeoutMs);
+  }
+
   #newDeadline() {
-    return AbortSignal.timeout(Math.min(BEGIN_TIMEOUT_MS, this.#limits.timeoutMs));
+    return AbortSignal.timeout(this.requestTimeoutMs);
   }
 
   /** @param {string} name */
@@ -158,13 +163,6 @@ export class Publisher {
     const token = this.#token;
     const url = typeof this.#url === "function" ? this.#url(name) : this.#url;
     return new Connector({ ...this.#options, url, token: typeof token === "function" ? () => token(name) : token });
-  }
-
-  /** Returns a session's entry in the list of sessions. It tries once, because the read that follows reports errors. @param {string} name */
-  async #summaryOf(name) {
-    const query = { filter: { session: name }, limit: 1, signal: this.#newDeadline() };
-    const page = await new RelayClient(this.#connectorFor(name).options).sessions(query).catch(() => undefined);
-    return page?.sessions[0];
   }
 
   /** @param {string} name @param {AbortSignal} [deadline] By default, each read has its own. @returns {import("./read-grant.js").ReadHistory} */

@@ -1,7 +1,7 @@
 // @ts-check
 // Detects a server's token that cannot read all of a conversation. The relay leaves such events out, or removes their
 // content, without an error. It does report a session's last position, which shows what is missing.
-import { liveSessionOf } from "./format.js";
+import { MESSAGE_TYPES, liveSessionOf } from "./format.js";
 
 /**
  * @typedef {{epoch: number, seq: number}} EventPosition
@@ -22,6 +22,18 @@ export async function assertReadsAll(history, { name, turns, messages }, last) {
   // An earlier turn has no event at a higher position.
   const events = turns.filter(({ epoch }) => epoch >= (last?.epoch ?? 0)).flatMap((turn) => turn.events);
   if (lacksContent || (await isHidden(history, name, { events, last }))) throw grantError(name);
+}
+
+/**
+ * Throws if a capture ceiling has removed any message's content. A record would keep that message empty for good.
+ * @internal
+ * @param {import("./conversation.js").Conversation} conversation
+ */
+export function assertHasContent({ name, turns }) {
+  /** @param {import("../client/types.js").RelayEvent} event */
+  const isEmptied = ({ type, capture, data }) =>
+    Object.values(MESSAGE_TYPES).includes(type) && capture !== "full" && data?.text === undefined;
+  if (turns.some(({ events }) => events.some(isEmptied))) throw grantError(name);
 }
 
 /**

@@ -1,7 +1,7 @@
 // @ts-check
 // Makes HTTP requests that survive a stalled connection, and tells the relay's responses from a proxy's.
 import { RelayError } from "./relay-error.js";
-import { delayUntil, pause, retryDelay } from "./timing.js";
+import { abortable, delayUntil, pause, retryDelay } from "./timing.js";
 /** @import { Message } from "./types.js" */
 
 /** An HTTP request is abandoned if no byte arrives for this many milliseconds. */
@@ -115,7 +115,7 @@ export async function fetchWhole(url, init) {
  */
 export async function fetchWithinRate(url, getToken, signal) {
   for (let refusals = 0; ; refusals++) {
-    const response = await fetchWhole(url, { signal, headers: authorization(await getToken()) });
+    const response = await fetchWhole(url, { signal, headers: authorization(await abortable(getToken(), signal)) });
     if (response.status !== 429 || objectOf(await response.clone().text()).error !== "limit-exceeded") return response;
 
     // Clients that share a limit get the same `Retry-After`. The random delay keeps them from returning at once.

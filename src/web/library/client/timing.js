@@ -31,3 +31,18 @@ export function pause(delayMs, signal) {
     signal?.addEventListener("abort", finish);
   });
 }
+
+/**
+ * Waits for a value, but rejects with the reason of `signal` once that aborts. An application's callback may ignore a signal.
+ * @template T @param {T | PromiseLike<T>} value @param {AbortSignal} [signal] @returns {Promise<T>}
+ */
+export function abortable(value, signal) {
+  return new Promise((resolve, reject) => {
+    const abort = () => reject(signal?.reason);
+    if (signal?.aborted) abort();
+    signal?.addEventListener("abort", abort);
+    Promise.resolve(value)
+      .then(resolve, reject)
+      .finally(() => signal?.removeEventListener("abort", abort));
+  });
+}

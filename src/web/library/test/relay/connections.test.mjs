@@ -150,15 +150,17 @@ test("a request whose response is lost shows no error, whether its turn appears 
 
 test("a failed request says whether a retry may help", async () => {
   const id = newName();
+  const FAILED = "The server could not take the request.";
   /** @type {[typeof fetch, unknown[]][]} */
   const cases = [
-    [() => Promise.reject(new TypeError("fetch failed")), ["cannot reach the server", undefined, true]],
+    [() => Promise.reject(new TypeError("fetch failed")), ["Cannot reach the server.", undefined, true]],
     [
       (_, init) => new Promise((_, reject) => init?.signal?.addEventListener("abort", reject)),
-      ["the chat request has timed out", undefined, true],
+      ["The request has timed out.", undefined, true],
     ],
     [async () => new Response("busy", { status: 503 }), ["busy", 503, true]],
     [async () => new Response("broken", { status: 500 }), ["broken", 500, true]],
+    [async () => new Response("<pre>at /srv/app.js</pre>", { status: 502 }), [FAILED, 502, true]],
     [async () => new Response("too large", { status: 413 }), ["too large", 413, false]],
     [async () => Response.json({ run: null, refusal: "changed" }), ["changed", 409, false]],
   ];
@@ -177,7 +179,7 @@ test("a page and a server of different versions say so", async () => {
     JSON.parse(String(init?.body)).messages ? Response.json({ run: null }) : new Response("not sent", { status: 500 });
   const { chat } = await open(id, {}, {}, { fetch: oldServer });
   await chat.sendMessage({ text: "q" });
-  assert.match(String(chat.error), /server has aep-relay-client 0.10.0, which is older than this page/);
+  assert.match(String(chat.error?.cause), /server has aep-relay-client 0.10.0, which is older than this page/);
 
   let requests = 0;
   const current = await open(
@@ -194,8 +196,8 @@ test("a page and a server of different versions say so", async () => {
     publisher.answer(id, oldPage, () => streamOf([])),
     { status: 400, message: /page is older than this server/ },
   );
-  const { refusal } = await publisher.answer(id, { action: { ...sending().action, version: 2 } }, () => streamOf([]));
-  assert.match(String(refusal), /different versions/);
+  const { refusal } = await publisher.answer(id, { action: { ...sending().action, version: 1 } }, () => streamOf([]));
+  assert.match(String(refusal), /out of date/);
 });
 
 test("reconnects do not hide a dead worker", async () => {

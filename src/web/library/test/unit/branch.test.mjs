@@ -1,7 +1,7 @@
 // Checks which stored messages form a conversation's current branch.
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { currentBranch } from "../../answers/branch.js";
+import { Branch, currentBranch } from "../../answers/branch.js";
 import { MESSAGE_TYPES } from "../../answers/format.js";
 
 /** Returns a message's event. A capital letter is an answer. @param {string} id @param {object} [data] */
@@ -25,6 +25,12 @@ const ROWS = [
     [stored("c", { parent: null })],
     "c",
     [..."aAbB"].map((id) => `${id} replaced by c`),
+  ],
+  [
+    "a parent keeps its continuations",
+    [stored("C", { continues: "B" }), stored("d"), stored("e", { parent: "B" })],
+    "aAbBCe",
+    ["d replaced by e"],
   ],
   ["an unknown parent hides nothing", [stored("c", { parent: "lost" })], "aAbBc", []],
   [
@@ -77,4 +83,17 @@ test("a branch reports a missing parent or start, until a restoration", () => {
   assert.deepEqual(lacks(stored("b"), stored("c", { parent: "A" })), [true, false]);
   assert.deepEqual(lacks(stored("B", { continues: "A" })), [false, true]);
   assert.deepEqual(lacks(stored("B", { continues: "A" }), stored("c", { restores: true })), [false, false]);
+});
+
+test("wherever expiry cuts the events, no replaced message returns", () => {
+  // Version 0.11.0 stored only `parent`.
+  for (const fields of [{ parent: "A" }, { parent: "A", removes: ["B", "c", "C"] }]) {
+    const events = [...[..."aAbBcC"].map((id) => stored(id)), stored("b", fields), stored("D")];
+    for (let expired = 1; expired < events.length; expired++) {
+      const branch = new Branch(true);
+      for (const event of events.slice(expired)) branch.add(event);
+      const ids = branch.messages.map(({ id }) => id).join("");
+      assert.ok(ids && "aAbD".endsWith(ids), `${ids} after ${expired} events have expired`);
+    }
+  }
 });

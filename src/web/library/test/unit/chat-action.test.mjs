@@ -1,7 +1,8 @@
 // Checks which requests of a page the server accepts.
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Refusal, parseAction } from "../../answers/chat-action.js";
+import { parseAction } from "../../answers/chat-action.js";
+import { Refusal } from "../../answers/refusals.js";
 
 const SEND = { type: "send", id: "a", parts: [{ type: "text", text: "hello" }] };
 

@@ -1,0 +1,87 @@
+// @ts-check
+// Says which of the relay's events a conversation's record contains.
+//
+// The record is the result of all events up to `last`. A stopped turn can still store events that sort before `last`, so
+// the events from `anchor` on are applied again for as long as the relay has them all.
+import { MESSAGE_TYPES, compareTurns } from "./format.js";
+import { checkMessages } from "./message-import.js";
+
+/**
+ * @typedef {import("../client/types.js").RelayEvent} RelayEvent
+ * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
+ * @typedef {{epoch: number, run: string, seq: number, type: string, time: string}} EventKey
+ *
+ * @typedef {object} Checkpoint
+ * @property {number} messages The length of the record's list. Another length shows that the application has changed it.
+ * @property {EventKey} [last]
+ * @property {EventKey & {id: string, events: number}} [anchor] The event of a recent user message, that message's id, and
+ * the number of events from there to `last`.
+ * @property {string[]} cutOff The ids of the answers that have ended early.
+ * @property {true} [needsRestoration] Whether the relay's copy differs from the record.
+ * @property {true} [incomplete] Whether messages were lost before the first save.
+ */
+
+/** Milliseconds of silence after which a turn without an end is no longer expected to store events. */
+const LATE_EVENTS_MS = 300_000;
+
+/** @internal Returns a record's checkpoint, unless the messages are the application's own. @param {import("./chat-database.js").ChatRecord} record */
+export function checkpointOf({ messages, checkpoint }) {
+  const own = /** @type {Checkpoint | null | undefined} */ (checkpoint);
+  if (own && own.messages === messages?.length) return own;
+  checkMessages(messages ?? []);
+  return undefined;
+}
+
+/** @internal @param {RelayEvent} event @returns {EventKey} */
+export function keyOf({ epoch = 0, run = "", seq = 0, type, time }) {
+  return { epoch, run, seq, type, time };
+}
+
+/** @internal Returns whether an event sorts after a key. Every event follows a missing key. @param {RelayEvent | EventKey} event @param {EventKey} [key] */
+export function isAfter({ epoch = 0, run = "", seq = 0 }, key) {
+  return !key || (compareTurns({ epoch, run }, key) || seq - key.seq) > 0;
+}
+
+/** @internal Returns the anchor's index, unless an event from there to `last` is missing. @param {RelayEvent[]} events @param {Checkpoint} [checkpoint] */
+export function anchorIndexIn(events, checkpoint) {
+  const { anchor, last } = checkpoint ?? {};
+  if (!anchor || !last) return undefined;
+  // A relay that has lost a turn may have got another one at the same position.
+  const indexOf = (/** @type {EventKey} */ { run, seq, time }) =>
+    events.findLastIndex((event) => event.run === run && event.seq === seq && event.time === time);
+  const index = indexOf(anchor);
+  return index >= 0 && indexOf(last) - index + 1 >= anchor.events ? index : undefined;
+}
+
+/**
+ * Chooses the user message that precedes all turns which may still store events. That is at least the second newest,
+ * because a turn that has begun at the same moment as the newest may not be visible yet.
+ * @internal
+ * @param {RelayEvent[]} events @param {import("./ui-messages.js").Transcript} transcript @returns {Checkpoint["anchor"]}
+ */
+export function chooseAnchor(events, { messages, turns }) {
+  const inBranch = new Set(messages.map(({ data }) => data));
+  const candidates = events.filter(({ type, data }) => type === MESSAGE_TYPES.user && data && inBranch.has(data));
+  const unended = turns
+    .flatMap(({ events, end }) => (end ? [] : events.slice(-1)))
+    .find(({ time }) => Date.now() - Date.parse(time) < LATE_EVENTS_MS);
+  const anchor = candidates.slice(0, -1).findLast((event) => !isAfter(event, keyOf(unended ?? event))) ?? candidates[0];
+  return (
+    anchor && { ...keyOf(anchor), id: anchor.subject ?? anchor.id, events: events.length - events.indexOf(anchor) }
+  );
+}
+
+/**
+ * Returns the index of the first event that a record without a checkpoint may lack, judged by the ids of its messages.
+ * @internal
+ * @param {RelayEvent[]} events @param {ChatMessage[]} saved
+ */
+export function guessFirstUnsaved(events, saved) {
+  const newest = events.findLastIndex(({ subject }) => subject === saved.at(-1)?.id);
+  if (newest >= 0) return newest;
+  // The relay lacks the record's end. An answer that follows a saved message may be one that was replaced since.
+  const ids = new Set(saved.map(({ id }) => id));
+  const known = events.findLastIndex(({ subject = "" }) => ids.has(subject));
+  const next = events.findIndex(({ type }, index) => index > known && type === MESSAGE_TYPES.user);
+  return next < 0 ? events.length : next;
+}

@@ -1,0 +1,213 @@
+// @ts-check
+// Keeps one conversation's record and the relay's copy in step, for the duration of one request.
+//
+// The record is loaded once, and again only when a save shows that another server has written a newer version.
+import { pause } from "../client/timing.js";
+import { PAGE_EVENTS, lacksShown } from "./chat-snapshot.js";
+import { checkpointOf, isAfter, keyOf } from "./checkpoint.js";
+import { importMessages, payloadsOf } from "./message-import.js";
+import { assertHasContent } from "./read-grant.js";
+import { mergeRecord } from "./record-merge.js";
+import { REASONS, Refusal } from "./refusals.js";
+import { salvageAnswer } from "./salvage.js";
+import { isSameJson } from "./ui-messages.js";
+
+/**
+ * @typedef {import("../client/types.js").RelayEvent} RelayEvent
+ * @typedef {import("./chat-action.js").Action} Action
+ * @typedef {import("./chat-database.js").ChatRecord} ChatRecord
+ * @typedef {import("./chat-snapshot.js").Snapshot} Snapshot
+ * @typedef {import("./conversation.js").Conversation} Conversation
+ * @typedef {import("./turn.js").Turn} Turn
+ * @typedef {ReturnType<typeof mergeRecord> & {record: ChatRecord}} Update A loaded record, and the content of its next version.
+ * @typedef {Update & Pick<Snapshot, "conversation" | "position">} Reading
+ *
+ * @typedef {object} ReadOptions
+ * @property {boolean} [isWhole] Compares all of the relay's copy with the record, and not only its newest events.
+ * @property {boolean} [skipsLive]
+ * @property {RelayEvent[]} [ownEvents]
+ */
+
+/** A read expects this many events after the checkpoint. */
+const NEW_EVENTS = 24;
+const SAVE_ATTEMPTS = 20;
+/** A restoration waits this long for another server's, and checks it this often. */
+const RESTORE_WAIT_MS = 10_000;
+const RESTORE_CHECK_MS = 100;
+const NO_EVENTS = { messages: [], turns: [], hasOlder: false, incomplete: false };
+
+/** @internal Every method but `markDeleted` throws a `Refusal` if the conversation is deleted. */
+export class SavedChat {
+  #name;
+  #publisher;
+  #sdk;
+  #database;
+  /** @type {ChatRecord | undefined} */
+  #record;
+  #conflicts = 0;
+
+  /**
+   * @param {string} name @param {import("./publisher.js").Publisher} publisher @param {import("./salvage.js").Sdk} sdk
+   * @param {import("./chat-database.js").ChatDatabase} database
+   */
+  constructor(name, publisher, sdk, database) {
+    this.#name = name;
+    this.#publisher = publisher;
+    this.#sdk = sdk;
+    this.#database = database;
+  }
+
+  /** Returns all that the record or the relay has, and writes nothing. */
+  async read() {
+    return this.#snapshotOf(await this.#read({}));
+  }
+
+  /** Reads for an action, after a restoration if the relay needs one. @param {Action} action */
+  async readFor(action) {
+    const snapshot = await this.#snapshotOf(await this.#readRestored({}, action));
+    // The page may show a message that was replaced before the newest events.
+    const needsOlder = snapshot.conversation.hasOlder && lacksShown(snapshot, action);
+    return needsOlder ? this.#snapshotOf(await this.#readRestored({ isWhole: true }, action)) : snapshot;
+  }
+
+  /** Saves what only the relay has, and what `turn` has stored so far. @param {Turn} [turn] */
+  async save(turn) {
+    const ownEvents = turn?.storedEvents;
+    await turn?.flush();
+    while (!(await this.#write(await this.#read({ ownEvents, skipsLive: true }))));
+  }
+
+  /** Saves, and gives the relay what it lacks. @param {Turn} [turn] This server's turn, which has ended. Without one, all events are checked. */
+  async sync(turn) {
+    const ownEvents = turn?.storedEvents;
+    try {
+      while (!(await this.#write(await this.#readRestored({ ownEvents, isWhole: !turn }))));
+    } catch (error) {
+      // The relay may be down. The error that matters is the first one.
+      if (ownEvents) await this.#saveWithoutRelay(ownEvents).catch(() => undefined);
+      throw error;
+    }
+  }
+
+  /** Replaces the record with a mark, which no slow save can overwrite. */
+  async markDeleted() {
+    for (;;) {
+      const { version, messages } = await this.#database.load(this.#name);
+      if (!messages || (await this.#put({ version: version + 1, messages: null, checkpoint: null }))) return;
+    }
+  }
+
+  async #load() {
+    const record = (this.#record ??= await this.#database.load(this.#name));
+    if (!record.messages) throw new Refusal(REASONS.deleted);
+    return record;
+  }
+
+  /** Reads the events since the record's anchor, or all events if those do not fit the record. @param {ReadOptions} options @returns {Promise<Reading>} */
+  async #read({ isWhole, skipsLive, ownEvents }) {
+    const record = await this.#load();
+    /** @param {number} limit @param {(conversation: Conversation) => Promise<void>} loadOlder */
+    const read = async (limit, loadOlder) => {
+      const { conversation, position } = await this.#publisher.read(this.#name, { limit, loadOlder, skipsLive });
+      assertHasContent(conversation);
+      const merged = mergeRecord(record, conversation, ownEvents);
+      // The next turn must follow those that only the record and open pages know.
+      const savedEpoch = merged.checkpoint.last?.epoch ?? -1;
+      const rewound = savedEpoch > (position.lastEpoch ?? -1) ? { lastEpoch: savedEpoch, isRewound: true } : {};
+      return { ...merged, record, conversation, position: { ...position, ...rewound } };
+    };
+
+    const { anchor, needsRestoration } = checkpointOf(record) ?? {};
+    if (anchor && !needsRestoration && !isWhole) {
+      const limit = Math.min(anchor.events + NEW_EVENTS, PAGE_EVENTS);
+      const newest = await read(limit, async (conversation) => {
+        const lacksAnchor = () => conversation.turns.every(({ events }) => !events[0] || isAfter(events[0], anchor));
+        while (conversation.hasOlder && lacksAnchor()) await conversation.loadOlder();
+      });
+      if (!newest.conversation.hasOlder || !newest.checkpoint.needsRestoration) return newest;
+    }
+    return read(PAGE_EVENTS, (conversation) => conversation.loadAll());
+  }
+
+  /**
+   * Reads, and first restores the relay's copy if it differs from the record. That would stop a running answer, so it is
+   * left to that answer's server, unless `action` is a new user message.
+   * @param {ReadOptions} options @param {Action} [action]
+   */
+  async #readRestored(options, action) {
+    const deadline = performance.now() + RESTORE_WAIT_MS;
+    for (;;) {
+      const reading = await this.#read(options);
+      if (!reading.checkpoint.needsRestoration) return reading;
+
+      const open = openTurnOf(reading);
+      const running = open && open.silentMs < reading.conversation.silenceMs ? open : undefined;
+      const isAnswering = running?.events.some(({ seq, data }) => seq !== 0 && data?.restored === undefined);
+      const isNewMessage = action?.type === "send" && !reading.messages.some(({ id }) => id === action.id);
+      if (isAnswering && !isNewMessage) return reading;
+      if ((!running || isAnswering) && (await this.#restore(reading))) {
+        // A deletion may have erased the relay's copy just before this restoration. Only a save shows that.
+        await this.save();
+        return this.#read({});
+      }
+      if (performance.now() > deadline) throw new Error(`cannot restore ${this.#name}: other turns keep beginning`);
+      await pause(RESTORE_CHECK_MS);
+    }
+  }
+
+  /** Stores the whole conversation in the relay. Returns false if another server was first. @param {Reading} reading */
+  async #restore(reading) {
+    const { stored, salvage } = await this.#snapshotOf(reading);
+    const cutOff = new Set([...reading.checkpoint.cutOff, ...(salvage.length ? [stored[stored.length - 1].id] : [])]);
+    const checkpoint = { ...reading.checkpoint, messages: stored.length, cutOff: [...cutOff], anchor: undefined };
+    const saved = await this.#write({ record: reading.record, messages: stored, checkpoint });
+    const turn = saved && (await this.#publisher.beginRestoration(reading.position));
+    if (!saved || !turn) return false;
+
+    const [first, ...rest] = payloadsOf(stored, cutOff).map((payload) => ({ ...payload, restored: saved.version }));
+    await importMessages(turn, [{ ...first, restores: rest.length + 1, incomplete: checkpoint.incomplete }, ...rest]);
+    return true;
+  }
+
+  /** @param {RelayEvent[]} ownEvents */
+  async #saveWithoutRelay(ownEvents) {
+    const record = this.#record;
+    // Without this turn's action, the record may also lack earlier events, which the new checkpoint would skip.
+    const hasAction = record?.messages && checkpointOf(record)?.last?.run === ownEvents[0]?.run;
+    if (hasAction) await this.#write({ record, ...mergeRecord(record, NO_EVENTS, ownEvents) });
+  }
+
+  /** Writes a record's next version, if anything has changed. Returns the record, or `undefined` after a conflict. @param {Update} update */
+  async #write({ record, messages, checkpoint }) {
+    const isUnchanged = isSameJson(checkpoint, record.checkpoint) && isSameJson(messages, record.messages);
+    if (isUnchanged || !messages.length) return record;
+    const next = { version: record.version + 1, messages, checkpoint };
+    return (await this.#put(next)) ? next : undefined;
+  }
+
+  /** @param {ChatRecord} record */
+  async #put(record) {
+    const isSaved = await this.#database.save(this.#name, record);
+    this.#record = isSaved ? record : undefined;
+    this.#conflicts = isSaved ? 0 : this.#conflicts + 1;
+    if (this.#conflicts >= SAVE_ATTEMPTS) throw new Error(`cannot save ${this.#name}: the store refuses each version`);
+    return isSaved;
+  }
+
+  /** @param {Reading} reading @returns {Promise<Snapshot>} */
+  async #snapshotOf(reading) {
+    const { conversation, position, messages, checkpoint } = reading;
+    const salvaged = await salvageAnswer(messages, openTurnOf(reading), this.#sdk);
+    return { conversation, position, ...salvaged, hasOlder: false, incomplete: checkpoint.incomplete === true };
+  }
+}
+
+/** Returns the relay's open turn, unless the record knows its end or a newer turn, as it does after a backup. @param {Reading} reading */
+function openTurnOf({ conversation: { openTurn }, checkpoint: { last } }) {
+  const newest = openTurn?.events.at(-1);
+  if (!newest || !last || !isAfter(last, keyOf(newest))) return openTurn;
+  const isOver = last.run !== newest.run || last.type.startsWith("run.");
+  // The relay's live events are older than the saved steps, so there is nothing to salvage.
+  if (!isOver) openTurn?.freeLive();
+  return isOver ? undefined : openTurn;
+}
