@@ -1,10 +1,10 @@
 //! Finds the sessions of a query's names and prefixes in the order of their names, in steps.
 //!
 //! A search by recency (`sessions_by_recency.rs`) is fast if most sessions are wanted, and a search by name if few are.
-//! If counting shows that the wanted sessions are few, only the search by name runs. Otherwise the search by recency
-//! runs first, and each unwanted session that it reads earns the search by name as much work. The first to finish
-//! supplies the result. A prefix therefore costs about as much as its own sessions, and never much more than a search
-//! by recency alone.
+//! If counting shows that the wanted sessions are few, only the search by name runs, unless a list needs only the newest
+//! of them and finds those sooner by recency. Otherwise the search by recency runs first, and each unwanted session that
+//! it reads earns the search by name as much work. The first to finish supplies the result. A prefix therefore costs
+//! about as much as its own sessions, and never much more than a search by recency alone.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -63,14 +63,22 @@ impl NameSearch {
 }
 
 impl IndexReader<'_> {
-    /// Begins a search, unless the query has no patterns.
-    pub(super) fn begin_name_search(&self, query: &dyn IndexQuery) -> rusqlite::Result<Option<NameSearch>> {
+    /// Begins a search, unless the query has no patterns. `is_recency_faster` decides whether a search by recency would
+    /// finish within a given number of rows.
+    pub(super) fn begin_name_search(
+        &self,
+        query: &dyn IndexQuery,
+        is_recency_faster: impl FnOnce(usize) -> rusqlite::Result<bool>,
+    ) -> rusqlite::Result<Option<NameSearch>> {
         let Some(patterns) = query.session_patterns(PATTERNS_MAX) else { return Ok(None) };
 
         let stored = usize::try_from(self.index.session_count).unwrap_or(usize::MAX);
         let few = (stored / FEW_SESSIONS_RATIO).clamp(SELECTED_MAX, STEP_SESSIONS);
         let cheaper_than_waiting = self.index.unindexed.len() / WAITING_SESSIONS_PER_NAME;
-        let runs_alone = self.patterns_cover_at_most(few.max(cheaper_than_waiting), &patterns)?;
+        let runs_alone = match self.count_covered_sessions(few.max(cheaper_than_waiting), &patterns)? {
+            Some(covered) => covered <= SELECTED_MAX.max(cheaper_than_waiting) || !is_recency_faster(covered)?,
+            None => false,
+        };
         Ok(Some(NameSearch { next: Some("".into()), earned: (!runs_alone).then_some(0) }))
     }
 
@@ -126,7 +134,7 @@ impl IndexReader<'_> {
         // An id is read without its session's row, which takes most of the time.
         let count_max = 4 * STEP_SESSIONS;
         let Some(patterns) = query.session_patterns(PATTERNS_MAX) else { return Ok(None) };
-        if !self.patterns_cover_at_most(count_max, &patterns)? {
+        if self.count_covered_sessions(count_max, &patterns)?.is_none() {
             return Ok(None);
         }
 
@@ -143,10 +151,15 @@ impl IndexReader<'_> {
         Ok(Some(ids))
     }
 
-    /// Returns whether the patterns cover at most `count_max` sessions. A pattern counts as at least one.
-    fn patterns_cover_at_most(&self, count_max: usize, patterns: &[NamePattern<'_>]) -> rusqlite::Result<bool> {
+    /// Counts the sessions that the patterns cover, unless they exceed `count_max`. A pattern counts as at least one.
+    fn count_covered_sessions(
+        &self,
+        count_max: usize,
+        patterns: &[NamePattern<'_>],
+    ) -> rusqlite::Result<Option<usize>> {
         let count = concat!("SELECT count(*) FROM (SELECT 1 FROM ", names_with_prefix!(), " LIMIT ?2)");
-        let mut remaining = u32::try_from(count_max).unwrap_or(u32::MAX);
+        let count_max = u32::try_from(count_max).unwrap_or(u32::MAX);
+        let mut remaining = count_max;
 
         for pattern in patterns {
             let sessions: u32 = match pattern {
@@ -156,10 +169,10 @@ impl IndexReader<'_> {
                     self.connection.prepare_cached(count)?.query_row(values, |row| row.get(0))?
                 }
             };
-            let Some(rest) = remaining.checked_sub(sessions.max(1)) else { return Ok(false) };
+            let Some(rest) = remaining.checked_sub(sessions.max(1)) else { return Ok(None) };
             remaining = rest;
         }
-        Ok(true)
+        Ok(Some((count_max - remaining) as usize))
     }
 }
 

@@ -28,6 +28,8 @@ const QUEUE_BYTES_MAX: usize = if cfg!(test) { 160 } else { 32 << 10 };
 const QUEUED_BYTES: usize = 48;
 /// A list's search by name keeps the newest sessions until they take this many bytes.
 const LISTED_BYTES_MAX: usize = 1 << 20;
+/// To estimate whether some rows can fill a list, a search reads one in this many of them.
+const SAMPLE_RATIO: usize = if cfg!(test) { 2 } else { 8 };
 
 /// Session names with their ranks, the highest first.
 pub(crate) type RankedNames = Vec<(u64, Arc<str>)>;
@@ -119,13 +121,15 @@ impl IndexReader<'_> {
         query: &dyn IndexQuery,
     ) -> HistoryResult<(RankedNames, Option<u64>)> {
         if search.is_none() {
-            let by_name = self.begin_name_search(query)?;
+            let by_name =
+                self.begin_name_search(query, |rows| self.newest_rows_may_fill_list(before, rows, count, query))?;
             *search = by_name.map(|by_name| LatestSessionsSearch { by_name, found: Vec::new(), floor: None });
         }
 
         let Some(mut due) = search.take_if(|search| search.by_name.is_due()) else {
             let (found, RowSearchStep { reached, unwanted }) = self.latest_sessions_by_recency(before, count, query)?;
-            if let Some(search) = search.as_mut().filter(|_| found.len() < count) {
+            // After a step that has found half of the list, one more is likely to complete it.
+            if let Some(search) = search.as_mut().filter(|_| 2 * found.len() < count) {
                 search.by_name.earn_step(unwanted);
             }
             return Ok((found, reached));
@@ -145,6 +149,25 @@ impl IndexReader<'_> {
         }
         *search = Some(due);
         Ok((Vec::new(), Some(before)))
+    }
+
+    /// Estimates from the newest of them whether `rows` rows below `before` have `count` matching sessions.
+    fn newest_rows_may_fill_list(
+        &self,
+        before: u64,
+        rows: usize,
+        count: usize,
+        query: &dyn IndexQuery,
+    ) -> rusqlite::Result<bool> {
+        let range = self.index.bounds.removed + 1..=before.saturating_sub(1);
+        let budget = SESSION_COST * (rows / SAMPLE_RATIO) as u64;
+        let needed = count.div_ceil(SAMPLE_RATIO);
+        let mut found = 0;
+        self.search_session_rows(range, Direction::NewestFirst, budget, query, &mut |_| {
+            found += 1;
+            Ok(if found < needed { Continue(()) } else { Break(()) })
+        })?;
+        Ok(found >= needed)
     }
 
     fn latest_sessions_by_recency(
@@ -230,7 +253,8 @@ impl IndexReader<'_> {
         let mut search = match paused {
             Some(search) => search,
             None => {
-                let by_name = self.begin_name_search(query)?;
+                // A walk needs every wanted session.
+                let by_name = self.begin_name_search(query, |_| Ok(false))?;
                 OldestSessionsSearch { reached: after, ceiling: u64::MAX, paused_at: last, by_name }
             }
         };

@@ -63,7 +63,7 @@ fn walk_sessions(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64
 #[test]
 fn ten_times_as_many_other_sessions_add_no_work_to_a_list_or_a_walk() {
     // A test build reads six sessions in a step, so the larger prefixes need several.
-    for own in [4, 6, 9, 30] {
+    for own in [3, 4, 6, 9, 30] {
         let work = [200, 2000].map(|others| {
             let (mut database, mut expected) =
                 database_with_sessions(names("a/", others).chain(names("own/", own)).chain(names("z/", others)));
@@ -77,7 +77,7 @@ fn ten_times_as_many_other_sessions_add_no_work_to_a_list_or_a_walk() {
         });
 
         assert_eq!(work[0], work[1], "{own} sessions");
-        assert_eq!(work[0] == 0, own <= 6, "{own} sessions");
+        assert_eq!(work[0] == 0, own <= 3, "{own} sessions");
     }
 }
 
@@ -108,6 +108,37 @@ fn a_prefix_with_most_sessions_is_listed_in_one_step_for_each_batch() {
     for expected in all[..200].chunks(2) {
         let (batch, next) = database.reader().latest_sessions(before, 2, &mut search, &query).unwrap();
         assert_eq!(batch, expected);
+        before = next.unwrap();
+    }
+}
+
+#[test]
+fn a_small_prefix_is_listed_by_recency_only_if_its_sessions_are_the_newest() {
+    for newer in [0, 100] {
+        let (mut database, mut expected) =
+            database_with_sessions(names("a/", 100).chain(names("own/", 6)).chain(names("z/", newer)));
+        index_everything(&mut database);
+        let (query, mut search) = (CountingQuery::new(&[OWN]), None);
+        expected.retain(|(_, name)| query.wants(name));
+
+        let (batch, _) = database.reader().latest_sessions(u64::MAX, 2, &mut search, &query).unwrap();
+        assert_eq!(batch, expected[..2]);
+        // A search by name that has read all six sessions is finished, and is not kept.
+        assert_eq!(search.is_some(), newer == 0, "{newer} newer sessions");
+        assert!(query.unwanted.get() <= 3, "the sample has at most half as many sessions as the prefix");
+    }
+}
+
+#[test]
+fn a_list_takes_no_step_by_name_while_each_step_by_recency_finds_half_of_it() {
+    let names = (0..200).map(|number| format!("{}{number}", ["own/", "z/"][number % 2]));
+    let (mut database, _) = database_with_sessions(names);
+    index_everything(&mut database);
+    let (query, mut search, mut before) = (CountingQuery::new(&[OWN]), None, u64::MAX);
+
+    for _ in 0..10 {
+        let (batch, next) = database.reader().latest_sessions(before, 4, &mut search, &query).unwrap();
+        assert!((2..4).contains(&batch.len()), "{batch:?}");
         before = next.unwrap();
     }
 }
