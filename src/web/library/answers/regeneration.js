@@ -17,10 +17,18 @@ export function hasRun({ state, providerExecuted, approval }) {
   return (state === "output-available" || state === "output-error") && (!providerExecuted || approval !== undefined);
 }
 
-/** @internal Returns an answer up to its last call that has run, if it has one. @param {ChatMessage | undefined} message */
+/**
+ * Returns an answer up to its last call that has run, if it has one. The denied calls of the same step stay too.
+ * @internal
+ * @param {ChatMessage | undefined} message
+ */
 export function keptPartOf(message) {
-  const count = message?.role === "assistant" ? message.parts.findLastIndex(hasRun) + 1 : 0;
-  return message && count ? { ...message, parts: message.parts.slice(0, count) } : undefined;
+  const parts = message?.role === "assistant" ? message.parts : [];
+  let count = parts.findLastIndex(hasRun) + 1;
+  if (!message || !count) return undefined;
+  for (let index = count; index < parts.length && parts[index].type !== "step-start"; index++)
+    if (parts[index].state === "output-denied") count = index + 1;
+  return { ...message, parts: parts.slice(0, count) };
 }
 
 /** @internal Returns whether a regeneration has run a tool. @param {ChatMessage} reply @param {ChatMessage | undefined} kept */

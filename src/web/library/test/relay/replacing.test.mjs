@@ -95,6 +95,13 @@ for (const hasStore of [false, true]) {
   });
 }
 
+test("answering again keeps a denial in the step whose tool has run", async () => {
+  const id = newName();
+  const denied = [calling("b", 0)[0], { type: "tool-output-denied", toolCallId: "b" }];
+  await act(id, sending(), [...stepOf(...calling("a", 1), ...denied), ...saying("old")]);
+  assert.equal(await act(id, AGAIN, saying("new")), "q,output-available,output-denied");
+});
+
 test("a provider's own search is answered again from the start", async () => {
   const id = newName();
   const search = calling("s", 1).map((chunk) => ({ ...chunk, providerExecuted: true }));
