@@ -104,6 +104,7 @@ const ANSWERS_MODULES: &[Module] = modules![
     "library/answers/retries.js",
     "library/answers/conversation-turn.js",
     "library/answers/turn-timers.js",
+    "library/answers/losses.js",
     "library/answers/conversation.js",
     "library/answers/ui-messages.js",
     "library/answers/ui-chunks.js",
@@ -111,6 +112,9 @@ const ANSWERS_MODULES: &[Module] = modules![
     "library/answers/turn-chunks.js",
     "library/answers/page-action.js",
     "library/answers/chat-request.js",
+    "library/answers/cut-off.js",
+    "library/answers/failed-requests.js",
+    "library/answers/chat-view.js",
     "library/answers/chat-transport.js",
 ];
 /// `/answers.js` must recognize the errors that `/client.js` throws, so it has no copy of their class.
