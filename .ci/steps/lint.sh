@@ -52,9 +52,9 @@ lint_scripts() {
     tests/web/library/answers/create-project "$project"
     (cd "$project" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
         --target es2023 --types node {browser,relay}/*.mjs)
-    # The chat example's server, and its page.
+    # The chat example's server, and its page. The library's types are those of Node.js 20, which lacks node:sqlite.
     (cd "$project/chat" && "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve \
-        --target es2023 --jsx react-jsx --types node ./*.mjs ./*.jsx)
+        --target es2023 --jsx react-jsx --typeRoots "$modules/@types" --types node ./*.mjs ./*.jsx)
     NODE_PATH=$modules "$modules/.bin/eslint" -c tests/web/library/answers/eslint.config.cjs docs/examples/chat/*.{js,jsx} \
         docs/examples/public/page.js
 }

@@ -1,6 +1,6 @@
 // Keeps a user's message until the relay has it: repeats its request, and saves it for a reload.
 import { useEffect } from "react";
-import { RETRY_MS } from "./connect.js";
+import { RETRY_MS } from "./api.js";
 
 /** @typedef {import("./connect.js").OpenChat} OpenChat */
 

@@ -95,7 +95,7 @@ fn use_chat_passes_the_scenarios_with_a_history() {
 fn use_chat_passes_the_scenarios_in_a_cluster() {
     let nats_server = require::program_path("nats-server");
     let project = create_project();
-    for script in ["relay/cache.test.mjs", "relay/chats.test.mjs", "relay/record.test.mjs"] {
+    for script in ["relay/chats.test.mjs", "relay/record.test.mjs", "relay/transport.test.mjs"] {
         let mut command = script_command(&project, script);
         expect_tests_pass(command.env("RELAY_MODE", "cluster").env("NATS_SERVER", &nats_server));
     }
@@ -110,6 +110,14 @@ fn the_guide_works_as_written() {
         let python = require::python_with_modules(&["fastapi", "uvicorn"]);
         let guide = Path::new(ROOT).join("docs/guide/answers.md");
         expect_tests_pass(example_command("browser/guide.test.mjs").arg(guide).env("AEP_PYTHON", python));
+    });
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn the_example_lists_edits_regenerates_and_deletes_chats() {
+    crate::support::network_namespace::run_isolated(|| {
+        expect_tests_pass(&mut example_command("browser/controls.test.mjs"))
     });
 }
 

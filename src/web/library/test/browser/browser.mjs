@@ -105,9 +105,14 @@ export class Tab {
   }
 
   /** @param {string} method @param {object} params */
-  async navigate(method, params) {
+  navigate(method, params) {
+    return this.leaves(() => this.call(method, params));
+  }
+
+  /** Waits until an action has made the tab load a document. @param {() => Promise<unknown>} act */
+  async leaves(act) {
     await this.evaluate("window.isLeaving = true");
-    await this.call(method, params);
+    await act();
     // An evaluation fails while the document is being replaced.
     await until("the page loads", () =>
       this.evaluate("!window.isLeaving && document.readyState === 'complete'").catch(() => false),

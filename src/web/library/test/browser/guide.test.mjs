@@ -167,22 +167,31 @@ test("a Python agent's tool runs once after an approval, and never after a denia
   assert.deepEqual(refunds(), ["refund: 20 euros for order A7"]);
 });
 
-test("the page shows a Python agent's error, and its death", async () => {
+test("the page shows that a Python agent has failed or died, and gets nothing of its model's error", async () => {
   const phone = await Phone.open(browser, `${SITE}/?chat=failures`);
   await phone.send("Fail");
-  await phone.shows({ alerts: [/no such model/], buttons: ["Answer again", "Send"] });
+  const failed = { alerts: ["The answer could not be finished."], buttons: ["Answer again", "Send"] };
+  await phone.shows(failed);
+  const stored = await (
+    await fetch(`${RELAY}/history?session=acme/ann/failures&access_token=${await pageToken()}`)
+  ).text();
+  assert.ok(stored.includes("The answer has failed.") && !stored.includes("no such model"), stored);
+  await until("the agent logs the error", () => agent.output().includes("no such model"));
   await phone.send("Count");
   await phone.showsCounting();
   await agent.kill();
-  const { messages } = await phone.shows({ alerts: [/failed/], buttons: ["Answer again", "Send"] });
+  const { messages } = await phone.shows(failed);
   assert.match(messages.at(-1) ?? "", CUT_OFF);
   await phone.inspect("agent-died");
 });
 
-test("erasing the customer removes every conversation", async () => {
+test("erasing the customer removes every conversation, and opening one does not restore it", async () => {
   const url = `${RELAY}/history?access_token=${await pageToken()}`;
   const sessions = async () => /** @type {any} */ (await (await fetch(url)).json()).sessions;
   assert.equal((await sessions()).length, 8);
   await run(erasing);
+  assert.deepEqual(await sessions(), []);
+  const phone = await Phone.open(browser, `${SITE}/?chat=refund`);
+  await phone.shows({ banner: "This chat has been deleted.", messages: [], chats: [] });
   assert.deepEqual(await sessions(), []);
 });

@@ -9,12 +9,16 @@ import { until } from "../harness.mjs";
  * @property {string} banner
  * @property {string[]} messages Each is "ROLE: TEXT", followed by its notes in brackets.
  * @property {string[]} alerts
- * @property {string[]} buttons The enabled ones.
- * @property {string[]} disabled The other buttons.
+ * @property {string} working The sign that the model is working.
+ * @property {string[]} buttons The chat's enabled buttons, without `actions`.
+ * @property {string[]} disabled The disabled ones.
+ * @property {string[]} actions The enabled buttons that edit or regenerate a message.
+ * @property {string[]} chats The titles in the list. The current one is in brackets.
  * @property {string} draft
  */
 
-const SCREEN = { width: 360, height: 640, deviceScaleFactor: 1, mobile: true };
+const PHONE = { width: 360, height: 640, deviceScaleFactor: 1, mobile: true };
+export const DESKTOP = { width: 1280, height: 720, deviceScaleFactor: 1, mobile: false };
 const BANNER_HEIGHT = 40;
 const READ_VIEW = `{
   const texts = (selector, parent = document) => [...parent.querySelectorAll(selector)].map(({ textContent }) => textContent);
@@ -24,31 +28,40 @@ const READ_VIEW = `{
     banner: texts(".banner").join(""),
     messages: [...document.querySelectorAll("article")].map(describe),
     alerts: texts("[role=alert]"),
-    buttons: texts("button:enabled"),
-    disabled: texts("button:disabled"),
-    draft: document.querySelector("input")?.value,
+    working: texts(".working").join(""),
+    buttons: texts("main button:enabled:not(.action)"),
+    disabled: texts("main button:disabled:not(.action)"),
+    actions: texts(".action:enabled"),
+    chats: [...document.querySelectorAll("li a")].map(({ text, ariaCurrent }) => (ariaCurrent === "page" ? "[" + text + "]" : text)),
+    draft: document.querySelector(".composer input")?.value,
   });
 }`;
-const FIND_MISFITS = `[...document.querySelectorAll("main, main *")].filter((element) => {
+/** @param {typeof PHONE} screen */
+const findMisfits = (screen) => `[...document.querySelectorAll("#app, #app *")].filter((element) => {
   const { left, right, height, bottom } = element.getBoundingClientRect();
-  const isHardToTouch = element.matches("button, input") && height < 44;
-  return left < 0 || right > ${SCREEN.width} || element.scrollWidth > ${SCREEN.width} || isHardToTouch || (element.matches("form") && bottom > ${SCREEN.height});
+  const isHardToTouch = element.matches("button, input, nav a") && element.checkVisibility() && height < 44;
+  const overflows = element.scrollWidth > ${screen.width} && getComputedStyle(element).textOverflow !== "ellipsis";
+  return left < 0 || right > ${screen.width} || overflows || isHardToTouch || (element.matches(".composer") && bottom > ${screen.height});
 }).map(({ outerHTML }) => outerHTML.slice(0, 80))`;
+/** Returns the expression for the first visible, enabled button or link with a text. @param {string} label */
+const findControl = (label) =>
+  `[...document.querySelectorAll("button:enabled, a")].find((control) => control.textContent === ${JSON.stringify(label)} && control.checkVisibility())`;
 
 /** The page is connected, and waits for the user. */
 export const IDLE = { banner: "", alerts: [], buttons: ["Send"] };
 
 export class Phone {
-  /** @param {import("./browser.mjs").Tab} tab */
-  constructor(tab) {
+  /** @param {import("./browser.mjs").Tab} tab @param {typeof PHONE} screen */
+  constructor(tab, screen) {
     this.tab = tab;
+    this.screen = screen;
   }
 
   /** @param {{open: (url: string) => Promise<import("./browser.mjs").Tab>}} browser @param {string} url */
-  static async open(browser, url) {
+  static async open(browser, url, screen = PHONE) {
     const tab = await browser.open("about:blank");
-    await tab.call("Emulation.setDeviceMetricsOverride", SCREEN);
-    return new Phone(await tab.goTo(url));
+    await tab.call("Emulation.setDeviceMetricsOverride", screen);
+    return new Phone(await tab.goTo(url), screen);
   }
 
   /** @returns {Promise<View>} */
@@ -76,19 +89,40 @@ export class Phone {
     assert.deepEqual(numbers, [...numbers.keys()]);
   }
 
+  /** Replaces the text of an input. @param {string} selector @param {string} text */
+  async type(selector, text) {
+    const input = `document.querySelector(${JSON.stringify(selector)})`;
+    await this.tab.until(`((input) => (input?.select(), input?.focus(), !!input))(${input})`);
+    await this.tab.call("Input.insertText", { text });
+  }
+
   /** @param {string} text */
   async send(text) {
-    await this.tab.until(
-      "(document.querySelector('input')?.select(), document.querySelector('input')?.focus(), !!document.querySelector('input'))",
-    );
-    await this.tab.call("Input.insertText", { text });
+    await this.type(".composer input", text);
     await this.press("Send");
   }
 
   /** Waits until a button is enabled, and presses it. @param {string} label */
   async press(label) {
-    const button = `[...document.querySelectorAll("button:enabled")].find(({ textContent }) => textContent === ${JSON.stringify(label)})`;
-    await this.tab.until(`((button) => (button?.click(), !!button))(${button})`);
+    await this.tab.until(`((control) => (control?.click(), !!control))(${findControl(label)})`);
+  }
+
+  /** Opens a link. @param {string} label */
+  follow(label) {
+    return this.tab.leaves(() => this.press(label));
+  }
+
+  /** Taps the screen at a button. Returns the function that taps the same point again. @param {string} label */
+  async tap(label) {
+    await this.tab.call("Page.bringToFront", {});
+    const { x, y, width, height } = await this.tab.until(`${findControl(label)}?.getBoundingClientRect().toJSON()`);
+    const point = { x: x + width / 2, y: y + height / 2, button: "left", clickCount: 1 };
+    const tap = async () => {
+      for (const type of ["mousePressed", "mouseReleased"])
+        await this.tab.call("Input.dispatchMouseEvent", { type, ...point });
+    };
+    await tap();
+    return tap;
   }
 
   /** Scrolls to the first message, and checks that a change leaves it in its place. @param {() => Promise<void>} change */
@@ -114,7 +148,7 @@ export class Phone {
         (await this.tab.call("Page.captureScreenshot", {})).data,
         "base64",
       );
-    assert.deepEqual(await this.tab.evaluate(FIND_MISFITS), []);
+    assert.deepEqual(await this.tab.evaluate(findMisfits(this.screen)), []);
     assert.ok(AEP_AXE, "AEP_AXE must name axe-core's script");
     if (!(await this.tab.evaluate("'axe' in window"))) await this.tab.evaluate(`${fs.readFileSync(AEP_AXE, "utf8")};0`);
     const violations =
