@@ -14,15 +14,13 @@ import { backend, open, streamOf, textChunks, textsOf } from "./application.mjs"
 import { JsonStore, contentOf } from "./json-store.mjs";
 import { GRANTS, jwt, newName, scratch, startRelay, until } from "../harness.mjs";
 
-/** @typedef {{title: string, events: object[], live?: object[], messages: any[], cutOff?: string[]}} Sample */
+/** @typedef {{title: string, events: any[], live?: object[], messages: any[], cutOff?: string[]}} Sample */
 
 const RELEASED = `${import.meta.dirname}/../../../../../tests/relay/stored_history/d6fb217`;
 const directory = fs.mkdtempSync(`${scratch}/released-`);
 fs.writeFileSync(`${directory}/history.db`, gunzipSync(fs.readFileSync(`${RELEASED}/history.db.gz`)));
 
-// Some samples have the command of a stop, which needs `--post-commands`.
-const args = ["--history", "--data-dir", directory, "--history-age", "36500d", "--post-commands"];
-const { url } = await startRelay({ args });
+const { url } = await startRelay({ args: ["--history", "--data-dir", directory, "--history-age", "36500d"] });
 const publisher = new ChatPublisher({ ...backend, url, store: new JsonStore() });
 const client = new RelayClient({ url, token: jwt("page", GRANTS.page) });
 after(() => client.close());
@@ -62,7 +60,7 @@ test("the next turn stores the partial answer of a released server that was kill
   assert.ok(reloaded.transport.isCutOff(reloaded.chat.messages[3].id));
 });
 
-const operator = jwt("operator", { ...GRANTS.backend, command: GRANTS.page.command, erase: true });
+const operator = jwt("operator", { ...GRANTS.backend, erase: true });
 const headers = { authorization: `Bearer ${operator}`, "content-type": "application/x-ndjson" };
 
 /** @param {unknown} value */
@@ -77,7 +75,9 @@ async function load({ events, live = [] }, options = {}) {
   // After five minutes without events, a turn without an end has stalled.
   const time = new Date(Date.now() - 300_000).toISOString();
   const envelope = { aep: "0.1", source: "aep://assistant", agent: "assistant", time, capture: "full" };
-  for (const [session, list] of Object.entries({ [id]: events, [`${id}~live`]: live })) {
+  // A relay stores the command of a stop only if a turn receives it.
+  const published = events.filter(({ type }) => type !== "control.cancel");
+  for (const [session, list] of Object.entries({ [id]: published, [`${id}~live`]: live })) {
     const body = list.map((event) => JSON.stringify({ ...envelope, session, ...event })).join("\n");
     const response = body && (await globalThis.fetch(`${url}/events`, { method: "POST", headers, body }));
     if (response) assert.ok(response.ok, await response.text());
@@ -138,19 +138,21 @@ const lacksStart = ({ title }) => title.includes("start is lost");
 
 /** Reads a sample, sends a message, and reads the result from the database alone. @param {Sample} sample */
 async function checkSample(sample) {
-  const { messages, live } = sample;
+  const { messages, events } = sample;
+  const isKilled = !events.at(-1).type.startsWith("run.");
   const { id, server, model, openWith, record } = await load(sample, { allowIncomplete: lacksStart(sample) });
   const tab = await openWith(messages);
   assert.deepEqual(plain(await server.messages(id, { allowIncomplete: lacksStart(sample) })), messages);
-  if (sample.cutOff && !live?.length) assert.deepEqual(cutOffIn(tab), sample.cutOff);
+  if (sample.cutOff && !isKilled) assert.deepEqual(cutOffIn(tab), sample.cutOff);
 
   await tab.chat.sendMessage({ text: "next" });
   const saved = await record();
-  assert.deepEqual(model.prompt.slice(0, -1), messages);
-  assert.deepEqual(contentOf(saved.slice(0, -1)), model.prompt);
+  assert.deepEqual(contentOf(saved.slice(0, -2)), messages);
+  // No prompt begins with an answer whose user message is lost.
+  assert.deepEqual(model.prompt, contentOf(saved.slice(lacksStart(sample) ? 1 : 0, -1)));
   assert.equal(textsOf(saved.slice(-2)), "next,ok");
   const cutOff = cutOffIn(await openWith(contentOf(saved)));
-  if (sample.cutOff) assert.deepEqual(cutOff, live?.length ? [...sample.cutOff, messages.at(-1).id] : sample.cutOff);
+  if (sample.cutOff) assert.deepEqual(cutOff, isKilled ? [...sample.cutOff, messages.at(-1).id] : sample.cutOff);
 
   await expire(id);
   await server.restore(id);
