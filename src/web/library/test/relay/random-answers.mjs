@@ -12,8 +12,9 @@ const BULKY = "bulky é ".repeat(5000);
 export class RandomAnswers extends SeededRandom {
   #isNewest;
   #ids = 0;
-  /** Whether the next value is above 1 MiB. */
+  /** Whether the next value is `#large`. */
   #owesLargeValue;
+  #large = LARGE;
   /** The calls whose results a later step brings. @type {string[]} */
   #deferred = [];
 
@@ -30,6 +31,8 @@ export class RandomAnswers extends SeededRandom {
    * @param {boolean} [isLong] Whether it has many steps, which also change the parts of earlier ones.
    */
   answer(results, isLong = false) {
+    // The SDK copies its message for each chunk. This size still makes one part need several events.
+    if (isLong) this.#large = LARGE.slice(0, 150_000);
     const start = () => ({
       type: "start",
       messageId: results ? undefined : this.#maybe(this.#id()),
@@ -240,7 +243,7 @@ export class RandomAnswers extends SeededRandom {
   #value() {
     const hidden = { name: "ann", passwordHash: "secret", toJSON: () => ({ name: "ann" }) };
     const word = this.#word();
-    return word === LARGE
+    return word === this.#large
       ? word
       : this.pick([word, null, 0.1, false, [word, { text: word, length: 1 }], new Date(0), hidden]);
   }
@@ -248,7 +251,7 @@ export class RandomAnswers extends SeededRandom {
   #word() {
     if (!this.#owesLargeValue || this.below(3)) return this.pick(WORDS);
     this.#owesLargeValue = false;
-    return LARGE;
+    return this.#large;
   }
 
   #providerMetadata() {
