@@ -30,55 +30,72 @@ import { closeMessage, isSameJson, unpackMessages } from "./ui-messages.js";
 export function mergeRecord(record, relay, ownEvents = []) {
   const saved = record.messages ?? [];
   const checkpoint = checkpointOf(record);
-  const turns = withEvents(relay.turns, ownEvents);
-  const events = turns.flatMap((turn) => turn.events);
-  const anchorIndex = anchorIndexIn(events, checkpoint);
-  const anchorPlace = anchorIndex === undefined ? -1 : saved.findLastIndex(({ id }) => id === checkpoint?.anchor?.id);
-  const isReplay = anchorPlace >= 0;
-
-  const unsaved =
-    checkpoint || !saved.length
-      ? events.filter((event) => isAfter(event, checkpoint?.last))
-      : events.slice(guessFirstUnsaved(events, saved));
-  const applied = new Set(isReplay ? events.slice(anchorIndex) : unsaved);
-  if (saved.length) for (const event of staleCopiesIn(turns, new Set(unsaved), record.version)) applied.delete(event);
-
-  const copy = relay.hasOlder ? undefined : contentOf(relay);
   const isFirstSave = !saved.length && !checkpoint;
-  const start = {
-    messages: isReplay ? saved.slice(0, anchorPlace) : saved,
-    cutOff: checkpoint?.cutOff ?? copy?.cutOff ?? [],
-  };
-  const overtaken = overtakenMessages(ownEvents, events, saved).filter(
-    ({ id }) => !unsaved.some((event) => event.id === id),
-  );
-  const later = turns.map(({ events, state, end }) => ({
-    events: events.filter((event) => applied.has(event)),
-    state,
-    end,
-  }));
-  const transcript =
-    isFirstSave && turns === relay.turns ? relay : transcriptOf([turnOf(eventsOf(start)), ...later, turnOf(overtaken)]);
+  const turns = withEvents(relay.turns, ownEvents);
+  const relayHasOwnEvents = turns === relay.turns;
+  const events = turns.flatMap((turn) => turn.events);
+  const copy = relay.hasOlder ? undefined : contentOf(relay);
+
+  const { kept, later, isTailWhole } = chooseEvents(record, checkpoint, turns, ownEvents);
+  const start = turnOf(eventsOf({ messages: kept, cutOff: checkpoint?.cutOff ?? copy?.cutOff ?? [] }));
+  const transcript = isFirstSave && relayHasOwnEvents ? relay : transcriptOf([start, ...later]);
   const content = contentOf(transcript);
   if (!checkpoint) keepLongerAnswer(content.messages, saved);
 
   const incomplete = isFirstSave ? relay.incomplete : checkpoint?.incomplete;
-  const newest = relay.turns.at(-1)?.events.at(-1);
-  const isBehind = checkpoint?.last !== undefined && (!newest || isAfter(checkpoint.last, keyOf(newest)));
-  const isTailWhole = isReplay && !unsaved.some(isRestored) && !overtaken.length;
-  const isEqual = copy !== undefined && (incomplete || !relay.incomplete) && isSameJson(copy, content);
-  const isInStep = !isBehind && (copy ? isEqual : isTailWhole && turns === relay.turns);
-  const newestKnown = events.at(-1);
+  const last = checkpoint?.last;
+  const relayLast = relay.turns.findLast((turn) => turn.events.length)?.events.at(-1);
+  const isRelayBehind = last !== undefined && isAfter(last, relayLast && keyOf(relayLast));
+  const isEqual = copy
+    ? (incomplete || !relay.incomplete) && isSameJson(copy, content)
+    : isTailWhole && relayHasOwnEvents;
+  const isInStep = isEqual && !isRelayBehind;
+  const newest = events.at(-1);
   return {
     messages: content.messages,
     checkpoint: {
       messages: content.messages.length,
-      last: newestKnown && isAfter(newestKnown, checkpoint?.last) ? keyOf(newestKnown) : checkpoint?.last,
-      anchor: isTailWhole ? chooseAnchor(events, transcript) : isInStep ? chooseAnchor(events, relay) : undefined,
+      last: newest && isAfter(newest, last) ? keyOf(newest) : last,
+      anchor: isTailWhole || isInStep ? chooseAnchor(events, isTailWhole ? transcript : relay) : undefined,
       cutOff: content.cutOff,
       needsRestoration: (!isInStep && content.messages.length > 0) || undefined,
       incomplete: incomplete || undefined,
     },
+  };
+}
+
+/**
+ * Returns the saved messages that are kept, and the turns with the events that are applied to them. Those are the events
+ * from the anchor on if none of them is missing, and otherwise only the unsaved ones. `isTailWhole` says that the events
+ * from the anchor on give the same messages in the record as on a page.
+ * @param {import("./chat-database.js").ChatRecord} record @param {Checkpoint | undefined} checkpoint
+ * @param {ConversationTurn[]} turns @param {RelayEvent[]} ownEvents
+ */
+function chooseEvents({ messages, version }, checkpoint, turns, ownEvents) {
+  const saved = messages ?? [];
+  const events = turns.flatMap((turn) => turn.events);
+  const unsaved =
+    checkpoint || !saved.length
+      ? events.filter((event) => isAfter(event, checkpoint?.last))
+      : events.slice(guessFirstUnsaved(events, saved));
+  const anchorIndex = anchorIndexIn(events, checkpoint);
+  const keptCount = anchorIndex === undefined ? -1 : saved.findLastIndex(({ id }) => id === checkpoint?.anchor?.id);
+  const isReplay = keptCount >= 0;
+
+  const applied = new Set(
+    isReplay ? events.slice(anchorIndex) : [...ownAnswerIn(events, ownEvents, checkpoint), ...unsaved],
+  );
+  if (saved.length) for (const event of staleCopiesIn(turns, new Set(unsaved), version)) applied.delete(event);
+  const overtaken = overtakenMessages(ownEvents, events, saved).filter((event) => !isAfter(event, checkpoint?.last));
+  const later = turns.map(({ events, state, end }) => ({
+    events: events.filter((one) => applied.has(one)),
+    state,
+    end,
+  }));
+  return {
+    kept: isReplay ? saved.slice(0, keptCount) : saved,
+    later: [...later, turnOf(overtaken)],
+    isTailWhole: isReplay && !unsaved.some(isRestored) && !overtaken.length,
   };
 }
 
@@ -96,6 +113,17 @@ function withEvents(turns, events) {
   for (const event of [...(known?.events ?? []), ...events]) whole.addStored(event, Number(event.seq));
   if (whole.events.length === known?.events.length) return turns;
   return [...turns.filter((turn) => turn !== known), whole].sort(compareTurns);
+}
+
+/**
+ * Returns the events of this server's answer, unless the record has a later turn. They are applied again, because
+ * another server may have saved that answer from a relay that lacked some of its steps.
+ * @param {RelayEvent[]} events @param {RelayEvent[]} ownEvents @param {Checkpoint} [checkpoint]
+ */
+function ownAnswerIn(events, ownEvents, checkpoint) {
+  const run = ownEvents[0]?.run;
+  if (run === undefined || run !== checkpoint?.last?.run) return [];
+  return events.filter((event) => event.run === run && event.type === MESSAGE_TYPES.assistant && !event.data?.salvages);
 }
 
 /**

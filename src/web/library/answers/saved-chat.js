@@ -25,7 +25,8 @@ import { isSameJson } from "./ui-messages.js";
  * @typedef {object} ReadOptions
  * @property {boolean} [isWhole] Compares all of the relay's copy with the record, and not only its newest events.
  * @property {boolean} [skipsLive]
- * @property {RelayEvent[]} [ownEvents]
+ * @property {Turn} [turn] This server's turn.
+ * @property {number} [confirmedEvents] How many of its `storedEvents` the relay has confirmed. Default: all.
  */
 
 /** A read expects this many events after the checkpoint. */
@@ -72,19 +73,18 @@ export class SavedChat {
 
   /** Saves what only the relay has, and what `turn` has stored so far. @param {Turn} [turn] */
   async save(turn) {
-    const ownEvents = turn?.storedEvents;
+    const confirmedEvents = turn?.storedEvents?.length;
     await turn?.flush();
-    while (!(await this.#write(await this.#read({ ownEvents, skipsLive: true }))));
+    while (!(await this.#write(await this.#read({ turn, confirmedEvents, skipsLive: true }))));
   }
 
   /** Saves, and gives the relay what it lacks. @param {Turn} [turn] This server's turn, which has ended. Without one, all events are checked. */
   async sync(turn) {
-    const ownEvents = turn?.storedEvents;
     try {
-      while (!(await this.#write(await this.#readRestored({ ownEvents, isWhole: !turn }))));
+      while (!(await this.#write(await this.#readRestored({ turn, isWhole: !turn }))));
     } catch (error) {
       // The relay may be down. The error that matters is the first one.
-      if (ownEvents) await this.#saveWithoutRelay(ownEvents).catch(() => undefined);
+      await this.#saveWithoutRelay(turn?.storedEvents ?? []).catch(() => undefined);
       throw error;
     }
   }
@@ -104,13 +104,13 @@ export class SavedChat {
   }
 
   /** Reads the events since the record's anchor, or all events if those do not fit the record. @param {ReadOptions} options @returns {Promise<Reading>} */
-  async #read({ isWhole, skipsLive, ownEvents }) {
+  async #read({ isWhole, skipsLive, turn, confirmedEvents }) {
     const record = await this.#load();
     /** @param {number} limit @param {(conversation: Conversation) => Promise<void>} loadOlder */
     const read = async (limit, loadOlder) => {
       const { conversation, position } = await this.#publisher.read(this.#name, { limit, loadOlder, skipsLive });
       assertHasContent(conversation);
-      const merged = mergeRecord(record, conversation, ownEvents);
+      const merged = mergeRecord(record, conversation, ownEventsOf(turn, conversation, confirmedEvents));
       // The next turn must follow those that only the record and open pages know.
       const savedEpoch = merged.checkpoint.last?.epoch ?? -1;
       const rewound = savedEpoch > (position.lastEpoch ?? -1) ? { lastEpoch: savedEpoch, isRewound: true } : {};
@@ -173,7 +173,7 @@ export class SavedChat {
   async #saveWithoutRelay(ownEvents) {
     const record = this.#record;
     // Without this turn's action, the record may also lack earlier events, which the new checkpoint would skip.
-    const hasAction = record?.messages && checkpointOf(record)?.last?.run === ownEvents[0]?.run;
+    const hasAction = ownEvents.length && record?.messages && checkpointOf(record)?.last?.run === ownEvents[0].run;
     if (hasAction) await this.#write({ record, ...mergeRecord(record, NO_EVENTS, ownEvents) });
   }
 
@@ -200,6 +200,15 @@ export class SavedChat {
     const salvaged = await salvageAnswer(messages, openTurnOf(reading), this.#sdk);
     return { conversation, position, ...salvaged, hasOlder: false, incomplete: checkpoint.incomplete === true };
   }
+}
+
+/**
+ * Returns the events of this server's turn, without the newest ones that may still be on their way to the relay.
+ * @param {Turn | undefined} turn @param {Conversation} conversation
+ */
+function ownEventsOf(turn, conversation, confirmedEvents = Infinity) {
+  const arrivedSeq = (turn && conversation.turn(turn.run)?.events.at(-1)?.seq) ?? -1;
+  return turn?.storedEvents?.filter(({ seq = 0 }, index) => index < confirmedEvents || seq <= arrivedSeq);
 }
 
 /** Returns the relay's open turn, unless the record knows its end or a newer turn, as it does after a backup. @param {Reading} reading */

@@ -86,6 +86,16 @@ test("a user message that a restoration has overtaken is saved", async () => {
   assert.deepEqual([idsOf(messages), checkpoint.needsRestoration], ["aAb", true]);
 });
 
+test("a server completes its answer after another one has saved it without a middle step", async () => {
+  const step = (/** @type {number} */ keep) => ({ continues: "A", keep, partial: true });
+  const own = turnOf(1, { a: {}, A: { partial: true }, B: step(1), C: step(2), D: step(3) });
+  const first = { version: 1, ...mergeRecord({ version: 0, messages: [] }, await read(own.slice(0, 3))) };
+  const relay = await read([own[0], own[1], own[5]]);
+  const gapped = { version: 2, ...mergeRecord(first, relay) };
+  const { messages } = mergeRecord(gapped, relay, own);
+  assert.equal(messages[1].parts.map(({ text }) => text).join(""), "ABCD");
+});
+
 test("a stopped answer is cut off without its turn's end, and a whole one is not", async () => {
   for (const cut_off of [true, undefined])
     assert.equal(cutOffIds(await read(turnOf(1, { a: {}, A: { cut_off } }).slice(0, -1))).has("A"), cut_off === true);
