@@ -1,4 +1,4 @@
-//! Counts the backlogs of all cores, and decides which class of client is disconnected when they are too large.
+//! Counts the backlogs of all cores, and decides which kind of client is disconnected when they are too large.
 //!
 //! | Condition | The costliest backlog is chosen among |
 //! |---|---|
@@ -12,7 +12,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::engine::mailbox::wakeup::adjust_total_and_check_eased;
-use crate::engine::service::ClientClass;
+use crate::engine::service::ClientPolicy;
 
 #[derive(Debug)]
 pub(super) struct BacklogTotals {
@@ -26,16 +26,16 @@ pub(super) struct BacklogTotals {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BacklogExcess {
     AnonymousShare,
-    /// The total is over the limit. A client of the given class must be disconnected, or any client if there is none.
-    Total(Option<ClientClass>),
+    /// The total is over the limit. A client with this policy must be disconnected, or any client if there is none.
+    Total(Option<ClientPolicy>),
 }
 
 impl BacklogExcess {
-    /// Returns the class of the client that must be disconnected, or `None` if it may have any.
-    pub(super) const fn class_to_disconnect(self) -> Option<ClientClass> {
+    /// Returns the policy of the client that must be disconnected, or `None` if it may have any.
+    pub(super) const fn policy_to_disconnect(self) -> Option<ClientPolicy> {
         match self {
-            Self::AnonymousShare => Some(ClientClass::Anonymous),
-            Self::Total(class) => class,
+            Self::AnonymousShare => Some(ClientPolicy::Anonymous),
+            Self::Total(policy) => policy,
         }
     }
 }
@@ -46,13 +46,13 @@ impl BacklogTotals {
     }
 
     /// Changes one connection's part of the totals from `before` to `now` bytes.
-    pub(super) fn update(&self, class: ClientClass, before: usize, now: usize) {
-        let of_class = match class {
-            ClientClass::Trusted => None,
-            ClientClass::Limited => Some(&self.limited),
-            ClientClass::Anonymous => Some(&self.anonymous),
+    pub(super) fn update(&self, policy: ClientPolicy, before: usize, now: usize) {
+        let of_policy = match policy {
+            ClientPolicy::Trusted => None,
+            ClientPolicy::Limited => Some(&self.limited),
+            ClientPolicy::Anonymous => Some(&self.anonymous),
         };
-        for total in of_class.into_iter().chain([&self.all]) {
+        for total in of_policy.into_iter().chain([&self.all]) {
             adjust_total_and_check_eased(total, before, now, |_| ());
         }
     }
@@ -66,19 +66,20 @@ impl BacklogTotals {
         } else if self.all.load(Ordering::Relaxed) <= self.limit {
             None
         } else if anonymous > 0 {
-            Some(BacklogExcess::Total(Some(ClientClass::Anonymous)))
+            Some(BacklogExcess::Total(Some(ClientPolicy::Anonymous)))
         } else {
             let holds_quarter = self.limited.load(Ordering::Relaxed) > self.limit / 4;
-            Some(BacklogExcess::Total(holds_quarter.then_some(ClientClass::Limited)))
+            Some(BacklogExcess::Total(holds_quarter.then_some(ClientPolicy::Limited)))
         }
     }
 
-    /// Returns whether a backlog of `class` may grow. It may not while a limit that applies to the class is exceeded
+    /// Returns whether a backlog with `policy` may grow. It may not while a limit that applies to it is exceeded
     /// by an eighth.
-    pub(super) fn may_grow(&self, class: ClientClass) -> bool {
+    pub(super) fn may_grow(&self, policy: ClientPolicy) -> bool {
         let is_near =
             |total: &AtomicUsize, limit: usize| total.load(Ordering::Relaxed) <= limit.saturating_add(limit / 8);
-        is_near(&self.all, self.limit) && (class != ClientClass::Anonymous || is_near(&self.anonymous, self.limit / 2))
+        is_near(&self.all, self.limit)
+            && (policy != ClientPolicy::Anonymous || is_near(&self.anonymous, self.limit / 2))
     }
 
     /// Returns the part of the limit that no backlog uses.
@@ -90,14 +91,14 @@ impl BacklogTotals {
 #[cfg(test)]
 mod tests {
     use super::BacklogExcess::{AnonymousShare, Total};
-    use super::ClientClass::{Anonymous, Limited, Trusted};
+    use super::ClientPolicy::{Anonymous, Limited, Trusted};
     use super::*;
 
     fn totals(trusted: usize, limited: usize, anonymous: usize) -> BacklogTotals {
         let totals = BacklogTotals::new(160);
-        for (class, bytes) in [(Trusted, trusted), (Limited, limited), (Anonymous, anonymous)] {
-            totals.update(class, 0, bytes + 7);
-            totals.update(class, bytes + 7, bytes);
+        for (policy, bytes) in [(Trusted, trusted), (Limited, limited), (Anonymous, anonymous)] {
+            totals.update(policy, 0, bytes + 7);
+            totals.update(policy, bytes + 7, bytes);
         }
         totals
     }
@@ -114,7 +115,7 @@ mod tests {
 
     #[test]
     fn anonymous_backlogs_stop_growing_before_the_others() {
-        let may_grow = |totals: BacklogTotals| [Trusted, Limited, Anonymous].map(|class| totals.may_grow(class));
+        let may_grow = |totals: BacklogTotals| [Trusted, Limited, Anonymous].map(|policy| totals.may_grow(policy));
         assert_eq!(may_grow(totals(90, 0, 90)), [true; 3]);
         assert_eq!(may_grow(totals(0, 0, 91)), [true, true, false]);
         assert_eq!(may_grow(totals(181, 0, 0)), [false; 3]);

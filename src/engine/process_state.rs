@@ -27,7 +27,7 @@ use crate::engine::limit_warnings::{LimitWarnings, ProcessLimit};
 use crate::engine::mailbox::Inbox;
 use crate::engine::mailbox::wakeup::{WakeCondition, adjust_total_and_check_eased, wake_waiting_cores};
 use crate::engine::receive_buffer::GrowthBudget;
-use crate::engine::service::{Admits, ClientClass, ConnId, CoreId, GROUPS, Group};
+use crate::engine::service::{Admits, ClientPolicy, ConnId, CoreId, GROUPS, Group};
 use crate::engine::socket::proxy_protocol::ProxyPolicy;
 use crate::engine::waiting_input::{InputSource, SourceCounts, WaitingBytes};
 use crate::limits::{BORROWERS_MAX, CORES_MAX, FAVOUR_BYTES_PER_SECOND_MIN, FAVOUR_TIME, Limits, RECEIVE_BYTES_FREE};
@@ -453,8 +453,8 @@ impl ProcessState {
 
     /// Changes a connection's share of the backlog totals from `before` to `now` bytes. `group` is the one whose
     /// publishers the connection can delay.
-    pub(super) fn update_backlog_totals(&self, group: Option<Group>, class: ClientClass, before: usize, now: usize) {
-        self.backlogs.update(class, before, now);
+    pub(super) fn update_backlog_totals(&self, group: Option<Group>, policy: ClientPolicy, before: usize, now: usize) {
+        self.backlogs.update(policy, before, now);
         let Some(group) = group else { return };
         let admits = |bytes| Admits::for_queue_size(bytes, self.limits.group_backlog_bytes_max());
         if adjust_total_and_check_eased(self.group_backpressure(group).backlog_bytes_counter(), before, now, admits) {
@@ -656,9 +656,22 @@ mod tests {
     }
 
     #[test]
+    fn waiting_input_counts_towards_the_half_of_anonymous_clients() {
+        let process = test_process(1, |limits| limits.receiving_bytes_max = 100);
+        process.waiting_bytes.add(InputSource::Anonymous, 30);
+        process.waiting_bytes.add(InputSource::Messages(Group(0)), 69);
+        assert!(process.has_capacity_for_anonymous_input(20));
+        assert!(!process.has_capacity_for_anonymous_input(21));
+
+        // At the limit of all waiting input, anonymous clients give way even within their half.
+        process.waiting_bytes.add(InputSource::Messages(Group(0)), 1);
+        assert!(!process.has_capacity_for_anonymous_input(0));
+    }
+
+    #[test]
     fn only_the_core_with_the_costliest_backlog_disconnects_a_consumer() {
         let process = test_process(2, |limits| limits.backlog_bytes_max = 100);
-        process.update_backlog_totals(None, ClientClass::Trusted, 0, 101);
+        process.update_backlog_totals(None, ClientPolicy::Trusted, 0, 101);
         assert!(process.backlogs.excess().is_some());
         assert!(process.has_costliest_backlog(CoreId(0), 60));
         assert!(process.has_costliest_backlog(CoreId(1), 61));

@@ -186,13 +186,13 @@ impl Connection {
 
     /// Returns the group whose publishers this connection's write queue can delay, if there is one.
     pub(in crate::engine) fn delayed_group(&self) -> Option<Group> {
-        self.backpressure_group().filter(|_| self.policy().slows_publishers)
+        self.backpressure_group().filter(|_| self.policy().slows_publishers())
     }
 
     /// Returns the source that the current body or message will count for while it waits, if it will count.
     pub(in crate::engine) fn input_source(&self) -> Option<InputSource> {
         match &self.protocol {
-            _ if self.policy().is_anonymous => Some(InputSource::Anonymous),
+            _ if self.policy().is_anonymous() => Some(InputSource::Anonymous),
             ProtocolState::Http(protocol) => protocol.body_group().map(InputSource::Bodies),
             ProtocolState::WebSocket(protocol) if self.flags.throttled => {
                 Some(InputSource::ThrottledMessages(protocol.backpressure_group()))

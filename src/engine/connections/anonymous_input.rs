@@ -33,7 +33,7 @@ impl ConnectionMut<'_> {
 
     #[inline]
     fn holds_large_anonymous_input(&self, message_bytes: usize) -> bool {
-        self.conn.policy().is_anonymous
+        self.conn.policy().is_anonymous()
             && self.conn.held_bytes() + message_bytes > RECEIVE_BYTES_FREE
             && self.conn.close_state.reason().is_none()
             // A proxy's next request may come from a client with a token.

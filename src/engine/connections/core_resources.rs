@@ -101,7 +101,7 @@ impl CoreResources {
     /// Most writes leave no backlog, so this stays out of their path.
     #[cold]
     fn record_backlog_change(&self, conn: &Connection, before: usize, now: usize) {
-        self.process.update_backlog_totals(conn.delayed_group(), conn.policy().class(), before, now);
+        self.process.update_backlog_totals(conn.delayed_group(), conn.policy(), before, now);
         self.metrics.backlog_bytes.raise(now.saturating_sub(before) as u64);
         self.metrics.backlog_bytes.lower(before.saturating_sub(now) as u64);
     }

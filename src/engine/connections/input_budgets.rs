@@ -73,7 +73,7 @@ impl ConnectionMut<'_> {
     pub(in crate::engine) fn read_socket(&mut self, into: &mut [u8]) -> io::Result<Received> {
         let conn = &mut *self.conn;
         let budget = &self.resources.process.receive_buffers;
-        if conn.policy().is_anonymous && matches!(conn.protocol, ProtocolState::WebSocket(_)) {
+        if conn.policy().is_anonymous() && matches!(conn.protocol, ProtocolState::WebSocket(_)) {
             conn.receive_buffer.set_frozen(&conn.socket, true);
         } else {
             conn.receive_buffer.before_read(&conn.socket, budget);
@@ -95,7 +95,8 @@ impl ConnectionMut<'_> {
     #[inline]
     pub(in crate::engine) fn request_read_permit(&mut self) -> ReadPermit {
         let process = &self.resources.process;
-        if !self.conn.policy().is_anonymous && !process.waiting_bytes.is_at_limit() && process.has_receive_capacity() {
+        if !self.conn.policy().is_anonymous() && !process.waiting_bytes.is_at_limit() && process.has_receive_capacity()
+        {
             return ReadPermit::Bytes(CONNECTION_BYTES_MAX);
         }
         self.request_limited_read_permit()
@@ -103,7 +104,7 @@ impl ConnectionMut<'_> {
 
     #[inline(never)]
     fn request_limited_read_permit(&mut self) -> ReadPermit {
-        if self.conn.policy().is_anonymous {
+        if self.conn.policy().is_anonymous() {
             self.enforce_anonymous_input_limit(0);
             return ReadPermit::Bytes(RECEIVE_BYTES_FREE);
         }

@@ -51,7 +51,7 @@ use crate::engine::connections::work_lists::WorkLists;
 use crate::engine::connections::write_delay::HeldWrites;
 use crate::engine::delivery_blocks::DeliveryBlocks;
 use crate::engine::service::audience_size::AudienceSize;
-use crate::engine::service::{ClientClass, ClientPolicy, ClientReport, ConnId, ConnName};
+use crate::engine::service::{ClientPolicy, ClientReport, ConnId, ConnName};
 use crate::engine::write_queue::WriteQueue;
 use crate::wire::http1::RequestHead;
 
@@ -197,10 +197,10 @@ impl Connections {
         self.lagging_metric.update(&mut self.all, &mut self.lists, resources);
     }
 
-    /// Returns the backlog that is the first to give up when memory runs out, among those of `class` if that is given.
-    pub(in crate::engine) fn costliest_backlog(&self, class: Option<ClientClass>, now: Now) -> Option<BacklogCost> {
+    /// Returns the backlog that is the first to give up when memory runs out, among those with `policy` if given.
+    pub(in crate::engine) fn costliest_backlog(&self, policy: Option<ClientPolicy>, now: Now) -> Option<BacklogCost> {
         let backlogs = self.lists.backlog_candidates().filter_map(|id| {
-            let conn = self.get(*id).filter(|conn| class.is_none_or(|class| conn.policy().class() == class))?;
+            let conn = self.get(*id).filter(|conn| policy.is_none_or(|policy| conn.policy() == policy))?;
             Some(BacklogCost::for_connection(*id, conn, now))
         });
         backlogs.max_by_key(|backlog| backlog.cost).filter(|backlog| backlog.bytes > 0)
@@ -273,9 +273,9 @@ impl ConnectionMut<'_> {
     fn change_and_recount_backlog(&mut self, change: impl FnOnce(&mut Connection)) {
         let process = &self.resources.process;
         let backlog = self.conn.queue.backlog_bytes();
-        process.update_backlog_totals(self.conn.delayed_group(), self.conn.policy().class(), backlog, 0);
+        process.update_backlog_totals(self.conn.delayed_group(), self.conn.policy(), backlog, 0);
         change(self.conn);
-        process.update_backlog_totals(self.conn.delayed_group(), self.conn.policy().class(), 0, backlog);
+        process.update_backlog_totals(self.conn.delayed_group(), self.conn.policy(), 0, backlog);
     }
 
     pub(in crate::engine) fn set_deadline(&mut self, deadline: Deadline) {

@@ -21,7 +21,7 @@ use crate::base::time::Now;
 use crate::engine::connection::Connection;
 use crate::engine::connection::socket_memory::SocketMemory;
 use crate::engine::process_state::ProcessState;
-use crate::engine::service::ClientClass;
+use crate::engine::service::ClientPolicy;
 use crate::engine::socket::Socket;
 use crate::limits::{READING_TIME, RECEIVE_BYTES_FREE};
 use crate::ops::test_timeouts::test_override_or_default;
@@ -86,35 +86,35 @@ impl SocketBudget {
         of.bytes() >= SOCKET_BYTES_FREE
     }
 
-    /// Returns the usage up to which the sockets of `class` may fill the budget.
-    const fn limit_for(&self, class: ClientClass) -> usize {
-        match class {
-            ClientClass::Trusted => self.limit,
-            ClientClass::Limited => self.limit - self.limit / 4,
-            ClientClass::Anonymous => self.limit / 2,
+    /// Returns the usage up to which the sockets with `policy` may fill the budget.
+    const fn limit_for(&self, policy: ClientPolicy) -> usize {
+        match policy {
+            ClientPolicy::Trusted => self.limit,
+            ClientPolicy::Limited => self.limit - self.limit / 4,
+            ClientPolicy::Anonymous => self.limit / 2,
         }
     }
 
     /// Returns how many bytes a socket may be given now.
-    pub(super) fn writable_bytes_for_socket(&self, of: SocketMemory, class: ClientClass, now: Now) -> usize {
+    pub(super) fn writable_bytes_for_socket(&self, of: SocketMemory, policy: ClientPolicy, now: Now) -> usize {
         if !self.is_over_half_used() {
             return usize::MAX;
         }
         let free =
-            if of.is_stalled_for(READING_TIME, now) { 0 } else { self.limit_for(class).saturating_sub(self.used) };
+            if of.is_stalled_for(READING_TIME, now) { 0 } else { self.limit_for(policy).saturating_sub(self.used) };
         free.max(SOCKET_BYTES_FREE).saturating_sub(of.bytes())
     }
 
-    /// Returns whether a socket is worth resetting: the budget is tight, less than a quarter of what `class` may fill is
+    /// Returns whether a socket is worth resetting: the budget is tight, less than a quarter of `policy`'s limit is
     /// free, and the socket has long been stalled with more than half of an equal part among `sockets`.
     fn is_stalled_socket_worth_resetting(
         &self,
         of: SocketMemory,
-        class: ClientClass,
+        policy: ClientPolicy,
         sockets: usize,
         now: Now,
     ) -> bool {
-        let limit = self.limit_for(class);
+        let limit = self.limit_for(policy);
         self.is_over_half_used()
             && self.used > limit - limit / 4
             && of.bytes() > limit / 2 / sockets.max(1)
@@ -126,7 +126,7 @@ impl SocketBudget {
     pub(super) fn must_reset(&self, conn: &Connection, sockets: usize, now: Now) -> bool {
         let is_unprotected = |unanswered| !conn.flags.may_stall || unanswered >= stall_reset_timeout();
         // A Unix socket's output is already with its peer, so a reset would free nothing.
-        self.is_stalled_socket_worth_resetting(conn.socket_use, conn.policy().class(), sockets, now)
+        self.is_stalled_socket_worth_resetting(conn.socket_use, conn.policy(), sockets, now)
             && conn.socket.unacknowledged_time().is_some_and(is_unprotected)
     }
 }
@@ -152,7 +152,7 @@ mod tests {
 
     fn write_within_budget(budget: &mut SocketBudget, socket: &mut SocketMemory, bytes: usize, now: Now) -> usize {
         let taken = bytes
-            .min(budget.writable_bytes_for_socket(*socket, ClientClass::Trusted, now))
+            .min(budget.writable_bytes_for_socket(*socket, ClientPolicy::Trusted, now))
             .min(SOCKET_BYTES_MAX - socket.bytes());
         budget.add_sent_bytes(socket, taken);
         taken
@@ -161,17 +161,17 @@ mod tests {
     #[test]
     fn viewers_that_fill_their_part_of_the_budget_leave_the_next_class_a_full_buffer() {
         let mut budget = SocketBudget { limit: LIMIT, used: 0 };
-        let mut open_socket = |class| {
+        let mut open_socket = |policy| {
             let mut socket = SocketMemory::default();
-            let taken = budget.writable_bytes_for_socket(socket, class, Now(1)).min(SOCKET_BYTES_MAX);
+            let taken = budget.writable_bytes_for_socket(socket, policy, Now(1)).min(SOCKET_BYTES_MAX);
             budget.add_sent_bytes(&mut socket, taken);
             taken
         };
 
-        for (class, next) in
-            [(ClientClass::Anonymous, ClientClass::Limited), (ClientClass::Limited, ClientClass::Trusted)]
+        for (policy, next) in
+            [(ClientPolicy::Anonymous, ClientPolicy::Limited), (ClientPolicy::Limited, ClientPolicy::Trusted)]
         {
-            let taken: Vec<_> = (0..50).map(|_| open_socket(class)).collect();
+            let taken: Vec<_> = (0..50).map(|_| open_socket(policy)).collect();
             assert_eq!(taken.last(), Some(&SOCKET_BYTES_FREE));
             assert_eq!(open_socket(next), SOCKET_BYTES_MAX);
         }
@@ -194,7 +194,7 @@ mod tests {
             let later = Now(1 + RESET_TIME.as_millis() as u64);
             for socket in &mut sockets {
                 socket.set_measured_bytes(socket.bytes() as u32, Now(1));
-                if budget.is_stalled_socket_worth_resetting(*socket, ClientClass::Trusted, count, later) {
+                if budget.is_stalled_socket_worth_resetting(*socket, ClientPolicy::Trusted, count, later) {
                     budget.release_socket(socket);
                 }
             }

@@ -173,7 +173,7 @@ impl SocketScan {
         }
 
         if conn.socket_use.had_progress_at_last_measurement()
-            && budget.writable_bytes_for_socket(conn.socket_use, conn.policy().class(), now) > 0
+            && budget.writable_bytes_for_socket(conn.socket_use, conn.policy(), now) > 0
         {
             conn.flags.awaits_socket_budget = false;
             ConnectionMut { id, conn, lists, resources }.on_writable();

@@ -172,7 +172,7 @@ impl WorkLists {
 
     #[cold]
     pub(super) fn add_with_large_queue(&mut self, id: ConnId, conn: &mut Connection) {
-        if conn.policy().slows_publishers && conn.membership.join(WorkList::Heavy) {
+        if conn.policy().slows_publishers() && conn.membership.join(WorkList::Heavy) {
             self.heavy.push(id);
         }
     }

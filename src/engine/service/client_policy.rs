@@ -1,38 +1,25 @@
 //! The rules that keep one client's connection from costing other clients.
 
-/// What a connection may cost other clients. The default applies to a client without a principal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClientPolicy {
-    /// Whether the connection's write queue may cause backpressure.
-    pub(crate) slows_publishers: bool,
-    /// Whether the connection counts towards the anonymous clients' half of the memory limits.
-    pub(crate) is_anonymous: bool,
-}
-
-impl Default for ClientPolicy {
-    fn default() -> Self {
-        Self { slows_publishers: true, is_anonymous: false }
-    }
-}
-
-/// A client's standing when memory for output is short.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::engine) enum ClientClass {
-    /// A client that may cause backpressure.
+/// What a connection may cost other clients, and its standing when memory is short.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ClientPolicy {
+    /// The connection's write queue may cause backpressure. This also applies to a client without a principal.
+    #[default]
     Trusted,
-    /// A client with a token that causes no backpressure.
+    /// The client has a token, but causes no backpressure.
     Limited,
+    /// The client causes no backpressure, and counts towards the anonymous clients' half of the memory limits.
     Anonymous,
 }
 
 impl ClientPolicy {
-    pub(in crate::engine) const fn class(self) -> ClientClass {
-        if self.is_anonymous {
-            ClientClass::Anonymous
-        } else if self.slows_publishers {
-            ClientClass::Trusted
-        } else {
-            ClientClass::Limited
-        }
+    #[inline]
+    pub(in crate::engine) const fn slows_publishers(self) -> bool {
+        matches!(self, Self::Trusted)
+    }
+
+    #[inline]
+    pub(in crate::engine) const fn is_anonymous(self) -> bool {
+        matches!(self, Self::Anonymous)
     }
 }

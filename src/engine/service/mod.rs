@@ -26,7 +26,6 @@ use crate::base::slab::slab_key;
 pub use backpressure::Group;
 pub(crate) use backpressure::{Admits, GROUPS, UnprocessedBytes};
 pub use callbacks::{Flow, HttpError, LateInput, Message, MovedState, ResponseContext, Service, Verdict, Work};
-pub(in crate::engine) use client_policy::ClientClass;
 pub(crate) use client_policy::ClientPolicy;
 pub(crate) use mail::SendLane;
 pub use mail::{Mail, Post};

@@ -21,9 +21,13 @@ pub(super) fn policy_for_request(principal: &Principal, endpoint: Option<Endpoin
         endpoint,
         Some(Endpoint::Stream | Endpoint::Socket | Endpoint::History | Endpoint::Questions | Endpoint::Viewers)
     );
-    let is_anonymous = principal.is_anonymous();
-    let slows_publishers = !is_anonymous && (!reads_activity || causes_backpressure(principal));
-    ClientPolicy { slows_publishers, is_anonymous }
+    if principal.is_anonymous() {
+        ClientPolicy::Anonymous
+    } else if reads_activity && !causes_backpressure(principal) {
+        ClientPolicy::Limited
+    } else {
+        ClientPolicy::Trusted
+    }
 }
 
 /// Returns whether all publishers are slowed while one of the principal's streams or WebSockets reads too slowly.

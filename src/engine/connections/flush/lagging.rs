@@ -8,7 +8,7 @@ use crate::engine::connection::Connection;
 use crate::engine::connections::Connections;
 use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::connections::work_lists::WorkLists;
-use crate::engine::service::{ClientClass, ConnId};
+use crate::engine::service::{ClientPolicy, ConnId};
 use crate::ops::metrics::{Label as _, LaggingOver};
 
 /// How often the metric of lagging consumers is updated.
@@ -39,7 +39,7 @@ impl Connections {
         }
 
         // Anonymous backlogs are subject to every limit.
-        resources.process.backlogs.may_grow(ClientClass::Anonymous)
+        resources.process.backlogs.may_grow(ClientPolicy::Anonymous)
     }
 }
 
@@ -99,7 +99,7 @@ fn is_lagging(conn: &Connection) -> bool {
 
 fn move_old_output_to_backlog(conn: &mut Connection, resources: &mut CoreResources, age: u64) {
     let before = conn.queue.backlog_bytes();
-    if resources.process.backlogs.may_grow(conn.policy().class())
+    if resources.process.backlogs.may_grow(conn.policy())
         && conn.queue.move_to_backlog(resources.output.delivery_blocks(), age) > 0
     {
         resources.update_backlog_totals(conn, before);

@@ -315,7 +315,7 @@ impl Connections {
         }
 
         resources.socket_budget.measure_socket(&conn.socket, &mut conn.socket_use, now);
-        let capacity = resources.socket_budget.writable_bytes_for_socket(conn.socket_use, conn.policy().class(), now);
+        let capacity = resources.socket_budget.writable_bytes_for_socket(conn.socket_use, conn.policy(), now);
         // A compressed connection gets one small write per visit anyway.
         if capacity >= conn.queue.bytes() || (capacity > 0 && conn.compression.is_some()) {
             return MemoryLimit::NotNeeded;

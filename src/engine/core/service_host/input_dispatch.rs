@@ -291,7 +291,7 @@ impl<S: Service> ServiceHost<S> {
             let is_throttled = conn.flags.throttled;
             if let Some(group) = conn.backpressure_group() {
                 let source =
-                    if conn.policy().is_anonymous { InputSource::Anonymous } else { InputSource::Messages(group) };
+                    if conn.policy().is_anonymous() { InputSource::Anonymous } else { InputSource::Messages(group) };
                 let resources = &mut self.context_mut().resources;
                 resources.input_charges.on_websocket_paused(id, source, message_bytes);
                 if is_throttled {

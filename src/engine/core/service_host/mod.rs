@@ -264,13 +264,13 @@ impl<S: Service> ServiceHost<S> {
     #[cold]
     fn disconnect_costliest_consumers(&mut self) {
         while let Some(excess) = self.context.resources.process.backlogs.excess() {
-            let class = excess.class_to_disconnect();
-            let costliest = self.context.connections.costliest_backlog(class, self.now());
+            let policy = excess.policy_to_disconnect();
+            let costliest = self.context.connections.costliest_backlog(policy, self.now());
             let resources = &self.context.resources;
             let cost = costliest.map_or(0, |backlog| backlog.cost);
             // A core without backlogs must publish that too.
             let is_costliest = resources.process.has_costliest_backlog(resources.core, cost);
-            if costliest.is_none() && class.is_some() {
+            if costliest.is_none() && policy.is_some() {
                 // The core that has such a backlog may be asleep, and may never have published its cost.
                 resources.process.wake_sleeping_cores();
                 resources.next_wakeup.request_no_later_than(self.now().after(Duration::from_millis(1)));
