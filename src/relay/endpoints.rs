@@ -173,6 +173,7 @@ pub(super) fn build_subscription(
         request.target,
         last_event_id,
         SubscriptionLimits::from_limits(&shared.limits),
+        principal,
     )
     .map_err(|refusal| refusal.response(Vec::new()))?;
 

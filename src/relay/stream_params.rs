@@ -18,6 +18,7 @@ use super::cursor::{CURSOR_RULE, CursorStart};
 use super::error::ErrorCode;
 use super::event::{Attribute, Capture, Position, js_coercion};
 use super::filter::{Filter, FilterError};
+use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
 use crate::relay::fanout::consumers::{REASON_SHUTDOWN, SubscriptionSpec, random_retry_ms};
 use crate::relay::fanout::subscription::SubscriptionStart;
@@ -50,6 +51,7 @@ pub(crate) fn parse_subscription(
     target: Target<'_>,
     last_event_id: Option<&[u8]>,
     bounds: SubscriptionLimits,
+    principal: Option<&Principal>,
 ) -> Result<SubscriptionSpec, Refusal<ErrorCode>> {
     let parameter = |name| target.first_query_value_lossy(name).filter(|value| !value.is_empty());
     let filter_text = parameter("filter");
@@ -96,8 +98,8 @@ pub(crate) fn parse_subscription(
         ignores_last_event_id,
         cursor_events,
         warnings,
-        read_limit: None,
-        is_anonymous: false,
+        read_limit: principal.map(Principal::read_limit),
+        is_anonymous: principal.is_some_and(Principal::is_anonymous),
     })
 }
 
@@ -274,7 +276,7 @@ mod tests {
     const TEST_LIMITS: SubscriptionLimits = SubscriptionLimits { filter_scalars_max: 4, from_positions_max: 2 };
 
     fn parse_query(query: &str, last_event_id: Option<&[u8]>) -> Result<SubscriptionSpec, Refusal<ErrorCode>> {
-        parse_subscription(Target { path: "/stream", query }, last_event_id, TEST_LIMITS)
+        parse_subscription(Target { path: "/stream", query }, last_event_id, TEST_LIMITS, None)
     }
 
     fn resume_position(session: &str, epoch: u64, seq: u64) -> ResumePosition {

@@ -131,8 +131,8 @@ impl RequestContext<'_> {
             ignores_last_event_id: false,
             cursor_events: false,
             warnings: QueryWarnings::for_subscribe_frame(object, level.as_deref()),
-            read_limit: None,
-            is_anonymous: false,
+            read_limit: self.principal.map(Principal::read_limit),
+            is_anonymous: self.principal.is_some_and(Principal::is_anonymous),
         };
 
         let not_a_string = || Refusal::new(ErrorCode::InvalidFilter, "prefix: must be a string");

@@ -11,6 +11,7 @@ use crate::relay::filter::Filter;
 use crate::relay::filter::grants::GrantList;
 use crate::relay::query_warnings::QueryWarnings;
 
+/// A subscription before it is registered: what the client asks for, and the client's limits.
 #[derive(Debug)]
 pub(crate) struct SubscriptionSpec {
     pub(crate) filter: Filter,
@@ -25,19 +26,18 @@ pub(crate) struct SubscriptionSpec {
     /// Whether an SSE stream asked for `cursor` events instead of messages with only an id.
     pub(crate) cursor_events: bool,
     pub(crate) warnings: QueryWarnings,
+    /// The rates that limit the replay. `None` for a client without a principal.
     pub(crate) read_limit: Option<ReadLimit>,
     pub(crate) is_anonymous: bool,
 }
 
 impl SubscriptionSpec {
-    /// Applies the client's grants and limits, and the request's `prefix`.
-    pub(crate) fn restricted(self, principal: Option<&Principal>, prefix: Option<&str>) -> Self {
-        let Self { mut filter, mut ceiling, .. } = self;
+    /// Applies the client's grants and the request's `prefix`.
+    pub(crate) fn restricted(mut self, principal: Option<&Principal>, prefix: Option<&str>) -> Self {
         if let Some(readable) = GrantList::for_read_request(principal, prefix) {
-            readable.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
+            readable.restrict_filter_and_ceiling(&mut self.filter, &mut self.ceiling);
         }
-        let is_anonymous = principal.is_some_and(Principal::is_anonymous);
-        Self { filter, ceiling, read_limit: principal.map(Principal::read_limit), is_anonymous, ..self }
+        self
     }
 
     pub(crate) fn uses_cursors(&self) -> bool {
