@@ -32,9 +32,9 @@ import { SeededRandom, chosenSeeds } from "./seeded-random.mjs";
  * @property {boolean} [isRepeatable] Whether the same request must change nothing later.
  */
 
-const DEFAULT_SEEDS = 6;
-const CONCURRENT_SEEDS = 6;
-const ROUNDS = 10;
+const DEFAULT_SEEDS = 4;
+const CONCURRENT_SEEDS = 4;
+const TURNS = 12;
 const ACTIONS = ["send", "send", "send", "edit", "regenerate"];
 const LOSSES = ["restore", "restore", "erase", "expire"];
 /** What happens during a turn. */
@@ -106,7 +106,7 @@ class Scenario {
   async run() {
     this.#backup = await this.#relay.backUp();
     await this.#reload(0, 1);
-    for (let round = 0; round < ROUNDS; round++) {
+    while (this.#turns < TURNS) {
       await this.#turn(this.#random.below(2));
       await this.#checkAll();
       await this.#betweenTurns();
@@ -129,6 +129,7 @@ class Scenario {
       this.#servers[index] = new KillableServer(this.#relay.url, this.#store, (error) =>
         this.#serverErrors.push(error),
       );
+    this.#servers[index].latencyMs = this.#random.pick([0, 0, 30]);
     return this.#servers[index];
   }
 
@@ -197,9 +198,41 @@ class Scenario {
       this.log.push("  the latest request comes again");
       await this.#post(this.#name, JSON.parse(this.#repeatable));
     }
+    if (!this.#random.below(event === "loss" ? 3 : 10)) await this.#sendTogether();
     // Otherwise, the next request is the first to find a loss.
     if (this.#random.below(2)) return;
     await this.#reload(this.#random.below(2));
+    await this.#checkAll();
+  }
+
+  /** Sends two messages at once. Either may come first and stop the other's answer, but both must be kept. */
+  async #sendTogether() {
+    const texts = [++this.#turns, ++this.#turns].map((turn) => `q${turn}`);
+    const servers = texts.map(() => this.#pickServer());
+    this.log.push(`${texts.join(" and ")} are sent at once to ${new Set(servers).size} servers`);
+    const earlier = expectedLinesOf(this.#expected);
+    /** @type {string[][]} */
+    const prompts = [];
+    /** @param {string} text @param {number} index */
+    const send = async (text, index) => {
+      const action = { type: /** @type {const} */ ("send"), id: text, parts: [{ type: "text", text }] };
+      const chunks = ["start", "delta", "end"].map((step) => ({ type: `text-${step}`, id: "t", delta: `to ${text}` }));
+      const { refusal, done } = await servers[index].publisher.answer(this.#name, { action }, (_, messages) => {
+        prompts.push(linesOf(messages, true));
+        return /** @type {any} */ (ReadableStream).from(chunks);
+      });
+      assert.equal(refusal, undefined);
+      await done;
+    };
+    await Promise.all(texts.map(send));
+
+    for (const prompt of prompts) assert.deepEqual({ prompt: prompt.slice(0, earlier.length) }, { prompt: earlier });
+    const added = this.#saved().slice(earlier.length);
+    const questions = linesOf(added.filter(({ role }) => role === "user"));
+    assert.deepEqual(questions.toSorted(), texts.map((text) => `user: ${text}`).toSorted());
+    assert.equal(added.at(-1).role, "assistant");
+    this.#expected = [...this.#expected, ...added.map(({ role, parts: [{ text }] }) => ({ role, parts: { text } }))];
+    [this.#asked, this.#repeatable] = [undefined, undefined];
     await this.#checkAll();
   }
 

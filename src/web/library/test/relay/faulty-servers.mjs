@@ -7,7 +7,7 @@ import { promisify } from "node:util";
 import { RelayClient } from "aep-relay-client";
 import { ChatPublisher } from "aep-relay-client/publisher";
 import { readUIMessageStream } from "ai";
-import { GRANTS, RELAY_BINARY, jwt, scratch, startRelay, until } from "../harness.mjs";
+import { GRANTS, RELAY_BINARY, jwt, scratch, sleep, startRelay, until } from "../harness.mjs";
 
 const TOKEN = jwt("backend", { ...GRANTS.backend, command: GRANTS.page.command, erase: [{ session: "acme/*" }] });
 const HEADERS = { authorization: `Bearer ${TOKEN}`, "content-type": "application/x-ndjson" };
@@ -23,6 +23,8 @@ export class KillableServer {
   backdates = false;
   /** Gets each moment at which the server is about to publish, is about to save, or has saved. @type {(moment: "event" | "save" | "saved") => void} */
   onWrite = () => {};
+  /** Delays the result of each `load`, and the write of each `save`. That makes conflicts likely. */
+  latencyMs = 0;
   isDead = false;
   /** @type {Set<WebSocket>} */
   #sockets = new Set();
@@ -40,8 +42,13 @@ export class KillableServer {
       WebSocket: this.#socketClass(),
       onError: (error) => this.isDead || onError(error),
       store: {
-        load: async (name) => (this.isDead ? never() : store.load(name)),
+        load: async (name) => {
+          const record = store.load(name);
+          await sleep(this.latencyMs);
+          return this.isDead ? never() : record;
+        },
         save: async (name, record) => {
+          await sleep(this.latencyMs);
           if (!this.#survives("save")) return never();
           const isSaved = store.save(name, record);
           return this.#survives("saved") ? isSaved : never();
