@@ -25,8 +25,8 @@ fn publish(relay: &Relay, batches: Range<u64>, sessions: u64) {
     let padding = incompressible_text(0, 10_000);
     for batch in batches {
         let session = format!("s{}", batch % sessions);
-        let events = (0..10).map(|index| event(&session, 10 * batch + index).string_field("pad", &padding).build());
-        relay.publish(&events.collect::<Vec<_>>());
+        let seqs = 10 * batch..10 * batch + 10;
+        relay.publish(&Vec::from_iter(seqs.map(|seq| event(&session, seq).string_field("pad", &padding).build())));
     }
 }
 
@@ -91,35 +91,85 @@ fn a_full_snapshot_opens_whole_on_more_cores() {
     assert_eq!(startup_line(&relay, "does not fit"), None);
 }
 
-#[test]
-fn a_full_snapshot_of_compressed_events_opens_whole_on_other_cores_and_in_a_history() {
+/// Fills 1 MiB of buffers with sessions of 200 events from `build`, and checks that restarts lose none of those kept.
+/// Returns the size of the snapshot divided by that of the buffers.
+fn restart_with_full_buffers(events_max: u64, build: impl Fn(&str, u64) -> String) -> f64 {
     const BUDGET: u64 = 1 << 20;
-    let settings = format!("AEP_MAX_BODY=32KiB AEP_BUFFER_BYTES={BUDGET}");
+    let snapshot = SnapshotFile::new("compressed");
+    let data_dir = snapshot.path().with_file_name("data");
+    let settings = format!("AEP_MAX_BODY=32KiB AEP_BUFFER_BYTES={BUDGET} AEP_BUFFER={events_max}");
     let replay = |relay: &Relay| Sse::replay(relay, &[("from", "all")]);
 
-    // In the second case, each session begins with events that make compression pause.
-    for incompressible_batches in [0, 1] {
-        let snapshot = SnapshotFile::new("compressed");
-        let mut relay = start(&snapshot, &format!("{settings} AEP_CORES=1"));
-        for batch in 0..300 {
-            let events = (10 * batch..10 * batch + 10).map(|seq| {
-                let is_random = batch % 20 < incompressible_batches;
-                let padding = if is_random { incompressible_text(seq, 1500) } else { "x".repeat(1500) };
-                event(&format!("s{}", batch / 20), seq).string_field("pad", &padding).build()
-            });
-            relay.publish(&events.collect::<Vec<_>>());
+    let mut relay = start(&snapshot, &format!("{settings} AEP_CORES=1"));
+    for session in (0..).map(|number| format!("s{number}")) {
+        for first in (0..200).step_by(10) {
+            relay.publish(&Vec::from_iter((first..first + 10).map(|seq| build(&session, seq))));
         }
-        assert!(relay.metric_sum("sessions_evicted", "bytes") > 0);
-        let saved = replay(&relay);
-
-        for change in ["AEP_CORES=8", "AEP_CORES=3", "AEP_HISTORY=on"] {
-            assert!(relay.terminate().success());
-            assert!((BUDGET * 3 / 2..8 * BUDGET).contains(&fs::metadata(snapshot.path()).unwrap().len()));
-            relay = start(&snapshot, &format!("{settings} {change}"));
-
-            assert!(replay(&relay) == saved, "{change}");
+        if relay.metric_sum("sessions_evicted", "bytes") > 0 {
+            break;
         }
     }
+    let saved = replay(&relay);
+
+    let mut file_bytes = 0;
+    let history = format!("AEP_HISTORY=on AEP_DATA_DIR={}", data_dir.display());
+    for change in ["AEP_CORES=1", "AEP_CORES=8", "AEP_CORES=3", &history] {
+        assert!(relay.terminate().success());
+        file_bytes = fs::metadata(snapshot.path()).unwrap().len();
+        relay = start(&snapshot, &format!("{settings} {change}"));
+        assert!(replay(&relay) == saved, "{change}");
+    }
+    file_bytes as f64 / BUDGET as f64
+}
+
+fn padded_event(session: &str, seq: u64, padding: &str) -> String {
+    event(session, seq).string_field("pad", padding).build()
+}
+
+#[test]
+fn a_full_snapshot_of_repetitive_events_opens_whole_and_has_at_most_eight_times_the_budget() {
+    let ratio = restart_with_full_buffers(200, |session, seq| padded_event(session, seq, &"x".repeat(3000)));
+
+    assert!((4.0..8.0).contains(&ratio), "{ratio}");
+}
+
+#[test]
+fn a_full_snapshot_opens_whole_if_its_sessions_begin_with_events_that_do_not_compress() {
+    // The writer's pause of compression ends with those events. One that began at the first kept event would not.
+    restart_with_full_buffers(186, |session, seq| {
+        padded_event(session, seq, &if seq < 20 { incompressible_text(seq, 1800) } else { "x".repeat(1800) })
+    });
+}
+
+#[test]
+fn a_full_snapshot_opens_whole_if_only_the_writers_blocks_keep_similar_events_together() {
+    // Each pair of events fills a block, and the first kept event is the second of its pair.
+    restart_with_full_buffers(61, |session, seq| padded_event(session, seq, &incompressible_text(seq / 2, 1700)));
+}
+
+#[test]
+fn a_full_snapshot_opens_whole_after_scattered_evictions() {
+    // The events of epoch 1 outlive their neighbours, and are moved to other blocks.
+    for period in [3, 8] {
+        restart_with_full_buffers(70, |session, seq| {
+            let padding = incompressible_text(seq / 4, 600);
+            event(session, seq).epoch(u64::from(seq % period == 0)).string_field("pad", &padding).build()
+        });
+    }
+}
+
+#[test]
+fn a_snapshot_of_0_11_0_opens_whole_and_is_compressed() {
+    const FILE: &str = include_str!("snapshot-0.11.0.txt");
+    let events = Vec::from_iter(FILE.lines().filter(|line| line.starts_with(r#"{"aep":"#)).map(str::to_owned));
+    let snapshot = SnapshotFile::new("released");
+    fs::write(snapshot.path(), FILE).unwrap();
+
+    let mut relay = start(&snapshot, "");
+
+    Sse::subscribe(&relay, &[("from", "all")]).expect_events(&events);
+    assert!(relay.terminate().success());
+    assert!(fs::read_to_string(snapshot.path()).unwrap().contains(r#""blocks":[0,"#));
 }
 
 #[test]

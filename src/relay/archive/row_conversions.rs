@@ -26,7 +26,7 @@ pub(super) fn to_scan_item(place: IndexEntry, text: StoredText<'_>) -> ScanItem<
                 arrival: place.arrival,
                 outline,
                 raw,
-                decompressed_bytes: 0,
+                read_bytes: raw.len(),
             })
         }
         StoredText::Erased => ScanItem::Skipped(to_buffer_key(place.key()), 1),

@@ -4,10 +4,10 @@ use std::ops::ControlFlow;
 use std::sync::LazyLock;
 
 use super::*;
-use crate::base::segment_pool::{CHUNK_BYTES, PoolBudget};
+use crate::base::segment_pool::{CHUNK_BYTES, PoolBudget, SegmentClass};
 
 /// Returns up to 1 MiB of pseudorandom bytes, which depend on `seed`.
-pub(super) fn noise(seed: u64, len: usize) -> &'static [u8] {
+pub(in crate::relay) fn noise(seed: u64, len: usize) -> &'static [u8] {
     const STARTS: usize = 4 << 20;
     static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         let mut state = 1_u64;
@@ -40,7 +40,7 @@ fn event_bytes(arrival: u64, random: usize) -> Vec<u8> {
 impl Session {
     fn new(capacity: usize) -> Self {
         let pool = SegmentPool::new(PoolBudget::new(capacity));
-        Self { pool, buffer: SessionBuffer::default(), cache: BlockCache::default(), random_bytes: Vec::new() }
+        Self { pool, buffer: SessionBuffer::default(), cache: BlockCache::new(0), random_bytes: Vec::new() }
     }
 
     fn with_events(count: usize, random: usize) -> Self {
@@ -68,7 +68,7 @@ impl Session {
         let mut decompressed = 0;
         _ = self.buffer.scan_events(&self.pool, self.cache.reader(0), order, arrived_until, &mut |stored| {
             assert!(stored.raw == event_bytes(stored.arrival, self.random_bytes[stored.arrival as usize - 1]));
-            decompressed += stored.decompressed_bytes;
+            decompressed += stored.read_bytes;
             count -= 1;
             if count == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
@@ -105,11 +105,60 @@ fn compression_pauses_for_incompressible_events_and_resumes_afterwards() {
     let mut session = Session::with_events(10_000, EVENT_BYTES);
     let held = session.buffer.log.held_bytes();
 
-    assert!(held < 10_000 * EVENT_BYTES * 104 / 100, "{held}");
-    assert!(session.read_all() < 10_000 * EVENT_BYTES / 50);
+    // Only the attempts between pauses leave blocks of several events.
+    assert!(session.buffer.block_starts().count() > 9900);
+    assert_eq!(session.read_all(), 0);
 
     (0..10_000).for_each(|_| session.admit(0, TYPICAL, usize::MAX).unwrap());
     assert!(session.buffer.log.held_bytes() - held < 10_000 * EVENT_BYTES / 2);
+    session.read_all();
+}
+
+/// Returns the memory that version 0.11.0 needed for `count` events of `len` bytes, up to 16 KiB.
+fn bytes_without_compression(count: usize, len: usize) -> usize {
+    let (mut held, mut free) = (0, 0);
+    for _ in 0..count {
+        if free < len + 8 {
+            let mut sizes = SegmentClass::ALL.map(SegmentClass::bytes).into_iter();
+            free = sizes.find(|size| *size >= len + 8 && held < 4 * size).unwrap_or(CHUNK_BYTES);
+            held += free;
+        }
+        free -= len + 8;
+    }
+    held + count.next_power_of_two().max(4) * 130
+}
+
+#[test]
+fn incompressible_events_take_at_most_a_twentieth_more_than_without_compression() {
+    // The session's own memory, as in `directory/mod.rs`.
+    const SESSION_BYTES: usize = 1200;
+    let mut worst = Vec::new();
+
+    for len in [150, 300, 500, 1000, 1500, 2040, 3000, 4000, 5000, 8000, 10_000, 16_000] {
+        let Session { mut pool, mut buffer, .. } = Session::new(64 << 20);
+        let mut ratios = Vec::new();
+        for arrival in 1..=1000 {
+            let raw = noise(arrival, len);
+            let event = NewEvent { raw, position: None, fingerprint: arrival.into(), arrival, outline: Outline::NONE };
+            buffer.admit(&mut pool, &event, usize::MAX).unwrap();
+
+            let before = SESSION_BYTES + bytes_without_compression(buffer.len(), len);
+            ratios.push(((SESSION_BYTES + buffer.held_bytes()) * 100 / before, len, arrival));
+        }
+        worst.extend(ratios.into_iter().filter(|(percent, ..)| *percent >= 105));
+    }
+
+    assert_eq!(worst, []);
+}
+
+#[test]
+fn a_rare_incompressible_event_does_not_pause_compression() {
+    let mut session = Session::new(64 << 20);
+    for number in 0..2000 {
+        session.admit(0, if number % 100 < 8 { EVENT_BYTES } else { TYPICAL }, usize::MAX).unwrap();
+    }
+
+    assert!(session.buffer.block_starts().count() <= 2000 / 8);
     session.read_all();
 }
 
@@ -151,6 +200,26 @@ fn a_session_that_fills_the_pool_stays_compressed_despite_a_long_lived_event() {
 }
 
 #[test]
+fn scattered_survivors_release_the_memory_of_a_full_pool_to_new_events() {
+    for random in [TYPICAL, EVENT_BYTES] {
+        let mut session = Session::new(16 * CHUNK_BYTES);
+        let mut counts = Vec::new();
+        // One event in eight outlives all others.
+        for number in 0..12_000 {
+            while session.admit(u64::from(number % 8 == 0), random, usize::MAX).is_err() {
+                assert!(session.buffer.trim_lowest(&mut session.pool, EVENT_BYTES) > 0);
+            }
+            counts.push(session.buffer.len());
+        }
+
+        // Without compaction, each survivor would keep its whole block or segment.
+        let [first, last] = [&counts[..5000], &counts[9000..]].map(|counts| *counts.iter().max().unwrap());
+        assert!(last > first / 2, "{random}: {first} events at first, then {last}");
+        session.read_all();
+    }
+}
+
+#[test]
 fn repeated_reads_of_the_newest_events_decompress_them_once() {
     let session = Session::with_events(5000, TYPICAL);
 
@@ -159,8 +228,27 @@ fn repeated_reads_of_the_newest_events_decompress_them_once() {
     assert_eq!(session.read(ScanOrder::ArrivedAfter(4950), u64::MAX, 50), 0);
     assert_eq!(session.read(ScanOrder::Before(None), u64::MAX, 50), 0);
 
-    session.read_all();
-    assert!(session.read_all() > 4900 * EVENT_BYTES, "the cache must be far smaller than this session");
+    // A whole replay decompresses each block once, and leaves the newest ones in the cache.
+    assert!((4900 * EVENT_BYTES..5100 * EVENT_BYTES).contains(&session.read_all()));
+    assert!(session.read(ScanOrder::Before(None), u64::MAX, 50) <= 4 << 10);
+}
+
+#[test]
+fn reading_many_sessions_in_turn_decompresses_most_blocks_once() {
+    const SESSIONS: u64 = 500;
+    let session = Session::with_events(100, TYPICAL);
+    let cache = BlockCache::new(1 << 30);
+
+    let mut decompressed = 0;
+    for (after, buffer_id) in (0..100).flat_map(|after| (0..SESSIONS).map(move |id| (after, id))) {
+        let (reader, order) = (cache.reader(buffer_id), ScanOrder::ArrivedAfter(after));
+        _ = session.buffer.scan_events(&session.pool, reader, order, u64::MAX, &mut |stored| {
+            decompressed += stored.read_bytes;
+            ControlFlow::Break(())
+        });
+    }
+
+    assert!(decompressed < SESSIONS as usize * 100 * EVENT_BYTES * 11 / 10, "{decompressed}");
 }
 
 #[test]
@@ -174,7 +262,7 @@ fn skipped_events_are_not_decompressed() {
 #[test]
 fn a_buffer_that_was_emptied_does_not_serve_its_cached_blocks() {
     let mut session = Session::with_events(100, TYPICAL);
-    session.read_all();
+    session.read(ScanOrder::Before(None), u64::MAX, usize::MAX);
     session.buffer.trim_lowest(&mut session.pool, usize::MAX);
 
     (0..100).for_each(|_| session.admit(0, TYPICAL, usize::MAX).unwrap());

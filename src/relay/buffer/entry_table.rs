@@ -2,13 +2,16 @@
 //!
 //! The indexes hold 4-byte entry ids. An entry keeps its id, so records in the log can refer to it.
 //!
+//! Most sessions have neither late events nor duplicates. `order` is then sorted by arrival too, so `arrivals` is only
+//! created for the first of them.
+//!
 //! Each table's capacity is charged to the pool before it grows; only growth can fail. The tables are freed when the
 //! session becomes empty and never shrink otherwise, so the session's event limit determines their maximum size.
 //!
 //! Invariants:
 //! - `order` lists exactly the live entries, ascending by [`EventSortKey`].
 //! - `arrivals` is ascending. An item is *current* if its number is that of its entry or of that entry's latest
-//!   duplicate, and *stale* otherwise. Both numbers of a live entry have an item, unless 0.
+//!   duplicate, and *stale* otherwise. If the table exists, both numbers of a live entry have an item, unless 0.
 //! - The first item of `arrivals` is current.
 //! - `order.len() ≤ capacity`, `arrivals.len() ≤ arrivals_capacity`.
 
@@ -16,9 +19,10 @@ use std::collections::VecDeque;
 
 use super::charged_slab::next_capacity;
 use super::entry::Entry;
-use super::fingerprints::{BUCKET_BYTES, Fingerprints, bucket_count_for};
+use super::fingerprints::{BUCKET_BYTES, ENTRIES_MAX, Fingerprints, bucket_count_for};
 use super::watermarks::EventSortKey;
 use crate::base::segment_pool::{PoolFull, SegmentPool};
+use crate::relay::event::Position;
 
 /// The size of an entry and its slot in `order`.
 const ENTRY_BYTES: usize = size_of::<Entry>() + size_of::<u32>();
@@ -44,6 +48,7 @@ pub(super) struct EntryTable {
     arrivals: VecDeque<Arrival>,
     fingerprints: Fingerprints,
     capacity: usize,
+    /// 0 until `arrivals` exists.
     arrivals_capacity: usize,
     /// The arrival number of the latest entry that was sorted before an earlier one, or 0.
     reordered: u64,
@@ -97,9 +102,15 @@ impl EntryTable {
 
     /// Returns the current arrivals above `after` in ascending order, including duplicates.
     pub(super) fn arrivals_after(&self, after: u64) -> impl Iterator<Item = (u64, &Entry)> {
-        let start = self.arrivals.partition_point(|arrival| arrival.number <= after);
-        let since = self.arrivals.range(start..);
-        since.filter(|&&arrival| self.is_current(arrival)).map(|a| (a.number, self.entry(a.id)))
+        let by_key = self.order.range(if self.has_arrivals() {
+            0..0
+        } else {
+            self.order.partition_point(|&id| self.entry(id).arrival <= after)..self.order.len()
+        });
+        let listed = self.arrivals.range(self.arrivals.partition_point(|arrival| arrival.number <= after)..);
+
+        let by_key = by_key.map(|&id| self.entry(id)).map(|entry| (entry.arrival, entry));
+        by_key.chain(listed.filter(|&&arrival| self.is_current(arrival)).map(|a| (a.number, self.entry(a.id))))
     }
 
     /// Returns the entries whose first arrival is in `(after, until]`, in order of arrival.
@@ -113,12 +124,16 @@ impl EntryTable {
         self.arrivals.front().is_none_or(|first| first.number >= self.reordered)
     }
 
-    /// Reserves capacity for one more entry and its arrival. The capacity grows in steps, up to `entries_max`.
-    pub(super) fn reserve_entry(&mut self, pool: &mut SegmentPool, entries_max: usize) -> Result<(), PoolFull> {
+    /// Reserves capacity for one more entry, which has this placement. The capacity grows in steps, up to `entries_max`.
+    pub(super) fn reserve_entry(
+        &mut self,
+        pool: &mut SegmentPool,
+        placement: Option<Position>,
+        entries_max: usize,
+    ) -> Result<(), PoolFull> {
         if self.order.len() == self.capacity {
             let capacity = next_capacity(self.capacity).min(entries_max).max(self.capacity + 1);
-            // Ids have 32 bits, and `u32::MAX` marks an empty bucket.
-            if capacity >= u32::MAX as usize {
+            if capacity > ENTRIES_MAX {
                 return Err(PoolFull);
             }
             pool.charge(table_bytes(capacity) - table_bytes(self.capacity))?;
@@ -126,11 +141,16 @@ impl EntryTable {
             self.entries.reserve_exact(more);
             self.order.reserve_exact(capacity - self.order.len());
             if bucket_count_for(capacity) != bucket_count_for(self.capacity) || self.capacity == 0 {
-                self.fingerprints.rehash(bucket_count_for(capacity));
+                self.fingerprints = Fingerprints::with_buckets(bucket_count_for(capacity));
+                for &id in &self.order {
+                    self.fingerprints.insert(self.entries[id as usize].fingerprint(), id);
+                }
             }
             self.capacity = capacity;
         }
-        self.reserve_arrival(pool)
+
+        let is_late = || self.highest_entry().is_some_and(|highest| placement < highest.placement());
+        if self.has_arrivals() || is_late() { self.reserve_arrival(pool) } else { Ok(()) }
     }
 
     /// Reserves capacity for the arrival of a duplicate.
@@ -150,6 +170,9 @@ impl EntryTable {
         if self.arrivals.len() < self.arrivals_capacity {
             return Ok(());
         }
+        if !self.has_arrivals() {
+            return self.create_arrivals(pool);
+        }
 
         // Every entry has a current item, so only further items can be stale. The scan loads every entry.
         if self.arrivals.len() > self.order.len() {
@@ -158,12 +181,28 @@ impl EntryTable {
             self.arrivals = arrivals;
         }
 
-        if self.arrivals.len() * 4 > self.arrivals_capacity * 3 || self.arrivals_capacity == 0 {
+        if self.arrivals.len() * 4 > self.arrivals_capacity * 3 {
             let capacity = next_capacity(self.arrivals_capacity);
             pool.charge((capacity - self.arrivals_capacity) * ARRIVAL_BYTES)?;
             self.arrivals.reserve_exact(capacity - self.arrivals.len());
             self.arrivals_capacity = capacity;
         }
+        Ok(())
+    }
+
+    fn has_arrivals(&self) -> bool {
+        self.arrivals_capacity > 0
+    }
+
+    /// Lists the arrivals of all entries, with capacity for one more.
+    #[cold]
+    fn create_arrivals(&mut self, pool: &mut SegmentPool) -> Result<(), PoolFull> {
+        let capacity = next_capacity(self.order.len());
+        pool.charge(capacity * ARRIVAL_BYTES)?;
+
+        let mut arrivals = VecDeque::with_capacity(capacity);
+        arrivals.extend(self.order.iter().map(|&id| Arrival { number: self.entry(id).arrival, id }));
+        (self.arrivals, self.arrivals_capacity) = (arrivals, capacity);
         Ok(())
     }
 
@@ -180,9 +219,11 @@ impl EntryTable {
     pub(super) fn insert(&mut self, entry: Entry) {
         let id = self.next_entry_id();
         let key = entry.sort_key();
-        debug_assert!(self.arrivals.back().is_none_or(|last| last.number < entry.arrival), "arrivals out of order");
+        debug_assert!(self.arrivals_after(entry.arrival - 1).next().is_none(), "arrivals out of order");
         self.fingerprints.insert(entry.fingerprint(), id);
-        self.arrivals.push_back(Arrival { number: entry.arrival, id });
+        if self.has_arrivals() {
+            self.arrivals.push_back(Arrival { number: entry.arrival, id });
+        }
         if let Some(vacant) = self.entries.get_mut(id as usize) {
             self.vacant = std::mem::replace(vacant, entry).next_vacant();
         } else {
@@ -213,7 +254,7 @@ impl EntryTable {
         if let Some(duplicate_arrival) = self.duplicate_arrivals.get_mut(id as usize) {
             *duplicate_arrival = 0;
         }
-        self.fingerprints.remove(entry.fingerprint(), id);
+        self.fingerprints.remove(entry.fingerprint(), id, |other| self.entries[other as usize].fingerprint());
         self.drop_stale_arrivals();
         Some(entry)
     }
@@ -253,6 +294,7 @@ impl EntryTable {
         assert_eq!(self.fingerprints.len(), self.order.len());
         assert!(self.order.iter().is_sorted_by(|&&a, &&b| self.entry(a).sort_key() < self.entry(b).sort_key()));
         assert!(self.arrivals.iter().is_sorted_by(|a, b| a.number < b.number));
+        assert!(self.has_arrivals() || self.order.iter().is_sorted_by_key(|&id| self.entry(id).arrival));
         assert!(self.arrivals.front().is_none_or(|&first| self.is_current(first)));
         for &id in &self.order {
             let entry = self.entry(id);
@@ -260,7 +302,7 @@ impl EntryTable {
             assert_eq!(self.find_by_fingerprint(entry.fingerprint()), Some(id));
             let numbers = [entry.arrival, self.duplicate_arrival(id)];
             let items = self.arrivals.iter().filter(|a| a.id == id && numbers.contains(&{ a.number })).count();
-            assert_eq!(items, 1 + usize::from(self.duplicate_arrival(id) > 0));
+            assert_eq!(items, usize::from(self.has_arrivals()) + usize::from(self.duplicate_arrival(id) > 0));
         }
     }
 }

@@ -1,7 +1,14 @@
 //! An open-addressing hash table from event fingerprints to entry ids, for deduplication.
 //!
-//! A bucket holds 32 bits of the fingerprint and an id; the caller compares the full fingerprint. Fingerprints must be
-//! keyed hashes, so that clients cannot cause collisions. The table uses linear probing with backward-shift deletion.
+//! Fingerprints must be keyed hashes, so that clients cannot cause collisions. The table uses linear probing with
+//! backward-shift deletion. With 2ᵏ buckets, the low k bits of a fingerprint select its *home* bucket. A bucket has
+//! 32 bits:
+//!
+//! | Bits | Content |
+//! |---|---|
+//! | Below k | The entry's id |
+//! | k to 27 | The *tag*: the same bits of the fingerprint, which reject most mismatches. The caller compares all 128. |
+//! | 28 to 31 | The distance from the home bucket, up to 15, so that a deletion seldom loads other entries |
 //!
 //! `hashbrown` does not fit: a full session removes one entry per insertion, and the resulting tombstones make its
 //! table grow. This table grows only after the caller has charged the memory budget.
@@ -9,20 +16,20 @@
 //! Invariants: the number of buckets is 0, or a power of two greater than the number of entries. No bucket between an
 //! entry's home bucket and its actual one is empty.
 
-/// The id of an empty bucket. `EntryTable::reserve_entry` keeps real ids below it.
+/// An empty bucket. Ids are below three quarters of the number of buckets, so no other has all of its low bits set.
 const EMPTY: u32 = u32::MAX;
+const DISTANCE_SHIFT: u32 = 28;
+/// This distance stands for all longer ones too.
+const DISTANCE_MAX: usize = 15;
+const TAG_AND_ID_MASK: u32 = (1 << DISTANCE_SHIFT) - 1;
 
-pub(super) const BUCKET_BYTES: usize = size_of::<FingerprintBucket>();
-
-#[derive(Debug, Clone, Copy)]
-struct FingerprintBucket {
-    tag: u32,
-    id: u32,
-}
+/// The most entries, at which ids take all bits of the tag.
+pub(super) const ENTRIES_MAX: usize = (1 << DISTANCE_SHIFT) / 4 * 3;
+pub(super) const BUCKET_BYTES: usize = size_of::<u32>();
 
 #[derive(Debug, Default)]
 pub(super) struct Fingerprints {
-    buckets: Box<[FingerprintBucket]>,
+    buckets: Box<[u32]>,
 }
 
 /// Returns the number of buckets that keeps the load factor at or below 3/4.
@@ -31,80 +38,77 @@ pub(super) fn bucket_count_for(entries: usize) -> usize {
 }
 
 impl Fingerprints {
-    /// Resizes the table. `buckets` must be a power of two.
-    pub(super) fn rehash(&mut self, buckets: usize) {
+    /// Creates an empty table. `buckets` must be a result of [`bucket_count_for`].
+    pub(super) fn with_buckets(buckets: usize) -> Self {
         debug_assert!(buckets.is_power_of_two());
-        let empty = vec![FingerprintBucket { tag: 0, id: EMPTY }; buckets].into_boxed_slice();
-        for bucket in std::mem::replace(&mut self.buckets, empty) {
-            if bucket.id != EMPTY {
-                self.insert_in_first_free_bucket(bucket);
-            }
-        }
+        Self { buckets: vec![EMPTY; buckets].into_boxed_slice() }
     }
 
     /// Returns the first id whose tag matches `fingerprint` and for which `is_match` is true.
     pub(super) fn find(&self, fingerprint: u128, is_match: impl Fn(u32) -> bool) -> Option<u32> {
-        let tag = truncate_fingerprint(fingerprint);
-        self.probe_occupied_buckets(tag)
-            .find(|&at| self.buckets[at].tag == tag && is_match(self.buckets[at].id))
-            .map(|at| self.buckets[at].id)
+        let tag = self.tag(fingerprint as u32);
+        let buckets = self.probe_occupied_buckets(fingerprint).map(|at| self.buckets[at]);
+        buckets.filter(|&bucket| self.tag(bucket) == tag).map(|bucket| self.id(bucket)).find(|&id| is_match(id))
     }
 
     /// Loads the buckets of `fingerprints` into the CPU cache. The loads are independent, so their misses overlap.
     #[inline]
     pub(super) fn prefetch(&self, fingerprints: impl Iterator<Item = u128>) {
-        let buckets = fingerprints
-            .filter_map(|fingerprint| self.buckets.get(self.home_bucket(truncate_fingerprint(fingerprint))));
-        std::hint::black_box(buckets.fold(0, |sum, bucket| sum ^ bucket.id));
+        let buckets = fingerprints.filter_map(|fingerprint| self.buckets.get(self.home_bucket(fingerprint)));
+        std::hint::black_box(buckets.fold(0, |sum, bucket| sum ^ bucket));
     }
 
     /// Adds a new entry. The table must have an empty bucket.
     pub(super) fn insert(&mut self, fingerprint: u128, id: u32) {
-        self.insert_in_first_free_bucket(FingerprintBucket { tag: truncate_fingerprint(fingerprint), id });
+        let distance = self.probe_occupied_buckets(fingerprint).count();
+        let at = (self.home_bucket(fingerprint) + distance) & self.bucket_index_mask();
+        self.buckets[at] = with_distance(self.tag(fingerprint as u32) | id, distance);
     }
 
-    pub(super) fn remove(&mut self, fingerprint: u128, id: u32) {
-        let Some(mut hole) =
-            self.probe_occupied_buckets(truncate_fingerprint(fingerprint)).find(|&at| self.buckets[at].id == id)
+    /// Removes an entry. `fingerprint_of` must return the fingerprints of the other ids.
+    pub(super) fn remove(&mut self, fingerprint: u128, id: u32, fingerprint_of: impl Fn(u32) -> u128) {
+        let Some(mut hole) = self.probe_occupied_buckets(fingerprint).find(|&at| self.id(self.buckets[at]) == id)
         else {
             debug_assert!(false, "the entry's fingerprint is not in the table");
             return;
         };
-        let mut next = self.next_bucket(hole);
-        while self.buckets[next].id != EMPTY {
+
+        let mask = self.bucket_index_mask();
+        let mut next = (hole + 1) & mask;
+        while self.buckets[next] != EMPTY {
+            let bucket = self.buckets[next];
+            let from_home = match (bucket >> DISTANCE_SHIFT) as usize {
+                DISTANCE_MAX => next.wrapping_sub(self.home_bucket(fingerprint_of(self.id(bucket)))) & mask,
+                distance => distance,
+            };
             // The entry can fill the hole unless its home bucket is after the hole.
-            let from_home = next.wrapping_sub(self.home_bucket(self.buckets[next].tag)) & self.bucket_index_mask();
-            let from_hole = next.wrapping_sub(hole) & self.bucket_index_mask();
-            if from_home >= from_hole {
-                self.buckets[hole] = self.buckets[next];
+            if let Some(distance) = from_home.checked_sub(next.wrapping_sub(hole) & mask) {
+                self.buckets[hole] = with_distance(bucket, distance);
                 hole = next;
             }
-            next = self.next_bucket(next);
+            next = (next + 1) & mask;
         }
-        self.buckets[hole].id = EMPTY;
+        self.buckets[hole] = EMPTY;
     }
 
-    /// Returns the occupied buckets from the tag's home bucket up to the first empty one.
-    fn probe_occupied_buckets(&self, tag: u32) -> impl Iterator<Item = usize> {
-        let home = self.home_bucket(tag);
+    /// Returns the occupied buckets from the fingerprint's home bucket up to the first empty one.
+    fn probe_occupied_buckets(&self, fingerprint: u128) -> impl Iterator<Item = usize> {
+        let home = self.home_bucket(fingerprint);
         let all = (0..self.buckets.len()).map(move |distance| home.wrapping_add(distance) & self.bucket_index_mask());
-        all.take_while(|&at| self.buckets[at].id != EMPTY)
+        all.take_while(|&at| self.buckets[at] != EMPTY)
     }
 
-    fn insert_in_first_free_bucket(&mut self, bucket: FingerprintBucket) {
-        let mut at = self.home_bucket(bucket.tag);
-        while self.buckets[at].id != EMPTY {
-            at = self.next_bucket(at);
-        }
-        self.buckets[at] = bucket;
+    fn home_bucket(&self, fingerprint: u128) -> usize {
+        fingerprint as usize & self.bucket_index_mask()
     }
 
-    fn home_bucket(&self, tag: u32) -> usize {
-        tag as usize & self.bucket_index_mask()
+    /// Returns the tag of a bucket, or of the low bits of a fingerprint.
+    fn tag(&self, bits: u32) -> u32 {
+        bits & TAG_AND_ID_MASK & !(self.bucket_index_mask() as u32)
     }
 
-    fn next_bucket(&self, at: usize) -> usize {
-        (at + 1) & self.bucket_index_mask()
+    fn id(&self, bucket: u32) -> u32 {
+        bucket & self.bucket_index_mask() as u32
     }
 
     fn bucket_index_mask(&self) -> usize {
@@ -113,21 +117,19 @@ impl Fingerprints {
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.buckets.iter().filter(|bucket| bucket.id != EMPTY).count()
+        self.buckets.iter().filter(|bucket| **bucket != EMPTY).count()
     }
 }
 
-/// Returns the bits stored in a bucket. The low ones select the home bucket; the rest reject most mismatches without
-/// loading the entry.
-fn truncate_fingerprint(fingerprint: u128) -> u32 {
-    fingerprint as u32
+fn with_distance(bucket: u32, distance: usize) -> u32 {
+    (bucket & TAG_AND_ID_MASK) | (distance.min(DISTANCE_MAX) as u32) << DISTANCE_SHIFT
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use std::collections::HashMap;
+    use std::collections::HashSet;
 
     #[test]
     fn an_empty_table_finds_nothing() {
@@ -135,37 +137,29 @@ mod tests {
     }
 
     proptest! {
-        /// Uses few distinct tags, so that probe sequences collide, wrap around and lose middle entries.
+        /// Uses few home buckets, so that probe sequences are long, wrap around and lose middle entries.
         #[test]
-        fn behaves_like_a_map(steps in prop::collection::vec((0u128..24, 0u128..2), 1..200)) {
-            let mut table = Fingerprints::default();
-            table.rehash(64);
-            let mut model: HashMap<u128, u32> = HashMap::new();
-            let mut fingerprints = Vec::new();
+        fn behaves_like_a_set(stride in 0u128..8, ids in prop::collection::vec(0u32..48, 1..200)) {
+            // Each two ids differ only in bits that the table does not store.
+            let fingerprint_of = |id: u32| {
+                let pair = u128::from(id / 2);
+                (u128::from(id) << 64) | (pair % 3) << 20 | ((60 + pair * stride) & 63)
+            };
+            let mut table = Fingerprints::with_buckets(bucket_count_for(48));
+            let mut model = HashSet::new();
 
-            for (low, high) in steps {
-                let fingerprint = (high << 64) | (low.wrapping_mul(7) & 63);
-                let found = table.find(fingerprint, |id| fingerprints[id as usize] == fingerprint);
-                prop_assert_eq!(found, model.get(&fingerprint).copied());
-
-                if let Some(id) = found {
-                    table.remove(fingerprint, id);
-                    model.remove(&fingerprint);
+            for id in ids {
+                if model.remove(&id) {
+                    table.remove(fingerprint_of(id), id, fingerprint_of);
                 } else {
-                    let id = fingerprints.len() as u32;
-                    fingerprints.push(fingerprint);
-                    table.insert(fingerprint, id);
-                    model.insert(fingerprint, id);
+                    model.insert(id);
+                    table.insert(fingerprint_of(id), id);
                 }
 
                 prop_assert_eq!(table.len(), model.len());
-                if model.len() == 40 {
-                    table.rehash(128);
+                for id in 0..48 {
+                    prop_assert_eq!(table.find(fingerprint_of(id), |found| found == id), model.get(&id).copied());
                 }
-            }
-
-            for (fingerprint, id) in model {
-                prop_assert_eq!(table.find(fingerprint, |id| fingerprints[id as usize] == fingerprint), Some(id));
             }
         }
     }

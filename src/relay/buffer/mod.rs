@@ -4,24 +4,24 @@
 //! A [`SessionBuffer`] belongs to the core that owns the session. Its event bytes and indexes count against that core's
 //! [`SegmentPool`]. [`SessionBuffer::close`] frees both and returns the session's [`Marks`].
 //!
-//! Older events are compressed in blocks (`record_log.rs`). Live delivery does not read the buffer, so only replays
-//! decompress them, through the core's [`BlockCache`].
+//! Older events are compressed in blocks (`record_log.rs`). Live delivery does not read the buffer. Replays
+//! decompress the blocks through the core's [`BlockCache`].
 //!
 //! The caller supplies each event's arrival number (increasing, from 1) and fingerprint (a keyed hash of `(source,
 //! id)`). The buffer does not parse JSON.
 //!
 //! Invariants:
-//! - At most `events_max` events are buffered; the lowest position is evicted first. After the limit is lowered, each
-//!   admission evicts up to 1,000 events until it is met.
+//! - At most `events_max` events are buffered, and never more than 201 million. The lowest position is evicted first.
+//!   After the limit is lowered, each admission evicts up to 1,000 events until it is met.
 //! - Every buffered event can be found by its fingerprint, and no two share one.
 //! - A [`PoolFull`] error leaves the session's events unchanged.
 //! - Admission is O(1) for an event that sorts last, as nearly all do.
 
 mod block_cache;
+mod block_store;
 mod charged_slab;
-mod compressed_store;
 #[cfg(test)]
-mod compression_tests;
+pub(in crate::relay) mod compression_tests;
 mod entry;
 mod entry_table;
 mod fingerprints;
@@ -180,6 +180,7 @@ impl SessionBuffer {
             return Ok(Admission::Duplicate);
         }
 
+        let events_max = events_max.min(fingerprints::ENTRIES_MAX - 1);
         let len = u32::try_from(event.raw.len()).map_err(|_| PoolFull)?;
         let placement = self.sort_position_for_event(event);
         // The length is checked first, because the lowest entry is rarely in the CPU cache.
@@ -188,9 +189,9 @@ impl SessionBuffer {
             return Ok(self.record_as_evicted(event));
         }
 
-        self.table.reserve_entry(pool, events_max.saturating_add(1))?;
+        self.table.reserve_entry(pool, placement, events_max + 1)?;
         let id = self.table.next_entry_id();
-        let location = self.log.append(pool, self.table.entries_mut(), id, event.raw)?;
+        let location = self.log.append(pool, id, event.raw)?;
         self.table.insert(Entry::new(event, len, placement, location));
         self.marks.on_admitted(event.position);
         self.last_arrival = event.arrival;
@@ -199,12 +200,23 @@ impl SessionBuffer {
         while self.table.len() > events_max && evicted < EVICTIONS_MAX && self.evict_lowest_event(pool) {
             evicted += 1;
         }
+        if evicted == 0 {
+            // Compaction needs free memory, so a full pool may have prevented it during the last evictions.
+            self.log.compact_if_sparse(pool, self.table.entries_mut());
+        }
         Ok(Admission::Placed { placement, kept: true, evicted })
     }
 
-    /// Makes the buffer compress its next full block, even if the previous one has hardly shrunk.
-    pub(crate) fn resume_compression(&mut self) {
-        self.log.resume_compression();
+    /// Returns the indices, in order of arrival, of the events that begin a block.
+    pub(crate) fn block_starts(&self) -> impl Iterator<Item = usize> {
+        let entries = self.table.entries_arrived_between(0, u64::MAX).enumerate();
+        entries.filter(|(_, entry)| RecordLog::begins_block(entry)).map(|(index, _)| index)
+    }
+
+    /// Prepares for the next event of a snapshot. `begins_block` says whether the snapshot's writer had it among its
+    /// [`SessionBuffer::block_starts`].
+    pub(crate) fn prepare_restored_event(&mut self, pool: &mut SegmentPool, begins_block: bool) {
+        self.log.prepare_restored_record(pool, begins_block);
     }
 
     /// Warms the CPU cache for admitting events with these fingerprints.
@@ -271,7 +283,8 @@ impl SessionBuffer {
             return false;
         };
         self.marks.on_evicted(entry.sort_key(), entry.is_sequenced());
-        self.log.remove(pool, self.table.entries_mut(), &entry);
+        self.log.remove(pool, &entry);
+        self.log.compact_if_sparse(pool, self.table.entries_mut());
         if self.table.len() == 0 {
             self.log.clear(pool);
             drop(self.table.take_all(pool));
@@ -284,7 +297,6 @@ impl SessionBuffer {
         self.table.check_invariants();
         self.marks.check_invariants();
         self.log.check_invariants(self.table.entries_ascending(|_| false));
-        assert!(self.log.is_compact());
         assert!(!self.is_empty() || self.held_bytes() == 0 || self.table.charged_bytes() > 0);
     }
 }

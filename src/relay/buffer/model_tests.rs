@@ -15,6 +15,8 @@ enum Step {
     AdmitWithoutMemory(Option<(u64, u64)>, u8),
     Trim(usize),
     CloseAndRecreate,
+    /// Prepares for an event from a snapshot, which begins a block or not.
+    PrepareRestored(bool),
     /// Starts a reader after this position, or from the beginning.
     Read(Option<(u64, u64)>),
     /// Reads a page of at most this many events.
@@ -109,7 +111,7 @@ impl BufferModel {
     fn new(capacity: usize, events_max: usize) -> Self {
         Self {
             events_max,
-            cache: BlockCache::default(),
+            cache: BlockCache::new(0),
             generation: 0,
             pool: SegmentPool::new(PoolBudget::new(capacity)),
             buffer: SessionBuffer::default(),
@@ -153,6 +155,7 @@ impl BufferModel {
                 self.generation += 1;
                 self.evicted.append(&mut self.held);
             }
+            Step::PrepareRestored(begins_block) => self.buffer.prepare_restored_event(&mut self.pool, begins_block),
             Step::Read(from) => self.subscribe(from.map(to_position)),
             Step::Page(events_max) => self.read_page(events_max),
             Step::Scan(index) => self.scan_in_every_order(index),
@@ -369,7 +372,7 @@ fn new_event(event: &Event, position: Option<Position>) -> NewEvent<'_> {
 }
 
 /// Generates steps whose events have up to `seqs` sequence numbers and `fingerprints` ids, and lengths from `bytes`.
-/// `admissions` is the weight of admitting an event, and the other steps have 13 together.
+/// `admissions` is the weight of admitting an event, and the other steps have 14 together.
 fn arbitrary_steps(
     (seqs, fingerprints): (u64, u8),
     bytes: impl Strategy<Value = usize> + 'static,
@@ -377,13 +380,14 @@ fn arbitrary_steps(
     steps_max: usize,
 ) -> impl Strategy<Value = Vec<Step>> {
     let position = || prop::option::weighted(0.8, (0u64..3, 0..seqs));
-    let content = (bytes, prop_oneof![3 => Just(0), 6 => 0usize..60, 1 => Just(100)]);
+    let content = (bytes, prop_oneof![3 => Just(0), 5 => 0usize..60, 3 => Just(100)]);
     let admit = (position(), 0..fingerprints, content);
     let step = prop_oneof![
         admissions => admit.prop_map(|(position, id, content)| Step::Admit(position, id, content)),
         1 => (position(), 0..fingerprints).prop_map(|(position, id)| Step::AdmitWithoutMemory(position, id)),
         1 => (0usize..100_000).prop_map(Step::Trim),
         1 => Just(Step::CloseAndRecreate),
+        1 => any::<bool>().prop_map(Step::PrepareRestored),
         3 => position().prop_map(Step::Read),
         6 => (1usize..6).prop_map(Step::Page),
         1 => any::<prop::sample::Index>().prop_map(Step::Scan),
@@ -425,7 +429,7 @@ proptest! {
     }
 }
 
-/// A session whose events cannot be compressed, so that its blocks stay plain.
+/// A session whose events cannot be compressed, so that their memory is easy to predict.
 struct Session {
     pool: SegmentPool,
     buffer: SessionBuffer,
@@ -463,7 +467,7 @@ impl Session {
         let mut count = 0;
         _ = self.buffer.scan_events(
             &self.pool,
-            BlockCache::default().reader(0),
+            BlockCache::new(0).reader(0),
             ScanOrder::After(None),
             u64::MAX,
             &mut |stored| {
@@ -482,7 +486,7 @@ impl Session {
         let mut last = None;
         loop {
             let mut page = Vec::new();
-            let cache = BlockCache::default();
+            let cache = BlockCache::new(0);
             let flow =
                 self.buffer.scan_events(&self.pool, cache.reader(0), order_after(last), u64::MAX, &mut |stored| {
                     if page.len() == 2 {
@@ -549,27 +553,9 @@ fn scattered_live_records_are_compacted() {
     // One event in fifty stays; the others sort lower and are evicted.
     for number in 0..100_000 {
         session.admit_event((u64::from(number % 50 == 0), number), 300, 2000).unwrap();
-        assert!(session.buffer.log.is_compact());
+        let live = session.buffer.len() * 306;
+        assert!(session.buffer.log.held_bytes() <= live * 5 / 2 + CHUNK_BYTES, "after {number} events");
     }
-    assert!(session.buffer.log.held_bytes() <= 2 * 2000 * 308 + 2 * CHUNK_BYTES);
-    session.assert_stored_events_intact();
-}
-
-#[test]
-fn full_pool_compacts_a_segment_to_admit_an_event() {
-    let mut session = Session::new(12 * CHUNK_BYTES);
-    let mut seq = 0;
-    while session.admit_event((seq % 3, seq), 2000, 1000).is_ok() {
-        seq += 1;
-    }
-    // Evict a third of every segment: too little to trigger compaction or free a segment.
-    let held = session.buffer.held_bytes();
-    for _ in 0..seq / 3 {
-        session.buffer.evict_lowest_event(&mut session.pool);
-    }
-    assert_eq!(session.buffer.held_bytes(), held);
-    session.admit_event((3, 0), 2000, 1000).unwrap();
-    assert_eq!(session.buffer.held_bytes(), held);
     session.assert_stored_events_intact();
 }
 

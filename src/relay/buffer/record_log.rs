@@ -1,176 +1,135 @@
-//! Storage for a session's event bytes: records appended to blocks in segments from the pool.
+//! Storage for a session's event bytes: records in blocks.
 //!
-//! A record of up to 16 KiB lies in one block; its header names its entry. Records are appended to the *tail*, a plain
-//! block of 4 KiB, or of 16 KiB if a record needs that. A full tail is compressed into the [`CompressedStore`], and
-//! keeps its index and its offsets. A larger record is *spread* over dedicated segments, and is not compressed.
+//! A record has a header that names its entry. Where it is stored depends on its size:
+//! - Up to 4 KiB, it is appended to the *tail*, an uncompressed block that is charged to the pool like an index. A full
+//!   tail is *closed*: compressed into the [`BlockStore`]. It keeps its index and its offsets, so no entry changes.
+//! - Up to 16 KiB, it is a closed block by itself.
+//! - A larger record is *spread* over dedicated segments, and is not compressed.
 //!
-//! There are two exceptions. A small session uses plain blocks of 1 KiB until they fill a tail. After a block that
-//! hardly shrinks, compression pauses, and plain blocks grow with the log up to 64 KiB.
+//! After two blocks in a row that do not compress, compression *pauses*, and each record is copied straight into an
+//! uncompressed block of its own.
 //!
-//! Records are removed in any order, and a block without live records is freed at once. *Compaction* reclaims dead
-//! bytes, and updates the moved records' entries:
-//! - The live records of the sparsest plain block move to the tail or, if they do not fit, to the start of their
-//!   segment, which becomes the tail. Neither needs a new segment. One step copies at most half a segment.
-//! - While more than half of the compressed store is dead, each removal appends the live records of at most one sparse
-//!   block again. If the pool is full, they stay until a later removal.
+//! Records are removed in any order, and a block without live records is freed at once. While more than half of the
+//! store is dead, each step of *compaction* appends the live records of one sparse block again.
 //!
 //! Invariants, after each public call:
-//! - `live ≤ used ≤ size` for each plain block. Only the tail may have `live = 0`, and then `used = 0`.
-//! - `held ≤ 2 × live + 128 KiB` for the plain blocks; the slack covers the tail and one more segment.
+//! - The tail is empty unless it has a live record, and then it has a [`Block::Tail`].
 //! - A spread record of n bytes occupies less than 4/3 n + 1 KiB.
 
 use super::block_cache::BlockReader;
+use super::block_store::{BlockStore, ClosedBlock};
 use super::charged_slab::ChargedSlab;
-use super::compressed_store::{BLOCK_BYTES_MAX, CompressedBlock, CompressedStore};
 use super::entry::{Entry, RecordLocation};
 use crate::base::segment_pool::{CHUNK_BYTES, PoolFull, Segment, SegmentClass, SegmentPool};
 
+/// The size of a full tail. Larger blocks compress little better, and reading one event decompresses its whole block.
+pub(super) const TAIL_BYTES: usize = 4 << 10;
+/// The tail grows in steps of this many bytes, so that a small session stays small.
+const TAIL_STEP_BYTES: usize = 1 << 10;
 /// A length of 16 bits and an entry id of 32, little-endian.
 const HEADER_BYTES: usize = 6;
-/// Longer records are spread, so less than a quarter of a 64 KiB segment is wasted at its end.
-const WHOLE_BYTES_MAX: usize = BLOCK_BYTES_MAX - HEADER_BYTES;
-/// Unused bytes that do not trigger compaction, since the tail may be empty.
-const SLACK_BYTES: usize = CHUNK_BYTES;
-/// The usual size of a tail. Larger blocks compress little better, and reading one event decompresses its whole block.
-const TAIL_CLASS: SegmentClass = SegmentClass::Kib4;
-/// The bytes that stay plain after a block that hardly shrinks. Each further such block doubles them, up to the maximum.
+/// Longer records are spread. Every length and offset in a block therefore fits in 16 bits.
+const RECORD_BYTES_MAX: usize = (16 << 10) - HEADER_BYTES;
+/// The bytes of records in the first pause. Each further block that does not compress doubles them, up to the maximum.
 const PAUSE_BYTES_MIN: u32 = 32 << 10;
 const PAUSE_BYTES_MAX: u32 = 1 << 20;
-/// The most blocks that one removal examines to find a sparse compressed one.
+/// The most blocks that one step of compaction examines to find a sparse one.
 const EXAMINED_BLOCKS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct RecordLog {
-    blocks: ChargedSlab<Block>,
-    compressed: CompressedStore,
-    /// The plain block that is appended to.
-    tail: Option<u32>,
-    /// Bytes of the plain blocks' segments.
-    held: usize,
-    /// Bytes of the live records in them, headers included.
-    live: usize,
+    tail: Vec<u8>,
+    /// The tail's index in `blocks`, unless it is empty.
+    tail_index: Option<u32>,
+    /// Bytes of the tail's live records, headers included.
+    tail_live: u32,
+    /// Compression pauses for this many more bytes of records.
+    pause_left: u32,
+    /// The pause that follows the next block, if that does not compress.
+    next_pause: u32,
+    /// The block at which the search for a sparse one continues.
+    next_examined: u32,
     /// Bytes of the segments of spread records.
     spread: usize,
-    /// Compression pauses until plain blocks of this many bytes have been opened.
-    pause_left: u32,
-    /// The length of the latest pause, or 0 if the latest block has shrunk.
-    pause: u32,
-    /// The block at which the search for a sparse compressed block continues.
-    next_examined: u32,
+    blocks: ChargedSlab<Block>,
+    store: BlockStore,
 }
 
 #[derive(Debug)]
 enum Block {
-    Plain(PlainBlock),
-    Compressed(CompressedBlock),
+    Tail,
+    Closed(ClosedBlock),
     /// One record without a header, split over dedicated segments, in order.
     Spread(Box<[Segment]>),
 }
 
-impl Block {
-    fn as_plain(&self) -> Option<&PlainBlock> {
-        if let Self::Plain(plain) = self { Some(plain) } else { None }
-    }
-
-    fn as_plain_mut(&mut self) -> Option<&mut PlainBlock> {
-        if let Self::Plain(plain) = self { Some(plain) } else { None }
-    }
-}
-
-#[derive(Debug)]
-struct PlainBlock {
-    segment: Segment,
-    used: u32,
-    live: u32,
-}
-
-impl PlainBlock {
-    fn free_bytes(&self) -> usize {
-        self.segment.bytes() - self.used as usize
-    }
-
-    fn dead_bytes(&self) -> usize {
-        self.segment.bytes() - self.live as usize
-    }
-
-    fn records<'a>(&self, pool: &'a SegmentPool) -> &'a [u8] {
-        &pool.bytes(&self.segment)[..self.used as usize]
-    }
-}
-
 impl RecordLog {
     pub(super) fn held_bytes(&self) -> usize {
-        self.held + self.spread + self.compressed.held_bytes() + self.blocks.charged_bytes()
+        self.tail.capacity() + self.spread + self.store.held_bytes() + self.blocks.charged_bytes()
     }
 
-    /// Appends the record of entry `id`, and updates `entries` if other records move to make space.
-    pub(super) fn append(
-        &mut self,
-        pool: &mut SegmentPool,
-        entries: &mut [Entry],
-        id: u32,
-        raw: &[u8],
-    ) -> Result<RecordLocation, PoolFull> {
-        if raw.len() > WHOLE_BYTES_MAX {
+    /// Appends the record of entry `id`.
+    pub(super) fn append(&mut self, pool: &mut SegmentPool, id: u32, raw: &[u8]) -> Result<RecordLocation, PoolFull> {
+        if raw.len() > RECORD_BYTES_MAX {
             return self.append_multi_segment_record(pool, raw);
         }
 
-        let need = HEADER_BYTES + raw.len();
-        // A new tail lacks the space only if it has taken over a small session's records, which happens once.
-        while self.tail_free_bytes() < need {
-            self.open_tail(pool, entries, need)?;
+        let mut header = [0; HEADER_BYTES];
+        header[..2].copy_from_slice(&(raw.len() as u16).to_le_bytes());
+        header[2..].copy_from_slice(&id.to_le_bytes());
+        let bytes = HEADER_BYTES + raw.len();
+
+        if bytes <= TAIL_BYTES && self.tail.len() + bytes > TAIL_BYTES {
+            self.close_tail(pool)?;
         }
-        let index = self.tail.ok_or(PoolFull)?;
-        let tail = self.blocks.get_mut(index).and_then(Block::as_plain_mut).ok_or(PoolFull)?;
+        if bytes > TAIL_BYTES || self.pause_left > 0 {
+            return self.append_as_block(pool, &header, raw);
+        }
 
-        let at = tail.used as usize;
-        let record = &mut pool.bytes_mut(&tail.segment)[at..at + need];
-        // This length, and every length and offset cast below, is less than `CHUNK_BYTES`.
-        record[..2].copy_from_slice(&(raw.len() as u16).to_le_bytes());
-        record[2..HEADER_BYTES].copy_from_slice(&id.to_le_bytes());
-        record[HEADER_BYTES..].copy_from_slice(raw);
-
-        tail.used += need as u32;
-        tail.live += need as u32;
-        self.live += need;
-        Ok(RecordLocation { block: index, at: at as u16 })
+        let block = match self.tail_index {
+            Some(index) if self.tail.len() + bytes <= self.tail.capacity() => index,
+            _ => self.reserve_tail(pool, bytes)?,
+        };
+        let at = self.tail.len() as u16;
+        self.tail.extend_from_slice(&header);
+        self.tail.extend_from_slice(raw);
+        self.tail_live += bytes as u32;
+        Ok(RecordLocation { block, at })
     }
 
-    /// Removes the record of `removed` and compacts if needed. That entry must already be vacant in `entries`.
-    pub(super) fn remove(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], removed: &Entry) {
-        self.release_record(pool, removed.location().block, removed.len as usize);
-        if self.compressed.needs_compaction() {
-            let _retried_by_the_next_removal = self.rewrite_sparse_compressed_block(pool, entries);
+    /// Counts an entry's record as dead, and frees its block if no other is live.
+    pub(super) fn remove(&mut self, pool: &mut SegmentPool, entry: &Entry) {
+        let (index, bytes) = (entry.location().block, HEADER_BYTES + entry.len as usize);
+        let is_unused = match self.blocks.get_mut(index) {
+            Some(Block::Tail) => {
+                self.tail_live -= bytes as u32;
+                self.tail_live == 0
+            }
+            Some(Block::Closed(block)) => self.store.remove_record(pool, block, bytes),
+            Some(Block::Spread(_)) | None => true,
+        };
+        if is_unused && let Some(block) = self.blocks.remove(index) {
+            self.release_block(pool, block);
         }
-        while self.held > 2 * self.live + SLACK_BYTES && self.compact_plain_block(pool, entries) {}
     }
 
     /// Returns an entry's record, and the number of bytes that were decompressed to read it.
     pub(super) fn read<'a>(
-        &self,
+        &'a self,
         pool: &'a SegmentPool,
         entry: &Entry,
         reader: &'a mut BlockReader<'_>,
     ) -> (&'a [u8], usize) {
-        let (RecordLocation { block, at }, len) = (entry.location(), entry.len as usize);
-        let start = usize::from(at) + HEADER_BYTES;
-        match self.blocks.get(block) {
-            Some(Block::Plain(plain)) => (&pool.bytes(&plain.segment)[start..start + len], 0),
-            Some(Block::Compressed(block)) => {
-                let mut decompressed = 0;
-                let records = reader.block(block.serial, |out| {
-                    self.compressed.decompress(pool, block, out);
-                    decompressed = out.len();
-                });
-                (&records[start..start + len], decompressed)
-            }
+        let start = usize::from(entry.location().at) + HEADER_BYTES;
+        let range = start..start + entry.len as usize;
+        match self.blocks.get(entry.location().block) {
+            Some(Block::Tail) => (&self.tail[range], 0),
+            Some(Block::Closed(block)) => self.store.read(pool, block, range, reader),
             Some(Block::Spread(segments)) => {
-                let joined = &mut reader.joined;
-                joined.clear();
-                joined.reserve_exact(len);
+                let joined = reader.scratch_for(range.len());
                 for segment in segments {
                     let bytes = pool.bytes(segment);
-                    joined.extend_from_slice(&bytes[..bytes.len().min(len - joined.len())]);
+                    joined.extend_from_slice(&bytes[..bytes.len().min(range.len() - joined.len())]);
                 }
                 (joined, 0)
             }
@@ -178,264 +137,157 @@ impl RecordLog {
         }
     }
 
-    /// Ends a pause of compression.
-    pub(super) fn resume_compression(&mut self) {
-        self.pause_left = 0;
+    /// Returns whether an entry's record is the first of its block, and small enough to share one.
+    pub(super) fn begins_block(entry: &Entry) -> bool {
+        entry.location().at == 0 && HEADER_BYTES + entry.len as usize <= TAIL_BYTES
+    }
+
+    /// Prepares for a record of a snapshot, so that it takes no more memory than it did in the snapshot's writer.
+    pub(super) fn prepare_restored_record(&mut self, pool: &mut SegmentPool, begins_block: bool) {
+        if begins_block {
+            let _the_tail_stays_open_in_a_full_pool = self.close_tail(pool);
+            self.release_empty_tail(pool);
+        }
+        // A pause could cover records that the writer had compressed.
+        (self.pause_left, self.next_pause) = (0, 0);
     }
 
     /// Frees all records and tables.
     pub(super) fn clear(&mut self, pool: &mut SegmentPool) {
         for block in self.blocks.take_all(pool) {
-            self.free_segments(pool, block);
+            self.release_block(pool, block);
         }
-        self.compressed.clear(pool);
-        *self = Self { compressed: std::mem::take(&mut self.compressed), ..Self::default() };
+        self.release_empty_tail(pool);
+        self.store.clear(pool);
+        *self = Self { store: std::mem::take(&mut self.store), ..Self::default() };
     }
 
-    /// Counts a record of `len` bytes as dead, and frees its block if no other is live.
-    fn release_record(&mut self, pool: &mut SegmentPool, index: u32, len: usize) {
-        let bytes = HEADER_BYTES + len;
-        let is_unused = match self.blocks.get_mut(index) {
-            Some(Block::Plain(plain)) => {
-                self.live -= bytes;
-                plain.live -= bytes as u32;
-                if plain.live == 0 {
-                    plain.used = 0;
-                }
-                plain.live == 0 && self.tail != Some(index)
-            }
-            Some(Block::Compressed(block)) => self.compressed.remove_record(pool, block, bytes),
-            Some(Block::Spread(_)) | None => true,
-        };
-        if is_unused {
-            self.free_block(pool, index);
-        }
-    }
-
-    fn free_block(&mut self, pool: &mut SegmentPool, index: u32) {
-        if let Some(block) = self.blocks.remove(index) {
-            self.free_segments(pool, block);
-        }
-    }
-
-    /// Frees the segments that belong to this block alone.
-    fn free_segments(&mut self, pool: &mut SegmentPool, block: Block) {
+    /// Frees what belongs to a block that has left `blocks`. The store frees the bytes of closed blocks.
+    fn release_block(&mut self, pool: &mut SegmentPool, block: Block) {
         match block {
-            Block::Plain(plain) => {
-                self.held -= plain.segment.bytes();
-                pool.put(plain.segment);
-            }
+            Block::Tail => self.empty_tail(),
+            Block::Closed(_) => {}
             Block::Spread(segments) => {
                 for segment in segments {
                     self.spread -= segment.bytes();
                     pool.put(segment);
                 }
             }
-            Block::Compressed(_) => {}
         }
     }
 
-    fn plain_block(&self, index: u32) -> Option<&PlainBlock> {
-        self.blocks.get(index)?.as_plain()
-    }
+    // ── The tail and closed blocks ──
 
-    fn tail_free_bytes(&self) -> usize {
-        self.tail.and_then(|tail| self.plain_block(tail)).map_or(0, PlainBlock::free_bytes)
-    }
-
-    // ── Changing the tail ──
-
-    /// Starts a tail whose segment can hold `need` bytes: a new one or, failing that, a compacted one.
-    fn open_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], need: usize) -> Result<(), PoolFull> {
-        if self.open_new_tail(pool, entries, need).is_ok() {
-            return Ok(());
+    /// Reserves capacity for `bytes` more in the tail, and returns its index.
+    fn reserve_tail(&mut self, pool: &mut SegmentPool, bytes: usize) -> Result<u32, PoolFull> {
+        let capacity = (self.tail.len() + bytes).next_multiple_of(TAIL_STEP_BYTES);
+        if capacity > self.tail.capacity() {
+            pool.charge(capacity - self.tail.capacity())?;
+            self.tail.reserve_exact(capacity - self.tail.len());
+            debug_assert_eq!(self.tail.capacity(), capacity, "the charge must match the capacity");
         }
 
-        // Compacting a whole segment every few records would cost too much, so require 16 KiB of dead bytes.
-        let dead_min = need.max(CHUNK_BYTES / 4);
-        if self.held - self.live < dead_min {
-            return Err(PoolFull);
+        if let Some(index) = self.tail_index {
+            return Ok(index);
         }
-        let victim = self.closed_plain_blocks().max_by_key(|(_, plain)| plain.dead_bytes());
-        let (victim, _) = victim.filter(|(_, plain)| plain.dead_bytes() >= dead_min).ok_or(PoolFull)?;
-        self.compact_in_place(pool, entries, victim);
-        self.set_tail(pool, victim);
-        Ok(())
-    }
-
-    /// Compresses the tail if it is eligible, and starts another.
-    fn open_new_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], need: usize) -> Result<(), PoolFull> {
-        let least = SegmentClass::smallest_for(need).ok_or(PoolFull)?;
         self.blocks.reserve(pool, 1)?;
-        let emptied = self.compress_tail(pool)?;
+        Ok(*self.tail_index.insert(self.blocks.insert(Block::Tail)))
+    }
 
-        let is_small = self.pause_left == 0 && self.compressed.is_empty() && self.held <= TAIL_CLASS.bytes();
-        let class = least.max(if self.pause_left > 0 {
-            self.plain_segment_size_class()
-        } else if is_small && self.held < TAIL_CLASS.bytes() {
-            SegmentClass::Kib1
-        } else {
-            TAIL_CLASS
-        });
-        let segment = match emptied {
-            Some(segment) if segment.bytes() == class.bytes() => segment,
-            emptied => {
-                emptied.into_iter().for_each(|segment| pool.put(segment));
-                self.take_tail_segment(pool, least, class)?
-            }
-        };
-
-        self.held += segment.bytes();
-        self.pause_left = self.pause_left.saturating_sub(segment.bytes() as u32);
-        let tail = self.blocks.insert(Block::Plain(PlainBlock { segment, used: 0, live: 0 }));
-        self.set_tail(pool, tail);
-
-        if is_small && class >= TAIL_CLASS && self.tail_free_bytes() >= self.live {
-            // Blocks of 1 KiB hold too few events to compress well on their own.
-            let small: Vec<u32> = self.closed_plain_blocks().map(|(index, _)| index).collect();
-            small.into_iter().for_each(|index| self.move_live_records_to_tail(pool, entries, index, tail));
-        }
+    /// Moves the tail's records, if any, into the store.
+    fn close_tail(&mut self, pool: &mut SegmentPool) -> Result<(), PoolFull> {
+        let Some(slot) = self.tail_index.and_then(|index| self.blocks.get_mut(index)) else { return Ok(()) };
+        let block = self.store.compress_and_insert(pool, &self.tail, self.tail_live as usize)?;
+        *slot = Block::Closed(block);
+        self.empty_tail();
+        self.update_pause(pool, &block);
         Ok(())
     }
 
-    /// Takes a segment of `class`. While compression pauses, a nearly full pool may supply one down to `least`.
-    fn take_tail_segment(
-        &self,
-        pool: &mut SegmentPool,
-        least: SegmentClass,
-        class: SegmentClass,
-    ) -> Result<Segment, PoolFull> {
-        // A smaller tail would not be compressed, and full buffers are the normal state.
-        let segment = if self.pause_left > 0 { pool.take_at_most(class)? } else { pool.take(class)? };
-        if segment.bytes() < least.bytes() {
-            pool.put(segment);
-            return Err(PoolFull);
+    fn empty_tail(&mut self) {
+        self.tail.clear();
+        (self.tail_index, self.tail_live) = (None, 0);
+    }
+
+    fn release_empty_tail(&mut self, pool: &mut SegmentPool) {
+        if self.tail.is_empty() {
+            pool.release(std::mem::take(&mut self.tail).capacity());
         }
-        Ok(segment)
     }
 
-    /// Replaces the tail by a compressed block and returns its segment, unless the tail must stay plain.
-    fn compress_tail(&mut self, pool: &mut SegmentPool) -> Result<Option<Segment>, PoolFull> {
-        let Some(slot) = self.tail.filter(|_| self.pause_left == 0).and_then(|tail| self.blocks.get_mut(tail)) else {
-            return Ok(None);
+    /// Stores one record as a closed block.
+    fn append_as_block(
+        &mut self,
+        pool: &mut SegmentPool,
+        header: &[u8],
+        raw: &[u8],
+    ) -> Result<RecordLocation, PoolFull> {
+        self.blocks.reserve(pool, 1)?;
+        let bytes = header.len() + raw.len();
+        let block = if self.pause_left > 0 {
+            let block = self.store.insert_uncompressed(pool, &[header, raw], bytes)?;
+            self.pause_left = self.pause_left.saturating_sub(bytes as u32);
+            block
+        } else {
+            let block = self.store.compress_and_insert(pool, &[header, raw].concat(), bytes)?;
+            self.update_pause(pool, &block);
+            block
         };
-        let sizes = TAIL_CLASS.bytes()..=BLOCK_BYTES_MAX;
-        let Some(tail) = slot.as_plain().filter(|tail| tail.live > 0 && sizes.contains(&tail.segment.bytes())) else {
-            return Ok(None);
-        };
-
-        let block = self.compressed.insert(pool, &tail.segment, tail.used as usize, tail.live as usize)?;
-        self.held -= tail.segment.bytes();
-        self.live -= tail.live as usize;
-        self.tail = None;
-        self.pause = if block.has_shrunk() { 0 } else { (self.pause * 2).clamp(PAUSE_BYTES_MIN, PAUSE_BYTES_MAX) };
-        self.pause_left = self.pause;
-
-        Ok(match std::mem::replace(slot, Block::Compressed(block)) {
-            Block::Plain(tail) => Some(tail.segment),
-            Block::Compressed(_) | Block::Spread(_) => None,
-        })
+        Ok(RecordLocation { block: self.blocks.insert(Block::Closed(block)), at: 0 })
     }
 
-    /// Returns the size of a block that will stay plain: the smallest above a quarter of `held`, from 4 to 64 KiB.
-    fn plain_segment_size_class(&self) -> SegmentClass {
-        let fits = |class: &SegmentClass| *class >= TAIL_CLASS && self.held < 4 * class.bytes();
-        SegmentClass::ALL.into_iter().find(fits).unwrap_or(SegmentClass::Kib64)
-    }
+    /// Begins or ends a pause after an attempt to compress `block`.
+    fn update_pause(&mut self, pool: &mut SegmentPool, block: &ClosedBlock) {
+        if block.is_compressed() {
+            (self.pause_left, self.next_pause) = (0, 0);
+            return;
+        }
 
-    /// Makes `tail` the block to append to, and frees the previous tail if it is empty.
-    fn set_tail(&mut self, pool: &mut SegmentPool, tail: u32) {
-        if let Some(former) = self.tail.replace(tail)
-            && former != tail
-            && self.plain_block(former).is_some_and(|plain| plain.live == 0)
-        {
-            self.free_block(pool, former);
+        self.pause_left = self.next_pause;
+        self.next_pause = (self.next_pause * 2).clamp(PAUSE_BYTES_MIN, PAUSE_BYTES_MAX);
+        if self.pause_left > 0 {
+            self.release_empty_tail(pool);
         }
     }
 
     // ── Compaction ──
 
-    /// Appends the live records of the next sparse compressed block again, which frees that block.
-    fn rewrite_sparse_compressed_block(
-        &mut self,
-        pool: &mut SegmentPool,
-        entries: &mut [Entry],
-    ) -> Result<(), PoolFull> {
+    /// Takes one step of compaction if it is due, and updates the entries of the records that it moves.
+    #[inline]
+    pub(super) fn compact_if_sparse(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) {
+        if self.store.needs_compaction() {
+            let _retried_by_the_next_step = self.rewrite_sparse_block(pool, entries);
+        }
+    }
+
+    /// Appends the live records of the next sparse block again, which frees that block.
+    #[cold]
+    fn rewrite_sparse_block(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) -> Result<(), PoolFull> {
         let victim = (0..EXAMINED_BLOCKS_MAX).find_map(|_| {
             let index = self.next_examined;
             self.next_examined = if index + 1 < self.blocks.index_end() { index + 1 } else { 0 };
             match self.blocks.get(index)? {
-                Block::Compressed(block) if self.compressed.is_sparse(block) => Some((index, *block)),
+                Block::Closed(block) if self.store.is_sparse(block) => Some((index, block)),
                 _ => None,
             }
         });
         let Some((index, block)) = victim else { return Ok(()) };
 
-        let mut bytes = Vec::new();
-        self.compressed.decompress(pool, &block, &mut bytes);
-        for Record { id, at, len } in live_records(&bytes, entries, index) {
-            let location = self.append(pool, entries, id, &bytes[at + HEADER_BYTES..][..len])?;
-            entries[id as usize].set_location(location);
-            self.release_record(pool, index, len);
+        let mut records = Vec::new();
+        self.store.copy_records(pool, block, &mut records);
+        let mut at = 0;
+        while let Some(&[len_low, len_high, id @ ..]) = records[at..].first_chunk::<HEADER_BYTES>() {
+            let (id, len) = (u32::from_le_bytes(id), usize::from(u16::from_le_bytes([len_low, len_high])));
+            let old = RecordLocation { block: index, at: at as u16 };
+            at += HEADER_BYTES + len;
+
+            if let Some(entry) = entries.get_mut(id as usize).filter(|entry| entry.owns_record_at(old)) {
+                let new = self.append(pool, id, &records[at - len..at])?;
+                self.remove(pool, entry);
+                entry.set_location(new);
+            }
         }
         Ok(())
-    }
-
-    /// Compacts the sparsest closed plain block. Returns false if there is none, or it is more than half live.
-    ///
-    /// While more than half of the closed blocks' bytes are dead, the sparsest is at most half live. Compacted in
-    /// place, it becomes a tail that can take any such block of its size or smaller. At most four consecutive steps
-    /// therefore free no segment.
-    fn compact_plain_block(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) -> bool {
-        let share = |plain: &PlainBlock| plain.live as usize * (CHUNK_BYTES / plain.segment.bytes());
-        let Some((victim, plain)) = self.closed_plain_blocks().min_by_key(|(_, plain)| share(plain)) else {
-            return false;
-        };
-        let live = plain.live as usize;
-        if live * 2 > plain.segment.bytes() {
-            return false;
-        }
-        match self.tail {
-            Some(tail) if self.tail_free_bytes() >= live => self.move_live_records_to_tail(pool, entries, victim, tail),
-            _ => {
-                self.compact_in_place(pool, entries, victim);
-                self.set_tail(pool, victim);
-            }
-        }
-        true
-    }
-
-    /// Returns all plain blocks but the tail.
-    fn closed_plain_blocks(&self) -> impl Iterator<Item = (u32, &PlainBlock)> {
-        let closed = self.blocks.iter().filter(|&(index, _)| self.tail != Some(index));
-        closed.filter_map(|(index, block)| Some((index, block.as_plain()?)))
-    }
-
-    /// Appends the live records of the plain block `from` to the tail, and frees that block.
-    fn move_live_records_to_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], from: u32, tail: u32) {
-        let Some(block) = self.blocks.remove(from) else { return };
-        if let (Some(source), Some(to)) = (block.as_plain(), self.blocks.get_mut(tail).and_then(Block::as_plain_mut)) {
-            for Record { id, at, len } in live_records(source.records(pool), entries, from) {
-                pool.copy(&source.segment, at, &to.segment, to.used as usize, HEADER_BYTES + len);
-                entries[id as usize].set_location(RecordLocation { block: tail, at: to.used as u16 });
-                to.used += (HEADER_BYTES + len) as u32;
-            }
-            to.live += source.live;
-        }
-        self.free_segments(pool, block);
-    }
-
-    /// Moves all live records of a plain block to its start.
-    fn compact_in_place(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], index: u32) {
-        let Some(plain) = self.blocks.get_mut(index).and_then(Block::as_plain_mut) else { return };
-        let mut used = 0;
-        for Record { id, at, len } in live_records(plain.records(pool), entries, index) {
-            pool.copy(&plain.segment, at, &plain.segment, used, HEADER_BYTES + len);
-            entries[id as usize].set_location(RecordLocation { block: index, at: used as u16 });
-            used += HEADER_BYTES + len;
-        }
-        debug_assert_eq!(used, plain.live as usize, "a block's count of live bytes does not match its records");
-        plain.used = used as u32;
     }
 
     // ── Spread records ──
@@ -467,33 +319,23 @@ impl RecordLog {
             live_by_block[entry.location().block as usize] += HEADER_BYTES + entry.len as usize;
         }
 
-        let (mut held, mut live, mut spread) = (0, 0, 0);
-        let mut compressed = Vec::new();
+        let (mut tail, mut spread, mut closed) = (None, 0, Vec::new());
         for (index, block) in self.blocks.iter() {
-            let block_live = live_by_block[index as usize];
+            let live = live_by_block[index as usize];
+            assert!(live > 0);
             match block {
-                Block::Plain(plain) => {
-                    assert_eq!(plain.live as usize, block_live);
-                    assert!(plain.live <= plain.used && plain.used as usize <= plain.segment.bytes());
-                    assert!(plain.live > 0 || (plain.used == 0 && self.tail == Some(index)));
-                    held += plain.segment.bytes();
-                    live += block_live;
-                }
-                Block::Compressed(block) => compressed.push((block, block_live)),
+                Block::Tail => assert_eq!((tail.replace(index), live), (None, self.tail_live as usize)),
+                Block::Closed(block) => closed.push((block, live)),
                 Block::Spread(segments) => {
-                    let (len, bytes) = (block_live - HEADER_BYTES, segments.iter().map(Segment::bytes).sum::<usize>());
+                    let (len, bytes) = (live - HEADER_BYTES, segments.iter().map(Segment::bytes).sum::<usize>());
                     assert!(bytes >= len && bytes < len * 4 / 3 + 1024, "{len} bytes spread over {bytes}");
                     spread += bytes;
                 }
             }
         }
-        assert_eq!((held, live, spread), (self.held, self.live, self.spread));
-        self.compressed.check_invariants(compressed.into_iter());
-    }
-
-    #[cfg(test)]
-    pub(super) fn is_compact(&self) -> bool {
-        self.held <= 2 * self.live + 2 * SLACK_BYTES
+        assert_eq!((tail, spread), (self.tail_index, self.spread));
+        assert!(self.tail.is_empty() == tail.is_none() && self.tail.capacity() <= TAIL_BYTES);
+        self.store.check_invariants(closed.into_iter());
     }
 }
 
@@ -507,36 +349,13 @@ fn size_class_for_remaining_bytes(left: usize) -> SegmentClass {
     }
 }
 
-/// A record in a block.
-struct Record {
-    id: u32,
-    /// The offset of the header.
-    at: usize,
-    /// The length without the header.
-    len: usize,
-}
-
-/// Returns the live records among `bytes`, the contents of `block`. They are collected so that the caller can move them.
-fn live_records(bytes: &[u8], entries: &[Entry], block: u32) -> Vec<Record> {
-    let mut records = Vec::new();
-    let mut at = 0;
-    while let Some(&[len_low, len_high, id @ ..]) = bytes[at..].first_chunk::<HEADER_BYTES>() {
-        let (id, len) = (u32::from_le_bytes(id), usize::from(u16::from_le_bytes([len_low, len_high])));
-        if entries.get(id as usize).is_some_and(|entry| entry.owns_record_at(RecordLocation { block, at: at as u16 })) {
-            records.push(Record { id, at, len });
-        }
-        at += HEADER_BYTES + len;
-    }
-    records
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn multi_segment_record_wastes_little_space() {
-        for len in (WHOLE_BYTES_MAX..200_000).step_by(97) {
+        for len in (RECORD_BYTES_MAX..200_000).step_by(97) {
             let mut left = len;
             let mut held = 0;
             while left > 0 {

@@ -9,9 +9,6 @@ use super::watermarks::EventSortKey;
 use crate::base::segment_pool::SegmentPool;
 use crate::relay::event::{Outline, Position};
 
-/// About this many bytes are decompressed in the time that parsing one byte takes.
-const DECOMPRESSION_SPEEDUP: usize = 4;
-
 /// An event read from the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StoredEvent<'a> {
@@ -25,16 +22,11 @@ pub(crate) struct StoredEvent<'a> {
     pub outline: Outline,
     /// The event as it was received.
     pub raw: &'a [u8],
-    /// The bytes that were decompressed to read the event.
-    pub(crate) decompressed_bytes: usize,
+    /// The bytes that the store has read or decompressed for this event, whether or not the visitor examines it.
+    pub(crate) read_bytes: usize,
 }
 
 impl StoredEvent<'_> {
-    /// Returns the work of decompressing the event's block, in bytes examined.
-    pub(crate) fn decompression_cost(&self) -> usize {
-        self.decompressed_bytes / DECOMPRESSION_SPEEDUP
-    }
-
     pub(crate) fn sort_key(&self) -> EventSortKey {
         EventSortKey { placement: self.placement, arrival: self.arrival }
     }
@@ -69,9 +61,9 @@ impl SessionBuffer {
             if entry.arrival > arrived_until {
                 return ControlFlow::Continue(());
             }
-            let (raw, decompressed_bytes) = self.log.read(pool, entry, &mut reader);
+            let (raw, read_bytes) = self.log.read(pool, entry, &mut reader);
             let (position, placement, outline) = (entry.position(), entry.placement(), entry.outline());
-            visit(StoredEvent { position, placement, arrival, outline, raw, decompressed_bytes })
+            visit(StoredEvent { position, placement, arrival, outline, raw, read_bytes })
         };
         let visit = |entry: &Entry| visit_as(entry.arrival, entry);
         match order {

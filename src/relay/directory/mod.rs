@@ -137,10 +137,10 @@ impl Directory {
     #[must_use]
     pub fn new(pool: SegmentPool, events_max: usize, cores: usize) -> Self {
         let cores = cores.max(1);
-        let tombstone_bytes_max = pool.budget().capacity_bytes() / TOMBSTONES_SHARE / cores;
+        let budget_share = pool.budget().capacity_bytes() / cores;
         Self {
             pool,
-            block_cache: BlockCache::default(),
+            block_cache: BlockCache::new(budget_share),
             events_max,
             names: HashMap::new(),
             slots: Vec::new(),
@@ -148,7 +148,7 @@ impl Directory {
             by_name: BTreeMap::new(),
             generation: 0,
             recency: RecencyList::default(),
-            tombstones: Tombstones::new(TOMBSTONES_MAX.div_ceil(cores), tombstone_bytes_max),
+            tombstones: Tombstones::new(TOMBSTONES_MAX.div_ceil(cores), budget_share / TOMBSTONES_SHARE),
             changes: RecencyList::default(),
             holdings: None,
             charged_from: u64::MAX,
@@ -210,10 +210,10 @@ impl Directory {
         WriteOutcome { session: None, created: false, admission }
     }
 
-    /// Makes a session compress its next full block, even if the previous one has hardly shrunk.
-    pub(crate) fn resume_compression(&mut self, name: &str) {
+    /// Prepares a session for its next event from a snapshot ([`SessionBuffer::prepare_restored_event`]).
+    pub(crate) fn prepare_restored_event(&mut self, name: &str, begins_block: bool) {
         if let Some(session) = self.session(name).and_then(|id| session_in_slot(&mut self.slots, id)) {
-            session.buffer.resume_compression();
+            session.buffer.prepare_restored_event(&mut self.pool, begins_block);
         }
     }
 

@@ -25,7 +25,7 @@ impl CopiedEvent {
             arrival: key.arrival(),
             outline,
             raw: &self.raw,
-            decompressed_bytes: 0,
+            read_bytes: self.raw.len(),
         }
     }
 }

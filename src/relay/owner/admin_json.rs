@@ -83,7 +83,7 @@ impl Owner {
     fn agent_of_highest_event(&self, id: SessionId, searched_bytes: &mut usize) -> Option<String> {
         let mut agent = None;
         let _stopped = self.directory.scan_session_events(id, ScanOrder::Before(None), &mut |event| {
-            *searched_bytes += event.raw.len() + event.decompression_cost();
+            *searched_bytes += event.raw.len().max(event.read_bytes);
             let object = str::from_utf8(event.raw).ok().and_then(|text| value_at(text, 0));
             agent = object.and_then(|object| object.member("agent")?.string()).map(|agent| excerpt(&agent));
             ControlFlow::Break(())

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::limits::Limits;
+use crate::relay::buffer::compression_tests::noise;
 use crate::relay::event::testing::with_event_from_members;
 
 const PRINCIPALS: [&str; 4] = ["AEP_TOKEN", "token:a", "token:b", "jwt:c"];
@@ -103,5 +104,62 @@ proptest! {
                 prop_assert_eq!([report.sessions, report.buffer_bytes], expected);
             }
         }
+    }
+}
+
+/// Writes an event with a text of `bytes`, of which a quarter does not compress.
+fn write_typical_event(owners: &mut [Owner], principal: &str, session: &str, bytes: usize) {
+    let shared = Arc::clone(&owners[0].shared);
+    let (usage, tick) = (shared.principals().usage_for_principal(principal), shared.take_ticks(1));
+    let random: String = noise(tick, bytes / 4).iter().map(|byte| char::from(b'a' + byte % 26)).collect();
+    let members =
+        format!(r#""type":"run.started","id":"{tick}","session":"{session}","seq":{tick},"x":"{random:x<bytes$}""#);
+
+    let own = usize::from(shared.owners.owner_of(session).0);
+    with_event_from_members(&members, |event| {
+        while let Err(RemoteEviction(core, oldest)) =
+            owners[own].write_event(session, &event, Some(&usage), tick, &mut 0)
+        {
+            assert!(owners[usize::from(core.0)].evict_session_if_still_oldest(oldest, EvictionCause::Bytes));
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_full_pool_of_compressed_sessions_spares_a_light_principal_and_follows_the_load_to_other_cores() {
+    const BUDGET: usize = 4 << 20;
+    let shared = Arc::new(Shared::new(Limits { replay_bytes_max: BUDGET, ..Limits::default() }, 4, false));
+    shared.principals().enable();
+    let mut owners: Vec<_> =
+        shared.owners.all_cores().map(|core| Owner::new(core, Arc::clone(&shared), Arc::default())).collect();
+    let mut names = (0..).map(|number| format!("heavy-{number}"));
+
+    // The light principal's blocks lie between the others, so that evictions seldom free a whole chunk.
+    let mut light_events = 0;
+    for (cores, bytes, batches) in [(0..4, 400, 40), (0..1, 400, 40), (1..2, 8000, 5), (2..3, 30_000, 1)] {
+        for _ in 0..batches {
+            let is_on_cores = |name: &String| cores.contains(&shared.owners.owner_of(name).0);
+            let sessions: Vec<String> = names.by_ref().filter(is_on_cores).take(10).collect();
+            for round in 0..50 {
+                sessions.iter().for_each(|session| write_typical_event(&mut owners, "token:a", session, bytes));
+                if round % 5 == 0 {
+                    write_typical_event(&mut owners, "token:b", &format!("light-{}", light_events % 8), 400);
+                    light_events += 1;
+                }
+            }
+        }
+
+        let kept = owners.iter().flat_map(|owner| owner.directory.sessions_newest_first());
+        let light = kept.filter(|(_, name, _)| name.starts_with("light"));
+        assert_eq!(light.map(|(_, _, buffer)| buffer.len()).sum::<usize>(), light_events);
+
+        // The free segments of one core are of no use to another, which matters only if the load is uneven.
+        let thirds_min = if cores.len() == owners.len() { 2 } else { 1 };
+        let charged = list_sessions(&owners).values().map(|(.., bytes)| *bytes as usize).sum::<usize>();
+        assert!(
+            charged > BUDGET / 3 * thirds_min,
+            "sessions hold {charged} bytes after events of {bytes} on the cores {cores:?}"
+        );
     }
 }

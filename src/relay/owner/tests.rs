@@ -61,9 +61,9 @@ fn replays_that_match_nothing_share_the_scan_budget() {
     while owner.has_work() {
         let pages = run_and_collect_pages(&mut owner, &mut parser);
         let scanned: usize = pages.iter().map(|page| page.scanned).sum();
-        // The last page may add a full page budget and one more event, with the cost of decompressing its block.
+        // The last page may add a full page budget and one more block of 4 KiB.
         assert!(
-            scanned < BUDGETS.scan_bytes + BUDGETS.page_scan_bytes + 1500,
+            scanned < BUDGETS.scan_bytes + BUDGETS.page_scan_bytes + 4096,
             "{scanned} bytes were scanned in one step"
         );
 
@@ -84,6 +84,29 @@ fn replays_that_match_nothing_share_the_scan_budget() {
 
     assert_eq!(open, 0);
     assert!(served.iter().all(|bytes| *bytes > EVENTS * 100), "{served:?}");
+}
+
+#[test]
+fn decompression_counts_as_work_even_if_no_event_is_examined() {
+    let names = Vec::from_iter((0..7).map(|number| format!(r#""s{number}""#))).join(",");
+    let filter = format!(r#"{{"type":"run.finished","session":[{names}]}}"#);
+    let filter = Arc::new(Filter::parse(filter.as_bytes(), 10).unwrap());
+
+    for phase in [ReplayPhase::Sessions(Box::default()), ReplayPhase::Arrivals(Box::default())] {
+        let (mut owner, mut parser) = owner_with_events();
+        let mut next = Some(ReadProgress::new(phase, owner.arrival, GapNoticeMode::None, false));
+        let mut scanned = 0;
+        while let Some(progress) = next.take() {
+            request_page(&mut owner, &filter, SubRef { slot: 0, generation: 0 }, progress);
+            let page = run_and_collect_pages(&mut owner, &mut parser).remove(0);
+            assert!(page.scanned < BUDGETS.page_scan_bytes + 4096);
+            scanned += page.scanned;
+            next = page.next;
+        }
+
+        // Each session has one compressed block of nearly 4 KiB, and a tail.
+        assert!(scanned > 7 * 3900, "{scanned}");
+    }
 }
 
 #[test]

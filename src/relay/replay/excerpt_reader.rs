@@ -38,11 +38,12 @@ impl PageReader<'_> {
         };
 
         let mut events = Vec::new();
-        let mut bytes = 0;
+        let (mut bytes, mut read_bytes) = (0, 0);
         let scan = self.store.scan_by_position(name, range, &selection, &mut |item| {
             let ScanItem::Event(stored) = item else { return ControlFlow::Continue(()) };
-            bytes += size_of::<CopiedEvent>() + stored.raw.len() + stored.decompression_cost();
-            if bytes > self.shared.limits.page_bytes() && !events.is_empty() {
+            bytes += size_of::<CopiedEvent>() + stored.raw.len();
+            read_bytes += stored.read_bytes;
+            if bytes.max(read_bytes) > self.shared.limits.page_bytes() && !events.is_empty() {
                 return ControlFlow::Break(());
             }
 

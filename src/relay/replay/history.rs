@@ -77,6 +77,7 @@ impl HistoryReader<'_, '_> {
         self.found.has_damage |= matches!(item, ScanItem::Damaged(_));
         let EventSelection { filter, times, .. } = self.selection;
         let ScanItem::Event(stored) = item else { return None };
+        self.work.count_read_bytes(&stored);
         if excludes_type(filter, &stored) {
             return None;
         }
@@ -262,6 +263,7 @@ impl HistoryReader<'_, '_> {
             let all = EventSelection { filter: &Filter::everything(), times: ANY_TIME, ..*self.selection };
             _ = self.store.scan_by_position(&listing.session, KeyRange::Before(None), &all, &mut |item| {
                 let ScanItem::Event(stored) = item else { return ControlFlow::Continue(()) };
+                self.work.count_read_bytes(&stored);
                 let mut grants = filter.grants().into_iter().chain(publish);
                 is_allowed = stored.position.is_some()
                     && self

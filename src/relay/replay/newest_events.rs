@@ -77,8 +77,7 @@ impl PageReader<'_> {
         count: usize,
         search: &mut NewestSearch,
     ) -> StoreResult<Completion> {
-        let is_archive = self.role == StoreRole::Archive;
-        if is_archive {
+        if self.role == StoreRole::Archive {
             self.store.open_session(name, SessionRequirement::Events(None))?;
         }
         writer.count_skipped_events(self.session_opening_cost());
@@ -88,7 +87,7 @@ impl PageReader<'_> {
         let is_over = |search: &NewestSearch| search.matches >= count || search.examined >= SEARCHED_EVENTS_MAX;
         let scan = self.store.scan_by_position(name, KeyRange::Before(search.before), selection, &mut |item| {
             let (is_match, examined) = match &item {
-                ScanItem::Event(event) => (writer.check_event_without_adding(event, is_archive), 1),
+                ScanItem::Event(event) => (writer.check_event_without_adding(event), 1),
                 ScanItem::Skipped(_, events) => {
                     writer.count_skipped_events(*events);
                     (false, *events)

@@ -25,6 +25,8 @@ pub(super) struct ReplayPageWriter<'a> {
     bytes_max: usize,
     /// Bytes of events examined, whether or not they match.
     scanned: usize,
+    /// Bytes that the store has read or decompressed. They are mostly the examined ones, so only the larger sum counts.
+    read: usize,
     scanned_max: usize,
     /// The offset and length of the current session's name.
     named: Option<(u32, u32)>,
@@ -48,14 +50,15 @@ impl<'a> ReplayPageWriter<'a> {
             memory,
             bytes_max: shared.limits.page_bytes(),
             scanned: 0,
+            read: 0,
             scanned_max: shared.budgets.page_scan_bytes,
             named: None,
         }
     }
 
-    /// Returns the page's contents and the bytes examined.
+    /// Returns the page's contents, and the bytes examined or read, whichever are more.
     pub(super) fn finish(self) -> (PageBuffers, usize) {
-        (self.memory, self.scanned)
+        (self.memory, self.scanned.max(self.read))
     }
 
     pub(super) fn filter(&self) -> &'a Filter {
@@ -79,7 +82,9 @@ impl<'a> ReplayPageWriter<'a> {
     }
 
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
-        self.memory.bytes.len() + bytes <= self.bytes_max && self.scanned + bytes <= self.scanned_max
+        self.memory.bytes.len() + bytes <= self.bytes_max
+            && self.scanned + bytes <= self.scanned_max
+            && self.read < self.scanned_max
     }
 
     pub(super) fn count_scanned_bytes(&mut self, bytes: usize) {
@@ -90,11 +95,16 @@ impl<'a> ReplayPageWriter<'a> {
         self.scanned += SKIP_COST * events;
     }
 
+    /// Counts the store's work of supplying an event.
+    pub(super) fn count_read_bytes(&mut self, stored: &StoredEvent<'_>) {
+        self.read += stored.read_bytes;
+    }
+
     /// Counts the work of reading an item that is not examined.
     pub(super) fn count_skipped_item(&mut self, item: &ScanItem<'_>) {
         self.count_skipped_events(1);
         if let ScanItem::Event(stored) = item {
-            self.scanned += stored.decompression_cost();
+            self.count_read_bytes(stored);
         }
     }
 
@@ -123,12 +133,11 @@ impl<'a> ReplayPageWriter<'a> {
         self.push_item(PageItem::Session { name, note });
     }
 
-    /// Returns whether an event of the current session matches the filter. An archive has read the event's text even if
-    /// the filter needs none of it, so its size counts.
-    pub(super) fn check_event_without_adding(&mut self, stored: &StoredEvent<'_>, is_from_archive: bool) -> bool {
-        self.scanned += stored.decompression_cost();
+    /// Returns whether an event of the current session matches the filter.
+    pub(super) fn check_event_without_adding(&mut self, stored: &StoredEvent<'_>) -> bool {
+        self.count_read_bytes(stored);
         if self.takes_session {
-            self.scanned += if is_from_archive { stored.raw.len() } else { SKIP_COST };
+            self.count_skipped_events(1);
         }
         self.takes_session || self.parse_and_match(stored)
     }
@@ -144,7 +153,7 @@ impl<'a> ReplayPageWriter<'a> {
 
     /// Adds an event of the current session if it matches the filter. Returns whether it does.
     pub(super) fn add_event_if_matching(&mut self, stored: &StoredEvent<'_>) -> bool {
-        self.scanned += stored.decompression_cost();
+        self.count_read_bytes(stored);
         if self.takes_session {
             self.scanned += stored.raw.len();
         }

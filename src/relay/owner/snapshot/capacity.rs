@@ -78,8 +78,8 @@ impl SnapshotSize {
 
         let buffer_bytes = match directory.session(name).and_then(|id| directory.buffer(id)) {
             Some(buffer) if buffer.len() == events => buffer.held_bytes(),
-            // The session was trimmed, so it cannot be measured. Without compression, up to a quarter of each segment
-            // would be empty, and most of the last one.
+            // The session was trimmed, so it cannot be measured. Large events are not compressed, and leave up to a
+            // quarter of their segments empty.
             _ => text_bytes / 3 * 4 + text_bytes.min(CHUNK_BYTES) + events * EVENT_INDEX_BYTES,
         };
         self.bytes += SESSION_BYTES + name.len() + buffer_bytes;

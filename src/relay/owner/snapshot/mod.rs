@@ -14,6 +14,10 @@
 //!
 //! The header of a scoped principal's session also has that `principal`'s name.
 //!
+//! A header's `blocks` are the indices of the events that began a block in the writer's buffer. The reader keeps those
+//! boundaries, because others could separate similar events and need twice the memory. Versions up to 0.11.0 omit and
+//! ignore them.
+//!
 //! Tombstones come first, as sessions without events. Events are restored through the normal write path under the
 //! current limits, so the oldest sessions are evicted if the snapshot no longer fits (`capacity.rs`).
 //!
@@ -157,7 +161,7 @@ pub(crate) fn write(directories: &[Directory], out: &mut dyn Write) -> io::Resul
 
     for directory in directories {
         for (name, marks) in directory.all_tombstones() {
-            write_session_header(out, name, None, marks, &[])?;
+            write_session_header(out, name, None, marks, &[], &[])?;
             out.write_all(b"\n")?;
         }
     }
@@ -179,7 +183,8 @@ pub(crate) fn write(directories: &[Directory], out: &mut dyn Write) -> io::Resul
         let steps: Vec<u64> = buffer.arrival_numbers().map(step_to).collect();
 
         let principal = directory.session_principal(id).filter(|principal| principal.name_hash() != 0);
-        write_session_header(out, name, principal.map(|principal| principal.name()), buffer.marks(), &steps)?;
+        let principal = principal.map(|principal| principal.name());
+        write_session_header(out, name, principal, buffer.marks(), &steps, &Vec::from_iter(buffer.block_starts()))?;
         counts.events += steps.len();
 
         let mut result = Ok(());
@@ -200,6 +205,7 @@ fn write_session_header(
     principal: Option<&str>,
     marks: &Marks,
     steps: &[u64],
+    block_starts: &[usize],
 ) -> io::Result<()> {
     let mut head = ObjectWriter::with_capacity(128 + name.len());
     head.string("session", name);
@@ -208,6 +214,7 @@ fn write_session_header(
     }
     head.raw("marks", &marks.to_json());
     head.raw("arrivals", &array(steps.iter().map(u64::to_string)));
+    head.raw("blocks", &array(block_starts.iter().map(usize::to_string)));
     out.write_all(&head.finish())?;
     out.write_all(b"\n")
 }
@@ -273,6 +280,8 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
         let steps = head.member("arrivals").into_iter().flat_map(|steps| steps.elements());
         let steps: Option<Vec<u64>> = steps.map(|step| step.text.parse().ok().filter(|step| *step > 0)).collect();
         let steps = steps.ok_or_else(|| invalid_data(INVALID_ARRIVALS))?;
+        let block_starts = head.member("blocks").into_iter().flat_map(|starts| starts.elements());
+        let block_starts: Vec<usize> = block_starts.filter_map(|start| start.text.parse().ok()).collect();
 
         let mut events = 0;
         let mut text_bytes = 0;
@@ -286,6 +295,9 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
             }
             *newest = arrival.max(*newest);
 
+            if let Some(owner) = owners.get_mut(owner) {
+                owner.directory.prepare_restored_event(&session, block_starts.binary_search(&events).is_ok());
+            }
             while let Some(owner) = owners.get_mut(owner)
                 && let Err((core, oldest)) = restore_event(owner, &session, &event, principal.as_ref(), tick, arrival)
             {
@@ -327,8 +339,6 @@ fn restore_event(
         // A snapshot does not record when an event arrived.
         owner.directory.set_clock(u64::try_from(event.time_ms()).unwrap_or(0));
     }
-    // A pause of compression could cover other events than it did in the writer, and they would no longer fit.
-    owner.directory.resume_compression(session);
     // The caller enforces the session limit.
     let mut owed = 0;
     owner
