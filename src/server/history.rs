@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
+use super::systemd::ServiceManager;
 use super::{AllMail, ServerError, snapshot};
 use crate::base::listen_address::ListenAddress;
 use crate::base::time::whole_ms;
@@ -106,7 +107,12 @@ fn import_snapshot(
     buffers.principals().enable();
     let mut relays = [Relay::new(CoreId(0), buffers, Arc::default())];
 
-    if snapshot::restore_into_relays(path, &mut relays, &shared.counts.lapsed_claims, false) {
+    if snapshot::restore_for_import(
+        path,
+        &mut relays,
+        &shared.counts.lapsed_claims,
+        ServiceManager::from_config(config),
+    ) {
         let processes: Vec<u64> = relays[0].owner_mut().timeline().process_ids_and_owners().map(|(id, _)| id).collect();
         let events = snapshot_import::import_buffered_events(database, &relays, now_ms())?;
         account_for_runs_without_history(database, &processes);

@@ -337,6 +337,7 @@ struct SnapshotTarget {
     path: PathBuf,
     directories: Receiver<Directory>,
     shared: Arc<Shared>,
+    manager: systemd::ServiceManager,
 }
 
 /// Creates each core's activity relay, and restores the snapshot if there is one. A stored history takes over the
@@ -358,10 +359,15 @@ fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Arc<Shared>
         relay
     };
     let mut relays: Vec<Relay> = (0..).take(config.cores).map(relay).collect();
+    let manager = systemd::ServiceManager::from_config(config);
     if let Some(path) = buffers_path {
-        snapshot::load(path, &mut relays, &shared.counts.lapsed_claims, config.snapshot_bytes_max);
+        snapshot::load(path, &mut relays, &shared.counts.lapsed_claims, config.snapshot_bytes_max, manager);
     }
-    (relays, Arc::clone(&shared), config.snapshot.clone().map(|path| SnapshotTarget { path, directories, shared }))
+    (
+        relays,
+        Arc::clone(&shared),
+        config.snapshot.clone().map(|path| SnapshotTarget { path, directories, shared, manager }),
+    )
 }
 
 /// Logs the version, address, main limits and enabled features.
@@ -417,8 +423,8 @@ impl StartedRelay {
         // A panic of these threads has already been reported.
         history.into_iter().for_each(|thread| drop(thread.join()));
 
-        let snapshot = snapshot.map_or(Ok(()), |SnapshotTarget { path, directories, shared }| {
-            snapshot::save_and_log(&path, directories.try_iter().collect(), &shared.counts.lapsed_claims)
+        let snapshot = snapshot.map_or(Ok(()), |SnapshotTarget { path, directories, shared, manager }| {
+            snapshot::save_and_log(&path, directories.try_iter().collect(), &shared.counts.lapsed_claims, manager)
         });
         if let Some((absence, cores)) = absence
             && cores.iter().all(|core| core.events_in.value() == 0)

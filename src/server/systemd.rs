@@ -14,6 +14,8 @@ use crate::ops::config::{AdminSettings, Config};
 
 /// The name of the admin listener's socket; the relay's may have any other.
 const ADMIN_SOCKET: &str = "admin";
+/// The time for which [`ServiceManager::extend_timeout`] asks, in microseconds.
+const EXTENSION_US: u32 = 90_000_000;
 
 fn take_activated_sockets() -> Result<[Vec<TcpListener>; 2], String> {
     let names = sd_notify::listen_fds_with_names().map(|sockets| sockets.map(|(_, name)| name).collect::<Vec<_>>());
@@ -89,6 +91,11 @@ impl ServiceManager {
 
     pub(super) fn notify_stopping(self) {
         self.notify(&[NotifyState::Stopping, NotifyState::Status("draining")]);
+    }
+
+    /// Asks the service manager to wait at least 90 more seconds for the start or the stop that is in progress.
+    pub(super) fn extend_timeout(self) {
+        self.notify(&[NotifyState::ExtendTimeoutUsec(EXTENSION_US)]);
     }
 
     /// Reports the start of a reload. [`ServiceManager::notify_reloaded`] must follow.

@@ -175,6 +175,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "server/preflight.rs",
             "server/sendfile.rs",
             "server/snapshot/mod.rs",
+            "server/snapshot/progress.rs",
             "store/backup.rs",
             "store/data_directory.rs",
             "store/move_to_postgres.rs",

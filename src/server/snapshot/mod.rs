@@ -18,6 +18,7 @@
 
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;
+mod progress;
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
@@ -30,6 +31,7 @@ use crc32fast::Hasher;
 use crossbeam_channel::bounded;
 use tracing::{error, info, warn};
 
+use super::systemd::ServiceManager;
 use crate::engine::spawn;
 use crate::relay::lapsed_claims::{LapsedClaims, SavedClaims};
 use crate::relay::owner::Owner;
@@ -37,6 +39,7 @@ use crate::relay::owner::snapshot::capacity::{SnapshotSize, count_buffered, rest
 use crate::relay::owner::snapshot::{self, SnapshotCounts};
 use crate::relay::{Directory, Relay};
 use crate::wire::json;
+use progress::ReportingFile;
 
 const FIRST_LINE: &[u8] = b"{\"aep-relay-snapshot\":2}\n";
 /// Version 1 has no arrival numbers, and is still read.
@@ -49,9 +52,15 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// path is not a pipe, which could block forever.
 ///
 /// `writer_bytes_max` is the most replay memory that the snapshot's writer can have had with the same settings.
-pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, writer_bytes_max: usize) {
+pub(super) fn load(
+    path: &Path,
+    relays: &mut [Relay],
+    claims: &LapsedClaims,
+    writer_bytes_max: usize,
+    manager: ServiceManager,
+) {
     let mut owners: Vec<&mut Owner> = relays.iter_mut().map(Relay::owner_mut).collect();
-    let restore = |owners: &mut [&mut Owner]| restore_into_owners(path, owners, claims, true);
+    let restore = |owners: &mut [&mut Owner]| restore_into_owners(path, owners, claims, true, manager);
 
     if restore_with_overdraft(&mut owners, writer_bytes_max, restore)
         && let Err(error) = fs::rename(path, path_with_suffix(path, "read"))
@@ -64,15 +73,26 @@ pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, wri
     }
 }
 
-/// Reads the snapshot into the relays. Returns whether there was a usable one. `will_serve` is false if the relays only
-/// hold the events for an import.
-pub(super) fn restore_into_relays(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, will_serve: bool) -> bool {
+/// Reads the snapshot into relays that only hold its events for an import. Returns whether there was a usable one.
+pub(super) fn restore_for_import(
+    path: &Path,
+    relays: &mut [Relay],
+    claims: &LapsedClaims,
+    manager: ServiceManager,
+) -> bool {
     let mut owners: Vec<&mut Owner> = relays.iter_mut().map(Relay::owner_mut).collect();
-    restore_into_owners(path, &mut owners, claims, will_serve)
+    restore_into_owners(path, &mut owners, claims, false, manager)
 }
 
-fn restore_into_owners(path: &Path, owners: &mut [&mut Owner], claims: &LapsedClaims, will_serve: bool) -> bool {
-    let loaded = File::open(path).and_then(|file| verify_and_read_snapshot(file, owners, claims));
+fn restore_into_owners(
+    path: &Path,
+    owners: &mut [&mut Owner],
+    claims: &LapsedClaims,
+    will_serve: bool,
+    manager: ServiceManager,
+) -> bool {
+    let file = File::open(path).map(|file| ReportingFile::new(file, || manager.extend_timeout()));
+    let loaded = file.and_then(|file| verify_and_read_snapshot(file, owners, claims));
     discard_superseded_cursors(&path_with_suffix(path, "started"), owners, will_serve);
     match &loaded {
         Ok(saved) if will_serve => log_restored(path, saved, owners),
@@ -193,8 +213,13 @@ fn create_private_file(path: &Path) -> io::Result<File> {
 }
 
 /// Writes the replay buffers of all cores and logs the result.
-pub(super) fn save_and_log(path: &Path, directories: Vec<Directory>, claims: &LapsedClaims) -> Result<(), String> {
-    match write_snapshot_file(path, &directories, claims) {
+pub(super) fn save_and_log(
+    path: &Path,
+    directories: Vec<Directory>,
+    claims: &LapsedClaims,
+    manager: ServiceManager,
+) -> Result<(), String> {
+    match write_snapshot_file(path, &directories, claims, manager) {
         Ok(SnapshotCounts { sessions, events }) => {
             info!(sessions, events, "snapshot saved");
             Ok(())
@@ -206,11 +231,17 @@ pub(super) fn save_and_log(path: &Path, directories: Vec<Directory>, claims: &La
     }
 }
 
-fn write_snapshot_file(path: &Path, directories: &[Directory], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
+fn write_snapshot_file(
+    path: &Path,
+    directories: &[Directory],
+    claims: &LapsedClaims,
+    manager: ServiceManager,
+) -> io::Result<SnapshotCounts> {
     let unfinished = path_with_suffix(path, "new");
-    let mut file = BufWriter::with_capacity(BUFFER_BYTES, create_private_file(&unfinished)?);
+    let file = ReportingFile::new(create_private_file(&unfinished)?, || manager.extend_timeout());
+    let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
     let counts = encode_snapshot(&mut file, directories, claims)?;
-    file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+    file.into_inner().map_err(io::IntoInnerError::into_error)?.into_file().sync_all()?;
     rename_leftover_file(path)?;
     fs::rename(unfinished, path)?;
     Ok(counts)
