@@ -16,7 +16,7 @@ from soak.relay import Deployment
 
 
 def event(agent: str, session: str, seq: int | None, kind: str, size: int) -> Json:
-    """Builds an activity event with `size` bytes of text that compresses to about half."""
+    """Builds an activity event with `size` bytes of text that gzip halves, but the replay buffers do not."""
     envelope = {"aep": "0.1", "id": f"{session}/{seq}", "type": kind, "time": "2026-01-01T00:00:00Z", "source": "soak"}
     position = {} if seq is None else {"seq": seq}
     data = {"text": random.randbytes(size // 2).hex()}

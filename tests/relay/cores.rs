@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 
+use crate::support::random::incompressible_text;
 use crate::support::*;
 use serde_json::{Value, json};
 
@@ -483,7 +484,7 @@ fn the_byte_budget_evicts_and_never_refuses_a_publish() {
 }
 
 fn sized_event(session: &str, seq: u64, bytes: usize) -> String {
-    event(session, seq).data(&format!(r#"{{"t":"{}"}}"#, "x".repeat(bytes))).build()
+    event(session, seq).data(&format!(r#"{{"t":"{}"}}"#, incompressible_text(seq, bytes))).build()
 }
 
 // ── control ──

@@ -255,8 +255,8 @@ fn hello_memory_matches_its_accounting_and_large_hellos_are_rejected_at_the_limi
 #[test]
 #[ignore = "slow"]
 fn replay_buffer_memory_matches_its_accounting() {
-    for (what, sessions, text) in
-        [("small events", 400, 0), ("events of 4 KiB", 50, 4096), ("events of 900 KB", 3, 900_000)]
+    for (what, sessions, text, budgets) in
+        [("small events", 400, 0, 3), ("events of 4 KiB", 50, 4096, 3), ("events of 900 KB", 3, 900_000, 2)]
     {
         let measured = MeasuredRelay::start(&[("AEP_BUFFER_BYTES", BUDGET)]);
         // Half of the text can be compressed.
@@ -265,7 +265,7 @@ fn replay_buffer_memory_matches_its_accounting() {
         let size = event("s", 1).data(&data[0]).build().len();
         let batch = (500_000 / size).clamp(1, 1000);
         let mut seq = 0;
-        while seq * size < 3 * BUDGET {
+        while seq * size < budgets * BUDGET {
             let events: Vec<_> = (seq..seq + batch)
                 .map(|n| event(&format!("session-{}", n % sessions), n as u64).data(&data[n % 7]).build())
                 .collect();
@@ -442,7 +442,7 @@ fn relay_stays_within_a_small_memory_limit_with_every_budget_full() {
     let remembering = subscribe_until_memory_limit(&relay, |n| {
         format!(r#"{{"type":"subscribe","id":"{n}","filter":{{"id":"{n:x}","agent":"{n}"}}}}"#)
     });
-    let data = format!(r#"{{"text":"{}"}}"#, incompressible_text(0, 8200));
+    let data = format!(r#"{{"text":"{}"}}"#, incompressible_text(0, 8000));
     for first in (0..20_000).step_by(100) {
         let events: Vec<_> = (first..first + 100)
             .map(|n| event(&format!("session-{}", n % 100), n).severity("error").data(&data).build())

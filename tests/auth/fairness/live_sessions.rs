@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::*;
+use crate::support::random::incompressible_text;
 
 const SMALL_MEMORY: &str = "max-body = '256KiB'\nbuffer-bytes = '4MiB'\nsnapshot = 'DIR/snapshot'";
 const SMALL_HISTORY: &str = "history = true\nhistory-bytes = '4MiB'";
@@ -22,7 +23,7 @@ fn restart_for_token(mut server: AuthRelay, token: &str, settings: &str) -> Auth
 }
 
 fn event_with_text(kind: &str, session: &str, seq: u64, bytes: usize) -> String {
-    event(session, seq).kind(kind).data(&json!({"text": "x".repeat(bytes)}).to_string()).build()
+    event(session, seq).kind(kind).data(&json!({"text": incompressible_text(seq, bytes)}).to_string()).build()
 }
 
 /// Publishes an answer of `bytes` bytes to each of the sessions `PREFIX-NUMBER`.
@@ -131,7 +132,8 @@ fn a_large_message_stays_while_many_users_finished_deltas_can_go() {
         }
 
         let server = restart_relay(server, settings);
-        let is_retained = |session: &str| replay_session(&server, session).iter().any(|event| event.contains("xxx"));
+        let is_retained =
+            |session: &str| replay_session(&server, session).iter().any(|event| event.contains(r#""text":"#));
         let newest_deltas = format!("chat-{}~live", users - 1);
         let sessions = ["photo-0", "chat-0", &newest_deltas, "chat-0~live"];
         assert_eq!(sessions.map(is_retained), [true, true, true, false], "{settings}");
