@@ -290,66 +290,8 @@ impl Owner {
             let Some((from, input)) = self.inputs.pop_front() else { break };
             self.waiting_bytes -= input.event_bytes();
             match input {
-                // With an archive, a batch is stored before it reaches this queue.
                 OwnerInput::Events(batch) => self.begin_batch(from, batch),
-                // Only the stored history makes events wait, and it takes this input before the queue.
-                OwnerInput::CommitNow => {}
-                OwnerInput::Unstored(batch) => self.drop_unstored_batch(sent, from, &batch),
-                OwnerInput::Erase(erasure) => self.erase_session(sent, from, erasure),
-                #[cfg(feature = "cluster")]
-                OwnerInput::CopyQuestions(reply) => drop(reply.send(self.questions.to_copy())),
-                #[cfg(feature = "cluster")]
-                OwnerInput::ReplaceQuestions(copies) => {
-                    self.questions = self.shared.new_question_table();
-                    self.questions.fill_from_copies(&copies, self.shared.owners, self.core, parser);
-                }
-                #[cfg(feature = "cluster")]
-                OwnerInput::Forget(session) => _ = self.forget_session(&session),
-                OwnerInput::Command(command) => self.commands.route_command(sent, from, *command),
-                OwnerInput::HandedOver { token, taken } => {
-                    if let Some((from, command)) = self.commands.on_delivery_result(sent, token, taken) {
-                        self.begin_batch(from, Box::new(command));
-                    }
-                }
-                OwnerInput::Register { sub, interest, cursor } => {
-                    if let Some(cursor) = cursor {
-                        self.report_cursor_gap_status(sent, (from, sub), &cursor, &mut spent);
-                    }
-                    self.register_subscription(sent, from, sub, interest.as_deref());
-                }
-                OwnerInput::Progress(arrival) => self.progress = arrival,
-                OwnerInput::Expire(arrival, removal) => self.expire_events_up_to(arrival, removal),
-                OwnerInput::ReportArrival => {
-                    self.raise_arrival_to_latest();
-                    sent.push_back((from, RelayNotice::Arrival(self.arrival).into()));
-                }
-                OwnerInput::Withdraw { interest } => {
-                    spent.events += interest.footprint() / WITHDRAWN_FILTER_BYTES_PER_EVENT;
-                    self.update_core_filter_index(from, &interest, RefCountChange::Remove);
-                }
-                OwnerInput::ReadPage(request) => self.read_page_or_pause(parser, sent, from, request, &mut spent),
-                OwnerInput::RestoreClaims(claimant, sessions) => {
-                    spent.events += sessions.len();
-                    self.commands.restore_claims(sent, &claimant, &sessions);
-                    sessions.iter().for_each(|session| self.directory.clear_abandoned(session));
-                    sessions.iter().for_each(|session| self.update_question_table_claimant(session));
-                }
-                OwnerInput::ResumeClaims(claimant, sessions) => {
-                    spent.events += sessions.len();
-                    sessions.iter().for_each(|session| self.commands.add_claim(sent, session, (*claimant).clone()));
-                    sessions.iter().for_each(|session| self.directory.clear_abandoned(session));
-                    sessions.iter().for_each(|session| self.update_question_table_claimant(session));
-                }
-                OwnerInput::ClusterClaim(update) => {
-                    spent.events += 1;
-                    let claim = SessionClaim { client: update.client.as_deref(), is_held: update.is_held };
-                    self.questions.set_claim(&update.session, claim);
-                }
-                OwnerInput::Unclaim { conn, sessions } => {
-                    spent.events += sessions.len();
-                    self.commands.remove_claims((from, conn), &sessions);
-                    sessions.iter().for_each(|session| self.update_question_table_claimant(session));
-                }
+                input => self.handle_input(parser, sent, from, input, &mut spent),
             }
         }
 
@@ -357,6 +299,80 @@ impl Owner {
             self.resume_reads(parser, sent, &mut spent);
         }
         spent.largest
+    }
+
+    /// Handles any input. It is a separate function, so that the code that runs for every event stays small.
+    #[inline(never)]
+    fn handle_input(
+        &mut self,
+        parser: &mut Parser,
+        sent: &mut RelayMailQueue,
+        from: CoreId,
+        input: OwnerInput,
+        spent: &mut OwnerWork,
+    ) {
+        match input {
+            // With an archive, a batch is stored before it reaches this queue.
+            OwnerInput::Events(batch) => self.begin_batch(from, batch),
+            // Only the stored history makes events wait, and it takes this input before the queue.
+            OwnerInput::CommitNow => {}
+            OwnerInput::Unstored(batch) => self.drop_unstored_batch(sent, from, &batch),
+            OwnerInput::Erase(erasure) => self.erase_session(sent, from, erasure),
+            #[cfg(feature = "cluster")]
+            OwnerInput::CopyQuestions(reply) => drop(reply.send(self.questions.to_copy())),
+            #[cfg(feature = "cluster")]
+            OwnerInput::ReplaceQuestions(copies) => {
+                self.questions = self.shared.new_question_table();
+                self.questions.fill_from_copies(&copies, self.shared.owners, self.core, parser);
+            }
+            #[cfg(feature = "cluster")]
+            OwnerInput::Forget(session) => _ = self.forget_session(&session),
+            OwnerInput::Command(command) => self.commands.route_command(sent, from, *command),
+            OwnerInput::HandedOver { token, taken } => {
+                if let Some((from, command)) = self.commands.on_delivery_result(sent, token, taken) {
+                    self.begin_batch(from, Box::new(command));
+                }
+            }
+            OwnerInput::Register { sub, interest, cursor } => {
+                if let Some(cursor) = cursor {
+                    self.report_cursor_gap_status(sent, (from, sub), &cursor, spent);
+                }
+                self.register_subscription(sent, from, sub, interest.as_deref());
+            }
+            OwnerInput::Progress(arrival) => self.progress = arrival,
+            OwnerInput::Expire(arrival, removal) => self.expire_events_up_to(arrival, removal),
+            OwnerInput::ReportArrival => {
+                self.raise_arrival_to_latest();
+                sent.push_back((from, RelayNotice::Arrival(self.arrival).into()));
+            }
+            OwnerInput::Withdraw { interest } => {
+                spent.events += interest.footprint() / WITHDRAWN_FILTER_BYTES_PER_EVENT;
+                self.update_core_filter_index(from, &interest, RefCountChange::Remove);
+            }
+            OwnerInput::ReadPage(request) => self.read_page_or_pause(parser, sent, from, request, spent),
+            OwnerInput::RestoreClaims(claimant, sessions) => {
+                spent.events += sessions.len();
+                self.commands.restore_claims(sent, &claimant, &sessions);
+                sessions.iter().for_each(|session| self.directory.clear_abandoned(session));
+                sessions.iter().for_each(|session| self.update_question_table_claimant(session));
+            }
+            OwnerInput::ResumeClaims(claimant, sessions) => {
+                spent.events += sessions.len();
+                sessions.iter().for_each(|session| self.commands.add_claim(sent, session, (*claimant).clone()));
+                sessions.iter().for_each(|session| self.directory.clear_abandoned(session));
+                sessions.iter().for_each(|session| self.update_question_table_claimant(session));
+            }
+            OwnerInput::ClusterClaim(update) => {
+                spent.events += 1;
+                let claim = SessionClaim { client: update.client.as_deref(), is_held: update.is_held };
+                self.questions.set_claim(&update.session, claim);
+            }
+            OwnerInput::Unclaim { conn, sessions } => {
+                spent.events += sessions.len();
+                self.commands.remove_claims((from, conn), &sessions);
+                sessions.iter().for_each(|session| self.update_question_table_claimant(session));
+            }
+        }
     }
 
     /// Continues a batch, and either finishes it or keeps it until the queue is unblocked.
