@@ -114,6 +114,7 @@ const ANSWERS_MODULES: &[Module] = modules![
     "library/answers/chat-request.js",
     "library/answers/cut-off.js",
     "library/answers/failed-requests.js",
+    "library/answers/regeneration.js",
     "library/answers/chat-view.js",
     "library/answers/chat-transport.js",
 ];

@@ -2,13 +2,15 @@
 // Writes a conversation's stored messages into a `Chat`, and keeps what only this tab has.
 import { cutOffIds } from "./cut-off.js";
 import { REGENERATION_TYPE } from "./format.js";
-import { isSameJson, unpackMessages } from "./ui-messages.js";
+import { hasRun } from "./regeneration.js";
+import { isSameJson, replyIdOf, unpackMessages } from "./ui-messages.js";
 
 /**
  * @typedef {import("./conversation.js").Conversation} Conversation
  * @typedef {import("./conversation-turn.js").ConversationTurn} ConversationTurn
  * @typedef {import("./turn-chunks.js").TurnChunks} TurnChunks
  * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
+ * @typedef {import("./ui-messages.js").Part} Part
  * @typedef {{messages: ChatMessage[]}} MessageHolder The SDK's `Chat`.
  */
 
@@ -18,10 +20,10 @@ export class ChatView {
   synced = [];
   /** The user messages that the chat has had, by id, or `undefined` until it is synced. @type {Map<string, ChatMessage> | undefined} */
   shownUserMessages;
-  /** The conversation's revision in `synced`, or `undefined` if the chat has changed since. @type {number | undefined} */
+  /** The conversation's revision that the chat has, or `undefined` if the chat has changed since. @type {number | undefined} */
   #revision;
-  /** The oldest message that was loaded when the chat last received messages. @type {string | undefined} */
-  #oldestId;
+  /** The last message of the latest request. @type {string | undefined} */
+  #requestedId;
   /** The stored answers that are cut off in a list of messages. @type {{messages: object, ids: Set<string>} | undefined} */
   #cutOff;
   #conversation;
@@ -46,6 +48,7 @@ export class ChatView {
   /** Notes a request. The chat has cut its list for an edit or a regeneration, which is no removal by the user. @param {ChatMessage[]} messages */
   handOver(messages) {
     this.synced = [];
+    this.#requestedId = messages.at(-1)?.id;
     this.invalidate();
     this.#noteShown(messages);
   }
@@ -53,25 +56,31 @@ export class ChatView {
   /** @param {string} messageId @param {TurnChunks | undefined} answer The latest stream that the chat has received. */
   isCutOff(messageId, answer) {
     const { messages, openTurn } = this.#conversation;
-    if (openTurn?.state === "stalled" && !openTurn.hasAnswered && this.#draftIdOf(answer) === messageId) return true;
+    const isStalled = openTurn?.state === "stalled" && answer?.messageId === messageId && !openTurn.hasAnswered;
+    if (isStalled && this.#hasDraft(answer)) return true;
     // A page asks this for each message that it renders. Each stored event and each stall replaces the list.
     if (this.#cutOff?.messages !== messages) this.#cutOff = { messages, ids: cutOffIds(this.#conversation) };
     return this.#cutOff.ids.has(messageId);
   }
 
-  /** Makes the only changes that a chat needs while it shows its own request's turn. @param {MessageHolder} chat @param {TurnChunks} answer */
+  /** Updates the messages before a chat's own request, whose turn it is showing. @param {MessageHolder} chat @param {TurnChunks} answer */
   tidyOwnTurn(chat, { messageId, formerIds }) {
     // A `Chat` adds a message again when its id changes.
     const hasFormerCopy = formerIds.size > 0 && chat.messages.some(({ id }) => formerIds.has(id));
     if (hasFormerCopy && chat.messages.some(({ id }) => id === messageId))
       chat.messages = chat.messages.filter(({ id }) => !formerIds.has(id));
 
-    const oldestId = this.#conversation.messages.find(({ data }) => data.continues === undefined)?.id;
-    if (oldestId === this.#oldestId) return;
+    if (this.#revision === this.#conversation.revision) return;
+    this.#revision = this.#conversation.revision;
     const stored = unpackMessages(this.#conversation);
-    const olderCount = stored.findIndex(({ id }) => id === this.#oldestId);
-    this.#oldestId = oldestId;
-    if (olderCount > 0) chat.messages = [...copyForChat(stored.slice(0, olderCount)), ...chat.messages];
+    const [storedCount, shownCount] = [stored, chat.messages].map((list) =>
+      list.findIndex(({ id }) => id === this.#requestedId),
+    );
+    if (storedCount < 0 || shownCount < 0) return;
+    const shown = new Map(chat.messages.map((message) => [message.id, message]));
+    const earlier = stored.slice(0, storedCount).map((message) => this.#merge(message, shown.get(message.id), false));
+    this.#noteShown(earlier);
+    setMessages(chat, [...earlier, ...chat.messages.slice(shownCount)]);
   }
 
   /**
@@ -88,21 +97,17 @@ export class ChatView {
 
     /** @type {Map<string | undefined, ChatMessage>} */
     const shown = new Map(chat.messages.map((message) => [message.id, message]));
-    const stored = visibleMessages(conversation);
     const turn = answer && conversation.turn(answer.run);
-    const draft = shown.get(this.#draftIdOf(answer));
+    const draft = answer && this.#hasDraft(answer) ? shown.get(answer.messageId) : undefined;
+    const stored = visibleMessages(conversation, draft && turn);
     const failure = this.#failures.latest;
     const keepsApprovals = !failure || failure.isUndone === true;
     this.#revision = conversation.revision;
-    this.#oldestId = stored[0]?.id;
-    this.synced = stored.map((message) => {
-      const local = shown.get(message.id);
-      if (!local) return copyForChat(message);
-      if (local === draft) return draft;
-      const merged = this.#tools.withResponses(message, local, keepsApprovals && message === stored.at(-1));
-      // An unchanged object spares React a render.
-      return isSameJson(merged, local) ? local : copyForChat(merged);
-    });
+    this.synced = stored.map((message) =>
+      message.id === draft?.id
+        ? draft
+        : this.#merge(message, shown.get(message.id), keepsApprovals && message === stored.at(-1)),
+    );
     this.#noteShown(this.synced);
     if (failure) failure.isUndone = true;
 
@@ -111,20 +116,26 @@ export class ChatView {
     const localOnly = [unstoredDraft, unsent].flatMap((message) =>
       message && !stored.some(({ id }) => id === message.id) ? [message] : [],
     );
-    const messages = [...this.synced, ...localOnly];
-    const hasChanged =
-      messages.length !== chat.messages.length || messages.some((message, index) => message !== chat.messages[index]);
-    if (hasChanged) chat.messages = messages;
+    setMessages(chat, [...this.synced, ...localOnly]);
     return true;
   }
 
-  /** Returns the id of a stream's message, if the chat has more of it than is stored. @param {TurnChunks | undefined} answer */
-  #draftIdOf(answer) {
-    const turn = answer && this.#conversation.turn(answer.run);
-    if (!turn) return undefined;
-    // A regeneration that has stalled gives way to the messages that it would have replaced.
-    const hasDraft = answer.isOpen || (turn === this.#conversation.openTurn && !regenerationIn(turn));
-    return hasDraft ? answer.messageId : undefined;
+  /**
+   * Returns a stored message for the chat, with the responses that the chat has not sent yet.
+   * @param {ChatMessage} stored @param {ChatMessage | undefined} local @param {boolean} keepsApprovals
+   */
+  #merge(stored, local, keepsApprovals) {
+    const merged = local ? this.#tools.withResponses(stored, local, keepsApprovals) : stored;
+    // An unchanged object spares React a render.
+    return local && isSameJson(merged, local) ? local : copyForChat(merged);
+  }
+
+  /** Returns whether the chat has more of a stream's answer than is stored, and must keep that. @param {TurnChunks} answer */
+  #hasDraft({ run, isOpen }) {
+    const turn = this.#conversation.turn(run);
+    if (!turn || isOpen) return turn !== undefined;
+    // A regeneration that has stalled gives way to the messages that it would have replaced, unless it has run a tool.
+    return turn === this.#conversation.openTurn && (!regenerationIn(turn) || hasTurnRunTool(turn));
   }
 
   /** @param {ChatMessage[]} messages */
@@ -138,14 +149,41 @@ function regenerationIn({ events }) {
   return events.find(({ type }) => type === REGENERATION_TYPE);
 }
 
-/** Returns the stored messages, without those that a running regeneration will replace. @param {Conversation} conversation */
-function visibleMessages(conversation) {
+/** Returns whether a regeneration has run a tool. The next turn then stores the rest of its answer. @param {ConversationTurn} turn */
+function hasTurnRunTool(turn) {
+  /** What `hasRun` needs of each call. @type {Map<string, Part>} */
+  const calls = new Map();
+  for (const { data } of turn.live) {
+    const { type, toolCallId, providerExecuted } = data?.chunk ?? {};
+    if (toolCallId === undefined) continue;
+    /** @type {Part} */
+    const call = calls.get(toolCallId) ?? { type };
+    call.providerExecuted ??= providerExecuted;
+    if (type === "tool-approval-request") call.approval = {};
+    call.state = type === "tool-input-error" ? "output-error" : type.slice("tool-".length);
+    calls.set(toolCallId, call);
+  }
+  return replyIdOf(turn) !== undefined || [...calls.values()].some(hasRun);
+}
+
+/**
+ * Returns the stored messages, without those that a regeneration will replace.
+ * @param {Conversation} conversation @param {ConversationTurn | undefined} drafted The turn whose draft the chat keeps.
+ */
+function visibleMessages(conversation, drafted) {
   const stored = unpackMessages(conversation);
   const turn = conversation.openTurn;
-  const awaitsAnswer = turn?.state === "open" && !turn.end && !turn.hasAnswered;
+  const awaitsAnswer = turn && (turn.state === "open" || turn === drafted) && !turn.end && !turn.hasAnswered;
   const follows = awaitsAnswer ? regenerationIn(turn)?.data?.follows : undefined;
   const index = stored.findIndex(({ id }) => id === follows);
   return index < 0 ? stored : stored.slice(0, index + 1);
+}
+
+/** Changes a chat's messages only if they differ. @param {MessageHolder} chat @param {ChatMessage[]} messages */
+function setMessages(chat, messages) {
+  const shown = chat.messages;
+  if (messages.length !== shown.length || messages.some((message, index) => message !== shown[index]))
+    chat.messages = messages;
 }
 
 /**

@@ -211,6 +211,41 @@ test("a whole answer is not cut off when its regeneration stalls", async () => {
   await turn.end();
 });
 
+test("a stalled regeneration that has run a tool stays on the page, as it does in the next prompt", async () => {
+  const id = newName();
+  const { chat } = await open(id);
+  await chat.sendMessage({ text: "q" });
+  const turn = await beginSilent(id);
+  turn.publish("x.aisdk.ui.regeneration", { follows: chat.messages[0].id });
+  const chunks = [
+    { type: "start", messageId: "again" },
+    { type: "tool-input-available", toolCallId: "c", toolName: "pay", input: {} },
+    { type: "tool-output-available", toolCallId: "c", output: "paid" },
+  ];
+  for (const chunk of chunks) turn.publish("x.aisdk.ui.chunk", { chunk }, { live: true });
+  turn.stream().write("half");
+  const tab = await open(id, {}, { silenceMs: 300 });
+  await until("the mark", () => tab.chat.error && cutOffIn(tab) === "output-available,half");
+  await tab.shows("q,output-available,half");
+  await tab.chat.sendMessage({ text: "next" });
+  assert.equal(app.prompt, "q,output-available,half,next");
+  await tab.shows("q,output-available,half,next,ok");
+  await turn.end();
+});
+
+test("a message that stops a regeneration follows the earlier messages while it is answered", async () => {
+  const id = newName();
+  const [a, b] = [await open(id), await open(id)];
+  for (const text of ["one", "two"]) await a.chat.sendMessage({ text });
+  app.generate = endlessAnswer;
+  a.chat.regenerate({ messageId: a.chat.messages[1].id });
+  await until("the other tab follows", () => textsOf(b.chat.messages) === "one,half");
+  await b.chat.stop();
+  b.chat.sendMessage({ text: "three" });
+  await until("the earlier messages", () => textsOf(b.chat.messages) === "one,ok,two,ok,three,half");
+  await b.transport.cancel();
+});
+
 test("answering again keeps a tool that has run, in the asking tab, a second one and a reloaded one", async () => {
   const id = newName();
   const [a, b] = await askToPay(id);
