@@ -7,7 +7,7 @@ import { pacing, redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
 import { quotedTask } from "./base/hooks.js";
 import { conversationNameOf, listsLiveEvents, liveEventOwner } from "./base/live.js";
-import { base, closeSockets, isNarrowed, state } from "./base/state.js";
+import { base, closeSockets, isNarrowed, relayNow, state } from "./base/state.js";
 import { EventList, ROWS_MAX } from "./events/list.js";
 import { Search } from "./events/search.js";
 import { Follower } from "./follow.js";
@@ -63,6 +63,7 @@ function draw() {
   follower.showDelay();
   follower.announce();
   follower.listOlder();
+  if (follower.isCurrent && follower.isListed && !follower.isSplit) state.followedMs = relayNow();
   const listed = sessions.draw(follower.listing.hasMore, navigateTo);
   const session = view && sessions.byName.get(view.name);
   // The session can move the cards, so it is drawn before the inbox checks their places.

@@ -24,6 +24,8 @@ export const state = {
   hasCommands: true,
   /** Milliseconds by which the relay's clock is ahead of the browser's. */
   clockOffset: 0,
+  /** The relay's time until which the page has received the events of all sessions. */
+  followedMs: -Infinity,
   /** @type {Record<string, unknown> | undefined} */
   filter: undefined,
   /** The time at which the lists end, in RFC 3339. Without it they are live. @type {string | undefined} */

@@ -3,7 +3,8 @@
 import { redraw } from "../base/frames.js";
 import { eventsOf, isFilterable, isFinal } from "../base/history.js";
 import { HOOK_AGENTS } from "../base/hooks.js";
-import { comparePositions, laterOf, state } from "../base/state.js";
+import { liveEventOwner, liveNameOf } from "../base/live.js";
+import { comparePositions, laterOf, relayNow, state } from "../base/state.js";
 import { RUN_END_TYPES, SUBAGENT_TYPES } from "../base/types.js";
 import { parseEvent } from "../../shared/event.js";
 import { MARKS, STATE_COMMANDS } from "./activity.js";
@@ -257,9 +258,17 @@ export class SessionLoader {
 
   /** Reads and returns the first and the latest matching event of each session. @param {Session[]} batch @param {Record<string, unknown>} filter @param {"none"} [capture] */
   async readEnds(batch, filter, capture) {
+    const ends = await this.listEnds(new Map(batch.filter(isBatchable).map((session) => [session.name, session])), filter, capture);
+    for (const { session, first, latest } of ends) for (const event of [first, latest]) session.apply(event);
+    // The result leaves out the sessions that a filter cannot name.
+    for (const session of batch.filter((one) => !isBatchable(one))) await this.readRecent(session, { filter, capture });
+    return ends;
+  }
+
+  /** Returns the first and the latest matching event for each name. @param {Map<string, Session>} names @param {Record<string, unknown>} filter @param {"none"} [capture] */
+  async listEnds(names, filter, capture) {
     const { client, signal } = this;
-    const names = new Map(batch.filter(isBatchable).map((session) => [session.name, session]));
-    /** Leaves out the sessions that a filter cannot name. @type {{session: Session, first: AepEvent, latest: AepEvent}[]} */
+    /** @type {{session: Session, first: AepEvent, latest: AepEvent}[]} */
     const ends = [];
     /** @type {string | null | undefined} */
     let before;
@@ -271,9 +280,6 @@ export class SessionLoader {
       }
       before = page.next;
     }
-
-    for (const { session, first, latest } of ends) for (const event of [first, latest]) session.apply(event);
-    for (const session of batch.filter((one) => !isBatchable(one))) await this.readRecent(session, { filter, capture });
     return ends;
   }
 
@@ -358,7 +364,18 @@ export class SessionLoader {
   /** @param {Session[]} batch */
   async readUpdates(batch) {
     await this.readEnds(batch, {}, "none");
+    await this.readHeartbeats(batch.filter((one) => isBatchable(one) && one.work.state === "working" && !HOOK_AGENTS.includes(one.agent)));
     for (const session of batch) await this.readNewWork(session);
+  }
+
+  /** Reads the latest live event of each session that is a conversation. @param {Session[]} batch */
+  async readHeartbeats(batch) {
+    const askedMs = relayNow();
+    const names = new Map(batch.map((session) => [liveNameOf(session.name), session]));
+    for (const { session, latest } of await this.listEnds(names, {}, "none")) {
+      if (liveEventOwner(latest)) session.apply(latest);
+      session.liveReadMs = askedMs;
+    }
   }
 
   /** Reads a session's latest matching events. @param {Session} session @param {PageQuery} query */

@@ -54,6 +54,8 @@ export class Session {
   position;
   /** Whether it is a conversation with live text. */
   hasLiveText = false;
+  /** The relay's time at which the page last read its latest live event. */
+  liveReadMs = -Infinity;
   /** Whether the page has read the events from which its activity follows. Until then, `activity` is a guess. */
   isActivityRead = false;
   firstMs = Infinity;
@@ -127,6 +129,12 @@ export class Session {
     return work.isCancelling && roster.askedAt > (work.controls?.cancellationSeenAt ?? 0) && roster.lacks(this.name);
   }
 
+  /** Whether it is a conversation whose running turn has lost its heartbeat. Only the time in which the page would have seen one counts. */
+  get isStalled() {
+    const silence = Math.max(state.followedMs, this.liveReadMs) - this.lastMs;
+    return this.hasLiveText && !!this.position && silence > HEARTBEAT_TIMEOUT && this.work.state === "working";
+  }
+
   /** Whether only the roster shows if its agent still runs. */
   get needsRoster() {
     const { work, lastMs } = this;
@@ -137,13 +145,14 @@ export class Session {
     return this.questions.open.length > 0 && !this.isSilent;
   }
 
-  /** "waiting", "silent", "working", "paused", "disconnected", "idle", "failed" or "ended". */
+  /** "waiting", "silent", "working", "paused", "disconnected", "stalled", "idle", "failed" or "ended". */
   get activity() {
     if (this.questions.open.length) return this.isSilent ? "silent" : "waiting";
     // Only the live text is known, which does not report the end of a turn.
     if (this.hasLiveText && !this.position) return relayNow() - this.lastMs > HEARTBEAT_TIMEOUT ? "idle" : "working";
     const activity = this.work.state;
     if (this.isAbandoned) return "disconnected";
+    if (this.isStalled) return "stalled";
     if (activity === "paused" && this.isSilent) return "idle";
     return activity === "working" && relayNow() - this.lastMs > STALE_MS ? "idle" : activity;
   }

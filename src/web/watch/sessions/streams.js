@@ -34,6 +34,8 @@ export class LiveTurn {
   /** By `seq`, which starts at 0 in each turn. @type {Map<number, Piece>} */
   pieces = new Map();
   chars = 0;
+  /** The `seq` of the first event that no stored step has replaced. */
+  firstSeq = 0;
   lastSeq = -1;
   lastMs = -Infinity;
   /** The result for the current pieces, once it has been asked for. @type {StreamText[] | undefined} */
@@ -46,13 +48,28 @@ export class LiveTurn {
 
   /** Whether an event before the latest is missing. */
   get isPartial() {
-    return this.pieces.size <= this.lastSeq;
+    return this.pieces.size <= this.lastSeq - this.firstSeq;
+  }
+
+  /** Forgets the events before a `seq`, because their steps are stored. @param {number} firstSeq */
+  skipTo(firstSeq) {
+    if (firstSeq <= this.firstSeq) return;
+
+    this.firstSeq = firstSeq;
+    this.cached = undefined;
+    for (const seq of this.pieces.keys()) if (seq < firstSeq) this.remove(seq);
+  }
+
+  /** @param {number} seq */
+  remove(seq) {
+    this.chars -= this.pieces.get(seq)?.text.length ?? 0;
+    this.pieces.delete(seq);
   }
 
   /** @param {AepEvent} event */
   add(event) {
     const { type, subject, data, ms, seq = 0 } = event;
-    if (this.pieces.has(seq)) return;
+    if (this.pieces.has(seq) || seq < this.firstSeq) return;
 
     const isDelta = type === "stream.delta";
     const text = (isDelta && asText(data.text)) || "";
@@ -74,10 +91,9 @@ export class LiveTurn {
   }
 
   trim() {
-    for (const [seq, { text }] of this.sorted()) {
+    for (const [seq] of this.sorted()) {
       if (!this.exceeds(1)) return;
-      this.pieces.delete(seq);
-      this.chars -= text.length;
+      this.remove(seq);
     }
   }
 
@@ -93,7 +109,7 @@ export class LiveTurn {
   join() {
     /** @type {Map<string, StreamText>} */
     const streams = new Map();
-    let expected = 0;
+    let expected = this.firstSeq;
     let isAfterGap = false;
     for (const [seq, { stream: id, kind, ms, text, isWithheld }] of this.sorted()) {
       isAfterGap ||= seq !== expected;
@@ -136,7 +152,7 @@ export class LiveText {
   }
 
   /**
-   * Reads the latest turn back to its first event.
+   * Reads the latest turn back to its first event that no stored step has replaced.
    * @param {number | undefined} epoch The latest known turn. A later one takes its place.
    * @param {AbortSignal} signal
    * @param {(events: AepEvent[]) => void} onPage
@@ -173,7 +189,8 @@ export class LiveText {
       if (!oldest) return;
 
       epoch = Math.max(epoch ?? 0, events[events.length - 1].epoch);
-      if (oldest.epoch < epoch || oldest.seq === 0 || this.turns.get(epoch)?.exceeds(1)) return;
+      const turn = this.turns.get(epoch);
+      if (oldest.epoch < epoch || Number(oldest.seq) <= (turn?.firstSeq ?? 0) || turn?.exceeds(1)) return;
       before = page.next;
     }
   }

@@ -1,12 +1,12 @@
 // @ts-check
 // Shows a conversation as plain text: its stored messages, and the live text that no stored message has replaced yet.
-import { currentBranch } from "../../library/answers/branch.js";
-import { ERROR_TYPE, MESSAGE_TYPES, REGENERATION_TYPE } from "../../library/answers/format.js";
+import { Branch } from "../../library/answers/branch.js";
+import { ERROR_TYPE, MESSAGE_TYPES, REGENERATION_TYPE, UPDATE_TYPE } from "../../library/answers/format.js";
 import { arrange } from "../base/frames.js";
 import { STALE_MS, relayNow, state } from "../base/state.js";
 import { RUN_END_TYPES } from "../base/types.js";
 import { $, el, setText } from "../../shared/elements.js";
-import { asText } from "../../shared/event.js";
+import { asCount, asText } from "../../shared/event.js";
 import { count, says, shortTime, span } from "../../shared/words.js";
 import { START_MISSING, StoredPassages, TEXT_WITHHELD, messageText } from "./passages.js";
 import { HEARTBEAT_TIMEOUT } from "./sessions.js";
@@ -28,7 +28,7 @@ const STREAM_SPEAKERS = new Map([["message", "Agent"], ["reasoning", "Reasoning"
 /**
  * @typedef {object} TurnRecord What is known of one epoch.
  * @property {number} epoch
- * @property {AepEvent[]} messages
+ * @property {AepEvent[]} messages Its messages, their steps, and the approvals and tool results from its page.
  * @property {AepEvent} [start] The start of its latest run.
  * @property {AepEvent} [end] The end of that run.
  * @property {AepEvent} [regeneration] Says that the turn answers a message again.
@@ -39,8 +39,11 @@ const STREAM_SPEAKERS = new Map([["message", "Agent"], ["reasoning", "Reasoning"
 /** Returns a turn's own answers. A salvaged one belongs to an earlier turn. @param {TurnRecord} turn */
 const repliesIn = ({ messages }) => messages.filter(({ type, data }) => type === MESSAGE_TYPES.assistant && !data.salvages);
 
+/** Returns whether a turn has stored its answer's last step. @param {TurnRecord} turn */
+const hasAnswered = (turn) => repliesIn(turn).some(({ data }) => !data.partial);
+
 /** Returns whether a turn's live text is of no use: its answer is stored, or its regeneration is given up. @param {TurnRecord} turn */
-const isTurnSettled = (turn) => !!turn.end && (repliesIn(turn).length > 0 || !!turn.regeneration);
+const isTurnSettled = (turn) => !!turn.end && (hasAnswered(turn) || !!turn.regeneration);
 
 /** Returns the turns, oldest first. @param {AepEvent[]} events Oldest first. @param {Iterable<LiveTurn>} liveTurns */
 function groupTurns(events, liveTurns) {
@@ -53,13 +56,17 @@ function groupTurns(events, liveTurns) {
   };
 
   for (const event of events) {
-    if (event.type === MESSAGE_TYPES.user || event.type === MESSAGE_TYPES.assistant) turnOf(event).messages.push(event);
+    if ([MESSAGE_TYPES.user, MESSAGE_TYPES.assistant, UPDATE_TYPE].includes(event.type)) turnOf(event).messages.push(event);
     else if (event.type === "run.started") Object.assign(turnOf(event), { start: event, end: undefined });
     else if (event.type === REGENERATION_TYPE) turnOf(event).regeneration = event;
     else if (event.type === ERROR_TYPE) turnOf(event).errorText = asText(event.data.errorText);
     else if (RUN_END_TYPES.includes(event.type)) turnOf(event).end = event;
   }
-  for (const live of liveTurns) turnOf(live).live = live;
+  for (const live of liveTurns) {
+    const turn = Object.assign(turnOf(live), { live });
+    // A step is stored while the next one streams, so times cannot tell them apart.
+    live.skipTo(asCount(repliesIn(turn).findLast(({ data }) => data.live_events)?.data.live_events) ?? 0);
+  }
   return [...turns.values()].sort((a, b) => a.epoch - b.epoch);
 }
 
@@ -67,7 +74,7 @@ function groupTurns(events, liveTurns) {
 function unreplacedStreams(turn) {
   if (!turn.live || isTurnSettled(turn)) return [];
 
-  const reply = repliesIn(turn).at(-1);
+  const reply = repliesIn(turn).findLast(({ data }) => !data.partial);
   const isReplaced = (/** @type {StreamText} */ { ms, text }) =>
     reply && (ms < reply.ms || (ms === reply.ms && messageText(reply).includes(text)));
   return turn.live.streams.filter((stream) => (stream.text || stream.isWithheld) && !isReplaced(stream));
@@ -92,7 +99,7 @@ function turnRemark(turn, isLatest) {
   const { start, end, live } = turn;
   if (end) return { "run.cancelled": "cancelled", "run.failed": `failed: ${says(end)}` }[end.type] ?? "";
   if (!start) return "";
-  if (!isLatest) return repliesIn(turn).length ? "" : "not finished";
+  if (!isLatest) return hasAnswered(turn) ? "" : "not finished";
   if (state.until) return IN_PROGRESS;
 
   // Without live events there are no heartbeats, so a short silence means nothing.
@@ -100,17 +107,45 @@ function turnRemark(turn, isLatest) {
   return silence > (live ? HEARTBEAT_TIMEOUT : STALE_MS) ? `silent for ${span(silence, true)}` : IN_PROGRESS;
 }
 
+/** @param {Passage["calls"]} calls */
+const callsText = (calls = []) => calls.map(({ request, outcome }) => `${request} ${outcome}`).join("\n");
+
+/**
+ * Fills an element with a passage's texts and tool calls, which alternate. Unchanged nodes stay, and so does the user's selection.
+ * @param {Element} body @param {Passage} passage
+ */
+function renderBody(body, { text, calls = [] }) {
+  const nodes = body.childNodes;
+  while (nodes.length > 2 * calls.length + 1) body.lastChild?.remove();
+  while (nodes.length < 2 * calls.length + 1) body.append(el("span", { className: "call", dir: "ltr" }, el("span"), el("b")), "");
+
+  // `plainText` needs one more character to see that a text is too long.
+  const limited = text.slice(0, SUMMARY_CHARS + 1);
+  for (let index = 0; index <= calls.length; index++) {
+    const node = /** @type {Text} */ (nodes[2 * index]);
+    const shown = plainText(limited.slice(calls[index - 1]?.offset, calls[index]?.offset));
+    if (!shown.startsWith(node.data)) node.data = shown;
+    else if (shown !== node.data) node.appendData(shown.slice(node.length));
+  }
+  for (const [index, { request, outcome, isDone }] of calls.entries()) {
+    const { children, classList } = body.children[index];
+    classList.toggle("done", isDone);
+    setText(children[0], `${request} `);
+    setText(children[1], outcome);
+  }
+}
+
 export class Transcript {
   /** @type {TurnRecord[]} */
   turns = [];
-  branch = currentBranch([]);
+  branch = new Branch();
   /** The runs whose live text a later turn has stored. @type {Set<unknown>} */
   salvagedRuns = new Set();
   hasStoredEvents = false;
   limit = TRANSCRIPT_ROWS;
   /** Whether loaded messages are not shown. */
   hasMore = false;
-  /** @type {Map<Passage["key"], {element: HTMLElement, text: string}>} */
+  /** @type {Map<Passage["key"], {element: HTMLElement, text: string, calls: string}>} */
   rows = new Map();
   /** The scroll position after the last drawing, if that showed the end. */
   endScroll = NaN;
@@ -140,10 +175,11 @@ export class Transcript {
     return branch.lacksParent || branch.lacksStart || lacksSalvagedRun || lacksFollowed;
   }
 
-  /** @param {AepEvent[]} events The conversation's stored events, oldest first. */
-  update(events) {
+  /** @param {AepEvent[]} events The conversation's stored events, oldest first. @param {boolean} isEvicted Whether the older ones are gone. */
+  update(events, isEvicted) {
     this.turns = groupTurns(events, this.live.turns.values());
-    this.branch = currentBranch(events);
+    this.branch = new Branch(isEvicted);
+    for (const event of events) this.branch.add(event);
     this.salvagedRuns = new Set(this.turns.flatMap(({ messages }) => messages.flatMap(({ data }) => data.salvages ?? [])));
     this.hasStoredEvents = events.length > 0;
   }
@@ -155,7 +191,7 @@ export class Transcript {
   /** Returns what follows a turn's stored messages. @param {TurnRecord} turn @param {Passage | undefined} reply Its last message, if that is its answer. */
   passagesAfterMessages(turn, reply) {
     const isLatest = turn === this.turns.at(-1);
-    if (!turn.end && this.salvagedRuns.has(turn.start?.run) && !repliesIn(turn).length) return [];
+    if (!turn.end && this.salvagedRuns.has(turn.start?.run) && !hasAnswered(turn)) return [];
 
     // The user sees the live text of only the latest turn, and a reload reads no other.
     const streams = isLatest || !this.hasStoredEvents ? unreplacedStreams(turn) : [];
@@ -189,7 +225,7 @@ export class Transcript {
   passages() {
     const stored = new StoredPassages(this.branch.discarded);
     for (const turn of this.turns) {
-      const last = turn.messages.map((message) => stored.add(message)).at(-1);
+      const last = stored.addTurn(turn.messages);
       const endsWithReply = turn.messages.at(-1) === repliesIn(turn).at(-1);
       stored.list.push(...this.passagesAfterMessages(turn, endsWithReply ? last : undefined));
     }
@@ -207,8 +243,8 @@ export class Transcript {
     box.hidden = this.isEmpty;
     if (box.hidden) return;
 
-    const isFound = (/** @type {Passage} */ { text, notices }) =>
-      !search.words.length || search.findsText(text) || notices.some((one) => GAP_NOTICES.includes(one));
+    const isFound = (/** @type {Passage} */ { text, calls, notices }) =>
+      !search.words.length || search.findsText(`${text}\n${callsText(calls)}`) || notices.some((one) => GAP_NOTICES.includes(one));
     const found = this.passages().filter(isFound);
     this.hasMore = found.length > this.limit;
     const isAtEnd = box.scrollTop === this.endScroll || box.scrollHeight - box.scrollTop - box.clientHeight < 30;
@@ -229,10 +265,12 @@ export class Transcript {
   }
 
   /** @param {Passage} passage */
-  render({ key, style, speaker, text, remarks, notices, fate = "" }) {
+  render(passage) {
+    const { key, style, speaker, text, remarks, notices, fate = "" } = passage;
     const row = this.rows.get(key) ?? {
       element: el("li", {}, el("h3", {}, el("span"), " ", el("small"), " ", el("em")), el("p", { className: "text", dir: "auto" }, ""), el("p", { className: "caution" })),
       text: "",
+      calls: "",
     };
     const [heading, body, caution] = row.element.children;
     const className = fate ? `${style} discarded` : style;
@@ -241,14 +279,9 @@ export class Transcript {
     setText(heading.children[1], remarks.join(" · "));
     setText(heading.children[2], fate);
     setText(caution, notices.join(" "));
-    if (text === row.text) return row;
 
-    // Replacing the text would clear the user's selection.
-    const node = /** @type {Text} */ (body.firstChild);
-    const shown = plainText(text);
-    if (shown.startsWith(node.data)) node.appendData(shown.slice(node.length));
-    else node.data = shown;
-    row.text = text;
-    return row;
+    const calls = callsText(passage.calls);
+    if (text !== row.text || calls !== row.calls) renderBody(body, passage);
+    return Object.assign(row, { text, calls });
   }
 }

@@ -259,7 +259,7 @@ export class SessionView {
   /** @param {Session | undefined} session @param {AepEvent[]} events @param {Search} search */
   showTranscript(session, events, search) {
     // Until the messages are loaded, it is not known which live text they have replaced.
-    if (this.hasLoaded) this.transcript.update(events);
+    if (this.hasLoaded) this.transcript.update(events, this.isEvicted && !this.before);
     this.loadLiveText(session, events);
     const isUncertain = !!this.before && this.transcript.needsOlderEvents;
     if (isUncertain && !this.error) this.load();
@@ -284,7 +284,7 @@ export class SessionView {
     const { run } = this.conversation.summarize();
     const spanned = run && !run.end && !this.store.has(run.start) ? [run.start, ...events] : events;
     if (state.until) this.timeline.update(spanned, events.at(-1)?.epoch ?? 0, false, outline);
-    else this.timeline.update(spanned, session?.epoch ?? 0, !!(session?.isSilent || session?.isAbandoned), outline);
+    else this.timeline.update(spanned, session?.epoch ?? 0, !!(session?.isSilent || session?.isAbandoned || session?.isStalled), outline);
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.", this.isPartial);
     const { spans } = this.timeline;
     if (this.hasLoaded) this.showSummary(session);

@@ -1,78 +1,8 @@
 //! The page shows the messages that a chat's user sees, and marks those that are removed or replaced.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{Turn, open_on_phone};
-use crate::support::devtools::Page;
-use crate::support::*;
-
-const USER: &str = "message.user.submitted";
-const AGENT: &str = "message.agent.replied";
-
-/// Describes each row as `SPEAKER: TEXT`, followed by its remarks without the time, its fate and its notices.
-const ROWS: &str = r"[...document.querySelectorAll('#passages li')].map((row) => {
-    const [speaker, remarks, fate, text, notices] =
-        ['span', 'small', 'em', '.text', '.caution'].map((part) => row.querySelector(part).textContent);
-    const marks = [...remarks.split(' · ').filter((remark) => !/\d:\d\d/.test(remark)), fate, notices];
-    return [`${speaker}: ${text}`.trim(), ...marks.filter(Boolean)].join(' | ');
-})";
-
-/// A stored event's type, subject and payload.
-type Stored = (&'static str, &'static str, Value);
-
-fn question(id: &'static str, text: &str) -> Stored {
-    (USER, id, json!({"text": text}))
-}
-
-fn answer(id: &'static str, text: &str) -> Stored {
-    (AGENT, id, json!({"text": text}))
-}
-
-fn regeneration(follows: &str) -> Stored {
-    ("x.aisdk.ui.regeneration", "", json!({"follows": follows}))
-}
-
-fn finished() -> Stored {
-    ("run.finished", "", json!({}))
-}
-
-/// Publishes a turn's start and these events, and returns the turn for further ones.
-fn publish_turn(relay: &Relay, epoch: u64, events: &[Stored]) -> Turn {
-    let mut turn = Turn::new("chat", epoch);
-    relay.publish(&[turn.stored("run.started", &json!({})).build()]);
-    publish_more(relay, &mut turn, events);
-    turn
-}
-
-fn publish_more(relay: &Relay, turn: &mut Turn, events: &[Stored]) {
-    let events = events.iter().map(|(kind, id, data)| turn.stored(kind, data).string_field("subject", id).build());
-    relay.publish(&Vec::from_iter(events));
-}
-
-#[track_caller]
-fn wait_for_rows(page: &mut Page, rows: &[&str]) {
-    let expected = json!(rows);
-    let check = format!("((rows) => JSON.stringify(rows) === JSON.stringify({expected}))({ROWS})");
-    page.wait_until_true(&format!("the rows {expected}"), &check);
-}
-
-/// Checks the rows as the events have arrived, and again after a reload.
-#[track_caller]
-fn expect_rows_live_and_reloaded(page: &mut Page, rows: &[&str]) {
-    wait_for_rows(page, rows);
-    page.reload();
-    wait_for_rows(page, rows);
-    page.wait_for_text("#link", "live");
-    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
-}
-
-/// Starts a relay, and a page that follows the conversation `chat` from its first event.
-fn watch_chat() -> (Relay, Page) {
-    let relay = Relay::start(|options| _ = options.env("AEP_BUFFER", 10_000));
-    let mut page = open_on_phone(&relay, "session=chat");
-    page.wait_for_text("#link", "live");
-    (relay, page)
-}
+use super::rows::*;
 
 #[test]
 #[ignore = "needs Chromium"]
@@ -153,19 +83,23 @@ fn a_continued_answer_is_one_message_that_has_each_text_once() {
     // The call has changed, so the text after it is stored again.
     let rest = json!({"continues": "a1", "keep": 1, "text": "Approve it. Paid.", "parts": [call, text(12), text(5)]});
     publish_turn(&relay, 2, &[(AGENT, "c1", rest), ("run.cancelled", "", json!({}))]);
-    wait_for_rows(&mut page, &["User: Pay", "Agent: I pay. Approve it. Paid. | continued | cancelled"]);
+    wait_for_rows(
+        &mut page,
+        &["User: Pay", "Agent: I pay. [pay() no result]Approve it. Paid. | continued | cancelled"],
+    );
 
     let mut silent = publish_turn(&relay, 3, &[("x.aisdk.ui.update", "", json!({"continues": "a1", "keep": 4}))]);
     let more = |words: &str| json!({"continues": "a1", "keep": 4, "text": words, "parts": [text(words.len())]});
     let mut salvage = more(" By");
     salvage["salvages"] = json!("r3");
     publish_turn(&relay, 4, &[(AGENT, "c2", salvage), question("q2", "Good"), answer("a2", "Yes"), finished()]);
-    let salvaged = "Agent: I pay. Approve it. Paid. By | continued | not finished | salvaged from live text";
+    let salvaged =
+        "Agent: I pay. [pay() no result]Approve it. Paid. By | continued | not finished | salvaged from live text";
     expect_rows_live_and_reloaded(&mut page, &["User: Pay", salvaged, "User: Good", "Agent: Yes"]);
 
     publish_more(&relay, &mut silent, &[(AGENT, "c3", more(" Bye.")), finished()]);
     publish_turn(&relay, 5, &[(USER, "q3", json!({"text": "Forget it", "removes": ["a1"]})), finished()]);
-    let removed = "Agent: I pay. Approve it. Paid. Bye. | continued | removed";
+    let removed = "Agent: I pay. [pay() no result]Approve it. Paid. Bye. | continued | removed";
     expect_rows_live_and_reloaded(&mut page, &["User: Pay", removed, "User: Good", "Agent: Yes", "User: Forget it"]);
 }
 

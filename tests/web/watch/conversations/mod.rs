@@ -2,6 +2,10 @@
 //! to the live text that no stored message has replaced.
 
 mod branches;
+mod released;
+mod rows;
+mod stalled;
+mod steps;
 
 use std::fs;
 use std::ops::Range;
@@ -304,7 +308,7 @@ fn long_names_show_where_they_differ_and_an_answer_without_text_names_its_parts(
     for number in 1..=2 {
         let mut turn = Turn::new(&format!("{prefix}{number}"), 1);
         relay.publish(&turn.begin("Will it rain?"));
-        let parts = ["step-start", "reasoning", "tool-weather"].map(|kind| json!({ "type": kind }));
+        let parts = ["step-start", "reasoning", "file"].map(|kind| json!({ "type": kind }));
         let answer = turn.stored("message.agent.replied", &json!({"text": "", "parts": parts})).build();
         relay.publish(&[answer, turn.stored("run.finished", &json!({})).build()]);
     }
@@ -333,6 +337,6 @@ fn long_names_show_where_they_differ_and_an_answer_without_text_names_its_parts(
     page.resize(390, 664);
     page.click_element_with_text("#sessions button", "conversation-1");
     shows_ends(&mut page, "#line-title");
-    page.wait_for_text("#passages .agent", "consists of reasoning and a call of the tool weather");
+    page.wait_for_text("#passages .agent", "consists of reasoning and a part of the type file");
     page.screenshot_and_check_accessibility("watch-textless-answer");
 }
