@@ -39,7 +39,7 @@ const ACTIONS = ["send", "send", "send", "edit", "regenerate"];
 const LOSSES = ["restore", "restore", "erase", "expire"];
 /** What happens during a turn. */
 const INCIDENTS = [
-  ...["nothing", "nothing", "nothing", "reload", "backup", "backup", "loss", "loss"],
+  ...["nothing", "nothing", "reload", "backup", "loss", "loss"],
   ...["stop", "error", "newer turn", "delete", "kill", "kill", "kill in the request", "kill at the last save"],
 ];
 
@@ -88,6 +88,8 @@ class Scenario {
   #asked;
   /** The keys of the parts that a user has approved. @type {Set<string>} */
   #approved = new Set();
+  /** The incidents that have yet to happen before any is repeated. @type {string[]} */
+  #incidents = [];
   #backup = "";
   #turns = 0;
   /** @type {PausingModel["generate"]} */
@@ -339,6 +341,16 @@ class Scenario {
     };
   }
 
+  /** @param {boolean} followsOpenTurn Until a request is stored, only the relay has that turn's last text. */
+  #drawIncident(followsOpenTurn) {
+    if (new Set(this.#incidents).size < 2) this.#incidents.push(...INCIDENTS);
+    const incident = this.#random.pick(
+      this.#incidents.filter((one) => !followsOpenTurn || one !== "kill in the request"),
+    );
+    this.#incidents.splice(this.#incidents.indexOf(incident), 1);
+    return incident;
+  }
+
   /**
    * Runs a turn with an incident.
    * @param {number} tabIndex @param {{kind?: string, followsOpenTurn?: boolean, stopped?: Promise<void>}} [options] `stopped` is the `done` of the turn that this one stops.
@@ -354,8 +366,7 @@ class Scenario {
     }
     const { earlier, continued, decision, replaced } = action;
     const { moves, asked } = new ScriptedAnswer(random, label, continued?.parts ?? {}, decision);
-    // Until this turn is stored, the text of an open turn is only in the relay, and only one tab is sure to be idle.
-    const incident = random.pick(INCIDENTS.filter((one) => !followsOpenTurn || one !== "kill in the request"));
+    const incident = this.#drawIncident(followsOpenTurn);
     const pauseAt = incident === "kill at the last save" ? moves.length - 1 : random.below(moves.length - 1);
     const server = this.#pickServer();
     this.log.push(
