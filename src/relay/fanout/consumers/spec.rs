@@ -33,11 +33,12 @@ pub(crate) struct SubscriptionSpec {
 
 impl SubscriptionSpec {
     /// Applies the client's grants and the request's `prefix`.
-    pub(crate) fn restricted(mut self, principal: Option<&Principal>, prefix: Option<&str>) -> Self {
+    pub(crate) fn restricted(self, principal: Option<&Principal>, prefix: Option<&str>) -> Self {
+        let Self { mut filter, mut ceiling, .. } = self;
         if let Some(readable) = GrantList::for_read_request(principal, prefix) {
-            readable.restrict_filter_and_ceiling(&mut self.filter, &mut self.ceiling);
+            readable.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
         }
-        self
+        Self { filter, ceiling, ..self }
     }
 
     pub(crate) fn uses_cursors(&self) -> bool {
