@@ -9,7 +9,7 @@
 
 use std::cell::RefCell;
 
-use super::record_log::TAIL_BYTES;
+use super::entry::TAIL_BYTES;
 
 /// The caches of all cores hold the replay budget divided by this, within the limits on their slots.
 const BUDGET_SHARE: usize = 128;

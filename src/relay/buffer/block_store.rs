@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 
 use super::block_cache::BlockReader;
 use super::charged_slab::ChargedSlab;
-use super::record_log::TAIL_BYTES;
+use super::entry::TAIL_BYTES;
 use crate::base::segment_pool::{PoolFull, Segment, SegmentClass, SegmentPool};
 
 /// A block occupies at least its uncompressed size divided by this.

@@ -5,17 +5,20 @@ use crate::relay::event::{Capture, Outline, Position};
 use super::NewEvent;
 use super::watermarks::EventSortKey;
 
+/// The size of a full tail. Larger blocks compress little better, and reading one event decompresses its whole block.
+pub(super) const TAIL_BYTES: usize = 4 << 10;
+
 /// The metadata of one buffered event. Every event has one, so the fields are laid out without padding.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry {
     /// Meaningless if `placed` is [`Placed::First`].
     position: Position,
     /// The arrival number, from 1; 0 in a vacant entry.
-    pub(super) arrival: u64,
+    arrival: u64,
     /// A keyed hash of `(source, id)`. A `u128` would need an alignment of 16 bytes.
     fingerprint: [u8; 16],
     /// The event's length in bytes.
-    pub(super) len: u32,
+    len: u32,
     /// The result of [`Outline::pack`], which omits the capture level of some events.
     outline: u32,
     block: u32,
@@ -63,6 +66,14 @@ impl Entry {
             capture: event.outline.capture,
             placed,
         }
+    }
+
+    pub(super) fn arrival(&self) -> u64 {
+        self.arrival
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.len as usize
     }
 
     /// Returns the event's position, or the one it follows if it has none. `None` sorts first.

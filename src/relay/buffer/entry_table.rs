@@ -105,18 +105,18 @@ impl EntryTable {
         let by_key = self.order.range(if self.has_arrivals() {
             0..0
         } else {
-            self.order.partition_point(|&id| self.entry(id).arrival <= after)..self.order.len()
+            self.order.partition_point(|&id| self.entry(id).arrival() <= after)..self.order.len()
         });
         let listed = self.arrivals.range(self.arrivals.partition_point(|arrival| arrival.number <= after)..);
 
-        let by_key = by_key.map(|&id| self.entry(id)).map(|entry| (entry.arrival, entry));
+        let by_key = by_key.map(|&id| self.entry(id)).map(|entry| (entry.arrival(), entry));
         by_key.chain(listed.filter(|&&arrival| self.is_current(arrival)).map(|a| (a.number, self.entry(a.id))))
     }
 
     /// Returns the entries whose first arrival is in `(after, until]`, in order of arrival.
     pub(super) fn entries_arrived_between(&self, after: u64, until: u64) -> impl Iterator<Item = &Entry> {
         let arrivals = self.arrivals_after(after).take_while(move |(number, _)| *number <= until);
-        arrivals.filter(|(number, entry)| *number == entry.arrival).map(|(_, entry)| entry)
+        arrivals.filter(|(number, entry)| *number == entry.arrival()).map(|(_, entry)| entry)
     }
 
     /// Returns true only if sorting by key and sorting by arrival give the same order.
@@ -201,7 +201,7 @@ impl EntryTable {
         pool.charge(capacity * ARRIVAL_BYTES)?;
 
         let mut arrivals = VecDeque::with_capacity(capacity);
-        arrivals.extend(self.order.iter().map(|&id| Arrival { number: self.entry(id).arrival, id }));
+        arrivals.extend(self.order.iter().map(|&id| Arrival { number: self.entry(id).arrival(), id }));
         (self.arrivals, self.arrivals_capacity) = (arrivals, capacity);
         Ok(())
     }
@@ -219,10 +219,10 @@ impl EntryTable {
     pub(super) fn insert(&mut self, entry: Entry) {
         let id = self.next_entry_id();
         let key = entry.sort_key();
-        debug_assert!(self.arrivals_after(entry.arrival - 1).next().is_none(), "arrivals out of order");
+        debug_assert!(self.arrivals_after(entry.arrival() - 1).next().is_none(), "arrivals out of order");
         self.fingerprints.insert(entry.fingerprint(), id);
         if self.has_arrivals() {
-            self.arrivals.push_back(Arrival { number: entry.arrival, id });
+            self.arrivals.push_back(Arrival { number: entry.arrival(), id });
         }
         if let Some(vacant) = self.entries.get_mut(id as usize) {
             self.vacant = std::mem::replace(vacant, entry).next_vacant();
@@ -262,7 +262,7 @@ impl EntryTable {
     /// Removes all entries, in no particular order, and releases the tables' memory.
     pub(super) fn take_all(&mut self, pool: &mut SegmentPool) -> impl Iterator<Item = Entry> + use<> {
         pool.release(self.charged_bytes());
-        std::mem::take(self).entries.into_iter().filter(|entry| entry.arrival > 0)
+        std::mem::take(self).entries.into_iter().filter(|entry| entry.arrival() > 0)
     }
 
     fn entry(&self, id: u32) -> &Entry {
@@ -275,7 +275,7 @@ impl EntryTable {
 
     /// Returns whether the item's entry still has its number. Numbers are unique, so a reused id cannot match.
     fn is_current(&self, Arrival { number, id }: Arrival) -> bool {
-        self.entry(id).arrival == number || self.duplicate_arrival(id) == number
+        self.entry(id).arrival() == number || self.duplicate_arrival(id) == number
     }
 
     fn drop_stale_arrivals(&mut self) {
@@ -294,13 +294,13 @@ impl EntryTable {
         assert_eq!(self.fingerprints.len(), self.order.len());
         assert!(self.order.iter().is_sorted_by(|&&a, &&b| self.entry(a).sort_key() < self.entry(b).sort_key()));
         assert!(self.arrivals.iter().is_sorted_by(|a, b| a.number < b.number));
-        assert!(self.has_arrivals() || self.order.iter().is_sorted_by_key(|&id| self.entry(id).arrival));
+        assert!(self.has_arrivals() || self.order.iter().is_sorted_by_key(|&id| self.entry(id).arrival()));
         assert!(self.arrivals.front().is_none_or(|&first| self.is_current(first)));
         for &id in &self.order {
             let entry = self.entry(id);
-            assert!(entry.arrival > 0);
+            assert!(entry.arrival() > 0);
             assert_eq!(self.find_by_fingerprint(entry.fingerprint()), Some(id));
-            let numbers = [entry.arrival, self.duplicate_arrival(id)];
+            let numbers = [entry.arrival(), self.duplicate_arrival(id)];
             let items = self.arrivals.iter().filter(|a| a.id == id && numbers.contains(&{ a.number })).count();
             assert_eq!(items, usize::from(self.has_arrivals()) + usize::from(self.duplicate_arrival(id) > 0));
         }

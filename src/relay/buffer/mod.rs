@@ -130,13 +130,14 @@ impl SessionBuffer {
 
     /// Returns the lowest arrival number above `after` among the events held.
     pub(crate) fn next_arrival_number(&self, after: u64, with_duplicates: bool) -> Option<u64> {
-        let next = self.table.arrivals_after(after).find(|(number, entry)| with_duplicates || *number == entry.arrival);
+        let next =
+            self.table.arrivals_after(after).find(|(number, entry)| with_duplicates || *number == entry.arrival());
         next.map(|(number, _)| number)
     }
 
     /// Returns the arrival numbers of the events held, in ascending order.
     pub(crate) fn arrival_numbers(&self) -> impl Iterator<Item = u64> {
-        self.table.entries_arrived_between(0, u64::MAX).map(|entry| entry.arrival)
+        self.table.entries_arrived_between(0, u64::MAX).map(|entry| entry.arrival())
     }
 
     /// Evicts the lowest events until none is left that arrived up to `arrival`.
@@ -145,7 +146,7 @@ impl SessionBuffer {
         while left > 0
             && let Some(lowest) = self.table.lowest_entry()
         {
-            left -= usize::from(lowest.arrival <= arrival);
+            left -= usize::from(lowest.arrival() <= arrival);
             self.evict_lowest_event(pool);
         }
     }

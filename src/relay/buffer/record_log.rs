@@ -19,11 +19,9 @@
 use super::block_cache::BlockReader;
 use super::block_store::{BlockStore, ClosedBlock};
 use super::charged_slab::ChargedSlab;
-use super::entry::{Entry, RecordLocation};
+use super::entry::{Entry, RecordLocation, TAIL_BYTES};
 use crate::base::segment_pool::{CHUNK_BYTES, PoolFull, Segment, SegmentClass, SegmentPool};
 
-/// The size of a full tail. Larger blocks compress little better, and reading one event decompresses its whole block.
-pub(super) const TAIL_BYTES: usize = 4 << 10;
 /// The tail grows in steps of this many bytes, so that a small session stays small.
 const TAIL_STEP_BYTES: usize = 1 << 10;
 /// A length of 16 bits and an entry id of 32, little-endian.
@@ -99,7 +97,7 @@ impl RecordLog {
 
     /// Counts an entry's record as dead, and frees its block if no other is live.
     pub(super) fn remove(&mut self, pool: &mut SegmentPool, entry: &Entry) {
-        let (index, bytes) = (entry.location().block, HEADER_BYTES + entry.len as usize);
+        let (index, bytes) = (entry.location().block, HEADER_BYTES + entry.bytes());
         let is_unused = match self.blocks.get_mut(index) {
             Some(Block::Tail) => {
                 self.tail_live -= bytes as u32;
@@ -121,7 +119,7 @@ impl RecordLog {
         reader: &'a mut BlockReader<'_>,
     ) -> (&'a [u8], usize) {
         let start = usize::from(entry.location().at) + HEADER_BYTES;
-        let range = start..start + entry.len as usize;
+        let range = start..start + entry.bytes();
         match self.blocks.get(entry.location().block) {
             Some(Block::Tail) => (&self.tail[range], 0),
             Some(Block::Closed(block)) => self.store.read(pool, block, range, reader),
@@ -139,7 +137,7 @@ impl RecordLog {
 
     /// Returns whether an entry's record is the first of its block, and small enough to share one.
     pub(super) fn begins_block(entry: &Entry) -> bool {
-        entry.location().at == 0 && HEADER_BYTES + entry.len as usize <= TAIL_BYTES
+        entry.location().at == 0 && HEADER_BYTES + entry.bytes() <= TAIL_BYTES
     }
 
     /// Prepares for a record of a snapshot, so that it takes no more memory than it did in the snapshot's writer.
@@ -316,7 +314,7 @@ impl RecordLog {
         let mut live_by_block = vec![0; self.blocks.index_end() as usize];
         for entry in entries {
             assert!(self.blocks.get(entry.location().block).is_some());
-            live_by_block[entry.location().block as usize] += HEADER_BYTES + entry.len as usize;
+            live_by_block[entry.location().block as usize] += HEADER_BYTES + entry.bytes();
         }
 
         let (mut tail, mut spread, mut closed) = (None, 0, Vec::new());

@@ -58,19 +58,19 @@ impl SessionBuffer {
         visit: &mut dyn FnMut(StoredEvent<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         let mut visit_as = |arrival, entry: &Entry| {
-            if entry.arrival > arrived_until {
+            if entry.arrival() > arrived_until {
                 return ControlFlow::Continue(());
             }
             let (raw, read_bytes) = self.log.read(pool, entry, &mut reader);
             let (position, placement, outline) = (entry.position(), entry.placement(), entry.outline());
             visit(StoredEvent { position, placement, arrival, outline, raw, read_bytes })
         };
-        let visit = |entry: &Entry| visit_as(entry.arrival, entry);
+        let visit = |entry: &Entry| visit_as(entry.arrival(), entry);
         match order {
             ScanOrder::ArrivedAfter(after) => self.table.entries_arrived_between(after, u64::MAX).try_for_each(visit),
             ScanOrder::ArrivedBetween { after, until, with_duplicates } => {
                 let arrivals = self.table.arrivals_after(after).take_while(|(number, _)| *number <= until);
-                let mut wanted = arrivals.filter(|(number, entry)| with_duplicates || *number == entry.arrival);
+                let mut wanted = arrivals.filter(|(number, entry)| with_duplicates || *number == entry.arrival());
                 wanted.try_for_each(|(number, entry)| visit_as(number, entry))
             }
             ScanOrder::After(after) => self.table.entries_ascending(|key| Some(key) <= after).try_for_each(visit),
