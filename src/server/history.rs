@@ -107,14 +107,10 @@ fn import_snapshot(
     buffers.principals().enable();
     let mut relays = [Relay::new(CoreId(0), buffers, Arc::default())];
 
-    if snapshot::restore_for_import(
-        path,
-        &mut relays,
-        &shared.counts.lapsed_claims,
-        ServiceManager::from_config(config),
-    ) {
+    let manager = ServiceManager::from_config(config);
+    if snapshot::restore_for_import(path, &mut relays, &shared.counts.lapsed_claims, manager) {
         let processes: Vec<u64> = relays[0].owner_mut().timeline().process_ids_and_owners().map(|(id, _)| id).collect();
-        let events = snapshot_import::import_buffered_events(database, &relays, now_ms())?;
+        let events = snapshot_import::import_buffered_events(database, &relays, now_ms(), || manager.extend_timeout())?;
         account_for_runs_without_history(database, &processes);
         if events > 0 {
             tracing::info!(events, "snapshot imported into the history");

@@ -430,27 +430,31 @@ fn service_manager_is_notified_of_start_reload_and_stop() {
 }
 
 #[test]
-fn service_manager_is_asked_for_more_time_to_write_and_to_load_a_snapshot() {
+fn service_manager_is_asked_for_more_time_to_write_load_and_import_a_snapshot() {
     let snapshot = SnapshotFile::new("more-time");
     let path = snapshot.0.join("manager");
     let manager = UnixDatagram::bind(&path).unwrap();
     manager.set_nonblocking(true).unwrap();
 
-    let mut states = Vec::new();
-    for _restart in 0..2 {
-        let mut relay = snapshot.start_relay(|options| _ = options.env("NOTIFY_SOCKET", path.display()));
+    const EXTEND: &str = "EXTEND_TIMEOUT_USEC=90000000";
+    // The first start has no snapshot, the second loads one, and the third also imports it.
+    for (history, extensions) in [("off", 0), ("off", 1), ("on", 2)] {
+        let mut relay = snapshot.start_relay(|options| {
+            options.env("NOTIFY_SOCKET", path.display());
+            options.env("AEP_HISTORY", history).env("AEP_DATA_DIR", snapshot.0.join("data").display());
+        });
         relay.publish(&[event("s", 0).build()]);
         assert!(relay.terminate().success());
 
+        let mut states = Vec::new();
         let mut message = [0; 512];
         while let Ok(bytes) = manager.recv(&mut message) {
             let text = String::from_utf8_lossy(&message[..bytes]);
             states.extend(text.lines().filter(|line| !line.starts_with("STATUS=")).map(str::to_owned));
         }
+        assert_eq!(states[..extensions], [EXTEND; 2][..extensions], "{states:?}");
+        assert_eq!(states[extensions..], ["READY=1", "STOPPING=1", EXTEND], "{states:?}");
     }
-
-    const EXTEND: &str = "EXTEND_TIMEOUT_USEC=90000000";
-    assert_eq!(states, ["READY=1", "STOPPING=1", EXTEND, EXTEND, "READY=1", "STOPPING=1", EXTEND]);
 }
 
 #[test]

@@ -30,11 +30,12 @@ enum ImportedItem<'a> {
 }
 
 /// Stores the buffered events and open questions of `relays`, and writes them through to the disk.
-/// Returns how many events were new.
+/// Calls `report_progress` after each commit of events. Returns how many events were new.
 pub(crate) fn import_buffered_events(
     database: &mut HistoryDatabase,
     relays: &[Relay],
     now_ms: u64,
+    report_progress: impl Fn(),
 ) -> HistoryResult<u64> {
     let Some(first) = relays.first() else { return Ok(0) };
     let is_unused = database.arrival_bounds().last == 0 && database.recorded_relay_processes()?.is_empty();
@@ -91,6 +92,7 @@ pub(crate) fn import_buffered_events(
             }
             Ok(())
         })?;
+        report_progress();
     }
     // The last process is the one that restored the snapshot. It has made no cursors.
     let mut processes: Vec<_> = first.owner.timeline().process_ids_and_owners().collect();
