@@ -39,7 +39,9 @@ fn released_conversations_have_the_messages_and_outcomes_that_their_users_saw() 
         for (number, sample) in samples.iter().enumerate() {
             let name = format!("{version}-{number}");
             let events = sample["events"].as_array().unwrap();
-            relay.publish(&Vec::from_iter(events.iter().map(|stored| {
+            // Commands have no `seq`, and the relay does not take them by POST.
+            let ordered = events.iter().filter(|event| event["seq"].is_u64());
+            relay.publish(&Vec::from_iter(ordered.map(|stored| {
                 let members = stored.as_object().unwrap().iter();
                 let base = event_without_seq("", &name).capture("full");
                 members.fold(base, |event, (member, value)| event.json_field(member, &value.to_string())).build()
