@@ -136,7 +136,7 @@ test("a response that arrives after a later request's does not take over the cha
   await until("the first turn ends", () => conversation.turns[0]?.end);
   app.generate = endlessAnswer;
   chat.sendMessage({ text: "two" });
-  await until("the second answer", () => textsOf(chat.messages) === "one,two,half");
+  await until("the second answer", () => textsOf(chat.messages) === "one,ok,two,half");
   release();
   await first;
   assert.equal((await transport.cancel())?.state, "accepted");
