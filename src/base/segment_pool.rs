@@ -310,20 +310,6 @@ impl SegmentPool {
         &mut self.chunks[segment.chunk as usize].bytes[start..start + segment.bytes()]
     }
 
-    /// Copies `len` bytes at `from_at` of one segment to `to_at` of another.
-    pub fn copy(&mut self, from: &Segment, from_at: usize, to: &Segment, to_at: usize, len: usize) {
-        let from_start = from.offset_in_chunk() + from_at;
-        let to_start = to.offset_in_chunk() + to_at;
-        let source = from_start..from_start + len;
-        if from.chunk == to.chunk {
-            self.chunks[from.chunk as usize].bytes.copy_within(source, to_start);
-        } else if let Ok([from, to]) = self.chunks.get_disjoint_mut([from.chunk as usize, to.chunk as usize]) {
-            to.bytes[to_start..to_start + len].copy_from_slice(&from.bytes[source]);
-        } else {
-            debug_assert!(false, "the segment belongs to another pool");
-        }
-    }
-
     fn free_unit_mask(&self, chunk: u32) -> u64 {
         self.chunks[chunk as usize].free
     }
@@ -439,19 +425,6 @@ mod tests {
         assert_eq!(first.charge(1), Err(PoolFull));
         drop(second);
         assert_eq!(budget.used_bytes(), 0);
-    }
-
-    #[test]
-    fn bytes_are_copied_within_and_between_chunks() {
-        let mut pool = SegmentPool::new(PoolBudget::new(4 * CHUNK_BYTES));
-        let near = pool.take(SegmentClass::Kib1).unwrap();
-        let far = pool.take(SegmentClass::Kib64).unwrap();
-        let beside = pool.take(SegmentClass::Kib4).unwrap();
-        pool.bytes_mut(&near)[10..15].copy_from_slice(b"event");
-        pool.copy(&near, 10, &far, 65_531, 5);
-        pool.copy(&far, 65_531, &beside, 0, 5);
-        pool.copy(&beside, 0, &near, 1019, 5);
-        assert_eq!(&pool.bytes(&near)[1019..], b"event");
     }
 
     proptest! {
