@@ -42,6 +42,11 @@ export function isAfter({ epoch = 0, run = "", seq = 0 }, key) {
   return !key || (compareTurns({ epoch, run }, key) || seq - key.seq) > 0;
 }
 
+/** @internal Returns whether a turn without an end may still store events. @param {{time: string}} newest Its newest event. */
+export function mayStoreMore({ time }) {
+  return Date.now() - Date.parse(time) < LATE_EVENTS_MS;
+}
+
 /** @internal Returns the anchor's index, unless an event from there to `last` is missing. @param {RelayEvent[]} events @param {Checkpoint} [checkpoint] */
 export function anchorIndexIn(events, checkpoint) {
   const { anchor, last } = checkpoint ?? {};
@@ -62,9 +67,7 @@ export function anchorIndexIn(events, checkpoint) {
 export function chooseAnchor(events, { messages, turns }) {
   const inBranch = new Set(messages.map(({ data }) => data));
   const candidates = events.filter(({ type, data }) => type === MESSAGE_TYPES.user && data && inBranch.has(data));
-  const unended = turns
-    .flatMap(({ events, end }) => (end ? [] : events.slice(-1)))
-    .find(({ time }) => Date.now() - Date.parse(time) < LATE_EVENTS_MS);
+  const unended = turns.flatMap(({ events, end }) => (end ? [] : events.slice(-1))).find(mayStoreMore);
   const anchor = candidates.slice(0, -1).findLast((event) => !isAfter(event, keyOf(unended ?? event))) ?? candidates[0];
   return (
     anchor && { ...keyOf(anchor), id: anchor.subject ?? anchor.id, events: events.length - events.indexOf(anchor) }

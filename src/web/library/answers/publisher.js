@@ -2,6 +2,7 @@
 // Begins the turns of conversations, and reads conversations with the server's token.
 import { Connector } from "../client/connector.js";
 import { RelayClient } from "../client/relay-client.js";
+import { pause } from "../client/timing.js";
 import { Conversation } from "./conversation.js";
 import { deleteConversation } from "./deletion.js";
 import { liveSessionOf } from "./format.js";
@@ -28,6 +29,8 @@ import { ID_CHARS, Turn } from "./turn.js";
 
 /** Milliseconds for which `begin` and each read wait for the relay. */
 const BEGIN_TIMEOUT_MS = 10_000;
+/** Milliseconds between two reads of `awaitLiveEvent`. */
+const LIVE_CHECK_MS = 250;
 /** A lower epoch has been counted from 1, and does not come from a clock. */
 const CLOCK_EPOCH_MIN = 1e12;
 
@@ -137,6 +140,23 @@ export class Publisher {
     await loadOlder(conversation);
     const followsMessages = conversation.messages.length > 0;
     return { conversation, position: { name, cursor, lastEpoch: last?.epoch, last, followsMessages } };
+  }
+
+  /**
+   * Returns whether a turn publishes a live event within the timeout of a request. A quiet turn sends heartbeats.
+   * @internal
+   * @param {string} name @param {string} run
+   */
+  async awaitLiveEvent(name, run) {
+    const deadline = performance.now() + this.requestTimeoutMs;
+    const history = this.#historyFor(name);
+    const readNewestId = async () => (await history(liveSessionOf(name), { limit: 1, filter: { run } })).events[0]?.id;
+    const knownId = await readNewestId();
+    while (performance.now() < deadline) {
+      await pause(LIVE_CHECK_MS);
+      if ((await readNewestId()) !== knownId) return true;
+    }
+    return false;
   }
 
   /** @internal Throws if the token cannot read what a new turn publishes. @param {string} name @param {Turn} turn */

@@ -36,10 +36,12 @@ export function mergeRecord(record, relay, ownEvents = []) {
   const events = turns.flatMap((turn) => turn.events);
   const copy = relay.hasOlder ? undefined : contentOf(relay);
 
-  const { kept, later, isTailWhole } = chooseEvents(record, checkpoint, turns, ownEvents);
+  const { kept, later, isReplayWhole } = chooseEvents(record, checkpoint, turns, ownEvents);
   const start = turnOf(eventsOf({ messages: kept, cutOff: checkpoint?.cutOff ?? copy?.cutOff ?? [] }));
   const transcript = isFirstSave && relayHasOwnEvents ? relay : transcriptOf([start, ...later]);
-  const content = contentOf(transcript);
+  const merged = contentOf(transcript);
+  const content = withOvertakenAnswer(merged, ownEvents, turns);
+  const isTailWhole = isReplayWhole && content === merged;
   if (!checkpoint) keepLongerAnswer(content.messages, saved);
 
   const incomplete = isFirstSave ? relay.incomplete : checkpoint?.incomplete;
@@ -66,7 +68,7 @@ export function mergeRecord(record, relay, ownEvents = []) {
 
 /**
  * Returns the saved messages that are kept, and the turns with the events that are applied to them. Those are the events
- * from the anchor on if none of them is missing, and otherwise only the unsaved ones. `isTailWhole` says that the events
+ * from the anchor on if none of them is missing, and otherwise only the unsaved ones. `isReplayWhole` says that the events
  * from the anchor on give the same messages in the record as on a page.
  * @param {import("./chat-database.js").ChatRecord} record @param {Checkpoint | undefined} checkpoint
  * @param {ConversationTurn[]} turns @param {RelayEvent[]} ownEvents
@@ -95,7 +97,7 @@ function chooseEvents({ messages, version }, checkpoint, turns, ownEvents) {
   return {
     kept: isReplay ? saved.slice(0, keptCount) : saved,
     later: [...later, turnOf(overtaken)],
-    isTailWhole: isReplay && !unsaved.some(isRestored) && !overtaken.length,
+    isReplayWhole: isReplay && !unsaved.some(isRestored) && !overtaken.length,
   };
 }
 
@@ -123,7 +125,7 @@ function withEvents(turns, events) {
 function ownAnswerIn(events, ownEvents, checkpoint) {
   const run = ownEvents[0]?.run;
   if (run === undefined || run !== checkpoint?.last?.run) return [];
-  return events.filter((event) => event.run === run && event.type === MESSAGE_TYPES.assistant && !event.data?.salvages);
+  return events.filter((event) => event.run === run && isOwnReply(event));
 }
 
 /**
@@ -150,6 +152,37 @@ function overtakenMessages(ownEvents, events, saved) {
     const later = events.filter((event) => isAfter(event, keyOf(own)));
     return later.some(isRestored) && !later.some(({ data }) => data?.removes?.includes?.(own.subject));
   });
+}
+
+/**
+ * Adds what this server has stored of its answer to a restoration that sorts after it, and lacks that. Returns `content`
+ * itself if nothing is missing, or if a later action has changed the answer.
+ * @param {Content} content @param {RelayEvent[]} ownEvents @param {ConversationTurn[]} turns @returns {Content}
+ */
+function withOvertakenAnswer(content, ownEvents, turns) {
+  const index = turns.findIndex(({ run }) => run === ownEvents[0]?.run);
+  const later = index < 0 ? [] : turns.slice(index + 1).flatMap(({ events }) => events);
+  if (!later.some(isRestored)) return content;
+
+  // Only a new user message leaves the answer as it is. It also shows where the answer belongs.
+  const next = later.find((event) => !isRestored(event) && /^(message|x)\./.test(event.type));
+  if (next && (next.type !== MESSAGE_TYPES.user || next.data?.parent !== undefined || next.data?.removes?.length))
+    return content;
+  const count = next ? content.messages.findIndex(({ id }) => id === next.subject) : content.messages.length;
+  const earlier = content.messages.slice(0, count);
+  const question = ownEvents.find(({ type }) => type === MESSAGE_TYPES.user)?.subject;
+  if (count < 0 || (question && question !== earlier.findLast(({ role }) => role === "user")?.id)) return content;
+
+  const { events, state, end } = turns[index];
+  const start = turnOf(eventsOf({ ...content, messages: earlier }));
+  const rest = turnOf(eventsOf({ ...content, messages: content.messages.slice(count) }));
+  const whole = contentOf(transcriptOf([start, { events: events.filter(isOwnReply), state, end }, rest]));
+  return isSameJson(whole, content) ? content : whole;
+}
+
+/** Returns whether an event has a part of its turn's own answer. @param {RelayEvent} event */
+function isOwnReply({ type, data }) {
+  return type === MESSAGE_TYPES.assistant && !data?.salvages;
 }
 
 /** Returns events that would store the saved messages. @param {Content} saved @returns {RelayEvent[]} */

@@ -4,7 +4,7 @@
 // The record is loaded once, and again only when a save shows that another server has written a newer version.
 import { pause } from "../client/timing.js";
 import { PAGE_EVENTS, lacksShown } from "./chat-snapshot.js";
-import { checkpointOf, isAfter, keyOf } from "./checkpoint.js";
+import { checkpointOf, isAfter, keyOf, mayStoreMore } from "./checkpoint.js";
 import { importMessages, payloadsOf } from "./message-import.js";
 import { assertHasContent } from "./read-grant.js";
 import { mergeRecord } from "./record-merge.js";
@@ -13,7 +13,6 @@ import { salvageAnswer } from "./salvage.js";
 import { isSameJson } from "./ui-messages.js";
 
 /**
- * @typedef {import("../client/types.js").RelayEvent} RelayEvent
  * @typedef {import("./chat-action.js").Action} Action
  * @typedef {import("./chat-database.js").ChatRecord} ChatRecord
  * @typedef {import("./chat-snapshot.js").Snapshot} Snapshot
@@ -84,8 +83,18 @@ export class SavedChat {
       while (!(await this.#write(await this.#readRestored({ turn, isWhole: !turn }))));
     } catch (error) {
       // The relay may be down. The error that matters is the first one.
-      await this.#saveWithoutRelay(turn?.storedEvents ?? []).catch(() => undefined);
+      if (turn) await this.saveWithoutRelay(turn).catch(() => undefined);
       throw error;
+    }
+  }
+
+  /** Saves what this server's turn has stored, whether or not the relay has received it. @param {Turn} turn */
+  async saveWithoutRelay({ run, storedEvents }) {
+    while (storedEvents) {
+      const record = await this.#load();
+      // Without this turn's action, the record may also lack earlier events, which the new checkpoint would skip.
+      if (checkpointOf(record)?.last?.run !== run) return;
+      if (await this.#write({ record, ...mergeRecord(record, NO_EVENTS, storedEvents) })) return;
     }
   }
 
@@ -135,14 +144,22 @@ export class SavedChat {
    * @param {ReadOptions} options @param {Action} [action]
    */
   async #readRestored(options, action) {
-    const deadline = performance.now() + RESTORE_WAIT_MS;
-    for (;;) {
-      const reading = await this.#read(options);
+    let reading = await this.#read(options);
+    const lostRun = lostRunOf(reading);
+    // After a restart of the relay, that turn's server reconnects and sends its events again.
+    const isLostRunAlive = lostRun !== undefined && (await this.#publisher.awaitLiveEvent(this.#name, lostRun));
+    if (lostRun !== undefined) {
+      this.#record = undefined;
+      reading = await this.#read(options);
+    }
+
+    for (const deadline = performance.now() + RESTORE_WAIT_MS; ; reading = await this.#read(options)) {
       if (!reading.checkpoint.needsRestoration) return reading;
 
-      const open = openTurnOf(reading);
-      const running = open && open.silentMs < reading.conversation.silenceMs ? open : undefined;
-      const isAnswering = running?.events.some(({ seq, data }) => seq !== 0 && data?.restored === undefined);
+      const running = runningTurnOf(reading);
+      const isAnswering = running
+        ? running.events.some(({ seq, data }) => seq !== 0 && data?.restored === undefined)
+        : isLostRunAlive && lostRunOf(reading) === lostRun;
       const isNewMessage = action?.type === "send" && !reading.messages.some(({ id }) => id === action.id);
       if (isAnswering && !isNewMessage) return reading;
       if ((!running || isAnswering) && (await this.#restore(reading))) {
@@ -167,14 +184,6 @@ export class SavedChat {
     const [first, ...rest] = payloadsOf(stored, cutOff).map((payload) => ({ ...payload, restored: saved.version }));
     await importMessages(turn, [{ ...first, restores: rest.length + 1, incomplete: checkpoint.incomplete }, ...rest]);
     return true;
-  }
-
-  /** @param {RelayEvent[]} ownEvents */
-  async #saveWithoutRelay(ownEvents) {
-    const record = this.#record;
-    // Without this turn's action, the record may also lack earlier events, which the new checkpoint would skip.
-    const hasAction = ownEvents.length && record?.messages && checkpointOf(record)?.last?.run === ownEvents[0].run;
-    if (hasAction) await this.#write({ record, ...mergeRecord(record, NO_EVENTS, ownEvents) });
   }
 
   /** Writes a record's next version, if anything has changed. Returns the record, or `undefined` after a conflict. @param {Update} update */
@@ -209,6 +218,19 @@ export class SavedChat {
 function ownEventsOf(turn, conversation, confirmedEvents = Infinity) {
   const arrivedSeq = (turn && conversation.turn(turn.run)?.events.at(-1)?.seq) ?? -1;
   return turn?.storedEvents?.filter(({ seq = 0 }, index) => index < confirmedEvents || seq <= arrivedSeq);
+}
+
+/** Returns the open turn, unless it has stalled. @param {Reading} reading */
+function runningTurnOf(reading) {
+  const open = openTurnOf(reading);
+  return open && open.silentMs < reading.conversation.silenceMs ? open : undefined;
+}
+
+/** Returns the run of the record's last turn, if that may still be running although the relay has lost it. @param {Reading} reading */
+function lostRunOf(reading) {
+  const { last } = reading.checkpoint;
+  if (!last || last.type.startsWith("run.") || !mayStoreMore(last) || runningTurnOf(reading)) return undefined;
+  return reading.conversation.turn(last.run)?.events.at(-1)?.seq === last.seq ? undefined : last.run;
 }
 
 /** Returns the relay's open turn, unless the record knows its end or a newer turn, as it does after a backup. @param {Reading} reading */

@@ -52,6 +52,8 @@ export class UnsavedChat {
 
   async sync() {}
 
+  async saveWithoutRelay() {}
+
   async markDeleted() {}
 
   /** @param {number} limit @param {(conversation: Conversation) => Promise<void>} loadOlder @returns {Promise<Snapshot>} */
