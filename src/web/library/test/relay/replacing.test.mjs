@@ -109,6 +109,13 @@ test("a provider's own search is answered again from the start", async () => {
   assert.equal(await act(id, AGAIN, saying("new")), "q");
 });
 
+test("an edit removes the calls that needed no approval", async () => {
+  const id = newName();
+  await act(id, sending(), [...stepOf(...calling("a", 1)), ...saying("old")]);
+  assert.equal(await act(id, editing("edited"), saying("new")), "edited");
+  assert.equal(textsOf(await publisher.messages(id)), "edited,new");
+});
+
 test("neither an edit nor an earlier answer's regeneration removes an approved call that has run", async () => {
   const id = newName();
   await act(id, sending(), saying("first"));
