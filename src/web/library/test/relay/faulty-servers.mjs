@@ -158,7 +158,8 @@ export class ForgetfulRelay {
     await until("the events expire", async () => !(await this.eventsOf(session)).some(({ id }) => ids.has(id)));
     await this.#relay.kill();
     await this.#relay.restart();
-    for (const event of remaining) {
+    // In this order, a server that reads meanwhile finds only older events missing.
+    for (const event of remaining.reverse()) {
       const response = await fetch(`${this.url}/events`, {
         method: "POST",
         headers: HEADERS,
