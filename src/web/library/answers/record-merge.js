@@ -36,7 +36,8 @@ export function mergeRecord(record, relay, ownEvents = []) {
   const events = turns.flatMap((turn) => turn.events);
   const copy = relay.hasOlder ? undefined : contentOf(relay);
 
-  const { kept, later, isReplayWhole } = chooseEvents(record, checkpoint, turns, ownEvents);
+  const hasStart = !relay.hasOlder && !relay.incomplete;
+  const { kept, later, isReplayWhole } = chooseEvents(record, checkpoint, turns, ownEvents, hasStart);
   const start = turnOf(eventsOf({ messages: kept, cutOff: checkpoint?.cutOff ?? copy?.cutOff ?? [] }));
   const transcript = isFirstSave && relayHasOwnEvents ? relay : transcriptOf([start, ...later]);
   const merged = contentOf(transcript);
@@ -72,8 +73,9 @@ export function mergeRecord(record, relay, ownEvents = []) {
  * from the anchor on give the same messages in the record as on a page.
  * @param {import("./chat-database.js").ChatRecord} record @param {Checkpoint | undefined} checkpoint
  * @param {ConversationTurn[]} turns @param {RelayEvent[]} ownEvents
+ * @param {boolean} hasStart Whether `turns` reach back to the conversation's start.
  */
-function chooseEvents({ messages, version }, checkpoint, turns, ownEvents) {
+function chooseEvents({ messages, version }, checkpoint, turns, ownEvents, hasStart) {
   const saved = messages ?? [];
   const events = turns.flatMap((turn) => turn.events);
   const unsaved =
@@ -83,12 +85,16 @@ function chooseEvents({ messages, version }, checkpoint, turns, ownEvents) {
   const anchorIndex = anchorIndexIn(events, checkpoint);
   const keptCount = anchorIndex === undefined ? -1 : saved.findLastIndex(({ id }) => id === checkpoint?.anchor?.id);
   const isReplay = keptCount >= 0;
+  // A turn that began together with the first user message can sort before it, and no anchor precedes that one.
+  const replaysAll = hasStart && keptCount === saved.findIndex(({ role }) => role === "user");
 
   const applied = new Set(
-    isReplay ? events.slice(anchorIndex) : [...ownAnswerIn(events, ownEvents, checkpoint), ...unsaved],
+    isReplay ? events.slice(replaysAll ? 0 : anchorIndex) : [...ownAnswerIn(events, ownEvents, checkpoint), ...unsaved],
   );
   if (saved.length) for (const event of staleCopiesIn(turns, new Set(unsaved), version)) applied.delete(event);
-  const overtaken = overtakenMessages(ownEvents, events, saved).filter((event) => !isAfter(event, checkpoint?.last));
+  const overtaken = overtakenMessages(ownEvents, events, saved, isReplay).filter(
+    (event) => !isAfter(event, checkpoint?.last),
+  );
   const later = turns.map(({ events, state, end }) => ({
     events: events.filter((one) => applied.has(one)),
     state,
@@ -143,14 +149,15 @@ function staleCopiesIn(turns, unsaved, version) {
 }
 
 /**
- * Returns this server's user message if a restoration has begun at the same moment, sorts after it, and lacks it.
- * @param {RelayEvent[]} ownEvents @param {RelayEvent[]} events @param {ChatMessage[]} saved
+ * Returns this server's user message if the record lacks it, and no replay adds it. A replay does not add it if a
+ * restoration has begun at the same moment and sorts after it.
+ * @param {RelayEvent[]} ownEvents @param {RelayEvent[]} events @param {ChatMessage[]} saved @param {boolean} isReplay
  */
-function overtakenMessages(ownEvents, events, saved) {
+function overtakenMessages(ownEvents, events, saved, isReplay) {
   return ownEvents.filter((own) => {
     if (own.type !== MESSAGE_TYPES.user || saved.some(({ id }) => id === own.subject)) return false;
     const later = events.filter((event) => isAfter(event, keyOf(own)));
-    return later.some(isRestored) && !later.some(({ data }) => data?.removes?.includes?.(own.subject));
+    return (!isReplay || later.some(isRestored)) && !later.some(({ data }) => data?.removes?.includes?.(own.subject));
   });
 }
 

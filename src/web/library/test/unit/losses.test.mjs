@@ -86,6 +86,29 @@ test("a user message that a restoration has overtaken is saved", async () => {
   assert.deepEqual([idsOf(messages), checkpoint.needsRestoration], ["aAb", true]);
 });
 
+test("of two first messages that are sent at once, the one that arrives late keeps its place", async () => {
+  for (const greeting of [[], turnOf(1, { G: {} })])
+    for (const arrived of [0, 1]) {
+      const epoch = greeting.length ? 2 : 0;
+      const [late, early] = [turnOf(epoch, { a: {} }), turnOf(epoch + 1, { b: {}, B: {} })];
+      const first = await read([...greeting, ...late.slice(0, arrived), ...early.slice(0, 2)]);
+      const record = { version: 1, ...mergeRecord({ version: 0, messages: [] }, first) };
+      const { messages, checkpoint } = mergeRecord(record, await read([...greeting, ...late, ...early]));
+      assert.deepEqual([idsOf(messages), checkpoint.needsRestoration], [greeting.length ? "GabB" : "abB", undefined]);
+    }
+});
+
+test("without an anchor, a user message that sorts before the checkpoint is saved, unless an edit removes it", async () => {
+  const own = turnOf(2, { b: {} });
+  for (const removes of [[], ["b"]]) {
+    const [before, after] = [turnOf(1, { a: {}, A: {} }), turnOf(3, { c: { removes } })];
+    const { messages, checkpoint } = mergeRecord({ version: 0, messages: [] }, await read([...before, ...after]));
+    const record = { version: 1, messages, checkpoint: { ...checkpoint, anchor: undefined } };
+    const merged = mergeRecord(record, await read([...before, ...own, ...after]), own);
+    assert.equal(idsOf(merged.messages), removes.length ? "aAc" : "aAcb");
+  }
+});
+
 test("a server completes its answer after another one has saved it without a middle step", async () => {
   const step = (/** @type {number} */ keep) => ({ continues: "A", keep, partial: true });
   const own = turnOf(1, { a: {}, A: { partial: true }, B: step(1), C: step(2), D: step(3) });
