@@ -18,6 +18,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -27,6 +28,8 @@ pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 const UNIT_BYTES: usize = 1 << 10;
 /// The maximum number of free chunks that a core caches: 1 MiB.
 pub(crate) const CHUNKS_CACHED_MAX: usize = 16;
+/// A pool is fragmented if the free space inside its chunks exceeds one chunk plus its memory divided by this.
+const FRAGMENTED_SHARE: usize = 16;
 
 const _: () = assert!(CHUNK_BYTES / UNIT_BYTES == u64::BITS as usize);
 
@@ -199,8 +202,9 @@ impl Segment {
         self.class.unit_mask() << self.unit
     }
 
-    fn offset_in_chunk(&self) -> usize {
-        usize::from(self.unit) * UNIT_BYTES
+    fn range_in_chunk(&self) -> Range<usize> {
+        let start = usize::from(self.unit) * UNIT_BYTES;
+        start..start + self.bytes()
     }
 }
 
@@ -216,6 +220,8 @@ pub struct SegmentPool {
     /// empty.
     partial: [BTreeSet<u32>; 3],
     held_bytes: usize,
+    /// The bytes of the allocated segments.
+    segment_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -237,6 +243,7 @@ impl SegmentPool {
             cached: Vec::new(),
             partial: Default::default(),
             held_bytes: 0,
+            segment_bytes: 0,
         }
     }
 
@@ -260,9 +267,14 @@ impl SegmentPool {
             Some(chunk) => chunk,
             None => self.allocate_chunk()?,
         };
+        self.take_from_chunk(chunk, class)
+    }
+
+    fn take_from_chunk(&mut self, chunk: u32, class: SegmentClass) -> Result<Segment, PoolFull> {
         let unit = class.first_fitting_unit(self.free_unit_mask(chunk)).ok_or(PoolFull)?;
         let segment = Segment { chunk, unit, class };
         self.set_free_unit_mask(chunk, self.free_unit_mask(chunk) & !segment.unit_mask());
+        self.segment_bytes += segment.bytes();
         Ok(segment)
     }
 
@@ -281,6 +293,33 @@ impl SegmentPool {
         let free = self.free_unit_mask(segment.chunk);
         debug_assert_eq!(free & segment.unit_mask(), 0, "a segment was freed twice");
         self.set_free_unit_mask(segment.chunk, free | segment.unit_mask());
+        self.segment_bytes -= segment.bytes();
+    }
+
+    /// Returns whether much of the pool's memory is free space inside chunks. Only this pool's segments can use that
+    /// space, and neither a charge nor another core can.
+    pub(crate) fn is_fragmented(&self) -> bool {
+        let chunk_bytes = (self.chunks.len() - self.vacant.len()) * CHUNK_BYTES;
+        chunk_bytes - self.segment_bytes > CHUNK_BYTES + self.held_bytes / FRAGMENTED_SHARE
+    }
+
+    /// Moves a segment and its bytes to the lowest chunk that has space, so that the highest chunks become free.
+    pub(crate) fn pack(&mut self, segment: &mut Segment) {
+        // The segments would fill this many chunks, so none of those has to become free.
+        if (segment.chunk as usize) < self.segment_bytes / CHUNK_BYTES {
+            return;
+        }
+
+        let with_space = self.partial.iter().skip(segment.class as usize).filter_map(BTreeSet::first);
+        if let Some(&lowest) = with_space.min()
+            && lowest < segment.chunk
+            && let Ok(moved) = self.take_from_chunk(lowest, segment.class)
+        {
+            let (lower, higher) = self.chunks.split_at_mut(segment.chunk as usize);
+            lower[lowest as usize].bytes[moved.range_in_chunk()]
+                .copy_from_slice(&higher[0].bytes[segment.range_in_chunk()]);
+            self.put(std::mem::replace(segment, moved));
+        }
     }
 
     /// Charges other memory, such as an index, to the budget.
@@ -300,14 +339,12 @@ impl SegmentPool {
     /// Returns the bytes of one of this pool's segments.
     #[must_use]
     pub fn bytes(&self, segment: &Segment) -> &[u8] {
-        let start = segment.offset_in_chunk();
-        &self.chunks[segment.chunk as usize].bytes[start..start + segment.bytes()]
+        &self.chunks[segment.chunk as usize].bytes[segment.range_in_chunk()]
     }
 
     /// Returns the bytes of one of this pool's segments, for writing.
     pub(crate) fn bytes_mut(&mut self, segment: &Segment) -> &mut [u8] {
-        let start = segment.offset_in_chunk();
-        &mut self.chunks[segment.chunk as usize].bytes[start..start + segment.bytes()]
+        &mut self.chunks[segment.chunk as usize].bytes[segment.range_in_chunk()]
     }
 
     fn free_unit_mask(&self, chunk: u32) -> u64 {
@@ -361,6 +398,8 @@ impl SegmentPool {
         let in_use = self.chunks.iter().filter(|chunk| !chunk.bytes.is_empty()).count();
         assert_eq!(in_use + self.vacant.len(), self.chunks.len());
         assert!(in_use * CHUNK_BYTES <= self.held_bytes);
+        let used_units: usize = self.chunks.iter().map(|chunk| chunk.free.count_zeros() as usize).sum();
+        assert_eq!(used_units * UNIT_BYTES, self.segment_bytes);
         for (index, chunk) in self.chunks.iter().enumerate() {
             assert_eq!(chunk.bytes.is_empty(), self.vacant.contains(&(index as u32)));
             assert_eq!(chunk.bytes.is_empty(), chunk.free == u64::MAX);
@@ -409,6 +448,31 @@ mod tests {
         assert_eq!(budget.used_bytes(), 0);
         let whole = pool.take(SegmentClass::Kib64).unwrap();
         pool.put(whole);
+    }
+
+    #[test]
+    fn packing_frees_the_chunks_of_scattered_segments_and_keeps_their_bytes() {
+        let mut pool = SegmentPool::new(PoolBudget::new(usize::MAX));
+        let mut all: Vec<_> = (0..1000).map(|at| pool.take(SegmentClass::ALL[at % 3]).unwrap()).collect();
+        // In this order, a segment is packed before the lower ones have moved.
+        all.reverse();
+        let mut kept = Vec::new();
+        for (at, segment) in all.into_iter().enumerate() {
+            if at % 7 == 0 {
+                pool.bytes_mut(&segment).fill(kept.len() as u8);
+                kept.push(segment);
+            } else {
+                pool.put(segment);
+            }
+        }
+        assert!(pool.is_fragmented() && pool.held_bytes() > 4 * pool.segment_bytes);
+
+        kept.iter_mut().for_each(|segment| pool.pack(segment));
+        pool.check_invariants();
+        assert!(pool.held_bytes() < pool.segment_bytes * 5 / 4, "{} bytes are held", pool.held_bytes());
+        for (at, segment) in kept.iter().enumerate() {
+            assert!(pool.bytes(segment).iter().all(|byte| *byte == at as u8));
+        }
     }
 
     #[test]

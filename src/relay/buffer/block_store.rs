@@ -245,6 +245,14 @@ impl BlockStore {
         true
     }
 
+    /// Packs the segment of link `index`, if it has one ([`SegmentPool::pack`]). Returns whether more links follow.
+    pub(super) fn pack_segment(&mut self, pool: &mut SegmentPool, index: u32) -> bool {
+        if let Some(link) = self.links.get_mut(index) {
+            pool.pack(&mut link.segment);
+        }
+        index + 1 < self.links.index_end()
+    }
+
     /// Returns whether more than half of the records, or of the segments, is dead space.
     pub(super) fn needs_compaction(&self) -> bool {
         self.used > 2 * self.live + SLACK_BYTES || self.held > 2 * self.occupied + SLACK_BYTES

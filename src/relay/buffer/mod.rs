@@ -245,6 +245,11 @@ impl SessionBuffer {
         evicted
     }
 
+    /// Packs the buffer's segment number `index` ([`SegmentPool::pack`]). Returns whether more segments follow.
+    pub(crate) fn pack_segment(&mut self, pool: &mut SegmentPool, index: u32) -> bool {
+        self.log.pack_segment(pool, index)
+    }
+
     /// Evicts all events and returns their memory to the pool.
     #[must_use = "the returned marks record which of the session's events were evicted"]
     pub fn close(mut self, pool: &mut SegmentPool) -> Marks {

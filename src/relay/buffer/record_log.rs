@@ -258,6 +258,11 @@ impl RecordLog {
         }
     }
 
+    /// Calls [`BlockStore::pack_segment`].
+    pub(super) fn pack_segment(&mut self, pool: &mut SegmentPool, index: u32) -> bool {
+        self.store.pack_segment(pool, index)
+    }
+
     /// Appends the live records of the next sparse block again, which frees that block.
     #[cold]
     fn rewrite_sparse_block(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) -> Result<(), PoolFull> {

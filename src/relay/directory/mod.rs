@@ -40,6 +40,11 @@ use crate::relay::questions::snapshot::SavedQuestions;
 /// A session's overhead in bytes, excluding its name and buffer: its slot, list links, map entries and reference
 /// counts, with the spare capacity of growing tables.
 const SESSION_BYTES: usize = 2 * (size_of::<Option<Session>>() + 2 * size_of::<(Arc<str>, SessionId)>() + 40) + 16;
+/// In a fragmented pool, an eviction packs one segment for each of this many bytes that it frees, up to the maximum.
+/// One pass over all segments then takes a small part of the evictions that would empty the pool.
+const FREED_BYTES_PER_PACKED_SEGMENT: usize = 32;
+const PACKED_SEGMENTS_MAX: usize = 1024;
+
 /// Identifies a session on this core. The id of an evicted session never matches a later session in the same slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionId {
@@ -110,6 +115,8 @@ pub struct Directory {
     pool: SegmentPool,
     /// Its buffers are identified by their sessions' generations.
     block_cache: BlockCache,
+    /// The slot of the session, and the number of its segment, at which defragmentation continues.
+    next_packed: (usize, u32),
     events_max: usize,
     names: HashMap<Arc<str>, SessionId>,
     slots: Vec<Option<Session>>,
@@ -141,6 +148,7 @@ impl Directory {
         Self {
             pool,
             block_cache: BlockCache::new(budget_share),
+            next_packed: (0, 0),
             events_max,
             names: HashMap::new(),
             slots: Vec::new(),
@@ -431,8 +439,26 @@ impl Directory {
         let session = self.take_session(id)?;
         let evicted = EvictionTotals { events: session.buffer.len(), bytes: session.buffer.held_bytes() };
         let marks = session.buffer.close(&mut self.pool);
+        if self.pool.is_fragmented() {
+            self.defragment((evicted.bytes / FREED_BYTES_PER_PACKED_SEGMENT).min(PACKED_SEGMENTS_MAX));
+        }
         self.tombstones.insert_new(&mut self.pool, session.name, marks);
         Some(evicted)
+    }
+
+    /// Packs the next `count` segments of the sessions. Sessions share chunks, so without this, a few old sessions could
+    /// keep all chunks in use and leave no memory for the tails and indexes of new ones.
+    #[cold]
+    fn defragment(&mut self, count: usize) {
+        for _ in 0..count {
+            let (slot, index) = self.next_packed;
+            let session = self.slots.get_mut(slot).and_then(Option::as_mut);
+            self.next_packed = if session.is_some_and(|session| session.buffer.pack_segment(&mut self.pool, index)) {
+                (slot, index + 1)
+            } else {
+                ((slot + 1) % self.slots.len(), 0)
+            };
+        }
     }
 
     /// Removes a session and its tombstone, so that only a cursor's gap notice shows that it existed. Returns whether

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::base::segment_pool::{CHUNK_BYTES, PoolBudget};
 use crate::protocol::core_ownership::Owners;
+use crate::relay::buffer::compression_tests::noise;
 use crate::relay::event::{Outline, Position};
 
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -133,6 +134,39 @@ fn a_recreated_session_is_not_read_from_the_cache_and_erasure_empties_it() {
     assert!(!directory.block_cache.is_empty());
     directory.erase_session("a", &CursorTimeline::for_process(1, Owners::new(1)));
     assert!(directory.block_cache.is_empty());
+}
+
+#[test]
+fn a_few_old_sessions_in_every_chunk_do_not_keep_memory_from_new_sessions() {
+    const CAPACITY: usize = 4 << 20;
+    let mut all = [Directory::new(SegmentPool::new(PoolBudget::new(CAPACITY)), 1000, 1)];
+    let mut emitter = Emitter::default();
+    let mut write = |name: String, bytes: usize| {
+        let event = emitter.next_event(noise(emitter.arrival + 1, bytes));
+        write_with_eviction(&mut all, 0, &name, &event, event.arrival);
+    };
+
+    (0..2400).for_each(|number| write(format!("old-{}", number % 100), 1200));
+    for number in 0..1500 {
+        if number % 50 == 0 {
+            (0..100).step_by(7).for_each(|survivor| write(format!("old-{survivor}"), 100));
+        }
+        (0..2).for_each(|_| write(format!("new-{number}"), 700));
+    }
+
+    let [directory] = all;
+    directory.check_invariants();
+    let held: usize = directory.sessions_newest_first().map(|(.., buffer)| buffer.held_bytes()).sum();
+    assert!(held > CAPACITY / 2, "the sessions hold {held} bytes");
+    let mut intact = 0;
+    for survivor in (0..100).step_by(7) {
+        let id = directory.session(&format!("old-{survivor}")).unwrap();
+        _ = directory.scan_session_events(id, ScanOrder::After(None), &mut |stored| {
+            intact += usize::from(stored.raw == noise(stored.arrival, stored.raw.len()));
+            ControlFlow::Continue(())
+        });
+    }
+    assert_eq!(intact, 15 * (24 + 30));
 }
 
 #[test]
