@@ -1,4 +1,4 @@
-//! The tokens of each user's page and server, with the subjects and grants of `docs/examples/chat/server.mjs`.
+//! The tokens of each user's page and server, with the grants that `docs/examples/chat/server.mjs` needs to answer.
 
 use std::time::Duration;
 
