@@ -24,6 +24,8 @@ export class ChatView {
   #revision;
   /** The last message of the latest request. @type {string | undefined} */
   #requestedId;
+  /** The latest stream's message. After a stall, a request may cut it from the chat, and then fail. @type {ChatMessage | undefined} */
+  #latestDraft;
   /** The stored answers that are cut off in a list of messages. @type {{messages: object, ids: Set<string>} | undefined} */
   #cutOff;
   #conversation;
@@ -72,6 +74,7 @@ export class ChatView {
 
     if (this.#revision === this.#conversation.revision) return;
     this.#revision = this.#conversation.revision;
+    this.#latestDraft = chat.messages.findLast(({ id }) => id === messageId);
     const stored = unpackMessages(this.#conversation);
     const [storedCount, shownCount] = [stored, chat.messages].map((list) =>
       list.findIndex(({ id }) => id === this.#requestedId),
@@ -98,7 +101,9 @@ export class ChatView {
     /** @type {Map<string | undefined, ChatMessage>} */
     const shown = new Map(chat.messages.map((message) => [message.id, message]));
     const turn = answer && conversation.turn(answer.run);
-    const draft = answer && this.#hasDraft(answer) ? shown.get(answer.messageId) : undefined;
+    const cutDraft = answer?.hasStalled && this.#latestDraft?.id === answer.messageId ? this.#latestDraft : undefined;
+    const draft = answer && this.#hasDraft(answer) ? (shown.get(answer.messageId) ?? cutDraft) : undefined;
+    this.#latestDraft = draft;
     const stored = visibleMessages(conversation, draft && turn);
     const failure = this.#failures.latest;
     const keepsApprovals = !failure || failure.isUndone === true;

@@ -188,6 +188,20 @@ test("a stalled answer is cut off until its worker returns", async () => {
   assert.equal(cutOffIn(tab), "");
 });
 
+test("a stalled answer returns when the request that would have replaced it fails", async () => {
+  const id = newName();
+  const turn = await beginSilent(id);
+  turn.message({ role: "user", text: "q" });
+  turn.stream().write("half");
+  const tab = await open(id, {}, { silenceMs: 300 });
+  await until("the stall", () => tab.chat.error && cutOffIn(tab) === "half");
+  app.loses = "request";
+  await tab.chat.regenerate();
+  await tab.shows("q,half");
+  assert.ok(tab.chat.error instanceof ChatRequestError && cutOffIn(tab) === "half");
+  await turn.end();
+});
+
 test("a stopped answer is cut off although its turn has no end", async () => {
   const id = newName();
   const turn = await beginSilent(id);
