@@ -20,13 +20,13 @@ export class ChatView {
   synced = [];
   /** The user messages that the chat has had, by id, or `undefined` until it is synced. @type {Map<string, ChatMessage> | undefined} */
   shownUserMessages;
-  /** The conversation's revision that the chat has, or `undefined` if the chat has changed since. @type {number | undefined} */
-  #revision;
+  /** The conversation's version that the chat has, or `undefined` if the chat has changed since. @type {string | undefined} */
+  #version;
   /** The last message of the latest request. @type {string | undefined} */
   #requestedId;
   /** The latest stream's message. After a stall, a request may cut it from the chat, and then fail. @type {ChatMessage | undefined} */
   #latestDraft;
-  /** The stored answers that are cut off in a list of messages. @type {{messages: object, ids: Set<string>} | undefined} */
+  /** The stored answers that are cut off in a list of messages. @type {{messages: object, state?: string, ids: Set<string>} | undefined} */
   #cutOff;
   #conversation;
   #tools;
@@ -44,7 +44,7 @@ export class ChatView {
 
   /** Makes the next `showStored` compare the chat with the stored messages, even if they have not changed. */
   invalidate() {
-    this.#revision = undefined;
+    this.#version = undefined;
   }
 
   /** Notes a request. The chat has cut its list for an edit or a regeneration, which is no removal by the user. @param {ChatMessage[]} messages */
@@ -61,7 +61,8 @@ export class ChatView {
     const isStalled = openTurn?.state === "stalled" && answer?.messageId === messageId && !openTurn.hasAnswered;
     if (isStalled && this.#hasDraft(answer)) return true;
     // A page asks this for each message that it renders. Each stored event and each stall replaces the list.
-    if (this.#cutOff?.messages !== messages) this.#cutOff = { messages, ids: cutOffIds(this.#conversation) };
+    if (this.#cutOff?.messages !== messages || this.#cutOff.state !== openTurn?.state)
+      this.#cutOff = { messages, state: openTurn?.state, ids: cutOffIds(this.#conversation) };
     return this.#cutOff.ids.has(messageId);
   }
 
@@ -72,8 +73,8 @@ export class ChatView {
     if (hasFormerCopy && chat.messages.some(({ id }) => id === messageId))
       chat.messages = chat.messages.filter(({ id }) => !formerIds.has(id));
 
-    if (this.#revision === this.#conversation.revision) return;
-    this.#revision = this.#conversation.revision;
+    if (this.#version === versionOf(this.#conversation)) return;
+    this.#version = versionOf(this.#conversation);
     this.#latestDraft = chat.messages.findLast(({ id }) => id === messageId);
     const stored = unpackMessages(this.#conversation);
     const [storedCount, shownCount] = [stored, chat.messages].map((list) =>
@@ -94,7 +95,7 @@ export class ChatView {
     const conversation = this.#conversation;
     this.shownUserMessages ??= new Map();
     // The messages that a chat was created with stay until the server has stored some.
-    if (this.#revision === conversation.revision || !conversation.turns.length) return false;
+    if (this.#version === versionOf(conversation) || !conversation.turns.length) return false;
     // After a failure, the next change tries again.
     if (conversation.lacksStart && conversation.hasOlder) conversation.loadOlder().catch(() => undefined);
 
@@ -107,7 +108,7 @@ export class ChatView {
     const stored = visibleMessages(conversation, draft && turn);
     const failure = this.#failures.latest;
     const keepsApprovals = !failure || failure.isUndone === true;
-    this.#revision = conversation.revision;
+    this.#version = versionOf(conversation);
     this.synced = stored.map((message) =>
       message.id === draft?.id
         ? draft
@@ -147,6 +148,11 @@ export class ChatView {
   #noteShown(messages) {
     for (const message of messages) if (message.role === "user") this.shownUserMessages?.set(message.id, message);
   }
+}
+
+/** A live event opens a stalled turn again, which does not change the revision. @param {Conversation} conversation */
+function versionOf({ revision, openTurn }) {
+  return `${revision} ${openTurn?.state}`;
 }
 
 /** @param {ConversationTurn} turn */

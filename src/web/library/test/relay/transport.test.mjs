@@ -202,6 +202,31 @@ test("a stalled answer returns when the request that would have replaced it fail
   await turn.end();
 });
 
+test("a live event after a stall removes the mark of stored steps, and hides a regenerated answer again", async () => {
+  const id = newName();
+  const turn = await beginSilent(id);
+  turn.message({ role: "user", id: "q", text: "q" });
+  turn.message({ role: "assistant", id: "a", text: "step", partial: true });
+  const { chat, conversation, transport } = await open(id, {}, { silenceMs: 300 });
+  /** Makes a turn's worker return, and reads the tab before the next stall. @param {typeof turn} silent @param {() => unknown} read */
+  const readAtReturn = (silent, read) =>
+    new Promise((resolve) => {
+      conversation.onChange(() => conversation.openTurn?.state === "open" && resolve(read()));
+      silent.publish("x.acme.chat.note", {}, { live: true });
+    });
+  await until("the mark", () => chat.error && transport.isCutOff("a"));
+  assert.equal(await readAtReturn(turn, () => transport.isCutOff("a")), false);
+  await turn.end();
+  await until("the turn ends", () => conversation.turns[0].end && chat.status === "ready");
+
+  const again = await beginSilent(id);
+  again.publish("x.aisdk.ui.regeneration", { follows: "q" });
+  const hasStalledAgain = () => conversation.turns[1]?.events.length === 2 && conversation.turns[1].state === "stalled";
+  await until("the stall", () => hasStalledAgain() && textsOf(chat.messages) === "q,step");
+  assert.equal(await readAtReturn(again, () => textsOf(chat.messages)), "q");
+  await again.end();
+});
+
 test("a stopped answer is cut off although its turn has no end", async () => {
   const id = newName();
   const turn = await beginSilent(id);
