@@ -258,9 +258,12 @@ impl RecordLog {
         }
     }
 
-    /// Calls [`BlockStore::pack_segment`].
+    /// Packs the store's segment `index`, and the spread record of that index, if any. Returns whether more follow.
     pub(super) fn pack_segment(&mut self, pool: &mut SegmentPool, index: u32) -> bool {
-        self.store.pack_segment(pool, index)
+        if let Some(Block::Spread(segments)) = self.blocks.get_mut(index) {
+            segments.iter_mut().for_each(|segment| pool.pack(segment));
+        }
+        self.store.pack_segment(pool, index) || (self.spread > 0 && index + 1 < self.blocks.index_end())
     }
 
     /// Appends the live records of the next sparse block again, which frees that block.

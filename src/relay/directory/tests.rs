@@ -138,6 +138,12 @@ fn a_recreated_session_is_not_read_from_the_cache_and_erasure_empties_it() {
 
 #[test]
 fn a_few_old_sessions_in_every_chunk_do_not_keep_memory_from_new_sessions() {
+    replace_most_old_sessions_with_short_ones(24, 1200);
+    replace_most_old_sessions_with_short_ones(2, 17_000);
+}
+
+/// Fills a pool with 100 sessions of `events` events each, of which 15 stay active while short sessions arrive.
+fn replace_most_old_sessions_with_short_ones(events: usize, event_bytes: usize) {
     const CAPACITY: usize = 4 << 20;
     let mut all = [Directory::new(SegmentPool::new(PoolBudget::new(CAPACITY)), 1000, 1)];
     let mut emitter = Emitter::default();
@@ -146,7 +152,7 @@ fn a_few_old_sessions_in_every_chunk_do_not_keep_memory_from_new_sessions() {
         write_with_eviction(&mut all, 0, &name, &event, event.arrival);
     };
 
-    (0..2400).for_each(|number| write(format!("old-{}", number % 100), 1200));
+    (0..100 * events).for_each(|number| write(format!("old-{}", number % 100), event_bytes));
     for number in 0..1500 {
         if number % 50 == 0 {
             (0..100).step_by(7).for_each(|survivor| write(format!("old-{survivor}"), 100));
@@ -166,7 +172,7 @@ fn a_few_old_sessions_in_every_chunk_do_not_keep_memory_from_new_sessions() {
             ControlFlow::Continue(())
         });
     }
-    assert_eq!(intact, 15 * (24 + 30));
+    assert_eq!(intact, 15 * (events + 30));
 }
 
 #[test]
