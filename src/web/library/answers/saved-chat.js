@@ -161,6 +161,8 @@ export class SavedChat {
         ? running.events.some(({ seq, data }) => seq !== 0 && data?.restored === undefined)
         : isLostRunAlive && lostRunOf(reading) === lostRun;
       const isNewMessage = action?.type === "send" && !reading.messages.some(({ id }) => id === action.id);
+      // Only that answer's server may know of its newest tool calls, and a regeneration would run them again.
+      if (isAnswering && action?.type === "regenerate") throw new Refusal(REASONS.changed);
       if (isAnswering && !isNewMessage) return reading;
       if ((!running || isAnswering) && (await this.#restore(reading))) {
         // A deletion may have erased the relay's copy just before this restoration. Only a save shows that.

@@ -69,6 +69,29 @@ test("a page that opens does not stop an answer whose stored events are erased",
   assert.deepEqual([saved(), await relayed()], [`${CALLS},end`, `${CALLS},end`]);
 });
 
+test("a regeneration is refused while only a running turn's server has its newest call", async () => {
+  const { id, other, signal, done, finish } = await beginAnswer({ heartbeatMs: 100 });
+  await erase(id);
+  /** @type {string[]} */
+  const prompts = [];
+  const regenerate = async () => {
+    const action = { type: /** @type {const} */ ("regenerate"), id: "q", latest: "q" };
+    const response = await other.answer(id, { action }, (_, messages) => {
+      prompts.push(textsOf(messages));
+      return streamOf(saying("again"));
+    });
+    await response.done;
+    return response.refusal;
+  };
+  const refusal = await regenerate();
+  assert.deepEqual([prompts, signal.aborted], [[], false]);
+  assert.match(String(refusal), /has changed/);
+
+  await Promise.all([finish(), done]);
+  await regenerate();
+  assert.deepEqual(prompts, [CALLS]);
+});
+
 test("a lost turn that reconnects after a restoration keeps its unsaved calls, unless an edit has removed them", async () => {
   const parts = [{ type: "text", text: "edited" }];
   /** @type {[import("aep-relay-client/publisher").ChatRequest | undefined, string][]} */
