@@ -260,9 +260,19 @@ impl World {
                 let above = |(session, seq): &(usize, u64)| {
                     sent.session == Some(*session) && sent.seq.is_some_and(|own| own > *seq)
                 };
-                (after || before && asked.iter().any(above)) && (self.roomy || !gap)
+                let is_missed = |position| above(position) && !self.may_be_hidden_by_copy(event, *position, held);
+                (after || before && asked.iter().any(is_missed)) && (self.roomy || !gap)
             }
         }
+    }
+
+    /// Returns whether a resume from `(session, seq)` may lack an event without a notice, as protocol §3 allows. If the
+    /// relay has forgotten a session, which then begins again with a copy of that position or the next, it sees no gap.
+    fn may_be_hidden_by_copy(&self, event: usize, (session, seq): (usize, u64), held: &HashSet<usize>) -> bool {
+        let mut resent = self.sent.iter().filter(|sent| sent.resent && sent.session == Some(session));
+        !held.contains(&event)
+            && self.has_forgotten_sessions()
+            && resent.any(|copy| [Some(seq), Some(seq + 1)].contains(&copy.seq) && copy.seq < self.sent[event].seq)
     }
 
     /// Returns whether the gap notice at the log index `place` is justified: a later event of the session, or a copy of
