@@ -2,8 +2,10 @@
 //!
 //! HAProxy routes by the same file, so the parser refuses whatever HAProxy would read differently.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use siphasher::sip::SipHasher13;
 
 /// The key of the map's line for the default cell, and of every session whose name has no `/`.
 pub(crate) const DEFAULT_KEY: &str = "/";
@@ -68,6 +70,23 @@ impl CellMap {
     /// Returns the key's entry, or else that of the default cell.
     pub(crate) fn placement(&self, key: &str) -> &Placement {
         self.0.get(key).unwrap_or_else(|| &self.0[DEFAULT_KEY])
+    }
+
+    /// Returns the cells that the map names, as an owner or as a destination.
+    pub(crate) fn cell_names(&self) -> BTreeSet<&str> {
+        let destinations =
+            self.0.values().filter_map(|placement| placement.mark.as_ref()).map(|mark| &*mark.destination);
+        self.0.values().map(|placement| &*placement.owner).chain(destinations).collect()
+    }
+
+    /// Hashes all entries. Comments, spacing and the order of the lines do not matter, and every process gets the same
+    /// value.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let hash = |(key, Placement { owner, mark }): (&Box<str>, &Placement)| {
+            let (destination, mover) = mark.as_ref().map_or(("", ""), |mark| (&mark.destination, &mark.mover));
+            SipHasher13::new().hash(format!("{key} {owner} {destination} {mover}").as_bytes())
+        };
+        self.0.iter().map(hash).fold(0, u64::wrapping_add)
     }
 }
 
@@ -185,6 +204,15 @@ mod tests {
         {
             assert_eq!(&*map.placement(key_of_session(session)).owner, owner, "{session}");
         }
+    }
+
+    #[test]
+    fn the_fingerprint_depends_only_on_the_entries() {
+        let fingerprint = |file: &str| CellMap::parse(file.as_bytes()).unwrap().fingerprint();
+        assert_eq!(fingerprint("/ a\nk b\n"), fingerprint("# comment\nk\tb\r\n\n/  a"));
+
+        let maps = ["/ a", "/ a\nk b", "/ b\nk a", "/ a\nk b moving-to a by jwt:m", "/ a\nk b moving-to a by jwt:n"];
+        assert_eq!(BTreeSet::from(maps.map(fingerprint)).len(), maps.len());
     }
 
     #[test]

@@ -1,0 +1,12 @@
+//! Changes of the cell map, and moves of keys between cells, against the real binary.
+
+#![cfg(feature = "client")]
+#![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
+
+#[cfg(feature = "cluster")]
+#[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
+#[path = "../cluster/nats.rs"]
+mod nats;
+#[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
+#[path = "../support/mod.rs"]
+mod support;
