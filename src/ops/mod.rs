@@ -5,6 +5,7 @@
 pub(crate) mod allowed_hosts;
 pub(crate) mod auth;
 pub(crate) mod auth_settings;
+pub(crate) mod cell_report;
 pub(crate) mod cells;
 pub(crate) mod clock;
 pub(crate) mod config;
