@@ -208,6 +208,9 @@ pub(crate) struct EraseCommand {
     /// Erase every session whose name begins with PREFIX, which must end in a separator such as /
     #[arg(long, value_parser = parse_erase_prefix)]
     pub(crate) prefix: Option<String>,
+    /// Erase from a cell that does not own the key. This abandons the events: nothing checks that they were moved
+    #[arg(long)]
+    pub(crate) old_copy: bool,
     #[command(flatten)]
     pub(crate) relay: UrlArgument,
 }
