@@ -6,6 +6,8 @@ axe_version=4.14.1
 oidc_provider_version=9.16.1
 oidc_provider_types_version=9.13.1
 node_types_version=20.19.43
+# The chat example needs node:sqlite, which the types of Node.js 20 lack.
+new_node_types_version=26.6.13
 eslint_version=9.39.5
 eslint_import_version=4.20.5
 typescript_version=5.9.3
@@ -147,7 +149,7 @@ node_packages() {
     steps packages
     npm install --prefix target/ci/axe --silent --no-audit --no-fund "axe-core@$axe_version" \
         "eslint@$eslint_version" "eslint-plugin-import-x@$eslint_import_version" \
-        "typescript@$typescript_version" "@types/bun@$bun_types_version"
+        "typescript@$typescript_version" "@types/bun@$bun_types_version" "@types/node@$new_node_types_version"
     [ -f "$AEP_AXE" ] || die "npm installed no $AEP_AXE"
     # The identity provider for the single sign-on tests.
     npm install --prefix target/ci/oidc --silent --no-audit --no-fund "oidc-provider@$oidc_provider_version" \
