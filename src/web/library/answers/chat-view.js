@@ -60,7 +60,8 @@ export class ChatView {
     const { messages, openTurn } = this.#conversation;
     const isStalled = openTurn?.state === "stalled" && answer?.messageId === messageId && !openTurn.hasAnswered;
     if (isStalled && this.#hasDraft(answer)) return true;
-    // A page asks this for each message that it renders. Each stored event and each stall replaces the list.
+    // A page asks this for each message that it renders. Each stored event and each stall replaces the list, but the end of
+    // a stall does not.
     if (this.#cutOff?.messages !== messages || this.#cutOff.state !== openTurn?.state)
       this.#cutOff = { messages, state: openTurn?.state, ids: cutOffIds(this.#conversation) };
     return this.#cutOff.ids.has(messageId);

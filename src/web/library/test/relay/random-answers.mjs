@@ -12,7 +12,7 @@ const BULKY = "bulky é ".repeat(5000);
 export class RandomAnswers extends SeededRandom {
   #isNewest;
   #ids = 0;
-  /** Whether the next value is `#large`. */
+  /** Whether one of the next words is `#large`. An answer may not use that word, or may be cut before it. */
   #owesLargeValue;
   #large = LARGE;
   /** The calls whose results a later step brings. @type {string[]} */

@@ -16,7 +16,7 @@ export const calling = (toolCallId, output) => [
 export const hanging = (chunks) =>
   new ReadableStream({ start: (stream) => chunks.forEach((chunk) => stream.enqueue(chunk)) });
 
-/** Returns a server that reaches neither the relay nor its database after `die`. @param {import("aep-relay-client/publisher").Store | null} store */
+/** Returns a server that can neither reach the relay nor save after `die`. @param {import("aep-relay-client/publisher").Store | null} store */
 export async function startMortalServer(store) {
   const proxy = await startProxy(backend.url);
   /** @type {typeof store} */
