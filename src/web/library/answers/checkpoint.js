@@ -19,10 +19,18 @@ import { checkMessages } from "./message-import.js";
  * @property {string[]} cutOff The ids of the answers that have ended early.
  * @property {true} [needsRestoration] Whether the relay's copy differs from the record.
  * @property {true} [incomplete] Whether messages were lost before the first save.
+ * @property {number} [offlineAt] When the server of the last turn was last answering without the relay, in Unix milliseconds.
+ * @property {string} [savedRun] The latest turn whose own server has saved all of its answer.
+ * @property {EventKey & {ids: string[]}} [removal] The newest event that has removed or replaced messages, and the ids of
+ * the latest removed messages. The relay may lose that event before a stopped turn's last save.
  */
 
 /** Milliseconds of silence after which a turn without an end is no longer expected to store events. */
 const LATE_EVENTS_MS = 300_000;
+/** @internal Milliseconds after which a server that has not renewed `offlineAt` counts as dead. */
+export const OFFLINE_LEASE_MS = 10_000;
+/** Maximum ids in `removal`. Older ones are forgotten. */
+const REMOVED_IDS_MAX = 32;
 
 /** @internal Returns a record's checkpoint, unless the messages are the application's own. @param {import("./chat-database.js").ChatRecord} record */
 export function checkpointOf({ messages, checkpoint }) {
@@ -45,6 +53,23 @@ export function isAfter({ epoch = 0, run = "", seq = 0 }, key) {
 /** @internal Returns whether a turn without an end may still store events. @param {{time: string}} newest Its newest event. */
 export function mayStoreMore({ time }) {
   return Date.now() - Date.parse(time) < LATE_EVENTS_MS;
+}
+
+/** @internal Returns whether the last turn's server is still answering, and cannot reach the relay. @param {Checkpoint} [checkpoint] */
+export function isAnsweringOffline(checkpoint) {
+  return Math.abs(Date.now() - (checkpoint?.offlineAt ?? 0)) < OFFLINE_LEASE_MS;
+}
+
+/** @internal Returns `removal` after the events that the checkpoint lacks. @param {RelayEvent[]} events @param {Checkpoint} [checkpoint] */
+export function removalAfter(events, checkpoint) {
+  let removal = checkpoint?.removal;
+  for (const event of events) {
+    const { parent, removes } = event.data ?? {};
+    const ids = Array.isArray(removes) ? removes : [];
+    if ((parent !== undefined || ids.length) && isAfter(event, checkpoint?.last))
+      removal = { ...keyOf(event), ids: [...(removal?.ids ?? []), ...ids].slice(-REMOVED_IDS_MAX) };
+  }
+  return removal;
 }
 
 /** @internal Returns the anchor's index, unless an event from there to `last` is missing. @param {RelayEvent[]} events @param {Checkpoint} [checkpoint] */

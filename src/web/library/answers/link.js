@@ -22,6 +22,8 @@ import { Reconnector } from "../client/reconnector.js";
 const CONFIRM_DELAY_MS = 250;
 /** The reconnection delay stops doubling early, because a turn fails if its events wait too long. */
 const RETRY_DOUBLINGS = 3;
+/** Milliseconds without a confirmation after which the link counts as interrupted. */
+const INTERRUPTION_MS = 2000;
 const CLOSE_TOO_LARGE = 1009;
 const encoder = new TextEncoder();
 
@@ -52,6 +54,8 @@ export class Link {
   #confirmTimer;
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #failureTimer;
+  /** When `#failureTimer` was started. */
+  #unconfirmedSince = 0;
   /** The callers of `flush`. @type {(() => void)[]} */
   #waiting = [];
 
@@ -66,6 +70,12 @@ export class Link {
   /** Returns the size of a session's unconfirmed events. @param {string} session */
   queuedBytes(session) {
     return this.#queuedBytes.get(session) ?? 0;
+  }
+
+  /** Whether the link is reconnecting, or the relay is late with a confirmation. */
+  get isInterrupted() {
+    const isLate = this.#unconfirmed.length > 0 && performance.now() - this.#unconfirmedSince > INTERRUPTION_MS;
+    return !this.#isClosed && (!this.#socket || isLate);
   }
 
   /** Queues an event. Throws if it is not JSON. @param {RelayEvent} event */
@@ -150,6 +160,7 @@ export class Link {
 
   #startFailureTimer() {
     const { timeoutMs } = this.#options;
+    this.#unconfirmedSince = performance.now();
     return setTimeout(
       () => this.#fail(`the relay has confirmed no event for ${timeoutMs} ms (${this.lastProblem})`),
       timeoutMs,

@@ -4,7 +4,15 @@
 // Events are applied to the record by the rules that pages use. The relay's copy never replaces the record, so whatever
 // the relay has lost, the record loses nothing.
 import { currentBranch } from "./branch.js";
-import { anchorIndexIn, checkpointOf, chooseAnchor, guessFirstUnsaved, isAfter, keyOf } from "./checkpoint.js";
+import {
+  anchorIndexIn,
+  checkpointOf,
+  chooseAnchor,
+  guessFirstUnsaved,
+  isAfter,
+  keyOf,
+  removalAfter,
+} from "./checkpoint.js";
 import { ConversationTurn } from "./conversation-turn.js";
 import { cutOffIds } from "./cut-off.js";
 import { MESSAGE_TYPES, compareTurns } from "./format.js";
@@ -41,7 +49,9 @@ export function mergeRecord(record, relay, ownEvents = []) {
   const start = turnOf(eventsOf({ messages: kept, cutOff: checkpoint?.cutOff ?? copy?.cutOff ?? [] }));
   const transcript = isFirstSave && relayHasOwnEvents ? relay : transcriptOf([start, ...later]);
   const merged = contentOf(transcript);
-  const content = withOvertakenAnswer(merged, ownEvents, turns);
+  const { removal } = checkpoint ?? {};
+  const isSuperseded = removal && ownEvents.every((event) => isAfter(removal, keyOf(event)));
+  const content = isSuperseded ? merged : withOvertakenAnswer(merged, ownEvents, turns);
   const isTailWhole = isReplayWhole && content === merged;
   if (!checkpoint) keepLongerAnswer(content.messages, saved);
 
@@ -54,15 +64,22 @@ export function mergeRecord(record, relay, ownEvents = []) {
     : isTailWhole && relayHasOwnEvents;
   const isInStep = isEqual && !isRelayBehind;
   const newest = events.at(-1);
+  const nextLast = newest && isAfter(newest, last) ? keyOf(newest) : last;
+  const ownRun = ownEvents[0]?.run;
+  // The last turn's own server renews `offlineAt` after each merge, for as long as it applies.
+  const keepsOfflineAt = nextLast?.run === last?.run && ownRun !== last?.run;
   return {
     messages: content.messages,
     checkpoint: {
       messages: content.messages.length,
-      last: newest && isAfter(newest, last) ? keyOf(newest) : last,
+      last: nextLast,
       anchor: isTailWhole || isInStep ? chooseAnchor(events, isTailWhole ? transcript : relay) : undefined,
       cutOff: content.cutOff,
       needsRestoration: (!isInStep && content.messages.length > 0) || undefined,
       incomplete: incomplete || undefined,
+      offlineAt: keepsOfflineAt ? checkpoint?.offlineAt : undefined,
+      savedRun: ownEvents.some(endsAnswer) ? ownRun : checkpoint?.savedRun,
+      removal: removalAfter(events, checkpoint),
     },
   };
 }
@@ -93,7 +110,7 @@ function chooseEvents({ messages, version }, checkpoint, turns, ownEvents, hasSt
   );
   if (saved.length) for (const event of staleCopiesIn(turns, new Set(unsaved), version)) applied.delete(event);
   const overtaken = overtakenMessages(ownEvents, events, saved, isReplay).filter(
-    (event) => !isAfter(event, checkpoint?.last),
+    (event) => !isAfter(event, checkpoint?.last) && !checkpoint?.removal?.ids.includes(event.subject ?? ""),
   );
   const later = turns.map(({ events, state, end }) => ({
     events: events.filter((one) => applied.has(one)),
@@ -190,6 +207,11 @@ function withOvertakenAnswer(content, ownEvents, turns) {
 /** Returns whether an event has a part of its turn's own answer. @param {RelayEvent} event */
 function isOwnReply({ type, data }) {
   return type === MESSAGE_TYPES.assistant && !data?.salvages;
+}
+
+/** Returns whether a turn stores no more of its answer after this event. @param {RelayEvent} event */
+function endsAnswer(event) {
+  return isOwnReply(event) ? !event.data?.partial : event.type.startsWith("run.") && event.type !== "run.started";
 }
 
 /** Returns events that would store the saved messages. @param {Content} saved @returns {RelayEvent[]} */

@@ -8,6 +8,7 @@ export const REASONS = {
   changed: { text: "The conversation has changed, or is no longer stored. Check it and try again." },
   notContinuable: { text: "The answer cannot be continued, because the conversation has changed." },
   awaitsApproval: { text: "The answer is waiting for an approval." },
+  stillAnswering: { text: "The previous answer is still being written. Try again in a moment." },
   removesAction: { text: "This would remove an action that has already been carried out. Send a new message instead." },
   deleted: { text: "This conversation has been deleted." },
   otherVersion: {

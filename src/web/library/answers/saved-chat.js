@@ -4,7 +4,7 @@
 // The record is loaded once, and again only when a save shows that another server has written a newer version.
 import { pause } from "../client/timing.js";
 import { PAGE_EVENTS, lacksShown } from "./chat-snapshot.js";
-import { checkpointOf, isAfter, keyOf, mayStoreMore } from "./checkpoint.js";
+import { OFFLINE_LEASE_MS, checkpointOf, isAfter, isAnsweringOffline, keyOf, mayStoreMore } from "./checkpoint.js";
 import { importMessages, payloadsOf } from "./message-import.js";
 import { assertHasContent } from "./read-grant.js";
 import { mergeRecord } from "./record-merge.js";
@@ -31,9 +31,11 @@ import { isSameJson } from "./ui-messages.js";
 /** A read expects this many events after the checkpoint. */
 const NEW_EVENTS = 24;
 const SAVE_ATTEMPTS = 20;
-/** A restoration waits this long for another server's, and checks it this often. */
+/** A restoration waits this long for another server's, and checks it this often. It waits as long for a stopped turn's save. */
 const RESTORE_WAIT_MS = 10_000;
 const RESTORE_CHECK_MS = 100;
+/** Milliseconds between two loads of a record while a request waits for another server's save. */
+const RECORD_CHECK_MS = 250;
 const NO_EVENTS = { messages: [], turns: [], hasOlder: false, incomplete: false };
 
 /** @internal Every method but `markDeleted` throws a `Refusal` if the conversation is deleted. */
@@ -88,13 +90,20 @@ export class SavedChat {
     }
   }
 
-  /** Saves what this server's turn has stored, whether or not the relay has received it. @param {Turn} turn */
-  async saveWithoutRelay({ run, storedEvents }) {
-    while (storedEvents) {
+  /**
+   * Saves what this server's turn has stored, whether or not the relay has received it. If its answer goes on, the record
+   * says so, and other servers begin no turn.
+   * @param {Turn} turn
+   */
+  async saveWithoutRelay(turn) {
+    for (;;) {
       const record = await this.#load();
+      const { run, storedEvents } = turn;
       // Without this turn's action, the record may also lack earlier events, which the new checkpoint would skip.
-      if (checkpointOf(record)?.last?.run !== run) return;
-      if (await this.#write({ record, ...mergeRecord(record, NO_EVENTS, storedEvents) })) return;
+      if (!storedEvents || checkpointOf(record)?.last?.run !== run) return;
+      const { messages, checkpoint } = mergeRecord(record, NO_EVENTS, storedEvents);
+      const offlineAt = checkpoint.savedRun === run ? undefined : Date.now();
+      if (await this.#write({ record, messages, checkpoint: { ...checkpoint, offlineAt } })) return;
     }
   }
 
@@ -119,7 +128,7 @@ export class SavedChat {
     const read = async (limit, loadOlder) => {
       const { conversation, position } = await this.#publisher.read(this.#name, { limit, loadOlder, skipsLive });
       assertHasContent(conversation);
-      const merged = mergeRecord(record, conversation, ownEventsOf(turn, conversation, confirmedEvents));
+      const merged = mergeRecord(record, conversation, ownEventsOf(turn, conversation, record, confirmedEvents));
       // The next turn must follow those that only the record and open pages know.
       const savedEpoch = merged.checkpoint.last?.epoch ?? -1;
       const rewound = savedEpoch > (position.lastEpoch ?? -1) ? { lastEpoch: savedEpoch, isRewound: true } : {};
@@ -140,37 +149,70 @@ export class SavedChat {
 
   /**
    * Reads, and first restores the relay's copy if it differs from the record. That would stop a running answer, so it is
-   * left to that answer's server, unless `action` is a new user message.
-   * @param {ReadOptions} options @param {Action} [action]
+   * left to that answer's server, unless `action` is a new user message. Only that server may know of its newest tool
+   * calls, so no prompt is made before it has saved them.
+   * @param {ReadOptions} options @param {Action} [action] @returns {Promise<Reading>}
    */
   async #readRestored(options, action) {
-    let reading = await this.#read(options);
-    const lostRun = lostRunOf(reading);
-    // After a restart of the relay, that turn's server reconnects and sends its events again.
-    const isLostRunAlive = lostRun !== undefined && (await this.#publisher.awaitLiveEvent(this.#name, lostRun));
-    if (lostRun !== undefined) {
-      this.#record = undefined;
-      reading = await this.#read(options);
-    }
-
+    const { reading: first, liveLostRun } = await this.#readAfterReconnect(options);
+    let reading = first;
     for (const deadline = performance.now() + RESTORE_WAIT_MS; ; reading = await this.#read(options)) {
+      const isRepeat = action?.type === "send" && reading.messages.some(({ id }) => id === action.id);
+      if (isAnsweringOffline(reading.checkpoint)) {
+        if (action && !isRepeat) throw new Refusal(REASONS.stillAnswering);
+        return reading;
+      }
       if (!reading.checkpoint.needsRestoration) return reading;
 
       const running = runningTurnOf(reading);
       const isAnswering = running
         ? running.events.some(({ seq, data }) => seq !== 0 && data?.restored === undefined)
-        : isLostRunAlive && lostRunOf(reading) === lostRun;
-      const isNewMessage = action?.type === "send" && !reading.messages.some(({ id }) => id === action.id);
-      // Only that answer's server may know of its newest tool calls, and a regeneration would run them again.
+        : liveLostRun !== undefined && lostRunOf(reading) === liveLostRun;
+      const isNewMessage = action?.type === "send" && !isRepeat;
       if (isAnswering && action?.type === "regenerate") throw new Refusal(REASONS.changed);
       if (isAnswering && !isNewMessage) return reading;
       if ((!running || isAnswering) && (await this.#restore(reading))) {
         // A deletion may have erased the relay's copy just before this restoration. Only a save shows that.
         await this.save();
-        return this.#read({});
+        if (!isAnswering) return this.#read({});
+        // The restoration has stopped that answer.
+        const stoppedRun = running?.run ?? liveLostRun;
+        const saveDeadline = performance.now() + RESTORE_WAIT_MS;
+        await this.#awaitCheckpoint((checkpoint) => checkpoint?.savedRun === stoppedRun, saveDeadline);
+        return this.#readRestored(options, action);
       }
       if (performance.now() > deadline) throw new Error(`cannot restore ${this.#name}: other turns keep beginning`);
       await pause(RESTORE_CHECK_MS);
+    }
+  }
+
+  /**
+   * Reads, and gives the server of an unfinished turn time to reconnect. After a restart of the relay, it sends its events
+   * again. `liveLostRun` is set if the relay has lost a turn whose server is alive.
+   * @param {ReadOptions} options @returns {Promise<{reading: Reading, liveLostRun?: string}>}
+   */
+  async #readAfterReconnect(options) {
+    const reading = await this.#read(options);
+    const [lostRun, wasOffline] = [lostRunOf(reading), isAnsweringOffline(reading.checkpoint)];
+    if (lostRun === undefined && !wasOffline) return { reading };
+
+    const deadline = performance.now() + OFFLINE_LEASE_MS;
+    const hasPublished = lostRun !== undefined && (await this.#publisher.awaitLiveEvent(this.#name, lostRun));
+    this.#record = undefined;
+    await this.#awaitCheckpoint((checkpoint) => !isAnsweringOffline(checkpoint), deadline);
+    const next = await this.#read(options);
+    const hasReconnected = wasOffline && next.checkpoint.offlineAt === undefined;
+    return { reading: next, liveLostRun: hasPublished || hasReconnected ? lostRun : undefined };
+  }
+
+  /**
+   * Loads the record until its checkpoint passes a test, or until `deadline`.
+   * @param {(checkpoint: import("./checkpoint.js").Checkpoint | undefined) => boolean} isReady @param {number} deadline
+   */
+  async #awaitCheckpoint(isReady, deadline) {
+    while (!isReady(checkpointOf(await this.#load())) && performance.now() < deadline) {
+      await pause(RECORD_CHECK_MS);
+      this.#record = undefined;
     }
   }
 
@@ -214,12 +256,16 @@ export class SavedChat {
 }
 
 /**
- * Returns the events of this server's turn, without the newest ones that may still be on their way to the relay.
- * @param {Turn | undefined} turn @param {Conversation} conversation
+ * Returns the events of this server's turn, without the newest ones that may still be on their way to the relay,
+ * unless the record has them.
+ * @param {Turn | undefined} turn @param {Conversation} conversation @param {ChatRecord} record
  */
-function ownEventsOf(turn, conversation, confirmedEvents = Infinity) {
-  const arrivedSeq = (turn && conversation.turn(turn.run)?.events.at(-1)?.seq) ?? -1;
-  return turn?.storedEvents?.filter(({ seq = 0 }, index) => index < confirmedEvents || seq <= arrivedSeq);
+function ownEventsOf(turn, conversation, record, confirmedEvents = Infinity) {
+  if (!turn) return undefined;
+  const last = checkpointOf(record)?.last;
+  const arrivedSeq = conversation.turn(turn.run)?.events.at(-1)?.seq ?? -1;
+  const knownSeq = Math.max(arrivedSeq, last?.run === turn.run ? last.seq : -1);
+  return turn.storedEvents?.filter(({ seq = 0 }, index) => index < confirmedEvents || seq <= knownSeq);
 }
 
 /** Returns the open turn, unless it has stalled. @param {Reading} reading */

@@ -2,19 +2,28 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { ChatPublisher } from "aep-relay-client/publisher";
-import { backend, erase, newStore, publisher, sending, streamOf, textsOf } from "./application.mjs";
+import { backend, endlessAnswer, erase, newStore, publisher, sending, streamOf, textsOf } from "./application.mjs";
 import { calling, saying, startMortalServer, stepOf } from "./steps.mjs";
-import { newName, startProxy, startRelay, until } from "../harness.mjs";
+import { newName, sleep, startProxy, startRelay, until } from "../harness.mjs";
+
+/** @typedef {import("aep-relay-client/publisher").ChatRequest} ChatRequest */
 
 /**
- * Begins an answer, and waits until the database has its first call. Only the relay has its second call.
+ * Begins an answer, and waits until the database has its first call. Only the relay has its second call. While
+ * `database.isDown`, the answer's server cannot save.
  * @param {{url?: string, heartbeatMs?: number, timeoutMs?: number}} [options] @param {string} [directUrl] The relay, if `url` is a proxy.
  */
 async function beginAnswer(options, directUrl = backend.url) {
   const [id, store] = [newName(), newStore()];
   /** @type {unknown[]} */
   const errors = [];
-  const server = new ChatPublisher({ ...backend, store, onError: (error) => errors.push(error), ...options });
+  const database = { isDown: false };
+  /** @type {import("aep-relay-client/publisher").Store} */
+  const ownStore = {
+    load: store.load,
+    save: (name, record) => (database.isDown ? Promise.reject(new Error("no database")) : store.save(name, record)),
+  };
+  const server = new ChatPublisher({ ...backend, store: ownStore, onError: (error) => errors.push(error), ...options });
   const other = new ChatPublisher({ ...backend, url: directUrl, store });
   const relayed = async () => textsOf(await new ChatPublisher({ ...backend, url: directUrl }).messages(id));
   const saved = () => textsOf(store.records.get(id).messages);
@@ -36,24 +45,34 @@ async function beginAnswer(options, directUrl = backend.url) {
     await write([{ type: "finish-step" }, ...saying("end"), { type: "finish", finishReason: "stop" }]);
     await writer.close();
   };
-  return { id, store, server, other, errors, signal, done, finish, saved, relayed };
+  return { id, store, database, server, other, errors, signal, done, write, finish, saved, relayed };
+}
+
+/** Runs a turn, and returns its prompt or its refusal. @param {ChatPublisher} server @param {string} id @param {ChatRequest} request */
+async function ask(server, id, request) {
+  let prompt = "";
+  const { refusal, done } = await server.answer(id, request, (_, messages) => {
+    prompt = textsOf(messages);
+    return streamOf(saying("ok"));
+  });
+  await done;
+  return refusal ?? prompt;
 }
 
 const CALLS = "q,output-available,output-available";
+/** @type {ChatRequest} */
+const REGENERATION = { action: { type: "regenerate", id: "q", latest: "q" } };
 
-test("a page that opens before a turn has reconnected to an empty relay does not stop it", async (t) => {
+test("a page that opens before a turn has reconnected to an empty relay does not stop it", async () => {
   const relay = await startRelay();
   const proxy = await startProxy(relay.url);
-  const { id, other, signal, done, finish, saved, relayed } = await beginAnswer({ url: proxy.url }, relay.url);
+  const options = { url: proxy.url, timeoutMs: 600_000 };
+  const { id, other, signal, done, finish, saved, relayed } = await beginAnswer(options, relay.url);
   proxy.isDown = true;
   await relay.kill();
   await relay.restart();
-  const reads = t.mock.method(globalThis, "fetch");
-  let isRestored = false;
-  const restored = other.restore(id).then(() => (isRestored = true));
-  await until("`restore` waits", () => isRestored || reads.mock.callCount() > 2);
+  await other.restore(id);
   proxy.isDown = false;
-  await restored;
   await until("the turn has reconnected", async () => signal.aborted || (await relayed()) === CALLS);
   assert.equal(signal.aborted, false);
   await Promise.all([finish(), done]);
@@ -72,29 +91,116 @@ test("a page that opens does not stop an answer whose stored events are erased",
 test("a regeneration is refused while only a running turn's server has its newest call", async () => {
   const { id, other, signal, done, finish } = await beginAnswer({ heartbeatMs: 100 });
   await erase(id);
-  /** @type {string[]} */
-  const prompts = [];
-  const regenerate = async () => {
-    const action = { type: /** @type {const} */ ("regenerate"), id: "q", latest: "q" };
-    const response = await other.answer(id, { action }, (_, messages) => {
-      prompts.push(textsOf(messages));
-      return streamOf(saying("again"));
-    });
-    await response.done;
-    return response.refusal;
-  };
-  const refusal = await regenerate();
-  assert.deepEqual([prompts, signal.aborted], [[], false]);
-  assert.match(String(refusal), /has changed/);
+  assert.match(await ask(other, id, REGENERATION), /has changed/);
+  assert.equal(signal.aborted, false);
 
   await Promise.all([finish(), done]);
-  await regenerate();
-  assert.deepEqual(prompts, [CALLS]);
+  assert.equal(await ask(other, id, REGENERATION), CALLS);
+});
+
+test("a new message stops a lost turn, and its prompt has the call that was not saved", async () => {
+  const proxy = await startProxy(backend.url);
+  const { id, other, errors, signal, done, saved, relayed } = await beginAnswer({ url: proxy.url, heartbeatMs: 100 });
+  // The stopped turn's last events are slower than the new message's request.
+  signal.addEventListener("abort", async () => {
+    proxy.losesRequests = true;
+    await sleep(1000);
+    proxy.losesRequests = false;
+    proxy.cut();
+  });
+  await erase(id);
+  assert.equal(await ask(other, id, sending("next")), `${CALLS},next`);
+  await done;
+  assert.deepEqual([saved(), await relayed(), errors], [`${CALLS},next,ok`, `${CALLS},next,ok`, []]);
+});
+
+test(
+  "while a turn's server cannot reach the relay, no action is answered without its calls",
+  { concurrency: true },
+  async (t) => {
+    /** @param {boolean} isLost @param {"isDown" | "losesRequests"} fault */
+    const check = async (isLost, fault) => {
+      const proxy = await startProxy(backend.url);
+      const options = { url: proxy.url, timeoutMs: 600_000, heartbeatMs: 100 };
+      const { id, store, other, signal, done, finish, saved, relayed } = await beginAnswer(options);
+      const { version } = store.records.get(id);
+      proxy[fault] = true;
+      if (fault === "isDown") proxy.cut();
+      if (isLost) await erase(id);
+      else await until("the server notices", () => store.records.get(id).version > version);
+      for (const result of await Promise.all([REGENERATION, sending("next")].map((request) => ask(other, id, request))))
+        assert.match(result, /still being written/);
+      assert.equal(signal.aborted, false);
+
+      proxy[fault] = false;
+      proxy.cut();
+      await Promise.all([finish(), done]);
+      assert.deepEqual([saved(), await relayed()], [`${CALLS},end`, `${CALLS},end`]);
+      assert.equal(await ask(other, id, REGENERATION), CALLS);
+    };
+    await Promise.all([
+      t.test("the relay has lost the turn", () => check(true, "isDown")),
+      t.test("the relay has lost the turn, and the connection is silent", () => check(true, "losesRequests")),
+      t.test("the relay has the turn", () => check(false, "isDown")),
+    ]);
+  },
+);
+
+test("a server that dies without the relay has saved its finished steps, and does not block the chat", async () => {
+  const proxy = await startProxy(backend.url);
+  const { id, database, other, write, saved } = await beginAnswer({ url: proxy.url, timeoutMs: 600_000 });
+  proxy.isDown = true;
+  proxy.cut();
+  await write([{ type: "finish-step" }]);
+  await until("the second call", () => saved() === CALLS);
+  database.isDown = true;
+  await erase(id);
+  assert.equal(await ask(other, id, REGENERATION), CALLS);
+});
+
+test("a new message stops a turn whose server has reached the relay again", async () => {
+  const proxy = await startProxy(backend.url);
+  const { id, store, other, done, saved } = await beginAnswer({ url: proxy.url, timeoutMs: 600_000 });
+  const isOffline = () => store.records.get(id).checkpoint.offlineAt !== undefined;
+  proxy.isDown = true;
+  proxy.cut();
+  await until("the server notices", isOffline);
+  proxy.isDown = false;
+  await until("the server has reconnected", () => !isOffline());
+  assert.equal(await ask(other, id, sending("next")), `${CALLS},next`);
+  await done;
+  assert.equal(saved(), `${CALLS},next,ok`);
+});
+
+test("a stopped server's last save undoes no edit that the relay has lost", async () => {
+  for (const isRestored of [false, true])
+    for (const edited of ["first", "q"]) {
+      const [id, store] = [newName(), newStore()];
+      const other = new ChatPublisher({ ...backend, store });
+      await ask(other, id, sending("first"));
+      // The turn's WebSocket stays open, but the read before its last save waits.
+      let gate = Promise.resolve();
+      let openGate = () => {};
+      const token = () => gate.then(() => backend.token);
+      const { done } = await new ChatPublisher({ ...backend, store, token }).answer(id, sending(), endlessAnswer);
+      await until("the text", async () => textsOf(await other.messages(id)).endsWith("half"));
+      gate = new Promise((resolve) => (openGate = resolve));
+
+      const parts = [{ type: "text", text: "edited" }];
+      await ask(other, id, { action: { type: "edit", id: edited, latest: "q", parts } });
+      await erase(id);
+      if (isRestored) await other.restore(id);
+      openGate();
+      await done;
+      const expected = edited === "q" ? "first,ok,edited,ok" : "edited,ok";
+      for (const messages of [store.records.get(id).messages, await publisher.messages(id)])
+        assert.equal(textsOf(messages), expected);
+    }
 });
 
 test("a lost turn that reconnects after a restoration keeps its unsaved calls, unless an edit has removed them", async () => {
   const parts = [{ type: "text", text: "edited" }];
-  /** @type {[import("aep-relay-client/publisher").ChatRequest | undefined, string][]} */
+  /** @type {[ChatRequest | undefined, string][]} */
   const rows = [
     [undefined, CALLS],
     [sending("next"), `${CALLS},next,ok`],
@@ -102,15 +208,16 @@ test("a lost turn that reconnects after a restoration keeps its unsaved calls, u
   ];
   for (const [request, expected] of rows) {
     const proxy = await startProxy(backend.url);
-    const { id, store, other, done, saved, relayed } = await beginAnswer({ url: proxy.url, timeoutMs: 600_000 });
-    proxy.isDown = true;
+    const options = { url: proxy.url, timeoutMs: 600_000 };
+    const { id, store, database, other, done, saved, relayed } = await beginAnswer(options);
+    proxy.isDown = database.isDown = true;
     proxy.cut();
     await erase(id);
     // No server waits for a turn that has been silent for so long.
     store.records.get(id).checkpoint.last.time = new Date(0).toISOString();
     await other.restore(id);
-    if (request) await other.answer(id, request, () => streamOf(saying("ok"))).then(({ done }) => done);
-    proxy.isDown = false;
+    if (request) await ask(other, id, request);
+    proxy.isDown = database.isDown = false;
     await done;
     assert.deepEqual([saved(), await relayed()], [expected, expected]);
   }
