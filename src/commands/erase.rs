@@ -51,12 +51,12 @@ pub(super) struct NameList {
     pub(super) omission: Option<String>,
 }
 
-/// What an erasure by prefix removes.
+/// What an erasure removes.
 #[derive(Clone, Copy)]
 enum Copies<'a> {
     /// The sessions of the relay at this URL, and what this machine's hooks have of them.
     All(&'a RelayUrl),
-    /// Only a cell's old copy. The sessions continue in another cell, so hooks keep their state.
+    /// Only a cell's old copy. The sessions may continue in another cell, so hooks keep their state.
     Old,
 }
 
@@ -69,9 +69,10 @@ impl Copies<'_> {
 pub(super) fn run(command: &EraseCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     let url = &command.relay.url;
     let link = RelayLink::new(RelayAccess::find_with_localhost_alias(url, config));
+    let copies = if command.old_copy { Copies::Old } else { Copies::All(url) };
     match (&command.prefix, &command.session) {
-        (Some(prefix), _) => erase_prefix(&link, Copies::All(url), prefix, out)?,
-        (None, session) => erase_with_live_session(&link, url, session.as_deref().unwrap_or_default(), out)?,
+        (Some(prefix), _) => erase_prefix(&link, copies, prefix, out)?,
+        (None, session) => erase_with_live_session(&link, copies, session.as_deref().unwrap_or_default(), out)?,
     }
     Ok(0)
 }
@@ -83,10 +84,18 @@ pub(super) fn erase_old_copy(link: &RelayLink, prefix: &str, out: &mut dyn Write
 
 /// Sends a request for each of the two sessions, because relays up to 0.10.0 erase only the one that a request names.
 /// The live session comes first, so that each response describes one session.
-fn erase_with_live_session(link: &RelayLink, url: &RelayUrl, session: &str, out: &mut dyn Write) -> Result<(), String> {
+fn erase_with_live_session(
+    link: &RelayLink,
+    copies: Copies<'_>,
+    session: &str,
+    out: &mut dyn Write,
+) -> Result<(), String> {
     let live = (!session.ends_with(LIVE_SUFFIX)).then(|| format!("{session}{LIVE_SUFFIX}"));
-    let live_outcome = live.as_deref().map(|name| erase_session(link, name, "")).transpose()?;
-    let outcome = erase_with_local_copies(link, url, session)?;
+    let live_outcome = live.as_deref().map(|name| erase_session(link, name, copies.parameter())).transpose()?;
+    let outcome = match copies {
+        Copies::All(url) => erase_with_local_copies(link, url, session)?,
+        Copies::Old => erase_session(link, session, OLD_COPY)?,
+    };
 
     let (mut was_found, mut refusal) = (false, None);
     for (name, outcome) in [(session, outcome)].into_iter().chain(live.as_deref().zip(live_outcome)) {

@@ -187,8 +187,16 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot use a changed certificate, key or token file, and still uses its previous content. The log names the file."
+          summary: "{{ $labels.instance }} cannot use a changed certificate, key, token or map file, and still uses its previous content. The log names the file."
           runbook: docs/reference/configuration.md#reload
+      # Every move leaves an old copy until its last step.
+      - alert: AepRelayUnownedEvents
+        expr: aep_relay_unowned_keys > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has events of keys that belong to another cell, so clients can neither read nor erase them. The log names the keys and the remedy."
+          runbook: docs/reference/cells.md#the-map
       # Renewal is usually due when a third of the lifetime is left, which for a short-lived certificate is under 14 days.
       - alert: AepRelayCertificateExpiring
         expr: |

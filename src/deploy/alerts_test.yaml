@@ -268,8 +268,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
             exp_annotations:
-              summary: "r cannot use a changed certificate, key or token file, and still uses its previous content. The log names the file."
+              summary: "r cannot use a changed certificate, key, token or map file, and still uses its previous content. The log names the file."
               runbook: docs/reference/configuration.md#reload
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_unowned_keys{job="aep-relay", instance="r"}', values: 1x9 0x9 1x40 }
+    alert_rule_test:
+      - { alertname: AepRelayUnownedEvents, eval_time: 9m }
+      - { alertname: AepRelayUnownedEvents, eval_time: 45m }
+      - alertname: AepRelayUnownedEvents
+        eval_time: 55m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations:
+              summary: "r has events of keys that belong to another cell, so clients can neither read nor erase them. The log names the keys and the remedy."
+              runbook: docs/reference/cells.md#the-map
   - interval: 1m
     input_series:
       - { series: 'aep_relay_account_failures_total{job="aep-relay", instance="r"}', values: 0x3 2x10 8+6x15 }

@@ -32,6 +32,12 @@ pub(crate) fn is_cell_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
 }
 
+/// Returns whether a map can give a key a line of its own, without which it cannot move.
+pub(crate) fn is_movable_key(key: &str) -> bool {
+    let line = format!("{key} cell");
+    key != DEFAULT_KEY && matches!(parse_line(line.as_bytes()), Ok(Some((listed, _))) if listed == key)
+}
+
 /// The cell that owns a key, and the key's mark if it is moving.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Placement {
@@ -70,6 +76,11 @@ impl CellMap {
     /// Returns the key's entry, or else that of the default cell.
     pub(crate) fn placement(&self, key: &str) -> &Placement {
         self.0.get(key).unwrap_or_else(|| &self.0[DEFAULT_KEY])
+    }
+
+    /// Returns the keys that have a line, including [`DEFAULT_KEY`].
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(|key| &**key)
     }
 
     /// Returns the cells that the map names, as an owner or as a destination.

@@ -6,6 +6,7 @@
 
 mod admin;
 mod auth;
+mod cells;
 mod cluster;
 mod devices;
 mod disk_monitor;
@@ -63,6 +64,7 @@ use crate::relay::{Directory, Relay, RelayMail, Shared};
 use crate::sessions::mail::SessionMail;
 use crate::store::history::RunWithoutHistory;
 use admin::{ADMIN, AdminEngine};
+use cells::CellGuard;
 use devices::{ACCOUNTS, DeviceThreads, PUSH, PreparedDeviceRelay};
 use exposure::Exposure;
 use failover::{Failover, LEASE, LeaseThread};
@@ -160,15 +162,10 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         manager,
         failover.as_ref().map(Failover::stop_request_sender),
     );
-    let reloader = Arc::new(ConfigReloader::new(
-        config.clone(),
-        exposure,
-        Arc::clone(&live),
-        bound.handle(),
-        metrics.clone(),
-        tls,
-        manager,
-    ));
+    let reloader =
+        ConfigReloader::new(config.clone(), exposure, Arc::clone(&live), bound.handle(), metrics.clone(), tls, manager);
+    let reloader =
+        Arc::new(reloader.with_cell_guard(CellGuard::start(&config, bound.poster(), metrics.thread(RELOAD))?));
     auth::apply_initial_auth_config(&reloader.auth, &config, &shutdown.health, &metrics, RELOAD)?;
     let _renewal = file_watcher::start(&reloader)?;
     let _disk_monitor = disk_monitor::is_needed(&config).then(|| disk_monitor::start(&config, &metrics)).transpose()?;

@@ -1,10 +1,12 @@
-//! Reloads the configuration. A reload applies either all changed settings or none.
+//! Reloads the configuration. A reload applies either all changed settings or none, except that a cell map which could
+//! hide events is refused on its own.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::SystemTime;
 
+use super::cells::CellGuard;
 use super::exposure::Exposure;
 use super::systemd::ServiceManager;
 use super::tls::ServerTls;
@@ -41,6 +43,7 @@ pub(super) struct ConfigReloader {
     tls: Option<ServerTls>,
     manager: ServiceManager,
     admin_callback: OnceLock<AdminCallback>,
+    cell_guard: Option<CellGuard>,
 }
 
 /// Gives the admin listener the tokens of a new configuration.
@@ -76,7 +79,12 @@ impl ConfigReloader {
             tls,
             manager,
             admin_callback: OnceLock::new(),
+            cell_guard: None,
         }
+    }
+
+    pub(super) fn with_cell_guard(self, cell_guard: Option<CellGuard>) -> Self {
+        Self { cell_guard, ..self }
     }
 
     /// Makes each reload that changes a setting pass the new configuration to `apply`.
@@ -99,7 +107,8 @@ impl ConfigReloader {
     /// next event-loop iteration. This blocks on file I/O, so a core must not call it.
     ///
     /// # Errors
-    /// The new configuration was refused, or the relay is draining. No setting has changed.
+    /// The new configuration was refused, or the relay is draining. No setting has changed, except after
+    /// [`ReloadError::CellMap`].
     pub(super) fn reload(&self) -> Result<Vec<&'static str>, ReloadError> {
         self.manager.notify_reloading();
         let reloaded = self.try_reload(|config| config.reload().map(Some));
@@ -111,15 +120,17 @@ impl ConfigReloader {
 
     /// Applies the given files, unless they have changed again. Reports a change, but leaves an error to the caller.
     pub(super) fn reload_changed_files(&self, groups: &[&FileGroup]) -> Result<(), ReloadError> {
-        let changed = self.try_reload(|config| {
+        let mut reloaded = self.try_reload(|config| {
             let read = config.reload_changed_files(groups);
             // A file that has changed meanwhile may be half-written.
             if groups.iter().all(|group| group.are_files_unchanged()) { read.map(Some) } else { Ok(None) }
-        })?;
-        if !changed.is_empty() {
-            self.report_changed_file_reload(&Ok(changed));
+        });
+        if let Ok(changed) | Err(ReloadError::CellMap { applied: changed, .. }) = &mut reloaded
+            && !changed.is_empty()
+        {
+            self.report_changed_file_reload(&Ok(std::mem::take(changed)));
         }
-        Ok(())
+        reloaded.map(drop)
     }
 
     pub(super) fn report_changed_file_reload(&self, renewed: &Result<Vec<&'static str>, ReloadError>) {
@@ -183,7 +194,16 @@ impl ConfigReloader {
             return Err(ReloadError::Draining);
         }
 
-        let Some((config, changed)) = read(&self.config())? else { return Ok(Vec::new()) };
+        let current = self.config();
+        let Some((mut config, mut changed)) = read(&current)? else { return Ok(Vec::new()) };
+        let map_refusals = match (&self.cell_guard, &current.cell, &config.cell) {
+            (Some(guard), Some(old), Some(new)) if !Arc::ptr_eq(old, new) => guard.reasons_to_refuse(old, new),
+            _ => Vec::new(),
+        };
+        if !map_refusals.is_empty() {
+            config.keep_cell_map_of(&current, &mut changed);
+        }
+
         if changed.contains(&"auth") {
             let applied = auth::apply_token_config(&self.auth, &config);
             applied.map_err(|problem| ReloadError::Wrong(ConfigError::new(problem)))?;
@@ -200,6 +220,12 @@ impl ConfigReloader {
                 apply(&config);
             }
 
+            if let Some((guard, cell)) = self.cell_guard.as_ref().zip(config.cell.as_ref())
+                && changed.contains(&"cell-map")
+            {
+                guard.on_map_applied(cell);
+            }
+
             self.metrics.set_limits(&config.limits);
             // Reapplying an unchanged filter would cancel a temporary one from `aep-relay log`.
             if changed.contains(&"log") {
@@ -209,7 +235,11 @@ impl ConfigReloader {
         }
 
         *self.config.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
-        Ok(changed)
+        if map_refusals.is_empty() {
+            Ok(changed)
+        } else {
+            Err(ReloadError::CellMap { reasons: map_refusals, applied: changed })
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 #![cfg(feature = "client")]
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
+mod map_changes;
 #[cfg(feature = "cluster")]
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../cluster/nats.rs"]

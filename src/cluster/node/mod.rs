@@ -41,6 +41,7 @@ use crate::relay::mail::cluster::{
     ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery, StreamPageRequest,
 };
 use crate::relay::mail::history::EraseRequest;
+use crate::relay::mail::key_search::KeySearchRequest;
 use crate::relay::mail::{BatchReceipt, ByteCharge, OwnerBatch, OwnerInput};
 use claim_sync::ClaimChange;
 use core_dispatch::CoreDispatch;
@@ -64,6 +65,7 @@ enum AfterWrite {
     },
     Fence(ReadFence),
     Query(ClaimQuery),
+    SearchKeys(Box<KeySearchRequest>),
     Joined,
     /// A regular heartbeat, with its time and the last arrival number that NATS had discarded by then.
     Beat(Instant, u64),
@@ -302,6 +304,10 @@ impl ClusterNode {
             ClusterRequest::Read(read) => drop(self.archive.send((core, *read))),
             ClusterRequest::Routes(read) => self.queries.push_back(ClaimQuery::Routes(core, read)),
             ClusterRequest::Erase(request) => self.begin_erasure(core, request),
+            ClusterRequest::SearchKeys(request) if request.must_catch_up => {
+                self.schedule_after_stream_catch_up(AfterWrite::SearchKeys(request))
+            }
+            ClusterRequest::SearchKeys(request) => self.search_keys(*request),
             ClusterRequest::Leave => {
                 self.is_leaving = true;
                 self.writer.schedule_after_write(AfterWrite::Leave);
@@ -415,6 +421,7 @@ impl ClusterNode {
                 self.cores.queue_for_all_cores(|| FeedItem::Fence(Arc::clone(&fence)));
             }
             AfterWrite::Query(query) => self.queries.push_back(query),
+            AfterWrite::SearchKeys(request) => self.search_keys(*request),
             AfterWrite::Joined => self.view.has_read_join = true,
             AfterWrite::Beat(sent, floor) => {
                 self.expire_events_up_to(floor);
@@ -497,6 +504,16 @@ impl ClusterNode {
             );
             self.cores.wait_until_cores_applied_all().await;
         }
+    }
+
+    fn search_keys(&self, request: KeySearchRequest) {
+        request.serve(|search| {
+            if !self.view.has_joined {
+                return Err("this relay is still indexing the NATS stream".into());
+            }
+            self.context.catalog().search_keys(search);
+            Ok(())
+        });
     }
 
     fn begin_erasure(&mut self, core: CoreId, request: Box<EraseRequest>) {

@@ -446,6 +446,7 @@ impl Config {
                     .to_owned(),
             );
         }
+        warnings.extend(self.cell.as_deref().and_then(table::cells::unnamed_cell_warning));
         warnings.extend(self.tls.identity.as_ref().and_then(TlsIdentity::validity_problem));
         if self.limits.tls && self.socket.is_some() && !self.tls.admin {
             warnings.push("AEP_TLS_CERT has no effect on AEP_LISTEN: a Unix socket never uses TLS".to_owned());

@@ -1,4 +1,4 @@
-//! Reloads the configuration: either every change is accepted or none.
+//! Reloads the configuration: either every change is accepted or none. Only a valid cell map can be refused on its own.
 //!
 //! A successful reload never changes a setting that needs a restart. If such a setting's default depends on other
 //! settings, it keeps its running value, and changes that conflict with that value are refused.
@@ -28,6 +28,12 @@ pub(crate) enum ReloadError {
     Wrong(ConfigError),
     /// These changed settings need a restart.
     NeedsRestart(Vec<&'static str>),
+    /// The new cell map could hide events. Unlike after other errors, the other settings have been applied.
+    CellMap {
+        reasons: Vec<String>,
+        /// The other settings that have changed.
+        applied: Vec<&'static str>,
+    },
     /// The relay is shutting down.
     Draining,
 }
@@ -40,6 +46,13 @@ impl fmt::Display for ReloadError {
                 let lines: Vec<String> =
                     settings.iter().map(|name| format!("{name} was changed, which needs a restart")).collect();
                 f.write_str(&lines.join("\n"))
+            }
+            Self::CellMap { reasons, applied } => {
+                reasons.iter().try_for_each(|reason| writeln!(f, "cell-map: {reason}"))?;
+                f.write_str(
+                    "only the cell map was refused: the previous map stays in use, and all other settings were reloaded",
+                )?;
+                if applied.is_empty() { Ok(()) } else { write!(f, " ({})", applied.join(", ")) }
             }
             Self::Draining => f.write_str("the relay is shutting down"),
         }
@@ -130,8 +143,24 @@ impl Config {
         } else if !changed.contains(&"cell-map") {
             changed.push("cell-map");
         }
+        if self.files.is_cell_map_refused && self.files.reuses_cell_map() {
+            new.keep_cell_map_of(self, &mut changed);
+        }
         new._previous_cell.clone_from(&self.cell);
         Ok((new, changed))
+    }
+
+    /// Undoes a reload's change of the cell map. The file watcher goes on trying the refused file.
+    pub(crate) fn keep_cell_map_of(&mut self, previous: &Self, changed: &mut Vec<&'static str>) {
+        self.cell.clone_from(&previous.cell);
+        self.files.is_cell_map_refused = true;
+        changed.retain(|name| *name != "cell-map");
+
+        for (setting, earlier) in self.listed.iter_mut().zip(&previous.listed) {
+            if setting.name == "cell-map" {
+                setting.clone_from(earlier);
+            }
+        }
     }
 }
 

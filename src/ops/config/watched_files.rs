@@ -73,8 +73,18 @@ struct LoadedFile {
 pub(super) struct LoadedFiles {
     files: Vec<LoadedFile>,
     tls_paths: Vec<PathBuf>,
+    cell_map_path: Option<PathBuf>,
+    /// Whether the relay uses an earlier cell map than the one in `files`. That file then always counts as changed.
+    pub(super) is_cell_map_refused: bool,
     /// The files to read again, if a reload of this configuration is a renewal.
     renewed: Option<HashSet<PathBuf>>,
+}
+
+impl LoadedFiles {
+    /// Returns whether a reload is a renewal that does not read the cell map again.
+    pub(super) fn reuses_cell_map(&self) -> bool {
+        self.renewed.as_ref().zip(self.cell_map_path.as_ref()).is_some_and(|(renewed, map)| !renewed.contains(map))
+    }
 }
 
 impl fmt::Debug for LoadedFiles {
@@ -132,7 +142,9 @@ impl FileReader {
             }
         }
         let tls_paths = files.iter().filter(|file| pair.contains(&file.setting)).map(|file| file.path.clone());
-        LoadedFiles { tls_paths: tls_paths.collect(), files, renewed: None }
+        let cell_map = name_of("cell-map").and_then(|name| files.iter().find(|file| file.setting == name));
+        let cell_map_path = cell_map.map(|file| file.path.clone());
+        LoadedFiles { tls_paths: tls_paths.collect(), cell_map_path, files, ..LoadedFiles::default() }
     }
 }
 
@@ -151,7 +163,8 @@ impl Config {
             let (group, has_changed) = groups.entry(key).or_default();
             let stamp = FileStamp::from_path(&file.path);
             group.0.insert(file.path.clone(), stamp);
-            *has_changed |= stamp != file.stamp;
+            let is_refused = self.files.is_cell_map_refused && self.files.cell_map_path.as_ref() == Some(&file.path);
+            *has_changed |= stamp != file.stamp || is_refused;
         }
         groups.into_values().filter_map(|(group, has_changed)| has_changed.then_some(group)).collect()
     }

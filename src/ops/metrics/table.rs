@@ -189,6 +189,8 @@ table! {
     hanging_cores: Gauge,
     /// Configuration reloads.
     config_reloads: Counters<ReloadOutcome>,
+    /// Keys of other cells whose events this relay retains. Clients can neither read nor erase those events.
+    unowned_keys: Gauge,
 
     /// Bytes queued for connections that use compression, before compression.
     compression_input_bytes: Counter,
@@ -207,7 +209,7 @@ table! {
     tokens_refused: Counters<TokenRefusal>,
     /// Configured JWT issuers for which the relay has no verification key.
     jwt_issuers_without_keys: Gauge,
-    /// Changed or missing certificate, key and token files that the relay cannot use. It keeps their previous content.
+    /// Changed or missing certificate, key, token and map files that the relay cannot use. It keeps their old content.
     unusable_files: Gauge,
     /// Whole validity period of the certificate that expires first in the TLS chain; 0 without TLS.
     tls_certificate_lifetime_seconds: Gauge,

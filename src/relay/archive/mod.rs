@@ -34,6 +34,7 @@ use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Event, Parser, Scope};
 use crate::relay::mail::archive::{ArchiveLink, ArchiveRequest, ArchiveResponse, ArchiveStatus};
 use crate::relay::mail::history::EraseRequest;
+use crate::relay::mail::key_search::{KeySearch, KnownSession};
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::PageRequest;
 use crate::relay::mail::{OwnerBatch, RelayMail};
@@ -260,6 +261,7 @@ impl ArchiveWorker {
                     self.reads.push_back(QueuedRead { owner, consumer_core, request })
                 }
                 ArchiveRequest::Questions(more) => changes.extend(more),
+                ArchiveRequest::SearchKeys(request) => request.serve(|search| self.search_keys(search)),
                 ArchiveRequest::Erase(erasure) => {
                     // The erasure must cover the earlier batches, and owners match answers to requests by order.
                     self.write_batches(std::mem::take(&mut batches), now_ms, post);
@@ -488,6 +490,16 @@ impl ArchiveWorker {
 
         // The events may still exist, so the client must retry instead of getting a gap notice.
         post(consumer_core, RelayNotice::PageFailed(requester).into());
+    }
+
+    fn search_keys(&mut self, search: &mut KeySearch) -> Result<(), String> {
+        let searched = self.database.in_read_transaction(|database| {
+            search.try_step(|start| {
+                let first = database.reader().first_name_from(start)?;
+                Ok(first.map(|(name, has_events)| KnownSession { name, has_events }))
+            })
+        });
+        searched.map_err(|error| format!("cannot read history.db: {error}"))
     }
 
     #[cfg(test)]

@@ -9,6 +9,7 @@ use crossbeam_channel::Sender;
 
 use super::OwnerBatch;
 use super::history::EraseRequest;
+use super::key_search::KeySearchRequest;
 use super::replay_page::PageRequest;
 use crate::base::mutex::lock;
 use crate::engine::service::{ConnId, CoreId};
@@ -61,6 +62,7 @@ pub(crate) enum ArchiveRequest {
     Read(CoreId, Box<PageRequest>),
     /// Update the list of open questions. This has no answer.
     Questions(Vec<QuestionChange>),
+    SearchKeys(Box<KeySearchRequest>),
 }
 
 impl ArchiveRequest {

@@ -15,6 +15,7 @@ use crate::relay::filter::grants::GrantList;
 use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::claim::ClusterClaimUpdate;
 use crate::relay::mail::history::EraseRequest;
+use crate::relay::mail::key_search::KeySearchRequest;
 use crate::relay::mail::replay_page::{CachedSession, PageRequest};
 use crate::relay::mail::suspect_jumps::SuspectJumps;
 use crate::relay::mail::{BatchReceipt, ByteCharge, Command, OwnerBatch, OwnerInput, SharedByteCount};
@@ -125,6 +126,7 @@ pub(crate) enum ClusterRequest {
     /// Add to a page of questions whether each can be answered.
     Routes(Box<StreamPageRequest>),
     Erase(Box<EraseRequest>),
+    SearchKeys(Box<KeySearchRequest>),
     /// The cores have ended.
     Leave,
 }

@@ -16,6 +16,7 @@ pub(crate) mod claim;
 pub(crate) mod cluster;
 pub(crate) mod connection_list;
 pub(crate) mod history;
+pub(crate) mod key_search;
 pub(crate) mod list_size_limit;
 pub(crate) mod memory_excerpt;
 pub(crate) mod name_listing;

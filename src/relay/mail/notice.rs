@@ -4,6 +4,7 @@ use super::BatchReceipt;
 use super::archive::ArchiveResponse;
 use super::cluster::ClusterMail;
 use super::history::EraseRequest;
+use super::key_search::KeySearchRequest;
 use super::replay_page::{Page, PageRequester};
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::lapsed_claims::ClaimOffer;
@@ -34,6 +35,8 @@ pub(crate) enum RelayNotice {
     Unstored(BatchReceipt),
     /// Owner → core: the result of `OwnerInput::Erase`.
     Erased(Box<EraseRequest>),
+    /// From the server: search the store, or this core's buffers if there is no archive.
+    SearchKeys(Box<KeySearchRequest>),
 }
 
 impl RelayNotice {
@@ -51,7 +54,8 @@ impl RelayNotice {
             | Self::ArchivePage(..)
             | Self::PageFailed(_)
             | Self::Expired(..)
-            | Self::Erased(_) => false,
+            | Self::Erased(_)
+            | Self::SearchKeys(_) => false,
         }
     }
 }

@@ -173,6 +173,7 @@ impl Relay {
             RelayNotice::Expired(arrival, removal) => self.owner.push(from, OwnerInput::Expire(arrival, removal)),
             RelayNotice::Unstored(receipt) => self.on_batch_not_stored(out, from, receipt),
             RelayNotice::Erased(erasure) => self.erasures.on_erased(out, &mut self.sent, &self.shared, erasure),
+            RelayNotice::SearchKeys(request) => self.store().search_keys(self.core, self.owner.directory(), request),
             RelayNotice::ClaimsLapsed(offer) => self.on_claim_offer(out, offer),
             RelayNotice::Probe(conn) => self.probe_claimant_liveness(out, conn),
             RelayNotice::Contest(conn) => self.probe_claimant_after_rival_publish(out, conn),

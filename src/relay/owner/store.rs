@@ -22,11 +22,13 @@ use super::archiving::OwnerArchive;
 use crate::engine::service::{CoreId, Response};
 use crate::limits::Limits;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
+use crate::relay::directory::Directory;
 use crate::relay::fanout::registration::RequiredOwners;
 use crate::relay::frames::discovery::AdvertisedStore;
 use crate::relay::mail::OwnerBatch;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::mail::cluster::{ClusterLink, ClusterRequest, StreamPageRequest};
+use crate::relay::mail::key_search::{KeySearchRequest, KnownSession};
 use crate::relay::mail::suspect_jumps::SuspectJumps;
 use crate::relay::shared::Shared;
 use crate::store::history::QuestionChange;
@@ -111,6 +113,26 @@ impl Store {
         match &self.0 {
             Backend::Cluster(link) if !link.is_available.load(Ordering::Acquire) => Err(cluster_unavailable_response()),
             Backend::Memory | Backend::History(_) | Backend::Cluster(_) => Ok(()),
+        }
+    }
+
+    /// Passes a step of a search to the archive. Without one, takes the step in the buffers of `core`.
+    #[cold]
+    pub(in crate::relay) fn search_keys(&self, core: CoreId, buffers: &Directory, request: Box<KeySearchRequest>) {
+        match &self.0 {
+            Backend::Memory => request.serve(|search| {
+                search.step(|start| {
+                    let (_, name) = buffers.names_in_order_from(start).next()?;
+                    let buffer = buffers.buffer(buffers.session(name)?)?;
+                    Some(KnownSession { name: Arc::clone(name), has_events: !buffer.is_empty() })
+                });
+                Ok(())
+            }),
+            Backend::History(archive) => archive.send_to_history_thread(core, ArchiveRequest::SearchKeys(request)),
+            Backend::Cluster(link) if link.is_ready.load(Ordering::Acquire) => {
+                (link.send)(core, ClusterRequest::SearchKeys(request));
+            }
+            Backend::Cluster(_) => request.serve(|_| Err("this relay is not up to date with the NATS stream".into())),
         }
     }
 

@@ -43,3 +43,16 @@ pub(in crate::ops::config) fn resolve_cell(
         .map_err(|problem| ConfigError::unusable_file(&path, &problem, MAP_ACCEPTED))?;
     Ok(Some(Arc::new(Cell::new(name, map, cores))))
 }
+
+/// Returns a warning if the map neither gives this relay's cell a key nor moves one to it.
+pub(in crate::ops::config) fn unnamed_cell_warning(cell: &Cell) -> Option<String> {
+    let names = cell.map.cell_names();
+    (!names.contains(&*cell.name)).then(|| {
+        format!(
+            "the cell map does not name this relay's cell, {}, so the relay refuses every key; it names {}. Unless the \
+             cell is new, check AEP_CELL and the map, whose names are case-sensitive",
+            cell.name,
+            Vec::from_iter(names).join(", ")
+        )
+    })
+}

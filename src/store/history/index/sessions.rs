@@ -1,6 +1,7 @@
 //! Reads and writes the rows of sessions. Names have their own tables (`session_names.rs`).
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use rusqlite::{Connection, OptionalExtension, Params, params};
 
@@ -45,6 +46,16 @@ impl IndexReader<'_> {
         let mut names = select.query_map([start], |row| row.get::<_, String>(0))?;
         while names.next().transpose()?.is_some_and(|name| visit(&name)) {}
         Ok(())
+    }
+
+    /// Returns the first stored name from `start` on, and whether its session has an event that has not expired.
+    pub(crate) fn first_name_from(&self, start: &str) -> HistoryResult<Option<(Arc<str>, bool)>> {
+        let mut select = self.connection.prepare_cached(SELECT_NAMES_FROM)?;
+        let Some(name) = select.query_row([start], |row| row.get::<_, Arc<str>>(0)).optional()? else {
+            return Ok(None);
+        };
+        let session = self.session_including_expired(&name)?;
+        Ok(Some((name, session.is_some_and(|session| session.digest.last_arrival() > self.index.bounds.removed))))
     }
 
     /// Returns the wanted sessions, if the query names only a few. Their summaries may include expired events.
