@@ -710,6 +710,13 @@ impl Directory {
         Some(session)
     }
 
+    /// Returns the marks that a session had each time it was forgotten, in order, and then its current ones, if any.
+    #[cfg(test)]
+    pub(crate) fn forgotten_and_current_marks(&self, name: &str) -> impl Iterator<Item = Marks> {
+        let current = self.find_buffer_or_tombstone(name).map(|kept| *kept.watermarks());
+        self.tombstones.forgotten_marks(name).chain(current)
+    }
+
     /// Returns the bytes that a session counts for its principal.
     #[cfg(test)]
     pub(crate) fn charged_bytes(&self, id: SessionId) -> usize {

@@ -28,6 +28,9 @@ pub(super) struct Tombstones {
     /// The highest arrival number among the events of all sessions ever evicted whole.
     evicted_arrival: u64,
     forgotten: ForgottenEvents,
+    /// The name and marks of each forgotten session, in order, for the simulation's reference model.
+    #[cfg(test)]
+    forgotten_sessions: Vec<(Arc<str>, Marks)>,
 }
 
 impl Tombstones {
@@ -39,6 +42,8 @@ impl Tombstones {
             bytes_max,
             evicted_arrival: 0,
             forgotten: ForgottenEvents::default(),
+            #[cfg(test)]
+            forgotten_sessions: Vec::new(),
         }
     }
 
@@ -73,7 +78,7 @@ impl Tombstones {
         let bytes = tombstone_bytes(&name);
         self.evicted_arrival = self.evicted_arrival.max(marks.evicted_arrival());
         if bytes > self.bytes_max || self.count_max == 0 {
-            return self.forgotten.record_forgotten(marks.evicted_arrival());
+            return self.forget(&name, &marks);
         }
 
         while self.entries.len() >= self.count_max || self.bytes + bytes > self.bytes_max {
@@ -82,7 +87,7 @@ impl Tombstones {
         // The buffers share the replay budget, so it can be full although the tombstones are within their limits.
         while pool.charge(bytes).is_err() {
             if self.entries.is_empty() {
-                return self.forgotten.record_forgotten(marks.evicted_arrival());
+                return self.forget(&name, &marks);
             }
             self.forget_oldest(pool);
         }
@@ -100,13 +105,25 @@ impl Tombstones {
 
     fn forget_oldest(&mut self, pool: &mut SegmentPool) {
         let Some((name, marks)) = self.entries.pop_oldest_entry() else { return };
-        self.forgotten.record_forgotten(marks.evicted_arrival());
+        self.forget(&name, &marks);
         self.release_bytes(pool, &name);
+    }
+
+    /// Records that a session's marks are no longer kept.
+    fn forget(&mut self, _name: &Arc<str>, marks: &Marks) {
+        self.forgotten.record_forgotten(marks.evicted_arrival());
+        #[cfg(test)]
+        self.forgotten_sessions.push((Arc::clone(_name), *marks));
     }
 
     fn release_bytes(&mut self, pool: &mut SegmentPool, name: &str) {
         self.bytes -= tombstone_bytes(name);
         pool.release(tombstone_bytes(name));
+    }
+
+    #[cfg(test)]
+    pub(super) fn forgotten_marks(&self, name: &str) -> impl Iterator<Item = Marks> {
+        self.forgotten_sessions.iter().filter(move |(forgotten, _)| **forgotten == *name).map(|(_, marks)| *marks)
     }
 
     #[cfg(test)]

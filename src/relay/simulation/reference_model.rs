@@ -269,10 +269,22 @@ impl World {
     /// Returns whether a resume from `(session, seq)` may lack an event without a notice, as protocol §3 allows. If the
     /// relay has forgotten a session, which then begins again with a copy of that position or the next, it sees no gap.
     fn may_be_hidden_by_copy(&self, event: usize, (session, seq): (usize, u64), held: &HashSet<usize>) -> bool {
+        let lost = self.sent[event].seq;
         let mut resent = self.sent.iter().filter(|sent| sent.resent && sent.session == Some(session));
-        !held.contains(&event)
-            && self.has_forgotten_sessions()
-            && resent.any(|copy| [Some(seq), Some(seq + 1)].contains(&copy.seq) && copy.seq < self.sent[event].seq)
+        let Some(copy) = resent.rfind(|copy| [Some(seq), Some(seq + 1)].contains(&copy.seq) && copy.seq < lost) else {
+            return false;
+        };
+        if self.roomy || held.contains(&event) {
+            return false;
+        }
+
+        let name = format!("s{session}");
+        let directories = self.machine.cores.iter().map(|core| core.protocol.owner.directory());
+        let marks = directories.flat_map(|directory| directory.forgotten_and_current_marks(&name));
+        let mut admitted = marks.filter_map(|marks| Some(marks.lowest_admitted()?.seq..=marks.highest_admitted()?.seq));
+        // The session had the event. Further marks exist only if it was then forgotten, and they must reach the copy.
+        admitted.any(|range| lost.is_some_and(|lost| range.contains(&lost)))
+            && admitted.any(|range| Some(*range.start()) <= copy.seq)
     }
 
     /// Returns whether the gap notice at the log index `place` is justified: a later event of the session, or a copy of
